@@ -362,7 +362,7 @@ sanitize: build $(VENV)/.test-tools  ## test the kernels and all collectives und
 	  $(BIN)/python setup.py -q build \
 	  --build-base $(VENV)/sanitized/build --build-lib $(VENV)/sanitized/lib
 	@$(SANITIZED) $(BIN)/python $(PYTEST) -n $(WORKERS) --maxprocesses=8 \
-	  -k "not reference- and not [reference]" tests/unit/kernels
+	  -k "not reference- and not [reference]" tests/unit/kernels tests/unit/averaging/test_packing.py
 	@for check in $(CHECK); do PAROPT_CHECK=$$check $(MPIEXEC) -n 3 $(SANITIZED) $(BIN)/python -m mpi4py $(PYTEST) \
 	  --with-mpi --timeout-method=thread -p no:cacheprovider -m "not slow" $(SANITIZED_MPI) || exit; done
 	@$(BIN)/python $(PYTEST) tests/unit/comm/test_simulated_ranks.py -k "race or frozen"

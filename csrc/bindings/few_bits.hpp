@@ -3,7 +3,7 @@
 
 #include <pybind11/stl.h>
 
-#include "arrays.hpp"
+#include "array_list.hpp"
 #include "kernels/gossip/gossip.hpp"
 #include "kernels/quantization/few_bits.hpp"
 
@@ -28,30 +28,40 @@ few_bits::Messages messages_of(const py::array& array, std::size_t rows, int bit
   return {entries<const std::uint8_t>(array, count * each), count};
 }
 
-template <class T>
-std::vector<few_bits::Piece<T>> pieces_of(const Arrays& arrays, std::size_t rows) {
-  std::vector<few_bits::Piece<T>> pieces;
-  std::size_t n = 0;
-  for (const auto& array : arrays) {
-    const auto size = static_cast<std::size_t>(array.size());
-    pieces.push_back({entries<T>(array, size), size});
-    n += size;
+// Call f(pieces, a number of their type, n) for a list of NumPy vectors, or for an ArrayList from
+// the entry `first` on.
+template <class F>
+void with_gradient(py::handle gradient, std::size_t first, std::size_t rows, bool writable, F f) {
+  const auto call = [&](const paropt::Pieces& pieces, auto zero) {
+    const std::size_t size = pieces.bytes() / sizeof zero;
+    const std::size_t n = std::min(size - std::min(size, first), rows * few_bits::kRow);
+    require(paropt::ceil_div(n, few_bits::kRow) == rows, "the gradient must cover the state");
+    unlocked([&] { f(pieces, zero, n); });
+  };
+  if (!PyList_Check(gradient.ptr()) && !PyTuple_Check(gradient.ptr())) {
+    return call(paropt::packing::Vector(gradient, writable, sizeof(float))->pieces, float{});
   }
-  if (paropt::ceil_div(n, few_bits::kRow) != rows) {
-    throw py::value_error("the gradient must have as many rows as the state");
-  }
-  return pieces;
+  const auto arrays = gradient.cast<Arrays>();
+  with_type(arrays, [&](auto zero) {
+    paropt::Pieces pieces;
+    for (const auto& one : arrays) {
+      require(!writable || one.writeable(), "the gradient must be writable");
+      pieces.append(entries<const decltype(zero)>(one, one.size()), one.nbytes());
+    }
+    require(pieces.bytes() / sizeof zero <= rows * few_bits::kRow, "the gradient is too long");
+    call(pieces, zero);
+  });
 }
 
-void encode(const Arrays& gradient, Residual residual, py::array square, int bits, py::array out) {
+void encode(py::handle gradient, Residual residual, py::array square, int bits, py::array out,
+            std::size_t first) {
   const std::size_t rows = rows_of(square);
   auto* errors = state_of<std::uint16_t>(residual, rows);
   const auto* squares = state_of<const std::uint16_t>(square, rows);
   auto* bytes = entries<std::uint8_t>(out, rows * few_bits::record_bytes(bits));
-  with_type(gradient, [&](auto zero) {
-    const auto pieces = pieces_of<const decltype(zero)>(gradient, rows);
-    const py::gil_scoped_release release;
-    few_bits::encode(pieces, errors, squares, bits, bytes);
+  with_gradient(gradient, first, rows, false, [&](const auto& pieces, auto zero, std::size_t n) {
+    const paropt::Segmented<const decltype(zero)> whole(pieces);
+    few_bits::encode(whole.from(first), n, errors, squares, bits, bytes);
   });
 }
 
@@ -65,16 +75,18 @@ void combine(py::array arrived, Residual residual, py::array square, int bits, p
   few_bits::combine(messages, errors, squares, rows, bits, bytes);
 }
 
-void decode(py::array arrived, py::array square, int bits, float rate, const Arrays& gradient,
-            float surge) {
+// For float32, returns the magnitude whose key the kernel returns.
+float decode(py::array arrived, py::array square, int bits, float rate, py::handle gradient,
+             float surge, std::size_t first) {
   const std::size_t rows = rows_of(square);
   const auto messages = messages_of(arrived, rows, bits);
   auto* squares = state_of<std::uint16_t>(square, rows);
-  with_type(gradient, [&](auto zero) {
-    const auto pieces = pieces_of<decltype(zero)>(gradient, rows);
-    const py::gil_scoped_release release;
-    few_bits::decode(messages, squares, bits, {rate, surge}, pieces);
+  std::uint32_t key = 0;
+  with_gradient(gradient, first, rows, true, [&](const auto& pieces, auto zero, std::size_t n) {
+    const paropt::Segmented<decltype(zero)> whole(pieces);
+    key = few_bits::decode(messages, squares, bits, {rate, surge}, whole.from(first), n);
   });
+  return paropt::float_of(std::min(key, paropt::FloatBits<float>::kInfinity));
 }
 
 std::size_t message_bytes(std::size_t n, int bits) {
@@ -125,9 +137,10 @@ void define_gossip(py::module_& m) {
 }
 
 void define_few_bits(py::module_& m) {
-  m.def("few_bits_encode", &encode);
+  const py::arg given;
+  m.def("few_bits_encode", &encode, given, given, given, given, given, py::arg("first") = 0);
   m.def("few_bits_combine", &combine);
-  m.def("few_bits_decode", &decode);
+  m.def("few_bits_decode", &decode, given, given, given, given, given, given, py::arg("first") = 0);
   define_gossip<float>(m);
   define_gossip<double>(m);
   m.def("gossip_kernels",

@@ -195,8 +195,8 @@ PyMethodDef entry_table[] = {
     entry<&CollectiveCall::gather, 3>("gather", "(buffer, out, root)"),
     entry<&CollectiveCall::scatter, 3>("scatter", "(buffer, out, root)"),
     entry<&CollectiveCall::barrier, 0>("barrier", "()"),
-    entry<&CollectiveCall::average_pieces, 2>("average_pieces", "(sources, targets)"),
-    entry<&CollectiveCall::in_node, 4>("in_node", "(arrays, shares, own, divisor)"),
+    entry<&CollectiveCall::average_pieces, 2>("average_pieces", "(source, target)"),
+    entry<&CollectiveCall::in_node, 4>("in_node", "(vector, shares, own, divisor)"),
     entry<&CollectiveCall::sparse_allreduce, 9>(
         "sparse_allreduce", "(message, out, scheme, op, keep, after, bounds, union, plan_for)"),
     entry<&TopKCall::step, 6>("top_k", "(gradient, mean, residual, rule, plan, sums)"),
@@ -281,6 +281,7 @@ void bind_endpoints(py::module_& m) {
       .def("entries", &entries_of, py::arg("counts"), py::arg("defers"))
       .def("take_traffic", &take_traffic)
       .def("usage", &usage)
+      .def("sparse_bound", [](const Endpoint& self) { return self.sparse_workspace.bound; })
       .def("memory", &memory)
       .def("set_timeout", &set_timeout)
       .def("set_plans", &set_plans)

@@ -128,6 +128,38 @@ class Array {
   py::dtype dtype_;
 };
 
+// An Array or an ArrayList of the module _native, which the caller keeps alive; else false.
+class Vector {
+ public:
+  Vector(py::handle object, bool writable)
+      : array(object, writable), own_(array.data, array.bytes) {
+    if (py::isinstance<py::array>(object)) return;
+    const py::object capsule = py::getattr(object, "float_pieces", py::none());
+    if (!PyCapsule_IsValid(capsule.ptr(), kFloatPiecesName)) return;
+    list_ = static_cast<FloatPieces*>(PyCapsule_GetPointer(capsule.ptr(), kFloatPiecesName));
+    if (writable && !list_->is_writable) list_ = nullptr;
+  }
+
+  const Array array;  // false for a list
+
+  bool is_list() const { return list_ != nullptr; }
+  const Pieces& pieces() const { return list_ ? list_->pieces : own_; }
+  std::size_t bytes() const { return pieces().bytes(); }
+
+  // Empty unless it is float32 or float64.
+  std::optional<Dtype> floats() const {
+    const auto dtype = list_ ? dtype_with('f', list_->item) : array.reduced_as(Op::max);
+    return dtype && is_wide_float(*dtype) ? dtype : std::nullopt;
+  }
+  bool is_like(const Array& other) const {
+    return list_ ? floats() == other.reduced_as(Op::max) : array.is_like(other);
+  }
+
+ private:
+  Pieces own_;
+  const FloatPieces* list_ = nullptr;
+};
+
 // From a name, or from one of `mpi_ops`: those of mpi4py in the order of Op, followed by LAND, LOR
 // and LXOR. These three equal the bitwise operations only for booleans.
 inline std::optional<Op> op_for(const Array& array, py::handle given,

@@ -15,21 +15,18 @@ class CollectiveCall : public Call {
   Result allreduce() { return reduction(Operation::allreduce, lane_); }
   Result iallreduce() { return reduction(Operation::iallreduce, *endpoint_.background); }
 
-  // An all-reduce between two lists of arrays that stand for their concatenations.
+  // The mean by the chosen algorithm, between two vectors that overlap only entry by entry.
   Result average_pieces() {
-    const py::tuple sources(py::reinterpret_borrow<py::object>(arguments_[0]));
-    const py::tuple targets(py::reinterpret_borrow<py::object>(arguments_[1]));
-    const Array first(sources[0], false);
-    Pieces in, out;
-    for (std::size_t i = 0; i < sources.size(); ++i) {
-      const Array source(sources[i], false), target(targets[i], true);
-      if (!source.is_like(first) || !target.fits(source)) return {};
-      in.append(source.data, source.bytes), out.append(target.data, target.bytes);
-    }
-    const auto dtype = first.reduced_as(Op::mean);
-    if (!dtype || !lane_.takes_pieces(in.bytes(), *dtype)) return {};
-    return run({Operation::allreduce, "the all-reduce"},
-               [&](Lane& lane) { lane.average_pieces(in, out, *dtype); });
+    const Vector in(arguments_[0], false), out(arguments_[1], true);
+    const auto dtype = in.floats();
+    if (!dtype || out.floats() != dtype || in.bytes() != out.bytes() || size_ == 1) return {};
+    const Algorithm algorithm = lane_.choose(in.bytes(), *dtype);
+    if (!lane_.can_run(algorithm)) return {};
+    const Volume least =
+        algorithm == Algorithm::shared ? ring_volume(in.bytes(), *dtype) : Volume{};
+    return run({Operation::allreduce, "the all-reduce", least}, [&](Lane& lane) {
+      lane.average_pieces(algorithm, in.pieces(), out.pieces(), *dtype);
+    });
   }
 
   Result reduce_scatter() {
@@ -121,10 +118,12 @@ class CollectiveCall : public Call {
 
   // Returns a result of the plan if there is no more to say, and otherwise outcome_of().
   Result sparse_allreduce() {
-    const std::vector<Array> pieces = result_pieces(arguments_[1]);
-    const Array message = array(0, false), dense = pieces.empty() ? array(1, true) : pieces[0];
-    auto call = sparse_call(message, dense, arguments_[2], op_at(3, dense), arguments_ + 4);
-    if (!call || !try_extend(*call, pieces)) return {};
+    const Array message = array(0, false);
+    const Vector given(arguments_[1], true);
+    if (!given.is_list()) array(1, true);  // which converts a tensor
+    const Vector dense = given.is_list() || given.array ? given : Vector(arrays_[1], true);
+    auto call = sparse_call(message, dense, arguments_[2], op_at(3, dense.array), arguments_ + 4);
+    if (!call) return {};
     const SparsePlan plan = plan_of(py::handle(arguments_[8])(call->n, call->item));
     if (is_for_another_vector(*plan.kernels, *call)) return {};
     LaneTransport& transport = endpoint_.frames;
@@ -144,41 +143,29 @@ class CollectiveCall : public Call {
     return result.scheme == Scheme::dense ? plan.dense_result : plan.allgather_result;
   }
 
-  // Either half of an all-reduce inside the node, between a list of arrays that stand for their
-  // concatenation and this rank's share of that; see paropt_hpc.comm._node.
+  // Either half of an all-reduce inside the node, between a vector and
+  // this rank's share of that; see paropt_hpc.comm._node.
   Result in_node() {
     SharedAllreduce& shared = lane_.shared();
     const Array own = array(2, true);
     const auto dtype = own.reduced_as(Op::sum);
     const int divisor = below(INT_MAX, arguments_[3]).value();  // of the sum; 0 gathers
     const bool reduces = divisor > 0;
-    Ranges places;  // by their addresses
-    std::size_t lowest = SIZE_MAX;
-    for (const py::handle given : py::handle(arguments_[0])) {
-      const Array one(given, !reduces);
-      if (!one.is_like(own)) return {};
-      places.push_back({reinterpret_cast<std::size_t>(one.data), one.bytes});
-      lowest = std::min(lowest, places.back().begin);
-    }
-    const std::size_t bytes = total(places);
-    if (places.empty() || (reduces && !dtype)) return {};
-    if (places.size() > 1 && bytes <= SharedGroup::kCarried) return {};
+    const Vector whole(arguments_[0], !reduces);
+    const std::size_t bytes = whole.bytes();
+    if (!whole.is_like(own) || (reduces && !dtype)) return {};
     Shares shares;
     for (const py::slice& slice : py::handle(arguments_[1]).cast<std::vector<py::slice>>()) {
       std::size_t start, stop, step, n;
       if (!slice.compute(bytes / own.item, &start, &stop, &step, &n)) throw py::error_already_set();
-      Ranges& share = shares.emplace_back();
-      for_window(places, {start * own.item, n * own.item}, [&](Range piece, std::size_t) {
-        share.push_back({piece.begin - lowest, piece.bytes});
-      });
+      shares.push_back(n ? Ranges{{start * own.item, n * own.item}} : Ranges{});
     }
     SharedGroup& group = *lane_.group();
     if (static_cast<int>(shares.size()) != group.size()) return {};
     if (total(shares[group.rank()]) != own.bytes) return {};
     return run({Operation::allreduce, "the all-reduce"}, [&](Lane&) {
-      char* const data = reinterpret_cast<char*>(lowest);
-      if (!reduces) return shared_allgather(group, shares, own.data, data, bytes);
-      shared.reduce_scatter(data, own.data, bytes, {*dtype, Op::sum, divisor}, shares, true);
+      if (!reduces) return shared_allgather(group, shares, own.data, true, whole.pieces(), bytes);
+      shared.reduce_scatter(whole.pieces(), own.data, {*dtype, Op::sum, divisor}, shares, true);
     });
   }
 

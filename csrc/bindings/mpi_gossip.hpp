@@ -79,14 +79,9 @@ class GossipCall : public Call {
   std::optional<gossip::Arguments> read_arguments(const GossipPlan& plan) {
     const auto step = below(plan.steps.size(), arguments_[3]);
     if (!step) return {};
-    gossip::Arguments given{{}, nullptr, *step, {}};
-    const auto params = py::reinterpret_borrow<py::object>(arguments_[1]);
-    kept_ = PyList_Check(params.ptr()) ? py::tuple(params) : py::tuple(py::make_tuple(params));
-    for (const py::handle one : kept_) {
-      const Array array(one, true);
-      if (array.reduced_as(Op::max) != plan.dtype) return {};
-      given.params.append(array.data, array.bytes);
-    }
+    const Vector params(arguments_[1], true);
+    if (params.floats() != plan.dtype || !params.pieces().is_plain()) return {};
+    gossip::Arguments given{params.pieces(), nullptr, *step, {}};
     if (given.params.bytes() != plan.n * plan.item) return {};
     if (arguments_[2] != Py_None) {
       const Array velocity(arguments_[2], true);
@@ -124,8 +119,6 @@ class GossipCall : public Call {
     }
     return py::make_tuple(nonfinite, posted);
   }
-
-  py::tuple kept_;  // the arrays of the parameters; another thread could change their list
 };
 
 }  // namespace

@@ -38,37 +38,18 @@ inline SumMemory memory_of(py::handle bounds, py::handle union_size) {
   return memory;
 }
 
-// The arrays of a paropt_hpc.exchange._sparse_native.Pieces; none for any other object.
-inline std::vector<Array> result_pieces(py::handle given) {
-  std::vector<Array> pieces;
-  if (!PyList_Check(given.ptr()) || !py::hasattr(given, "dtype")) return pieces;
-  for (const py::handle piece : given) pieces.emplace_back(piece, true);
-  return pieces;
-}
-
-// Let a call for the first piece cover all of them, unless one is unusual.
-inline bool try_extend(SparseCall& call, const std::vector<Array>& pieces) {
-  std::size_t first = 0;
-  for (const Array& piece : pieces) {
-    if (!piece.is_like(pieces[0])) return false;
-    call.n = first + piece.bytes / piece.item;
-    call.segments.push_back({piece.data, first, call.n});
-    first = call.n;
-  }
-  return true;
-}
-
 // Empty for unusual arguments. `others` are keep, after, and the two attributes of the memory.
-inline std::optional<SparseCall> sparse_call(const Array& message, const Array& dense,
+inline std::optional<SparseCall> sparse_call(const Array& message, const Vector& dense,
                                              py::handle scheme_name, std::optional<Op> op,
                                              PyObject* const* others) {
   const auto scheme = named<Scheme>(kSchemes, scheme_name);
-  const auto dtype = dense.reduced_as(Op::max);  // which excludes complex numbers
-  if (!scheme || !op || !is_sum(*op) || !dtype || !is_wide_float(*dtype)) return {};
-  if (!message || message.item != 1 || !message.is_apart_from(dense)) return {};
+  const auto dtype = dense.floats();
+  if (!scheme || !op || !is_sum(*op) || !dtype) return {};
+  if (!message || message.item != 1 || !message.is_apart_from(dense.array)) return {};
   SparseCall call{};
   call.message = {reinterpret_cast<const std::uint8_t*>(message.data), message.bytes};
-  call.dense = dense.data, call.n = dense.bytes / dense.item, call.item = dense.item;
+  call.dense = dense.array.data, call.pieces = dense.is_list() ? &dense.pieces() : nullptr;
+  call.item = item_bytes(*dtype), call.n = dense.bytes() / call.item;
   call.scheme = *scheme, call.mean = *op == Op::mean;
   if (others[0] != Py_None && !(call.keep = below(call.n + 1, others[0]))) return {};
   call.after = py::handle(others[1]).cast<double>();

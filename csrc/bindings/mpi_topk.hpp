@@ -27,9 +27,9 @@ class TopKCall : public Call {
     if (residual.bytes != own * residual.item) return {};
     const std::size_t n = step.shares.back();
     step.sums = arguments_[5] == Py_True;
-    if (!try_segments(arguments_[0], false, residual, step.sums ? n : own, step.gradient))
-      return {};
-    if (!try_segments(arguments_[1], true, residual, n, step.mean)) return {};
+    const Vector gradient(arguments_[0], false), mean(arguments_[1], true);
+    if (!fits(gradient, residual, step.sums ? n : own) || !fits(mean, residual, n)) return {};
+    step.gradient = gradient.pieces(), step.mean = mean.pieces();
     step.residual = residual.data, step.item = residual.item;
     step.hints = reinterpret_cast<Hint*>(hints.data);
     const auto [density, overshoot, type, seed] =
@@ -39,17 +39,9 @@ class TopKCall : public Call {
   }
 
  private:
-  // Whether the arrays of the list are like the residual, and have n entries in all.
-  bool try_segments(py::handle list, bool writable, const Array& like, std::size_t n,
-                    Segments& segments) {
-    std::size_t first = 0;
-    for (const py::handle given : list) {
-      const Array& one = held_.emplace_back(given, writable);
-      if (!one.is_like(like) || !one.is_apart_from(like)) return false;
-      segments.push_back({one.data, first, first + one.bytes / one.item});
-      first = segments.back().end;
-    }
-    return first == n;
+  static bool fits(const Vector& vector, const Array& residual, std::size_t n) {
+    return vector.is_like(residual) && vector.array.is_apart_from(residual) &&
+           vector.bytes() == n * residual.item;
   }
 
   Result run_step(const SparseKernels& kernels, const TopKStep& step) {
@@ -69,8 +61,6 @@ class TopKCall : public Call {
     });
     return py::make_tuple(nonfinite, usage.sent, usage.received, usage.rounds);
   }
-
-  std::vector<Array> held_;
 };
 
 }  // namespace

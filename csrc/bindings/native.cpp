@@ -12,7 +12,6 @@
 #include <string>
 #include <type_traits>
 
-#include "array_lists.hpp"
 #include "arrays.hpp"
 #include "base/common.hpp"
 #include "base/float_mode.hpp"
@@ -382,26 +381,22 @@ py::object try_quantize(const py::array& values, int type, py::array& out) {
 }
 
 template <class T>
-py::object try_topk_message_as(const Arrays& gradient, py::array& residual, std::size_t k,
+py::object try_topk_message_as(py::handle gradient, py::array& residual, std::size_t k,
                                const py::array& indices, const py::array& values,
                                const py::array& hint, const py::array& out) {
   constexpr auto kType = sizeof(T) == 4 ? paropt::ValueType::float32 : paropt::ValueType::float64;
-  paropt::Segments segments;
-  std::size_t n = 0;
-  for (const py::array& piece : gradient) {
-    const auto a = Pair<T, T>::of(piece, residual);
-    if (!a) return py::none();
-    segments.push_back({const_cast<T*>(a->in), n, n + a->count});
-    n += a->count;
-  }
+  if (py::isinstance<py::array>(gradient) && !Pair<T, T>::of(gradient.cast<py::array>(), residual))
+    return py::none();
+  const paropt::packing::Vector vector(gradient, false, sizeof(T));
+  const std::size_t n = vector->size();
   if (n != static_cast<std::size_t>(residual.size()) || k > n || !holds<std::uint32_t>(indices))
     return py::none();
   std::uint8_t* const o = entries<std::uint8_t>(out, out.size());
   if (out.size() < static_cast<py::ssize_t>(paropt::max_chosen_message_bytes(n, k, kType)))
     return py::none();
   const std::size_t nonfinite =
-      topk_as<T, std::uint32_t>(paropt::Segmented<const T>(segments), pointer<T>(residual, n, true),
-                                n, k, indices, values, hint);
+      topk_as<T, std::uint32_t>(paropt::Segmented<const T>(vector->pieces),
+                                pointer<T>(residual, n, true), n, k, indices, values, hint);
   const auto* const i = static_cast<const std::uint32_t*>(indices.data());
   const void* const v = values.data();
   const std::size_t bytes = unlocked(
@@ -409,9 +404,9 @@ py::object try_topk_message_as(const Arrays& gradient, py::array& residual, std:
   return py::make_tuple(bytes, nonfinite);
 }
 
-// topk and encode_message, for a gradient in consecutive pieces. Returns the numbers of bytes and
+// topk and encode_message, for a NumPy vector or an ArrayList. Returns the numbers of bytes and
 // of entries that are not finite.
-py::object try_topk_message(const Arrays& gradient, py::array& residual, std::size_t k,
+py::object try_topk_message(py::handle gradient, py::array& residual, std::size_t k,
                             const py::array& indices, const py::array& values,
                             const py::array& hint, const py::array& out) {
   const auto call =
@@ -616,9 +611,6 @@ PYBIND11_MODULE(_native, m, py::mod_gil_not_used()) {
   m.def("try_adam_step", &try_adam_step);
   m.def("try_quantize", &try_quantize);
   m.def("try_topk_message", &try_topk_message);
-  m.def("are_like", &are_like);
-  m.def("are_apart", &are_apart);
-  m.def("try_copy_arrays", &try_copy_arrays);
   paropt::packing::bind(m);
   m.def("sparse_kernels",
         [] { return py::capsule(&paropt::sparse_kernels(), paropt::kSparseKernelsName); });

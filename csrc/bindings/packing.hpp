@@ -1,73 +1,48 @@
-// Copies between many small arrays of NumPy or PyTorch and one vector, without a view of each.
-// The reference is the loop in paropt_hpc/averaging/packing.py.
+// Checks the arrays of a call and describes them, without a view of each in Python.
+// The reference is in paropt_hpc/averaging/packing.py.
 #pragma once
 
-#include <pybind11/numpy.h>
-#include <pybind11/stl.h>
-
 #include <array>
-#include <cstring>
-#include <optional>
-#include <type_traits>
-#include <vector>
 
-#include "array_lists.hpp"
-#include "base/common.hpp"
-#include "base/half.hpp"
-
-#undef PAROPT_LOOPS
-#define PAROPT_LOOPS "bindings/packing_loops.hpp"
-#include "base/foreach_isa.hpp"
+#include "array_list.hpp"
 
 namespace paropt::packing {
-
-namespace py = pybind11;
-
-enum Kind { kFloat64, kFloat32, kFloat16, kBFloat16 };
-
-inline Kind kind_of(const py::array& floats) {
-  if (floats.itemsize() == 2) return floats.dtype().char_() == 'e' ? kFloat16 : kBFloat16;
-  if (floats.itemsize() == 4) return kFloat32;
-  if (floats.itemsize() == 8) return kFloat64;
-  throw py::type_error("models must be floats of 16, 32 or 64 bits");
-}
 
 // Asks tensors by their Python attributes, since PyTorch has no stable binary interface.
 class Tensors {
  public:
-  explicit Tensors(const py::object& torch)
+  explicit Tensors(py::handle torch)
       : tensor_(torch.attr("Tensor")),
         parameter_(torch.attr("nn").attr("Parameter")),
         dtypes_{torch.attr("float64"), torch.attr("float32"), torch.attr("float16"),
                 torch.attr("bfloat16")} {}
 
-  // The memory of a dense tensor on the CPU that is like `model`. A subclass may have none.
-  std::optional<void*> memory(py::handle one, const py::array& model) const {
+  // A dense tensor on the CPU that is like `model`. A subclass may have no memory.
+  std::optional<Strided> locate(py::handle one, const py::array& model, std::size_t item) const {
     const py::handle type = py::type::handle_of(one);
     if (!type.is(tensor_) && !type.is(parameter_)) return {};
-    try {
-      const bool is_plain = py::getattr(one, dtype_).is(dtypes_[kind_of(model)]) &&
-                            py::getattr(one, is_cpu_).ptr() == Py_True &&
-                            call(is_contiguous_, one).ptr() == Py_True &&
-                            call(is_neg_, one).ptr() == Py_False;
-      if (!is_plain || !has_shape(one, model)) return {};
-      const auto address = call(data_ptr_, one).cast<std::uintptr_t>();
-      if (address % model.itemsize() != 0 || (address == 0 && model.size() > 0)) return {};
-      return reinterpret_cast<void*>(address);
-    } catch (const py::error_already_set& error) {
-      if (!error.matches(PyExc_Exception)) throw;
-      return {};
+    const FloatKind kind = kind_of(model.dtype());
+    const bool fits = py::getattr(one, dtype_).is(dtypes_[static_cast<int>(kind)]) &&
+                      py::getattr(one, is_cpu_).ptr() == Py_True &&
+                      call(is_neg_, one).ptr() == Py_False && has_shape(one, model);
+    if (!fits) return {};
+    Strided found(PyLong_AsVoidPtr(call(data_ptr_, one).ptr()), kind, item);
+    if (call(is_contiguous_, one).ptr() == Py_True) {
+      found.try_add_axis(model.size(), item_bytes(kind));
+      return found;
     }
+    const py::tuple strides = call(stride_, one);
+    for (py::ssize_t i = 0; i < model.ndim(); ++i) {
+      const auto stride = strides[i].cast<py::ssize_t>() * model.itemsize();
+      if (!found.try_add_axis(model.shape(i), stride)) return {};
+    }
+    return found;
   }
 
  private:
-  static py::object checked(PyObject* result) {
-    if (result == nullptr) throw py::error_already_set();
-    return py::reinterpret_steal<py::object>(result);
-  }
-  static py::object name(const char* text) { return checked(PyUnicode_InternFromString(text)); }
+  static py::object name(const char* text) { return owned(PyUnicode_InternFromString(text)); }
   static py::object call(py::handle method, py::handle one) {
-    return checked(PyObject_CallOneArg(method.ptr(), one.ptr()));
+    return owned(PyObject_CallOneArg(method.ptr(), one.ptr()));
   }
 
   bool has_shape(py::handle one, const py::array& model) const {
@@ -77,97 +52,194 @@ class Tensors {
   }
 
   py::object tensor_, parameter_;
-  std::array<py::object, 4> dtypes_;  // by Kind
+  std::array<py::object, 4> dtypes_;  // by FloatKind
   py::object dtype_ = name("dtype"), is_cpu_ = name("is_cpu"), shape_ = name("shape");
   py::object is_contiguous_ = tensor_.attr("is_contiguous"), is_neg_ = tensor_.attr("is_neg"),
-             data_ptr_ = tensor_.attr("data_ptr");
+             data_ptr_ = tensor_.attr("data_ptr"), stride_ = tensor_.attr("stride");
 };
 
-// The memory of checked arrays, which it keeps alive.
-class ArrayList {
+inline bool is_numpy(py::handle one) {
+  return Py_TYPE(one.ptr()) == py::detail::npy_api::get().PyArray_Type_;
+}
+
+inline std::optional<Strided> locate_numpy(py::handle one, const py::array& model, std::size_t item,
+                                           bool writable) {
+  const auto array = py::reinterpret_borrow<py::array>(one);
+  const py::dtype dtype = model.dtype();
+  const bool fits =
+      py::detail::npy_api::get().PyArray_EquivTypes_(array.dtype().ptr(), dtype.ptr()) &&
+      std::equal(array.shape(), array.shape() + array.ndim(), model.shape(),
+                 model.shape() + model.ndim());
+  if (!fits || (writable && !array.writeable())) return {};
+  Strided found(array.data(), kind_of(dtype), item);
+  for (py::ssize_t i = 0; i < array.ndim(); ++i) {
+    if (!found.try_add_axis(array.shape()[i], array.strides()[i])) return {};
+  }
+  return found;
+}
+
+// Whether a target overlaps another array, other than by being its own source.
+inline bool overlap(const std::vector<Strided>& sources, const std::vector<Strided>& targets) {
+  if (targets.size() == 1 && targets[0].has_memory_of(sources[0])) return false;
+  std::vector<std::pair<std::uintptr_t, std::uintptr_t>> spans;
+  spans.reserve(2 * targets.size());
+  for (std::size_t i = 0; i < targets.size(); ++i) {
+    if (targets[i].bytes() == 0) continue;
+    spans.push_back(targets[i].span());
+    if (!sources[i].has_memory_of(targets[i])) spans.push_back(sources[i].span());
+  }
+  std::sort(spans.begin(), spans.end());
+  const auto meet = [](const auto& low, const auto& high) { return low.second > high.first; };
+  return std::adjacent_find(spans.begin(), spans.end(), meet) != spans.end();
+}
+
+// The shapes and dtypes of the arrays of all calls.
+class ArrayForms {
  public:
-  // Empty unless all are aligned, in C order, and have the shapes and dtypes of `models`. `torch`
-  // is that module, or None.
-  static std::optional<ArrayList> locate(const py::list& arrays, const py::list& models,
-                                         bool writable, const py::object& torch) {
-    ArrayList found;
-    found.arrays_ = py::tuple(arrays), found.writable_ = writable;
-    if (found.arrays_.size() != models.size()) return {};
-    found.pieces_.reserve(models.size());
-    std::optional<Tensors> tensors;
-    for (const py::handle one : found.arrays_) {
-      const py::array model = models[found.pieces_.size()];
-      std::optional<void*> data;
-      if (is_like(one, model, writable)) {
-        data = const_cast<void*>(py::reinterpret_borrow<py::array>(one).data());
-      } else if (!torch.is_none()) {
-        data = (tensors ? *tensors : tensors.emplace(torch)).memory(one, model);
-      }
-      if (!data) return {};
-      found.pieces_.push_back({*data, static_cast<std::size_t>(model.size()), kind_of(model)});
+  // `viewed` is a type whose objects numpy.asarray views, such as JAX's arrays, or None.
+  ArrayForms(Arrays models, std::size_t item, py::object room, py::object viewed)
+      : models_(std::move(models)), item_(item), room_(room), viewed_(viewed) {
+    for (const py::array& one : models_) {
+      is_uniform_ &= static_cast<std::size_t>(one.itemsize()) == item;
     }
-    return found;
   }
 
-  void gather(py::array vector) const {
-    for_each(
-        vector, [](void* own, void* part, std::size_t bytes) { std::memmove(part, own, bytes); },
-        [](auto* own, float* part, std::size_t n) { PAROPT_DISPATCH(widen_all(own, n, part)); });
+  bool has_seen_strided_tensor = false;
+
+  // Returns (source, target, arrays that must then get the target or None, results), or None for
+  // what Python must convert or refuse. `given` and `out` are lists, or with `single` arrays.
+  py::object describe(bool single, py::handle given, py::handle out, double factor, bool copy) {
+    const auto leaves = [single](py::handle one) -> py::tuple {
+      if (single) return py::make_tuple(one);
+      return PyList_CheckExact(one.ptr()) ? owned(PyList_AsTuple(one.ptr())) : py::tuple();
+    };
+    const py::tuple read = leaves(given);
+    if (read.size() != models_.size()) return py::none();
+    py::object results = py::reinterpret_borrow<py::object>(out);
+    if (out.is_none()) {
+      if (!std::all_of(read.begin(), read.end(), is_numpy)) return py::none();
+      results = single ? py::object(new_arrays()[0]) : new_arrays();
+    }
+    auto target = locate(out.is(given) ? read : leaves(results), true, 1);
+    if (!target) return py::none();
+    std::optional<ArrayList> source;
+    if (!out.is(given)) {
+      if (auto found = locate(read, false, factor)) source.emplace(std::move(*found));
+      if (!source) return py::none();
+    } else if (factor != 1) {
+      source.emplace(scaled(target->arrays, factor), item_, false, read, room_);
+    }
+    return staged(std::move(source), std::move(*target), copy, results);
   }
 
-  void scatter(py::array vector) const {
-    if (!writable_) throw py::value_error("the arrays must have been located as writable");
-    for_each(
-        vector, [](void* own, void* part, std::size_t bytes) { std::memmove(own, part, bytes); },
-        [](auto* own, float* part, std::size_t n) { PAROPT_DISPATCH(round_all(part, n, own)); });
+  // Several arrays share their memory, which spares allocations and gets huge pages. JAX adopts
+  // them without a copy if they begin at cache lines.
+  py::list new_arrays() const {
+    const std::size_t unit = is_uniform_ && viewed_.is_none() ? item_ : 64;
+    const auto padded = [unit](std::size_t bytes) { return (bytes + unit - 1) & ~(unit - 1); };
+    py::object memory;
+    char* part = nullptr;
+    if (models_.size() > 1 || !viewed_.is_none()) {
+      py::ssize_t n = unit / item_ - 1;
+      for (const py::array& model : models_) n += padded(model.nbytes()) / item_;
+      memory = array_at(nullptr, float_dtype(item_), &n, 1, {});
+      part = py::detail::array_proxy(memory.ptr())->data;
+      part += -reinterpret_cast<std::uintptr_t>(part) % unit;
+    }
+    py::list made;
+    for (const py::array& model : models_) {
+      made.append(array_at(part, model.dtype(), model.shape(), model.ndim(), memory));
+      if (part) part += padded(model.nbytes());
+    }
+    return made;
   }
 
  private:
-  struct Piece {
-    void* data;
-    std::size_t n;
-    Kind kind;
-  };
-
-  // The vector has float64 if all arrays have, and float32 if none has.
-  void check(const py::array& vector) const {
-    const bool is_wide = py::array_t<double, py::array::c_style>::check_(vector);
-    bool fits = is_wide || py::array_t<float, py::array::c_style>::check_(vector);
-    std::size_t n = 0;
-    for (const Piece& piece : pieces_) n += piece.n, fits &= is_wide == (piece.kind == kFloat64);
-    if (!fits || n != static_cast<std::size_t>(vector.size())) {
-      throw py::value_error("vector must be contiguous, with the entries and width of the arrays");
-    }
+  static std::vector<Strided> scaled(std::vector<Strided> arrays, double factor) {
+    for (Strided& one : arrays) one.factor = factor;
+    return arrays;
   }
 
-  template <class Copy, class Convert>
-  void for_each(py::array& vector, Copy copy, Convert convert) const {
-    check(vector);
-    const auto item = static_cast<std::size_t>(vector.itemsize());
-    auto* part = static_cast<char*>(vector.mutable_data());
-    const py::gil_scoped_release release;
-    for (const auto& [data, n, kind] : pieces_) {
-      if (kind == kFloat16) {
-        convert(static_cast<Float16*>(data), reinterpret_cast<float*>(part), n);
-      } else if (kind == kBFloat16) {
-        convert(static_cast<BFloat16*>(data), reinterpret_cast<float*>(part), n);
-      } else if (n > 0) {
-        copy(data, part, n * item);
+  // Arrays that overlap, or for which tiles do not pay, pass through the room. Without a source,
+  // the target is the source.
+  static py::tuple staged(std::optional<ArrayList> source, ArrayList target, bool copy,
+                          const py::object& results) {
+    const ArrayList& read = source ? *source : target;
+    target.overlaps = overlap(read.arrays, target.arrays);
+    const auto is_chosen = copy || target.overlaps
+                               ? +[](const Strided&) { return true; }
+                               : +[](const Strided& one) { return !one.suits_tiles(); };
+    const auto needs_room = [&](const ArrayList& list) {
+      return std::any_of(list.arrays.begin(), list.arrays.end(), is_chosen);
+    };
+    const bool is_in_place = !source || copy || target.overlaps;
+    py::object from, to, pending = py::none();
+    if (needs_room(read)) {
+      ArrayList parts = read.with_room(is_chosen);
+      copy_changed(read, parts);
+      from = std::move(parts).to_python();
+    } else if (source) {
+      from = std::move(*source).to_python();
+    }
+    if (needs_room(target)) {
+      to = is_in_place ? from : target.with_room(is_chosen).to_python();
+      pending = py::cast(std::move(target));
+    } else {
+      to = std::move(target).to_python();
+    }
+    return py::make_tuple(from ? from : to, to, pending, results);
+  }
+
+  std::optional<ArrayList> locate(const py::tuple& leaves, bool writable, double factor) {
+    if (leaves.size() != models_.size()) return {};
+    std::vector<Strided> arrays;
+    arrays.reserve(models_.size());
+    py::object owners = leaves;
+    try {
+      for (py::handle leaf : leaves) {
+        if (py::type::handle_of(leaf).is(viewed_)) {
+          if (owners.is(leaves)) owners = py::list(leaves);
+          const py::array view = py::reinterpret_borrow<py::object>(leaf);
+          py::list(owners).append(leaf = view);
+        }
+        const py::array& model = models_[arrays.size()];
+        const auto one = is_numpy(leaf) ? locate_numpy(leaf, model, item_, writable)
+                                        : locate_tensor(leaf, model);
+        if (!one || !one->is_aligned() || (writable && one->may_overlap_itself())) return {};
+        arrays.push_back(*one);
       }
-      part += n * item;
+    } catch (const py::error_already_set& error) {
+      if (!error.matches(PyExc_Exception)) throw;
+      return {};
     }
+    return ArrayList(scaled(std::move(arrays), factor), item_, writable, owners, room_);
   }
 
-  py::tuple arrays_;
-  std::vector<Piece> pieces_;
-  bool writable_ = false;
+  std::optional<Strided> locate_tensor(py::handle leaf, const py::array& model) {
+    if (!tensors_) {
+      PyObject* const torch = PyDict_GetItemString(PyImport_GetModuleDict(), "torch");
+      if (torch == nullptr) return {};
+      tensors_.emplace(torch);
+    }
+    const auto found = tensors_->locate(leaf, model, item_);
+    has_seen_strided_tensor |= found && !found->is_c_ordered();
+    return found;
+  }
+
+  Arrays models_;
+  std::size_t item_;
+  py::object room_, viewed_;
+  bool is_uniform_ = true;
+  std::optional<Tensors> tensors_;
 };
 
 inline void bind(py::module_& m) {
-  py::class_<ArrayList>(m, "ArrayList")
-      .def("gather", &ArrayList::gather)
-      .def("scatter", &ArrayList::scatter);
-  m.def("locate_arrays", &ArrayList::locate);
+  bind_array_list(m);
+  py::class_<ArrayForms>(m, "ArrayForms")
+      .def(py::init<Arrays, std::size_t, py::object, py::object>())
+      .def("describe", &ArrayForms::describe)
+      .def("new_arrays", &ArrayForms::new_arrays)
+      .def_readonly("has_seen_strided_tensor", &ArrayForms::has_seen_strided_tensor);
 }
 
 }  // namespace paropt::packing

@@ -27,6 +27,7 @@ from paropt_hpc.comm.core._arrival import EndedMembers
 from paropt_hpc.comm.gossip._step_counts import StepCounts
 from paropt_hpc.comm.launcher import warn_if_alone
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.kernels._array_list import copy_vector
 
 if TYPE_CHECKING:
     from paropt_hpc.averaging.report import Report
@@ -208,12 +209,17 @@ class Averager:
             traced.await_callbacks()
         engine.recorder.begin()
         try:
-            if samples is None and (result := engine.try_shortcut(arrays, out)) is not None:
-                engine.calls += 1
-                if "jax" in sys.modules:
-                    traced.check_not_tracing(engine)
-                return result
-            return self._apply(arrays, out, samples, False)
+            found = samples is None and engine.describe(arrays, out, 1.0, False)
+            if not found:  # `Packing.pack` describes the leaves of anything else
+                return self._apply(arrays, out, samples, False)
+            source, target, pending, result = found
+            engine.run(self._method.step, source, target)
+            if pending:
+                copy_vector(target, pending)
+            engine.calls += 1
+            if "jax" in sys.modules:
+                traced.check_not_tracing(engine)
+            return result
         finally:
             engine.recorder.end(engine.calls)
 
@@ -293,7 +299,8 @@ class Averager:
         """Say by what the loop has multiplied the last mean; local.
 
         Below 2 bits, a loop that clips its gradients calls this in every step and on all ranks. The
-        part of a spike that has not arrived yet is then scaled down too.
+        part of a spike that has not arrived yet is then scaled down too. Top-k and up to 2 bits
+        warn once if most steps are clipped.
 
         Parameters
         ----------
@@ -304,7 +311,7 @@ class Averager:
             return
         note = self._method.part.note_clipping
         if traced.is_traced([factor]):
-            traced.call_later(lambda value: note(value.item()), None, factor)
+            traced.call_later(lambda _, value: note(value.item()), None, factor)
         else:
             traced.await_callbacks()
             note(float(factor))

@@ -11,11 +11,11 @@ must do so in the same call, which they ensure in one of three ways:
 """
 
 import math
+from collections.abc import Callable
 from copy import deepcopy
+from functools import partial
 from types import NoneType
 from typing import Any
-
-import numpy as np
 
 from paropt_hpc._deprecation import added_attributes, logger
 from paropt_hpc.averaging import leaves, on_device
@@ -23,7 +23,7 @@ from paropt_hpc.averaging import state as states
 from paropt_hpc.averaging.agreement import Samples, completed, tally
 from paropt_hpc.averaging.forms import Forms, form_of, lines_of
 from paropt_hpc.averaging.methods import IN_THE_SAME_CALL, ByExchange, ByGossip, Step
-from paropt_hpc.averaging.packing import Packing
+from paropt_hpc.averaging.packing import Packing, describe_nothing
 from paropt_hpc.averaging.recorder import Recorder
 from paropt_hpc.averaging.slots import Slots
 from paropt_hpc.averaging.structure import Structure
@@ -31,7 +31,6 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._refusal import agree, note_interruption, refuse
 from paropt_hpc.errors import ConfigError, RankFailed
 from paropt_hpc.kernels import device
-from paropt_hpc.kernels.memory import memory_of
 
 Leaves = list[Any]
 
@@ -52,16 +51,19 @@ class Engine:
         Once it has `started`.
     held : dict
         By path, the part of a residual that has arrived while no rank used the parameter.
+    describe : callable
+        `Packing.describe` for the arguments of a call, if they need not be taken apart first.
     """
 
     slots: Slots
     packing: Packing
+    describe: Callable[..., Any] = staticmethod(describe_nothing)
     _gpu: int | None = None  # of the arrays; CuPy and Numba allocate on the current one
 
     def __init__(self, comm: Communicator, method: ByExchange | ByGossip) -> None:
         self.comm, self.method, self.calls = comm, method, 0
         self.equal_shards = Samples(1, comm.size)
-        self.started = self._is_single = self._is_list = self._may_grow = False
+        self.started = self._may_grow = False
         self.held: dict[str, Any] = {}
         self._loaded: dict[str, Any] | None = None  # a state that waits for the first call
         self._warnings: set[str] = set()
@@ -82,24 +84,6 @@ class Engine:
         if text not in self._warnings:
             self._warnings.add(text)
             logger(__name__).warning("paropt: %s", text)
-
-    def try_shortcut(self, arrays: Any, out: Any) -> Any:
-        """Take a step on plain NumPy arrays without the general checks, which take longer.
-
-        Return the result, or None if nothing was done. Other ranks may call `average` instead.
-        """
-        if self._is_single:
-            result = np.empty_like(arrays) if out is None and type(arrays) is np.ndarray else out
-            if pair := self.packing.direct(arrays, result):
-                self.run(self.method.step, *pair)
-                return result
-        is_list = self._is_list and type(arrays) is list and (out is None or out is arrays)
-        if is_list and (packed := self.packing.pack_natively(arrays, out)):
-            source, target, unpack = packed
-            assert unpack
-            self.run(self.method.step, source, target)
-            return unpack() or out
-        return None
 
     def average(
         self, step: Step, structure: Structure, given: Leaves, out: Leaves | None, samples: Samples
@@ -161,19 +145,16 @@ class Engine:
             if not slots.are_plain:
                 read = slots.real(arrays, "arrays")
                 written = read if out is given else targets and slots.real(targets, "out")
-            copy = weight != 1 or objects is not None
-            source, target, unpack = packing.pack(read, written, self.method.takes_lists, copy)
+            source, target, unpack = packing.pack(read, written, weight, objects is not None)
         except Exception as error:
             refuse(self.comm, error)
             raise
-        if weight != 1:
-            _weigh(source, weight)
         if objects:
             source[0] = math.nan
         self.run(step, source, target)
         if objects is not None and math.isnan(target[0]):
             return []
-        results = unpack and unpack()
+        results = unpack()
         if out is not None:
             assert targets
             assert written
@@ -234,14 +215,9 @@ class Engine:
             self.method.load_state_dict(states.converted(own, packing.xp.asarray))
         self.slots, self.packing, self.started, self._loaded = slots, packing, True, None
         structure.require(slots.forms)
-        self._is_single = structure.is_leaf and slots.are_plain
-        self._is_list = (
-            structure.paths == [f"[{i}]" for i in range(len(given))]
-            and slots.are_plain
-            and not self._may_grow
-            and packing.is_on_host
-            and packing.always_copies(self.method.takes_lists)
-        )
+        is_flat = structure.is_leaf or structure.paths == [f"[{i}]" for i in range(len(given))]
+        if is_flat and slots.are_plain and not self._may_grow:
+            self.describe = partial(packing.describe, structure.is_leaf)
 
     def _known(self, structure: Structure, given: Leaves) -> Forms:
         with self.comm.raise_on_all_ranks():
@@ -258,7 +234,7 @@ class Engine:
         if self.started:
             self.method.stop()
             del self.slots, self.packing
-        self.started = self._is_single = self._is_list = False
+        self.started, self.describe = False, describe_nothing
         self.recorder.restart(self.calls)
 
     def prepare(self, structure: Structure, like: Leaves) -> None:
@@ -308,13 +284,3 @@ class Engine:
             "arrays": [],
             "state": {},
         }
-
-
-@np.errstate(over="ignore")
-def _weigh(vector: Any, weight: float) -> None:
-    if not weight:  # the mean over no samples is NaN
-        memory_of(vector).clear(vector)
-    elif device.is_device(vector):
-        memory_of(vector).kernels().scale(vector, weight)
-    else:
-        vector *= weight

@@ -36,8 +36,13 @@ class Gradients:
         is_done, is_first = False, not engine.started
         if engine.started and self._is_regular:
             objects = bool(sparse) or missing != engine.slots.vacant
-            step = engine.method.step
-            is_done = bool(engine.attempt(step, grads, grads, samples, objects=objects))
+            if engine.method.is_repeatable and samples.total is not None:
+                step = engine.method.step
+                is_done = bool(engine.attempt(step, grads, grads, samples, objects=objects))
+            else:
+                samples, (objects,) = tally(self._comm, samples, [objects])
+                if is_done := not objects:
+                    self._average_dense(structure, grads, samples)
         if not is_done:
             flags = np.zeros((3, len(params)), bool)
             flags[1, missing] = flags[2, sparse] = True
@@ -156,9 +161,9 @@ def _has_only_registered(model: Any, params: list[Any]) -> bool:
 
 
 def _make_plain(grads: list[Any]) -> tuple[list[int], list[int], list[int]]:
-    """Leave only C-ordered tensors and None; return which are None, were sparse, and are copies.
+    """Leave only dense tensors and None; return which are None, were sparse, and are copies.
 
-    The copies spare the engine its loop over all arrays, and on a GPU the way through the host.
+    On a GPU, a C-ordered copy spares the way through the host.
     """
     strided, missing, sparse, copied = sys.modules["torch"].strided, [], [], []
     for i, one in enumerate(grads):
@@ -167,7 +172,7 @@ def _make_plain(grads: list[Any]) -> tuple[list[int], list[int], list[int]]:
             missing.append(i)
             if one is not None:
                 sparse.append(i)
-        elif not one.is_contiguous():
+        elif not (one.is_cpu or one.is_contiguous()):
             grads[i] = one.detach().contiguous()
             copied.append(i)
     return missing, sparse, copied

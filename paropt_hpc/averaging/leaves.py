@@ -4,6 +4,7 @@ No library is imported here: whoever has one of its arrays has imported it.
 """
 
 import sys
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -33,6 +34,11 @@ def is_jax(leaf: Any) -> bool:
     return isinstance(leaf, getattr(sys.modules.get("jax"), "Array", ()))
 
 
+def jax_type(given: list[Any]) -> type | None:
+    """Return the type of JAX's arrays, if there is one."""
+    return next(map(type, filter(is_jax, given)), None)
+
+
 def viewed(leaf: Any, name: str) -> Any:
     """Return a NumPy array with the values, if possible a view; an array on a device stays."""
     if is_tensor(leaf):
@@ -58,14 +64,6 @@ def viewed(leaf: Any, name: str) -> Any:
     if not device.view(leaf).contiguous:
         raise ConfigError(f"{name} is on a GPU and must be C-contiguous there; pass a copy")
     return leaf
-
-
-def tensor_views(given: list[Any]) -> list[Any]:
-    """Return what `viewed` does for dense tensors on the CPU, but faster; otherwise no views."""
-    try:
-        return [(one.detach() if one.requires_grad else one).numpy() for one in given]
-    except (AttributeError, RuntimeError, TypeError):
-        return []
 
 
 def _remedy(leaf: Any) -> str:
@@ -132,12 +130,41 @@ def write(part: Array, view: Any) -> None:
         device.put(part.astype(device.view(view).dtype, copy=False).reshape(-1), view)
 
 
+def all_like(parts: list[Array], given: list[Any]) -> list[Any]:
+    """Return `like` of each pair, for parts that have the dtypes of their leaves."""
+    kinds = set(map(type, given))
+    if kinds == {np.ndarray}:
+        return parts
+    if len(kinds) == 1 and is_tensor(given[0]):
+        return list(map(_as_tensor, parts))
+    if len(kinds) == 1 and is_jax(given[0]):
+        with suppress(AttributeError, KeyError, TypeError):  # another version of JAX
+            return list(map(_adopted, parts, given))
+    return list(map(like, parts, given))
+
+
+def _adopted(part: Array, leaf: Any) -> Any:
+    """Do what `device_put` does in the end; its dispatch outlasts the mean of a small array."""
+    aval, place = leaf.aval, leaf.sharding
+    if aval.weak_type or len(devices := place._device_assignment) > 1:
+        return like(part, leaf)
+    put = sys.modules["jax._src.lib"].xla_client.batched_device_put
+    return put(aval, place, [part], list(devices), leaf.committed)
+
+
+def _as_tensor(array: Array) -> Any:
+    torch = sys.modules["torch"]
+    if array.itemsize == 2 and array.dtype != np.float16:
+        return torch.from_numpy(array.view(np.int16)).view(torch.bfloat16)
+    return torch.from_numpy(array)
+
+
 def like(part: Array, leaf: Any) -> Any:
     """Return a part of a new vector as an array of the library, dtype and device of `leaf`."""
     if isinstance(leaf, np.ndarray):
         return part.astype(leaf.dtype, copy=False).view(type(leaf))
     if is_tensor(leaf):
-        tensor = sys.modules["torch"].from_numpy(part)
+        tensor = _as_tensor(part)
         is_ready = leaf.is_cpu and tensor.dtype is leaf.dtype
         return tensor if is_ready else tensor.to(leaf.device, leaf.dtype)
     if isinstance(leaf, (np.generic, float, complex)):

@@ -3,6 +3,7 @@
 import math
 import zlib
 from collections.abc import Callable
+from functools import partial
 from numbers import Integral, Real
 from typing import Any
 
@@ -10,9 +11,8 @@ import numpy as np
 
 from paropt_hpc._deprecation import added_attributes, compat, logger
 from paropt_hpc.averaging import widening
-from paropt_hpc.averaging.exact_mean import ExactMean
 from paropt_hpc.averaging.forms import Forms, entries_of, shapes_of
-from paropt_hpc.averaging.mistakes import CompressionWatch
+from paropt_hpc.averaging.mistakes import CompressionWatch, check_widths
 from paropt_hpc.averaging.packing import Packing
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.gossip._step_counts import StepCounts
@@ -21,7 +21,7 @@ from paropt_hpc.compress import Compressor, TopK, why_whole
 from paropt_hpc.errors import ConfigError, RankFailed
 from paropt_hpc.exchange import Dense, FewBits
 from paropt_hpc.exchange._bad_steps import KEY, BadSteps
-from paropt_hpc.exchange._direct import DirectFewBits
+from paropt_hpc.exchange._direct import DirectFewBits, exact_mean
 from paropt_hpc.exchange._starvation import Starvation
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.exchange.sparse import SparseConfig
@@ -30,6 +30,7 @@ from paropt_hpc.gossip.mixer import Mixer
 from paropt_hpc.gossip.options import Options, check_topology, named_graph, warn_once
 from paropt_hpc.gossip.steps import StepCounter
 from paropt_hpc.gossip.weights import default_momentum
+from paropt_hpc.kernels._array_list import on_plain, on_vector
 from paropt_hpc.kernels._finite import ResultCheck
 from paropt_hpc.kernels.arrays import Array, copied, namespace
 from paropt_hpc.kernels.reference.few_bits import block_of
@@ -47,6 +48,7 @@ _OWN_MATRIX = (
     "to silence the warning"
 )
 _CHEAP_COPY = 1 << 16  # entries, which take about as long to copy as a message between nodes
+_SHORT_ARRAY = 8192  # entries, which take about as long to copy as their array to describe
 
 
 @added_attributes(_is_exact=False, saved_options=lambda old: old.options)
@@ -56,7 +58,7 @@ class ByExchange:
     Attributes
     ----------
     is_repeatable : bool
-        Whether a step may be taken twice: it has no state, and works on a copy on the host anyway.
+        Whether a step may be taken twice: it has no state, and a copy on the host is cheap.
     has_residual : bool
         Whether a part of a gradient may arrive in later steps.
     """
@@ -96,25 +98,26 @@ class ByExchange:
         self.part.shapes = shapes_of(forms)
         self.part.start(packing.size, packing.dtype, packing.xp)
         self._dense = self._is_exact or not self.compresses or bool(self.part.sent_whole)
-        self._packing, self._exact = packing, ExactMean(self._comm, packing, arrays)
-        self.takes_lists, self._owes = self._exact.takes_lists or not self._dense, False
-        if not self.takes_lists and packing.is_on_host and len(packing.forms) > 1:
-            packing.allocate(self._comm.empty)  # for a zero-copy all-reduce
+        self._packing, self._owes = packing, False
+        self._exact = packing.planned_mean() or partial(exact_mean, self._comm)
         self._index = self._counts.add(self._comm._transport)
         is_whole = not self.compresses or bool(why_whole(packing.size, self._comm.size))
-        copies = packing.always_copies(self.takes_lists) or packing.size < _CHEAP_COPY
-        self.is_repeatable = is_whole and copies and packing.is_on_host and packing.size > 0
+        is_short = 0 < packing.size < max(_CHEAP_COPY, _SHORT_ARRAY * len(forms))
+        self.is_repeatable = is_whole and is_short and packing.is_on_host
         self.has_residual = not self._dense and getattr(self.part, "bits", 0) < 4
         if self.compresses and not is_whole:
             self._guard(packing)
         if not self._dense:
             self._watch(forms)
+        elif not self._has_warned:
+            self._has_warned = check_widths(self._comm, packing)
 
     def _guard(self, packing: Packing) -> None:
         quantizes = self._top_k is None and self.part.bits >= 2
         arrays = [(math.prod(shape), dtype) for shape, dtype in packing.forms]
         stride = block_of(self.part.bits) if quantizes else 1
-        self.bad_steps = BadSteps(self.part, ResultCheck(arrays, packing.dtype, packing.xp, stride))
+        check = ResultCheck(arrays, packing.dtype, packing.xp, stride, self.part.bound)
+        self.bad_steps = BadSteps(self.part, check)
 
     def _watch(self, forms: Forms) -> None:
         density = self._top_k.density if self._top_k else None
@@ -190,29 +193,24 @@ class ByExchange:
         """Average, with compression."""
         self._counts.begun[self._index] += 1
         if self._dense and not self._owes:
-            self._exact.average(source, target)
+            self._exact(source, target)
             return
         if self.watch is not None and self.watch.is_due():
-            self.watch.look(source if isinstance(source, list) else self._packing.pieces_of(source))
+            self.watch.look(self._packing.parts_of(source))
         if starvation := self._starvation:
             starvation.wait -= 1
             if not starvation.wait:
-                starvation.look(np.concatenate(source) if isinstance(source, list) else source)
-        if self.bad_steps:
-            self.bad_steps.take(self._compress, source, target)
-        else:
-            self._compress(source, target)
-        self._owes = self._owes and self._has_unsent()
-        if starvation and not starvation.wait:
-            mean = np.concatenate(target) if isinstance(target, list) else target
-            if starvation.judge(mean, self.options):
-                self._starvation, self._has_starved = None, True
-
-    def _compress(self, source: Array, target: Array) -> None:
+                starvation.look(source)
+        average = self.part.average_into
         if self._owes and self._top_k is None:
-            self._packing.through_vector(self.part.average_exactly, source, target)
-        elif not (isinstance(source, list) and self.part.try_average_pieces(source, target)):
-            self._packing.through_vector(self.part.average_into, source, target)
+            average = partial(on_vector, self.part.average_exactly)
+        if self.bad_steps:
+            self.bad_steps.take(average, source, target)
+        else:
+            average(source, target)
+        self._owes = self._owes and self._has_unsent()
+        if starvation and not starvation.wait and starvation.judge(target, self.options):
+            self._starvation, self._has_starved = None, True
         if self._top_k is not None and self._top_k.nonfinite:
             # The NaNs that were sent have reached all ranks. The rest would spoil later steps.
             residual = self._top_k.residual
@@ -221,7 +219,7 @@ class ByExchange:
     def finish(self, source: Array, target: Array) -> None:
         """Average exactly."""
         self.compare_steps()
-        self._exact.average(source, target)
+        self._exact(source, target)
 
     def compare_steps(self) -> None:
         """Raise unless all ranks have taken equally many steps; collective."""
@@ -231,7 +229,7 @@ class ByExchange:
 class ByGossip:
     """A weighted mean over the neighbors in every step."""
 
-    is_repeatable = has_residual = compresses = False
+    is_repeatable = has_residual = compresses = _has_warned = False
     gossips = needs_state = True
     is_among_neighbors = False  # whether a step has no sum inside a node
     warm_up = 0
@@ -269,8 +267,9 @@ class ByGossip:
             vector = self._mean(vector)
         self._mixer = choose(comm, options, vector, lists=len(packing.forms) > 1)
         is_exact = options.hierarchical and comm.shape.nodes == 1
-        self._packing, self._exact = packing, ExactMean(comm, packing, arrays) if is_exact else None
-        self.takes_lists = (self._exact or self._mixer).takes_lists
+        self._exact = packing.planned_mean() or partial(exact_mean, comm) if is_exact else None
+        if not options.bits and not self._has_warned:
+            self._has_warned = check_widths(comm, packing)
         self.is_among_neighbors = not options.hierarchical
 
     def stop(self) -> None:
@@ -322,20 +321,23 @@ class ByGossip:
         """Mix with the neighbors."""
         if self._exact is not None:
             self._steps.count()
-            self._exact.average(source, target)
+            self._exact(source, target)
             return
         self._steps.begin(self._options.topology, self._step)
         self._updates += 1
-        self._mixer.mix(source if target is source else _filled(target, source), self._step)
+        if target is source and type(target) is np.ndarray:
+            self._mixer.mix(target, self._step)
+        else:
+            on_plain(partial(self._mixer.mix, step=self._step), source, target)
         self._steps.count()
         self._step += 1
 
     def finish(self, source: Array, target: Array) -> None:
         """Average exactly."""
-        self._packing.through_vector(self._finish, source, target)
+        on_vector(self._finish, source, target)
 
-    def _finish(self, source: Array, target: Array) -> None:
-        self._mixer.check_mean(target, mean := self._mean(_filled(target, source)))
+    def _finish(self, target: Array) -> None:
+        self._mixer.check_mean(target, mean := self._mean(target))
         target[:] = mean
         self._mixer.restart(target)
 
@@ -346,14 +348,6 @@ class ByGossip:
     def _mean(self, vector: Array) -> Array:
         self.compare_steps()
         return self._comm.allreduce(copied(vector), "mean")
-
-
-def _filled(target: Array, source: Array) -> Array:
-    if target is not source:
-        pairs = zip(target, source, strict=True) if isinstance(source, list) else [(target, source)]
-        for piece, values in pairs:
-            piece[:] = values
-    return target
 
 
 def _checksum(topology: Any) -> int:

@@ -2,6 +2,7 @@
 
 import inspect
 import logging
+import math
 import re
 import traceback
 import zlib
@@ -11,8 +12,10 @@ from typing import Any
 
 import numpy as np
 
+from paropt_hpc.averaging.packing import Packing
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._refusal import first_difference
+from paropt_hpc.compress import MIN_ENTRIES
 
 _log = logging.getLogger(__name__)
 
@@ -56,6 +59,21 @@ def check_start(comm: Communicator, params: Iterable[Any]) -> None:
             "paropt: the ranks start from different parameters, and averaging gradients keeps them "
             "apart; seed all ranks alike before you build the model, or broadcast its parameters"
         )
+
+
+def check_widths(comm: Communicator, packing: Packing) -> bool:
+    """Warn if a few entries of float64 widen a long vector, and return whether so."""
+    forms = zip(packing.paths, packing.forms, strict=True)
+    wide = {path: math.prod(shape) for path, (shape, dtype) in forms if dtype == "f8"}
+    is_few = 4 * sum(wide.values()) < packing.size >= MIN_ENTRIES
+    if warns := is_few and packing.dtype == "f8" and comm.rank == 0 and comm.size > 1:
+        _log.warning(
+            "paropt: arrays%s is float64, so all %d entries travel as float64, which doubles the "
+            "traffic; convert it to float32, or give it an Averager of its own",
+            max(wide, key=wide.__getitem__),
+            packing.size,
+        )
+    return warns
 
 
 class CompressionWatch:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from paropt_hpc.averaging import leaves
-from paropt_hpc.averaging.packing import Packed, Packing
+from paropt_hpc.averaging.packing import Packed, Packing, weigh
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.gpu._device_transport import connect
 from paropt_hpc.comm.gpu.gpu_collectives import planned_mean
@@ -74,9 +74,6 @@ class DevicePacking(Packing):
         device.synchronize(device.view(memory))  # a pool orders its reuse on this stream only
         return memory
 
-    def direct(self, array: Any, out: Any) -> None:
-        """Return None: even an array of the host is packed on the GPU, as on the other ranks."""
-
     def joined(self, arrays: Any) -> DeviceArray:
         """Return the values of the first call's arrays as one vector to read."""
         if len(arrays) == 1 and self.is_uniform:
@@ -85,9 +82,15 @@ class DevicePacking(Packing):
         return self._memory
 
     def pack(
-        self, given: list[Any], out: list[Any] | None, lists: bool = False, copy: bool = False
+        self, given: list[Any], out: list[Any] | None, factor: float = 1, copy: bool = False
     ) -> Packed:
         """Return one vector as source and target; the function waits for the GPU, once."""
+        packed = self._pack(given, out, copy or factor != 1)
+        if factor != 1:
+            weigh(packed[0], factor)
+        return packed
+
+    def _pack(self, given: list[Any], out: list[Any] | None, copy: bool) -> Packed:
         if not (sources := self._find(given, writable=out is given)):
             return self._pack_on_host(given, out)
         results = self._new_like(given) if out is None else out
@@ -158,14 +161,14 @@ class DevicePacking(Packing):
 
     def _pack_on_host(self, given: list[Any], out: list[Any] | None) -> Packed:
         """Refuse wrong arrays, and copy those that are only elsewhere than in the first call."""
-        source, target, scatter = super().pack(given, out)
+        source, target, scatter = self._pack_by_numpy(given, out, 1)
         device.put(source, vector := device.vector(self._memory, 0))
         working = self._lend(vector)
 
         def unpack() -> Any:
             self._take_back(working, vector)
             device.as_host(vector, target)
-            return scatter and scatter()
+            return scatter()
 
         return working, working, unpack
 

@@ -60,7 +60,7 @@ def check_not_tracing(engine: Engine) -> None:
 
 
 def call_later(function: Callable[..., Any], shapes: Any, *arguments: Any) -> Any:
-    """Let the compiled function call this one, and return results of these shapes."""
+    """Let the compiled function call this one, which fills results of these shapes."""
     global has_callbacks
     has_callbacks = True
     return jax_callback.call(function, shapes, *arguments)
@@ -68,12 +68,12 @@ def call_later(function: Callable[..., Any], shapes: Any, *arguments: Any) -> An
 
 def average_later(
     engine: Engine,
-    average: Callable[[Leaves, Any], Leaves],
+    average: Callable[[Leaves, Any, Leaves | None], Leaves],
     paths: list[str],
     given: Leaves,
     samples: Any,
 ) -> Leaves:
-    """Return the traced results of `average`, which gets NumPy's arrays and the samples."""
+    """Return the traced results of `average`, which gets NumPy's arrays, samples and `out`."""
     jax, forms = sys.modules["jax"], engine.forms
     shapes: list[Any] = []
     for path, one in zip(paths, given, strict=True):
@@ -85,24 +85,29 @@ def average_later(
         canonical = jax.dtypes.canonicalize_dtype
         shapes.append(form and jax.ShapeDtypeStruct(form.shape, canonical(form.dtype)))
 
-    def on_host(values: Leaves, counts: Any) -> Leaves:
+    is_complete = all(one is not None for one in given)
+
+    def on_host(out: Leaves, values: Leaves, counts: Any) -> None:
         # JAX's operations can deadlock in a callback, so it must not make the zeros.
-        known = engine.forms
-        for i, path in enumerate(paths):
-            if values[i] is None and path in known:
-                values[i] = np.zeros(known[path].shape, known[path].dtype)
+        for i, path in enumerate(() if is_complete else paths):
+            if values[i] is None and (form := engine.forms.get(path)):
+                values[i] = np.zeros(form.shape, form.dtype)
         engine.recorder.begin()
         try:
-            results = zip(paths, shapes, average(values, counts), strict=True)
+            results = average(values, counts, out if is_complete else None)
         finally:
             engine.recorder.end(engine.calls)
-        return [_dropped(engine, path, x) if shape is None else x for path, shape, x in results]
+        for path, target, mean in () if is_complete else zip(paths, out, results, strict=True):
+            if target is None:
+                _drop(engine, path, mean)
+            else:
+                target[...] = mean
 
     return list(call_later(on_host, shapes, given, samples))
 
 
-def _dropped(engine: Engine, path: str, mean: Any) -> Any:
-    """Return None for a leaf that was compiled as such, unless a mean would be lost."""
+def _drop(engine: Engine, path: str, mean: Any) -> None:
+    """Raise if a leaf that was compiled as None would lose a mean."""
     if mean is not None and np.asarray(mean).any():
         error = ConfigError(
             f"arrays{path} was None when jax.jit compiled this call, but another rank or call has "
@@ -110,4 +115,3 @@ def _dropped(engine: Engine, path: str, mean: Any) -> Any:
         )
         refuse(engine.comm, error)
         raise error
-    return None

@@ -15,12 +15,10 @@ from numpy.typing import NDArray
 from paropt_hpc.comm.communicator import Communicator
 from paropt_hpc.comm.gpu import _sums
 from paropt_hpc.kernels import device
+from paropt_hpc.kernels._array_list import Vector
 
 _OPERATION = "swap"
-_MAX_CARRIED = 256 * 1024  # bytes that SharedGroup passes in one record, and so only as one vector
 _MAX_DIVISOR = 2**31 - 1
-
-_Arrays = Sequence[NDArray[Any]]
 
 
 def nodes_of(comm: Communicator) -> tuple[tuple[int, ...], ...]:
@@ -38,7 +36,7 @@ def reduce_in_node(
         if divisor != 1:
             device.divide(own, divisor)
     elif comm._transport.group is not None:
-        reduce_arrays(comm, [vector], shares, own, divisor)
+        reduce_arrays(comm, vector, shares, own, divisor)
     else:
         if len(shares) > 1:
             rows = np.empty((len(shares), own.size), own.dtype)
@@ -53,7 +51,7 @@ def gather_in_node(comm: Communicator, vector: NDArray[Any], shares: Sequence[sl
     if device.is_device(vector):
         _on_device(comm, _sums.gather_in_node, vector, shares)
     elif comm._transport.group is not None:
-        gather_arrays(comm, [vector], shares, vector[shares[comm.node_ranks.index(comm.rank)]])
+        gather_arrays(comm, vector, shares, vector[shares[comm.node_ranks.index(comm.rank)]])
     elif len(shares) > 1:
         parts = [vector[share] for share in shares]
         _swap(comm, [parts[comm.node_ranks.index(comm.rank)]] * len(parts), parts)
@@ -69,15 +67,10 @@ def _on_device(
         comm._transport.count_wait(_OPERATION, began)
 
 
-def takes_arrays(comm: Communicator, nbytes: int) -> bool:
-    """Return whether the next two functions take several arrays, of so many bytes in all; local."""
-    return comm._transport.group is not None and nbytes > _MAX_CARRIED
-
-
 def reduce_arrays(
-    comm: Communicator, arrays: _Arrays, shares: Sequence[slice], own: NDArray[Any], divisor: int
+    comm: Communicator, arrays: Vector, shares: Sequence[slice], own: NDArray[Any], divisor: int
 ) -> None:
-    """Do what `reduce_in_node` does on other ranks, from concatenated arrays into `own`."""
+    """Do what `reduce_in_node` does on other ranks, into `own`; it needs shared memory."""
     # The kernel would round 16-bit floats only after the division.
     in_one_pass = own.dtype.char in "fd" and divisor < _MAX_DIVISOR
     _in_memory(comm, arrays, shares, own, divisor if in_one_pass else 1)
@@ -86,9 +79,9 @@ def reduce_arrays(
 
 
 def gather_arrays(
-    comm: Communicator, arrays: _Arrays, shares: Sequence[slice], own: NDArray[Any]
+    comm: Communicator, arrays: Vector, shares: Sequence[slice], own: NDArray[Any]
 ) -> None:
-    """Do what `gather_in_node` does on other ranks, from `own` into concatenated arrays."""
+    """Do what `gather_in_node` does on other ranks, from `own`; it needs shared memory."""
     _in_memory(comm, arrays, shares, own, 0)
 
 
@@ -99,7 +92,7 @@ def _divide(own: NDArray[Any], divisor: int) -> None:
 
 
 def _in_memory(
-    comm: Communicator, arrays: _Arrays, shares: Sequence[slice], own: NDArray[Any], divisor: int
+    comm: Communicator, arrays: Vector, shares: Sequence[slice], own: NDArray[Any], divisor: int
 ) -> None:
     transport = comm._transport
     began = transport.begin()

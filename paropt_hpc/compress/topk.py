@@ -16,6 +16,7 @@ from paropt_hpc.compress._arithmetic import add, scale, subtract
 from paropt_hpc.compress.compressor import Compressor, LossyConfig, Training
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import message, reduce, topk
+from paropt_hpc.kernels._array_list import Vector, is_list
 from paropt_hpc.kernels._topk_message import without_zeros
 from paropt_hpc.kernels.arrays import on_gpu_of
 from paropt_hpc.kernels.backend import fast_path
@@ -305,19 +306,20 @@ class TopK(Sparsifier):
 
     def compress(self, gradient: NDArray[Any]) -> NDArray[np.uint8]:
         """Add `gradient` to the residual, then remove and encode the entries to send."""
-        encoded = self._try_compress([gradient]) if self._capacity >= 0 else None
+        encoded = self._try_compress(gradient) if self._capacity >= 0 else None
         return super().compress(gradient) if encoded is None else encoded
 
-    def _try_compress(self, pieces: list[NDArray[Any]]) -> NDArray[np.uint8] | None:
-        """Compress a gradient in consecutive pieces by one native call, or do nothing."""
+    def _try_compress(self, gradient: Vector) -> NDArray[np.uint8] | None:
+        """Compress a gradient by one native call, or do nothing."""
         # A subclass may have replaced any step of it.
         plain = self.overshoot == 1 and self._velocity is None and self._values.type is None
-        native = fast_path(pieces[0], self.residual) if plain and type(self) is TopK else None
+        array = self.residual if is_list(gradient) else gradient
+        native = fast_path(array, self.residual) if plain and type(self) is TopK else None
         if native is None:
             return None
         self._reserve(self.residual.size, k := self._count(self.residual.size))
         done = native.try_topk_message(
-            pieces, self.residual, k, *self._selected, self._hint.words, self._encoded
+            gradient, self.residual, k, *self._selected, self._hint.words, self._encoded
         )
         if not done:
             return None

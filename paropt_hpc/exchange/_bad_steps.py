@@ -55,7 +55,8 @@ class BadSteps:
         if self._alert and not self._admits(source):
             self._rolled_back(step, source, target)
         else:
-            self._check.run(step, source, target)
+            step(source, target)
+            self._check.look(target)
 
     def _note_bad_mean(self) -> None:
         self._alert, self._taint, self._check.found[0] = _ALERT_STEPS, self._taint or _UNKNOWN, 0

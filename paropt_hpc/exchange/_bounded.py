@@ -70,13 +70,14 @@ class Sender:
 
     def __init__(self, top_k: TopK, rank: int, node: int, nodes: int) -> None:
         self._top_k, self._rank, self._nodes = top_k, rank, nodes
+        self._values = value_encoder(top_k)
         self.ranges = ranges_for(top_k.residual.size, nodes)
         self.owned = node % len(self.ranges)
         self._hints = [topk.Hint() for _ in self.ranges]
 
     def rule(self) -> _topk_message.Rule:
         """Return the rule of the compressor's next step."""
-        top_k, values = self._top_k, value_encoder(self._top_k)
+        top_k, values = self._top_k, self._values
         assert values.type is not None
         density = message_density(top_k.density_at(top_k.steps), self._nodes)
         # This overshoot leaves no delay. More, as in a dense warm-up, would only amplify noise.

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm._node import nodes_of, takes_arrays
+from paropt_hpc.comm._node import nodes_of
 from paropt_hpc.compress import Compressor, TopK
 from paropt_hpc.compress.compressor import value_encoder
 from paropt_hpc.errors import ConfigError, MessageError, on_every_rank
@@ -21,6 +21,7 @@ from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.exchange.nodes.top_k import NodeState, without_shares
 from paropt_hpc.exchange.owners import ranges_of
 from paropt_hpc.kernels import device, topk
+from paropt_hpc.kernels._array_list import copy_vector, is_list, on_vector
 from paropt_hpc.kernels.arrays import Array, like, namespace, to_host
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.memory import FLOATS, memory_of
@@ -66,8 +67,6 @@ class BoundedMean:
             layout = bounds, by_nodes, len(self._sender.ranges) > 1
             self._plan = implementation().sparse_kernels(), hints, *layout
         self._sums_natively = bool(self._plan) and by_nodes and comm._transport.group is not None
-        fits = takes_arrays(comm, n * top_k.residual.itemsize)
-        self._takes_lists = bool(self._plan) and (fits or not by_nodes)
 
     @property
     def residual(self) -> Array | None:
@@ -87,12 +86,11 @@ class BoundedMean:
         else:
             self._shared.load_state_dict(state)
 
-    def takes_lists(self) -> bool:
-        """Return whether `average` takes lists of arrays for both vectors; local."""
-        return self._takes_lists
-
     def average(self, source: Any, target: Any, span: Span) -> None:
         """Write the mean, and leave the source alone unless it is the target; collective."""
+        if not self._plan and (is_list(source) or is_list(target)):
+            on_vector(lambda vector: self.average(vector, vector, span), source, target)
+            return
         if self._shared is None:
             (self._gpu_step if self._is_on_gpu else self._step)(source, target, span)
             return
@@ -103,36 +101,36 @@ class BoundedMean:
                 self._step(source, target, span)
                 return
             self._check("gradient", target, self._n, writable=True)
-            if target is not source:
-                target[:] = source
             if self._is_on_gpu:
-                self._gpu_step(target, target, span)
+                self._gpu_step(copy_vector(source, target), target, span)
                 return
-            own = self._node.reduce(target, self._shares)
+            own = self._node.reduce(source, self._shares, in_place=source is target)
             with self._node.outlasting(stages=1):
                 self._step(own, target, span)
 
     def _check(self, name: str, vector: Array, length: int, *, writable: bool) -> None:
         residual = self._top_k.residual
-        memory_of(residual).check_array(
-            name, vector, (residual.dtype,), writable=writable, length=length
-        )
+        if not is_list(vector):
+            memory_of(residual).check_array(
+                name, vector, (residual.dtype,), writable=writable, length=length
+            )
 
     def _step(self, own: Any, target: Any, span: Span) -> None:
         top_k, done = self._top_k, None
         if self._plan:
-            lists = (
-                own if type(own) is list else [own],
-                target if type(target) is list else [target],
+            arguments = (
+                own,
+                target,
+                top_k.residual,
+                self._sender.rule(),
+                self._plan,
+                self._sums_natively,
             )
-            arguments = *lists, top_k.residual, self._sender.rule(), self._plan, self._sums_natively
             done = self._comm._transport.shortcuts.top_k(*arguments)
         if done is None:
-            if type(own) is not list:
-                length = self._n if self._sums_natively else len(top_k.residual)
-                self._check("gradient", own, length, writable=False)
-            if type(target) is not list:
-                self._check("gradient", target, self._n, writable=True)
+            length = self._n if self._sums_natively else len(top_k.residual)
+            self._check("gradient", own, length, writable=False)
+            self._check("gradient", target, self._n, writable=True)
             if not self._plan:
                 xp = namespace(top_k.residual)
                 self._reference_step(xp.asarray(own), xp.asarray(target), span)

@@ -1,25 +1,42 @@
-"""Exchanges that read a caller's arrays where they are, and write the mean elsewhere.
+"""Means that read a caller's arrays where they are, and write the result where it belongs.
 
-Beside `Exchange.finish`, they have two steps, of which each rank may take either. `average_into`
-leaves the gradient alone unless it is `out`. `try_average_pieces` does the same for contiguous
-NumPy vectors, one for each of `shapes`, or does nothing and returns False. A piece of `out`
-overlaps nothing, or is its own input. Top-k has them in `paropt_hpc.exchange.sparse`.
+Beside `Exchange.finish`, such an exchange has ``average_into(source, target)``, for the vectors of
+`paropt_hpc.kernels._array_list`. It leaves the source alone unless that is the target. Top-k has it
+in `paropt_hpc.exchange.sparse`.
 """
 
+import math
+from functools import partial
 from typing import Any
 
 import numpy as np
 
+from paropt_hpc.comm import Communicator
+from paropt_hpc.compress._arithmetic import scale
+from paropt_hpc.exchange._few_bits_segments import Segments, segments_of
 from paropt_hpc.exchange.few_bits import FewBits
 from paropt_hpc.exchange.low_rank.exchange import LowRankShare
-from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.exchange.nodes.layout import Nodes
+from paropt_hpc.exchange.nodes.shares import NodePeers, Share
+from paropt_hpc.exchange.owners import Peers
+from paropt_hpc.kernels._array_list import Vector, copy_vector, is_list, on_plain, on_vector
 from paropt_hpc.kernels.arrays import Array, like
-from paropt_hpc.kernels.backend import fast_path
+
+
+def exact_mean(comm: Communicator, source: Vector, target: Vector) -> None:
+    """Write the uncompressed mean; collective."""
+    if comm._transport.shortcuts.average_pieces(source, target):
+        return
+    if is_list(source) or is_list(target):
+        on_vector(partial(comm.allreduce, op="mean"), source, target)
+    else:
+        comm.allreduce(source, "mean", out=target)
 
 
 class DirectFewBits(FewBits):
-    """`FewBits` with those steps, and access to the residual from another layout of the ranks."""
+    """`FewBits` with that step, and access to the residual from another layout of the ranks."""
+
+    _peak = math.inf
 
     @property
     def nodes(self) -> Nodes:
@@ -45,32 +62,47 @@ class DirectFewBits(FewBits):
         assert self._share is not None
         self._share.load_state_dict(state.get(self._nodes.key, state))
 
-    def average_exactly(self, gradient: Array, out: Array) -> None:
-        """Average without compression, and deliver the next part of that residual."""
-        out[:] = gradient + like(self._unsent.astype(out.dtype), out)
-        self._count_unsent(self.comm.allreduce(out, "mean"))
+    def average_exactly(self, gradient: Array) -> None:
+        """Average in place without compression, and deliver the next part of that residual."""
+        gradient += like(self._unsent.astype(gradient.dtype), gradient)
+        self._count_unsent(self.comm.allreduce(gradient, "mean"))
 
-    def average_into(self, gradient: Array, out: Array) -> None:
+    def _new_share(self, nodes: Nodes, peers: Peers, n: int, xp: Any) -> Share:
+        share: Any = super()._new_share(nodes, peers, n, xp)
+        transport = self.comm._transport
+        has_link = transport.has_mpi and (self.comm.shape.nodes > 1 or transport.options.link)
+        if has_link and xp is np and self.bits >= 2 and not len(share.mean.owned):
+            own, ranks = len(share.mean.square), nodes.alike(nodes.local_ranks)
+            if len(segments_of(own, peers.size)) > 1:
+                share.mean.segments = Segments(self.comm, ranks, own, self.bits, nodes.local_rank)
+        return share
+
+    def average_into(self, source: Vector, target: Vector) -> None:
         """Write the mean; collective."""
-        if out is not gradient:
-            out[:] = gradient
-        self.finish(out)
-
-    def try_average_pieces(self, gradient: list[Array], out: list[Array]) -> bool:
-        """Write the mean of the pieces, and return whether it has; collective."""
         share: Any = self._share
-        if share is None or (native := fast_path(gradient[0], out[0])) is None:
-            return False
-        if gradient[0].dtype != np.float32 or self._peers is not None or self._unsent_steps:
-            vector = self._staging.take(self._n, np.float32, np)
+        self._peak = math.inf
+        if share is None or self._xp is not np:
+            on_vector(self.finish, source, target)
+        elif source.dtype != np.float32 or self._unsent_steps:
             with np.errstate(over="ignore"):
-                np.concatenate(gradient, out=vector)
+                vector = copy_vector(source, self._staging.take(self._n, np.float32))
             self.finish(vector)
-            Operations().spread(vector, out)
-        elif not isinstance(share, LowRankShare):
-            share.mean.average_pieces(native, gradient, out, share.bits)
-        else:  # the low-rank kernels work in place
-            if out is not gradient:
-                native.try_copy_arrays(gradient, out)
-            share.average(out)
-        return True
+            copy_vector(vector, target)
+        elif self._peers is not None:
+            self._by_nodes(self._peers, share, source, target)
+        elif isinstance(share, LowRankShare):
+            on_plain(lambda x: share.average(x.views() if is_list(x) else x), source, target)
+        else:
+            share.mean.average_into(source, target, share.bits)
+            self._peak = share.mean.peak
+
+    def bound(self) -> float:
+        """Return a bound on the first entries of the last mean's blocks; local."""
+        return self._peak
+
+    def _by_nodes(self, node: NodePeers, share: Share, source: Vector, target: Vector) -> None:
+        with node:
+            own = node.reduce(source, share.shares, in_place=source is target)
+            scale(own, self._nodes.count / self._nodes.size)
+            share.average(own)
+            node.gather(target, share.shares, own)

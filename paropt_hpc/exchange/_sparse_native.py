@@ -1,5 +1,6 @@
 """The calls of the native sparse all-reduce; see ``csrc/collectives/sparse``."""
 
+import math
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -12,6 +13,7 @@ from paropt_hpc.comm.core.buffers import host_array
 from paropt_hpc.comm.network.cost_model import Choice
 from paropt_hpc.exchange._sparse_reference import Arguments
 from paropt_hpc.exchange.sparse_schemes import SparseResult, SumMemory
+from paropt_hpc.kernels._array_list import Vector, is_list
 from paropt_hpc.kernels.backend import native_module
 from paropt_hpc.kernels.memory import index_dtype
 
@@ -42,31 +44,21 @@ class Outcome(NamedTuple):
     rounds: int
 
 
-class Pieces(list[NDArray[Any]]):
-    """Consecutive pieces of the dense result. The native code refuses a plain list."""
-
-    @property
-    def dtype(self) -> np.dtype[Any]:
-        """Of all pieces."""
-        return self[0].dtype
-
-    @property
-    def size(self) -> int:
-        """The entries of all pieces."""
-        return sum(map(len, self))
-
-
 def is_available(comm: Communicator) -> bool:
     """Return whether the native code can run on this communicator."""
     return comm._transport.lane is not None and _planner(comm.choice) is not None
 
 
-def mean_into_pieces(
-    comm: Communicator, message: NDArray[np.uint8], out: list[NDArray[Any]], memory: SumMemory
+def last_bound(comm: Communicator) -> Callable[[], float]:
+    """Return a function that bounds the last sparse sum on the host, apart from rounding."""
+    return comm._transport.endpoint.sparse_bound if is_available(comm) else lambda: math.inf
+
+
+def mean_into(
+    comm: Communicator, message: NDArray[np.uint8], out: Vector, memory: SumMemory
 ) -> None:
-    """Write the mean by an exact scheme, as `Sparse` does into one array; collective."""
-    pieces: Any = Pieces(out)
-    given = Arguments(message, pieces, "auto", "sum", None, 1 / comm.size)
+    """Write the mean by an exact scheme, as `Sparse` does; collective."""
+    given = Arguments(message, out, "auto", "sum", None, 1 / comm.size)
     if not try_unchecked(comm, given, memory):
         run(comm, given, memory)
 
@@ -81,7 +73,7 @@ def try_unchecked(
     done = comm._transport.shortcuts.sparse_allreduce(*(arguments + known))
     if done is None or type(done) is SparseResult:
         return done
-    dense = arguments[1] if type(arguments[1]) is Pieces else host_array(arguments[1], "dense_out")
+    dense = arguments[1] if is_list(arguments[1]) else host_array(arguments[1], "dense_out")
     return _result(Outcome(*done), dense, memory)
 
 
@@ -119,7 +111,7 @@ def _planner(choice: Choice) -> Callable[[int, int], Plan] | None:
     return plan_for
 
 
-def _result(done: Outcome, dense: NDArray[Any] | Pieces, memory: SumMemory | None) -> SparseResult:
+def _result(done: Outcome, dense: Vector, memory: SumMemory | None) -> SparseResult:
     if memory is not None and done.union is not None:
         memory.bounds = np.array(done.bounds, np.int64) if done.bounds else None
         memory.union = done.union

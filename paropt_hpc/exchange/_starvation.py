@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc._deprecation import logger
+from paropt_hpc.kernels._array_list import is_list
 from paropt_hpc.kernels.arrays import Array, like, to_host
 from paropt_hpc.kernels.reference.few_bits import block_of
 
@@ -102,5 +103,7 @@ def _nonzero_by_eighth(samples: Array) -> Array:
 
 def _magnitudes(vector: Array, places: Array) -> Array:
     flat = places.ravel()
-    values = to_host(vector.take(like(flat, vector))).astype(np.float64)
+    values = to_host(vector.take(flat if is_list(vector) else like(flat, vector))).astype(
+        np.float64
+    )
     return np.nan_to_num(abs(values), posinf=0).reshape(places.shape)

@@ -4,6 +4,7 @@
 combines the messages, and every rank decodes the same result.
 """
 
+import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -21,15 +22,18 @@ from paropt_hpc.comm.gpu.gpu_collectives import planned_step
 from paropt_hpc.compress import CompressConfig, Compressor
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange._few_bits_device import Plan
+from paropt_hpc.exchange._few_bits_segments import Segments
 from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig
 from paropt_hpc.exchange.low_rank import plan
 from paropt_hpc.exchange.low_rank.exchange import LowRankShare
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.exchange.nodes.layout import Nodes
-from paropt_hpc.exchange.nodes.shares import ByNodes, Share, on_host
+from paropt_hpc.exchange.nodes.shares import ByNodes, NodePeers, Share, on_host
 from paropt_hpc.exchange.owners import Peers, allreduce, bytes_sent, shards_of
-from paropt_hpc.kernels import device, few_bits
+from paropt_hpc.kernels import device, few_bits, reference
+from paropt_hpc.kernels._array_list import Vector
 from paropt_hpc.kernels.arrays import Array, Scratch, like
+from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.few_bits import BITS, ROW, nbytes, padded
 from paropt_hpc.kernels.memory import ALL_FLOATS, memory_of
 
@@ -148,14 +152,47 @@ def _if_any(residual: Array) -> Array | None:
     return residual if len(residual) else None
 
 
+def _encode_from(first: int, source: Vector, residual: Any, square: Array, *rest: Any) -> None:
+    if (kernels := implementation(for_arrays=True)) is reference:
+        few_bits.encode(source[first : first + len(square)], residual, square, *rest)
+    else:
+        kernels.few_bits_encode(source, residual, square, *rest, first)
+
+
 class _MeanOfPieces(FewBitMean):
-    def average_pieces(self, native: Any, gradient: Any, out: Any, bits: int) -> None:
-        """Call the kernels directly: the pieces are checked, which takes Python long for many."""
+    segments: Segments | None = None  # on all peers or on none
+    peak = math.inf  # of the first entries of all blocks, in the last result of `average_into`
 
-        def decode(*arguments: Any) -> None:
-            native.few_bits_decode(*arguments, SURGE)
+    def _decode_from(
+        self, first: int, messages: Array, square: Array, bits: int, rate: float, target: Vector
+    ) -> None:
+        peak = math.inf
+        if (kernels := implementation(for_arrays=True)) is reference:
+            part = target[first : first + len(square)]
+            few_bits.decode(messages, square, bits, rate, part, surge=SURGE)
+        else:
+            peak = kernels.few_bits_decode(messages, square, bits, rate, target, SURGE, first)
+        self.peak = max(peak, self.peak) if first else peak
 
-        self._average_by(native.few_bits_encode, decode, gradient, out, bits)
+    def average_into(self, source: Vector, target: Vector, bits: int) -> int:
+        """As `average`, between vectors of float32 on the host."""
+        encode, decode = partial(_encode_from, 0), partial(self._decode_from, 0)
+        if self.segments is None:
+            return self._average_by(encode, decode, source, target, bits)
+        square, residual, rate = self.square, self.residual, self._next_rate()
+
+        def pack(part: slice, out: Array) -> None:
+            _encode_from(part.start, source, _if_any(residual[part]), square[part], bits, out)
+
+        def combine(part: slice, arrived: Array, out: Array) -> None:
+            few_bits.combine(arrived, None, square[part], bits, out)
+
+        def unpack(part: slice, messages: Array) -> None:
+            self._decode_from(part.start, messages, square[part], bits, rate, target)
+
+        peers = self._peers
+        with peers.outlasting(stages=1) if isinstance(peers, NodePeers) else nullcontext():
+            return self.segments.run(pack, combine, unpack)
 
     def plan(self, comm: Communicator, route: Nccl, ranks: Sequence[int], bits: int) -> Plan:
         """Return the plan of steps by NCCL, with the peers of these `ranks`."""
@@ -184,6 +221,8 @@ class _QuantizedShare:
     def average(self, own: Array) -> int:
         if self.plan is not None:
             return self.mean.follow(self.plan, own)
+        if self.mean.segments is not None:
+            return self.mean.average_into(own, own, self.bits)
         return self.mean.average(own, self.bits) if len(self.mean.square) else 0
 
     def state_dict(self) -> dict[str, Any]:

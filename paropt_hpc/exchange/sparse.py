@@ -1,6 +1,7 @@
 """The sparse exchange: the sum over all ranks of gradients that a compressor has shrunk."""
 
 import math
+from collections.abc import Callable
 from typing import Any, Literal
 
 import numpy as np
@@ -36,6 +37,7 @@ from paropt_hpc.exchange.placement import common_module
 from paropt_hpc.exchange.quantized import QuantizedMean
 from paropt_hpc.exchange.sparse_schemes import SparseResult, SumMemory
 from paropt_hpc.kernels import device
+from paropt_hpc.kernels._array_list import Vector, on_vector
 from paropt_hpc.kernels.arrays import Array, all_finite, clip, copy_to_device, on_gpu_of, to_host
 from paropt_hpc.kernels.memory import FLOATS, memory_of
 from paropt_hpc.settings import PositiveFloat
@@ -198,7 +200,7 @@ class Sparse(Exchange):
 
 
 class _DirectTopK(Sparse):
-    """Top-k with the steps that `paropt_hpc.exchange._direct` describes."""
+    """Top-k with the step that `paropt_hpc.exchange._direct` describes."""
 
     hints = False  # whether `start` says what the setting `hierarchical` would save
 
@@ -209,25 +211,28 @@ class _DirectTopK(Sparse):
             both = link_bytes(self.comm, n, dtype, self.density, getattr(self._used, "bits", None))
             log_hint(self.comm, "Top-k", "exchange", *both)
 
-    def average_into(self, gradient: Array, out: Array) -> None:
-        if type(self._used) is TopK and self.clip_norm is None:
-            self._sum_messages(gradient, out)
-            return
-        if out is not gradient:
-            out[:] = gradient
-        self.finish(out)
+    def average_into(self, source: Vector, target: Vector) -> None:
+        mean, top_k = self._paropt_mean, self._used
+        if self.sent_whole or self.clip_norm is not None or type(top_k.residual) is not np.ndarray:
+            on_vector(self.finish, source, target)
+        elif mean is not None:
+            mean.average(source, target, self.span)
+        elif (
+            self.scheme == "auto"
+            and isinstance(top_k, TopK)
+            and _sparse_native.is_available(self.comm)
+            and (message := try_compress_pieces(top_k, source)) is not None
+        ):
+            _sparse_native.mean_into(self.comm, message, target, self._memory)
+        else:
+            on_vector(self.finish, source, target)
 
-    def try_average_pieces(self, gradient: list[Array], out: list[Array]) -> bool:
-        if self._paropt_mean is not None:
-            if takes := self.clip_norm is None and self._paropt_mean.takes_lists():
-                self._paropt_mean.average(gradient, out, self.span)
-            return takes
-        plain = self.clip_norm is None and self.scheme == "auto"
-        if not (plain and type(self._used) is TopK and _sparse_native.is_available(self.comm)):
-            return False
-        if (message := try_compress_pieces(self._used, gradient)) is not None:
-            _sparse_native.mean_into_pieces(self.comm, message, out, self._memory)
-        return message is not None
+    @property
+    def bound(self) -> Callable[[], float] | None:
+        """A collective function that bounds the magnitudes of the last mean on the host."""
+        if isinstance(self._paropt_mean, NodeMean):
+            return self._paropt_mean.bound
+        return None if self.sent_whole else _sparse_native.last_bound(self.comm)
 
 
 @added_attributes(has_shares=False)  # only a serial communicator can be pickled
@@ -261,16 +266,6 @@ class _SparseByNodes(_DirectTopK):
     def _why_whole(self, n: int) -> str:
         alone = "the ranks of one node are averaged exactly" if self.comm.shape.nodes == 1 else ""
         return super()._why_whole(n) or alone
-
-    def average_into(self, gradient: Array, out: Array) -> None:
-        if not isinstance(self._paropt_mean, NodeMean):
-            super().average_into(gradient, out)
-        elif out is not gradient and self.clip_norm is None and self._paropt_mean.takes_lists():
-            self._paropt_mean.average([gradient], out, self.span)  # the sum leaves a list alone
-        else:
-            if out is not gradient:
-                out[:] = gradient
-            self._paropt_average(out)
 
     def _sum_messages(self, gradient: Array, out: Array) -> None:
         on_host = not device.is_device(self._used.residual)

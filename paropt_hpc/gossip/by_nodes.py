@@ -20,6 +20,7 @@ from paropt_hpc.exchange.owners import ranges_of
 from paropt_hpc.exchange.placement import on_gpu
 from paropt_hpc.gossip.mixer import Around, Graph, Mixer
 from paropt_hpc.gossip.options import warn_once
+from paropt_hpc.kernels._array_list import is_list
 from paropt_hpc.kernels.arrays import Array, copy_to_device, like, to_host
 from paropt_hpc.kernels.few_bits import ROW
 from paropt_hpc.kernels.memory import FLOATS
@@ -120,7 +121,6 @@ class NodeGossip(Around):
         self._shares = node.nodes.shares_of(params.size)
         self._one_each = [slice(local, local + 1) for local in range(self._local_size)]
         self._is_alone = self._local_size == self._comm.size
-        self.takes_lists = not self._is_alone and node.takes_lists(self._shares, params.nbytes)
 
     def mix(self, params: Array, step: int) -> None:
         """Replace a vector by the mean of the node, mixed with those of its neighbors."""
@@ -193,7 +193,7 @@ class NodeGossip(Around):
                 own = self._node.reduce(there, shares, divisor)
                 self._mix_and_gather(own, there, shares, step)
             return
-        host: Array = vector if isinstance(vector, list) else to_host(vector)
+        host: Array = vector if is_list(vector) else to_host(vector)
         with self._node:
             own = self._node.reduce(host, shares, divisor)
             self._mix_and_gather(own, host, shares, step)

@@ -36,8 +36,8 @@ def choose(
 ) -> Mixer:
     """Return the mixer for checked options; collective.
 
-    With bits or overlap, `params` must be equal on all ranks. `lists` asks for a mixer that
-    `takes_lists` if there is one, and `vectors` says how many a step will mix.
+    With bits or overlap, `params` must be equal on all ranks. `lists` says that they may come
+    as several arrays, and `vectors` says how many vectors a step will mix.
     """
     topology, overlap, hierarchical = options.topology, options.overlap, options.hierarchical
     bits = 0 if why_whole(params.size, comm.size) else int(options.bits or 0)
@@ -73,13 +73,11 @@ def choose(
         mixer = (ShareMixer if nodes else PlainMixer)(comm, graph, on_gpu=gpu is not None)
     if options.exact and topology.size > 1 and isinstance(mixer, WithMomentum):
         mixer = ExactWatch(mixer, comm, params, share)
-    mixer.takes_lists = lists_in_steps
 
     if gpu is not None:
         mixer = OnGpu(mixer, gpu)
     if nodes:
         mixer = NodeGossip(mixer, NodeSum(comm, nodes), params, gpu)
-        mixer.takes_lists &= lists
     return mixer
 
 

@@ -11,6 +11,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.gossip.mixer import Around, Params, WithMomentum
 from paropt_hpc.gossip.public_copies import NAN_STEPS, Copies, spreading_nan
 from paropt_hpc.kernels import device
+from paropt_hpc.kernels._array_list import is_list
 from paropt_hpc.kernels.arrays import Array, to_host
 from paropt_hpc.kernels.memory import memory_of
 
@@ -65,7 +66,7 @@ class ExactWatch(Around):
 
     def _nans(self, params: Params) -> int:
         if self._counts is None:
-            arrays = params if isinstance(params, list) else [to_host(params)]
+            arrays = params.views() if is_list(params) else [to_host(params)]
             return sum(int(np.count_nonzero(np.isnan(one))) for one in arrays)
         # With a share of 0 this kernel only counts, and the parameters stay on the GPU.
         count = memory_of(params).kernels().gossip_publish

@@ -8,14 +8,12 @@ from paropt_hpc.kernels.arrays import Array, to_host
 from paropt_hpc.kernels.memory import HOST, memory_of
 
 Graph: TypeAlias = Topology | PushTopology
-# A vector, or NumPy vectors that do not overlap and stand for their concatenation.
-Params: TypeAlias = Array | list[Array]
+# A vector, or a plain list of `paropt_hpc.kernels._array_list`.
+Params: TypeAlias = Array
 
 
 class Mixer:
     """A rule of mixing with its state, for vectors of one length."""
-
-    takes_lists = False  # whether `mix` takes a list of arrays without copying them
 
     def mix(self, params: Params, step: int) -> None:
         """Move toward the neighbors, in place; collective."""

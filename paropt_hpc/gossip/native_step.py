@@ -14,6 +14,7 @@ from paropt_hpc.comm.gossip.neighbor_exchange import is_periodic
 from paropt_hpc.comm.topology import Neighbors
 from paropt_hpc.gossip.mixer import Graph, Params
 from paropt_hpc.kernels import backend, few_bits
+from paropt_hpc.kernels._array_list import copy_vector, is_list
 from paropt_hpc.kernels.arrays import Array, copy_to_device, to_host
 
 MAX_WORKSPACE_BYTES = 32 * 1024 * 1024
@@ -50,13 +51,12 @@ def scaled(neighbors: Neighbors, gain: float) -> Neighbors:
 @contextmanager
 def as_vector(params: Params) -> Iterator[Array]:
     """Yield one contiguous vector on the host; if it is a copy, write it back at the end."""
-    if not isinstance(params, list):
+    if not is_list(params):
         yield (host := np.require(to_host(params), requirements=("C", "A", "W")))
         copy_to_device(host, params)
         return
-    yield (rest := np.concatenate(params or [np.empty(0)]))
-    for array in params:
-        array[:], rest = rest[: array.size], rest[array.size :]
+    yield (host := copy_vector(params, params.room()))
+    copy_vector(host, params)
 
 
 class NativeStep:
@@ -86,20 +86,19 @@ class NativeStep:
             self._plan, params, velocity, step, pending
         ):
             return outcome
-        if self._fits(params if isinstance(params, list) else [params]):
+        if self._fits(params):
             return self._counted(params, velocity, step, pending)
         with as_vector(params) as host:
-            if not self._fits([host]):
+            if not self._fits(host):
                 raise ValueError(
                     f"params must have {self._layout.size} entries of {self._layout.dtype} as at "
                     f"the start, got {host.size} of {host.dtype}"
                 )
             return self._counted(host, velocity, step, pending)
 
-    def _fits(self, arrays: list[Array]) -> bool:
-        dtype = self._layout.dtype
-        usable = (isinstance(x, np.ndarray) and x.flags.carray and x.dtype == dtype for x in arrays)
-        return all(usable) and sum(x.size for x in arrays) == self._layout.size
+    def _fits(self, x: Params) -> bool:
+        is_usable = x.flags.carray if isinstance(x, np.ndarray) else is_list(x)
+        return is_usable and (x.size, x.dtype) == (self._layout.size, self._layout.dtype)
 
     def _counted(
         self, params: Params, velocity: Array | None, step: int, pending: Sequence[Any]

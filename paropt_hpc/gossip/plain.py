@@ -6,6 +6,7 @@ from paropt_hpc.comm.gpu import gpu_collectives
 from paropt_hpc.gossip.mixer import Graph, Mixer
 from paropt_hpc.gossip.native_step import as_vector
 from paropt_hpc.kernels import device
+from paropt_hpc.kernels._array_list import is_list
 from paropt_hpc.kernels.arrays import Array
 
 
@@ -21,7 +22,7 @@ class PlainMixer(Mixer):
 
     def mix(self, params: Array, step: int) -> None:
         """Replace the vector by the weighted sum."""
-        if not self._on_gpu and device.is_device(params):
+        if is_list(params) or (not self._on_gpu and device.is_device(params)):
             with as_vector(params) as host:
                 return self.mix(host, step)
         self._comm._transport.exchanges -= 1  # this one counts as a step

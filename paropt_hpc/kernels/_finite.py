@@ -8,7 +8,9 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.kernels import device
+from paropt_hpc.kernels._array_list import is_list
 from paropt_hpc.kernels.arrays import Array, namespace
+from paropt_hpc.kernels.backend import native_module
 
 # In rising order: a mask is usually NaN, and an overflow beside it is infinite.
 FINITE, NAN, INFINITE = range(3)
@@ -22,10 +24,11 @@ Limits = Sequence[tuple[int, float]]
 
 def worst_entry(vector: Array, limits: Limits = (), stride: int = 1) -> int:
     """Return FINITE, NAN or INFINITE for the entries at the multiples of `stride`."""
-    if isinstance(vector, list):
-        vector = np.concatenate(vector)
+    limits = limits or [(vector.size, math.inf)]
+    if (type(vector) is np.ndarray or is_list(vector)) and (native := native_module()):
+        return int(native.worst_entry(vector, limits, stride))
     xp, worst, first = namespace(vector), FINITE, 0
-    for count, limit in limits or [(vector.size, math.inf)]:
+    for count, limit in limits:
         part, first = abs(vector[first + -first % stride : first + count : stride]), first + count
         if (part >= limit).any():
             return INFINITE
@@ -44,6 +47,8 @@ class ResultCheck:
         Those of the vector.
     stride : int
         The entries that turn NaN together.
+    bound : callable, optional
+        Returns a bound on the magnitudes of the last result. A low one spares the pass over it.
 
     Attributes
     ----------
@@ -51,7 +56,14 @@ class ResultCheck:
         Not 0 if the last result was not finite. A GPU writes it, as its last work of that step.
     """
 
-    def __init__(self, arrays: Iterable[tuple[int, Any]], dtype: Any, xp: Any, stride: int) -> None:
+    def __init__(
+        self,
+        arrays: Iterable[tuple[int, Any]],
+        dtype: Any,
+        xp: Any,
+        stride: int,
+        bound: Callable[[], float] | None = None,
+    ) -> None:
         self._limits = [
             (
                 sum(n for n, _ in run),
@@ -60,15 +72,15 @@ class ResultCheck:
             for own, run in groupby(arrays, lambda one: one[1])
         ]
         self._stride, self._is_on_gpu = stride, xp is not np
+        self._bound, self._safe = bound, min(2.0**127, *(x for _, x in self._limits)) / 2
         self.found = (device.pinned if self._is_on_gpu else np.empty)(1, np.int64)
         self.found[0] = 0
 
-    def run(self, step: Callable[[Array, Array], None], source: Array, target: Array) -> None:
-        """Take a step, and check its target."""
-        step(source, target)
+    def look(self, target: Array) -> None:
+        """Check the result of the last step."""
         if self._is_on_gpu:
             self._enqueue(device.view(target))
-        else:
+        elif self._bound is None or self._bound() >= self._safe:
             self.found[0] = worst_entry(target, self._limits, self._stride)
 
     def _enqueue(self, v: device.View) -> None:

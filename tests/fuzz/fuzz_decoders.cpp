@@ -293,11 +293,13 @@ void fuzz_few_bits(const std::uint8_t* data, std::size_t size) {
     std::vector<std::uint16_t> square(rows * few::kRow), residual(square);
     std::vector<std::uint8_t> out(bytes.size() / count), again(out);
     std::vector<float> first(cut), second(n - cut);
+    paropt::Pieces both(first.data(), cut * sizeof(float));
+    both.append(second.data(), (n - cut) * sizeof(float));
     for (const float rate : {1.0f, 0.02f}) {
       few::decode<float>({bytes.data(), count}, square.data(), bits, {rate, 1.5f},
-                         {{first.data(), cut}, {second.data(), n - cut}});
+                         paropt::Segmented<float>(both), n);
       few::combine({bytes.data(), count}, residual.data(), square.data(), rows, bits, out.data());
-      few::encode<float>({{first.data(), cut}, {second.data(), n - cut}}, residual.data(),
+      few::encode<float>(paropt::Segmented<const float>(both), n, residual.data(),
                          square.data(), bits, again.data());
     }
     for (std::size_t i = 0; i < square.size(); ++i) {

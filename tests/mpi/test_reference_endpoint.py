@@ -6,10 +6,7 @@ import pytest
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator, _reference, ring_allreduce, topology
 from paropt_hpc.comm.gossip import neighbor_exchange
-from paropt_hpc.compress import TopK
 from paropt_hpc.exchange import _sparse_native, sparse_allreduce
-from paropt_hpc.exchange._direct import DirectFewBits
-from paropt_hpc.exchange.sparse import SparseConfig
 from paropt_hpc.kernels import message
 
 pytestmark = pytest.mark.mpi(min_size=2)
@@ -94,15 +91,9 @@ def test_lists_of_large_arrays_get_the_native_result(comm, plain, options):
         np.testing.assert_allclose(found(arrays), expected(arrays), rtol=1e-6)
 
 
-def test_an_exchange_that_takes_no_lists_leaves_them_alone(plain):
-    (exchange := SparseConfig().build(plain, TopK(0.1))).start(10_000, np.dtype("f4"))
-    pieces = [np.full(5000, plain.rank, np.float32)] * 2
-    assert not exchange.try_average_pieces(pieces, pieces)
-    assert (pieces[0] == plain.rank).all()
-
-
-def test_few_bits_take_no_lists_without_the_native_kernels(plain, monkeypatch):
+@pytest.mark.parametrize("options", [{}, {"density": 0.1, "bits": 2}, {"bits": 4}], ids=str)
+def test_the_reference_kernels_give_lists_the_same_bits(plain, monkeypatch, options):
+    arrays = [one.T for one in np.random.default_rng(plain.rank).random((2, 50, 70), "f4")]
+    expected = Averager(plain, **options)(arrays)
     monkeypatch.setenv("PAROPT_BACKEND", "reference")
-    (exchange := DirectFewBits(plain)).start(10_000, np.dtype("f4"))
-    pieces = list(np.ones((2, 5000), np.float32))
-    assert not exchange.try_average_pieces(pieces, pieces)
+    np.testing.assert_array_equal(Averager(plain, **options)(arrays), expected)

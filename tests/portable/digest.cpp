@@ -125,9 +125,9 @@ void check_few_bits(const std::vector<float>& values, int bits) {
       if constexpr (std::is_same_v<T, float>) gradient[i] = x;
       if constexpr (!std::is_same_v<T, float>) gradient[i] = paropt::rounded<T>(x);
     }
-    few::encode<T>({{gradient.data(), kMax}}, residual.data(), square.data(), bits, sent.data());
+    few::encode<T>(gradient.data(), kMax, residual.data(), square.data(), bits, sent.data());
     few::combine({sent.data(), 1}, owned.data(), square.data(), rows, bits, back.data());
-    few::decode<T>({back.data(), 1}, square.data(), bits, {0.5f, 1.5f}, {{gradient.data(), kMax}});
+    few::decode<T>({back.data(), 1}, square.data(), bits, {0.5f, 1.5f}, gradient.data(), kMax);
     take(sent), take(back), take(gradient), take(residual), take(owned), take(square);
   }
 }

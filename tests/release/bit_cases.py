@@ -45,6 +45,13 @@ TOP_K_ON_GPUS = [
     {"scheme": "split"},
     {"scheme": "dense"},
 ]
+LAYOUTS = [
+    np.asarray,
+    np.asfortranarray,
+    lambda x: np.moveaxis(np.moveaxis(x, 1 % x.ndim, -1).copy(), -1, 1 % x.ndim),
+    lambda x: np.repeat(x, 2, -1)[..., ::-2],
+]
+DTYPES = [["f4"], ["f4", "f2", "bfloat16" if xp is np else "f4"], ["f8", "f2", "f4", "f2"]]
 # Calls below these files are not counted: they wait by polling, so their number varies.
 WAITING = ("comm/", "threading.py", "queue.py", "concurrent/", "_waits.py", "_weakrefset.py")
 WAITING += ("averaging/recorder.py",)  # it samples the first steps, and few later ones
@@ -120,6 +127,20 @@ def averaged(options, form, comm, record):
         call = average.finish if step == 5 else partial(record.step, average)
         record.add(call(given, out=None if form == "short" else given))
     record.add([state, average.state_dict(), average.finish(given)])
+
+
+def laid_out(options, dtypes, comm, record):
+    """Layouts differ between ranks and calls, as do `out` and the samples."""
+    shapes = [(12, 20, 3, 3), (0, 2), (), *SHAPES] + [(20, 1500)] * (xp is np)
+    average, gossips = Averager(comm, **options), "topology" in options
+    for step in range(4):
+        given = []
+        for i, shape in enumerate(shapes):
+            array = noise(comm, step, shape, dtypes[i % len(dtypes)])
+            given.append(LAYOUTS[(step + comm.rank) % 4](array) if shape and xp is np else array)
+        samples = comm.rank if step > 1 and not gossips else None
+        record.add(average(given, out=given if step % 2 else None, samples=samples))
+    record.add([average.state_dict(), average.finish(given)])
 
 
 def trained(make, comm, record, other=None):
@@ -221,6 +242,9 @@ def cases(comm, other):
         for form in forms if comm.shape.nodes > 1 else ["list"]:
             name = " ".join(f"Averager {options} {form}".split())
             yield name, partial(averaged, options, form)
+        for dtypes in DTYPES:
+            name = " ".join(f"Averager {options} layouts of {dtypes}".split())
+            yield name, partial(laid_out, options, dtypes)
     for options in TOP_K_ON_GPUS if xp is not np and comm.shape.nodes > 1 else ():
         yield f"Top-k on GPUs {options}", partial(top_k_on_gpus, options)
     for name, make in STRATEGIES.items():

@@ -8,6 +8,7 @@
 #include <functional>
 #include <vector>
 
+#include "base/pieces.hpp"
 #include "base/thread_team.hpp"
 #include "fold.hpp"
 #include "team.hpp"
@@ -44,6 +45,19 @@ class Division {
     add(bytes, [=](Range part) {
       how(static_cast<char*>(out) + part.begin, static_cast<const char*>(in) + part.begin,
           part.bytes);
+    });
+  }
+
+  // Copies from and to a range of a vector, which must last until run().
+  void read(Copy how, const Pieces& from, Range range, char* to) {
+    add(range.bytes, [=, &from](Range part) {
+      from.read(range.begin + part.begin, part.bytes, to + part.begin, how);
+    });
+  }
+  void write(Copy how, const Pieces& to, Range range, const char* from) {
+    if (to.contiguous(range.begin, range.bytes) == from) return;
+    add(range.bytes, [=, &to](Range part) {
+      to.write(range.begin + part.begin, part.bytes, from + part.begin, how);
     });
   }
 
@@ -93,6 +107,18 @@ struct ThreadLimits {
 
   void copy(Division::Copy how, void* out, const void* in, std::size_t bytes) const {
     divide(2 * bytes, [&](Division& work) { work.copy(how, out, in, bytes); });
+  }
+
+  // The values of a range: in their own array if that is plain, and otherwise copied to `room`.
+  const char* view(const Pieces& from, Range range, char* room) const {
+    if (const char* const own = from.contiguous(range.begin, range.bytes)) return own;
+    divide(2 * range.bytes, [&](Division& work) { work.read(copy_own, from, range, room); });
+    return room;
+  }
+
+  void write(const Pieces& to, Range range, const char* from) const {
+    if (to.contiguous(range.begin, range.bytes) == from) return;
+    divide(2 * range.bytes, [&](Division& work) { work.write(copy_own, to, range, from); });
   }
 
   void fold(const Fold& fold, const void* first, const void* second, void* out,

@@ -79,6 +79,18 @@ void reduce_at_owners(Channel& channel, const Stripe& stripe, const Fold& fold, 
       });
 }
 
+// Fold a range of `in` with what has arrived, into `sums`, and copy each tile of that to `out`.
+void fold_pieces(const Fold& fold, Range range, const Pieces& in, const char* arrived,
+                 const Pieces& sums, const Pieces& out) {
+  const auto of_tile = [&](const char* own, std::size_t done, std::size_t count) {
+    sums.for_each(range.begin + done, count, [&](char* sum, std::size_t at, std::size_t bytes) {
+      fold(own + at, arrived + done + at, sum, bytes);
+      out.write(range.begin + done + at, bytes, sum);
+    });
+  };
+  in.for_tiles<const char>(range.begin, range.bytes, fold.item(), of_tile);
+}
+
 }  // namespace
 
 void ring_reduce_scatter(Channel& channel, const Stripes& stripes, const Fold& fold, const char* in,
@@ -134,40 +146,44 @@ void ring_allgather(Channel& channel, const Stripes& stripes, Dtype dtype, char*
 }
 
 void ring_allreduce(Channel& channel, const Team& team, const Fold& fold, const Pieces& in,
-                    const Pieces& out) {
+                    const Pieces& sums, const Pieces& out) {
   const Stripes stripes{{team, chunks_of({0, in.bytes()}, team.size(), fold.item())}};
   const Ring ring(stripes, channel.segment(fold.item(), longest_chunk(stripes)));
   const Pipeline pipeline{ring.items, ring.window, ring.per_step, false};
   const std::size_t joined = pipeline.open_sends() + 1;
   char* const scratch = channel.scratch((ring.window + joined) * ring.length);
   const auto slot = [&](std::size_t t) { return scratch + t % ring.window * ring.length; };
+  const auto room = [&](std::size_t i) { return scratch + (ring.window + i) * ring.length; };
+  const ThreadLimits& threads = channel.threads;
   const auto outgoing = [&](std::size_t t, const Pieces& from, int lag) {
-    const auto [begin, bytes] = ring.piece(t, lag);
-    char* data = from.contiguous(begin, bytes);
-    if (!data) from.read(begin, bytes, data = scratch + (ring.window + t % joined) * ring.length);
-    return Outgoing{ring.right(t), data, bytes};
+    const Range piece = ring.piece(t, lag);
+    // A source with a factor is usually its own target, whose lines the conversion reads anyway.
+    char* const own = out.contiguous(piece.begin, piece.bytes);
+    return Outgoing{ring.right(t), threads.view(from, piece, own ? own : room(t % joined)),
+                    piece.bytes};
   };
   pipeline.run(
-      channel, [&](std::size_t t) { return outgoing(t, t < ring.per_step ? in : out, 1); },
+      channel, [&](std::size_t t) { return outgoing(t, t < ring.per_step ? in : sums, 1); },
       [&](std::size_t t) { return Incoming{ring.left(t), slot(t), ring.piece(t, 2).bytes}; },
       [&](std::size_t t) {
         const Range piece = ring.piece(t, 2);
-        const Fold step = ring.chunk(t, 2) == team.own ? fold : fold.partial();
-        in.for_each(piece.begin, piece.bytes, [&](char* own, std::size_t at, std::size_t bytes) {
-          channel.threads.fold(step, own, slot(t) + at, out.find(piece.begin + at).first, bytes);
+        const bool is_last = ring.chunk(t, 2) == team.own;
+        threads.divide(3 * piece.bytes, [&](Division& work) {
+          work.add(piece.bytes, [&](Range part) {
+            fold_pieces(is_last ? fold : fold.partial(), {piece.begin + part.begin, part.bytes}, in,
+                        slot(t) + part.begin, sums, is_last ? out : sums);
+          });
         });
       });
+  const auto place = [&](std::size_t t) {
+    const auto [begin, bytes] = ring.piece(t, 1);
+    char* const own = (t + ring.per_step < ring.items ? sums : out).contiguous(begin, bytes);
+    return own ? own : slot(t);
+  };
   pipeline.run(
-      channel, [&](std::size_t t) { return outgoing(t, out, 0); },
-      [&](std::size_t t) {
-        const auto [begin, bytes] = ring.piece(t, 1);
-        char* const place = out.contiguous(begin, bytes);
-        return Incoming{ring.left(t), place ? place : slot(t), bytes};
-      },
-      [&](std::size_t t) {
-        const auto [begin, bytes] = ring.piece(t, 1);
-        if (!out.contiguous(begin, bytes)) out.write(begin, bytes, slot(t));
-      });
+      channel, [&](std::size_t t) { return outgoing(t, sums, 0); },
+      [&](std::size_t t) { return Incoming{ring.left(t), place(t), ring.piece(t, 1).bytes}; },
+      [&](std::size_t t) { threads.write(out, ring.piece(t, 1), place(t)); });
 }
 
 }  // namespace paropt

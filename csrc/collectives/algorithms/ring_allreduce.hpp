@@ -60,8 +60,9 @@ void ring_allgather(Channel& channel, const Stripes& stripes, Dtype dtype, char*
                     const ForChunk& deliver = {});
 
 // Both phases on vectors that lie in several arrays, without 16-bit floats. The messages are the
-// same, so other ranks may have one array. Only a segment that spans arrays is copied.
+// same, so other ranks may have one array. The plain vector `sums` keeps what is passed on; it is
+// `out` if that is plain.
 void ring_allreduce(Channel& channel, const Team& team, const Fold& fold, const Pieces& in,
-                    const Pieces& out);
+                    const Pieces& sums, const Pieces& out);
 
 }  // namespace paropt

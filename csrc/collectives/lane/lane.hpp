@@ -64,9 +64,8 @@ class Lane {
 
   void allreduce(Algorithm algorithm, const char* in, char* out, std::size_t bytes, Dtype dtype,
                  Op op);
-  // The mean that allreduce() gives by the chosen algorithm, for arrays of pairwise equal lengths.
-  bool takes_pieces(std::size_t bytes, Dtype dtype) const;
-  void average_pieces(const Pieces& in, const Pieces& out, Dtype dtype);
+  // The mean that allreduce() gives, for float32 or float64. Other ranks may call either.
+  void average_pieces(Algorithm algorithm, const Pieces& in, const Pieces& out, Dtype dtype);
   // `out` gets this rank's part of what allreduce() gives; `bytes` are those of `in`.
   void reduce_scatter(Algorithm algorithm, const char* in, char* out, std::size_t bytes,
                       Dtype dtype, Op op);
@@ -124,12 +123,12 @@ class Lane {
 
   void reduce_stripes(const Stripes& stripes, Algorithm algorithm, const Fold& fold, const char* in,
                       char* out);
-  void reduce_overlapped(const Striping& striping, const char* in, char* out, std::size_t bytes,
+  void reduce_overlapped(const Striping& striping, const Pieces& in, char* sums, const Pieces& out,
                          const Fold& fold);
   void reduce(Algorithm algorithm, const char* in, char* out, std::size_t bytes, const Fold& fold);
   void reduce_widened(Algorithm algorithm, const char* in, char* out, std::size_t bytes,
                       const Fold& fold);
-  void reduce_by_levels(const char* in, char* out, std::size_t bytes, const Fold& fold);
+  void reduce_by_levels(const Pieces& in, char* sums, const Pieces& out, const Fold& fold);
   void scatter_by_levels(const char* in, char* out, std::size_t bytes, const Fold& fold);
   bool all_parts_are_short(const Ranges& given, const Ranges& taken);
   void gather_among(const Team& team, const Ranges& chunks, char* data);

@@ -45,17 +45,19 @@ void Lane::reduce_stripes(const Stripes& stripes, Algorithm algorithm, const Fol
 }
 
 // The ring needs one chunk per step, so the node works on that while the previous one travels.
-void Lane::reduce_overlapped(const Striping& striping, const char* in, char* out, std::size_t bytes,
-                             const Fold& fold) {
-  ring_reduce_scatter(channel_, striping.own, fold, out, {out}, [&](int node) {
-    shared_->reduce_scatter(in, out, bytes, fold.partial(), striping.shares_of(node), false);
+void Lane::reduce_overlapped(const Striping& striping, const Pieces& in, char* sums,
+                             const Pieces& out, const Fold& fold) {
+  ring_reduce_scatter(channel_, striping.own, fold, sums, {sums}, [&](int node) {
+    shared_->reduce_scatter(in, sums, fold.partial(), striping.shares_of(node), false);
   });
-  ring_allgather(channel_, striping.own, fold.dtype, out, [&](int node) {
-    shared_allgather(*group_, striping.shares_of(node), nullptr, out, bytes);
+  ring_allgather(channel_, striping.own, fold.dtype, sums, [&](int node) {
+    shared_allgather(*group_, striping.shares_of(node), sums, false, out, out.bytes());
   });
 }
 
-void Lane::reduce_by_levels(const char* in, char* out, std::size_t bytes, const Fold& fold) {
+// The vector `sums`, which may be `out`, has this rank's stripes meanwhile.
+void Lane::reduce_by_levels(const Pieces& in, char* sums, const Pieces& out, const Fold& fold) {
+  const std::size_t bytes = in.bytes();
   const SizeRange& range = range_of(bytes);
   const Algorithm between = fold.is_narrow() ? Algorithm::ring : range.between;
   const Striping striping = between == Algorithm::ring
@@ -64,16 +66,16 @@ void Lane::reduce_by_levels(const char* in, char* out, std::size_t bytes, const 
   // Not with a node far above the mean: every step would last as long as its chunk takes.
   const bool even = 4 * nodes_.largest() * nodes_.count() <= 5 * size();
   if (between == Algorithm::ring && even && !fold.is_narrow() && bytes >= kOverlapped * size()) {
-    return reduce_overlapped(striping, in, out, bytes, fold);
+    return reduce_overlapped(striping, in, sums, out, fold);
   }
   // Ranks without a stripe share the sums too, by an all-reduce.
   if (striping.shares.back().empty()) {
-    shared_->run(in, out, bytes, in_node(fold));
+    shared_->run(in, {sums, bytes}, in_node(fold));
   } else {
-    shared_->reduce_scatter(in, out, bytes, in_node(fold), striping.shares, false);
+    shared_->reduce_scatter(in, sums, in_node(fold), striping.shares, false);
   }
-  reduce_stripes(striping.own, between, between_nodes(fold), out, out);
-  shared_allgather(*group_, striping.shares, nullptr, out, bytes);
+  reduce_stripes(striping.own, between, between_nodes(fold), sums, sums);
+  shared_allgather(*group_, striping.shares, sums, false, out, bytes);
 }
 
 void Lane::reduce_widened(Algorithm algorithm, const char* in, char* out, std::size_t bytes,
@@ -93,7 +95,7 @@ void Lane::reduce(Algorithm algorithm, const char* in, char* out, std::size_t by
                   const Fold& fold) {
   if (needs_group(algorithm) && on_one_node()) return shared_->run(in, out, bytes, fold);
   if (widens(algorithm, fold)) return reduce_widened(algorithm, in, out, bytes, fold);
-  if (is_hierarchical(algorithm)) return reduce_by_levels(in, out, bytes, fold);
+  if (is_hierarchical(algorithm)) return reduce_by_levels({in, bytes}, out, {out, bytes}, fold);
   // Two ranks get the ring's sum from the ring's bytes in half its latencies. A lane without a
   // group may meet the Python reference on the other rank.
   const bool at_once =
@@ -110,19 +112,24 @@ void Lane::allreduce(Algorithm algorithm, const char* in, char* out, std::size_t
   reduce(algorithm, in, out, bytes, {dtype, op, op == Op::mean ? size() : 1});
 }
 
-bool Lane::takes_pieces(std::size_t bytes, Dtype dtype) const {
-  return size() > 1 && bytes > kShort && is_wide_float(dtype) &&
-         choose(bytes, dtype) == Algorithm::ring;
-}
-
-void Lane::average_pieces(const Pieces& in, const Pieces& out, Dtype dtype) {
-  ring_allreduce(channel_, all_, {dtype, Op::mean, size()}, in, out);
+void Lane::average_pieces(Algorithm algorithm, const Pieces& in, const Pieces& out, Dtype dtype) {
+  const Fold fold{dtype, Op::mean, size()};
+  const Range whole{0, in.bytes()};
+  if (needs_group(algorithm) && on_one_node()) return shared_->run(in, out, fold);
+  const bool is_flat = in.is_contiguous() && out.is_contiguous();
+  const bool is_ring = algorithm == Algorithm::ring && whole.bytes > kShort && !is_flat;
+  if (is_ring && out.is_plain()) return ring_allreduce(channel_, all_, fold, in, out, out);
+  char* const sums = out.is_contiguous() ? out.find(0).first : sums_.take(whole.bytes);
+  if (is_ring) return ring_allreduce(channel_, all_, fold, in, {sums, whole.bytes}, out);
+  if (is_hierarchical(algorithm)) return reduce_by_levels(in, sums, out, fold);
+  reduce(algorithm, threads().view(in, whole, sums), sums, whole.bytes, fold);
+  threads().write(out, whole, sums);
 }
 
 void Lane::scatter_by_levels(const char* in, char* out, std::size_t bytes, const Fold& fold) {
   Striping striping = nodes_.by_parts(chunks_of({0, bytes}, size(), fold.item()));
   char* const sums = sums_.take(total(striping.shares[group_->rank()]));
-  shared_->reduce_scatter(in, sums, bytes, in_node(fold), striping.shares, true);
+  shared_->reduce_scatter({in, bytes}, sums, in_node(fold), striping.shares, true);
   std::size_t at = 0;
   for (Stripe& stripe : striping.own) {
     stripe.ranges = packed(stripe.ranges, at);
@@ -144,7 +151,7 @@ void Lane::reduce_scatter(Algorithm algorithm, const char* in, char* out, std::s
   // The ranks of the smallest node pay the latencies for each of their stripes.
   const bool is_short = bytes <= kShort * (nodes_.largest() / nodes_.smallest());
   if (needs_group(algorithm) && on_one_node()) {
-    shared_->reduce_scatter(in, out, bytes, fold, as_shares(parts), true);
+    shared_->reduce_scatter({in, bytes}, out, fold, as_shares(parts), true);
   } else if (widens(algorithm, fold) || (is_hierarchical(algorithm) && is_short)) {
     char* const whole = sums_.take(bytes);
     reduce(algorithm, in, whole, bytes, fold);

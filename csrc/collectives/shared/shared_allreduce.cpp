@@ -30,6 +30,10 @@ std::size_t one_shot_limit(const SharedGroup& group) {
   return std::min(SharedGroup::kCarried, 3 * SharedGroup::kCarried / others);
 }
 
+std::uint64_t asking(const Fold& fold, std::size_t bytes) {
+  return fingerprint(with_op(Collective::reduce, fold.op), fold.dtype, bytes / fold.item());
+}
+
 }  // namespace
 
 SharedAllreduce::SharedAllreduce(SharedGroup& group)
@@ -82,13 +86,6 @@ void SharedAllreduce::two_shot(std::uint64_t asked, const char* in, char* out, s
 
 // ---- zero-copy -------------------------------------------------------------------------------
 
-// From all inputs to all outputs.
-void SharedAllreduce::fold_divided(const Fold& fold, std::size_t bytes) {
-  group_.threads().divide(2 * size_ * bytes, [&](Division& work) {
-    work.fold(fold, inputs_.data(), size_, outputs_.data(), size_, bytes);
-  });
-}
-
 void SharedAllreduce::zero_copy(BufferPlaces places, std::size_t bytes, const Fold& fold) {
   // Each rank reduces two parts, the later one first: it may still be in the writers' caches.
   for (const int number : {size_ + rank_, rank_}) {
@@ -98,7 +95,9 @@ void SharedAllreduce::zero_copy(BufferPlaces places, std::size_t bytes, const Fo
       // Each rank starts with its own output, so that they do not all write to one place.
       outputs_[other] = group_.at(places.out, (rank_ + other) % size_) + part.begin;
     }
-    fold_divided(fold, part.bytes);
+    group_.threads().divide(2 * size_ * part.bytes, [&](Division& work) {
+      work.fold(fold, inputs_.data(), size_, outputs_.data(), size_, part.bytes);
+    });
   }
   group_.synchronize();
 }
@@ -108,8 +107,7 @@ void SharedAllreduce::zero_copy(BufferPlaces places, std::size_t bytes, const Fo
 // The rounds of one call. Round i reduces [i * length, (i+1) * length) of the buffer. It is split
 // into parts by part_of; part p has the same offset in every slot.
 struct SharedAllreduce::Rounds {
-  const char* in;
-  char* out;
+  const Pieces &in, &out;
   std::size_t bytes;
   int owners;
   std::size_t length;
@@ -118,14 +116,17 @@ struct SharedAllreduce::Rounds {
   std::size_t begin(std::size_t index) const { return index * length; }
   std::size_t bytes_of(std::size_t index) const { return std::min(length, bytes - begin(index)); }
   Range part(std::size_t index, int owner) const { return part_of(bytes_of(index), owners, owner); }
+  Range in_vector(std::size_t index, Range part) const {
+    return {begin(index) + part.begin, part.bytes};
+  }
   // What staging or taking a round reads and writes.
   std::size_t touched(std::size_t index) const {
     return 2 * bytes_of(index) / owners * (owners - 1);
   }
 };
 
-SharedAllreduce::Rounds SharedAllreduce::rounds_of(const char* in, char* out,
-                                                   std::size_t bytes) const {
+SharedAllreduce::Rounds SharedAllreduce::rounds_of(const Pieces& in, const Pieces& out) const {
+  const std::size_t bytes = in.bytes();
   const std::size_t part = std::clamp(bytes / (4 * size_), kMinPart, kMaxPart);
   const std::size_t most = group_.scratch_bytes() / 2;
   const bool cached = group_.own_core() && !group_.has_long_rounds(bytes);
@@ -139,56 +140,91 @@ char* SharedAllreduce::slot(int rank, std::size_t round) const {
 
 // The slot is free: take() has copied the results of round index - 2 out of it.
 void SharedAllreduce::stage(const Rounds& rounds, std::size_t index) {
-  const char* const from = rounds.in + rounds.begin(index);
   group_.threads().divide(rounds.touched(index), [&](Division& work) {
     for (int owner = 0; owner < size_; ++owner) {
       if (owner == rank_) continue;
       const Range part = rounds.part(index, owner);
-      work.copy(copy_between, slot(rank_, index) + part.begin, from + part.begin, part.bytes);
+      work.read(copy_between, rounds.in, rounds.in_vector(index, part),
+                slot(rank_, index) + part.begin);
     }
   });
   group_.signal(Flag::staged, rounds.first + index);
 }
 
+// No other rank uses this one's part of its own slot, so that is the room for conversions.
 void SharedAllreduce::reduce_own(const Rounds& rounds, std::size_t index, const Fold& fold) {
+  const Range part = rounds.part(index, rank_), range = rounds.in_vector(index, part);
+  char* const room = slot(rank_, index) + part.begin;
+  const auto reduce = [&](Division& work, const char* in, char* out, Range piece) {
+    for (int other = 0; other < size_; ++other) {
+      inputs_[other] = outputs_[other] = slot(other, index) + part.begin + piece.begin;
+    }
+    inputs_[rank_] = in, outputs_[rank_] = out;
+    work.fold(fold, inputs_.data(), size_, outputs_.data(), size_, piece.bytes);
+  };
+  const Pieces converted(room, part.bytes);
+  const bool reads = rounds.in.is_plain(), writes = rounds.out.is_plain();
+  const Pieces viewed(reads ? room : group_.threads().view(rounds.in, range, room), part.bytes);
   group_.await_all(Flag::staged, rounds.first + index);
-  const Range part = rounds.part(index, rank_);
-  for (int other = 0; other < size_; ++other) {
-    inputs_[other] = outputs_[other] = slot(other, index) + part.begin;
-  }
-  inputs_[rank_] = rounds.in + rounds.begin(index) + part.begin;
-  outputs_[rank_] = rounds.out + rounds.begin(index) + part.begin;
-  fold_divided(fold, part.bytes);
+  group_.threads().divide(2 * size_ * part.bytes, [&](Division& work) {
+    for (std::size_t at = 0, bytes; at < part.bytes; at += bytes) {
+      const auto in = reads ? rounds.in.find(range.begin + at) : viewed.find(at);
+      const auto out = writes ? rounds.out.find(range.begin + at) : converted.find(at);
+      bytes = std::min({in.second, out.second, part.bytes - at});
+      reduce(work, in.first, out.first, {at, bytes});
+    }
+  });
   group_.signal(Flag::reduced, rounds.first + index);
+  if (!writes) group_.threads().write(rounds.out, range, room);
 }
 
 void SharedAllreduce::take(const Rounds& rounds, std::size_t index) {
-  char* const to = rounds.out + rounds.begin(index);
   group_.threads().divide(rounds.touched(index), [&](Division& work) {
     for (int step = 1; step < size_; ++step) {
       const int owner = (rank_ + step) % size_;
       group_.await(Flag::reduced, owner, rounds.first + index);
       const Range part = rounds.part(index, owner);
-      work.copy(copy_between, to + part.begin, slot(rank_, index) + part.begin, part.bytes);
+      work.write(copy_between, rounds.out, rounds.in_vector(index, part),
+                 slot(rank_, index) + part.begin);
     }
   });
 }
 
 // ---- choice of the method --------------------------------------------------------------------
 
+bool SharedAllreduce::is_short(std::size_t bytes) const {
+  return bytes <= one_shot_bytes_ || (group_.has_tree() && bytes <= kMaxTwoShot);
+}
+
+void SharedAllreduce::run(const Pieces& in, const Pieces& out, const Fold& fold) {
+  const Range whole{0, in.bytes()};
+  if (in.is_contiguous() && out.is_contiguous()) {
+    return run(in.find(0).first, out.find(0).first, whole.bytes, fold);
+  }
+  if (!is_short(whole.bytes)) return run_long(in, out, fold, {});
+  const Scratch<char> joined(whole.bytes);
+  run(group_.threads().view(in, whole, joined), joined, whole.bytes, fold);
+  group_.threads().write(out, whole, joined);
+}
+
 void SharedAllreduce::run(const char* in, char* out, std::size_t bytes, const Fold& fold) {
-  const std::uint64_t asked =
-      fingerprint(with_op(Collective::reduce, fold.op), fold.dtype, bytes / fold.item());
+  const std::uint64_t asked = asking(fold, bytes);
   if (bytes <= one_shot_bytes_) {
     if (group_.has_tree()) return one_shot_by_last(asked, in, out, bytes, fold);
     group_.publish(asked, BufferPlaces{}, in, bytes);
     group_.compare(asked);
     return one_shot(in, bytes, {0, bytes}, out, fold);
   }
-  if (group_.has_tree() && bytes <= kMaxTwoShot) return two_shot(asked, in, out, bytes, fold);
-  const BufferPlaces here = group_.places(in, out, bytes);
+  if (is_short(bytes)) return two_shot(asked, in, out, bytes, fold);
+  run_long({in, bytes}, {out, bytes}, fold, group_.places(in, out, bytes));
+}
+
+void SharedAllreduce::run_long(const Pieces& in, const Pieces& out, const Fold& fold,
+                               BufferPlaces here) {
+  const std::size_t bytes = in.bytes();
+  const std::uint64_t asked = asking(fold, bytes);
   group_.publish(asked, here, nullptr, 0);
-  const Rounds rounds = rounds_of(in, out, bytes);
+  const Rounds rounds = rounds_of(in, out);
   const bool in_segments = here.in != 0 && here.out != 0;
   if (!in_segments) stage(rounds, 0);  // while the records of the others arrive
   // From here on all ranks decide alike, since they compare the same records.
@@ -208,7 +244,7 @@ void SharedAllreduce::run(const char* in, char* out, std::size_t bytes, const Fo
 
 // The chunked method without take(): in round i each rank stages window i of the other ranks'
 // shares, and reduces that of its own share from the round before.
-void SharedAllreduce::scatter_chunked(const char* in, char* out, const Fold& fold,
+void SharedAllreduce::scatter_chunked(const Pieces& in, char* out, const Fold& fold,
                                       const Shares& shares, bool packed) {
   const std::size_t length = group_.scratch_bytes() / 2 / size_ / kLine * kLine;
   const std::size_t most = longest(shares),
@@ -219,7 +255,7 @@ void SharedAllreduce::scatter_chunked(const char* in, char* out, const Fold& fol
       if (owner == rank_) continue;
       char* const to = slot(rank_, i) + owner * length;
       for_window(shares[owner], {i * length, length}, [&](Range piece, std::size_t at) {
-        work.copy(group_.offering(), to + at, in + piece.begin, piece.bytes);
+        work.read(group_.offering(), in, piece, to + at);
       });
     }
   };
@@ -228,7 +264,7 @@ void SharedAllreduce::scatter_chunked(const char* in, char* out, const Fold& fol
       for (int other = 0; other < size_; ++other) {
         inputs_[other] = slot(other, i) + rank_ * length + at;
       }
-      inputs_[rank_] = in + piece.begin;
+      inputs_[rank_] = group_.threads().view(in, piece, slot(rank_, i) + rank_ * length + at);
       outputs_[0] = out + (packed ? i * length + at : piece.begin);
       work.fold(fold, inputs_.data(), size_, outputs_.data(), 1, piece.bytes);
     });
@@ -249,24 +285,28 @@ void SharedAllreduce::scatter_chunked(const char* in, char* out, const Fold& fol
   group_.await_all(Flag::reduced, first + count - 1);
 }
 
-void SharedAllreduce::reduce_scatter(const char* in, char* out, std::size_t bytes, const Fold& fold,
+void SharedAllreduce::reduce_scatter(const Pieces& in, char* out, const Fold& fold,
                                      const Shares& shares, bool packed) {
+  const std::size_t bytes = in.bytes();
   const std::uint64_t asked =
       fingerprint(with_op(Collective::reduce_scatter, fold.op), fold.dtype, bytes / fold.item());
   // A rank reads only its share, so the records carry as much as they can.
   const bool carried = bytes <= SharedGroup::kCarried;
   char* const payload = group_.claim(bytes);
   for (int owner = 0; carried && owner < size_; ++owner) {
-    if (owner == rank_) continue;
+    if (owner == rank_ && in.is_contiguous()) continue;
     for (const Range& range : shares[owner]) {
-      group_.offer(payload + range.begin, in + range.begin, range.bytes);
+      group_.threads().divide(2 * range.bytes, [&](Division& work) {
+        work.read(group_.offering(), in, range, payload + range.begin);
+      });
     }
   }
   group_.publish(asked);
   group_.compare(asked);
   if (!carried) return scatter_chunked(in, out, fold, shares, packed);
   for_window(shares[rank_], {0, bytes}, [&](Range piece, std::size_t at) {
-    one_shot(in, bytes, piece, out + (packed ? at : piece.begin), fold);
+    one_shot(in.is_contiguous() ? in.find(0).first : payload, bytes, piece,
+             out + (packed ? at : piece.begin), fold);
   });
 }
 

@@ -42,11 +42,12 @@ class SharedAllreduce {
   // Mismatch is thrown on all of them before anything is written. Throws TimedOut on the deadline;
   // the group is unusable after that.
   void run(const char* in, char* out, std::size_t bytes, const Fold& fold);
+  void run(const Pieces& in, const Pieces& out, const Fold& fold);
 
   // Collective: as run(), but each rank gets only its share of the result. That is `packed` into
   // `out`, or else has the places that it has in `in`. It may overwrite itself there.
-  void reduce_scatter(const char* in, char* out, std::size_t bytes, const Fold& fold,
-                      const Shares& shares, bool packed);
+  void reduce_scatter(const Pieces& in, char* out, const Fold& fold, const Shares& shares,
+                      bool packed);
 
   // Bytes of the longest one-shot vector, the same on all ranks. In one shot a rank reads all
   // vectors. The chunked method reads less but waits twice more, which is cheap on separate cores.
@@ -61,13 +62,14 @@ class SharedAllreduce {
   void two_shot(std::uint64_t asked, const char* in, char* out, std::size_t bytes,
                 const Fold& fold);
   void zero_copy(BufferPlaces places, std::size_t bytes, const Fold& fold);
-  Rounds rounds_of(const char* in, char* out, std::size_t bytes) const;
+  bool is_short(std::size_t bytes) const;
+  void run_long(const Pieces& in, const Pieces& out, const Fold& fold, BufferPlaces here);
+  Rounds rounds_of(const Pieces& in, const Pieces& out) const;
   char* slot(int rank, std::size_t round) const;
   void stage(const Rounds& rounds, std::size_t index);
   void reduce_own(const Rounds& rounds, std::size_t index, const Fold& fold);
   void take(const Rounds& rounds, std::size_t index);
-  void fold_divided(const Fold& fold, std::size_t bytes);
-  void scatter_chunked(const char* in, char* out, const Fold& fold, const Shares& shares,
+  void scatter_chunked(const Pieces& in, char* out, const Fold& fold, const Shares& shares,
                        bool packed);
 
   SharedGroup& group_;

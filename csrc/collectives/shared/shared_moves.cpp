@@ -113,27 +113,33 @@ void gather_directly(SharedGroup& group, int root, const char* own, char* all, s
 }
 
 // The flag of a rank says that its share is packed.
-void allgather_directly(SharedGroup& group, const Shares& shares, char* data, Division& work) {
+void allgather_directly(SharedGroup& group, const Shares& shares, const Pieces& data,
+                        Division& work) {
   for (int step = 0; step < group.size(); ++step) {
     const int other = (group.rank() + step) % group.size();
     for_window(shares[other], {0, SIZE_MAX}, [&](Range piece, std::size_t at) {
       const bool packed = group.places_of(other).out;
-      if (step == 0 && !packed) return;  // it is in its place
-      work.add(piece.bytes, [=, &group, from = packed ? at : piece.begin](Range part) {
-        read(group, other, {from + part.begin, part.bytes}, data + piece.begin + part.begin);
+      const auto place = reinterpret_cast<std::uint64_t>(data.contiguous(piece.begin, piece.bytes));
+      const std::size_t from = packed ? at : piece.begin;
+      if (step == 0 && place == group.places_of(other).in + from) return;
+      work.add(piece.bytes, [=, &group, &data](Range part) {
+        data.for_tiles<char>(piece.begin + part.begin, part.bytes, 1,
+                             [&](char* to, auto done, auto bytes) {
+                               read(group, other, {from + part.begin + done, bytes}, to);
+                             });
       });
     });
   }
 }
 
 // Copy a window of the other ranks' shares from their records.
-void take_shares(const SharedGroup& group, const Shares& shares, Range window, char* data) {
+void take_shares(const SharedGroup& group, const Shares& shares, Range window, const Pieces& data) {
   group.threads().divide(2 * (group.size() - 1) * window.bytes, [&](Division& work) {
     for (int step = 1; step < group.size(); ++step) {
       const int other = (group.rank() + step) % group.size();
       const char* const payload = group.payload(other, window.bytes);
       for_window(shares[other], window, [&](Range piece, std::size_t at) {
-        work.copy(copy_between, data + piece.begin, payload + at, piece.bytes);
+        work.write(copy_between, data, piece, payload + at);
       });
     }
   });
@@ -196,7 +202,14 @@ void shared_broadcast(SharedGroup& group, int root, char* data, std::size_t byte
 
 void shared_allgather(SharedGroup& group, const Shares& shares, const char* own, char* data,
                       std::size_t checked, bool receives) {
-  if (group.size() == 1 && own == nullptr) return;
+  shared_allgather(group, shares, own ? own : data, own != nullptr, {data, SIZE_MAX}, checked,
+                   receives);
+}
+
+void shared_allgather(SharedGroup& group, const Shares& shares, const char* own, bool packed,
+                      const Pieces& data, std::size_t checked, bool receives) {
+  const bool is_in_place = !packed && data.is_contiguous() && data.find(0).first == own;
+  if (group.size() == 1 && is_in_place) return;
   const std::uint64_t asked = asking(Collective::gather, checked);
   const std::size_t bytes = longest(shares);
   if (is_direct(group, bytes) && group.size() <= kFewReaders) {
@@ -207,24 +220,24 @@ void shared_allgather(SharedGroup& group, const Shares& shares, const char* own,
       group.threads().divide(
           touched, [&](Division& work) { allgather_directly(group, shares, data, work); });
     };
-    if (copy_directly(group, asked, own ? own : data, own != nullptr, copies)) return;
+    if (copy_directly(group, asked, own, packed, copies)) return;
   }
   for_rounds(bytes, window_of(group, bytes), [&](Range window) {
     const auto source = [&](Range piece, std::size_t at) {
-      return own ? own + window.begin + at : data + piece.begin;
+      return own + (packed ? window.begin + at : piece.begin);
     };
     char* const payload = group.claim(window.bytes);
     const auto copy_share = [&](Division::Copy how, bool to_payload) {
       group.threads().divide(2 * window.bytes, [&](Division& work) {
         for_window(shares[group.rank()], window, [&](Range piece, std::size_t at) {
-          work.copy(how, to_payload ? payload + at : data + piece.begin, source(piece, at),
-                    piece.bytes);
+          to_payload ? work.copy(how, payload + at, source(piece, at), piece.bytes)
+                     : work.write(how, data, piece, source(piece, at));
         });
       });
     };
     copy_share(group.offering(), true);
     group.publish(asked);
-    if (own) copy_share(copy_own, false);
+    if (!is_in_place) copy_share(copy_own, false);
     group.compare(asked);
     if (receives) take_shares(group, shares, window, data);
   });

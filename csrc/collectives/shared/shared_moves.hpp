@@ -18,6 +18,11 @@ void shared_broadcast(SharedGroup& group, int root, char* data, std::size_t byte
 void shared_allgather(SharedGroup& group, const Shares& shares, const char* own, char* data,
                       std::size_t checked, bool receives = true);
 
+// The same into several arrays. Unless it is `packed`, `own` is a vector with the share in its
+// place.
+void shared_allgather(SharedGroup& group, const Shares& shares, const char* own, bool packed,
+                      const Pieces& data, std::size_t checked, bool receives = true);
+
 // As tree_gather and tree_scatter.
 void shared_gather(SharedGroup& group, int root, const char* own, char* all, std::size_t bytes);
 void shared_scatter(SharedGroup& group, int root, const char* all, char* own, std::size_t bytes);

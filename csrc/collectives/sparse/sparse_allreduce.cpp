@@ -132,6 +132,7 @@ bool is_for_another_vector(const SparseKernels& kernels, const SparseCall& call)
 
 SparseResult sparse_allreduce(SparseTransport& transport, const SparseKernels& kernels,
                               SparseWorkspace& workspace, const SparseCall& call) {
+  workspace.bound = 0;
   SparseContext context{transport, kernels, workspace, call, {}};
   const std::string damage = damage_in([&] { context.header = checked_header(kernels, call); });
   const Record record = record_of(call, context.header, !damage.empty());

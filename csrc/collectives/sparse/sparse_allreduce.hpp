@@ -61,7 +61,7 @@ struct SparseCall {
   std::optional<std::uint64_t> keep;
   SumMemory memory;
   Network network;
-  Segments segments = {};  // if there are any, they take the place of `dense`
+  const Pieces* pieces = nullptr;  // if set, they take the place of `dense`
 };
 
 // See paropt_hpc.exchange.SparseResult. Only schemes with ranges set more than `scheme`.
@@ -78,6 +78,7 @@ struct SparseWorkspace {
   };
   Entries own, decoded, sums, chosen, dropped;
   Workspace encoded, codes, errors, contiguous;
+  double bound = 0;  // on the magnitudes of the last sums, apart from rounding; it spares a pass
 };
 
 // Whether the message is intact, but for another length or type. That is an invalid argument, which

@@ -128,6 +128,7 @@ class SparseSum : protected SparseContext {
     if (kMinSparsity * entries > n) return false;
     const Entries all = take(workspace.decoded, entries);
     typed_.decode_sum(messages, count, n, scale_, all.indices, all.values, all.k, out, after);
+    note_bound(count * typed_.peak(all.values, all.k));
     return true;
   }
 
@@ -140,26 +141,32 @@ class SparseSum : protected SparseContext {
 
   // Memory for the sums of a range: if possible that of the result.
   T* contiguous(std::size_t first, std::size_t end) {
-    return call.segments.empty() ? dense_.address(first)
-                                 : take<T>(workspace.contiguous, end - first);
+    return call.pieces ? take<T>(workspace.contiguous, end - first) : dense_.address(first);
   }
 
   // The pass that scales the sums also moves them to their segments.
   void write_scaled(const T* sums, std::size_t first, std::size_t end) {
-    dense_.for_each(first, end, [&](T* out, std::size_t at, std::size_t count) {
+    const auto write = [&](T* out, std::size_t at, std::size_t count) {
       const T factor = call.after;
       const T* const in = sums + (at - first);
+      note_bound(typed_.peak(in, count));
       if (in != out) {
         for (std::size_t i = 0; i < count; ++i) out[i] = in[i] * factor;
       } else if (factor != 1) {
         for (std::size_t i = 0; i < count; ++i) out[i] *= factor;
       }
-    });
+    };
+    constexpr std::size_t kCached = Pieces::kTile / sizeof(T);
+    for (std::size_t at = first; at < end; at += kCached) {
+      dense_.for_each(at, std::min(end, at + kCached), write);
+    }
   }
+
+  void note_bound(double bound) { workspace.bound = std::max(workspace.bound, bound); }
 
   const T scale_ = call.mean ? 1.0 / transport.size() : 1;
   const Segmented<T> dense_ =
-      call.segments.empty() ? static_cast<T*>(call.dense) : Segmented<T>(call.segments);
+      call.pieces ? Segmented<T>(*call.pieces) : static_cast<T*>(call.dense);
 };
 
 // The schemes "split" and "reselect": each rank sums one range, and all gather the sums.

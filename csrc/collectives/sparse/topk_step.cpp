@@ -23,24 +23,14 @@ class Grace {
 
 // Write this rank's part of the node's sum to `own`. The parts are in bytes, one for each rank.
 void sum_parts(Lane& lane, const TopKStep& step, const Ranges& parts, char* own) {
-  const auto address = [](const Segment& one) { return reinterpret_cast<std::size_t>(one.data); };
-  std::size_t lowest = SIZE_MAX;
-  for (const Segment& one : step.gradient) lowest = std::min(lowest, address(one));
-  Ranges places;
-  for (const Segment& one : step.gradient) {
-    places.push_back({address(one) - lowest, (one.end - one.first) * step.item});
-  }
-  Shares shares(parts.size());
-  for (std::size_t s = 0; s < parts.size(); ++s) {
-    for_window(places, parts[s], [&](Range piece, std::size_t) { shares[s].push_back(piece); });
-  }
+  Shares shares;
+  for (const Range& part : parts) shares.push_back({part});
   const Dtype dtype = step.item == 4 ? Dtype::float32 : Dtype::float64;
-  lane.shared().reduce_scatter(reinterpret_cast<char*>(lowest), own, total(places),
-                               {dtype, Op::sum, 1}, shares, true);
+  lane.shared().reduce_scatter(step.gradient, own, {dtype, Op::sum, 1}, shares, true);
 }
 
 // Return this rank's share of the node's sum.
-Segment sum_in_node(Lane& lane, Workspace& memory, const TopKStep& step) {
+Pieces sum_in_node(Lane& lane, Workspace& memory, const TopKStep& step) {
   SharedGroup& group = *lane.group();
   const std::size_t senders = step.shares.size() - 1, bytes = step.shares.back() * step.item;
   Ranges sent(group.size(), Range{0, 0});
@@ -51,7 +41,7 @@ Segment sum_in_node(Lane& lane, Workspace& memory, const TopKStep& step) {
   if (2 * senders >= sent.size()) {
     char* const sum = reinterpret_cast<char*>(memory.room(own.bytes + 1));
     sum_parts(lane, step, sent, sum);
-    return {sum, 0, own.bytes / step.item};
+    return {sum, own.bytes};
   }
   // A further copy costs less than leaving the sums to a few ranks.
   const Ranges even = chunks_of({0, bytes}, group.size(), step.item);
@@ -60,7 +50,7 @@ Segment sum_in_node(Lane& lane, Workspace& memory, const TopKStep& step) {
   Shares parts;
   for (const Range& part : even) parts.push_back({part});
   shared_allgather(group, parts, nullptr, sum, bytes, own.bytes > 0);
-  return {sum + own.begin, 0, own.bytes / step.item};
+  return {sum + own.begin, own.bytes};
 }
 
 // Its ranges count entries, not bytes.
@@ -147,8 +137,10 @@ class Run {
     for (const int rank : peers.ranks) messages.push_back(frames[rank].body);
     const Segmented<T> mean = Segmented<T>(step_.mean).from(step_.shares[share]);
     for (std::size_t r = 0; r < ranges.size(); ++r) {
-      typed_.sum(&messages[r], messages.size() / ranges.size(), ranges[r].bytes,
-                 static_cast<T>(1.0 / lane_.size()), mean.from(ranges[r].begin));
+      const double bound =
+          typed_.sum(&messages[r], messages.size() / ranges.size(), ranges[r].bytes,
+                     static_cast<T>(1.0 / lane_.size()), mean.from(ranges[r].begin));
+      workspace_.bound = std::max(workspace_.bound, bound);
     }
   }
 
@@ -167,7 +159,8 @@ class Run {
 
 std::size_t topk_step(Lane& lane, LaneTransport& transport, const SparseKernels& kernels,
                       SparseWorkspace& workspace, TopKStep step) {
-  if (step.sums) step.gradient = {sum_in_node(lane, workspace.contiguous, step)};
+  if (step.sums) step.gradient = sum_in_node(lane, workspace.contiguous, step);
+  workspace.bound = 0;
   const Grace grace(lane.waiting(), step.by_nodes);
   return step.item == 4 ? Run<float>(lane, transport, kernels, workspace, step).run()
                         : Run<double>(lane, transport, kernels, workspace, step).run();

@@ -10,19 +10,18 @@ namespace paropt {
 struct TopKStep {
   // Local rank s of every node sends the entries [shares[s], shares[s + 1]), further ranks nothing.
   Bounds shares;
-  bool by_nodes;      // else every rank counts as a node
-  bool has_owners;    // else all messages are gathered
-  bool sums;          // whether the step begins with the sum over the node, in shared memory
-  Segments gradient;  // the whole one if it `sums`, else the share of that sum
-  void* residual;     // of this rank's share
-  Segments mean;      // of the whole vector; it may overlap the gradient
-  std::size_t item;   // 4 or 8
-  TopKRule rule;      // the message for owner r has the seed rule.seed + r
-  Hint* hints;        // one for each node
+  bool by_nodes;     // else every rank counts as a node
+  bool has_owners;   // else all messages are gathered
+  bool sums;         // whether the step begins with the sum over the node, in shared memory
+  Pieces gradient;   // the whole one if it `sums`, else the share of that sum
+  void* residual;    // of this rank's share
+  Pieces mean;       // of the whole vector; it may overlap the gradient
+  std::size_t item;  // 4 or 8
+  TopKRule rule;     // the message for owner r has the seed rule.seed + r
+  Hint* hints;       // one for each node
 };
 
-// Collective. Returns how many entries were not finite. Throws as sparse_allreduce does. To sum
-// several segments, the node's group needs more than SharedGroup::kCarried bytes in all.
+// Collective. Returns how many entries were not finite. Throws as sparse_allreduce does.
 std::size_t topk_step(Lane& lane, LaneTransport& transport, const SparseKernels& kernels,
                       SparseWorkspace& workspace, TopKStep step);
 

@@ -73,7 +73,7 @@ void all_spans(const Format& format, const Batch& batch, const Visit& visit) {
 void add_mean(few_bits::Messages messages, int bits, float factor, float* values, std::size_t n) {
   std::uint16_t square[kBatch * kRow] = {};
   float mean[kBatch * kRow];
-  few_bits::decode<float>(messages, square, bits, {0, 1}, {{mean, n}});
+  few_bits::decode<float>(messages, square, bits, {0, 1}, mean, n);
   for (std::size_t i = 0; i < n; ++i) values[i] += factor * mean[i];
 }
 
@@ -98,7 +98,7 @@ void pack_batch(const Format& format, const Batch& batch, std::uint8_t* out) {
   std::uint16_t square[kBatch * kRow] = {}, errors[kBatch * kRow] = {};
   const bool feedback = batch.stream == kCoefficients;
   const int bits = bits_in(batch.stream);
-  few_bits::encode<float>({{values, n}}, feedback ? errors : nullptr, square, bits, out);
+  few_bits::encode<float>(values, n, feedback ? errors : nullptr, square, bits, out);
   if (feedback) add_mean({out, 1}, bits, -1, values, n);
 }
 

@@ -13,16 +13,10 @@
 #include <vector>
 
 #include "base/common.hpp"
+#include "base/pieces.hpp"
 #include "few_bits_format.hpp"
 
 namespace paropt::few_bits {
-
-// A gradient may lie in several arrays, which count as one vector.
-template <class T>
-struct Piece {
-  T* entries;
-  std::size_t n;
-};
 
 // The records of one row in all messages.
 struct Records {
@@ -45,14 +39,16 @@ inline std::size_t record_bytes(int bits) {
 }
 
 template <class T>
-void encode(const std::vector<Piece<const T>>& gradient, std::uint16_t* residual,
+void encode(Segmented<const T> gradient, std::size_t n, std::uint16_t* residual,
             const std::uint16_t* square, int bits, std::uint8_t* out);
 
 void combine(Messages messages, std::uint16_t* residual, const std::uint16_t* square,
              std::size_t rows, int bits, std::uint8_t* out);
 
+// Returns the largest key of the entries at multiples of 64. A block turns NaN as a whole, so this
+// spares a pass that looks for one.
 template <class T>
-void decode(Messages messages, std::uint16_t* square, int bits, Update update,
-            const std::vector<Piece<T>>& gradient);
+KeyOf<T> decode(Messages messages, std::uint16_t* square, int bits, Update update,
+                Segmented<T> gradient, std::size_t n);
 
 }  // namespace paropt::few_bits

@@ -291,7 +291,7 @@ template <class T, class I>
 void decode_sum_messages(const MessageBytes* messages, std::size_t count, std::size_t n, T scale,
                          I* indices, T* values, std::size_t room, Segmented<T> dense, T after) {
   const auto vectors = decode_all(messages, count, n, indices, values, room);
-  scatter_sum(dense, n, vectors.data(), count, scale, after);
+  scatter_sum(dense, n, vectors.data(), count, scale, after, true);
 }
 
 template <class T, class I>

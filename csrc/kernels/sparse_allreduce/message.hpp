@@ -7,7 +7,7 @@
 #include <cstddef>
 #include <cstdint>
 
-#include "base/segmented.hpp"
+#include "base/pieces.hpp"
 #include "kernels/common/message_format.hpp"
 #include "kernels/index_encoding/index_codec.hpp"
 

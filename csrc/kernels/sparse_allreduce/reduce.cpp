@@ -1,6 +1,7 @@
 #include "reduce.hpp"
 
 #include <algorithm>
+#include <cmath>
 #include <cstring>
 #include <numeric>
 #include <string>
@@ -176,11 +177,12 @@ std::size_t merge_range(std::size_t first, std::size_t n, const Sparse<T, I>* ve
 
 template <class T, class I>
 void scatter_sum(Segmented<T> dense, std::size_t n, const Sparse<T, I>* vectors, std::size_t count,
-                 T scale, T after) {
-  check_rising(vectors, count, n);
+                 T scale, T after, bool are_checked) {
+  if (!are_checked) check_rising(vectors, count, n);
   parallel_ranges(n, kBlock / sizeof(T), n, [=](std::size_t first, std::size_t end) {
     dense.for_each(first, end, [&](T* part, std::size_t at, std::size_t length) {
-      sum_range(part, at, at + length, vectors, count, scale, after, n * sizeof(T) >= kStreamBytes);
+      const bool stream = n * sizeof(T) >= kStreamBytes && part == dense.address(at);  // no tile
+      sum_range(part, at, at + length, vectors, count, scale, after, stream);
     });
   });
 }
@@ -205,6 +207,39 @@ std::size_t merge_sum(std::size_t n, const Sparse<T, I>* vectors, std::size_t co
   return found ? *found : merge_range(0, n, vectors, count, indices, values);
 }
 
+template <class T>
+double peak(const T* values, std::size_t n) {
+  std::atomic<KeyOf<T>> all{0};
+  parallel_shares(n, 64, threads_for(n), [&](std::size_t first, std::size_t end) {
+    const KeyOf<T> own = PAROPT_DISPATCH(largest_key(values + first, end - first));
+    for (KeyOf<T> seen = all; seen < own && !all.compare_exchange_weak(seen, own);) continue;
+  });
+  const KeyOf<T> key = std::min(all.load(), FloatBits<T>::kInfinity);
+  return load<T>(reinterpret_cast<const std::uint8_t*>(&key));
+}
+
+template <class T>
+int worst_entry(const Pieces& vector, std::size_t first, std::size_t end, std::size_t stride,
+                double limit) {
+  std::atomic<bool> has_nan{false}, has_large{false};
+  const auto judge = [&](const T* part, std::size_t at, std::size_t n) {
+    if (stride == 1 && peak(part, n) < limit) return;
+    for (std::size_t i = (stride - at % stride) % stride; i < n; i += stride) {
+      if (std::abs(part[i]) < limit) continue;
+      (std::isnan(part[i]) ? has_nan : has_large).store(true, std::memory_order_relaxed);
+    }
+  };
+  parallel_ranges(end - first, 64, end - first, [&](std::size_t from, std::size_t to) {
+    Segmented<const T>(vector).for_each(first + from, first + to, judge);
+  });
+  return has_large ? 2 : int{has_nan};
+}
+
+template double peak(const float*, std::size_t);
+template double peak(const double*, std::size_t);
+template int worst_entry<float>(const Pieces&, std::size_t, std::size_t, std::size_t, double);
+template int worst_entry<double>(const Pieces&, std::size_t, std::size_t, std::size_t, double);
+
 float read_all(const float* in, std::size_t n) {
   std::atomic<float> total{0};
   parallel_shares(n, 64, threads_for(n), [&](std::size_t first, std::size_t end) {
@@ -225,8 +260,9 @@ template void scatter_add(double*, std::size_t, const std::uint32_t*, const doub
 template void scatter_add(double*, std::size_t, const std::uint64_t*, const double*, std::size_t,
                           double);
 
-#define PAROPT_INSTANTIATE_SUMS(T, I)                                                           \
-  template void scatter_sum(Segmented<T>, std::size_t, const Sparse<T, I>*, std::size_t, T, T); \
+#define PAROPT_INSTANTIATE_SUMS(T, I)                                                          \
+  template void scatter_sum(Segmented<T>, std::size_t, const Sparse<T, I>*, std::size_t, T, T, \
+                            bool);                                                             \
   template std::size_t merge_sum(std::size_t, const Sparse<T, I>*, std::size_t, I*, T*)
 PAROPT_INSTANTIATE_SUMS(float, std::uint32_t);
 PAROPT_INSTANTIATE_SUMS(float, std::uint64_t);

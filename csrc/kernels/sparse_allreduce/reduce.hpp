@@ -4,7 +4,7 @@
 #include <cstddef>
 #include <cstdint>
 
-#include "base/segmented.hpp"
+#include "base/pieces.hpp"
 
 namespace paropt {
 
@@ -32,10 +32,11 @@ struct Sparse {
 // that of scatter_add for one vector after the other on zeros. dense is written once, block by
 // block; the stores bypass the caches if it is long. Throws std::invalid_argument, before anything
 // is written, unless the indices of each vector are strictly ascending and below n. The finished
-// sums are multiplied by `after`, which is positive, in the same pass.
+// sums are multiplied by `after`, which is positive, in the same pass. A decoder's indices
+// `are_checked`.
 template <class T, class I>
 void scatter_sum(Segmented<T> dense, std::size_t n, const Sparse<T, I>* vectors, std::size_t count,
-                 T scale, T after = 1);
+                 T scale, T after = 1, bool are_checked = false);
 
 // Write the non-zero entries of that sum, with scale 1, by ascending index; return their number.
 // `indices` and `values` have room for the entries of all vectors and overlap none of them. The
@@ -43,6 +44,16 @@ void scatter_sum(Segmented<T> dense, std::size_t n, const Sparse<T, I>* vectors,
 template <class T, class I>
 std::size_t merge_sum(std::size_t n, const Sparse<T, I>* vectors, std::size_t count, I* indices,
                       T* values);
+
+// The largest magnitude, which is infinite for a NaN.
+template <class T>
+double peak(const T* values, std::size_t n);
+
+// Of the entries in [first, end) at multiples of `stride`: 2 if a magnitude reaches the limit, else
+// 1 if there is a NaN, else 0.
+template <class T>
+int worst_entry(const Pieces& vector, std::size_t first, std::size_t end, std::size_t stride,
+                double limit);
 
 // The sum in any order: a plain read at memory speed, as a baseline for benchmarks.
 float read_all(const float* in, std::size_t n);

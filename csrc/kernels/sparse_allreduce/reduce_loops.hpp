@@ -12,6 +12,13 @@ PAROPT_TARGET I largest(const I* indices, std::size_t k) {
   return most;
 }
 
+template <class T>
+PAROPT_TARGET KeyOf<T> largest_key(const T* values, std::size_t n) {
+  KeyOf<T> most = 0;
+  for (std::size_t i = 0; i < n; ++i) most = key_of(values[i]) > most ? key_of(values[i]) : most;
+  return most;
+}
+
 // Whether the indices ascend strictly and the last one is below n.
 template <class I>
 PAROPT_TARGET bool rising(const I* indices, std::size_t k, std::size_t n) {

@@ -10,7 +10,8 @@ static TypedKernels<T, I> typed() {
           decode_add_message<T>,
           decode_sum_messages<T, I>,
           decode_merge_messages<T, I>,
-          topk<T, I>};
+          topk<T, I>,
+          peak<T>};
 }
 
 const SparseKernels& sparse_kernels() {

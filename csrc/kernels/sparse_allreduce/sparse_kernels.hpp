@@ -9,6 +9,7 @@
 #include "kernels/quantization/quantize.hpp"
 #include "kernels/topk/topk.hpp"
 #include "message.hpp"
+#include "reduce.hpp"
 #include "topk_message.hpp"
 
 namespace paropt {
@@ -22,6 +23,7 @@ struct TypedKernels {
   decltype(&decode_sum_messages<T, I>) decode_sum;
   decltype(&decode_merge_messages<T, I>) decode_merge;
   decltype(&paropt::topk<T, I>) topk;
+  decltype(&paropt::peak<T>) peak;
 };
 
 template <class T>

@@ -162,18 +162,23 @@ void add_topk(MessageBytes message, std::size_t n, T* dense) {
 }
 
 template <class T>
-void sum_topk(const MessageBytes* messages, std::size_t count, std::size_t n, T scale,
-              Segmented<T> dense) {
-  const auto sum = [=](const auto& all) { scatter_sum(dense, n, all.data(), count, scale); };
-  needs_wide_indices(n) ? sum(decoded<T, std::uint64_t>(messages, count, n))
-                        : sum(decoded<T, std::uint32_t>(messages, count, n));
+double sum_topk(const MessageBytes* messages, std::size_t count, std::size_t n, T scale,
+                Segmented<T> dense) {
+  const auto sum = [=](const auto& all) {
+    double bound = 0;
+    for (const auto& one : all) bound += scale * peak(one.values, one.k);
+    scatter_sum(dense, n, all.data(), count, scale, T{1}, true);
+    return bound;
+  };
+  return needs_wide_indices(n) ? sum(decoded<T, std::uint64_t>(messages, count, n))
+                               : sum(decoded<T, std::uint32_t>(messages, count, n));
 }
 
 #define PAROPT_TOPK_MESSAGE(T)                                                                  \
   template TopKMessage encode_topk(Segmented<const T>, T*, std::size_t, const TopKRule&, Hint&, \
                                    std::uint8_t*);                                              \
   template void add_topk(MessageBytes, std::size_t, T*);                                        \
-  template void sum_topk(const MessageBytes*, std::size_t, std::size_t, T, Segmented<T>)
+  template double sum_topk(const MessageBytes*, std::size_t, std::size_t, T, Segmented<T>)
 PAROPT_TOPK_MESSAGE(float);
 PAROPT_TOPK_MESSAGE(double);
 

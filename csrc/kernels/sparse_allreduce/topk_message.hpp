@@ -35,8 +35,9 @@ template <class T>
 void add_topk(MessageBytes message, std::size_t n, T* dense);
 
 // dense = the sum of scale * vector over the messages, in their order. Throws as add_topk.
+// Returns a bound on its magnitudes.
 template <class T>
-void sum_topk(const MessageBytes* messages, std::size_t count, std::size_t n, T scale,
-              Segmented<T> dense);
+double sum_topk(const MessageBytes* messages, std::size_t count, std::size_t n, T scale,
+                Segmented<T> dense);
 
 }  // namespace paropt

@@ -238,18 +238,12 @@ std::size_t Search<T, I>::sample(std::size_t lines) const {
     const std::size_t soon = place(std::min(line + 24, lines - 1)), first = place(line);
     __builtin_prefetch(x.address(soon));
     if (addend != nullptr) __builtin_prefetch(addend + soon);
-    T joined[kLine];
-    const T* entries = joined;
-    x.for_each(first, first + kLine, [&](const T* part, std::size_t at, std::size_t count) {
-      if (count == kLine) {
-        entries = part;
-      } else {
-        std::copy_n(part, count, joined + (at - first));
+    const auto list = [&](const T* entries, std::size_t, std::size_t) {
+      for (std::size_t j = 0; j < kLine; ++j) {
+        *key++ = key_of(addend == nullptr ? entries[j] : sum(addend[first + j], entries[j]));
       }
-    });
-    for (std::size_t j = 0; j < kLine; ++j) {
-      *key++ = key_of(addend == nullptr ? entries[j] : sum(addend[first + j], entries[j]));
-    }
+    };
+    x.for_each(first, first + kLine, list, kLine);
   }
   return lines * kLine;
 }
@@ -308,7 +302,8 @@ bool Search<T, I>::collect_block(std::size_t block, Key bound, std::size_t& nonf
   const auto thread = static_cast<std::size_t>(threads_ == 1 ? 0 : thread_number());
   const List list = direct ? pool_.from(used_) : scratch_.from(thread * list_);
   std::size_t found = 0;
-  gradient_.for_each(first, first + count, [&](const T* part, std::size_t at, std::size_t length) {
+  const Segmented<const T> x = residual != nullptr && run.seen ? residual_ : gradient_;
+  x.for_each(first, first + count, [&](const T* part, std::size_t at, std::size_t length) {
     T* const sums = residual == nullptr ? nullptr : residual_ + at;
     found += PAROPT_DISPATCH(collect(part, sums, accumulate, length, static_cast<I>(at), bound,
                                      guess_, list.positions + found, list.values + found));

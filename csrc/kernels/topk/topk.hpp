@@ -6,7 +6,7 @@
 #include <vector>
 
 #include "base/common.hpp"
-#include "base/segmented.hpp"
+#include "base/pieces.hpp"
 
 namespace paropt {
 

@@ -19,6 +19,7 @@ class Tag(IntEnum):
     SUBGROUP = 7309
     SWAP = 7310
     GOSSIP = 7311
+    SWAP_BACK = 7312
     NCCL_READY = 7321
     STEP_COUNT = 7331
     SERVER_ARRIVAL = 7401

@@ -4,19 +4,13 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
-import numpy as np
-
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm._node import (
-    gather_arrays,
-    gather_in_node,
-    reduce_arrays,
-    reduce_in_node,
-    takes_arrays,
-)
+from paropt_hpc.comm._node import gather_arrays, gather_in_node, reduce_arrays, reduce_in_node
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
 from paropt_hpc.exchange.nodes.layout import Nodes
 from paropt_hpc.exchange.owners import ranges_of
+from paropt_hpc.kernels import device
+from paropt_hpc.kernels._array_list import Vector, copy_vector, is_list
 from paropt_hpc.kernels.arrays import Array, Scratch
 from paropt_hpc.kernels.few_bits import ROW
 
@@ -51,17 +45,17 @@ class NodeSum:
         elif isinstance(error, RankFailed) and (timeout := str(error).partition(_TIMED_OUT)[2]):
             raise CollectiveTimeout(timeout) from error
 
-    def takes_lists(self, shares: Sequence[slice], nbytes: int) -> bool:
-        """Return whether a list of arrays may stand for the vector; local."""
-        return _are_even(shares) and takes_arrays(self.comm, nbytes)
-
-    def reduce(self, source: Array, shares: Sequence[slice], divisor: int = 1) -> Array:
-        """Return this rank's share of the divided sum: in place for a vector, apart from a list."""
+    def reduce(
+        self, source: Vector, shares: Sequence[slice], divisor: int = 1, *, in_place: bool = True
+    ) -> Array:
+        """Return this rank's share of the divided sum. A list is never changed."""
         share = shares[self.nodes.local_rank]
-        if isinstance(source, list):
-            own = self._room.take(share.stop - share.start, source[0].dtype, np)
-            reduce_arrays(self.comm, source, shares, own, divisor)
-            return own
+        if not in_place or is_list(source):
+            if _are_even(shares) and self.comm._transport.group is not None:
+                own = self._room.take(share.stop - share.start, source.dtype)
+                reduce_arrays(self.comm, source, shares, own, divisor)
+                return own
+            source = copy_vector(source, self._room.take(source.size, source.dtype))
         if _are_even(shares):
             reduce_in_node(self.comm, source, shares, divisor)
         else:  # a further copy costs less than leaving the sums to a few ranks
@@ -70,15 +64,20 @@ class NodeSum:
             gather_in_node(self.comm, source, even)
         return source[share]
 
-    def gather(self, target: Array, shares: Sequence[slice], own: Any = None) -> None:
-        """Fill the target with the shares of all ranks. Only a list needs this rank's as `own`."""
-        if self.comm._transport.failed and not isinstance(target, list):
+    def gather(self, target: Vector, shares: Sequence[slice], own: Any = None) -> None:
+        """Fill the target with the shares of all ranks; this rank's is there, or in `own`."""
+        if self.comm._transport.failed and own is None:
             return  # a further error would hide the one that is being raised
         with self.outlasting(stages=2):
-            if isinstance(target, list):
+            if own is None or device.is_device(own):
+                gather_in_node(self.comm, target, shares)
+            elif self.comm._transport.group is not None:
                 gather_arrays(self.comm, target, shares, own)
             else:
-                gather_in_node(self.comm, target, shares)
+                vector = target.room() if is_list(target) else target
+                vector[shares[self.nodes.local_rank]] = own
+                gather_in_node(self.comm, vector, shares)
+                copy_vector(vector, target)
 
     def outlasting(self, stages: int) -> AbstractContextManager[None]:
         """Return a context with a longer timeout, so that earlier stages time out first."""

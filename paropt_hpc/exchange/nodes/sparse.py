@@ -17,6 +17,7 @@ from paropt_hpc.compress._arithmetic import scale
 from paropt_hpc.exchange import sparse_ranges
 from paropt_hpc.exchange._bounded import link_bits
 from paropt_hpc.exchange._sparse_device import MessageStep, choose_scheme, nonzero
+from paropt_hpc.exchange._sparse_native import last_bound
 from paropt_hpc.exchange.exchange import Span
 from paropt_hpc.exchange.nodes.layout import Nodes
 from paropt_hpc.exchange.nodes.leaders import NodeLeaders
@@ -24,9 +25,12 @@ from paropt_hpc.exchange.nodes.top_k import Entries, NodeState, NodeTopK
 from paropt_hpc.exchange.sparse_schemes import SparseResult, SumMemory
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels import message as messages
+from paropt_hpc.kernels._array_list import is_list
 from paropt_hpc.kernels.arrays import Scratch, namespace, to_host
 from paropt_hpc.kernels.memory import memory_of
 from paropt_hpc.kernels.quantize import ValueType
+
+_LONG_PASS = 1 << 18  # entries
 
 Reduce = Callable[[Communicator, tuple[Any, ...], SumMemory], SparseResult]
 
@@ -49,23 +53,17 @@ class NodeMean(NodeState):
         self._leaders, self._leads = NodeLeaders(comm, nodes), nodes.local_rank == 0
         super().__init__(self._leaders, top_k, top_k.shares, top_k.n)
         self._from_leader, self._sum = nodes.shares_of(top_k.n, sender=0), Scratch()
+        self._bound = np.zeros(1)
         self._memory, made = SumMemory(), comm._transport.cached(_Made)
         # The sizes of the candidates depend on the state, so ranks must be in the same exchange.
         self._number = made.count = made.count + 1
 
-    def takes_lists(self) -> bool:
-        """Return whether `average` takes lists of arrays for both vectors; local."""
-        top_k = self._top_k
-        if device.is_device(top_k.residual):
-            return False
-        return self._leaders.takes_lists(top_k.shares, top_k.n * top_k.residual.itemsize)
-
     def average(self, source: Any, target: Any, span: Span) -> None:
-        """Write the mean of what the nodes send; collective. Only a list is left alone."""
+        """Write the mean of what the nodes send; collective. On a GPU both vectors are one."""
         top_k, transport = self._top_k, self._comm._transport
-        if not isinstance(source, list):
+        if not is_list(target):
             memory_of(top_k.residual).check_array(
-                "gradient", source, (top_k.residual.dtype,), writable=True, length=top_k.n
+                "gradient", target, (top_k.residual.dtype,), writable=True, length=top_k.n
             )
         transport.begin()
         if transport.checks:
@@ -77,10 +75,17 @@ class NodeMean(NodeState):
             if device.is_device(top_k.residual):
                 self._on_gpu(namespace(top_k.residual).asarray(source), span)
                 return
-            own = self._leaders.reduce(source, top_k.shares)
+            own = self._leaders.reduce(source, top_k.shares, in_place=source is target)
             with span("compress"):
                 entries = top_k.take_from_node(own, span, None)
             self._between_nodes(entries, target, span)
+
+    def bound(self) -> float:
+        """Return the leader's `last_bound` if that spares a long pass; collective in a node."""
+        if self._top_k.n < _LONG_PASS:
+            return math.inf
+        self._leaders.broadcast(self._bound)
+        return float(self._bound[0])
 
     def _on_gpu(self, vector: Any, span: Span) -> None:
         """Average in place. If the nodes gather their messages, all of it is one `Route.step`."""
@@ -130,7 +135,7 @@ class NodeMean(NodeState):
     def _between_nodes(self, entries: Entries, target: Any, span: Span) -> None:
         top_k, leaders = self._top_k, self._leaders
         out, on_gpu = target, device.is_device(top_k.residual)
-        if isinstance(target, list):
+        if is_list(target):
             out = self._sum.take(top_k.n * self._leads, top_k.residual.dtype, np)
         indices, lost = dropped = entries  # the other ranks need only their sizes and dtypes
         if self._leads:
@@ -140,11 +145,12 @@ class NodeMean(NodeState):
                 factor = 1 if on_gpu else 1 / self._comm.size
                 arguments = message, out, self._scheme, "sum", None, factor
                 result = self._reduce(among, arguments, self._memory)
+                self._bound[0] = last_bound(among)()
             dropped = result.dropped_indices, result.dropped_values
         if on_gpu:
             self._spread_entries(target, entries)
         else:
-            leaders.gather(target, self._from_leader, out)
+            leaders.gather(target, self._from_leader, out if self._leads else out[:0])
         if top_k.quantizes:
             leaders.broadcast(lost)
             top_k.add_to_residual(indices, lost)

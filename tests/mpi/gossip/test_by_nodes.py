@@ -184,7 +184,7 @@ def test_lists_are_used_where_they_are(layout, options):
         for _ in range(2):
             of_flat(flat, out=flat), of_list(arrays, out=arrays)
         assert np.concatenate(of_list(arrays)).tobytes() == of_flat(flat).tobytes()
-    has_copy = vars(of_list._packing).get("_vector") is not None
+    has_copy = bool(of_list._packing.room.cache_info().currsize)
     assert has_copy == (RANK == 1) or layout != "pairs" or SIZE == 2
 
 

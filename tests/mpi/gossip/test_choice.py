@@ -23,7 +23,7 @@ pytestmark = pytest.mark.mpi(min_size=2)
 )
 def test_the_rule(comm, options, n, lists, expected):
     mixer = choose(comm, Options(topology.ring(comm.size), **options), np.ones(n), lists=lists)
-    assert (type(mixer).__name__, mixer.takes_lists) == (expected, lists)
+    assert type(mixer).__name__ == expected
 
 
 @pytest.mark.mpi(min_size=3)

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from paropt_hpc.averaging.packing import Packing
 from paropt_hpc.comm import Communicator, Topology, topology
 from paropt_hpc.comm.topology import Neighbors
 from paropt_hpc.errors import CollectiveTimeout
@@ -52,7 +53,9 @@ def mixed(comm, graph, way, n=N, dtype="f", cuts=None):
         x[[0, 300 + comm.rank, -1]] = -np.inf, np.nan, -0.0
         x[512:768] *= 1e-40
         arrays = [part.copy() for part in np.split(x, cuts or [])]
-        made.mix(arrays if cuts else arrays[0], step)
+        _, params, unpack = Packing(arrays, [""] * len(arrays)).pack(arrays, arrays)
+        made.mix(params, step)
+        unpack()
         x = np.concatenate(arrays)
     state = np.concatenate([x, *made.state_dict().values()])
     made.load_state_dict({})  # this completes the open messages
@@ -109,7 +112,7 @@ def test_changing_graphs_with_idle_ranks(nodes, short_segments):
     x = np.random.default_rng(nodes.rank).random(N)
     plain, expected = ListMixer(nodes, graph, x), x.copy()
     for step in range(2 * graph.period):
-        plain.mix(np.split(x, [5, 1000]), step)
+        plain.mix(x, step)
         nodes.neighbor_exchange(expected, graph, step)
     assert np.array_equal(x, expected)
     assert mixed(nodes, graph, (0, True, 0)) == in_python(nodes, graph, (0, True, 0))
@@ -137,7 +140,7 @@ def test_only_other_nodes_get_messages(nodes, way):
 def test_strided_parameters_are_mixed_and_wrong_ones_refused(nodes):
     x, strided = np.full(N, float(nodes.rank)), np.full(2 * N, float(nodes.rank))[::2]
     plain = ListMixer(nodes, topology.ring(nodes.size), x)
-    for wrong in x[1:], x.astype("f"), x.view("i8"), [x, x[:1]]:
+    for wrong in x[1:], x.astype("f"), x.view("i8"):
         with pytest.raises(ValueError, match=f"must have {N} entries of float64"):
             plain.mix(wrong, 0)
     plain.mix(x, 0)

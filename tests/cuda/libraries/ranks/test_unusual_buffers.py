@@ -13,10 +13,8 @@ from paropt_hpc.comm import Communicator, topology
 from paropt_hpc.comm.gpu import _nccl
 from paropt_hpc.comm.gpu._device_transport import connect
 from paropt_hpc.comm.gpu._route import _Address
-from paropt_hpc.compress import TopK
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import FewBits, SumMemory, sparse_allreduce
-from paropt_hpc.exchange.sparse import _SparseByNodes
 from paropt_hpc.kernels import device, message
 
 pytestmark = pytest.mark.mpi
@@ -97,14 +95,6 @@ def test_nodes_with_their_state_on_gpus_take_a_gradient_of_the_host(world):
             exchange.finish(mean := own.copy())
             means.append(mean)
     np.testing.assert_array_equal(*means)
-
-
-@pytest.mark.mpi(min_size=3)
-def test_top_k_of_nodes_takes_no_lists_while_its_residual_is_on_a_gpu(world):
-    with Communicator(world, node_size=2) as comm:
-        (exchange := _SparseByNodes(comm, TopK(0.1))).start(10_000, np.dtype("f4"), cupy)
-        pieces = list(np.ones((2, 5000), np.float32))
-        assert not exchange.try_average_pieces(pieces, pieces)
 
 
 @pytest.fixture
