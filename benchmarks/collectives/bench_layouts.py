@@ -1,0 +1,238 @@
+"""Steps of `Averager` on arrays as users hold them, on two ranks; hosts need root.
+
+    sudo python benchmarks/collectives/bench_layouts.py --json FILE [--other FOLDER]
+
+The 60 arrays are the kernels and vectors of 20 convolutions. Each case takes turns with its
+baseline, and every call gets new values. The part `jax` needs JAX and mpi4jax. With --other, jobs
+that time one flat array alternate between the two versions.
+"""
+
+import os
+import sys
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from itertools import product
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
+import numpy as np
+from harness.launching import launch, slowest
+from harness.results import Result, options_parser, write
+
+from paropt_hpc import Averager
+from paropt_hpc.kernels.few_bits import nbytes
+
+WIDTHS = {10**5: 24, 10**6: 76, 10**7: 240}
+TOP_K = {"density": 0.04, "bits": 2, "warmup_steps": 0}
+METHODS = {
+    "dense": {},
+    "4 bits": {"bits": 4},
+    "Top-k": TOP_K,
+    "gossip": {"topology": "mesh", "bits": 4},
+}
+FORMS = "`channels_last`", "Fortran order", "`samples=`"
+FLAT_CASES, TURNS = list(product(METHODS, [10**4, *WIDTHS])), 31
+
+# A call, and the memory of its arrays as vectors, which get new values before it.
+Step = tuple[Callable[[], object], list[Any]]
+
+
+def world() -> Any:
+    """Return all ranks; only they start MPI."""
+    from mpi4py import MPI
+
+    return MPI.COMM_WORLD
+
+
+def shapes_of(n: int) -> list[tuple[int, ...]]:
+    """Return 60 shapes with about n entries."""
+    return [(c := WIDTHS[n], c, 3, 3), (c,), (c,)] * 20
+
+
+def averaging(form: str, n: int, **options: Any) -> Step:
+    """Return a step in place."""
+    average, shapes = Averager(world(), **options), shapes_of(n)
+    if form in ("`channels_last`", "bfloat16"):
+        import torch
+        from ml_dtypes import bfloat16
+
+        model = torch.nn.ParameterList(map(torch.zeros, shapes))
+        model.bfloat16() if form == "bfloat16" else model.to(memory_format=torch.channels_last)
+        for one in model:
+            one.grad = torch.zeros_like(one)
+        memory = (one.grad.as_strided([one.numel()], [1]).view(torch.uint8) for one in model)
+        dtype = bfloat16 if form == "bfloat16" else np.float32
+        return partial(average.gradients, model), [one.numpy().view(dtype) for one in memory]
+    arrays = [np.zeros(shape, np.float32) for shape in shapes]
+    memory = [one.ravel() for one in arrays]
+    if form == "flat":
+        return partial(average, x := np.concatenate(memory), out=x), [x]
+    if form == "Fortran order":
+        arrays = [one.reshape(len(one), -1).T for one in arrays]
+    samples = 30 + world().rank if form == "`samples=`" else None
+    return partial(average, arrays, out=arrays, samples=samples), memory
+
+
+def by_hand(memory: list[Any], *, weighs: bool) -> None:
+    """Average by a loop of Allreduce, in the order of the memory."""
+    from mpi4py import MPI
+
+    comm = world()
+    weight = (30 + comm.rank) / comm.allreduce(30 + comm.rank) if weighs else 1 / comm.size
+    for one in memory:
+        one *= weight
+        comm.Allreduce(MPI.IN_PLACE, one)
+
+
+def timed(call: Callable[[], object]) -> float:
+    """Return the seconds of a call on the slowest rank."""
+    world().Barrier()
+    began = time.perf_counter()
+    call()
+    return slowest(time.perf_counter() - began)
+
+
+def in_turns(n: int, steps: dict[str, Step]) -> dict[str, float]:
+    """Return the median seconds of each step."""
+    random, seconds = np.random.default_rng(world().rank), {name: [] for name in steps}
+    noise = random.standard_normal(3 * n, np.float32)
+    for _ in range(3 + int(np.clip(5e7 // n, 15, 300))):
+        for name, (call, memory) in steps.items():
+            for one in memory:
+                one[:] = noise[random.integers(n) :][: one.size]
+            seconds[name].append(timed(call))
+    return {name: median(each[3:]) for name, each in seconds.items()}
+
+
+def row(case: str, baseline: str, n: int, own: float, other: float) -> Result:
+    """Return a line of the result."""
+    return {"case": case, "baseline": baseline, "entries": n, "own_s": own, "baseline_s": other}
+
+
+def time_dense() -> list[Result]:
+    """Time the exact mean beside a loop by hand."""
+    rows = []
+    for form, n in product(FORMS, WIDTHS):
+        _, memory = own = averaging(form, n)
+        hand = partial(by_hand, memory, weighs=form == "`samples=`"), memory
+        times = in_turns(n, {"own": own, "hand": hand})
+        rows.append(row(f"dense, {form}", "a loop of `Allreduce`", n, *times.values()))
+    return rows
+
+
+def time_top_k() -> list[Result]:
+    """Time Top-k beside the same on one flat array."""
+    rows, forms = [], [*FORMS, "bfloat16"]
+    for n in WIDTHS:
+        times = in_turns(n, {form: averaging(form, n, **TOP_K) for form in ["flat", *forms]})
+        rows += [row(f"Top-k, {x}", "one flat array", n, times[x], times["flat"]) for x in forms]
+    return rows
+
+
+def time_jax() -> list[Result]:
+    """Time a tree of JAX beside the faster of mpi4jax on each array, and on their concatenation."""
+    import jax
+    import mpi4jax
+    from jax.flatten_util import ravel_pytree
+    from mpi4py import MPI
+
+    def mean(x: Any) -> Any:
+        return mpi4jax.allreduce(x, MPI.SUM) / world().size
+
+    def joined(tree: Any) -> Any:
+        vector, split = ravel_pytree(tree)
+        return split(mean(vector))
+
+    rows, renewed = [], jax.jit(partial(jax.tree.map, jax.numpy.negative))
+    for n in WIDTHS:
+        tree = [jax.numpy.array(np.ones(shape, "f4")) for shape in shapes_of(n)]
+        own = {"JAX": Averager(world()), "JAX under `jit`": jax.jit(partial(Averager(world())))}
+        calls = own | {"each": jax.jit(partial(jax.tree.map, mean)), "joined": jax.jit(joined)}
+
+        def renew(tree: Any = tree) -> None:
+            tree[:] = jax.block_until_ready(renewed(tree))
+
+        steps: dict[str, Step] = {}
+        for name, call in calls.items():
+            steps[f"before {name}"] = renew, []
+            steps[name] = lambda call=call, tree=tree: jax.block_until_ready(call(tree)), []
+        times = in_turns(n, steps)
+        best = min(times["each"], times["joined"])
+        rows += [row(f"dense, {name}", "mpi4jax under `jit`", n, times[name], best) for name in own]
+    return rows
+
+
+def time_link() -> list[Result]:
+    """Time the 4-bit mean beside its bytes at 1 Gbit/s."""
+    _, memory = step = averaging("list", n := max(WIDTHS), bits=4)
+    link = 8 * nbytes(sum(one.size for one in memory), 4) / 1e9
+    return [row("4 bits", "its bytes over the bandwidth", n, in_turns(n, {"": step})[""], link)]
+
+
+def time_flat(folder: str, side: int) -> list[float]:
+    """Return the seconds of methods on one array. Pipes pass the cores between two jobs."""
+    rank, found = world().rank, []
+    own, other = (os.open(f"{folder}/{one}-{rank}", os.O_RDWR) for one in (side, 1 - side))
+    random = np.random.default_rng(rank)
+    noise = random.standard_normal(2 * max(WIDTHS), np.float32)
+    for name, n in FLAT_CASES:
+        average, x, seconds = Averager(world(), **METHODS[name]), np.zeros(n, np.float32), []
+        for _ in range(TURNS):
+            os.read(own, 1)
+            for _ in range(np.clip(5 * 10**6 // n, 1, 100)):
+                x[:] = noise[random.integers(n) :][:n]
+                seconds.append(timed(partial(average, x, out=x)))
+            os.write(other, b".")
+        found.append(median(seconds))
+    return found
+
+
+def beside(other: Path, name: str) -> list[Result]:
+    """Time flat arrays in two versions, whose jobs take turns since the machine's speed drifts."""
+    with TemporaryDirectory() as folder, ThreadPoolExecutor() as pool:
+        for side, rank in product((0, 1), repeat=2):
+            os.mkfifo(pipe := f"{folder}/{side}-{rank}")
+            os.write(os.open(pipe, os.O_RDWR), b"." * side)
+        job = partial(pool.submit, launch, time_flat, 2, with_torch=False, folder=folder)
+        jobs = job(side=0), job(side=1, package=other)
+        pairs = zip(FLAT_CASES, *(one.result() for one in jobs), strict=True)
+    return [row(f"{case}, one flat array", name, n, *both) for (case, n), *both in pairs]
+
+
+PARTS = {
+    "node": (time_dense, None),
+    "hosts": (time_dense, 10),
+    "top-k": (time_top_k, None),
+    "jax": (time_jax, None),
+    "link": (time_link, 1),
+}
+
+
+def main() -> None:
+    """Time the parts."""
+    parser = options_parser(__doc__)
+    parser.add_argument("--parts", nargs="*", choices=PARTS, default=list(PARTS))
+    parser.add_argument("--other", type=Path, help="the PYTHONPATH of another installed version")
+    parser.add_argument("--other-name", default="the other version", help="for the table")
+    options, rows = parser.parse_args(), []
+    for function, gbits in map(PARTS.get, options.parts):
+        found = launch(function, 2, gbits and (gbits * 1e9, 0.0), with_torch=False)
+        rows += [one | {"place": f"{gbits} Gbit/s" if gbits else "one node"} for one in found]
+    if options.other:
+        rows += [one | {"place": "one node"} for one in beside(options.other, options.other_name)]
+    for one in rows:
+        text = (
+            "{place}, {entries:,} entries, {case}: {0:.3f} ms, {1:.2f} times as fast as {baseline}"
+        )
+        print(text.format(1e3 * one["own_s"], one["baseline_s"] / one["own_s"], **one))
+    write(options.json, {"rows": rows}, 2)
+
+
+if __name__ == "__main__":
+    main()
