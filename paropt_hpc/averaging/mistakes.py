@@ -16,6 +16,7 @@ from paropt_hpc.averaging.packing import Packing
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._refusal import first_difference
 from paropt_hpc.compress import MIN_ENTRIES
+from paropt_hpc.kernels._array_list import ListPart
 
 _log = logging.getLogger(__name__)
 
@@ -91,8 +92,9 @@ class CompressionWatch:
         """Warn at most once. Arrays on a GPU are not read, since that would wait for it."""
         self._next *= 4
         if self.bits == 2:
-            on_host = [np.asarray(one) for one in arrays if isinstance(one, np.ndarray)]
-            short = [one.ravel() for one in on_host if one.size < _MIN_ENTRIES]
+            flats = (np.asarray(one).flat if isinstance(one, np.ndarray) else one for one in arrays)
+            on_host = [one for one in flats if isinstance(one, np.flatiter | ListPart)]
+            short = [one[np.arange(len(one))] for one in on_host if len(one) < _MIN_ENTRIES]
             if any(map(self._is_sparse, [*on_host, np.concatenate([*short, []])])):
                 self.warn(NO_ZERO)
         for frame, _ in traceback.walk_stack(inspect.currentframe()):
@@ -109,10 +111,10 @@ class CompressionWatch:
         self._next = 0
 
     def _is_sparse(self, array: Any) -> bool:
-        if array.size < _MIN_ENTRIES:
+        if len(array) < _MIN_ENTRIES:
             return False
         # A fixed stride could meet the same column of every row.
-        sample = array.flat[np.arange(_SAMPLED) * 2654435761 % array.size]
+        sample = array[np.arange(_SAMPLED) * 2654435761 % len(array)]
         zeros = _SAMPLED - np.count_nonzero(sample)
         # Behind a layer that starts at zero, the first gradient is all zeros.
         return bool(zeros > _SAMPLED / 3 and (zeros < _SAMPLED or self._steps > 1))

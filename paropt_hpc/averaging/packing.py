@@ -1,7 +1,7 @@
 """The user's arrays as the one vector that exchanges and gossip work on."""
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import cache, partial
 from itertools import accumulate, pairwise
 from typing import Any
@@ -13,7 +13,7 @@ from paropt_hpc.averaging import leaves
 from paropt_hpc.averaging.structure import SAME_AS_FIRST
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import backend
-from paropt_hpc.kernels._array_list import Vector, copy_vector, is_list
+from paropt_hpc.kernels._array_list import ListPart, Vector, copy_vector, is_list
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.device import is_device
 from paropt_hpc.kernels.memory import memory_of
@@ -131,11 +131,9 @@ class Packing:
             return np.require(view, self.dtype, ("C", "A")).ravel()
         return self._pack_by_numpy(arrays, None, 1)[0]
 
-    def parts_of(self, vector: Vector) -> Iterator[Array]:
-        """Yield the values of each array in a source, for a rare look at them."""
-        if is_list(vector):
-            vector = copy_vector(vector, np.empty(self.size, self.dtype))
-        yield from (vector[at] for at in self._places)
+    def parts_of(self, vector: Vector) -> list[Any]:
+        """Return the part of a source for each array, to look at some entries."""
+        return [ListPart(vector, at) if is_list(vector) else vector[at] for at in self._places]
 
     def _views(self, given: list[Any], out: list[Any] | None) -> tuple[list[Any], list[Any]]:
         sources = self._checked(given, "arrays", writable=out is given)

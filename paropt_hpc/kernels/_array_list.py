@@ -18,6 +18,19 @@ from paropt_hpc.kernels.backend import implementation
 Vector = Any  # an array of any library, or an ArrayList
 
 
+class ListPart:
+    """A range of an ArrayList, which takes an array of indices like NumPy's ``flat``."""
+
+    def __init__(self, whole: Vector, at: slice) -> None:
+        self._whole, self._at = whole, at
+
+    def __len__(self) -> int:
+        return int(self._at.stop - self._at.start)
+
+    def __getitem__(self, places: Array) -> Array:
+        return self._whole.take(places + self._at.start)
+
+
 def is_list(vector: Vector) -> bool:
     """Return whether it is an ArrayList."""
     return hasattr(type(vector), "float_pieces")

@@ -185,7 +185,8 @@ def test_lists_are_used_where_they_are(layout, options):
             of_flat(flat, out=flat), of_list(arrays, out=arrays)
         assert np.concatenate(of_list(arrays)).tobytes() == of_flat(flat).tobytes()
     has_copy = bool(of_list._packing.room.cache_info().currsize)
-    assert has_copy == (RANK == 1) or layout != "pairs" or SIZE == 2
+    is_converted_whole = RANK == 1 and "topology" in options
+    assert has_copy == is_converted_whole or layout != "pairs" or SIZE == 2
 
 
 @pytest.mark.parametrize("first", [None, True])
