@@ -30,7 +30,7 @@ from paropt_hpc.gossip.mixer import Mixer
 from paropt_hpc.gossip.options import Options, check_topology, named_graph, warn_once
 from paropt_hpc.gossip.steps import StepCounter
 from paropt_hpc.gossip.weights import default_momentum
-from paropt_hpc.kernels._array_list import on_plain, on_vector
+from paropt_hpc.kernels._array_list import is_list, on_plain, on_vector
 from paropt_hpc.kernels._finite import ResultCheck
 from paropt_hpc.kernels.arrays import Array, copied, namespace
 from paropt_hpc.kernels.reference.few_bits import block_of
@@ -129,7 +129,9 @@ class ByExchange:
             shapes = {
                 path: shape for path, (shape, _) in zip(forms, self._packing.forms, strict=True)
             }
-            self._starvation = Starvation(shapes, density, bits, self.warm_up)
+            self._starvation = Starvation(
+                shapes, density, bits, self.warm_up, self._packing.has_tensors
+            )
         if any(not one.shape for one in forms.values()) and not self._has_warned:
             self._has_warned = True
             logger(__name__).warning(
@@ -325,7 +327,7 @@ class ByGossip:
             return
         self._steps.begin(self._options.topology, self._step)
         self._updates += 1
-        if target is source and type(target) is np.ndarray:
+        if target is source and not is_list(target):
             self._mixer.mix(target, self._step)
         else:
             on_plain(partial(self._mixer.mix, step=self._step), source, target)

@@ -10,6 +10,8 @@ while, the ranks then compare their gradients before each step:
 - If they are better, the residual is cleared first.
 - If they are worse, the step is rolled back. Clearing after each of many bad batches would lose
   every entry that waits for longer than their distance.
+- If NaN is frequent, and the other entries have their usual size, it is a mask that comes and goes.
+  Such a gradient counts as finite.
 """
 
 from collections.abc import Callable, Container
@@ -17,13 +19,16 @@ from typing import Any
 
 import numpy as np
 
-from paropt_hpc.kernels._finite import NAN, ResultCheck, worst_entry
+from paropt_hpc.kernels._finite import FINITE, INFINITE, NAN, ResultCheck, magnitudes, worst_entry
 from paropt_hpc.kernels.arrays import Array, copied, placed
 from paropt_hpc.kernels.memory import memory_of
 
 KEY = "bad steps"  # in a state
 
 _UNKNOWN = -1  # not finite; a quantizer turns an infinity into NaN
+_OUTLIER = INFINITE + 1  # not finite, and the other entries are far too large as well
+_OUTLIER_FACTOR, _SAMPLED = 16, 512
+_FREQUENT, _MEMORY = 0.25, 32  # a share of about so many steps
 _ALERT_STEPS = 500  # after a bad one; a GradScaler overflows once in 2,000
 _MAX_ROLLBACKS = 8  # in a row, after which the bad entries count as a mask
 
@@ -44,30 +49,53 @@ class BadSteps:
         Whether the last step began by clearing the residual.
     """
 
+    _alert: int  # the steps before which the ranks still compare their gradients
+    _taint: int  # the worst that the residual holds
+    _rollbacks: int
+    _share: float  # of the recent steps that were bad
+    _size: float  # the usual peak of a sample of the gradients
+
     def __init__(self, exchange: Any, check: ResultCheck) -> None:
         self._exchange, self._check, self.has_cleared = exchange, check, False
-        self._alert = self._taint = self._rollbacks = 0
+        self.load_state_dict({})
 
     def take(self, step: Step, source: Array, target: Array) -> None:
         """Take a step of the exchange; collective."""
         if self._check.found[0]:
             self._note_bad_mean()
-        if self._alert and not self._admits(source):
+        worst = self._compare(source) if self._alert else FINITE
+        if self._alert and not self._admits(worst):
             self._rolled_back(step, source, target)
-        else:
-            step(source, target)
+            return
+        step(source, target)
+        if not worst:
             self._check.look(target)
 
     def _note_bad_mean(self) -> None:
+        if not self._alert:
+            self.load_state_dict({})
         self._alert, self._taint, self._check.found[0] = _ALERT_STEPS, self._taint or _UNKNOWN, 0
 
-    def _admits(self, source: Array) -> bool:
-        """Return whether this gradient may join the residual, which is cleared if it is worse."""
-        own = np.array([worst_entry(source)], np.float32)
-        worst = int(self._exchange.comm.allreduce(own, "max")[0])
+    def _compare(self, source: Array) -> int:
+        """Return how bad the worst gradient of any rank is; collective."""
+        sample = magnitudes(source, np.arange(_SAMPLED) * 2654435761 % source.size)
+        own = np.array([worst_entry(source), sample.max()])
+        worst, size = self._exchange.comm.allreduce(own, "max").tolist()
+        self._alert = _ALERT_STEPS if worst else self._alert - 1
+        self._share += (bool(worst) - self._share) / _MEMORY
+        is_outlier = worst and size > _OUTLIER_FACTOR * self._size > 0
+        if not self._size or (self._taint and not worst):
+            self._size = size
+        elif self._taint or not worst:  # under a lasting mask, there are no finite steps to go by
+            self._size = max(0.98 * self._size, min(size, 2 * self._size))
+        return _OUTLIER if is_outlier else int(worst)
+
+    def _admits(self, worst: int) -> bool:
+        """Return whether such a gradient may join the residual, which is cleared if it is worse."""
         if self._taint == _UNKNOWN:
             self._taint = worst or NAN
-        self._alert = _ALERT_STEPS if worst else self._alert - 1
+        if worst == NAN and not self._taint and self._share > _FREQUENT:
+            worst = FINITE
         self.has_cleared = worst < self._taint
         if worst > self._taint and self._rollbacks < _MAX_ROLLBACKS:
             self._rollbacks += 1
@@ -87,11 +115,12 @@ class BadSteps:
         """Return the counters, or nothing in a finite run."""
         if self._check.found[0]:
             self._note_bad_mean()
-        return {KEY: f"{self._alert} {self._taint} {self._rollbacks}"} if self._alert else {}
+        counters = [self._alert, self._taint, self._rollbacks, self._share, self._size]
+        return {KEY: counters} if self._alert else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the counters."""
-        self._alert, self._taint, self._rollbacks = map(int, state.get(KEY, "0 0 0").split())
+        self._alert, self._taint, self._rollbacks, self._share, self._size = state.get(KEY, [0] * 5)
 
 
 def _clear(state: dict[str, Any], names: Container[str]) -> None:

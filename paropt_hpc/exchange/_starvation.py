@@ -6,13 +6,14 @@ shares with its neighbors. Both are judged by samples of one rank's gradient, in
 
 import math
 from collections.abc import Mapping
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
 
 from paropt_hpc._deprecation import logger
-from paropt_hpc.kernels._array_list import is_list
-from paropt_hpc.kernels.arrays import Array, like, to_host
+from paropt_hpc.kernels._finite import magnitudes
+from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.reference.few_bits import block_of
 
 _FIRST_STEP, _MAX_PAUSE = 32, 256
@@ -21,7 +22,8 @@ _SAMPLED = 256  # entries of an array
 _BELOW_CUT = 16  # noise so far below the selected magnitudes waits for hundreds of steps
 _BELOW_PEAK = 64  # times the levels of a quantizer; its second moments make up for less
 # The gradient of a bias before a normalization is nothing but rounding errors.
-_ROUNDING = 2e-6
+_ROUNDING = {4: 2e-6, 8: 1e-13}  # by the bytes of a float
+_BELOW_WEIGHT = 100  # a PyTorch layer may have computed in 16 bits, or summed many positions
 
 _STARVES = (
     "paropt: %s starves arrays%s, whose gradient is over %d times smaller than the entries that "
@@ -40,11 +42,18 @@ class Starvation:
     """
 
     def __init__(
-        self, shapes: Mapping[str, tuple[int, ...]], density: float | None, bits: Any, warm_up: int
+        self,
+        shapes: Mapping[str, tuple[int, ...]],
+        density: float | None,
+        bits: Any,
+        warm_up: int,
+        has_tensors: bool,
     ) -> None:
         kept = {path: shape for path, shape in shapes.items() if math.prod(shape)}
         self._paths, self._axes = list(kept), np.array([len(shape) for shape in kept.values()])
         self._sizes = np.array([math.prod(shape) for shape in kept.values()])[:, None]
+        pairs = pairwise([(), *kept.values()])
+        self._are_biases = np.array([has_tensors and len(a) > 1 and a[:1] == b for a, b in pairs])
         self._density, self._bits, self._pause = density, bits, _FIRST_STEP
         self.wait, self._looks = max(_FIRST_STEP, warm_up + 1), 0
 
@@ -56,19 +65,21 @@ class Starvation:
         starts = self._sizes.cumsum(0) - self._sizes
         # A fixed stride could meet the same column of every row.
         self._places = starts + np.sort(np.arange(_SAMPLED) * 2654435761 % self._sizes)
-        own = _magnitudes(gradient, self._places)
+        own = magnitudes(gradient, self._places)
         self._offered += _nonzero_by_eighth(own)
         rival = self._cut(own) if self._density else self._peaks(gradient)
-        self._ratios = rival / np.sqrt((own**2).sum(1) / np.count_nonzero(own, 1))
+        rms = np.hypot.reduce(own, 1) / np.sqrt(np.count_nonzero(own, 1))
+        self._ratios = np.minimum(rival / rms, 1e15)
         limit = _BELOW_CUT if self._density else _BELOW_PEAK * 2**self._bits
-        is_noise = (self._axes == 1) & (self._ratios * _ROUNDING > 1) & (gradient.dtype != "f8")
+        is_noise = (self._axes == 1) & (self._ratios * _ROUNDING[gradient.dtype.itemsize] > 1)
+        is_noise |= self._are_biases & (_BELOW_WEIGHT * rms < np.roll(rms, 1))
         self._suspects &= (self._ratios > limit) & ~is_noise
 
     def judge(self, mean: Array, options: str) -> bool:
         """Return whether this has warned."""
         self._looks, self.wait = self._looks + 1, 1
         if self._density and self._suspects.any():  # other ranks' gradients may be larger
-            self._arrived += _nonzero_by_eighth(_magnitudes(mean, self._places))
+            self._arrived += _nonzero_by_eighth(magnitudes(mean, self._places))
             expected = self._density * self._offered * _CONFIRMATIONS / self._looks
             # Shares and owners select by ranges, so only an end of an array may have rivals.
             at_an_end = ((self._arrived == 0) & (expected >= 8))[:, [0, -1]].any(1)
@@ -93,17 +104,9 @@ class Starvation:
         block, sizes = block_of(self._bits), self._sizes
         quartiles = sizes.cumsum(0) - sizes + sizes * np.array([1, 3]) // 4
         places = (quartiles // block * block)[:, :, None] + np.arange(block)
-        peaks = _magnitudes(gradient, np.minimum(places, gradient.size - 1)).max((1, 2))
+        peaks = magnitudes(gradient, np.minimum(places, gradient.size - 1)).max((1, 2))
         return peaks * (sizes[:, 0] < 4 * block)
 
 
 def _nonzero_by_eighth(samples: Array) -> Array:
     return np.count_nonzero(samples.reshape(len(samples), 8, -1), 2)
-
-
-def _magnitudes(vector: Array, places: Array) -> Array:
-    flat = places.ravel()
-    values = to_host(vector.take(flat if is_list(vector) else like(flat, vector))).astype(
-        np.float64
-    )
-    return np.nan_to_num(abs(values), posinf=0).reshape(places.shape)

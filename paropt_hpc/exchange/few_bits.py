@@ -218,6 +218,10 @@ class _QuantizedShare:
         self.mean = _MeanOfPieces(peers, Passes(xp), own.stop - own.start, nodes.local_rank)
         self.mean.prepare(bits)
 
+    @property
+    def is_warm(self) -> bool:
+        return self.mean.steps > 0
+
     def average(self, own: Array) -> int:
         if self.plan is not None:
             return self.mean.follow(self.plan, own)
@@ -295,7 +299,8 @@ class FewBits(ByNodes):
         """Say by what the last mean has been multiplied; see `Exchange.note_clipping`."""
         if isinstance(self._share, LowRankShare):
             self._share.clipping.note(factor)
-        super().note_clipping(factor)
+        if getattr(self._share, "is_warm", False):
+            super().note_clipping(factor)
 
     def _has_gpu_kernels(self) -> bool:
         return bool(self.bits >= 2)

@@ -48,6 +48,9 @@ def copy_vector(source: Vector, target: Vector) -> Vector:
 
 def on_vector(work: Callable[[Array], Any], source: Vector, target: Vector) -> None:
     """Let a function that works in place on one ordinary vector lead from source to target."""
+    if source is target and not is_list(target):
+        work(target)
+        return
     work(vector := copy_vector(source, target.room() if is_list(target) else target))
     copy_vector(vector, target)
 

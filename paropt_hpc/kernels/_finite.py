@@ -9,7 +9,7 @@ import numpy as np
 
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels._array_list import is_list
-from paropt_hpc.kernels.arrays import Array, namespace
+from paropt_hpc.kernels.arrays import Array, like, namespace, to_host
 from paropt_hpc.kernels.backend import native_module
 
 # In rising order: a mask is usually NaN, and an overflow beside it is infinite.
@@ -34,6 +34,15 @@ def worst_entry(vector: Array, limits: Limits = (), stride: int = 1) -> int:
             return INFINITE
         worst = NAN if xp.isnan(part).any() else worst
     return worst
+
+
+def magnitudes(vector: Array, places: Array) -> Array:
+    """Return those of some entries on the host, with 0 for any that is not finite."""
+    flat = places.ravel()
+    values = to_host(vector.take(flat if is_list(vector) else like(flat, vector))).astype(
+        np.float64
+    )
+    return np.nan_to_num(abs(values), posinf=0).reshape(places.shape)
 
 
 class ResultCheck:
@@ -75,6 +84,11 @@ class ResultCheck:
         self._bound, self._safe = bound, min(2.0**127, *(x for _, x in self._limits)) / 2
         self.found = (device.pinned if self._is_on_gpu else np.empty)(1, np.int64)
         self.found[0] = 0
+        if self._is_on_gpu:
+            n = sum(count for count, _ in self._limits)
+            self._room = xp.empty(
+                device.required().topk_workspace(dtype.char, n > 2**32, n, 0), "u1"
+            )
 
     def look(self, target: Array) -> None:
         """Check the result of the last step."""
@@ -84,8 +98,7 @@ class ResultCheck:
             self.found[0] = worst_entry(target, self._limits, self._stride)
 
     def _enqueue(self, v: device.View) -> None:
-        cuda, kind = device.required(), v.dtype.char
-        room = device.workspace(cuda.topk_workspace(kind, v.size > 2**32, v.size, 0), v, v.stream)
+        cuda, kind, room = device.required(), v.dtype.char, self._room.data.ptr
         infinity = int(np.array(np.inf, v.dtype).view(f"u{v.dtype.itemsize}"))
         cuda.begin_count_at_least(kind, v.pointer, 0, v.size, infinity, room, v.stream)
         cuda.begin_copy(self.found.ctypes.data, room + cuda.TOPK_FOUND_AT, 8, v.stream)

@@ -38,7 +38,7 @@ class LowRankShare:
         regions = plan.consecutive(shapes)
         shares = plan.shares_of(regions, nodes.shares)
         layouts = [plan.layout_of(plan.within(regions, one), bits) for one in shares]
-        self.shares, self._steps = nodes.padded(shares), 0
+        self.shares, self._steps, self._warm_up = nodes.padded(shares), 0, start_steps
         self._announces = nodes.rank == 0  # in the first step, when a state has been loaded
         self._schedule = Schedule(layouts, bits, start_steps)
         self.clipping = Clipping(Operations())
@@ -47,6 +47,11 @@ class LowRankShare:
             self._key = plan.key_of((*layouts, peers.size, bits))
             layout = layouts[nodes.local_rank]
             self._mean = LowRankMean(peers, Operations(), layout, nodes.local_rank, buffer=buffer)
+
+    @property
+    def is_warm(self) -> bool:
+        """Whether the last step came after the warm-up."""
+        return self._steps > self._warm_up
 
     def average(self, own: Array | list[Array]) -> int:
         """Replace the share by the mean; a matrix with a NaN on one peer is NaN on all."""

@@ -74,6 +74,17 @@ def test_a_masked_cell_keeps_the_error_feedback(comm, options, monkeypatch):
     np.testing.assert_array_equal(guarded, means(comm, options, "..mmmm"))
 
 
+@pytest.mark.parametrize("share", [0.5, 0.9, 1])
+def test_a_frequent_mask_loses_no_gradient_and_hides_no_bad_batch(comm, share):
+    average, random = Averager(comm, density=0.05), np.random.default_rng(0)
+    gradient, total = 1 + random.random(4096), 0
+    for step in range(300):
+        gradient[5] = np.nan if random.random() < share or step == 200 else 1
+        mean = average(gradient * (1e6 if step == 200 else 1))
+        total += mean if 100 <= step != 200 else 0
+    np.testing.assert_allclose(total[6:] / 199, gradient[6:], rtol=0.2)
+
+
 def test_a_bad_step_adds_no_key_to_the_state(comm):
     average = Averager(comm, **TOP_K[0])
     average(np.ones(5000))

@@ -110,3 +110,17 @@ def test_averager(comm, options, dtype):
     here.finish(arrays)
     with pytest.raises(ConfigError, match=r"arrays\[0\] is on a GPU and must be C-contiguous"):
         there([moved[0][:, ::2], moved[1]])
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize(
+    "options", [{"density": 0.04, "bits": 2}, {"density": 0.04}, {"bits": 2}], ids=str
+)
+def test_bad_steps_are_kept_out_as_on_the_host(comm, options):
+    here, there = Averager(comm, **options), Averager(comm, **options)
+    for step, gradient in enumerate(np.random.default_rng(comm.rank).random((5, 4200), "f4")):
+        if step % 2 and comm.rank == 1:
+            gradient *= 1e4
+            gradient[7] = np.inf
+        np.testing.assert_array_equal(mean := there(cupy.asarray(gradient)).get(), here(gradient))
+        assert step % 2 or abs(mean).max() < 10
