@@ -133,13 +133,15 @@ class ArrayForms {
   }
 
   // Several arrays share their memory, which spares allocations and gets huge pages. JAX adopts
-  // them without a copy if they begin at cache lines.
+  // them without a copy if they begin at cache lines. A loop that keeps its loss must not keep the
+  // gradients with it, so very short arrays have their own.
   py::list new_arrays() const {
     const std::size_t unit = is_uniform_ && viewed_.is_none() ? item_ : 64;
     const auto padded = [unit](std::size_t bytes) { return (bytes + unit - 1) & ~(unit - 1); };
+    constexpr py::ssize_t kShort = 64;
     py::object memory;
     char* part = nullptr;
-    if (models_.size() > 1 || !viewed_.is_none()) {
+    if ((is_uniform_ && models_.size() > 1) || !viewed_.is_none()) {
       py::ssize_t n = unit / item_ - 1;
       for (const py::array& model : models_) n += padded(model.nbytes()) / item_;
       memory = array_at(nullptr, float_dtype(item_), &n, 1, {});
@@ -148,8 +150,10 @@ class ArrayForms {
     }
     py::list made;
     for (const py::array& model : models_) {
-      made.append(array_at(part, model.dtype(), model.shape(), model.ndim(), memory));
-      if (part) part += padded(model.nbytes());
+      const bool shares = part && model.size() > kShort;
+      made.append(
+          array_at(shares ? part : nullptr, model.dtype(), model.shape(), model.ndim(), memory));
+      if (shares) part += padded(model.nbytes());
     }
     return made;
   }

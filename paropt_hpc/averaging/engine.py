@@ -69,6 +69,9 @@ class Engine:
         self._warnings: set[str] = set()
         self.recorder = Recorder(comm)
 
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: one for name, one in vars(self).items() if name != "describe"}
+
     @property
     def is_on_gpu(self) -> bool:
         """Whether any array is on a GPU."""

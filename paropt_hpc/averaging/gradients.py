@@ -172,7 +172,7 @@ def _make_plain(grads: list[Any]) -> tuple[list[int], list[int], list[int]]:
             missing.append(i)
             if one is not None:
                 sparse.append(i)
-        elif not (one.is_cpu or one.is_contiguous()):
+        elif not one.is_contiguous() and (not one.is_cpu or one.is_neg()):
             grads[i] = one.detach().contiguous()
             copied.append(i)
     return missing, sparse, copied

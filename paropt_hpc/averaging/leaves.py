@@ -130,6 +130,14 @@ def write(part: Array, view: Any) -> None:
         device.put(part.astype(device.view(view).dtype, copy=False).reshape(-1), view)
 
 
+def new_tensors(given: list[Any]) -> list[Any]:
+    """Return an empty C-ordered tensor for each leaf, or none unless all are plain tensors."""
+    torch = sys.modules.get("torch")
+    if torch and all(type(one) is torch.Tensor and one.layout is torch.strided for one in given):
+        return [torch.empty_like(one, memory_format=torch.contiguous_format) for one in given]
+    return []
+
+
 def all_like(parts: list[Array], given: list[Any]) -> list[Any]:
     """Return `like` of each pair, for parts that have the dtypes of their leaves."""
     kinds = set(map(type, given))

@@ -85,12 +85,9 @@ class DevicePacking(Packing):
         self, given: list[Any], out: list[Any] | None, factor: float = 1, copy: bool = False
     ) -> Packed:
         """Return one vector as source and target; the function waits for the GPU, once."""
-        packed = self._pack(given, out, copy or factor != 1)
         if factor != 1:
-            weigh(packed[0], factor)
-        return packed
-
-    def _pack(self, given: list[Any], out: list[Any] | None, copy: bool) -> Packed:
+            weigh((packed := self.pack(given, out, copy=True))[0], factor)
+            return packed
         if not (sources := self._find(given, writable=out is given)):
             return self._pack_on_host(given, out)
         results = self._new_like(given) if out is None else out

@@ -74,6 +74,11 @@ class Packing:
             self._native = make(models, self.dtype.itemsize, self.room, leaves.jax_type(given))
             self.describe = self._native.describe
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave a copy to the reference; only the Averager of a serial communicator has one."""
+        room = cache(partial(np.empty, self.size, self.dtype))
+        return vars(self) | {"_native": None, "describe": describe_nothing, "room": room}
+
     def planned_mean(self) -> Callable[[Vector, Vector], None] | None:
         """Return the exact mean of the results of `pack`, if it can follow a plan on GPUs."""
         return None
@@ -88,7 +93,8 @@ class Packing:
         """
         if self._native is None or (out is None and self._rounds_twice):
             return self._pack_by_numpy(given, out, factor)
-        written = self._native.new_arrays() if out is None else out
+        made = None if out or self.is_uniform else leaves.new_tensors(given)
+        written = out or made or self._native.new_arrays()
         found = self.describe(False, given, written, factor, copy)
         if not (is_usual := found is not None):  # such as scalars and subclasses
             found = self.describe(False, *self._views(given, written), factor, copy)
@@ -101,7 +107,7 @@ class Packing:
         def unpack() -> Any:
             if pending:
                 copy_vector(target, pending)
-            return out or leaves.all_like(written, given)
+            return out or made or leaves.all_like(written, given)
 
         return source, target, unpack
 

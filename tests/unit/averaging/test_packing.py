@@ -1,5 +1,7 @@
 """The native description of arrays equals the copies of NumPy, in any layout."""
 
+from copy import deepcopy
+
 import numpy as np
 import pytest
 from ml_dtypes import bfloat16
@@ -115,3 +117,15 @@ def test_the_worst_entry_is_that_of_the_reference(native, monkeypatch, stride, v
     monkeypatch.setattr(_finite, "native_module", lambda: None)
     assert found == [_finite.worst_entry(one, limits, stride) for one in vectors]
     assert any(found) == (value != 1)
+
+
+def test_a_kept_loss_keeps_no_gradient_alive():
+    loss, _ = Packing(arrays := [np.ones(()), np.ones(9000)], ["", ""]).pack(arrays, None)[2]()
+    assert loss.flags.owndata
+
+
+def test_a_copy_has_its_own_room():
+    packing = Packing(arrays := [np.ones(3), np.ones(2, "f4")], ["", ""])
+    source = deepcopy(packing).pack(arrays, arrays, 2)[0]
+    assert source.tolist() == [2] * 5
+    assert not np.shares_memory(source, packing.room())
