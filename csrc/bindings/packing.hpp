@@ -109,6 +109,9 @@ class ArrayForms {
   // Returns (source, target, arrays that must then get the target or None, results), or None for
   // what Python must convert or refuse. `given` and `out` are lists, or with `single` arrays.
   py::object describe(bool single, py::handle given, py::handle out, double factor, bool copy) {
+    if (single && out.is(given) && factor == 1 && !copy && is_own_vector(given)) {
+      return py::make_tuple(given, given, py::none(), given);
+    }
     const auto leaves = [single](py::handle one) -> py::tuple {
       if (single) return py::make_tuple(one);
       return PyList_CheckExact(one.ptr()) ? owned(PyList_AsTuple(one.ptr())) : py::tuple();
@@ -159,6 +162,13 @@ class ArrayForms {
   }
 
  private:
+  // It describes itself, and a view of it would cost a short step several percent.
+  bool is_own_vector(py::handle array) const {
+    if (!is_numpy(array) || models_.size() != 1 || models_[0].ndim() != 1) return false;
+    const auto found = locate_numpy(array, models_[0], item_, true);
+    return found && found->is_plain() && found->is_aligned();
+  }
+
   static std::vector<Strided> scaled(std::vector<Strided> arrays, double factor) {
     for (Strided& one : arrays) one.factor = factor;
     return arrays;

@@ -41,6 +41,8 @@ class Samples(NamedTuple):
 
 def checked_samples(given: Any) -> Samples:
     """Understand the argument `samples`, whose numbers may be arrays of any library."""
+    if type(given) is int and given >= 0:
+        return Samples(float(given))
     is_pair = isinstance(given, (tuple, list)) or getattr(given, "shape", None) == (2,)
     numbers: list[Any] = [
         one.item() if getattr(one, "shape", None) in ((), (1,)) else one

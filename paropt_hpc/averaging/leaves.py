@@ -5,6 +5,7 @@ No library is imported here: whoever has one of its arrays has imported it.
 
 import sys
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -133,18 +134,21 @@ def write(part: Array, view: Any) -> None:
 def new_tensors(given: list[Any]) -> list[Any]:
     """Return an empty C-ordered tensor for each leaf, or none unless all are plain tensors."""
     torch = sys.modules.get("torch")
-    if torch and all(type(one) is torch.Tensor and one.layout is torch.strided for one in given):
-        return [torch.empty_like(one, memory_format=torch.contiguous_format) for one in given]
+    if torch and set(map(type, given)) == {torch.Tensor}:
+        with suppress(RuntimeError):  # a sparse one, which is refused later
+            return list(
+                map(partial(torch.empty_like, memory_format=torch.contiguous_format), given)
+            )
     return []
 
 
 def all_like(parts: list[Array], given: list[Any]) -> list[Any]:
-    """Return `like` of each pair, for parts that have the dtypes of their leaves."""
+    """Return `like` of each pair, for parts in the dtypes of leaves without `new_tensors`."""
     kinds = set(map(type, given))
     if kinds == {np.ndarray}:
         return parts
-    if len(kinds) == 1 and is_tensor(given[0]):
-        return list(map(_as_tensor, parts))
+    if (torch := sys.modules.get("torch")) and kinds == {torch.Tensor}:
+        return list(map(torch.from_numpy, parts))
     if len(kinds) == 1 and is_jax(given[0]):
         with suppress(AttributeError, KeyError, TypeError):  # another version of JAX
             return list(map(_adopted, parts, given))

@@ -102,7 +102,8 @@ class ByExchange:
         self._exact = packing.planned_mean() or partial(exact_mean, self._comm)
         self._index = self._counts.add(self._comm._transport)
         is_whole = not self.compresses or bool(why_whole(packing.size, self._comm.size))
-        is_short = 0 < packing.size < max(_CHEAP_COPY, _SHORT_ARRAY * len(forms))
+        cheap = max(_CHEAP_COPY, _SHORT_ARRAY * len(forms) * (self._comm.shape.nodes > 1))
+        is_short = 0 < packing.size < cheap
         self.is_repeatable = is_whole and is_short and packing.is_on_host
         self.has_residual = not self._dense and getattr(self.part, "bits", 0) < 4
         if self.compresses and not is_whole:

@@ -41,7 +41,7 @@ class Slots:
 
     def have_news(self, given: list[Any]) -> bool:
         """Return whether a vacant leaf has become an array."""
-        return any(given[i] is not None for i in self.vacant)
+        return bool(self.vacant) and any(given[i] is not None for i in self.vacant)
 
     def arrays(self, given: list[Any]) -> list[Any]:
         """Return the active leaves, with new zeros in place of None."""

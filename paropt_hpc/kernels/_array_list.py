@@ -33,7 +33,7 @@ class ListPart:
 
 def is_list(vector: Vector) -> bool:
     """Return whether it is an ArrayList."""
-    return hasattr(type(vector), "float_pieces")
+    return type(vector).__name__ == "ArrayList"
 
 
 def copy_vector(source: Vector, target: Vector) -> Vector:

@@ -113,6 +113,9 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void transpose_strip(char* own, std::ptrdiff_
     if (left & kSquare) {
       for (int j = 0; j < kColumns; ++j) fetch(own, ahead + j * stride + 32);
     }
+    if (!kMore && reinterpret_cast<std::uintptr_t>(row) & 32) {  // in every other strip
+      for (std::size_t i = 0; i < kSquare; ++i) fetch(row, i * width + 64);
+    }
     kReads ? transpose_square<T>(own, stride, row, width)
            : transpose_square<T>(row, width, own, stride);
     for (std::size_t i = 0; kMore && i < kSquare; ++i) {
