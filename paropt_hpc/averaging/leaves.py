@@ -158,7 +158,7 @@ def all_like(parts: list[Array], given: list[Any]) -> list[Any]:
 def _adopted(part: Array, leaf: Any) -> Any:
     """Do what `device_put` does in the end; its dispatch outlasts the mean of a small array."""
     aval, place = leaf.aval, leaf.sharding
-    if aval.weak_type or len(devices := place._device_assignment) > 1:
+    if aval.weak_type or len(devices := place.device_set) > 1:
         return like(part, leaf)
     put = sys.modules["jax._src.lib"].xla_client.batched_device_put
     return put(aval, place, [part], list(devices), leaf.committed)
