@@ -11,7 +11,7 @@ from importlib.machinery import PathFinder
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any
 
-from paropt_hpc import _deprecation, _exit_notices, _mpi_import  # noqa: F401  (its exit hook)
+from paropt_hpc import _deprecation, _mpi_import
 
 __all__ = ["CORES", "Averager", "ParameterServer", "Replica", "__version__", "minimize", "world"]
 
@@ -25,6 +25,8 @@ __version__ = version("paropt-hpc")
 sys.meta_path[:0] = [_deprecation.Finder(), _mpi_import.Finder()]
 if PathFinder.find_spec("_native", __path__) is None:
     sys.meta_path.append(import_module("paropt_hpc._installed").Finder())
+if "_paropt_torch" not in sys.modules:  # PyTorch imports this for programs that never name it
+    import_module("paropt_hpc._exit_notices")
 
 if TYPE_CHECKING:
     from paropt_hpc.averaging import Averager
