@@ -28,9 +28,8 @@ def check(start):
     return run
 
 
-@pytest.mark.parametrize(
-    "ranks", [pytest.param(2, marks=pytest.mark.full), pytest.param(3, marks=pytest.mark.gate)]
-)
+@pytest.mark.full
+@pytest.mark.parametrize("ranks", [2, 3])
 def test_the_whole_path_gives_the_bits_of_the_host_in_few_launches(check, ranks):
     check(ranks, "everything")
 
