@@ -448,6 +448,17 @@ def test_an_exception_on_one_rank_ends_the_job(slurm, folder, mpi):
     assert "Traceback" in done.stderr  # Slurm may kill the rank before the rest arrives
 
 
+def test_an_averager_notices_a_wrong_start(slurm, folder, mpi):
+    (folder / "loop.py").write_text(
+        "from mpi4py import MPI\nfrom paropt_hpc import Averager\n"
+        "if MPI.COMM_WORLD.rank == 1:\n    raise ValueError('no data')\n"
+        "Averager(MPI.COMM_WORLD)\n"
+    )
+    rest = "-N2", "--ntasks-per-node=1", "env", f"XDG_CACHE_HOME={folder}", sys.executable
+    assert "RankFailed" in slurm.run("srun", f"--mpi={mpi}", *rest, "loop.py", timeout=60).stderr
+    assert f"--mpi={mpi}" in slurm.run("srun", "--mpi=none", *rest, "loop.py", timeout=60).stderr
+
+
 def test_every_rank_has_its_own_gpu(slurm, folder, mpi):
     (folder / "devices.py").write_text(
         "import os, sys\n"
