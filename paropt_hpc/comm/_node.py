@@ -6,7 +6,7 @@ stay there; all ranks of the communicator must have called `_device_transport.co
 """
 
 from collections.abc import Callable, Sequence
-from functools import reduce
+from functools import partial, reduce
 from typing import Any
 
 import numpy as np
@@ -32,8 +32,9 @@ def reduce_in_node(
     """Replace this rank's share by its sum over the node, in the order of the ranks, and divide."""
     own = vector[shares[comm.node_ranks.index(comm.rank)]]
     if device.is_device(vector):
-        _on_device(comm, _sums.reduce_in_node, vector, shares)
-        if divisor != 1:
+        at_once = divisor if len(shares) > 1 and _divides_in_one_pass(own, divisor) else 1
+        _on_device(comm, partial(_sums.reduce_in_node, divisor=at_once), vector, shares)
+        if divisor != at_once:
             device.divide(own, divisor)
     elif comm._transport.group is not None:
         reduce_arrays(comm, vector, shares, own, divisor)
@@ -71,8 +72,7 @@ def reduce_arrays(
     comm: Communicator, arrays: Vector, shares: Sequence[slice], own: NDArray[Any], divisor: int
 ) -> None:
     """Do what `reduce_in_node` does on other ranks, into `own`; it needs shared memory."""
-    # The kernel would round 16-bit floats only after the division.
-    in_one_pass = own.dtype.char in "fd" and divisor < _MAX_DIVISOR
+    in_one_pass = _divides_in_one_pass(own, divisor)
     _in_memory(comm, arrays, shares, own, divisor if in_one_pass else 1)
     if not in_one_pass:
         _divide(own, divisor)
@@ -83,6 +83,11 @@ def gather_arrays(
 ) -> None:
     """Do what `gather_in_node` does on other ranks, from `own`; it needs shared memory."""
     _in_memory(comm, arrays, shares, own, 0)
+
+
+def _divides_in_one_pass(own: NDArray[Any], divisor: int) -> bool:
+    # The kernels would round 16-bit floats only after the division.
+    return own.dtype.char in "fd" and divisor < _MAX_DIVISOR
 
 
 def _divide(own: NDArray[Any], divisor: int) -> None:

@@ -6,13 +6,16 @@ have the same share on the neighboring nodes, and the node gathers the shares.
 
 import json
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._node import gather_in_node, nodes_of
+from paropt_hpc.comm.gpu._device_transport import connect
+from paropt_hpc.comm.gpu._nccl import Nccl
 from paropt_hpc.comm.topology import TOPOLOGIES, Neighbors, make
 from paropt_hpc.exchange.nodes.layout import Nodes, leaders_of
 from paropt_hpc.exchange.nodes.node_sum import NodeSum
@@ -189,7 +192,7 @@ class NodeGossip(Around):
     ) -> None:
         """Sum over the node and divide; with a `step`, mix the shares before they are gathered."""
         if self._gpu is not None and vector.dtype in FLOATS:
-            with on_gpu(vector, self._gpu) as there, self._node:
+            with on_gpu(vector, self._gpu) as there, self._node, self._planned(there):
                 own = self._node.reduce(there, shares, divisor)
                 self._mix_and_gather(own, there, shares, step)
             return
@@ -199,6 +202,24 @@ class NodeGossip(Around):
             self._mix_and_gather(own, host, shares, step)
         if host is not vector:
             copy_to_device(host, vector)
+
+    @contextmanager
+    def _planned(self, vector: Array) -> Iterator[None]:
+        """With NCCL, only enqueue the block's work, and wait once.
+
+        The node agrees here, and neighbors when they compare the sizes of their messages. An
+        agreement of all ranks would let every node wait for the slowest.
+        """
+        route = connect(self._comm._transport, vector)
+        if self._local_size == 1 or not isinstance(route, Nccl):
+            yield
+            return
+        self._comm._transport.begin()
+        route.agree_in_node(f"gossip on {vector.size} {vector.dtype.name}")
+        with route.step("neighbor_exchange", vector):
+            yield
+            with self._node.outlasting(stages=2):
+                route.wait(vector)
 
     def _mix_and_gather(
         self, own: Array, out: Array, shares: list[slice], step: int | None

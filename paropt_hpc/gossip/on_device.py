@@ -1,7 +1,8 @@
 """The mixers with their state on a GPU; the results are bitwise those of the host.
 
 The state is in memory of our own, so CuPy is not needed. It belongs to the default stream, which
-the kernels order by events with that of the parameters. A step has ended when it returns.
+the kernels order by events with that of the parameters. A step has ended when it returns, or else
+with the `Route.step` around it.
 """
 
 from functools import cached_property
@@ -10,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.comm.gossip._neighbor_transfer import NeighborTransfer
+from paropt_hpc.comm.gpu._device_transport import connect
 from paropt_hpc.exchange.placement import on_gpu, write
 from paropt_hpc.gossip.mixer import Around, Graph, Mixer
 from paropt_hpc.gossip.public_copies import COUNT_BYTES, Copies
@@ -56,7 +58,7 @@ class DeviceMomentumMixer(MomentumMixer):
         """Add the momentum, and move toward the neighbors."""
         _check(params, self.velocity)
         self._mix_by(self._kernels.gossip_extrapolate, self._kernels.gossip_pull, params)
-        device.synchronize(device.view(params))
+        connect(self._transport, params).finish(params)
 
 
 class DeviceCopies(Copies):
@@ -74,7 +76,7 @@ class DeviceCopies(Copies):
             else one[COUNT_BYTES:].view(params.dtype)
             for one in self._messages
         ]
-        self._counts = device.empty(count * COUNT_BYTES, "u1", params)
+        self._counts = device.pinned(2 * count, np.int64, device.view(params)).reshape(-1, 2)
         self.own, self._kernels = self._copies[0], memory_of(params).kernels()
         self._set_own(params)
         for copy in self._copies[1:]:
@@ -93,9 +95,12 @@ class DeviceCopies(Copies):
         else:
             self._publish(params, step)
             arrived = self._pull(params, step)
-        counts = device.as_host(self._counts.view(np.int64))  # this also waits for the kernels
-        if arrived:
-            self._check_sources(counts.reshape(-1, 2).tolist(), step - 1 if self._overlap else step)
+
+        def check() -> None:
+            if arrived:
+                self._check_sources(self._counts.tolist(), step - 1 if self._overlap else step)
+
+        connect(self._comm._transport, params).finish(params, check)
 
     def _wait(self) -> None:
         transfer, self._transfer = self._transfer, None
@@ -136,6 +141,8 @@ class DeviceCopies(Copies):
         self._kernels.gossip_pull(
             params, self.own, bits, neighbors, self.velocity, self._rule.retention
         )
-        for place, message in enumerate(self._messages):
-            device.begin_copy(message[:COUNT_BYTES], self._counts[place * COUNT_BYTES :])
+        with device.on(params.number):
+            for counts, message in zip(self._counts, self._messages, strict=True):
+                ends = counts.ctypes.data, message.pointer
+                device.required().begin_copy(*ends, COUNT_BYTES, params.stream)
         return arrived

@@ -11,7 +11,7 @@ import platform
 import sys
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import accumulate
 from typing import Any, NamedTuple
@@ -28,6 +28,8 @@ from paropt_hpc.comm.gpu._route import (
     Route,
     Spans,
     aligned,
+    described,
+    mismatch,
     one_per_stream,
     span_of,
 )
@@ -39,13 +41,16 @@ from paropt_hpc.kernels.device import DeviceArray
 VARIABLE = "PAROPT_NCCL"
 
 _LINGER_SECONDS = 0.5  # a send ends on the GPU before NCCL's thread has passed it to the network
+_ABORT_SECONDS, _EXIT_SECONDS = 1.0, 10.0  # for which an abort is awaited: at first, and at exit
 _MAX_GROUPS = 1024  # that are kept; those of Top-k have other lengths in every step
 _MAX_STAGING = 32 << 20  # except in a step on an aligned vector, whose plan leaves room for it
-# The values of nccl.h, of which CuPy lacks some. Its mean divides before it adds.
-_TYPES, _OPS = {"e": 6, "f": 7, "d": 8, "E": 9}, {"sum": 0, "mean": 4}
+# The values of nccl.h, of which CuPy lacks some.
+_TYPES, _SUM, _AVERAGE = {"e": 6, "f": 7, "d": 8, "E": 9}, 0, 4
+_ONE_TERM = 0, 1, 0, 0, 1  # with which the kernel `sum_rows` only divides
 
 # CuPy's destructor waits for the other ranks, so the garbage collector must not get at these.
 _open: list["Nccl"] = []
+_aborts: list[threading.Thread] = []
 
 
 class _Group(NamedTuple):
@@ -72,6 +77,7 @@ class Nccl(Route):
         self._stream = device.Stream(number)
         self._connected: set[tuple[int, int]] = set()  # senders and receivers
         self._pending: dict[_Batch, Any] = {}  # with the event behind each
+        self._afterwards: list[Callable[[], None]] = []  # of the present step
         self._ended = 0.0  # when the last batch did
         self._thread = 0  # which has launched the last batch
         self._staging: list[DeviceArray] = []  # the last is in use, and the others may still be
@@ -87,10 +93,17 @@ class Nccl(Route):
         pairs = {(own, rank) for rank, _ in sends} | {(rank, own) for rank, _ in receives}
         with self._aborting():
             # NCCL would block until new peers arrive, and a swap is awaited at once anyway.
-            if tag == Tag.SWAP or not pairs <= self._connected:
+            if self.is_planned or tag == Tag.SWAP or not pairs <= self._connected:
+                self._end_deadline()
                 sends, receives = batch.matching()  # peers may block for these; the rest raises
                 self._connected |= pairs
             self._pending[batch] = self._launch(sends, receives)
+            if self.is_planned:  # the arrays' streams wait for it, instead of the host
+                batch.compare_sizes()
+                del self._pending[batch]
+                for view in one_per_stream(data for _, data in (*sends, *receives)):
+                    self._cuda.order(view.stream, self._stream.handle)
+                self._begin_deadline()
         self._thread = threading.get_ident()
         return batch
 
@@ -177,13 +190,32 @@ class Nccl(Route):
                 yield
                 if self._deadline is not None:
                     self.wait(near)
+                for call in self._afterwards:
+                    call()
         except BaseException as error:
             if self._deadline is not None or self._transport.may_be_out_of_step(error):
                 self._abort(error)
             raise
         finally:
-            self.is_planned = False
+            self.is_planned, self._afterwards = False, []
             self._end_deadline()
+
+    def finish(self, near: DeviceArray, then: Callable[[], None] = lambda: None) -> None:
+        """See `Route.finish`."""
+        if self.is_planned:
+            self._afterwards.append(then)
+        else:
+            super().finish(near, then)
+
+    def agree_in_node(self, call: str) -> None:
+        """As `agree`, but the other nodes learn of a difference only when they next wait."""
+        transport, own = self._transport, described(call)
+        rows = {rank: own.copy() for rank in transport.node_ranks}
+        others = [(rank, row) for rank, row in rows.items() if rank != transport.rank]
+        with self._aborting(), transport.announce("allreduce"):
+            post(transport, Tag.NCCL_CALL, [(rank, own) for rank, _ in others], others).wait("swap")
+            if any(row.tobytes() != own.tobytes() for _, row in others):
+                raise mismatch(rows)
 
     def begin(self, operation: str, sends: Spans, receives: Spans, near: DeviceArray) -> None:
         """In a `step`, enqueue a group and return."""
@@ -202,16 +234,25 @@ class Nccl(Route):
             self._cuda.order(near.stream, self._stream.handle)
 
     def begin_allreduce(self, vectors: Sequence[DeviceArray], op: str) -> None:
-        """Enqueue NCCL's own sum or mean of floats in place, in a `step`."""
+        """Enqueue NCCL's own sum or mean of floats in place, in a `step`.
+
+        NCCL's average multiplies each term by a rounded 1 / ranks, which biases it, and cannot
+        run in an NVSwitch. So it serves only float16, whose sum may overflow.
+        """
         self._enter(near := vectors[0])
         self._follow_others(stream := self._stream.handle)
         self._nccl.groupStart()
         try:
             for one in vectors:
                 kind = _TYPES[one.dtype.char]
-                self._comm.allReduce(one.pointer, one.pointer, one.size, kind, _OPS[op], stream)
+                how = _AVERAGE if op == "mean" and one.dtype == np.float16 else _SUM
+                self._comm.allReduce(one.pointer, one.pointer, one.size, kind, how, stream)
         finally:
             self._nccl.groupEnd()
+        for one in vectors:
+            if op == "mean" and one.dtype != np.float16:
+                entries = one.dtype.char, one.pointer, one.size
+                self._cuda.sum_rows(*entries, 0, _ONE_TERM, self._transport.size, stream)
         self._cuda.order(near.stream, stream)
 
     def _meet(self, sends: Spans, receives: Spans) -> None:
@@ -225,11 +266,14 @@ class Nccl(Route):
             known |= {(own, rank) for rank, _ in sends} | {(rank, own) for rank, _ in receives}
 
     def _enter(self, near: DeviceArray) -> None:
-        """Prepare a group. Behind it, even an allocation may block if another rank has failed."""
+        self._begin_deadline()
+        self._cuda.order(self._stream.handle, near.stream)
+
+    def _begin_deadline(self) -> None:
+        """Behind a group, even an allocation may block if another rank has failed."""
         if self._deadline is None:
             self._deadline = _connecting(self._transport)
             self._deadline.__enter__()
-        self._cuda.order(self._stream.handle, near.stream)
 
     def _end_deadline(self) -> None:
         if self._deadline is not None:
@@ -305,12 +349,25 @@ class Nccl(Route):
             return
         _open.remove(self)
         is_sound = not (self._transport.failed or self._pending)
-        with device.on(self._number):
-            if is_sound and collective:
+        if is_sound and collective:
+            with device.on(self._number), _connecting(self._transport):
                 self._comm.destroy()
-                return
-            if is_sound and self._transport.shape.nodes > 1:
-                time.sleep(max(0.0, self._ended + _LINGER_SECONDS - time.monotonic()))
+            return
+        if is_sound and self._transport.shape.nodes > 1:
+            time.sleep(max(0.0, self._ended + _LINGER_SECONDS - time.monotonic()))
+        # An abort ends our kernels at once. It then frees pinned memory, which waits for those of
+        # other communicators, perhaps for ever.
+        thread = threading.Thread(target=self._free, name="paropt-nccl-abort", daemon=True)
+        try:
+            thread.start()
+        except RuntimeError:  # Python starts no thread while it exits
+            self._free()
+        else:
+            _aborts.append(thread)
+            thread.join(_ABORT_SECONDS)
+
+    def _free(self) -> None:
+        with device.on(self._number):
             self._comm.abort()
 
 
@@ -428,3 +485,5 @@ def _close_all() -> None:
             for batch in () if route._transport.failed else list(route._pending):
                 batch.complete("neighbor_exchange")
         route.close()
+    for thread in _aborts:
+        thread.join(_EXIT_SECONDS)

@@ -52,7 +52,7 @@ class Route(ABC):
 
         Both sides know the sizes, and skip empty arrays. NCCL has no tags, so any two ranks must
         post their batches in the same order. After the result's `wait`, any stream may use the
-        arrays.
+        arrays; in a `step`, only their own.
         """
         sends, receives = (
             [(rank, data) for rank, array in way if (data := bytes_of(array)).size]
@@ -74,19 +74,9 @@ class Route(ABC):
 
     def agree(self, call: str) -> None:
         """Raise on all ranks unless they have arrived in the same call, by a checksum of it."""
-        text, gather = call.encode(), self._transport.gather_rows
-        own = zlib.crc32(text).to_bytes(4, "little")
-        if gather(np.frombuffer(own, np.uint8)).tobytes() == own * self._transport.size:
-            return
-        rows = gather(np.frombuffer(text[:_CALL_BYTES].ljust(_CALL_BYTES), np.uint8))
-        calls = [row.tobytes().decode(errors="replace").rstrip() for row in rows]
-        rank = next((rank for rank, other in enumerate(calls) if other != calls[0]), 0)
-        raise on_every_rank(
-            CollectiveMismatch(
-                f"rank 0 is in {calls[0]}, but rank {rank} in {calls[rank]}; all ranks must make "
-                "their calls in the same order, and pass buffers of one size"
-            )
-        )
+        own, gather = zlib.crc32(call.encode()).to_bytes(4, "little"), self._transport.gather_rows
+        if gather(np.frombuffer(own, np.uint8)).tobytes() != own * self._transport.size:
+            raise on_every_rank(mismatch(dict(enumerate(gather(described(call))))))
 
     def step(
         self, operation: str, near: DeviceArray, *, counts: bool = True
@@ -106,6 +96,11 @@ class Route(ABC):
     def wait(self, near: DeviceArray) -> None:
         """Wait for the stream of `near`, inside a `step`."""
         device.synchronize(device.view(near))
+
+    def finish(self, near: DeviceArray, then: Callable[[], None] = lambda: None) -> None:
+        """Wait for the stream of `near`, and call `then`; a planned step does both at its end."""
+        device.synchronize(device.view(near))
+        then()
 
     def allgather(
         self,
@@ -288,6 +283,22 @@ class _StagedBatch(Message):
         upload, self._upload = self._upload, None
         if upload is not None:
             upload()
+
+
+def described(call: str) -> NDArray[np.uint8]:
+    """Return the description of a call as a message of a fixed length."""
+    return np.frombuffer(call.encode()[:_CALL_BYTES].ljust(_CALL_BYTES), np.uint8)
+
+
+def mismatch(rows: dict[int, NDArray[np.uint8]]) -> CollectiveMismatch:
+    """Return the error for ranks that have `described` different calls."""
+    calls = {rank: row.tobytes().decode(errors="replace").rstrip() for rank, row in rows.items()}
+    first = min(calls)
+    rank = next((rank for rank, other in calls.items() if other != calls[first]), first)
+    return CollectiveMismatch(
+        f"rank {first} is in {calls[first]}, but rank {rank} in {calls[rank]}; all ranks must "
+        "make their calls in the same order, and pass buffers of one size"
+    )
 
 
 def bytes_of(array: Any) -> DeviceArray:

@@ -157,27 +157,28 @@ def _allreduce(
     return _Plan(around() if by_ring else directly())
 
 
-def reduce_in_node(transport: Transport, vector: Any, shares: Sequence[slice]) -> None:
-    """Replace this rank's share by its sum over the node, in the order of the ranks."""
-    flat, route = _in_node(transport, vector, shares, sums=True)
-    if not route.is_planned:  # the next call may use the scratch memory on another stream
-        device.synchronize(device.view(flat))
+def reduce_in_node(
+    transport: Transport, vector: Any, shares: Sequence[slice], divisor: int = 1
+) -> None:
+    """Replace this rank's share by its sum over the node, in the order of the ranks, and divide."""
+    flat, route = _in_node(transport, vector, shares, divisor)
+    route.finish(flat)  # the next call may use the scratch memory on another stream
 
 
 def gather_in_node(transport: Transport, vector: Any, shares: Sequence[slice]) -> None:
     """Give every rank of the node the shares of all."""
-    _in_node(transport, vector, shares, sums=False)
+    _in_node(transport, vector, shares, None)
 
 
 def _in_node(
-    transport: Transport, vector: Any, shares: Sequence[slice], *, sums: bool
+    transport: Transport, vector: Any, shares: Sequence[slice], divisor: int | None
 ) -> tuple[DeviceArray, Route]:
     flat, ranks = device.vector(vector), transport.node_ranks
     entries, width = range(flat.size), flat.dtype.itemsize
     whole = [range(one.start * width, one.stop * width) for one in map(entries.__getitem__, shares)]
     own, orders = ranks.index(transport.rank), {range(flat.nbytes): (0, 1)}
     stages = (
-        _scatter(ranks, own, parts, orders, 1) if sums else _gather(ranks, own, parts)
+        _scatter(ranks, own, parts, orders, divisor) if divisor else _gather(ranks, own, parts)
         for parts in _rounds(whole, SEGMENT_BYTES)
     )
     _Plan(stages).run(route := connect(transport, flat), "swap", flat)
@@ -197,7 +198,8 @@ def mix(transport: Transport, source: Any, target: Any, neighbors: Neighbors, de
         route.exchange("neighbor_exchange", sends, list(zip(neighbors.sources, rows, strict=True)))
         kernels = memory_of(own).kernels()
         kernels.weighted_sum(out, own, neighbors.own_weight, rows, list(neighbors.weights))
-    device.synchronize(device.view(target))
+    if source.size:
+        route.finish(target)
 
 
 def _rounds(parts: _Parts, limit: int, buffers: int | None = None) -> Iterator[_Parts]:

@@ -83,6 +83,9 @@ void destroy(Communicator& comm) {
   }
 }
 
+// It ends only its own kernels. Then it frees pinned memory, which waits for all others of the GPU.
+void abort(Communicator& comm) { leave(comm), finish(comm.device); }
+
 void end_group() {
   require(depth > 0, kInvalidUsage, "no group has been started");
   if (--depth == 0) launch(std::exchange(open_group, nullptr));
@@ -100,16 +103,18 @@ T combined(T a, T b, int op) {
   }
 }
 
+// A term of an average: floats are multiplied by 1 / ranks, which is rounded to their type.
+// Integers are divided after the sum. See hostToDevRedOp in NCCL's src/enqueue.cc.
 template <class T>
 T share_of(T x, Word ranks) {
   if constexpr (std::is_class_v<T>) {
-    return paropt::rounded<T>(to_float(x) / ranks);
+    return combined(x, paropt::rounded<T>(float(1.0 / ranks)), kProduct);
   } else {
-    return x / T(ranks);
+    return std::is_integral_v<T> ? x : x * T(1.0 / ranks);
   }
 }
 
-// The sum has another order than ours, since NCCL promises none. An average divides its terms.
+// The sum has another order than ours, since NCCL promises none.
 template <class T>
 void reduce(const std::string& rows, Word count, int op, char* to) {
   const T* all = reinterpret_cast<const T*>(rows.data());
@@ -118,6 +123,7 @@ void reduce(const std::string& rows, Word count, int op, char* to) {
   for (Word i = total; i-- > 0;) {
     T &a = result[i % count], b = op == kAverage ? share_of(all[i], total / count) : all[i];
     a = i >= total - count ? b : combined(a, b, op == kAverage ? kSum : op);
+    if constexpr (std::is_integral_v<T>) a /= T(op == kAverage && i < count ? total / count : 1);
   }
 }
 
@@ -240,7 +246,7 @@ int ncclCommInitRankConfig(Communicator** made, int size, UniqueId id, int rank,
   ENTRY(int, *made = join(size, id, rank));
 }
 int ncclCommDestroy(Communicator* comm) { ENTRY(int, destroy(usable(comm))); }
-int ncclCommAbort(Communicator* comm) { ENTRY(int, if (comm != nullptr) leave(*comm)); }
+int ncclCommAbort(Communicator* comm) { ENTRY(int, if (comm != nullptr) abort(*comm)); }
 int ncclCommCount(Communicator* comm, int* size) { ENTRY(int, *size = usable(comm).size); }
 int ncclCommUserRank(Communicator* comm, int* rank) { ENTRY(int, *rank = usable(comm).rank); }
 int ncclCommCuDevice(Communicator* comm, int* device) { ENTRY(int, *device = usable(comm).device); }

@@ -79,6 +79,20 @@ def test_collectives(ring, world):
     assert (ring.got.tolist(), ring.own.tolist()) == ([1] * 4, [sum(range(world.size))] * 4)
 
 
+def test_an_average_multiplies_by_a_rounded_factor(ring, world):
+    terms = np.arange(100, dtype="f4")
+    own = cupy.asarray(terms * (world.rank == 0))
+    ring.comm.allReduce(own.data.ptr, own.data.ptr, own.size, nccl.NCCL_FLOAT32, 4, 0)
+    assert own.tolist() == (terms * np.float32(1 / world.size)).tolist()
+
+
+def test_an_abort_waits_for_other_work(ring, runtime):
+    ring.own.copy()
+    assert runtime.pending()
+    ring.comm.abort()
+    assert not runtime.pending()
+
+
 @pytest.mark.parametrize("other", [{"count": 3}, {"kind": nccl.NCCL_INT32}], ids=["count", "type"])
 def test_both_sides_must_agree(ring, runtime, other, capfd):
     with group():

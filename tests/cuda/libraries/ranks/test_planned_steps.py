@@ -300,6 +300,62 @@ def test_nccls_own_mean_gets_the_dtypes_of_the_arrays(world, transfers, monkeypa
         assert transfers == [(7, single), (2, single)]
 
 
+@pytest.mark.parametrize("dtype", ["f4", "f8", ml_dtypes.bfloat16])
+def test_nccls_own_mean_of_whole_numbers_is_rounded_once(dtype, comm, monkeypatch):
+    monkeypatch.setenv("PAROPT_NCCL", "allreduce")
+    terms = np.arange(100)
+    mean = Averager(comm)(device.as_device((terms * (comm.rank == 0)).astype(dtype)))
+    assert device.as_host(mean).tobytes() == (terms / comm.size).astype(dtype).tobytes()
+
+
+def test_a_timeout_does_not_wait_for_another_communicator(world, runtime):
+    comms, params = [placed(world, 0) for _ in range(2)], cupy.ones(50, "f4")
+    both = [Averager(comm, topology="ring", overlap=True) for comm in comms]
+    for gossip in both * (3 if world.rank == 0 else 2):
+        gossip(params, out=params)
+    if world.rank == 0:
+        comms[0].timeout = 0.5
+        with pytest.raises(CollectiveTimeout):
+            both[0](params, out=params)
+        assert runtime.pending()  # the other transfer
+    world.Barrier()
+    for comm in comms:
+        comm.abandon()
+
+
+@pytest.mark.mpi(min_size=3)
+@pytest.mark.parametrize(
+    "options", [{}, {"bits": 4}, {"bits": 4, "overlap": True}, {"exact": True}], ids=str
+)
+def test_gossip_by_nodes_waits_twice_and_asks_no_other_ranks(options, world, runtime, monkeypatch):
+    with pairs(world) as comm:
+        gossip = Averager(comm, topology="mesh", hierarchical=True, **options)
+        gossip(params := cupy.asarray(values(comm)))
+        with monkeypatch.context() as patch, runtime.counted() as counts:
+            patch.delattr(type(comm._transport), "gather_rows")
+            gossip(params, out=params)
+        assert counts.waits <= (2 if len(comm.node_ranks) > 1 else 3)
+
+
+@pytest.mark.mpi(min_size=3)
+@pytest.mark.parametrize("fault", ["absent", "order"])
+def test_a_fault_in_gossip_by_nodes_reaches_all_ranks(fault, world):
+    comm, vectors = pairs(world), [cupy.ones(n, "f4") for n in (N, N + 4)]
+    both = [Averager(comm, topology="mesh", hierarchical=True) for _ in vectors]
+    for gossip, vector in zip(both, vectors, strict=True):
+        gossip(vector)
+    if fault == "order":
+        with pytest.raises((CollectiveMismatch, RankFailed), match=f"rank 1 in gossip on {N + 4}"):
+            both[comm.rank == 1](vectors[comm.rank == 1])
+    elif comm.rank != 1:
+        comm.timeout = 0.5
+        with pytest.raises(CollectiveTimeout, match="rank 1"):
+            both[0](vectors[0])
+    cupy.cuda.Device().synchronize()  # no kernel is left waiting
+    world.Barrier()
+    comm.abandon()
+
+
 def test_all_ranks_must_ask_for_nccls_own_mean(comm, monkeypatch):
     monkeypatch.setenv("PAROPT_NCCL", "allreduce" if comm.rank == 1 else "1")
     with pytest.raises(ConfigError, match="it is allreduce on rank 1 and not on rank 0"):
