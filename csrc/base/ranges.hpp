@@ -9,6 +9,7 @@
 #include <exception>
 #include <optional>
 #include <thread>
+#include <vector>
 
 #include "parallel.hpp"
 
@@ -28,6 +29,18 @@ void parallel_ranges(std::size_t n, std::size_t unit, std::size_t work, const Bo
   const std::size_t length = ceil_div(ceil_div(n, unit), ranges) * unit;
   parallel_tasks(ceil_div(n, length), threads,
                  [&](std::size_t i) { body(i * length, std::min(n, (i + 1) * length)); });
+}
+
+// Call task(row, i) for every i below count(row), for all rows of a table in one parallel loop.
+template <class Row, class Count, class Task>
+void parallel_rows(std::vector<Row>& rows, std::size_t threads, const Count& count,
+                   const Task& task) {
+  std::vector<std::size_t> before(rows.size() + 1);
+  for (std::size_t r = 0; r < rows.size(); ++r) before[r + 1] = before[r] + count(rows[r]);
+  parallel_tasks(before.back(), threads, [&](std::size_t i) {
+    const std::size_t r = std::upper_bound(before.begin(), before.end(), i) - before.begin() - 1;
+    task(rows[r], i - before[r]);
+  });
 }
 
 inline void parallel_copy(void* to, const void* from, std::size_t bytes) {

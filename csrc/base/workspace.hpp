@@ -30,4 +30,22 @@ class Workspace {
   int idle_ = 0;
 };
 
+// Divides memory into arrays; without memory it only measures the size needed.
+class Arena {
+ public:
+  explicit Arena(std::uint8_t* memory) : memory_(memory) {}
+
+  template <class U>
+  U* take(std::size_t count) {
+    U* piece = memory_ == nullptr ? nullptr : reinterpret_cast<U*>(memory_ + used_);
+    used_ += (count * sizeof(U) + 63) / 64 * 64;
+    return piece;
+  }
+  std::size_t used() const { return used_; }
+
+ private:
+  std::uint8_t* memory_;
+  std::size_t used_ = 0;
+};
+
 }  // namespace paropt

@@ -44,6 +44,12 @@ inline void append(Pieces& pieces, const Strided& one) {
   one.is_plain() ? pieces.append(one.data(), one.bytes()) : pieces.append(one, one.bytes());
 }
 
+inline Strided plain_array(const void* data, std::size_t entries, std::size_t item) {
+  Strided one(data, item == 4 ? FloatKind::float32 : FloatKind::float64, item);
+  one.try_add_axis(entries, item);
+  return one;
+}
+
 class ArrayList : public FloatPieces {
  public:
   // `owners` keeps the arrays alive, and `room` returns a NumPy vector as long as all of them.
@@ -68,10 +74,7 @@ class ArrayList : public FloatPieces {
     std::vector<Strided> parts = arrays;
     for (Strided& one : parts) {
       const std::size_t bytes = one.bytes();
-      if (is_chosen(one)) {
-        one = Strided(part, item == 4 ? FloatKind::float32 : FloatKind::float64, item);
-        one.try_add_axis(bytes / item, item);
-      }
+      if (is_chosen(one)) one = plain_array(part, bytes / item, item);
       part += bytes;
     }
     return {std::move(parts), item, true, py::make_tuple(owners, vector), room};
@@ -161,6 +164,28 @@ inline py::object plain(const py::object& self) {
   return list.with_room([](const Strided& one) { return !one.is_plain(); }).to_python();
 }
 
+// The list that has a gap after each array. `sizes` are those of the arrays and the gaps in turn,
+// and `gaps` is the memory of all gaps.
+inline ArrayList with_gaps(py::handle given, const Array<std::int64_t>& sizes,
+                           const py::array& gaps, const py::object& room) {
+  const Vector vector(given, false);
+  const std::size_t item = vector->item, count = sizes.size() / 2;
+  const bool is_joined = vector->arrays.size() != count;
+  require(!is_joined || vector->pieces.is_contiguous(), "expected a contiguous vector");
+  const char* const memory[] = {vector->arrays[0].data(), static_cast<const char*>(gaps.data())};
+  std::size_t used[2] = {};
+  std::vector<Strided> parts;
+  parts.reserve(2 * count);
+  for (std::size_t i = 0; i < 2 * count; ++i) {
+    const std::size_t size = sizes.data()[i], at = std::exchange(used[i % 2], used[i % 2] + size);
+    parts.push_back(i % 2 || is_joined ? plain_array(memory[i % 2] + at * item, size, item)
+                                       : vector->arrays[i / 2]);
+  }
+  require(used[0] == vector->size() && used[1] * item == static_cast<std::size_t>(gaps.nbytes()),
+          "the sizes must fit the vector and the gaps");
+  return {std::move(parts), item, vector->is_writable, py::make_tuple(given, gaps), room};
+}
+
 inline int worst_entry_of(py::handle given,
                           const std::vector<std::pair<std::size_t, double>>& limits,
                           std::size_t stride) {
@@ -192,6 +217,7 @@ inline void bind_array_list(py::module_& m) {
       .def("views", &views)
       .def("take", &take);
   m.def("copy_vector", &copy_vector);
+  m.def("with_gaps", &with_gaps);
   m.def("worst_entry", &worst_entry_of);
 }
 

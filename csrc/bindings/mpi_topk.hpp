@@ -32,9 +32,15 @@ class TopKCall : public Call {
     step.gradient = gradient.pieces(), step.mean = mean.pieces();
     step.residual = residual.data, step.item = residual.item;
     step.hints = reinterpret_cast<Hint*>(hints.data);
-    const auto [density, overshoot, type, seed] =
-        py::handle(arguments_[3]).cast<std::tuple<double, double, int, std::uint64_t>>();
-    step.rule = {density, overshoot, static_cast<ValueType>(type), seed};
+    const Array borders(plan[5], false), squares(plan[6], true);
+    step.borders = reinterpret_cast<const std::uint64_t*>(borders.data);
+    step.borders_end = step.borders + borders.bytes / sizeof(std::uint64_t);
+    step.mean_squares = reinterpret_cast<double*>(squares.data);
+    using Rule = std::tuple<double, double, int, std::uint64_t, double, double>;
+    const auto [density, overshoot, type, seed, push, weight] =
+        py::handle(arguments_[3]).cast<Rule>();
+    step.rule = {density, overshoot, static_cast<ValueType>(type), push, weight};
+    step.seed = seed;
     return run_step(*kernels, step);
   }
 

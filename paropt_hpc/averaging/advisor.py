@@ -46,6 +46,7 @@ from typing import Any, NamedTuple
 
 from paropt_hpc._deprecation import old_arguments
 from paropt_hpc.averaging._link_load import ENTRY_BYTES, link_load
+from paropt_hpc.averaging.options import METHODS, with_settings
 from paropt_hpc.comm.network.cost_model import Choice, CostModel, Shape
 from paropt_hpc.comm.topology import make
 from paropt_hpc.compress import TopK, why_whole
@@ -72,10 +73,11 @@ DENSITY = 0.01
 _TOP_K = f"Top-k {DENSITY:.0%}"
 _QUANTIZED = 0.04, 2  # density and bits, for as many bytes
 _TOP_K_BITS = "Top-k {:.0%}, {} bits".format(*_QUANTIZED)
+_SCALED = "Top-k with scales"
 _SERVER = "parameter server"
 _NAMES = {bits: "1 bit" if bits == 1 else f"{bits} bits" for bits in STEPS}
 _STEPS = {_NAMES[bits]: steps for bits, steps in STEPS.items()} | {_TOP_K: 4.3}  # with AdamW
-_STEPS[_TOP_K_BITS] = 1.4
+_STEPS |= {_TOP_K_BITS: 1.4, _SCALED: 1.1}
 _STEPS |= {f"{name} by nodes": _STEPS[name] for name in (_TOP_K, _TOP_K_BITS)}
 _STEPS[_SERVER] = 1.1  # if it speculates
 _GOSSIP_STEPS = 1.02, 1.11, 1.45  # with Adam: on a few nodes, on a mesh of 16, on a ring of 16
@@ -85,6 +87,7 @@ _OPTIONS: dict[str, dict[str, Any]] = {_NAMES[bits]: {"bits": bits} for bits in 
 _OPTIONS |= {"all-reduce": {}, _TOP_K: {"density": DENSITY}}
 _OPTIONS[_TOP_K_BITS] = dict(zip(("density", "bits"), _QUANTIZED, strict=True))
 _OPTIONS |= {f"{x} by nodes": _OPTIONS[x] | {"hierarchical": True} for x in (_TOP_K, _TOP_K_BITS)}
+_OPTIONS[_SCALED] = {"method": "topk"}
 ACCUMULATE = 4
 PERIOD = 8  # steps of local SGD between two averages
 _LOSS = 16  # bytes of loss and stop flag, which a rank sends to the others in every step
@@ -248,6 +251,7 @@ def ways(work: Workload, machine: Machine) -> list[Way]:
         *_dense(work, machine, plain),
         *([] if whole else [*_few_bits(work, machine, plain), _sparse(work, machine, plain)]),
         *([] if whole else [_quantized_top_k(work, machine, plain)]),
+        *([] if whole or machine.shape.nodes == 1 else [_scaled_top_k(work, machine, plain)]),
         *_drifting(work, machine, plain),
         *(_by_nodes(work, machine, plain) if machine.shape.has_levels else []),
         _server(work, machine, plain.memory),
@@ -264,6 +268,9 @@ def averager_ways(work: Workload, machine: Machine) -> Iterator[tuple[Way, dict[
 
 def steps_of(options: dict[str, Any], shape: Shape) -> float:
     """Return the steps to a loss of an `Averager` with these arguments, over the dense run's."""
+    options = with_settings(options)
+    if options.get("method") == "topk" and options["density"] >= METHODS["topk"]["density"]:
+        return _STEPS[_SCALED]
     if "topology" in options:
         members = shape.nodes if options.get("hierarchical") else shape.ranks
         steps = _GOSSIP_STEPS[(members > 8) * (1 + (str(options["topology"]) == "ring"))]
@@ -379,6 +386,7 @@ def _few_bits(work: Workload, machine: Machine, plain: _Plain) -> Iterator[Way]:
         coding = costs.work(bits) / (min(shares, max(1, work.layers)) if bits < 2 else shares)
         busy = plain.seconds + coding, plain.losses, work.memory(machine.ranks, extra=1)
         settings = f'exchange.name = "few-bits"\nexchange.bits = {bits}'
+        remark += "; in an Averager: method='quantized'" * (bits == 4)
         remark += "; in PyTorch: compress_gradients"
         return _Plain(*busy).way(_NAMES[bits], in_node + waiting, settings, remark)
 
@@ -405,11 +413,13 @@ def _sparse(work: Workload, machine: Machine, plain: _Plain) -> Way:
     )
 
 
-def _quantized_top_k(work: Workload, machine: Machine, plain: _Plain) -> Way:
+def _quantized_top_k(
+    work: Workload, machine: Machine, plain: _Plain, density: float = _QUANTIZED[0]
+) -> Way:
     """Predict Top-k with quantized values, by the scheme "bounded"."""
     shape, stages = machine.shape, 1 + (machine.ranks > MAX_GATHERING_NODES)
     sizes = [shape.node_size] * shape.nodes if shape.has_levels else [1] * shape.ranks
-    on_link = link_bits(*_QUANTIZED, sizes)[0] * work.parameters / 8
+    on_link = link_bits(density, _QUANTIZED[1], sizes)[0] * work.parameters / 8
     if work.updates:  # its warm-up sends about four times as much
         on_link *= 1 + 3 * min(1, TopK(_QUANTIZED[0], bits=2).warmup_steps / work.updates)
     talk = machine.message(on_link / max(sizes)) + (stages - 1) * machine.message(0)
@@ -419,6 +429,21 @@ def _quantized_top_k(work: Workload, machine: Machine, plain: _Plain) -> Way:
         talk,
         'compress.method = "topk"\ncompress.density = {}\ncompress.bits = {}'.format(*_QUANTIZED),
         f"up to 10% more steps with SGD, and {_STEPS[_TOP_K_BITS]} times as many with Adam",
+    )
+
+
+def _scaled_top_k(work: Workload, machine: Machine, plain: _Plain) -> Way:
+    """Predict the recommended Top-k, whose work the ranks of a node share."""
+    shares, links = machine.shape.node_size, machine.of(machine.shape.nodes, 1)
+    in_node = machine.of(1, shares).allreduce(work.gradient_bytes)
+    shared = replace(work, select_seconds=1.3 * work.select_seconds / shares)
+    plain = plain._replace(losses=plain.losses + in_node)
+    return _quantized_top_k(shared, links, plain, METHODS["topk"]["density"])._replace(
+        name=_SCALED,
+        memory=plain.memory + work.gradient_bytes / shares,
+        settings='compress.method = "scaled-topk"',
+        remark=f"up to 5% more steps with SGD, and {_STEPS[_SCALED] - 1:.0%} with Adam; "
+        "in an Averager: method='topk'",
     )
 
 
@@ -471,7 +496,8 @@ def _by_nodes(work: Workload, machine: Machine, plain: _Plain) -> Iterator[Way]:
             f"gossip, {name} of nodes",
             2 * in_node + peers * links.message(n),
             f'strategy.name = "gossip"\nstrategy.topology = "{name}"\nstrategy.hierarchical = true',
-            f"mixes like a {name} of {nodes} ranks, with strategy.hierarchical = true",
+            f"mixes like a {name} of {nodes} ranks, with strategy.hierarchical = true"
+            + "; in an Averager: method='gossip'" * (name == "mesh"),
             converges=False,
         )
 

@@ -17,7 +17,8 @@ from paropt_hpc.averaging import failures, module_state, traced
 from paropt_hpc.averaging.agreement import Samples, checked_samples
 from paropt_hpc.averaging.engine import Engine, Leaves
 from paropt_hpc.averaging.gradients import Gradients, expected_gradients
-from paropt_hpc.averaging.methods import ByGossip, method_for
+from paropt_hpc.averaging.methods import ByGossip
+from paropt_hpc.averaging.options import FALSE, given_of, method_for
 from paropt_hpc.averaging.packing import Packing
 from paropt_hpc.averaging.structure import Parameters, Structure, structure_of
 from paropt_hpc.comm import Communicator
@@ -62,11 +63,20 @@ class Averager:
     ----------
     comm : mpi4py.MPI.Intracomm or Communicator
         The ranks that average together.
+    method : {"topk", "quantized", "gossip"}, optional
+        A recommended method. Each works by nodes, so on a single node it gives the exact mean.
+
+        - ``"topk"`` sends 2% of a gradient's bytes: ``density=0.08, bits=2``, with a scale for each
+          block of an array, so that arrays in unlike units all learn. Clip before the call.
+        - ``"quantized"`` is ``bits=4``, where each array begins a block of the quantizer.
+        - ``"gossip"`` mixes parameters: ``topology="mesh", bits=4, pairwise_weights=True``.
+
+        The arguments below override these settings, and a setting that they exclude is dropped.
+        Those of another method are refused. Without any, the result is the exact mean.
     density : float, optional
-        Send this share of the entries, by Top-k with error feedback. Combine it with `bits`:
-        ``density=0.04, bits=2`` sends 1% of the bytes, for up to 10% more steps with SGD. Alone
-        it sends whole values, costs far more, and should be at least 20 over the steps of the run.
-        With Adam, ``bits=1`` without a density needs fewer steps than either.
+        Send this share of the entries, by Top-k with error feedback. Without `method`, all entries
+        compete by magnitude alone. Without `bits` either, it sends whole values, costs far more
+        steps, and should be at least 20 over the steps of the run.
     bits : {0.25, 0.5, 1, 2, 3, 4, 8}, optional
         Send so many bits per entry of a gradient, as `FewBits` does. Gossip takes 2 or more.
         With `density` it is 2, 4 or 8, the bits of each selected value. That includes an overshoot
@@ -87,8 +97,8 @@ class Averager:
     hierarchical : bool, optional
         Average the ranks of a node exactly, so that a link carries one message per node. Top-k then
         selects from a node's sum, and the topology joins nodes: a graph or matrix of your own has
-        one row per node. On a single node the result is the exact mean. By default, Top-k and
-        gossip treat every rank as a node.
+        one row per node. On a single node the result is the exact mean. Without `method`, Top-k
+        and gossip by default treat every rank as a node.
     exact : bool
         With `topology`, remove the bias that unequal data cause, by exact diffusion; see `Gossip`.
         It needs fixed, symmetric weights, and excludes 2 bits and `mixing_momentum`.
@@ -119,6 +129,7 @@ class Averager:
         self,
         comm: AnyCommunicator,
         *,
+        method: str | None = None,
         density: float | None = None,
         bits: float | None = None,
         warmup_steps: int | None = None,
@@ -127,14 +138,15 @@ class Averager:
         mixing_momentum: float | None = None,
         hierarchical: bool | None = None,
         exact: bool = False,
-        pairwise_weights: bool = False,
+        pairwise_weights: bool = FALSE,
         like: Any = None,
     ) -> None:
-        self.__options = {
+        arguments = {
             name: one
             for name, one in locals().copy().items()  # a tracer may add to them
-            if name not in ("self", "comm", "like") and one is not None and one is not False
+            if name not in ("self", "comm", "like")
         }
+        self.__options = given_of(arguments)
         traced.await_callbacks()
         self.comm = as_communicator(comm)
         if not isinstance(self.comm, Communicator):
@@ -143,19 +155,9 @@ class Averager:
         transport = self.comm._transport
         ended = EndedMembers(transport.mpi).look if transport.has_mpi else None
         with transport.watching(ended), self.comm.raise_on_all_ranks():
-            self._method = method_for(
-                self.comm,
-                density,
-                bits,
-                topology,
-                overlap=bool(overlap),
-                momentum=mixing_momentum,
-                hierarchical=hierarchical,
-                warmup_steps=warmup_steps,
-                exact=exact,
-                pairwise_weights=pairwise_weights,
-            )
-        options = [self._method.options, f"hierarchical={bool(hierarchical)}"]
+            self._method = method_for(self.comm, arguments)
+        by_nodes = bool(method if hierarchical is None else hierarchical)
+        options = [self._method.options, f"hierarchical={by_nodes}"]
         options.append("no like=" if like is None else "like=")
         path = os.environ.get("PAROPT_TRACE")
         options.append("PAROPT_TRACE" if path else "no PAROPT_TRACE")

@@ -1,16 +1,15 @@
 """The exchange or the gossip that the options of an `Averager` stand for."""
 
-import math
 import zlib
 from collections.abc import Callable
 from functools import partial
-from numbers import Integral, Real
 from typing import Any
 
 import numpy as np
 
 from paropt_hpc._deprecation import added_attributes, compat, logger
 from paropt_hpc.averaging import widening
+from paropt_hpc.averaging.alignment import Gaps, aligned
 from paropt_hpc.averaging.forms import Forms, entries_of, shapes_of
 from paropt_hpc.averaging.mistakes import CompressionWatch, check_widths
 from paropt_hpc.averaging.packing import Packing
@@ -18,13 +17,14 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.gossip._step_counts import StepCounts
 from paropt_hpc.comm.topology import from_matrices
 from paropt_hpc.compress import Compressor, TopK, why_whole
-from paropt_hpc.errors import ConfigError, RankFailed
-from paropt_hpc.exchange import Dense, FewBits
+from paropt_hpc.compress._scaled import ScaledTopK
+from paropt_hpc.errors import RankFailed
+from paropt_hpc.exchange import Dense, FewBits, Sparse, _bounded
 from paropt_hpc.exchange._bad_steps import KEY, BadSteps
 from paropt_hpc.exchange._direct import DirectFewBits, exact_mean
 from paropt_hpc.exchange._starvation import Starvation
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
-from paropt_hpc.exchange.sparse import SparseConfig
+from paropt_hpc.exchange.sparse import average_into, bound_of
 from paropt_hpc.gossip.choice import choose
 from paropt_hpc.gossip.mixer import Mixer
 from paropt_hpc.gossip.options import Options, check_topology, named_graph, warn_once
@@ -55,6 +55,8 @@ _SHORT_ARRAY = 8192  # entries, which take about as long to copy as their array 
 class ByExchange:
     """The mean over all ranks in every step.
 
+    With `by_arrays`, Top-k scales the blocks of each array, and a quantizer begins one with each.
+
     Attributes
     ----------
     is_repeatable : bool
@@ -66,6 +68,8 @@ class ByExchange:
     gossips = is_among_neighbors = _has_warned = _has_starved = False
     bad_steps: BadSteps | None = None
     _starvation: Starvation | None = None
+    _gaps: Gaps | None = None
+    _block = 1  # entries, at a multiple of which every array begins
     watch: CompressionWatch | None = None
     _owes = False  # whether dense steps still deliver the residual of a loaded state
 
@@ -76,27 +80,39 @@ class ByExchange:
         bits: float | None,
         hierarchical: bool | None,
         warmup_steps: int | None = None,
+        *,
+        by_arrays: bool = False,
     ) -> None:
         self.part: Any = Dense(comm, overlap=False)
         self.options = "no compression"
         self._top_k: Compressor | None = None
         if density is not None:
-            top_k = TopK(float(density), bits=bits, warmup_steps=warmup_steps)
-            sparse = SparseConfig(hierarchical=hierarchical).build(comm, top_k)
+            top_k = (ScaledTopK if by_arrays else TopK)(
+                float(density), bits=bits, warmup_steps=warmup_steps
+            )
+            sparse = Sparse(comm, top_k, hierarchical=hierarchical)
             self.part, self._top_k = sparse, sparse.compressor
             self.options = f"density={top_k.density}" + (f", bits={top_k.bits}" if bits else "")
             if bits or warmup_steps:
                 self.options += f", warmup_steps={top_k.warmup_steps}"
+            if by_arrays:
+                self.options += f" (method='topk': {_bounded.SCALED_RULE})"
         elif bits is not None:
             self.part, self.options = DirectFewBits(comm, bits), f"bits={bits:g}"
+            if by_arrays and bits >= 2:
+                self._block = block_of(int(bits))
+                self.options += f" (method='quantized': arrays begin blocks of {self._block})"
+        self._has_starved = by_arrays  # so that nothing looks for it
         self._is_exact = bool(hierarchical) and comm.shape.nodes == 1
         self.saved_options = self.options
         self._comm, self._counts = comm, comm._transport.cached(StepCounts)
 
     def start(self, packing: Packing, arrays: Any, forms: Forms) -> None:
         """Allocate the state and the vector of `packing`; collective."""
-        self.part.shapes = shapes_of(forms)
-        self.part.start(packing.size, packing.dtype, packing.xp)
+        padded = self.laid_out(forms)
+        self._gaps = None if padded == forms else Gaps(forms, padded, packing.dtype, packing.xp)
+        self.part.shapes = shapes_of(padded)
+        self.part.start(entries_of(padded), packing.dtype, packing.xp)
         self._dense = self._is_exact or not self.compresses or bool(self.part.sent_whole)
         self._packing, self._owes = packing, False
         self._exact = packing.planned_mean() or partial(exact_mean, self._comm)
@@ -107,17 +123,23 @@ class ByExchange:
         self.is_repeatable = is_whole and is_short and packing.is_on_host
         self.has_residual = not self._dense and getattr(self.part, "bits", 0) < 4
         if self.compresses and not is_whole:
-            self._guard(packing)
+            self._guard(packing, padded)
         if not self._dense:
             self._watch(forms)
         elif not self._has_warned:
             self._has_warned = check_widths(self._comm, packing)
 
-    def _guard(self, packing: Packing) -> None:
+    def laid_out(self, forms: Forms) -> Forms:
+        """Return the arrays as they lie in the vector of the exchange."""
+        is_whole = why_whole(entries_of(forms), self._comm.size)
+        return forms if is_whole else aligned(forms, self._block)
+
+    def _guard(self, packing: Packing, forms: Forms) -> None:
         quantizes = self._top_k is None and self.part.bits >= 2
-        arrays = [(math.prod(shape), dtype) for shape, dtype in packing.forms]
+        arrays = [(x.entries, t) for x, (_, t) in zip(forms.values(), packing.forms, strict=True)]
         stride = block_of(self.part.bits) if quantizes else 1
-        check = ResultCheck(arrays, packing.dtype, packing.xp, stride, self.part.bound)
+        bound = bound_of(self.part) if self._top_k else self.part.bound
+        check = ResultCheck(arrays, packing.dtype, packing.xp, stride, bound)
         self.bad_steps = BadSteps(self.part, check)
 
     def _watch(self, forms: Forms) -> None:
@@ -190,6 +212,7 @@ class ByExchange:
         kept = {KEY: state[KEY]} if KEY in state else {}
         if self._top_k is not None:
             return kept | widening.of_top_k(state, old, new)
+        old, new = self.laid_out(old), self.laid_out(new)
         return kept | widening.of_few_bits(self.part, state, old, new) if self.compresses else {}
 
     def step(self, source: Array, target: Array) -> None:
@@ -204,11 +227,13 @@ class ByExchange:
             starvation.wait -= 1
             if not starvation.wait:
                 starvation.look(source)
-        average = self.part.average_into
+        average: Step = partial(average_into, self.part) if self._top_k else self.part.average_into
         if self._owes and self._top_k is None:
             average = partial(on_vector, self.part.average_exactly)
         if self.bad_steps:
-            self.bad_steps.take(average, source, target)
+            average = partial(self.bad_steps.take, average)
+        if self._gaps:
+            self._gaps.take(average, source, target)
         else:
             average(source, target)
         self._owes = self._owes and self._has_unsent()
@@ -359,44 +384,3 @@ def _checksum(topology: Any) -> int:
     rows = (topology.neighbors(rank, step) for step in steps for rank in ranks)
     numbers = [number for row in rows for number in (*row.sources, *row.weights)]
     return zlib.crc32(np.array(numbers, np.float32).tobytes())
-
-
-def method_for(
-    comm: Communicator,
-    density: Any,
-    bits: Any,
-    topology: Any,
-    *,
-    overlap: bool,
-    momentum: Any,
-    hierarchical: Any,
-    warmup_steps: Any = None,
-    **flags: Any,
-) -> ByExchange | ByGossip:
-    """Return the method, or raise ConfigError; local. `flags` are further options of gossip."""
-    for name, value in ("density", density), ("bits", bits):
-        if isinstance(value, bool) or not isinstance(value, Real | None):
-            raise ConfigError(f"{name} must be a number or None, got {value!r}")
-    for name, value in {"hierarchical": hierarchical, **flags}.items():
-        if value not in (None, False, True):
-            raise ConfigError(f"{name} must be True, False or None, got {value!r}")
-    if warmup_steps is not None:
-        if isinstance(warmup_steps, bool) or not isinstance(warmup_steps, Integral):
-            raise ConfigError(f"warmup_steps must be an integer or None, got {warmup_steps!r}")
-        if density is None:
-            raise ConfigError(
-                f"warmup_steps={warmup_steps} is for Top-k; pass a density too, or leave it out"
-            )
-        warmup_steps = int(warmup_steps)
-    if topology is None:
-        for name, value in {"overlap": overlap, "mixing_momentum": momentum, **flags}.items():
-            if value:
-                raise ConfigError(
-                    f"{name}={value} is for gossip; pass a topology too, or leave it out"
-                )
-        return ByExchange(comm, density, bits, hierarchical, warmup_steps)
-    if density is not None:
-        raise ConfigError(
-            f"density={density} and topology exclude each other; compress gossip with bits=4"
-        )
-    return ByGossip(comm, Options(topology, bits, overlap, momentum, hierarchical, **flags))

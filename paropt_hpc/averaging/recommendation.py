@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from paropt_hpc.averaging import advisor
+from paropt_hpc.averaging.options import with_settings
 from paropt_hpc.comm.network.cost_model import CostModel, Shape
 from paropt_hpc.compress import why_whole
 from paropt_hpc.exchange.few_bits_cost import HARMLESS_STEPS
@@ -49,25 +50,33 @@ class Recommendation(NamedTuple):
 
 def recommend(options: dict[str, Any], now: Measured, shape: Shape) -> Recommendation:
     """Return the safe change that reaches a loss soonest, if any; its remark may name a trade."""
+    full = with_settings(options)
     step = now.rest + now.encoding + now.transfer
     stay = Recommendation({}, step, advisor.steps_of(options, shape))
     found = [stay]
     if shape.ranks > 1 and now.rest < (1 - advisor.HIGH) * step:
-        ways = (_gossip if "topology" in options else _exchanges)(options, now, shape)
+        ways = (_gossip if "topology" in full else _exchanges)(full, now, shape)
         found += [one for one in ways if one.changed and _beats(one, stay)]
     limit = max(HARMLESS_STEPS, stay.step_cost)
+    top_k = [one for one in found if one.changed.get("method") == "topk"]
     safe = [one for one in found if one.step_cost <= limit]
+    if "method" not in options:  # its program may pass the options to something that has none
+        safe = [one for one in safe if one not in top_k]
     enough = [one for one in safe if now.rest >= (1 - advisor.HIGH) * one.predicted_seconds]
     best = min([one for one in enough if one.step_cost <= HARMLESS_STEPS] or safe, key=_to_loss)
     named, remarks = [best], [best.remark]
-    if (trade := min(found, key=_to_loss)).step_cost > limit and _beats(trade, best):
+    if name := _method_like(applied(options, best.changed), shape):
+        remarks.append(f"the recommended form of this is method={name!r}")
+    for trade in [*top_k, min(found, key=_to_loss)]:
+        if trade in safe or not _beats(trade, named[-1]):
+            continue
         seconds = trade.predicted_seconds + now.others
         text = described(applied(options, trade.changed), seconds, trade.step_cost)
         named.append(trade)
         remarks += [f"a trade is {text}", trade.remark]
     if any(one.changed and _compresses(applied(options, one.changed)) for one in named):
         remarks.append(_CAVEAT)
-    remark = "; ".join(filter(None, remarks))
+    remark = "; ".join(filter(None, dict.fromkeys(remarks)))
     return best._replace(predicted_seconds=best.predicted_seconds + now.others, remark=remark)
 
 
@@ -91,7 +100,16 @@ def _shown(value: Any) -> str:
 
 
 def _compresses(options: dict[str, Any]) -> bool:
-    return "bits" in options or "density" in options
+    return bool(options.keys() & {"method", "bits", "density"})
+
+
+def _method_like(options: dict[str, Any], shape: Shape) -> str:
+    """Return the method that improves on these single options, if any."""
+    if "method" in options or shape.nodes == 1:
+        return ""
+    if options.get("bits") == 4 and "density" not in options:
+        return "gossip" if "topology" in options else "quantized"
+    return "topk" * ("density" in options)
 
 
 def _to_loss(one: Recommendation) -> float:
@@ -121,10 +139,15 @@ def _exchanges(options: dict[str, Any], now: Measured, shape: Shape) -> Iterator
     for way, wanted in advisor.averager_ways(work, advisor.Machine(shape, costs)):
         if wanted and shape.nodes == 1:  # compression is for links
             continue
-        is_same = all(options.get(name) == wanted.get(name) for name in ("bits", "density"))
-        is_same &= options.get("hierarchical", False) >= wanted.get("hierarchical", False)
+        if wanted and "method" in options and "method" not in wanted:
+            if "density" in wanted:
+                continue
+            wanted = {"method": "quantized"} | (wanted if wanted["bits"] != 4 else {})
+        full = with_settings(wanted)
+        is_same = all(options.get(name) == full.get(name) for name in ("method", "bits", "density"))
+        is_same &= options.get("hierarchical", False) >= full.get("hierarchical", False)
         changed = {} if is_same else dict.fromkeys(options) | wanted
-        warms_up = "bits" in wanted and ("density" in wanted or wanted["bits"] < 2)
+        warms_up = "bits" in full and ("density" in full or full["bits"] < 2)
         remark = "it gains only after a warm-up" * warms_up
         seconds = max(way.seconds, now.rest + now.transfer - now.streaming)  # latency stays
         yield Recommendation(changed, seconds, way.steps, remark)
@@ -140,7 +163,9 @@ def _gossip(options: dict[str, Any], now: Measured, shape: Shape) -> Iterator[Re
         return nbytes(ROW, int(bits)) / ROW if bits else now.itemsize
 
     # Overlap lowers the stable learning rate, and further options may exclude it.
-    may_overlap = not overlaps and options.keys() <= {"topology", "bits", "hierarchical"}
+    may_overlap = not overlaps and options.keys() <= {"topology", "bits", "hierarchical"} | (
+        {"method", "pairwise_weights"} if "method" in options else set()
+    )
     if options.get("mixing_momentum") == 0 and not (bits or overlaps):
         now = now._replace(is_fixed=False)  # the user's method may need the product with the matrix
     choices = (

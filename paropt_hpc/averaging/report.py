@@ -16,6 +16,7 @@ from paropt_hpc.averaging import advisor, diagnosis
 from paropt_hpc.averaging.advisor import written_size, written_time
 from paropt_hpc.averaging.engine import Engine
 from paropt_hpc.averaging.forms import shapes_of
+from paropt_hpc.averaging.options import with_settings
 from paropt_hpc.averaging.recommendation import Measured, applied, described, recommend
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._node import nodes_of
@@ -70,7 +71,8 @@ class Report:
         Its host.
     options : dict
         The recommended arguments, as in ``Averager(comm, **report.options)``. They need at most 5%
-        more steps than dense training, or no more than the present ones.
+        more steps than dense training, or no more than the present ones. They have ``method`` only
+        if the present ones do.
     changes : bool
         Whether they differ from the present ones.
     predicted_seconds : float
@@ -246,8 +248,10 @@ def _per_call(engine: Engine, options: dict[str, Any], count: int) -> Any:
     samples, first = engine.recorder.samples, engine.recorder.calls - count
     recent = [one for one in samples if one[0] > first] or [*samples][-1:] or [(0, 0, 0)]
     _, busy, sent = np.array(recent, float).T
-    encodes = "bits" in options if method.gossips else method.watch is not None
-    return np.array([np.median(busy) * encodes, _link_bytes(engine, options, sent.mean())])
+    encodes = bool(method.given.bits) if method.gossips else method.watch is not None
+    return np.array(
+        [np.median(busy) * encodes, _link_bytes(engine, with_settings(options), sent.mean())]
+    )
 
 
 def _barrier_seconds(comm: Communicator) -> float:
@@ -274,7 +278,9 @@ def _conclude(
         is_high = parts.transfer > advisor.HIGH * step
         parts = parts._replace(diagnosis="shared memory" if is_high else "computation")
     own = _own_part(record, parts)
-    now = _measured(engine, options, [*own, _busiest(comm, record.link_bytes), latency])
+    now = _measured(
+        engine, with_settings(options), [*own, _busiest(comm, record.link_bytes), latency]
+    )
     advice = recommend(options, now._replace(others=step - sum(own)), comm.shape)
     if (others := parts.encoding + parts.transfer - sum(own[1:])) > diagnosis.MATTERS * step:
         remark = f"other Averagers take {others / step:.0%} of a step, so see their reports too"

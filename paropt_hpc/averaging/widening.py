@@ -54,7 +54,9 @@ def _quantizer(exchange: DirectFewBits, state: State) -> State:
 
 
 def _widened(vector: Any, old: Forms, new: Forms) -> Any:
-    is_old = np.repeat([path in old for path in new], [one.entries for one in new.values()])
-    wide = np.zeros(is_old.size, vector.dtype)
-    wide[is_old] = vector
+    wide, read, at = np.zeros(entries_of(new), vector.dtype), 0, 0
+    for path, form in new.items():
+        count = old[path].entries if path in old else 0  # it may have gained a gap
+        wide[at : at + count] = vector[read : read + count]
+        read, at = read + count, at + form.entries
     return wide

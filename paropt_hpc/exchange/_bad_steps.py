@@ -35,7 +35,7 @@ _MAX_ROLLBACKS = 8  # in a row, after which the bad entries count as a mask
 # Keys in the states of the exchanges. Low-rank compression keeps its units and subspaces: they hold
 # no gradient, and would take a warm-up to learn again.
 _RESIDUALS = {"residual", "owned", "coefficients"}
-_TAINTED = _RESIDUALS | {"unsent", "square"}
+_TAINTED = _RESIDUALS | {"unsent", "square", "mean_square"}
 
 Step = Callable[[Array, Array], None]
 

@@ -13,13 +13,18 @@ References
 """
 
 import math
+import zlib
 from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
 
 from paropt_hpc.compress import TopK
 from paropt_hpc.compress.compressor import value_encoder
 from paropt_hpc.exchange.owners import ranges_of
 from paropt_hpc.kernels import _topk_message, topk
-from paropt_hpc.kernels.arrays import Array
+from paropt_hpc.kernels._topk_scales import BLOCK, Blocks, borders_of
+from paropt_hpc.kernels.arrays import Array, copied, like
 from paropt_hpc.kernels.memory import memory_of
 
 MAX_GATHERING_NODES = 4
@@ -27,6 +32,11 @@ OWNERS_FACTOR = 3  # on the density
 
 _MIN_SELECTED = 1024  # entries of a message, beside which its header costs little
 _STRIDE = 0x9E3779B1  # between the seeds of different steps and ranks
+# A factor triples the oscillation of an entry that is sent in every step. A share of the threshold
+# leaves such large entries nearly alone.
+_PUSH = 0.7
+_MIN_WEIGHT = 0.02  # of a step in the running mean squares
+SCALED_RULE = f"scales for blocks of {BLOCK} and an overshoot of {_PUSH} thresholds"  # in a state
 
 
 def message_density(density: float, nodes: int) -> float:
@@ -58,6 +68,51 @@ def link_bits(density: float, bits: int, sizes: Sequence[int]) -> tuple[float, f
     return sent(sum(sizes), max(sizes)), sent(len(sizes), 1)
 
 
+class Scales:
+    """The blocks of a vector of arrays with these sizes, and the mean squares of a rank's share.
+
+    Attributes
+    ----------
+    borders : ndarray
+        Of the blocks of all shares. No block crosses the border of a range or an array.
+    """
+
+    def __init__(
+        self, sizes: Sequence[int], shares: Sequence[slice], own: slice, nodes: int, xp: Any
+    ) -> None:
+        ranges = [
+            slice(share.start + one.start, share.start + one.stop)
+            for share in shares
+            for one in ranges_for(share.stop - share.start, nodes)
+        ]
+        self.borders = borders_of(ranges, sizes)
+        self._own = borders_in(self.borders, own)
+        self._checksum = zlib.crc32(self._own + own.start, nodes)
+        self.mean_squares = xp.zeros(len(self._own) - 1, np.float64)
+
+    def blocks(self, where: slice) -> Blocks:
+        """Return the blocks of a range of the share."""
+        first, end = self._own.searchsorted([where.start, where.stop])
+        return Blocks(borders_in(self._own, where), self.mean_squares[first:end])
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state, without copies."""
+        return {"mean_square": self.mean_squares, "blocks": self._checksum}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore a state of the same blocks. Otherwise the next gradient gives new estimates."""
+        fits = "mean_square" in state and state.get("blocks") == self._checksum
+        self.mean_squares[:] = like(state["mean_square"], self.mean_squares) if fits else 0
+
+
+def borders_in(borders: Array | None, where: slice) -> Array:
+    """Return the borders of the blocks in a range, from its start; None without blocks."""
+    if borders is None:
+        return None
+    first, last = borders.searchsorted([where.start, where.stop])
+    return borders[first : last + 1] - where.start
+
+
 class Sender:
     """The messages of one rank, from a compressor whose residual covers the rank's share.
 
@@ -68,8 +123,10 @@ class Sender:
         owners.
     """
 
-    def __init__(self, top_k: TopK, rank: int, node: int, nodes: int) -> None:
-        self._top_k, self._rank, self._nodes = top_k, rank, nodes
+    def __init__(
+        self, top_k: TopK, rank: int, node: int, nodes: int, scales: Scales | None = None
+    ) -> None:
+        self._top_k, self._rank, self._nodes, self.scales = top_k, rank, nodes, scales
         self._values = value_encoder(top_k)
         self.ranges = ranges_for(top_k.residual.size, nodes)
         self.owned = node % len(self.ranges)
@@ -81,39 +138,48 @@ class Sender:
         assert values.type is not None
         density = message_density(top_k.density_at(top_k.steps), self._nodes)
         # This overshoot leaves no delay. More, as in a dense warm-up, would only amplify noise.
-        overshoot = min(top_k.overshoot, 2 / (1 + density))
+        most = 2 / (1 + density)
         seed = ((int(values.seed) * _STRIDE + top_k.steps) * _STRIDE + self._rank) * _STRIDE
-        return _topk_message.Rule(density, overshoot, values.type, seed % 2**63)
+        push, weight = 0.0, 0.0
+        if self.scales:
+            push, weight = min(_PUSH, most - 1), max(_MIN_WEIGHT, 1 / (top_k.steps + 1))
+        overshoot = min(top_k.overshoot, most)
+        return _topk_message.Rule(density, overshoot, values.type, seed % 2**63, push, weight)
 
     def to_owners(self, gradient: Array) -> dict[int, Array]:
         """Begin a step; return the message for each other owner."""
         self._top_k.nonfinite = 0
         others = (owner for owner in range(len(self.ranges)) if owner != self.owned)
-        return {owner: self._encode(gradient, owner) for owner in others}
+        return {owner: self._encode(gradient[self.ranges[owner]], owner) for owner in others}
 
     def to_all(self, gradient: Array, arrived: Sequence[Array]) -> Array:
         """End the step; return the message of the owned range, with what has arrived for it."""
+        where = self.ranges[self.owned]
+        gradient, collected, borders = gradient[where], self._top_k.residual[where], None
+        if self.scales:  # they must see what arrives: the owner's own gradient may be 0
+            gradient = collected = copied(gradient)
+            borders = self.scales.blocks(where).borders
         for message in arrived:
-            _topk_message.decode_add(message, self._top_k.residual[self.ranges[self.owned]])
+            _topk_message.decode_add(message, collected, 1.0, borders)
         own = self._encode(gradient, self.owned)
         self._top_k.steps += 1
         return own
 
     def _encode(self, gradient: Array, owner: int) -> Array:
         where, rule = self.ranges[owner], self.rule()
-        message, nonfinite = _topk_message.encode(
-            gradient[where],
-            self._top_k.residual[where],
-            rule._replace(seed=rule.seed + owner),
-            self._hints[owner],
-        )
+        given = gradient, self._top_k.residual[where], rule._replace(seed=rule.seed + owner)
+        if self.scales:
+            message, nonfinite = _topk_message.encode_scaled(*given, self.scales.blocks(where))
+        else:
+            message, nonfinite = _topk_message.encode(*given, self._hints[owner])
         self._top_k.nonfinite += nonfinite
         return message
 
 
-def write_mean(messages: Sequence[Array], share: Array, ranks: int) -> None:
+def write_mean(messages: Sequence[Array], share: Array, ranks: int, borders: Array = None) -> None:
     """Overwrite a share with the mean over all ranks, from what each node has sent to all."""
     memory_of(share).clear(share)
     ranges = ranges_for(len(share), len(messages))
     for node, message in enumerate(messages):
-        _topk_message.decode_add(message, share[ranges[node % len(ranges)]], 1 / ranks)
+        where = ranges[node % len(ranges)]
+        _topk_message.decode_add(message, share[where], 1 / ranks, borders_in(borders, where))

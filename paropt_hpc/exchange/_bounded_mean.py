@@ -4,6 +4,7 @@ By nodes, each rank sends the messages of its share of the node's sum, and decod
 shares. So no leader works for the others, and only messages are spread within a node.
 """
 
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -11,6 +12,7 @@ import numpy as np
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._node import nodes_of
 from paropt_hpc.compress import Compressor, TopK
+from paropt_hpc.compress._scaled import ScaledTopK
 from paropt_hpc.compress.compressor import value_encoder
 from paropt_hpc.errors import ConfigError, MessageError, on_every_rank
 from paropt_hpc.exchange import _bounded, _bounded_device, _sparse_native
@@ -32,7 +34,7 @@ _NOTHING = np.empty(0, np.uint8)
 def is_bounded(compressor: Compressor, scheme: str) -> bool:
     """Return whether a sparse exchange takes this scheme; raise ConfigError if it cannot."""
     # A subclass may have replaced the selection, which the native step would ignore.
-    fits = type(compressor) is TopK and not compressor.momentum
+    fits = type(compressor) in (TopK, ScaledTopK) and not vars(compressor)["momentum"]
     if scheme == "bounded" and not (fits and value_encoder(compressor).type):
         raise ConfigError(
             "the scheme 'bounded' needs a TopK with bits or values, and without momentum; pass "
@@ -42,11 +44,21 @@ def is_bounded(compressor: Compressor, scheme: str) -> bool:
 
 
 class BoundedMean:
-    """Gives a started `TopK` the residual of this rank's share, and takes its steps."""
+    """Gives a started `TopK` the residual of this rank's share, and takes its steps.
+
+    `sizes` are those of the arrays that make up the vector.
+    """
 
     def __init__(
-        self, comm: Communicator, nodes: Nodes, top_k: Any, n: int, dtype: np.dtype[Any], xp: Any
+        self,
+        comm: Communicator,
+        nodes: Nodes,
+        top_k: Any,
+        sizes: Sequence[int],
+        dtype: np.dtype[Any],
+        xp: Any,
     ) -> None:
+        n = sum(sizes)
         self._comm, self._top_k, self._n, self._local = comm, top_k, n, nodes.local_rank
         by_nodes, count = nodes.count < comm.size, nodes.count
         self._sent = ranges_of(n, _bounded.share_count(n, top_k.density, count, nodes.shares))
@@ -56,7 +68,10 @@ class BoundedMean:
         memory_of(top_k.residual).check_array("gradient", top_k.residual, FLOATS)
         self._members = nodes_of(comm) if by_nodes else [(rank,) for rank in range(count)]
         own = next(node for node, ranks in enumerate(self._members) if comm.rank in ranks)
-        self._sender = _bounded.Sender(top_k, comm.rank, own, count)
+        scales = None
+        if isinstance(top_k, ScaledTopK):
+            scales = _bounded.Scales(sizes, self._sent, share, count, xp)
+        self._sender = _bounded.Sender(top_k, comm.rank, own, count, scales)
         self._node = NodeSum(comm, nodes)
         self._shared = NodeState(self._node, top_k, self._shares, n) if by_nodes else None
         self._is_on_gpu = xp is not np and comm._transport.has_mpi
@@ -65,7 +80,8 @@ class BoundedMean:
             hints = np.tile(topk.Hint().words, len(self._sender.ranges))
             bounds = [0, *(one.stop for one in self._sent)]
             layout = bounds, by_nodes, len(self._sender.ranges) > 1
-            self._plan = implementation().sparse_kernels(), hints, *layout
+            blocks = (scales.borders, scales.mean_squares) if scales else (_NOTHING, _NOTHING)
+            self._plan = implementation().sparse_kernels(), hints, *layout, *blocks
         self._sums_natively = bool(self._plan) and by_nodes and comm._transport.group is not None
 
     @property
@@ -75,12 +91,15 @@ class BoundedMean:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of this rank, without copies; local."""
+        scales = {"scales": self._sender.scales.state_dict()} if self._sender.scales else {}
         if self._shared is None:
-            return {"compressor": self._top_k.state_dict()}
-        return self._shared.state_dict()
+            return {"compressor": self._top_k.state_dict()} | scales
+        return self._shared.state_dict() | scales
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the state of any sparse exchange; local, but every rank must load one."""
+        if self._sender.scales:
+            self._sender.scales.load_state_dict(state.get("scales", {}))
         if self._shared is None:
             self._top_k.load_state_dict(without_shares(state)["compressor"])
         else:
@@ -174,7 +193,7 @@ class BoundedMean:
 
     def _reference_step(self, own: Array, target: Array, span: Span) -> None:
         """Do what the native step does; over gloo also on a GPU, with messages on the host."""
-        comm, sends = self._comm, self._local < len(self._sent)
+        comm, sends, scales = self._comm, self._local < len(self._sent), self._sender.scales
         with span("compress"):
             parts = self._sender.to_owners(own)
         arrived = self._swap(parts if sends else {}) if parts else []
@@ -187,7 +206,8 @@ class BoundedMean:
         try:
             for local, share in enumerate(self._sent):
                 of_share = [like(messages[ranks[local]], own) for ranks in self._members]
-                _bounded.write_mean(of_share, target[share], comm.size)
+                borders = _bounded.borders_in(scales.borders, share) if scales else None
+                _bounded.write_mean(of_share, target[share], comm.size, borders)
         except MessageError as error:
             raise on_every_rank(error) from None
 

@@ -27,8 +27,8 @@ _BELOW_WEIGHT = 100  # a PyTorch layer may have computed in 16 bits, or summed m
 
 _STARVES = (
     "paropt: %s starves arrays%s, whose gradient is over %d times smaller than the entries that "
-    "it competes with, so it hardly learns; pass bits=1 without a density, give it an Averager of "
-    "its own, or bring the arrays to one scale before the call"
+    "it competes with, so it hardly learns; pass method='topk' or method='quantized', which "
+    "give each array scales of its own, or bits=1 without a density"
 )
 
 

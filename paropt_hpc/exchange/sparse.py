@@ -23,6 +23,7 @@ from paropt_hpc.compress import (
     Whole,
     why_whole,
 )
+from paropt_hpc.compress._scaled import ScaledTopK
 from paropt_hpc.compress.topk import try_compress_pieces
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import _sparse_native, _sparse_reference
@@ -68,6 +69,9 @@ class Sparse(Exchange):
         and the traffic of a rank does not grow further.
     clip_norm : float, optional
         Clip the gradient of each rank to this Euclidean norm before compression [1]_, section 3.2.
+    hierarchical : bool, optional
+        Let `TopK` select from the exact sum of each node, so that a link carries one message per
+        node. A single node then gets the exact mean. By default every rank counts as a node.
 
     References
     ----------
@@ -77,6 +81,8 @@ class Sparse(Exchange):
 
     # It takes the steps and keeps the state, if it is set.
     _paropt_mean: BoundedMean | NodeMean | None = None
+    _paropt_nodes: Nodes | None = None  # if it is hierarchical
+    _paropt_has_shares = _paropt_hints = False
 
     def __init__(
         self,
@@ -85,11 +91,17 @@ class Sparse(Exchange):
         scheme: str = "auto",
         *,
         clip_norm: float | None = None,
+        hierarchical: bool | None = None,
     ) -> None:
         comm = as_communicator(comm)
         super().__init__(comm)
         if clip_norm is not None and not clip_norm > 0:
             raise ConfigError(f"clip_norm must be above 0, got {clip_norm}")
+        if hierarchical not in (None, False, True):
+            raise ConfigError(f"hierarchical must be True, False or None, got {hierarchical!r}")
+        self._paropt_hints = type(compressor) is TopK and needs_hint(comm, hierarchical)
+        if hierarchical:
+            compressor = self._paropt_by_nodes(compressor, scheme)
         self.compressor = compressor
         self.scheme = scheme
         self.clip_norm = clip_norm
@@ -100,8 +112,23 @@ class Sparse(Exchange):
         if isinstance(compressor, Quantize) and scheme == "auto":
             self._quantized = QuantizedMean(comm, compressor)
 
+    def _paropt_by_nodes(self, top_k: Compressor, scheme: str) -> TopK:
+        """Find the nodes, and return the compressor of this rank's share."""
+        if not isinstance(top_k, TopK):
+            raise ConfigError(
+                f"hierarchical needs a TopK, got {type(top_k).__name__}; to quantize the sum of "
+                "each node, use FewBits"
+            )
+        self._paropt_nodes = nodes = Nodes(leaders_of(self.comm), self.comm.rank)
+        self._paropt_has_shares = nodes.count < self.comm.size
+        if self._paropt_has_shares and not is_bounded(top_k, scheme):
+            return NodeTopK(top_k, self.comm, nodes)
+        return top_k
+
     def start(self, n: int, dtype: np.dtype[Any], xp: Any = np) -> None:
-        """Allocate buffers for gradients of `n` entries; clear the residual."""
+        """Allocate buffers for `n` entries, and clear the residual; by nodes it is collective."""
+        if self._paropt_has_shares and not self._why_whole(n):
+            xp = common_module(self.comm, xp)
         super().start(n, dtype, xp)
         self.sent_whole = self._why_whole(n)
         self._used = Whole(self.compressor) if self.sent_whole else self.compressor
@@ -113,17 +140,28 @@ class Sparse(Exchange):
             self._used.start(n, dtype, xp)
         if not self.sent_whole:
             self._paropt_mean = self._paropt_new_mean(n, dtype, xp)
+        if self._paropt_hints and not self.sent_whole:
+            both = link_bytes(self.comm, n, dtype, self.density, getattr(self._used, "bits", None))
+            log_hint(self.comm, "Top-k", "exchange", *both)
 
     def _paropt_new_mean(
         self, n: int, dtype: np.dtype[Any], xp: Any
     ) -> BoundedMean | NodeMean | None:
+        if isinstance(self.compressor, NodeTopK) and self._paropt_nodes:
+            return NodeMean(self.comm, self._paropt_nodes, self.compressor, self.scheme, _reduce)
         if not self._paropt_is_bounded:
             return None
-        alone = Nodes(range(self.comm.size), self.comm.rank)
-        return BoundedMean(self.comm, alone, self.compressor, n, dtype, xp)
+        nodes = self._paropt_nodes or Nodes(range(self.comm.size), self.comm.rank)
+        sizes = list(map(math.prod, self.shapes)) if isinstance(self._used, ScaledTopK) else []
+        return BoundedMean(
+            self.comm, nodes, self._used, sizes if sum(sizes) == n else [n], dtype, xp
+        )
 
     def _why_whole(self, n: int) -> str:
-        return why_whole(n, self.comm.size)
+        is_alone = self._paropt_nodes is not None and self.comm.shape.nodes == 1
+        return (
+            why_whole(n, self.comm.size) or is_alone * "the ranks of one node are averaged exactly"
+        )
 
     @property
     def residual(self) -> Array | None:
@@ -168,7 +206,12 @@ class Sparse(Exchange):
 
     def _sum_messages(self, gradient: Array, out: Array) -> None:
         if self._paropt_mean is not None:
-            self._paropt_mean.average(gradient, out, self.span)
+            on_host = self._paropt_has_shares and not device.is_device(self._used.residual)
+            if on_host and device.is_device(out):  # some ranks have no GPU
+                self._paropt_mean.average(vector := to_host(gradient), vector, self.span)
+                copy_to_device(vector, out)
+            else:
+                self._paropt_mean.average(gradient, out, self.span)
             return
         with before_sending, self.span("compress"):
             message = self.compressor.compress(gradient)
@@ -198,20 +241,8 @@ class Sparse(Exchange):
         fits = bounds is not None and bounds.size == self.comm.size + 1
         self._memory.bounds = to_host(bounds) if fits else None
 
-
-class _DirectTopK(Sparse):
-    """Top-k with the step that `paropt_hpc.exchange._direct` describes."""
-
-    hints = False  # whether `start` says what the setting `hierarchical` would save
-
-    def start(self, n: int, dtype: np.dtype[Any], xp: Any = np) -> None:
-        """Allocate buffers for gradients of `n` entries; clear the residual."""
-        super().start(n, dtype, xp)
-        if self.hints and not self.sent_whole:
-            both = link_bytes(self.comm, n, dtype, self.density, getattr(self._used, "bits", None))
-            log_hint(self.comm, "Top-k", "exchange", *both)
-
-    def average_into(self, source: Vector, target: Vector) -> None:
+    def _paropt_average_into(self, source: Vector, target: Vector) -> None:
+        """Take the step that `paropt_hpc.exchange._direct` describes."""
         mean, top_k = self._paropt_mean, self._used
         if self.sent_whole or self.clip_norm is not None or type(top_k.residual) is not np.ndarray:
             on_vector(self.finish, source, target)
@@ -227,53 +258,16 @@ class _DirectTopK(Sparse):
         else:
             on_vector(self.finish, source, target)
 
-    @property
-    def bound(self) -> Callable[[], float] | None:
-        """A collective function that bounds the magnitudes of the last mean on the host."""
+    def _paropt_bound(self) -> Callable[[], float] | None:
+        """Return a collective function that bounds the magnitudes of the last mean on the host."""
         if isinstance(self._paropt_mean, NodeMean):
             return self._paropt_mean.bound
         return None if self.sent_whole else _sparse_native.last_bound(self.comm)
 
 
-@added_attributes(has_shares=False)  # only a serial communicator can be pickled
-class _SparseByNodes(_DirectTopK):
-    """Top-k of each node's sum. With one rank per node, or nothing to compress, it is `Sparse`."""
-
-    def __init__(
-        self, comm: Communicator, top_k: TopK, scheme: str = "auto", clip_norm: float | None = None
-    ) -> None:
-        self._nodes = Nodes(leaders_of(comm), comm.rank)
-        self.has_shares = self._nodes.count < comm.size
-        if self.has_shares and not is_bounded(top_k, scheme):
-            top_k = NodeTopK(top_k, comm, self._nodes)
-        super().__init__(comm, top_k, scheme, clip_norm=clip_norm)
-
-    def start(self, n: int, dtype: np.dtype[Any], xp: Any = np) -> None:
-        """Allocate this rank's share of the state; collective."""
-        if self.has_shares and not self._why_whole(n):
-            xp = common_module(self.comm, xp)
-        super().start(n, dtype, xp)
-
-    def _paropt_new_mean(
-        self, n: int, dtype: np.dtype[Any], xp: Any
-    ) -> BoundedMean | NodeMean | None:
-        if isinstance(self.compressor, NodeTopK):
-            return NodeMean(self.comm, self._nodes, self.compressor, self.scheme, _reduce)
-        if not self._paropt_is_bounded:
-            return None
-        return BoundedMean(self.comm, self._nodes, self.compressor, n, dtype, xp)
-
-    def _why_whole(self, n: int) -> str:
-        alone = "the ranks of one node are averaged exactly" if self.comm.shape.nodes == 1 else ""
-        return super()._why_whole(n) or alone
-
-    def _sum_messages(self, gradient: Array, out: Array) -> None:
-        on_host = not device.is_device(self._used.residual)
-        if self.has_shares and on_host and device.is_device(out):  # some ranks have no GPU
-            super()._sum_messages(vector := to_host(gradient), vector)
-            copy_to_device(vector, out)
-        else:
-            super()._sum_messages(gradient, out)
+#: For this package; methods without an underscore would be public.
+average_into, bound_of = Sparse._paropt_average_into, Sparse._paropt_bound
+_DirectTopK = _SparseByNodes = Sparse  # in the pickles of 0.8.0 and 0.9.0
 
 
 class SparseConfig(ExchangeConfig):
@@ -292,6 +286,13 @@ class SparseConfig(ExchangeConfig):
     def check(self, compress: CompressConfig) -> None:
         """Raise ValueError if this exchange does not support the settings in ``[compress]``."""
         super().check(compress)
+        if compress.method == "scaled-topk":
+            if self.scheme not in ("auto", "bounded"):
+                raise ValueError(
+                    "compress.method = 'scaled-topk' needs exchange.scheme = 'bounded', got "
+                    f"{self.scheme!r}; leave the scheme out"
+                )
+            return
         is_quantized = compress.get("bits") or compress.get("values", "full") != "full"
         fits = compress.method == "topk" and not compress.get("momentum_correction")
         if self.scheme == "bounded" and not (fits and is_quantized):
@@ -309,14 +310,10 @@ class SparseConfig(ExchangeConfig):
         """Return the exchange."""
         assert compressor is not None  # `check` guarantees it
         clip_norm = None if self.clip_norm is None else self.clip_norm * math.sqrt(comm.size)
-        if self.hierarchical:
-            assert isinstance(compressor, TopK)
-            return _SparseByNodes(comm, compressor, self.scheme, clip_norm)
-        if type(compressor) is not TopK:
-            return Sparse(comm, compressor, self.scheme, clip_norm=clip_norm)
-        exchange = _DirectTopK(comm, compressor, self.scheme, clip_norm=clip_norm)
-        exchange.hints = needs_hint(comm, self.hierarchical)
-        return exchange
+        by_nodes = self.hierarchical
+        if by_nodes is None and isinstance(compressor, ScaledTopK):
+            by_nodes = True
+        return Sparse(comm, compressor, self.scheme, clip_norm=clip_norm, hierarchical=by_nodes)
 
 
 def sparse_allreduce(

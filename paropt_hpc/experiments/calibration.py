@@ -126,7 +126,7 @@ def measure_sparse(comm: Communicator, work: Workload) -> float | None:
     if comm.size == 1:
         return None
     dtype = np.dtype(f"f{work.itemsize}")
-    exchange = Sparse(comm, TopK(DENSITY))
+    exchange = Sparse(comm, TopK(DENSITY), hierarchical=False)
     exchange.start(work.parameters, dtype)
     fresh = np.random.default_rng(comm.rank).standard_normal(work.parameters).astype(dtype)
     gradient = fresh.copy()

@@ -2,6 +2,7 @@
 
 This is the reference of ``csrc/kernels/sparse_allreduce/topk_message.hpp``. Quantized values decode
 to float32. So a message of float64 begins with 8 more bytes: the power of two that is their unit.
+A message with scales begins with those instead, which are a unit for each block.
 """
 
 import math
@@ -10,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 
 from paropt_hpc.errors import MessageError
-from paropt_hpc.kernels import message, quantize, reduce, topk
+from paropt_hpc.kernels import _topk_scales, message, quantize, reduce, topk
 from paropt_hpc.kernels.arrays import Array, like, namespace, to_host
 from paropt_hpc.kernels.memory import memory_of
 
@@ -24,6 +25,8 @@ class Rule(NamedTuple):
     overshoot: float  # the factor on the selected entries
     values: quantize.ValueType
     seed: int
+    push: float = 0.0  # with scales, the share of the threshold that is added to the magnitudes
+    weight: float = 0.0  # with scales, that of the present gradient in the mean squares
 
     def count(self, n: int) -> int:
         """Return how many of n entries are selected."""
@@ -56,22 +59,55 @@ def encode(gradient: Array, residual: Array, rule: Rule, hint: topk.Hint) -> tup
     return encoded, nonfinite
 
 
+@np.errstate(all="ignore")
+def encode_scaled(
+    gradient: Array, residual: Array, rule: Rule, blocks: _topk_scales.Blocks
+) -> tuple[Array, int]:
+    """As `encode`, for the sum divided by the scales of its blocks. It computes on the host."""
+    gradient, squares = to_host(gradient), to_host(blocks.mean_squares)
+    total, real = to_host(residual) + gradient, residual.dtype.type
+    scales = _topk_scales.update(
+        blocks._replace(mean_squares=squares), gradient, total, rule.weight, rule.density
+    )
+    units = scales.repeat(np.diff(blocks.borders))
+    indices, values, nonfinite = topk.select(total * (1 / units), rule.count(len(total)))
+    threshold = np.fmin.reduce(abs(values), initial=np.inf)
+    push = real(rule.push) * threshold if threshold < np.inf else real(0)
+    indices, values = without_zeros(indices, values)
+    sent = (values + np.copysign(push, values)).astype(np.float32)
+    codes = quantize.encode(sent, rule.values, lost := np.zeros_like(sent), seed=rule.seed)
+    total[indices] = (total[indices] - units[indices] * sent) + units[indices] * lost
+    residual[:] = like(np.where(np.isfinite(total), total, 0), residual)
+    blocks.mean_squares[:] = like(squares, residual)
+    parts = _topk_scales.encode(scales), message.encode(indices, codes, len(total))
+    return like(np.concatenate(parts), residual), nonfinite
+
+
 def without_zeros(indices: Array, values: Array) -> tuple[Array, Array]:
     """Drop zeros: a quantizer would give them the magnitude of others, and Adam a full step."""
     places, values, _ = topk.threshold(values, float(np.finfo(values.dtype).smallest_subnormal))
     return indices[places], values
 
 
-def decode_add(data: Array, dense: Array, scale: float = 1.0) -> None:
-    """Add ``scale`` times the vector of a message to `dense`, or raise MessageError."""
-    if dense.dtype != np.float64:
+def decode_add(data: Array, dense: Array, scale: float = 1.0, borders: Array = None) -> None:
+    """Add ``scale`` times the vector of a message to `dense`, or raise MessageError.
+
+    A message with scales needs the `borders` of its blocks.
+    """
+    if borders is None and dense.dtype != np.float64:
         message.decode_add(data, dense, scale)
         return
-    indices, values, n = message.decode(data[_UNIT_BYTES:])
+    skipped = _UNIT_BYTES if borders is None else _topk_scales.encoded_bytes(len(borders) - 1)
+    indices, values, n = message.decode(data[skipped:])
     if n != len(dense):
         raise MessageError(f"message must be for {len(dense)} entries, got one for {n}")
-    (unit,) = to_host(data[:_UNIT_BYTES]).copy().view(np.float64)
-    reduce.scatter_add(dense, indices, values.astype(np.float64) * unit, scale)
+    if borders is None:
+        (unit,) = to_host(data[:skipped]).copy().view(np.float64)
+    else:
+        scales = _topk_scales.decode(to_host(data[:skipped]), len(borders) - 1, dense.dtype)
+        unit = like(scales.repeat(np.diff(borders)), dense)[indices]
+    with np.errstate(all="ignore"):
+        reduce.scatter_add(dense, indices, values.astype(dense.dtype) * unit, scale)
 
 
 def _unit_of(values: Array) -> float:

@@ -169,6 +169,11 @@ class Config(LinkedTables):
             raise ValueError(f"compress.values = {values!r} needs model.dtype = 'float32'")
         if self.exchange.get("algorithm") == "nccl" and self.train.device != "gpu":
             raise ValueError("exchange.algorithm = 'nccl' needs train.device = 'gpu'; use 'auto'")
+        if self.compress.method == "scaled-topk" and not self.strategy.exchanges:
+            raise ValueError(
+                "compress.method = 'scaled-topk' needs strategy.name = 'allreduce' or 'localsgd', "
+                f"got {self.strategy.name!r}; use compress.method = 'topk' there"
+            )
         self.strategy.check(self.train, self.compress, self.exchange)
         return self
 

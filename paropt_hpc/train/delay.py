@@ -140,7 +140,8 @@ def describe_compression(
         Of the whole run.
     """
     method, reason = config.compress.method, why_whole(parameters, ranks)
-    if nodes == 1 and config.exchange.get("hierarchical"):
+    by_nodes = config.exchange.get("hierarchical")
+    if nodes == 1 and (method == "scaled-topk" if by_nodes is None else by_nodes):
         reason = reason or "the ranks of one node are averaged exactly"
     density = 1.0 if reason else config.compress.get("density", 1.0)
     least = least_density(config, steps)

@@ -204,7 +204,8 @@ class Trainer:
         self.data = data.with_sparse_batches() if sparse else data
         initial = self.model.init(config.run.seed, config.model.dtype)
         self.params = self._xp.asarray(initial)
-        shapes = shapes_of(self.model, initial) if config.exchange.get("bits", 2) < 2 else []
+        by_arrays = config.exchange.get("bits", 2) < 2 or config.compress.method == "scaled-topk"
+        shapes = shapes_of(self.model, initial) if by_arrays else []
         debug = config.debug
         if debug.slow_rank is not None and debug.slow_rank >= comm.size:
             raise ConfigError(

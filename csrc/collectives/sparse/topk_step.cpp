@@ -73,9 +73,7 @@ class Run {
     throw_any_damage(transport_, frames);
     transport_.gather_bodies();
     // All ranks have the same messages here, so all throw or none.
-    damage_ = damage_in([&] {
-      for (int share = 0; share < shares(); ++share) write_mean(share, frames);
-    });
+    damage_ = damage_in([&] { write_mean(frames); });
     if (!damage_.empty()) throw Damaged(damage_);
     return nonfinite_;
   }
@@ -96,52 +94,78 @@ class Run {
     return chunks_of(whole, step_.has_owners ? peers.size() : 1, 1);
   }
 
+  TopKRange with_blocks(int share, Range range) const {
+    if (step_.borders == step_.borders_end) return {range.bytes};
+    const std::size_t at = step_.shares[share] + range.begin;
+    const auto* const first = std::lower_bound(step_.borders, step_.borders_end, at);
+    const auto* const last = std::lower_bound(first, step_.borders_end, at + range.bytes);
+    return {range.bytes, first, static_cast<std::size_t>(last - first)};
+  }
+
+  // One for each owner.
+  std::vector<TopKSource<T>> sources_of(int share, const Team& peers) {
+    std::vector<TopKSource<T>> sources;
+    std::size_t room = 0;
+    double* squares = step_.mean_squares;
+    for (const Range& where : ranges_of(share, peers)) {
+      const TopKRange range = with_blocks(share, where);
+      const std::size_t owner = sources.size();
+      sources.push_back({range, Segmented<const T>(step_.gradient).from(where.begin),
+                         residual_ + where.begin, squares, step_.seed + owner, step_.hints + owner,
+                         nullptr});
+      room = std::max(room, kernels_.max_topk_bytes(range, step_.rule));
+      if (range.borders) squares += range.blocks;
+    }
+    std::uint8_t* out = workspace_.encoded.room(sources.size() * room);
+    for (TopKSource<T>& source : sources) source.message = std::exchange(out, out + room);
+    return sources;
+  }
+
   // Return the message that all ranks gather.
   MessageBytes compress(int share) {
     const Team peers = peers_of(share);
-    const Ranges ranges = ranges_of(share, peers);
-    const int owned = step_.has_owners ? peers.own : 0;
-    const std::size_t room = kernels_.max_topk_bytes(ranges[0].bytes, step_.rule);
-    std::uint8_t* const out = workspace_.encoded.room(ranges.size() * room);
-    std::vector<MessageBytes> messages(ranges.size());
-    const auto encode = [&](int owner) {
-      TopKRule rule = step_.rule;
-      rule.seed += owner;
-      const auto [first, n] = ranges[owner];
-      const TopKMessage message =
-          typed_.encode(Segmented<const T>(step_.gradient).from(first), residual_ + first, n, rule,
-                        step_.hints[owner], out + owner * room);
-      messages[owner] = {out + owner * room, message.bytes};
-      nonfinite_ += message.nonfinite;
-    };
+    std::vector<TopKSource<T>> sources = sources_of(share, peers);
     if (step_.has_owners) {
-      for (int distance = 1; distance < peers.size(); ++distance) encode(peers.after(distance));
-      add_to_residual(transport_.swap(peers, messages), owned, ranges[owned]);
+      TopKSource<T> owned = sources[peers.own];
+      sources.erase(sources.begin() + peers.own);
+      nonfinite_ += typed_.encode(sources, step_.rule);
+      std::vector<MessageBytes> messages;
+      for (const TopKSource<T>& one : sources) messages.push_back({one.message, one.bytes});
+      messages.insert(messages.begin() + peers.own, MessageBytes{});
+      messages = transport_.swap(peers, messages);
+      messages.erase(messages.begin() + peers.own);
+      collect(messages, owned);
+      sources = {owned};
     }
-    encode(owned);
-    return messages[owned];
+    nonfinite_ += typed_.encode(sources, step_.rule);
+    return {sources[0].message, sources[0].bytes};
   }
 
-  void add_to_residual(const std::vector<MessageBytes>& arrived, std::size_t own, Range range) {
-    damage_ = damage_in([&] {
-      for (std::size_t peer = 0; peer < arrived.size(); ++peer) {
-        if (peer != own) typed_.add(arrived[peer], range.bytes, residual_ + range.begin);
+  void collect(const std::vector<MessageBytes>& arrived, TopKSource<T>& owned) {
+    T* sum = owned.residual;
+    if (owned.range.borders) {  // scales must see what arrives
+      const std::size_t bytes = owned.range.n * sizeof(T);
+      sum = reinterpret_cast<T*>(workspace_.errors.room(bytes));
+      step_.gradient.read((owned.residual - residual_) * sizeof(T), bytes, sum);
+      owned.gradient = sum;
+    }
+    damage_ = damage_in([&] { typed_.decode({{owned.range, arrived, sum}}, 1, true); });
+  }
+
+  void write_mean(const Frames& frames) {
+    std::vector<TopKTarget<T>> targets;
+    for (int share = 0; share < shares(); ++share) {
+      const Team peers = peers_of(share);
+      const Ranges ranges = ranges_of(share, peers);
+      const Segmented<T> mean = Segmented<T>(step_.mean).from(step_.shares[share]);
+      for (std::size_t node = 0; node < peers.ranks.size(); ++node) {
+        if (node < ranges.size()) {
+          targets.push_back({with_blocks(share, ranges[node]), {}, mean.from(ranges[node].begin)});
+        }
+        targets.back().messages.push_back(frames[peers.ranks[node]].body);
       }
-    });
-  }
-
-  void write_mean(int share, const Frames& frames) {
-    const Team peers = peers_of(share);
-    const Ranges ranges = ranges_of(share, peers);
-    std::vector<MessageBytes> messages;
-    for (const int rank : peers.ranks) messages.push_back(frames[rank].body);
-    const Segmented<T> mean = Segmented<T>(step_.mean).from(step_.shares[share]);
-    for (std::size_t r = 0; r < ranges.size(); ++r) {
-      const double bound =
-          typed_.sum(&messages[r], messages.size() / ranges.size(), ranges[r].bytes,
-                     static_cast<T>(1.0 / lane_.size()), mean.from(ranges[r].begin));
-      workspace_.bound = std::max(workspace_.bound, bound);
     }
+    workspace_.bound = typed_.decode(targets, static_cast<T>(1.0 / lane_.size()), false);
   }
 
   Lane& lane_;

@@ -17,8 +17,12 @@ struct TopKStep {
   void* residual;    // of this rank's share
   Pieces mean;       // of the whole vector; it may overlap the gradient
   std::size_t item;  // 4 or 8
-  TopKRule rule;     // the message for owner r has the seed rule.seed + r
-  Hint* hints;       // one for each node
+  TopKRule rule;
+  std::uint64_t seed;  // the message for owner r has seed + r
+  Hint* hints;         // one for each node
+  // Of the blocks of the whole vector, as in TopKRange; none without scales.
+  const std::uint64_t *borders, *borders_end;
+  double* mean_squares;  // of the blocks of this rank's share
 };
 
 // Collective. Returns how many entries were not finite. Throws as sparse_allreduce does.

@@ -1,6 +1,7 @@
 #include "index_codec.hpp"
 
 #include <algorithm>
+#include <numeric>
 #include <string>
 
 #include "base/common.hpp"
@@ -204,6 +205,20 @@ bool in_order(const I* decoded, const std::uint8_t* lows, const Block& block, st
   return PAROPT_DISPATCH(ascending(whole, block.count));
 }
 
+// A block's streams with kSlack bytes after them, since the loops read whole words.
+struct Padded {
+  Padded(const std::uint8_t* from, std::size_t readable, const Block& block) : lows(from) {
+    const std::size_t bytes = block.low_bytes + block.unary_bytes;
+    if (readable >= bytes + kSlack) return;
+    std::memcpy(copy, from, bytes);
+    std::memset(copy + bytes, 0, kSlack);
+    lows = copy;
+  }
+
+  const std::uint8_t* lows;
+  std::uint8_t copy[kMaxLowBytes + kMaxUnaryBytes + kSlack];
+};
+
 // Decode the indices [first, k) from byte `at` on, as if none preceded them. Returns the position
 // after the last one. All walks only validate if `out` is null.
 template <bool kGaps, class I>
@@ -217,13 +232,8 @@ std::uint64_t walk_blocks(const std::uint8_t* data, std::size_t size, std::size_
       throw FormatError("index stream is truncated: block " + std::to_string(b) + " takes " +
                         std::to_string(bytes) + " bytes, got " + std::to_string(size - at));
     }
-    std::uint8_t padded[kMaxLowBytes + kMaxUnaryBytes + kSlack];
-    const std::uint8_t* lows = data + at;
-    if (size - at < bytes + kSlack) {  // the loops read whole words
-      std::memcpy(padded, lows, bytes);
-      std::memset(padded + bytes, 0, kSlack);
-      lows = padded;
-    }
+    const Padded padded(data + at, size - at, block);
+    const std::uint8_t* const lows = padded.lows;
     I spare[kBlock + kSlack];
     const bool direct = out != nullptr && k - b * kBlock >= kBlock + kSlack;
     I* indices = direct ? out + b * kBlock : spare;
@@ -406,15 +416,17 @@ void walk(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size
 
 template <class I>
 Codec choose_codec(const I* indices, std::size_t k, std::uint64_t n) {
-  if (k == 0) return Codec::rice;
-  if (k == n) return Codec::full;
-  const std::uint64_t bitmap = (n + 7) / 8, raw = raw_bytes(n, k);
-  const std::uint64_t other = std::min(bitmap, raw);
   // If rice is shortest even in its worst case, its exact size is not needed.
-  if (max_encoded_bytes(n, k, Codec::rice) <= other) return Codec::rice;
+  const Codec sure = shortest_codec(n, k, max_encoded_bytes(n, k, Codec::rice));
+  if (sure == Codec::rice || sure == Codec::full) return sure;
   check_indices(indices, k, n);
-  if (rice_bytes(indices, k) <= other) return Codec::rice;
-  return bitmap <= raw ? Codec::bitmap : Codec::raw;
+  return shortest_codec(n, k, rice_bytes(indices, k));
+}
+
+Codec shortest_codec(std::uint64_t n, std::uint64_t k, std::uint64_t rice) {
+  if (k == n && k > 0) return Codec::full;
+  const std::uint64_t bitmap = (n + 7) / 8, raw = raw_bytes(n, k);
+  return rice <= std::min(bitmap, raw) ? Codec::rice : bitmap <= raw ? Codec::bitmap : Codec::raw;
 }
 
 std::uint64_t max_encoded_bytes(std::uint64_t n, std::uint64_t k, Codec codec) {
@@ -479,6 +491,77 @@ void validate_indices(const std::uint8_t* data, std::size_t size, std::uint64_t 
   if (n <= std::uint64_t{1} << 32) return walk<std::uint32_t>(data, size, n, k, codec, nullptr);
   walk<std::uint64_t>(data, size, n, k, codec, nullptr);
 }
+
+IndexReader::IndexReader(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size_t k,
+                         Codec codec)
+    : data_(data), size_(size), k_(k), codec_(codec) {
+  if (codec == Codec::rice && try_rice(n)) return;
+  validate_indices(data, size, n, k, codec);  // which also names what is wrong with rice
+  if (codec == Codec::bitmap) {
+    for (std::size_t at = 0, first = 0; at < size; at += kBitmapPiece) {
+      const auto ones = PAROPT_DISPATCH(count_ones(data + at, std::min(kBitmapPiece, size - at)));
+      if (ones > 0) pieces_.push_back({8 * at, first, at});
+      first += ones;
+    }
+    return;
+  }
+  if (codec != Codec::full) listed_.resize(k), walk(data, size, n, k, codec, listed_.data());
+  for (std::size_t first = 0; first < k; first += kBlock) {
+    pieces_.push_back({listed_.empty() ? first : listed_[first], first, 0});
+  }
+}
+
+// The gaps of a block can be summed without decoding them: the zeros of the unary stream are the
+// sum of their quotients.
+bool IndexReader::try_rice(std::uint64_t n) {
+  std::size_t at = ceil_div(k_, kBlock) * kEntry;
+  if (size_ < at) return false;
+  pieces_.reserve(at / kEntry);
+  for (std::uint64_t b = 0, start = 0; b * kBlock < k_; ++b) {
+    const Block block = read_entry(data_, b, k_);
+    if (size_ - at < block.low_bytes + block.unary_bytes) return false;
+    const Padded padded(data_ + at, size_ - at, block);
+    const std::uint8_t* const unary = padded.lows + block.low_bytes;
+    const std::size_t ones = PAROPT_DISPATCH(count_ones(unary, block.unary_bytes));
+    check_streams(padded.lows, block, b, ones == block.count);
+    pieces_.push_back({start, b * kBlock, at});
+    const std::uint64_t last = block.unary_bytes - 1, bits = 8 * last + bit_width(unary[last]);
+    start += ones + ((bits - ones) << block.low_bits) +
+             PAROPT_DISPATCH(sum_lows(padded.lows, ones, block.low_bits));
+    if (start > n) return false;
+    at += block.low_bytes + block.unary_bytes;
+  }
+  return at == size_;
+}
+
+std::size_t IndexReader::piece_at(std::uint64_t position) const {
+  const auto after = std::partition_point(pieces_.begin(), pieces_.end(),
+                                          [=](const Piece& one) { return one.start <= position; });
+  return std::max<std::size_t>(1, after - pieces_.begin()) - 1;
+}
+
+template <class I>
+std::pair<std::size_t, std::size_t> IndexReader::read(std::size_t piece, I* out) const {
+  if (piece >= pieces_.size()) return {k_, 0};
+  const auto [start, first, at] = pieces_[piece];
+  const std::size_t count = (piece + 1 < pieces_.size() ? pieces_[piece + 1].first : k_) - first;
+  if (codec_ == Codec::rice) {
+    const Block block = read_entry(data_, piece, k_);
+    const Padded padded(data_ + at, size_ - at, block);
+    PAROPT_DISPATCH(decode_block<true>(padded.lows, padded.lows + block.low_bytes,
+                                       block.unary_bytes, count, start, block.low_bits, out));
+  } else if (codec_ == Codec::bitmap) {
+    list_bitmap(data_, at, std::min(size_, at + kBitmapPiece), out);
+  } else if (codec_ == Codec::full) {
+    std::iota(out, out + count, static_cast<I>(first));
+  } else {
+    std::copy_n(listed_.data() + first, count, out);
+  }
+  return {first, count};
+}
+
+template std::pair<std::size_t, std::size_t> IndexReader::read(std::size_t, std::uint32_t*) const;
+template std::pair<std::size_t, std::size_t> IndexReader::read(std::size_t, std::uint64_t*) const;
 
 namespace {
 

@@ -18,6 +18,8 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <utility>
+#include <vector>
 
 #include "kernels/common/message_format.hpp"
 
@@ -27,6 +29,9 @@ namespace paropt {
 // or packed, which are for speed. May throw as encode_indices does.
 template <class I>
 Codec choose_codec(const I* indices, std::size_t k, std::uint64_t n);
+
+// The same for positions that take so many bytes with rice.
+Codec shortest_codec(std::uint64_t n, std::uint64_t k, std::uint64_t rice);
 
 // Bytes that suffice for any k positions below n.
 std::uint64_t max_encoded_bytes(std::uint64_t n, std::uint64_t k, Codec codec);
@@ -57,6 +62,39 @@ void decode_indices(const std::uint8_t* data, std::size_t size, std::uint64_t n,
 // Make the checks of decode_indices, but write no indices.
 void validate_indices(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size_t k,
                       Codec codec);
+
+// Decodes indices in pieces of at most kIndexBlock, from any position on. The bytes must outlive
+// it.
+class IndexReader {
+ public:
+  static constexpr std::size_t kRoom = kIndexBlock + 64;  // for a piece
+
+  IndexReader() = default;
+  // Makes the checks of decode_indices.
+  IndexReader(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size_t k,
+              Codec codec);
+
+  // The last piece whose predecessors have no index from this position on.
+  std::size_t piece_at(std::uint64_t position) const;
+
+  // Returns the number of the first index, and their count, which is 0 only after the last piece.
+  template <class I>
+  std::pair<std::size_t, std::size_t> read(std::size_t piece, I* out) const;
+
+ private:
+  struct Piece {
+    std::uint64_t start;  // the lowest position that it may have
+    std::size_t first, byte;
+  };
+
+  bool try_rice(std::uint64_t n);
+
+  const std::uint8_t* data_;
+  std::size_t size_, k_;
+  Codec codec_;
+  std::vector<Piece> pieces_;
+  std::vector<std::uint64_t> listed_;  // for the codecs that choose_codec takes rarely or never
+};
 
 // dense[index] += scale * values[j] for the j-th index, after all checks of decode_indices; the
 // values are the bytes of k values of a type that decodes to T. The calling thread keeps memory for

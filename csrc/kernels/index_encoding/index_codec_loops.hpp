@@ -269,6 +269,23 @@ PAROPT_TARGET std::size_t count_ones(const std::uint8_t* bytes, std::size_t size
   return ones;
 }
 
+// The sum of `count` packed numbers of l bits, by counting the ones at each of their places. The
+// bytes are readable for a whole word past their last one.
+PAROPT_TARGET std::uint64_t sum_lows(const std::uint8_t* lows, std::size_t count, unsigned l) {
+  if (l == 0) return 0;
+  const std::size_t step = 56 / l * l, bits = count * l;
+  const std::uint64_t lowest = ((std::uint64_t{1} << step) - 1) / ((std::uint64_t{1} << l) - 1);
+  std::uint64_t sum = 0;
+  for (std::size_t bit = 0; bit < bits; bit += step) {
+    std::uint64_t word = load<std::uint64_t>(lows + bit / 8) >> bit % 8;
+    if (bits - bit < step) word &= (std::uint64_t{1} << (bits - bit)) - 1;
+    for (unsigned j = 0; j < l; ++j) {
+      sum += static_cast<std::uint64_t>(__builtin_popcountll(word >> j & lowest)) << j;
+    }
+  }
+  return sum;
+}
+
 // List the positions of the ones among at most 8184 bits; writes up to 64 entries past the list.
 // The bytes are readable for a whole word past their last one.
 template <bool kDense = false>

@@ -48,6 +48,7 @@ struct Job {
   std::size_t count;
   std::uint64_t seed;
   std::uint8_t *scales, *codes;
+  std::size_t groups_before = 0;
 
   // Quantise the values [first, end), where first is a multiple of kBatch.
   QuantizeCounts range(std::size_t first, std::size_t end) const {
@@ -86,7 +87,7 @@ struct Job {
   QuantizeCounts encode(std::size_t first, std::size_t part, std::uint8_t* made) const {
     const float* x = values + first;
     float* rest = residual == nullptr ? nullptr : residual + first;
-    const std::size_t group = first / kGroup;
+    const std::size_t group = groups_before + first / kGroup;
     std::uint8_t* scale = scales + group * sizeof(float);
     switch (type) {
       case ValueType::int8:
@@ -126,6 +127,12 @@ QuantizeCounts quantize(ValueType type, const float* values, float* residual, st
     finish_streaming();
   });
   return {saturated, nonfinite};
+}
+
+void quantize_part(ValueType type, const float* values, float* residual, std::size_t total,
+                   std::size_t first, std::size_t count, std::uint64_t seed, std::uint8_t* out) {
+  std::uint8_t* const codes = out + scale_bytes(type, total) + first * code_bits(type) / 8;
+  Job{type, values, residual, count, seed, out, codes, first / kGroup}.range(0, count);
 }
 
 static void dequantize_range(ValueType type, const std::uint8_t* data, std::size_t total,

@@ -28,6 +28,11 @@ std::uint64_t value_bytes(ValueType type, std::uint64_t count);
 QuantizeCounts quantize(ValueType type, const float* values, float* residual, std::size_t count,
                         std::uint64_t seed, std::uint8_t* out);
 
+// The same for the values [first, first + count) of `total`, which begin a group, on this thread.
+// `values` and `residual` begin with them, and `out` is for all.
+void quantize_part(ValueType type, const float* values, float* residual, std::size_t total,
+                   std::size_t first, std::size_t count, std::uint64_t seed, std::uint8_t* out);
+
 // Decode the values [first, first + count) of `total`, of any type but float64.
 void dequantize(ValueType type, const std::uint8_t* data, std::size_t total, std::size_t first,
                 std::size_t count, float* out);

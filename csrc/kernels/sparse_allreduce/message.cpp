@@ -177,8 +177,13 @@ std::uint64_t needed_message_bytes(const I* indices, std::size_t k, std::uint64_
 template <class I>
 std::size_t encode_message(const I* indices, const void* values, std::size_t k, std::uint64_t n,
                            Codec codec, ValueType type, std::uint8_t* out) {
+  const std::size_t index_bytes = encode_indices(indices, k, n, codec, out + kHeaderBytes);
+  return complete_message(index_bytes, values, k, n, codec, type, out);
+}
+
+std::size_t complete_message(std::size_t index_bytes, const void* values, std::size_t k,
+                             std::uint64_t n, Codec codec, ValueType type, std::uint8_t* out) {
   std::uint8_t* payload = out + kHeaderBytes;
-  const std::size_t index_bytes = encode_indices(indices, k, n, codec, payload);
   const std::size_t value_at = padded(index_bytes);
   std::memset(payload + index_bytes, 0, value_at - index_bytes);
   const std::size_t bytes = value_bytes(type, k);

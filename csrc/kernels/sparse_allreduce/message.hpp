@@ -39,6 +39,10 @@ template <class I>
 std::size_t encode_message(const I* indices, const void* values, std::size_t k, std::uint64_t n,
                            Codec codec, ValueType type, std::uint8_t* out);
 
+// The same if `out` already has the encoded indices, after the room for the header.
+std::size_t complete_message(std::size_t index_bytes, const void* values, std::size_t k,
+                             std::uint64_t n, Codec codec, ValueType type, std::uint8_t* out);
+
 // Read the header and check it against `size`; the payload is not read.
 MessageHeader read_header(const std::uint8_t* data, std::size_t size);
 

@@ -15,16 +15,16 @@ static TypedKernels<T, I> typed() {
 }
 
 const SparseKernels& sparse_kernels() {
-  static const SparseKernels table{read_header,
-                                   verify_message,
-                                   max_chosen_message_bytes,
-                                   value_bytes,
-                                   quantize,
-                                   {typed<float, std::uint32_t>(), typed<float, std::uint64_t>(),
-                                    typed<double, std::uint32_t>(), typed<double, std::uint64_t>()},
-                                   max_topk_bytes,
-                                   {{encode_topk<float>, add_topk<float>, sum_topk<float>},
-                                    {encode_topk<double>, add_topk<double>, sum_topk<double>}}};
+  static const SparseKernels table{
+      read_header,
+      verify_message,
+      max_chosen_message_bytes,
+      value_bytes,
+      quantize,
+      {typed<float, std::uint32_t>(), typed<float, std::uint64_t>(), typed<double, std::uint32_t>(),
+       typed<double, std::uint64_t>()},
+      max_topk_bytes,
+      {{encode_topk<float>, decode_topk<float>}, {encode_topk<double>, decode_topk<double>}}};
   return table;
 }
 

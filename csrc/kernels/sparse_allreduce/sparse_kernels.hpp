@@ -29,8 +29,7 @@ struct TypedKernels {
 template <class T>
 struct TopKKernels {
   decltype(&encode_topk<T>) encode;
-  decltype(&add_topk<T>) add;
-  decltype(&sum_topk<T>) sum;
+  decltype(&decode_topk<T>) decode;
 };
 
 struct SparseKernels {

@@ -30,13 +30,6 @@
 
 namespace paropt {
 
-// The limit of the winners: all keys above `key` win, and the first `ties` candidates equal to it.
-template <class T>
-struct Cut {
-  KeyOf<T> key;
-  std::size_t ties;
-};
-
 constexpr std::size_t kSlack = 32;       // entries that vector stores may write past a list
 constexpr std::size_t kBlock = 16384;    // entries; a block and its residual fit in L2
 constexpr std::size_t kStrip = 2048;     // entries; a strip and its residual fit in L1
@@ -62,24 +55,6 @@ constexpr std::size_t kMaxLines = 1024;
 constexpr std::size_t kSampledFrom = 512;  // shorter vectors are not sampled
 constexpr std::size_t kTaskBlocks = 2;     // that a thread sweeps at a time
 constexpr std::size_t kFinishWork = 8;     // for a candidate, in entries of a simple loop
-
-// Divides memory into arrays; without memory it only measures the size needed.
-class Arena {
- public:
-  explicit Arena(std::uint8_t* memory) : memory_(memory) {}
-
-  template <class U>
-  U* take(std::size_t count) {
-    U* piece = memory_ == nullptr ? nullptr : reinterpret_cast<U*>(memory_ + used_);
-    used_ += ceil_div(count * sizeof(U), 64) * 64;
-    return piece;
-  }
-  std::size_t used() const { return used_; }
-
- private:
-  std::uint8_t* memory_;
-  std::size_t used_ = 0;
-};
 
 // The keys that select candidates; see above.
 template <class T>
@@ -438,6 +413,16 @@ std::size_t topk(Segmented<const T> gradient, T* residual, std::size_t n, std::s
                  T* values, Hint* hint) {
   return Search<T, I>(gradient, residual, n, k).run(indices, values, hint);
 }
+
+template <class Key>
+Cut<Key> cut_of_keys(const Key* keys, std::size_t m, std::size_t k) {
+  const Scratch<Key> list(kMaxKeys + kSlack);
+  std::uint32_t bins[std::size_t{1} << kBinBits];
+  return find_cut(keys, m, k, list.data(), bins);
+}
+
+template Cut<std::uint32_t> cut_of_keys(const std::uint32_t*, std::size_t, std::size_t);
+template Cut<std::uint64_t> cut_of_keys(const std::uint64_t*, std::size_t, std::size_t);
 
 template <class T>
 Reach count_at_least(const T* gradient, T* residual, std::size_t n, KeyOf<T> bound) {

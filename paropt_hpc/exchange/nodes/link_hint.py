@@ -13,10 +13,16 @@ def needs_hint(comm: Communicator, hierarchical: bool | None) -> bool:
     return hierarchical is None and comm.rank == 0 and 1 < comm.shape.nodes < comm.size
 
 
+def is_new(comm: Communicator, method: str) -> bool:
+    """Return True in the first call for this method and communicator."""
+    is_first = method not in (given := comm._transport.cached(_Given))
+    given.add(method)
+    return is_first
+
+
 def log_hint(comm: Communicator, method: str, table: str, by_ranks: float, by_nodes: float) -> None:
     """Log, once for each method, the bytes that leave a node in a step."""
-    if method not in (given := comm._transport.cached(_Given)):
-        given.add(method)
+    if is_new(comm, method):
         logger(__name__).warning(
             "paropt: %s treats each of %d ranks as a node, so the link of a node carries about "
             "%.3g MB per step; with hierarchical=True it would carry %.3g MB; set the option "

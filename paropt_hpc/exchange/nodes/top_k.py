@@ -195,9 +195,10 @@ def without_shares(state: dict[str, Any]) -> dict[str, Any]:
     """Return the state of a sparse exchange with whole vectors, which are 0 outside the share.
 
     Only the sum of the residuals over all ranks is owed to the mean, whichever rank keeps them.
+    Scales are left out, since the next gradient gives new ones.
     """
     if "share" not in state:
-        return state
+        return {name: one for name, one in state.items() if name != "scales"}
     share, compressor = state["share"], dict(state["compressor"])
     for name in share.keys() & VECTORS:
         own = to_host(share[name])

@@ -7,8 +7,11 @@ import torch.distributed as dist
 from torch import nn
 from torch.futures import Future
 
+from paropt_hpc._deprecation import logger
 from paropt_hpc.compress import Quantize, TopK
+from paropt_hpc.exchange.nodes.link_hint import is_new, needs_hint
 from paropt_hpc.torch._private import GradBucket
+from paropt_hpc.torch.hooks.part import Part
 from paropt_hpc.torch.hooks.state import CompressionState
 
 
@@ -43,6 +46,16 @@ class TopKState(CompressionState):
         """Return a new compressor for a bucket of this rank."""
         options: dict[str, Any] = {"seed": rank} | self.options
         return TopK(self.density, **options)
+
+    def _part_for(self, gradients: dict[str, torch.Tensor]) -> Part:
+        if needs_hint(comm := self._connection.comm, None) and is_new(comm, "topk_hook"):
+            logger(__name__).warning(
+                "paropt: topk_hook sends a message for each of %d ranks, though they share the "
+                "links of %d nodes; for one message per node, use compress_gradients, or "
+                "Averager(comm, method='topk').gradients(model) without DDP",
+                *(comm.size, comm.shape.nodes),
+            )
+        return super()._part_for(gradients)
 
     def _depends_on_step(self) -> bool:
         return any(map(self.options.get, ("bits", "warmup_steps"))) or (

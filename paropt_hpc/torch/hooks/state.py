@@ -108,7 +108,7 @@ class CompressionState(ABC):
     def _part_for(self, gradients: dict[str, Tensor]) -> Part:
         comm = self._connection.comm
         return self._residuals.part_for(
-            gradients, lambda: Sparse(comm, self.make_compressor(comm.rank))
+            gradients, lambda: Sparse(comm, self.make_compressor(comm.rank), hierarchical=False)
         )
 
 

@@ -28,7 +28,7 @@ _MAX_OUTER_LR = 1.5
 def largest_changes(comm: AnyCommunicator) -> Exchange:
     """Return an exchange that sends the largest 1/16 of the changes in 2 bits, the others later."""
     comm = as_communicator(comm)
-    return Sparse(comm, TopK(DENSITY, values=VALUES))
+    return Sparse(comm, TopK(DENSITY, values=VALUES), hierarchical=False)
 
 
 class Settings(NamedTuple):

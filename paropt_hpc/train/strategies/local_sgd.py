@@ -106,7 +106,7 @@ class LocalSGD(Strategy):
         if self._steps == self.round_length:
             self.finish(params)
             # A rank has no residual of its own if its node shares one.
-            if not getattr(self._outer.exchange, "has_shares", False):
+            if not getattr(self._outer.exchange, "_paropt_has_shares", False):
                 self._outer.anticipate(params)
 
     @on_gpu_of("params")

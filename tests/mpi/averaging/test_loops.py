@@ -23,6 +23,7 @@ pytestmark = pytest.mark.mpi(min_size=3)
 
 METHODS = {
     "dense": {},
+    **{f"method {name}": {"method": name} for name in ("topk", "quantized", "gossip")},
     "top-k by nodes": {"density": 0.04, "bits": 2, "hierarchical": True},
     "top-k": {"density": 0.04, "bits": 2},
     "top-k of whole values by nodes": {"density": 0.2, "hierarchical": True},
@@ -53,7 +54,7 @@ class Fit:
     """SGD on a noisy quadratic of two arrays. The second has gradients `unit` times as large."""
 
     def __init__(self, comm, options, steps, seed=99, unit=1.0):
-        self.options, self.gossips = options, "topology" in options
+        self.options, self.gossips = options, "topology" in options or "gossip" in options.values()
         self.average, self.steps = Averager(comm, **options), steps
         self.optimum = np.random.default_rng(seed).standard_normal(SHAPE, np.float32)
         self.x, self.units = 0 * self.optimum, np.float32([1, unit])[:, None, None]
@@ -191,4 +192,5 @@ def test_it_ends_near_the_dense_run_or_warns(method, loop, caplog):
     said = "".join(WORLD.allreduce(caplog.messages))
     warned = {word for word in LOOPS.values() if word and word in said}
     assert warned <= {LOOPS[loop]}, said
+    assert "method" not in options or "starves" not in warned
     assert ratio < NEAR or warned

@@ -9,6 +9,7 @@ from mpi4py import MPI
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.compress import TopK
+from paropt_hpc.compress._scaled import ScaledTopK
 from paropt_hpc.errors import CollectiveTimeout, ConfigError
 from paropt_hpc.exchange import Sparse, _bounded
 from paropt_hpc.exchange.sparse import SparseConfig
@@ -38,9 +39,10 @@ def gradient(step, dtype=np.float32, n=N, rank=WORLD.rank):
     return np.random.default_rng([step, rank]).laplace(size=n).astype(dtype)
 
 
-def started(comm, dtype=np.float32, n=N, *, native=True, density=0.04, bits=2, warmup_steps=2):
-    top_k = TopK(density, bits=bits, warmup_steps=warmup_steps)
-    exchange = SparseConfig(hierarchical=True).build(comm, top_k)
+def started(comm, dtype=np.float32, n=N, *, native=True, kind=TopK, **options):
+    top_k = kind(**{"density": 0.04, "bits": 2, "warmup_steps": 2} | options)
+    exchange = Sparse(comm, top_k, hierarchical=True)
+    exchange.shapes = [(1,), (7, 100), (33,), (n - 1734,), (1000,)]
     exchange.start(n, np.dtype(dtype))
     if not native:
         exchange._paropt_mean._plan, exchange._paropt_mean._sums_natively = None, False
@@ -69,11 +71,38 @@ def test_the_native_step_equals_the_reference(comm, scheme, dtype, density, bits
         assert_same_bits(native, WORLD.bcast(native))
 
 
+def awkward(rng, dtype, n):
+    """Return a gradient whose parts have ties, zeros, drifts, extreme units or NaN."""
+    given, huge = rng.laplace(size=n), np.finfo(dtype).maxexp - 30
+    for part in np.split(given, np.sort(rng.integers(n, size=rng.integers(4)))):
+        factors = [0, 1, 1, 1e-5, 2.0**huge, 2.0**-huge, rng.random(part.size) < 0.001]
+        factors += [np.linspace(0, 9, part.size), np.where(part > 7, np.nan, 1), 1 / abs(part)]
+        part[:] = part * factors[rng.integers(len(factors))]
+    return given.astype(dtype)
+
+
+@pytest.mark.parametrize("kind", [TopK, ScaledTopK])
+@pytest.mark.parametrize(
+    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 40))]
+)
+def test_it_equals_the_reference_on_awkward_gradients(comm, scheme, kind, seed):
+    shared, own = np.random.default_rng(seed), np.random.default_rng([seed, comm.rank])
+    dtype, n = ["f4", "f8"][seed % 2], int(4096 * 40 ** shared.random())
+    options = {"density": [0.08, 0.08, 0.3, 1, 1e-6, 0.003, 0.15][seed % 7], "bits": 2 << seed % 3}
+    both = [started(comm, dtype, n, native=one, kind=kind, **options) for one in (True, False)]
+    for step in range(6):
+        given = awkward(own, dtype, n) if step > 2 or seed % 4 else gradient(step, dtype, n)
+        np.testing.assert_array_equal(*(mean_by(one, given) for one in both))
+        np.testing.assert_equal(*(one.state_dict() for one in both))
+        assert both[0].compressor.nonfinite == both[1].compressor.nonfinite
+
+
+@pytest.mark.parametrize("kind", [TopK, ScaledTopK])
 @pytest.mark.parametrize(
     ("dtype", "size"), [("f4", 1), ("f4", 1e30), ("f8", 1), ("f8", 1e-200), ("f8", 1e200)]
 )
-def test_nothing_is_lost_and_the_residual_stays_small(comm, scheme, dtype, size):
-    exchange, given = started(comm, dtype, 5000), gradient(0, dtype, 5000) * size
+def test_nothing_is_lost_and_the_residual_stays_small(comm, scheme, dtype, size, kind):
+    exchange, given = started(comm, dtype, 5000, kind=kind), gradient(0, dtype, 5000) * size
     arrived = sum(mean_by(exchange, given).astype("f8") for _ in range(150)) / size
     exact = 150 * WORLD.allreduce(given.astype("f8") / size) / comm.size
     owed = np.zeros(5000)

@@ -1,0 +1,32 @@
+"""The recommended Top-k, which `Averager` calls ``method="topk"``."""
+
+from typing import Annotated, Any, Literal
+
+from pydantic import Field
+
+from paropt_hpc.compress.compressor import CompressConfig, Training
+from paropt_hpc.compress.topk import Density, TopK
+
+DENSITY = 0.08  # the lowest with which SGD needs at most 5% more steps
+
+
+class ScaledTopK(TopK):
+    """Asks the scheme "bounded" for scales, and for an overshoot that is added."""
+
+    def __init__(self, density: float, **options: Any) -> None:
+        super().__init__(density, overshoot=1.0, **options)
+
+
+class ScaledTopKConfig(CompressConfig):
+    """The recommended Top-k, with a scale for each block; it works by nodes."""
+
+    method: Literal["scaled-topk"] = "scaled-topk"
+    density: Density = DENSITY  # share of the entries that is sent
+    bits: Literal[2, 4, 8] = 2  # of each value that is sent
+    warmup_steps: Annotated[int, Field(ge=0)] = 30  # during which the density falls from 1
+
+    def build(self, training: Training) -> ScaledTopK:
+        """Return the compressor of this rank."""
+        return ScaledTopK(
+            self.density, bits=self.bits, warmup_steps=self.warmup_steps, seed=training.rank_seed
+        )

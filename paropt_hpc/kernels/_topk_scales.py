@@ -1,0 +1,101 @@
+"""The scales by which a sender of Top-k divides the blocks of a range, before it selects.
+
+This is the reference of ``csrc/kernels/sparse_allreduce/topk_scales.hpp``. If curvature grows with
+a gradient's variance, the best threshold is constant for SGD, and grows with the root of the RMS
+for Adam. The root costs SGD nothing, and a cap serves arrays in other units.
+
+A block's running RMS includes the present gradient, so an array may wake at any time. That of the
+whole range does not, so one pass over the gradient suffices.
+"""
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+import numpy as np
+
+from paropt_hpc.errors import MessageError
+from paropt_hpc.kernels.arrays import Array
+
+BLOCK = 512  # entries at most
+
+_CAP = 3  # times a block's own RMS
+_MAX_GROWTH = 256  # of a mean square in one step, so that a spike is soon forgotten
+_MIN_SHARE = 2.0**-80  # of the range's mean square
+_MAX_SQUARE = 2.0**900
+_MAX_SCALED = 16  # over the density; larger values would spoil their group in the quantizer
+
+
+class Blocks(NamedTuple):
+    """The blocks of a range."""
+
+    borders: Array  # int64, on the host, from 0 to the length of the range
+    mean_squares: Array  # float64; 0 until a block has had a gradient
+
+
+def borders_of(ranges: Iterable[slice], sizes: Iterable[int]) -> Array:
+    """Return the borders of all blocks of a vector, which these ranges and arrays each cover."""
+    grids = [np.r_[one.start : one.stop : BLOCK, one.stop] for one in ranges]
+    return np.unique(np.concatenate([*grids, np.cumsum([0, *sizes])]).astype(np.int64))
+
+
+@np.errstate(all="ignore")
+def update(blocks: Blocks, gradient: Array, total: Array, weight: float, density: float) -> Array:
+    """Update the mean squares, and return the scales for `total`, gradient plus residual."""
+    old, lengths = blocks.mean_squares, np.diff(blocks.borders)
+    overall = _sum(np.pad(old * lengths, (0, -len(old) % 256)).reshape(1, -1, 256))[0] / len(total)
+    rows = np.zeros((len(old), BLOCK), gradient.dtype)
+    rows[np.arange(BLOCK) < lengths[:, None]] = gradient * gradient
+    present = _sum(rows.reshape(-1, BLOCK // 32, 32)).astype(np.float64) / lengths
+    new = np.where(old > 0, old + weight * (present - old), present)
+    new = np.where(present < _MAX_SQUARE, new, old)
+    new = np.where(new > 0, np.maximum(new, _MIN_SHARE * overall), 0)
+    old[:] = np.where(old > 0, np.minimum(new, _MAX_GROWTH * old), new)
+
+    rms = np.sqrt(np.where(new > 0, new, overall))
+    scales = np.minimum(np.sqrt(rms * np.sqrt(overall)), _CAP * rms) if overall else rms
+    peaks = np.maximum.reduceat(np.where(np.isfinite(total), abs(total), 0), blocks.borders[:-1])
+    scales = np.maximum(scales, peaks.astype(np.float64) * (density / _MAX_SCALED))
+    limit = 2.0 ** (np.finfo(total.dtype).maxexp - 8)
+    return _from_codes(_codes(scales.clip(1 / limit, limit).astype(total.dtype)), total.dtype)
+
+
+def _sum(rows: Array) -> Array:
+    """Add as the threads of a GPU do: each lane of the last axis in order, then those by halves."""
+    lanes = np.zeros_like(rows, shape=rows.shape[::2])
+    for row in rows.swapaxes(0, 1):
+        lanes += row
+    while half := lanes.shape[1] // 2:
+        lanes = lanes[:, :half] + lanes[:, half:]
+    return lanes[:, 0]
+
+
+def encoded_bytes(count: int) -> int:
+    """Return the bytes of so many scales: a checksum, and the upper 16 bits of each, padded."""
+    return 8 + (count + 3) // 4 * 8
+
+
+def encode(scales: Array) -> Array:
+    """Return the bytes with which a message begins."""
+    codes = np.pad(_codes(scales), (0, -len(scales) % 4))
+    return np.concatenate([_checksum(codes), codes.view(np.uint8)])
+
+
+def decode(data: Array, count: int, dtype: np.dtype[np.floating]) -> Array:
+    """Return the scales in these bytes, or raise MessageError."""
+    if len(data) == encoded_bytes(count):
+        codes = data[8:].copy().view(np.uint16)
+        if (_checksum(codes) == data[:8]).all():
+            return _from_codes(codes[:count], dtype)
+    raise MessageError(f"message must begin with {count} scales and their checksum")
+
+
+def _checksum(codes: Array) -> Array:
+    return (codes * np.arange(1, len(codes) + 1, dtype=np.uint64)).sum(keepdims=True).view(np.uint8)
+
+
+def _codes(scales: Array) -> Array:
+    return (scales.view(f"u{scales.itemsize}") >> 8 * scales.itemsize - 16).astype(np.uint16)
+
+
+def _from_codes(codes: Array, dtype: np.dtype[np.floating]) -> Array:
+    return (codes.astype(f"u{dtype.itemsize}") << 8 * dtype.itemsize - 16).view(dtype)
