@@ -19,7 +19,6 @@ NEIGHBOR_WORKSPACE: int  # for each neighbor
 TOPK_NONFINITE_AT: int
 TOPK_FOUND_AT: int
 CODEC_BYTES_AT: int
-CODEC_FAULT_AT: int
 
 class PinnedMemory:
     def __init__(self, bytes: int) -> None: ...
@@ -201,6 +200,10 @@ def few_bits_combine(
     stream: int,
     /,
 ) -> None: ...
+def encode_ranges(
+    type: str, table: bytes, values: int, rule: tuple[float, ...], workspace: int, stream: int, /
+) -> int: ...
+def add_to_ranges(type: str, table: bytes, scale: float, workspace: int, stream: int, /) -> int: ...
 def low_rank_launch(
     name: str, blocks: int, argument: bytes, device: int, stream: int, /
 ) -> None: ...
@@ -222,6 +225,3 @@ begin_topk = topk
 begin_count_at_least = count_at_least
 begin_scatter_add = scatter_add
 begin_encode_indices = encode_indices
-begin_decode_indices = decode_indices
-begin_decode_scatter_add = decode_scatter_add
-begin_quantize = quantize

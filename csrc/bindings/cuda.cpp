@@ -27,6 +27,7 @@
 #include "cuda/reduce.cuh"
 #include "cuda/sum_rows.cuh"
 #include "cuda/topk.cuh"
+#include "cuda/topk_ranges.cuh"
 
 namespace py = pybind11;
 
@@ -35,6 +36,7 @@ namespace {
 using Address = std::uintptr_t;
 using paropt::CurrentDevice;
 namespace gossip = paropt::cuda::gossip;
+namespace ranges = paropt::cuda::ranges;
 
 template <class T>
 T* at(Address address) {
@@ -369,7 +371,6 @@ std::uint64_t encode_indices(bool wide, Address indices, std::size_t k, std::uin
   return kWaits ? paropt::cuda::encoded_bytes(at<void>(workspace), s) : 0;
 }
 
-template <bool kWaits>
 void decode_indices(bool wide, Address data, std::size_t size, std::uint64_t n, std::size_t k,
                     int codec, Address out, Address workspace, Address stream) {
   const paropt::Codec c = codec_of(codec);
@@ -380,7 +381,7 @@ void decode_indices(bool wide, Address data, std::size_t size, std::uint64_t n, 
     paropt::cuda::decode_indices(at<const std::uint8_t>(data), size, n, k, c, at<I>(out),
                                  at<void>(workspace), s);
   });
-  if (kWaits) paropt::cuda::check_decoded(at<void>(workspace), s);
+  paropt::cuda::check_decoded(at<void>(workspace), s);
 }
 
 void validate_indices(Address data, std::size_t size, std::uint64_t n, std::size_t k, int codec,
@@ -393,7 +394,6 @@ void validate_indices(Address data, std::size_t size, std::uint64_t n, std::size
   paropt::cuda::check_decoded(at<void>(workspace), s);
 }
 
-template <bool kWaits>
 void decode_scatter_add(char type, Address data, std::size_t size, std::uint64_t n, std::size_t k,
                         int codec, int value_type, Address values, double scale, Address dense,
                         Address workspace, Address stream) {
@@ -407,10 +407,9 @@ void decode_scatter_add(char type, Address data, std::size_t size, std::uint64_t
                                      at<const std::uint8_t>(values), static_cast<T>(scale),
                                      at<T>(dense), at<void>(workspace), s);
   });
-  if (kWaits) paropt::cuda::check_decoded(at<void>(workspace), s);
+  paropt::cuda::check_decoded(at<void>(workspace), s);
 }
 
-template <bool kWaits>
 std::pair<std::size_t, std::size_t> quantize(Address values, Address residual, std::size_t count,
                                              int type, std::uint64_t seed, Address out,
                                              Address workspace, Address stream) {
@@ -419,7 +418,6 @@ std::pair<std::size_t, std::size_t> quantize(Address values, Address residual, s
   const auto s = at<CUstream_st>(stream);
   paropt::cuda::quantize(t, at<const float>(values), at<float>(residual), count, seed,
                          at<std::uint8_t>(out), at<void>(workspace), s);
-  if (!kWaits) return {};
   const paropt::QuantizeCounts counts = paropt::cuda::quantize_counts(at<void>(workspace), s);
   return {counts.saturated, counts.nonfinite};
 }
@@ -443,6 +441,33 @@ void crc32(Address data, std::size_t size, std::size_t hole, Address crc, Addres
   const OnDevice device(crc);
   paropt::cuda::crc32(at<const std::uint8_t>(data), size, hole, at<std::uint32_t>(crc),
                       at<CUstream_st>(stream));
+}
+
+// A table arrives as the bytes of its rows, whose fields all have 64 bits.
+template <class Row>
+std::vector<Row> rows_of(const std::string& table) {
+  if (table.empty() || table.size() % sizeof(Row) != 0) {
+    throw py::value_error("a table must have rows of " + std::to_string(sizeof(Row)) + " bytes");
+  }
+  std::vector<Row> rows(table.size() / sizeof(Row));
+  table.copy(reinterpret_cast<char*>(rows.data()), table.size());
+  return rows;
+}
+
+// These two run on the current device.
+std::size_t encode_ranges(char type, const std::string& table, int values,
+                          std::tuple<double, double, double, double> numbers, Address workspace,
+                          Address stream) {
+  const auto [density, overshoot, push, weight] = numbers;
+  const ranges::Rule rule = {value_type_of(values), density, overshoot, push, weight};
+  const auto encode = type == 'd' ? ranges::encode<double> : ranges::encode<float>;
+  return encode(rows_of<ranges::Source>(table), rule, at<void>(workspace), at<CUstream_st>(stream));
+}
+
+std::size_t add_to_ranges(char type, const std::string& table, double scale, Address workspace,
+                          Address stream) {
+  const auto add = type == 'd' ? ranges::add<double> : ranges::add<float>;
+  return add(rows_of<ranges::Arrival>(table), scale, at<void>(workspace), at<CUstream_st>(stream));
 }
 
 void copy_to_device(Address to, const py::buffer& from, Address stream) {
@@ -599,20 +624,18 @@ PYBIND11_MODULE(_cuda, m, py::mod_gil_not_used()) {
   m.def("begin_scatter_add", &scatter_add<false>);
   m.def("scatter_sum", &scatter_sum);
   m.attr("CODEC_BYTES_AT") = paropt::cuda::kEncodedBytesAt;
-  m.attr("CODEC_FAULT_AT") = paropt::cuda::kFaultAt;
   m.def("codec_workspace", &codec_workspace);
   m.def("rice_bytes", &rice_bytes);
   m.def("encode_indices", &encode_indices<true>);
   m.def("begin_encode_indices", &encode_indices<false>);
-  m.def("decode_indices", &decode_indices<true>);
-  m.def("begin_decode_indices", &decode_indices<false>);
+  m.def("decode_indices", &decode_indices);
   m.def("validate_indices", &validate_indices);
-  m.def("decode_scatter_add", &decode_scatter_add<true>);
-  m.def("begin_decode_scatter_add", &decode_scatter_add<false>);
+  m.def("decode_scatter_add", &decode_scatter_add);
   m.attr("QUANTIZE_WORKSPACE") = paropt::cuda::kQuantizeWorkspace;
-  m.def("quantize", &quantize<true>);
-  m.def("begin_quantize", &quantize<false>);
+  m.def("quantize", &quantize);
   m.def("dequantize", &dequantize);
   m.def("validate_values", &validate_values);
   m.def("crc32", &crc32);
+  m.def("encode_ranges", &encode_ranges, unlocked);
+  m.def("add_to_ranges", &add_to_ranges, unlocked);
 }

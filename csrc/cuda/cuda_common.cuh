@@ -7,9 +7,14 @@
 
 #include <cuda_runtime.h>
 
-#include <algorithm>
 #include <cstddef>
 #include <cstdint>
+
+#include "base/scalars.hpp"
+#include "cuda/warp.cuh"
+
+#ifndef __CUDACC_RTC__
+#include <algorithm>
 #include <map>
 #include <stdexcept>
 #include <string>
@@ -17,7 +22,7 @@
 
 #include "base/common.hpp"
 #include "cuda/device.hpp"
-#include "cuda/warp.cuh"
+#endif
 
 #define CUDA_CHECK(expression) ::paropt::cuda_check((expression), #expression, __FILE__, __LINE__)
 
@@ -26,6 +31,15 @@ namespace paropt {
 constexpr unsigned kBlocksPerMultiprocessor = 2048 / kThreads;
 constexpr std::size_t kVectorBytes = 16;  // what one instruction loads
 
+// An array with a row for each entry of a table. Row y of a grid works on entry y.
+template <class T>
+struct PerRow {
+  T* data;
+  std::size_t each;
+  __device__ T* mine() const { return data + blockIdx.y * each; }
+};
+
+#ifndef __CUDACC_RTC__
 inline void cuda_check(cudaError_t status, const char* expression, const char* file, int line) {
   if (status == cudaSuccess) return;
   throw std::runtime_error(std::string(file) + ":" + std::to_string(line) + ": " + expression +
@@ -41,11 +55,17 @@ inline unsigned grid_for(std::size_t items) {
   return static_cast<unsigned>(std::max<std::size_t>(1, std::min(items, most)));
 }
 
+// The same for each of several rows, which share the device.
+inline dim3 grid_for(std::size_t items, std::size_t rows) {
+  return dim3(static_cast<unsigned>(ceil_div(grid_for(items * rows), rows)),
+              static_cast<unsigned>(rows));
+}
+
 // Run a kernel with `grid` blocks of kThreads.
 template <class... P, class... A>
-void launch(void (*kernel)(P...), unsigned grid, cudaStream_t stream, A... arguments) {
+void launch(void (*kernel)(P...), dim3 grid, cudaStream_t stream, A... arguments) {
   cudaLaunchConfig_t config = {};
-  config.gridDim = dim3(grid);
+  config.gridDim = grid;
   config.blockDim = dim3(kThreads);
   config.stream = stream;
   CUDA_CHECK(cudaLaunchKernelEx(&config, kernel, static_cast<P>(arguments)...));
@@ -78,6 +98,11 @@ const T* upload(const std::vector<T>& table, void* workspace, cudaStream_t strea
   return static_cast<const T*>(workspace);
 }
 
+// Set the bytes of consecutive arrays of a workspace.
+inline void fill_between(void* first, void* end, int byte, cudaStream_t stream) {
+  fill(first, byte, static_cast<char*>(end) - static_cast<char*>(first), stream);
+}
+
 // Divides a workspace into arrays; without memory it only measures the size needed.
 class Arena {
  public:
@@ -89,12 +114,17 @@ class Arena {
     used_ += ceil_div(count * sizeof(T), 256) * 256;
     return piece;
   }
+  template <class T>
+  PerRow<T> take(std::size_t rows, std::size_t each) {
+    return {take<T>(rows * each), each};
+  }
   std::size_t used() const { return used_; }
 
  private:
   char* memory_;
   std::size_t used_ = 0;
 };
+#endif
 
 // ---- in kernels --------------------------------------------------------------------------------
 

@@ -1,13 +1,22 @@
 // Decoding of single values, for the kernels that read them; see docs/reference/message-format.md.
 #pragma once
 
-#include "cuda_common.cuh"
-#include "kernels/quantization/quantize.hpp"
+#include "cuda/cuda_common.cuh"
 #include "kernels/quantization/quantize_scalars.hpp"
 
 namespace paropt::cuda {
 
 constexpr unsigned kGroup = kValueGroup;
+
+// As code_bits, whose table a kernel would keep on its stack.
+PAROPT_HOST_DEVICE constexpr unsigned bits_per_code(ValueType type) {
+  return 0x0201040810104020 >> 8 * (static_cast<int>(type) - 1) & 255;
+}
+
+// The codes of `count` values follow their scales.
+PAROPT_HOST_DEVICE inline std::size_t codes_at(ValueType type, std::size_t count) {
+  return type < ValueType::int8 ? 0 : ceil_div(count, kGroup) * sizeof(float);
+}
 
 // Encoded values of any type.
 struct Values {
@@ -15,9 +24,7 @@ struct Values {
   const std::uint8_t* data;
   std::size_t count;
 
-  PAROPT_HOST_DEVICE const std::uint8_t* codes() const {
-    return type < ValueType::int8 ? data : data + ceil_div(count, kGroup) * sizeof(float);
-  }
+  PAROPT_HOST_DEVICE const std::uint8_t* codes() const { return data + codes_at(type, count); }
 };
 
 __device__ __forceinline__ float int8_value(unsigned code, float scale) {

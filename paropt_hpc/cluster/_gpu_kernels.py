@@ -1,12 +1,16 @@
 """The CUDA kernels of `Averager`, each against its reference; one rank suffices."""
 
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc.exchange._bounded import borders_in
 from paropt_hpc.kernels import (
+    _cuda_ranges,
     _topk_message,
+    _topk_scales,
     cuda,
     device,
     few_bits,
@@ -16,7 +20,7 @@ from paropt_hpc.kernels import (
     rng,
     topk,
 )
-from paropt_hpc.kernels.arrays import to_host
+from paropt_hpc.kernels._cuda_deferred import Deferred
 from paropt_hpc.kernels.memory import ALL_FLOATS, FLOATS
 from paropt_hpc.kernels.reference import few_bits as reference_few_bits
 
@@ -46,16 +50,40 @@ def check_kernels() -> None:
         _compare("few_bits_combine", sent.ravel(), residual, square, bits, sent[0].copy())
 
 
-def check_top_k_message() -> None:
-    """Do the same for the messages of Top-k with `bits`, which need CuPy."""
+def check_top_k_messages() -> None:
+    """Do the same for Top-k with `bits`, without and with scales."""
+    rule = _topk_message.Rule(0.04, 1.5, quantize.resolve("two_bit"), 1)
+    scaled, ranges = rule._replace(push=0.7, weight=0.5), [slice(0, 999), slice(999, ENTRIES)]
     for dtype in FLOATS:
-        rule, results = _topk_message.Rule(0.04, 1.5, quantize.resolve("two_bit"), 1), []
-        for xp in device.cupy(), np:
-            gradient, residual = (xp.asarray(_drawn(seed, dtype)) for seed in range(2))
-            data, _ = _topk_message.encode(gradient, residual, rule, topk.Hint())
-            _topk_message.decode_add(data, gradient, 0.5)
-            results.append([*map(to_host, (data, gradient, residual))])
-        _expect("a message of Top-k with bits", *results)
+        gradients = [_drawn(seed, dtype) for seed in range(2)]
+        check_top_k(gradients, ranges, rule, [])
+        check_top_k(gradients, ranges, scaled, [9, ENTRIES - 9])
+
+
+def check_top_k(
+    gradients: Any, ranges: Sequence[slice], rule: _topk_message.Rule, sizes: Sequence[int]
+) -> None:
+    """Encode and decode the ranges of each gradient; with scales if there are `sizes` of arrays."""
+    everywhere = _topk_scales.borders_of(ranges, sizes) if sizes else None
+    here = residual, squares = np.zeros_like(gradients[0]), np.zeros(len(gradients[0]))
+    there = [*map(device.as_device, here)]
+    for gradient in map(np.copy, gradients):
+        gpu, sources, expected = Deferred(moved := device.as_device(gradient)), {}, []
+        for key, one in enumerate(ranges):
+            given = gradient[one], residual[one], rule._replace(seed=rule.seed + key)
+            if (borders := borders_in(everywhere, one)) is None:
+                data, _ = _topk_message.encode(*given, topk.Hint())
+            else:
+                blocks = _topk_scales.Blocks(borders, squares[one][: len(borders) - 1])
+                data, _ = _topk_message.encode_scaled(*given, blocks)
+            _topk_message.decode_add(data, gradient[one], 1 / 3, borders)
+            expected.append(data)
+            where = _cuda_ranges.Range.of_top_k(one, borders, moved)
+            sources[key] = _cuda_ranges.Source(where, *(x[one].pointer for x in (moved, *there)))
+        sent, _ = _cuda_ranges.encode(gpu, sources, moved.dtype, rule)
+        _expect("a message of Top-k", [device.as_host(one.data) for one in sent], expected)
+        _cuda_ranges.add(gpu, sent, moved, 1 / 3, [one.where for one in sources.values()])
+        _expect("a step of Top-k", [*map(device.as_host, (moved, *there))], [gradient, *here])
 
 
 def _check_sum(dtype: Any) -> None:
@@ -123,5 +151,9 @@ def _compare(kernel: str, *arguments: Any) -> None:
 
 
 def _expect(what: str, got: list[Any], expected: list[Any]) -> None:
-    if [one.tobytes() for one in got] != [one.tobytes() for one in expected]:
+    def bits(array: Any) -> bytes:
+        is_nan = np.isnan(array)  # a GPU gives all NaNs the same sign and payload
+        return bytes(is_nan.tobytes() + array[~is_nan].tobytes())
+
+    if [*map(bits, got)] != [*map(bits, expected)]:
         raise ArithmeticError(f"{what} differs from the reference")

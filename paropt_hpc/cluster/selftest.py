@@ -113,12 +113,13 @@ def _averager_checks(
     if no_cupy:
         _note(comm, f"compressed means on GPUs are not checked: {no_cupy}")
     else:
-        checks["GPU: Top-k with bits"] = partial(_check_gpu_kernels, with_cupy=True)
+        checks["GPU: Top-k with bits"] = partial(_check_gpu_kernels, top_k=True)
     if no_nccl:
         _note(comm, f"Averager on GPUs is not checked: {no_nccl}")
     for method in methods:
         if not (no_nccl or (no_cupy and method.needs_cupy)):
-            checks[f"Averager on GPUs: {method.title}"] = partial(_check_gpu_averager, method)
+            name = f" ({method.options['method']})" if "method" in method.options else ""
+            checks[f"Averager on GPUs: {method.title}{name}"] = partial(_check_gpu_averager, method)
     return dict(checks)
 
 
@@ -283,9 +284,9 @@ def _check_cuda_module(comm: Communicator) -> None:
                 _same(name, device.as_host(array), expected[name])
 
 
-def _check_gpu_kernels(comm: Communicator, *, with_cupy: bool = False) -> None:
+def _check_gpu_kernels(comm: Communicator, *, top_k: bool = False) -> None:
     with _own_gpu(comm):
-        _gpu_kernels.check_top_k_message() if with_cupy else _gpu_kernels.check_kernels()
+        _gpu_kernels.check_top_k_messages() if top_k else _gpu_kernels.check_kernels()
 
 
 def _check_averagers(comm: Communicator) -> None:

@@ -1,83 +1,98 @@
 """The scheme "bounded" on GPUs, bitwise as on the host; only the fields of messages reach it."""
 
 from collections.abc import Sequence
+from itertools import accumulate
 from typing import Any
-
-import numpy as np
 
 from paropt_hpc.errors import MessageError
 from paropt_hpc.exchange import _bounded
 from paropt_hpc.exchange._sparse_device import MessageStep
 from paropt_hpc.exchange.exchange import Span
-from paropt_hpc.kernels import _cuda_vectors, device
-from paropt_hpc.kernels._cuda_deferred import Deferred, Message, Work
-from paropt_hpc.kernels._topk_message import Rule, unit_for
-from paropt_hpc.kernels.arrays import Array, namespace
+from paropt_hpc.kernels import _cuda_ranges, device
+from paropt_hpc.kernels._cuda_deferred import Message
+from paropt_hpc.kernels._cuda_ranges import Range, Source
+from paropt_hpc.kernels.arrays import Array, copied
 
 
-def own_message(
-    step: MessageStep,
-    sender: _bounded.Sender,
-    top_k: Any,
-    gradient: Array,
-    peers: Sequence[int],
-    span: Span,
-) -> Message | None:
-    """Do what `Sender.to_owners` and `to_all` do; collective over the `peers`, one on each node.
+class Tables:
+    """The ranges of the `shares` that are sent, for the rank with this `local` rank.
 
-    Without peers this rank sends nothing. The result is also None if it has got a damaged message,
-    which all ranks then refuse.
+    `members` are the ranks of each node.
     """
-    gpu, rule, ranges = step.gpu, sender.rule(), sender.ranges
-    top_k.nonfinite = 0
-    top_k.steps += 1
 
-    def encode(owner: int) -> Work[Message]:
-        where, own_rule = ranges[owner], rule._replace(seed=rule.seed + owner)
-        message, nonfinite = yield from _encode(
-            gpu, gradient[where], top_k.residual[where], own_rule
-        )
-        top_k.nonfinite += nonfinite
-        return message
+    def __init__(
+        self,
+        sender: _bounded.Sender,
+        top_k: Any,
+        shares: Sequence[slice],
+        members: Sequence[Sequence[int]],
+        local: int,
+    ) -> None:
+        self._sender, self._top_k = sender, top_k
+        borders = sender.scales.borders if sender.scales else None
+        self._of_rank: dict[int, Range] = {}  # of its message to all, in the order of the sum
+        for number, share in enumerate(shares):
+            ranges = []
+            for one in _bounded.ranges_for(share.stop - share.start, len(members)):
+                where = slice(share.start + one.start, share.start + one.stop)
+                blocks = _bounded.borders_in(borders, where)
+                ranges.append(Range.of_top_k(where, blocks, top_k.residual))
+            for node, ranks in enumerate(members):
+                self._of_rank[ranks[number]] = ranges[node % len(ranges)]
+        self._peers = [ranks[local] for ranks in members] if local < len(shares) else []
+        self._own = [self._of_rank[peer] for peer in self._peers[: len(sender.ranges)]]
+        self._first_blocks = list(accumulate((one.blocks[1] for one in self._own), initial=0))
 
-    if not peers:
-        return None
-    others = [owner for owner in range(len(ranges)) if owner != sender.owned]
-    with span("compress"):
-        parts = gpu.run(map(encode, others))
-    arrived = step.swap([peers[owner] for owner in others], parts)
-    owned = top_k.residual[ranges[sender.owned]]
-    works: list[Work[Any]] = [gpu.add(message, owned, 1.0) for message in arrived]
-    try:
+    def exchange(self, step: MessageStep, gradient: Array, span: Span) -> list[Message]:
+        """Return what each rank sends to all, from this rank's share; collective."""
+        self._top_k.nonfinite = 0
+        own = self._own_message(step, gradient, span) if self._peers else None
+        self._top_k.steps += 1
+        return step.allgather(own, self._peers)
+
+    def write_mean(self, step: MessageStep, messages: Sequence[Message], target: Array) -> None:
+        """Overwrite the whole vector with the mean of these, and wait."""
+        device.clear(target)
+        sent = [messages[rank] for rank in self._of_rank]
+        step.add(sent, target, 1 / len(messages), list(self._of_rank.values()))
+        if self._top_k.steps == self._top_k.warmup_steps:  # later steps need far less
+            device.free_workspace(device.view(target))
+
+    def _own_message(self, step: MessageStep, gradient: Array, span: Span) -> Message | None:
+        """Do what `Sender.to_owners` and `to_all` do.
+
+        The result is None after a damaged message, which all ranks then refuse.
+        """
+        sender, sources = self._sender, self._sources(gradient)
+        own, where = sources.pop(sender.owned), sender.ranges[sender.owned]
+        parts = self._encode(step, sources, span)
+        arrived = step.swap([self._peers[owner] for owner in sources], parts)
+        collected = self._top_k.residual[where]
+        if arrived and sender.scales:
+            own = own._replace(gradient=device.view(collected := copied(gradient[where])).pointer)
+        try:
+            ranges = [own.where._replace(start=0)] * len(arrived)
+            invalid = _cuda_ranges.add(step.gpu, arrived, collected, 1.0, ranges)
+        except MessageError:
+            return None
+        (message,) = self._encode(step, {sender.owned: own}, span)
+        return message if invalid < 0 else None
+
+    def _sources(self, gradient: Array) -> dict[int, Source]:
+        scales, sources = self._sender.scales, {}
+        given, residual = device.view(gradient).pointer, device.view(self._top_k.residual).pointer
+        squares = device.view(scales.mean_squares).pointer if scales else 0
+        for owner, one in enumerate(self._own):
+            at, block = (
+                self._sender.ranges[owner].start * gradient.itemsize,
+                self._first_blocks[owner],
+            )
+            sources[owner] = Source(one, given + at, residual + at, squares + 8 * block)
+        return sources
+
+    def _encode(self, step: MessageStep, sources: dict[int, Source], span: Span) -> list[Message]:
+        dtype, rule = self._top_k.residual.dtype, self._sender.rule()
         with span("compress"):
-            *are_valid, message = gpu.run([*works, encode(sender.owned)])
-    except MessageError:
-        return None
-    return message if all(are_valid) else None
-
-
-def _encode(
-    gpu: Deferred, gradient: Array, residual: Array, rule: Rule
-) -> Work[tuple[Message, int]]:
-    """As `_topk_message.encode`, with two waits."""
-    xp, n, is_wide = namespace(residual), len(residual), residual.dtype == np.float64
-    indices, values, nonfinite = gpu.select(gradient, rule.count(n), residual)
-    if is_wide and len(values):
-        largest = gpu.read(xp.where(xp.isfinite(values), abs(values), 0).max())
-    else:
-        largest = np.zeros(())
-    indices, values = yield from gpu.without_zeros(indices, values)
-    unit, k = unit_for(float(largest)) if is_wide else 1.0, len(values)
-    scaled, lost = gpu.empty(k, values.dtype), gpu.empty(k, np.float32)
-    device.clear(scaled)
-    device.clear(lost)
-    _cuda_vectors.weighted_sum(scaled, scaled, 1.0, [values], [rule.overshoot / unit])
-    codes = gpu.quantize(sent := gpu.converted(scaled, np.float32), lost, rule.values, rule.seed)
-    errors = [gpu.converted(one, values.dtype) for one in (sent, lost)]
-    _cuda_vectors.weighted_sum(values, values, 1.0, errors, [-unit, unit])
-    _cuda_vectors.keep_finite(values)
-    gpu.scatter_add(residual, indices, values, 1.0)  # exact: the residual is 0 there
-    if nonfinite:
-        _cuda_vectors.keep_finite(residual)
-    message = yield from gpu.encode(indices, codes, rule.values, n)
-    return message._replace(unit=unit * is_wide), int(nonfinite)
+            messages, nonfinite = _cuda_ranges.encode(step.gpu, sources, dtype, rule)
+        self._top_k.nonfinite += nonfinite
+        return messages

@@ -22,7 +22,7 @@ from paropt_hpc.exchange.nodes.layout import Nodes
 from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.exchange.nodes.top_k import NodeState, without_shares
 from paropt_hpc.exchange.owners import ranges_of
-from paropt_hpc.kernels import device, topk
+from paropt_hpc.kernels import topk
 from paropt_hpc.kernels._array_list import copy_vector, is_list, on_vector
 from paropt_hpc.kernels.arrays import Array, like, namespace, to_host
 from paropt_hpc.kernels.backend import implementation
@@ -75,6 +75,9 @@ class BoundedMean:
         self._node = NodeSum(comm, nodes)
         self._shared = NodeState(self._node, top_k, self._shares, n) if by_nodes else None
         self._is_on_gpu = xp is not np and comm._transport.has_mpi
+        if self._is_on_gpu:
+            where = self._sent, self._members, self._local
+            self._tables = _bounded_device.Tables(self._sender, top_k, *where)
         self._plan = None  # what the native step needs beside its arguments
         if xp is np and _sparse_native.is_available(comm):
             hints = np.tile(topk.Hint().words, len(self._sender.ranges))
@@ -169,27 +172,18 @@ class BoundedMean:
 
     def _gpu_step(self, source: Array, target: Array, span: Span) -> None:
         """Take the whole step, with the node's sum, by the communicator's route."""
-        comm, top_k, xp = self._comm, self._top_k, namespace(self._top_k.residual)
+        comm, xp = self._comm, namespace(self._top_k.residual)
         self._check("gradient", source, self._n, writable=False)
         self._check("gradient", target, self._n, writable=True)
         own, target = xp.asarray(source), xp.asarray(target)
-        sends = self._local < len(self._sent)
-        peers = [ranks[self._local] for ranks in self._members] if sends else []
         layout = f"{len(self._members)} groups of {len(self._sent)} senders"
         call = f"Top-k with bits of {self._n} {target.dtype.name} in {layout}"
         with MessageStep.of(comm, call, target) as step:
             if self._shared is not None:
                 own = self._node.reduce(own, self._shares)
             with self._node.outlasting(stages=int(self._shared is not None)):
-                message = _bounded_device.own_message(step, self._sender, top_k, own, peers, span)
-                messages = step.allgather(message, peers)
-            device.clear(target)
-            sums = []
-            for local, share in enumerate(self._sent):
-                ranges = _bounded.ranges_for(share.stop - share.start, len(self._members))
-                for node, ranks in enumerate(self._members):
-                    sums.append((messages[ranks[local]], target[share][ranges[node % len(ranges)]]))
-            step.add(sums, 1 / comm.size)
+                messages = self._tables.exchange(step, own, span)
+            self._tables.write_mean(step, messages, target)
 
     def _reference_step(self, own: Array, target: Array, span: Span) -> None:
         """Do what the native step does; over gloo also on a GPU, with messages on the host."""

@@ -28,13 +28,13 @@ from paropt_hpc.exchange.sparse_schemes import (
     rebalance,
     sliceable,
 )
-from paropt_hpc.kernels import device, quantize, reduce, topk
+from paropt_hpc.kernels import _cuda_ranges, device, quantize, reduce, topk
 from paropt_hpc.kernels import message as messages
 from paropt_hpc.kernels._cuda_deferred import Deferred, Fields, Message
 from paropt_hpc.kernels.memory import index_dtype, memory_of
 
 _MARK = 0x3F  # a float of these bytes is neither zero nor special
-_RECORD = np.dtype([("size", "i8"), ("fields", "i8", len(Fields._fields)), ("unit", "f8")])
+_RECORD = np.dtype([("size", "i8"), ("fields", "i8", len(Fields._fields))])
 
 
 class MessageStep:
@@ -84,15 +84,21 @@ class MessageStep:
         data = self._near[:0] if own is None else own.data
         return list(map(_message, allgather_bytes(transport, data, sizes, volume=volume), records))
 
-    def add(self, sums: Sequence[tuple[Message, Any]], scale: float) -> None:
-        """Add messages to vectors, and wait; all ranks must add the same messages."""
-        works = [self.gpu.add(message, dense, scale) for message, dense in sums]
+    def add(
+        self,
+        sent: Sequence[Message],
+        dense: Any,
+        scale: float,
+        ranges: Sequence[_cuda_ranges.Range] = (),
+    ) -> None:
+        """Do `_cuda_ranges.add`, and wait; all ranks must add the same messages."""
         try:
-            are_valid = self.gpu.run(works)
-            for (message, _), is_valid in zip(sums, are_valid, strict=True):
-                if not is_valid:
-                    messages.decode(message.data)  # says what is wrong
-                    raise MessageError("a message differs from the header that was announced")
+            invalid = _cuda_ranges.add(self.gpu, sent, dense, scale, ranges)
+            self.gpu.wait()
+            if invalid >= 0:
+                data, fields = sent[int(invalid)]
+                messages.decode(data[-fields.size :])  # says what is wrong
+                raise MessageError("a message has damaged scales, or not the announced header")
         except MessageError as error:
             self.gpu.wait()  # which leaves the communicator usable
             raise on_every_rank(error) from None
@@ -101,12 +107,12 @@ class MessageStep:
 def _record(message: Message | None) -> NDArray[np.uint8]:
     record = np.zeros(1, _RECORD)
     if message is not None:
-        record[0] = message.data.size, message.fields, message.unit
+        record[0] = message.data.size, message.fields
     return record.view(np.uint8)
 
 
 def _message(data: Any, record: Any) -> Message:
-    return Message(data, Fields(*record["fields"].tolist()), float(record["unit"]))
+    return Message(data, Fields(*record["fields"].tolist()))
 
 
 def choose_scheme(load: sparse_ranges.Load) -> str:
@@ -125,7 +131,7 @@ def allgather(call: Sum, headers: NDArray[np.int64]) -> SparseResult:
         if route.is_planned:
             device.order(view := device.view(dense), near.stream, view.stream)
             found = map(Message.with_header, arrived, headers.tolist())
-            MessageStep(call.comm, near).add([(one, dense) for one in found], float(call.scale))
+            MessageStep(call.comm, near).add(list(found), dense, float(call.scale))
         else:
             _add(arrived, headers, dense, call.scale)
     return exact(call, "allgather")

@@ -1,26 +1,23 @@
 """The CUDA kernels of Top-k and its messages, for a step in which the host rarely waits.
 
 Those of `kernels.cuda` wait for every number that they return. Here such answers are copied to
-pinned memory in order on the stream, and one wait delivers all of them. Work that needs an answer
-before it can go on is a generator, which yields for that wait.
+pinned memory in order on the stream, and one wait delivers all of them.
 """
 
 import threading
-from collections.abc import Callable, Generator, Iterable, Sequence
-from typing import Any, NamedTuple, TypeVar
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import MessageError
-from paropt_hpc.kernels import _cuda_vectors, device, reference
-from paropt_hpc.kernels.device import View, view
+from paropt_hpc.kernels import device, reference
+from paropt_hpc.kernels.device import view
 
 RICE, BITMAP, RAW, FULL, PACKED = 1, 2, 4, 5, 6
 HEADER_BYTES, CHECKSUM_AT = 40, 32
-
-_T = TypeVar("_T")
-Work = Generator[None, None, _T]
 
 
 class Fields(NamedTuple):
@@ -44,11 +41,10 @@ class Fields(NamedTuple):
 
 
 class Message(NamedTuple):
-    """A message on a GPU. With a `unit`, its float32 values stand for such multiples in float64."""
+    """A message on a GPU, with any units before its header."""
 
     data: Any
     fields: Fields
-    unit: float = 0.0
 
     @classmethod
     def with_header(cls, data: Any, header: Sequence[int]) -> "Message":
@@ -71,23 +67,19 @@ class Deferred:
     `near`. Answers last until the thread makes another `Deferred`.
     """
 
-    def __init__(self, near: Any, wait: Callable[[], None]) -> None:
-        self.wait, self._like, self._near = wait, near, view(near)
+    def __init__(self, near: Any, wait: Callable[[], None] | None = None) -> None:
+        self._like, self._near = near, view(near)
+        self.wait = wait or partial(device.synchronize, self._near)
         self._cuda, self._stream, self._used = device.required(), self._near.stream, 0
 
-    def run(self, works: Iterable[Work[_T]]) -> list[_T]:
-        """Return the results of several generators, which share their waits."""
-        left, results = dict(enumerate(works)), {}
-        while True:
-            for number, work in list(left.items()):
-                try:
-                    next(work)
-                except StopIteration as end:
-                    results[number] = end.value
-                    del left[number]
-            if not left:
-                return [results[number] for number in sorted(results)]
-            self.wait()
+    def launch(
+        self, name: str, dtype: Any, rows: Sequence[Any], arguments: Sequence[Any], answers: int
+    ) -> NDArray[np.int64]:
+        """Enqueue the kernels for a table; their answers are at the start of the workspace."""
+        table = np.array(rows, np.uint64).tobytes()
+        call = partial(getattr(self._cuda, name), dtype.char, table, *arguments)
+        call(workspace := self._workspace(call(0, 0)), self._stream)
+        return self._read(workspace, 8 * answers).view(np.int64)
 
     def read(self, array: Any) -> NDArray[Any]:
         """Return an array of the host that has these values after the next wait."""
@@ -130,25 +122,6 @@ class Deferred:
         cuda.begin_topk(*kinds, *inputs, k, *outputs, workspace, self._stream)
         return indices, values, self._count(workspace + cuda.TOPK_NONFINITE_AT)
 
-    def without_zeros(self, indices: Any, values: Any) -> Work[tuple[Any, Any]]:
-        """Return the entries whose values are not zero."""
-        cuda, v = self._cuda, view(values)
-        kinds = v.dtype.char, v.size > 2**32
-
-        def count() -> int:
-            workspace = self._workspace(cuda.topk_workspace(*kinds, v.size, 0))
-            cuda.begin_count_at_least(kinds[0], v.pointer, 0, v.size, 1, workspace, self._stream)
-            return workspace
-
-        found = self._count(count() + cuda.TOPK_FOUND_AT)
-        yield
-        if (k := int(found)) == v.size:
-            return indices, values
-        places, kept = self.empty(k, "u8" if kinds[1] else "u4"), self.empty(k, v.dtype)
-        arrays = v.pointer, False, v.size, 1, k, view(places).pointer, view(kept).pointer
-        cuda.take_at_least(*kinds, *arrays, count(), self._stream)  # others have used the workspace
-        return indices[places], kept
-
     def scatter_add(self, dense: Any, indices: Any, values: Any, scale: float) -> None:
         """Add at indices that strictly ascend; others are ignored."""
         d, i, workspace = view(dense), view(indices), self._workspace(self._cuda.SCATTER_WORKSPACE)
@@ -156,24 +129,8 @@ class Deferred:
         kinds = d.dtype.char, i.dtype.itemsize == 8
         self._cuda.begin_scatter_add(*kinds, *arrays, scale, workspace, self._stream)
 
-    def quantize(self, values: Any, lost: Any, value_type: int, seed: int) -> Any:
-        """Return the bytes of float32 values plus `lost`, which gets the error."""
-        v, workspace = view(values), self._workspace(self._cuda.QUANTIZE_WORKSPACE)
-        codes = self.empty(reference.value_bytes(value_type, v.size), np.uint8)
-        arguments = v.pointer, view(lost).pointer, v.size, value_type, seed, view(codes).pointer
-        self._cuda.begin_quantize(*arguments, workspace, self._stream)
-        return codes
-
-    def converted(self, values: Any, dtype: Any) -> Any:
-        """Return floats in another dtype; unlike CuPy, this keeps subnormal numbers."""
-        v = view(values)
-        if v.dtype == dtype:
-            return values
-        _cuda_vectors.pack([v], result := self.empty(v.size, dtype))
-        return result
-
-    def encode(self, indices: Any, values: Any, value_type: int, n: int) -> Work[Message]:
-        """Return the message that `message.encode` would, from ascending indices."""
+    def encode(self, indices: Any, values: Any, value_type: int, n: int) -> Message:
+        """Return the message that `message.encode` would, from ascending indices; waits once."""
         cuda, i, v, stream = self._cuda, view(indices), view(values), self._stream
         k, size = i.size, v.size * v.dtype.itemsize
         room = {codec: reference.max_encoded_bytes(n, k, codec) for codec in (RICE, BITMAP, RAW)}
@@ -190,7 +147,7 @@ class Deferred:
         codec, index_bytes = FULL if 0 < k == n else RICE, 0
         if 0 < k < n:
             answer = self._count(encode_indices(RICE) + cuda.CODEC_BYTES_AT)
-            yield
+            self.wait()
             if (index_bytes := int(answer)) > room[other]:
                 encode_indices(codec := other)
                 index_bytes = room[other]
@@ -198,48 +155,6 @@ class Deferred:
         cuda.fill(payload + index_bytes, 0, -index_bytes % 8, stream)
         cuda.copy(out.pointer + fields.values_at, v.pointer, size, stream)
         return Message(out[: seal(out.pointer, fields, stream)], fields)
-
-    def add(self, message: Message, dense: Any, scale: float) -> Work[bool]:
-        """Add a message, and return whether it is valid; if not, it may have spoiled `dense`."""
-        cuda, d, out, stream = self._cuda, view(message.data), view(dense), self._stream
-        n, k, index_bytes, codec, value_type = fields = message.fields
-        reference.parse_header(np.frombuffer(reference.pack_header(*fields), np.uint8), d.size)
-        decoded = np.dtype(np.float32) if message.unit else out.dtype
-        reference.check_message_fits(n, value_type, out.size, decoded)
-        workspace = self._workspace(codec_room(n, k, codec))
-        cuda.crc32(d.pointer, d.size, CHECKSUM_AT, workspace, stream)
-        computed, stored = self._read(workspace, 4), self._read(d.pointer + CHECKSUM_AT, 4)
-        padding = self._read(d.pointer + HEADER_BYTES + index_bytes, -index_bytes % 8)
-        spare_bits = -k * reference._CODE_BITS[value_type] % 8
-        last = self._read(d.pointer + d.size - 1, int(spare_bits > 0))
-        indices, values = (d.pointer + HEADER_BYTES, index_bytes, n, k, codec), fields.values_at
-        if message.unit:
-            fault = self._add_multiples(message, d, out, scale, workspace)
-        else:
-            entries = *indices, value_type, d.pointer + values, scale
-            cuda.begin_decode_scatter_add(out.dtype.char, *entries, out.pointer, workspace, stream)
-            fault = self._count(workspace + cuda.CODEC_FAULT_AT)
-        yield
-        has_litter = padding.any() or (last >> (8 - spare_bits)).any()
-        return bool(fault == -1 and (computed == stored).all() and not has_litter)
-
-    def _add_multiples(
-        self, message: Message, d: View, out: View, scale: float, workspace: int
-    ) -> NDArray[np.int64]:
-        """Return the decoder's verdict, an answer."""
-        cuda, (n, k, index_bytes, codec, value_type) = self._cuda, message.fields
-        indices, values = self.empty(k, "u8" if n > 2**32 else "u4"), self.empty(k, np.float32)
-        encoded = d.pointer + HEADER_BYTES, index_bytes, n, k, codec
-        cuda.begin_decode_indices(
-            n > 2**32, *encoded, view(indices).pointer, workspace, self._stream
-        )
-        fault = self._count(workspace + cuda.CODEC_FAULT_AT)
-        if k:
-            codes = d.pointer + message.fields.values_at
-            cuda.dequantize(codes, value_type, k, view(values).pointer, self._stream)
-            _cuda_vectors.scale(wide := self.converted(values, np.float64), message.unit)
-            self.scatter_add(out, indices, wide, scale)
-        return fault
 
 
 def seal(message: int, fields: Fields, stream: int) -> int:
@@ -252,8 +167,13 @@ def seal(message: int, fields: Fields, stream: int) -> int:
 
 def codec_room(n: int, k: int, codec: int) -> int:
     """Return the bytes of workspace for the kernels of an index codec."""
+    check_codec(codec)
+    return int(device.required().codec_workspace(n, k, codec))
+
+
+def check_codec(codec: int) -> None:
+    """Raise MessageError unless GPUs know an index codec."""
     if codec == PACKED:
         raise MessageError(
             "codec packed has no GPU kernel; use rice or elias_fano, or arrays on the host"
         )
-    return int(device.required().codec_workspace(n, k, codec))

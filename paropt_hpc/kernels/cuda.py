@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.errors import MessageError
-from paropt_hpc.kernels import device, reference
+from paropt_hpc.kernels import _cuda_ranges, device, reference
 from paropt_hpc.kernels._cuda_deferred import Deferred, Fields, Message, codec_room, seal
 from paropt_hpc.kernels._cuda_vectors import (
     gossip_extrapolate,
@@ -343,15 +343,15 @@ def decode_add_message(data: Any, dense: Any, scale: float) -> None:
 
 
 def add_messages(messages: list[Any], headers: list[Any], dense: Any, scale: float) -> None:
-    """Add messages whose `read_header` is known, with one wait; an invalid one spoils `dense`."""
+    """Add messages whose `read_header` is known, with one wait."""
     views, out = list(map(view, messages)), view(dense)
     with device.joined(out, *views) as stream:
-        gpu = Deferred(device.vector(out, stream), lambda: device.required().synchronize(stream))
-        found = map(Message.with_header, views, headers)
-        are_valid = gpu.run(gpu.add(message, out, scale) for message in found)
-    for data, is_valid in zip(views, are_valid, strict=True):
-        if not is_valid:
-            decode_add_message(data, dense, scale)  # raises, and says what is wrong
+        gpu = Deferred(device.vector(out, stream))
+        invalid = _cuda_ranges.add(gpu, [*map(Message.with_header, views, headers)], out, scale)
+        gpu.wait()
+    if invalid >= 0:
+        decode_add_message(views[int(invalid)], dense, scale)  # says what is wrong
+        raise MessageError("a message differs from the header that was announced")
 
 
 def _optional(array: Any) -> View:

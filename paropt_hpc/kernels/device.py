@@ -679,10 +679,15 @@ def workspace(size: int, near: View, stream: int) -> int:
 
     All calls of one thread for the same GPU and stream share this memory.
     """
-    key = (number_of(near), stream)
-    memory = _workspaces.kept.get(key)
-    if memory is None or memory.size < size:
+    key, kept = (number_of(near), stream), _workspaces.kept
+    if key not in kept or kept[key].size < size:
         with selected(near):
             required().synchronize(stream)  # earlier kernels may still use the old memory
-        memory = _workspaces.kept[key] = _Memory(size, key[0])
-    return memory.pointer
+        kept.pop(key, None)  # first, so that the two never add up
+        kept[key] = _Memory(size, key[0])
+    return kept[key].pointer
+
+
+def free_workspace(near: View) -> None:
+    """Free the `workspace` of an array's stream, whose kernels have ended."""
+    _workspaces.kept.pop((number_of(near), near.stream), None)

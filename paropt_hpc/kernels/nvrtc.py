@@ -23,10 +23,15 @@ _STANDARD = {
     "cstring": "namespace std { using ::memcpy; }",
     "cstdint": """namespace std {
         using uint8_t = unsigned char; using uint16_t = unsigned short; using int32_t = int;
-        using uint32_t = unsigned; using uint64_t = unsigned long long; }""",
+        using uint32_t = unsigned; using uint64_t = unsigned long long;
+        using int8_t = signed char; using uintptr_t = uint64_t; }""",
     "type_traits": """namespace std {
         template <class, class> constexpr bool is_same_v = false;
-        template <class T> constexpr bool is_same_v<T, T> = true; }""",
+        template <class T> constexpr bool is_same_v<T, T> = true;
+        template <bool, class A, class> struct conditional { using type = A; };
+        template <class A, class B> struct conditional<false, A, B> { using type = B; };
+        template <bool c, class A, class B>
+        using conditional_t = typename conditional<c, A, B>::type; }""",
 }
 _OPTIONS = ("--std=c++17", "--fmad=false")  # a fused multiply-add would round differently
 

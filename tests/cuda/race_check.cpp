@@ -19,6 +19,7 @@
 #include "cuda/reduce.cuh"
 #include "cuda/sum_rows.cuh"
 #include "cuda/topk.cuh"
+#include "cuda/topk_ranges.cuh"
 
 namespace paropt {
 namespace {
@@ -178,6 +179,41 @@ void run_pack(std::size_t n) {
   cuda::divide(vector, 3.0f, 3 * n, nullptr);
 }
 
+// Two ranges with scales, whose messages are then added to one.
+void run_ranges(std::size_t blocks, std::size_t k) {
+  namespace ranges = cuda::ranges;
+  const std::size_t n = 512 * blocks;
+  std::vector<std::size_t> table;
+  for (const std::size_t factor : {512, 1}) {
+    for (std::size_t b = 0; b <= blocks; ++b) table.push_back(factor * b);
+  }
+  const ranges::Blocks own = {upload(table), blocks};
+  std::vector<ranges::Source> sources(2);
+  for (auto& one : sources) {
+    std::uint8_t* message = upload(std::vector<std::uint8_t>(2 * n)) + n;
+    one = {upload(normal(n)),
+           upload(normal(n)),
+           n,
+           k,
+           0,
+           message,
+           own,
+           upload(std::vector<double>(blocks, 1))};
+  }
+  const ranges::Rule rule = {ValueType::two_bit, 0.1, 1, 0.7, 0.5};
+  void* room = allocate<char>(ranges::encode<float>(sources, rule, nullptr, nullptr));
+  ranges::encode<float>(sources, rule, room, nullptr);
+  std::vector<ranges::Arrival> arrivals;
+  for (const auto& one : sources) {
+    const auto made = fetch(static_cast<ranges::Encoded*>(room) + arrivals.size(), nullptr);
+    arrivals.push_back({one.message, sources[0].residual, n, made.k, made.index_bytes, made.codec,
+                        static_cast<std::uint64_t>(rule.values), own});
+  }
+  room = allocate<char>(ranges::add<float>(arrivals, 1, nullptr, nullptr));
+  ranges::add<float>(arrivals, 1, room, nullptr);
+  if (fetch(static_cast<std::int64_t*>(room), nullptr) >= 0) throw FormatError("invalid message");
+}
+
 void run_all() {
   for (const char* multiprocessors : {"1", "3"}) {
     setenv("EMULATED_MULTIPROCESSORS", multiprocessors, 1);
@@ -186,6 +222,7 @@ void run_all() {
     for (const Codec codec : {Codec::rice, Codec::elias_fano, Codec::bitmap, Codec::raw}) {
       run_codec(9'000, 2'100, codec);
     }
+    for (const std::size_t k : {1'100, 4'200}) run_ranges(17, k);
     run_values(3'001);
     run_pack(1'001);
     for (const int bits : {0, 3}) run_gossip(1'500, bits);

@@ -34,6 +34,26 @@ def test_all_variants_compile_from_sm_75_to_the_newest_without_spills(nvrtc):
         assert set(usage) == {"0 bytes stack frame, 0 bytes spill stores, 0 bytes spill loads"}
 
 
+def test_the_kernels_for_tables_of_ranges_compile(nvrtc, monkeypatch):
+    folder = Path(__file__).parents[2] / "csrc"  # an installed package lacks these sources
+    sources = {str(one.relative_to(folder)): one.read_text() for one in folder.rglob("*.[ch][up]*")}
+    monkeypatch.setattr(module, "_sources", lambda: sources)
+    monkeypatch.setattr(
+        module, "_MAIN", b'#include "cuda/topk_encode.cu"\n#include "cuda/topk_decode.cu"'
+    )
+    own, kernels = "paropt::cuda::ranges::", []
+    for real, index in ("float", "unsigned"), ("double", "std::uint64_t"):
+        types = f"{real}, {index}"
+        for name in "mean_square", "scale", "measure", "header", "indices", "values", "seal":
+            kernels.append(f"{own}{name}_kernel<{types}>")
+        for name in "sample", "collect", "histogram", "count", "write":
+            kernels.append(f"{own}selection::{name}_kernel<{types}, {own}Job<{types}>>")
+        kernels.append(f"{own}windows_kernel<{real}>")
+    compiled = nvrtc.compile(kernels, 80)
+    assert all(name in compiled.image for name in compiled.symbols.values())
+    assert "warning" not in compiled.log
+
+
 def test_a_newer_gpu_gets_ptx_that_rounds_as_the_reference(nvrtc):
     image = nvrtc.compile(KERNELS, 990).image
     assert image.endswith(b"\0")

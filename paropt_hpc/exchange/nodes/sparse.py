@@ -125,11 +125,11 @@ class NodeMean(NodeState):
                 sent, lost = top_k.values_of(entries)
                 plain = ValueType.FLOAT64 if total.dtype.itemsize == 8 else ValueType.FLOAT32
                 values, kind = (sent.data, sent.type) if top_k.quantizes else (sent, plain)
-                (message,) = gpu.run([gpu.encode(entries[0], values, kind, top_k.n)])
+                message = gpu.encode(entries[0], values, kind, top_k.n)
         with self._leaders.outlasting(stages=1):
             arrived = step.allgather(message, firsts if self._leads else [])
         device.clear(total)
-        step.add([(arrived[leader], total) for leader in firsts], 1.0)
+        step.add([arrived[leader] for leader in firsts], total, 1.0)
         return lost
 
     def _between_nodes(self, entries: Entries, target: Any, span: Span) -> None:

@@ -367,15 +367,15 @@ inline std::string run(dim3 grid, dim3 size, void (*body)(const void*), const vo
   if (size.x == 0 || size.x > kMaxThreads || size.x % kWarp != 0 || size.y != 1 || size.z != 1) {
     return "a block of " + std::to_string(size.x) + " threads";
   }
-  if (grid.x == 0 || grid.y != 1 || grid.z != 1) return "an empty grid";
+  if (grid.x == 0 || grid.y == 0 || grid.z != 1) return "an empty grid";
   block.size = size;
   block.grid = grid;
   block.body = body;
   block.kernel = kernel;
   block.error.clear();
   __tsan_release(&here.start);
-  for (unsigned i = 0; i < grid.x && block.error.empty(); ++i) {
-    block.index = dim3(i, 0, 0);
+  for (unsigned i = 0; i < grid.x * grid.y && block.error.empty(); ++i) {
+    block.index = dim3(i % grid.x, i / grid.x, 0);
     run_block(block);
   }
   __tsan_acquire(&here.finish);

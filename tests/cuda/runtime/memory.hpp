@@ -91,6 +91,7 @@ inline Address allocate(Allocation::Kind kind, Word size) {
   std::memset(data, 0xff, size);
   const Address address = on_device ? new_pages(size + 1, PROT_NONE) : data;
   allocations[address] = {kind, address, size, data, device};
+  counts.peak_bytes = std::max(counts.peak_bytes, allocated(device));
   ++(kind != Allocation::kPinned ? counts.allocations : counts.pinned_allocations);
   return address;
 }

@@ -36,6 +36,8 @@ class Counts:
     nccl_groups: int = 0
     #: addresses on a GPU that MPI was given
     mpi_buffers: int = 0
+    #: the most that a GPU has held after any of the allocations
+    peak_bytes: int = 0
 
 
 def _ask(name: str, length: int = 1) -> list[int]:

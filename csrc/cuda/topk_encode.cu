@@ -1,0 +1,337 @@
+// The encoder of topk_ranges.cuh. The host learns the sizes of the messages only at the end.
+//
+// The selection lists only indices. The values stay in the residual, from which thread blocks
+// quantize them chunk by chunk. So even a dense warm-up needs only about one more gradient.
+
+#include "cuda/codec_kernels.cuh"
+#include "cuda/crc_kernels.cuh"
+#include "cuda/quantize_kernels.cuh"
+#include "cuda/topk_kernels.cuh"
+#include "cuda/topk_layout.cuh"
+
+namespace paropt::cuda::ranges {
+
+namespace selection = topk_kernels;
+
+constexpr unsigned kChunk = 16 * kGroup;
+
+template <class T>
+__device__ T finite_or_zero(T x) {
+  return key_of(x) < FloatBits<T>::kInfinity ? x : T{0};
+}
+
+template <class Key>
+__device__ Key warp_max(Key key) {
+  for (unsigned by = kWarp / 2; by > 0; by /= 2) {
+    const Key other = __shfl_xor_sync(kAllLanes, key, by);
+    key = other > key ? other : key;
+  }
+  return key;
+}
+
+template <class T, class I>
+struct RangeSearch : selection::Search<T, I> {
+  Scales scales;
+
+  static constexpr bool kDropsZeros = true;
+  __device__ T scaled(T x, std::size_t position) const {
+    return scales.exist() ? x * (1 / scales.at<T>(position)) : x;
+  }
+  __device__ void take(Count to, I position, T) const { this->winners[to] = position; }
+};
+
+// The argument of all kernels.
+template <class T, class I>
+struct Job {
+  Rule rule;
+  PerRow<Encoded> encoded;
+  PerRow<Source> sources;
+  PerRow<double> mean_square;
+  // Those of a Search.
+  PerRow<selection::State> state;
+  PerRow<std::uint32_t> bins;
+  PerRow<selection::Run> runs;
+  PerRow<selection::Won> won_before, won;
+  PerRow<I> positions, indices;
+  PerRow<T> values;
+  // Those of the index codec.
+  PerRow<codec_kernels::State> codec;
+  PerRow<std::uint16_t> entries;
+  PerRow<Count> starts;
+  PerRow<Count> largest;  // the complement of the largest finite key that was selected
+
+  __device__ const Source& source() const { return *sources.mine(); }
+  __device__ T* residual() const { return static_cast<T*>(source().residual); }
+  __device__ Scales scales() const { return {source().blocks, source().message}; }
+  __device__ bool has_one_unit() const { return sizeof(T) == 8 && !scales().exist(); }
+  __device__ selection::Rank cut() const { return state.mine()->rounds[selection::kRounds<T>]; }
+  __device__ std::size_t selected() const { return source().k - (cut().key == 0 ? cut().rank : 0); }
+  __device__ codec_kernels::Work work() const {
+    return {codec.mine(), entries.mine(), starts.mine(), nullptr};
+  }
+
+  __device__ RangeSearch<T, I> mine() const {
+    const Source& own = source();
+    const bool is_added = scales().exist();  // by scale_kernel
+    return {{static_cast<const T*>(is_added ? own.residual : own.gradient),
+             is_added ? nullptr : residual(), own.n, own.k, ceil_div(own.n, selection::kTile<T>),
+             values.each, state.mine(), bins.mine(), runs.mine(), won_before.mine(), won.mine(),
+             positions.mine(), values.mine(), indices.mine(), nullptr},
+            scales()};
+  }
+};
+
+// ---- scales ------------------------------------------------------------------------------------
+
+// The mean square of a range before the step. Runs in one thread block.
+template <class T, class I>
+__global__ void __launch_bounds__(kThreads) mean_square_kernel(Job<T, I> job) {
+  __shared__ double sums[kRangeLanes];
+  const Source source = job.source();
+  const std::size_t* borders = source.blocks.borders;
+  for (unsigned lane = threadIdx.x; lane < kRangeLanes; lane += kThreads) {
+    double sum = 0;
+    for (std::size_t b = lane; b < source.blocks.count; b += kRangeLanes) {
+      sum += source.mean_squares[b] * static_cast<double>(borders[b + 1] - borders[b]);
+    }
+    sums[lane] = sum;
+  }
+  for (unsigned half = kRangeLanes / 2; half > 0; half /= 2) {
+    __syncthreads();
+    for (unsigned lane = threadIdx.x; lane < half; lane += kThreads)
+      sums[lane] += sums[lane + half];
+  }
+  if (threadIdx.x == 0) *job.mean_square.mine() = sums[0] / static_cast<double>(source.n);
+}
+
+// Add the gradient to the residual, and write the scales. A warp takes a block at a time.
+template <class T, class I>
+__global__ void __launch_bounds__(kThreads) scale_kernel(Job<T, I> job) {
+  static_assert(kBlockLanes == kWarp);
+  const Source source = job.source();
+  const Scales scales = job.scales();
+  const double mean_square = *job.mean_square.mine();
+  const Scaling scaling = {job.rule.weight, job.rule.density, mean_square, sqrt(mean_square)};
+  T* residual = job.residual();
+  Count checksum = 0;
+  for (std::size_t b = grid_thread() / kWarp; b < source.blocks.count;
+       b += grid_threads() / kWarp) {
+    const std::size_t first = source.blocks.borders[b], end = source.blocks.borders[b + 1];
+    T squares = 0;
+    KeyOf<T> peak = 0;
+    for (std::size_t i = first + lane_number(); i < end; i += kWarp) {
+      const T x = static_cast<const T*>(source.gradient)[i];
+      const KeyOf<T> key = key_of(finite_or_zero(residual[i] += x));
+      squares += x * x;
+      peak = key > peak ? key : peak;
+    }
+    const double present = warp_sum(squares) / static_cast<double>(end - first);
+    peak = warp_max(peak);
+    if (lane_number() > 0) continue;
+    const double now = scaling.update(source.mean_squares[b], present);
+    checksum += (b + 1) * (scales.codes()[b] = scaling.code(now, from_key<T>(peak)));
+  }
+  if (checksum != 0) atomicAdd(scales.checksum(), checksum);
+}
+
+// ---- the message -------------------------------------------------------------------------------
+
+template <class T, class I>
+__global__ void __launch_bounds__(kThreads) measure_kernel(Job<T, I> job) {
+  const std::size_t k = job.selected();
+  const I* indices = job.indices.mine();
+  codec_kernels::plan_blocks<true>(indices, k, job.source().n, job.work());
+  if (!job.has_one_unit()) return;
+  Count largest = 0;
+  for (std::size_t i = grid_thread(); i < k; i += grid_threads()) {
+    const Count key = key_of(finite_or_zero(job.residual()[indices[i]]));
+    largest = key > largest ? key : largest;
+  }
+  largest = warp_max(largest);
+  if (lane_number() == 0) atomicMin(job.largest.mine(), ~largest);
+}
+
+// The power of two above the double with this key, from 2^-1000 to 2^1000; 1 for 0.
+__device__ inline double unit_for(Count key) {
+  const Count exponent = key == 0 ? 1023 : (key >> 52) + 1;
+  return from_key<double>((exponent < 23 ? 23 : exponent > 2023 ? 2023 : exponent) << 52);
+}
+
+// Choose the shortest codec, and write the header. Runs in one thread block.
+template <class T, class I>
+__global__ void __launch_bounds__(kThreads) header_kernel(Job<T, I> job) {
+  const std::size_t n = job.source().n, k = job.selected();
+  codec_kernels::place_blocks(k, job.work());
+  if (threadIdx.x > 0) return;
+  const std::size_t bitmap = ceil_div(n, 8), raw = k * (codec_kernels::narrow(n) ? 4 : 8);
+  Codec codec = Codec::rice;
+  std::size_t bytes = job.codec.mine()->bytes;
+  if (bitmap < bytes) codec = Codec::bitmap, bytes = bitmap;
+  if (raw < bytes) codec = Codec::raw, bytes = raw;
+  if (k > 0 && k == n) codec = Codec::full, bytes = 0;
+  *job.encoded.mine() = {k, bytes, static_cast<Count>(codec), job.state.mine()->nonfinite};
+  constexpr Count kStart = 'P' | 'R' << 8 | 'P' << 16 | 'T' << 24 | Count{kMessageVersion} << 32;
+  auto* header = reinterpret_cast<Count*>(job.source().message);
+  header[0] = kStart | static_cast<Count>(codec) << 40 | static_cast<Count>(job.rule.values) << 48;
+  header[1] = n, header[2] = k, header[3] = bytes;
+  if (job.has_one_unit()) *job.scales().only_unit() = unit_for(~*job.largest.mine());
+}
+
+template <class T, class I>
+__global__ void __launch_bounds__(kThreads) indices_kernel(Job<T, I> job) {
+  const std::size_t n = job.source().n, k = job.encoded.mine()->k;
+  const auto codec = static_cast<Codec>(job.encoded.mine()->codec);
+  const I* indices = job.indices.mine();
+  std::uint8_t* out = job.source().message + kHeaderBytes;
+  if (codec == Codec::rice) return codec_kernels::encode_blocks<true>(indices, k, job.work(), out);
+  if (codec == Codec::full) return;
+  auto* words = reinterpret_cast<std::uint32_t*>(out);
+  for (std::size_t i = grid_thread(); i < k; i += grid_threads()) {
+    if (codec == Codec::bitmap) {
+      atomicOr(&words[indices[i] / 32], 1u << indices[i] % 32);
+    } else if (codec_kernels::narrow(n)) {
+      words[i] = static_cast<std::uint32_t>(indices[i]);
+    } else {
+      reinterpret_cast<std::uint64_t*>(out)[i] = indices[i];
+    }
+  }
+}
+
+// Quantize the selected entries with their overshoot, and subtract what they decode to.
+template <class T, class I>
+__global__ void __launch_bounds__(kThreads, 2) values_kernel(Job<T, I> job) {
+  __shared__ float sent[kChunk], lost[kChunk];
+  const ValueType type = job.rule.values;
+  const Scales scales = job.scales();
+  const std::size_t k = job.encoded.mine()->k;
+  const T threshold = finite_or_zero(from_key<T>(static_cast<KeyOf<T>>(job.cut().key)));
+  const T push = static_cast<T>(job.rule.push) * threshold;
+  const T overshoot = scales.exist() ? 1 : static_cast<T>(job.rule.overshoot);
+  std::uint8_t* out = job.source().message + values_at(job.encoded.mine()->index_bytes);
+  T* residual = job.residual();
+  for (std::size_t chunk = blockIdx.x; chunk * kChunk < k; chunk += gridDim.x) {
+    const std::size_t first = chunk * kChunk, group = first / kGroup;
+    const std::size_t count = k - first < kChunk ? k - first : kChunk;
+    const I* indices = job.indices.mine() + first;
+    for (unsigned i = threadIdx.x; i < count; i += kThreads) {
+      const T x = residual[indices[i]] * (overshoot / scales.unit<T>(indices[i]));
+      sent[i] = static_cast<float>(x + (x < 0 ? -push : push));
+      lost[i] = 0;
+    }
+    __syncthreads();
+    const std::uint64_t seed = job.source().seed + group * 0x9e3779b97f4a7c15;  // see group_random
+    std::uint8_t* codes = out + codes_at(type, k) + first * bits_per_code(type) / 8;
+    quantize_kernels::quantize_as(
+        type, {sent, lost, count, seed, reinterpret_cast<float*>(out) + group, codes, false,
+               threadIdx.x, kThreads});
+    __syncthreads();
+    for (unsigned i = threadIdx.x; i < count; i += kThreads) {
+      const T unit = scales.unit<T>(indices[i]);
+      T& x = residual[indices[i]];
+      x = finite_or_zero((x - unit * sent[i]) + unit * lost[i]);
+    }
+  }
+}
+
+// Write the checksum, and clear what is not finite and has not been selected.
+template <class T, class I>
+__global__ void __launch_bounds__(kThreads) seal_kernel(Job<T, I> job, crc_kernels::Powers powers) {
+  const Encoded encoded = *job.encoded.mine();
+  std::uint8_t* message = job.source().message;
+  const std::size_t size = message_bytes(encoded.index_bytes, job.rule.values, encoded.k);
+  crc_kernels::add_crc(message, size, powers, kChecksumAt,
+                       reinterpret_cast<std::uint32_t*>(message + kChecksumAt));
+  if (encoded.nonfinite <= encoded.k) return;
+  T* residual = job.residual();
+  for (std::size_t i = grid_thread(); i < job.source().n; i += grid_threads()) {
+    residual[i] = finite_or_zero(residual[i]);
+  }
+}
+
+// ---- the launcher ------------------------------------------------------------------------------
+
+#ifndef __CUDACC_RTC__
+namespace {
+
+struct Extent {
+  std::size_t rows, n, k;  // the last two are the largest of any range
+};
+
+template <class T, class I>
+Job<T, I> carve(Arena& arena, Extent extent, Rule rule) {
+  const auto [rows, n, k] = extent;
+  const std::size_t tiles = ceil_div(n, selection::kTile<T>), blocks = ceil_div(k, kIndexBlock);
+  const std::size_t pool = selection::pools<T>(n, k) ? selection::pool_size<T>(n, k) : 0;
+  Job<T, I> job = {};
+  job.rule = rule;
+  job.encoded = arena.take<Encoded>(rows, 1);
+  job.state = arena.take<selection::State>(rows, 1);  // from here on they begin as zeros
+  job.bins = arena.take<std::uint32_t>(rows, selection::kRounds<T> * selection::kBins);
+  job.codec = arena.take<codec_kernels::State>(rows, 1);  // these two as ones
+  job.largest = arena.take<Count>(rows, 1);
+  job.sources = arena.take<Source>(rows, 1);
+  job.mean_square = arena.take<double>(rows, 1);
+  job.runs = arena.take<selection::Run>(rows, tiles);
+  job.won_before = arena.take<selection::Won>(rows, tiles);
+  job.won = arena.take<selection::Won>(rows, grid_for(tiles, rows).x);
+  job.positions = arena.take<I>(rows, pool);
+  job.values = arena.take<T>(rows, pool);
+  job.indices = arena.take<I>(rows, k);
+  job.entries = arena.take<std::uint16_t>(rows, blocks);
+  job.starts = arena.take<Count>(rows, blocks);
+  return job;
+}
+
+template <class T, class I>
+std::size_t encode_with(const std::vector<Source>& table, Extent extent, Rule rule, void* workspace,
+                        cudaStream_t stream) {
+  using Table = Job<T, I>;
+  Arena arena(workspace);
+  const Table job = carve<T, I>(arena, extent, rule);
+  if (workspace == nullptr) return arena.used();
+  fill_between(job.state.data, job.codec.data, 0, stream);
+  fill_between(job.codec.data, job.sources.data, 0xff, stream);
+  upload(table, job.sources.data, stream);
+  const auto [rows, n, k] = extent;
+  const dim3 one = grid_for(1, rows), tiles = grid_for(job.runs.each, rows);
+  const dim3 blocks = grid_for(job.entries.each, rows);
+  if (table[0].blocks.borders != nullptr) {
+    launch(mean_square_kernel<T, I>, one, stream, job);
+    launch(scale_kernel<T, I>, tiles, stream, job);
+  }
+  const std::size_t rank = job.values.each > 0 ? selection::sample_rank<T>(n, k) : 0;
+  launch(selection::sample_kernel<T, I, Table>, one, stream, job, rank);
+  launch(selection::collect_kernel<T, I, Table>, tiles, stream, job);
+  for (unsigned round = 0; round < selection::kRounds<T>; ++round) {
+    launch(selection::histogram_kernel<T, I, Table>, tiles, stream, job, round);
+  }
+  launch(selection::count_kernel<T, I, Table>, tiles, stream, job);
+  launch(selection::write_kernel<T, I, Table>, tiles, stream, job);
+  launch(measure_kernel<T, I>, blocks, stream, job);
+  launch(header_kernel<T, I>, one, stream, job);
+  launch(indices_kernel<T, I>, blocks, stream, job);
+  launch(values_kernel<T, I>, grid_for(ceil_div(k, kChunk), rows), stream, job);
+  constexpr crc_kernels::Powers powers = crc_kernels::make_powers();
+  launch(seal_kernel<T, I>, blocks, stream, job, powers);
+  return arena.used();
+}
+
+}  // namespace
+
+template <class T>
+std::size_t encode(const std::vector<Source>& table, Rule rule, void* workspace,
+                   cudaStream_t stream) {
+  Extent extent = {table.size(), 0, 0};
+  for (const Source& one : table) {
+    extent = {extent.rows, std::max(extent.n, one.n), std::max(extent.k, one.k)};
+  }
+  const auto run = codec_kernels::narrow(extent.n) ? encode_with<T, std::uint32_t>
+                                                   : encode_with<T, std::uint64_t>;
+  return run(table, extent, rule, workspace, stream);
+}
+
+template std::size_t encode<float>(const std::vector<Source>&, Rule, void*, cudaStream_t);
+template std::size_t encode<double>(const std::vector<Source>&, Rule, void*, cudaStream_t);
+#endif
+
+}  // namespace paropt::cuda::ranges

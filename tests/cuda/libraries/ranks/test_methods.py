@@ -1,0 +1,148 @@
+"""The named methods of `Averager` on the arrays of each library."""
+
+import pickle
+import sys
+from types import SimpleNamespace
+
+import cupy
+import numpy as np
+import pytest
+from numba import cuda
+from placed_ranks import placed
+
+from paropt_hpc import Averager
+from paropt_hpc.errors import MessageError
+from paropt_hpc.exchange import _bounded
+from paropt_hpc.kernels import _cuda_ranges, device
+
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("a_gpu_for_each_rank")]
+
+SIZES = 3, 4001, 0, 700, 130
+METHODS = {"topk": {"warmup_steps": 1}, "quantized": {}, "gossip": {}}
+
+
+@pytest.fixture
+def nodes(world, monkeypatch):
+    monkeypatch.setenv("PAROPT_NCCL", "1")
+    with placed(world, world.rank // 2 if world.size > 2 else world.rank) as comm:
+        yield comm
+
+
+class Tensor:
+    """PyTorch cannot run here, so this wraps an array of CuPy."""
+
+    is_cuda, is_cpu, is_meta, layout = True, False, False, "strided"
+
+    def __init__(self, values):
+        self.array = array = cupy.asarray(values)
+        self.shape, self.dtype = array.shape, array.dtype.name
+        self.__cuda_array_interface__ = array.__cuda_array_interface__
+        self.device = SimpleNamespace(type="cuda", index=array.device.id)
+        self.is_complex, self.is_contiguous = lambda: False, lambda: True
+        self.detach, self.data_ptr = lambda: self, lambda: array.data.ptr
+        self.get_device = lambda: array.device.id
+
+
+@pytest.fixture(params=[cupy.asarray, cuda.to_device, Tensor], ids=["cupy", "numba", "torch"])
+def put(request, monkeypatch):
+    if request.param is Tensor:
+        torch = SimpleNamespace(Tensor=Tensor, nn=SimpleNamespace(Parameter=Tensor))
+        torch.float32, torch.strided = "float32", "strided"
+        torch.empty = lambda n, dtype, device: Tensor(cupy.empty(n, dtype))
+        monkeypatch.setitem(sys.modules, "torch", torch)
+    return request.param
+
+
+def arrays(comm, step, dtype="f4", sizes=SIZES):
+    """Return arrays in different units. Their sums are exact, as the start of gossip needs."""
+    random = np.random.default_rng([comm.rank, step])
+    return [(random.integers(-999, 999, n) * 2.0 ** -(n % 17)).astype(dtype) for n in sizes]
+
+
+def assert_same(got, expected):
+    np.testing.assert_equal(
+        [device.as_host(x) if device.is_device(x) else x for x in got], expected
+    )
+
+
+@pytest.mark.parametrize("route", ["nccl", "aware"])
+@pytest.mark.parametrize("method", METHODS)
+def test_the_bits_of_the_host_without_crossing_it(
+    method, route, put, nodes, runtime, request, monkeypatch
+):
+    if route == "aware":
+        request.getfixturevalue("aware_mpi")
+        monkeypatch.setenv("PAROPT_NCCL", "0")
+    here, there = (Averager(nodes, method=method, **METHODS[method]) for _ in range(2))
+    for step in range(3):
+        moved = [*map(put, given := arrays(nodes, step))]
+        with runtime.counted() as counts:
+            there(moved, out=moved)
+        assert_same(moved, here(given))
+    assert max(counts.to_host, counts.to_device) < 1024
+    assert (method, route) != ("gossip", "nccl") or counts.waits <= 3
+
+
+@pytest.mark.usefixtures("without_cupy")
+@pytest.mark.parametrize("method", METHODS)
+def test_numba_alone(method, nodes, monkeypatch):
+    monkeypatch.setenv("PAROPT_NCCL", "0")
+    here, there = (Averager(nodes, method=method) for _ in range(2))
+    for step in range(2):
+        assert_same(there([*map(cuda.to_device, given := arrays(nodes, step))]), here(given))
+
+
+@pytest.mark.parametrize(
+    ("method", "gathering", "dtype"),
+    [
+        *((name, 4, "f4") for name in METHODS),
+        ("topk", 1, "f4"),
+        ("topk", 1, "f8"),
+        ("topk", 4, "f2"),
+    ],
+)
+def test_a_state_moves_between_host_and_gpu(method, gathering, dtype, nodes, monkeypatch):
+    monkeypatch.setattr(_bounded, "MAX_GATHERING_NODES", gathering)
+    monkeypatch.setattr(_bounded, "_MIN_SELECTED", 100)  # so that all ranks of a node send
+    here, saved = Averager(nodes, method=method, **METHODS[method]), None
+    for turn, put in enumerate([cupy.asarray, np.array, cupy.asarray]):
+        average = Averager(nodes, method=method, **METHODS[method])
+        if saved:
+            average.load_state_dict(pickle.loads(saved))
+        for step in 2 * turn, 2 * turn + 1:
+            given = arrays(nodes, step, dtype)
+            if (method, step, nodes.rank) == ("topk", 4, 1):
+                given[1][7] = np.inf
+            with cupy.cuda.Stream(non_blocking=True):
+                assert_same(average([*map(put, given)]), here(given))
+        saved = pickle.dumps(average.state_dict())
+    np.testing.assert_equal(pickle.loads(saved), here.state_dict())
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_more_arrays_add_no_launch_or_copy(method, nodes, runtime):
+    def items(sizes):
+        average = Averager(nodes, method=method)
+        moved = [*map(cupy.asarray, arrays(nodes, 0, sizes=sizes))]
+        for _ in range(3):
+            with runtime.counted() as counts:
+                average(moved)
+        return counts.launches + counts.copies
+
+    assert items([60] * 80) <= items([2388, 2412])
+
+
+@pytest.mark.parametrize("gathering", [4, 1])
+def test_damaged_scales_are_an_error_on_all_ranks(gathering, nodes, monkeypatch):
+    def damaging(*arguments):
+        messages, nonfinite = encode(*arguments)
+        for message in messages:
+            device.clear(message.data[8:10])
+        return messages, nonfinite
+
+    encode = _cuda_ranges.encode
+    monkeypatch.setattr(_bounded, "MAX_GATHERING_NODES", gathering)
+    if nodes.rank == 0:
+        monkeypatch.setattr(_cuda_ranges, "encode", damaging)
+    with pytest.raises(MessageError):
+        Averager(nodes, method="topk")([*map(cupy.asarray, arrays(nodes, 0))])
