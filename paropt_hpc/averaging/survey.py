@@ -9,6 +9,7 @@ import numpy as np
 
 from paropt_hpc._deprecation import logger
 from paropt_hpc.averaging.averager import Averager
+from paropt_hpc.averaging.options import with_settings
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.core._watchdog import blocking
 from paropt_hpc.errors import ConfigError
@@ -36,7 +37,8 @@ class Method(NamedTuple):
     @property
     def needs_cupy(self) -> bool:
         """Whether it passes through the host without CuPy."""
-        return "topology" not in self.options and bool({"bits", "density"} & {*self.options})
+        options = with_settings(self.options)
+        return "topology" not in options and bool({"bits", "density"} & {*options})
 
     def started(self, comm: Communicator, arrays: Any) -> Averager:
         """Return an `Averager` without a warm-up, after a first call in place; collective."""
@@ -55,18 +57,19 @@ def methods(comm: Communicator) -> list[Method]:
     ring = {"topology": "ring"}
     by_ranks = [
         Method("dense mean", "allreduce", {}),
-        Method("4-bit mean", "allreduce_4bit", {"bits": 4}),
+        Method("4-bit mean", "allreduce_4bit", {"method": "quantized"}),
         Method("1-bit mean", "allreduce_4bit", {"bits": 1}),
         Method("Top-k mean", "sparse_allreduce", {"density": 0.01}),
-        Method("2-bit Top-k", "topk_2bit", {"density": 0.04, "bits": 2, "warmup_steps": 0}),
+        Method("2-bit Top-k", "topk_2bit", {"method": "topk", "warmup_steps": 0}),
         Method("gossip", "gossip", ring),
-        Method("4-bit gossip", "gossip_4bit", ring | {"bits": 4}),
+        Method("4-bit gossip", "gossip_4bit", {"method": "gossip"}),
         Method("exact gossip", "gossip_exact", ring | {"exact": True}),
     ]
     by_nodes = [
         Method(f"{title} by nodes", collective, options | {"hierarchical": True})
         for title, collective, options in by_ranks
-        if comm.shape.has_levels and {"density", "exact"} & {*options}
+        if comm.shape.has_levels
+        and {"density", "exact", "pairwise_weights"} & {*with_settings(options)}
     ]
     return by_ranks + by_nodes
 

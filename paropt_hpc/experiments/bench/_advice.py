@@ -58,6 +58,8 @@ def advice(losses: list[Loss], rows: list[Row]) -> str:
 
 
 def _remedy(loss: Loss) -> str:
+    if loss.setting and "bits=None" in loss.setting:
+        return f"pass {loss.setting} and no method"
     return f"pass {loss.setting}" if loss.setting else f"use mpi4py's {loss.baseline}"
 
 

@@ -157,7 +157,7 @@ def _compressed_mean(comm: Communicator, x: Vector, **options: Any) -> Compariso
 
 def _top_k_mean(comm: Communicator, x: Vector) -> Comparison:
     """Read another buffer: in place, a loop would select from its own sparse result."""
-    top_k = Averager(comm, density=0.04, bits=2, warmup_steps=0, hierarchical=comm.shape.has_levels)
+    top_k = Averager(comm, method="topk", warmup_steps=0, hierarchical=comm.shape.has_levels)
     ours = {"Averager": partial(top_k, source := np.zeros_like(x), out=x)}
     mean = _compressed_mean(comm, x)
     settings = {"density=None, bits=None": mean.settings["bits=None"]}
@@ -166,7 +166,7 @@ def _top_k_mean(comm: Communicator, x: Vector) -> Comparison:
 
 def _quantized_gossip(comm: Communicator, x: Vector) -> Comparison:
     dense = _gossip(comm, x)
-    return _quantized(dense, _averagers(comm, x, bits=4), dense.ours["Averager"])
+    return _quantized(dense, _averagers(comm, x, method="gossip"), dense.ours["Averager"])
 
 
 def _quantized(dense: Comparison, ours: Mapping[str, Call], whole: Call) -> Comparison:
@@ -270,7 +270,10 @@ COLLECTIVES = {
     "gossip": Collective(_gossip, "Sendrecv and NumPy"),
     "sparse_allreduce": Collective(_sparse, "Allgather and NumPy", title="sparse sum"),
     "allreduce_4bit": Collective(
-        partial(_compressed_mean, bits=4), "Allreduce and NumPy", _compressible, "4-bit mean"
+        partial(_compressed_mean, method="quantized", hierarchical=False),
+        "Allreduce and NumPy",
+        _compressible,
+        "4-bit mean",
     ),
     "topk_2bit": Collective(_top_k_mean, "Allreduce and NumPy", _compressible, "2-bit Top-k"),
     "gossip_4bit": Collective(

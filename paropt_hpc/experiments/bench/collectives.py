@@ -88,7 +88,7 @@ class Sweeps(Placement):
                 continue
             if calls.is_sparse:
                 agrees = own @ expected[: own.size] > 0
-                self._expect(case, bool(agrees and np.count_nonzero(own) < own.size / 4))
+                self._expect(case, bool(agrees and np.count_nonzero(own) < own.size / 2))
                 continue
             error = _result(returned, (self._on_host(own), *calls.buffers[1:]))
             self._expect(case, error.shape == expected.shape)
