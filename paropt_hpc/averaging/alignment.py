@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.averaging.forms import Forms
-from paropt_hpc.kernels import _cuda_vectors, backend, device
+from paropt_hpc.kernels import backend
 from paropt_hpc.kernels._array_list import Vector, is_list
 
 
@@ -23,21 +23,15 @@ def aligned(forms: Forms, block: int) -> Forms:
 class Gaps:
     """Shows a vector of the arrays `given` as one of the arrays `padded`, with zeros between."""
 
-    def __init__(self, given: Forms, padded: Forms, dtype: np.dtype[Any], xp: Any) -> None:
+    def __init__(self, given: Forms, padded: Forms, dtype: np.dtype[Any]) -> None:
         pairs = [(one.entries, padded[path].entries - one.entries) for path, one in given.items()]
-        self._sizes, self._xp = np.array(pairs, np.int64), xp
-        self._zeros, self._unused = xp.zeros((2, int(self._sizes[:, 1].sum())), dtype)
-        self._room = cache(partial(xp.empty, int(self._sizes.sum()), dtype))
-        self._offsets = (self._sizes.cumsum(0) - self._sizes) * dtype.itemsize
+        self._sizes = np.array(pairs, np.int64)
+        self._zeros, self._unused = np.zeros((2, int(self._sizes[:, 1].sum())), dtype)
+        self._room = cache(partial(np.empty, int(self._sizes.sum()), dtype))
 
     def take(self, step: Callable[[Vector, Vector], None], source: Vector, target: Vector) -> None:
-        """Take a step on the padded vectors. On the host, nothing is copied for that."""
-        if self._xp is not np:
-            cuda, room = device.required(), self._room()
-            _cuda_vectors.move(cuda.pack, self._pieces(source, self._zeros), room)
-            step(room, room)
-            _cuda_vectors.move(cuda.unpack, self._pieces(target, self._unused), room)
-        elif backend.name() == "native" or is_list(source) or is_list(target):
+        """Take a step on the padded vectors. Nothing is copied for that."""
+        if backend.name() == "native" or is_list(source) or is_list(target):
             with_gaps, sizes = backend.implementation().with_gaps, self._sizes.ravel()
             step(
                 with_gaps(source, sizes, self._zeros, self._room),
@@ -49,8 +43,3 @@ class Gaps:
             room[is_entry] = source
             step(room, room)
             target[:] = room[is_entry]
-
-    def _pieces(self, vector: Any, gaps: Any) -> list[tuple[str, int, int]]:
-        addresses = (self._offsets + np.array([vector.data.ptr, gaps.data.ptr])).ravel().tolist()
-        pairs = zip(addresses, self._sizes.ravel().tolist(), strict=True)
-        return [(gaps.dtype.char, *pair) for pair in pairs]

@@ -110,7 +110,8 @@ class ByExchange:
     def start(self, packing: Packing, arrays: Any, forms: Forms) -> None:
         """Allocate the state and the vector of `packing`; collective."""
         padded = self.laid_out(forms)
-        self._gaps = None if padded == forms else Gaps(forms, padded, packing.dtype, packing.xp)
+        is_padded = padded == forms or packing.pad_to([one.entries for one in padded.values()])
+        self._gaps = None if is_padded else Gaps(forms, padded, packing.dtype)
         self.part.shapes = shapes_of(padded)
         self.part.start(entries_of(padded), packing.dtype, packing.xp)
         self._dense = self._is_exact or not self.compresses or bool(self.part.sent_whole)

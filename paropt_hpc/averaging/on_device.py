@@ -5,6 +5,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property
+from itertools import accumulate
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -39,6 +40,8 @@ class DevicePacking(Packing):
     """
 
     is_on_host = False
+    _zeros: Any = None  # the source of the gaps, if there are any
+    _unused: Any = None  # their target
 
     def __init__(
         self,
@@ -60,10 +63,27 @@ class DevicePacking(Packing):
         self._types = [dtype.char for _, dtype in self.forms]
         self._sizes = [math.prod(shape) for shape, _ in self.forms]
         self._expected = [(*form, True, self._gpu) for form in self.forms]
+        self._gaps = [0] * len(given)  # the entries after each array
+        self._length = self.size  # with them
+
+    def pad_to(self, sizes: list[int]) -> bool:
+        """See `Packing`. The kernel that packs the arrays also copies the zeros."""
+        if self._host is not None:
+            return False
+        self._gaps = [size - own for size, own in zip(sizes, self._sizes, strict=True)]
+        self._length = sum(sizes)
+        self._zeros, self._unused = (self._allocate(sum(self._gaps), self.dtype) for _ in range(2))
+        device.put(np.zeros(self._zeros.size, self.dtype), self._zeros)
+        return True
+
+    def parts_of(self, vector: Any) -> list[Any]:
+        """Return the part of a source for each array."""
+        pairs = zip(self._places, accumulate(self._gaps, initial=0), strict=False)
+        return [vector[at.start + shift : at.stop + shift] for at, shift in pairs]
 
     @cached_property
     def _memory(self) -> DeviceArray:
-        return self._allocate(self.size, self.dtype)
+        return self._allocate(self._length, self.dtype)
 
     def _allocate(self, size: int, dtype: np.dtype[Any]) -> DeviceArray:
         """Return a vector from the arrays' library, whose pool may hold all free memory."""
@@ -101,7 +121,7 @@ class DevicePacking(Packing):
         in_place = len(given) == 1 and not copy and self._can_work_in(targets, sources)
         vector = device.vector(results[0] if in_place else self._memory, stream)
         if not (in_place and sources.pointers == targets.pointers):
-            _cuda_vectors.move(cuda.pack, self._pieces(sources), vector)
+            _cuda_vectors.move(cuda.pack, self._padded(sources, self._zeros), vector)
         if is_direct := in_place and self.xp is not np and type(results[0]) is self.xp.ndarray:
             working = results[0].ravel()
         else:
@@ -111,7 +131,7 @@ class DevicePacking(Packing):
             if not is_direct:
                 self._take_back(working, vector)
             if not in_place:
-                _cuda_vectors.move(cuda.unpack, self._pieces(targets), vector)
+                _cuda_vectors.move(cuda.unpack, self._padded(targets, self._unused), vector)
             cuda.synchronize(stream)
             return results
 
@@ -123,7 +143,7 @@ class DevicePacking(Packing):
             return None
         if self._keeps_dtypes:
             return self._mean_by_dtype()
-        mean = planned_mean(self._transport, self._route, [(self.size, self.dtype)])
+        mean = planned_mean(self._transport, self._route, [(self._length, self.dtype)])
         return lambda vector, _: mean(device.vector(vector))
 
     def _mean_by_dtype(self) -> Callable[[Any, Any], None]:
@@ -156,15 +176,29 @@ class DevicePacking(Packing):
         parts = map(arrays.__getitem__, self._places)
         return [(self.dtype.char, part.pointer, part.size) for part in parts]
 
+    def _padded(self, arrays: _Located, gaps: DeviceArray | None) -> list[tuple[str, int, int]]:
+        """Return the `_pieces` of the arrays, each followed by its part of `gaps`."""
+        if gaps is None:
+            return self._pieces(arrays)
+        pieces, address = [], gaps.pointer
+        for piece, gap in zip(self._pieces(arrays), self._gaps, strict=True):
+            pieces += [piece, (self.dtype.char, address, gap)]
+            address += gap * self.dtype.itemsize
+        return pieces
+
     def _pack_on_host(self, given: list[Any], out: list[Any] | None) -> Packed:
         """Refuse wrong arrays, and copy those that are only elsewhere than in the first call."""
         source, target, scatter = self._pack_by_numpy(given, out, 1)
-        device.put(source, vector := device.vector(self._memory, 0))
+        ends = np.repeat(np.cumsum(self._sizes), self._gaps)
+        device.put(
+            np.insert(source, ends, 0) if ends.size else source,
+            vector := device.vector(self._memory, 0),
+        )
         working = self._lend(vector)
 
         def unpack() -> Any:
             self._take_back(working, vector)
-            device.as_host(vector, target)
+            np.concatenate(self.parts_of(device.as_host(vector)), out=target)
             return scatter()
 
         return working, working, unpack

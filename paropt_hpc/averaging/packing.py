@@ -79,6 +79,10 @@ class Packing:
         room = cache(partial(np.empty, self.size, self.dtype))
         return vars(self) | {"_native": None, "describe": describe_nothing, "room": room}
 
+    def pad_to(self, sizes: list[int]) -> bool:
+        """Return whether `pack` will fill each array up to its size with zeros; before any call."""
+        return False
+
     def planned_mean(self) -> Callable[[Vector, Vector], None] | None:
         """Return the exact mean of the results of `pack`, if it can follow a plan on GPUs."""
         return None

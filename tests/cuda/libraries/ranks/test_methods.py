@@ -132,6 +132,14 @@ def test_more_arrays_add_no_launch_or_copy(method, nodes, runtime):
     assert items([60] * 80) <= items([2388, 2412])
 
 
+def test_padded_arrays_may_be_weighted_move_to_the_host_and_finish(nodes):
+    here, there = (Averager(nodes, method="quantized") for _ in range(2))
+    for step, put in enumerate([cupy.asarray, np.array, cupy.asarray]):
+        moved, samples = [*map(put, given := arrays(nodes, step))], 1 + nodes.rank
+        assert_same(there(moved, samples=samples), here(given, samples=samples))
+    assert_same(there.finish(moved), here.finish(given))
+
+
 @pytest.mark.parametrize("gathering", [4, 1])
 def test_damaged_scales_are_an_error_on_all_ranks(gathering, nodes, monkeypatch):
     def damaging(*arguments):
