@@ -37,6 +37,7 @@ def check_kernels() -> None:
         _compare("unpack", vector / 3, pieces)
         _check_gossip(dtype)
         _check_messages(dtype)
+        _check_both_rules(dtype)
     for dtype in ALL_FLOATS:
         _compare("pack", pieces := np.split(_drawn(0, dtype), [9]), np.zeros(ENTRIES, dtype))
         _compare("unpack", _drawn(1, dtype), pieces)
@@ -50,14 +51,12 @@ def check_kernels() -> None:
         _compare("few_bits_combine", sent.ravel(), residual, square, bits, sent[0].copy())
 
 
-def check_top_k_messages() -> None:
-    """Do the same for Top-k with `bits`, without and with scales."""
+def _check_both_rules(dtype: Any) -> None:
     rule = _topk_message.Rule(0.04, 1.5, quantize.resolve("two_bit"), 1)
     scaled, ranges = rule._replace(push=0.7, weight=0.5), [slice(0, 999), slice(999, ENTRIES)]
-    for dtype in FLOATS:
-        gradients = [_drawn(seed, dtype) for seed in range(2)]
-        check_top_k(gradients, ranges, rule, [])
-        check_top_k(gradients, ranges, scaled, [9, ENTRIES - 9])
+    gradients = [_drawn(seed, dtype) for seed in range(2)]
+    check_top_k(gradients, ranges, rule, [])
+    check_top_k(gradients, ranges, scaled, [9, ENTRIES - 9])
 
 
 def check_top_k(

@@ -112,8 +112,6 @@ def _averager_checks(
         return {}
     if no_cupy:
         _note(comm, f"compressed means on GPUs are not checked: {no_cupy}")
-    else:
-        checks["GPU: Top-k with bits"] = partial(_check_gpu_kernels, top_k=True)
     if no_nccl:
         _note(comm, f"Averager on GPUs is not checked: {no_nccl}")
     for method in methods:
@@ -284,9 +282,9 @@ def _check_cuda_module(comm: Communicator) -> None:
                 _same(name, device.as_host(array), expected[name])
 
 
-def _check_gpu_kernels(comm: Communicator, *, top_k: bool = False) -> None:
+def _check_gpu_kernels(comm: Communicator) -> None:
     with _own_gpu(comm):
-        _gpu_kernels.check_top_k_messages() if top_k else _gpu_kernels.check_kernels()
+        _gpu_kernels.check_kernels()
 
 
 def _check_averagers(comm: Communicator) -> None:

@@ -1,5 +1,7 @@
 """`paropt selftest` reaches the GPU, or says why not."""
 
+import pytest
+
 from paropt_hpc.cluster import selftest
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.kernels import cuda
@@ -23,3 +25,13 @@ def test_a_gpu_that_cannot_be_checked_is_reported(runtime, monkeypatch, caplog):
         monkeypatch.setattr(selftest.cuda_driver, "has_gpu", lambda answer=has_gpu: answer)
         assert not selftest._on_gpu_arrays(SerialCommunicator())
         assert ("cudaErrorNoDevice" in caplog.text) == has_gpu
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("value", ["0", "1", "allreduce"])
+def test_three_gpus_pass_on_each_route(runtime, launch, value):
+    code = "from paropt_hpc import cli, cluster; cluster.selftest.SIZES = 0, 1000; cli.main()"
+    code = f"import sys, paropt_hpc.cluster.selftest; sys.modules['torch'] = None; {code}"
+    done = launch("-c", code, "selftest", ranks=3, env={"PAROPT_NCCL": value, "COLUMNS": "200"})
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert all(f"({name})" in done.stdout for name in ("topk", "quantized", "gossip"))

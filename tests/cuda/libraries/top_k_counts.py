@@ -1,4 +1,4 @@
-"""Prints the largest counts of any rank for Top-k by NCCL; arguments: entries, steps of warm-up."""
+"""Prints the largest counts of any rank for Top-k by NCCL; arguments: entries, warm-up, steps."""
 
 import json
 import os
@@ -12,7 +12,7 @@ from mpi4py import MPI
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator
 
-n, warmup_steps = map(int, sys.argv[1:])
+n, warmup_steps, *steps = map(int, sys.argv[1:])
 world, node_size = MPI.COMM_WORLD, int(os.environ["EMULATED_RANKS_PER_NODE"])
 os.environ["PAROPT_NCCL"] = "1"
 cupy.cuda.Device(world.rank % node_size).use()
@@ -20,7 +20,8 @@ random, peak = np.random.default_rng(world.rank), 0
 moved = cupy.split(vector := cupy.empty(n, "f4"), [1001])
 with Communicator(world, node_size=node_size) as comm:
     here, there = (Averager(comm, method="topk", warmup_steps=warmup_steps) for _ in range(2))
-    for _ in range(warmup_steps + 2):
+    for step in steps:
+        here._method._top_k.steps = there._method._top_k.steps = step  # the first call resets it
         vector.set(gradient := random.standard_normal(n, np.float32))
         with software_gpu.counted() as counts:
             there(moved, out=moved)
