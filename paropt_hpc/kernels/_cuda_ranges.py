@@ -4,16 +4,13 @@ The launches and copies do not depend on the number of ranges, messages or array
 """
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.kernels import _topk_scales, device, reference
 from paropt_hpc.kernels._cuda_deferred import BITMAP, RAW, Deferred, Fields, Message, check_codec
-
-if TYPE_CHECKING:
-    from paropt_hpc.kernels._topk_message import Rule
 
 
 class Range(NamedTuple):
@@ -50,11 +47,11 @@ class Source(NamedTuple):
 
 
 def encode(
-    gpu: Deferred, sources: Mapping[int, Source], dtype: np.dtype[Any], rule: "Rule"
+    gpu: Deferred, sources: Mapping[int, Source], dtype: np.dtype[Any], rule: Any
 ) -> tuple[list[Message], int]:
     """Return the messages and how many entries were not finite, after one wait.
 
-    The key of a source is added to its seed.
+    `rule` is a `_topk_message.Rule`, to whose seed the key of a source is added.
     """
     if not sources:
         return [], 0

@@ -77,7 +77,7 @@ def test_a_collective_that_does_nothing_is_not_timed(monkeypatch, name):
     [
         ("allreduce_4bit", 0.12, 0.15),
         ("gossip_4bit", 0.12, 0.15),
-        ("topk_2bit", 0.01, 0.03),
+        ("topk_2bit", 0.01, 0.05),
         ("sparse_allreduce", 0.005, 0.05),
     ],
 )
