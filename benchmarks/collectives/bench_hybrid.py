@@ -2,7 +2,7 @@
 
     python benchmarks/collectives/bench_hybrid.py
 
-Two nodes of 4 ranks with 8 threads each average 10 million entries. That takes 64 cores to time, so
+Five nodes of 4 ranks with 8 threads each average 10 million entries. That takes 64 cores to time, so
 this counts instead: perf samples the processor time of each thread, with the limit of cores lifted
 and all other limits as users have them. A sample counts if it is in our compiled modules, in NumPy,
 or in a copy by the C library or the kernel. The latter include the copies of the MPI library, which
@@ -25,10 +25,11 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 import numpy as np
 from harness.results import Result, options_parser, write
 
-NODES, RANKS, THREADS, ENTRIES = 2, 4, 8, 10_000_000
+NODES, RANKS, THREADS, ENTRIES = 5, 4, 8, 10_000_000
 METHODS = {
     "dense": {},
-    "Top-k": {"density": 0.01, "hierarchical": True},
+    "Top-k": {"method": "topk", "warmup_steps": 0},
+    "Top-k without scales": {"density": 0.04, "bits": 2, "hierarchical": True, "warmup_steps": 0},
     "4-bit gossip": {"topology": "ring", "bits": 4, "hierarchical": True},
     "gossip without momentum": {"topology": "ring", "mixing_momentum": 0, "hierarchical": True},
 }

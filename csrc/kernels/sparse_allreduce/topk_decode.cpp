@@ -8,15 +8,18 @@
 #include "reduce.hpp"
 #include "topk_message.hpp"
 
-#define PAROPT_LOOPS "kernels/common/nontemporal_loops.hpp"
-#include "base/foreach_isa.hpp"
-
 namespace paropt {
 namespace {
 
 constexpr std::size_t kTile = 512;  // entries
-// Sums from this size on bypass the caches; shorter ones stay there for the next reader.
-constexpr std::size_t kStreamBytes = 4 * 1024 * 1024;
+
+// Unlike stores that bypass the caches, these let the memory work while entries are decoded.
+template <class T>
+void clear_tile(T* tile, std::size_t count) {
+  constexpr std::size_t kLine = 64 / sizeof(T);
+  for (; count >= kLine; tile += kLine, count -= kLine) fetch_ahead(tile), std::memset(tile, 0, 64);
+  std::fill_n(tile, count, T{0});
+}
 
 struct Verified {
   const std::uint8_t *units, *values;
@@ -107,7 +110,7 @@ struct Decoder {
   const TopKTarget<T>& target;
   std::vector<Verified> messages;
   T scale;
-  bool adds, streams;
+  bool adds;
 
   // Write the entries [first, end), and return a bound on their magnitudes.
   template <class I>
@@ -119,23 +122,12 @@ struct Decoder {
     for (std::size_t m = 0; m < count; ++m)
       cursors[m].open(messages[m], target.range, scale, first);
     target.dense.for_each(first, end, [&](T* out, std::size_t at, std::size_t n) {
-      const bool bypasses = streams && out == target.dense.address(at);
-      alignas(64) T cached[kTile];
       for (std::size_t width; n > 0; out += width, at += width, n -= width) {
-        width = std::min(n, kTile - reinterpret_cast<std::uintptr_t>(out) % 64 / sizeof(T));
-        T* const tile = bypasses ? cached : out;
-        if (!bypasses)
-          for (std::size_t j = 0; j < width; j += 64 / sizeof(T)) fetch_ahead(out + j);
-        if (!adds) std::fill_n(tile, width, T{0});
-        for (std::size_t m = 0; m < count; ++m) cursors[m].add_to(tile, at, at + width);
-        if (!bypasses) continue;
-        PAROPT_DISPATCH(stream_bytes(reinterpret_cast<std::uint8_t*>(out),
-                                     reinterpret_cast<std::uint8_t*>(tile), width * sizeof(T)));
+        width = std::min(n, kTile);
+        if (!adds) clear_tile(out, width);
+        for (std::size_t m = 0; m < count; ++m) cursors[m].add_to(out, at, at + width);
       }
     });
-#if PAROPT_X86
-    _mm_sfence();
-#endif
     double largest = 0;
     for (std::size_t m = 0; m < count; ++m) largest = std::max(largest, cursors[m].peak);
     return count * largest;
@@ -154,8 +146,7 @@ double decode_topk(const std::vector<TopKTarget<T>>& targets, T scale, bool adds
   }
   std::vector<Row> rows;
   for (const TopKTarget<T>& target : targets) {
-    rows.push_back({target, std::vector<Verified>(target.messages.size()), scale, adds,
-                    !adds && n * sizeof(T) >= kStreamBytes});
+    rows.push_back({target, std::vector<Verified>(target.messages.size()), scale, adds});
   }
   const std::size_t threads = threads_for(n + 8 * bytes);
   const auto messages = [](const Row& row) { return row.messages.size(); };

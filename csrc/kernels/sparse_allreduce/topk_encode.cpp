@@ -138,7 +138,8 @@ class Encoder {
     const std::size_t k = selection.count, first = b * kBatch, count = std::min(kBatch, k - first);
     Batch batch{first, count, selection.end_of(first), 0, 0};
     const Scratch<I> indices(kBatch + 64 + kAhead);
-    PAROPT_DISPATCH(list_winners(selection.bitmap, batch.start, count, indices.data()));
+    PAROPT_DISPATCH(
+        list_winners(selection.bitmap, source_->residual, batch.start, count, indices.data()));
     std::fill_n(indices + count, kAhead, indices[count - 1]);
     const T push = static_cast<T>(rule_.push) * selection.threshold;
     PAROPT_DISPATCH(send_winners(*source_, rule_, push, batch, indices.data(), k, codes_));

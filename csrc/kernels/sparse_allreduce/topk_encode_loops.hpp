@@ -125,10 +125,11 @@ PAROPT_TARGET std::size_t find_one(const std::uint64_t* words, std::size_t befor
 }
 
 // List the next `count` ones by their distance from `start`; writes up to 64 entries past them.
-// They are taken in eights, since the processor could not predict how many a word has.
-template <class I>
-PAROPT_TARGET void list_winners(const std::uint64_t* words, std::size_t start, std::size_t count,
-                                I* list) {
+// They are taken in eights, since the processor could not predict how many a word has. Some of
+// their entries are prefetched, so that the memory works meanwhile.
+template <class T, class I>
+PAROPT_TARGET void list_winners(const std::uint64_t* words, const T* residual, std::size_t start,
+                                std::size_t count, I* list) {
   std::uint64_t mask = ~std::uint64_t{0} << start % 64;
   I base = I{0} - static_cast<I>(start % 64);
   words += start / 64;
@@ -137,6 +138,7 @@ PAROPT_TARGET void list_winners(const std::uint64_t* words, std::size_t start, s
     volatile I* to = list;  // gathering the eight in a vector would take longer
     list += __builtin_popcountll(word);
     while (word != 0) {
+      __builtin_prefetch(residual + start + static_cast<I>(base + __builtin_ctzll(word)), 0, 2);
 #pragma GCC unroll 8
       for (int j = 0; j < 8; ++j, word &= word - 1) {
 #if PAROPT_LEVEL > 0
