@@ -70,8 +70,9 @@ bench-tools: build $(VENV)/.torch $(BASELINES)/.baselines
 	@$(BASELINES)/intel/bin/python -m pip --quiet uninstall --yes paropt-hpc
 	@$(BASELINES)/intel/bin/python -m pip --quiet install impi-rt mpi4py $(VENV)/dist/*.whl
 
-convergence: build $(VENV)/.torch  ## train with every strategy on the data in DATA, and print how it converges
-	@$(BIN)/python benchmarks/training/bench_convergence.py $(if $(DATA),--data $(DATA))
+# Steps to the same loss, on the data in DATA.
+convergence: build $(VENV)/.finetune-tools
+	@$(call measure,slow_links/bench_top_k_method,top_k_method) --again --data "$(or $(DATA),$(error set DATA to the folder of MNIST and the text))"
 
 # A GPU may be available for minutes only, so the answer comes before the large downloads. The wheels
 # follow the driver, except that PyPI's PyTorch exists only for CUDA 13.

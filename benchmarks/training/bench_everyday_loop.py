@@ -15,16 +15,24 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import torch
 from harness.network_namespaces import SlowNetwork, check_rights
+from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 from training.bench_two_hosts import VARIABLES
-from training.image_models import cnn
 
 from paropt_hpc import Averager
 from paropt_hpc.train.data.idx import read_idx
 
-TOP_K = {"density": 0.04, "bits": 2, "hierarchical": True}
+TOP_K = {"method": "topk"}
 TRAINING, BATCH, EPOCHS = 8000, 16, 5  # the batch is that of a rank
 RATE = 1e9  # bits per second
+
+
+def cnn() -> nn.Module:
+    """Return two convolutions, each with max pooling, and a perceptron."""
+    layers: list[nn.Module] = [nn.Unflatten(1, (1, 28, 28))]
+    for channels, filters in ((1, 8), (8, 16)):
+        layers += [nn.Conv2d(channels, filters, 3, padding=1), nn.MaxPool2d(2), nn.ReLU()]
+    return nn.Sequential(*layers, nn.Flatten(), nn.Linear(784, 128), nn.ReLU(), nn.Linear(128, 10))
 
 
 def mnist(folder: Path) -> tuple[TensorDataset, TensorDataset]:
