@@ -76,11 +76,9 @@ def train(xp, average, gossips):
 
 local_rank = comm.Split_type(MPI.COMM_TYPE_SHARED).rank
 cupy.cuda.Device(local_rank % cupy.cuda.runtime.getDeviceCount()).use()  # Numba follows
-methods = {"Top-k": {"density": 0.05, "bits": 2}, "gossip": {"topology": "ring", "bits": 4}}
-for name, options in methods.items():
+for name, method in ("Top-k", "topk"), ("gossip", "gossip"):
     on_gpus, on_cpus = (
-        train(xp, Averager(comm, hierarchical=True, **options), name == "gossip")
-        for xp in (cupy, np)
+        train(xp, Averager(comm, method=method), method == "gossip") for xp in (cupy, np)
     )
     if comm.rank == 0:
         print(f"{name}: loss {on_gpus:.4f} on GPUs, {on_cpus:.4f} on CPUs")

@@ -1,98 +1,140 @@
-"""Compare the time to loss of five ways to train a small network over a slow link.
+"""Compare the time to loss of dense training and of the three methods of Averager, on a slow link.
 
     python examples/demo.py --mpiexec mpiexec
 
-Two ranks on this machine first train with dense all-reduce. Then 4-bit quantization, low-rank plus
-Top-k at one bit, Top-k at 1% of the bytes, and quantized gossip each train at least as long, and
-until they reach the same loss. The link is emulated, with 100 Mbit/s and 1 ms unless PAROPT_LINK
-says otherwise.
+Two ranks on this machine first teach a perceptron handwritten digits with dense all-reduce. Then
+each method trains at least as long, and until it has the same loss. The link is emulated, with
+100 Mbit/s and 1 ms unless PAROPT_LINK says otherwise. The clock stops while the loss is evaluated.
 """
 
 import argparse
+import json
 import os
 import subprocess
 import sys
-import sysconfig
+import time
+from itertools import pairwise
 from pathlib import Path
 
-from paropt_hpc.runs import read_summary
+import numpy as np
 
-EXAMPLES = Path(__file__).parent
-WAYS = {
-    "dense": "dense all-reduce",
-    "few_bits": "4-bit quantization",
-    "one_bit": "low-rank + Top-k, 1 bit",
-    "topk": "Top-k, 1% of the bytes",
-    "gossip": "gossip, 4 bits, overlap",
-}
-FOLDERS = {way: Path("runs") / f"demo-{way}" for way in WAYS}
-CHART = Path("runs") / "demo.png"
-PAROPT = Path(sysconfig.get_path("scripts")) / "paropt"
-EPOCHS, MAX_EPOCHS = 10, 20
+METHODS = None, "quantized", "topk", "gossip"
+WIDTHS = 64, 512, 320, 10  # 200,000 parameters
+STEPS, RAMP, EVERY = 230, 46, 5  # of the dense run; of the rate's warm-up; between evaluations
+RESULT, CHART = Path("runs/demo.json"), Path("runs/demo.png")
 
 
-def main() -> None:
-    """Run the trainings, and print them side by side."""
+def forward(weights, x):
+    """Return the input of each layer, and the probabilities of the digits."""
+    inputs = [x]
+    for weight in weights[:-1]:
+        inputs.append(np.maximum(inputs[-1] @ weight, 0))
+    logits = inputs[-1] @ weights[-1]
+    odds = np.exp(logits - logits.max(1, keepdims=True))
+    return inputs, odds / odds.sum(1, keepdims=True)
+
+
+def gradients_of(weights, x, y):
+    """Return the gradients of the cross-entropy."""
+    inputs, error = forward(weights, x)
+    error[range(len(y)), y] -= 1
+    gradients = []
+    for weight, given in zip(weights[::-1], inputs[::-1], strict=True):
+        gradients.insert(0, given.T @ (error / len(y)))
+        error = error @ weight.T * (given > 0)
+    return gradients
+
+
+def train(comm, method, data, target):
+    """Train by SGD with momentum until the loss is at most the target; return the run."""
+    from paropt_hpc import Averager
+
+    (x, x_test, y, y_test), rng = data, np.random.default_rng(0)  # the same on both ranks
+    weights = [rng.standard_normal(shape, "f4") / shape[0] ** 0.5 for shape in pairwise(WIDTHS)]
+    velocities = [np.zeros_like(weight) for weight in weights]
+    order = np.concatenate([rng.permutation(len(x)) for _ in range(2 * STEPS * 64 // len(x) + 1)])
+    average, seconds, curve = Averager(comm, method=method), 0.0, []
+    for step in range(1, 2 * STEPS + 1):
+        began, batch = time.perf_counter(), order[64 * (step - 1) : 64 * step][comm.rank :: 2]
+        gradients = gradients_of(weights, x[batch], y[batch])
+        if method != "gossip":
+            average(gradients, out=gradients)
+        for weight, velocity, gradient in zip(weights, velocities, gradients, strict=True):
+            velocity *= 0.9
+            velocity += gradient
+            weight -= 0.05 * min(1, step / RAMP) * velocity
+        if method == "gossip":
+            average(weights, out=weights)
+        seconds += time.perf_counter() - began
+        if step % EVERY == 0:
+            mean = [comm.allreduce(weight) / comm.size for weight in weights]
+            loss = comm.bcast(float(-np.log(forward(mean, x)[1][range(len(y)), y]).mean()))
+            curve.append((seconds, loss))
+            if step >= STEPS and loss <= target:
+                break
+    if method == "gossip":
+        began = time.perf_counter()
+        average.finish(weights, out=weights)
+        seconds += time.perf_counter() - began
+    accuracy = np.mean(forward(weights, x_test)[1].argmax(1) == y_test)
+    name = f'method="{method}"' if method else "dense all-reduce"
+    run = {"name": name, "steps": step, "seconds": seconds, "loss": loss}
+    return run | {"accuracy": accuracy, "curve": curve}
+
+
+def line_of(run, dense):
+    """Return the steps, seconds and speedup of a run."""
+    gain = f"speedup {dense['seconds'] / run['seconds']:.1f}"
+    return (
+        f"  {run['name']:<19}{run['steps']:>4} steps {run['seconds']:>5.1f} s  "
+        f"loss {run['loss']:.4f}  accuracy {run['accuracy']:.1%}  "
+        + (gain if run["loss"] <= dense["loss"] else "not reached")
+    )
+
+
+def compare():
+    """Run as one of the two ranks."""
+    from mpi4py import MPI
+    from sklearn.datasets import load_digits
+    from sklearn.model_selection import train_test_split
+
+    comm, (pixels, labels), runs = MPI.COMM_WORLD, load_digits(return_X_y=True), []
+    data = train_test_split(pixels.astype("f4") / 16, labels, test_size=0.2, random_state=0)
+    for method in METHODS:
+        runs.append(train(comm, method, data, runs[0]["loss"] if runs else np.inf))
+        if comm.rank == 0:
+            print(line_of(runs[-1], runs[0]), flush=True)
+            RESULT.write_text(json.dumps({"link": os.environ["PAROPT_LINK"], "rows": runs}))
+
+
+def draw():
+    """Plot the losses against the time."""
+    from matplotlib.figure import Figure
+
+    figure = Figure((7, 4), layout="constrained")
+    axis = figure.add_subplot(xlabel="seconds", ylabel="training loss", yscale="log")
+    for run in json.loads(RESULT.read_text())["rows"]:
+        axis.plot(*np.transpose(run["curve"]), label=run["name"])
+    axis.legend()
+    figure.savefig(CHART)
+
+
+def main():
+    """Start the ranks, and draw their result."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--mpiexec", default="mpiexec", help="launcher of the MPI in use")
-    mpiexec = parser.parse_args().mpiexec
+    command = [parser.parse_args().mpiexec, "-n", "2", sys.executable, "-m", "mpi4py", __file__]
     link = os.environ.setdefault("PAROPT_LINK", "100Mbit,1ms")
-    print(f"Training examples/digits_*.toml on 2 ranks, with PAROPT_LINK={link}")
-    train_to_the_same_loss(mpiexec)
-    subprocess.run(
-        [PAROPT, "compare", *FOLDERS.values(), "--no-table", "--plot", CHART], check=True
-    )
-    print(f"The chart as a picture: {CHART}. All metrics: paropt compare runs/demo-*")
-    print("Harder tasks and more ranks add steps, above all for gossip: see docs/choosing.md.\n")
-    print(verdict(link))
-
-
-def train_to_the_same_loss(mpiexec: str) -> None:
-    """Train each way equally long, then epoch by epoch until it has the dense run's loss."""
-    for number, (way, name) in enumerate(WAYS.items(), 1):
-        print(f"[{number}/{len(WAYS)}] {name:<23} ... ", end="", flush=True)
-        train(mpiexec, way, EPOCHS, "run.overwrite=true")
-        # The learning rate is constant after its warm-up, so a run can simply be extended.
-        for epochs in range(EPOCHS + 1, MAX_EPOCHS + 1):
-            if has_caught_up(way):
-                break
-            train(mpiexec, way, epochs, "run.resume=true")
-        run = read_summary(FOLDERS[way])
-        print(f"{run['steps']} steps in {run['wall_s']:.1f} s", flush=True)
-
-
-def train(mpiexec: str, way: str, epochs: int, setting: str) -> None:
-    """Run a training, and keep its output for the case that it fails."""
-    command = [mpiexec, "-n", "2", PAROPT, "train", EXAMPLES / f"digits_{way}.toml"]
-    for one in (f"run.dir={FOLDERS[way]}", f"train.epochs={epochs}", setting):
-        command += ["--set", one]
-    subprocess.run(command, check=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-
-
-def has_caught_up(way: str) -> bool:
-    """Return whether a run has at most the training loss of the dense one."""
-    return read_summary(FOLDERS[way])["final_loss"] <= read_summary(FOLDERS["dense"])["final_loss"]
-
-
-def verdict(link: str) -> str:
-    """Return the steps, seconds and speedup of each way."""
-    dense_s = read_summary(FOLDERS["dense"])["wall_s"]
-    lines = [f"To the dense run's final loss, on an emulated link of {link}:"]
-    for way, name in WAYS.items():
-        run = read_summary(FOLDERS[way])
-        gain = f"speedup {dense_s / run['wall_s']:.2f}" if has_caught_up(way) else "not reached"
-        lines.append(
-            f"  {name:<23} {run['steps']:>4} steps {run['wall_s']:>5.1f} s  "
-            f"loss {run['final_loss']:.4f}  accuracy {run['test_accuracy']:.1%}  {gain}"
-        )
-    return "\n".join(lines)
+    os.environ.setdefault("OMP_NUM_THREADS", "1")
+    print(f"Two ranks train to the dense run's loss, on an emulated link of {link}:", flush=True)
+    RESULT.parent.mkdir(exist_ok=True)
+    if status := subprocess.call([*command, "--rank"]):
+        sys.exit(f"{' '.join(command)} ended with status {status}")
+    draw()
+    print(f"{CHART} plots the losses. Harder tasks add steps: see docs/choosing.md.")
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except subprocess.CalledProcessError as error:
-        print(f"\n{error.output or ''}", end="", file=sys.stderr)
-        sys.exit(f"{' '.join(map(str, error.cmd))} ended with status {error.returncode}")
+    compare() if sys.argv[1:] == ["--rank"] else main()

@@ -21,7 +21,7 @@ FRAMEWORKS = ("transformers", "peft", "accelerate", "lightning")
 MODEL = "distilbert/distilgpt2"
 EXTRAS = "torch,finetune,data,plots"  # the README installs none
 # The commands of the README that are tested elsewhere, or need a cluster.
-ELSEWHERE = r"make |sbatch "
+ELSEWHERE = r"make |sbatch |python3 -m venv"
 PYTEST = "-m pytest -q --no-header --strict-skips -p no:cacheprovider"
 
 

@@ -37,7 +37,7 @@ ELSEWHERE = {
     r"-f hosts|--hostfile |^cat hosts": "needs a cluster without Slurm",
     r"train\.device=gpu": "needs a GPU: tests/cuda",
     r"^mpiexec -n \d python (train|examples/)": "needs PyTorch: tests/torch",
-    r"-m mpi4py examples/": "in tests/unit/test_examples.py",
+    r"-m mpi4py examples/|examples/regression": "in tests/unit/test_examples.py",
     r"python (train|examples/(layouts|slow_.*))\.py|torch_model:": "needs PyTorch: tests/torch",
     r"paropt (selftest|tune-comm|bench)": "in tests/unit/cli",
 }

@@ -13,8 +13,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from paropt_hpc.runs import read_summary
-
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
 DEMO = SimpleNamespace(**runpy.run_path(str(EXAMPLES / "demo.py")))
@@ -70,51 +68,28 @@ def test_the_demo_runs_on_a_fast_link(tmp_path, monkeypatch):
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "on an emulated link of 100Gbit,1us:" in done.stdout.splitlines()[-6]
-    lines = (done.stdout + done.stderr).splitlines()
-    assert [line[:5] for line in lines[1:6]] == [f"[{number}/5]" for number in range(1, 6)]
-    assert len(lines) <= 40
-    assert (tmp_path / "runs" / "demo.png").stat().st_size > 10_000
-    dense, *others = map(read_summary, DEMO.FOLDERS.values())
-    for run, fewer_bytes in zip(others, (5.5, 20, 60, 4), strict=True):
-        assert run["final_loss"] <= dense["final_loss"]
-        assert run["steps"] <= 1.3 * dense["steps"]
-        assert dense["bytes_sent_per_rank"] > fewer_bytes * run["bytes_sent_per_rank"]
-        assert min(dense["test_accuracy"], run["test_accuracy"]) > 0.95
+    assert done.stdout.splitlines()[0].endswith("on an emulated link of 100Gbit,1us:")
+    assert DEMO.CHART.stat().st_size > 10_000
+    dense, *others = json.loads(DEMO.RESULT.read_text())["rows"]
+    for run, method in zip(others, ("quantized", "topk", "gossip"), strict=True):
+        assert f'method="{method}"' in done.stdout
+        assert run["loss"] < dense["loss"]
+        assert run["steps"] <= 1.15 * dense["steps"]
+        assert min(dense["accuracy"], run["accuracy"]) > 0.95
 
 
-def write_run(way, steps, seconds, loss):
-    DEMO.FOLDERS[way].mkdir(parents=True, exist_ok=True)
-    summary = {"steps": steps, "wall_s": seconds, "final_loss": loss, "test_accuracy": 0.9}
-    (DEMO.FOLDERS[way] / "summary.json").write_text(json.dumps(summary))
+@pytest.mark.parametrize(("loss", "end"), [(0.1, "speedup 4.0"), (0.2, "not reached")])
+def test_the_demo_gives_a_speedup_only_at_the_same_loss(loss, end):
+    dense = {"name": "", "steps": 20, "seconds": 6.0, "loss": 0.1, "accuracy": 0.9}
+    assert DEMO.line_of(dense | {"seconds": 1.5, "loss": loss}, dense).endswith(end)
 
 
-def test_the_demo_gives_a_speedup_only_at_the_same_loss(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    write_run("dense", 20, 6.0, 0.1)
-    write_run("few_bits", 30, 3.0, 0.1)
-    write_run("one_bit", 30, 12.0, 0.09)
-    write_run("topk", 20, 1.5, 0.1)
-    write_run("gossip", 40, 3.0, 0.2)
-    assert [" ".join(line.split()) for line in DEMO.verdict("1Gbit").splitlines()] == [
-        "To the dense run's final loss, on an emulated link of 1Gbit:",
-        "dense all-reduce 20 steps 6.0 s loss 0.1000 accuracy 90.0% speedup 1.00",
-        "4-bit quantization 30 steps 3.0 s loss 0.1000 accuracy 90.0% speedup 2.00",
-        "low-rank + Top-k, 1 bit 30 steps 12.0 s loss 0.0900 accuracy 90.0% speedup 0.50",
-        "Top-k, 1% of the bytes 20 steps 1.5 s loss 0.1000 accuracy 90.0% speedup 4.00",
-        "gossip, 4 bits, overlap 40 steps 3.0 s loss 0.2000 accuracy 90.0% not reached",
-    ]
-
-
-@pytest.mark.parametrize(("slower", "epochs"), [(1, 10), (1.25, 13), (9, 20)])
-def test_the_runs_continue_until_they_reach_the_dense_loss(tmp_path, monkeypatch, slower, epochs):
-    def train(mpiexec, way, epochs, setting):
-        write_run(way, epochs, 1.0, (1 if way == "dense" else slower) / epochs)
-
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setitem(DEMO.main.__globals__, "train", train)
-    DEMO.train_to_the_same_loss("mpiexec")
-    assert [read_summary(one)["steps"] for one in DEMO.FOLDERS.values()] == [10, *[epochs] * 4]
+@pytest.mark.medium
+def test_the_readme_shows_its_first_example_and_what_that_prints(monkeypatch):
+    monkeypatch.setenv("PAROPT_LINK", "1Gbit")
+    readme, script = (ROOT / "README.md").read_text("utf-8"), EXAMPLES / "regression.py"
+    assert "".join(script.read_text().split('"""')[2].split()) in "".join(readme.split())
+    assert f"link\n{mpiexec(2, script)}```" in readme
 
 
 def paropt(*arguments, ranks=1):
