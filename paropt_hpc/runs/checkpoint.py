@@ -10,6 +10,7 @@ later damage. Values other than arrays and numbers are stored as JSON, without p
 import json
 import logging
 import os
+import re
 import shutil
 import warnings
 import zipfile
@@ -21,7 +22,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.errors import DataError
+from paropt_hpc.errors import CollectiveTimeout, DataError
 from paropt_hpc.runs.files import write_atomically
 from paropt_hpc.runs.formats import Format
 from paropt_hpc.runs.resuming import how_to_resume
@@ -36,6 +37,7 @@ FORMAT = Format("checkpoint", VERSION)
 _BLOCK = 1 << 20  # bytes that are written or read at once
 _SLOW_DISK = 10e6  # bytes per second of the slowest disk that ranks wait for
 State = dict[str, Any]  # nested; the leaves are arrays, numbers, and what JSON can hold
+_NAME = re.compile(r"step-(\d{8,})(\.old)?")  # the suffix marks one that is being replaced
 _JSON = ".json"  # ends the names of leaves that are stored as text
 
 
@@ -73,6 +75,8 @@ class Checkpoints:
     keep : int
         How many to keep; older ones are removed once a newer one is complete.
     """
+
+    __damaged: frozenset[Path] = frozenset()  # those that `load` has skipped
 
     def __init__(self, folder: Path, comm: Communicator, keep: int = 2) -> None:
         self.folder = folder
@@ -118,9 +122,23 @@ class Checkpoints:
         with self.comm.raise_on_all_ranks():
             if self.comm.rank == 0:
                 _write_manifest(temporary, step, position, gathered)
-                shutil.rmtree(final, ignore_errors=True)
-                temporary.replace(final)
+                self.__commit(temporary, final)
                 self._remove_old(final)
+
+    def __commit(self, temporary: Path, final: Path) -> None:
+        """Rename a checkpoint. An earlier copy of its step stays loadable until that is done."""
+        old = final.with_suffix(".old")
+        try:
+            if final in self.__damaged:
+                shutil.rmtree(final, ignore_errors=True)
+            if final.exists():
+                shutil.rmtree(old, ignore_errors=True)
+                final.replace(old)
+            temporary.replace(final)
+        except OSError as error:
+            raise _unwritable(final, error) from None
+        shutil.rmtree(old, ignore_errors=True)
+        self.__damaged -= {final}
 
     def announce(self) -> None:
         """Log once, after the first checkpoint, how to resume the run; local."""
@@ -142,19 +160,22 @@ class Checkpoints:
             if self.comm.rank == 0:
                 check_manifests(self.folder)
         # Use the list of rank 0: on other hosts a network file system may be out of date.
-        seen = [(folder.name, _folder_bytes(folder)) for folder in self._all()]
-        for name, nbytes in reversed(json.loads(self.comm.gather_texts(json.dumps(seen))[0])):
+        seen = [] if self.comm.rank else [(one.name, reading_seconds(one)) for one in self._all()]
+        for name, seconds in reversed(json.loads(self.comm.gather_texts(json.dumps(seen))[0])):
             folder, found, fault = self.folder / name, None, ""
             try:
-                found = _checked(folder, self.comm.rank, self.comm.size)
+                found = _checked(folder, self.comm)
+            except CollectiveTimeout:  # an OSError, but no damage
+                raise
             except (OSError, ValueError) as error:
                 fault = str(error) or type(error).__name__
             except (KeyError, TypeError, AttributeError):  # valid JSON, but no manifest
                 fault = "its manifest.json is not that of a checkpoint"
-            with self.comm.patience(nbytes / _SLOW_DISK):
+            with self.comm.patience(seconds):
                 faults = [text for text in self.comm.gather_texts(fault) if text]
             if not faults:
                 return found
+            self.__damaged |= {folder}
             if self.comm.rank == 0:
                 warnings.warn(f"checkpoint {folder} is damaged: {faults[0]}", stacklevel=2)
         if self.comm.rank == 0:
@@ -163,7 +184,8 @@ class Checkpoints:
 
     def _all(self) -> list[Path]:
         """Return the folders of all checkpoints by step, which may have more than 8 digits."""
-        return sorted(self.folder.glob("step-*"), key=lambda folder: (len(folder.name), folder))
+        steps = saved_steps(self.folder)
+        return sorted(steps, key=lambda folder: (steps[folder], not folder.suffix))
 
     def _remove_partial(self) -> None:
         """Remove incomplete checkpoints, which a crash or a full disk has left."""
@@ -172,10 +194,15 @@ class Checkpoints:
                 shutil.rmtree(folder, ignore_errors=True)
 
     def _remove_old(self, newest: Path) -> None:
-        whole = self._all()
+        whole = sorted(self._all(), key=lambda folder: folder not in self.__damaged)
         whole.remove(newest)
         for folder in whole[: max(0, len(whole) - self.keep + 1)]:
             shutil.rmtree(folder, ignore_errors=True)
+
+
+def saved_steps(folder: Path) -> dict[Path, int]:
+    """Return the step of each checkpoint in a folder, whole or not."""
+    return {one: int(m[1]) for one in folder.glob("step-*") if (m := _NAME.fullmatch(one.name))}
 
 
 def check_manifests(folder: Path) -> None:
@@ -260,8 +287,9 @@ def _nbytes(state: State) -> int:
     return sum(getattr(leaf, "nbytes", 0) for leaf in flatten(state).values())
 
 
-def _folder_bytes(folder: Path) -> int:
-    return sum(path.stat().st_size for path in folder.glob("*.npz"))
+def reading_seconds(folder: Path) -> float:
+    """Return how long ranks should wait for one that reads a whole checkpoint."""
+    return sum(path.stat().st_size for path in folder.glob("*.npz")) / _SLOW_DISK
 
 
 def _make_folder(folder: Path) -> None:
@@ -282,9 +310,13 @@ def _write_arrays(path: Path, state: State) -> int:
             os.fsync(file.fileno())
         return _checksum(path)
     except OSError as error:
-        raise DataError(
-            f"cannot write the checkpoint {path}: {error.strerror}; the last one stays valid"
-        ) from None
+        raise _unwritable(path, error) from None
+
+
+def _unwritable(path: Path, error: OSError) -> DataError:
+    return DataError(
+        f"cannot write the checkpoint {path}: {error.strerror}; the last one stays valid"
+    )
 
 
 def _write_array(archive: zipfile.ZipFile, name: str, value: Any) -> None:
@@ -319,12 +351,17 @@ def _write_manifest(folder: Path, step: int, position: dict[str, Any], gathered:
     write_atomically(folder / "manifest.json", json.dumps(manifest, indent=1))
 
 
-def _checked(folder: Path, rank: int, size: int) -> Checkpoint:
+def _checked(folder: Path, comm: Communicator) -> Checkpoint:
     """Check the manifest and this rank's share of the files; raise ValueError for damage."""
-    manifest = json.loads((folder / "manifest.json").read_text(encoding="utf-8"))
-    manifest = FORMAT.read(manifest, folder)
+    text = ""
+    try:
+        if comm.rank == 0:  # it grows with the ranks, so only one reads it
+            text = (folder / "manifest.json").read_text(encoding="utf-8-sig")
+    finally:
+        text = comm.gather_texts(text)[0]
+    manifest = FORMAT.read(json.loads(text), folder)
     files = manifest["files"]
-    for name in sorted(files)[rank::size]:
+    for name in sorted(files)[comm.rank :: comm.size]:
         path, expected = folder / name, files[name]
         if path.stat().st_size != expected["bytes"] or _checksum(path) != expected["crc32"]:
             raise ValueError(f"size or checksum of {name} differs from the manifest")
