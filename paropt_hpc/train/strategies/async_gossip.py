@@ -38,10 +38,10 @@ from paropt_hpc.comm.mailbox import Mailbox
 from paropt_hpc.errors import CollectiveTimeout, ConfigError
 from paropt_hpc.kernels import rng
 from paropt_hpc.kernels.arrays import Array, copy_to_host, like, namespace, on_gpu_of, pinned_like
+from paropt_hpc.runs._async_maximum import AsyncMaximum
 from paropt_hpc.settings import Positive
 from paropt_hpc.train.optimizers import Optimizer
 from paropt_hpc.train.strategies import Parts
-from paropt_hpc.train.strategies._async_maximum import AsyncMaximum
 from paropt_hpc.train.strategies.asynchronous import Asynchronous, Outcome
 from paropt_hpc.train.strategies.gossip import Mixing, MixingConfig
 

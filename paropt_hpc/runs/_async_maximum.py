@@ -2,6 +2,7 @@
 
 from collections import deque
 from collections.abc import Sequence
+from importlib import import_module
 from typing import Any
 
 import numpy as np
@@ -24,6 +25,7 @@ class AsyncMaximum:
 
     def __init__(self, comm: Communicator) -> None:
         self._comm, self.taken = comm, 0
+        self._max: Any = import_module("mpi4py.MPI").MAX if comm.size > 1 else None
         self._pending: deque[tuple[Any, NDArray[np.int64], NDArray[np.int64]]] = deque()
 
     @property
@@ -35,9 +37,7 @@ class AsyncMaximum:
         """Begin the reduction of the next numbers."""
         request, own, largest = None, np.array(numbers, np.int64), np.array(numbers, np.int64)
         if self._comm.size > 1:
-            from mpi4py import MPI
-
-            request = self._comm._transport.mpi.Iallreduce(own, largest, MPI.MAX)
+            request = self._comm._transport.mpi.Iallreduce(own, largest, self._max)
         self._pending.append((request, own, largest))
 
     def arrived(self) -> bool:
@@ -48,4 +48,4 @@ class AsyncMaximum:
     def take(self) -> list[int]:
         """Return the oldest result; call it only if `arrived`."""
         self.taken += 1
-        return [int(number) for number in self._pending.popleft()[2]]
+        return list(self._pending.popleft()[2].tolist())
