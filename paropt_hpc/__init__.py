@@ -13,7 +13,16 @@ from typing import TYPE_CHECKING, Any
 
 from paropt_hpc import _deprecation, _mpi_import
 
-__all__ = ["CORES", "Averager", "ParameterServer", "Replica", "__version__", "minimize", "world"]
+__all__ = [
+    "CORES",
+    "Averager",
+    "Checkpointer",
+    "ParameterServer",
+    "Replica",
+    "__version__",
+    "minimize",
+    "world",
+]
 
 #: Processors that this process may use, read before OpenMP pins the first thread to one of them.
 CORES = frozenset(
@@ -30,6 +39,7 @@ if "_paropt_torch" not in sys.modules:  # PyTorch imports this for programs that
 
 if TYPE_CHECKING:
     from paropt_hpc.averaging import Averager
+    from paropt_hpc.checkpointing.checkpointer import Checkpointer
     from paropt_hpc.comm import world
     from paropt_hpc.metaheuristics import minimize
     from paropt_hpc.train import ParameterServer, Replica
@@ -42,6 +52,8 @@ else:
             return import_module("paropt_hpc.comm").world
         if name == "Averager":
             return import_module("paropt_hpc.averaging").Averager
+        if name == "Checkpointer":
+            return import_module("paropt_hpc.checkpointing.checkpointer").Checkpointer
         if name in ("ParameterServer", "Replica"):
             return getattr(import_module("paropt_hpc.train"), name)
         if name in ("runs", "train"):  # programs may rely on `Averager` having imported them

@@ -20,6 +20,7 @@ from paropt_hpc.averaging.gradients import Gradients, expected_gradients
 from paropt_hpc.averaging.methods import ByGossip
 from paropt_hpc.averaging.options import FALSE, given_of, method_for
 from paropt_hpc.averaging.packing import Packing
+from paropt_hpc.averaging.state import usable
 from paropt_hpc.averaging.structure import Parameters, Structure, structure_of
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
@@ -324,9 +325,12 @@ class Averager:
         return self._engine.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue bitwise from a state, also before the first call. Each rank loads its own."""
+        """Continue bitwise from a state, also before the first call. Each rank loads its own.
+
+        A compression starts afresh, with a warning, if another number of ranks has saved it.
+        """
         traced.await_callbacks()
-        self._engine.load_state_dict(state)
+        self._engine.load_state_dict(usable(state, self._method, self.comm))
 
     def __setstate__(self, attributes: dict[str, Any]) -> None:
         vars(self).update(attributes)

@@ -21,6 +21,7 @@ from paropt_hpc._deprecation import logger
 from paropt_hpc.averaging.forms import Forms, lines_of, parsed
 from paropt_hpc.averaging.leaves import is_tensor
 from paropt_hpc.averaging.methods import ByExchange, ByGossip
+from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._refusal import first_difference
 from paropt_hpc.errors import ConfigError, VersionError
 from paropt_hpc.exchange._bad_steps import KEY as BAD_STEPS
@@ -45,17 +46,18 @@ class Outline(NamedTuple):
         return "like= has" if self.is_template else "the state was saved for"
 
 
-def converted(state: Any, convert: Callable[[Any], Any]) -> Any:
-    """Copy a nested state, and apply `convert` to a NumPy copy of each array."""
+def converted(state: Any, convert: Callable[[Any], Any], *, copy: bool = True) -> Any:
+    """Copy a nested state, and apply `convert` to each array as NumPy's, by default to a copy."""
     if isinstance(state, Mapping):
-        return {name: converted(value, convert) for name, value in state.items()}
+        return {name: converted(value, convert, copy=copy) for name, value in state.items()}
     if not hasattr(state, "ndim"):
         return state
     if state.ndim == 0:
         return state.item()
     if is_tensor(state):
         state = state.numpy(force=True)
-    return convert(np.array(to_host(state) if hasattr(state, "get") else state))
+    state = to_host(state) if hasattr(state, "get") else state
+    return convert(np.array(state) if copy else np.asarray(state))
 
 
 def exported(state: Any, *, tensors: bool) -> Any:
@@ -113,8 +115,9 @@ def outline(state: Mapping[str, Any] | None) -> Outline:
 
 
 def contents(state: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the method's state and the held gradients, as copies in NumPy."""
-    found, notes = {"state": converted(state["state"], _unsigned), "held": {}}, _notes(state)
+    """Return the method's state and the held gradients, in NumPy and without copies."""
+    found = {"state": converted(state["state"], _unsigned, copy=False), "held": {}}
+    notes = _notes(state)
     if "values" in notes and found["state"]:
         with np.load(io.BytesIO(base64.b64decode(notes["values"]))) as file:
             for (*keys, last), value in zip(notes["keys"], file.values(), strict=True):
@@ -128,19 +131,55 @@ def _notes(state: Mapping[str, Any]) -> Any:
     return json.loads(state["options"].partition("\n")[2] or "{}")
 
 
-def check(state: Any, own: Mapping[str, Any]) -> None:
-    """Refuse a state that the `Averager` with the state `own` cannot continue."""
+def is_state(state: Any) -> bool:
+    """Return whether this is the state of an `Averager`, in the present version."""
+    keys = {"averager", "options", "size", "state"}
+    return isinstance(state, Mapping) and state.keys() >= keys and state["averager"] == VERSION
+
+
+def options_of(state: Mapping[str, Any]) -> str:
+    """Return the options with which a state was saved."""
+    return str(state["options"]).partition("\n")[0]
+
+
+def blank(options: str, comm: Communicator) -> dict[str, Any]:
+    """Return the state before the first call."""
+    header = {"averager": VERSION, "options": options, "rank": comm.rank, "size": comm.size}
+    return header | {"calls": 0, "arrays": [], "state": {}}
+
+
+def usable(state: Any, method: ByExchange | ByGossip, comm: Communicator) -> Any:
+    """Return `state`, or a blank one in place of a compression's on another number of ranks."""
+    is_foreign = is_state(state) and state["state"] and state["size"] != comm.size
+    if not (is_foreign and method.compresses and fit(options_of(state), method.saved_options)):
+        return state
+    logger(__name__).warning(
+        "paropt: the state is that of %d ranks, but there are now %d, so the compression starts "
+        "afresh; a Checkpointer would keep what is unsent",
+        state["size"],
+        comm.size,
+    )
+    return blank(method.saved_options, comm)
+
+
+def check_version(state: Any) -> None:
+    """Refuse the state of a later release."""
     if isinstance(state, Mapping) and state.get("averager", VERSION) != VERSION:
         raise VersionError(
             f"the state has version {state['averager']}, expected {VERSION}; upgrade paropt-hpc"
         )
+
+
+def check(state: Any, own: Mapping[str, Any]) -> None:
+    """Refuse a state that the `Averager` with the state `own` cannot continue."""
+    check_version(state)
     if not isinstance(state, Mapping) or not state.keys() >= own.keys():
         found = (
             f"the keys {list(state)[:8]}" if isinstance(state, Mapping) else type(state).__name__
         )
         raise ConfigError(f"expected the state_dict() of an Averager, got {found}")
-    options = str(state["options"]).partition("\n")[0]
-    fits, gossips = _fit(options, own["options"]), "topology" in options
+    options = options_of(state)
+    fits, gossips = fit(options, own["options"]), "topology" in options
     if gossips and state["size"] != own["size"] and (state["state"] or not fits):
         raise ConfigError(
             f"the state is that of gossip on {state['size']} ranks, but the number of ranks is now "
@@ -174,7 +213,7 @@ def check_complete(state: Mapping[str, Any], method: ByExchange | ByGossip) -> N
         logger(__name__).warning("paropt: %s. This one starts afresh", text)
 
 
-def _fit(saved: str, own: str) -> bool:
+def fit(saved: str, own: str) -> bool:
     """Compare only bits, overlap and exact for a graph of nodes, which changes with the layout."""
     if "hierarchical" in saved + own:
         is_alike = ("exact" in saved) == ("exact" in own)

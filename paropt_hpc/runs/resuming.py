@@ -1,11 +1,14 @@
-"""The messages of a stopped run: where it is saved, and how to resume it."""
+"""The end of a stopped run: its status, where it is saved, and how to resume it."""
 
+import atexit
 import os
 import shlex
 import signal
 import sys
 from pathlib import Path
+from typing import NoReturn
 
+from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.launcher import launched_size
 from paropt_hpc.errors import StoppedError, on_every_rank
 
@@ -50,3 +53,21 @@ def stopped(number: int, where: str, checkpoints: Path | None) -> StoppedError:
     error.signal = number
     on_every_rank(error)
     return error
+
+
+def exit_stopped(comm: Communicator) -> NoReturn:
+    """End a script that has saved with status 75; collective."""
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # it would replace the status
+    atexit.register(_keep_status)
+    comm.barrier()  # the first rank that ends may take the others along
+    sys.exit(StoppedError.status)
+
+
+def _keep_status() -> None:
+    for number in (signal.SIGTERM, signal.SIGUSR1):
+        signal.signal(number, signal.SIG_IGN)
+    # `python -m mpi4py` would call MPI_Abort, and so kill the ranks that are still cleaning up.
+    # The public `mpi4py.run.set_abort_status` ignores a 0.
+    set_status = getattr(sys.modules.get("mpi4py.MPI"), "_set_abort_status", None)
+    if set_status and not hasattr(sys, "last_value"):
+        set_status(0)

@@ -15,7 +15,7 @@ from flax import linen, nnx, serialization
 from flax.core import freeze
 from mpi4py import MPI
 
-from paropt_hpc import Averager
+from paropt_hpc import Averager, Checkpointer
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
 
@@ -136,7 +136,7 @@ ON_ONE_CORE = """
 import os
 os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
 import jax, numpy as np
-from paropt_hpc import Averager
+from paropt_hpc import Averager, Checkpointer
 from paropt_hpc.comm import SerialCommunicator
 
 average, mesh = Averager(SerialCommunicator()), jax.sharding.Mesh(jax.devices(), "i")
@@ -227,3 +227,29 @@ def test_the_report_counts_the_calls_of_a_compiled_function():
     for _ in range(5):
         step(jnp.ones(3))
     assert average.report().steps == 4
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", METHODS[1::3], ids=str)
+def test_a_checkpointer_resumes_a_compiled_loop(options, tmp_path):
+    def train(folder, steps):
+        @jax.jit
+        def step(model, key, rate):
+            key, own = jax.random.split(key)
+            moved = jax.tree.map(
+                lambda x: x + rate * jax.random.normal(own, x.shape, x.dtype), model
+            )
+            return average(moved), key, 0.9 * rate
+
+        average = Averager(WORLD, **options)
+        checkpointer = Checkpointer(WORLD.bcast(tmp_path) / folder, average)
+        model = eqx.nn.Linear(80, 80, dtype=jnp.bfloat16, key=jax.random.key(0))
+        state = checkpointer.restore((model, jax.random.key(RANK), jnp.asarray(0.1)))
+        for _ in range(steps):
+            checkpointer.step(state := step(*state))
+        checkpointer.save()
+        checkpointer.close()
+        return np.asarray(state[0].weight).tobytes()
+
+    train("stopped", 3)
+    assert train("stopped", 3) == train("whole", 6)

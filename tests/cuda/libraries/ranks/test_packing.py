@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from numba import cuda
 
-from paropt_hpc import Averager
+from paropt_hpc import Averager, Checkpointer
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import device
 
@@ -171,3 +171,19 @@ def test_a_wrong_variable_on_one_rank_is_refused_on_all(comm, monkeypatch):
     monkeypatch.setenv("PAROPT_GPU_STATE", "" if comm.rank else "cpu")
     with pytest.raises(ConfigError, match="PAROPT_GPU_STATE must be 0 or 1, got 'cpu'"):
         Averager(comm)(cupy.zeros(5))
+
+
+def test_a_checkpoint_returns_to_the_gpu(comm, folder):
+    def state(seed):
+        arrays = drawn(seed, [*FORMS, ((3, 2), "i8")])
+        return [*map(cupy.asarray, arrays), cuda.to_device(arrays[0])], [*arrays, arrays[0]]
+
+    checkpointer = Checkpointer(folder, average := Averager(comm, density=0.05))
+    saved, expected = state(comm.rank)
+    average(saved[0])
+    checkpointer.save(saved)
+    mean = average(saved[0]).get()
+    found = checkpointer.restore(state(9)[0])
+    checkpointer.close()
+    assert list(map(type, found)) == list(map(type, saved))
+    assert_same([*found, average(found[0])], [*expected, mean])

@@ -1,0 +1,1 @@
+"""Checkpoints of a user's own loop with an `Averager`, which resume on any ranks."""

@@ -1,0 +1,82 @@
+"""A rank's file in a checkpoint: its arrays by name, and last an index of all its leaves.
+
+An array that rank 0 or the node's leader has too is only in that rank's file, as the index says.
+"""
+
+import hashlib
+import json
+import zipfile
+from functools import cache, partial
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc.checkpointing.leaves import Leaf, Leaves
+from paropt_hpc.comm import Communicator
+from paropt_hpc.errors import DataError
+from paropt_hpc.kernels.arrays import Array
+from paropt_hpc.runs import rank_part
+from paropt_hpc.runs.formats import Format
+
+FORMAT = Format("Checkpointer")
+
+
+def part_of(comm: Communicator, leaves: Leaves) -> dict[str, Any]:
+    """Return what this rank writes; collective."""
+    hashes = {
+        name: hashlib.sha256(f"{name}{leaf.value}".encode()).hexdigest()[:32]
+        for name, leaf in leaves.items()
+        if leaf.read
+    }
+    leader = min(comm.node_ranks)
+    texts = comm.gather_texts(" ".join(hashes.values()) if comm.rank == leader else "")
+    owners = {one: rank for rank in (leader, 0) for one in texts[rank].split()}
+    arrays, index = {}, {}
+    for name, leaf in leaves.items():
+        owner = owners.get(hashes[name], comm.rank) if leaf.read else None
+        index[name] = [owner, *leaf[:-1]]
+        if leaf.read and owner == comm.rank:
+            arrays[name] = leaf.read(slice(None)).reshape(leaf.shape)
+    text = json.dumps(FORMAT.stamped(index))
+    return arrays | {"index": np.frombuffer(text.encode(), np.uint8)}
+
+
+class Parts:
+    """Reads the files of a checkpoint whose checksums are right; local."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder, self._ends = folder, cache(_ends)
+
+    def leaves(self, prefix: str, rank: int) -> Leaves:
+        """Return a saved rank's leaves whose names begin so. Entries are read on demand."""
+        with np.load(path := self._path(rank), allow_pickle=False) as file:
+            if "index" not in file:
+                raise DataError(f"no Checkpointer has written {path}; use another folder")
+            index = FORMAT.read(json.loads(file["index"].tobytes()), path)
+        found = {}
+        for name, (owner, kind, value, dtype, shape, *rest) in index.items():
+            if name.startswith(prefix):
+                leaf = Leaf(kind, value, dtype, tuple(shape), *rest)
+                read = None if owner is None else partial(self._read, owner, name, leaf)
+                found[name] = leaf._replace(read=read)
+        return found
+
+    def _path(self, rank: int) -> Path:
+        return self._folder / f"{rank_part(rank)}.npz"
+
+    def _read(self, owner: int, name: str, leaf: Leaf, entries: slice) -> Array:
+        path, array = self._path(owner), np.empty(entries.stop - entries.start, leaf.dtype)
+        with path.open("rb") as file:
+            file.seek(self._ends(path)[name] - (leaf.size - entries.start) * array.itemsize)
+            if file.readinto(array.view(np.uint8).data) != array.nbytes:
+                raise DataError(f"{path} has changed while it was read; start again")
+        return array
+
+
+def _ends(path: Path) -> dict[str, int]:
+    """Return where each array ends. NumPy reads only whole ones, but they are not compressed."""
+    with zipfile.ZipFile(path) as archive:
+        pairs = pairwise(archive.infolist())
+        return {one.filename.removesuffix(".npy"): after.header_offset for one, after in pairs}

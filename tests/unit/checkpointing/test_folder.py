@@ -1,0 +1,154 @@
+"""What a Checkpointer of one rank keeps in its folder, also after faults."""
+
+import errno
+import os
+import pickle
+import subprocess
+import sys
+from collections import Counter, namedtuple
+from contextlib import closing
+from pathlib import Path
+
+import ml_dtypes
+import numpy as np
+import pytest
+
+from paropt_hpc import Averager, Checkpointer
+from paropt_hpc.comm import SerialCommunicator
+from paropt_hpc.errors import ConfigError, DataError, DivergenceError
+
+Pair = namedtuple("Pair", "left right")
+STOPPED = """
+import signal, sys, time
+import numpy as np
+from mpi4py import MPI
+from paropt_hpc import Averager, Checkpointer
+
+comm, w = MPI.COMM_WORLD, np.ones(5000)
+checkpointer = Checkpointer(sys.argv[1], gossip := Averager(comm, topology="ring"))
+try:
+    for step in range(int(sys.argv[2])):
+        if (step, comm.rank) == (3, 1):
+            signal.raise_signal(signal.SIGUSR1)
+        checkpointer.step(w := gossip(w))
+finally:
+    time.sleep(comm.rank)
+    print("cleaned")
+"""
+
+
+@pytest.fixture
+def checkpointer(tmp_path):
+    with closing(Checkpointer(tmp_path, Averager(SerialCommunicator()), minutes=0)) as made:
+        yield made
+
+
+def steps_in(folder):
+    return sorted(int(one.name[5:]) for one in folder.glob("step-0*"))
+
+
+def launch(*arguments):
+    mpiexec = os.environ.get("PAROPT_MPIEXEC", Path(sys.executable).with_name("mpiexec"))
+    command = [mpiexec, "-n", "2", sys.executable, "-m", "mpi4py", "-c", STOPPED, *arguments]
+    return subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+
+
+def test_values_return_in_their_kinds_without_pickle(checkpointer, monkeypatch):
+    def state(n):
+        matrix = n * np.arange(6.0).reshape(2, 3)
+        arrays = [matrix.T, matrix[:, ::2], matrix[:0], np.array(n), matrix > 2]
+        arrays += [matrix.astype(one) for one in (ml_dtypes.bfloat16, ">f4", "i2", "c8")]
+        numbers = n, n / 3, n * 1j, n > 0, n << 70, np.float32(n), np.float64(n), str(n), None
+        return {"a/b": Pair(arrays, numbers), 3: Counter(seen=n + 1), "": {}}
+
+    assert checkpointer.restore(start := state(0)) is start
+    checkpointer.step(state(2))
+    for name in "load", "loads":
+        monkeypatch.delattr(pickle, name)
+    assert repr(found := checkpointer.restore(start)) == repr(state(2))
+    assert np.isfortran(found["a/b"].left[0])
+
+
+def test_generators_continue(checkpointer):
+    def draw(rngs):
+        return [one.standard_normal() for one in (*rngs, *rngs[0].spawn(1))]
+
+    def new():
+        kinds = np.random.PCG64, np.random.MT19937, np.random.Philox, np.random.SFC64
+        return [*(np.random.Generator(kind(1)) for kind in kinds), np.random.RandomState(1)]
+
+    draw(rngs := new())
+    checkpointer.step(rngs)
+    assert draw(checkpointer.restore(new())) == draw(rngs)
+
+
+def test_a_start_may_have_placeholders(checkpointer, caplog):
+    checkpointer.restore(start := [None, 0, np.zeros(1, "f4"), np.full(2, np.nan)])
+    checkpointer.step(later := [np.ones(2), np.ones(2), np.ones(1), np.array([1, np.nan])])
+    with pytest.raises(DivergenceError, match=r"state\[0\] has turned NaN"):
+        checkpointer.step([np.full(2, np.nan), *later[1:]])
+    assert repr(checkpointer.restore(start)) == repr(later)
+    assert "cannot resume" not in caplog.text
+    checkpointer.step([*later, 1])
+    assert "cannot resume" in caplog.text
+
+
+@pytest.mark.parametrize("value", [object(), np.array([None]), {1}])
+def test_what_cannot_be_saved_is_refused_at_the_start(checkpointer, value):
+    with pytest.raises(ConfigError, match=r"state\['x'\] must be an array"):
+        checkpointer.restore({"x": value})
+
+
+def test_damage_never_costs_a_whole_checkpoint(checkpointer, tmp_path):
+    (tmp_path / "step-notes").mkdir()
+    for checkpointer.steps in 1, 9:
+        checkpointer.save(checkpointer.steps)
+    (tmp_path / "step-00000009/rank-00000.npz").write_bytes(b"half")
+    with pytest.warns(UserWarning, match="9 is damaged"):
+        assert checkpointer.restore(0) == 1
+    checkpointer.step(2)
+    for manifest in tmp_path.glob("*/manifest.json"):
+        manifest.unlink()
+    with pytest.warns(UserWarning, match="damaged"), pytest.raises(DataError, match="all check"):
+        checkpointer.restore(0)
+    assert steps_in(tmp_path) == [1, 2]
+    assert (tmp_path / "step-notes").exists()
+
+
+@pytest.mark.parametrize("renames", range(3))
+@pytest.mark.parametrize("fault", [KeyboardInterrupt(), OSError(errno.ENOSPC, "no space")])
+def test_saving_a_step_again_keeps_the_old_copy(checkpointer, tmp_path, fault, renames):
+    rename, calls = Path.replace, iter(range(9))
+
+    def failing(*paths):
+        if next(calls) == renames:
+            raise fault
+        return rename(*paths)
+
+    checkpointer.step("old")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Path, "replace", failing)
+        with pytest.raises(DataError if isinstance(fault, OSError) else KeyboardInterrupt):
+            checkpointer.save("new")
+    assert checkpointer.restore("") == "old"
+    checkpointer.save("new")
+    assert (checkpointer.restore(""), steps_in(tmp_path)) == ("new", [1])
+
+
+def test_a_script_without_restore_leaves_a_longer_run_alone(checkpointer, tmp_path):
+    checkpointer.step(1)
+    other = Checkpointer(tmp_path, Averager(SerialCommunicator()))
+    with closing(other), pytest.raises(ConfigError, match="call restore first"):
+        other.save(0)
+
+
+@pytest.mark.slow
+def test_a_second_job_is_refused(checkpointer, tmp_path):
+    assert "is in use by" in launch(tmp_path, "1").stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("steps", "status"), [("100", 75), ("4", 0)])
+def test_no_rank_aborts_the_others(tmp_path, steps, status):
+    done = launch(tmp_path, steps)
+    assert (done.returncode, done.stdout.count("cleaned")) == (status, 2), done.stderr
