@@ -3,7 +3,6 @@
 import contextlib
 import logging
 import os
-import signal
 import sys
 import time
 from collections.abc import Mapping
@@ -17,9 +16,11 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.errors import ConfigError, DataError, StoppedError
+from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.runs import StopRequest
 from paropt_hpc.runs._workers import WORKERS
+from paropt_hpc.runs.resuming import exit_stopped
+from paropt_hpc.torch._averagers import merged, of_averagers
 from paropt_hpc.torch.compression import GradientCompression
 from paropt_hpc.torch.connection import connect
 from paropt_hpc.torch.periodic_sync import PeriodicSync
@@ -52,7 +53,8 @@ class Checkpointer:
     **others
         Objects with a ``state_dict``, such as ``scheduler=``; without `sync` also ``model=`` and
         ``optimizer=``, and the result of `compress_gradients`, which a checkpoint may lack.
-        On another number of ranks each takes those of a saved rank.
+        On another number of ranks each takes those of a saved rank. If one is an `Averager`, its
+        residuals are dealt out, and without `sync` tensors that differed take their mean.
 
     Notes
     -----
@@ -120,9 +122,7 @@ class Checkpointer:
             self._say(f"stopped at step {self._training.steps}; saved in {self._folder}")
             if isinstance(self._training, PeriodicSync) and self._training._watchdog:
                 self._training._watchdog.expect_unequal_end()
-            signal.signal(signal.SIGTERM, signal.SIG_IGN)  # it would replace the status
-            self._training._everybody().barrier()  # the first rank that ends takes the others along
-            sys.exit(StoppedError.status)
+            exit_stopped(self._training._everybody())
 
     def save(self) -> None:
         """Write a checkpoint now; raise DivergenceError instead if some rank is not finite."""
@@ -201,9 +201,12 @@ class _Replicated:
                     own["others"].setdefault(name, {})
             if missing := others.keys() - own["others"].keys():
                 raise DataError(f"{folder} has no {min(missing)}; name the objects that were saved")
-            resuming.restore_extras(
-                own, others, self._device, same_ranks=len(saved.roles) == comm.size
-            )
+        ranks = len(saved.roles)
+        plain = {k: one for k, one in others.items() if not isinstance(one, GradientCompression)}
+        own["others"] |= merged(comm, ranks, saved.read, plain)
+        own["others"] |= of_averagers(comm, ranks, saved.read, others)
+        with comm.raise_on_all_ranks():
+            resuming.restore_extras(own, others, self._device, same_ranks=ranks == comm.size)
         self._finiteness.accept()
         self.steps = int(own["steps"])
         return self.steps

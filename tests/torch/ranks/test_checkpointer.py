@@ -2,12 +2,15 @@
 
 import contextlib
 import signal
+from types import SimpleNamespace
 
 import pytest
 import torch
 import torch.distributed as dist
+from mpi4py import MPI
 from torch.nn.parallel import DistributedDataParallel
 
+from paropt_hpc import Averager
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.exchange import Dense
 from paropt_hpc.torch import Checkpointer, PeriodicSync
@@ -103,3 +106,41 @@ def test_wrong_arguments(folder):
         Checkpointer(folder, model)
     with pytest.raises(ConfigError, match="minutes must be 0 or more"):
         Checkpointer(folder, model=model, minutes=-1)
+
+
+def with_averager(comm, folder, monkeypatch, options):
+    """Return a Checkpointer on some ranks, and its objects."""
+    ranks = SimpleNamespace(comm=comm, sequence=SimpleNamespace(run=lambda call: call()))
+    monkeypatch.setattr("paropt_hpc.torch.checkpointer.connect", lambda: ranks)
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Linear(80, 80), torch.nn.BatchNorm1d(80))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1, 0.9)
+    others = {"model": model, "optimizer": optimizer, "average": Averager(comm, **options)}
+    others["scheduler"] = torch.optim.lr_scheduler.MultiStepLR(optimizer, [5])
+    (checkpointer := Checkpointer(folder, **others)).close()
+    return checkpointer, *others.values()
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("options", [{"density": 0.1}, {"topology": "ring"}], ids=str)
+def test_an_averager_resumes_on_fewer_ranks(folder, monkeypatch, options):
+    def floats():
+        momentum = optimizer.state[model[0].weight]["momentum_buffer"]
+        return torch.vstack([model[0].weight.detach(), momentum, model[1].running_var])
+
+    comm = Averager(MPI.COMM_WORLD).comm
+    checkpointer, model, optimizer, average, _ = with_averager(comm, folder, monkeypatch, options)
+    torch.manual_seed(comm.rank)
+    model(torch.randn(8, 80)).exp().mean().backward()
+    optimizer.step()
+    owed = sum(own - average(own) for own in torch.randn(9, 5000)) * ("topology" not in options)
+    comm.allreduce(owed.numpy(), "mean")
+    comm.allreduce((mean := floats()).numpy(), "mean")
+    checkpointer.save()
+    with comm.split(comm.rank) as alone:
+        checkpointer, *objects = with_averager(alone, folder, monkeypatch, options)
+        model, optimizer, average, scheduler = objects
+        checkpointer.load()
+        assert (average(torch.zeros(5000)) - owed).norm() <= 1e-4 * owed.norm()
+    torch.testing.assert_close(floats(), mean)
+    assert scheduler.milestones == {5: 1}

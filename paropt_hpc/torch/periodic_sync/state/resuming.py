@@ -9,6 +9,7 @@ from torch.distributed.checkpoint.stateful import Stateful
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, DataError, on_every_rank
+from paropt_hpc.torch._averagers import of_averagers
 from paropt_hpc.torch.periodic_sync.state import folder
 from paropt_hpc.torch.periodic_sync.state.record import Record, Records
 
@@ -52,6 +53,7 @@ def load(
             for rank in range(len(saved.roles)):  # each has the state of some parameters
                 states = saved.read(rank)["optimizer"]["state"]
                 own["optimizer"]["state"] = states | own["optimizer"]["state"]
+    own.get("others", {}).update(of_averagers(comm, len(saved.roles), saved.read, others))
     if same:
         records.restore(own)
     else:
