@@ -78,6 +78,18 @@ def examples() -> dict[str, str]:
             ntasks_per_node=2,
         ),
         _example(
+            "mpi4py",
+            "train.py [ARGUMENT ...]",
+            "After a time limit or a failed node the same command starts again, so the script",
+            "needs a Checkpointer: see examples/mpi4py_training.py.",
+            title="An mpi4py script with ranks and OpenMP threads, on a range of nodes",
+            words=Words(
+                subject='python -m mpi4py "$@"', ranks_option='"$ranks"', preamble=_ONE_PER_NODE
+            ),
+            max_nodes=4,
+            cpus_per_task=2,
+        ),
+        _example(
             "pytorch",
             "train.py [ARGUMENT ...]",
             "If a node fails, the same command starts again on the others, so the script must",

@@ -74,6 +74,7 @@ def test_the_files_of_the_folder_are_those_of_the_same_writer():
         ("bench", {"SLURM_NTASKS_PER_NODE": "1"}, "--ntasks-per-node=1 "),
         ("bench", {"HYPERTHREADS": "2"}, "--ntasks-per-node=16 "),
         ("bench", {"SLURM_NTASKS": "3"}, "run --ntasks=3 --"),
+        ("mpi4py", {}, "run --ntasks-per-node=1 -- python -m mpi4py x"),
         ("pytorch", {}, "run --ntasks-per-node=1 -- python x"),
         ("pytorch", {"SLURM_NTASKS_PER_NODE": "8", "SLURM_NTASKS": "16"}, "--ntasks-per-node=8 "),
         ("pytorch", {"SLURM_NTASKS": "7", "SLURM_JOB_NUM_NODES": "3"}, "run --ntasks=7 --"),

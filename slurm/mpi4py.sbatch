@@ -1,0 +1,33 @@
+#!/usr/bin/env bash
+# An mpi4py script with ranks and OpenMP threads, on a range of nodes.
+#   sbatch slurm/mpi4py.sbatch train.py [ARGUMENT ...]
+# After a time limit or a failed node the same command starts again, so the script
+# needs a Checkpointer: see examples/mpi4py_training.py.
+#
+# SITE: the size of the job. Each rank starts one thread for each of its CPUs.
+#SBATCH --nodes=2-4
+# The CPUs of a node: --cpus-per-task times the --ntasks-per-node of paropt run.
+# With #SBATCH --ntasks-per-node, Slurm would give only the minimum of nodes.
+#SBATCH --mincpus=2
+#SBATCH --cpus-per-task=2
+#SBATCH --time=01:00:00
+# SITE: what your cluster asks for. A line counts if it begins with a single #.
+##SBATCH --partition=NAME
+##SBATCH --account=NAME
+#SBATCH --hint=nomultithread
+# A stopped job starts again and appends to its log; it outlives a failed node.
+#SBATCH --job-name=mpi4py
+#SBATCH --output=%x-%j.out
+#SBATCH --requeue
+#SBATCH --open-mode=append
+#SBATCH --no-kill
+
+# SITE: what your cluster needs before Python starts, such as module load.
+# module load python openmpi
+# source ~/paropt/bin/activate
+
+# SITE: the ranks of a node, unless sbatch was given --ntasks or --ntasks-per-node.
+ranks=--ntasks-per-node=${SLURM_NTASKS_PER_NODE:-1}
+((SLURM_NTASKS_PER_NODE || SLURM_NTASKS <= SLURM_JOB_NUM_NODES)) || ranks=--ntasks=$SLURM_NTASKS
+# `paropt run` takes the place of srun. With exec it gets the signals for this script.
+exec paropt run "$ranks" -- python -m mpi4py "$@"
