@@ -11,7 +11,9 @@ RIVALS    := --baselines $(BASELINES)/bin/python
 measure = $(BIN)/python benchmarks/$(1).py --json benchmarks/results/$(2).json
 ON_TWO := $(MPIEXEC) -n 2
 
-README_PARTS := ring collectives averager gossip server race
+README_PARTS := demo averager
+measure.demo         = $(call measure,training/bench_demo,demo)
+measure.topk-step    = $(call measure,collectives/bench_top_k_step,top_k_step)
 measure.ring         = $(call measure,collectives/bench_ring,ring) $(BOTH_MPIS)
 measure.collectives  = $(call measure,collectives/bench_collectives,collectives) $(BOTH_MPIS) --mpi $(BASELINES)/intel
 measure.averager     = $(call measure,collectives/bench_averager,averager)
@@ -22,7 +24,7 @@ measure.race         = $(call measure,slow_links/bench_race_times,race_times) --
 measure.race-steps   = $(call measure,slow_links/bench_race_losses,race_losses) --again
 measure.gossip-steps = $(call measure,slow_links/bench_gossip_steps,gossip_steps) --again
 
-MANUAL_PARTS := sparse sizes topk codecs search \
+MANUAL_PARTS := ring collectives gossip server race topk-step sparse sizes topk codecs search \
                 small-tensors quantize threads forms hybrid torch 4-bits 1-bit periodic-sync search-ranks advice report link hosts nodes
 measure.sparse        = $(call measure,collectives/bench_sparse_allreduce,sparse_allreduce) $(BOTH_MPIS) --repeats 11
 measure.sizes         = $(ON_TWO) $(call measure,collectives/bench_message_sizes,message_sizes)
@@ -50,7 +52,7 @@ measure_parts = failed=; $(foreach part,$(or $(PARTS),$(1)),echo "==== $(part)";
   $(or $(measure.$(part)),$(error $(part) is no part; use some of $(1))) || failed="$$failed $(part)";) \
   $(BIN)/python benchmarks/report.py && test -z "$$failed" || { echo "FAILED$$failed"; exit 1; }
 
-bench-readme: bench-tools  ## as root: time the README's table and chart again, or PARTS="..."
+bench-readme: bench-tools  ## as root: time the demo and the steps of Averager again, or PARTS="..."
 	@$(call measure_parts,$(README_PARTS))
 
 bench: bench-tools  ## time the other figures of docs/benchmarks, or PARTS="..."; some need root

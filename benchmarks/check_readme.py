@@ -2,8 +2,8 @@
 
     python benchmarks/check_readme.py
 
-An older timing is a failure. Older steps to a loss are only listed, because they change only with a
-method's arithmetic, and take hours to measure.
+An older demo or step of Averager is a failure. The other figures are only listed: measure one again
+if its code has changed.
 """
 
 import subprocess
@@ -14,7 +14,6 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parent))
 
 from harness.results import ROOT, Result, read
-from pages import contents, gossip, race
 
 
 def commits_of_version(root: Path) -> list[str]:
@@ -41,20 +40,16 @@ def outdated(figures: dict[str, list[Result]], current: list[str]) -> dict[str, 
 def main() -> None:
     """Print a line for each older figure."""
     current = commits_of_version(ROOT)
-    timings = {row.name: row.timings for row in contents.rows()}
-    timings["The first example"] = [read("averager")]
-    timings["The chart"] = list(race.timed("links", "mbit").values())
-    steps = {
-        "race-steps": read("race_losses")["runs"],
-        "gossip-steps": gossip.runs_of("gossip_steps", task="gpt", overlap=True, rule="momentum"),
-    }
-    for part, commits in outdated(steps, current).items():
-        print(f"note: run PARTS={part} if a method has changed since {', '.join(commits)}")
+    timings = {name: [read(name)] for name in ("demo", "averager")}
+    names = "ring", "topk", "index_codec", "gossip", "gossip_steps", "top_k_method", "search_clock"
+    others = {name: [x] if "provenance" in (x := read(name)) else x["runs"] for name in names}
+    for name, commits in outdated(others, current).items():
+        print(f"note: measure {name}.json if its code has changed since {', '.join(commits)}")
     for name, commits in (stale := outdated(timings, current)).items():
         print(f"{name}: timed at {', '.join(commits)}")
     if stale:
         sys.exit(f"{len(stale)} figures are not of this version; commit it, then make bench-readme")
-    print("All timings of the README are of this version.")
+    print("The demo and the steps of Averager are of this version.")
 
 
 if __name__ == "__main__":

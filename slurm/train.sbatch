@@ -2,7 +2,7 @@
 # Data-parallel training on CPUs, MPI times OpenMP.
 #   sbatch slurm/train.sbatch run.toml [--set KEY=VALUE ...]
 # On a slow network, Top-k sends 1% of the bytes of each node's sum:
-#   --set compress.method=topk --set compress.density=0.04 --set compress.bits=2
+#   --set compress.method=scaled-topk
 #   --set exchange.hierarchical=true
 #
 # SITE: the size of the job. Each rank starts one thread for each of its CPUs.

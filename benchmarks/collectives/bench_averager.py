@@ -6,8 +6,8 @@ Its default gossip takes turns with Sendrecv and NumPy, which take a plain mean 
 momentum; --only-momentum times just the latter, and Open MPI's Python can run it on two hosts. Each
 method on 16 arrays takes turns with the same on one flat array.
 With --other, jobs that time 4-bit gossip alternate between the two versions.
-The calls of the README, which return new arrays, take turns with a mean by Allreduce, and its
-Top-k with plain Top-k of the same bytes. These also run on two hosts of two ranks, where
+The calls of the README, which return new arrays, take turns with a mean by Allreduce.
+These also run on two hosts of two ranks, where
 `hierarchical` takes effect. There, the README's `report()` is timed too, and the recording for it.
 """
 
@@ -36,8 +36,8 @@ METHODS = {
     "Top-k": {"density": 0.01},
     "gossip": {"topology": "ring"},
 }
-TOP_K = {"density": 0.04, "bits": 2, "warmup_steps": 0}  # as after its warm-up
-README = {"README's Top-k": TOP_K, "README's gossip": {"topology": "mesh", "bits": 4}}
+TOP_K = {"method": "topk", "warmup_steps": 0}  # as after its warm-up
+README = {"README's Top-k": TOP_K, "README's gossip": {"method": "gossip"}}
 ARRAYS, MAX_TURNS, JOBS = 16, 2000, 3
 README_ENTRIES, README_STEPS, REPORTS, RECORDINGS = 100_000, 100, 7, 100_000
 
@@ -124,20 +124,18 @@ def time_pairs(lengths: list[int], seconds: float) -> list[Result]:
 
 
 def time_readme(lengths: list[int], seconds: float) -> list[Result]:
-    """Time the README's calls beside Allreduce, and its Top-k beside that without `bits`."""
+    """Time the README's calls beside Allreduce, and exact gossip beside its gossip."""
     rows = []
     with world() as comm:
         # On one node, hierarchical would not compress.
-        nodes = {"hierarchical": True} if comm.shape.nodes > 1 else {}
+        nodes = {"hierarchical": comm.shape.nodes > 1}
         for n in lengths:
             pair, x = partial(in_turns, comm, n, seconds), np.zeros(n, np.float32)
             for case, options in README.items():
                 own = partial(Averager(comm, **options, **nodes), x), [x]
                 times = pair(own_s=own, baseline_s=(partial(dense_mean, x), [x]))
                 rows.append({"case": case, "baseline": "Allreduce", "entries": n, **times})
-            make, case = partial(averaging, comm, n, **nodes), {"case": "Top-k in 2 bits"}
-            times = pair(own_s=make(**TOP_K), baseline_s=make(**METHODS["Top-k"]))
-            rows.append(case | {"baseline": "`density=0.01`", "entries": n, **times})
+            make = partial(averaging, comm, n, **nodes)
             mesh = partial(make, **README["README's gossip"])
             times = pair(own_s=mesh(exact=True), baseline_s=mesh())
             rows.append({"case": "`exact`", "baseline": "4-bit gossip", "entries": n, **times})
@@ -149,8 +147,7 @@ def time_report() -> Result:
     from paropt_hpc.averaging.recorder import Recorder  # the version of --other may lack it
 
     with world() as comm:
-        options = {name: TOP_K[name] for name in ("density", "bits")}
-        average, seconds = Averager(comm, **options, hierarchical=True), []
+        average, seconds = Averager(comm, method="topk"), []
         gradient = np.random.default_rng(comm.rank).random(README_ENTRIES, np.float32)
         for _ in range(1 + REPORTS):  # the first one imports the advisor
             for _ in range(README_STEPS):

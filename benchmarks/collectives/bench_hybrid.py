@@ -2,7 +2,7 @@
 
     python benchmarks/collectives/bench_hybrid.py
 
-Five nodes of 4 ranks with 8 threads each average 10 million entries. That takes 64 cores to time, so
+Five nodes of 4 ranks with 8 threads each average 10 million entries. Timing needs 160 cores, so
 this counts instead: perf samples the processor time of each thread, with the limit of cores lifted
 and all other limits as users have them. A sample counts if it is in our compiled modules, in NumPy,
 or in a copy by the C library or the kernel. The latter include the copies of the MPI library, which

@@ -6,7 +6,7 @@ from harness.layout import hardware, span, table, wrapped
 from harness.results import Result, read
 
 SIZES = "10⁴ to 10⁷"
-CALLS = {"README's Top-k": "`density=0.04, bits=2`", "README's gossip": '`topology="mesh", bits=4`'}
+CALLS = {"README's Top-k": '`method="topk"`', "README's gossip": '`method="gossip"`'}
 
 
 def speedups(**case: object) -> list[float]:
@@ -56,10 +56,12 @@ def texts() -> dict[str, str]:
     return {
         "averager": wrapped(
             f"These are the speedups of a step of `Averager`, for {SIZES} entries, on "
-            f"{hardware(result)}. The hosts have 10 Gbit/s. Top-k is past its warm-up. The steps "
-            "beside `Allreduce` return new arrays, and between hosts use `hierarchical`. The "
-            "others work in place. Our gossip has its default `mixing_momentum`, which the first "
-            "baseline lacks."
+            f"{hardware(result)}. The hosts have 10 Gbit/s. Top-k is past its warm-up. In the "
+            "rows whose baseline is `Allreduce`, each call allocates its result, and on one node "
+            "has `hierarchical=False`. The others work in place. Our gossip has its default "
+            "`mixing_momentum`, which the first baseline lacks. The first `report()` takes "
+            f"{1e3 * result['report']['first_s']:.0f} ms, and later ones "
+            f"{1e3 * result['report']['later_s']:.0f} ms."
         ),
         "averager table": table(("step", "baseline", *places()), rows),
         "small tensors": small_tensors(),

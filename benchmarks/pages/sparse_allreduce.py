@@ -32,7 +32,8 @@ def texts() -> dict[str, str]:
         ),
         "sparse table": table(("entries", *COLUMNS), rows),
         "many arrays": wrapped(
-            f"The sum's speedup over gloo is at least {min(speedups('sum by gloo', 'sum')):.1f}, "
+            "The speedup of `sparse_allreduce` over gloo is at least "
+            f"{min(speedups('sum by gloo', 'sum')):.1f}, "
             "though gloo's threads have no spare core here. An uncompressed `Averager` of "
             f"{many['arrays']} arrays of {many['n']:,} entries has a speedup of "
             f"{span(speedups('by hand', 'new arrays'))} over one `Allreduce` per array, or "

@@ -1,16 +1,13 @@
 """The steps of Top-k with and without quantized values."""
 
-from collections import defaultdict
 from statistics import mean
 
-from harness.layout import table, wrapped
+from harness.layout import wrapped
 from harness.results import Result, read
 from pages.few_bits import ddp_losses
 from slow_links.curves import steps_over_ddp
 
-TASKS = {"text": "text", "images": "images", "split": "images, split classes"}
-TASKS["gpt"] = "small GPT, AdamW"
-PLAIN, README = (0.01, 32), (0.04, 2)  # density and bits
+PLAIN, QUANTIZED = (0.01, 32), (0.04, 2)  # density and bits
 
 
 def runs_of(**case: object) -> list[Result]:
@@ -28,28 +25,8 @@ def steps_of(runs: list[Result]) -> float:
     return steps_over_ddp(ddp_losses(near, runs), mean(run["loss"] for run in runs))
 
 
-def row_of(runs: list[Result]) -> tuple[str, ...]:
-    """Return the row of runs that differ only in their seeds."""
-    first, worst = runs[0], max(steps_of([run]) for run in runs)
-    name = TASKS[first["task"]]
-    bits = f", bits={first['bits']}" if first["bits"] < 32 else ""
-    return (
-        name if len(runs) > 1 else f"{name}, {first['steps']:,} steps, one seed",
-        str(first["ranks"]),
-        f"`density={first['density']}{bits}`",
-        f"{mean(run['sent_bits'] for run in runs):.2f}",
-        f"{steps_of(runs):.2f}" + (f" ({worst:.2f})" if len(runs) > 1 else ""),
-    )
-
-
 def texts() -> dict[str, str]:
-    """Return the table, and the sentence on the cost of a density alone."""
-    groups = defaultdict(list)
-    for run in runs_of():
-        if run["ranks"] > 1:
-            place = list(TASKS).index(run["task"])
-            groups[place, run["steps"], run["ranks"], run["density"]].append(run)
-    rows = [row_of(runs) for _, runs in sorted(groups.items())]
+    """Return the sentence on the cost of Top-k without a method."""
 
     def both(density: float, bits: int) -> str:
         case = {"density": density, "bits": bits, "ranks": 4, "steps": 600}
@@ -57,9 +34,8 @@ def texts() -> dict[str, str]:
         return " and ".join(f"{one:.2f}" for one in found)
 
     return {
-        "top-k bits table": table(("task", "ranks", "options", "bits", "steps"), rows),
         "plain top-k cost": wrapped(
-            f"On two small models with SGD and 4 ranks, `density=0.01` alone needs {both(*PLAIN)} "
-            f"times the steps of dense training, and `density=0.04, bits=2` needs {both(*README)}."
+            f"Without `method`, on the text and the images, `density=0.01` needs {both(*PLAIN)} "
+            f"times the steps, and `density=0.04, bits=2` needs {both(*QUANTIZED)}."
         ),
     }

@@ -74,7 +74,7 @@ class Report:
         more steps than dense training, or no more than the present ones. They have ``method`` only
         if the present ones do.
     changes : bool
-        Whether they differ from the present ones.
+        Whether the recommended options differ from the present ones.
     predicted_seconds : float
         The time of a step with them.
     step_cost : float

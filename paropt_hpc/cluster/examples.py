@@ -50,7 +50,7 @@ def examples() -> dict[str, str]:
             "train",
             "run.toml [--set KEY=VALUE ...]",
             "On a slow network, Top-k sends 1% of the bytes of each node's sum:",
-            "  --set compress.method=topk --set compress.density=0.04 --set compress.bits=2",
+            "  --set compress.method=scaled-topk",
             "  --set exchange.hierarchical=true",
             cpus_per_task=2,
         ),

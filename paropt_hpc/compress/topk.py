@@ -360,7 +360,7 @@ class TopKConfig(SparsifierConfig):
 
     method: Literal["topk"] = "topk"
     density: Density = 0.01  # share of the entries that is sent
-    bits: Literal[2, 4, 8] | None = None  # of each value that is sent; take 2, and `density = 0.04`
+    bits: Literal[2, 4, 8] | None = None  # of each value that is sent; but prefer `scaled-topk`
     warmup_epochs: NotNegative = 0.0  # during which the density falls from 1 to its value
     warmup_steps: Annotated[int, Field(ge=0)] | None = None  # the same in updates; 30 with `bits`
     # factor on the entries that are sent, 1.5 with `bits`; the residual keeps the difference

@@ -4,7 +4,8 @@ Up to four nodes gather each other's messages. With more, that would send too mu
 owns a range of the vector, and gets the others' messages for it. It adds them to its residual,
 selects from that again, and sends the result to all: the two passes of error feedback of
 DoubleSqueeze [1]_. Both take three times the density, which costs five nodes about the bytes of
-gathering. Entries wait twice, but a third as long.
+gathering. An entry passes through two residuals, but the tripled density cuts each delay to a
+third.
 
 References
 ----------

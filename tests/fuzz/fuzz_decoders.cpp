@@ -18,7 +18,7 @@
 #include "kernels/index_encoding/index_codec.hpp"
 #include "kernels/quantization/few_bits.hpp"
 #include "kernels/quantization/quantize.hpp"
-#include "kernels/sparse_allreduce/message.hpp"
+#include "kernels/sparse_allreduce/topk_message.hpp"
 #include "kernels/topk/block_sync.hpp"
 
 namespace {
@@ -83,6 +83,16 @@ std::string fuzz_indices(const std::uint8_t* data, std::size_t size, std::uint64
     return std::string("accepted ");
   });
   demand(accepted(result) == accepted(valid), "validation and decoding disagree");
+  const std::string in_pieces = by_each_isa([&] {
+    const paropt::IndexReader reader(data, size, n, k, codec);
+    std::vector<std::uint64_t> all;
+    std::vector<I> piece(paropt::IndexReader::kRoom);
+    for (std::size_t p = 0; const std::size_t count = reader.read(p, piece.data()).second; ++p) {
+      all.insert(all.end(), piece.begin(), piece.begin() + count);
+    }
+    return text(all);
+  });
+  demand(in_pieces == result, "decoding in pieces disagrees");
   if (!accepted(result)) return result;
   std::vector<std::uint8_t> again(paropt::max_encoded_bytes(n, k, codec));
   again.resize(paropt::encode_indices(indices.data(), k, n, codec, again.data()));
@@ -169,6 +179,28 @@ void fuzz_message(const std::vector<std::uint8_t>& bytes) {
   });
   demand(accepted(result) == accepted(added), "decoding and adding disagree");
   if (!accepted(added)) demand(dense == std::vector<T>(n, T{1}), "a bad message was added");
+  if constexpr (sizeof(T) == 4) {
+    // With scales of 1 it is a message of Top-k.
+    std::vector<std::uint64_t> borders;
+    for (std::size_t at = 0; at <= n; ++at) {
+      if (at % paropt::kScaleBlock == 0 || at % 700 < 3 || at == n) borders.push_back(at);
+    }
+    const paropt::TopKRange range{n, borders.data(), borders.size() - 1};
+    std::vector<std::uint8_t> scaled(range.unit_bytes<T>() + bytes.size());
+    for (std::size_t b = 0; b < range.blocks; ++b) paropt::store<short>(&scaled[8 + 2 * b], 0x3f80);
+    paropt::store(scaled.data(), range.scales_checksum(scaled.data()));
+    std::copy_backward(bytes.begin(), bytes.end(), scaled.end());
+    std::vector<T> sum;
+    const auto add = [&] {
+      sum.assign(n, T{1});
+      paropt::decode_topk<T>({{range, {{scaled.data(), scaled.size()}}, sum.data()}}, 2, true);
+      return text(sum);
+    };
+    demand(accepted(by_each_isa(add)) == accepted(added) && text(sum) == text(dense),
+           "the decoder of Top-k disagrees");
+    scaled[bytes.size() % range.unit_bytes<T>()] ^= 1;
+    demand(!accepted(outcome(add)) && sum == std::vector<T>(n, T{1}), "bad scales were taken");
+  }
   const std::string summed = by_each_isa([&] { return summed_twice<T>(bytes, n); });
   demand(accepted(summed) == accepted(added), "adding and summing disagree");
   if (accepted(added)) encode_again<T>(bytes);

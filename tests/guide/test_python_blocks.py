@@ -4,6 +4,7 @@ Those of distributed training run on two ranks. An emulated link makes each rank
 """
 
 import os
+import runpy
 import shutil
 import subprocess
 import sys
@@ -64,6 +65,15 @@ def test_a_faulty_block_is_named_by_its_line(tmp_path, code, error):
     assert done.returncode == 1
     assert 'page.md", line 11' in done.stderr
     assert done.stderr.splitlines()[-1].startswith(error)
+
+
+def test_the_link_budget_has_the_figures_of_the_benchmarks():
+    methods = runpy.run_path(ROOT / "examples" / "link_budget.py")["METHODS"]
+    table = (ROOT / "docs/benchmarks/training.md").read_text("utf-8").split("methods table")[1]
+    rows = [line.split("|")[1:] for line in table.splitlines() if line.startswith("|")]
+    for name, (*figures, _) in methods.items():
+        row = next(row for row in rows if name in row[0])
+        assert figures == pytest.approx([float(row[2]), float(row[3].split()[0])], rel=0.008)
 
 
 @pytest.mark.parametrize(

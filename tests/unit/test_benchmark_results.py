@@ -113,7 +113,7 @@ def test_the_readme_has_the_ring_over_its_worst_library(load, monkeypatch):
     shares = {"ring, mpich default": 0.93, "ring, openmpi ring": 0.63, "openmpi ring": 0.4}
     rows = [{"case": "", "candidate": name, "share_of_bandwidth": x} for name, x in shares.items()]
     monkeypatch.setattr(load("pages.performance"), "read", lambda name: {"rows": rows})
-    assert min(next(load("pages.contents").of_collectives()).cases) == 0.63
+    assert min(load("pages.performance").utilizations("ring")) == 0.63
 
 
 @pytest.mark.slow

@@ -8,6 +8,7 @@ import sys
 import sysconfig
 import tarfile
 import time
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -122,6 +123,23 @@ def test_every_kind_of_wrapper_compiles_and_links(clone, tmp_path, kind):
     done = build(clone, PAROPT_BUILD_MPI="1", MPICXX=str(mpi(tmp_path / kind, kind)))
     assert done.returncode == 0, done.stdout
     assert call(clone, "name") == repr(kind.encode())
+
+
+@pytest.mark.full
+def test_make_editable_imports_the_clone_and_compiles_only_what_has_changed(clone):
+    (clone / "benchmarks").mkdir()
+    for name in "benchmarks/Makefile.inc", "_paropt_torch.py":
+        shutil.copy(ROOT / name, clone / name)
+    venv, settings = ".venv-editable-mpich", {"PAROPT_BUILD_MPI": "0", "PAROPT_BUILD_CUDA": "0"}
+    (clone / "few.mk").write_text(f"{venv}/.test-tools: {venv}/.build-tools\n\ttouch $@\n")
+    make = partial(run, "make", "editable", cwd=clone, MAKEFILES="few.mk", **settings)
+    assert {"native", "topk"} <= compiled(make())
+    (clone / "paropt_hpc/__init__.py").write_text("print('edited')")
+    code = "from importlib.util import find_spec; print(find_spec('paropt_hpc._native').origin)"
+    found = run(clone / venv / "bin/python", "-I", "-c", code, cwd=clone.parent).stdout
+    assert found.startswith(f"edited\n{clone}/paropt_hpc/_native")
+    (clone / "csrc/kernels/topk/topk.cpp").write_text("int edited;")
+    assert compiled(make()) == {"topk"}
 
 
 def test_a_build_records_its_sources(clone):

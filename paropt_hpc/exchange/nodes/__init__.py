@@ -2,9 +2,10 @@
 
 All use `node_sum.NodeSum`, and differ in which local rank gets which share of the sum:
 
-==========  ============================  ========================================================
+=========== ============================  ========================================================
 few bits    `shares`                      each rank compresses a share, and sends it to its peers
-Top-k       `sparse`, `top_k`             the ranks select together, and the node's `leaders` send
+Top-k       `exchange._bounded_mean`      each rank selects from a share, and sends its messages
+plain Top-k `sparse`, `top_k`             the ranks select together, and the node's `leaders` send
 gossip      `paropt_hpc.gossip.by_nodes`  each rank mixes a share with its peers
-==========  ============================  ========================================================
+=========== ============================  ========================================================
 """
