@@ -70,7 +70,11 @@ def texts() -> dict[str, str]:
     demo, rows = read("demo"), [*of_kernels(), *of_training(), of_search()]
     assert all(row["loss"] <= demo["rows"][0]["loss"] for row in demo["rows"])
     runs = [
-        (f"`{x['name']}`" if "=" in x["name"] else x["name"], str(x["steps"]), f"{x['seconds']:.1f}")
+        (
+            f"`{x['name']}`" if "=" in x["name"] else x["name"],
+            str(x["steps"]),
+            f"{x['seconds']:.1f}",
+        )
         for x in demo["rows"]
     ]
     link = demo["link"].replace("Mbit,", " Mbit/s and ").replace("ms", " ms")

@@ -24,7 +24,6 @@ from paropt_hpc.exchange._bad_steps import KEY, BadSteps
 from paropt_hpc.exchange._direct import DirectFewBits, exact_mean
 from paropt_hpc.exchange._starvation import Starvation
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
-from paropt_hpc.exchange.sparse import average_into, bound_of
 from paropt_hpc.gossip.choice import choose
 from paropt_hpc.gossip.mixer import Mixer
 from paropt_hpc.gossip.options import Options, check_topology, named_graph, warn_once
@@ -138,7 +137,7 @@ class ByExchange:
         quantizes = self._top_k is None and self.part.bits >= 2
         arrays = [(x.entries, t) for x, (_, t) in zip(forms.values(), packing.forms, strict=True)]
         stride = block_of(self.part.bits) if quantizes else 1
-        bound = bound_of(self.part) if self._top_k else self.part.bound
+        bound = self.part.peak_finder() if self._top_k else self.part.bound
         check = ResultCheck(arrays, packing.dtype, packing.xp, stride, bound)
         self.bad_steps = BadSteps(self.part, check)
 
@@ -227,7 +226,7 @@ class ByExchange:
             starvation.wait -= 1
             if not starvation.wait:
                 starvation.look(source)
-        average: Step = partial(average_into, self.part) if self._top_k else self.part.average_into
+        average: Step = self.part.average_into
         if self._owes and self._top_k is None:
             average = partial(on_vector, self.part.average_exactly)
         if self.bad_steps:

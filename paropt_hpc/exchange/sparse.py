@@ -241,8 +241,8 @@ class Sparse(Exchange):
         fits = bounds is not None and bounds.size == self.comm.size + 1
         self._memory.bounds = to_host(bounds) if fits else None
 
-    def _paropt_average_into(self, source: Vector, target: Vector) -> None:
-        """Take the step that `paropt_hpc.exchange._direct` describes."""
+    def average_into(self, source: Vector, target: Vector) -> None:
+        """Write the mean of `source` to `target`, which may be the same; collective."""
         mean, top_k = self._paropt_mean, self._used
         if self.sent_whole or self.clip_norm is not None or type(top_k.residual) is not np.ndarray:
             on_vector(self.finish, source, target)
@@ -258,15 +258,13 @@ class Sparse(Exchange):
         else:
             on_vector(self.finish, source, target)
 
-    def _paropt_bound(self) -> Callable[[], float] | None:
+    def peak_finder(self) -> Callable[[], float] | None:
         """Return a collective function that bounds the magnitudes of the last mean on the host."""
         if isinstance(self._paropt_mean, NodeMean):
             return self._paropt_mean.bound
         return None if self.sent_whole else _sparse_native.last_bound(self.comm)
 
 
-#: For this package; methods without an underscore would be public.
-average_into, bound_of = Sparse._paropt_average_into, Sparse._paropt_bound
 _DirectTopK = _SparseByNodes = Sparse  # in the pickles of 0.8.0 and 0.9.0
 
 

@@ -112,6 +112,7 @@ def test_quantized_arrays_get_what_padded_ones_would(comm, bits, dtype):
         assert_same(named(given), [one[:n] for one, n in zip(padded, SIZES, strict=True)])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("method", ["topk", "topk with owners", "quantized"])
 @pytest.mark.parametrize("event", ["none", "waking", "appearing", "overflow", "one rank"])
 def test_arrays_in_any_unit_arrive(comm, method, event, monkeypatch):

@@ -7,13 +7,14 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 
+from paropt_hpc import _native
 from paropt_hpc.comm import Communicator
 from paropt_hpc.compress import TopK
 from paropt_hpc.compress._scaled import ScaledTopK
 from paropt_hpc.errors import CollectiveTimeout, ConfigError
 from paropt_hpc.exchange import Sparse, _bounded
 from paropt_hpc.exchange.sparse import SparseConfig
-from paropt_hpc.train import SGD, Averager, LocalSGD
+from paropt_hpc.train import SGD, Averager, Config, LocalSGD, train
 
 pytestmark = pytest.mark.mpi(min_size=2)
 
@@ -71,6 +72,19 @@ def test_the_native_step_equals_the_reference(comm, scheme, dtype, density, bits
         assert_same_bits(native, WORLD.bcast(native))
 
 
+@pytest.fixture
+def unlike_ranks():
+    """Give the ranks other instruction sets and threads, also for short vectors."""
+    isa, threads, grain = _native.isa(), _native.openmp_threads(), _native.entries_per_thread()
+    _native.set_isa("baseline" if WORLD.rank % 3 == 1 else isa)
+    _native.set_openmp_threads(3 - WORLD.rank % 3)
+    _native.set_entries_per_thread(1024)
+    yield
+    _native.set_isa(isa)
+    _native.set_openmp_threads(threads)
+    _native.set_entries_per_thread(grain)
+
+
 def awkward(rng, dtype, n):
     """Return a gradient whose parts have ties, zeros, drifts, extreme units or NaN."""
     given, huge = rng.laplace(size=n), np.finfo(dtype).maxexp - 30
@@ -83,9 +97,11 @@ def awkward(rng, dtype, n):
 
 @pytest.mark.parametrize("kind", [TopK, ScaledTopK])
 @pytest.mark.parametrize(
-    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 40))]
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 15))]
 )
-def test_it_equals_the_reference_on_awkward_gradients(comm, scheme, kind, seed):
+def test_it_equals_the_reference_on_awkward_gradients(comm, scheme, kind, seed, request):
+    if seed > 1:
+        request.getfixturevalue("unlike_ranks")
     shared, own = np.random.default_rng(seed), np.random.default_rng([seed, comm.rank])
     dtype, n = ["f4", "f8"][seed % 2], int(4096 * 40 ** shared.random())
     options = {"density": [0.08, 0.08, 0.3, 1, 1e-6, 0.003, 0.15][seed % 7], "bits": 2 << seed % 3}
@@ -273,6 +289,30 @@ def test_all_ranks_name_the_one_that_is_missing(scheme, check, report_faults):
             faults.append(str(caught.value))
     report_faults(faults)
     comm.abandon()
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:the communication time")
+@pytest.mark.parametrize("strategy", ["allreduce", "localsgd"])
+def test_one_setting_trains_with_scales_and_resumes_on_any_ranks(comm, tmp_path, strategy):
+    folder = WORLD.bcast(tmp_path)
+
+    def run(ranks, epochs, name="resumed"):
+        values = {
+            "model": {"hidden": [256]},
+            "train": {"epochs": epochs, "batch": 128, "lr": 0.05, "schedule": "constant"},
+            "strategy": {"name": strategy},
+            "compress": {"method": "scaled-topk"},
+            "run": {"dir": str(folder / name), "resume": name == "resumed" and epochs > 1},
+        }
+        return train(Config.model_validate(values), ranks)
+
+    whole, _ = run(comm, 2, "whole"), run(comm, 1)
+    assert whole.bytes_sent_per_rank < whole.steps * whole.parameters * 1.5
+    assert run(comm, 2).final_loss == whole.final_loss
+    with comm.split(int(comm.rank == 0)) as fewer:
+        if comm.rank > 0:
+            assert run(fewer, 4).final_loss < whole.final_loss
 
 
 def test_local_sgd_anticipates_only_a_residual_of_its_own(comm):

@@ -6,10 +6,13 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from mpi4py import MPI
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, DataError
+from paropt_hpc.torch.connection import Connection, connect
 from paropt_hpc.torch.hooks import QuantizeState, TopKState, quantize_hook, topk_hook
 
 WIDTH = 80  # weights of 6400 entries: enough to be compressed
@@ -236,3 +239,15 @@ def test_a_state_without_a_model():
 def test_wrong_options_are_refused_at_once():
     with pytest.raises(ConfigError, match="density"):
         TopKState(2)
+
+
+@pytest.mark.parametrize("node_size", [1, 2])
+def test_top_k_warns_once_on_several_nodes_of_several_ranks(node_size, caplog):
+    with Communicator(MPI.COMM_WORLD, node_size=node_size) as comm:
+        state = TopKState(0.04, bits=2)
+        state._connection = Connection(comm, connect().sequence)
+        model = parallel(state, topk_hook)
+        for step in range(2):
+            gradients(model, step, comm.rank)
+    assert len(caplog.messages) == (comm.rank == 0 and 1 < node_size < comm.size)
+    assert all("method='topk'" in text for text in caplog.messages)

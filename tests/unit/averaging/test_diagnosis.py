@@ -86,12 +86,28 @@ def test_the_recommendation_on_a_link(options, transfer, link_bytes, changed, se
 
 
 @pytest.mark.parametrize(
-    ("shape", "trade"), [((1000, 1000), "bits=0.5"), ((1000,), "density=0.04, bits=2")]
+    ("shape", "trade"), [((1000, 1000), "bits=0.5"), ((1000,), "method='topk'")]
 )
 def test_small_arrays_take_more_than_a_bit(shape, trade):
     shapes = (shape,) * (10**6 // np.prod(shape))
     found = recommend({}, Measured(0.1, 0, 5.0, 6e6, 1e-5, 10**6, 4, shapes=shapes), HOSTS)
-    assert f"a trade is Averager(comm, {trade})" in found.remark
+    assert found.remark.split("a trade is ")[-1].startswith(f"Averager(comm, {trade})")
+
+
+@pytest.mark.parametrize(
+    ("options", "advised", "named"),
+    [
+        ({}, {"bits": 4}, ["method='quantized'", "a trade is Averager(comm, method='topk')"]),
+        ({"method": "quantized", "bits": 8}, {"method": "quantized"}, ["method='topk'"]),
+        ({"method": "topk", "density": 0.9}, {"method": "topk"}, []),
+        ({"method": "gossip", "bits": 8}, {"method": "gossip", "bits": 4}, []),
+        ({"topology": "ring"}, {"topology": "ring", "bits": 4}, ["method='gossip'"]),
+    ],
+)
+def test_the_advice_names_methods_but_passes_them_only_if_the_user_has(options, advised, named):
+    found = recommend(options, Measured(0.1, 0, 2.0, 6e6, 1e-5, 10**6, 4), HOSTS)
+    assert applied(options, found.changed) == advised
+    assert [text for text in named if text not in found.remark] == []
 
 
 @pytest.mark.parametrize("shape", [HOSTS, Shape(64, 16, 4, 1, shares_memory=True)])
