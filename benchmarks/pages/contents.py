@@ -82,7 +82,8 @@ def texts() -> dict[str, str]:
         "demo table": table(("the demo, to the same loss", "steps", "seconds"), runs),
         "demo": wrapped(
             f"In this [stored run](benchmarks/results/demo.json), two ranks learn digits over an "
-            f"emulated link of {link}, on {hardware(demo)}. Faster links and harder tasks gain less."
+            f"emulated link of {link}, on {hardware(demo)}. Faster links and harder tasks "
+            "gain less."
         ),
         "contents": table(("part", "gain", "cost or worst case"), rows),
     }

@@ -37,6 +37,6 @@ def _default(value: object) -> object:
         return value
     if isinstance(value, enum.Enum):
         return _Code(f"{type(value).__name__}.{value.name}")
-    if type(value) in (bool, int, float, str, tuple, type(None)):
+    if type(value) in (bool, int, float, str, tuple, type(None)) or repr(value) == "False":
         return _Code(repr(value).replace("'", '"'))
     return _Code(getattr(value, "__name__", f"{type(value).__name__}(...)"))
