@@ -50,7 +50,7 @@ def examples() -> dict[str, str]:
             "train",
             "run.toml [--set KEY=VALUE ...]",
             "On a slow network, Top-k sends 1% of the bytes of each node's sum:",
-            "  --set compress.method=topk --set compress.density=0.04 --set compress.bits=2",
+            "  --set compress.method=scaled-topk",
             "  --set exchange.hierarchical=true",
             cpus_per_task=2,
         ),
@@ -76,6 +76,18 @@ def examples() -> dict[str, str]:
                 option='--distribution="${SLURM_DISTRIBUTION:-block}"',
             ),
             ntasks_per_node=2,
+        ),
+        _example(
+            "mpi4py",
+            "train.py [ARGUMENT ...]",
+            "After a time limit or a failed node the same command starts again, so the script",
+            "needs a Checkpointer: see examples/mpi4py_training.py.",
+            title="An mpi4py script with ranks and OpenMP threads, on a range of nodes",
+            words=Words(
+                subject='python -m mpi4py "$@"', ranks_option='"$ranks"', preamble=_ONE_PER_NODE
+            ),
+            max_nodes=4,
+            cpus_per_task=2,
         ),
         _example(
             "pytorch",
