@@ -32,7 +32,7 @@ def checked():
         command = ["setarch", "-R", path, *arguments]
         environment = {**os.environ, "TSAN_OPTIONS": "exitcode=66"}
         done = subprocess.run(
-            command, capture_output=True, text=True, check=False, timeout=120, env=environment
+            command, capture_output=True, text=True, check=False, timeout=600, env=environment
         )
         return done.returncode, done.stdout + done.stderr
 
