@@ -177,10 +177,14 @@ def main() -> None:
     parser, parts = runs_parser(__doc__), ["steps", "stability", "before", "after", "resnet"]
     parser.add_argument("--data", required=True, help="the folder of MNIST and the text")
     parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
+    parser.add_argument("--only", choices=["dense", "topk"], help="these runs of the parts")
     options = parser.parse_args()
     runs = Runs(options.json, again=options.again)
     for part, ranks in product(options.parts, (1, 2, 4, 16)):
-        if cases := [x for x in cases_of(part) if x["ranks"] == ranks and not runs.find(x)]:
+        wanted = [
+            x for x in cases_of(part) if options.only != ("dense" if x["options"] else "topk")
+        ]
+        if cases := [x for x in wanted if x["ranks"] == ranks and not runs.find(x)]:
             found = launch(run_cases, ranks, with_torch=False, folder=options.data, cases=cases)
             for case, result in zip(cases, found, strict=True):
                 runs.get(case, ranks, result.copy)
