@@ -34,10 +34,11 @@ OWNERS_FACTOR = 3  # on the density
 _MIN_SELECTED = 1024  # entries of a message, beside which its header costs little
 _STRIDE = 0x9E3779B1  # between the seeds of different steps and ranks
 # A factor triples the oscillation of an entry that is sent in every step. A share of the threshold
-# leaves such large entries nearly alone.
-_PUSH = 0.7
+# leaves such large entries nearly alone. That of a sender must be diluted by the others, or SGD
+# diverges early; owners push a second time.
+_PUSH_PER_NODE, _OWNERS_PUSH = 0.175, 0.4
 _MIN_WEIGHT = 0.02  # of a step in the running mean squares
-SCALED_RULE = f"scales for blocks of {BLOCK} and an overshoot of {_PUSH} thresholds"  # in a state
+SCALED_RULE = f"blocks of {BLOCK}, overshoots of {_PUSH_PER_NODE} and {_OWNERS_PUSH}"  # in a state
 
 
 def message_density(density: float, nodes: int) -> float:
@@ -76,11 +77,15 @@ class Scales:
     ----------
     borders : ndarray
         Of the blocks of all shares. No block crosses the border of a range or an array.
+    push : float
+        The share of the threshold that is added to the magnitudes, given the ranks of each node.
     """
 
     def __init__(
-        self, sizes: Sequence[int], shares: Sequence[slice], own: slice, nodes: int, xp: Any
+        self, sizes: Sequence[int], shares: Sequence[slice], own: slice, ranks: list[int], xp: Any
     ) -> None:
+        nodes, dilution = len(ranks), max(2, sum(ranks) / max(ranks))
+        self.push = _PUSH_PER_NODE * dilution if nodes <= MAX_GATHERING_NODES else _OWNERS_PUSH
         ranges = [
             slice(share.start + one.start, share.start + one.stop)
             for share in shares
@@ -143,7 +148,7 @@ class Sender:
         seed = ((int(values.seed) * _STRIDE + top_k.steps) * _STRIDE + self._rank) * _STRIDE
         push, weight = 0.0, 0.0
         if self.scales:
-            push, weight = min(_PUSH, most - 1), max(_MIN_WEIGHT, 1 / (top_k.steps + 1))
+            push, weight = min(self.scales.push, most - 1), max(_MIN_WEIGHT, 1 / (top_k.steps + 1))
         overshoot = min(top_k.overshoot, most)
         return _topk_message.Rule(density, overshoot, values.type, seed % 2**63, push, weight)
 

@@ -70,7 +70,7 @@ class BoundedMean:
         own = next(node for node, ranks in enumerate(self._members) if comm.rank in ranks)
         scales = None
         if isinstance(top_k, ScaledTopK):
-            scales = _bounded.Scales(sizes, self._sent, share, count, xp)
+            scales = _bounded.Scales(sizes, self._sent, share, list(map(len, self._members)), xp)
         self._sender = _bounded.Sender(top_k, comm.rank, own, count, scales)
         self._node = NodeSum(comm, nodes)
         self._shared = NodeState(self._node, top_k, self._shares, n) if by_nodes else None

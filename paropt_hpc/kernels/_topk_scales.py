@@ -20,6 +20,7 @@ BLOCK = 512  # entries at most
 
 _CAP = 3  # times a block's own RMS
 _MAX_GROWTH = 256  # of a mean square in one step, so that a spike is soon forgotten
+_SUDDEN_FALL = 16  # after which it halves in each step, or its threshold would stay far too high
 _MIN_SHARE = 2.0**-80  # of the range's mean square
 _MAX_SQUARE = 2.0**900
 _MAX_SCALED = 16  # over the density; larger values would spoil their group in the quantizer
@@ -47,6 +48,7 @@ def update(blocks: Blocks, gradient: Array, total: Array, weight: float, density
     rows[np.arange(BLOCK) < lengths[:, None]] = gradient * gradient
     present = _sum(rows.reshape(-1, BLOCK // 32, 32)).astype(np.float64) / lengths
     new = np.where(old > 0, old + weight * (present - old), present)
+    new = np.where((present > 0) & (_SUDDEN_FALL * present < old), old / 2, new)
     new = np.where(present < _MAX_SQUARE, new, old)
     new = np.where(new > 0, np.maximum(new, _MIN_SHARE * overall), 0)
     old[:] = np.where(old > 0, np.minimum(new, _MAX_GROWTH * old), new)

@@ -128,7 +128,11 @@ class Defaults:
             factor = most / type(config.train).model_fields["lr"].default
             factor = min(factor, 2) if self._regression else factor
             self._choose("train.lr", _rounded(factor * config.train.lr) * (1 - momentum))
-        elif config.compress.method in ("topk", "threshold") and config.strategy.name in (
+        elif config.compress.method in (
+            "topk",
+            "scaled-topk",
+            "threshold",
+        ) and config.strategy.name in (
             "allreduce",
             "parameter-server",
         ):

@@ -38,6 +38,7 @@ struct Scaling {
   PAROPT_HOST_DEVICE PAROPT_ALWAYS_INLINE double update(double& running, double present) const {
     const double old = running, least = 0x1p-80 * mean_square, most = 256 * old;
     double now = old > 0 ? old + weight * (present - old) : present;
+    if (present > 0 && 16 * present < old) now = old / 2;
     if (!(present < 0x1p900)) now = old;
     if (now > 0 && now < least) now = least;
     running = old > 0 && now > most ? most : now;

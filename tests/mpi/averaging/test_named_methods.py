@@ -141,3 +141,13 @@ def test_top_k_finds_the_units_within_one_vector(comm):
     rng = np.random.default_rng(comm.rank)
     arrived = sum(average(units * rng.normal(1, 1, units.size)) for _ in range(100)) / units
     assert abs(arrived[-3000:] / 100 - 1).mean() < 0.2
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("rate", "distance"), [(0.1, 1e4), (0.18, 1)])
+def test_top_k_converges_from_a_distant_start_and_at_a_high_rate(comm, rate, distance):
+    average, rng = Averager(comm, method="topk"), np.random.default_rng(comm.rank)
+    w = np.random.default_rng(9).normal(size=8192) * np.repeat([distance, 1, 1, 1], 2048)
+    for _ in range(300):
+        w -= rate * average(rng.normal(w, 0.1))
+    assert w[:2048].std() < 0.06
