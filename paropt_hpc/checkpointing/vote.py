@@ -12,7 +12,7 @@ from paropt_hpc.runs._async_maximum import AsyncMaximum
 
 CONTINUE, SAVE, STOP = range(3)  # the largest proposal wins
 
-_MAX_LAG = 31  # steps after the one that follows a signal
+_STRIDE, _MAX_LAG = 4, 28  # steps; together the most from a signal to the stop
 _LAG_SECONDS = 2.0
 _LONG_STEP = 10.0  # seconds; one more such step could outlast the grace time of a preemption
 
@@ -35,16 +35,19 @@ class Vote:
 class DelayedVote(Vote):
     """Decides some steps later, so that gossip does not wait for all ranks.
 
-    Each step starts a nonblocking maximum of the proposal and a *deadline*: the step by which this
+    A step starts a nonblocking maximum of the proposal and a *deadline*: the step by which this
     rank will have awaited the result. So all know the result at the latest deadline, and act then.
-    A rank sets its deadline by its last step's duration, which suits a loop that suddenly slows.
+    A rank sets its deadline by its last steps' duration, which suits a loop that suddenly slows.
+    While the agreed deadlines are the longest, only one step in `_STRIDE` pays for a reduction.
     """
 
     must_be_completed = True  # for `OpenTransfer`
 
     def __init__(self, comm: Communicator) -> None:
         self._transport, self._maxima = comm._transport, AsyncMaximum(comm)
-        self._step, self._saved_at, self._time = 0, 0, time.monotonic()
+        self._step = self._saved_at = self._sent_at = self._paced_at = 0
+        self._stride, self._time = 1, time.monotonic()
+        self._starts: dict[int, int] = {}  # by agreed deadline, the step of its last reduction
         self._awaited: dict[int, int] = {}  # by this rank's deadline, the last reduction with it
         self._decided: dict[int, int] = {}  # by step
         # A loop ends with open reductions. MPI needs their buffers, and other ranks their progress.
@@ -53,15 +56,22 @@ class DelayedVote(Vote):
 
     def decide(self, proposal: int) -> int:
         """Return what all ranks do in this step; collective."""
-        step, now = self._step + 1, time.monotonic()
-        seconds, self._step, self._time = now - self._time, step, now
-        deadline = step
+        step = self._step = self._step + 1
+        if step - self._sent_at >= self._stride:
+            self._send(proposal)
+        self._complete(self._awaited.pop(step, 0))
+        if (start := self._starts.pop(step, 0)) > self._paced_at:
+            self._paced_at, self._stride = start, _STRIDE if step - start == _MAX_LAG else 1
+        return self._decided.pop(step, CONTINUE)
+
+    def _send(self, proposal: int) -> None:
+        deadline, now = self._step, time.monotonic()
+        seconds = (now - self._time) / (self._step - self._sent_at)
+        self._sent_at, self._time = self._step, now
         if proposal != SAVE and seconds < _LONG_STEP:  # a save waits for all ranks anyway
             deadline += min(_MAX_LAG, 1 + int(_LAG_SECONDS / (seconds + 1e-9)))
-        self._maxima.send((proposal, deadline))
-        self._awaited[deadline] = step
-        self._complete(self._awaited.pop(step, 0))
-        return self._decided.pop(step, CONTINUE)
+        self._maxima.send((proposal, deadline, self._step))
+        self._awaited[deadline] = self._maxima.taken + self._maxima.pending
 
     def note_save(self) -> None:
         """Drop the open proposals to save."""
@@ -70,7 +80,7 @@ class DelayedVote(Vote):
 
     def wait(self, _: str) -> None:
         """Complete all reductions, before the communicator or MPI ends."""
-        self._complete(self._step)
+        self._complete(self._maxima.taken + self._maxima.pending)
 
     def _complete(self, count: int) -> None:
         maxima = self._maxima
@@ -78,6 +88,7 @@ class DelayedVote(Vote):
             if not maxima.arrived():
                 fault = "not all ranks have called Checkpointer.step"
                 self._transport.wait_until(maxima.arrived, fault=fault)
-            proposal, step = maxima.take()
-            if proposal == STOP or (proposal and maxima.taken > self._saved_at):
+            proposal, step, start = maxima.take()
+            self._starts[step] = start
+            if proposal == STOP or (proposal and start > self._saved_at):
                 self._decided[step] = max(proposal, self._decided.get(step, CONTINUE))

@@ -188,7 +188,7 @@ def test_gossip_ends_normally_if_its_loop_ends_first(comm, folder):
     assert not list(folder.glob("step-*"))
 
 
-@pytest.mark.parametrize(("seconds", "last"), [(0.001, 41), (1.5, 13), (60, 11)])
+@pytest.mark.parametrize(("seconds", "last"), [(0.001, 81), (1.5, 55), (60, 53)])
 def test_gossip_stops_sooner_if_its_loop_turns_slow(world, comm, monkeypatch, seconds, last):
     now = 0.0
     monkeypatch.setattr(vote, "time", SimpleNamespace(monotonic=lambda: now))
@@ -196,13 +196,27 @@ def test_gossip_stops_sooner_if_its_loop_turns_slow(world, comm, monkeypatch, se
     if comm.rank:
         world.Barrier()  # so rank 0 takes its first steps alone
     for step in range(1, 100):
-        now += seconds if step > 10 else 0.001
-        if delayed.decide(vote.STOP * (step >= 10 and comm.rank == 1)):
+        now += seconds if step >= 50 else 0.001
+        if delayed.decide(vote.STOP * (step >= 50 and comm.rank == 1)):
             break
         delayed.note_save()  # a loop's own saves must not put the stop off
         if (step, comm.rank) == (9, 0):
             world.Barrier()
     assert step == last
+
+
+@pytest.mark.medium
+def test_ranks_with_erratic_clocks_decide_alike(world, comm, monkeypatch):
+    rng, now, decisions = np.random.default_rng(comm.rank), 0.0, []
+    monkeypatch.setattr(vote, "time", SimpleNamespace(monotonic=lambda: now))
+    delayed = vote.DelayedVote(comm)
+    for step in range(600):
+        now += rng.choice([0.001, 0.3, 20]) if step // 70 % 2 else 0.001
+        decisions.append(delayed.decide(int(rng.choice(3, p=[0.9, 0.08, 0.02]))))
+        if decisions[-1]:
+            delayed.note_save()
+    assert world.allgather(decisions) == [decisions] * world.size
+    assert set(decisions) == {0, 1, 2}
 
 
 @pytest.mark.medium
