@@ -278,12 +278,4 @@ class Engine:
         return states.Outline(self.slots.forms, [paths[i] for i in self.slots.vacant])
 
     def _header(self) -> dict[str, Any]:
-        return {
-            "averager": states.VERSION,
-            "options": self.method.saved_options,
-            "rank": self.comm.rank,
-            "size": self.comm.size,
-            "calls": self.calls,
-            "arrays": [],
-            "state": {},
-        }
+        return states.blank(self.method.saved_options, self.comm) | {"calls": self.calls}

@@ -131,7 +131,7 @@ class ByExchange:
 
     def laid_out(self, forms: Forms) -> Forms:
         """Return the arrays as they lie in the vector of the exchange."""
-        is_whole = why_whole(entries_of(forms), self._comm.size)
+        is_whole = why_whole(entries_of(forms), ranks=2)  # one may inherit the residual of more
         return forms if is_whole else aligned(forms, self._block)
 
     def _guard(self, packing: Packing, forms: Forms) -> None:
@@ -178,7 +178,7 @@ class ByExchange:
         self._owes = self._dense and self._has_unsent()
 
     def _has_unsent(self) -> bool:
-        if isinstance(self.part, DirectFewBits) and not self.part.sent_whole:
+        if isinstance(self.part, DirectFewBits):
             return self.part.has_unsent
         return self.part.residual is not None
 

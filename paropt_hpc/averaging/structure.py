@@ -83,7 +83,9 @@ class Structure:
                 return tree
         kind: Any = type(tree)
         if isinstance(tree, dict):
-            (made := copy(tree)).update(items)
+            made = copy(tree)
+            for key, item in items.items():  # the `update` of a Counter would add
+                made[key] = item
             return made
         if isinstance(tree, Mapping):
             return kind({key: items[key] for key in tree})

@@ -17,7 +17,7 @@ from paropt_hpc.exchange._few_bits_segments import Segments, segments_of
 from paropt_hpc.exchange.few_bits import FewBits
 from paropt_hpc.exchange.low_rank.exchange import LowRankShare
 from paropt_hpc.exchange.nodes.layout import Nodes
-from paropt_hpc.exchange.nodes.shares import NodePeers, Share
+from paropt_hpc.exchange.nodes.shares import NodePeers, Share, on_host
 from paropt_hpc.exchange.owners import Peers
 from paropt_hpc.kernels._array_list import Vector, copy_vector, is_list, on_plain, on_vector
 from paropt_hpc.kernels.arrays import Array, like
@@ -36,7 +36,7 @@ def exact_mean(comm: Communicator, source: Vector, target: Vector) -> None:
 class DirectFewBits(FewBits):
     """`FewBits` with that step, and access to the residual from another layout of the ranks."""
 
-    _peak = math.inf
+    _peak, _unsent_steps = math.inf, 0
 
     @property
     def nodes(self) -> Nodes:
@@ -47,6 +47,18 @@ class DirectFewBits(FewBits):
     def has_unsent(self) -> bool:
         """Whether the next steps deliver a residual from another layout."""
         return bool(self._unsent_steps)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state. A single rank has none, but for a residual of more ranks."""
+        if self.comm.size == 1 and self._unsent_steps:
+            return {"nodes": {"unsent": self._unsent, "steps": self._unsent_steps}}
+        return super().state_dict()
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore a state, with such a residual."""
+        super().load_state_dict(state)
+        if self.comm.size == 1 and "unsent" in (nodes := state.get("nodes", {})):
+            self._unsent, self._unsent_steps = on_host(nodes["unsent"]), int(nodes["steps"])
 
     def skip_warm_up(self) -> None:
         """Compress fully from the first step, also below 2 bits; before `start`."""

@@ -101,7 +101,7 @@ class ByNodes(Exchange):
     def start(self, n: int, dtype: np.dtype[Any], xp: Any = np) -> None:
         """Allocate the state for gradients of `n` entries."""
         super().start(n, dtype, xp)
-        self._n, self._share = n, None
+        self._n, self._share, self._unsent_steps = n, None, 0
         self.sent_whole = why_whole(n, self.comm.size)
         if not self.sent_whole:
             self._leaders, self._xp = leaders_of(self.comm), xp

@@ -169,8 +169,8 @@ class NodeState:
         """Sum the loaded vectors over the node. On the same layout that only adds zeros."""
         top_k, saved = self._top_k, without_shares(placed(self.loaded, to_host))["compressor"]
         for name in filter(top_k.state_dict().__contains__, VECTORS):
-            whole = np.empty(self._n, top_k.residual.dtype)
-            whole[:] = saved.get(name, 0)
+            whole = saved[name] if name in saved else np.zeros(self._n, top_k.residual.dtype)
+            whole = np.asarray(whole, top_k.residual.dtype).reshape(self._n)  # `loaded` is a copy
             saved[name] = like(self._node.reduce(whole, self._shares), top_k.residual)
         top_k.load_state_dict(saved)
         self.loaded = {}
