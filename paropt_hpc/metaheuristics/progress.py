@@ -60,6 +60,8 @@ class Standing(NamedTuple):
     population: tuple[Rows, Rows] | None
     #: whether any evaluation has returned another number of values than expected
     has_wrong_shapes: bool
+    #: the values that show convergence, if not those of the members
+    judged: Rows | None = None
 
     @property
     def is_feasible(self) -> bool:

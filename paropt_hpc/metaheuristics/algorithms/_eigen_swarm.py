@@ -31,6 +31,7 @@ _TURNED = 0.8  # share of the moves that use the learned axes
 _MEMORY = 0.95  # of the covariance matrix, per generation
 _MAX_AXES = 200  # variables; beyond, the eigenvectors cost much and are mostly noise
 _AGREEMENT = 1e-12  # relative difference of the better half's values at a restart
+_GATHERED = 0.25  # of the range; a swarm that is wider in every variable has only met a plateau
 
 
 @register("eigen-pso")
@@ -95,7 +96,12 @@ class EigenSwarm(_Swarm):
 
     def _move(self) -> None:
         order, rng = self._ranking(), self._rng()
+        self._paropt_judged = None
         if self._has_converged(order):
+            good = order[: self._size // 2]
+            width = (np.ptp(self.space.snapped(self._x[good]), axis=0) / self._range).min()
+            if width < _GATHERED and self._velocity.any() and not self.best_violation:
+                self._paropt_judged = self._f[good]
             self._restart()
             return
         self._learn_axes(order)

@@ -80,6 +80,8 @@ class Algorithm(ABC):
     name: ClassVar[str] = ""
     objectives: ClassVar[int | None] = 1  # None: more than one
     _sign = 1.0  # -1 if a search negates the values of its objective, to maximize them
+    # The values by which `tol` judges the last generation, if those of the members would mislead.
+    _paropt_judged: Rows | None = None
     # Names in `state_dict`, with the attributes that they stand for: arrays and plain values.
     _state: ClassVar[dict[str, str]] = {}
     # Names that the states of earlier releases lack, with the values that they had then.

@@ -49,6 +49,7 @@ _GOOD_START = 0.4  # share of the first cooling that a good start skips
 _DESCENT, _WIDE_RISES = 0.5, 512  # share of a cycle before it, and recent rises
 _FIRST_SHARE, _COOLING = 0.03, 0.01  # of those rises that pass, and the last share over the first
 _PATIENCE = 150  # trials for each variable, after which a discrete chain counts as trapped
+_RECENT, _WINDOW = 20, 30  # best values that `tol` judges, and their trials for each variable
 
 
 def has_numbers(space: Space) -> bool:
@@ -87,6 +88,8 @@ class SharedAnnealing(PopulationAlgorithm):
     Numbers, which may be mixed with choices and bits, move one or two at a time, or onward in the
     chain's recent direction. They cool down in half of a cycle, and descend in the other half.
     If all are discrete, a chain that no longer moves restarts from a random point.
+
+    The `tol` of `minimize` judges the recent best values, and only once the chain is cold.
 
     Parameters
     ----------
@@ -127,7 +130,10 @@ class SharedAnnealing(PopulationAlgorithm):
         "combined": "_combined",
         "combined_count": "_combined_count",
         "reach": "_reach",
+        "recent": "_paropt_judged",
     }
+    _paropt_judged: Rows = np.full(_RECENT, math.inf)
+    _added_state: ClassVar[dict[str, Any]] = {"recent": _paropt_judged}
     _min_population = 1
     _ends_on_repeats = True  # for this and the next, see `Island`
     _divide: Callable[[Callable[[int, int], Rows], int], Rows] | None = None
@@ -406,6 +412,7 @@ class SharedAnnealing(PopulationAlgorithm):
         turn = (_DESCENT if is_numbers else _RETURN) * length
         if spent - self._size < turn <= spent:
             self._return_to_best()
+        self.__note_progress(is_cold=spent >= turn)
         skipped = self._skipped if length == self._cycle else 0
         progress = skipped + (1 - skipped) * spent / (turn if is_numbers else length)
         if is_numbers:
@@ -415,6 +422,15 @@ class SharedAnnealing(PopulationAlgorithm):
             share = planned_share(progress, self.space.dimension, length * self._walk_length)
             rises = self._rises
         self._temperature = temperature_for(share, np.sort(rises[rises > 0]), self._temperature)
+
+    def __note_progress(self, *, is_cold: bool) -> None:
+        """Keep recent best values for `tol`; the neighbors of any point have similar ones."""
+        n = self.space.dimension
+        trials = n * max(_WINDOW, n if "permutation" in self.space.kinds else 0)
+        if not is_cold or self.best_violation:
+            self._paropt_judged = np.full(_RECENT, math.inf)
+        elif self.generation % math.ceil(trials / (_RECENT * self._size * self._walk_length)) == 0:
+            self._paropt_judged = np.append(self._paropt_judged[1:], self.best_f)
 
     def _replaced(self, places: Array) -> None:
         """Go on from an immigrant that is better than the chain's point."""

@@ -500,10 +500,12 @@ class Search:
                 violations = own_state(algorithm).get("violations")
                 if violations is not None:
                     f = np.where(violations > 0, np.inf, f.T).T
+                judged = algorithm._paropt_judged
                 standing = Standing(
                     report.generation, int(report.counts.sum()), algorithm.best_x,
                     self._sign * report.best_f, report.best_violation, front,
                     (x, f * self._columns().signs), bool(report.counts[Status.SHAPE]),
+                    None if judged is None else self._sign * judged,
                 )  # fmt: skip
                 answer = watch(standing) or "seconds" * clock.up, watch.is_active
         reason, is_active = json.loads(self.comm.gather_texts(json.dumps(answer))[0])

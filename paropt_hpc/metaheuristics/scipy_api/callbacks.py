@@ -67,7 +67,8 @@ class Callbacks:
         has_point = standing.best_x is not None or standing.is_feasible
         if not has_point or not self.is_active:
             return ""
-        spread, size = _spread(standing, 2 if self.has_tolerance else _MIN_MEMBERS)
+        members = 2 if self.has_tolerance else _MIN_MEMBERS
+        spread, size = _spread(standing, members)
         tol = _TOL if self.tol is None else self.tol
         result, eps = self.describe(standing), float(np.finfo(float).eps)
         result["convergence"] = tol / (spread / (size + eps) + eps)
@@ -78,7 +79,7 @@ class Callbacks:
         has_converged = spread <= (self.atol or 0) + tol * size
         is_first = self._first_spread == math.inf
         if is_first:
-            self._first_spread = spread
+            self._first_spread = min(spread, _spread(standing._replace(judged=None), members)[0])
         has_collapsed = not is_first and spread <= _COLLAPSED * self._first_spread
         if self.tol is None and self.atol is None:
             self.is_unconverged &= is_first or not (has_converged or has_collapsed)
@@ -103,6 +104,7 @@ class Callbacks:
 def _spread(standing: Standing, members: int) -> tuple[float, float]:
     """Return deviation and size of a generation's values; infinite and 0 if they tell nothing."""
     values = np.array([math.inf]) if standing.population is None else standing.population[1]
+    values = values if standing.judged is None else standing.judged
     if values.ndim != 1 or len(values) < members or not np.isfinite(values).all():
         return math.inf, 0.0
     spread, mean = float(values.std()), float(values.mean())
