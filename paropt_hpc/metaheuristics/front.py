@@ -4,12 +4,66 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from paropt_hpc.metaheuristics.algorithms.nsga2 import non_dominated_ranks
-from paropt_hpc.metaheuristics.problem import rows_of
+from paropt_hpc.metaheuristics.algorithms.algorithm import Array, blocks
+from paropt_hpc.metaheuristics.algorithms.nsga2 import _dominated, non_dominated_ranks
+from paropt_hpc.metaheuristics.problem import point_keys, rows_of
 from paropt_hpc.metaheuristics.record import Columns, Record
-from paropt_hpc.metaheuristics.space import Rows
+from paropt_hpc.metaheuristics.space import Rows, Space
 
 __all__ = ["pareto_front"]
+
+_MAX_POINTS, _MAX_NUMBERS = 10_000, 2_000_000  # that all islands keep together
+_MAX_DISTANCES = 30_000_000  # that thinning may compute
+_FEW = 256  # new points, which are compared with all others sooner than sorted
+
+
+class Front:
+    """The non-dominated points among all that were added, each once, in the order of their values.
+
+    Attributes
+    ----------
+    x, f : ndarray, shapes (n, dimension) and (n, outputs)
+        Rows and values; smaller is better.
+    """
+
+    def __init__(self, space: Space, outputs: int) -> None:
+        self._space, self._keys = space, np.empty(0, np.uint64)
+        self.x, self.f = np.empty((0, space.dimension)), np.empty((0, outputs))
+
+    def add(self, x: Rows, f: Rows) -> None:
+        """Add feasible points with finite values."""
+        kept = _unbeaten(self.f, f)
+        old, new = kept[: len(self.f)], kept[len(self.f) :]
+        if new.any():
+            keys = np.frombuffer(b"".join(point_keys(self._space, x[new])), np.uint64)[::2]
+            self._keys = np.append(self._keys[old], keys)
+            self.x, self.f = np.vstack([self.x[old], x[new]]), np.vstack([self.f[old], f[new]])
+            self._take(np.unique(self._keys, return_index=True)[1])
+
+    def add_records(self, records: Sequence[Record], columns: Columns) -> tuple[Rows, Rows]:
+        """Add the feasible successes; return the rows, and the values with the user's signs."""
+        k = columns.outputs
+        fit = [one for one in records if one.values and not any(one.values[k:])]
+        f = np.reshape([one.values[:k] for one in fit], (-1, k))
+        self.add(rows_of(fit, self._space), f * columns.signs)
+        return self.x, self.f * columns.signs
+
+    def bound(self, islands: int, returned: int) -> None:
+        """Thin an island's front if it exceeds both its share and twice the `returned` length."""
+        share = min(_MAX_POINTS, _MAX_NUMBERS // self._space.dimension) // islands
+        if len(self.f) > (limit := max(share, 2 * returned)):
+            self.thin(3 * limit // 4)
+
+    def thin(self, count: int) -> None:
+        """Keep `count` points: the best in each objective, and others that are evenly spread."""
+        if len(self.f) > count:
+            is_tie = np.append(False, (self.f[1:] == self.f[:-1]).all(axis=1))
+            order, different = np.argsort(is_tie, kind="stable"), self.f[~is_tie]
+            self._take(order[_spread(different, count)] if len(different) > count else order[:count])
+
+    def _take(self, places: Array) -> None:
+        places = places[np.lexsort(self.f[places].T[::-1])]
+        self.x, self.f, self._keys = self.x[places], self.f[places], self._keys[places]
 
 
 def pareto_front(records: Sequence[Record], columns: Columns) -> tuple[Rows, Rows]:
@@ -17,26 +71,33 @@ def pareto_front(records: Sequence[Record], columns: Columns) -> tuple[Rows, Row
 
     The best in the first objective comes first.
     """
-    k = columns.outputs
-    fit = [one for one in records if one.values and not any(one.values[k:])]
-    x, f = rows_of(fit, columns.space), np.reshape([one.values[:k] for one in fit], (-1, k))
-    if not fit:
-        return x, f
-    f = f * columns.signs
-    together = np.unique(np.column_stack([f, x])[non_dominated_ranks(f) == 0], axis=0)
-    return together[:, k:], together[:, :k] * columns.signs
+    return Front(columns.space, columns.outputs).add_records(records, columns)
 
 
-def extended_front(
-    front: tuple[Rows, Rows], records: Sequence[Record], columns: Columns
-) -> tuple[Rows, Rows]:
-    """Return `pareto_front` of the points of a front and further records."""
-    x, f = front[0], front[1] * columns.signs
-    rows, values = pareto_front(records, columns)
-    for row, own in zip(rows, values * columns.signs, strict=True):
-        no_worse, no_better = (f <= own).all(axis=1), (f >= own).all(axis=1)
-        if not (no_worse & ~no_better).any() and not (x[no_worse] == row).all(axis=1).any():
-            kept = no_worse | ~no_better
-            x, f = np.vstack([x[kept], row]), np.vstack([f[kept], own])
-    order = np.lexsort(f.T[::-1])
-    return x[order], f[order] * columns.signs
+def _unbeaten(old: Rows, new: Rows) -> Array:
+    """Return which of the old and then the new values are not dominated; the old are a front."""
+    f = np.vstack([old, new])
+    if f.shape[1] == 2 and len(new) > _FEW:
+        return np.asarray(non_dominated_ranks(f) == 0)
+    kept = np.arange(len(f)) < len(old)
+    for some in blocks(np.arange(len(old), len(f))):
+        some = some[_dominated(f[some], np.vstack([f[kept], f[some]])) == 0]
+        kept[kept] = _dominated(f[kept], f[some]) == 0
+        kept[some] = True
+    return kept
+
+
+def _spread(f: Rows, count: int) -> Array:
+    """Return the indices of the extremes of sorted values, then always of the farthest point."""
+    chosen = [*dict.fromkeys(f.argmin(axis=0))][:count]
+    if count * len(f) > _MAX_DISTANCES:
+        rest = np.delete(np.arange(len(f)), chosen)
+        return np.append(chosen, rest[np.linspace(0, len(rest) - 1, count - len(chosen), dtype=int)])
+    span = np.ptp(f / 2, axis=0)  # halves cannot overflow
+    unit, distance = (f / np.where(span, span, 1)).T.copy(), np.full(len(f), np.inf)
+    for i in range(count):
+        if i == len(chosen):
+            chosen.append(distance.argmax())
+        distance = np.minimum(distance, ((unit - unit[:, chosen[i], None]) ** 2).sum(axis=0))
+        distance[chosen[i]] = -1
+    return np.array(chosen)

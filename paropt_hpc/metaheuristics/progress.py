@@ -106,7 +106,7 @@ class Outcome:
     #: the message of one failure of each cause; which one depends on the ranks
     causes: dict[str, str] = field(default_factory=dict)
     #: of several objectives: rows, shape (n, d), and values, shape (n, k), of the feasible
-    #: non-dominated members, in the order of the first objective
+    #: non-dominated points, in the order of the first objective
     front: tuple[Rows, Rows] | None = None
     #: those of `evaluations` whose point was known, so that the objective was not called
     reused: int = 0

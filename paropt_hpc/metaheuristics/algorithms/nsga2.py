@@ -76,25 +76,26 @@ def _ranks_of_two(f: Rows) -> Array:
 def _ranks_of_many(f: Rows) -> Array:
     """Return the front of each point in O(m^2) time and O(m) memory."""
     rank = np.full(len(f), -1)
-    dominators = _dominated(f, np.arange(len(f)))
+    dominators = _dominated(f, f)
     front = 0
     while (rank < 0).any():
         now = np.flatnonzero((rank < 0) & (dominators == 0))
         rank[now] = front
-        dominators -= _dominated(f, now)
+        dominators -= _dominated(f, f[now])
         front += 1
     return rank
 
 
-def _dominated(f: Rows, by: Array) -> Array:
+def _dominated(f: Rows, by: Rows) -> Array:
     """Return for each point how many of the points `by` dominate it."""
     count = np.zeros(len(f), np.intp)
     step = max(1, _PAIRS // max(1, len(f)))
+    columns = f.T.copy()  # contiguous numbers are compared several times as fast
     for first in range(0, len(by), step):
-        some = f[by[first : first + step]]
+        some = by[first : first + step]
         no_worse = np.ones((len(some), len(f)), bool)
         better = np.zeros_like(no_worse)
-        for column, others in zip(f.T, some.T, strict=True):
+        for column, others in zip(columns, some.T.copy(), strict=True):
             no_worse &= others[:, None] <= column
             better |= others[:, None] < column
         count += np.count_nonzero(no_worse & better, axis=0)
@@ -154,9 +155,14 @@ class NSGA2(Genetic):
         As for ``ga``.
     order_crossover, order_mutation
         As for ``ga``.
+    front_size : int, optional
+        The most points that a search returns for each island; default: `population`. It selects
+        them from the non-dominated points of all its evaluations. Of these it keeps 10,000, divided
+        among the islands; above 200 variables, 2 million numbers; but at least twice this size.
     """
 
     objectives: ClassVar[int | None] = None
+    _paropt_front_size: int | None = None
 
     def __init__(
         self,
@@ -173,6 +179,7 @@ class NSGA2(Genetic):
         mutation_index: float | None = None,
         order_crossover: str | Callable[..., Any] = "ox",
         order_mutation: str | Callable[..., Any] = "inversion",
+        front_size: int | None = None,
     ) -> None:
         super().__init__(
             space,
@@ -189,6 +196,9 @@ class NSGA2(Genetic):
         )
         if objectives < 2:
             raise ConfigError(f"objectives must be at least 2, got {objectives}; use 'ga' for one")
+        if front_size is not None and front_size < 1:
+            raise ConfigError(f"front_size must be at least 1, got {front_size}")
+        self._paropt_front_size = front_size
         self._f = np.full((population, objectives), np.inf)
 
     def _places_in_order(self, f: Rows, violation: Rows | None) -> Rows:

@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Callable, Sequence
+from copy import copy
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -11,12 +12,14 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import on_every_rank
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows, own_state
 from paropt_hpc.metaheuristics.budget import Budget
+from paropt_hpc.metaheuristics.front import Front
 from paropt_hpc.metaheuristics.islands._agreement import Agreement
 from paropt_hpc.metaheuristics.islands._divided_rows import divided_rows
 from paropt_hpc.metaheuristics.islands.cache import Cache
 from paropt_hpc.metaheuristics.islands.evaluators import Evaluator, RowSplit
 from paropt_hpc.metaheuristics.islands.level import Level
 from paropt_hpc.metaheuristics.islands.manager import ManagerWorker
+from paropt_hpc.metaheuristics.islands.migration import fit_members
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
     Results,
@@ -86,6 +89,11 @@ def unpacked_reports(numbers: Rows) -> list[Report]:
     return reports
 
 
+def front_size(algorithm: Algorithm) -> int:
+    """Return how many points an island adds to the length of the returned front."""
+    return getattr(algorithm, "_paropt_front_size", None) or algorithm.population_size
+
+
 class Island:
     """An algorithm with its counters.
 
@@ -99,6 +107,8 @@ class Island:
     _repeats = 0  # known points that no later new ones have made up for
     _agreement: Agreement | None = None
     has_run = False  # a generation since the clock has started
+    _paropt_islands = 1  # of the search
+    _paropt_front: Front | None = None  # of all evaluations, with several objectives
 
     def __init__(self, number: int, algorithm: Algorithm, share: int | None, tally: Tally) -> None:
         self.number = number
@@ -188,6 +198,8 @@ class Island:
                 continue
             self._fit_to_budget(budget)
             x, results, fresh = self._generation(evaluator, agreement, should_stop)
+            if algorithm.objectives is None:
+                self.__extend_front(x, results)
             skipped = bool((results.status == SKIPPED).any())
             if skipped and not self.tally.is_exhausted_by(fresh.status):
                 self.stopped = True  # a resumed run evaluates the rest
@@ -210,6 +222,21 @@ class Island:
                 return
         if self.finished(budget) and algorithm.generation < until:
             self._update_statistics(*algorithm.population())
+
+    def front(self) -> Front:
+        """Return a copy of the front of all evaluations and members, for several objectives."""
+        fit, (x, f) = fit_members(self.algorithm), self.algorithm.population()
+        front = copy(self._paropt_front) or Front(self.algorithm.space, f.shape[1])
+        front.add(x[fit], f[fit])
+        return front
+
+    def __extend_front(self, x: Rows, results: Results) -> None:
+        front = self._paropt_front = self._paropt_front or self.front()
+        is_feasible = results.violation is None or results.violation <= 0
+        fit = np.flatnonzero((results.status == Status.OK) & is_feasible)
+        if fit.size:
+            front.add(x[fit], results.f[fit])
+            front.bound(self._paropt_islands, front_size(self.algorithm))
 
     def _generation(
         self, evaluator: Evaluator, agreement: Agreement, should_stop: Callable[[], bool]
@@ -371,7 +398,9 @@ class Island:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a resumed run; its arrays are not copied."""
+        front = self._paropt_front
         return {
+            **({"front": {"x": front.x, "f": front.f}} if front else {}),
             "algorithm": own_state(self.algorithm),
             "tally": self.tally.state_dict(),
             "figures": {
@@ -390,3 +419,7 @@ class Island:
         self.diversity = state["figures"]["diversity"]
         self._repeats = state["figures"].get("repeats", 0)
         self._level.restore(state["figures"].get("level", np.inf))
+        self._paropt_front = None
+        if saved := state.get("front"):
+            self._paropt_front = Front(self.algorithm.space, saved["f"].shape[1])
+            self._paropt_front.add(saved["x"], saved["f"])

@@ -29,13 +29,14 @@ from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows, own_state
 from paropt_hpc.metaheuristics.algorithms.nsga2 import non_dominated_ranks
 from paropt_hpc.metaheuristics.budget import Budget
-from paropt_hpc.metaheuristics.front import pareto_front
+from paropt_hpc.metaheuristics.front import Front
 from paropt_hpc.metaheuristics.islands.asynchronous import AsyncMigration, MigrationLog, shared
 from paropt_hpc.metaheuristics.islands.cache import Cache
 from paropt_hpc.metaheuristics.islands.evaluators import Evaluator, Local, RowSplit
 from paropt_hpc.metaheuristics.islands.island import (
     Island,
     Report,
+    front_size,
     packed_reports,
     unpacked_reports,
 )
@@ -53,7 +54,7 @@ from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
 from paropt_hpc.metaheuristics.islands.separate_checkpoints import SeparateCheckpoints, part_of
 from paropt_hpc.metaheuristics.objectives._missing_output import FIRST_BATCH, wrong_names
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Status, Tally, as_objective
-from paropt_hpc.metaheuristics.problem import Problem
+from paropt_hpc.metaheuristics.problem import Problem, point_keys, rows_of
 from paropt_hpc.metaheuristics.progress import Clock, Moment, Outcome, Standing, Watch
 from paropt_hpc.metaheuristics.record import Columns, Record
 from paropt_hpc.metaheuristics.resuming import check_unchanged
@@ -388,7 +389,7 @@ class Search:
         """Divide the evaluations; return the budget of the islands, which always minimise."""
         k, total = len(self.algorithms), budget.evaluations
         for island in self._islands:
-            i = island.number
+            i, island._paropt_islands = island.number, k
             island.share = None if total is None else total * (i + 1) // k - total * i // k
         return replace(budget, target=budget.target and self._sign * budget.target)
 
@@ -639,7 +640,20 @@ class Search:
         if self.algorithms[0].objectives is not None:
             return None
         earlier = () if self._problem is None else self._problem.earlier
-        return pareto_front([*earlier, *self.members()], self._columns())
+        columns, fronts = self._columns(), [island.front() for island in self._islands]
+        space, front = columns.space, fronts[0]
+        if len(self.algorithms) > 1:
+            own = np.vstack([np.hstack([one.x, one.f]) for one in fronts])
+            sent = own[: 0 if self.group.rank else None].ravel().view(np.uint8)
+            lines = np.concatenate(self.comm.allgather_bytes(sent)).view(np.float64)
+            front = Front(space, columns.outputs)
+            front.add(*np.hsplit(lines.reshape(-1, own.shape[1]), [space.dimension]))
+        size = sum(map(front_size, self.algorithms))
+        if earlier:  # they take no places from this search
+            keys = point_keys(space, front.add_records(earlier, columns)[0])
+            size += len({*keys} & {*point_keys(space, rows_of(earlier, space))})
+        front.thin(size)
+        return front.x.copy(), front.f * columns.signs
 
     def _causes(self) -> dict[str, str]:
         """Return the cause of one failure of each status, from the lowest rank that has one."""

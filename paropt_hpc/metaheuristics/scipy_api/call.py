@@ -37,6 +37,10 @@ _NO_TIME = 1e-9  # seconds; a limit must be positive
 _SHAPE = Status.SHAPE.label
 _BUDGETS = ("generations", "evaluations", "seconds")
 _UNCONVERGED = ", but the values have not converged; raise maxiter or evaluations, or tol"
+_EQUALITY = (
+    "a search hardly moves along an equality of real variables, and polishing needs one objective "
+    "without noise, so the result may be poor; eliminate a variable instead, or normalize x in f"
+)
 _MESSAGES = {
     "generations": "maxiter generations have run",
     "callback": "callback function requested stop early",
@@ -117,6 +121,9 @@ class Call:
                 self.settings["budget"]["seconds"] = max(seconds - spent, _NO_TIME)
             config, outcome = self._search(returned, polish and returned == 1)
         self._check(outcome)
+        is_thin = function.constraints.has_equalities and np.isinf(function.space.levels).any()
+        if is_thin and (outcome.front is not None or self._is_noisy) and self.comm.rank == 0:
+            _log.warning(_EQUALITY)
         fault = None
         if is_doubtful:
             outcome, fault = verified(
