@@ -135,8 +135,9 @@ class Call:
             method = polish if callable(polish) else None
             seconds = (self.settings["budget"].get("seconds") or math.inf) - outcome.seconds
             outcome = polished(
-                outcome, function, method, self.comm, calls=calls, sign=sign, seconds=seconds
-            )
+                outcome, function, method, self.comm,
+                calls=calls, sign=sign, seconds=seconds, workers=self.workers,
+            )  # fmt: skip
         if (fault := fault or outcome.fault) and self.comm.rank == 0:
             _log.warning("%s", fault)
         skipped = int(self.comm.gather_scalars(function.skipped).sum())

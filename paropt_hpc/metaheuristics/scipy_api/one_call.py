@@ -166,8 +166,9 @@ def minimize(
         A population is always updated once a generation, so that its points can run in parallel.
     polish : bool or callable, optional
         Leave a tenth of the budget to `scipy.optimize.minimize`, or to a function like it, which
-        improves the best point on rank 0; the run folder does not get these calls. Default: only
-        if there are equality constraints.
+        improves the best point on rank 0; the run folder does not get these calls. Unless it is
+        your function, ranks and workers share each gradient, from SciPy 1.16 on. Default: only if
+        there are equality constraints.
     maxiter, popsize : int, optional
         The most generations, and members for each variable. Without `evaluations`, the budget is
         what SciPy would spend on them.

@@ -3,15 +3,17 @@
 import json
 import math
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.metaheuristics.objectives.evaluation import Objective
 from paropt_hpc.metaheuristics.progress import Outcome
+from paropt_hpc.metaheuristics.scipy_api.scipy_constraints import SciPyConstraints
 from paropt_hpc.metaheuristics.scipy_api.user_function import UserFunction
 from paropt_hpc.metaheuristics.space import Rows
 
@@ -34,15 +36,27 @@ def polished(
     calls: float,
     sign: float,
     seconds: float = math.inf,
+    workers: Any = 1,
 ) -> Outcome:
     """Return an outcome with the best feasible point that at most `calls` find; collective.
 
     `method` is called like `scipy.optimize.minimize`, on rank 0. `sign` is -1 for a maximum.
+    Without one, ranks and `workers` share the finite differences of each gradient.
     """
-    found = None
-    with comm.patience(_WEEK), comm.raise_on_all_ranks():
-        if comm.rank == 0:
-            found = _Polish(function, outcome, calls, sign, seconds).run(method)
+    found, unconstrained = None, replace(function, constraints=SciPyConstraints((), function.space))
+    with comm.patience(_WEEK), ExitStack() as held:
+        with comm.raise_on_all_ranks():
+            objective = held.enter_context(unconstrained.objective(workers))
+        crew = _Crew(comm, objective, function.space.dimension, seconds)
+        with comm.raise_on_all_ranks():
+            if comm.rank == 0:
+                try:
+                    found = _Polish(function, outcome, calls, sign, crew).run(method)
+                except Exception:  # not after an interrupt, which may come amid a collective
+                    crew.shared(np.empty(0))
+                    raise
+            while crew.shared(np.empty(0)).size:
+                pass
     count, row, value, violation = json.loads(comm.gather_texts(json.dumps(found))[0])
     return replace(
         outcome, evaluations=outcome.evaluations + count,
@@ -58,16 +72,47 @@ def _tightened(lower: Any, upper: Any) -> tuple[Rows, Rows]:
     return ends[0] + margins[0], ends[1] - margins[1]
 
 
+class _Crew:
+    """Evaluates rows until a deadline. A failure gives NaN, and a row that is left out infinity."""
+
+    def __init__(self, comm: Communicator, objective: Objective, width: int, seconds: float) -> None:
+        self._comm, self._objective, self._width = comm, objective, width
+        self._deadline = time.monotonic() + seconds
+
+    def alone(self, rows: Rows) -> Rows:
+        """Return the values of rows; local."""
+        values = np.full(len(rows), math.inf)
+        # One by one, or the rounding of a vectorized function would depend on the number of ranks.
+        step = max(1, len(rows)) if hasattr(self._objective, "workers") else 1
+        for first in range(0, len(rows), step):
+            if time.monotonic() <= self._deadline:
+                values[first : first + step] = math.nan
+                with suppress(Exception):
+                    results = self._objective(rows[first : first + step])
+                    values[first : first + step] = np.where(results.status, math.nan, results.f)
+        return values
+
+    def shared(self, rows: Rows) -> Rows:
+        """Return the values of the rows of rank 0; collective, and the other ranks pass none."""
+        parts = np.array_split(self._gathered(rows).reshape(-1, self._width), self._comm.size)
+        return self._gathered(self.alone(parts[self._comm.rank]))
+
+    def _gathered(self, numbers: Rows) -> Rows:
+        messages = self._comm.allgather_bytes(numbers.ravel().view(np.uint8))
+        return np.concatenate(messages).view(np.float64)
+
+
 class _Polish:
     """Follows the calls of a local method, which works on the vectors of the function."""
 
     def __init__(
-        self, function: UserFunction, outcome: Outcome, calls: float, sign: float, seconds: float
+        self, function: UserFunction, outcome: Outcome, calls: float, sign: float, crew: _Crew
     ) -> None:
         assert outcome.best_x is not None
         self._function, self._space = function, function.space
         self._calls, self._count, self._sign = calls, 0, sign
-        self._deadline = time.monotonic() + seconds
+        self._crew = crew
+        self._ahead: list[float] = []  # the values of the next calls
         self._best = outcome.best_violation, sign * outcome.best_f, outcome.best_x.tolist()
         self._start = self._space.vectors(outcome.best_x)
         ends = self._space.vectors(np.array([self._space.lower, self._space.upper]))
@@ -79,6 +124,7 @@ class _Polish:
 
     def run(self, method: Callable[..., Any] | None) -> tuple[int, list[float], float, float]:
         """Return the number of calls, and row, value and violation of the best point."""
+        from scipy import __version__
         from scipy.optimize import Bounds, minimize
 
         constraints = [*map(self._on_vectors, self._function.constraints.each)]
@@ -86,6 +132,8 @@ class _Polish:
         if method is None:
             method = minimize
             keys |= {"method": "SLSQP" if constraints else "L-BFGS-B", "tol": 1e-12}
+            if np.lib.NumpyVersion(__version__) >= "1.16.0":
+                keys["options"] = {"workers": self._map}
         with suppress(_Ended):
             if (self._ends[0] < self._ends[1]).any():
                 method(self._value, self._start, **keys)
@@ -110,15 +158,26 @@ class _Polish:
 
         return NonlinearConstraint(g, lower, upper)
 
-    def _value(self, vector: Rows) -> float:
-        if self._count >= self._calls or time.monotonic() > self._deadline:
+    def _map(self, call: Callable[[Rows], Any], points: Iterable[Rows]) -> list[Any]:
+        """Return `map` of SciPy's wrapper of `_value`, whose values all ranks compute before."""
+        points = list(points)
+        vectors = np.tile(self._start, (len(points), 1))
+        vectors[:, self._ends[0] < self._ends[1]] = points  # SciPy leaves out the fixed variables
+        self._evaluate([*map(self._row, vectors)], self._crew.shared)
+        return [*map(call, points)]
+
+    def _evaluate(self, rows: list[Rows], by: Callable[[Rows], Rows]) -> None:
+        if self._count >= self._calls:
             raise _Ended
-        self._count += 1
+        values = by(np.array(rows[: int(min(len(rows), self._calls - self._count))]))
+        self._count += int((values != math.inf).sum())
+        self._ahead = values.tolist()
+
+    def _value(self, vector: Rows) -> float:
         row = self._row(vector)
-        try:
-            value = self._sign * np.asarray(self._function.value(row), np.float64).item()
-        except Exception:
-            raise _Ended from None
+        if not self._ahead:
+            self._evaluate([row], self._crew.alone)
+        value = self._sign * self._ahead.pop(0)
         if not math.isfinite(value):
             raise _Ended
         violation = float(sum(excess.sum() for excess in self._function.excesses(row)))
