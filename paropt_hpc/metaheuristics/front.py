@@ -20,23 +20,23 @@ _FEW = 256  # new points, which are compared with all others sooner than sorted
 class Front:
     """The non-dominated points among all that were added, each once, in the order of their values.
 
-    Attributes
-    ----------
-    x, f : ndarray, shapes (n, dimension) and (n, outputs)
-        Rows and values; smaller is better.
+    Its rows `x` and values `f`, of which smaller is better, are at first those of a `known` front.
     """
 
-    def __init__(self, space: Space, outputs: int) -> None:
-        self._space, self._keys = space, np.empty(0, np.uint64)
-        self.x, self.f = np.empty((0, space.dimension)), np.empty((0, outputs))
+    def __init__(self, space: Space, outputs: int, known: tuple[Rows, Rows] | None = None) -> None:
+        self._space = space
+        self.x, self.f = known or (np.empty((0, space.dimension)), np.empty((0, outputs)))
+        self._keys = self._keys_of(self.x)
+
+    def _keys_of(self, x: Rows) -> Array:
+        return np.frombuffer(b"".join(point_keys(self._space, x)), np.uint64)[::2]
 
     def add(self, x: Rows, f: Rows) -> None:
         """Add feasible points with finite values."""
         kept = _unbeaten(self.f, f)
         old, new = kept[: len(self.f)], kept[len(self.f) :]
         if new.any():
-            keys = np.frombuffer(b"".join(point_keys(self._space, x[new])), np.uint64)[::2]
-            self._keys = np.append(self._keys[old], keys)
+            self._keys = np.append(self._keys[old], self._keys_of(x[new]))
             self.x, self.f = np.vstack([self.x[old], x[new]]), np.vstack([self.f[old], f[new]])
             self._take(np.unique(self._keys, return_index=True)[1])
 
@@ -59,7 +59,9 @@ class Front:
         if len(self.f) > count:
             is_tie = np.append(False, (self.f[1:] == self.f[:-1]).all(axis=1))
             order, different = np.argsort(is_tie, kind="stable"), self.f[~is_tie]
-            self._take(order[_spread(different, count)] if len(different) > count else order[:count])
+            self._take(
+                order[_spread(different, count)] if len(different) > count else order[:count]
+            )
 
     def _take(self, places: Array) -> None:
         places = places[np.lexsort(self.f[places].T[::-1])]
@@ -72,6 +74,14 @@ def pareto_front(records: Sequence[Record], columns: Columns) -> tuple[Rows, Row
     The best in the first objective comes first.
     """
     return Front(columns.space, columns.outputs).add_records(records, columns)
+
+
+def extended_front(
+    front: tuple[Rows, Rows], records: Sequence[Record], columns: Columns
+) -> tuple[Rows, Rows]:
+    """Return `pareto_front` of the points of a front and further records."""
+    known = front[0], front[1] * columns.signs
+    return Front(columns.space, columns.outputs, known).add_records(records, columns)
 
 
 def _unbeaten(old: Rows, new: Rows) -> Array:
@@ -92,7 +102,9 @@ def _spread(f: Rows, count: int) -> Array:
     chosen = [*dict.fromkeys(f.argmin(axis=0))][:count]
     if count * len(f) > _MAX_DISTANCES:
         rest = np.delete(np.arange(len(f)), chosen)
-        return np.append(chosen, rest[np.linspace(0, len(rest) - 1, count - len(chosen), dtype=int)])
+        return np.append(
+            chosen, rest[np.linspace(0, len(rest) - 1, count - len(chosen), dtype=int)]
+        )
     span = np.ptp(f / 2, axis=0)  # halves cannot overflow
     unit, distance = (f / np.where(span, span, 1)).T.copy(), np.full(len(f), np.inf)
     for i in range(count):

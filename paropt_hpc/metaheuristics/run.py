@@ -20,7 +20,7 @@ from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.calibration.stage import Calibration
 from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.folder import SearchFolder
-from paropt_hpc.metaheuristics.front import Front, pareto_front
+from paropt_hpc.metaheuristics.front import extended_front, pareto_front
 from paropt_hpc.metaheuristics.islands.evaluators import RowSplit
 from paropt_hpc.metaheuristics.islands.manager import ManagerWorker
 from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
@@ -252,15 +252,14 @@ class Run:
         """Return what passes the progress of trials to the observer; it sees each record once."""
         columns = self.problem.columns
         best, seen = columns.best(self.problem.earlier), 0
-        if unbeaten := Front(columns.space, columns.outputs) if columns.outputs > 1 else None:
-            unbeaten.add_records(self.problem.earlier, columns)
+        front = pareto_front(self.problem.earlier, columns) if columns.outputs > 1 else None
 
         def tell(records: list[Record], running: int) -> None:
-            nonlocal best, seen
+            nonlocal best, seen, front
             new, seen = records[seen - table._paropt_count :], table._paropt_count
             best = columns.best(new + ([best] if best else []))
             if self.watch is not None and self.watch.is_active and not self._halt:
-                front = unbeaten.add_records(new, columns) if unbeaten else None
+                front = front and extended_front(front, new, columns)
                 self._halt = self.watch(self._standing(seen, records[-1], best, front))
             if self.observer is not None:
                 value = math.nan if best is None or any(best.values[1:]) else best.values[0]

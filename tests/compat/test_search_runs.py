@@ -76,7 +76,10 @@ def test_a_search_continues_as_with_its_release(commit, name):
     for key in ("evaluations", "generations", "failures"):
         assert found[key] == expected[key]
     if name == "nsga2":
-        assert found["front"] == expected["front"]
+        # The release returned only its last members, so the rest of the front differs.
+        assert found["front"][0]["f"] == expected["front"][0]["f"]
+        for a, b in (one["f"] for one in found["front"]):
+            assert not any(one["f"][0] < a and one["f"][1] < b for one in expected["front"])
     elif (commit, name) not in DIVERGING:
         assert found["best_row"] == pytest.approx(expected["best_row"], abs=1e-7)
 
