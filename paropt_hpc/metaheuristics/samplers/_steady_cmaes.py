@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.algorithms._box_cmaes import BoxCMAES
-from paropt_hpc.metaheuristics.algorithms.cma_es import IpopCMAES
+from paropt_hpc.metaheuristics.algorithms.cma_es import IpopCMAES, _Rates
 from paropt_hpc.metaheuristics.record import Record, best_of
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler, register_sampler
 from paropt_hpc.metaheuristics.space import Rows
@@ -31,6 +31,7 @@ _BLOCK = 32  # samples that are drawn at once
 _FAILURES = 3  # for each member and running evaluation, after which a generation ends incomplete
 _SAME_MINIMUM = 1e-3  # distance in the unit cube
 _OTHER_RUN = 1e3  # standard deviations
+_CALM = 0.25  # factor on the learning rate of the variances, with noise
 
 
 class _Member(NamedTuple):
@@ -126,6 +127,17 @@ class _InBox(_Distribution, BoxCMAES):
     @property
     def _diagonal_rate(self) -> float:
         return super()._diagonal_rate / self._lag
+
+
+class _Calm(_InBox):
+    """The same with lower learning rates, which average out more noise."""
+
+    def _paropt_rates_for(self, samples: int) -> _Rates:
+        return _Rates.of(self.space.dimension, samples, self._separable)
+
+    @property
+    def _diagonal_rate(self) -> float:
+        return _CALM * super()._diagonal_rate
 
 
 @register_sampler("steady-cmaes")
@@ -239,9 +251,13 @@ class SteadyBoxCMAES(SteadyCMAES):
         See `SteadyCMAES`.
     separable : bool, optional
         See `BoxCMAES`.
+    noisy : bool
+        Learn the covariance matrix more slowly. That helps if the noise grows with the value, but
+        costs evaluations if the variables are badly scaled.
     """
 
     separable: bool | None = None  # type: ignore[assignment]
+    noisy: bool = False
 
     def _paropt_distribution(self, **options: Any) -> _Distribution:
-        return _InBox(self.space, separable=self.separable, **options)
+        return (_Calm if self.noisy else _InBox)(self.space, separable=self.separable, **options)
