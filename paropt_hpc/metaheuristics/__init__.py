@@ -7,6 +7,7 @@ members. Asynchronous islands on different ranks share none, and array jobs only
 
 from paropt_hpc.metaheuristics.algorithms._box_cmaes import BoxCMAES
 from paropt_hpc.metaheuristics.algorithms._eigen_swarm import EigenSwarm
+from paropt_hpc.metaheuristics.algorithms._fresh_genetic import FreshGenetic
 from paropt_hpc.metaheuristics.algorithms.algorithm import (
     ALGORITHMS,
     Algorithm,
@@ -226,6 +227,7 @@ __all__ = [
     "FeasibilityRules",
     "Finished",
     "Fixed",
+    "FreshGenetic",
     "Function",
     "GaussianProcess",
     "Genetic",

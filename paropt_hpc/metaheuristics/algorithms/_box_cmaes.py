@@ -27,9 +27,11 @@ from typing import ClassVar
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from paropt_hpc.metaheuristics.algorithms._choices import CHOICES, Choices
 from paropt_hpc.metaheuristics.algorithms.algorithm import Rows, blocks, register
 from paropt_hpc.metaheuristics.algorithms.cma_es import IpopCMAES, _Rates
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
+from paropt_hpc.metaheuristics.algorithms.plateaus import CONTRACTION
 from paropt_hpc.metaheuristics.space import Space
 
 __all__ = ["BoxCMAES"]
@@ -45,6 +47,7 @@ _MIN_DEVIATION = 0.2  # of an integer, in steps
 # With a diagonal matrix: the factor on the damping of the step size, and the rate that limits it
 _DAMPING, _MAX_RATE = 0.15, 0.35
 _SMALL = 12  # mu_eff of a small population, which has up to about 40 samples
+_CHOICE_RATE = 0.07  # learning rate of the choices, times the root of mu_eff
 
 
 @register("box-cmaes")
@@ -62,11 +65,14 @@ class BoxCMAES(IpopCMAES):
     separable : bool, optional
         Adapt only the diagonal of the covariance matrix, in linear time and memory. Default: above
         200 variables.
+    learn_choices : bool
+        Learn a probability for each value of the choices and bits, instead of rounding a number.
     """
 
     _state: ClassVar[dict[str, str]] = {**IpopCMAES._state, "wide": "_is_wide"}
     _has_pairs = True
     _is_reflected: NDArray[np.bool_] | None = None  # of the samples
+    __choices: Choices | None = None
 
     def __init__(
         self,
@@ -78,14 +84,20 @@ class BoxCMAES(IpopCMAES):
         start: ArrayLike | None = None,
         tolerance: float | None = None,
         separable: bool | None = None,
+        learn_choices: bool = False,
         constraints: Constraints | None = None,
     ) -> None:
+        whole = space
+        if learn_choices and {*CHOICES} & {*space.kinds}:
+            self.__choices = Choices(space)
+            space = self._paropt_box = self.__choices.numbers
+            self._paropt_columns = ~self.__choices.columns
         self._separable = space.dimension > MAX_FULL if separable is None else separable
         self._has_few = space.dimension <= _MAX_FEW and not self._separable
         if self._separable and population is None:  # restarts are rare, so that of `sep-cmaes`
             population = 4 + int(3 * math.log(space.dimension))
         super().__init__(
-            space, seed=seed, population=population, sigma=sigma, start=start, tolerance=tolerance,
+            whole, seed=seed, population=population, sigma=sigma, start=start, tolerance=tolerance,
             constraints=constraints,
         )  # fmt: skip
         self._is_real = np.isinf(space.levels)
@@ -96,10 +108,22 @@ class BoxCMAES(IpopCMAES):
 
     def _begin(self, samples: int, sigma: float, *, small: bool, budget: int) -> None:
         super()._begin(samples, sigma, small=small, budget=budget)
-        self._is_wide = np.full(self.space.dimension, sigma > _NARROW)
+        self._is_wide = np.full(self._paropt_box.dimension, sigma > _NARROW)
+        if self.__choices:
+            self._paropt_table = self.__choices.uniform
+
+    def _center(self, row: Rows | None) -> None:
+        super()._center(row)
+        if self.__choices and row is not None:
+            self._paropt_table = self.__choices.moved(
+                self._paropt_table, row[None], np.array([0.5])
+            )
+
+    def _names(self) -> dict[str, str]:
+        return super()._names() | ({"probabilities": "_paropt_table"} if self.__choices else {})
 
     def _paropt_rates_for(self, samples: int) -> _Rates:
-        n = self.space.dimension
+        n = self._paropt_box.dimension
         rates = _Rates.of(n, samples, self._separable, _FASTER if self._has_few else 1.0)
         if self._separable:
             factor = max(_DAMPING, (_SMALL / rates.mu_eff) ** 2)
@@ -115,7 +139,7 @@ class BoxCMAES(IpopCMAES):
         z = super()._paropt_normals()
         if self._separable:  # with many variables on a bound, pairs make the step size collapse
             return z
-        pairs, n = len(z) // 2, self.space.dimension
+        pairs, n = len(z) // 2, self._paropt_box.dimension
         whole = (len(z) - pairs) // n * n
         for groups in z[:whole].reshape(-1, n, n), z[None, whole:-pairs]:
             if self._has_few and groups.size:  # each sample keeps its length
@@ -135,12 +159,27 @@ class BoxCMAES(IpopCMAES):
             drawn = self._mean + self._sigma * self._colour(z)
             is_outside = is_wide & ((drawn < 0) | (drawn > 1))
             is_reflected[:] = is_outside.any(axis=1)
-            learned = np.where(is_outside, rows, self.space.lower + drawn * self._range)
+            learned = np.where(is_outside, rows, self._paropt_box.lower + drawn * self._range)
             z[is_reflected] = self._whiten(self._steps_of(learned[is_reflected]))
+        if self.__choices:
+            x = self.__choices.completed(x, self._paropt_table, self._rng("choices"))
+            guests = self._guests[: len(x) // 2]
+            x[len(x) - len(guests) :] = guests
         return x
+
+    def _tell(self, x: Rows, f: Rows, violation: Rows | None) -> None:
+        super()._tell(x, f, violation)
+        if self.__choices and self._run and self.best_f < f.min() == math.inf:
+            self._center(self.best_x)  # the restart has left the region where the objective works
+            self._sigma *= CONTRACTION
 
     def _update(self, order: NDArray[np.intp], succeeded: int) -> None:
         scale, rates = self._diagonal_step(order, succeeded), self._rates
+        if self.__choices:
+            weights = rates.weights[: min(rates.mu, succeeded)]
+            weights = weights * min(0.5, _CHOICE_RATE * math.sqrt(rates.mu_eff))
+            best = self._x[order[: len(weights)]]
+            self._paropt_table = self.__choices.moved(self._paropt_table, best, weights)
         if self._is_reflected is not None:
             # Reflected steps stand out where the distribution is thin. Negative weights for them
             # would make it thinner still, until the step size explodes.
@@ -162,13 +201,13 @@ class BoxCMAES(IpopCMAES):
 
     @property
     def _diagonal_rate(self) -> float:
-        return min(0.5, self._rates.c_mu * (self.space.dimension + 2) / 3)
+        return min(0.5, self._rates.c_mu * (self._paropt_box.dimension + 2) / 3)
 
     def _diagonal_step(self, order: NDArray[np.intp], succeeded: int) -> Rows:
         """Return the factors on the standard deviations, from how far the best samples went."""
         assert self._z is not None
         if self._separable or succeeded < self._rates.mu:
-            return np.ones(self.space.dimension)
+            return np.ones(self._paropt_box.dimension)
         weights = self._rates.weights[:succeeded]
         weights = np.where(weights < 0, weights / -(weights[weights < 0].sum() or 1), weights)
         excess = weights @ self._z[order[:succeeded]] ** 2 - weights.sum()
@@ -179,11 +218,11 @@ class BoxCMAES(IpopCMAES):
 
     def _least_deviation(self) -> Rows:
         """Return the least standard deviation of each column in the unit cube; 0 if it is real."""
-        step = 1 / self.space.levels
+        step = 1 / self._paropt_box.levels
         if (is_log := self._is_logarithm).any():
-            value = np.exp((self.space.lower + self._mean.clip(0, 1) * self._range)[is_log])
+            value = np.exp((self._paropt_box.lower + self._mean.clip(0, 1) * self._range)[is_log])
             step[is_log] = np.log1p(1 / value) / self._range[is_log]
-        return min(_MIN_DEVIATION, self._rates.mu_eff / self.space.dimension) * step
+        return min(_MIN_DEVIATION, self._rates.mu_eff / self._paropt_box.dimension) * step
 
     def _rescale(self, scale: Rows) -> None:
         self._c = self._c * (scale**2 if self._separable else np.outer(scale, scale))

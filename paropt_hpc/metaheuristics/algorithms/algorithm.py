@@ -2,7 +2,7 @@
 
 ::
 
-    algorithm = make("de", space, seed=1)
+    algorithm = make("box-cmaes", space, seed=1)
     while not algorithm.done and algorithm.evaluations < budget:
         x = algorithm.ask()
         algorithm.tell(x, objective(x))
@@ -18,7 +18,7 @@ every other one, and never becomes the best.
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from copy import deepcopy
 from inspect import signature
 from numbers import Integral, Real
@@ -393,6 +393,7 @@ class Algorithm(ABC):
           ``large_samples``, ``spent``, ``small_run``, ``run_budget``.
         - shared-sa: the chain's ``point`` and ``temperature``, recent ``rises``, the ``gains`` and
           ``tries`` of each kind of move, and more; ``population`` is the last generation.
+        - fresh-ga: codes of the points ``tried``, ``scores``, ``growth`` of the parents, ``idle``.
         - mmas: ``pheromones``.
 
         Parameters
@@ -612,6 +613,13 @@ class PopulationAlgorithm(Algorithm):
 
 ALGORITHMS: dict[str, Callable[..., Algorithm]] = {}
 _A = TypeVar("_A", bound=type[Algorithm])
+_RECOMMENDED = ("box-cmaes", "fresh-ga", "shared-sa", "eigen-pso", "nsga2", "tpe-cmaes")
+
+
+def listed_names(names: Collection[str]) -> str:
+    """Return names of algorithms for a message, the recommended ones first."""
+    first = ", ".join(name for name in _RECOMMENDED if name in names)
+    return f"{first} (recommended), or {', '.join(sorted({*names} - {*_RECOMMENDED}))}"
 
 
 def register(name: str) -> Callable[[_A], _A]:
@@ -631,7 +639,8 @@ def make(name: str, space: Space | ArrayLike, *, seed: int = 0, **options: Any) 
     Parameters
     ----------
     name : str
-        One of `ALGORITHMS`.
+        ``box-cmaes``, ``fresh-ga``, ``shared-sa``, ``eigen-pso``, ``nsga2``, or another of
+        `ALGORITHMS`.
     space : Space or array_like, shape (dimension, 2)
         The search space, or the lower and upper bound of each real variable.
     seed : int
@@ -646,7 +655,7 @@ def make(name: str, space: Space | ArrayLike, *, seed: int = 0, **options: Any) 
     """
     if name not in ALGORITHMS:
         raise ConfigError(
-            f"algorithm must be one of {', '.join(sorted(ALGORITHMS))}, got {name!r}; "
+            f"algorithm must be one of {listed_names(ALGORITHMS)}, got {name!r}; "
             "make_sampler makes samplers such as 'tpe', and minimize takes these and 'auto' too"
         )
     if not isinstance(space, Space):

@@ -16,6 +16,7 @@ from typing import Any, ClassVar
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from paropt_hpc._deprecation import added_attributes
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.rng import philox
@@ -82,6 +83,7 @@ class _Rates:
 
 
 @register("cmaes")
+@added_attributes(_paropt_box=lambda self: self.space)
 class CMAES(Algorithm):
     """CMA-ES, by default without restarts.
 
@@ -136,6 +138,9 @@ class CMAES(Algorithm):
     }
     _added_state: ClassVar[dict[str, Any]] = {"relative_tolerance": False}
     _separable = False
+    # The space of the normal distribution, and its columns in a row: all, unless choices are apart.
+    _paropt_box: Space
+    _paropt_columns: slice | NDArray[np.bool_] = slice(None)
 
     def __init__(
         self,
@@ -150,7 +155,7 @@ class CMAES(Algorithm):
         constraints: Constraints | None = None,
     ) -> None:
         super().__init__(space, seed=seed, constraints=constraints)
-        n = space.dimension
+        n = self._paropt_box.dimension
         usual = 4 + int(3 * math.log(n))
         usual += usual // 2 if restarts != "none" else 0
         self._default = usual if population is None else int(population)
@@ -168,11 +173,12 @@ class CMAES(Algorithm):
             raise ConfigError(f"restarts must be one of {', '.join(RESTARTS)}, got {restarts!r}")
         self._restarts = restarts
         self._sigma0 = float(sigma)
+        n = space.dimension
         self._start = None if start is None else numbers("start", start)
         if self._start is not None and self._start.shape not in ((n,), (2, n)):
             raise ConfigError(f"start must be 1 or 2 rows of {n} columns, got {self._start.shape}")
         self._has_start = self._start is not None and self._start.ndim == 1
-        self._range = space.upper - space.lower
+        self._range = (space.upper - space.lower)[self._paropt_columns]
         self._streams = self._key()
         self._run = -1
         self._large = self._default
@@ -186,7 +192,7 @@ class CMAES(Algorithm):
 
     def _begin(self, samples: int, sigma: float, *, small: bool, budget: int) -> None:
         """Start a run; a budget of 0 sets no limit."""
-        n = self.space.dimension
+        n = self._paropt_box.dimension
         self._run += 1
         self._samples, self._small_run, self._run_budget = samples, small, budget
         self._mean = self._first_mean()
@@ -199,11 +205,16 @@ class CMAES(Algorithm):
 
     def _first_mean(self) -> Rows:
         """Return the initial mean of a run, in the unit cube."""
-        drawn = philox(self.seed, f"{self.name} start", self._run).random(self.space.dimension)
+        drawn = philox(self.seed, f"{self.name} start", self._run).random(
+            self._paropt_box.dimension
+        )
         if self._start is None or (self._start.ndim == 1 and self._run > 0):
             return 0.1 + 0.8 * drawn
-        corners = (self.space.clip(self._start) - self.space.lower) / self._range
+        corners = self.__in_unit_cube(self.space.clip(self._start))
         return corners if self._start.ndim == 1 else corners[0] + (corners[1] - corners[0]) * drawn
+
+    def __in_unit_cube(self, rows: Rows) -> Rows:
+        return (rows - self.space.lower)[..., self._paropt_columns] / self._range
 
     def start_from(self, row: ArrayLike) -> None:
         """Make a guess the first sample and the first mean; see `Algorithm.start_from`."""
@@ -219,7 +230,7 @@ class CMAES(Algorithm):
 
     def _center(self, row: Rows | None) -> None:
         if row is not None:
-            self._mean, self._asked = (row - self.space.lower) / self._range, None
+            self._mean, self._asked = self.__in_unit_cube(row), None
             self._has_start = True
 
     def _loaded(self) -> None:
@@ -228,7 +239,7 @@ class CMAES(Algorithm):
         self._z: Rows | None = None  # the samples as standard normal vectors
 
     def _paropt_rates_for(self, samples: int) -> _Rates:
-        return _Rates.of(self.space.dimension, samples, self._separable)
+        return _Rates.of(self._paropt_box.dimension, samples, self._separable)
 
     def _restart(self) -> None:
         """Start the next run, or end the algorithm."""
@@ -265,7 +276,7 @@ class CMAES(Algorithm):
             z[0] = 0  # the guess is the mean
         count = min(len(self._guests), self._samples // 2)
         if count:
-            z[-count:] = self._whiten(self._steps_of(self._guests[:count]))
+            z[-count:] = self._whiten(self._steps_of(self._guests[:count, self._paropt_columns]))
         x = self._colour(z)  # (39)
         x *= self._sigma
         x += self._mean  # (40), in the unit cube
@@ -273,15 +284,15 @@ class CMAES(Algorithm):
             for rows in blocks(x):
                 np.abs(rows - 2 * np.rint(rows / 2), out=rows)  # reflected: a triangle wave
         x *= self._range
-        x += self.space.lower
-        np.clip(x, self.space.lower, self.space.upper, out=x)
+        x += self._paropt_box.lower
+        np.clip(x, self._paropt_box.lower, self._paropt_box.upper, out=x)
         if count:
-            x[-count:] = self._guests[:count]
+            x[-count:] = self._guests[:count, self._paropt_columns]
         return x
 
     def _paropt_normals(self) -> Rows:
         """Return the standard normal vectors of this generation."""
-        z, kernel = np.empty((self._samples, self.space.dimension)), implementation()
+        z, kernel = np.empty((self._samples, self._paropt_box.dimension)), implementation()
         kernel.normals(kernel.generation_key(self._streams, self.generation), z)
         return z
 
@@ -313,8 +324,8 @@ class CMAES(Algorithm):
 
         N. Hansen, "Injecting external solutions into CMA-ES", arXiv:1110.4181, 2011.
         """
-        n = self.space.dimension
-        y = ((x - self.space.lower) / self._range - self._mean) / self._sigma
+        n = self._paropt_box.dimension
+        y = ((x - self._paropt_box.lower) / self._range - self._mean) / self._sigma
         length = np.linalg.norm(self._whiten(y), axis=1)
         longest = math.sqrt(n) + 2 * n / (n + 2)
         short: Rows = y * np.minimum(1, longest / np.maximum(length, 1e-300))[:, None]
@@ -330,7 +341,7 @@ class CMAES(Algorithm):
             changed = (x != asked).any(axis=1)
             if changed.any():
                 assert self._z is not None
-                self._z[changed] = self._whiten(self._steps_of(x[changed]))
+                self._z[changed] = self._whiten(self._steps_of(x[changed][:, self._paropt_columns]))
         self._x, self._f = x if x is asked else x.copy(), worth_migrating(f, violation)
         self._guests = self._guests[len(asked) // 2 :]
         order = np.argsort(keys, kind="stable")
@@ -355,7 +366,7 @@ class CMAES(Algorithm):
 
     def _update(self, order: NDArray[np.intp], succeeded: int) -> None:
         """Update the distribution; `order` ranks the samples, the first `succeeded` have values."""
-        r, n = self._rates, self.space.dimension
+        r, n = self._rates, self._paropt_box.dimension
         weights = r.weights
         if succeeded < len(weights):
             weights = np.where(np.arange(len(weights)) < succeeded, weights, 0.0)
@@ -384,7 +395,7 @@ class CMAES(Algorithm):
         vector if the covariance matrix is diagonal.
         """
         assert self._z is not None
-        n = self.space.dimension
+        n = self._paropt_box.dimension
         middle = np.zeros(n)
         moments = np.zeros(n if self._separable else (n, n))
         for places, weighs in zip(blocks(order), blocks(weights), strict=True):
@@ -441,11 +452,11 @@ class CMAES(Algorithm):
     @property
     def _max_age(self) -> float:
         """The generations after which a run ends."""
-        return 100 + 50 * (self.space.dimension + 3) ** 2 / math.sqrt(self._samples)
+        return 100 + 50 * (self._paropt_box.dimension + 3) ** 2 / math.sqrt(self._samples)
 
     def _is_flat(self, keys: Rows, step: float) -> bool:
         """Return whether recent best values and the better half of sorted `keys` hardly differ."""
-        window = 10 + math.ceil(30 * self.space.dimension / self._samples)
+        window = 10 + math.ceil(30 * self._paropt_box.dimension / self._samples)
         if self._age <= window:
             return False
         recent = self._recent[0, -window:]

@@ -102,6 +102,7 @@ class Island:
     - `_divide` is set to `divided_rows` of the island's ranks during `ask`, and else None.
     - `_fit_to_budget` is called before each generation.
     - `_ends_on_repeats`, while true, bounds the known points, which an exact budget does not count.
+    - `_paropt_forget` gets the rows beyond an exact budget, which a resumed run may still try.
     """
 
     _repeats = 0  # known points that no later new ones have made up for
@@ -309,6 +310,8 @@ class Island:
         self.algorithm.tell(x, f, violation)
         self.algorithm.evaluations -= beyond
         self.algorithm.failures -= beyond
+        if beyond and hasattr(self.algorithm, "_paropt_forget"):
+            self.algorithm._paropt_forget(x[-beyond:])
 
     def _results(
         self, x: Rows, keys: list[bytes], evaluator: Evaluator, stop: bool
@@ -421,5 +424,5 @@ class Island:
         self._level.restore(state["figures"].get("level", np.inf))
         self._paropt_front = None
         if saved := state.get("front"):
-            self._paropt_front = Front(self.algorithm.space, saved["f"].shape[1])
-            self._paropt_front.add(saved["x"], saved["f"])
+            x, f = saved["x"], saved["f"]
+            self._paropt_front = Front(self.algorithm.space, f.shape[1], (x, f))

@@ -18,7 +18,14 @@ from paropt_hpc.comm.topology import Topology
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics._schedules import own_options
-from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, Algorithm, Rows, blocks, make
+from paropt_hpc.metaheuristics.algorithms.algorithm import (
+    ALGORITHMS,
+    Algorithm,
+    Rows,
+    blocks,
+    listed_names,
+    make,
+)
 from paropt_hpc.metaheuristics.algorithms.nsga2 import non_dominated_ranks
 from paropt_hpc.metaheuristics.space import Space
 from paropt_hpc.runs._memory import check_memory
@@ -178,7 +185,7 @@ def make_islands(
     unknown = [name for name in listed if name not in ALGORITHMS]
     if unknown or not listed:
         raise ConfigError(
-            f"algorithm must be one of {', '.join(sorted(ALGORITHMS))}, "
+            f"algorithm must be one of {listed_names(ALGORITHMS)}, "
             f"got {unknown[0] if unknown else listed!r}"
         )
     check_memory(_ISLAND_BYTES * min(count, 2**64), f"a count of {count:,} islands", "use fewer")

@@ -481,7 +481,7 @@ class Search:
             return "evaluations"
         if self.groups == 1 and self._cache is not None and self._cache.is_full:
             return "exhausted"
-        return "convergence"
+        return "exhausted" if all(a.name == "fresh-ga" for a in self.algorithms) else "convergence"
 
     def _check_names(self, reports: list[Report]) -> None:
         """Raise if no island could read an output of a calibration's first batch; collective."""

@@ -30,6 +30,7 @@ REAL = [
     "cmaes",
     "de",
     "eigen-pso",
+    "fresh-ga",
     "ga",
     "ipop-cmaes",
     "jde",
