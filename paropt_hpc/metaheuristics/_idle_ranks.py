@@ -24,6 +24,7 @@ from paropt_hpc.metaheuristics.space import Space
 _log = logging.getLogger("paropt_hpc.metaheuristics.run")
 _MAX_IDLE = 1 / 3  # share of the time
 _CROWDED = 4  # workers for each member of a sampler
+_MANY = 16  # workers; fewer lose less by waiting than a sampler does by learning late
 
 
 @dataclass
@@ -55,8 +56,9 @@ class Advice:
         is_idle = points < at_once or slots - points > _MAX_IDLE * slots
         if is_idle and at_once != self.config.run.parallel:
             remedy = self._remedy(at_once, slots)
-            if len(algorithms) == 1 and self._may_be_asynchronous():
-                remedy += f"; if their durations vary, add {self._set('run.asynchronous', True)}"
+            if len(algorithms) == 1 and at_once >= _MANY and self._may_be_asynchronous():
+                setting = self._set("run.asynchronous", True)
+                remedy += f"; only if their durations vary by 50% or more, add {setting}"
             _log.warning(
                 "%d evaluations can run at the same time, but a generation of %r has only %d, so "
                 "ranks and cores wait %.0f%% of the time; %s",
@@ -68,6 +70,8 @@ class Advice:
         config = self.config
         if self.has_tolerance or config.budget.generations or config.run.only_for_populations():
             return False
+        if self._name in ("ga", "fresh-ga") and "permutation" not in self.space.kinds:
+            return False  # `steady-ga` would undo what `parallel` gains there
         if not has_asynchronous_form(self._name):
             return False
         return {*config.algorithm.options()} <= options_of(asynchronous_form(self._name)["name"])

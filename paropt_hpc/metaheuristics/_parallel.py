@@ -10,10 +10,13 @@ from collections.abc import Sequence
 from inspect import signature
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics._schedules import fitted_options
+from paropt_hpc.metaheuristics.algorithms._choices import CHOICES
 from paropt_hpc.metaheuristics.algorithms._steering import moves_to_settle
-from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, make
+from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, listed_names, make
 from paropt_hpc.metaheuristics.algorithms.shared_annealing import (
     _OWN_TRIALS,
     _TRIALS,
@@ -33,7 +36,11 @@ MAX_LAG = 8
 #: of a sampler; a larger generation was slower even on 1,024 ranks
 MAX_MEMBERS = 128
 CHAIN = "shared-sa"
-_SWARM = "steady-pso"
+_SWARM, _FRESH = "steady-pso", "fresh-ga"
+_FRESH_ROUNDS, _CHOICE_ROUNDS = 50, 25
+_GA_MEMBERS = 100
+# Of `nsga2`. Few members advance sooner, but in a long search they lose parts of a broken front.
+_MIN_MEMBERS, _FRONT_GENERATIONS = 16, 100
 _CHAIN_ROUNDS, _NUMBER_ROUNDS = 200, 100
 _OWN_MOVE_ROUNDS = 50  # at least; each may be a walk of many moves
 _BATCHES = 20  # rounds of a sampler without a population
@@ -46,8 +53,7 @@ _STEADY: dict[str, dict[str, Any]] = {
     "sep-cmaes": {"name": "steady-cmaes", "separable": True},
     "box-cmaes": {"name": "steady-box-cmaes"},
     "eigen-pso": {"name": _SWARM},
-    "ga": {"name": "steady-ga"},
-    "nsga2": {"name": "steady-ga"},
+    **{name: {"name": "steady-ga"} for name in ("ga", _FRESH, "nsga2")},
 }
 
 
@@ -75,7 +81,7 @@ def asynchronous_form(name: str | list[str]) -> dict[str, Any]:
     if not has_asynchronous_form(name):
         raise ConfigError(
             f"run.asynchronous needs an algorithm that can do without generations, got {name!r}; "
-            f"remove it, or set algorithm.name to one of {', '.join(sorted([*_STEADY, *SAMPLERS]))}"
+            f"remove it, or set algorithm.name to one of {listed_names([*_STEADY, *SAMPLERS])}"
         )
     return _STEADY[str(name)]
 
@@ -111,6 +117,8 @@ class Sizes(NamedTuple):
         """The rounds in which the algorithm converges on an easy problem."""
         if {*self._names} == {CHAIN}:
             return _NUMBER_ROUNDS if self._is_number_chain else _CHAIN_ROUNDS
+        if {*self._names} == {_FRESH}:
+            return _FRESH_ROUNDS
         if {"sa", "tempering"} & {*self._names}:  # a chain gains nothing from the others
             return moves_to_settle(self.space)
         return round((_CMA_ROUNDS if self._is_cma else _ROUNDS) * math.sqrt(self.space.dimension))
@@ -140,14 +148,31 @@ class Sizes(NamedTuple):
         elif self.algorithm.is_sampler:
             ways = 2  # generations that are running
             wanted = min(share // 2, MAX_MEMBERS)
-        elif {*self._names} == {CHAIN}:  # the fewer moves it tries at once, the fewer it wastes
+        elif {*self._names} in ({CHAIN}, {_FRESH}):  # the fewer points at once, the fewer wasted
             wanted, usual = share, min(usual, share)
         else:
             wanted = math.ceil(usual / share) * share
         if evaluations:
+            # With a small budget, these two still occupy about as many ranks as `ga` would.
+            if {*self._names} == {_FRESH}:
+                usual = min(share, _GA_MEMBERS, max(4, evaluations // (4 * ways)))
+            elif getattr(self.algorithm, "learn_choices", False):
+                usual = max(usual, min(share, _GA_MEMBERS, evaluations // (_CHOICE_ROUNDS * ways)))
             rounds = min(self.rounds, generations or self.rounds)
             wanted = min(wanted, evaluations // (rounds * ways))
         return max(usual, wanted)
+
+    def for_front(
+        self, parallel: int, usual: int | None, evaluations: int | None
+    ) -> dict[str, int]:
+        """Return options of ``nsga2`` with fewer members, but a front of the usual length."""
+        if not (np.isinf(self.space.levels) | np.isin(self.space.kinds, CHOICES)).all():
+            return {}  # among integers, few members would mostly breed known points
+        length = self.population(parallel, usual or _GA_MEMBERS, evaluations)
+        share, budget = max(1, parallel // self.islands), PER_VARIABLE * self.space.dimension
+        least = max(_MIN_MEMBERS, (evaluations or budget) // (_FRONT_GENERATIONS * self.islands))
+        members = math.ceil(least / share) * share
+        return {"population": members, "front_size": length} if members < length else {}
 
     def budget(self, parallel: int, population: int | None) -> int:
         """Return the default budget, in which a population gets as far as the usual one."""

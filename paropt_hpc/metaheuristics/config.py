@@ -23,12 +23,12 @@ from paropt_hpc.metaheuristics._parallel import (
     asynchronous_form,
     default_sampler,
 )
-from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, Algorithm
+from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, Algorithm, listed_names
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.default_algorithm import (
-    FOR_PARALLEL,
     default_algorithm,
     for_own_operators,
+    successor,
 )
 from paropt_hpc.metaheuristics.islands.migration import Migration, make_islands
 from paropt_hpc.metaheuristics.objectives.build import build_objective
@@ -297,7 +297,7 @@ class SearchConfig(Section):
         name, known = self.algorithm.name, {*ALGORITHMS, *SAMPLERS, LEAST_SQUARES}
         if unknown := {name} - known if isinstance(name, str) else {*name} - {*ALGORITHMS}:
             raise ConfigError(
-                f"algorithm.name must be one of {', '.join(sorted(known))}, got {unknown.pop()!r}"
+                f"algorithm.name must be one of {listed_names(known)}, got {unknown.pop()!r}"
             )
 
     def _without_generations(self) -> "SearchConfig":
@@ -383,27 +383,43 @@ class SearchConfig(Section):
         if about.train or self.run.parts > 1 or self.algorithm.pruner != "none":
             settings, reason = {"name": "tpe"}, "trainings, pruners and run.parts need a sampler"
         # The integers of `box-cmaes` keep moving, so the values of a generation never agree.
-        must_settle = (tolerance or self.budget.generations) and np.isfinite(space.levels).any()
-        if not must_settle and self.__takes_successor(settings["name"]):
-            settings = {"name": FOR_PARALLEL[settings["name"]]}
+        is_discrete = np.isfinite(space.levels).any()
+        must_settle = (tolerance or self.budget.generations) and (is_discrete or about.outputs > 1)
+        if not must_settle and self.__is_new_and_parallel():
+            settings = self.__successor(settings, space)
         log = "algorithm %r, since %s; algorithm.name sets another one"
         _LOG.info(log, settings["name"], reason)
         if settings["name"] == "ga" and options <= options_of(CHAIN):
             self.__recommend_chain(space)
         return self._with(self.algorithm.model_dump() | settings | own)
 
-    def __takes_successor(self, name: str) -> bool:
-        """Return whether a default gives way to its entry in `FOR_PARALLEL`."""
-        about, budget = self.algorithm, self.budget
-        own = about.model_extra or {}
-        is_guess = {*own} <= {"start"} and isinstance(own.get("start", {}), dict)
-        if about.constraints != "rules" or not is_guess:
-            return False
-        if name == "sep-cmaes" and {*budget.model_dump(exclude_none=True)} == {"target"}:
-            return False  # it ends by itself if the target is out of reach; restarts would not
+    def __is_new_and_parallel(self) -> bool:
         folder = self.folder if self.run.resume else None
         is_stored = folder and any((folder / f).exists() for f in ("checkpoints", "objective.json"))
-        return bool(self.run.parallel and name in FOR_PARALLEL and not is_stored)
+        return bool(self.run.parallel and not is_stored)
+
+    def __successor(self, default: dict[str, Any], space: Space) -> dict[str, Any]:
+        """Return what replaces a default with ``run.parallel``; warn if an option prevents that."""
+        name, own = default["name"], self.algorithm.model_extra or {}
+        if name == "sep-cmaes" and {*self.budget.model_dump(exclude_none=True)} == {"target"}:
+            return default  # it ends by itself if the target is out of reach; restarts would not
+        options = {key for key in own if key != "start" or not isinstance(own[key], dict)}
+        options |= {"constraints"} if self.algorithm.constraints != "rules" else set()
+        if name == "nsga2" and not (options or self.objective.noisy):
+            sizes = Sizes(AlgorithmConfig(name=name), space, self.islands.count)
+            usual, evaluations = default.get("population"), self.budget.evaluations
+            return default | sizes.for_front(self.run.parallel or 1, usual, evaluations)
+        better = successor(name, space.kinds, noisy=self.objective.noisy)
+        if not (better and options):
+            return better or default
+        if options <= {"start", *options_of(better["name"])} and not launched_rank(os.environ):
+            _LOG.warning(
+                "with the option %s, the default is %r, which often needs more rounds; set method "
+                "(in a file algorithm.name) to %r%s, or to %r to keep it",
+                min(options), name, better.pop("name"),
+                "".join(f" with the option {key}" for key in better), name,
+            )  # fmt: skip
+        return default
 
     def __recommend_chain(self, space: Space) -> None:
         """Warn if only a detail of the call has made ``ga`` the default for a permutation."""

@@ -4,24 +4,34 @@
 compare the candidates.
 """
 
-from collections.abc import Mapping, Set
+from collections.abc import Mapping, Sequence, Set
 from importlib.util import find_spec
 from typing import Any
 
 from paropt_hpc.errors import install_hint
 from paropt_hpc.metaheuristics.algorithms._box_cmaes import MAX_FULL
+from paropt_hpc.metaheuristics.algorithms._choices import CHOICES
 from paropt_hpc.metaheuristics.algorithms._own_operators import is_own
 
 __all__ = ["default_algorithm"]
 
 _FEW = 500  # evaluations, for which a model of the objective pays
 _EXPLORE = 0.4  # share of the evaluations before the refinement
-#: what takes the place of a default in a new search with ``run.parallel``
-FOR_PARALLEL = {
-    "ipop-cmaes": "box-cmaes",
-    "sep-cmaes": "box-cmaes",
-    "steady-cmaes": "steady-box-cmaes",
-}
+_MAX_CHOICES = 2  # for each number; with more, the genetic algorithm is better
+
+
+def successor(name: str, kinds: Sequence[str], *, noisy: bool) -> dict[str, Any] | None:
+    """Return the settings that replace a default in a new search with ``run.parallel``, if any."""
+    if name in ("ipop-cmaes", "sep-cmaes"):
+        return {"name": "box-cmaes"}
+    if name == "steady-cmaes":
+        return {"name": "steady-box-cmaes", **({"noisy": True} if noisy else {})}
+    if name != "ga" or noisy or "permutation" in kinds:
+        return None
+    choices = sum(map(kinds.count, CHOICES))
+    if "real" in kinds and choices <= _MAX_CHOICES * (len(kinds) - choices):
+        return {"name": "box-cmaes", "learn_choices": True}
+    return {"name": "fresh-ga"}
 
 
 def exploration(evaluations: int) -> int:

@@ -33,7 +33,8 @@ class AlgorithmConfig(Section):
 
     model_config = ConfigDict(extra="allow")
 
-    # an algorithm, or several for the islands in turn; `auto` follows from space and budget
+    # `box-cmaes`, `fresh-ga`, `shared-sa`, `eigen-pso`, `nsga2`, `tpe-cmaes` or another algorithm,
+    # or several for the islands in turn; `auto` follows from space and budget
     name: str | list[str] = "auto"
     constraints: Literal["rules", "penalty"] = "rules"  # Deb's rules, or an adaptive penalty
     # for a sampler: stops bad evaluations early if they report values, as trainings do

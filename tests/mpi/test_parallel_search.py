@@ -47,3 +47,40 @@ def test_the_workers_of_every_rank_evaluate(comm):
 def test_a_dead_worker_ends_all_ranks(comm):
     with pytest.raises(EvaluationError, match="a worker process has died"):
         minimize(lambda _: os._exit(1), BOX, asynchronous=True, workers=2, comm=comm)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("outputs", [1, 2])
+@pytest.mark.parametrize("numbers", [(-5, 5), range(99)])
+def test_a_search_with_choices_equals_that_of_one_rank(comm, numbers, outputs):
+    def f(p):
+        return [p["x"] ** 2 + len(p["c"]), -p["x"]][:outputs]
+
+    run = partial(minimize, f, {"x": numbers, "c": ["aa", "b"]}, None, 100, parallel=8)
+    assert str(run(comm=comm)) == str(run(comm=SerialCommunicator()))
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("keys", [{}, {"vectorized": True}, {"workers": map}])
+def test_the_ranks_share_the_gradients_of_polishing(comm, keys):
+    pytest.importorskip("scipy", "1.16")
+    calls = []
+
+    def f(x):
+        calls.extend(x[:1].flat)
+        return sum((x - 1) ** 2)
+
+    bounds, options = [range(3), *BOX * 6], {"population": 180}
+    run = partial(minimize, f, bounds, None, 400, "de", options=options, polish=True, **keys)
+    found = run(comm=comm)
+    counts = comm.gather_scalars(len(calls))
+    assert counts.sum() == found.nfev > 380
+    assert counts.max() - counts.min() < 10
+    assert bowl(found.x[1:]) < 1e-9
+    assert found.x.tolist() == run(comm=SerialCommunicator()).x.tolist()
+
+
+@pytest.mark.medium
+def test_an_error_of_polishing_reaches_all_ranks(comm):
+    with pytest.raises(Exception, match="division by zero"):
+        minimize(bowl, BOX, None, 20, polish=lambda *_, **__: 1 / 0, comm=comm)

@@ -101,8 +101,10 @@ def minimize(
         The most calls of `f`; default: 1,000 for each variable, more with `parallel`, and no limit
         with `seconds`.
     method : str
-        The name of an algorithm or a sampler, such as ``"de"``, ``"cmaes"`` or ``"tpe"``. ``auto``
-        takes a population algorithm, whose result is the same on any number of ranks.
+        ``"box-cmaes"`` for numbers, ``"fresh-ga"`` for bits and choices, ``"shared-sa"`` for a
+        permutation, the swarm ``"eigen-pso"``, ``"nsga2"`` for several objectives, ``"tpe-cmaes"``
+        for few evaluations, or another algorithm or sampler. ``auto`` takes a population algorithm,
+        whose result is the same on any number of ranks.
     seed : int or numpy.random.Generator, optional
         The same seed gives the same result; None is 0.
     args : tuple
@@ -121,10 +123,10 @@ def minimize(
         population, and the default of `evaluations`; the result is still the same on any number of
         ranks. If a given budget leaves too few generations, the population stays smaller, and a
         warning says how many ranks it can use. A resumed search keeps its stored value. Without
-        `options`, it makes ``box-cmaes`` the default for numbers.
+        `options`, it makes ``box-cmaes`` or ``fresh-ga`` the default.
     asynchronous : bool
         Give each rank or worker a new point as soon as it is free; the result then depends on
-        timing. CMA-ES, ``eigen-pso``, ``ga`` and ``nsga2`` become their ``steady-`` samplers.
+        timing. CMA-ES, ``eigen-pso`` and genetic algorithms become their ``steady-`` samplers.
         Without `workers`, rank 0 of several only dispatches. Not with `maxiter`, `tol` or `atol`.
     maximize : bool or sequence of bool
         Search for the largest value, of all objectives or of each.

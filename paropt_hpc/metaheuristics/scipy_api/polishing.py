@@ -75,7 +75,9 @@ def _tightened(lower: Any, upper: Any) -> tuple[Rows, Rows]:
 class _Crew:
     """Evaluates rows until a deadline. A failure gives NaN, and a row that is left out infinity."""
 
-    def __init__(self, comm: Communicator, objective: Objective, width: int, seconds: float) -> None:
+    def __init__(
+        self, comm: Communicator, objective: Objective, width: int, seconds: float
+    ) -> None:
         self._comm, self._objective, self._width = comm, objective, width
         self._deadline = time.monotonic() + seconds
 

@@ -175,3 +175,31 @@ def test_seconds_are_the_only_limit(tmp_path, keys):
     assert result.message == "the time is up"
     assert np.isfinite(result.fun)
     assert load_saved(tmp_path).budget.evaluations is None
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("sign", [1, -1])
+@pytest.mark.parametrize(
+    ("method", "bounds"),
+    [("shared-sa", (-5, 5)), *((m, range(-9, 9)) for m in ("shared-sa", "eigen-pso", "fresh-ga"))],
+)
+def test_a_tolerance_is_met_at_the_minimum(method, bounds, sign):
+    keys = {"tol": 0.01, "maximize": sign < 0}
+    found = minimize(lambda x: sign * (50 + bowl(x)), [bounds] * 4, None, 1500, method, **keys)
+    assert found.success
+    assert bowl(found.x) < 0.01
+
+
+def test_a_swarm_on_a_plateau_has_not_converged():
+    found = minimize(lambda x: 1 + (x[0] > 4), BOX, None, 90, "eigen-pso", tol=0.01)
+    assert found.nfev == 90
+
+
+@pytest.mark.parametrize(("x", "ranks"), [(REALS, 128), (REALS, 14), (BITS, 128)])
+def test_asynchronous_is_recommended_only_for_numbers_on_many_ranks(x, ranks, caplog):
+    config = resolved(None, x=x, evaluations=1000)
+    space = config.columns().space
+    algorithm = ALGORITHMS[config.algorithm.name](space)
+    Advice(config, space, is_call=True).for_generations(bowl, [algorithm], ranks)
+    assert f"parallel={ranks}" in caplog.text
+    assert ("asynchronous" in caplog.text) == ((x, ranks) == (REALS, 128))
