@@ -1,0 +1,124 @@
+"""The defaults for bits and choices with `parallel`, beside `ga` and pymoo's genetic algorithm.
+
+    python benchmarks/search/bench_genetic.py --baselines PYTHON --json FILE
+
+PYTHON is that of bench_bbob.py. Nothing is timed: a *round* is one evaluation on each simulated
+rank, and a known point costs nothing. The target is the value that `ga` has after `ROUNDS`. A
+solver that misses it counts twice as many. Our algorithms were tuned on other problems.
+"""
+
+import logging
+import math
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from itertools import product
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
+import numpy as np
+from harness.results import Result, Runs, runs_parser
+from search.bench_bbob import import_from
+from search.choice_problems import BITS, MIXED, Instance
+
+from paropt_hpc import minimize
+from paropt_hpc.comm import SerialCommunicator
+
+SEEDS = range(101, 106)
+ROUNDS = {16: 200, 128: 100}
+#: of pymoo, which breeds a child for each rank
+POPULATIONS = {16: (4, 8, 16, 32), 128: (16, 32, 64, 128)}
+
+
+class Ended(BaseException):
+    """Ends any solver from within its objective."""
+
+
+class Counter:
+    """An objective that counts rounds, until a target or a limit."""
+
+    def __init__(self, instance: Instance, ranks: int, limit: int, target: float) -> None:
+        (self.space, self._cost), self.ranks = instance, ranks
+        self._limit, self._target, self._known = limit, target, set()
+        self.best, self.rounds, self.best_round = math.inf, 0, 0
+
+    def __call__(self, x: np.ndarray) -> np.ndarray:
+        """Return the values of a generation."""
+        values, before = self._cost(x := x.astype(float)), len(self._known)
+        self._known.update(map(bytes, x))
+        self.rounds += math.ceil((len(self._known) - before) / self.ranks)
+        if values.min() < self.best and self.rounds <= self._limit:
+            self.best, self.best_round = float(values.min()), self.rounds
+        if self.best <= self._target or self.rounds >= self._limit:
+            raise Ended
+        return values
+
+    @property
+    def busy(self) -> float:
+        """The share of the ranks that have got a new point in a round."""
+        return len(self._known) / (self.rounds * self.ranks)
+
+
+def ours(method: str, counter: Counter, seed: int) -> None:
+    """Run `minimize` with `parallel` and its default budget."""
+    minimize(
+        lambda x: counter((np.vstack([*x.values()]) if isinstance(x, dict) else x).T),
+        counter.space, method=method, seed=seed, parallel=counter.ranks, vectorized=True,
+        comm=SerialCommunicator(),
+    )  # fmt: skip
+
+
+def pymoo(population: int, counter: Counter, seed: int) -> None:
+    """Run pymoo's GA with uniform crossover, bit flips and no duplicates."""
+    from pymoo import optimize
+    from pymoo.algorithms.soo.nonconvex.ga import GA
+    from pymoo.core.problem import Problem
+    from pymoo.operators.crossover.ux import UX
+    from pymoo.operators.mutation.bitflip import BitflipMutation
+
+    class Counted(Problem):
+        def _evaluate(self, x: np.ndarray, out: dict[str, np.ndarray]) -> None:
+            out["F"] = counter(x)
+
+    n, ranks = counter.space.dimension, counter.ranks
+    first = np.random.default_rng([seed, 1]).random((max(ranks, population), n)) < 0.5
+    ga = GA(population, first, crossover=UX(), mutation=BitflipMutation(), n_offsprings=ranks)
+    optimize.minimize(Counted(n, xl=0, xu=1), ga, ("n_gen", 10 * ROUNDS[ranks]), seed=seed)
+
+
+def measure(problem: Callable[[np.random.Generator], Instance], ranks: int) -> Result:
+    """Return for each solver and seed the rounds to the target, and the share of busy ranks."""
+    solvers = {name: partial(ours, name) for name in ("ga", "auto")}
+    if problem not in MIXED:
+        solvers |= {f"pymoo {size}": partial(pymoo, size) for size in POPULATIONS[ranks]}
+    rounds, busy = ({name: [] for name in solvers} for _ in range(2))
+    for seed in SEEDS:
+        instance, limit, target = problem(np.random.default_rng(seed)), ROUNDS[ranks], -math.inf
+        for name, solve in solvers.items():
+            with suppress(Ended):
+                solve(counter := Counter(instance, ranks, limit, target), seed)
+            if name == "ga":  # the slack is for sums in another order
+                limit, target = 2 * limit, counter.best + 1e-12 * abs(counter.best)
+            rounds[name].append(counter.best_round if counter.best <= target else limit)
+            busy[name].append(round(counter.busy, 4))
+    return {"rounds": rounds, "busy": busy}
+
+
+def main() -> None:
+    """Measure and print the cases that the file lacks."""
+    parser = runs_parser(__doc__)
+    parser.add_argument("--baselines", help="interpreter of the environment with the baselines")
+    options = parser.parse_args()
+    if options.baselines:
+        import_from(options.baselines)
+    logging.disable(logging.WARNING)
+    runs = Runs(options.json, again=options.again)
+    for problem, ranks in product((*BITS, *MIXED), ROUNDS):
+        case = {"problem": problem.__name__, "parallel": ranks}
+        runs.get(case, 1, partial(measure, problem, ranks))
+
+
+if __name__ == "__main__":
+    main()
