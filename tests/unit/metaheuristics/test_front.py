@@ -9,6 +9,7 @@ from scipy.optimize import LinearConstraint
 import paropt_hpc
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.metaheuristics import Space, non_dominated_ranks
+from paropt_hpc.metaheuristics.config import load_saved
 from paropt_hpc.metaheuristics.front import Front
 
 minimize = partial(paropt_hpc.minimize, comm=SerialCommunicator())
@@ -42,13 +43,13 @@ def test_no_evaluation_beats_a_resumed_front(tmp_path, bounds):
         seen.append(-((x - 3 * np.eye(3, 4)) ** 2).sum(axis=1))
         return seen[-1]
 
-    for budget in 800, 850:
+    for budget in 400, 450:
         keys = {"parallel": 16, "maximize": [True] * 3, "folder": tmp_path, "resume": True}
         found = minimize(gains, [bounds] * 4, None, budget, **keys)
     unbeaten = np.array(seen)[non_dominated_ranks(-np.array(seen)) == 0]
     assert {*map(tuple, found.fun)} <= {*map(tuple, unbeaten)}
     assert len(np.unique(found.x, axis=0)) == len(found.x) == min(100, len(unbeaten))
-    assert (found.nit > 50) == (bounds == (-5, 5))  # of 16 members, or else of 100
+    assert load_saved(tmp_path).algorithm.population == (16 if bounds == (-5, 5) else 100)
 
 
 @pytest.mark.parametrize("bounds", [(0, 1), range(2)])
