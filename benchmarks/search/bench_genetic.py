@@ -4,7 +4,8 @@
 
 PYTHON is that of bench_bbob.py. Nothing is timed: a *round* is one evaluation on each simulated
 rank, and a known point costs nothing. The target is the value that `ga` has after `ROUNDS`. A
-solver that misses it counts twice as many. Our algorithms were tuned on other problems.
+solver that misses it counts twice as many. Our algorithms were tuned on other problems. Each
+further population of pymoo stops at the best median so far, which it then cannot beat.
 """
 
 import logging
@@ -15,6 +16,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import product
 from pathlib import Path
+from statistics import median
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
@@ -29,7 +31,7 @@ from paropt_hpc.comm import SerialCommunicator
 SEEDS = range(101, 106)
 ROUNDS = {16: 200, 128: 100}
 #: of pymoo, which breeds a child for each rank
-POPULATIONS = {16: (4, 8, 16, 32), 128: (16, 32, 64, 128)}
+POPULATIONS = {16: (8, 16, 4, 32), 128: (64, 32, 128, 16)}
 
 
 class Ended(BaseException):
@@ -94,15 +96,17 @@ def measure(problem: Callable[[np.random.Generator], Instance], ranks: int) -> R
     if problem not in MIXED:
         solvers |= {f"pymoo {size}": partial(pymoo, size) for size in POPULATIONS[ranks]}
     rounds, busy = ({name: [] for name in solvers} for _ in range(2))
-    for seed in SEEDS:
-        instance, limit, target = problem(np.random.default_rng(seed)), ROUNDS[ranks], -math.inf
-        for name, solve in solvers.items():
+    limit, targets = ROUNDS[ranks], dict.fromkeys(SEEDS, -math.inf)
+    for name, solve in solvers.items():
+        for seed in SEEDS:
+            counter = Counter(problem(np.random.default_rng(seed)), ranks, limit, targets[seed])
             with suppress(Ended):
-                solve(counter := Counter(instance, ranks, limit, target), seed)
+                solve(counter, seed)
             if name == "ga":  # the slack is for sums in another order
-                limit, target = 2 * limit, counter.best + 1e-12 * abs(counter.best)
-            rounds[name].append(counter.best_round if counter.best <= target else limit)
+                targets[seed] = counter.best + 1e-12 * abs(counter.best)
+            rounds[name].append(counter.best_round if counter.best <= targets[seed] else limit)
             busy[name].append(round(counter.busy, 4))
+        limit = median(rounds[name]) if name.startswith("pymoo") else 2 * ROUNDS[ranks]
     return {"rounds": rounds, "busy": busy}
 
 
@@ -115,7 +119,7 @@ def main() -> None:
         import_from(options.baselines)
     logging.disable(logging.WARNING)
     runs = Runs(options.json, again=options.again)
-    for problem, ranks in product((*BITS, *MIXED), ROUNDS):
+    for ranks, problem in product(ROUNDS, (*MIXED, *BITS)):
         case = {"problem": problem.__name__, "parallel": ranks}
         runs.get(case, 1, partial(measure, problem, ranks))
 
