@@ -66,7 +66,7 @@ class Counter:
 def ours(method: str, counter: Counter, seed: int) -> None:
     """Run `minimize` with `parallel` and its default budget."""
     minimize(
-        lambda x: counter((np.vstack([*x.values()]) if isinstance(x, dict) else x).T),
+        lambda x: counter(np.column_stack([*x.values()]) if isinstance(x, dict) else x.T),
         counter.space, method=method, seed=seed, parallel=counter.ranks, vectorized=True,
         comm=SerialCommunicator(),
     )  # fmt: skip
