@@ -97,6 +97,7 @@ bench-search: build $(VENV)/.search-baselines  ## compare what our metaheuristic
 	@$(BIN)/python benchmarks/search/bench_bbob.py --baselines $(SEARCH) --json benchmarks/results/bbob.json
 	@$(BIN)/python benchmarks/search/bench_search_clock.py --baselines $(SEARCH) --json benchmarks/results/search_clock.json
 	@$(BIN)/python benchmarks/search/bench_methods.py --baselines $(SEARCH) --json benchmarks/results/search_methods.json --again
+	@$(BIN)/python benchmarks/search/bench_genetic.py --baselines $(SEARCH) --json benchmarks/results/genetic.json --again
 	@$(BIN)/python benchmarks/search/bench_classics.py --baselines $(SEARCH) --json benchmarks/results/classics.json
 	@$(BIN)/python benchmarks/report.py
 

@@ -42,7 +42,7 @@ def texts() -> dict[str, str]:
     )
     if real := _values("scaled on ranks", "box-cmaes"):
         text += (
-            f" On 32 real ranks, the first seed of the first row ends at {real[0]:.3g}, and in one "
+            f" On the problem with 100 variables, 32 real ranks end at {real[0]:.3g}, and one "
             f"process at {_values('scaled', 'box-cmaes')[0]:.3g}."
         )
     return {
