@@ -60,6 +60,8 @@ class Standing(NamedTuple):
     population: tuple[Rows, Rows] | None
     #: whether any evaluation has returned another number of values than expected
     has_wrong_shapes: bool
+    #: the values that show convergence, if not those of the members
+    judged: Rows | None = None
 
     @property
     def is_feasible(self) -> bool:
@@ -104,7 +106,7 @@ class Outcome:
     #: the message of one failure of each cause; which one depends on the ranks
     causes: dict[str, str] = field(default_factory=dict)
     #: of several objectives: rows, shape (n, d), and values, shape (n, k), of the feasible
-    #: non-dominated members, in the order of the first objective
+    #: non-dominated points, in the order of the first objective
     front: tuple[Rows, Rows] | None = None
     #: those of `evaluations` whose point was known, so that the objective was not called
     reused: int = 0
