@@ -24,7 +24,7 @@ measure.race         = $(call measure,slow_links/bench_race_times,race_times) --
 measure.race-steps   = $(call measure,slow_links/bench_race_losses,race_losses) --again
 measure.gossip-steps = $(call measure,slow_links/bench_gossip_steps,gossip_steps) --again
 
-MANUAL_PARTS := ring collectives gossip server race topk-step sparse sizes topk codecs search \
+MANUAL_PARTS := ring collectives gossip server race checkpointer topk-step sparse sizes topk codecs search \
                 small-tensors quantize threads forms hybrid torch 4-bits 1-bit periodic-sync search-ranks advice report link hosts nodes
 measure.sparse        = $(call measure,collectives/bench_sparse_allreduce,sparse_allreduce) $(BOTH_MPIS) --repeats 11
 measure.sizes         = $(ON_TWO) $(call measure,collectives/bench_message_sizes,message_sizes)
@@ -42,6 +42,7 @@ measure.1-bit         = $(call measure,slow_links/bench_below_2_bits,below_2_bit
 measure.periodic-sync = $(call measure,slow_links/bench_block_sync,block_sync) --repeats 5
 measure.search-ranks  = $(call measure,search/bench_search_ranks,search_ranks)
 measure.advice        = $(call measure,cluster/bench_advice,advice)
+measure.checkpointer  = $(call measure,cluster/bench_checkpointer,checkpointer)
 measure.report        = $(call measure,cluster/bench_report,report)
 measure.link          = $(call measure,slow_links/bench_emulated_link,emulated_link)
 measure.hosts         = $(call measure,slow_links/bench_race_times,race_times) --again --parts hosts

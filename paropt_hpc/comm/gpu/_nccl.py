@@ -361,7 +361,8 @@ class Nccl(Route):
         try:
             thread.start()
         except RuntimeError:  # Python starts no thread while it exits
-            self._free()
+            with _connecting(self._transport):
+                self._free()
         else:
             _aborts.append(thread)
             thread.join(_ABORT_SECONDS)
