@@ -13,8 +13,8 @@ def texts() -> dict[str, str]:
 
     return {
         "checkpointer": wrapped(
-            f"Between saves, `Checkpointer.step` takes {worst('step_us', 'topk'):.0f} µs with "
-            f"Top-k and {worst('step_us', 'gossip'):.0f} µs with gossip, on two ranks and "
+            f"Between saves, `Checkpointer.step` takes {worst('microseconds', 'topk'):.0f} µs with "
+            f"Top-k and {worst('microseconds', 'gossip'):.0f} µs with gossip, on two ranks and "
             f"{hardware(result)}. On two nodes of up to 16 ranks, a checkpoint of Top-k has "
             f"{worst('disk_over_parameters', 'topk'):.1f} times the bytes of the parameters. "
             f"Resuming takes a rank {worst('memory_over_state', 'topk', 'gossip'):.1f} times the "

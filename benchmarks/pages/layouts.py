@@ -5,27 +5,24 @@ from collections import defaultdict
 from harness.layout import hardware, span, table, wrapped
 from harness.results import read
 
-SIZES = {10**5: "10⁵", 10**6: "10⁶", 10**7: "10⁷"}
-
 
 def layouts() -> dict[str, str]:
-    """Return the table of layouts, and the comparison of flat arrays with a release."""
-    result, lines, flat = read("layouts"), defaultdict(dict), defaultdict(list)
+    """Return the range over layouts, and the comparison of flat arrays with a release."""
+    result, lines, flat = read("layouts"), defaultdict(list), defaultdict(list)
     for row in result["rows"]:
         speedup, (method, _, form) = row["baseline_s"] / row["own_s"], row["case"].partition(", ")
         if form == "one flat array":
             flat[method].append(speedup)
         else:
-            lines[row["case"], row["place"], row["baseline"]][row["entries"]] = f"{speedup:.2f}"
-    rows = [(*line, *(cells.get(n, "") for n in SIZES)) for line, cells in lines.items()]
+            lines[method, row["place"], row["baseline"]].append(speedup)
+    rows = [(*line, span(each, ".2f")) for line, each in lines.items()]
     ranges = ", ".join(f"{span(each, '.2f')} ({name})" for name, each in flat.items())
     return {
         "layouts": wrapped(
-            "These are the speedups of `Averager` on 60 arrays with so many entries in all, on two "
-            f"ranks and {hardware(result)}. Below 1 it loses. Top-k is `density=0.04, bits=2`. The "
-            "4-bit mean is limited by its kernels here, which take longer than the link."
+            "These speedups of `Averager` cover 60 arrays with 10⁵ to 10⁷ entries in all, in "
+            f"`channels_last`, in Fortran order and with `samples`, on {hardware(result)}."
         ),
-        "layouts table": table(("step", "link", "baseline", *SIZES.values()), rows),
+        "layouts table": table(("step", "link", "baseline", "speedup"), rows),
         "flat arrays": wrapped(
             "On one flat array of 10⁴ to 10⁷ entries and one node, the speedups over "
             f"{result['rows'][-1]['baseline']} are {ranges}."

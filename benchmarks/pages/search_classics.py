@@ -1,7 +1,5 @@
 """The classical metaheuristics beside their usual libraries."""
 
-from statistics import median
-
 from harness.layout import table, wrapped
 from harness.results import Result, read
 
@@ -48,30 +46,23 @@ def small_budgets(result: Result) -> dict[str, str]:
 def texts() -> dict[str, str]:
     """Return the text under each marker."""
     result = read("classics")
-    optima = result["optima"]
     runs = [run for run in result["rows"] if run["problem"] not in result["small"]["problems"]]
     budgets = {run["problem"]: run["budget"] for run in runs}
-    cells: dict[str, dict[str, str]] = {}
     behind, ahead = [], 0
     for run in runs:
-        name, family, value = run["problem"], run["family"], median(run["best"])
+        name, family = run["problem"], run["family"]
         rivals = [one for one in runs if (one["problem"], one["family"]) == (name, family)]
         rivals = [one for one in rivals if is_ours(one) != is_ours(run)]
         is_best = bool(rivals) and all(beats(run, one) for one in rivals)
-        text = f"{value / optima[name] - 1:.1%}" if name in optima else f"{value:.3g}"
-        cells.setdefault(label(run, result), {})[name] = f"**{text}**" if is_best else text
         if is_ours(run) and rivals:
             behind.append(any(beats(one, run) for one in rivals))
             ahead += is_best
-    rows = [[solver, *(own.get(name, "") for name in budgets)] for solver, own in cells.items()]
     return small_budgets(result) | {
         "search classics": wrapped(
-            f"Below are medians of {len(result['seeds'])} seeds: the best value in "
-            f"{result['variables']} dimensions after {budgets['sphere']:,} evaluations, or a "
-            f"tour's excess length after {budgets['berlin52']:,}. Each library is compared with "
-            "our method of the same kind. An entry is bold, and wins its comparison, if its worst "
-            "seed beats every run of the other side. "
+            "Our annealing, genetic algorithm and swarm are compared with those of SciPy, "
+            f"simanneal and pymoo, on functions of {result['variables']} variables after "
+            f"{budgets['sphere']:,} evaluations and on tours after {budgets['berlin52']:,}. A side "
+            f"wins if the worst of its {len(result['seeds'])} seeds beats every run of the other. "
             f"We win {ahead} of {len(behind)} and lose {sum(behind)}."
         ),
-        "search classics table": table(["algorithm", *budgets], rows),
     }

@@ -84,6 +84,7 @@ def test_tune(paropt, tmp_path):
     assert summary["best_f"] < 0.5
 
 
+@pytest.mark.full
 def test_experiment_and_submit(paropt, tmp_path):
     assert "report in" in paropt("experiment", "sweep.toml")
     assert len([*tmp_path.glob("runs/sweep/*/summary.json")]) == 2

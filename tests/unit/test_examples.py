@@ -138,6 +138,7 @@ def test_the_example_of_tuning(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.full
 def test_the_front_of_a_beam_has_light_and_stiff_designs(tmp_path):
     paropt("optimize", "examples/beam.toml", f"--set=run.dir={tmp_path}/run")
     front = json.loads((tmp_path / "run" / "summary.json").read_text())["front"]

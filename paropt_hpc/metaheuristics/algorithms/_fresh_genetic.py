@@ -124,7 +124,7 @@ class FreshGenetic(PopulationAlgorithm):
     def _offspring(self, rng: np.random.Generator) -> Rows:
         """Return candidates, which may be known; random points at the start of a run."""
         keys = self._keys()
-        count = min(self._parents, np.count_nonzero(keys < math.inf))
+        count = min(self._parents, int(np.count_nonzero(keys < math.inf)))
         if not count or self._size < _MIN_PARENTS * self._growth or self._is_trapped:
             x = self.space.sample(self._children, rng)
             is_fragile = not count or self.failures > _FRAGILE * self.evaluations
