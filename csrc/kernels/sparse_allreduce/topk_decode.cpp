@@ -12,6 +12,8 @@ namespace paropt {
 namespace {
 
 constexpr std::size_t kTile = 512;  // entries
+// A shorter sum is probably in the caches, where long tiles are cleared fastest.
+constexpr std::size_t kCachedBytes = 2 * 1024 * 1024, kCachedTile = 4096;
 
 // Unlike stores that bypass the caches, these let the memory work while entries are decoded.
 template <class T>
@@ -110,7 +112,7 @@ struct Decoder {
   const TopKTarget<T>& target;
   std::vector<Verified> messages;
   T scale;
-  bool adds;
+  bool adds, is_cached;
 
   // Write the entries [first, end), and return a bound on their magnitudes.
   template <class I>
@@ -123,8 +125,8 @@ struct Decoder {
       cursors[m].open(messages[m], target.range, scale, first);
     target.dense.for_each(first, end, [&](T* out, std::size_t at, std::size_t n) {
       for (std::size_t width; n > 0; out += width, at += width, n -= width) {
-        width = std::min(n, kTile);
-        if (!adds) clear_tile(out, width);
+        width = std::min(n, is_cached ? kCachedTile : kTile);
+        if (!adds) is_cached ? std::fill(out, out + width, T{0}) : clear_tile(out, width);
         for (std::size_t m = 0; m < count; ++m) cursors[m].add_to(out, at, at + width);
       }
     });
@@ -146,7 +148,8 @@ double decode_topk(const std::vector<TopKTarget<T>>& targets, T scale, bool adds
   }
   std::vector<Row> rows;
   for (const TopKTarget<T>& target : targets) {
-    rows.push_back({target, std::vector<Verified>(target.messages.size()), scale, adds});
+    rows.push_back({target, std::vector<Verified>(target.messages.size()), scale, adds,
+                    n * sizeof(T) < kCachedBytes});
   }
   const std::size_t threads = threads_for(n + 8 * bytes);
   const auto messages = [](const Row& row) { return row.messages.size(); };

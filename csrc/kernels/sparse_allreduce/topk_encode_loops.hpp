@@ -30,7 +30,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::pair<KeyOf<T>, T> add_block(T* residual,
       if (kSquares) squares[j] += term * term;
     }
   }
-  std::copy_n(padded[0], rest, residual + whole);
+  if (rest > 0) std::copy_n(padded[0], rest, residual + whole);
   T lanes[kBlockLanes];
   std::memcpy(lanes, squares, sizeof lanes);
 #pragma GCC unroll 5

@@ -111,7 +111,8 @@ class Selection {
     T sums[kLine], squares = 0, factor = 1;
     std::copy_n(source_->residual + at, kLine, sums);
     const auto add = [&](const T* terms, std::size_t, std::size_t) {
-      for (std::size_t j = 0; j < kLine; ++j) sums[j] += terms[j], squares += terms[j] * terms[j];
+      for (std::size_t j = 0; j < kLine; ++j) sums[j] += terms[j];
+      for (std::size_t j = 0; range.borders && j < kLine; ++j) squares += terms[j] * terms[j];
     };
     if (misses_ == 0) source_->gradient.for_each(at, at + kLine, add, kLine);
     if (range.borders && misses_ > 0) {
@@ -126,13 +127,14 @@ class Selection {
   // Sample a line at a hashed place in each of equal strata. The entries of a line tend to win
   // together, so the error is estimated from the differences between neighboring lines.
   Band<T> sampled_band() const {
-    const auto lines = std::min({static_cast<std::size_t>(std::sqrt(n_)), n_ / 128, kMaxLines});
+    const auto lines =
+        std::min({static_cast<std::size_t>(0.4 * std::sqrt(n_)), n_ / 128, kMaxLines});
     if (lines < 8) return band_of(0, kAll);
-    const std::size_t size = lines * kLine;
+    const std::size_t size = lines * kLine, stratum = n_ / lines;
     const Scratch<Key> keys(size);
     const auto place = [&](std::size_t line) {
       const std::uint64_t hash = (line + 1 + misses_ * lines) * 0x9e3779b97f4a7c15;
-      return line * n_ / lines + (hash >> 32) % (n_ / lines - kLine);
+      return line * stratum + ((hash >> 32) * (stratum - kLine) >> 32);
     };
     for (std::size_t line = 0; line < lines; ++line) {
       const std::size_t soon = place(std::min(line + 8, lines - 1));
