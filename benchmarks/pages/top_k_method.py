@@ -10,7 +10,7 @@ from slow_links.curves import steps_over_ddp
 DENSE, METHOD, OLD = {}, {"method": "topk"}, {"density": 0.04, "bits": 2}
 SGD = [("text", 4, None), ("text", 16, None), ("images", 4, None), ("autoencoder", 4, None)]
 ADAM = [("gpt", 4, "before"), ("gpt", 4, "after")]
-SEEDS = 100, 101, 102
+SEEDS = {4: (100, 101, 102), 16: (103, 104, 105)}  # by nodes
 
 
 def runs_of(task: str, options: Result, **case: object) -> list[Result]:
@@ -19,13 +19,14 @@ def runs_of(task: str, options: Result, **case: object) -> list[Result]:
     return [run for run in read("top_k_method")["runs"] if case.items() <= run.items()]
 
 
-def loss_of(runs: list[Result], seeds: tuple[int, ...] = SEEDS) -> float:
+def loss_of(runs: list[Result], seeds: tuple[int, ...] = SEEDS[4]) -> float:
     """Return the mean final loss."""
     return mean(run["loss"] for run in runs if run["seed"] in seeds)
 
 
-def steps_of(task: str, ranks: int, clip: str | None, seeds: tuple[int, ...] = SEEDS) -> float:
+def steps_of(task: str, ranks: int, clip: str | None, seeds: tuple[int, ...] = ()) -> float:
     """Return the method's steps over those of dense training."""
+    seeds = seeds or SEEDS[ranks]
     lengths = grouped(runs_of(task, DENSE, clip=clip), "steps")
     dense = {steps: loss_of(runs, seeds) for (steps,), runs in lengths}
     return steps_over_ddp(dense, loss_of(runs_of(task, METHOD, ranks=ranks, clip=clip), seeds))
@@ -33,7 +34,7 @@ def steps_of(task: str, ranks: int, clip: str | None, seeds: tuple[int, ...] = S
 
 def row_of(task: str, ranks: int, clip: str | None) -> tuple[str, ...]:
     """Return a row of the table of steps."""
-    worst = max(steps_of(task, ranks, clip, (seed,)) for seed in SEEDS)
+    worst = max(steps_of(task, ranks, clip, (seed,)) for seed in SEEDS[ranks])
     bits = runs_of(task, METHOD, ranks=ranks, clip=clip)[0]["sent_bits"]
     name = f"small GPT, AdamW, clipped {clip} the mean" if clip else task
     return name, str(ranks), f"{bits:.2f}", f"{steps_of(task, ranks, clip):.2f} ({worst:.2f})"

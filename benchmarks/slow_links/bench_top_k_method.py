@@ -32,7 +32,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.train.data.idx import read_idx
 
 DENSE, METHOD, OLD = {}, {"method": "topk"}, {"density": 0.04, "bits": 2}
-SEEDS = range(100, 120)  # nothing was tuned on them
+SEEDS = range(100, 120)
 
 
 def digits(folder: Path) -> Samples:
@@ -148,33 +148,36 @@ def run_cases(folder: str, cases: list[Result]) -> list[Result]:
 def cases_of(part: str) -> Iterator[Result]:
     """Yield the runs of a part. One rank suffices for dense training, unless it clips before."""
 
-    def runs(task, options, lengths, ranks, seeds=3, **given) -> Iterator[Result]:
+    def runs(task, options, lengths, ranks, seeds=SEEDS[:3], **given) -> Iterator[Result]:
         case = {"task": task, "options": options, "ranks": ranks, "lr": None, "clip": None} | given
-        return (case | {"steps": n, "seed": seed} for n, seed in product(lengths, SEEDS[:seeds]))
+        return (case | {"steps": n, "seed": seed} for n, seed in product(lengths, seeds))
 
     if part == "steps":
         for task in "text", "images", "autoencoder":
             yield from runs(task, DENSE, [600, 450], 1)
             yield from runs(task, METHOD, [600], 4)
-        yield from runs("text", METHOD, [600], 16)
         for options in DENSE, METHOD, OLD:
             yield from runs("fields", options, [500], 4)
+    if part == "owners":  # their density was chosen on the first seeds
+        yield from runs("text", DENSE, [600, 450], 1, seeds=SEEDS[3:6])
+        yield from runs("text", METHOD, [600], 16, seeds=SEEDS[3:6])
     if part == "stability":
         for options, ranks in (DENSE, 1), (METHOD, 4):
-            yield from runs("autoencoder", options, [600], ranks, seeds=20)
+            yield from runs("autoencoder", options, [600], ranks, seeds=SEEDS)
             for lr in 0.06, 0.07, 0.08:
-                yield from runs("autoencoder", options, [600], ranks, seeds=5, lr=lr)
+                yield from runs("autoencoder", options, [600], ranks, seeds=SEEDS[:5], lr=lr)
     if part in ("before", "after"):
         yield from runs("gpt", DENSE, [800, 640], 4 if part == "before" else 1, clip=part)
         yield from runs("gpt", METHOD, [800], 4, clip=part)
     if part == "resnet":
         for options in DENSE, METHOD:
-            yield from runs("resnet", options, [200], 2, seeds=1)
+            yield from runs("resnet", options, [200], 2, seeds=SEEDS[:1])
 
 
 def main() -> None:
     """Train what is not stored yet."""
-    parser, parts = runs_parser(__doc__), ["steps", "stability", "before", "after", "resnet"]
+    parser = runs_parser(__doc__)
+    parts = ["steps", "owners", "stability", "before", "after", "resnet"]
     parser.add_argument("--data", required=True, help="the folder of MNIST and the text")
     parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
     parser.add_argument("--only", choices=["dense", "topk"], help="these runs of the parts")

@@ -36,14 +36,15 @@ _STRIDE = 0x9E3779B1  # between the seeds of different steps and ranks
 # A factor triples the oscillation of an entry that is sent in every step. A share of the threshold
 # leaves such large entries nearly alone. That of a sender must be diluted by the others, or SGD
 # diverges early; owners push a second time.
-_PUSH_PER_NODE, _OWNERS_PUSH = 0.175, 0.4
+_PUSH_PER_NODE, _OWNERS_PUSH = 0.175, 0.55
+_SCALED_OWNERS_FACTOR = 3.75  # the shorter delay keeps that stable
 _MIN_WEIGHT = 0.02  # of a step in the running mean squares
 SCALED_RULE = f"blocks of {BLOCK}, overshoots of {_PUSH_PER_NODE} and {_OWNERS_PUSH}"  # in a state
 
 
-def message_density(density: float, nodes: int) -> float:
+def message_density(density: float, nodes: int, factor: float = OWNERS_FACTOR) -> float:
     """Return the density of each message on so many nodes."""
-    return density if nodes <= MAX_GATHERING_NODES else min(1.0, OWNERS_FACTOR * density)
+    return density if nodes <= MAX_GATHERING_NODES else min(1.0, factor * density)
 
 
 def ranges_for(n: int, nodes: int) -> list[slice]:
@@ -142,7 +143,8 @@ class Sender:
         """Return the rule of the compressor's next step."""
         top_k, values = self._top_k, self._values
         assert values.type is not None
-        density = message_density(top_k.density_at(top_k.steps), self._nodes)
+        factor = _SCALED_OWNERS_FACTOR if self.scales else OWNERS_FACTOR
+        density = message_density(top_k.density_at(top_k.steps), self._nodes, factor)
         # This overshoot leaves no delay. More, as in a dense warm-up, would only amplify noise.
         most = 2 / (1 + density)
         seed = ((int(values.seed) * _STRIDE + top_k.steps) * _STRIDE + self._rank) * _STRIDE
