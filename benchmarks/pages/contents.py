@@ -60,9 +60,13 @@ def of_training() -> list[tuple[str, str, str]]:
 def of_search() -> tuple[str, str, str]:
     """Return the row of the search."""
     many = search_clock.speedups("parallel", durations="constant", ranks=128)
-    few = search_clock.speedups("example parallel", "example default")
+    few = search_clock.speedups("parallel", durations="log-normal", ranks=16)
     gain = f"the same value {span(many, '.1f')} times sooner with `parallel` than without"
-    return "search", f"{gain}, on 128 simulated ranks", f"{min(few):.1f} times on 16"
+    return (
+        "search",
+        f"{gain}, on 128 simulated ranks",
+        f"{min(few):.1f} times on 16 ranks, if durations vary",
+    )
 
 
 def texts() -> dict[str, str]:

@@ -2,7 +2,7 @@
 
 from statistics import mean
 
-from harness.layout import save, span, table, wrapped
+from harness.layout import save, span, table
 from harness.results import Result, read
 from matplotlib.figure import Figure
 
@@ -54,13 +54,8 @@ def texts() -> dict[str, str]:
         "and `asynchronous`",
         "best speedup (range)",
     )
-    example = span(speedups("example parallel", "example default"))
     return {
         "search clock": table(heads, lines),
-        "search example": wrapped(
-            "On 16 ranks, `parallel=16` speeds up the search of a quadratic in 3 variables by a "
-            f"factor of {example}, over all four kinds of durations."
-        ),
     }
 
 

@@ -442,7 +442,7 @@ def _scaled_top_k(work: Workload, machine: Machine, plain: _Plain) -> Way:
         name=_SCALED,
         memory=plain.memory + work.gradient_bytes / shares,
         settings='compress.method = "scaled-topk"',
-        remark=f"up to 5% more steps with SGD, and {_STEPS[_SCALED] - 1:.0%} with Adam; "
+        remark=f"up to 7% more steps with SGD, and {_STEPS[_SCALED] - 1:.0%} with Adam; "
         "in an Averager: method='topk'",
     )
 

@@ -68,7 +68,8 @@ class Averager:
         A recommended method. Each works by nodes, so on a single node it gives the exact mean.
 
         - ``"topk"`` sends 2% of a gradient's bytes: ``density=0.08, bits=2``, with a scale for each
-          block of an array, so that arrays in unlike units all learn. Clip before the call.
+          block of an array, so that arrays in unlike units all learn. Clip before the call. With
+          Adam, or on many nodes, it costs over 5% more steps.
         - ``"quantized"`` is ``bits=4``, where each array begins a block of the quantizer.
         - ``"gossip"`` mixes parameters: ``topology="mesh", bits=4, pairwise_weights=True``.
 

@@ -7,7 +7,7 @@ from pydantic import Field
 from paropt_hpc.compress.compressor import CompressConfig, Training
 from paropt_hpc.compress.topk import Density, TopK
 
-DENSITY = 0.08  # the lowest with which SGD needs at most 5% more steps
+DENSITY = 0.08  # about the lowest with which SGD on four nodes needs at most 5% more steps
 
 
 class ScaledTopK(TopK):
