@@ -86,7 +86,7 @@ def test_the_recommendation_on_a_link(options, transfer, link_bytes, changed, se
 
 
 @pytest.mark.parametrize(
-    ("shape", "trade"), [((1000, 1000), "bits=0.5"), ((1000,), "method='topk'")]
+    ("shape", "trade"), [((1000, 1000), "bits=0.5"), ((1000,), "density=0.04, bits=2")]
 )
 def test_small_arrays_take_more_than_a_bit(shape, trade):
     shapes = (shape,) * (10**6 // np.prod(shape))
