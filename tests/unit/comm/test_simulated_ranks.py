@@ -148,6 +148,7 @@ def test_random_calls_are_right_on_16_nodes_of_128(system):
         ("share", 1024, (4, 0)),
     ],
 )
+@full
 def test_the_flags_of_a_short_call_grow_with_the_logarithm(call, nbytes, rounds, shared_cores):
     settings = {"calls": call, "bytes": nbytes, "random": 0, "shared_cores": shared_cores}
     for nodes in [16], [50], [128], [128, 128]:
