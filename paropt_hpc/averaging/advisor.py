@@ -50,7 +50,12 @@ from paropt_hpc.averaging.options import METHODS, with_settings
 from paropt_hpc.comm.network.cost_model import Choice, CostModel, Shape
 from paropt_hpc.comm.topology import make
 from paropt_hpc.compress import TopK, why_whole
-from paropt_hpc.exchange._bounded import MAX_GATHERING_NODES, link_bits
+from paropt_hpc.exchange._bounded import (
+    MAX_GATHERING_NODES,
+    OWNERS_FACTOR,
+    SCALED_OWNERS_FACTOR,
+    link_bits,
+)
 from paropt_hpc.exchange.few_bits_cost import STEPS, Costs
 from paropt_hpc.exchange.low_rank import plan
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS, Schedule
@@ -438,7 +443,10 @@ def _scaled_top_k(work: Workload, machine: Machine, plain: _Plain) -> Way:
     in_node = machine.of(1, shares).allreduce(work.gradient_bytes)
     shared = replace(work, select_seconds=1.3 * work.select_seconds / shares)
     plain = plain._replace(losses=plain.losses + in_node)
-    return _quantized_top_k(shared, links, plain, METHODS["topk"]["density"])._replace(
+    density = METHODS["topk"]["density"]
+    if links.ranks > MAX_GATHERING_NODES:
+        density *= SCALED_OWNERS_FACTOR / OWNERS_FACTOR
+    return _quantized_top_k(shared, links, plain, density)._replace(
         name=_SCALED,
         memory=plain.memory + work.gradient_bytes / shares,
         settings='compress.method = "scaled-topk"',

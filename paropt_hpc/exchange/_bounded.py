@@ -5,7 +5,7 @@ owns a range of the vector, and gets the others' messages for it. It adds them t
 selects from that again, and sends the result to all: the two passes of error feedback of
 DoubleSqueeze [1]_. Both take three times the density, which costs five nodes about the bytes of
 gathering. An entry passes through two residuals, but the tripled density cuts each delay to a
-third.
+third. With scales, the factor is 3.75.
 
 References
 ----------
@@ -37,7 +37,7 @@ _STRIDE = 0x9E3779B1  # between the seeds of different steps and ranks
 # leaves such large entries nearly alone. That of a sender must be diluted by the others, or SGD
 # diverges early; owners push a second time.
 _PUSH_PER_NODE, _OWNERS_PUSH = 0.175, 0.55
-_SCALED_OWNERS_FACTOR = 3.75  # the shorter delay keeps that stable
+SCALED_OWNERS_FACTOR = 3.75  # the shorter delay keeps that stable
 _MIN_WEIGHT = 0.02  # of a step in the running mean squares
 SCALED_RULE = f"blocks of {BLOCK}, overshoots of {_PUSH_PER_NODE} and {_OWNERS_PUSH}"  # in a state
 
@@ -143,7 +143,7 @@ class Sender:
         """Return the rule of the compressor's next step."""
         top_k, values = self._top_k, self._values
         assert values.type is not None
-        factor = _SCALED_OWNERS_FACTOR if self.scales else OWNERS_FACTOR
+        factor = SCALED_OWNERS_FACTOR if self.scales else OWNERS_FACTOR
         density = message_density(top_k.density_at(top_k.steps), self._nodes, factor)
         # This overshoot leaves no delay. More, as in a dense warm-up, would only amplify noise.
         most = 2 / (1 + density)
