@@ -2,10 +2,12 @@
 
 from harness.layout import hardware, span, table, wrapped
 from harness.results import read
-from pages import averager, gossip, performance, search_clock, top_k_method, unequal_data
+from pages import averager, gossip, performance, search_clock, top_k_method
+
+Row = tuple[str, str, str, str]  # the part, its gain, the baseline, and the cost
 
 
-def of_kernels() -> list[tuple[str, str, str]]:
+def of_kernels() -> list[Row]:
     """Return the rows of the ring, the selection and the codecs."""
     shares = span((100 * one for one in performance.utilizations("ring")), ".0f")
     ratios = {work.name: each for work, each in performance.measured().items()}
@@ -13,65 +15,71 @@ def of_kernels() -> list[tuple[str, str, str]]:
     return [
         (
             "ring all-reduce",
-            f"{shares}% of the link's bandwidth, up to 1 Gbit/s",
-            "the best other library is level",
+            f"{shares}% utilization",
+            "the link's bandwidth, up to 1 Gbit/s",
+            "the best other library is equally fast",
         ),
         (
             "Top-k selection",
-            f"{span(long, '.0f')} times as fast as NumPy or PyTorch",
-            f"{min(short):.0f} times on short arrays",
+            f"{span(long, '.0f')} times as fast",
+            "NumPy, PyTorch",
+            f"only {min(short):.0f} times as fast on short arrays",
         ),
         (
             "index encoding",
-            f"{span(ratios['`packed` encoding'], '.1f')} times as fast as pyfastpfor",
-            f"{min(ratios['`rice` encoding']):.1f} times with the compact default codec",
+            f"our fastest codec is {span(ratios['`packed` encoding'], '.1f')} times as fast",
+            "pyfastpfor",
+            f"our compact default can be {1 - min(ratios['`rice` encoding']):.0%} slower",
         ),
     ]
 
 
-def of_training() -> list[tuple[str, str, str]]:
-    """Return the rows of Top-k and gossip."""
+def of_top_k() -> Row:
+    """Return the row of training by Top-k."""
     dense, _, top_k, _ = (row["seconds"] for row in read("demo")["rows"])
     sgd, adam = (
         max(top_k_method.steps_of(*case) for case in cases) - 1
         for cases in (top_k_method.SGD, top_k_method.ADAM)
     )
     slowest = min(averager.speedups(case="README's Top-k", place="two hosts"))
+    return (
+        "training by Top-k",
+        f"the same loss {dense / top_k:.0f} times sooner",
+        "dense all-reduce at 100 Mbit/s",
+        f"up to {sgd:.0%} more steps with SGD, {adam:.0%} for a GPT with AdamW; at 10 Gbit/s, "
+        f"averaging can take {1 / slowest - 1:.0%} longer",
+    )
+
+
+def of_gossip() -> Row:
+    """Return the row of gossip with overlap."""
     methods = (one for ranks in gossip.PLAIN for one in gossip.measured(ranks).items())
     gains = [speedup for name, (*_, speedup) in methods if gossip.OVERLAPPED in name]
-    runs = gossip.runs_of("unequal_data", part="cnn", method="default", sizes=6 * [3])
-    return [
-        (
-            "training by Top-k",
-            f"the same loss {dense / top_k:.0f} times sooner than dense all-reduce, at 100 Mbit/s",
-            f"up to {sgd:.0%} more steps with SGD and {adam:.0%} with tuned AdamW; at 10 Gbit/s, "
-            f"averaging can take {1 / slowest:.1f} times as long",
-        ),
-        (
-            "gossip with overlap",
-            f"the same loss {span(gains, '.1f')} times sooner than 4-bit all-reduce, at 50 ms "
-            "latency",
-            f"on unequal data, even plain gossip needs about "
-            f"{unequal_data.steps_of(runs, runs[0]['lr']):.1f} times the steps",
-        ),
-    ]
+    worst = gossip.runs_of("gossip_steps", task="lstm", overlap=True, rule="momentum")
+    return (
+        "gossip during computation",
+        f"the same loss {span(gains, '.1f')} times sooner",
+        "4-bit all-reduce at 50 ms latency",
+        f"an LSTM needs {gossip.over_ddp(worst, 'lstm').steps:.1f} times the steps; "
+        "unequal data also cost steps",
+    )
 
 
-def of_search() -> tuple[str, str, str]:
+def of_search() -> Row:
     """Return the row of the search."""
     many = search_clock.speedups("parallel", durations="constant", ranks=128)
     few = search_clock.speedups("parallel", durations="log-normal", ranks=16)
-    gain = f"the same value {span(many, '.1f')} times sooner with `parallel` than without"
     return (
-        "search",
-        f"{gain}, on 128 simulated ranks",
-        f"{min(few):.1f} times on 16 ranks, if durations vary",
+        "search with `parallel=128`",
+        f"the same value {span(many, '.1f')} times sooner",
+        "our default search, also on 128 simulated ranks",
+        f"only {min(few):.1f} times sooner on 16 ranks with uneven evaluation times",
     )
 
 
 def texts() -> dict[str, str]:
     """Return both tables, and the demo's caption."""
-    demo, rows = read("demo"), [*of_kernels(), *of_training(), of_search()]
+    demo, rows = read("demo"), [*of_kernels(), of_top_k(), of_gossip(), of_search()]
     assert all(row["loss"] <= demo["rows"][0]["loss"] for row in demo["rows"])
     runs = [
         (
@@ -89,5 +97,5 @@ def texts() -> dict[str, str]:
             f"emulated link of {link}, on {hardware(demo)}. Faster links and harder tasks "
             "gain less."
         ),
-        "contents": table(("part", "gain", "cost or worst case"), rows),
+        "contents": table(("part", "gain", "baseline", "cost or worst case"), rows),
     }
