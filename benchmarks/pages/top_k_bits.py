@@ -18,9 +18,7 @@ def runs_of(**case: object) -> list[Result]:
 def steps_of(runs: list[Result]) -> float:
     """Return the steps of some runs over those of dense runs with the same seeds."""
     task, longest = runs[0]["task"], runs[0]["steps"]
-    # Dense runs do not depend on who reads what.
-    dense = runs_of(task=task.replace("split", "images"))
-    dense = read("tuned_ddp")["runs"] if task == "gpt" else dense
+    dense = read("tuned_ddp")["runs"] if task == "gpt" else runs_of(task=task)
     near = [run for run in dense if longest / 2 <= run["steps"] <= longest]
     return steps_over_ddp(ddp_losses(near, runs), mean(run["loss"] for run in runs))
 

@@ -35,7 +35,7 @@ from paropt_hpc.kernels import message
 from paropt_hpc.train.data.idx import read_idx
 
 Samples = tuple[Tensor, Tensor]
-STEPS, LONG, RAMP = 600, 3000, 50
+STEPS, RAMP = 600, 50
 LENGTH_BYTES, FRAME_BYTES = 8, 24  # that precede a message to its owner, and one to all
 
 
@@ -78,8 +78,8 @@ def text(folder: Path, draws: torch.Generator) -> Task:
     return with_sgd(model, 0.5, draw, (windows[training::4, :12], windows[training::4, 12]))
 
 
-def images(folder: Path, draws: torch.Generator, *, split: bool = False) -> Task:
-    """Classify halved, shifted images of MNIST by a CNN; with `split`, a rank has few classes."""
+def images(folder: Path, draws: torch.Generator) -> Task:
+    """Classify halved, shifted images of MNIST by a CNN."""
     x, y = read_idx(folder / "t10k-images-idx3-ubyte.gz", folder / "t10k-labels-idx1-ubyte.gz")
     halved = nn.functional.avg_pool2d(torch.tensor(x).view(-1, 1, 28, 28) / 255, 2)
     shifts = nn.functional.pad(halved, (2, 2, 2, 2))[:, 0].unfold(1, 14, 1).unfold(2, 14, 1)
@@ -95,9 +95,7 @@ def images(folder: Path, draws: torch.Generator, *, split: bool = False) -> Task
         return shifts[rows, down, right], labels[rows]
 
     def draw() -> Samples:
-        x, y = shifted(torch.randint(training, (128,), generator=draws), draws)
-        order = y.argsort(stable=True) if split else slice(None)
-        return x[order], y[order]
+        return shifted(torch.randint(training, (128,), generator=draws), draws)
 
     rows = torch.arange(training, len(labels)).repeat(3)
     return with_sgd(model, 0.1, draw, shifted(rows, torch.Generator().manual_seed(99)))
@@ -119,7 +117,7 @@ def gpt(_: Path, draws: torch.Generator) -> Task:
     )
 
 
-TASKS = {"text": text, "images": images, "split": partial(images, split=True), "gpt": gpt}
+TASKS = {"text": text, "images": images, "gpt": gpt}
 
 
 class Ranks:
@@ -181,24 +179,17 @@ def train(
 def cases(task: str, seeds: list[int]) -> Iterator[Result]:
     """Yield the runs of a task; one rank stands for dense training."""
     dense, plain, new = (1, 1.0, 32), (4, 0.01, 32), (4, 0.04, 2)
-    # The second density of a task is the highest that sends at most 1.4 bits.
-    shorter = [(steps, dense) for steps in (STEPS, 500, 350)]
-    ways = {
-        "text": [*shorter, *((STEPS, one) for one in (new, (4, 0.05, 2), (16, 0.04, 2), plain))],
-        "images": [*shorter, *((STEPS, one) for one in (new, (4, 0.05, 2), plain))],
-        "split": [(STEPS, new)],  # the dense runs are those of the images
-        "long": [(LONG, dense), (LONG * 5 // 6, dense), (LONG, new)],
-        "gpt": [(800, new), (800, (4, 0.06, 2))],
-    }[task]
-    seeds = {"long": seeds[:1], "gpt": [0, 1, 2]}.get(task, seeds)  # as in tuned_ddp.json
+    ways = [*((steps, dense) for steps in (STEPS, 500, 350)), (STEPS, new), (STEPS, plain)]
+    if task == "gpt":
+        ways, seeds = [(800, new)], [0, 1, 2]  # as in tuned_ddp.json
     for steps, (ranks, density, bits) in ways:
-        case = {"task": "text" if task == "long" else task, "steps": steps, "ranks": ranks}
+        case = {"task": task, "steps": steps, "ranks": ranks}
         yield from (case | {"density": density, "bits": bits, "seed": seed} for seed in seeds)
 
 
 def main() -> None:
-    """Train what is not stored yet."""
-    parser, tasks = runs_parser(__doc__), [*TASKS, "long"]
+    """Train what is not stored yet, and forget the runs of other cases."""
+    parser, tasks = runs_parser(__doc__), list(TASKS)
     parser.add_argument("--data", type=Path, required=True, help="the folder of MNIST and the text")
     parser.add_argument("--tasks", nargs="+", choices=tasks, default=tasks)
     parser.add_argument("--seeds", nargs="+", type=int, default=[6, 7, 8])
@@ -207,6 +198,9 @@ def main() -> None:
     for task in options.tasks:
         for case in cases(task, options.seeds):
             runs.get(case, 1, partial(train, options.data, **case))
+    seeds = [run["seed"] for run in runs.runs]
+    known = [case.items() for task in tasks for case in cases(task, seeds)]
+    runs.keep_only([run for run in runs.runs if any(case <= run.items() for case in known)])
 
 
 if __name__ == "__main__":
