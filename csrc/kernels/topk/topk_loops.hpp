@@ -96,9 +96,9 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint64_t hits64(const T* gradient, T* ad
 // List the places of the entries that reach the bound, and return their number. `add_to` is null,
 // or x itself to add the gradient first. Writes up to 64 entries past the list.
 template <class T>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t locate(const T* gradient, T* add_to, const T* x,
-                                                      std::size_t count, KeyOf<T> bound,
-                                                      std::uint16_t* places) {
+PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t locate_in(const T* gradient, T* add_to, const T* x,
+                                                         std::size_t count, KeyOf<T> bound,
+                                                         std::uint16_t* places) {
   std::uint16_t* end = places;
   std::size_t i = 0;
   for (; i + 64 <= count; i += 64) {
@@ -110,6 +110,15 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t locate(const T* gradient, T* add_
     end = append_ones<true>(at_least(x + i, count - i, bound), i, end);
   }
   return static_cast<std::size_t>(end - places);
+}
+
+// All callers share these two loops, which take long to compile.
+template <class T>
+PAROPT_TARGET __attribute__((noinline)) std::size_t locate(const T* gradient, T* add_to,
+                                                           std::size_t count, KeyOf<T> bound,
+                                                           std::uint16_t* places) {
+  return add_to != nullptr ? locate_in(gradient, add_to, add_to, count, bound, places)
+                           : locate_in<T>(gradient, nullptr, gradient, count, bound, places);
 }
 
 // Copy the entries at the listed places of x, which starts at position `first`. `residual` is null,
@@ -144,12 +153,11 @@ PAROPT_TARGET std::size_t collect(const T* gradient, T* residual, bool add, std:
     const T* g = gradient + start;
     std::size_t m;
     if (residual == nullptr) {
-      m = locate<T>(g, nullptr, g, width, bound, places);
+      m = locate<T>(g, nullptr, width, bound, places);
       take<T>(places, m, g, at, guess, positions + found, values + found, nullptr);
     } else {
       T* r = residual + start;
-      m = add ? locate(g, r, r, width, bound, places)
-              : locate<T>(g, nullptr, r, width, bound, places);
+      m = locate<T>(add ? g : r, add ? r : nullptr, width, bound, places);
       take<T>(places, m, r, at, guess, positions + found, values + found, r);
     }
     found += m;
@@ -161,8 +169,7 @@ template <class T>
 PAROPT_TARGET std::size_t count_reaching(const T* gradient, T* residual, std::size_t count,
                                          KeyOf<T> bound) {
   std::uint16_t places[kBlock + kPlaceSlack];
-  const T* x = residual != nullptr ? residual : gradient;
-  return locate(gradient, residual, x, count, bound, places);
+  return locate(gradient, residual, count, bound, places);
 }
 
 template <class T>
