@@ -13,12 +13,12 @@ def pytest_itemcollected(item):
 
 @pytest.fixture
 def unpack_release(tmp_path, monkeypatch):
-    """Return a function that unpacks an archive of a release into the working folder."""
+    """Return a function that unpacks an archive of a release into a new working folder."""
 
-    def unpack(commit, name):
+    def unpack(commit, name, below="."):
         with tarfile.open(RELEASES / commit / f"{name}.tar.xz") as archive:
             archive.extraction_filter = getattr(tarfile, "data_filter", None)
-            archive.extractall(tmp_path)
+            archive.extractall(tmp_path / below)
         monkeypatch.chdir(tmp_path)
 
     return unpack

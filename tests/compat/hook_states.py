@@ -1,4 +1,4 @@
-"""On two ranks: ``write`` the states of the hooks, or ``check`` that they load."""
+"""On two ranks: ``write`` the states of the hooks, or ``check FOLDER...`` that they load."""
 
 import sys
 from pathlib import Path
@@ -59,9 +59,10 @@ def check(name, file):
 
 if __name__ == "__main__":
     dist.init_process_group("paropt")
-    stored = sorted(folder.name for folder in Path().glob("hooks/*"))
-    for name in HOOKS if sys.argv[1] == "write" else stored:
-        {"write": write, "check": check}[sys.argv[1]](
-            name, Path("hooks", name, f"{dist.get_rank()}.pt")
-        )
+    for root in sys.argv[2:] or ["."]:
+        print(hooks := Path(root, "hooks"), flush=True)
+        for name in HOOKS if sys.argv[1] == "write" else sorted(x.name for x in hooks.iterdir()):
+            {"write": write, "check": check}[sys.argv[1]](
+                name, hooks / name / f"{dist.get_rank()}.pt"
+            )
     dist.destroy_process_group()

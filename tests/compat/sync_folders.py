@@ -1,4 +1,4 @@
-"""On two ranks: ``write`` the checkpoints of PeriodicSync and Checkpointer; ``check`` them."""
+"""On two ranks: ``write`` checkpoints of PeriodicSync and Checkpointer, or ``check FOLDER...``."""
 
 import sys
 from pathlib import Path
@@ -103,5 +103,7 @@ def check(root, own):
 
 if __name__ == "__main__":
     dist.init_process_group("paropt")
-    {"write": write, "check": check}[sys.argv[1]](Path("sync"), f"{dist.get_rank()}.pt")
+    for folder in sys.argv[2:] or ["."]:
+        print(folder, flush=True)
+        {"write": write, "check": check}[sys.argv[1]](Path(folder, "sync"), f"{dist.get_rank()}.pt")
     dist.destroy_process_group()

@@ -32,6 +32,7 @@ from_second = pytest.mark.parametrize("names", COMMITS[1:], indirect=True)
 from_third = pytest.mark.parametrize("names", COMMITS[2:], indirect=True)
 # Stopped once more, so that the second start reads what the migration has left.
 REQUEUE = """
+import os
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -40,7 +41,9 @@ from paropt_hpc.errors import StoppedError
 from paropt_hpc.train import Trainer, load_config, train
 
 with world() as comm:
-    for name in sys.argv[1:]:
+    for folder in [Path(one).absolute() for one in sys.argv[1:]]:
+        os.chdir(folder.parents[1])
+        name = folder.name
         config = load_config(Path(f"{name}.toml"), [f"run.dir=stopped/{name}", "run.resume=true"])
         with suppress(StoppedError):
             Trainer(config, comm, signal=lambda: 15).run()
@@ -73,21 +76,23 @@ def resume(name, *assignments):
     return train(load_config(Path(f"{name}.toml"), given), SerialCommunicator())
 
 
-@pytest.mark.medium
-def test_a_requeued_job_ends_as_it_would_have(names):
-    assert not any(Path("stopped").glob("*/summary.json"))
-    first = {name: read_metrics(Path("stopped", name))[0] for name in names}
-    assert "steps of warm-up" not in python("-c", REQUEUE, *names).stderr, "a state was dropped"
-    for name in names:
-        now, then = (read_summary(Path(kind, name)) for kind in ("stopped", "finished"))
-        assert read_metrics(Path("stopped", name))[0] == first[name], "it has started again"
-        assert now["steps"] == then["steps"]
-        # Few bits may be rounded otherwise than by their release.
-        close = {"async-gossip": 0.2, "few-bits": 0.01, "few-bits-2": 0.03, "few-bits-1": 0.05}
-        close["gossip-4-bits"] = 0.01
-        assert now["final_loss"] == pytest.approx(then["final_loss"], rel=close.get(name, 1e-4)), (
-            name
-        )
+@pytest.mark.slow
+def test_a_requeued_job_ends_as_it_would_have(unpack_release):
+    for commit in COMMITS:
+        unpack_release(commit, "training", below=commit)
+    assert not any(Path().glob("*/stopped/*/summary.json"))
+    folders = [one for commit in COMMITS for one in sorted(Path(commit, "stopped").iterdir())]
+    first = {folder: read_metrics(folder)[0] for folder in folders}
+    assert "steps of warm-up" not in python("-c", REQUEUE, *folders).stderr, "a state was dropped"
+    # Few bits may be rounded otherwise than by their release.
+    close = {"async-gossip": 0.2, "few-bits": 0.01, "few-bits-2": 0.03, "few-bits-1": 0.05}
+    close["gossip-4-bits"] = 0.01
+    for folder in folders:
+        now, then = read_summary(folder), read_summary(folder.parents[1] / "finished" / folder.name)
+        assert read_metrics(folder)[0] == first[folder], f"{folder} has started again"
+        assert now["steps"] == then["steps"], folder
+        expected = pytest.approx(then["final_loss"], rel=close.get(folder.name, 1e-4))
+        assert now["final_loss"] == expected, folder
 
 
 @pytest.mark.medium
@@ -215,16 +220,12 @@ def test_models_load(names):
 
 @pytest.mark.slow
 @pytest.mark.torch
-@from_second
-def test_the_states_of_the_hooks_load(names):
-    python(Path(__file__).with_name("hook_states.py"), "check")
-
-
-@pytest.mark.slow
-@pytest.mark.torch
-@from_third
-def test_the_checkpoints_of_periodic_sync_continue_to_the_bit(names):
-    python(Path(__file__).with_name("sync_folders.py"), "check")
+@pytest.mark.parametrize(("script", "first"), [("hook_states.py", 1), ("sync_folders.py", 2)])
+def test_hooks_and_periodic_sync_continue_to_the_bit(unpack_release, script, first):
+    """One job checks all releases, since importing PyTorch takes longer than the checks."""
+    for commit in COMMITS[first:]:
+        unpack_release(commit, "training", below=commit)
+    python(Path(__file__).with_name(script), "check", *COMMITS[first:])
 
 
 @pytest.mark.medium
