@@ -91,6 +91,7 @@ def test_experiment_and_submit(paropt, tmp_path):
     assert "not submitted" in paropt("submit", "run.toml", "--mpi", "pmix", "--dry-run")
 
 
+@pytest.mark.full
 def test_advise(paropt):
     output = paropt("advise", "run.toml", "--network", "1Gbit", "--memory", "1GB")
     assert "a replica needs" in output

@@ -165,7 +165,7 @@ def swarm_inputs(n, d, neighbouring, bounds):
 
 @pytest.mark.parametrize("bounds", range(3))
 @pytest.mark.parametrize("neighbouring", [0, 3])
-@pytest.mark.parametrize(("n", "d"), [*SIZES, BIG])
+@pytest.mark.parametrize(("n", "d"), [*SIZES, pytest.param(*BIG, marks=pytest.mark.medium)])
 def test_swarm_move(path, n, d, neighbouring, bounds):
     x, lower, upper = population(n, d)
     rng = np.random.default_rng(3)
@@ -181,7 +181,7 @@ OPERATORS = [((0, 0.9, 15.0), (0, 0.2, 20.0)), ((1, 0.7, 0.5), (1, 0.2, 0.1))]
 
 
 @pytest.mark.parametrize(("crossover", "mutation"), OPERATORS)
-@pytest.mark.parametrize("children", [1, 6, 33, 8001])
+@pytest.mark.parametrize("children", [1, 6, 33, pytest.param(8001, marks=pytest.mark.medium)])
 @pytest.mark.parametrize("d", [1, 7, 8, 30])
 def test_ga_children(path, d, children, crossover, mutation):
     n = 20

@@ -23,6 +23,8 @@ def bits(array):
 def order(acc):
     """Return all positions, the largest magnitude first, the lowest position first among equals."""
     magnitude = bits(acc).astype(np.uint64) & ((1 << (8 * acc.itemsize - 1)) - 1)
+    if acc.itemsize <= 4:  # both keys fit in one word, which sorts far faster
+        return np.sort(-magnitude.astype(np.int64) << 32 | np.arange(acc.size)) & 0xFFFFFFFF
     return np.lexsort((np.arange(acc.size), -magnitude.astype(np.int64)))
 
 

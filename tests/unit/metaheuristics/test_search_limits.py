@@ -190,6 +190,7 @@ def test_a_resumed_schedule_is_not_to_be_shortened(slow, tmp_path, caplog):
     assert "set evaluations" not in caplog.text
 
 
+@pytest.mark.medium
 def test_the_bound_of_the_cache_needs_no_covariance_matrix():
     keys = {"parallel": 4, "asynchronous": True, "options": {"population": 8}}
     tracemalloc.start()
