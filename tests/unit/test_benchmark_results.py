@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from paropt_hpc.averaging.advisor import steps_of
 from paropt_hpc.exchange.few_bits_cost import MUON_STEPS, STEPS, WHOLE
 
 BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
@@ -106,6 +107,17 @@ def test_the_step_overheads_that_users_see_are_the_worst_measured(load, muon):
         worst[row.bits] = max(row.steps, worst.get(row.bits, 1))
     worst.setdefault(8, (1 + worst[4]) / 2)  # too close to 1 to be measured with AdamW
     assert pytest.approx(worst, abs=0.006) == (MUON_STEPS if muon else STEPS)
+
+
+@pytest.mark.medium
+def test_the_advisor_prices_top_k_as_measured(load):
+    stored = load("pages.methods").recommended(4)
+    for options, measured in (
+        ({"method": "topk"}, load("pages.top_k_method").steps_of("gpt", 4, "before")),
+        ({"density": 0.04, "bits": 2}, stored["Top-k in 2 bits"].steps),
+        ({"density": 0.01}, stored["Top-k"].steps),
+    ):
+        assert steps_of(options, None) == pytest.approx(measured, rel=0.01)
 
 
 @pytest.mark.slow
