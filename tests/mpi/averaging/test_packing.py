@@ -61,6 +61,7 @@ def test_results_and_states_are_those_of_a_packed_copy(comm, options, dtype):
     assert same(average.finish(given), packed.finish(unaligned(given)))
 
 
+@pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("dtype", ["f4", "f8"])
 @pytest.mark.parametrize("segment_bytes", [5000, 300_000])
 def test_the_ring_between_nodes_needs_no_packed_copy(world, segment_bytes, dtype):
