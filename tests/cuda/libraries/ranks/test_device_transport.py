@@ -254,9 +254,12 @@ def test_a_top_k_mean_waits_six_times(route, comm, runtime):
 )
 def test_only_sizes_and_flags_reach_the_host(route, layout, options, world, runtime):
     with on_nodes(world, layout) as comm:
-        counts = counted_step(runtime, comm, 1 << 13, **options)
+        counts, longer = (counted_step(runtime, comm, n, **options) for n in (1 << 13, 1 << 14))
     assert counts.nccl_bytes > 1000
-    assert max(counts.to_host, counts.to_device) <= 256
+    assert (longer.to_host, longer.to_device) == (counts.to_host, counts.to_device)
+    assert counts.to_host <= 256
+    # One launch decodes all messages, and gets 72 bytes that describe each.
+    assert counts.to_device <= 256 + 72 * world.size * ("density" in options)
 
 
 @only("pinned")
