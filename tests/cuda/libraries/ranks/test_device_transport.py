@@ -259,7 +259,7 @@ def test_only_sizes_and_flags_reach_the_host(route, layout, options, world, runt
     assert (longer.to_host, longer.to_device) == (counts.to_host, counts.to_device)
     assert counts.to_host <= 256
     # One launch decodes all messages, and gets 72 bytes that describe each.
-    assert counts.to_device <= 256 + 72 * world.size * ("density" in options)
+    assert counts.to_device <= max(256, 40 + 72 * world.size * ("density" in options))
 
 
 @only("pinned")
