@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from mpi4py import MPI
 
 from paropt_hpc.comm import Communicator, world
 from paropt_hpc.train import Averager
@@ -48,14 +49,17 @@ FROM_04D3073: dict[str, dict[str, Any]] = {
     "exact-gossip-4-bits-overlap-by-nodes": BY_NODES | {"exact": True, "bits": 4, "overlap": True},
     "pairwise-gossip-by-nodes": BY_NODES | {"pairwise_weights": True},
 }
-STORED = {"4ca5463": OPTIONS, "14e6baa": ADDED, "04d3073": FROM_04D3073}
+METHODS: dict[str, dict[str, Any]] = {
+    **{f"{one}-method-by-nodes": {"method": one} for one in ("topk", "quantized", "gossip")},
+    **{f"{one}-method-on-five-nodes": {"method": one} for one in ("topk", "quantized")},
+}
+STORED = {"4ca5463": OPTIONS, "14e6baa": ADDED, "04d3073": FROM_04D3073, "f6d2c27": METHODS}
 
 
 def make(comm: Communicator, name: str) -> Averager:
-    return Averager(
-        REPLICA["two_nodes"]() if "by-nodes" in name else comm,
-        **(OPTIONS | ADDED | FROM_04D3073)[name],
-    )
+    if "nodes" in name:
+        comm = Communicator(MPI.COMM_WORLD, node_size=2 if "by-nodes" in name else 1)
+    return Averager(comm, **(OPTIONS | ADDED | FROM_04D3073 | METHODS)[name])
 
 
 def arrays_of(step: int, rank: int, name: str) -> list[Any]:

@@ -48,15 +48,16 @@ def objects(folder, *, torch):
 
     def named(make, use):
         made = make()
-        kind = next(base for base in type(made).__mro__ if base in names)
-        counts[kind] += 1
-        return f"{names[kind]} {counts[kind]}", made, use
+        # The class may be newer than the release.
+        if kind := next((base for base in type(made).__mro__ if base in names), None):
+            counts[kind] += 1
+            yield f"{names[kind]} {counts[kind]}", made, use
 
     for make, use in classes.torch_cases() if torch else classes.cases():
-        yield named(make, use)
+        yield from named(make, use)
     for kind in names:
         if kind not in counts and (case := classes.by_family(kind)):
-            yield named(*case)
+            yield from named(*case)
 
 
 def plain(value):

@@ -47,6 +47,12 @@ UNKNOWN |= {
     )
     for commit in ("ecbb87e", "c152d2b", "4ca5463", "14e6baa")
 }
+METHODS = {f"method {name}": {"method": name} for name in ("topk", "quantized", "gossip")}
+UNKNOWN |= {
+    (name, commit)
+    for name in (*METHODS, "fresh-ga")
+    for commit in ("ecbb87e", "c152d2b", "4ca5463", "14e6baa", "04d3073")
+}
 
 
 def replica(name):
@@ -103,6 +109,7 @@ def cases():
     for name, options in (
         ("averager in 2 bits", {"density": 0.04, "bits": 2}),
         ("exact averager", {"topology": "ring", "exact": True}),
+        *METHODS.items(),
     ):
         # 0.9.0 cannot pickle every `Averager` after a call, so a copy takes the call.
         yield name, partial(averager, options), lambda one: deepcopy(one)(np.ones(N))
@@ -125,7 +132,7 @@ def cases():
             lambda kind=kind, value=value: started(kind(value)),
             lambda one: one.compress(np.arange(4096, dtype="f4") % 8).copy(),
         )
-    for name in "ga", "pso", "sa", "de", "lshade", "cmaes", "mmas":
+    for name in "ga", "pso", "sa", "de", "lshade", "cmaes", "mmas", "fresh-ga":
         yield name, partial(search.make, name, TOURS if name == "mmas" else SPACE), generation
     yield "scalar", lambda: search.Scalar(sum, time_limit=60), evaluate
     yield "vectorised", lambda: search.Vectorised(search.function("sphere")), evaluate

@@ -32,6 +32,8 @@ FILES = {
 }
 # What a later release adds to the last table of a file.
 ADDED = {"04d3073": {"gossip": "exact = true", "top-k": "bits = 2"}}
+# What one replaces in all files.
+REPLACED = {"f6d2c27": ("method = 'topk', density = 0.25", "method = 'scaled-topk'")}
 
 
 def train_by_nodes(kind, *assignments, observer=None):
@@ -91,6 +93,7 @@ def main(target):
     anonymous = runpy.run_path(str(HERE.with_name("make_fixtures.py")))["anonymous"]
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
         for name, text in FILES.items():
+            text = text.replace(*REPLACED.get(target.name, ("", "")))
             added = ADDED.get(target.name, {}).get(name)
             Path(f"{name}.toml").write_text(f"{text[:-1]}, {added}}}\n" if added else f"{text}\n")
         for ranks, action in ("4", "train"), ("2", "serve"):

@@ -138,6 +138,21 @@ ADDED = {
         "shared-sa-mixed": population("shared-sa", function("mixed", MIXED)),
         "parallel": search(None, RASTRIGIN, "run.parallel = 16", evaluations=2000),
     },
+    "f6d2c27": {
+        "fresh-ga": population("fresh-ga", function("mixed", MIXED)),
+        "fresh-ga-many-decades": population(
+            "fresh-ga", function("mixed", MIXED.replace("1e-4", "1e-24")), evaluations=240
+        ),
+        "learned-choices": population(
+            "box-cmaes", function("mixed", MIXED), "algorithm.learn_choices = true"
+        ),
+        "pareto-archive": population(
+            "nsga2", function("pair"), "objective.outputs = 2", "algorithm.front_size = 12"
+        ),
+        "parallel-bits": search(
+            None, function("bits", 'space.bits = {kind = "binary", size = 20}'), "run.parallel = 8"
+        ),
+    },
 }
 SEARCHES = {commit: BOTH | own for commit, own in ONLY.items()} | ADDED
 ASYNCHRONOUS = population(

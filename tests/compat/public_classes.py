@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import numpy as np
 from pydantic import BaseModel
 
-from paropt_hpc import Averager, comm, compress, exchange, train
+from paropt_hpc import Averager, Checkpointer, comm, compress, exchange, train
 from paropt_hpc import metaheuristics as search
 from paropt_hpc.cluster.sbatch import Job
 from paropt_hpc.comm import SerialCommunicator as Alone
@@ -344,6 +344,7 @@ def other_cases():
     yield sgd.Descent, name_of
     yield partial(block_sync.Code, 4, ValueType.SIGN), fields
     yield lambda: block_sync.CheckedArrays(*np.ones((4, 256), "f4")), lambda one: one.params[:4]
+    yield lambda: Checkpointer("loop", Averager(Alone())), lambda one: one.close()
     yield partial(Job, Path("a.toml"), Path("runs")), fields
     yield partial(sweep.Target, value=0.3), fields
     yield partial(sweep.Sweep, base="a.toml", target={"value": 0.3}, axes={"ranks": [2]}), fields

@@ -80,6 +80,9 @@ def test_a_search_continues_as_with_its_release(commit, name):
         assert found["front"][0]["f"] == expected["front"][0]["f"]
         for a, b in (one["f"] for one in found["front"]):
             assert not any(one["f"][0] < a and one["f"][1] < b for one in expected["front"])
+    elif name == "pareto-archive":
+        for now, then in zip(found["front"], expected["front"], strict=True):
+            assert now["f"] == pytest.approx(then["f"], abs=1e-7)
     elif (commit, name) not in DIVERGING:
         assert found["best_row"] == pytest.approx(expected["best_row"], abs=1e-7)
 
@@ -95,7 +98,7 @@ def test_the_stored_settings_resume_and_changed_ones_do_not(commit, capsys):
     assert summary("runs/mixed")["best_f"] == before["best_f"]
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("commit", SCRIPT["ONLY"])
 def test_stored_searches_are_compared_plotted_and_loaded(commit, capsys):
     unpack(commit, "de", "pso")
@@ -134,7 +137,7 @@ def trials(folder):
     return {t["number"]: [t["params"]["train.lr"], t["value"], len(t["steps"])] for t in found}
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(("commit", "name"), [run for run in RUNS if "tune" in run[1]])
 def test_a_tuning_continues_as_with_its_release(commit, name):
     unpack(commit, name)
@@ -157,20 +160,20 @@ def examples():
     Path("examples").symlink_to(RELEASES / "2dad7c3" / "examples")
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_example_salesman_of_the_first_release(examples):
     assert paropt("optimize", "examples/salesman.toml") == 0
     assert summary("runs/salesman")["best_f"] == 6264
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_example_calibration_of_the_first_release(examples, monkeypatch):
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
     assert paropt("optimize", "examples/calibrate.toml", "--set=budget.evaluations=96") == 0
     assert summary("runs/calibrate")["best"]["rate"] == pytest.approx(0.35, abs=0.15)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_example_tuning_of_the_first_release(examples):
     with pytest.warns(DeprecationWarning, match=r"tune\.schedule is deprecated; use tune\.pruner"):
         cli.load_tuning(Path("examples/tune_digits.toml"))
@@ -187,13 +190,13 @@ def script(name, monkeypatch, capsys, *arguments):
     return capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_example_thresholds_of_the_first_release(examples, monkeypatch, capsys):
     found, exact = script("thresholds", monkeypatch, capsys).splitlines()
     assert found.split()[1:] == exact.split()[1:]
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_example_feature_selection_of_the_first_release(examples, monkeypatch, capsys):
     lines = script("feature_selection", monkeypatch, capsys, "--generations=4").splitlines()
     everything, chosen = (float(line.split()[-1]) for line in lines[:2])

@@ -34,7 +34,9 @@ LISTED = surface.listed(
 NEEDS = [
     "nothing",
     pytest.param("torch", marks=pytest.mark.torch),
-    pytest.param("frameworks", marks=[pytest.mark.torch, pytest.mark.slow, pytest.mark.frameworks]),
+    pytest.param(
+        "frameworks", marks=[pytest.mark.torch, pytest.mark.medium, pytest.mark.frameworks]
+    ),
 ]
 # Every entry is explained in CHANGELOG.md.
 DIVERGED = {"ChocoGossip(gamma)"}
@@ -61,6 +63,7 @@ CHANGED = {
     "4ca5463": set(),
     "14e6baa": set(),
     "04d3073": set(),
+    "f6d2c27": set(),
 }
 
 
@@ -234,7 +237,7 @@ def test_every_adapter_of_the_table_exists():
         assert all(pkgutil.resolve_name(f"paropt_hpc.{one}") for one in target.split())
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_programs_of_today_load_nothing_old():
     code = """
 import sys, paropt_hpc

@@ -1,12 +1,14 @@
 """Print a digest of all that each case returns and saves, and the Python calls of one step.
 
-compare_bits.py runs it on all ranks, with the name of the array module and a filter on the cases.
+compare_bits.py runs it on all ranks, with the name of the array module, a filter on the cases,
+and a folder in which the first job, which is the release's, leaves its states for the second.
 """
 
 import hashlib
 import json
 import logging
 import math
+import pickle
 import re
 import sys
 import traceback
@@ -14,6 +16,7 @@ from copy import deepcopy
 from functools import cache, partial
 from importlib import import_module
 from itertools import product
+from pathlib import Path
 
 import numpy as np
 from mpi4py import MPI
@@ -38,6 +41,7 @@ if HAS_0_9:
     EXCHANGES += [{"density": 0.04, "bits": bits, "warmup_steps": 2} for bits in (2, 4, 8)]
     MIXERS += [{"exact": True} | one for one in MIXERS if one.get("mixing_momentum") == 0]
     MIXERS += [{"hierarchical": True, "pairwise_weights": True, "bits": bits} for bits in (None, 4)]
+METHODS = ["topk", "quantized", "gossip"] if hasattr(paropt_hpc, "Checkpointer") else []
 TOP_K_ON_GPUS = [
     {"scheme": "auto", "dtype": "f8"},
     {"scheme": "allgather", "density": 0.4, "warmup_steps": 2},
@@ -127,6 +131,27 @@ def averaged(options, form, comm, record):
         call = average.finish if step == 5 else partial(record.step, average)
         record.add(call(given, out=None if form == "short" else given))
     record.add([state, average.state_dict(), average.finish(given)])
+
+
+def resumed(method, steps, comm, record):
+    """A new run of a `method` may differ between releases; one that the release began may not."""
+
+    def arrays(step):
+        return [noise(comm, step, shape) * 100**i for i, shape in enumerate(SHAPES)]
+
+    file = Path(sys.argv[3], f"{method}-{steps}-{comm.shape.nodes}-{comm.rank}.pickle")
+    if not file.exists():
+        first = Averager(comm, method=method)
+        for step in range(steps):
+            first(arrays(step))
+        file.write_bytes(pickle.dumps(first.state_dict()))
+        first.finish(arrays(steps))
+        comm.traffic.reset()
+    average = Averager(comm, method=method)
+    average.load_state_dict(pickle.loads(file.read_bytes()))
+    for step in range(steps, steps + 7):
+        record.add(record.step(average, arrays(step)))
+    record.add([average.state_dict()["state"], average.finish(arrays(0))])
 
 
 def laid_out(options, dtypes, comm, record):
@@ -245,6 +270,8 @@ def cases(comm, other):
         for dtypes in DTYPES:
             name = " ".join(f"Averager {options} layouts of {dtypes}".split())
             yield name, partial(laid_out, options, dtypes)
+    for method, steps in product(METHODS, (2, 40)):
+        yield f"method {method} resumed at step {steps}", partial(resumed, method, steps)
     for options in TOP_K_ON_GPUS if xp is not np and comm.shape.nodes > 1 else ():
         yield f"Top-k on GPUs {options}", partial(top_k_on_gpus, options)
     for name, make in STRATEGIES.items():

@@ -12,18 +12,20 @@ import json
 import os
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 MAX_CALLS = 1.1  # over the release's: the shortest steps have 20, and a feature may add one or two
 
 
-def results(package: Path | None, given: argparse.Namespace) -> dict[str, list]:
+def results(package: Path | None, given: argparse.Namespace, states: str) -> dict[str, list]:
     """Return the digest and the number of calls of each case."""
     launcher = [os.environ.get("PAROPT_MPIEXEC", "mpiexec"), "-n", str(given.ranks)]
     script = [
         Path(__file__).with_name("bit_cases.py"),
         "cupy" if given.gpu else "numpy",
         given.only,
+        states,
     ]
     paths = [str(package.resolve()) if package else "", os.environ.get("PYTHONPATH", "")]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, paths))}
@@ -58,7 +60,9 @@ def main() -> int:
     parser.add_argument("--checkout", type=Path, help="the source of the release")
     parser.add_argument("--only", default="", help="a regular expression for the names of cases")
     given = parser.parse_args()
-    old, new = results(given.release, given), results(None, given)
+    with tempfile.TemporaryDirectory() as states:
+        old = results(given.release, given, states)
+        new = results(None, given, states)
     found = differences(old, new)
     before, now = (sum(calls for _, calls in one.values()) for one in (old, new))
     print(*found, f"{len(old)} cases; {now} Python calls, against {before}", sep="\n")
