@@ -51,6 +51,7 @@ for _ in range(first, args.steps):
         checkpointer.step((weights, rng))  # new
 if args.checkpoint:
     checkpointer.save()  # new: a run with more steps continues from here
+    checkpointer.close()  # new
 if args.method == "gossip":
     average.finish(weights, out=weights)  # new
 

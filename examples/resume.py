@@ -43,6 +43,8 @@ for step in range(checkpointer.load(), steps):
     if rank == 0 and step % 200 == 0:
         print(f"step {step}, {size} ranks, loss {loss.item():.3f}", flush=True)
 sync.synchronize()
+checkpointer.save()
+checkpointer.close()
 
 if rank == 0:
     accuracy = (model(x[known:]).argmax(1) == y[known:]).float().mean()

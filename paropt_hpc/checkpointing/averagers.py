@@ -13,6 +13,7 @@ from paropt_hpc.averaging import state as states
 from paropt_hpc.averaging.forms import Forms, entries_of, shapes_of
 from paropt_hpc.averaging.leaves import is_tensor
 from paropt_hpc.averaging.methods import ByGossip
+from paropt_hpc.checkpointing.trees import Node, tree_of
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._node import reduce_in_node
 from paropt_hpc.exchange import FewBits
@@ -41,7 +42,37 @@ def afresh(averager: Averager, reason: str = "") -> State:
 
 
 def state_for(averager: Averager, comm: Communicator, saved: int, read: Read) -> State:
-    """Return what this rank loads after so many ranks have saved; collective over `comm`."""
+    """Return what this rank loads after so many ranks have saved; collective over `comm`.
+
+    What a subclass has put around or beside our state returns as a saved rank has had it.
+    """
+    if not has_own_state(averager):
+        return _base_state_for(averager, comm, saved, read)
+    with comm.raise_on_all_ranks():
+        tree = tree_of(read(comm.rank % saved))
+        bases = base_states(tree)
+    if not comm.gather_scalars(len(bases) == 1).all():
+        return tree.value
+    base = _base_state_for(
+        averager, comm, saved, lambda rank: base_states(tree_of(read(rank)))[0].value
+    )
+    ours = {key: base[key] for key in afresh(averager)}
+    return tree.replaced({bases[0].name: {**bases[0].value, **ours}})
+
+
+def has_own_state(averager: Averager) -> bool:
+    """Return whether a subclass has changed `state_dict`."""
+    return type(averager).state_dict is not Averager.state_dict
+
+
+def base_states(tree: Node) -> list[Node]:
+    """Return the states of the class `Averager` itself in a tree, but none inside another."""
+    if states.is_state(tree.value):
+        return [tree]
+    return [found for child in tree.children.values() for found in base_states(child)]
+
+
+def _base_state_for(averager: Averager, comm: Communicator, saved: int, read: Read) -> State:
     method, group = averager._method, averager.comm
     with comm.raise_on_all_ranks():
         state = read(comm.rank if saved == comm.size else 0)

@@ -1,4 +1,4 @@
-"""An array, number or random generator of any library as JSON and bytes, and back."""
+"""An array, number or random generator of any library as JSON and bytes."""
 
 import hashlib
 import json
@@ -10,17 +10,19 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from paropt_hpc.averaging.leaves import is_jax, is_tensor, viewed
-from paropt_hpc.averaging.structure import structure_of
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import Array, to_host
 
 _BLOCK = 1 << 16  # entries
-_GENERATORS = np.random.Generator, np.random.RandomState, np.random.BitGenerator
+GENERATORS = np.random.Generator, np.random.RandomState, np.random.BitGenerator
 
 
 class Leaf(NamedTuple):
-    """What a checkpoint knows about one value of a state. All but `read` is stored as JSON."""
+    """What a checkpoint knows about one value of a state. All but `read` is stored as JSON.
+
+    A container has one too, with the kind of its `Node`, and the names of its items as its value.
+    """
 
     kind: str  # "json", "generator", "key" (JAX's generator), "complex", "scalar" or "array"
     value: str  # JSON text, or the hash of the entries
@@ -28,6 +30,9 @@ class Leaf(NamedTuple):
     shape: tuple[int, ...] = ()
     is_fortran: bool = False  # BLAS rounds differently in the other order
     nans: int = 0
+    origin: str = ""  # the library of an array, or the class of a container
+    detail: str = ""  # what else it takes to make such a value: a device, seeds, or fields
+    first_form: str = ""  # the form at the start of the run, if the loop has changed it
     read: Callable[[slice], Array] | None = None  # returns a range of the entries, in C order
 
     @property
@@ -43,11 +48,31 @@ class Leaf(NamedTuple):
         )
 
     @property
+    def is_container(self) -> bool:
+        """Whether it holds other values."""
+        return self.kind in ("list", "tuple", "dict", "tree")
+
+    @property
+    def children(self) -> list[str]:
+        """The names of those values."""
+        return json.loads(self.value) if self.is_container else []
+
+    @property
     def form(self) -> str:
         """What must be equal for one leaf to replace another, as text for a message."""
+        if self.is_container:
+            return f"a container of {', '.join(sorted(self.children)) or 'nothing'}"
         if self.kind == "generator":
             return f"a {self.dtype} generator"
         return f"{'a random key of ' * (self.kind == 'key')}shape {self.shape}"
+
+    def is_unlike(self, other: "Leaf") -> bool:
+        """Return whether the forms differ, or only one is a dict. A list may stand for a tuple."""
+        return self.form != other.form or (self.kind == "dict") != (other.kind == "dict")
+
+    def has_had(self, form: str) -> bool:
+        """Return whether it had this form when it was saved, or when its run began."""
+        return form in (self.form, self.first_form)
 
     def blocks(self) -> Iterator[slice]:
         """Divide the entries, so that temporary arrays stay small."""
@@ -66,35 +91,55 @@ class Leaf(NamedTuple):
 Leaves = dict[str, Leaf]  # by name
 
 
-def named(state: Any) -> dict[str, Any]:
-    """Return the values in nested containers, by names such as ``state['w'][0]``."""
-    structure = structure_of(state, "state")
-    return dict(zip(structure.paths, structure.leaves(state, ""), strict=True))
-
-
 def described(given: Any, name: str) -> Leaf:
     """Return the leaf for a value; it refers to the entries of a contiguous array on the host."""
-    if is_jax(given) and not given.shape and getattr(given, "weak_type", False):
+    origin = "jax" if is_jax(given) else ""
+    if origin and not given.shape and getattr(given, "weak_type", False):
         given = given.item()  # from which JAX makes a weakly typed array again
     if given is None or type(given) in (bool, int, float, str, list, dict):
-        return Leaf("json", json.dumps(given))
-    if isinstance(given, _GENERATORS):
-        source: Any = getattr(given, "bit_generator", given)
-        state = source.get_state(legacy=False) if hasattr(source, "get_state") else source.state
-        text = json.dumps(state | {"spawned": _spawned(source)}, default=np.ndarray.tolist)
-        return Leaf("generator", text, state["bit_generator"])
+        return Leaf("json", json.dumps(given), origin=origin)
+    if isinstance(given, GENERATORS):
+        return _of_generator(given)
+    if is_key(given):
+        random = sys.modules["jax"].random
+        leaf = described(random.key_data(given), name)
+        return leaf._replace(kind="key", detail=str(random.key_impl(given)))
     kind = "scalar" if isinstance(given, np.generic) else "array"
     if type(given) is complex:
         kind = "complex"
-    elif is_jax(given) and str(given.dtype).startswith("key<"):
-        kind, given = "key", sys.modules["jax"].random.key_data(given)
     array = _on_host(given, name)
     flat = array.ravel()
     digest = hashlib.sha256(flat.view(np.uint8)).hexdigest()[:32]
     leaf = Leaf(kind, digest, str(array.dtype), array.shape, np.isfortran(array))
     blocks = leaf.blocks() if leaf.is_floating else ()
-    nans = sum(int(np.count_nonzero(np.isnan(flat[at]))) for at in blocks)
-    return leaf._replace(nans=nans, read=flat.__getitem__)
+    return leaf._replace(
+        nans=sum(int(np.count_nonzero(np.isnan(flat[at]))) for at in blocks),
+        origin=origin or device.library_of(given),
+        detail=given.device.type if is_tensor(given) else "",
+        read=flat.__getitem__,
+    )
+
+
+def is_key(given: Any) -> bool:
+    """Return whether it is a typed random key of JAX."""
+    return is_jax(given) and str(given.dtype).startswith("key<")
+
+
+def _of_generator(given: Any) -> Leaf:
+    source = getattr(given, "bit_generator", given)
+    state = source.get_state(legacy=False) if hasattr(source, "get_state") else source.state
+    seeds = getattr(getattr(source, "seed_seq", None), "state", None)
+    return Leaf(
+        "generator",
+        _as_json(state | {"spawned": spawned(source)}),
+        state["bit_generator"],
+        origin="BitGenerator" if isinstance(given, np.random.BitGenerator) else "",
+        detail=_as_json(seeds) if seeds else "",
+    )
+
+
+def _as_json(value: Any) -> str:
+    return json.dumps(value, default=lambda numbers: np.asarray(numbers).tolist())
 
 
 def _on_host(given: Any, name: str) -> Array:
@@ -108,44 +153,17 @@ def _on_host(given: Any, name: str) -> Array:
         found = f"the dtype {array.dtype}"
     elif device.is_device(given):
         return to_host(given)
+    elif hasattr(given, "state_dict"):
+        raise ConfigError(
+            f"{name} must be an array of numbers, got {found}; pass its state_dict() and load the "
+            "result, or save it by paropt_hpc.torch.Checkpointer"
+        )
     raise ConfigError(
         f"{name} must be an array of numbers, a number or a random generator of NumPy, got "
         f"{found}; put such values into lists, tuples, dicts or trees that JAX has registered"
     )
 
 
-def _spawned(source: Any) -> int:
+def spawned(source: Any) -> int:
+    """Return the number of children of a bit generator."""
     return getattr(getattr(source, "seed_seq", None), "n_children_spawned", 0)
-
-
-def revived(leaf: Leaf, like: Any) -> Any:
-    """Return a value in the library and on the device of `like`; a generator is set in place.
-
-    The dtype is the saved one, since a loop may have promoted that of its start.
-    """
-    value = leaf.load()
-    if leaf.kind == "generator":
-        source = getattr(like, "bit_generator", like)
-        if (children := value.pop("spawned") - _spawned(source)) > 0:
-            source.seed_seq.spawn(children)
-        source.set_state(value) if hasattr(source, "set_state") else setattr(source, "state", value)
-        return like
-    if is_jax(like):
-        jax = sys.modules["jax"]
-        if leaf.kind == "key":
-            value = jax.random.wrap_key_data(value, impl=jax.random.key_impl(like))
-        return jax.device_put(value, like.sharding if like.committed else None)
-    if leaf.kind != "array":
-        return value
-    if is_tensor(like):
-        torch = sys.modules["torch"]
-        tensor = torch.from_numpy(value.view("i2") if leaf.dtype == "bfloat16" else value)
-        tensor = tensor.view(getattr(torch, leaf.dtype)).to(like.device)
-        return tensor.requires_grad_(like.requires_grad)
-    if device.is_device(like):
-        with device.on(device.gpu_of(like)):
-            if device.library_of(like) == "cupy":
-                return sys.modules["cupy"].asarray(value)
-            device.put(value.ravel(), made := device.empty(value.shape, value.dtype, like))
-            return made
-    return value.view(type(like)) if isinstance(like, np.ndarray) else value

@@ -1,47 +1,62 @@
-"""One state for all ranks, from those of other ranks. Each rank reads a share of them."""
+"""How the states of the saved ranks differ, and their means. Each rank reads a share of them."""
 
+import hashlib
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Container
+from itertools import compress
 
 import numpy as np
 
 from paropt_hpc._deprecation import logger
 from paropt_hpc.checkpointing.leaves import Leaf, Leaves
+from paropt_hpc.checkpointing.names import listed
 from paropt_hpc.comm import Communicator
 from paropt_hpc.runs._resharding import dealt
 
 
 class Merger:
-    """Compares the leaves of the `saved` ranks, which `read` returns; collective.
+    """Compares the leaves of the `saved` ranks, which `read` returns, and the `new`; collective.
 
     Attributes
     ----------
     leaves : dict
-        Those of rank 0, without the `kept` ones.
-    kept : set of str
-        The names of what belongs to a rank, and so keeps its `new` value.
+        Those of the saved rank 0.
+    differing : set of str
+        The names whose values differed among the saved ranks. One saved rank cannot show that, so
+        `varying` then stands in.
+    varying : set of str
+        Those whose new values differ among the present ranks.
+    ragged : set of str
+        Those whose shapes or keys differed among the saved ranks, or which some of them lacked.
+    reshaped : set of str
+        The arrays that some rank now gives in a shape which the saved run has not had.
+    divided : set of str
+        Those of them whose entries have the same total over the ranks as before.
+    nearly_divided : set of str
+        Likewise, but for a remainder that the ranks drop.
     """
 
     def __init__(
         self, comm: Communicator, saved: int, read: Callable[[int], Leaves], new: Leaves
     ) -> None:
-        self._comm, self._saved = comm, saved
+        self._comm = comm
+        self._saved = saved
         with comm.raise_on_all_ranks():
-            first = read(0)
-            self._versions: dict[str, Counter[Leaf]] = {name: Counter() for name in first}
+            self.leaves = read(0)
+            self._versions: dict[str, Counter[Leaf]] = {name: Counter() for name in self.leaves}
             further = self._collect(read)
-        self.kept = set("\n".join(comm.gather_texts("\n".join(further))).split("\n")) - {""}
-        self._differing = []
-        for name, leaf in first.items():
-            differs, is_local = self._compare(leaf, self._versions[name], new.get(name, leaf))
-            if is_local:
-                self.kept.add(name)
-            elif differs and leaf.is_floating:
-                self._differing.append(name)
-        self.leaves = {name: leaf for name, leaf in first.items() if name not in self.kept}
-        if comm.rank == 0 and (names := ", ".join(sorted(self.kept & new.keys()))):
-            text = "paropt: these belonged to single ranks, and keep their new values: %s"
-            logger(__name__).warning(text, names)
+        further = set("\0".join(comm.gather_texts("\0".join(further))).split("\0")) - {""}
+        own = [self._counts(name, new.get(name, leaf)) for name, leaf in self.leaves.items()]
+        totals = comm.allreduce(np.array(own, float).ravel())
+        equal, alike, reshaped, entries = totals.reshape(-1, 4).T
+        surplus = abs(entries - [saved * leaf.size for leaf in self.leaves.values()])
+        self.varying = self._varying(new)
+        self.differing = set(compress(self.leaves, equal < saved)) if saved > 1 else self.varying
+        self.ragged = set(compress(self.leaves, alike < saved)) | further
+        self.reshaped = set(compress(self.leaves, reshaped))
+        self.divided = self.reshaped & set(compress(self.leaves, surplus == 0))
+        is_remainder = surplus < max(saved, comm.size)
+        self.nearly_divided = self.reshaped & set(compress(self.leaves, is_remainder))
 
     def _collect(self, read: Callable[[int], Leaves]) -> set[str]:
         """Count the versions of each leaf in this rank's share; return names that rank 0 lacks."""
@@ -54,25 +69,29 @@ class Merger:
                     further.add(name)
         return further
 
-    def _compare(self, first: Leaf, versions: Counter[Leaf], new: Leaf) -> tuple[bool, bool]:
-        """Return whether the saved ranks differed, and whether the leaf belongs to a rank."""
-        own = [
-            sum(count for one, count in versions.items() if one.value == first.value),
-            sum(count for one, count in versions.items() if one.form == first.form),
+    def _counts(self, name: str, new: Leaf) -> list[int]:
+        """Return this rank's terms of the sums that the constructor takes."""
+        first, versions = self.leaves[name], self._versions[name].items()
+        return [
+            sum(count for one, count in versions if one.value == first.value),
+            sum(count for one, count in versions if one.form == first.form),
+            new.kind == first.kind == "array" and not first.has_had(new.form),
             new.size,
-            new.form != first.form,
         ]
-        equal, alike, entries, reshaped = self._comm.allreduce(np.array(own, float)).tolist()
-        differs = equal < self._saved
-        if first.kind in ("generator", "key"):  # after a run on one rank, only the new ones tell
-            return differs, differs or len(set(self._comm.gather_texts(new.value))) > 1
-        # Shards of data had one shape if the saved ranks happened to divide their total.
-        is_shard = differs and reshaped and entries == first.size * self._saved
-        return differs, bool(alike < self._saved or is_shard)
 
-    def means(self) -> Leaves:
-        """Return the means of the floating-point arrays that differed; collective."""
-        return {name: self._mean(name) for name in self._differing}
+    def _varying(self, new: Leaves) -> set[str]:
+        own = np.array([_fingerprint(new.get(name)) for name in self.leaves], float)
+        highest, negated_lowest = np.split(self._comm.allreduce(np.append(own, -own), "max"), 2)
+        return set(compress(self.leaves, highest != -negated_lowest))
+
+    def means(self, kept: Container[str]) -> Leaves:
+        """Return the means of the floating-point arrays that differed, but `kept`; collective."""
+        names = self.differing - self.ragged if self._saved > 1 else set()
+        return {
+            name: self._mean(name)
+            for name, leaf in self.leaves.items()
+            if name in names and name not in kept and leaf.is_floating
+        }
 
     def _mean(self, name: str) -> Leaf:
         leaf = self.leaves[name]
@@ -86,3 +105,18 @@ class Merger:
             self._comm.allreduce(total.view(float))
             mean[block] = total / self._saved
         return leaf._replace(read=mean.__getitem__)
+
+
+def _fingerprint(leaf: Leaf | None) -> int:
+    """Return 48 bits, which a float64 holds exactly."""
+    return int.from_bytes(hashlib.sha256(leaf.value.encode()).digest()[:6]) if leaf else 0
+
+
+def announce(kept: set[str], averaged: set[str]) -> None:
+    """Name what does not return as it was saved."""
+    if kept:
+        text = "paropt: these belonged to single ranks, and keep their new values: %s"
+        logger(__name__).warning(text, listed(kept))
+    if averaged:
+        text = "paropt: these differed between the saved ranks, and now all have their mean: %s"
+        logger(__name__).warning(text, listed(averaged))

@@ -6,6 +6,8 @@ An array that rank 0 or the node's leader has too is only in that rank's file, a
 import hashlib
 import json
 import zipfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import cache, partial
 from itertools import pairwise
 from pathlib import Path
@@ -14,13 +16,22 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.checkpointing.leaves import Leaf, Leaves
+from paropt_hpc.checkpointing.names import implied_containers
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.runs import rank_part
 from paropt_hpc.runs.formats import Format
 
-FORMAT = Format("Checkpointer")
+
+def _with_containers(index: dict[str, Any]) -> dict[str, Any]:
+    """Add the containers, of which version 1 has only the names of their leaves."""
+    containers = implied_containers(name for name in index if name.startswith("state"))
+    containers = containers or {"state": Leaf("tuple", "[]")}
+    return {name: [None, *leaf[:-1]] for name, leaf in containers.items()} | index
+
+
+FORMAT = Format("Checkpointer", 2, {1: _with_containers})
 
 
 def part_of(comm: Communicator, leaves: Leaves) -> dict[str, Any]:
@@ -51,7 +62,8 @@ class Parts:
 
     def leaves(self, prefix: str, rank: int) -> Leaves:
         """Return a saved rank's leaves whose names begin so. Entries are read on demand."""
-        with np.load(path := self._path(rank), allow_pickle=False) as file:
+        path = self._path(rank)
+        with _reading(path), np.load(path, allow_pickle=False) as file:
             if "index" not in file:
                 raise DataError(f"no Checkpointer has written {path}; use another folder")
             index = FORMAT.read(json.loads(file["index"].tobytes()), path)
@@ -68,11 +80,20 @@ class Parts:
 
     def _read(self, owner: int, name: str, leaf: Leaf, entries: slice) -> Array:
         path, array = self._path(owner), np.empty(entries.stop - entries.start, leaf.dtype)
-        with path.open("rb") as file:
+        with _reading(path), path.open("rb") as file:
             file.seek(self._ends(path)[name] - (leaf.size - entries.start) * array.itemsize)
             if file.readinto(array.view(np.uint8).data) != array.nbytes:
                 raise DataError(f"{path} has changed while it was read; start again")
         return array
+
+
+@contextmanager
+def _reading(path: Path) -> Iterator[None]:
+    """Raise DataError for a file that a running job removes or replaces."""
+    try:
+        yield
+    except (OSError, KeyError, zipfile.BadZipFile) as error:
+        raise DataError(f"cannot read {path}: {error}; start again") from None
 
 
 def _ends(path: Path) -> dict[str, int]:

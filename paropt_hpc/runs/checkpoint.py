@@ -16,8 +16,10 @@ import warnings
 import zipfile
 import zlib
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
+from uuid import uuid4
 
 import numpy as np
 
@@ -93,7 +95,10 @@ class Checkpoints:
             On every rank, when any rank could not write; older checkpoints stay.
         """
         final = self.folder / f"step-{step:08d}"
-        temporary = self.folder / f".{final.name}.tmp"
+        # A client of NFS remembers where a name has led, even after another has renamed the folder.
+        # So a name that is used twice could lead into a finished checkpoint.
+        unique = self.comm.gather_texts("" if self.comm.rank else uuid4().hex)[0]
+        temporary = self.folder / f".{final.name}-{unique}.tmp"
         try:
             self._write(final, temporary, step, position, parts)
         except Exception:
@@ -113,12 +118,12 @@ class Checkpoints:
             if self.comm.rank == 0:
                 check_manifests(self.folder)
                 _make_folder(temporary)
-        checksums = {}
+        files = {}
         largest = self.comm.gather_scalars(sum(map(_nbytes, parts.values()))).max()
         with self.comm.patience(largest / _SLOW_DISK), self.comm.raise_on_all_ranks():
             for part, state in parts.items():
-                checksums[part] = _write_arrays(temporary / f"{part}.npz", state)
-        gathered = self.comm.gather_texts(json.dumps(checksums))
+                files[f"{part}.npz"] = _write_arrays(temporary / f"{part}.npz", state)
+        gathered = self.comm.gather_texts(json.dumps(files))
         with self.comm.raise_on_all_ranks():
             if self.comm.rank == 0:
                 _write_manifest(temporary, step, position, gathered)
@@ -207,8 +212,8 @@ def saved_steps(folder: Path) -> dict[Path, int]:
 
 def check_manifests(folder: Path) -> None:
     """Raise VersionError for a later release's checkpoint, which must not count as damaged."""
-    for path in folder.glob("step-*/manifest.json"):
-        FORMAT.refuse_later(path)
+    for one in folder.glob("step-*"):
+        FORMAT.refuse_later(one / "manifest.json")
 
 
 def flatten(state: State, prefix: str = "", *, empty: bool = False) -> dict[str, Any]:
@@ -289,7 +294,9 @@ def _nbytes(state: State) -> int:
 
 def reading_seconds(folder: Path) -> float:
     """Return how long ranks should wait for one that reads a whole checkpoint."""
-    return sum(path.stat().st_size for path in folder.glob("*.npz")) / _SLOW_DISK
+    with suppress(OSError):  # a running job may remove it
+        return sum(path.stat().st_size for path in folder.glob("*.npz")) / _SLOW_DISK
+    return 0.0
 
 
 def _make_folder(folder: Path) -> None:
@@ -299,8 +306,8 @@ def _make_folder(folder: Path) -> None:
         raise DataError(f"cannot create the checkpoint {folder}: {error.strerror}") from None
 
 
-def _write_arrays(path: Path, state: State) -> int:
-    """Write a state and return the checksum of the file."""
+def _write_arrays(path: Path, state: State) -> dict[str, int]:
+    """Write a state; return the file's checksum, and its size, which other nodes may see late."""
     try:
         with path.open("wb") as file:
             with zipfile.ZipFile(file, "w", zipfile.ZIP_STORED) as archive:
@@ -308,7 +315,7 @@ def _write_arrays(path: Path, state: State) -> int:
                     _write_array(archive, *_stored(*leaf))
             file.flush()
             os.fsync(file.fileno())
-        return _checksum(path)
+        return {"bytes": path.stat().st_size, "crc32": _checksum(path)}
     except OSError as error:
         raise _unwritable(path, error) from None
 
@@ -341,11 +348,7 @@ def _checksum(path: Path) -> int:
 
 
 def _write_manifest(folder: Path, step: int, position: dict[str, Any], gathered: list[str]) -> None:
-    checksums = {part: crc for text in gathered for part, crc in json.loads(text).items()}
-    files = {
-        f"{part}.npz": {"bytes": (folder / f"{part}.npz").stat().st_size, "crc32": checksum}
-        for part, checksum in sorted(checksums.items())
-    }
+    files = dict(sorted(entry for text in gathered for entry in json.loads(text).items()))
     manifest = {"version": VERSION, "step": step, "position": position, "files": files}
     manifest["versions"] = installed_versions()
     write_atomically(folder / "manifest.json", json.dumps(manifest, indent=1))

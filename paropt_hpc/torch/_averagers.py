@@ -1,16 +1,18 @@
-"""Resumes the objects of a checkpoint that has an `Averager`, by the rules of `checkpointing`."""
+"""Resumes the objects of a checkpoint on other ranks, by the rules of `checkpointing`."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from paropt_hpc.averaging import Averager
-from paropt_hpc.averaging.state import is_state, options_of
-from paropt_hpc.averaging.structure import structure_of
-from paropt_hpc.checkpointing.averagers import gossips, state_for
-from paropt_hpc.checkpointing.leaves import Leaves, described, named, revived
-from paropt_hpc.checkpointing.merging import Merger
+from paropt_hpc.averaging.state import options_of
+from paropt_hpc.checkpointing.averagers import base_states, gossips, state_for
+from paropt_hpc.checkpointing.leaves import Leaves, described
+from paropt_hpc.checkpointing.merging import Merger, announce
+from paropt_hpc.checkpointing.ownership import is_generator_state, is_own_value, shards
+from paropt_hpc.checkpointing.reviving import revived
+from paropt_hpc.checkpointing.trees import Node, tree_of
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
 
@@ -28,38 +30,83 @@ def of_averagers(comm: Communicator, saved: int, read: Read, others: Mapping[str
     return {name: state_for(others[name], comm, saved, partial(state, name)) for name in names}
 
 
-def merged(comm: Communicator, saved: int, read: Read, others: Mapping[str, Any]) -> States:
-    """Return the states of the other objects, or none if each rank takes a saved rank's."""
-    if not (averagers := {k: one for k, one in others.items() if isinstance(one, Averager)}):
-        return {}
-    with comm.raise_on_all_ranks():
-        first = read(0)["others"]
-    gossiped = any("topology" in options_of(one) for one in first.values() if is_state(one))
+def merged(
+    comm: Communicator, saved: int, read: Read, others: Mapping[str, Any], own: States
+) -> States:
+    """Return what replaces the states that this rank has taken from a saved one; collective."""
+    averagers = {name: one for name, one in others.items() if isinstance(one, Averager)}
     # Groups of ranks with an Averager each may train different models.
     if all(one.comm.size < comm.size for one in averagers.values()):
-        return {}
+        return with_new_generators(comm, saved, read, others, own)
+    with comm.raise_on_all_ranks():
+        first = read(0)["others"]
+    gossiped = any("topology" in options_of(one.value) for one in base_states(tree_of(first)))
     if saved == comm.size and (gossips(averagers.values()) or not gossiped):
         return {}
+    names = [name for name in others if name not in averagers]
     with comm.raise_on_all_ranks():
-        first = {name: first[name] for name in others if name not in averagers}
-        new: States = {}
-        for name in first:
-            with suppress(RuntimeError):  # ZeRO has no state until it is consolidated
-                new |= named({name: others[name].state_dict()})
+        taken = tree_of({name: own[name] for name in names})
+        new = _new_states(others, names)
 
     def leaves(rank: int) -> Leaves:
-        own = read(rank)["others"]  # only rank 0 has saved a model of DDP
-        return _described(named({name: own.get(name, one) for name, one in first.items()}))
+        states = first | read(rank)["others"]  # only rank 0 has saved a model of DDP
+        return _described(tree_of({name: states[name] for name in sorted(names)}).leaves())
 
-    merger, values = Merger(comm, saved, leaves, _described(new)), named(first)
-    values |= {name: revived(leaf, values[name]) for name, leaf in merger.means().items()}
-    values |= {name: new[name] for name in merger.kept & new.keys() & values.keys()}
-    return dict(structure_of(first).rebuilt(first, iter(values.values()), in_place=True))
+    merger = Merger(comm, saved, leaves, _described(new.leaves()))
+    divided = shards(merger)
+    means = merger.means(divided)
+    kept = [one for one in new.leaves() if one.name in divided and hasattr(one.value, "shape")]
+    if comm.rank == 0:
+        announce({one.name for one in kept}, set() if gossiped else set(means))
+    if comm.rank >= saved:
+        kept += [one for one in new.walk() if is_own_value(merger, one)]
+    values = {one.name: one.value for one in kept}
+    for one in taken.leaves():
+        if one.name in means:
+            values[one.name] = revived(means[one.name], one.value)
+    return dict(taken.replaced(values))
 
 
-def _described(values: Mapping[str, Any]) -> Leaves:
+def with_new_generators(
+    comm: Communicator, saved: int, read: Read, others: Mapping[str, Any], own: States
+) -> States:
+    """Return the states in which an added rank keeps its own generators; collective."""
+    if comm.size <= saved:
+        return {}
+    with comm.raise_on_all_ranks():
+        names = [name for name in others if _generators(tree_of(own[name]))]
+        new = _generators(_new_states(others, names))
+    if not comm.gather_scalars(len(new)).any():
+        return {}
+
+    def leaves(generators: list[Node]) -> Leaves:
+        return _described(leaf for one in generators for leaf in one.leaves())
+
+    merger = Merger(
+        comm, saved, lambda rank: leaves(_generators(tree_of(read(rank)["others"]))), leaves(new)
+    )
+    if comm.rank < saved:
+        return {}
+    values = {one.name: one.value for one in new if is_own_value(merger, one)}
+    return dict(tree_of({name: own[name] for name in names}).replaced(values))
+
+
+def _generators(tree: Node) -> list[Node]:
+    return [node for node in tree.walk() if is_generator_state(node.value)]
+
+
+def _new_states(others: Mapping[str, Any], names: Iterable[str]) -> Node:
+    states = {}
+    for name in names:
+        # ZeRO has no state until it is consolidated, and a user's object may have none before use.
+        with suppress(RuntimeError, AttributeError):
+            states[name] = others[name].state_dict()
+    return tree_of(states)
+
+
+def _described(nodes: Iterable[Node]) -> Leaves:
     found: Leaves = {}
-    for name, one in values.items():
-        with suppress(ConfigError, TypeError):  # such as a sparse tensor, which stays rank 0's
-            found |= {name: described(one, name)} if hasattr(one, "shape") else {}
+    for node in nodes:
+        with suppress(ConfigError, TypeError):  # such as a sparse tensor, which stays as saved
+            found[node.name] = described(node.value, node.name)
     return found

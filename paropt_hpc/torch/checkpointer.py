@@ -1,10 +1,8 @@
 """Checkpoints for a script that a scheduler may stop, and start again on other nodes."""
 
-import contextlib
 import logging
 import os
 import sys
-import time
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -15,10 +13,11 @@ from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from paropt_hpc.checkpointing import vote, writers
+from paropt_hpc.checkpointing.triggers import Triggers
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, DataError
-from paropt_hpc.runs import StopRequest
-from paropt_hpc.runs._workers import WORKERS
+from paropt_hpc.runs.checkpoint import saved_steps
 from paropt_hpc.runs.resuming import exit_stopped
 from paropt_hpc.torch._averagers import merged, of_averagers
 from paropt_hpc.torch.compression import GradientCompression
@@ -34,6 +33,8 @@ __all__ = ["Checkpointer"]
 
 _log = logging.getLogger(__name__)
 
+_FLAGS = {vote.CONTINUE: Flag.NONE, vote.SAVE: Flag.WANTS_SAVE, vote.STOP: Flag.WANTS_STOP}
+
 
 class Checkpointer:
     """Resume a training, save it every few minutes, and save and exit after a signal; collective.
@@ -44,7 +45,9 @@ class Checkpointer:
     Parameters
     ----------
     folder : str or Path
-        The folder of the checkpoint. To resume on other nodes, all must share it.
+        The folder of the checkpoint. To resume on other nodes, all must share it. If another
+        script, other arguments or another element of a job array wrote it, `load` warns, and that
+        checkpoint stays in the subfolder ``other-run``.
     sync : PeriodicSync, optional
         It is saved with its model and optimizers. All ranks must save in the same step, and its
         messages carry that decision. Without it the ranks exchange one number in each step.
@@ -53,8 +56,9 @@ class Checkpointer:
     **others
         Objects with a ``state_dict``, such as ``scheduler=``; without `sync` also ``model=`` and
         ``optimizer=``, and the result of `compress_gradients`, which a checkpoint may lack.
-        On another number of ranks each takes those of a saved rank. If one is an `Averager`, its
-        residuals are dealt out, and without `sync` tensors that differed take their mean.
+        On another number of ranks each takes those of a saved rank, but added ranks keep their own
+        generators. If one is an `Averager`, its residuals are dealt out, and without `sync`
+        floating-point tensors that differed take their mean.
 
     Notes
     -----
@@ -73,6 +77,8 @@ class Checkpointer:
             ...
             sync.step()
             checkpointer.step()
+        checkpointer.save()
+        checkpointer.close()
     """
 
     def __init__(
@@ -83,8 +89,7 @@ class Checkpointer:
         minutes: float = 5.0,
         **others: Stateful,
     ) -> None:
-        if not minutes >= 0:
-            raise ConfigError(f"minutes must be 0 or more, got {minutes}")
+        self.__triggers = Triggers(minutes)
         if isinstance(sync, GradientCompression):
             others["compression"], sync = sync, None
         if not (isinstance(sync, PeriodicSync) or (sync is None and others)):
@@ -93,29 +98,31 @@ class Checkpointer:
                 "one, name what to save: Checkpointer(folder, model=model, optimizer=optimizer)"
             )
         resuming.check_stateful(others)
-        self._folder, self._others, self._seconds = Path(folder), others, 60 * minutes
+        self._folder = Path(folder)
+        self._others = others
         self._training = sync or _Replicated(others)
         if sync is not None:
             sync._fitness.expect_saves()
         self._speaks = self._training._everybody().rank == 0
-        self._handlers = contextlib.ExitStack()
-        self._handlers.enter_context(WORKERS.shielding())  # they start before the first step
-        self._stop: StopRequest | None = None
-        self._saved = time.monotonic()
+        self.__triggers.shield_workers()
+        self.__has_saved = False
 
     def load(self) -> int:
         """Restore the checkpoint, of any number of ranks, if there is one; return its steps."""
+        if self._speaks and saved_steps(self._folder):
+            writers.warn_of_other_class(self._folder, "paropt_hpc.Checkpointer")
         if steps := self._training.load(self._folder, missing_ok=True, **self._others):
             self._say(f"resumed from {self._folder} at step {steps}")
+        if self._speaks:
+            own = writers.this_writer(self._folder)
+            writers.warn_of_other_run(self._folder, stored.writer_of(self._folder), own)
         return steps
 
     def step(self) -> None:
         """Call it last in each step; saves if it is time, and exits after a signal."""
-        self._stop = self._stop or self._handlers.enter_context(StopRequest())
         if isinstance(self._training, _Replicated):
             self._training.step()
-        wish = Flag.WANTS_SAVE if time.monotonic() - self._saved >= self._seconds else Flag.NONE
-        agreed = self._training._agree(Flag.WANTS_STOP if self._stop.number else wish)
+        agreed = self._training._agree(_FLAGS[self.__triggers.proposal()])
         if agreed:
             self.save()
         if agreed & Flag.WANTS_STOP:
@@ -126,13 +133,15 @@ class Checkpointer:
 
     def save(self) -> None:
         """Write a checkpoint now; raise DivergenceError instead if some rank is not finite."""
+        if not self.__has_saved:
+            stored.keep_other_run(self._training._everybody(), self._folder)
         self._training.save(self._folder, **self._others)
-        self._saved = time.monotonic()
+        self.__has_saved = True
+        self.__triggers.note_save()
 
     def close(self) -> None:
         """Give signals their former effect, for a script that goes on after training; local."""
-        self._handlers.close()
-        self._stop = None
+        self.__triggers.close()
 
     def _say(self, text: str) -> None:
         if self._speaks:
@@ -203,7 +212,7 @@ class _Replicated:
                 raise DataError(f"{folder} has no {min(missing)}; name the objects that were saved")
         ranks = len(saved.roles)
         plain = {k: one for k, one in others.items() if not isinstance(one, GradientCompression)}
-        own["others"] |= merged(comm, ranks, saved.read, plain)
+        own["others"] |= merged(comm, ranks, saved.read, plain, own["others"])
         own["others"] |= of_averagers(comm, ranks, saved.read, others)
         with comm.raise_on_all_ranks():
             resuming.restore_extras(own, others, self._device, same_ranks=ranks == comm.size)

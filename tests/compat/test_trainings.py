@@ -6,12 +6,13 @@ import re
 import shutil
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from paropt_hpc import experiments
+from paropt_hpc import Averager, Checkpointer, experiments
 from paropt_hpc.cli import main
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, VersionError
@@ -76,7 +77,7 @@ def resume(name, *assignments):
     return train(load_config(Path(f"{name}.toml"), given), SerialCommunicator())
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_requeued_job_ends_as_it_would_have(unpack_release):
     for commit in COMMITS:
         unpack_release(commit, "training", below=commit)
@@ -128,7 +129,7 @@ def test_a_setting_that_a_checkpoint_does_not_know_has_its_default():
     assert changed_setting(saved, other) == ("train.accumulate", 1, 2)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_they_are_compared_and_plotted(names, capsys):
     paropt("compare", "finished/topk", "finished/gossip", "--plot", "losses.png")
     summary = Summary(**read_summary(Path("finished/topk")))
@@ -137,7 +138,7 @@ def test_they_are_compared_and_plotted(names, capsys):
     assert experiments.plot_training(Path("finished/topk")).exists()
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_an_experiment_is_reported_without_running_again(names, capsys):
     before = {path: path.read_bytes() for path in Path("runs").rglob("summary.json")}
     Path("runs/sweep/report.md").unlink()
@@ -147,7 +148,7 @@ def test_an_experiment_is_reported_without_running_again(names, capsys):
     assert Path("runs/sweep/report.md").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @first_only
 def test_the_command_of_an_old_job_array(names):
     (folder,) = Path("runs/sweep").glob("*-seed-1")
@@ -157,7 +158,7 @@ def test_the_command_of_an_old_job_array(names):
     assert read_summary(folder)["final_loss"] == pytest.approx(then["final_loss"], rel=1e-4)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("commit", COMMITS[5:])
 def test_the_states_of_a_replica_continue_as_with_their_release(unpack_release, commit):
     unpack_release(commit, "replica")
@@ -165,9 +166,9 @@ def test_the_states_of_a_replica_continue_as_with_their_release(unpack_release, 
     python(script, "check", commit, launcher=(*MPIEXEC, "-n", "4"))
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(
-    ("commit", "ranks"), [("4ca5463", "4"), ("14e6baa", "4"), ("04d3073", "5")]
+    ("commit", "ranks"), [("4ca5463", "4"), ("14e6baa", "4"), ("04d3073", "5"), ("f6d2c27", "5")]
 )
 def test_the_states_of_an_averager_continue_bitwise(unpack_release, commit, ranks):
     unpack_release(commit, "averager")
@@ -176,7 +177,7 @@ def test_the_states_of_an_averager_continue_bitwise(unpack_release, commit, rank
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("commit", ["14e6baa", "04d3073"])
+@pytest.mark.parametrize("commit", ["14e6baa", "04d3073", "f6d2c27"])
 def test_runs_by_nodes_end_as_with_their_release(unpack_release, commit):
     unpack_release(commit, "runs")
     script = Path(__file__).with_name("make_run_fixtures.py")
@@ -186,6 +187,28 @@ def test_runs_by_nodes_end_as_with_their_release(unpack_release, commit):
         assert now["steps"] == then["steps"]
         assert now["final_loss"] == pytest.approx(then["final_loss"], rel=1e-4)
         assert now["bytes_sent_per_rank"] > 0
+
+
+@pytest.mark.parametrize(
+    "action", ["check", pytest.param("check-torch", marks=[pytest.mark.torch, pytest.mark.medium])]
+)
+def test_the_folders_of_a_checkpointer_continue_bitwise(unpack_release, action):
+    unpack_release("f6d2c27", "checkpoints")
+    script = Path(__file__).with_name("make_checkpoint_fixtures.py")
+    assert "paropt:" not in python(script, action).stderr, "a warning"
+
+
+def test_one_rank_reads_a_whole_state_of_version_1(unpack_release):
+    unpack_release("f6d2c27", "checkpoints")
+    with closing(Checkpointer("topk", Averager(SerialCommunicator(), method="topk"))) as reader:
+        w, rng, others = reader.restore(None)
+        grown = reader.restore((w, rng, {"arrays": {}, 3: ()}))[2]
+        reader.save()
+    assert not Path("topk/other-run").exists()
+    assert (w.shape, w.any(), type(rng)) == ((4608,), True, np.random.Generator)
+    assert others[3] == [2, 2 / 3, 2j, 2, "2", None]
+    assert [one.dtype.name for one in others["arrays"]] == [*2 * ["float64"], "bool", "bfloat16"]
+    assert (list(grown["arrays"]), grown[3]) == ([0, 1, 2, 3], tuple(others[3]))
 
 
 @pytest.mark.medium
@@ -218,7 +241,7 @@ def test_models_load(names):
         assert right.mean() == pytest.approx(read_summary(folder)["test_accuracy"], abs=0.07)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.torch
 @pytest.mark.parametrize(("script", "first"), [("hook_states.py", 1), ("sync_folders.py", 2)])
 def test_hooks_and_periodic_sync_continue_to_the_bit(unpack_release, script, first):
@@ -285,7 +308,7 @@ def test_a_later_model_is_refused(tmp_path):
         load_model(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("example", "output"),
     [
@@ -298,14 +321,14 @@ def test_old_examples(example, output):
     assert re.match(f"2 ranks, {output}", python(EXAMPLES / f"{example}.py").stdout)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_the_old_demo(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     done = python(EXAMPLES / "demo.py", "--mpiexec", MPIEXEC[0], launcher=())
     assert "times fewer bytes" in done.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_the_old_example_of_a_model(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     shutil.copy(EXAMPLES / "own_model.py", tmp_path)

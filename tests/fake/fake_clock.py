@@ -17,6 +17,8 @@ class FakeClock:
     def perf_counter(self):
         return self.now
 
+    monotonic = perf_counter
+
     def sleep(self, seconds):
         self.now += seconds
 

@@ -1,6 +1,8 @@
-"""The mpi4py example as a job of the unedited template."""
+"""Loops of mpi4py as jobs of the unedited template."""
 
 import re
+import subprocess
+import sys
 
 import numpy as np
 import pytest
@@ -11,6 +13,36 @@ from code_blocks import ROOT
 STEPS, FAST = 600, "10Gbit,1ms"
 # On these emulated links a step sleeps for 170 ms or more, so no machine finishes in two limits.
 SLOW = {"topk": "10Gbit,45ms", "gossip": "10Gbit,170ms"}
+OWN_STATE = """
+import sys, time
+import numpy as np
+from mpi4py import MPI
+from paropt_hpc import Averager, Checkpointer
+
+comm = MPI.COMM_WORLD
+rng = np.random.default_rng(comm.rank)
+x = np.random.default_rng(99).normal(size=(1000, 5))[comm.rank :: comm.size]
+start = np.zeros(5), rng, rng.permutation(1000 // comm.size), []
+checkpointer = Checkpointer("saved", average := Averager(comm), minutes=0.01)
+w, rng, order, losses = checkpointer.restore(start)
+for step in range(checkpointer.steps, 200):
+    rows = rng.choice(order, 8)
+    error = x[rows] @ (w - np.arange(5))
+    w -= 0.1 * average(error @ x[rows] / 8)
+    losses.append(float(error @ error))
+    checkpointer.step((w, rng, order, losses))
+    time.sleep(0.05)
+checkpointer.save()
+checkpointer.close()
+batches = comm.gather(tuple(rows))
+if comm.rank == 0:
+    print(f"{len(set(batches))} different batches on {comm.size} ranks, from {len(order)} samples")
+"""
+READER = """
+from paropt_hpc import Checkpointer
+w, _, _, losses = Checkpointer("saved").restore(None)
+print(abs(w).round(2).tolist(), len(losses))
+"""
 
 
 def submit(slurm, folder, *arguments, time="10", link=FAST):
@@ -49,7 +81,22 @@ def test_the_example_outlasts_time_limits_and_a_node(slurm, folder, method, requ
     assert weights(stopped) == weights(whole)
 
     shrunk = submit(slurm, folder / "shrunk", method, "--minutes=0")
-    slurm.kill_node("n2", when=lambda: any(shrunk.folder.glob("saved/.step-00000[2-5]??.tmp")))
+    slurm.kill_node("n2", when=lambda: any(shrunk.folder.glob("saved/.step-00000[2-5]??-*.tmp")))
     assert shrunk.end() == ("COMPLETED", 0), shrunk.log()
     assert re.search(r"resuming on 2 node.*resumed from saved", shrunk.log(), re.DOTALL)
     assert abs(accuracy(shrunk) - accuracy(whole)) <= 1
+
+
+def test_ranks_keep_their_own_batches_after_a_lost_node(slurm, folder, request):
+    request.addfinalizer(slurm.repair)
+    request.addfinalizer(slurm.cancel_all)
+    (folder / "own.py").write_text(OWN_STATE)
+    job = Job(slurm, folder, ROOT / "slurm/mpi4py.sbatch", "own.py")
+    slurm.kill_node("n2", when=lambda: any(folder.glob("saved/step-*")))
+    assert job.end() == ("COMPLETED", 0), job.log()
+    assert re.search(r"resuming on 2 node.*resumed from saved", job.log(), re.DOTALL)
+    counts = re.search(r"(\d+) different batches on (\d+) ranks, from (\d+)", job.log()).groups()
+    batches, ranks, samples = map(int, counts)
+    assert (batches, samples) == (ranks, 1000 // ranks)
+    read = subprocess.check_output([sys.executable, "-c", READER], text=True, timeout=60)
+    assert read == "[0.0, 1.0, 2.0, 3.0, 4.0] 200\n"

@@ -16,6 +16,8 @@ from flax.core import freeze
 from mpi4py import MPI
 
 from paropt_hpc import Averager, Checkpointer
+from paropt_hpc.averaging.structure import structure_of
+from paropt_hpc.checkpointing.trees import tree_of
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
 
@@ -229,7 +231,7 @@ def test_the_report_counts_the_calls_of_a_compiled_function():
     assert average.report().steps == 4
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("options", METHODS[1::3], ids=str)
 def test_a_checkpointer_resumes_a_compiled_loop(options, tmp_path):
     def train(folder, steps):
@@ -253,3 +255,29 @@ def test_a_checkpointer_resumes_a_compiled_loop(options, tmp_path):
 
     train("stopped", 3)
     assert train("stopped", 3) == train("whole", 6)
+
+
+class Logged(eqx.Module):
+    model: eqx.Module
+    losses: list
+
+
+def test_a_checkpointer_fills_in_what_a_loop_has_added(tmp_path):
+    def model(seed):
+        layers = [eqx.nn.Linear(n, 3, key=jax.random.key(seed)) for n in (2, 3)]
+        return eqx.nn.Sequential(layers)
+
+    key = jax.random.key(RANK, impl="rbg")
+    start = {"run": Logged(model(0), []), "best": None, "key": None, "rate": None}
+    end = {"run": Logged(model(1), [jnp.ones(())]), "best": model(2), "rate": jnp.asarray(0.1)}
+    checkpointer = Checkpointer(WORLD.bcast(tmp_path))
+    checkpointer.restore(start)
+    checkpointer.save(end | {"key": key})
+    checkpointer.close()
+    found = checkpointer.restore(start)
+    assert found.pop("key") == key
+    assert eqx.tree_equal(found, end, typematch=True)
+    weight = checkpointer.restore(None)["best"]["layers"][1]["weight"]
+    assert eqx.tree_equal(weight, model(2).layers[1].weight, typematch=True)
+    names = [leaf.name for leaf in tree_of(end).leaves()]
+    assert sorted(names) == sorted(structure_of(end, "state").paths), "those of version 1"

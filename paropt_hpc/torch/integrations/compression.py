@@ -10,9 +10,10 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.runs.files import replacing
+from paropt_hpc.torch._checksums import Archive
 from paropt_hpc.torch.compression import GradientCompression, compress_gradients
 from paropt_hpc.torch.compression.state import check_bits, check_start
 from paropt_hpc.torch.hooks.plan import wrapper_in
@@ -70,8 +71,10 @@ class Compression:
         saved: list[dict[str, Any]] = []
         try:
             with contextlib.suppress(FileNotFoundError):
-                saved = torch.load(_file_in(folder), weights_only=True) if self.states else []
-        except (OSError, RuntimeError, EOFError, pickle.UnpicklingError) as error:
+                if self.states:
+                    Archive(_file_in(folder)).verify()
+                    saved = torch.load(_file_in(folder), weights_only=True)
+        except (DataError, OSError, RuntimeError, EOFError, pickle.UnpicklingError) as error:
             _log.warning("compress_gradients starts afresh: cannot read %s (%s)", folder, error)
         for number, state in enumerate(self.states):
             state.load_state_dict(saved[number] if number < len(saved) else {})

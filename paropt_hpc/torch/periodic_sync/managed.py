@@ -139,7 +139,7 @@ class ManagedSync(PeriodicSync):
             if not comm.gather_scalars(fits).all():
                 return "was saved with other weights than those just loaded, and is not used"
             others = {"pauses": self._pauses, "framework": framework}
-            self.steps = resuming.load(comm, self._records, folder, others) or 0
+            self.steps = resuming.load(comm, self._records, folder, others, saved) or 0
         self._own_steps, self._unfinished = self.steps, None
         return ""
 

@@ -18,7 +18,8 @@ SHAPES = [(70, 90), (33,)]
 TOP_K, GOSSIP, QUANTIZED = {"method": "topk"}, {"method": "gossip"}, {"method": "quantized"}
 SPARSE = [TOP_K, {"density": 0.1}, {"density": 0.1, "hierarchical": True}]
 FEW_BITS = [{"bits": 1}, {"bits": 2}, QUANTIZED | {"bits": 3}]
-ALL = [*SPARSE, *FEW_BITS, {}, QUANTIZED, GOSSIP, {"topology": "ring", "overlap": True}]
+OTHERS = [*SPARSE[1:], *FEW_BITS, {}, {"topology": "ring", "overlap": True}]
+ALL = [TOP_K, QUANTIZED, GOSSIP, *(pytest.param(one, marks=pytest.mark.medium) for one in OTHERS)]
 
 
 @contextmanager
@@ -56,11 +57,7 @@ def restored(comm, folder, state, **options):
         return checkpointer.restore(state)
 
 
-@pytest.mark.parametrize(
-    "options",
-    [one if one in (TOP_K, GOSSIP) else pytest.param(one, marks=pytest.mark.medium) for one in ALL],
-    ids=str,
-)
+@pytest.mark.parametrize("options", ALL, ids=str)
 def test_a_signal_to_one_rank_stops_all_and_the_run_continues_bitwise(world, folder, options):
     handler = signal.getsignal(signal.SIGTERM)
     with ranks(world, world.size) as comm:
@@ -73,7 +70,6 @@ def test_a_signal_to_one_rank_stops_all_and_the_run_continues_bitwise(world, fol
     assert signal.getsignal(signal.SIGTERM) == handler
 
 
-@pytest.mark.medium
 @pytest.mark.parametrize("options", ALL, ids=str)
 def test_a_run_shrinks_grows_and_moves(world, folder, options):
     layouts = [(world.size,), (world.size - 1,), (1,), (world.size, [0]), (world.size, [0, 1])]
@@ -85,7 +81,6 @@ def test_a_run_shrinks_grows_and_moves(world, folder, options):
     assert w.mean() == pytest.approx(0.5 * (1 - 0.9**15), abs=0.1)
 
 
-@pytest.mark.medium
 @pytest.mark.parametrize("options", SPARSE, ids=str)
 def test_nothing_unsent_is_lost(world, folder, options):
     """A single rank compresses nothing, and so delivers all that the others have passed on."""
@@ -106,7 +101,6 @@ def test_nothing_unsent_is_lost(world, folder, options):
     assert world.bcast(np.linalg.norm(owed) / unsent) < 1e-4
 
 
-@pytest.mark.medium
 @pytest.mark.parametrize("options", FEW_BITS, ids=str)
 def test_few_bits_deliver_what_they_would_on_another_layout(world, folder, options):
     """They drop some errors in any run, so the sum of the gradients is no reference."""
@@ -131,7 +125,6 @@ def test_few_bits_deliver_what_they_would_on_another_layout(world, folder, optio
     assert world.bcast(np.linalg.norm(owed) / unsent) < 1e-4
 
 
-@pytest.mark.medium
 @pytest.mark.parametrize("lost", [0, 1])
 def test_the_rules_for_other_ranks_and_for_leaving_gossip(world, comm, folder, caplog, lost):
     def state(rank, seed):
@@ -156,7 +149,6 @@ def test_the_rules_for_other_ranks_and_for_leaving_gossip(world, comm, folder, c
         assert ("starts afresh" in caplog.text) == (world.rank == 0)
 
 
-@pytest.mark.medium
 def test_the_generator_of_a_single_rank_is_not_copied_to_all(world, comm, folder):
     with ranks(world, 1) as alone:
         if alone:
@@ -182,7 +174,6 @@ def test_a_fault_of_one_rank_is_raised_on_all(comm, folder):
     assert set(restored(comm, folder, np.zeros(3))) == {1}
 
 
-@pytest.mark.medium
 def test_gossip_ends_normally_if_its_loop_ends_first(comm, folder):
     train(comm, folder, {"topology": "ring"}, 5, signal_at=4)
     assert not list(folder.glob("step-*"))
@@ -205,7 +196,6 @@ def test_gossip_stops_sooner_if_its_loop_turns_slow(world, comm, monkeypatch, se
     assert step == last
 
 
-@pytest.mark.medium
 def test_ranks_with_erratic_clocks_decide_alike(world, comm, monkeypatch):
     rng, now, decisions = np.random.default_rng(comm.rank), 0.0, []
     monkeypatch.setattr(vote, "time", SimpleNamespace(monotonic=lambda: now))
@@ -219,7 +209,6 @@ def test_ranks_with_erratic_clocks_decide_alike(world, comm, monkeypatch):
     assert set(decisions) == {0, 1, 2}
 
 
-@pytest.mark.medium
 @pytest.mark.parametrize("options", [TOP_K, QUANTIZED], ids=str)
 def test_an_averager_alone_starts_afresh_on_other_ranks(world, options, caplog):
     with ranks(world, world.size) as comm:

@@ -12,8 +12,10 @@ from pathlib import Path
 import ml_dtypes
 import numpy as np
 import pytest
+from fake_clock import FakeClock
 
 from paropt_hpc import Averager, Checkpointer
+from paropt_hpc.checkpointing import triggers
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, DataError, DivergenceError
 
@@ -85,12 +87,21 @@ def test_generators_continue(checkpointer):
 def test_a_start_may_have_placeholders(checkpointer, caplog):
     checkpointer.restore(start := [None, 0, np.zeros(1, "f4"), np.full(2, np.nan)])
     checkpointer.step(later := [np.ones(2), np.ones(2), np.ones(1), np.array([1, np.nan])])
-    with pytest.raises(DivergenceError, match=r"state\[0\] has turned NaN"):
+    with pytest.raises(DivergenceError, match=r"state\[0\] has turned NaN.*only a metric"):
         checkpointer.step([np.full(2, np.nan), *later[1:]])
     assert repr(checkpointer.restore(start)) == repr(later)
-    assert "cannot resume" not in caplog.text
     checkpointer.step([*later, 1])
-    assert "cannot resume" in caplog.text
+    assert repr(checkpointer.restore(start)) == repr([*later, 1])
+    assert "paropt:" not in caplog.text
+
+
+def test_it_saves_whenever_its_minutes_have_passed(tmp_path, monkeypatch):
+    clock = FakeClock(monkeypatch, triggers)
+    with closing(Checkpointer(tmp_path, Averager(SerialCommunicator()), minutes=2)) as checkpointer:
+        for _ in range(300):
+            clock.sleep(1)
+            checkpointer.step(0)
+    assert steps_in(tmp_path) == [120, 240]
 
 
 @pytest.mark.parametrize("value", [object(), np.array([None]), {1}])
@@ -142,12 +153,12 @@ def test_a_script_without_restore_leaves_a_longer_run_alone(checkpointer, tmp_pa
         other.save(0)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_second_job_is_refused(checkpointer, tmp_path):
     assert "is in use by" in launch(tmp_path, "1").stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(("steps", "status"), [("100", 75), ("4", 0)])
 def test_no_rank_aborts_the_others(tmp_path, steps, status):
     done = launch(tmp_path, steps)

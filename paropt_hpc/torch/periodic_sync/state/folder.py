@@ -17,21 +17,24 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.filesystem import FileSystemReader
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 from torch.distributed.checkpoint.state_dict_loader import load
 
+from paropt_hpc.checkpointing import writers
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
 from paropt_hpc.runs.files import replacing, write_atomically
 from paropt_hpc.runs.versions import installed_versions
 from paropt_hpc.torch import _private
+from paropt_hpc.torch._checksums import Archive
 from paropt_hpc.torch.periodic_sync.replica_group import FOLLOWER
 from paropt_hpc.torch.periodic_sync.state.layout import FORMAT, record_of
 from paropt_hpc.torch.periodic_sync.state.record import Record
 from paropt_hpc.torch.periodic_sync.trees import KeyPath, get
 
-_MANIFEST = "periodic-sync.json"
+_MANIFEST = writers.TORCH_MANIFEST
 _SUBFOLDER = re.compile(r"periodic-sync-[0-9a-f]{32}")
 # NumPy's numbers, which schedules often leave in an optimizer; they run no code.
 _NUMPY: list[Any] = [
@@ -49,12 +52,14 @@ class Saved(NamedTuple):
     name: str
     roles: list[int]
     read: Callable[[int], Record]  # the record of a rank
+    files: list[list[Archive]]  # what `torch.save` has written into each
 
 
 def write(comm: Communicator, folder: Path, record: Record) -> None:
     """Replace the checkpoint in a folder, which the nodes need not share; collective."""
-    name = comm.gather_texts(f"periodic-sync-{uuid.uuid4().hex}")[0]
-    manifest = {"name": name, "steps": record["steps"], "roles": record["roles"]}
+    own = None if comm.rank else (f"periodic-sync-{uuid.uuid4().hex}", writers.this_writer(folder))
+    name, writer = json.loads(comm.gather_texts(json.dumps(own))[0])
+    manifest = {"name": name, "steps": record["steps"], "roles": record["roles"], "writer": writer}
     try:
         with comm.raise_on_all_ranks():
             _manifest(folder)  # refuses that of a later version
@@ -73,13 +78,35 @@ def write(comm: Communicator, folder: Path, record: Record) -> None:
     comm.barrier()
 
 
+def writer_of(folder: Path) -> Any:
+    """Return the run that has written the checkpoint; None if that is unknown."""
+    return (_manifest(folder) or {}).get("writer")
+
+
+def keep_other_run(comm: Communicator, folder: Path) -> None:
+    """Put the checkpoint where `write` spares it, if another run has written it; collective."""
+    name = ""
+    with comm.raise_on_all_ranks():
+        manifest = None if comm.rank else _manifest(folder)
+        if manifest and writers.other_command(manifest["writer"], writers.this_writer(folder)):
+            name = manifest["name"]
+    if not (name := comm.gather_texts(name)[0]):
+        return
+    # One node after the other, since each may have a folder of its own, or share it.
+    for leader in sorted(set(comm.gather_scalars(min(comm.node_ranks)))):
+        with comm.raise_on_all_ranks():
+            is_due = comm.rank == leader and (folder / name).exists()
+            if is_due and not (folder / writers.KEPT / name).exists():
+                writers.keep(folder, [name, _MANIFEST])
+
+
 def find(folder: Path) -> Saved | None:
     """Return the checkpoint of `write` or of ``torch.distributed.checkpoint`` in a folder."""
     if (manifest := _manifest(folder)) is not None:
         name = manifest["name"]
-        return Saved(
-            name, manifest["roles"], lambda rank: _read_record(folder / name / f"rank{rank}.pt")
-        )
+        paths = [folder / name / f"rank{rank}.pt" for rank in range(len(manifest["roles"]))]
+        files = [[Archive(path)] for path in paths]
+        return Saved(name, manifest["roles"], lambda rank: _read_record(paths[rank]), files)
     return _of_pytorch(folder) if (folder / ".metadata").exists() else None
 
 
@@ -92,7 +119,8 @@ def _manifest(folder: Path) -> dict[str, Any] | None:
         FORMAT.check(stored["version"], path)
         if not (_SUBFOLDER.fullmatch(stored["name"]) and 0 in stored["roles"]):
             raise TypeError("it names no checkpoint")
-        return {key: stored[key] for key in ("name", "steps", "roles")}
+        required = {key: stored[key] for key in ("name", "steps", "roles")}
+        return required | {"writer": stored.get("writer")}
     except (OSError, json.JSONDecodeError, UnicodeError, KeyError, TypeError) as error:
         raise DataError(f"{path} is damaged ({error}); restore it, or use another folder") from None
 
@@ -152,10 +180,25 @@ def _of_pytorch(folder: Path) -> Saved:
         }
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "torch.distributed is disabled")
-            load(flat, checkpoint_id=folder, no_dist=True)
+            try:
+                load(flat, checkpoint_id=folder, no_dist=True)
+            except CheckpointException as error:
+                causes = ", ".join(str(cause) for cause, _ in error.failures.values())
+                raise DataError(f"cannot read {folder}: {causes}") from None
         return record_of(get(_private.unflatten_state_dict(flat, paths), prefix), rank, folder)
 
     known = set(paths.values())
     size = next(rank for rank in itertools.count() if (*prefix, f"rank{rank}", *mark) not in known)
     leads = [(*prefix, f"rank{rank}", "outer", "common") in known for rank in range(size)]
-    return Saved(".metadata", read(0)["roles"] or [0 if one else FOLLOWER for one in leads], read)
+    roles = read(0)["roles"] or [0 if one else FOLLOWER for one in leads]
+    return Saved(".metadata", roles, read, _files_of(folder, metadata.storage_data))
+
+
+def _files_of(folder: Path, places: dict[Any, Any]) -> list[list[Archive]]:
+    """Return the archives of ``torch.distributed.checkpoint``, which writes one for each value."""
+    files: dict[str, list[Archive]] = {}
+    for place in places.values():
+        if not getattr(place, "transform_descriptors", None):  # such as a compression
+            archive = Archive(folder / place.relative_path, place.offset, place.length)
+            files.setdefault(place.relative_path, []).append(archive)
+    return [files[name] for name in sorted(files)]

@@ -9,7 +9,8 @@ from torch.distributed.checkpoint.stateful import Stateful
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, DataError, on_every_rank
-from paropt_hpc.torch._averagers import of_averagers
+from paropt_hpc.torch._averagers import of_averagers, with_new_generators
+from paropt_hpc.torch._checksums import verify_together
 from paropt_hpc.torch.periodic_sync.state import folder
 from paropt_hpc.torch.periodic_sync.state.record import Record, Records
 
@@ -31,15 +32,20 @@ def save(
 
 
 def load(
-    comm: Communicator, records: Records, path: Path, others: Mapping[str, Stateful]
+    comm: Communicator,
+    records: Records,
+    path: Path,
+    others: Mapping[str, Stateful],
+    saved: folder.Saved | None = None,
 ) -> int | None:
     """Restore a checkpoint and return its steps, None if there is none; collective.
 
-    Nothing changes until every rank has read and checked its records.
+    Nothing changes until every rank has read and checked its records. `saved` is the result of
+    `find`, if the caller has it.
     """
     with comm.raise_on_all_ranks():
         check_stateful(others)
-    saved = find(comm, path)
+    saved = saved or find(comm, path)
     if saved is None:
         return None
     same = saved.roles == records.roles
@@ -53,7 +59,9 @@ def load(
             for rank in range(len(saved.roles)):  # each has the state of some parameters
                 states = saved.read(rank)["optimizer"]["state"]
                 own["optimizer"]["state"] = states | own["optimizer"]["state"]
-    own.get("others", {}).update(of_averagers(comm, len(saved.roles), saved.read, others))
+    states = own.get("others", {})
+    states |= with_new_generators(comm, len(saved.roles), saved.read, others, states)
+    states |= of_averagers(comm, len(saved.roles), saved.read, others)
     if same:
         records.restore(own)
     else:
@@ -63,7 +71,7 @@ def load(
 
 
 def find(comm: Communicator, path: Path) -> folder.Saved | None:
-    """Return the checkpoint that all ranks see; collective."""
+    """Return the checkpoint that all ranks see, or raise DataError if it is damaged; collective."""
     with comm.raise_on_all_ranks():
         if path.is_file():
             raise DataError(f"{path} is a file; name a folder for the checkpoints")
@@ -74,6 +82,8 @@ def find(comm: Communicator, path: Path) -> folder.Saved | None:
                 f"the ranks find different checkpoints in {path}, or some none; use a shared folder"
             )
         )
+    if saved:
+        verify_together(comm, saved.files)
     return saved
 
 

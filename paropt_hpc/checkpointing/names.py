@@ -1,0 +1,58 @@
+"""The keys and containers that a name such as ``state['w'][0].bias`` implies."""
+
+import ast
+import json
+import re
+from collections import defaultdict
+from collections.abc import Iterable
+from itertools import accumulate, pairwise
+from typing import Any
+
+from paropt_hpc.checkpointing.leaves import Leaf, Leaves
+
+_QUOTED = r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\""""
+_STEP = re.compile(rf"""(?:\[(?:{_QUOTED}|[^]'"])*\]|\.?\w+)(?:#\d+)?|.+""", re.DOTALL)
+# NumPy's scalars print with their type, and JAX has its own words for a position.
+_WRAPPED = re.compile(rf"({_QUOTED})|np\.\w+\(({_QUOTED}|[^()]*)\)|<flat index (\d+)>")
+_MAX_LISTED = 8
+
+
+class PrintedKey(str):
+    """The text of a key that cannot be rebuilt from it, such as a member of an enumeration."""
+
+
+def key_of(child: str, parent: str) -> Any:
+    """Return the key, position or attribute under which a container holds this child."""
+    step = child.removeprefix(re.sub(r"#\d+$", "", parent))
+    if not step.startswith("["):
+        return step.removeprefix(".")
+    text = step[1:].removesuffix("]")
+    try:
+        key = ast.literal_eval(_WRAPPED.sub(r"\1\2\3", text))
+        hash(key)
+    except (ValueError, SyntaxError, TypeError):
+        return PrintedKey(text)
+    return key
+
+
+def implied_containers(names: Iterable[str]) -> Leaves:
+    """Return the containers of these leaves: lists where the keys count from 0, else dicts."""
+    children: defaultdict[str, dict[str, Any]] = defaultdict(dict)
+    for name in names:
+        for parent, child in pairwise(accumulate(_STEP.findall(name))):
+            if child not in children[parent]:
+                children[parent][child] = key_of(child, parent)
+    found = {}
+    for parent, keys in children.items():
+        if set(keys.values()) == set(range(len(keys))):
+            found[parent] = Leaf("list", json.dumps(sorted(keys, key=keys.__getitem__)))
+        else:
+            found[parent] = Leaf("dict", json.dumps(list(keys)))
+    return found
+
+
+def listed(names: Iterable[str]) -> str:
+    """Return the first few names, for a message."""
+    names = sorted(names)
+    more = f" and {len(names) - _MAX_LISTED} more" if len(names) > _MAX_LISTED else ""
+    return ", ".join(names[:_MAX_LISTED]) + more

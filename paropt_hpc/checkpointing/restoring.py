@@ -1,0 +1,208 @@
+"""The saved state in the containers of a new run, which may since have grown or shrunk."""
+
+from collections.abc import Callable, Container, Iterator
+from functools import partial
+from typing import Any
+
+from paropt_hpc.checkpointing.leaves import Leaf, Leaves, described, is_key
+from paropt_hpc.checkpointing.names import PrintedKey, key_of
+from paropt_hpc.checkpointing.ownership import is_generator_state
+from paropt_hpc.checkpointing.reviving import known_container, plain_container, revived
+from paropt_hpc.checkpointing.trees import Node
+from paropt_hpc.errors import ConfigError
+
+Make = Callable[[], Any]
+
+
+class Builder:
+    """Builds saved values for which the new run has nothing but a placeholder; local.
+
+    Parameters
+    ----------
+    saved : dict
+        The leaves of the checkpoint.
+    given : Node, optional
+        The new state, whose objects are patterns for saved ones. Without it, containers are plain.
+    inherited : dict, optional
+        On other ranks, the leaves of the saved rank whose generators and orders this one takes.
+
+    Attributes
+    ----------
+    simplified : set of str
+        The containers that have lost their class, or that of a key.
+    """
+
+    def __init__(self, saved: Leaves, given: Node | None, inherited: Leaves | None = None) -> None:
+        self.saved = saved
+        self.simplified: set[str] = set()
+        self._is_plain = given is None
+        self._patterns = [node for node in given.walk() if node.kind] if given else []
+        self._inherited = inherited or {}
+
+    def build(self, name: str, pattern: Node | None = None) -> Any:
+        """Return the value of this name."""
+        leaf = self.saved[name]
+        if not leaf.is_container:
+            own = self._inherited.get(name, leaf)
+            is_shared = own.is_floating and own.shape == leaf.shape
+            is_own = own.kind in ("array", "generator", "key") and not is_shared
+            return revived(own if is_own else leaf, None)
+        if pattern := pattern if pattern and pattern.kind else self._pattern_for(name):
+            pairs = zip(pattern.children.items(), leaf.children, strict=True)
+            return pattern.rebuild({key: self.build(child, like) for (key, like), child in pairs})
+        items = {self.key(child, name): self.build(child) for child in leaf.children}
+        made = plain_container(leaf, items)
+        if name in self._inherited and is_generator_state(made):
+            return Builder(self._inherited, None).build(name)
+        if leaf.origin and not self._is_plain:
+            if (known := known_container(leaf, items)) is not None:
+                return known
+            self.simplified.add(name)
+        return made
+
+    def key(self, child: str, parent: str) -> Any:
+        """Return the key of a saved item."""
+        key = key_of(child, parent)
+        if not isinstance(key, PrintedKey):
+            return key
+        self.simplified.add(parent)
+        return str(key)
+
+    def below(self, name: str) -> Iterator[str]:
+        """Yield a saved name and all below it."""
+        yield name
+        for child in self.saved[name].children:
+            yield from self.below(child)
+
+    def _pattern_for(self, name: str) -> Node | None:
+        """Return a given object of this class and these shapes, as the model is for its copy."""
+        if not (origin := self.saved[name].origin):
+            return None
+        outline = [(one.removeprefix(name), self.saved[one].shape) for one in self.below(name)]
+        for node in self._patterns:
+            if node.origin == origin and outline == [
+                (one.name.removeprefix(node.name), () if one.kind else _shape_of(one.value))
+                for one in node.walk()
+            ]:
+                return node
+        return None
+
+
+class Plan:
+    """Matches a new run's state with the saved one, before anything is changed; local.
+
+    Parameters
+    ----------
+    builder : Builder
+        Has the saved leaves, which may be replaced until `make` is called.
+    given : Node
+        The new state.
+    new : dict
+        Its leaves.
+    keeps : callable
+        Tells whether a node keeps its new value.
+    ragged : set of str
+        The names that some saved ranks lacked, or had with other keys.
+
+    Attributes
+    ----------
+    make : callable
+        Returns the restored state.
+    kept : list of Node
+        What it leaves as it was given.
+
+    Raises
+    ------
+    ConfigError
+        If the states do not match.
+    """
+
+    def __init__(
+        self,
+        builder: Builder,
+        given: Node,
+        new: Leaves,
+        keeps: Callable[[Node], bool] = lambda _: False,
+        ragged: Container[str] = (),
+    ) -> None:
+        self._builder = builder
+        self._saved = builder.saved
+        self._new = new
+        self._keeps = keeps
+        self._ragged = ragged
+        self.kept: list[Node] = []
+        self.make = self._plan(given)
+
+    def _plan(self, node: Node) -> Make:
+        if self._keeps(node):
+            return self._keep(node)
+        old, new = self._saved.get(node.name), self._new[node.name]
+        if node.kind and (old is None or old.is_container):
+            if old and self._is_resized(node, old):
+                return self._resized(node, old)
+            return self._item_by_item(node, old)
+        if old is None or not _may_replace(old, new):
+            raise self._mismatch(node.name)
+        if node.kind or node.value is None or old.is_container:
+            return partial(self._builder.build, node.name)
+        return lambda: revived(self._saved[node.name], node.value)
+
+    def _keep(self, node: Node) -> Make:
+        self.kept.append(node)
+        return lambda: node.value
+
+    def _is_resized(self, node: Node, old: Leaf) -> bool:
+        """Return whether it has other keys or another length, and not because of another model."""
+        new = self._new[node.name]
+        if new.form == old.form:  # the loop may have replaced a dict by a list
+            return old.first_form == new.form and {old.kind, new.kind} == {"list", "dict"}
+        if not node.children or new.form == old.first_form:
+            return True
+        # The saved run may not have recorded its start. A list of numbers is no model.
+        leaves = [self._saved[name] for name in self._builder.below(node.name)]
+        leaves += [self._new[one.name] for one in node.walk()]
+        return node.kind == old.kind == "list" and not any(leaf.shape for leaf in leaves)
+
+    def _resized(self, node: Node, old: Leaf) -> Make:
+        # Version 1 takes a tuple, or a dict whose keys count from 0, for a list.
+        is_alike = node.kind == old.kind or (old.kind == "list" and not old.first_form)
+        is_alike |= {node.kind, old.kind} == {"list", "tuple"} and bool(node.children)
+        if not is_alike or node.kind == "tree" or hasattr(node.value, "_fields"):
+            return partial(self._builder.build, node.name)
+        keys = {child.name: key for key, child in node.children.items()}
+        items: dict[Any, Make] = {}
+        for name in old.children:
+            if name in keys:
+                items[keys[name]] = self._plan(node.children[keys[name]])
+            else:
+                items[self._builder.key(name, node.name)] = partial(self._builder.build, name)
+        return partial(_filled, node, items)
+
+    def _item_by_item(self, node: Node, old: Leaf | None) -> Make:
+        unasked = [name for name in old.children if name not in self._new] if old else []
+        for name in (name for top in unasked for name in self._builder.below(top)):
+            if not (self._saved[name].is_container or name in self._new or name in self._ragged):
+                raise self._mismatch(name)
+        items = {}
+        for key, child in node.children.items():
+            is_own = node.name in self._ragged and child.name not in self._saved
+            items[key] = self._keep(child) if is_own else self._plan(child)
+        return partial(_filled, node, items)
+
+    def _mismatch(self, name: str) -> ConfigError:
+        old, new = self._saved.get(name), self._new.get(name)
+        was, now = (one.form[:300] if one else "nothing" for one in (old, new))
+        return ConfigError(f"for {name}, the checkpoint has {was}, but restore got {now}")
+
+
+def _may_replace(old: Leaf, new: Leaf) -> bool:
+    is_placeholder = new.value in ("null", "[]") or (new.kind, old.kind) == ("json", "array")
+    return is_placeholder or old.has_had(new.form)
+
+
+def _filled(node: Node, items: dict[Any, Make]) -> Any:
+    return node.rebuild({key: make() for key, make in items.items()})
+
+
+def _shape_of(value: Any) -> tuple[int, ...]:
+    return described(value, "").shape if is_key(value) else tuple(getattr(value, "shape", ()))

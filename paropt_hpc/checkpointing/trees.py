@@ -1,0 +1,137 @@
+"""A user's state as a tree, whose nodes have names such as ``state['w'][0]``."""
+
+import json
+import sys
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from copy import copy
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from paropt_hpc.averaging.structure import Structure, structure_of
+from paropt_hpc.checkpointing.leaves import Leaf, Leaves, described
+
+_PLAIN = list, tuple, dict
+
+
+@dataclass
+class Node:
+    """A value in a state.
+
+    Attributes
+    ----------
+    kind : str
+        "list", "tuple", "dict", or "tree" for an object that only JAX takes apart. A leaf has none.
+    rebuild : callable
+        Returns such a container with other items, which it takes as a dict by key or position.
+    """
+
+    name: str
+    value: Any
+    kind: str = ""
+    children: dict[Any, "Node"] = field(default_factory=dict)
+    rebuild: Callable[[dict[Any, Any]], Any] = dict
+
+    @property
+    def origin(self) -> str:
+        """The class of a container, unless it is a plain one."""
+        kind = type(self.value)
+        return "" if kind in _PLAIN else f"{kind.__module__}:{kind.__qualname__}"
+
+    def walk(self) -> Iterator["Node"]:
+        """Yield this node and all below it."""
+        yield self
+        for child in self.children.values():
+            yield from child.walk()
+
+    def leaves(self) -> list["Node"]:
+        """Return the nodes that are no containers."""
+        return [node for node in self.walk() if not node.kind]
+
+    def replaced(self, values: Mapping[str, Any]) -> Any:
+        """Return the value with these nodes replaced. Only containers that change are copied."""
+        if self.name in values:
+            return values[self.name]
+        items = {key: child.replaced(values) for key, child in self.children.items()}
+        is_unchanged = all(items[key] is child.value for key, child in self.children.items())
+        return self.value if is_unchanged else self.rebuild(items)
+
+    def described(self) -> Leaves:
+        """Return what a checkpoint stores for this node and all below it."""
+        return {
+            node.name: _of_container(node) if node.kind else described(node.value, node.name)
+            for node in self.walk()
+        }
+
+
+def tree_of(state: Any, root: str = "state") -> Node:
+    """Return the tree. Its leaves have the names that `structure_of` gives them."""
+    seen: Counter[str] = Counter()
+
+    def visit(value: Any, path: str, by_jax: bool) -> Node:
+        # Keys such as tensors can differ, yet print alike.
+        node = Node(f"{path}#{seen[path]}" if seen[path] else path, value, _kind_of(value))
+        seen[path] += 1
+        if type(value) not in _PLAIN:
+            by_jax = _is_registered(value) and (
+                by_jax or type(structure_of(value)) is not Structure
+            )
+        if by_jax and type(value) not in (*_PLAIN, defaultdict):
+            items, node.rebuild = _items_by_jax(value)
+            node.kind = "tuple" if hasattr(value, "_fields") else "tree"
+            for step, item in items:
+                node.children[len(node.children)] = visit(item, path + step, by_jax)
+        elif node.kind:
+            node.rebuild = partial(_refilled, value)
+            for key, item in value.items() if node.kind == "dict" else enumerate(value):
+                node.children[key] = visit(item, f"{path}[{key!r}]", by_jax)
+        return node
+
+    return visit(state, root, False)
+
+
+def _kind_of(value: Any) -> str:
+    if isinstance(value, list | tuple):
+        return "list" if isinstance(value, list) else "tuple"
+    return "dict" if isinstance(value, Mapping) else ""
+
+
+def _is_registered(value: Any) -> bool:
+    jax = sys.modules.get("jax")
+    try:
+        return bool(jax and value is not None and not jax.tree_util.all_leaves([value]))
+    except (TypeError, ValueError):  # JAX cannot sort keys of several types
+        return False
+
+
+def _items_by_jax(value: Any) -> tuple[list[tuple[str, Any]], Callable[[dict[Any, Any]], Any]]:
+    """Take one level of an object apart, so that a list inside it may change its length."""
+    trees = sys.modules["jax"].tree_util
+    pairs, definition = trees.tree_flatten_with_path(value, lambda node: node is not value)
+    items = [(trees.keystr(keys), item) for keys, item in pairs]
+    return items, lambda others: definition.unflatten(list(others.values()))
+
+
+def _refilled(container: Any, items: dict[Any, Any]) -> Any:
+    kind = type(container)
+    if isinstance(container, dict):
+        made = copy(container)  # with its attributes, such as a default factory
+        if list(made) != list(items):
+            made.clear()
+        for key, item in items.items():  # the `update` of a Counter would add
+            made[key] = item
+        return made
+    if isinstance(container, Mapping):
+        return kind(items)
+    return getattr(kind, "_make", kind)(items.values())  # `_make` is a named tuple's
+
+
+def _of_container(node: Node) -> Leaf:
+    detail = ""
+    if node.kind == "tuple":
+        detail = " ".join(getattr(node.value, "_fields", ()))
+    elif isinstance(node.value, defaultdict):
+        detail = getattr(node.value.default_factory, "__name__", "")
+    names = json.dumps([child.name for child in node.children.values()])
+    return Leaf(node.kind, names, origin=node.origin, detail=detail)

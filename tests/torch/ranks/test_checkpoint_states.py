@@ -1,0 +1,196 @@
+"""PyTorch's `Checkpointer` with the table of states, damaged files and other runs."""
+
+import sys
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+
+import checkpoint_states as table
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+from checkpoint_states import STEPS, TABLE, first_ranks, sizes
+from mpi4py import MPI
+
+import paropt_hpc
+from paropt_hpc import Averager
+from paropt_hpc.errors import DataError
+from paropt_hpc.torch import Checkpointer, PeriodicSync
+from paropt_hpc.torch._checksums import Archive
+
+WORLD = MPI.COMM_WORLD
+
+pytestmark = pytest.mark.mpi(min_size=2)
+
+any_ranks = pytest.mark.parametrize("change", ["same", "fewer", "more"])
+
+
+class Holder:
+    def __init__(self, state):
+        self.state = state
+
+    def state_dict(self):
+        return self.state
+
+    def load_state_dict(self, state):
+        self.state = state
+
+
+def closed(*arguments, **others):
+    """Return a Checkpointer that can save and load, and holds nothing."""
+    with closing(Checkpointer(*arguments, **others)) as made:
+        return made
+
+
+@pytest.fixture
+def on_ranks(folder, monkeypatch):
+    """Return a function that makes a Checkpointer for some of the ranks."""
+
+    def make(comm, **others):
+        ranks = SimpleNamespace(comm=comm, sequence=SimpleNamespace(run=lambda call: call()))
+        monkeypatch.setattr("paropt_hpc.torch.checkpointer.connect", lambda: ranks)
+        return closed(folder, **others)
+
+    return make
+
+
+def expected(name, rank, before, after, has_averager):
+    value, rule = TABLE[name]
+    is_merged = has_averager and before != after
+    if is_merged and rule == "mean":
+        return table.mean_of(name, before)
+    is_new = rank >= before and (rule == "generator" or (is_merged and rule == "own"))
+    if is_new or (is_merged and rule == "shard"):
+        return value(rank, after, 0)
+    return value(rank % before, before, STEPS)
+
+
+@any_ranks
+@pytest.mark.parametrize("options", [None, {}, {"method": "gossip"}], ids=str)
+def test_the_table(on_ranks, change, options, caplog, rank):
+    def objects(comm, steps):
+        sampler = torch.Generator().manual_seed(10 * steps + rank)
+        states = {"table": table.state_of(rank, comm.size, steps), "sampler": sampler.get_state()}
+        averagers = {} if options is None else {"average": Averager(comm, **options)}
+        return {name: Holder(state) for name, state in states.items()} | averagers
+
+    before, after = sizes(change, WORLD.size)
+    with first_ranks(WORLD, before) as comm:
+        if comm:
+            on_ranks(comm, **objects(comm, STEPS)).save()
+    with first_ranks(WORLD, after) as comm:
+        if comm:
+            on_ranks(comm, **(found := objects(comm, 0))).load()
+    if comm:
+        wanted = {name: expected(name, rank, before, after, "average" in found) for name in TABLE}
+        assert table.differences(found["table"].state, wanted) == []
+        seed = torch.Generator().set_state(found["sampler"].state).initial_seed()
+        assert seed == rank + 10 * STEPS * (rank < before)
+    assert ("['walkers']" in caplog.text) == (rank == 0 and 1 < before != after and options == {})
+
+
+@any_ranks
+@pytest.mark.parametrize("kind", [table.Nesting, table.Extending])
+def test_a_subclass_of_averager_resumes(on_ranks, kind, change):
+    table.check_subclass(
+        WORLD,
+        kind,
+        change,
+        lambda average: on_ranks(average.comm, average=average).save(),
+        lambda average: on_ranks(average.comm, average=average).load(),
+    )
+
+
+def linear(value):
+    model = torch.nn.Linear(40, 40, bias=False)
+    torch.nn.init.constant_(model.weight, value)
+    return model
+
+
+def saver_and_loader(way, model, folder):
+    if way == "Checkpointer":
+        checkpointer = closed(folder, model=model)
+        return checkpointer.save, checkpointer.load
+    sync = PeriodicSync(model, torch.optim.SGD(model.parameters()))
+    if way == "PeriodicSync":
+        return lambda: sync.save(folder), lambda: sync.load(folder)
+    return lambda: dcp.save({"sync": sync}, checkpoint_id=folder), lambda: sync.load(folder)
+
+
+@pytest.mark.parametrize("way", ["Checkpointer", "PeriodicSync", "distributed checkpoint"])
+def test_nothing_damaged_is_loaded(folder, way, rank):
+    saver_and_loader(way, linear(3), folder)[0]()
+    if rank == 0:
+        file = max([*Path(folder).glob("*/*.pt"), *Path(folder).glob("*.distcp")])
+        weights = linear(3).weight[0].numpy(force=True).tobytes()
+        file.write_bytes(file.read_bytes().replace(weights, bytes(len(weights)), 1))
+    WORLD.Barrier()
+    with pytest.raises(DataError, match="Bad CRC"):
+        saver_and_loader(way, model := linear(5), folder)[1]()
+    assert model.weight.eq(5).all()
+
+
+@pytest.mark.parametrize("has_checksums", [True, False])
+@pytest.mark.parametrize("way", ["Checkpointer", "PeriodicSync"])
+def test_a_whole_file_is_verified_once_and_loads(folder, way, has_checksums, monkeypatch, request):
+    request.addfinalizer(lambda: torch.serialization.set_crc32_options(True))
+    torch.serialization.set_crc32_options(has_checksums)
+    verified, verify = [], Archive.verify
+    monkeypatch.setattr(Archive, "verify", lambda one: verified.append(one.path) or verify(one))
+    saver_and_loader(way, linear(3), folder)[0]()
+    saver_and_loader(way, model := linear(5), folder)[1]()
+    assert WORLD.allreduce(verified) == sorted(Path(folder).glob("*/*.pt"))
+    assert model.weight.eq(3).all()
+
+
+def test_the_checkpoint_of_another_run_is_named_and_kept(folder, monkeypatch, caplog, rank):
+    for rate in 1, 1, 2, 2:
+        monkeypatch.setattr(sys, "argv", ["train.py", f"--rate={rate}"])
+        checkpointer = closed(folder, rates=(rates := Holder([])))
+        checkpointer.load()
+        rates.state.append(rate)
+        checkpointer.save()
+        checkpointer.save()
+    assert caplog.text.count("another run") == caplog.text.count("train.py --rate=1") == (rank == 0)
+    assert rates.state == [1, 1, 2, 2]
+    closed(Path(folder, "other-run"), rates=rates).load()
+    assert rates.state == [1, 1]
+
+
+def test_each_class_warns_of_the_other(folder, caplog, rank):
+    closed(folder, own=(own := Holder(1))).save()
+    with closing(paropt_hpc.Checkpointer(folder)) as other:
+        assert other.restore(2) == 2
+        other.save()
+    closed(folder, own=own).load()
+    assert own.state == 1
+    for name in "paropt_hpc.torch.Checkpointer", "paropt_hpc.Checkpointer":
+        assert caplog.text.count(f"has a checkpoint of {name}") == (rank == 0)
+
+
+def test_the_class_for_mpi4py_resumes_parameters_and_adam(folder):
+    def train(name, steps):
+        model = linear(1)
+        optimizer = torch.optim.Adam(params := list(model.parameters()))
+        with closing(paropt_hpc.Checkpointer(Path(folder, name))) as checkpointer:
+            found, state = checkpointer.restore((params, optimizer.state_dict()))
+            assert found[0] is model.weight
+            optimizer.load_state_dict(state)
+            for _ in range(steps):
+                model.weight.grad = model.weight.detach() ** 9
+                optimizer.step()
+            checkpointer.save((params, optimizer.state_dict()))
+        return model.weight
+
+    train("stopped", 2)
+    assert torch.equal(train("stopped", 2), train("whole", 4))
+
+
+def test_a_saved_tensor_returns_as_one_unless_pytorch_is_missing(folder, monkeypatch):
+    with closing(paropt_hpc.Checkpointer(folder)) as checkpointer:
+        checkpointer.save([torch.ones(2, dtype=torch.bfloat16)] * 3)
+        found = checkpointer.restore([None, 0, torch.zeros(2).numpy()])
+        assert [str(one.dtype) for one in found] == ["torch.bfloat16", "torch.bfloat16", "bfloat16"]
+        with monkeypatch.context() as patch:
+            patch.setitem(sys.modules, "torch", None)
+            assert str(checkpointer.restore(None)[0].dtype) == "bfloat16"

@@ -1,0 +1,107 @@
+"""Whatever a loop has made of its state, the same script resumes it."""
+
+import enum
+import pickle
+import tempfile
+from collections import Counter, OrderedDict, defaultdict, namedtuple
+from contextlib import closing
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from paropt_hpc import Averager, Checkpointer
+from paropt_hpc.averaging.structure import structure_of
+from paropt_hpc.checkpointing.names import implied_containers, key_of, listed
+from paropt_hpc.checkpointing.trees import tree_of
+from paropt_hpc.comm import SerialCommunicator
+from paropt_hpc.errors import ConfigError
+
+Pair = namedtuple("Pair", "left right")
+AWKWARD = st.text("a0.[]'\"\\#/\n(,)é", max_size=5)
+KEYS = st.integers(-1, 2) | AWKWARD | st.none() | st.tuples(AWKWARD, st.integers(0, 1))
+STATES = st.recursive(
+    st.none() | st.integers() | AWKWARD | st.integers(0, 2).map(np.ones),
+    lambda items: st.lists(items, max_size=3) | st.dictionaries(KEYS, items, max_size=3),
+    max_leaves=6,
+)
+
+
+def resumed(start, end, again):
+    with tempfile.TemporaryDirectory() as folder:
+        with closing(Checkpointer(folder, Averager(SerialCommunicator()))) as checkpointer:
+            checkpointer.restore([start])
+            checkpointer.save([end])
+        with closing(Checkpointer(folder, Averager(SerialCommunicator()))) as checkpointer:
+            return checkpointer.restore([again])[0]
+
+
+@given(STATES, STATES)
+def test_any_start_takes_what_its_loop_has_made_of_it(start, end):
+    np.testing.assert_equal(resumed(start, end, start), end)
+
+
+@given(STATES)
+def test_leaves_keep_the_names_of_version_1_which_imply_their_containers(state):
+    tree = tree_of(state)
+    names = [leaf.name for leaf in tree.leaves()]
+    assert sorted(names) == sorted(structure_of(state, "state").paths)
+    containers = implied_containers(names)
+    for node in tree.walk():
+        if filled := {key: one.name for key, one in node.children.items() if one.leaves()}:
+            assert {key_of(one, node.name): one for one in containers[node.name].children} == filled
+
+
+@given(st.text(max_size=12) | AWKWARD)
+def test_any_name_has_a_place(text):
+    containers = implied_containers([name := f"state[{text}"])
+    assert [name] in [leaf.children for leaf in containers.values()]
+
+
+def test_none_takes_containers_in_their_classes_without_pickle(monkeypatch):
+    for name in "load", "loads":
+        monkeypatch.delattr(pickle, name)
+    local = namedtuple("Local", "x")(1)
+    state = [Pair(1, ()), local, OrderedDict(b=1, a=2), Counter(a=2), defaultdict(list, a=[1])]
+    found = resumed(None, state, None)
+    assert repr(found) == repr(state)
+    assert type(found[0]) is Pair
+
+
+def test_none_takes_generators():
+    def draw(generator, legacy, bits):
+        return generator.random(), generator.spawn(1)[0].random(), legacy.randn(), bits.random_raw()
+
+    draw(*(state := [np.random.default_rng(1), np.random.RandomState(2), np.random.Philox(3)]))
+    assert draw(*resumed(None, state, None)) == draw(*state)
+
+
+def test_a_key_that_cannot_be_rebuilt_is_named(caplog):
+    first, second = enum.Enum("Phase", "first second")
+    found = resumed({first: 0}, {first: 1, second: 2, np.int64(3): 3}, {first: 0})
+    assert found == {first: 1, repr(second): 2, 3: 3}
+    assert "text for keys: state[0];" in caplog.text
+
+
+def test_keys_that_print_alike_stay_apart():
+    kind = type("Key", (), {"__repr__": lambda _: "key"})
+    first, second = kind(), kind()
+    start, end = {first: [0], second: [0]}, {first: [1], second: [2]}
+    assert resumed(start, end, start) == end
+
+
+@pytest.mark.parametrize("other", [[], [0.5], [0.5] * 9, None])
+def test_another_script_may_pass_any_list_of_numbers(other):
+    assert resumed([1, 2, 3], [1, 2, 3], other) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("other", [{"a": 0}, {"a": 0, "b": 0, "c": 0}, np.ones(2), 0])
+def test_another_script_must_pass_the_same_keys(other):
+    with pytest.raises(ConfigError, match="but restore got"):
+        resumed({}, {"a": 1, "b": 2}, other)
+
+
+def test_a_message_lists_only_some_names():
+    assert listed("hgfedcba") == "a, b, c, d, e, f, g, h"
+    assert listed("abcdefghi") == "a, b, c, d, e, f, g, h and 1 more"

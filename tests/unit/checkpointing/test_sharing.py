@@ -1,0 +1,121 @@
+"""A folder that several runs write in turn, or that somebody reads while a job runs."""
+
+import errno
+import os
+import sys
+from contextlib import closing
+
+import numpy as np
+import pytest
+
+from paropt_hpc import Checkpointer
+from paropt_hpc.checkpointing import checkpointer, parts
+from paropt_hpc.comm import SerialCommunicator
+from paropt_hpc.errors import ConfigError, DataError
+from paropt_hpc.runs import checkpoint
+
+
+@pytest.fixture(autouse=True)
+def one_rank(monkeypatch):
+    monkeypatch.setattr(checkpointer, "_all_ranks", SerialCommunicator)
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    """Return a function that takes three steps as some command, and returns the count of all."""
+
+    def started(command="train.py --rate 1", element="0"):
+        monkeypatch.setattr(sys, "argv", command.split())
+        monkeypatch.setattr(sys.modules["__main__"], "__file__", sys.argv[0], raising=False)
+        monkeypatch.setenv("SLURM_ARRAY_TASK_ID", element)
+        with closing(Checkpointer(tmp_path, minutes=0)) as own:
+            count = own.restore(0)
+            for _ in range(3):
+                own.step(count := count + 1)
+        return count
+
+    return started
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        {"command": "tune.py --rate 1"},
+        {"command": "elsewhere/train.py --rate 1"},
+        {"command": "train.py --rate 2"},
+        {"element": "1"},
+    ],
+    ids=str,
+)
+def test_the_latest_checkpoint_of_another_run_is_named_and_kept(run, tmp_path, caplog, other):
+    assert [run(), run("./train.py --rate 1"), run(**other), run(**other)] == [3, 6, 9, 12]
+    (warning,) = (text for text in caplog.messages if "another run" in text)
+    assert "`python ./train.py --rate 1`, element 0 of a job array" in warning
+    assert Checkpointer(tmp_path / "other-run").restore(None) == 6
+    run()
+    assert [one.name for one in (tmp_path / "other-run").iterdir()] == ["step-00000012"]
+
+
+def test_it_is_also_kept_without_restore_and_without_hard_links(run, tmp_path, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.EPERM, "no links")
+
+    run()
+    monkeypatch.setattr(os, "link", refuse)
+    monkeypatch.setattr(sys, "argv", ["train.py"])
+    with closing(Checkpointer(tmp_path)) as own:
+        own.steps = 3
+        own.save("other")
+    assert Checkpointer(tmp_path / "other-run").restore(None) == 3
+
+
+def test_only_a_step_or_a_save_writes(run, tmp_path):
+    run()
+    (tmp_path / ".lock").unlink()
+    (tmp_path / ".lock").mkdir()  # not even root can open that
+    before = sorted(tmp_path.rglob("*"))
+    assert Checkpointer(tmp_path / "missing").restore(None) is None
+    with closing(Checkpointer(tmp_path)) as reader:
+        assert (reader.restore(None), reader.steps) == (3, 3)
+        for write in reader.step, reader.save:
+            with pytest.raises(DataError, match="cannot write in"):
+                write(4)
+    assert sorted(tmp_path.rglob("*")) == before
+
+
+@pytest.mark.parametrize("action", ["step", "save"])
+@pytest.mark.parametrize(("owner", "name"), [(checkpoint, "_checked"), (parts.Parts, "_read")])
+def test_a_reader_follows_a_job_that_removes_its_checkpoint(
+    tmp_path, monkeypatch, owner, name, action
+):
+    def overtaken(*arguments):
+        monkeypatch.setattr(owner, name, original)
+        for _ in range(2):
+            getattr(job, action)([2, np.full(3, 2)])
+        return original(*arguments)
+
+    original = getattr(owner, name)
+    with closing(Checkpointer(tmp_path, minutes=0)) as job:
+        job.step([1, np.full(3, 1)])
+        monkeypatch.setattr(owner, name, overtaken)
+        np.testing.assert_equal(Checkpointer(tmp_path).restore(None), [2, np.full(3, 2)])
+
+
+def test_a_reader_reports_real_damage(run, tmp_path):
+    run()
+    (tmp_path / "step-00000003/rank-00000.npz").unlink()
+    with pytest.warns(UserWarning, match="3 is damaged"):
+        assert Checkpointer(tmp_path).restore(None) == 2
+    (tmp_path / "step-00000002/rank-00000.npz").unlink()
+    with pytest.warns(UserWarning, match="damaged"), pytest.raises(DataError, match="all check"):
+        Checkpointer(tmp_path).restore(None)
+
+
+def test_a_reader_does_not_overwrite_what_a_job_has_saved_since(run, tmp_path):
+    with closing(Checkpointer(tmp_path)) as late:
+        late.restore(0)
+        run()
+        with pytest.raises(ConfigError, match="call restore again"):
+            late.save()
+        late.save(late.restore(0) + 1)
+    assert Checkpointer(tmp_path).restore(None) == 4
