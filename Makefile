@@ -17,6 +17,11 @@ ifeq ($(filter $(MPI),mpich openmpi system),)
   $(error MPI=$(MPI) is not known; use MPI=mpich, MPI=openmpi or MPI=system)
 endif
 
+# MPI's compiler wrappers do not quote their own paths.
+ifneq ($(and $(word 2,$(CURDIR)),$(filter-out help help-all clean,$(MAKECMDGOALS))),)
+  $(error the path "$(CURDIR)" has a space, with which the build fails; move the clone to a path without one)
+endif
+
 # One thread per rank: the ranks share the cores of this machine.
 export OMP_NUM_THREADS ?= 1
 export OPENBLAS_NUM_THREADS ?= 1
@@ -67,7 +72,7 @@ FIND_SOURCES := find setup.py pyproject.toml README.md LICENSE _paropt_torch.py 
         test-torch-ranks test-slurm build editable lint docs fuzz chaos sanitize portable \
         clean tools fuzz-tools develop test-tools test-gate \
         gate-tools test-scripts test-medium test-slow test-ranks test-openmpi test-newest test-cuda test-ptx lint-workflow \
-        test-release wheel test-wheel test-cupy test-jax coverage covered-tests
+        test-nodes test-nvcc gpu-tools test-release wheel test-wheel test-cupy test-jax coverage covered-tests
 
 FIRST_TARGETS := demo|test|build|editable|lint|docs|clean|help-all
 list_targets = echo "make TARGET [MPI=mpich|openmpi|system]"; \
@@ -78,97 +83,116 @@ help:
 demo: build  ## compare dense training with the three methods on an emulated slow link
 	@$(BIN)/python examples/demo.py --mpiexec $(MPIEXEC)
 
-TEST_MARKS := $(or $(MARKS),not slow and not medium)
+QUICK  := not medium and not slow
+MEDIUM := medium and not slow
+# Every test of tests/mpi runs on 2 ranks, or on the fewest that it needs. Only these repeat on others.
 # On two ranks a ring has one neighbor, and several algorithms take a shortcut.
 COLLECTIVES := $(patsubst %,tests/mpi/test_%.py,allreduce ring_allreduce iallreduce reduce_scatter \
   data_movement sparse_allreduce neighbor_exchange exchange)
-LOOPS := tests/mpi/averaging/test_loops.py tests/mpi/gossip/test_exact_watch.py
-# Two ranks cannot be two nodes of which one has a sum.
-BY_NODES := tests/mpi/exchange/nodes tests/mpi/exchange/test_bounded.py $(LOOPS) \
+# Two ranks cannot be two nodes of which one has a sum, nor stay several after a lost one.
+BY_NODES := tests/mpi/exchange/nodes tests/mpi/exchange/test_bounded.py tests/mpi/checkpointing \
   tests/mpi/gossip/test_by_nodes.py tests/mpi/gossip/test_choice.py \
   tests/mpi/test_divided_collectives.py::test_methods_by_nodes_give_the_bits_of_one_thread
-ON_THREE := test-mpi MARKS="$(TEST_MARKS)" NP=3
-# Plain `make test` repeats a quarter of the collectives in checking mode; with MARKS it repeats all.
-test: build $(VENV)/.torch  ## run the quick tests, on 2 and 3 ranks
-	@rm -rf $(VENV)/outcomes; status=0; part="$(MAKE) -k -o build OUTCOMES=$(VENV)/outcomes"; \
-	$$part test-unit test-mpi test-torch MARKS="$(TEST_MARKS)" NP="$(or $(NP),2)" CHECK=0 || status=1; \
-	$(if $(filter 3,$(NP)),,$$part $(ON_THREE) MPI_TESTS="$(COLLECTIVES) $(BY_NODES)" CHECK=0 || status=1;) \
-	$$part $(ON_THREE) MPI_TESTS="$(COLLECTIVES)" CHECK=1 $(if $(MARKS)$(K)$(SHARE),,SHARE=1/4) || status=1; \
-	$(BIN)/python tests/total.py $(VENV)/outcomes $$status
+# They divide samples, islands or a graph among the ranks.
+DIVIDING := tests/mpi/gossip $(patsubst %,tests/mpi/test_%.py,training search parameter_server)
+TORCH_STATES      := tests/torch/ranks/test_checkpoint_states.py::test_the_table
+TORCH_COLLECTIVES := $(patsubst %,tests/torch/ranks/test_%.py,collectives groups few_bits top_k)
+# `part ARGUMENTS` calls make, and goes on after a failure. $(TOTAL) ends the recipe with one summary.
+BEGIN = status=0; outcomes=$(or $(OUTCOMES),$(VENV)/outcomes)/$@; rm -rf $$outcomes; \
+  part() { $(MAKE) -k -o build OUTCOMES=$$outcomes CHECK=0 "$$@" || status=1; }
+TOTAL = $(BIN)/python tests/total.py $$outcomes $$status
 
-# tests/gate.py chooses among the medium and slow tests, and those on other numbers of ranks, by the
-# folders that differ from the main branch or from GATE_BASE.
-# Of the tests that need the frameworks, only those marked gate: each takes long to import them.
-GATE_MARKS := (medium or slow) and not full and (gate or not frameworks)
-test-gate: build $(VENV)/.finetune-tools  ## the longer tests that .ci/run adds: earlier releases, a few named ones, and some for each changed folder
-	@samples=$$($(BIN)/python tests/gate.py $(GATE_BASE)) || exit; status=0; \
-	echo "== SAMPLES=$$samples"; part="$(MAKE) -k -o build LEAN=1 SAMPLES=$$samples"; \
-	$$part test-unit test-torch-scripts MARKS="$(GATE_MARKS)" NP=2 || status=1; \
-	$$part test-mpi NP="1 4" CHECK=1 || status=1; \
-	$$part test-torch-ranks NP=3 || status=1; \
-	exit $$status
+test: export MARKS := $(or $(MARKS),$(QUICK))
+test: build $(VENV)/.torch  ## run the main tests of every feature, on 2 and 3 ranks and on five nodes
+	@$(BEGIN); \
+	part test-unit test-mpi test-torch NP="$(or $(NP),2)"; \
+	$(if $(filter 3,$(NP)),,part test-mpi NP=3 REPEAT="$(COLLECTIVES) $(BY_NODES)";) \
+	part test-nodes; \
+	$(TOTAL)
 
-FULL_PARTS := test-medium test-slow test-ranks test-openmpi test-lowest test-newest test-wheel sanitize \
-              portable fuzz test-cuda test-jax test-slurm lint-workflow
-test-all:  ## every check but `lint` and `docs`: the targets below, or PARTS="..."
-	@failed=; for part in $(or $(PARTS),$(FULL_PARTS)); do \
-	  echo "==== $$part"; $(MAKE) STRICT=1 $$part || failed="$$failed $$part"; \
-	done; test -z "$$failed" || { echo "FAILED$$failed"; exit 1; }
+test-gate: build  ## what .ci/run adds to `make test`: every other test that is not slow, with CUDA's emulation, CuPy and JAX
+	@$(BEGIN); \
+	part test-scripts test-ptx test-mpi test-torch-ranks test-nodes MARKS="$(MEDIUM)" NP=2; \
+	part test-mpi MARKS="$(MEDIUM)" NP=3 REPEAT="$(COLLECTIVES) $(BY_NODES)"; \
+	part test-ranks; \
+	part test-jax test-cupy MARKS="not slow"; \
+	$(TOTAL)
 
-test-medium:  ## the quick and medium tests
+test-medium:  ## the quick and medium tests, on the ranks of `make test`
 	@$(MAKE) test MARKS="not slow"
 
-test-slow:  ## the slow tests; those that start PyTorch scripts take 3 ranks
-	@status=0; \
-	$(MAKE) test-scripts MARKS=slow NP=3 || status=1; \
-	$(MAKE) -k test-mpi test-torch-ranks MARKS=slow NP=2 || status=1; \
-	exit $$status
+test-ranks: build  ## the tests that depend on the number of ranks, on 1 and 4, and in checking mode
+	@$(BEGIN); \
+	part test-mpi MARKS="$(QUICK)" NP="1 4" REPEAT="$(COLLECTIVES) $(BY_NODES) $(DIVIDING)"; \
+	part test-mpi MARKS="$(MEDIUM)" NP=4 REPEAT=none; \
+	part test-mpi MARKS="$(QUICK)" NP=3 CHECK=1 MPI_TESTS="$(COLLECTIVES)"; \
+	part test-torch-ranks MARKS="not slow" NP=3 REPEAT="$(TORCH_STATES)"; \
+	part test-torch-ranks MARKS="not slow" NP=4 REPEAT="$(TORCH_COLLECTIVES)"; \
+	$(TOTAL)
 
-test-ranks:  ## the tests that run on all ranks of a job, on 1, 3 and 4 ranks; the loops of `Averager` also on five nodes
-	@status=0; \
-	$(MAKE) test-mpi NP="1 3 4" || status=1; \
-	$(MAKE) test-mpi NP=9 MPI_TESTS="$(LOOPS)" MARKS="not slow" CHECK=0 || status=1; \
-	$(MAKE) test-torch-ranks NP="3 4" || status=1; \
-	exit $$status
+# Six ranks form five unequal nodes.
+test-nodes: build $(VENV)/.test-tools
+	@$(MAKE) -o build test-mpi NP=6 CHECK=0 MPI_TESTS=tests/mpi/averaging/test_loops.py
 
-# The slow tests that depend on the MPI library, its launcher or mpi4py.
+FULL_PARTS := test-slow test-openmpi test-lowest test-newest test-wheel sanitize portable fuzz test-nvcc \
+              test-slurm lint-workflow
+test-all:  ## what .ci/run leaves out: the slow tests and other environments; PARTS="..." takes some
+	@failed=; for part in $(or $(PARTS),$(FULL_PARTS)); do \
+	  echo "==== $$part"; begun=$$(date +%s); $(MAKE) STRICT=1 $$part || failed="$$failed $$part"; \
+	  echo "==== $$part took $$(($$(date +%s) - begun)) s"; \
+	done; test -z "$$failed" || { echo "FAILED$$failed"; exit 1; }
+
+test-slow: build  ## the few long tests; those that start PyTorch scripts take 3 ranks
+	@$(BEGIN); \
+	part test-scripts test-ptx MARKS=slow NP=3; \
+	part test-mpi test-torch-ranks MARKS=slow NP=2; \
+	part test-cupy MARKS=slow; \
+	$(TOTAL)
+
+# Outside tests/mpi, these depend on the MPI library, its launcher or mpi4py.
 LAUNCHING := tests/unit/comm --ignore tests/unit/comm/test_simulated_ranks.py tests/unit/cli/test_cli.py
-test-openmpi:  ## with Open MPI: the quick and medium tests, those on 1 to 4 ranks, and those of launchers
-	@status=0; other="$(MAKE) -k MPI=openmpi"; \
-	$$other test-unit MARKS="not slow" || status=1; \
-	$$other test-unit MARKS=slow UNIT="$(LAUNCHING)" || status=1; \
-	$$other test-mpi || status=1; \
-	$$other test-torch-ranks NP=2 || status=1; \
+test-openmpi:  ## with Open MPI: the tests that depend on the MPI library or its launcher
+	@status=0; other="$(MAKE) -k MPI=openmpi CHECK=0 LEAN=1"; \
+	$$other test-unit MARKS="not slow" UNIT="$(LAUNCHING)" || status=1; \
+	$$other test-mpi test-torch-ranks MARKS="$(QUICK)" NP=2 || status=1; \
+	$$other test-mpi MARKS="$(QUICK)" NP=3 MPI_TESTS="$(COLLECTIVES)" || status=1; \
 	exit $$status
 
 test-lowest:  ## with the lowest versions that pyproject.toml admits, PyTorch's too
-	@status=0; lowest="$(MAKE) -k VERSIONS=lowest TORCH=2.8.0"; \
-	$$lowest test-unit MARKS="not slow" || status=1; \
-	$$lowest test-unit MARKS=slow UNIT="$(LAUNCHING)" || status=1; \
-	$$lowest test-mpi test-torch NP="$(or $(NP),2)" || status=1; \
+	@status=0; lowest="$(MAKE) -k VERSIONS=lowest TORCH=2.8.0 CHECK=0 NP=$(or $(NP),2)"; \
+	$$lowest test-unit test-mpi test-torch MARKS="$(QUICK)" || status=1; \
+	$$lowest test-unit MARKS="$(MEDIUM)" UNIT="tests/unit/comm/test_launcher.py tests/unit/cli/test_cli.py" LEAN=1 || status=1; \
+	$$lowest test-torch-scripts MARKS="frameworks and not slow" || status=1; \
 	exit $$status
 
-test-newest: tools  ## install as the README says, with the newest PyTorch and frameworks, and run them
-	@$(PYTHON) tests/newest
+test-newest: tools  ## install as the README says, with the newest Python here (or PYTHON=) and the newest PyTorch, frameworks and JAX
+	@$(PYTHON) tests/newest $(if $(findstring command,$(origin PYTHON)),$(PYTHON))
 
 test-wheel: wheel $(VENV)/.pytest  ## install the wheel without a compiler; run it with four MPI libraries, none, PyTorch and Numba
-	@$(BIN)/python $(PYTEST) tests/wheel
+	@$(BIN)/python $(PYTEST) -m "" tests/wheel
+
+test-cuda:  ## all tests of the CUDA kernels: emulated, as PTX, with CuPy, compiled by nvcc, and on a GPU if there is one
+	@$(MAKE) test-nvcc CUDA_TARGETS="test-unit test-ptx test-cupy" CUDA_MARKS="$(MARKS)"
 
 # The oldest and the newest GPU architecture; each further one takes as long to compile.
-test-cuda:  ## compile the CUDA kernels by nvcc and NVRTC; run them emulated, as PTX, and on a GPU if there is one; then test-cupy
+CUDA_TARGETS := test-unit
+CUDA_MARKS   := nvcc
+test-nvcc:  ## compile the CUDA kernels by nvcc, and check their registers and memory
 	@$(if $(PYPI_CUDA),$(MAKE) $(PYPI_CUDA))
 	@PAROPT_BUILD_CUDA=1 PAROPT_CUDA_ARCH=$${PAROPT_CUDA_ARCH:-75,90} $(PYPI_CUDA:%=CUDA_HOME="$(CURDIR)/%") \
-	  $(MAKE) -k test-unit test-ptx test-cupy LEAN=1 NVCC=1 UNIT="tests/cuda tests/unit/test_package.py"
+	  $(MAKE) -k $(CUDA_TARGETS) MARKS="$(CUDA_MARKS)" LEAN=1 NVCC=1 UNIT="tests/cuda tests/unit/test_package.py"
 
 # tests/cuda/runtime installs CuPy and Numba's CUDA target into a folder that only these tests see.
 CUPY_TESTS := tests/cuda/libraries
 WITH_CUPY  := $(BIN)/python tests/cuda/runtime
-test-cupy: build $(VENV)/.test-tools $(VENV)/.nvrtc-tools  ## the real CuPy and Numba, on this machine's GPUs or on GPUs in software, on 1 to 4 ranks
+gpu-tools: build $(VENV)/.test-tools $(VENV)/.nvrtc-tools
 	@$(WITH_CUPY) $(BIN)/python -c "import cupy, numba.cuda"
+
+test-cupy: gpu-tools  ## the real CuPy and Numba, on this machine's GPUs or on GPUs in software
 	@$(CROWDED) failed=0; \
-	$(WITH_CUPY) $(call in_workers,not mpi,4) --ignore $(CUPY_TESTS)/ranks $(CUPY_TESTS) \
-	  $(patsubst %,tests/cuda/test_%.py,kernels few_bits device bench) || failed=1; \
-	($(call on_ranks,$(or $(NP),1 2 3 4),$(CUPY_TESTS)/ranks,$(WITH_CUPY))) || failed=1; \
+	$(WITH_CUPY) $(call in_workers,not mpi,4) --ignore $(CUPY_TESTS)/ranks $(CUPY_TESTS) || failed=1; \
+	($(call on_ranks,$(or $(NP),2),$(CUPY_TESTS)/ranks,$(WITH_CUPY))) || failed=1; \
+	$(if $(NP),,($(call on_ranks,3 4,--repeat=none $(CUPY_TESTS)/ranks,$(WITH_CUPY))) || failed=1;) \
 	exit $$failed
 
 test-jax: build $(VENV)/.test-tools $(VENV)/.jax  ## `Averager` with the real JAX, Flax and Equinox
@@ -183,21 +207,16 @@ coverage: build $(VENV)/.coverage-tools  ## list the lines of Python that no ran
 	for step in report "html -d build/coverage/html"; do $(BIN)/python -m coverage $$step || exit; done; \
 	exit $$status
 
-covered-tests:
-	@status=0; \
-	$(MAKE) test MARKS="not slow" || status=1; \
-	$(MAKE) test-mpi MARKS="not slow" NP="1 4" CHECK=1 || status=1; \
-	$(MAKE) test-cupy MARKS="not full" NP=4 || status=1; \
-	$(MAKE) test-jax || status=1; \
-	exit $$status
+covered-tests: test test-gate
 
-# What these targets are made of. MARKS=slow or MARKS="not slow" selects among their tests, SHARE=1/2
-# a half of them, and K by name. With STRICT=1 a test fails if it skips for a missing tool.
+# What these targets are made of. MARKS=slow or MARKS="not slow" selects among their tests, and K by
+# name. With REPEAT=PATHS a job runs only these, and the tests that need just its number of ranks.
+# With STRICT=1 a test fails if it skips for a missing tool.
 # With OUTCOMES=FOLDER tests/total.py gives the summary, and only the gate lists the longest tests.
 DURATIONS := --durations=10 --durations-min=1
 REPORT = $(if $(OUTCOMES),-q -rN --outcomes=$(OUTCOMES)/$${n:+NP=$$n$${check:+-CHECK=$$check}} $(if $(STRICT),$(DURATIONS)),$(DURATIONS))
-PYTEST = -m pytest -q --no-header $(REPORT) $(SHARE:%=--share=%) $(if $(K),-k "$(K)") \
-  $(SAMPLES:%=--samples=%) $(if $(STRICT),--strict-skips)
+PYTEST = -m pytest -q --no-header $(REPORT) $(if $(K),-k "$(K)") $(if $(REPEAT),--repeat="$(REPEAT)") \
+  $(if $(STRICT),--strict-skips)
 # Test processes: one per core, since most tests wait for the ranks that they start.
 WORKERS ?= auto
 # $(call in_workers,MARKER,MOST WORKERS)
@@ -218,19 +237,19 @@ $(YIELDING): export MPIR_CVAR_POLLS_BEFORE_YIELD = 1
 $(YIELDING): export MPIR_CVAR_ENABLE_HEAVY_YIELD = 1
 $(YIELDING): export OMPI_MCA_mpi_yield_when_idle = 1
 
-# Only some slow tests need NVRTC, the frameworks, or an _mpi built for the other MPI wheel, of which
-# MPI=system has none.
-WITHOUT_SLOW := $(findstring not slow,$(MARKS))
-ifndef WITHOUT_SLOW
+# No quick test needs NVRTC or the frameworks. Only slow ones need an _mpi built for the other MPI
+# wheel, of which MPI=system has none.
+ONLY_QUICK := $(findstring not medium,$(MARKS))
+ifndef ONLY_QUICK
   NVRTC := $(VENV)/.nvrtc-tools
   ifndef LEAN
-    OTHER_MPI  := $(patsubst %,$(VENV)/.other-mpi,$(filter mpich openmpi,$(MPI)))
+    OTHER_MPI  := $(if $(findstring not slow,$(MARKS)),,$(patsubst %,$(VENV)/.other-mpi,$(filter mpich openmpi,$(MPI))))
     FRAMEWORKS := $(VENV)/.finetune-tools
   endif
 endif
-# Slow tests, and more than two ranks, crowd the cores: see tests/sleeping_yield.c.
-ifneq ($(if $(WITHOUT_SLOW),$(filter-out 1 2,$(NP)),slow),)
-  # In a temporary folder: the path of the checkout may have a space, or be closed to another user.
+# Longer tests, and more than two ranks, crowd the cores: see tests/sleeping_yield.c.
+ifneq ($(if $(ONLY_QUICK),$(filter-out 1 2,$(NP)),longer),)
+  # In a temporary folder: the path of the checkout may be closed to another user.
   CROWDED = folder=$$(mktemp -d) && trap 'rm -r "$$folder"' EXIT && chmod a+rx "$$folder" && \
     $(COMPILER) -shared -fPIC -xc tests/sleeping_yield.c -o "$$folder/yield.so" && \
     export LD_PRELOAD="$$folder/yield.so" &&
@@ -306,8 +325,10 @@ FUZZ_SECONDS ?= 60
 SANITIZE := -fsanitize=address,undefined -fno-sanitize-recover=undefined -fno-omit-frame-pointer -O1 -g1 \
             -U_FORTIFY_SOURCE
 
+# Its tests mostly wait, so several processes run them, each with a cluster of its own.
+SLURM_WORKERS ?= 3
 test-slurm: build $(VENV)/.finetune-tools  ## start a Slurm cluster of three nodes on this machine, and submit jobs to it
-	@PATH=$(CURDIR)/$(BIN):$$PATH $(BIN)/python $(PYTEST) tests/slurm
+	@PATH=$(CURDIR)/$(BIN):$$PATH $(BIN)/python $(PYTEST) -n $(SLURM_WORKERS) --dist worksteal -m "" tests/slurm
 
 CHAOS_SECONDS ?= 3600
 chaos: build  ## inject faults into real runs for CHAOS_SECONDS (3600), list which they survive
@@ -339,9 +360,10 @@ $(VENV)/.torch: $(VENV)/.test-tools
 	@$(INSTALL) $(PINNED_TORCH)
 	@touch $@
 
+PINNED_JAX := jax==0.10.2 flax==0.12.8 equinox==0.13.8
 $(VENV)/.jax: $(VENV)/.test-tools
 	@echo "installing JAX, Flax and Equinox"
-	@$(INSTALL) jax==0.10.2 flax==0.12.8 equinox==0.13.8
+	@$(INSTALL) $(PINNED_JAX)
 	@touch $@
 
 FRAMEWORK_EXTRAS := extra["finetune"] + extra["accelerate"] + extra["lightning"]
@@ -358,16 +380,15 @@ SANITIZED = env LD_PRELOAD="$$(g++ -print-file-name=libasan.so) $$(g++ -print-fi
 SANITIZED_MPI := $(COLLECTIVES) $(patsubst %,tests/mpi/test_%.py,communicator point_to_point requests failures \
   divided_collectives mismatch folds layouts sparse_layouts random_calls) $(patsubst %,tests/mpi/%.py,averaging/test_averager \
   averaging/test_packing gossip/test_native_step gossip/test_by_nodes exchange/nodes/test_sparse exchange/test_bounded)
-sanitize: build $(VENV)/.test-tools  ## test the kernels and all collectives under AddressSanitizer, UBSan and ThreadSanitizer
+sanitize: build $(VENV)/.test-tools  ## test the kernels and all collectives under AddressSanitizer and UBSan
 	@PAROPT_BUILD_CUDA=0 PAROPT_BUILD_MPI=1 PAROPT_BUILD_MPICXX=$(CURDIR)/$(BIN)/mpicxx \
 	  PAROPT_BUILD_FLAGS="$(SANITIZE)" PAROPT_BUILD_BINDING_FLAGS=-O0 \
 	  $(BIN)/python setup.py -q build \
 	  --build-base $(VENV)/sanitized/build --build-lib $(VENV)/sanitized/lib
 	@$(SANITIZED) $(BIN)/python $(PYTEST) -n $(WORKERS) --maxprocesses=8 \
-	  -k "not reference- and not [reference]" tests/unit/kernels tests/unit/averaging/test_packing.py
+	  -m "not slow" -k "not reference- and not [reference]" tests/unit/kernels tests/unit/averaging/test_packing.py
 	@for check in $(CHECK); do PAROPT_CHECK=$$check $(MPIEXEC) -n 3 $(SANITIZED) $(BIN)/python -m mpi4py $(PYTEST) \
-	  --with-mpi --timeout-method=thread -p no:cacheprovider -m "not slow" $(SANITIZED_MPI) || exit; done
-	@$(BIN)/python $(PYTEST) tests/unit/comm/test_simulated_ranks.py -k "race or frozen"
+	  --with-mpi --timeout-method=thread -p no:cacheprovider -m "$(QUICK)" $(SANITIZED_MPI) || exit; done
 
 AARCH64  := aarch64-linux-gnu
 QEMU      = $(shell command -v qemu-aarch64-static || command -v qemu-aarch64)
@@ -410,8 +431,8 @@ develop: test-tools $(VENV)/.lint-tools $(VENV)/.docs-tools  ## install all that
 gate-tools: $(VENV)/.installed $(VENV)/.gate-tools
 $(VENV)/.gate-tools: $(VENV)/.dependencies
 	@$(call requirements,extra["test"] + extra["lint"] + extra["docs"] + extra["nvrtc"] + $(FRAMEWORK_EXTRAS)) > $@.txt
-	@$(INSTALL) $(PINNED_TORCH) -r $@.txt
-	@touch $(patsubst %,$(VENV)/.%,test-tools lint-tools docs-tools torch finetune-tools nvrtc-tools gate-tools)
+	@$(INSTALL) $(PINNED_TORCH) $(PINNED_JAX) -r $@.txt
+	@touch $(patsubst %,$(VENV)/.%,test-tools lint-tools docs-tools torch jax finetune-tools nvrtc-tools gate-tools)
 $(VENV)/.installed: | $(if $(filter gate-tools,$(MAKECMDGOALS)),$(VENV)/.gate-tools)
 
 ACTIONLINT = $(or $(shell command -v actionlint),$(VENV)/actionlint/bin/actionlint)
@@ -491,10 +512,11 @@ $(VENV)/.build-tools: $(VENV)/.created pyproject.toml $(LOWEST:%=$(VENV)/%.txt)
 	@touch $@
 
 # The requirements of a first run; the targets for tests, docs and lint install their own.
+# ml_dtypes 0.7.0 takes a second to import, in each of the tests' processes.
 $(VENV)/.dependencies: $(VENV)/.build-tools
 	@$(call requirements,p["project"]["dependencies"] + extra["data"] + extra["plots"]) > $@.txt
 	@echo "installing" $$(sed 's/[^a-zA-Z0-9_-].*//' $@.txt)
-	@$(if $(LOWEST),MPICC=$(MPICXX:cxx=cc) CFLAGS=-O0) $(INSTALL) $(MPI4PY) -r $@.txt
+	@$(if $(LOWEST),MPICC=$(MPICXX:cxx=cc) CFLAGS=-O0) $(INSTALL) $(MPI4PY) "ml_dtypes!=0.7.0" -r $@.txt
 	@touch $@
 
 # Rewritten when the commit, a source or a variable that setup.py reads has changed, which rebuilds

@@ -2,21 +2,21 @@
 
     python tests/total.py FOLDER STATUS
 
-The runs have written to FOLDER by --outcomes (conftest.py). STATUS is not 0 if one of them failed.
+The runs have written to FOLDER by --outcomes (plugins/). STATUS is not 0 if one of them failed.
 """
 
 import sys
 from collections import Counter
 from pathlib import Path
 
-BEST_TO_WORST = ["skipped", "passed", "unfinished", "failed"]
+BEST_TO_WORST = ["for more ranks", "skipped", "xfailed", "passed", "unfinished", "failed"]
 
 
 def read_outcomes(folder: Path) -> dict[str, str]:
     """Return the outcome of each case: the worst on any rank."""
     worst: dict[str, str] = {}
     for file in folder.rglob("*.tsv"):
-        run = "" if file.parent == folder else f" ({file.parent.name})"
+        run = f" ({file.parent.name})" if file.parent.name.startswith("NP=") else ""
         latest = dict(line.rsplit("\t", 1) for line in file.read_text("utf-8").splitlines())
         for name, outcome in latest.items():
             case = name + run
@@ -32,7 +32,7 @@ def main(folder: Path, status: int) -> int:
         for case, outcome in sorted(outcomes.items())
         if outcome in ("unfinished", "failed")
     ]
-    if status and not faults:
+    if (status or not outcomes) and not faults:
         faults = ["FAILED outside a test; see the output above"]
     counts = Counter(outcomes.values()).most_common()
     total = ", ".join(f"{count} {outcome}" for outcome, count in counts) or "no tests ran"

@@ -18,11 +18,11 @@ concurrency:
 jobs:
   gate:
     runs-on: ubuntu-24.04
-    timeout-minutes: 30
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # the gate compares with the main branch
+          fetch-depth: 0 # stored results name their commits
       - run: .ci/run
 
   full:
@@ -35,7 +35,7 @@ jobs:
       fail-fast: false
       matrix:
         # FULL_PARTS of the Makefile; a test compares the lists.
-        part: [test-medium, test-slow, test-ranks, test-openmpi, test-lowest, test-newest, test-wheel, sanitize, portable, fuzz, test-cuda, test-jax, test-slurm, lint-workflow]
+        part: [test-slow, test-openmpi, test-lowest, test-newest, test-wheel, sanitize, portable, fuzz, test-nvcc, test-slurm, lint-workflow]
     steps:
       - uses: actions/checkout@v4
       - run: .ci/packages ${{ matrix.part }}

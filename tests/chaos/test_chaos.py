@@ -12,7 +12,7 @@ from faults import FAULTS
 from jobs import NotTried
 from lab import installed, laboratory
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.medium, pytest.mark.timeout(600)]
 
 SEED = 1
 
@@ -42,7 +42,6 @@ def inject(lab, fault):
 
 
 @representatives("kill -9 of a rank")
-@pytest.mark.gate
 def test_a_run_that_loses_a_rank_resumes_to_the_same_bits(lab, fault):
     inject(lab, fault)
 
@@ -73,7 +72,7 @@ def test_a_second_job_in_a_run_folder_is_refused(lab, fault):
 
 
 @representatives("model larger", "200 trials")
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_small_dev_shm_is_replaced_by_private_memory(lab, fault):
     inject(lab, fault)
 

@@ -6,11 +6,6 @@ import pytest
 RELEASES = Path(__file__).parents[1] / "fixture" / "releases"
 
 
-def pytest_itemcollected(item):
-    """No change may break an earlier release."""
-    item.add_marker(pytest.mark.gate)
-
-
 @pytest.fixture
 def unpack_release(tmp_path, monkeypatch):
     """Return a function that unpacks an archive of a release into a new working folder."""

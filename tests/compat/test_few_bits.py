@@ -31,16 +31,16 @@ def test_messages_are_read_and_written_to_the_bit(bits):
     np.testing.assert_array_equal(messages, then["messages"])
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.torch
 @pytest.mark.parametrize(
     ("release", "ranks"),
     [
-        pytest.param(release, ranks, marks=[pytest.mark.full] * (ranks not in in_gate))
+        pytest.param(release, ranks, marks=[pytest.mark.slow] * (ranks not in in_gate))
         for release, in_gate in {"b1666b2": "3", "ecbb87e": "2", "c152d2b": "4"}.items()
         for ranks in "234"
     ]
-    + [pytest.param("4ca5463", "4", marks=pytest.mark.full)],
+    + [pytest.param("4ca5463", "4", marks=pytest.mark.slow)],
     indirect=["release"],
 )
 def test_states_and_checkpoints_load_whole_and_go_on(release, ranks):

@@ -33,7 +33,7 @@ def first_run(*assignments):
     train(load_config(BASE, [f"run.dir={FIRST}", *assignments]), SerialCommunicator())
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_the_remaining_runs_of_a_sweep_are_like_the_first():
     first_run()
     (FIRST / "defaults.json").unlink()
@@ -65,7 +65,7 @@ def test_a_sweep_keeps_its_generation_without_its_oldest_run(is_old, momentum):
     assert stored_config(FIRST).strategy.mixing_momentum == momentum
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("name", "key", "old", "new"),
     [

@@ -11,7 +11,7 @@ from paropt_hpc.kernels import cuda_driver
 from paropt_hpc.kernels import nvrtc as module
 from paropt_hpc.kernels.nvrtc import Nvrtc
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.medium
 
 KERNELS = list(cuda_driver.KERNELS.values())
 

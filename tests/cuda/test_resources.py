@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.nvcc
+pytestmark = [pytest.mark.nvcc, pytest.mark.slow]
 
 ROOT = Path(__file__).parents[2]
 SOURCES = sorted(path.name for path in (ROOT / "csrc/cuda").glob("*.cu"))

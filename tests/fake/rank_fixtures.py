@@ -1,6 +1,5 @@
 """Fixtures of the MPI tests; all ranks run the same tests in the same order."""
 
-import io
 import os
 import tempfile
 from collections.abc import Callable, Iterator
@@ -21,21 +20,6 @@ hypothesis.settings.load_profile("ranks")
 
 # `make test-mpi` runs them with PAROPT_CHECK=0, as users do, and with 1, which explains a hang.
 os.environ.setdefault("PAROPT_TIMEOUT", "120")
-
-
-@pytest.hookimpl(trylast=True)
-def pytest_configure(config: pytest.Config) -> None:
-    """Print the report of rank 0 only; the other ranks print theirs if they fail."""
-    if MPI.COMM_WORLD.Get_rank() > 0:
-        config.get_terminal_writer()._file = io.StringIO()
-
-
-@pytest.hookimpl(wrapper=True, tryfirst=True)
-def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> Iterator[None]:
-    yield
-    kept = session.config.get_terminal_writer()._file
-    if isinstance(kept, io.StringIO) and exitstatus:
-        print(f"rank {MPI.COMM_WORLD.Get_rank()}:\n{kept.getvalue()}", flush=True)
 
 
 @pytest.fixture(autouse=True)

@@ -34,7 +34,7 @@ def run(page, folder):
 
 
 def case(page):
-    marks = [] if page.parent == ROOT else [pytest.mark.slow]
+    marks = [] if page.parent == ROOT else [pytest.mark.medium]
     if uses(page, "torch"):
         marks.append(pytest.mark.torch)
     if uses(page, "integrations"):
@@ -42,7 +42,6 @@ def case(page):
     return pytest.param(page, marks=marks, id=str(page.relative_to(ROOT)))
 
 
-@pytest.mark.medium
 @pytest.mark.parametrize("page", [case(page) for page in OTHER_PAGES if python_blocks(page)])
 def test_the_blocks_of_a_page_run(page, tmp_path):
     shutil.copytree(ROOT / "examples", tmp_path / "examples")

@@ -7,7 +7,7 @@ import pytest
 from tutorials import TUTORIALS, follow, matches
 
 NEEDS = {
-    "ddp-to-slurm": [pytest.mark.torch, pytest.mark.full, pytest.mark.timeout(600)],
+    "ddp-to-slurm": [pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(600)],
     "calibration": [pytest.mark.skipif(shutil.which("ngspice") is None, reason="needs ngspice")],
 }
 PAGE = """\
@@ -51,7 +51,7 @@ job
 """
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "page", [pytest.param(page, marks=NEEDS.get(page.stem, ()), id=page.stem) for page in TUTORIALS]
 )

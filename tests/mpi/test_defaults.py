@@ -30,7 +30,7 @@ def test_regression(comm, name):
     assert summary.test_rmse == pytest.approx(1000 * y[:99].std() * (1 - summary.test_r2) ** 0.5)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("name", COMPRESSING)
 @pytest.mark.parametrize("method", ["topk", "randomk", "quantize"])
 def test_compressors_reach_the_accuracy_of_dense_gradients(comm, name, method):

@@ -115,7 +115,7 @@ def compare_with_one_thread(make, call, count, forced="1"):
 
 @pytest.mark.parametrize("name", CALLS)
 @pytest.mark.parametrize(
-    ("n", "forced"), [(SHORT, "1"), pytest.param(LONG, "cores", marks=pytest.mark.slow)]
+    ("n", "forced"), [(SHORT, "1"), pytest.param(LONG, "cores", marks=pytest.mark.medium)]
 )
 def test_all_threads_work_and_give_the_bits_of_one(world, name, n, forced):
     shares = compare_with_one_thread(
@@ -147,7 +147,7 @@ def test_methods_by_nodes_give_the_bits_of_one_thread(world, name, parts):
 
 
 @pytest.mark.parametrize("single_copy", ["0", "1"])
-@pytest.mark.parametrize("n", [SHORT, pytest.param(LONG, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("n", [SHORT, pytest.param(LONG, marks=pytest.mark.medium)])
 def test_divided_copies_move_the_right_bytes(world, monkeypatch, single_copy, n):
     monkeypatch.setenv("PAROPT_SINGLE_COPY", single_copy)
     faults = []
@@ -181,7 +181,7 @@ def test_no_other_thread_starts_a_team(world):
     assert counts[1] <= counts[0]
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_collective_that_moves_to_the_progress_thread_starts_no_team(world):
     """PyTorch's requests run in the rounds of blocking collectives."""
     with threads(3) as touched, placed(world, 0) as comm:

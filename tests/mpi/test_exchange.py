@@ -11,7 +11,7 @@ from paropt_hpc.errors import ConfigError, DivergenceError
 from paropt_hpc.exchange import Dense, FewBits, LossScale, Sparse
 from paropt_hpc.train import MLP, SGD, AllReduce, Batch, Config, train
 
-pytestmark = [pytest.mark.mpi, pytest.mark.gate]
+pytestmark = pytest.mark.mpi
 
 MODEL = MLP(12, [16, 9], 3)
 N = MODEL.size

@@ -15,7 +15,7 @@ step_memory = importlib.util.module_from_spec(spec)
 spec.loader.exec_module(step_memory)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("way", ["adam", "buckets", "topk corrected", "float16", "accumulated"])
 def test_peak(world, report_faults, way):
     """A vector is larger than the slack, so that a single superfluous one is found."""
@@ -25,7 +25,7 @@ def test_peak(world, report_faults, way):
     check(found, report_faults)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("way", ["adam", "topk corrected"])
 def test_peak_with_a_checkpoint(world, folder, report_faults, way):
     with Communicator(world) as comm:

@@ -133,7 +133,7 @@ def test_early_stopping_ends_all_ranks_and_still_holds_when_resumed(comm, folder
     assert Trainer(resumed, comm).run().epochs == 5
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_tensorboard_gets_the_metrics(comm, folder):
     event = pytest.importorskip("tensorboardX.proto.event_pb2").Event
     run = {"dir": str(folder / "run"), "tensorboard": True}

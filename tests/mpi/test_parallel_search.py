@@ -24,7 +24,7 @@ def test_the_result_is_that_of_one_rank(comm):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("noisy", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("noisy", [False, pytest.param(True, marks=pytest.mark.medium)])
 @pytest.mark.parametrize("workers", [1, 2])
 def test_all_ranks_get_the_asynchronous_result(comm, workers, noisy):
     keys = {"parallel": 8, "workers": workers, "noisy": noisy}
@@ -34,7 +34,7 @@ def test_all_ranks_get_the_asynchronous_result(comm, workers, noisy):
     assert len({*comm.gather_texts(str(result))}) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_the_workers_of_every_rank_evaluate(comm):
     def f(x):
         return os.getppid(), -os.getppid()
@@ -43,7 +43,7 @@ def test_the_workers_of_every_rank_evaluate(comm):
     assert os.getpid() in result.fun
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_dead_worker_ends_all_ranks(comm):
     with pytest.raises(EvaluationError, match="a worker process has died"):
         minimize(lambda _: os._exit(1), BOX, asynchronous=True, workers=2, comm=comm)

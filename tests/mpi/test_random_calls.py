@@ -232,7 +232,7 @@ def outcome_of_messages(arrived, expected):
 @pytest.mark.parametrize("node_size", [None, 1, 2])
 @pytest.mark.parametrize("check", [False, True])
 @pytest.mark.parametrize(
-    ("sequences", "max_bytes"), [(1, 1 << 18), pytest.param(25, 1 << 21, marks=pytest.mark.slow)]
+    ("sequences", "max_bytes"), [(1, 1 << 18), pytest.param(25, 1 << 21, marks=pytest.mark.medium)]
 )
 def test_random_calls_agree_with_numpy(
     world, report_faults, backend, node_size, check, sequences, max_bytes

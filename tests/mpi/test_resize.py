@@ -17,7 +17,7 @@ from paropt_hpc.metaheuristics.minimise import minimise
 from paropt_hpc.metaheuristics.trials.recording import TrialTable
 from paropt_hpc.train import Config, Trainer
 
-pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.slow]
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.medium]
 
 TOPK = {"compress": {"method": "topk", "density": 0.1}}
 TRAININGS = [

@@ -130,7 +130,7 @@ def test_a_change_that_the_server_ignores_gets_one_warning(comm, caplog, change)
 
 
 @pytest.mark.mpi(min_size=3)
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("policy", ["speculate", "drop"])
 def test_an_early_worker_waits_beyond_the_timeout_and_the_rest_get_a_warning(comm, caplog, policy):
     strategy, replica, w = served(comm, policy=policy)

@@ -40,7 +40,7 @@ def test_the_server_keeps_its_workers(comm: Communicator, monkeypatch: pytest.Mo
     assert strategy.sequencer.version == strategy.workers
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_search_keeps_its_trials(world: MPI.Intracomm, monkeypatch: pytest.MonkeyPatch) -> None:
     def objective(*_: object) -> float:
         time.sleep(1.2)  # rank 0 checks the deadlines once in a second

@@ -473,7 +473,7 @@ def test_any_number_of_ranks_gives_the_same_run(comm):
     assert together.test_accuracy == alone.test_accuracy
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "sections",
     [

@@ -2,6 +2,7 @@
 
 Everything happens in a new environment and a copy of the checkout, in a temporary folder. If all
 passes with a later PyTorch than the package knows, that version is recorded as tested.
+The environment gets the Python of the first argument, or else the newest one of this machine.
 """
 
 import os
@@ -18,24 +19,46 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 TESTED = ROOT / "paropt_hpc" / "torch" / "newest_tested.txt"
 FRAMEWORKS = ("transformers", "peft", "accelerate", "lightning")
+JAX = ("jax", "flax", "equinox")
 MODEL = "distilbert/distilgpt2"
 EXTRAS = "torch,finetune,data,plots"  # the README installs none
 # The commands of the README that are tested elsewhere, or need a cluster.
 ELSEWHERE = r"make |sbatch |python3 -m venv"
 PYTEST = "-m pytest -q --no-header --strict-skips -p no:cacheprovider"
+# Prints the version of a released Python that can make an environment and build extensions.
+PROBE = """
+import ensurepip, os, sys, sysconfig, venv
+assert os.path.exists(sysconfig.get_path("include") + "/Python.h")
+assert sys.version_info.releaselevel == "final" and not sysconfig.get_config_var("Py_GIL_DISABLED")
+print(*sys.version_info[:3])
+"""
+
+
+def newest_python():
+    """Return the newest usable Python on PATH, of pyenv, or of uv."""
+    pyenv = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv"))
+    folders = [*map(Path, os.get_exec_path()), *pyenv.glob("versions/*/bin")]
+    folders += Path.home().glob(".local/share/uv/python/cpython-*/bin")
+    found = [file for folder in folders for file in folder.glob("python3.[0-9][0-9]")]
+    return max([sys.executable, *filter(shutil.which, found)], key=version_of)
+
+
+def version_of(python):
+    done = subprocess.run([python, "-c", PROBE], capture_output=True, text=True, check=False)
+    return [] if done.returncode else [int(number) for number in done.stdout.split()]
 
 
 class Workplace:
     """A new environment, and a copy of the checkout in which commands run."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, python):
         self.copy, self.failed = folder / "copy", []
         listed = ["git", "ls-files", "--cached", "--others", "--exclude-standard", "-z"]
         for name in subprocess.check_output(listed, cwd=ROOT, text=True).split("\0"):
             if (ROOT / name).is_file():
                 (self.copy / name).parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy(ROOT / name, self.copy / name)
-        subprocess.run([sys.executable, "-m", "venv", folder / "environment"], check=True)
+        subprocess.run([python, "-m", "venv", folder / "environment"], check=True)
         programs = folder / "environment" / "bin"
         self.environ = os.environ | {
             "PATH": f"{programs}{os.pathsep}{os.environ['PATH']}",
@@ -88,12 +111,15 @@ def check(place):
         "optional-dependencies"
     ]
     wanted = [one for name in ("test", "accelerate", "lightning") for one in extras[name]]
+    wanted += JAX
     place.run(
         f"pip -q install {shlex.join(one for one in wanted if '[' not in one)}", required=True
     )
-    for name in FRAMEWORKS:
+    for name in *FRAMEWORKS, *JAX:
         place.check_newest(name)
-    quick = '-m "torch and not slow or frameworks"'
+    place.run("pip check")  # pip installs a library even if that breaks our requirements
+    place.run(f"mpiexec -n 2 python -m mpi4py {PYTEST} -m '' tests/with_jax")
+    quick = '-m "not slow and (torch and not medium or frameworks)"'
     others = "tests/torch tests/guide tests/compat --ignore tests/torch/ranks"
     place.run(f"python {PYTEST} -n 2 {quick} {others}")
     ranks = "--with-mpi --timeout-method=thread tests/torch/ranks"
@@ -113,7 +139,8 @@ def record(version):
 
 def main():
     with tempfile.TemporaryDirectory(prefix="paropt-newest-") as folder:
-        place = Workplace(Path(folder))
+        place = Workplace(Path(folder), sys.argv[1] if sys.argv[1:] else newest_python())
+        place.run("python --version")
         version = check(place)
     if place.failed:
         sys.exit("\n".join(f"FAILED {what}" for what in place.failed))

@@ -76,7 +76,7 @@ def test_an_evaluation_is_no_rank(names):
     assert without_launcher(variables | own) == own
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("rest", "variables", "rank", "lines"),
     [
@@ -94,7 +94,7 @@ def test_rank_0_says_once_that_the_variables_were_set(start, rest, variables, ra
     assert (done.stdout.strip(), done.stderr.count("PAROPT_TORCH_ENV=0")) == (rank, lines)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(("ranks", "totals"), [(1, ["1"]), (2, ["3", "3"])])
 def test_the_backend_works_without_the_variables(start, ranks, totals):
     done = start("""

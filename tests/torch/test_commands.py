@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.medium
 
 CODE = """
 import torch
@@ -84,14 +84,14 @@ def test_tune(paropt, tmp_path):
     assert summary["best_f"] < 0.5
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_experiment_and_submit(paropt, tmp_path):
     assert "report in" in paropt("experiment", "sweep.toml")
     assert len([*tmp_path.glob("runs/sweep/*/summary.json")]) == 2
     assert "not submitted" in paropt("submit", "run.toml", "--mpi", "pmix", "--dry-run")
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_advise(paropt):
     output = paropt("advise", "run.toml", "--network", "1Gbit", "--memory", "1GB")
     assert "a replica needs" in output

@@ -13,7 +13,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.medium
 
 
 def test_a_cnn_reads_digits(start, tmp_path):
@@ -24,7 +24,7 @@ def test_a_cnn_reads_digits(start, tmp_path):
     assert picture.exists()
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_a_gpt_learns_to_write(start):
     done = start((EXAMPLES / "gpt.py").read_text(), ranks=2, arguments=["100"])
     assert done.returncode == 0, done.stderr
@@ -66,7 +66,7 @@ def test_a_stopped_training_resumes(tmp_path):
     assert int(re.search(r"(\d+)% of unseen", done.stdout)[1]) > 85
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_layouts(start, tmp_path):
     """The second layout resumes the checkpoint of the first."""
     losses = []

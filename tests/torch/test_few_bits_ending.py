@@ -38,7 +38,7 @@ dist.destroy_process_group()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_no_thread_of_gloo_is_left_to_free_its_own_group(start):
     options = "--standalone --local-addr 127.0.0.1 --nproc-per-node 2 --no-python"
     torchrun = [sys.executable, "-m", "torch.distributed.run", *options.split()]
@@ -72,7 +72,7 @@ if ending == "finalizes":
 """
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("backend", "ending"),
     [

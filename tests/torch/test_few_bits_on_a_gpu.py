@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from emulated import emulated_driver, emulated_module
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.medium, pytest.mark.timeout(900)]
 
 HERE = Path(__file__).parent
 
@@ -28,27 +28,27 @@ def check(start):
     return run
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_the_whole_path_gives_the_bits_of_the_host_in_few_launches(check, ranks):
     check(ranks, "everything")
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_two_gpus_in_a_node_need_few_launches_too(check):
     check(6, "nodes_of_two")
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_any_fault_falls_back_on_all_ranks_or_names_the_switch(check):
     check(2, "faults")
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_paropt_bench_checks_and_times_the_path(check):
     check(2, "bench")
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_the_built_module_is_preferred(check):
-    check(3, "built", emulated_module(256).__file__)
+    check(3, "built", emulated_module().__file__)

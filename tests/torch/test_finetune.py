@@ -28,7 +28,7 @@ def write_model(folder):
     transformers.LlamaForCausalLM(config).bfloat16().save_pretrained(folder)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.filterwarnings("ignore")  # of transformers and peft
 @pytest.mark.parametrize(("lora", "periodic"), [(False, False), (False, True), (True, False)])
 @pytest.mark.frameworks
@@ -67,7 +67,6 @@ def test_a_model_learns_to_count(tmp_path, monkeypatch, lora, periodic):
 
 
 @pytest.mark.slow
-@pytest.mark.full
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.frameworks
 def test_one_bit_on_heterogeneous_ranks_resumes_after_its_warm_up(tmp_path, monkeypatch):

@@ -11,7 +11,7 @@ RANKS = Path(__file__).with_name("frameworks")
 LIBRARIES = ("transformers", "peft", "accelerate", "lightning")
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(not all(map(importlib.util.find_spec, LIBRARIES)), reason=f"needs {LIBRARIES}")
 @pytest.mark.frameworks
@@ -33,7 +33,7 @@ def test_frameworks_send_little_under_mpi_and_resume_to_the_bit_under_torchrun(
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.frameworks
 @pytest.mark.timeout(400)
 def test_frameworks_exchange_or_say_why_not_and_keep_their_checkpoints(start, tmp_path):
@@ -43,11 +43,9 @@ def test_frameworks_exchange_or_say_why_not_and_keep_their_checkpoints(start, tm
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.frameworks
-@pytest.mark.parametrize(
-    "check", [pytest.param("compress", marks=pytest.mark.gate), "compress_below_2_bits"]
-)
+@pytest.mark.parametrize("check", ["compress", "compress_below_2_bits"])
 def test_frameworks_send_few_bits_and_resume_to_the_bit(start, tmp_path, check):
     variables = {"PYTHONPATH": str(RANKS), "PAROPT_LINK": "10Gbit", "HF_HUB_OFFLINE": "1"}
     script, given = (RANKS / "checks.py").read_text(), [check, tmp_path]

@@ -106,8 +106,7 @@ def hosts(tmp_path):
         yield made
 
 
-@pytest.mark.slow
-@pytest.mark.gate
+@pytest.mark.medium
 def test_under_srun_host_names_and_master_resolve_to_loopback(hosts):
     hosts.network("docker0", "172.17.0.1/16", connected=False)
     hosts.network("eth0", "192.0.2.{}/24")
@@ -117,7 +116,6 @@ def test_under_srun_host_names_and_master_resolve_to_loopback(hosts):
 
 
 @pytest.mark.slow
-@pytest.mark.full
 def test_under_torchrun_the_interface_of_nccl_is_preferred(hosts):
     hosts.network("eth0", "192.0.2.{}/24")
     hosts.network("ib0", "198.51.100.{}/24")
@@ -130,7 +128,6 @@ def test_under_torchrun_the_interface_of_nccl_is_preferred(hosts):
 
 
 @pytest.mark.slow
-@pytest.mark.full
 def test_a_file_store_unknown_host_names_a_dead_network_and_unequal_hosts(hosts):
     hosts.network("dead0", "203.0.113.{}/24", count=3, connected=False)
     hosts.network("eth0", "192.0.2.{}/24")
@@ -138,7 +135,7 @@ def test_a_file_store_unknown_host_names_a_dead_network_and_unequal_hosts(hosts)
     assert addresses_of(reports) == [f"192.0.2.{number}" for number in (1, 2, 2, 3)]
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_ipv6_where_only_one_host_has_ipv4(hosts):
     hosts.network("eth0", "2001:db8::{}/64")
     ip(f"-n {hosts.namespaces[0]} link add own0 up type bridge")
@@ -147,7 +144,7 @@ def test_ipv6_where_only_one_host_has_ipv4(hosts):
     assert addresses_of(reports) == ["2001:db8::1", "2001:db8::2"]
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_host_name_that_works_is_kept_unless_the_user_names_an_interface(hosts):
     hosts.network("eth0", "192.0.2.{}/24")
     hosts.network("eth1", "198.51.100.{}/24")
@@ -157,13 +154,13 @@ def test_a_host_name_that_works_is_kept_unless_the_user_names_an_interface(hosts
     assert addresses_of(reports) == ["198.51.100.1", "203.0.113.2"]
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("rank", "interface", "cause"),
     [
         (1, "missing0", "rank 1 on host1 has no address"),
-        pytest.param(0, "lo", "reach rank 0 on host0 at 127.0.0.1", marks=pytest.mark.full),
-        pytest.param(1, "dead0", "reach rank 1 on host1 at 203.0.113.2", marks=pytest.mark.full),
+        pytest.param(0, "lo", "reach rank 0 on host0 at 127.0.0.1", marks=pytest.mark.slow),
+        pytest.param(1, "dead0", "reach rank 1 on host1 at 203.0.113.2", marks=pytest.mark.slow),
     ],
 )
 def test_without_a_way_all_ranks_get_the_cause_long_before_the_timeout(

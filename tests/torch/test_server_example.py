@@ -21,7 +21,6 @@ def test_at_most_six_lines_are_added_removed_or_replaced():
 
 
 @pytest.mark.slow
-@pytest.mark.full
 def test_it_comes_within_a_point_of_the_plain_script(start):
     runs = start(PLAIN), start(SERVED, ranks=4)
     for done in runs:

@@ -36,7 +36,7 @@ def test_a_script_under_mpiexec(start):
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("environment", [{}, {"SLURM_NTASKS": "4", "SLURM_PROCID": "0"}])
 def test_a_script_without_a_launcher(start, environment):
     """Also in a batch script of Slurm, which sets some variables."""
@@ -44,14 +44,14 @@ def test_a_script_without_a_launcher(start, environment):
     assert (done.returncode, done.stdout) == (0, "alone\n"), done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_one_process_is_a_group_of_one(start):
     done = start(SCRIPT.replace('if "RANK" in os.environ:', "if os.environ.update("
                  "RANK='0', WORLD_SIZE='1', LOCAL_RANK='0') is None:"))  # fmt: skip
     assert done.stdout == "rank 0 of 1, local ranks add up to 0\n", done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_init_without_a_launcher(start):
     done = start("""
 import torch
@@ -63,13 +63,13 @@ raise ValueError(torch.distributed.get_world_size())
     assert "has failed" not in done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_an_existing_rank_variable_is_kept(start):
     done = start("import os, torch; print(os.environ['RANK'])", 1, environment={"RANK": "17"})
     assert done.stdout == "17\n"
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_another_backend_needs_no_address_either_and_one_line_says_so(start):
     """Also with `device_id`, which the group that paropt adds inherits."""
     done = start("""
@@ -93,7 +93,7 @@ print(total.item())
     assert done.stderr.count("TORCH_DEVICE_BACKEND_AUTOLOAD=0") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_failed_task_does_not_end_an_independent_one(start):
     done = start("""
 import atexit, os, pathlib, time
@@ -111,7 +111,7 @@ print("finished", flush=True)
     assert "all ranks end" not in done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.skipif(not find_spec("mpi4py._mpiabi"), reason="this mpi4py is linked to its library")
 def test_a_missing_mpi_library_is_the_import_error_that_lightning_expects(start, tmp_path):
     done = start("""
@@ -124,7 +124,7 @@ except ImportError as error:
     assert done.stdout.startswith("True cannot load MPI library"), done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_torchrun_fails_with_the_command_that_works(start):
     torchrun = [
         sys.executable,
@@ -140,7 +140,7 @@ def test_torchrun_fails_with_the_command_that_works(start):
     assert re.search(r"mpiexec -n 2 python \S*train.py", summary), done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("begun", [False, True])
 def test_an_exception_on_one_rank_ends_all(start, begun):
     """Also where the others still wait for it in `init_process_group`."""
@@ -159,7 +159,7 @@ torch.distributed.barrier()
     assert "ValueError: no such file" in done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_rank_that_exits_is_not_waited_for(start):
     done = start("""
 import sys, torch
@@ -172,7 +172,7 @@ torch.distributed.barrier()
     assert "its script has ended before the others" in done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_rank_may_end_last(start):
     """For example, to save the model."""
     done = start("""
@@ -185,7 +185,7 @@ if torch.distributed.get_rank() == 0:
     assert (done.returncode, done.stdout) == (0, "saved\n"), done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_ranks_share_the_cores(start):
     done = start("""
 import os
@@ -197,7 +197,7 @@ print(torch.get_num_threads() * 2 <= max(2, len(os.sched_getaffinity(0))))
     assert done.stdout == "True\n" * 2, done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("what", ["torch.distributed.all_reduce(x)", "model(x).sum().backward()"])
 def test_a_late_rank_is_named(start, what):
     done = start(f"""
@@ -214,7 +214,7 @@ if torch.distributed.get_rank() == 1:
     assert re.search(r"rank\(?s?\)? 1\b", done.stderr), done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_damaged_package_does_not_keep_torch_from_starting(start, tmp_path):
     package = tmp_path / "paropt_hpc"
     package.mkdir()
@@ -241,7 +241,7 @@ def test_import_torch_loads_little():
     assert set(done.stdout.split()) == {"paropt_hpc", *(f"paropt_hpc.{name}" for name in light)}
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_rank_that_never_starts_ends_the_others(start):
     done = start("""
 import os, time, torch
@@ -257,7 +257,7 @@ torch.distributed.init_process_group("paropt")
     assert "in wait_for_all_ranks" in done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("plugin", [False, True])
 def test_gloo_under_srun_never_starts_mpi(tmp_path, plugin):
     """The ranks need no MASTER_ADDR either."""
@@ -286,7 +286,7 @@ assert "mpi4py.MPI" not in sys.modules
             one.kill()
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_no_hook_starts_mpi_on_the_thread_of_autograd(start, tmp_path):
     """As on a GPU, the backward pass runs on another thread than the script."""
     script = """

@@ -9,7 +9,6 @@ HERE = Path(__file__).parent
 
 
 @pytest.mark.slow
-@pytest.mark.full
 def test_a_new_process_continues_to_the_bit(start, tmp_path):
     script = (HERE / "resume_drawn.py").read_text()
     paths = os.pathsep.join(filter(None, [str(HERE.parent / "fake"), os.environ.get("PYTHONPATH")]))

@@ -38,10 +38,10 @@ def run(ranks, folder):
         assert new, done.stderr  # the ranks did not even start
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("ranks", os.environ.get("NP", "4").split())
-@pytest.mark.full
+@pytest.mark.slow
 def test_paropt_passes_what_gloo_passes(ranks, tmp_path):
     ended = run(ranks, tmp_path)
     ours = {test.split()[1]: end for test, end in ended.items() if test.startswith("paropt")}

@@ -43,7 +43,7 @@ if native is not None:
     # The quick tests take the instruction set that this machine uses. All of them split work among
     # threads alike, so that one test with two threads suffices.
     NATIVE_PATHS = [
-        pytest.param(f"{isa}-1", marks=() if isa == native.isa() else pytest.mark.slow)
+        pytest.param(f"{isa}-1", marks=() if isa == native.isa() else pytest.mark.medium)
         for isa in native.isas()
     ] + [f"{native.isa()}-2"]
 

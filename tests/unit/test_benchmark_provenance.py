@@ -137,7 +137,7 @@ def test_an_editable_install_marks_a_clean_clone(measured, tmp_path, editable, m
 
 
 @needs_git
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_release_names_the_figures_from_before_its_version(monkeypatch, tmp_path):
     monkeypatch.syspath_prepend(ROOT / "benchmarks")
     check, runs = importlib.import_module("check_readme"), []

@@ -52,7 +52,7 @@ def test_the_search_leaves_a_rate_that_diverges(load):
     assert [curves.rate_text(run["lr"], runs) for run in runs] == ["2", "1†", "4", "8†"]
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_the_race_counts_neither_the_tuning_seed_nor_luck(load):
     def runs(method, steps, *losses, lr=2):
         case = {"method": method, "steps": steps, "lr": lr}
@@ -65,7 +65,7 @@ def test_the_race_counts_neither_the_tuning_seed_nor_luck(load):
     assert prices == pytest.approx([2, 1, 1])
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_the_time_of_the_race_includes_its_start(load):
     seconds_of = load("pages.race").seconds_of
     times = {"first_s": 7, "step_s": [(1, 0), (1, 0), (4, 0)]}
@@ -75,7 +75,7 @@ def test_the_time_of_the_race_includes_its_start(load):
 
 
 @pytest.mark.torch
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("ranks", [1, 4, 16])
 def test_the_losses_of_the_ranks_average_to_that_of_the_batch(load, ranks):
     import torch
@@ -88,8 +88,7 @@ def test_the_losses_of_the_ranks_average_to_that_of_the_batch(load, ranks):
     torch.testing.assert_close(sum(each) / ranks, whole)
 
 
-@pytest.mark.slow
-@pytest.mark.gate
+@pytest.mark.medium
 def test_the_pages_show_the_stored_results(load):
     report = load("report")
     texts = report.texts_of(report.KNOWN)
@@ -120,7 +119,7 @@ def test_the_advisor_prices_top_k_as_measured(load):
         assert steps_of(options, None) == pytest.approx(measured, rel=0.01)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_the_readme_has_the_ring_over_its_worst_library(load, monkeypatch):
     shares = {"ring, mpich default": 0.93, "ring, openmpi ring": 0.63, "openmpi ring": 0.4}
     rows = [{"case": "", "candidate": name, "share_of_bandwidth": x} for name, x in shares.items()]
@@ -128,7 +127,7 @@ def test_the_readme_has_the_ring_over_its_worst_library(load, monkeypatch):
     assert min(load("pages.performance").utilizations("ring")) == 0.63
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_an_error_bar_spans_seeds_and_turns(load):
     race = load("pages.race")
     finals = {("DDP", 800): (2, 3), ("DDP", 400): (2.2, 3.2), ("ours", 800): (2, 3.2)}
@@ -142,7 +141,7 @@ def test_an_error_bar_spans_seeds_and_turns(load):
     assert bar == pytest.approx((0.9, 2.2))
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("slowdown", [1, 3])
 def test_the_race_does_not_depend_on_the_speed_of_the_moment(load, slowdown):
     race = load("pages.race")
@@ -161,7 +160,7 @@ def test_losses_on_different_texts_are_not_compared(load):
         ddp_losses([run], [run | {"provenance": {"python": "3.11.2"}}])
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_the_timed_server_is_compared_with_the_ddp_of_its_own_benchmark(load, monkeypatch):
     server = load("pages.server")
     run = {"part": "speculation", "seed": 0, "warmup": 240, "provenance": {"python": "3.14.0"}}

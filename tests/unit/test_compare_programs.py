@@ -18,7 +18,7 @@ def error_f(seed): return seed + NEW
 """
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_each_kind_of_break_is_reported(tmp_path):
     (tmp_path / "old/paropt_hpc").mkdir(parents=True)
     (tmp_path / "p.py").write_text(PROGRAMS)

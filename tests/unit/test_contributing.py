@@ -2,11 +2,8 @@
 
 import re
 import subprocess
-import sys
 import tomllib
 from pathlib import Path
-
-import pytest
 
 ROOT = Path(__file__).parents[2]
 
@@ -24,17 +21,6 @@ def test_the_workflow_runs_the_gate_and_every_part():
     assert re.search(r"part: \[(.*)\]", workflow)[1].split(", ") == PARTS
 
 
-@pytest.mark.slow
-@pytest.mark.gate
-@pytest.mark.parametrize("samples", ["tests/guide/:1", "tests/torch/:1"])
-def test_the_gate_always_has_few_bits_inside_the_frameworks(samples):
-    marks = re.search(r"GATE_MARKS := (.*)", text("Makefile"))[1]
-    chosen = ["-m", marks, f"--samples={samples}", "tests/torch/test_frameworks.py"]
-    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", *chosen]
-    listed = subprocess.check_output(command, cwd=ROOT, text=True, timeout=120)
-    assert re.findall(r"::(\w+)", listed) == ["test_frameworks_send_few_bits_and_resume_to_the_bit"]
-
-
 def test_the_guide_for_contributors_names_every_part_and_folder():
     folders = [path for path in (ROOT / "paropt_hpc").iterdir() if (path / "__init__.py").exists()]
     names = [*PARTS, *(f"{path.name}/" for path in folders)]
@@ -46,3 +32,11 @@ def test_the_hooks_have_the_versions_of_make_lint():
     hooks = re.findall(r'additional_dependencies: \["(.*)"\]', text(".pre-commit-config.yaml"))
     assert hooks
     assert set(hooks) <= set(lint)
+
+
+def test_make_refuses_a_path_with_a_space(tmp_path):
+    (clone := tmp_path / "my clone").mkdir()
+    command = ["make", "-n", "-f", ROOT / "Makefile", "demo"]
+    done = subprocess.run(command, cwd=clone, capture_output=True, text=True, check=False)
+    assert done.returncode != 0
+    assert "has a space" in done.stderr

@@ -194,9 +194,9 @@ def dense_accuracy(folder):
     return train(config.model_copy(update=plain), SerialCommunicator()).test_accuracy
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.timeout(900)
-@pytest.mark.full
+@pytest.mark.slow
 def test_every_command_works_and_learns(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
     commands = {}  # the same one on two pages runs once

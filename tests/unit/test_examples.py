@@ -34,7 +34,7 @@ def test_a_custom_training_loop_in_numpy(ranks):
     assert output == f"{ranks} ranks, weights [1. 0. 0.]\n"
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_custom_model_trains(tmp_path, monkeypatch):
     monkeypatch.chdir(EXAMPLES)
     options = ["--set", "model.factory=own_model:make", "--set", "model.options={width = 64}"]
@@ -55,7 +55,7 @@ def test_the_digits_configurations_differ_in_synchronisation_only(name):
     assert other.keys() - dense.keys() <= {"strategy", "compress", "exchange"}
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_the_demo_runs_on_a_fast_link(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PAROPT_LINK", "100Gbit,1us")
@@ -103,7 +103,7 @@ def paropt(*arguments, ranks=1):
     return done.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_program_is_calibrated(tmp_path, monkeypatch):
     """With few evaluations, since each starts Python: enough for a rough result."""
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
@@ -114,7 +114,7 @@ def test_a_program_is_calibrated(tmp_path, monkeypatch):
     assert abs(summary["best"]["rate"] - 0.35) < 0.15
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_compiled_function_is_minimised(tmp_path, monkeypatch):
     source = EXAMPLES / "cost.c"
     command = re.search(r"cc (.*) && paropt", source.read_text())[1].split()
@@ -129,7 +129,7 @@ def test_a_compiled_function_is_minimised(tmp_path, monkeypatch):
         assert summary["best_f"] == pytest.approx(-44.06, abs=0.01)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_the_example_of_tuning(tmp_path):
     few = ["tune.trials=4", f"tune.dir={tmp_path}/run"]
     output = paropt("tune", "examples/tune_digits.toml", *(f"--set={s}" for s in few), ranks=3)
@@ -138,7 +138,6 @@ def test_the_example_of_tuning(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.full
 def test_the_front_of_a_beam_has_light_and_stiff_designs(tmp_path):
     paropt("optimize", "examples/beam.toml", f"--set=run.dir={tmp_path}/run")
     front = json.loads((tmp_path / "run" / "summary.json").read_text())["front"]
@@ -149,7 +148,7 @@ def test_the_front_of_a_beam_has_light_and_stiff_designs(tmp_path):
     assert (tmp_path / "run" / "evaluations.png").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_thresholds_equal_those_of_an_exhaustive_search(tmp_path):
     command = ["-m", "mpi4py", EXAMPLES / "thresholds.py", "--picture", tmp_path / "classes.png"]
     found, exact = mpiexec(2, *command).splitlines()
@@ -157,7 +156,7 @@ def test_thresholds_equal_those_of_an_exhaustive_search(tmp_path):
     assert found.removeprefix("thresholds ") == exact.removeprefix("exhaustive ")
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_compiled_move_shortens_the_walks_between_departments():
     summary, *plan = mpiexec(2, "-m", "mpi4py", EXAMPLES / "assignment.py").splitlines()
     before, after = map(int, re.findall(r"\d+", summary))
@@ -165,13 +164,13 @@ def test_a_compiled_move_shortens_the_walks_between_departments():
     assert sorted(map(int, re.findall(r"\d+", " ".join(plan)))) == [*range(36)]
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(("name", "most"), [("islands", 1e-6), ("tune_own_loop", 0.01)])
 def test_a_search_in_a_script_comes_close_to_the_minimum(name, most):
     assert float(mpiexec(2, "-m", "mpi4py", EXAMPLES / f"{name}.py").split()[-1]) <= most
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_some_features_are_better_than_all():
     command = ["-m", "mpi4py", EXAMPLES / "feature_selection.py", "--generations", "4"]
     output = mpiexec(2, *command).splitlines()
@@ -179,7 +178,7 @@ def test_some_features_are_better_than_all():
     assert chosen < everything
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("bits", [4, 1])
 def test_a_program_of_mpi4py_gains_compression(bits):
     output = mpiexec(2, "-m", "mpi4py", EXAMPLES / "mpi4py_training.py", str(bits))

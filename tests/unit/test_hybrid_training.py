@@ -32,7 +32,7 @@ atexit.register(note)
 runpy.run_module("paropt_hpc", run_name="__main__")
 """
 
-pytestmark = [pytest.mark.slow, pytest.mark.full]
+pytestmark = pytest.mark.slow
 
 
 def train(hosts, strategy, threads, folder):

@@ -11,7 +11,7 @@ import pytest
 import paropt_hpc
 from paropt_hpc._commit import native_digest
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.medium
 
 PACKAGE = Path(paropt_hpc.__file__).parent
 SCRIPT = """

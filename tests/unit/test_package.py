@@ -29,6 +29,7 @@ def test_the_cpu_kernels_are_built():
 
 
 @pytest.mark.skipif(os.environ.get("PAROPT_BUILD_CUDA") != "1", reason="PAROPT_BUILD_CUDA is not 1")
+@pytest.mark.slow
 @pytest.mark.nvcc
 def test_the_cuda_module_imports_without_a_gpu():
     done = run_python("from paropt_hpc import _cuda; print(_cuda.device_count())")

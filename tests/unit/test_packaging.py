@@ -15,7 +15,7 @@ import pytest
 
 from paropt_hpc._commit import native_digest
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.medium
 
 ROOT = Path(__file__).parents[2]
 PACKED = ["Makefile", "README.md", "LICENSE", "pyproject.toml", "setup.py", "MANIFEST.in"]
@@ -125,7 +125,7 @@ def test_every_kind_of_wrapper_compiles_and_links(clone, tmp_path, kind):
     assert call(clone, "name") == repr(kind.encode())
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_make_editable_imports_the_clone_and_compiles_only_what_has_changed(clone):
     (clone / "benchmarks").mkdir()
     for name in "benchmarks/Makefile.inc", "_paropt_torch.py":
@@ -338,7 +338,7 @@ def reuse_objects(sdist):
 
 
 @pytest.mark.timeout(1200)
-@pytest.mark.full
+@pytest.mark.slow
 def test_the_sdist_builds_with_mpi_and_cuda(sdist):
     wrapper = mpi_tool("mpicxx")
     cuda = any(path.suffixes[-2:] == [".cu", ".o"] for path in reuse_objects(sdist))
@@ -359,7 +359,7 @@ def test_the_sdist_builds_with_mpi_and_cuda(sdist):
 
 
 @pytest.mark.timeout(1800)
-@pytest.mark.full
+@pytest.mark.slow
 def test_the_manuals_build_without_internet(sdist, tmp_path):
     """The first command may download. The others get no index and, where possible, no network."""
     section = (ROOT / "docs/install.md").read_text().partition("## Without internet")[2]

@@ -1,69 +1,166 @@
-"""The options of tests/conftest.py: --share loses no case, and --strict-skips hides no check."""
+"""The plugins of the suite: which tests run, and that no failure or omission stays hidden."""
 
+import os
 import re
+import runpy
 import shutil
 import subprocess
 import sys
+from itertools import combinations, product
 from pathlib import Path
 
 import pytest
+from suite_installation import first_difference
 
-TESTS = """
-import pytest
+from paropt_hpc._commit import native_digest
 
-@pytest.mark.parametrize("number", range(30))
-def test_case(number): pass
-
-@pytest.mark.gate
-def test_named(): pass
+SUITE = Path(__file__).parents[1]
+SETTINGS = """[pytest]
+addopts = -p pytest_mpi
+markers =
+    medium
+    slow
+pythonpath = tests/plugins
+testpaths = tests/unit
+"""
+TIERS = """
+def test_quick(): pass
+@pytest.mark.medium
+def test_medium(): pass
+@pytest.mark.slow
+def test_slow(): pass
+"""
+GRID = """
+@pytest.fixture(params="abc")
+def letter(request): pass
+@pytest.mark.parametrize("number", range(5))
+@pytest.mark.parametrize(("first", "second"), [(1, "x"), (1, "y"), (2, "x")], ids=list("PQR"))
+def test_grid(letter, first, second, number): pass
+"""
+ON_RANKS = """
+import suite_ranks
+from mpi4py.MPI import COMM_WORLD as world
+suite_ranks.GRACE_SECONDS = {grace}
+@pytest.mark.mpi
+def test_first():
+    assert world.rank == 0, "true" + " cause"
+    {rest}
+def test_second(): world.Barrier()
 """
 
 
 @pytest.fixture
 def run(tmp_path):
-    shutil.copy(Path(__file__).parents[1] / "conftest.py", tmp_path)
+    shutil.copytree(SUITE / "plugins", tmp_path / "tests/plugins")
+    shutil.copy(SUITE / "conftest.py", tmp_path / "tests")
+    (tmp_path / "pytest.ini").write_text(SETTINGS)
 
-    def started(source, *options):
-        (tmp_path / "test_some.py").write_text(source)
+    def started(source, *options, ranks=0):
+        (folder := tmp_path / "tests" / ("mpi" if ranks else "unit")).mkdir(exist_ok=True)
+        (folder / "test_some.py").write_text(f"import pytest\n{source}")
+        launcher = [os.environ.get("PAROPT_MPIEXEC", "mpiexec"), "-n", str(ranks)] if ranks else []
         # No bytecode: it would outlive a source of the same length, written in the same second.
-        command = [sys.executable, "-B", "-m", "pytest", "-rA", *options]
-        alone = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+        command = [*launcher, sys.executable, "-B", "-m", "pytest", "-rA", *options]
+        alone = {name: one for name, one in os.environ.items() if not name.startswith("PYTEST_")}
+        alone["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
         return subprocess.run(
-            command, cwd=tmp_path, env=alone, capture_output=True, text=True, check=False
+            command, cwd=tmp_path, env=alone, capture_output=True, text=True, timeout=100
         )
 
     return started
 
 
-@pytest.mark.medium
-def test_shares_have_each_case_once_and_the_named_ones_always(run):
-    outputs = (run(TESTS, f"--share={number}/2").stdout for number in (1, 2))
-    first, second = (set(re.findall(r"PASSED \S+::(\S+)", output)) for output in outputs)
-    assert first & second == {"test_named"}
-    assert len(first | second) == 31
-    assert min(len(first), len(second)) > 5
+def passed(done):
+    return re.findall(r"PASSED \S+::test_(\S+)", done.stdout)
 
 
 @pytest.mark.medium
-def test_a_sample_keeps_its_cases_when_others_are_added(run):
-    def passed(source, samples):
-        return set(re.findall(r"PASSED \S+::(\S+)", run(source, f"--samples={samples}").stdout))
-
-    assert passed(TESTS, "other/:1") == {"test_named"}
-    sample = passed(TESTS, "test_some:3")
-    assert 3 < len(sample) < 20
-    assert sample < passed(TESTS.replace("30", "60"), "other/:1,test_some:3")
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ([], "quick"),
+        (["tests/unit/test_some.py"], "quick medium"),
+        (["tests/unit/test_some.py::test_slow"], "slow"),
+        (["-m", ""], "quick medium slow"),
+    ],
+)
+def test_plain_pytest_takes_the_quick_tests_and_what_is_named(run, options, expected):
+    done = run(TIERS, *options)
+    assert passed(done) == expected.split()
+    assert ("adds the longer tests" in done.stdout) == ("slow" not in expected)
 
 
 @pytest.mark.medium
-def test_a_sample_has_a_case_of_each_file_and_prefers_a_short_one(run, tmp_path):
-    source = TESTS.replace("@pytest.mark.gate", "").replace(
-        "def test_c", "@pytest.mark.slow\ndef test_c"
-    )
-    for name in "test_second.py", "test_unsampled.py":
-        (tmp_path / name).write_text(source)
-    passed = re.findall(r"PASSED (\S+)", run(source, "--samples=test_s:1000000").stdout)
-    assert passed == ["test_second.py::test_named", "test_some.py::test_named"]
+def test_a_grid_keeps_its_edges_and_all_pairs(run):
+    def points(*options):
+        return {frozenset(name[5:-1].split("-")) for name in passed(run(GRID, *options))}
+
+    def pairs(found):
+        return {frozenset(pair) for point in found for pair in combinations(point, 2)}
+
+    whole = set(map(frozenset, product("abc", "PQR", "01234")))
+    edges, thinned = points(), points("-m", "")
+    assert points("--whole-grids") == whole
+    assert {frozenset("aP0"), frozenset("cR4")} < edges < thinned
+    assert (len(edges), set().union(*edges)) == (5, set("abcPQR01234"))
+    assert pairs(thinned) == pairs(whole)
+    assert len(thinned) < len(whole) / 2
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("waits", [False, True])
+def test_a_failure_on_one_rank_is_shown_and_leaves_nobody_waiting(run, waits):
+    source = ON_RANKS.format(grace=0.2 if waits else 60, rest="world.allgather(0)" * waits)
+    done = run(source, ranks=2)
+    assert done.returncode != 0
+    assert "true cause" in done.stderr
+    assert ("so the job ends" in done.stderr) == waits
+    assert ("1 failed, 1 passed" in done.stdout) != waits
+
+
+@pytest.mark.medium
+def test_a_launcher_is_refused_for_tests_that_start_their_own_ranks(run):
+    assert "without a launcher" in run("", "tests/plugins", ranks=2).stderr
+
+
+@pytest.mark.medium
+def test_further_ranks_take_what_needs_them_and_what_is_named(run):
+    sizes = {"two": 2, "named": 2, "three": 3, "four": 4}
+    lines = [
+        f"@pytest.mark.mpi(min_size={n})\ndef test_{name}(): pass" for name, n in sizes.items()
+    ]
+    done = run("\n".join(lines), "--repeat=tests/mpi/test_some.py::test_named", ranks=3)
+    assert passed(done) == ["named", "three"]
+
+
+@pytest.mark.medium
+def test_the_last_line_says_that_another_package_is_installed(run, tmp_path):
+    (tmp_path / "paropt_hpc").mkdir()
+    assert "not this checkout's" in run(TIERS).stdout.splitlines()[-1]
+
+
+def test_an_edit_of_python_or_of_a_kernel_makes_an_installation_stale(tmp_path):
+    for name in "installed", "paropt_hpc", "csrc":
+        (tmp_path / name).mkdir()
+        shutil.copy(SUITE.parent / "paropt_hpc/_commit.py", tmp_path / name)
+    (tmp_path / "setup.py").touch()
+    (tmp_path / "installed/_native.sha256").write_text(native_digest(tmp_path))
+    assert first_difference(tmp_path / "installed", tmp_path) == ""
+    (tmp_path / "csrc/topk.cpp").touch()
+    assert first_difference(tmp_path / "installed", tmp_path) == "csrc or setup.py"
+    (tmp_path / "paropt_hpc/_commit.py").write_text("")
+    assert first_difference(tmp_path / "installed", tmp_path) == "paropt_hpc/_commit.py"
+
+
+@pytest.mark.medium
+def test_the_census_fails_for_a_function_that_is_in_no_run(run, tmp_path, capsys):
+    census = runpy.run_path(str(SUITE / "census.py"))["main"]
+    run(TIERS, "--outcomes=logs")
+    assert census(tmp_path / "logs", tmp_path) == 1
+    assert "NOT RUN tests/unit/test_some.py::test_medium" in capsys.readouterr().out
+    run(TIERS, "--outcomes=logs", "-m", "medium")
+    assert census(tmp_path / "logs", tmp_path) == 0
+    assert "2 test functions ran, and 1 were left out\n    1 are slow" in capsys.readouterr().out
 
 
 @pytest.mark.medium
@@ -97,7 +194,7 @@ def test_the_total_counts_a_case_once_and_names_what_fails_on_any_rank(run, tmp_
     status, lines = total(tmp_path, 0)
     assert status == 1
     assert lines == [
-        "FAILED test_some.py::test_b (NP=2)",
-        "FAILED test_some.py::test_c (NP=2): did not finish",
+        "FAILED tests/unit/test_some.py::test_b (NP=2)",
+        "FAILED tests/unit/test_some.py::test_c (NP=2): did not finish",
         "== FAILED: 1 skipped, 1 failed, 1 unfinished",
     ]

@@ -57,7 +57,6 @@ def test_the_check_sees_a_private_member():
 
 
 @pytest.mark.medium
-@pytest.mark.gate
 @pytest.mark.parametrize(
     "pattern", ["averaging/**/*.py", "gossip/**/*.py", "exchange/**/*.py", "*/strategies/gossip.py"]
 )

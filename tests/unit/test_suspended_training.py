@@ -30,7 +30,7 @@ STRATEGIES = {
 }
 WRITE_PID = 'echo $$ > "$0.${PMI_RANK:-$OMPI_COMM_WORLD_RANK}.pid"; exec "$@"'
 
-pytestmark = [pytest.mark.slow, pytest.mark.full]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -47,7 +47,7 @@ def signal_groups(groups: set[int], number: int) -> None:
             os.killpg(group, number)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=[pytest.mark.torch] * (name == "start")) for name in JOBS]
 )

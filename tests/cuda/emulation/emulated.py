@@ -32,9 +32,8 @@ def compiler_or_skip():
 def folder_for(*what):
     """Return the build folder for these flags and the current sources."""
     digest = hashlib.sha256(repr(what).encode())
-    for path in sorted(
-        [*(ROOT / "csrc").rglob("*.*"), *EMULATION.rglob("*.?pp"), *EMULATION.glob("*.h")]
-    ):
+    headers = [*ROOT.glob("csrc/**/*.hpp"), *ROOT.glob("csrc/cuda/*.cuh"), *EMULATION.glob("*.h")]
+    for path in sorted([*SOURCES, *headers, *EMULATION.rglob("*.?pp")]):
         digest.update(path.read_bytes())
     folder = ROOT / "build" / "emulated" / digest.hexdigest()[:16]
     folder.mkdir(parents=True, exist_ok=True)
@@ -56,12 +55,9 @@ def compile_all(sources, flags, target):
     """Compile the sources, two at a time, and link them."""
 
     def compile_one(source):
-        own, folder = flags, target.parent
-        if source.parent.name == "bindings":
-            # They compute nothing and serve every block size, and optimising pybind11 takes long.
-            own = [*(flag for flag in flags if "PAROPT_CUDA_BLOCK" not in flag), "-O0"]
-            folder = folder_for(own)
-        return build_once(folder / f"{source.name}.o", [*own, "-x", "c++", "-c", source])
+        # The bindings compute nothing, and optimising pybind11 takes long.
+        own = [*flags, "-O0"] if source.parent.name == "bindings" else flags
+        return build_once(target.parent / f"{source.name}.o", [*own, "-x", "c++", "-c", source])
 
     with ThreadPoolExecutor(2) as pool:
         build_once(target, [*flags, *pool.map(compile_one, sources)])
@@ -74,14 +70,13 @@ def emulated_driver():
     return build_once(folder_for(flags) / "libcuda.so.1", [*flags, EMULATION / "driver.cpp"])
 
 
-def emulated_module(block):
+def emulated_module():
     """Build and load the module of CUDA kernels for the CPU."""
     import pybind11
 
     compiler_or_skip()
     flags = [*FLAGS, "-shared", "-fPIC", "-fvisibility=hidden", "-fno-gnu-unique"]
-    flags += [f"-DPAROPT_CUDA_BLOCK={block}", f"-I{pybind11.get_include()}"]
-    flags += [f"-I{sysconfig.get_path('include')}"]
+    flags += [f"-I{pybind11.get_include()}", f"-I{sysconfig.get_path('include')}"]
     path = folder_for(flags) / "_cuda.so"
     compile_all(SOURCES, flags, path)
     spec = importlib.util.spec_from_file_location("_cuda", path)

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.usefixtures("runtime")
 @pytest.mark.parametrize("nccl", ["0", "1"])
 def test_no_other_gpu_gets_a_context_and_the_program_ends_quietly(launch, nccl):

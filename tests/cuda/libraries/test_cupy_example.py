@@ -8,7 +8,7 @@ import pytest
 EXAMPLE = Path(__file__).parents[3] / "examples" / "cupy_training.py"
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("nccl", ["0", "1"])
 def test_it_trains_to_the_loss_of_the_cpu(launch, nccl):
     done = launch("-m", "mpi4py", EXAMPLE, ranks=4, nodes=2, env={"PAROPT_NCCL": nccl})

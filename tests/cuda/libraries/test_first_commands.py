@@ -66,7 +66,7 @@ def candidates(folder):
     return {name.removeprefix("GPU "): own for name, own in found.items() if "GPU" in name}
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_make_checks_and_times_all_methods_beside_nccl(run, tmp_path):
     options = f"ARGS=--dir {tmp_path}/results", "KERNEL_ARGS=--n=2000 --repeats=1"
     printed = run(*make(tmp_path), f"MPIEXEC={MPIEXEC}", *options, EMULATED_GPUS="2")
@@ -86,7 +86,7 @@ def test_make_installs_the_wheels_for_the_driver(run, tmp_path):
     assert not any(name in printed for name in ("cuda13", "cu13", "torch"))
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_the_batch_script_does_the_same_and_notes_a_missing_cupy(run, tmp_path):
     printed = run("bash", ROOT / "slurm/gpu.sbatch", WITHOUT_CUPY="1")
     assert "compressed means on GPUs are not checked: CuPy cannot be imported" in printed

@@ -19,7 +19,7 @@ EXPRESSIONS = {
 }
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["f4", "f8"])
 @pytest.mark.parametrize("name", EXPRESSIONS)
 def test_cupy(name, dtype):
@@ -32,7 +32,7 @@ def test_cupy_flushes_subnormal_numbers():
     assert (cupy.asarray(np.float32([1e-40, 1])) * 2).tolist() == [0, 2]
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_numba_with_two_axes_shared_memory_and_atomics():
     from numba import cuda
 

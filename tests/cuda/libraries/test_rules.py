@@ -38,7 +38,6 @@ def cell():
     Device().synchronize()
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize("first", STREAMS)
 @pytest.mark.parametrize("second", STREAMS)
 def test_streams_are_in_order_only_where_cuda_says_so(runtime, cell, first, second):
@@ -96,7 +95,6 @@ def test_invalid_copies_are_refused(runtime, offset, size, kind):
         api.memcpy(view(memory).pointer + offset, view(memory).pointer, size, kind)
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize("place", ["other GPU", "host", "beyond", "misaligned"])
 def test_a_bad_access_fails_all_later_waits(runtime, place):
     own, foreign, host = DeviceArray(2, "i4"), DeviceArray(2, "i4", 1), np.zeros(2, "i4")

@@ -27,7 +27,7 @@ def test_a_gpu_that_cannot_be_checked_is_reported(runtime, monkeypatch, caplog):
         assert ("cudaErrorNoDevice" in caplog.text) == has_gpu
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("value", ["0", "1", "allreduce"])
 def test_three_gpus_pass_on_each_route(runtime, launch, value):
     code = "from paropt_hpc import cli, cluster; cluster.selftest.SIZES = 0, 1000; cli.main()"

@@ -16,7 +16,7 @@ def passes(runtime, gradient, density, residual=None):
     return counts.kernel_bytes / gradient.nbytes
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("density", [0.0001, 0.001, 0.003, 0.01])
 def test_a_long_vector_is_read_once(runtime, density):
     gradient, residual = np.random.default_rng(5).standard_normal((2, 1 << 23), np.float32)
@@ -25,7 +25,7 @@ def test_a_long_vector_is_read_once(runtime, density):
     assert 3 <= with_one <= 3.5
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["rows of unequal scales", "mostly zeros"])
 def test_the_structure_of_a_gradient_costs_no_pass(runtime, kind):
     random = np.random.default_rng(6)

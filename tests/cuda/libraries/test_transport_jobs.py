@@ -33,7 +33,7 @@ ROUTES = {
 pytestmark = pytest.mark.usefixtures("runtime")
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("route", ROUTES)
 def test_exclusive_gpus_and_a_silent_end(route, launch):
     done = launch("-m", "mpi4py", "-c", START + IN_A_THREAD, ranks=3, nodes=1, env=ROUTES[route])
@@ -41,7 +41,7 @@ def test_exclusive_gpus_and_a_silent_end(route, launch):
     assert not done.stderr
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_an_exception_on_one_rank_ends_a_job_with_nccl(launch):
     code = START + "1 / rank; comm.allreduce(gradient)"
     done = launch("-m", "mpi4py", "-c", code, ranks=2, nodes=1, env=ROUTES["nccl"])

@@ -1,7 +1,7 @@
 """Every method of `Averager` in ordinary loops: it ends near the dense run, or it warns.
 
-A new method is a line of METHODS. Nodes have two ranks, so that 3 ranks form two unequal nodes, and
-9 ranks five, from where on Top-k takes another scheme.
+A new method is a line of METHODS. Only the first node has two ranks, so that 3 ranks form two
+unequal nodes, and 6 ranks five, from where on Top-k takes another scheme.
 """
 
 import ctypes
@@ -15,9 +15,9 @@ from unittest import mock
 import numpy as np
 import pytest
 from mpi4py import MPI
+from placed_ranks import placed
 
 from paropt_hpc import Averager
-from paropt_hpc.comm import Communicator
 
 pytestmark = pytest.mark.mpi(min_size=3)
 
@@ -43,6 +43,10 @@ WORLD, SHAPE = MPI.COMM_WORLD, (2, 50, 50)
 STEPS, STEPS_BELOW_ONE_BIT = 600, 1800
 EVENT = 110  # a step after every warm-up
 NEAR = 1.5  # times the error of the dense run
+
+
+def unequal_nodes():
+    return placed(WORLD, max(0, WORLD.rank - 1))
 
 
 @cache
@@ -145,9 +149,7 @@ def fork(new):
         stack.enter_context(mock.patch.dict(os.environ, PAROPT_FORCE_THREADS="1"))  # on any cores
         stack.callback(openmp.omp_set_num_threads, openmp.omp_get_max_threads())
         openmp.omp_set_num_threads(2)
-        Averager(stack.enter_context(Communicator(WORLD, node_size=2)), **fit.options)(
-            np.tile(noise(0), 60)
-        )
+        Averager(stack.enter_context(unequal_nodes()), **fit.options)(np.tile(noise(0), 60))
         worker.start()
         stack.callback(worker.kill)
         worker.join(20)
@@ -166,6 +168,7 @@ LOOPS = {
     pickled_state: None,
     fork: None,
 }
+MAIN_LOOPS = skipped_step, unlike_scales, pickled_state
 
 
 @cache
@@ -174,17 +177,26 @@ def dense_errors(loop, steps):
 
 
 def errors_of(loop, options, steps):
-    with Communicator(WORLD, node_size=2) as comm:
+    with unequal_nodes() as comm:
         return loop(partial(Fit, comm, options, steps))
 
 
-def case(method, loop):
-    is_quick = method == "top-k by nodes" or (method, loop) == ("exact gossip", outlier)
-    return pytest.param(method, loop, marks=() if is_quick else pytest.mark.medium)
+def cases():
+    """Yield the README's methods with all loops, and each single option with two of them."""
+    loops = list(LOOPS)
+    is_on_five_nodes = WORLD.size > 5
+    for number, (method, options) in enumerate(METHODS.items()):
+        own = loops[number % 4 :: 4]
+        if is_on_five_nodes:
+            own = own[:1] if "density" in options or "topology" in options else []
+        for loop in loops if "method" in options else own:
+            main = [skipped_step] if is_on_five_nodes else MAIN_LOOPS
+            is_quick = "method" in options and loop in main
+            yield pytest.param(method, loop, marks=() if is_quick else pytest.mark.medium)
 
 
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
-@pytest.mark.parametrize(("method", "loop"), [case(one, loop) for one in METHODS for loop in LOOPS])
+@pytest.mark.parametrize(("method", "loop"), list(cases()))
 def test_it_ends_near_the_dense_run_or_warns(method, loop, caplog):
     options = METHODS[method]
     steps = STEPS if options.get("bits", 1) >= 1 else STEPS_BELOW_ONE_BIT

@@ -12,8 +12,9 @@ from paropt_hpc.exchange._bad_steps import BadSteps
 pytestmark = pytest.mark.mpi(min_size=2)
 
 TOP_K = [{"density": 0.04, "bits": 2, "warmup_steps": 0}, {"density": 0.02}]
+TOP_K += [{"method": "topk", "warmup_steps": 0}]
 RARE = [{"density": 0.04, "bits": 4}, {"density": 0.04, "bits": 8}, {"density": 0.6}, {"bits": 3}]
-METHODS = [*TOP_K, {"bits": 2}, {"bits": 4}]
+METHODS = [*TOP_K, {"bits": 2}, {"bits": 4}, {"method": "quantized"}]
 METHODS += [pytest.param(one, marks=pytest.mark.medium) for one in RARE]
 
 

@@ -97,7 +97,7 @@ def awkward(rng, dtype, n):
 
 @pytest.mark.parametrize("kind", [TopK, ScaledTopK])
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 15))]
+    "seed", [0, *(pytest.param(seed, marks=pytest.mark.medium) for seed in range(1, 15))]
 )
 def test_it_equals_the_reference_on_awkward_gradients(comm, scheme, kind, seed, request):
     if seed > 1:
@@ -232,15 +232,23 @@ def test_few_ranks_get_what_the_compressor_alone_would_give(comm):
 def test_a_step_takes_few_calls_of_python(comm):
     if comm._transport.checks:
         return
-    average, given, calls = Averager(comm, density=0.04, bits=2, hierarchical=True), gradient(0), []
-    for _ in range(2):  # the next steps are among those that the report samples
-        average(given)
-    sys.setprofile(lambda frame, event, _: event == "call" and calls.append(frame.f_code.co_name))
-    try:
-        average(given)
-    finally:
-        sys.setprofile(None)
-    assert len(calls) <= 40 or "look" in calls, calls
+    average, given = Averager(comm, density=0.04, bits=2, hierarchical=True), gradient(0)
+
+    def calls_of_a_step():
+        calls = []
+        sys.setprofile(
+            lambda frame, event, _: event == "call" and calls.append(frame.f_code.co_name)
+        )
+        try:
+            average(given)
+        finally:
+            sys.setprofile(None)
+        return calls
+
+    average(given)
+    # A step in which a rank waits long also looks for ranks that have failed.
+    fewest = min((calls_of_a_step() for _ in range(8)), key=len)
+    assert len(fewest) <= 40, fewest
 
 
 def test_ranks_with_different_lengths_all_raise(scheme):
@@ -271,7 +279,7 @@ def test_the_scheme_refuses_plain_values():
         Sparse(WORLD, TopK(0.04), "bounded")
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.mpi(min_size=4)
 @pytest.mark.parametrize("check", [False, True])
 def test_all_ranks_name_the_one_that_is_missing(scheme, check, report_faults):
@@ -291,7 +299,7 @@ def test_all_ranks_name_the_one_that_is_missing(scheme, check, report_faults):
     comm.abandon()
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.filterwarnings("ignore:the communication time")
 @pytest.mark.parametrize("strategy", ["allreduce", "localsgd"])
 def test_one_setting_trains_with_scales_and_resumes_on_any_ranks(comm, tmp_path, strategy):

@@ -54,7 +54,7 @@ def test_parameters_that_vanish_do_not_drift(exact, caplog):
     assert not said("drift", caplog)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("noise", [0, 3])
 def test_a_long_run_whose_rate_falls_to_zero_does_not_drift(caplog, noise):
     gossip, x = Averager(WORLD, topology="ring", exact=True), np.zeros(200, "f4")

@@ -11,7 +11,7 @@ from paropt_hpc.torch.compression import gpu
 
 
 def pytest_itemcollected(item):
-    for mark in pytest.mark.slow, pytest.mark.full, pytest.mark.timeout(1800):
+    for mark in pytest.mark.medium, pytest.mark.timeout(1800):
         item.add_marker(mark)
 
 

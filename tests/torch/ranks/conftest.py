@@ -1,6 +1,5 @@
-"""Tests that all ranks run together: `mpiexec -n 2 python -m mpi4py -m pytest --with-mpi`."""
+"""Tests that all ranks run together: `mpiexec -n 2 pytest tests/torch/ranks`."""
 
-import io
 import logging
 import tempfile
 from datetime import timedelta
@@ -8,7 +7,6 @@ from datetime import timedelta
 import pytest
 import torch
 import torch.distributed as dist
-from mpi4py import MPI
 
 from paropt_hpc.torch.compression import ddp, lanes
 from paropt_hpc.torch.periodic_sync.guards import watchdog
@@ -16,20 +14,9 @@ from paropt_hpc.torch.periodic_sync.guards import watchdog
 
 @pytest.hookimpl(trylast=True)
 def pytest_configure(config):
-    """Print the report of rank 0 only; the other ranks print theirs if they fail."""
     # Torch's own code causes warnings.
     for kind in ("DeprecationWarning", "FutureWarning", "UserWarning"):
         config.addinivalue_line("filterwarnings", f"ignore::{kind}")
-    if MPI.COMM_WORLD.Get_rank() > 0:
-        config.get_terminal_writer()._file = io.StringIO()
-
-
-@pytest.hookimpl(wrapper=True, tryfirst=True)
-def pytest_sessionfinish(session, exitstatus):
-    yield
-    kept = session.config.get_terminal_writer()._file
-    if isinstance(kept, io.StringIO) and exitstatus:
-        print(f"rank {MPI.COMM_WORLD.Get_rank()}:\n{kept.getvalue()}", flush=True)
 
 
 @pytest.fixture(autouse=True, scope="session")

@@ -223,14 +223,14 @@ def test_functional_collectives(rank, size):
     assert (swapped + 0).tolist() == list(range(size))
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_compiled_model_with_buffers():
     """DDP sends them in the forward pass, from code that the compiler sees."""
     model = DistributedDataParallel(torch.nn.BatchNorm1d(3))
     assert torch.compile(model, backend="eager")(torch.randn(8, 3)).shape == (8, 3)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_compiled(size):
     def step(x):
         return functional.all_reduce(x * 2, "sum", dist.group.WORLD) + 1

@@ -89,7 +89,7 @@ def test_every_strategy_learns_and_ends_with_one_model(comm, way):
     assert (copies == copies[0]).all()
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("way", STRATEGIES)
 def test_a_resumed_run_equals_the_uninterrupted_one_to_the_bit(comm, folder, way):
     options = {"dropout": 0.2}
@@ -144,7 +144,7 @@ def test_frozen_parameters_are_those_of_rank_0(comm, folder):
         assert "model/module/1.running_mean" in saved
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_slow_rank_is_named_though_others_wait_for_it_in_sync_batch_norm(comm):
     model = {"factory": f"{__name__}:model", "options": {"norm": "sync"}}
     slow, train = {"slow_rank": 1, "slow_factor": 20.0}, {"epochs": 1, "batch": 240}

@@ -37,7 +37,6 @@ from paropt_hpc.torch.hooks import QuantizeState, quantize_hook
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("nodes")]
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize("bits", ERROR)
 def test_all_ranks_get_one_gradient_near_the_mean(passes, bits):
     model, state = compressed(bits)
@@ -196,7 +195,7 @@ def test_a_training_with_clipping_reaches_the_loss_of_ddp(zero):
     assert losses[0] < 1.2 * losses[1] < 1
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_compiled_model():
     model = torch.compile(DistributedDataParallel(network()), backend="aot_eager")
     compress_gradients(model, 4)

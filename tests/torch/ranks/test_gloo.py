@@ -79,7 +79,7 @@ def test_errors_reach_all_ranks(gloo, rank, size):
         gloo.isend(np.zeros(1), 0)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_gloo_may_connect_where_probes_fail_and_keeps_its_timeout(monkeypatch, request, rank, size):
     monkeypatch.setattr(connecting.addresses, "network_stack", lambda: str(rank))
     monkeypatch.setattr(connecting.addresses, "candidates", list)

@@ -154,8 +154,7 @@ def message(group):
         message,
     ],
 )
-@pytest.mark.slow
-@pytest.mark.gate
+@pytest.mark.medium
 def test_a_long_wait_names_the_missing_rank(monkeypatch, rank, call):
     """Rank 1 arrives only after rank 0 has said that it waits."""
     # Rank 1 may wait in new_group, and its heartbeat then shows it as waiting for two more seconds.

@@ -13,7 +13,10 @@ spec = importlib.util.spec_from_file_location("layouts", EXAMPLE)
 layouts = importlib.util.module_from_spec(spec)
 spec.loader.exec_module(layouts)
 
-pytestmark = pytest.mark.skipif(MPI.COMM_WORLD.Get_size() != 4, reason="the example has 4 ranks")
+pytestmark = [
+    pytest.mark.mpi(min_size=4),
+    pytest.mark.skipif(MPI.COMM_WORLD.Get_size() > 4, reason="the example has 4 ranks"),
+]
 
 
 def whole(tensor):

@@ -69,7 +69,7 @@ def periodic():
 
 @pytest.mark.medium
 @pytest.mark.parametrize(
-    "bits", [1, 2, *(pytest.param(one, marks=pytest.mark.slow) for one in (0.25, 4, "auto"))]
+    "bits", [1, 2, *(pytest.param(one, marks=pytest.mark.medium) for one in (0.25, 4, "auto"))]
 )
 def test_the_memory_of_ddp(streams, nodes, size, bits):
     nodes(lambda rank: rank // (2 if size > 2 else 1))

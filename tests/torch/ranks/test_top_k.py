@@ -52,7 +52,6 @@ def assert_follows_the_mean(model, exact, steps=20):
     assert 0 < (found - expected).norm() < 0.15 * expected.norm()
 
 
-@pytest.mark.gate
 @each_node_size
 def test_all_ranks_get_one_gradient_that_follows_the_mean(passes, nodes, per_node):
     nodes(lambda rank: rank // per_node)

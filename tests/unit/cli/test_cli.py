@@ -97,7 +97,7 @@ def test_a_run_leaves_its_results(folder, ranks):
     assert "━" not in done.stderr  # no progress bar without a terminal
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_the_written_configuration_repeats_the_run(folder):
     assert paropt("train", "small.toml", "--set", "run.dir=first").returncode == 0
     again = paropt("train", "first/config.toml", "--set", "run.dir=second")
@@ -106,7 +106,7 @@ def test_the_written_configuration_repeats_the_run(folder):
     assert one["final_loss"] == two["final_loss"]
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_compare_shows_runs_side_by_side(folder):
     for name in ("one", "two"):
         paropt("train", "small.toml", "--set", f"run.dir={name}")
@@ -135,13 +135,13 @@ BAD_SETTINGS = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(("assignment", "expected"), BAD_SETTINGS)
 def test_bad_settings_on_two_ranks(folder, assignment, expected):
     assert_refused(paropt("train", "small.toml", "--set", assignment, ranks=2), expected)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_bad_data_on_two_ranks(folder):
     def train_on(path):
         settings = ("data.format=npz", f"data.train={path}")
@@ -159,27 +159,27 @@ def test_bad_data_on_two_ranks(folder):
     assert_refused(few, "samples are fewer than 4 ranks")
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_loss_that_diverges_names_step_and_rank(folder):
     done = paropt("train", "small.toml", "--set", "train.lr=1e30", ranks=2)
     assert_refused(done, "on rank", "at step", "lower train.lr")
     assert "Warning" not in done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_results_are_kept(folder):
     assert paropt("train", "small.toml").returncode == 0
     assert_refused(paropt("train", "small.toml", ranks=2), "already holds the results")
     assert paropt("train", "small.toml", "--set", "run.overwrite=true").returncode == 0
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("arguments", [["trian"], ["train"], ["train", "x.toml", "--sett", "a=1"]])
 def test_wrong_usage(folder, arguments):
     assert_refused(paropt(*arguments, ranks=2), "see paropt --help")
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_help_and_version():
     done = paropt("--help", ranks=2)
     assert done.returncode == 0
@@ -193,7 +193,7 @@ def test_help_and_version():
     assert paropt("--version").stdout.startswith("paropt-hpc ")
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_selftest(ranks):
     done = paropt("selftest", ranks=ranks, timeout=120)
@@ -203,7 +203,7 @@ def test_selftest(ranks):
     assert done.stdout.count(" ok ") >= 15
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_tuning_keeps_a_table(folder, monkeypatch):
     monkeypatch.setenv("PAROPT_TUNING", str(folder / "table.json"))
     done = paropt("tune-comm", ranks=2, timeout=200)
@@ -226,7 +226,7 @@ def test_info_names_ranks_mpi_library_and_devices():
     assert "GPU devices" in done.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_info_checks_the_expected_number_of_ranks(folder, monkeypatch):
     for promised, status in (("2", 0), ("3", 2)):
         monkeypatch.setenv("PAROPT_RANKS", promised)
@@ -235,7 +235,7 @@ def test_info_checks_the_expected_number_of_ranks(folder, monkeypatch):
     assert_refused(done, "2 ranks, but PAROPT_RANKS is 3")
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("number", "name"), [(signal.SIGUSR1, "SIGUSR1"), (signal.SIGINT, "Ctrl-C")]
 )
@@ -264,7 +264,7 @@ def test_a_signal_leaves_a_checkpoint_and_its_own_status(folder, number, name):
     assert json.loads((folder / "runs/small/summary.json").read_text())["steps"] > 0
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("error", "expected"),
     [
@@ -298,7 +298,7 @@ def test_an_error_on_one_rank_ends_all(folder, error, expected):
     assert expected in done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_log_has_a_line_for_each_epoch(folder):
     done = paropt("train", "small.toml", ranks=2)
     lines = [line for line in done.stderr.splitlines() if "epoch" in line]
@@ -318,7 +318,7 @@ def test_ranks_with_different_settings_do_not_start(folder):
     assert not (folder / "runs/small/metrics.jsonl").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_damaged_checkpoint_causes_a_one_line_warning(folder):
     """The run resumes from an older one; here there is none, so it starts from scratch."""
     saving = ("--set", "checkpoint.every_epochs=1")
@@ -338,7 +338,7 @@ def test_the_server_is_advised_only_for_a_rank_that_is_far_slower(factor, advise
     assert ("parameter-server" in text) == advised
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("words", ["--help", "run -h", "info"])
 def test_a_closed_pipe_ends_the_command_quietly(words):
     reader, writer = os.pipe()

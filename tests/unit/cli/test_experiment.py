@@ -28,7 +28,7 @@ def paropt(*arguments):
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_failed_run_is_kept_with_its_reason(folder):
     assert paropt("experiment", "sweep.toml", "--run", "0").returncode == 0
     assert paropt("experiment", "sweep.toml", "--run", "4").returncode == 2

@@ -107,7 +107,7 @@ def summary_of(name):
     return json.loads(Path("runs", name, "summary.json").read_text())
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_search_leaves_its_results_and_does_not_depend_on_the_ranks(folder):
     target = "--set=budget.target=1e-6"
     done = paropt("optimize", "sphere.toml", target)
@@ -127,7 +127,7 @@ def test_a_search_leaves_its_results_and_does_not_depend_on_the_ranks(folder):
     assert all(two[key] == alone[key] for key in ("best_f", "best_row", "evaluations", "failures"))
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_search_is_resumed(folder):
     whole = search_here("whole")
     search_here("sphere", "budget.generations=20")
@@ -231,7 +231,7 @@ def test_several_objectives_have_a_front(folder):
         ),
     ],
 )
-@pytest.mark.slow
+@pytest.mark.medium
 def test_errors_on_two_ranks(folder, assignment, expected):
     limit, broken = "--set=run.max_failures=30", "--set=objective.function=mine:broken"
     sets = ["--set", assignment, limit]
@@ -239,7 +239,7 @@ def test_errors_on_two_ranks(folder, assignment, expected):
 
 
 @pytest.mark.parametrize("evaluator", ["rows", "manager"])
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_rank_that_hangs_is_named_and_ends_the_search(folder, evaluator):
     sets = ["--set=objective.function=mine:hanging", f"--set=run.evaluator={evaluator}"]
     done = paropt("optimize", "sphere.toml", *sets, ranks=2, PAROPT_TIMEOUT="2")
@@ -279,7 +279,7 @@ def test_points_with_many_variables_are_readable(monkeypatch, capsys):
         assert shown[name] == [*(f"{value:.6g}" for value in values), "3%"]
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_tuning_finds_a_better_rate_than_the_worst_of_the_grid(folder):
     (folder / "digits.toml").write_text("[train]\nepochs = 3\nbatch = 64\n[model]\nhidden = [24]\n")
     (folder / "tune.toml").write_text(TUNE)

@@ -114,7 +114,7 @@ def test_a_model_of_a_release_takes_arrays_and_bare_numbers(paropt):
     assert "64 features" in paropt("predict model.npz houses.csv", 2).err
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_the_ranks_of_a_node_share_one_reading(tmp_path):
     (tmp_path / "t.csv").write_text(HOUSES * 40)
     code = """

@@ -65,7 +65,7 @@ def test_searches_are_compared(settings, capsys):
     assert re.search(r"best value +0[.\d]* +3 ", capsys.readouterr().out)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_name_is_no_formula_in_plots(settings):
     search(settings("objective.label=rate", "run.plots=true", "algorithm.points=12"))
     assert Path("run/evaluations.png").stat().st_size > 10_000

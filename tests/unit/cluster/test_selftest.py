@@ -71,7 +71,7 @@ sys.exit(len(os.listdir("/proc/self/task")) != before + 1)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("check", ["_check_topk", "_check_reduce"])
 def test_the_kernels_start_a_second_thread(check):
     subprocess.run([sys.executable, "-c", THREADS, check], check=True, timeout=120)

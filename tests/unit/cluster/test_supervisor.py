@@ -114,7 +114,7 @@ def test_a_witness_that_does_not_start_is_named(run, fake_program):
     assert "paropt-witness has not started" in run("true")[1]
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_requeue_without_a_sign_of_progress_is_named(run):
     killed = "kill -USR1 $SUPERVISOR; sleep 10"
     assert "has saved nothing at this stop" in run(killed)[1]
@@ -146,7 +146,7 @@ def test_no_program_starts_just_before_the_time_limit(run):
     assert (Path("started").exists(), calls("scontrol requeue")) == (False, ["scontrol requeue 7"])
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_new_result_ends_a_signalled_program_but_an_old_one_does_not(run):
     assert run(f"echo 1 > done; {STOPS.format(0)}", "--result=done")[0] == 0
     assert run(STOPS.format(0), "--result=done")[0] == 75
@@ -239,7 +239,7 @@ def test_the_script_may_ask_for_any_warning(run):
     assert calls("scontrol requeue") == ["scontrol requeue 7"]
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_program_that_always_finishes_after_slurms_warning_completes(run, tmp_path):
     Path("script").write_text("#SBATCH --signal=B:USR1@60\nexec paropt run -- a")
     describe(StartTime=int(time.time()) - 3600, EndTime=int(time.time()) + 100, Restarts=1)
@@ -346,7 +346,7 @@ def test_wrong_uses_are_refused(run, monkeypatch):
     assert not calls("srun")
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_the_ranks_inherit_no_choice_that_was_made_for_one_process(run, monkeypatch):
     monkeypatch.setenv("SLURM_PROCID", "0")
     monkeypatch.setenv("OMP_NUM_THREADS", "1")

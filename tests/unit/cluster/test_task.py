@@ -59,7 +59,7 @@ def stop(records, line):
     return task
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "wrapper",
     [
@@ -90,7 +90,7 @@ def test_the_process_that_saves_gets_one_signal_and_its_time(records, wrapper):
     assert records.is_caught()
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_trap_may_stop_its_background_command_in_another_way(records):
     solver = f'{PYTHON} -c \'import os; open("started", "w"); open("stop").read()\''
     os.mkfifo("stop")

@@ -84,7 +84,6 @@ def test_several_but_mpi_sees_one(run_python):
     not OTHER_MPIEXEC.exists(), reason="no second MPI: `make test-all` gets it for the MPI wheels"
 )
 @pytest.mark.slow
-@pytest.mark.full
 def test_ranks_of_the_other_mpis_launcher(run_ranks):
     done = run_ranks(2, WORLD, mpiexec=OTHER_MPIEXEC)
     assert "of 1>" not in done.stdout

@@ -43,14 +43,12 @@ def assert_refused(done):
 
 
 @pytest.mark.slow
-@pytest.mark.full
 @needs_other_mpi
 def test_built_for_another_mpi(run_python):
     assert_refused(run_python(with_module_from(OTHER) + RING))
 
 
 @pytest.mark.slow
-@pytest.mark.full
 @needs_other_mpi
 def test_built_for_another_mpi_on_two_ranks(run_ranks):
     done = run_ranks(2, with_module_from(OTHER) + RING)
@@ -59,7 +57,6 @@ def test_built_for_another_mpi_on_two_ranks(run_ranks):
 
 
 @pytest.mark.slow
-@pytest.mark.full
 @needs_other_mpi
 def test_built_for_another_mpi_the_reference_works(run_python):
     done = run_python(with_module_from(OTHER) + RING, PAROPT_BACKEND="reference")
@@ -111,7 +108,7 @@ def test_not_built_rank_0_says_so_once_unless_the_reference_is_chosen(run_ranks)
     assert "rebuild with MPICXX=" in after
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_not_built_is_not_said_with_the_variable_for_the_reference(run_ranks):
     done = run_ranks(2, NOT_BUILT + RING, PAROPT_BACKEND="reference")
     assert done.stdout.count("sum") == 2, done.stderr

@@ -59,7 +59,7 @@ exec unshare -m sh -c '
     return start
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_hundred_trainings_leave_no_memory_behind(run_in_small):
     """Each takes 1.3 MB for the gradients of its ranks, from one communicator."""
     output = run_in_small(
@@ -110,7 +110,7 @@ with Communicator(MPI.COMM_WORLD) as comm:
 RIGHT = [f"[{rank}] {n}: True True" for n in (1000, 3_000_000, 100_000) for rank in (0, 1)]
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_the_size_of_dev_shm_does_not_matter(run_in_small):
     output = run_in_small(8, SUMS)
     assert sorted(output.splitlines()) == sorted(RIGHT)

@@ -17,11 +17,10 @@ import pytest
 
 CXX = os.environ.get("CXX", "c++")
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.medium,
     pytest.mark.skipif(not shutil.which(CXX), reason=f"no {CXX}"),
     pytest.mark.timeout(900),  # the first test compiles
 ]
-full = pytest.mark.full
 
 ROOT = Path(__file__).parents[3]
 PROGRAMS = Path(__file__).parent / "simulated"
@@ -118,14 +117,14 @@ def test_random_calls_are_right_without_shared_memory():
     simulate(nodes=[6, 5], calls=CALLS, repeats=8, bytes=1 << 20, shared_memory=0)
 
 
-@full
+@pytest.mark.slow
 @pytest.mark.parametrize("system", SYSTEMS)
 @pytest.mark.parametrize("nodes", [[128], [128, 67, 1, 30]], ids=str)
 def test_random_calls_are_right_on_large_nodes(nodes, system):
     simulate(nodes=nodes, calls=CALLS, repeats=3, bytes=1 << 20, **system)
 
 
-@full
+@pytest.mark.slow
 @pytest.mark.parametrize("system", SYSTEMS[:2])
 def test_random_calls_are_right_on_16_nodes_of_128(system):
     calls = [name for name in CALLS if name != "alltoall_bytes"]  # four million messages
@@ -148,7 +147,7 @@ def test_random_calls_are_right_on_16_nodes_of_128(system):
         ("share", 1024, (4, 0)),
     ],
 )
-@full
+@pytest.mark.slow
 def test_the_flags_of_a_short_call_grow_with_the_logarithm(call, nbytes, rounds, shared_cores):
     settings = {"calls": call, "bytes": nbytes, "random": 0, "shared_cores": shared_cores}
     for nodes in [16], [50], [128], [128, 128]:
@@ -198,7 +197,7 @@ def test_an_alltoall_that_others_may_still_read_is_left_pending(nbytes, left):
     assert found["transfers_left"] == left
 
 
-@full
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [[5], [21], [10, 9]], ids=str)
 @pytest.mark.parametrize("call", ["barrier", "allreduce", "broadcast"])
 def test_all_waits_lead_to_a_frozen_rank(nodes, call):
@@ -210,14 +209,14 @@ def test_all_waits_lead_to_a_frozen_rank(nodes, call):
         assert done.stderr == "all waits lead to the frozen rank\n", done.args
 
 
-@full
+@pytest.mark.slow
 @pytest.mark.parametrize("system", SYSTEMS)
 @pytest.mark.parametrize("nodes", [[3], [9], [21], [10, 3, 1]], ids=str)
 def test_the_lanes_have_no_race(nodes, system):
     simulate(SANITIZED, nodes=nodes, calls=CALLS, repeats=60 // sum(nodes), bytes=3 << 19, **system)
 
 
-@full
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "order"),
     [("waiting", "acquire"), ("shared_group", "release"), ("shared_group", "acq_rel")],

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.medium
 
 # The last rank may copy the 8 bytes by which a node tries the system calls, but no buffer.
 REFUSAL = r"""

@@ -41,7 +41,7 @@ with comm.Communicator(MPI.COMM_WORLD) as ranks:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("level", ["single", "funneled", "serialized", "multiple"])
 def test_every_collective_at_every_thread_level(run_ranks, level):
     done = run_ranks(2, SOURCE, MPI4PY_RC_THREAD_LEVEL=level)
@@ -53,7 +53,7 @@ def test_every_collective_at_every_thread_level(run_ranks, level):
     assert all(names.index(name) >= names.index(level.upper()) for name in reached)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_threads_make_communicators_at_once(run_ranks):
     source = """
 from concurrent.futures import ThreadPoolExecutor
@@ -71,7 +71,7 @@ with ThreadPoolExecutor(3) as pool:
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("level", ["funneled", "multiple"])
 def test_a_wait_moves_the_messages_of_mpi4py(run_ranks, level):
     source = """
@@ -93,7 +93,7 @@ with Communicator(world, timeout=10) as comm:
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_the_progress_thread_holds_up_no_child_and_serves_an_exit_handler(run_ranks):
     source = """
 import atexit, os, time
@@ -117,7 +117,7 @@ assert os.wait()[1] == 0
     assert done.stdout.count("sum 4.0") == 2, done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_below_multiple_only_the_polls_of_the_main_thread_move_messages(run_ranks):
     source = """
 import threading, time
@@ -151,7 +151,7 @@ with Communicator(MPI.COMM_WORLD, timeout=30, check=False) as comm:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_without_a_thread_dropped_gossip_is_freed_by_the_next(run_ranks):
     source = """
 import numpy as np
@@ -167,7 +167,7 @@ assert len(_neighbor_transfer._open) <= 2
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("call", ["comm.iallreduce(np.ones(1))", "endpoint.has_open_messages()"])
 def test_no_call_deadlocks_with_an_operation_of_python_on_the_progress_thread(run_ranks, call):
     source = f"""
@@ -206,7 +206,7 @@ assert (total == 2).all()
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.skipif(
     len(os.sched_getaffinity(0)) < 2, reason="a rank does not have a core for every thread here"
 )

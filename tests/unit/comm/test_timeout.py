@@ -45,7 +45,7 @@ def outcome(run_ranks, n, source, options="{}", **variables):
     return done.returncode, done.stdout + done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "call",
     [
@@ -75,7 +75,7 @@ def test_the_missing_rank_is_named_with_its_last_call(run_ranks, call):
     assert "[0] nor " in output
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("dtype", ["float32", "float16"])
 def test_without_the_native_module_there_is_a_deadline_too(run_ranks, dtype):
     call = f"ranks.allreduce(np.zeros(400_000, '{dtype}'), 'sum')"
@@ -87,7 +87,7 @@ def test_without_the_native_module_there_is_a_deadline_too(run_ranks, dtype):
     assert "the missing rank is unknown" in output
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_only_the_missing_of_three_is_named(run_ranks):
     call = "ranks.allreduce(np.zeros(4), 'sum')"
     _, output = outcome(run_ranks, 3, LATE.format(call=call), PAROPT_TIMEOUT="1")
@@ -96,7 +96,7 @@ def test_only_the_missing_of_three_is_named(run_ranks):
     assert output.count("missing: rank 1 (last seen after barrier, call 2); raise") == 2
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_rank_that_has_arrived_is_not_missing(run_ranks):
     """Rank 3 does not wait for rank 1, and is in the barrier when its neighbours time out."""
     call = "ranks.neighbor_exchange(np.zeros(4), comm.topology.ring(4)); ranks.barrier()"
@@ -116,7 +116,7 @@ def test_of_other_nodes_only_the_ranks_are_known(run_ranks):
     assert "within 1.0 s; missing: rank 1; raise" in output
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(("before", "after"), [("1", "1.0"), ("60", "1")])
 def test_wait_raises_the_timeout_of_a_background_reduction(run_ranks, before, after):
     source = (
@@ -147,7 +147,7 @@ say("freed")
     assert "[0] freed" in output
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "call",
     [
@@ -183,7 +183,7 @@ say(f"kept: {{kept() is not None}}")
     assert "[0] kept: True" in output
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_failed_communicator_ends_pending_reductions(run_ranks):
     source = """
 ranks.iallreduce(np.zeros(4), 'sum').wait()
@@ -208,7 +208,7 @@ except errors.CollectiveTimeout as error:
     assert "[0] left: the all-reduce did not end" in output
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_timeout_must_be_seconds(run_python):
     for text in ("soon", "-1", "inf", "nan"):
         said = run_python(HEAD.format(options="{}"), PAROPT_TIMEOUT=text)
@@ -235,7 +235,7 @@ ENDINGS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_processes_end_whatever_was_shared(run_ranks, ending):
     source, want = ENDINGS[ending]
@@ -245,7 +245,7 @@ def test_processes_end_whatever_was_shared(run_ranks, ending):
     assert "Segmentation" not in output
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("call", ["allreduce(shared, 'sum')", "iallreduce(shared, 'sum').wait()"])
 def test_one_rank_raises_while_the_other_waits(run_ranks, call):
     source = USED + f"if ranks.rank == 1: raise ValueError('lost')\nranks.{call}"
@@ -254,7 +254,7 @@ def test_one_rank_raises_while_the_other_waits(run_ranks, call):
     assert "ValueError: lost" in output
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_process_ends_though_its_reduction_is_pending(run_ranks):
     # The reduction of rank 0 cannot end, since rank 1 starts none; both processes still end.
     source = USED + "if ranks.rank == 0: ranks.iallreduce(shared, 'sum')\nsay('end')"

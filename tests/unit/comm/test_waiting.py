@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.medium
 
 HEAD = """
 import json, os, resource, signal, sys, threading, time
@@ -22,7 +22,7 @@ FRAGMENTS = {"MPIR_CVAR_CH4_CMA_ENABLE": "0", "OMPI_MCA_smsc": "^cma", "LD_PRELO
 FRAGMENTS |= {"MPIR_CVAR_ENABLE_HEAVY_YIELD": "0"}
 
 
-@pytest.mark.full  # it needs a core for each rank
+@pytest.mark.slow  # it needs a core for each rank
 @pytest.mark.parametrize("backend", ["native", "reference"])
 def test_a_rank_wakes_up_for_a_long_transfer(run_ranks, backend):
     source = """

@@ -39,7 +39,7 @@ assert Averager({comm})(2.0) == Averager({comm})(2.0) == 2
     assert [part.count("srun --mpi=") for part in done.stderr.split("now the world")] == [0, 1]
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @LAUNCHERS
 @pytest.mark.parametrize("comm", ["world", "Communicator(world)"])
 def test_waiting_ranks_raise_with_the_cause(run, tmp_path, launcher, comm):
@@ -59,7 +59,7 @@ except RankFailed as error:
     assert (tmp_path / "paropt-hpc").exists() == bool(launcher)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @LAUNCHERS
 def test_only_members_raise_and_wildcard_receives_see_nothing(run, launcher):
     source = """
@@ -82,14 +82,14 @@ print(f"{world.rank} has {found}")
         assert line in done.stdout, done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_the_notice_of_an_earlier_program_does_not_count(run):
     assert run(2, AS_SRUN + "raise OSError").returncode != 0
     done = run(2, AS_SRUN + "time.sleep(2 * world.rank)\nAverager(world)")
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("handler", ["ERRORS_RETURN", "ERRORS_ARE_FATAL"])
 def test_a_slow_rank_is_awaited_with_any_error_handler(run, handler):
     source = f"""

@@ -171,7 +171,6 @@ def test_the_report_is_one_file_that_needs_no_network(experiment):
 
 @pytest.mark.parametrize(("scheme", "paper"), [("light", 255), ("dark", 24)])
 @pytest.mark.slow
-@pytest.mark.full
 def test_a_browser_shows_the_report(experiment, tmp_path, scheme, paper):
     """Headless Chromium draws every plot, in the reader's colours, and asks no other host."""
     image = pytest.importorskip("matplotlib.image")
@@ -202,7 +201,7 @@ def test_a_browser_shows_the_report(experiment, tmp_path, scheme, paper):
         assert drawn[rows, columns].mean() > 0.005
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_label_stays_text(experiment):
     label = "_a|b (c) $_d_$ *e* <f> #000000 温"
     analysis = experiment({(label, 1): (10, 2.0)}, SWEEP.replace("dense", label))

@@ -69,7 +69,7 @@ def test_plain_gossip_has_the_documented_limit(name, limit):
     assert below < 1 < above
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @settings(max_examples=20, deadline=None)
 @given(graphs(6), BITS, st.booleans())
 def test_quantized_gossip_reaches_the_mean(graph, bits, overlap):

@@ -84,7 +84,7 @@ def check():
 
 
 @needs_two_cores
-@pytest.mark.slow
+@pytest.mark.medium
 def test_the_team_leaves_the_core_to_which_another_runtime_has_pinned():
     program = """
 import sklearn
@@ -104,7 +104,7 @@ def test_the_team_keeps_to_the_cores_that_the_program_has_chosen():
 
 
 @needs_two_cores
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "call",
     [

@@ -280,7 +280,7 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before)
 """
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", ["normal", "ties"])
 @pytest.mark.parametrize("k", [1000, 80_000, 800_000])
 def test_working_memory(k, kind):

@@ -236,7 +236,7 @@ LARGE = [
 
 @pytest.mark.parametrize("violated", [False, True])
 @pytest.mark.parametrize(("name", "variable"), LARGE)
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_large_population_needs_the_memory_of_at_most_four(name, variable, violated):
     size = 4000 if variable is ORDER else 20000  # permutations are crossed one by one
     space = Space(variable)

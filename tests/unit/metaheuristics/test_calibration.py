@@ -84,7 +84,7 @@ def test_values_and_errors_are_those_of_curve_fit(sigma):
     assert summary["evaluations"] == len(rows()) == len({(r["a"], r["k"]) for r in rows()}) < 70
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_few_printed_digits_get_longer_steps():
     summary = fit(digits=".2f")
     values, covariance = curve_fit(decay, TIMES, MEASURED, [3, 1])
@@ -93,7 +93,7 @@ def test_few_printed_digits_get_longer_steps():
     assert [*summary["fit"]["standard_errors"].values()] == pytest.approx(errors, rel=0.2)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_parameters_that_the_data_cannot_tell_apart():
     more = {"b": {"low": 0.5, "high": 4.0}, "idle": {"low": 0.0, "high": 1.0}}
     report = fit(f"b * {DECAY}", SPACE | more)["fit"]
@@ -113,7 +113,7 @@ def test_one_value_cannot_tell_two_parameters_apart():
     assert "cannot tell a and k apart" in summary["fit"]["warnings"][0]
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_bound_and_a_wrong_model_are_pointed_out():
     space = SPACE | {"a": {"low": 0.0, "high": 2.0}}
     summary = fit(DECAY, space, measured={"y": {"file": "lab.csv", "uncertainty": 0.05}})
@@ -122,7 +122,7 @@ def test_a_bound_and_a_wrong_model_are_pointed_out():
     assert "a is at its bound" in second
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_further_starts_leave_a_local_minimum():
     space = {"a": {"low": 0.0, "high": 5.0}, "k": {"low": 0.5, "high": 10.0}}
     start = {"start": {"a": 1.0, "k": 2.0}}
@@ -130,7 +130,7 @@ def test_further_starts_leave_a_local_minimum():
     assert summary["best"] == pytest.approx({"a": 2, "k": 7.3}, rel=0.02)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_guess_amid_output_that_ends_too_early():
     last = "a > 2.9 && a < 3.2 && k > 0.6 && k < 0.75 ? 5 : 1"
     summary = fit(last=last, algorithm={"start": {"a": 3.1999, "k": 0.61}})
@@ -235,7 +235,7 @@ def test_a_refinement_that_is_cut_short_advises_no_larger_budget():
     assert summary["fault"].endswith("with this point as algorithm.start")
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("formula", "last", "reason", "words"),
     [
@@ -251,14 +251,14 @@ def test_a_fit_that_ends_on_a_slope_has_not_converged(formula, last, reason, wor
     assert words in summary["fault"]
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_failures_beyond_the_minimum_do_no_harm():
     summary = fit(last="k > 0.73 ? 1 : 5")
     assert [*summary["best"].values()] == pytest.approx(curve_fit(decay, TIMES, MEASURED)[0], 1e-4)
     assert (summary["success"], summary["fit"]["warnings"]) == (True, [])
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(("rate", "is_coarse"), [(2.0, True), (0.1, False)])
 def test_the_error_of_the_interpolation_is_told(rate, is_coarse):
     at = TIMES - 0.125
@@ -269,7 +269,7 @@ def test_the_error_of_the_interpolation_is_told(rate, is_coarse):
     assert abs(summary["best"]["a"] - 3) < 3 * summary["fit"]["standard_errors"]["a"]
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_correlated_parameters_get_their_errors():
     years, ends = 2000 + 4 * TIMES, {"a": 2e5, "k": 200.0, "c": 0.1}
     y = 370 + 8 * TIMES + 0.3 * TIMES**2 + 0.3 * NOISE
@@ -282,7 +282,7 @@ def test_correlated_parameters_get_their_errors():
     assert not summary["fit"]["warnings"]
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("formula", "digits", "share"),
     [
@@ -298,7 +298,7 @@ def test_a_fit_is_as_exact_as_the_program(formula, digits, share):
     assert (summary["success"], summary["fit"]["warnings"]) == (True, [])
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_fit_without_saved_digits_goes_on_from_its_best_point():
     first, path = fit(budget={"evaluations": 14}), Path("run/simulated.jsonl")
     saved = [json.loads(line) for line in path.read_text().split("\n")[1:]]
@@ -329,7 +329,7 @@ def test_a_stopped_fit_is_resumed_without_repeats():
         fit(y=MEASURED + 1, run={"resume": True})
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_second_ctrl_c_ends_the_simulations_at_once(monkeypatch):
     armed, press, run = Path("armed").absolute(), f"kill -INT {os.getpid()}", Simulations.run
 
@@ -365,7 +365,7 @@ def test_a_check_shows_the_pairs(capsys):
     assert "total: the settings with 'total = 15.8114' in standard output" in shown
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_the_result_has_a_plot_and_the_residuals(capsys):
     config = settings(measured={"total": 4.3})
     show_results(minimise(config, SerialCommunicator()), config, Path("run"))
@@ -379,7 +379,7 @@ def test_the_result_has_a_plot_and_the_residuals(capsys):
     assert total["quantity"] == "total"
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("formula", "model"),
     [(DECAY, decay), ("a * exp(-t / k)", lambda t, a, k: decay(t, a, 1 / k))],

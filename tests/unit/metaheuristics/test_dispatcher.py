@@ -97,7 +97,7 @@ def test_results_that_arrive_together_wait_for_the_disk_once(tmp_path, monkeypat
     assert len((tmp_path / "evaluations.csv").read_text().splitlines()) == 1 + 150
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_search_of_many_workers_continues_where_it_was(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "fsync", lambda _: None)
     path = tmp_path / "evaluations.csv"
@@ -105,7 +105,7 @@ def test_a_search_of_many_workers_continues_where_it_was(tmp_path, monkeypatch):
     assert search(Workers(20, bowl), 1100, path=path, population=16) < first / 100 < 1e-8
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_many_generations_in_flight_do_not_collapse_the_distribution():
     def valley(x):
         return bowl(x)[0], 100 * (x[1] - x[0] ** 2) ** 2 + (1 - x[0]) ** 2
@@ -113,7 +113,7 @@ def test_many_generations_in_flight_do_not_collapse_the_distribution():
     assert search(Workers(1024, valley), 30_000, population=128) < 1e-7
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_the_work_for_a_point_grows_neither_with_the_workers_nor_with_the_run(monkeypatch):
     monkeypatch.setattr(scheduler, "_INTERVAL", 1e9)
 

@@ -22,7 +22,6 @@ def squares(point):
     return sum(np.square(one, dtype=float).sum() for one in point.values())
 
 
-@pytest.mark.medium
 @pytest.mark.parametrize("size", [1, 16, 200])
 def test_each_point_of_a_small_space_comes_once(size):
     ga, seen = make("fresh-ga", space := Space(SMALL), population=size), []
@@ -59,13 +58,12 @@ def test_it_restarts_and_resumes_with_failures_constraints_and_immigrants(name, 
     assert state.get("run") or state["growth"] > 1
 
 
-@pytest.mark.medium
 @pytest.mark.parametrize(("variables", "rounds"), [(BITS, 20), (MIXED, 70)])
 def test_the_default_needs_few_rounds(variables, rounds):
     assert minimize(squares, variables, None, 16 * rounds, parallel=16, target=1e-6).fun <= 1e-6
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(("bits", "more"), [(32, {}), (18, {"x": Real(-5, 5, size=9)})])
 def test_it_improves_a_start_whose_surroundings_fail_and_survives_a_restart(bits, more):
     def cost(point):

@@ -171,7 +171,7 @@ OWN = {
 
 @pytest.mark.parametrize(
     "launcher",
-    ["mpiexec", pytest.param("mpiexec.openmpi", marks=[pytest.mark.slow, pytest.mark.full])],
+    ["mpiexec", pytest.param("mpiexec.openmpi", marks=pytest.mark.slow)],
 )
 def test_only_what_a_launcher_has_set_is_removed(launcher):
     launcher = mpiexec()[0] if launcher == "mpiexec" else launcher  # it need not be on PATH
@@ -229,7 +229,7 @@ def test_a_program_gets_the_launcher_of_its_library(library):
         mpi_programs.mpiexec_for(library, "aprun")
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_another_python_is_asked_for_the_library_of_its_mpi4py(monkeypatch):
     Path("solve").write_text(f"#!{sys.executable}\n")
     assert mpi_programs.find_library(["./solve"], {}) is None
@@ -259,7 +259,6 @@ run 0
 
 
 @pytest.mark.slow
-@pytest.mark.full
 @pytest.mark.skipif(shutil.which("lmp") is None, reason="needs lammps")
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two cores")
 def test_lammps_runs_on_two_ranks(monkeypatch):

@@ -52,7 +52,7 @@ def test_integers_failures_and_a_start(name):
     assert (result.x["n"], result.x["k"], result.message) == (3, 4, "the target is reached")
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("name", FORMS)
 def test_a_constraint_across_the_axes(name):
     optimize = pytest.importorskip("scipy.optimize")
@@ -62,7 +62,7 @@ def test_a_constraint_across_the_axes(name):
     assert 3 <= result.fun <= 3.02
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("name", FORMS)
 def test_a_resumed_folder_continues_bitwise(name, tmp_path):
     options = {"cycle": 600} if name == "shared-sa" else {}
@@ -102,21 +102,21 @@ def test_cma_es_learns_20_scales():
     assert run(algorithm, 70, lambda x: (x - 1) ** 2 @ weights).best_f < 1
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_cma_es_learns_100_scales():
     weights = np.geomspace(1, 1e6, 100)
     algorithm = make("box-cmaes", box(100), population=128)
     assert run(algorithm, 250, lambda x: (x - 1) ** 2 @ weights).best_f < 0.01
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_cma_es_takes_linear_memory_for_1000_variables():
     algorithm = run(make("box-cmaes", box(1000), population=128), 400, bowl)
     assert algorithm.best_f < 0.1
     assert algorithm.state_dict()["covariance"].shape == (1000,)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(3))
 def test_cma_es_keeps_light_integers_moving(seed):
     space = Space({"i": Integer(-10, 10, size=6), "r": Real(-5, 5, size=6)})
@@ -131,7 +131,7 @@ def test_the_swarm_follows_a_rotated_valley():
     assert run(swarm, 170, lambda x: ((x - 1) @ turn) ** 2 @ weights).best_f < 1e-6
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_small_population_of_many_variables_reaches_a_corner():
     corner, slopes = np.resize([5.0, -5.0], 250), np.geomspace(1, 10, 250)
     algorithm = make("box-cmaes", box(250), seed=1, population=20)

@@ -120,7 +120,7 @@ def test_settings_name_a_function(tmp_path, monkeypatch, option, name):
     assert minimise(config, SerialCommunicator())["best_f"] == 84
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("move", [in_place, copying, with_change])
 def test_a_compiled_move_gives_the_same_points_without_the_interpreter(move):
     compiled = pytest.importorskip("numba").njit(move)

@@ -96,14 +96,14 @@ def test_bad_arguments(keys, text):
         minimize(bowl, BOX, **keys)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(("asynchronous", "usable"), [(False, 13), (True, 26)])
 def test_a_small_budget_still_converges_and_names_its_ranks(asynchronous, usable, caplog):
     assert minimize(bowl, BOX * 3, None, 1000, parallel=64, asynchronous=asynchronous).fun < 1e-4
     assert f"can use only {usable} of 64 ranks" in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_following_the_advice_uses_all_workers_and_improves_the_result(caplog):
     first = minimize(bowl, BOX, None, 200, workers=16)
     assert "asynchronous=True" in caplog.text
@@ -113,7 +113,7 @@ def test_following_the_advice_uses_all_workers_and_improves_the_result(caplog):
     assert not caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "keys",
     [{"maxiter": 2}, {"tol": 0.1}, {"method": "ga", "options": {"population": 4, "elite": 2}}],
@@ -138,7 +138,7 @@ def test_catcma_recommends_it_to_many_workers(workers, caplog):
     assert ("set run.parallel = 128 and budget.evaluations" in caplog.text) == (workers == 128)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("method", "asynchronous"), [("auto", False), ("de", False), ("cmaes", True)]
 )

@@ -63,7 +63,7 @@ def overlaps(runs):
 
 @pytest.mark.skipif(CORES < 2, reason="needs two cores")
 @pytest.mark.parametrize("algorithm", ["de", "steady-ga"])
-@pytest.mark.slow
+@pytest.mark.medium
 def test_programs_share_the_cores_of_this_machine(tmp_path, algorithm):
     runs = search(tmp_path, algorithm, 16)
     assert all(len(cores) == 1 for *_, cores in runs)
@@ -74,7 +74,7 @@ def test_programs_share_the_cores_of_this_machine(tmp_path, algorithm):
 
 
 @pytest.mark.skipif(CORES < 2, reason="needs a core for each of two ranks")
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_variable_sets_the_number_of_ranks(tmp_path):
     runs = search(tmp_path, "steady-ga", 12, ranks="n")
     assert {ranks for _, _, ranks, _ in runs} >= {1, 2}

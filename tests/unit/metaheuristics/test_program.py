@@ -107,7 +107,7 @@ def test_a_time_limit_kills_all_processes(tmp_path):
     assert len(list(tmp_path.iterdir())) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_srun_can_end_its_job_step(tmp_path, monkeypatch):
     """If it is killed at once, the step keeps its cores, and later evaluations wait for them."""
     srun = tmp_path / "srun"
@@ -119,7 +119,7 @@ def test_srun_can_end_its_job_step(tmp_path, monkeypatch):
     assert len([*tmp_path.glob("evaluation-*/ended")]) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_program_ends_with_a_search_that_is_killed(tmp_path):
     """As are all ranks after a second Ctrl-C to mpiexec."""
     os.mkfifo(pipe := tmp_path / "pipe")

@@ -40,7 +40,7 @@ SPACE = Space(
         "weights": Real(0, 1, size=2),
     }
 )
-GP = pytest.param("gp", marks=[pytest.mark.torch, pytest.mark.slow, pytest.mark.full])
+GP = pytest.param("gp", marks=[pytest.mark.torch, pytest.mark.slow])
 ALL = [GP if name == "gp" else name for name in SAMPLERS]
 MODELS = [name for name in ALL if name not in ("random", "sobol", "halton", "grid")]
 

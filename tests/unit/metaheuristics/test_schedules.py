@@ -82,7 +82,7 @@ def test_a_resumed_search_keeps_its_schedule_or_its_lack_of_one(name, first, tmp
     assert resumed["best_row"] == whole.best_x.tolist()
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(3))
 def test_annealing_ends_cold(seed):
     box, comm = [(-5.12, 5.12)] * 10, SerialCommunicator()
@@ -90,7 +90,6 @@ def test_annealing_ends_cold(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.full
 def test_annealing_finds_a_short_tour():
     keys = {"budget": {"evaluations": 20_000}, "objective": {"tsplib": str(BERLIN)}}
     assert median(run("sa", run={"seed": i}, **keys)["best_f"] for i in range(3)) < 1.11 * 7542
@@ -129,7 +128,7 @@ def raised(method, bounds, folder, budget=300, **keys):
     return minimize(valley, bounds, evaluations=10 * budget, **keys)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("method", "bounds", "generations"),
     [
@@ -152,7 +151,7 @@ def test_a_raised_budget_gets_another_schedule(method, bounds, generations, tmp_
     assert (resumed.x.tolist(), resumed.nit) == (whole.x.tolist(), whole.nit)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_collapsed_members_that_may_not_restart_have_converged(tmp_path):
     result = raised("lshade", [(-5, 5)] * 3, tmp_path, 540, options={"restart": False})
     assert result.message == "the algorithm has converged"

@@ -29,7 +29,7 @@ def ackley(x):
 
 @pytest.mark.medium
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-@pytest.mark.parametrize("keys", [{}, pytest.param({"workers": 2}, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("keys", [{}, pytest.param({"workers": 2}, marks=pytest.mark.medium)])
 def test_scipys_rosenbrock(keys):
     result = minimize(rosen, [(0, 2)] * 5, updating="deferred", **keys)
     np.testing.assert_allclose(result.x, 1, atol=1e-6)
@@ -127,7 +127,7 @@ def two(x):
         {},
         {"outputs": 2},
         {"method": "nsga2"},
-        pytest.param({"method": "steady-ga"}, marks=pytest.mark.slow),
+        pytest.param({"method": "steady-ga"}, marks=pytest.mark.medium),
         {"vectorized": True},
         {"constraints": LinearConstraint([[1, 0]], 0, 1)},
     ],

@@ -21,7 +21,7 @@ def check(summary, values, covariance):
     assert (summary["reason"], summary["fit"]["warnings"]) == ("convergence", [])
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.skipif(shutil.which("ngspice") is None, reason="needs ngspice")
 def test_the_parameters_of_a_diode_are_recovered(monkeypatch):
     def voltage(current, nanoampere, ideality, resistance):
@@ -38,7 +38,6 @@ def test_the_parameters_of_a_diode_are_recovered(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.full
 @pytest.mark.skipif(shutil.which("ccx") is None, reason="needs calculix-ccx")
 def test_the_constants_of_a_metal_are_recovered(monkeypatch):
     monkeypatch.chdir(EXAMPLES / "cantilever")

@@ -16,7 +16,7 @@ minimize(lambda x: MPI.COMM_WORLD.allreduce(x @ x), [(-5, 5)] * 2, options={"pop
 """
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_collective_with_unequal_shares_of_rows():
     command = [
         os.environ.get("PAROPT_MPIEXEC", "mpiexec"),

@@ -50,7 +50,7 @@ def test_a_small_budget_reaches_the_bottom(f, keys):
     assert result.fun < 1e-5
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("options", [{}, {"population": 8}, {"cooling": "lundy-mees"}])
 @pytest.mark.parametrize("penalty", [lambda x: 1e10, lambda x: 1e8 * (1 + x @ x), lambda x: 1e4])
 def test_a_penalty_melts_no_seed(options, penalty):
@@ -60,14 +60,14 @@ def test_a_penalty_melts_no_seed(options, penalty):
     assert max(anneal(f, BOX, 2400, seed=i, options=options).fun for i in range(4)) < 1e-3
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_few_seeds_end_in_the_wrong_region():
     product = NonlinearConstraint(lambda x: x[0] * x[1], 4, np.inf)
     found = [anneal(bowl, BOX, 500, constraints=product, seed=i).fun for i in range(20, 32)]
     assert sum(value > 17 for value in found) <= 1
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("items", [Binary(40), Integer(0, 1, size=40)])
 def test_a_constraint_does_not_freeze_a_knapsack(items):
     weights, values = np.random.default_rng(8).integers(10, 100, (2, 40))
@@ -79,7 +79,7 @@ def test_a_constraint_does_not_freeze_a_knapsack(items):
     assert result.fun > 0.95 * best[-1]
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_good_start_does_not_melt():
     cities = np.random.default_rng(0).random((80, 2)) @ [1, 1j]
     start = [0]

@@ -94,7 +94,7 @@ def test_the_local_search_of_ants():
     "name",
     [
         *sorted({*SAMPLERS} - {"gp"}),
-        pytest.param("gp", marks=[pytest.mark.torch, pytest.mark.slow]),
+        pytest.param("gp", marks=[pytest.mark.torch, pytest.mark.medium]),
     ],
 )
 def test_samplers(name, constrained):

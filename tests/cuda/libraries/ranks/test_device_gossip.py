@@ -86,9 +86,7 @@ def test_degrees_may_differ_and_neighbors_change(comm, graph):
     assert_as_on_the_host(comm, cupy.asarray, {"overlap": True}, graph=graph)
 
 
-@pytest.mark.parametrize(
-    "options", [*OPTIONS[1:-1], pytest.param(ALL, marks=pytest.mark.gate)], ids=str
-)
+@pytest.mark.parametrize("options", [*OPTIONS[1:-1], ALL], ids=str)
 def test_a_state_moves_between_cpu_and_gpu(comm, monkeypatch, options):
     monkeypatch.setattr(uncompressed, "MAX_WORKSPACE_BYTES", 16_000)
     gossip, x = started(comm, np.array, options)

@@ -88,7 +88,6 @@ def test_two_bits_by_nodes_leave_zeros_alone(route, world):
     assert np.flatnonzero(np.sum(found[0], axis=0)).tolist() == list(range(0, N, 100))
 
 
-@pytest.mark.gate
 def test_open_batches_follow_their_streams(route, comm):
     right, left = (comm.rank + 1) % comm.size, (comm.rank - 1) % comm.size
     arrived, batches = cupy.empty((2, 50), "f4"), []
@@ -240,7 +239,6 @@ def counted_step(runtime, comm, n, **options):
     return counts
 
 
-@pytest.mark.gate
 def test_a_top_k_mean_waits_six_times(route, comm, runtime):
     counts = counted_step(runtime, comm, 1 << 13, density=0.1)
     assert counts.waits <= 6

@@ -8,7 +8,7 @@ import pytest
 
 from paropt_hpc.kernels import device
 
-pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.gate]
+pytestmark = pytest.mark.mpi(min_size=2)
 
 WAIT, EVENT, GUARD = "synchronize", "order", "set_device"  # of `_cuda`
 

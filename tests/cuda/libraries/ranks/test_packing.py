@@ -30,7 +30,6 @@ def assert_same(results, expected):
         np.testing.assert_allclose(found, other, rtol=1e-6, atol=1e-4, strict=True)
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize("in_place", [False, True])
 def test_many_arrays_cost_the_waits_of_one_and_two_kernels(comm, runtime, in_place):
     def counted(count):

@@ -72,7 +72,6 @@ def counted(runtime, comm, n=N, **options):
     return counts
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize("options", METHODS[:2], ids=str)
 def test_two_groups_and_two_waits(options, comm, runtime):
     counts = counted(runtime, comm, **options)

@@ -19,7 +19,7 @@ def bench(comm, monkeypatch):
     return lambda *names: run.run_bench(comm, 1e-9, names, (2,), kernels=False)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.usefixtures("a_gpu_for_each_rank")
 def test_one_rank_without_cupy_checks_all_kernels_of_averager(comm, monkeypatch):
     def watch(name, function):

@@ -101,7 +101,7 @@ def test_an_overflow_of_the_communication_dtype_is_skipped_by_all(dtype, comm):
     np.testing.assert_array_equal(params.get(), np.full(20, -0.5))
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("way", NONDETERMINISTIC)
 def test_asynchronous_strategies_learn_on_a_gpu(way, comm):
     config = config_of(way, "gpu")
@@ -116,7 +116,7 @@ def test_asynchronous_strategies_learn_on_a_gpu(way, comm):
     assert all(other.tobytes() == bits[0].tobytes() for other in bits)
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["topk", "push-sum", "server, topk"])
 @pytest.mark.parametrize(("first", "second"), [("gpu", "cpu"), ("cpu", "gpu")])
 def test_a_run_resumes_on_the_other_device(way, first, second, comm, folder):

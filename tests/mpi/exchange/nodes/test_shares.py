@@ -154,7 +154,7 @@ def test_a_state_of_0_6_0_and_a_single_node_give_the_means_of_that_release(world
     four.Free()
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("layout", ["halves", "round-robin", "unequal"])
 @pytest.mark.parametrize("kind", [CollectiveTimeout, RankFailed])
 def test_all_ranks_name_the_one_that_is_missing(world, layout, kind, report_faults):
@@ -193,7 +193,7 @@ def test_the_exchange_ends_with_its_communicator():
         means(exchange, [1])
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.filterwarnings("ignore:the communication time")
 @pytest.mark.parametrize("bits", [1, 3])
 def test_a_training_reports_the_mean_bytes_and_resumes_anywhere(nodes, comm, folder, bits):

@@ -214,7 +214,7 @@ def test_other_compressors_are_refused():
         Config.model_validate(values)
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", [CollectiveTimeout, RankFailed])
 def test_all_ranks_name_the_one_that_is_missing(world, kind, report_faults):
     comm, faults = on_nodes("pairs"), []
@@ -232,7 +232,7 @@ def test_all_ranks_name_the_one_that_is_missing(world, kind, report_faults):
     comm.abandon()
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.filterwarnings("ignore:the communication time")
 @pytest.mark.parametrize("strategy", ["allreduce", "localsgd"])
 def test_a_training_reports_the_bytes_of_the_links_and_resumes_anywhere(comms, folder, strategy):

@@ -84,7 +84,7 @@ def test_the_residual_of_an_unused_parameter_arrives_at_its_next_use(mpi):
     assert_close(owed, torch.zeros_like(owed))
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.filterwarnings("ignore::UserWarning:torch")
 @pytest.mark.parametrize(
     "options",

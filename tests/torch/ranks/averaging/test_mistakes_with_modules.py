@@ -54,7 +54,6 @@ def test_the_optimizers_state_inside_the_servers_loop_gets_a_warning(caplog, is_
 
 
 @pytest.mark.medium
-@pytest.mark.gate
 @pytest.mark.parametrize("kind", ["gradients", "call", "gossip", "replica"])
 def test_a_compiled_step_works_from_its_first_call(kind):
     torch.compiler.reset()

@@ -29,7 +29,6 @@ with Communicator(MPI.COMM_WORLD, node_size=8) as comm:
 
 
 @pytest.mark.slow
-@pytest.mark.full
 def test_nodes_of_8_ranks_send_an_eighth_of_the_dense_bytes():
     launcher = [os.environ.get("PAROPT_MPIEXEC", "mpiexec"), "-n", "16", sys.executable]
     output = subprocess.check_output([*launcher, "-m", "mpi4py", "-c", ON_TWO_NODES], timeout=200)

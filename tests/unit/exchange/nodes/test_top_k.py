@@ -49,7 +49,6 @@ def main():
 
 
 @pytest.mark.slow
-@pytest.mark.full
 @pytest.mark.timeout(900)
 def test_larger_nodes_divide_the_state_and_add_no_traffic():
     launcher = [os.environ.get("PAROPT_MPIEXEC", "mpiexec"), "-n", "64"]

@@ -40,7 +40,6 @@ class PyParoptHpc(PythonPackage, CudaPackage):
         depends_on("py-jinja2@3.1:")
         depends_on("py-torch@2.8:", when="+torch")
 
-    conflicts("^py-ml-dtypes@0.7.0")
     conflicts("^py-typer@0.26.0")
 
     import_modules = ("paropt_hpc", "paropt_hpc._native")

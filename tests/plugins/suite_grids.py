@@ -1,0 +1,95 @@
+"""Thins a large grid of parameters to its edges, and to all pairs of values of any two axes.
+
+Each ``parametrize`` and each fixture with ``params`` is an axis. The *edges* are the first case,
+the last one, and a few others that have every value of every axis. The cases that fill in the pairs
+are at least `medium`. The choice depends on the grid alone, so all ranks and all runs agree.
+"""
+
+from collections import Counter, defaultdict
+from itertools import combinations
+
+import pytest
+
+MAX_WHOLE = 8  # cases of a grid that is not thinned
+FILLS_A_PAIR = pytest.StashKey[bool]()
+
+
+def pytest_addoption(parser):
+    parser.addoption(
+        "--whole-grids", action="store_true", help="run all combinations of parameters"
+    )
+
+
+def edges_of(points):
+    """Return few points that have every coordinate of every axis, and all about equally often."""
+    chosen = {points[0], points[-1]}
+    uses = Counter(value for point in chosen for value in enumerate(point))
+    lengths = [len(set(axis)) for axis in zip(*points, strict=True)]
+    for axis in sorted(range(len(lengths)), key=lengths.__getitem__, reverse=True):
+        for value in range(lengths[axis]):
+            if not uses[axis, value]:
+                candidates = (point for point in points if point[axis] == value)
+                best = min(candidates, key=lambda point: sum(uses[one] for one in enumerate(point)))
+                chosen.add(best)
+                uses.update(enumerate(best))
+    return chosen
+
+
+def with_all_pairs(points, chosen):
+    """Add points greedily, until every pair of coordinates is there."""
+    pairs = {point: set(combinations(enumerate(point), 2)) for point in points}
+    chosen = set(chosen)
+    covered = set().union(*(pairs[point] for point in chosen))
+    for gain in range(len(pairs[points[0]]), 0, -1):
+        for point in points:
+            if len(pairs[point] - covered) >= gain:
+                chosen.add(point)
+                covered |= pairs[point]
+    return chosen
+
+
+def axes_of(cases):
+    """Return for each axis with several values which of them each case has."""
+    groups = {name: (name,) for name in cases[0].callspec.params}
+    for mark in cases[0].iter_markers("parametrize"):
+        names = mark.args[0]
+        names = tuple(names.replace(",", " ").split() if isinstance(names, str) else names)
+        groups |= dict.fromkeys(names, names)
+    axes = []
+    for names in dict.fromkeys(groups.values()):
+        # By identity, since arrays cannot be compared, and pytest renumbers its own indices.
+        values = [tuple(id(case.callspec.params[name]) for name in names) for case in cases]
+        numbers = {value: number for number, value in enumerate(dict.fromkeys(values))}
+        if len(numbers) > 1:
+            axes.append([numbers[value] for value in values])
+    return axes
+
+
+def thinned(cases):
+    """Return those cases of one function that run, and mark the ones that are no edges."""
+    if len(cases) <= MAX_WHOLE or len(axes := axes_of(cases)) < 2:
+        return cases
+    points = list(zip(*axes, strict=True))
+    edges = edges_of(points)
+    chosen = with_all_pairs(points, edges)
+    for case, point in zip(cases, points, strict=True):
+        if point in chosen and point not in edges:
+            case.stash[FILLS_A_PAIR] = True
+            case.add_marker(pytest.mark.medium)
+    return [case for case, point in zip(cases, points, strict=True) if point in chosen]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem(collector, name):
+    cases = yield
+    config = collector.config
+    is_named = any(f"::{name}[" in argument for argument in config.args)
+    if not isinstance(cases, list) or is_named or config.getoption("whole_grids"):
+        return cases
+    # Each run has the edges of its own cases.
+    by_run = defaultdict(list)
+    for case in cases:
+        marks = frozenset(mark.name for mark in case.own_markers)
+        by_run[marks & {"medium", "slow"}].append(case)
+    kept = {case for own in by_run.values() for case in thinned(own)}
+    return [case for case in cases if case in kept]

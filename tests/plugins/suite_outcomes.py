@@ -1,0 +1,99 @@
+"""Records what has become of each case, and lets no test skip for a missing tool unnoticed."""
+
+import os
+import re
+import uuid
+from pathlib import Path
+
+import pytest
+
+# Skips that no installation can avoid. With --strict-skips any other fails: a tool or a library is
+# missing, and the run would pass without having checked.
+EXPECTED_SKIPS = [
+    r"no GPU can be used here|(a GPU is here|there is a GPU)$|with an NVIDIA device",
+    r"this machine has fewer GPUs than ranks",
+    r"this processor has no |have a core for every thread here",
+    r"Test requires \d+ MPI processes|needs (two|several) ranks|the example has 4 ranks",
+    r"one rank (reduces nothing|may use any number)|with more (workers|ranks)|only for one worker",
+    r"new in PyTorch|PyTorch [\d.]+ has no |this version of PyTorch lacks",
+    r"NumPy 1 cannot read |this mpi4py is linked to its library",
+    r"Open MPI('s mpiexec)? does not ",
+    r"this checkout lacks the history",
+    *([] if Path(__file__).parents[2].joinpath(".git").exists() else [r"git is not installed"]),
+    *([] if os.geteuid() == 0 else [r"needs root"]),
+]
+
+
+def pytest_addoption(parser):
+    parser.addoption(
+        "--strict-skips", action="store_true", help="fail a test that skips for a missing tool"
+    )
+    parser.addoption(
+        "--outcomes", type=Path, metavar="FOLDER", help="record the outcomes for tests/total.py"
+    )
+
+
+def outcome_of(report):
+    if not report.skipped:
+        return report.outcome
+    if hasattr(report, "wasxfail"):
+        return "xfailed"
+    # Unlike a missing GPU, that is no excuse for a function that never runs.
+    return "for more ranks" if "MPI processes" in report.longrepr[2] else "skipped"
+
+
+class OutcomeLog:
+    """Writes each change of a case's outcome at once, so that a crash leaves the case's name."""
+
+    def __init__(self, folder):
+        folder.mkdir(parents=True, exist_ok=True)
+        self.file = (folder / f"{uuid.uuid4()}.tsv").open("w", buffering=1, encoding="utf-8")
+
+    def pytest_runtest_logstart(self, nodeid):
+        self.file.write(f"{nodeid}\tunfinished\n")
+
+    def pytest_runtest_logreport(self, report):
+        if report.when == "call" or not report.passed:
+            self.file.write(f"{report.nodeid}\t{outcome_of(report)}\n")
+
+    pytest_collectreport = pytest_runtest_logreport
+
+    def pytest_sessionfinish(self, session):
+        """One part of a run may be empty; tests/total.py fails if all are."""
+        if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
+            session.exitstatus = pytest.ExitCode.OK
+
+    def pytest_unconfigure(self):
+        self.file.close()
+
+
+def pytest_configure(config):
+    # The workers of pytest-xdist report to the process that has started them.
+    if (folder := config.getoption("outcomes")) and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(OutcomeLog(folder))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(config, items):
+    """Record the slow cases, which tests/census.py does not expect to have run."""
+    if folder := config.getoption("outcomes"):
+        names = [item.nodeid for item in items if item.get_closest_marker("slow")]
+        (folder / f"{uuid.uuid4()}.slow").write_text("\n".join(names), "utf-8")
+
+
+def fail_unexpected_skip(report, config):
+    if config.getoption("strict_skips") and report.skipped and not hasattr(report, "wasxfail"):
+        reason = report.longrepr[2].removeprefix("Skipped: ")
+        if not any(re.search(pattern, reason) for pattern in EXPECTED_SKIPS):
+            report.outcome, report.longrepr = "failed", f"unexpected skip: {reason}"
+    return report
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport(item):
+    return fail_unexpected_skip((yield), item.config)
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_make_collect_report(collector):
+    return fail_unexpected_skip((yield), collector.config)
