@@ -1,6 +1,7 @@
 """What all tests share."""
 
 import gc
+import logging
 import os
 import sys
 from pathlib import Path
@@ -50,3 +51,14 @@ def quick_processes(request):
         if (marked("medium") or marked("slow")) and not marked("shutdown"):
             patch.setenv("PYTHONPATH", str(Path(__file__).with_name("startup")), prepend=os.pathsep)
         yield
+
+
+@pytest.fixture(autouse=True)
+def unchanged_logging():
+    """Undo what a command that runs in this process does to the package's logger."""
+    log = logging.getLogger("paropt_hpc")
+    level, handlers = log.level, log.handlers.copy()
+    yield
+    log.handlers[:] = handlers
+    if log.level != level:
+        log.setLevel(level)

@@ -96,6 +96,9 @@ class Checkpointer:
         - arrays whose shapes differed and, without gossip, those that differed and have a new one.
 
         Other floating-point arrays that differed take their mean, and the rest rank 0's value.
+        Where the loop has replaced None or something empty by unlike seeds or orders, each rank
+        takes those of a saved rank. After a run on one rank, the given values alone tell what
+        differs, and rank 0 continues where its shapes allow.
 
         Parameters
         ----------
@@ -181,7 +184,7 @@ class Checkpointer:
                 if name in leaves and leaves[name].is_unlike(first):
                     leaves[name] = leaves[name]._replace(first_form=first.form)
             run = [int(self.steps), comm.size, len(self._averagers), gossips(self._averagers)]
-            leaves["run"] = described(run, "run")
+            leaves["run"] = described([*run, self._start is not None], "run")
             for number, averager in enumerate(self._averagers):
                 leaves |= _leaves_of(averager, f"averager {number}/")
         self.__folder.write(int(self.steps), part_of(comm, leaves))

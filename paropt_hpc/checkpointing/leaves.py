@@ -37,8 +37,8 @@ class Leaf(NamedTuple):
 
     @property
     def size(self) -> int:
-        """The number of entries."""
-        return math.prod(self.shape)
+        """The number of entries, or of a container's items."""
+        return len(self.children) if self.is_container else math.prod(self.shape)
 
     @property
     def is_floating(self) -> bool:
@@ -46,6 +46,20 @@ class Leaf(NamedTuple):
         return self.kind == "array" and any(
             word in np.dtype(self.dtype).name for word in ("float", "complex")
         )
+
+    @property
+    def is_discrete(self) -> bool:
+        """Whether it is a single value or an array that holds no floats."""
+        if self.kind == "json":
+            return not isinstance(self.load(), float)
+        if self.kind in ("array", "scalar"):
+            return not self._replace(kind="array").is_floating
+        return self.kind in ("generator", "key")
+
+    @property
+    def is_placeholder(self) -> bool:
+        """Whether it is None or an empty container."""
+        return self.value in ("null", "[]")
 
     @property
     def is_container(self) -> bool:
@@ -89,6 +103,14 @@ class Leaf(NamedTuple):
 
 
 Leaves = dict[str, Leaf]  # by name
+
+
+def below(leaves: Leaves, name: str) -> Iterator[str]:
+    """Yield a name, and those of all that it contains."""
+    yield name
+    for child in leaves[name].children:
+        if child in leaves:
+            yield from below(leaves, child)
 
 
 def described(given: Any, name: str) -> Leaf:

@@ -9,8 +9,8 @@ from paropt_hpc._deprecation import logger
 from paropt_hpc.averaging import Averager
 from paropt_hpc.checkpointing import ownership
 from paropt_hpc.checkpointing.averagers import afresh, gossips, state_for
-from paropt_hpc.checkpointing.leaves import Leaves
-from paropt_hpc.checkpointing.merging import Merger, announce
+from paropt_hpc.checkpointing.leaves import Leaves, below
+from paropt_hpc.checkpointing.merging import Merger, announce, warn_of_copies
 from paropt_hpc.checkpointing.names import listed
 from paropt_hpc.checkpointing.parts import Parts
 from paropt_hpc.checkpointing.restoring import Builder, Plan
@@ -36,7 +36,8 @@ class Loader:
         self._read = partial(self._parts.leaves, "state")
         with comm.raise_on_all_ranks():
             run = self._parts.leaves("run", 0)["run"].load()
-        self.steps, self._ranks, self._count, self._gossiped = run
+        self.steps, self._ranks, self._count, self._gossiped = run[:4]
+        self._knows_start = any(run[4:])
 
     def load(self, given: Node, new: Leaves) -> tuple[Any, Leaves]:
         """Return the state and its saved leaves. Nothing changes unless the state fits."""
@@ -45,7 +46,7 @@ class Loader:
         if self._ranks == comm.size and (gossips(self._averagers) or not self._gossiped):
             with comm.raise_on_all_ranks():
                 builder = Builder(self._read(comm.rank), patterns)
-                plan = self._plan(builder, given, new)
+                plan = self._plan(builder, given, new, self._knows_start)
             self._load_averagers()
         else:
             builder, plan = self._merge(given, new, patterns)
@@ -65,17 +66,21 @@ class Loader:
         merger = Merger(comm, self._ranks, self._read, new)
         # A single saved rank is judged by the new values, which gossip may let differ.
         may_differ = self._gossiped or (self._ranks == 1 and gossips(self._averagers))
-        own = ownership.own_leaves(merger, may_differ)
+        own = ownership.own_names(merger, may_differ)
+        continues = self._ranks == 1 and comm.rank == 0
 
         def keeps(node: Node) -> bool:
-            if not node.kind:
-                return node.name in own and given.value is not None
-            is_shard = ownership.is_own_list(merger, node, new[node.name], may_differ)
-            return is_shard or ownership.is_own_value(merger, node)
+            if node.name in own or (node.name in merger.ragged and not node.kind):
+                return given.value is not None
+            return not continues and ownership.is_own_value(merger, node)
 
         with comm.raise_on_all_ranks():
-            builder = Builder(dict(merger.leaves), patterns, self._read(comm.rank % self._ranks))
-            plan = self._plan(builder, given, new, keeps, merger.ragged)
+            builder = Builder(dict(merger.leaves), patterns)
+            handed_out = set(ownership.made_by_ranks(merger, new))
+            inherited = self._read(comm.rank % self._ranks) if handed_out else {}
+            for top in handed_out & inherited.keys():
+                builder.saved |= {name: inherited[name] for name in below(inherited, top)}
+            plan = self._plan(builder, given, new, self._knows_start, keeps, merger.ragged)
         self._load_averagers()  # before the means, which would add to its peak of memory
         # Without new shapes nothing tells a shard from a model, and only gossip's models differ.
         takes_rank_0 = given.value is None and comm.size == 1 and not self._gossiped
@@ -83,10 +88,9 @@ class Loader:
         builder.saved |= means
         if comm.rank == 0:
             unused = {one.name for node in plan.kept for one in node.walk()}
-            averaged = set() if self._gossiped else means.keys() - unused
-            announce({node.name for node in plan.kept}, averaged)
-            if comm.size > self._ranks:
-                _warn_of_copies(merger, new)
+            kept = plan.kept + (ownership.own_values(merger, given) if continues else [])
+            announce({one.name for one in kept}, set() if self._gossiped else set(means) - unused)
+            warn_of_copies(handed_out - unused if comm.size > self._ranks else set())
         return builder, plan
 
     def _plan(self, *arguments: Any) -> Plan:
@@ -116,22 +120,3 @@ class Loader:
             _, *keys, last = name.split("/")
             reduce(lambda table, key: table.setdefault(key, {}), keys, state)[last] = leaf.load()
         return state
-
-
-def _warn_of_copies(merger: Merger, new: Leaves) -> None:
-    """Name the generators and orders of which added ranks have no values of their own."""
-    names = []
-    for name in merger.differing:
-        leaf = merger.leaves[name]
-        if leaf.kind in ("generator", "key"):
-            is_copied = name not in new
-        else:
-            is_absent = name not in new or new[name].value == "null"
-            is_copied = is_absent and leaf.kind == "array" and not leaf.is_floating
-        if is_copied:
-            names.append(name)
-    if names:
-        logger(__name__).warning(
-            "paropt: the added ranks repeat those of others in %s; pass restore a value for each",
-            listed(names),
-        )

@@ -8,7 +8,7 @@ from itertools import compress
 import numpy as np
 
 from paropt_hpc._deprecation import logger
-from paropt_hpc.checkpointing.leaves import Leaf, Leaves
+from paropt_hpc.checkpointing.leaves import Leaf, Leaves, below
 from paropt_hpc.checkpointing.names import listed
 from paropt_hpc.comm import Communicator
 from paropt_hpc.runs._resharding import dealt
@@ -22,14 +22,14 @@ class Merger:
     leaves : dict
         Those of the saved rank 0.
     differing : set of str
-        The names whose values differed among the saved ranks. One saved rank cannot show that, so
-        `varying` then stands in.
+        The names whose values differed among the saved ranks. One saved rank cannot show that. Then
+        those of `varying` stand in that are discrete or divided.
     varying : set of str
         Those whose new values differ among the present ranks.
     ragged : set of str
         Those whose shapes or keys differed among the saved ranks, or which some of them lacked.
     reshaped : set of str
-        The arrays that some rank now gives in a shape which the saved run has not had.
+        The arrays and lists that some rank now gives in a shape which the saved run has not had.
     divided : set of str
         Those of them whose entries have the same total over the ranks as before.
     nearly_divided : set of str
@@ -51,12 +51,17 @@ class Merger:
         equal, alike, reshaped, entries = totals.reshape(-1, 4).T
         surplus = abs(entries - [saved * leaf.size for leaf in self.leaves.values()])
         self.varying = self._varying(new)
-        self.differing = set(compress(self.leaves, equal < saved)) if saved > 1 else self.varying
+        self.differing = set(compress(self.leaves, equal < saved))
         self.ragged = set(compress(self.leaves, alike < saved)) | further
         self.reshaped = set(compress(self.leaves, reshaped))
         self.divided = self.reshaped & set(compress(self.leaves, surplus == 0))
         is_remainder = surplus < max(saved, comm.size)
         self.nearly_divided = self.reshaped & set(compress(self.leaves, is_remainder))
+        if saved == 1:
+            parts = {one for name in self.nearly_divided for one in below(self.leaves, name)}
+            self.differing = {
+                name for name in self.varying if name in parts or self.leaves[name].is_discrete
+            }
 
     def _collect(self, read: Callable[[int], Leaves]) -> set[str]:
         """Count the versions of each leaf in this rank's share; return names that rank 0 lacks."""
@@ -72,10 +77,11 @@ class Merger:
     def _counts(self, name: str, new: Leaf) -> list[int]:
         """Return this rank's terms of the sums that the constructor takes."""
         first, versions = self.leaves[name], self._versions[name].items()
+        has_shape = new.kind == first.kind in ("array", "list") and not new.is_placeholder
         return [
             sum(count for one, count in versions if one.value == first.value),
             sum(count for one, count in versions if one.form == first.form),
-            new.kind == first.kind == "array" and not first.has_had(new.form),
+            has_shape and not first.has_had(new.form),
             new.size,
         ]
 
@@ -120,3 +126,10 @@ def announce(kept: set[str], averaged: set[str]) -> None:
     if averaged:
         text = "paropt: these differed between the saved ranks, and now all have their mean: %s"
         logger(__name__).warning(text, listed(averaged))
+
+
+def warn_of_copies(names: set[str]) -> None:
+    """Name the generators and orders of which added ranks have no values of their own."""
+    if names:
+        text = "paropt: the added ranks repeat others in %s; give each a value before it resumes"
+        logger(__name__).warning(text, listed(names))

@@ -1,12 +1,10 @@
 """What belongs to a rank, and so must not be copied to others: generators, orders and shards."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
-import numpy as np
-
 from paropt_hpc.averaging.leaves import is_tensor
-from paropt_hpc.checkpointing.leaves import Leaf
+from paropt_hpc.checkpointing.leaves import Leaves, below
 from paropt_hpc.checkpointing.merging import Merger
 from paropt_hpc.checkpointing.trees import Node
 
@@ -27,24 +25,31 @@ def is_generator_state(value: Any) -> bool:
     return is_tensor(value) and str(value.dtype) == "torch.uint8" and value.shape in _TORCH_STATES
 
 
-def shards(merger: Merger) -> set[str]:
+def shards(merger: Merger, gossips: bool) -> set[str]:
     """Return the names whose shapes show that the ranks have divided something among them."""
-    return merger.ragged | (merger.divided & merger.differing)
-
-
-def own_leaves(merger: Merger, gossips: bool) -> set[str]:
-    """Return the leaves that keep their new values on other ranks; the same on all of them."""
-    found = shards(merger)
+    found = set()
     for name, leaf in merger.leaves.items():
-        differed = name in merger.differing
-        if leaf.kind in ("generator", "key"):
-            is_own = differed or name in merger.varying
-        elif leaf.is_floating:  # gossip's parameters differ too, but must keep their shapes
-            is_own = differed and name in merger.reshaped and not gossips
-        elif name in merger.reshaped:
-            is_own = differed or name in merger.nearly_divided
+        if leaf.is_container:
+            is_shard = leaf.kind == "list" and _is_divided_list(merger, name, gossips)
+        elif leaf.is_floating:
+            is_shard = name in merger.divided and name in merger.differing
         else:
-            is_own = _is_distinct(merger, name)
+            is_shard = name in merger.nearly_divided
+        if is_shard:
+            found.add(name)
+    return found
+
+
+def own_names(merger: Merger, gossips: bool) -> set[str]:
+    """Return the shards and generators, which keep their new values; the same on all ranks."""
+    found = shards(merger, gossips)
+    for name, leaf in merger.leaves.items():
+        if leaf.kind in ("generator", "key"):
+            is_own = name in merger.differing or name in merger.varying
+        else:
+            # Gossip's parameters differ too, but must keep their shapes.
+            may_change = leaf.kind == "array" and not (leaf.is_floating and gossips)
+            is_own = may_change and name in merger.differing and name in merger.reshaped
         if is_own:
             found.add(name)
     return found
@@ -55,32 +60,54 @@ def is_own_value(merger: Merger, node: Node) -> bool:
 
     A generator's state or an order counts as one value, since a mix of two would be neither.
     """
-    if not node.kind:
-        return _is_distinct(merger, node.name)
-    if is_generator_state(node.value):
-        return any(_is_distinct(merger, leaf.name) for leaf in node.leaves())
-    if _is_order(node) and len(node.children) >= _MIN_ORDER:
-        distinct = sum(_is_distinct(merger, leaf.name) for leaf in node.leaves())
-        return 2 * distinct >= len(node.children)
-    return False
-
-
-def is_own_list(merger: Merger, node: Node, new: Leaf, gossips: bool) -> bool:
-    """Return whether a list is a shard, such as ``files[rank::size]``, by its other length."""
+    if not node.kind or is_generator_state(node.value):
+        return _is_distinct(merger, node)
     saved = merger.leaves.get(node.name)
-    if node.kind != "list" or not saved or new.form == saved.first_form:
+    if node.kind != "list" or not saved or saved.size != len(node.children):
         return False
-    if new.form == saved.form and node.name not in merger.ragged:
+    items = [merger.leaves[name] for name in below(merger.leaves, node.name)][1:]
+    distinct = sum(_is_distinct(merger, item) for item in node.children.values())
+    if not distinct or any(item.is_floating for item in items):
         return False
-    differed = [one.name in merger.differing for one in node.leaves() if one.name in merger.leaves]
-    return any(differed) and (_is_order(node) or (all(differed) and not gossips))
+    if len(node.children) >= _MIN_ORDER:
+        return 2 * distinct >= len(node.children)
+    is_permuted = sorted(item.value for item in items) == sorted(map(str, node.value))
+    return is_permuted and len(items) > 2
 
 
-def _is_distinct(merger: Merger, name: str) -> bool:
-    is_unequal = name in merger.differing and name in merger.varying
-    return is_unequal and not merger.leaves[name].is_floating
+def own_values(merger: Merger, node: Node) -> list[Node]:
+    """Return the outermost nodes for which `is_own_value` holds."""
+    if is_own_value(merger, node):
+        return [node]
+    return [found for child in node.children.values() for found in own_values(merger, child)]
 
 
-def _is_order(node: Node) -> bool:
-    is_list = node.kind == "list"
-    return is_list and all(isinstance(item, int | str | np.integer) for item in node.value)
+def made_by_ranks(merger: Merger, new: Leaves, name: str = "state") -> Iterator[str]:
+    """Yield the places where ranks have put unlike seeds or orders, and the new run has nothing."""
+    given = new.get(name)
+    if given and not given.is_placeholder and given.size:
+        for child in merger.leaves[name].children:
+            yield from made_by_ranks(merger, new, child)
+        return
+    differing = {one for one in below(merger.leaves, name) if one in merger.differing}
+    has_shards = any(merger.leaves[one].shape for one in differing & merger.ragged)
+    if has_shards or any(merger.leaves[one].is_discrete for one in differing):
+        yield name
+
+
+def _is_divided_list(merger: Merger, name: str, gossips: bool) -> bool:
+    """Return whether a list is one such as ``files[rank::size]``, by its new lengths."""
+    is_uneven = name in merger.varying and not merger.leaves[name].first_form
+    if not (is_uneven or name in merger.reshaped):
+        return False
+    items = {one: merger.leaves[one] for one in below(merger.leaves, name)}
+    items = {one: leaf for one, leaf in items.items() if not leaf.is_container}
+    if floats := {one for one, leaf in items.items() if leaf.is_floating}:
+        return floats <= merger.differing and not gossips  # or it may be another model
+    is_order = name in merger.nearly_divided and all(leaf.is_discrete for leaf in items.values())
+    return is_order or not merger.differing.isdisjoint(items)
+
+
+def _is_distinct(merger: Merger, node: Node) -> bool:
+    names = (one.name for one in node.leaves() if one.name in merger.varying)
+    return any(one in merger.differing and not merger.leaves[one].is_floating for one in names)

@@ -1,12 +1,11 @@
 """The saved state in the containers of a new run, which may since have grown or shrunk."""
 
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container
 from functools import partial
 from typing import Any
 
-from paropt_hpc.checkpointing.leaves import Leaf, Leaves, described, is_key
+from paropt_hpc.checkpointing.leaves import Leaf, Leaves, below, described, is_key
 from paropt_hpc.checkpointing.names import PrintedKey, key_of
-from paropt_hpc.checkpointing.ownership import is_generator_state
 from paropt_hpc.checkpointing.reviving import known_container, plain_container, revived
 from paropt_hpc.checkpointing.trees import Node
 from paropt_hpc.errors import ConfigError
@@ -23,8 +22,6 @@ class Builder:
         The leaves of the checkpoint.
     given : Node, optional
         The new state, whose objects are patterns for saved ones. Without it, containers are plain.
-    inherited : dict, optional
-        On other ranks, the leaves of the saved rank whose generators and orders this one takes.
 
     Attributes
     ----------
@@ -32,33 +29,26 @@ class Builder:
         The containers that have lost their class, or that of a key.
     """
 
-    def __init__(self, saved: Leaves, given: Node | None, inherited: Leaves | None = None) -> None:
+    def __init__(self, saved: Leaves, given: Node | None) -> None:
         self.saved = saved
         self.simplified: set[str] = set()
         self._is_plain = given is None
         self._patterns = [node for node in given.walk() if node.kind] if given else []
-        self._inherited = inherited or {}
 
     def build(self, name: str, pattern: Node | None = None) -> Any:
         """Return the value of this name."""
         leaf = self.saved[name]
         if not leaf.is_container:
-            own = self._inherited.get(name, leaf)
-            is_shared = own.is_floating and own.shape == leaf.shape
-            is_own = own.kind in ("array", "generator", "key") and not is_shared
-            return revived(own if is_own else leaf, None)
+            return revived(leaf, None)
         if pattern := pattern if pattern and pattern.kind else self._pattern_for(name):
             pairs = zip(pattern.children.items(), leaf.children, strict=True)
             return pattern.rebuild({key: self.build(child, like) for (key, like), child in pairs})
         items = {self.key(child, name): self.build(child) for child in leaf.children}
-        made = plain_container(leaf, items)
-        if name in self._inherited and is_generator_state(made):
-            return Builder(self._inherited, None).build(name)
         if leaf.origin and not self._is_plain:
             if (known := known_container(leaf, items)) is not None:
                 return known
             self.simplified.add(name)
-        return made
+        return plain_container(leaf, items)
 
     def key(self, child: str, parent: str) -> Any:
         """Return the key of a saved item."""
@@ -68,17 +58,13 @@ class Builder:
         self.simplified.add(parent)
         return str(key)
 
-    def below(self, name: str) -> Iterator[str]:
-        """Yield a saved name and all below it."""
-        yield name
-        for child in self.saved[name].children:
-            yield from self.below(child)
-
     def _pattern_for(self, name: str) -> Node | None:
         """Return a given object of this class and these shapes, as the model is for its copy."""
         if not (origin := self.saved[name].origin):
             return None
-        outline = [(one.removeprefix(name), self.saved[one].shape) for one in self.below(name)]
+        outline = [
+            (one.removeprefix(name), self.saved[one].shape) for one in below(self.saved, name)
+        ]
         for node in self._patterns:
             if node.origin == origin and outline == [
                 (one.name.removeprefix(node.name), () if one.kind else _shape_of(one.value))
@@ -99,6 +85,8 @@ class Plan:
         The new state.
     new : dict
         Its leaves.
+    knows_start : bool
+        Whether the checkpoint tells what its run began with.
     keeps : callable
         Tells whether a node keeps its new value.
     ragged : set of str
@@ -122,12 +110,14 @@ class Plan:
         builder: Builder,
         given: Node,
         new: Leaves,
+        knows_start: bool,
         keeps: Callable[[Node], bool] = lambda _: False,
         ragged: Container[str] = (),
     ) -> None:
         self._builder = builder
         self._saved = builder.saved
         self._new = new
+        self._knows_start = knows_start
         self._keeps = keeps
         self._ragged = ragged
         self.kept: list[Node] = []
@@ -158,8 +148,11 @@ class Plan:
             return old.first_form == new.form and {old.kind, new.kind} == {"list", "dict"}
         if not node.children or new.form == old.first_form:
             return True
-        # The saved run may not have recorded its start. A list of numbers is no model.
-        leaves = [self._saved[name] for name in self._builder.below(node.name)]
+        # Version 1 has recorded neither its start nor empty containers.
+        if self._knows_start or not all(child.leaves() for child in node.children.values()):
+            return False
+        # Then a list of numbers is taken for a history, and one of arrays for a model.
+        leaves = [self._saved[name] for name in below(self._saved, node.name)]
         leaves += [self._new[one.name] for one in node.walk()]
         return node.kind == old.kind == "list" and not any(leaf.shape for leaf in leaves)
 
@@ -180,7 +173,7 @@ class Plan:
 
     def _item_by_item(self, node: Node, old: Leaf | None) -> Make:
         unasked = [name for name in old.children if name not in self._new] if old else []
-        for name in (name for top in unasked for name in self._builder.below(top)):
+        for name in (name for top in unasked for name in below(self._saved, top)):
             if not (self._saved[name].is_container or name in self._new or name in self._ragged):
                 raise self._mismatch(name)
         items = {}
@@ -196,7 +189,7 @@ class Plan:
 
 
 def _may_replace(old: Leaf, new: Leaf) -> bool:
-    is_placeholder = new.value in ("null", "[]") or (new.kind, old.kind) == ("json", "array")
+    is_placeholder = new.is_placeholder or (new.kind, old.kind) == ("json", "array")
     return is_placeholder or old.has_had(new.form)
 
 

@@ -4,6 +4,7 @@ import json
 import sys
 from collections import Counter, OrderedDict, defaultdict, namedtuple
 from contextlib import suppress
+from functools import cache
 from importlib import import_module
 from typing import Any
 
@@ -17,6 +18,7 @@ from paropt_hpc.kernels.arrays import Array
 _BIT_GENERATORS = "MT19937", "PCG64", "PCG64DXSM", "Philox", "SFC64"
 _DICTS = {"collections:OrderedDict": OrderedDict, "collections:Counter": Counter}
 _FACTORIES: dict[str, Any] = {"list": list, "dict": dict, "int": int, "float": float}
+_stand_in = cache(namedtuple)
 
 
 def revived(leaf: Leaf, like: Any) -> Any:
@@ -136,4 +138,4 @@ def _named_tuple(leaf: Leaf) -> Any:
     is_tuple = isinstance(found, type) and issubclass(found, tuple)
     if is_tuple and getattr(found, "_fields", None) == fields:
         return found
-    return namedtuple(name.rpartition(".")[2], fields, rename=True)
+    return _stand_in(name.rpartition(".")[2], fields, rename=True)

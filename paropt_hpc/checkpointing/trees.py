@@ -59,10 +59,11 @@ class Node:
 
     def described(self) -> Leaves:
         """Return what a checkpoint stores for this node and all below it."""
-        return {
-            node.name: _of_container(node) if node.kind else described(node.value, node.name)
-            for node in self.walk()
-        }
+        return {node.name: node.as_leaf() for node in self.walk()}
+
+    def as_leaf(self) -> Leaf:
+        """Return what it stores for this node alone."""
+        return _of_container(self) if self.kind else described(self.value, self.name)
 
 
 def tree_of(state: Any, root: str = "state") -> Node:

@@ -63,7 +63,13 @@ TABLE = {
     "file": Row(lambda rank, size, steps: f"part-{rank}-{steps}", "own"),
     "order": Row(lambda rank, size, steps: order(rank, 20, steps), "own"),
     "order in a list": Row(lambda rank, size, steps: order(rank, 20, steps).tolist(), "own"),
-    "order of a share": Row(lambda rank, size, steps: order(rank, 1001 // size, steps), "own"),
+    "order of a share": Row(lambda rank, size, steps: order(rank, 1001 // size, steps), "shard"),
+    "records": Row(
+        lambda rank, size, _: [(f"f{i}", i // 6) for i in range(rank, 12, size)], "shard"
+    ),
+    "short order": Row(
+        lambda rank, _, steps: np.roll([0, *np.roll([1, 2, 3, 4], rank)], steps).tolist(), "own"
+    ),
     "rows": Row(lambda rank, size, steps: np.arange(60.0)[rank::size] + steps, "shard"),
     "uneven rows": Row(lambda rank, size, steps: np.arange(61.0)[rank::size] + steps, "shard"),
 }

@@ -44,8 +44,8 @@ def expected(name, rank, before, after):
         return value(rank, before, STEPS)
     if rule == "mean":
         return table.mean_of(name, before)
-    # A single rank has no others to differ from, and continues rank 0 where the shape allows it.
-    is_alone = after == 1 and rule != "shard" and name != "order of a share"
+    # A single rank has no others to differ from, so rank 0 continues where the shape allows it.
+    is_alone = 1 in (before, after) and rank == 0 and rule != "shard"
     if rule in ("common", "number") or is_alone:
         return value(0, before, STEPS)
     return value(rank, after, 0)
@@ -84,10 +84,13 @@ SHARDS = {
     "cells with a halo": lambda rank, size, steps: np.full(60 // size + 2, 1.0 * rank + steps),
     "files": lambda rank, size, _: [f"part-{number}" for number in range(rank, 7, size)],
     "batches": lambda rank, size, _: [np.ones(2) * number for number in range(rank, 12, size)],
+    "too few files": lambda rank, size, _: ["a", "b"][rank::size],
+    "equal lists": lambda _, size, steps: list(range(12 // size)),
     "equal orders": lambda _, size, steps: table.order(0, 1001 // size, steps),
 }
 
 
+@pytest.mark.mpi(min_size=3)
 @pytest.mark.parametrize("change", ["fewer", "more"])
 @pytest.mark.parametrize("name", SHARDS)
 def test_a_shard_of_another_size_stays_as_given(world, folder, name, change):
@@ -112,8 +115,8 @@ def test_a_model_of_other_shapes_is_refused(world, folder, change, shapes):
 @pytest.mark.parametrize("change", ["fewer", "more"])
 def test_what_the_loop_has_made_for_each_rank_is_handed_out(world, folder, change, caplog):
     def state_of(rank, size, steps):
-        names = "order", "python"
-        return {name: TABLE[name].value(rank, size, steps) if steps else None for name in names}
+        start = {"order": np.empty(0, int), "order in a list": [], "python": None, "offset": None}
+        return {name: TABLE[name].value(rank, size, steps) for name in start} if steps else start
 
     before, after = sizes(change, world.size)
     save(world, before, folder, state_of)

@@ -101,6 +101,24 @@ def test_a_subclass_of_averager_resumes(on_ranks, kind, change):
     )
 
 
+class Lazy(Holder):
+    def state_dict(self):
+        return list(self.state)  # which fails before the first use
+
+
+@pytest.mark.parametrize("has_averager", [False, True])
+def test_added_ranks_get_the_random_buffers_of_a_model(on_ranks, rank, has_averager):
+    for size, sampler in (1, Lazy([torch.get_rng_state()])), (WORLD.size, Lazy(None)):
+        (model := linear(1)).register_buffer("permutation", torch.arange(5).roll(rank))
+        with first_ranks(WORLD, size) as comm:
+            if comm:
+                others = {"average": Averager(comm)} if has_averager else {}
+                checkpointer = on_ranks(comm, model=model, sampler=sampler, **others)
+                checkpointer.load()
+                checkpointer.save()
+    assert (model.permutation.tolist(), len(sampler.state)) == ([0, 1, 2, 3, 4], 1)
+
+
 def linear(value):
     model = torch.nn.Linear(40, 40, bias=False)
     torch.nn.init.constant_(model.weight, value)

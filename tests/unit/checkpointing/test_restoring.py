@@ -13,7 +13,10 @@ from hypothesis import strategies as st
 
 from paropt_hpc import Averager, Checkpointer
 from paropt_hpc.averaging.structure import structure_of
+from paropt_hpc.checkpointing.leaves import Leaf
 from paropt_hpc.checkpointing.names import implied_containers, key_of, listed
+from paropt_hpc.checkpointing.parts import FORMAT
+from paropt_hpc.checkpointing.restoring import Builder, Plan
 from paropt_hpc.checkpointing.trees import tree_of
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
@@ -91,9 +94,21 @@ def test_keys_that_print_alike_stay_apart():
     assert resumed(start, end, start) == end
 
 
-@pytest.mark.parametrize("other", [[], [0.5], [0.5] * 9, None])
-def test_another_script_may_pass_any_list_of_numbers(other):
-    assert resumed([1, 2, 3], [1, 2, 3], other) == [1, 2, 3]
+def test_a_list_of_numbers_is_a_model_if_its_run_has_kept_its_length():
+    assert resumed([0, 0], [1, 2], []) == [1, 2]
+    with pytest.raises(ConfigError, match="but restore got"):
+        resumed([0, 0], [1, 2], [0, 0, 0])
+
+
+@pytest.mark.parametrize(
+    ("start", "end"),
+    [([9], [9, 8, 7]), ([0, []], [5, []]), ([[], []], [[5], []]), ([{}, 0], [{}, 7]), ([], [])],
+)
+def test_version_1_has_neither_its_start_nor_its_empty_containers(start, end):
+    index = {one.name: [None, *one.as_leaf()[:6]] for one in tree_of(end).leaves()}
+    saved = {name: Leaf(*row[1:]) for name, row in FORMAT.read(index, "").items()}
+    tree = tree_of(start)
+    assert Plan(Builder(saved, tree), tree, tree.described(), knows_start=False).make() == end
 
 
 @pytest.mark.parametrize("other", [{"a": 0}, {"a": 0, "b": 0, "c": 0}, np.ones(2), 0])
