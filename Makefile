@@ -146,6 +146,7 @@ test-slow: build  ## the few long tests; those that start PyTorch scripts take 3
 	@$(BEGIN); \
 	part test-scripts test-ptx MARKS=slow NP=3; \
 	part test-mpi test-torch-ranks MARKS=slow NP=2; \
+	part test-mpi MARKS=slow NP=3 REPEAT=none; \
 	part test-cupy MARKS=slow; \
 	$(TOTAL)
 
@@ -190,7 +191,8 @@ gpu-tools: build $(VENV)/.test-tools $(VENV)/.nvrtc-tools
 
 test-cupy: gpu-tools  ## the real CuPy and Numba, on this machine's GPUs or on GPUs in software
 	@$(CROWDED) failed=0; \
-	$(WITH_CUPY) $(call in_workers,not mpi,4) --ignore $(CUPY_TESTS)/ranks $(CUPY_TESTS) || failed=1; \
+	$(WITH_CUPY) $(call in_workers,not mpi,4) --ignore $(CUPY_TESTS)/ranks $(CUPY_TESTS) \
+	  $(patsubst %,tests/cuda/test_%.py,kernels few_bits device bench) || failed=1; \
 	($(call on_ranks,$(or $(NP),2),$(CUPY_TESTS)/ranks,$(WITH_CUPY))) || failed=1; \
 	$(if $(NP),,($(call on_ranks,3 4,--repeat=none $(CUPY_TESTS)/ranks,$(WITH_CUPY))) || failed=1;) \
 	exit $$failed
@@ -200,7 +202,7 @@ test-jax: build $(VENV)/.test-tools $(VENV)/.jax  ## `Averager` with the real JA
 
 # Each rank, and each process that a test starts, writes a file of its own. A killed one may leave it unreadable.
 coverage: export COVERAGE_FILE = $(CURDIR)/build/coverage/data
-coverage: build $(VENV)/.coverage-tools  ## list the lines of Python that no rank reaches in the quick and medium tests, or in PARTS="..."
+coverage: build $(VENV)/.coverage-tools  ## list the lines of Python that no rank reaches in the tests of the gate, or in PARTS="..."
 	@rm -rf build/coverage && mkdir -p build/coverage; status=0; \
 	COVERAGE_PROCESS_START="$(CURDIR)/pyproject.toml" $(MAKE) -k PARTS= $(or $(PARTS),covered-tests) || status=1; \
 	$(BIN)/python -W ignore -m coverage combine -q && rm -f build/coverage/data.*; \

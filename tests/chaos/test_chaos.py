@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from suite_grids import mostly_slow
 
 sys.path.insert(0, str(Path(__file__).parent))
 
@@ -23,6 +24,7 @@ def representatives(*names):
     turns = (group[number % len(group)] for number, group in enumerate(groups))
     chosen = [fault for fault in turns if fault.name.startswith(names)]
     assert chosen
+    chosen = mostly_slow(chosen, but=range(0, len(chosen), 5))
     return pytest.mark.parametrize(
         "fault", chosen, ids=lambda fault: f"{fault.name}-{fault.command}"
     )

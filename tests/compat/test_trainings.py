@@ -166,9 +166,14 @@ def test_the_states_of_a_replica_continue_as_with_their_release(unpack_release, 
     python(script, "check", commit, launcher=(*MPIEXEC, "-n", "4"))
 
 
-@pytest.mark.medium
 @pytest.mark.parametrize(
-    ("commit", "ranks"), [("4ca5463", "4"), ("14e6baa", "4"), ("04d3073", "5"), ("f6d2c27", "5")]
+    ("commit", "ranks"),
+    [
+        pytest.param("4ca5463", "4", marks=pytest.mark.medium),
+        pytest.param("14e6baa", "4", marks=pytest.mark.medium),
+        pytest.param("04d3073", "5", marks=pytest.mark.medium),
+        ("f6d2c27", "5"),
+    ],
 )
 def test_the_states_of_an_averager_continue_bitwise(unpack_release, commit, ranks):
     unpack_release(commit, "averager")

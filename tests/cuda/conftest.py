@@ -11,7 +11,8 @@ from paropt_hpc.kernels import backend, device
 WITH_CUPY = "GPU_TEST_PACKAGES" in os.environ
 collect_ignore = [] if WITH_CUPY else ["libraries"]
 
-MODULES = ["gpu"] if device.count() else []
+# GPUs in software repeat the emulation's cases on the code that nvcc makes.
+MODULES = [pytest.param("gpu", marks=pytest.mark.slow if WITH_CUPY else ())] * bool(device.count())
 MODULES += [] if WITH_CUPY else [pytest.param("emulated", marks=pytest.mark.medium)]
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from emulated import CXX, FLAGS, SOURCES, compile_all, compiler_or_skip, folder_for
 
-pytestmark = pytest.mark.medium
+pytestmark = pytest.mark.slow  # the kernels are compiled again, for ThreadSanitizer
 
 KERNELS = [source for source in SOURCES if source.suffix == ".cu"]
 CHECK = Path(__file__).parent / "race_check.cpp"

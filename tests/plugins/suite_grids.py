@@ -20,6 +20,20 @@ def pytest_addoption(parser):
     )
 
 
+def mostly_slow(cases, *, but):
+    """Leave expensive cases to `make test-all`, except those at these positions.
+
+    A tuple has the values of several parameters.
+    """
+    return [
+        pytest.param(
+            *(case if isinstance(case, tuple) else [case]),
+            marks=() if position in but else pytest.mark.slow,
+        )
+        for position, case in enumerate(cases)
+    ]
+
+
 def edges_of(points):
     """Return few points that have every coordinate of every axis, and all about equally often."""
     chosen = {points[0], points[-1]}

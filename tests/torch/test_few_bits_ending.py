@@ -3,6 +3,7 @@
 import sys
 
 import pytest
+from suite_grids import mostly_slow
 
 # gloo's threads run only while the main thread waits, so they are the last to leave a step.
 SCRIPT = """
@@ -75,11 +76,14 @@ if ending == "finalizes":
 @pytest.mark.medium
 @pytest.mark.parametrize(
     ("backend", "ending"),
-    [
-        *(("paropt", one) for one in ("first saves", "destroys", "finalizes")),
-        *(("gloo", one) for one in ("first saves", "destroys")),
-        *((one, "destroys, first saves") for one in ("paropt", "gloo")),
-    ],
+    mostly_slow(
+        [
+            *(("paropt", one) for one in ("first saves", "destroys", "finalizes")),
+            *(("gloo", one) for one in ("first saves", "destroys")),
+            *((one, "destroys, first saves") for one in ("paropt", "gloo")),
+        ],
+        but=[0, 6],
+    ),
 )
 def test_a_script_may_end_while_late_entries_travel(start, backend, ending):
     done = start(IN_FLIGHT, 2, environment={"PAROPT_LINK": "100kbit"}, arguments=[backend, ending])

@@ -6,12 +6,13 @@ import sys
 from pathlib import Path
 
 import pytest
+from suite_grids import mostly_slow
 
 RANKS = Path(__file__).with_name("frameworks")
 LIBRARIES = ("transformers", "peft", "accelerate", "lightning")
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(not all(map(importlib.util.find_spec, LIBRARIES)), reason=f"needs {LIBRARIES}")
 @pytest.mark.frameworks
@@ -45,7 +46,7 @@ def test_frameworks_exchange_or_say_why_not_and_keep_their_checkpoints(start, tm
 
 @pytest.mark.medium
 @pytest.mark.frameworks
-@pytest.mark.parametrize("check", ["compress", "compress_below_2_bits"])
+@pytest.mark.parametrize("check", mostly_slow(["compress", "compress_below_2_bits"], but=[0]))
 def test_frameworks_send_few_bits_and_resume_to_the_bit(start, tmp_path, check):
     variables = {"PYTHONPATH": str(RANKS), "PAROPT_LINK": "10Gbit", "HF_HUB_OFFLINE": "1"}
     script, given = (RANKS / "checks.py").read_text(), [check, tmp_path]

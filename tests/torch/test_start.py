@@ -8,6 +8,7 @@ import sys
 from importlib.util import find_spec
 
 import pytest
+from suite_grids import mostly_slow
 
 pytestmark = pytest.mark.shutdown
 
@@ -258,7 +259,7 @@ torch.distributed.init_process_group("paropt")
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("plugin", [False, True])
+@pytest.mark.parametrize("plugin", mostly_slow([False, True], but=[1]))
 def test_gloo_under_srun_never_starts_mpi(tmp_path, plugin):
     """The ranks need no MASTER_ADDR either."""
     script = """

@@ -169,6 +169,7 @@ LOOPS = {
     fork: None,
 }
 MAIN_LOOPS = skipped_step, unlike_scales, pickled_state
+WARNING_ROWS = ("exact gossip", outlier), ("top-k by nodes", clipping)
 
 
 @cache
@@ -182,17 +183,22 @@ def errors_of(loop, options, steps):
 
 
 def cases():
-    """Yield the README's methods with all loops, and each single option with two of them."""
-    loops = list(LOOPS)
+    """Yield all rows on two nodes. On five, only Top-k and gossip take other paths."""
     is_on_five_nodes = WORLD.size > 5
+    main = MAIN_LOOPS[:1] if is_on_five_nodes else MAIN_LOOPS
     for number, (method, options) in enumerate(METHODS.items()):
-        own = loops[number % 4 :: 4]
-        if is_on_five_nodes:
-            own = own[:1] if "density" in options or "topology" in options else []
-        for loop in loops if "method" in options else own:
-            main = [skipped_step] if is_on_five_nodes else MAIN_LOOPS
-            is_quick = "method" in options and loop in main
-            yield pytest.param(method, loop, marks=() if is_quick else pytest.mark.medium)
+        if is_on_five_nodes and not {"method", "hierarchical"} & options.keys():
+            continue
+        in_turn = list(LOOPS)[number % len(LOOPS)]
+        for loop in LOOPS:
+            if ("method" in options and loop in main) or (
+                (method, loop) in WARNING_ROWS and not is_on_five_nodes
+            ):
+                yield method, loop
+            elif "method" in options or loop is in_turn:
+                yield pytest.param(method, loop, marks=pytest.mark.medium)
+            elif not is_on_five_nodes:
+                yield pytest.param(method, loop, marks=pytest.mark.slow)
 
 
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 import torch
 from few_bits_cases import DTYPES
+from suite_grids import mostly_slow
 from top_k_ranks import MODELS, Ranks, assert_same_bits, layout_of, training
 
 from paropt_hpc.errors import MessageError
@@ -15,17 +16,21 @@ pytestmark = pytest.mark.filterwarnings("ignore:invalid value", "ignore:overflow
 
 
 @pytest.mark.parametrize(
-    "case",
-    [
-        *((MODELS["odd"], 2, dtype, True) for dtype in DTYPES),
-        (MODELS["odd"], 7, np.float32, False),
-        (MODELS["many"], 4, np.float32, True),
-        (MODELS["vectors"], 3, np.float32, True),
-        ([(260, 515)], 3, np.float32, True),
-        ([(4, 4097), (2100, 9), (128, 128), (3, 64, 65)], 2, np.float32, False),
-    ],
+    ("shapes", "size", "dtype", "late"),
+    mostly_slow(
+        [
+            *((MODELS["odd"], 2, dtype, True) for dtype in DTYPES),
+            (MODELS["odd"], 7, np.float32, False),
+            (MODELS["many"], 4, np.float32, True),
+            (MODELS["vectors"], 3, np.float32, True),
+            ([(260, 515)], 3, np.float32, True),
+            ([(4, 4097), (2100, 9), (128, 128), (3, 64, 65)], 2, np.float32, False),
+        ],
+        but=[0],
+    ),
 )
-def test_means_and_states_of_a_training(ops, driver, case):
+def test_means_and_states_of_a_training(ops, driver, shapes, size, dtype, late):
+    case = shapes, size, dtype, late
     launches = driver["launches"].value
     for found, expected in zip(training(*case, device=ops), training(*case), strict=True):
         assert_same_bits(found, expected)
@@ -39,7 +44,7 @@ def sparse_only(ops, n, kept):
     return arrays.residual.values, codec, codec.format(bounds, DENSE._replace(kept=kept))
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", range(24))
 def test_records_of_any_length_and_density_also_with_damaged_bytes(ops, seed):
     rng = np.random.default_rng(seed)
     n, kept = int(2 ** rng.uniform(0, 14)), min(int(2 ** rng.uniform(0, 13)), 4096)

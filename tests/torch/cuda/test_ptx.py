@@ -3,6 +3,7 @@
 import emulated_gpu
 import pytest
 import torch
+from suite_grids import mostly_slow
 
 from paropt_hpc.cluster.selftest import run_selftest
 from paropt_hpc.comm import SerialCommunicator
@@ -14,8 +15,10 @@ from paropt_hpc.torch.compression.cuda import check
 DEVICE = torch.device("cpu")
 
 
-@pytest.mark.parametrize("cuda", [12, 13])
-@pytest.mark.parametrize("capability", [76, 91, 990], ids=["sm_75", "sm_90", "newest"])
+@pytest.mark.parametrize(
+    ("cuda", "capability"),
+    mostly_slow([(13, 91), (12, 76), (12, 990), (13, 76), (13, 990)], but=[0]),
+)
 def test_the_check_runs_all_kernels_and_passes(monkeypatch, driver, cuda, capability):
     launched, queue = set(), cuda_driver.DriverKernels._queue
     monkeypatch.setattr(
@@ -29,20 +32,43 @@ def test_the_check_runs_all_kernels_and_passes(monkeypatch, driver, cuda, capabi
 
 @pytest.mark.parametrize(
     ("file", "old", "new", "finding"),
-    [
-        ("block_records.cuh", "__syncthreads();\n    cut =", "cut =", "race in shared.*sparse_rec"),
-        ("low_rank.cu", "__syncthreads();\n  ortho", "ortho", "race in global memory.*follow"),
-        ("low_rank_tables.cuh", "i = number * kThreads +", "i =", "race in global.*add_partials"),
-        (
-            "low_rank.cu",
-            "__syncthreads();",
-            "if (!team_lane()) return; __syncthreads();",
-            "do not reach",
-        ),
-        ("low_rank_products.cuh", "j >= n ? 0", "j > n ? 0", "out of bounds.*project"),
-        ("block_records.cuh", "positions[kSyncBlock]", "positions[kSyncBlock - 2]", "of bounds"),
-        ("low_rank_messages.cu", "kBits, Bytewise", "kBits, few_bits_kernels::Aligned", "misalig"),
-    ],
+    mostly_slow(
+        [
+            (
+                "block_records.cuh",
+                "__syncthreads();\n    cut =",
+                "cut =",
+                "race in shared.*sparse_rec",
+            ),
+            ("low_rank.cu", "__syncthreads();\n  ortho", "ortho", "race in global memory.*follow"),
+            (
+                "low_rank_tables.cuh",
+                "i = number * kThreads +",
+                "i =",
+                "race in global.*add_partials",
+            ),
+            (
+                "low_rank.cu",
+                "__syncthreads();",
+                "if (!team_lane()) return; __syncthreads();",
+                "do not reach",
+            ),
+            ("low_rank_products.cuh", "j >= n ? 0", "j > n ? 0", "out of bounds.*project"),
+            (
+                "block_records.cuh",
+                "positions[kSyncBlock]",
+                "positions[kSyncBlock - 2]",
+                "of bounds",
+            ),
+            (
+                "low_rank_messages.cu",
+                "kBits, Bytewise",
+                "kBits, few_bits_kernels::Aligned",
+                "misalig",
+            ),
+        ],
+        but=[0],
+    ),
 )
 def test_the_interpreter_finds_a_fault_in_the_source(monkeypatch, file, old, new, finding):
     sources = nvrtc._sources()
@@ -54,7 +80,9 @@ def test_the_interpreter_finds_a_fault_in_the_source(monkeypatch, file, old, new
         gpu.checked_kernels(DEVICE)
 
 
-@pytest.mark.parametrize("name", sorted(set(cuda_driver._LOW_RANK) - {"place"}))
+@pytest.mark.parametrize(
+    "name", mostly_slow(sorted(set(cuda_driver._LOW_RANK) - {"place"}), but=[0])
+)
 def test_the_check_depends_on_what_each_kernel_writes(monkeypatch, name):
     monkeypatch.setattr(check, "BITS", ())
     emulated_gpu.damage(monkeypatch, f"::{name}_kernel", "\tst.global", "// ")

@@ -80,6 +80,7 @@ def count(chunk, layout, steps, nodes, ops, driver, patch):
     return counts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [2, 4])
 def test_operations_and_memory_traffic(nodes, ops, driver, monkeypatch):
     monkeypatch.setattr(driver["checks_races"], "value", False)

@@ -12,6 +12,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from suite_grids import mostly_slow
 
 from paropt_hpc.cli.train import _about_straggler
 from paropt_hpc.train import load_model
@@ -136,7 +137,7 @@ BAD_SETTINGS = [
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize(("assignment", "expected"), BAD_SETTINGS)
+@pytest.mark.parametrize(("assignment", "expected"), mostly_slow(BAD_SETTINGS, but=[0, 7]))
 def test_bad_settings_on_two_ranks(folder, assignment, expected):
     assert_refused(paropt("train", "small.toml", "--set", assignment, ranks=2), expected)
 
