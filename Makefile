@@ -87,8 +87,8 @@ QUICK  := not medium and not slow
 MEDIUM := medium and not slow
 # Every test of tests/mpi runs on 2 ranks, or on the fewest that it needs. Only these repeat on others.
 # On two ranks a ring has one neighbor, and several algorithms take a shortcut.
-COLLECTIVES := $(patsubst %,tests/mpi/test_%.py,allreduce ring_allreduce iallreduce reduce_scatter \
-  data_movement sparse_allreduce neighbor_exchange exchange)
+RINGS       := $(patsubst %,tests/mpi/test_%.py,ring_allreduce sparse_allreduce neighbor_exchange)
+COLLECTIVES := $(RINGS) $(patsubst %,tests/mpi/test_%.py,allreduce iallreduce reduce_scatter data_movement exchange)
 # Two ranks cannot be two nodes of which one has a sum, nor stay several after a lost one.
 BY_NODES := tests/mpi/exchange/nodes tests/mpi/exchange/test_bounded.py tests/mpi/checkpointing \
   tests/mpi/gossip/test_by_nodes.py tests/mpi/gossip/test_choice.py \
@@ -105,14 +105,14 @@ TOTAL = $(BIN)/python tests/total.py $$outcomes $$status
 test: export MARKS := $(or $(MARKS),$(QUICK))
 test: build $(VENV)/.torch  ## run the main tests of every feature, on 2 and 3 ranks and on five nodes
 	@$(BEGIN); \
-	part test-unit test-mpi test-torch NP="$(or $(NP),2)"; \
-	$(if $(filter 3,$(NP)),,part test-mpi NP=3 REPEAT="$(COLLECTIVES) $(BY_NODES)";) \
+	part test-scripts test-mpi test-torch-ranks NP="$(or $(NP),2)"; \
+	$(if $(filter 3,$(NP)),,part test-mpi NP=3 REPEAT="$(RINGS) $(BY_NODES)";) \
 	part test-nodes; \
 	$(TOTAL)
 
 test-gate: build  ## what .ci/run adds to `make test`: every other test that is not slow, with CUDA's emulation, CuPy and JAX
 	@$(BEGIN); \
-	part test-scripts test-ptx test-mpi test-torch-ranks test-nodes MARKS="$(MEDIUM)" NP=2; \
+	part test-scripts test-ptx test-mpi test-torch-ranks test-nodes MARKS="$(MEDIUM)" NP=2 WORKERS=3; \
 	part test-mpi MARKS="$(MEDIUM)" NP=3 REPEAT="$(COLLECTIVES) $(BY_NODES)"; \
 	part test-ranks; \
 	part test-jax test-cupy MARKS="not slow"; \
@@ -121,11 +121,12 @@ test-gate: build  ## what .ci/run adds to `make test`: every other test that is 
 test-medium:  ## the quick and medium tests, on the ranks of `make test`
 	@$(MAKE) test MARKS="not slow"
 
-test-ranks: build  ## the tests that depend on the number of ranks, on 1 and 4, and in checking mode
+test-ranks: build  ## the tests that depend on the number of ranks, on 1, 3 and 4, and in checking mode
 	@$(BEGIN); \
 	part test-mpi MARKS="$(QUICK)" NP="1 4" REPEAT="$(COLLECTIVES) $(BY_NODES) $(DIVIDING)"; \
 	part test-mpi MARKS="$(MEDIUM)" NP=4 REPEAT=none; \
-	part test-mpi MARKS="$(QUICK)" NP=3 CHECK=1 MPI_TESTS="$(COLLECTIVES)"; \
+	part test-mpi MARKS="$(QUICK)" NP=3 MPI_TESTS="$(filter-out $(RINGS),$(COLLECTIVES))"; \
+	part test-mpi MARKS="$(QUICK)" NP=2 CHECK=1 MPI_TESTS="$(COLLECTIVES)"; \
 	part test-torch-ranks MARKS="not slow" NP=3 REPEAT="$(TORCH_STATES)"; \
 	part test-torch-ranks MARKS="not slow" NP=4 REPEAT="$(TORCH_COLLECTIVES)"; \
 	$(TOTAL)
@@ -144,7 +145,7 @@ test-all:  ## what .ci/run leaves out: the slow tests and other environments; PA
 
 test-slow: build  ## the few long tests; those that start PyTorch scripts take 3 ranks
 	@$(BEGIN); \
-	part test-scripts test-ptx MARKS=slow NP=3; \
+	part test-scripts test-ptx MARKS=slow NP=3 WORKERS=3; \
 	part test-mpi test-torch-ranks MARKS=slow NP=2; \
 	part test-mpi MARKS=slow NP=3 REPEAT=none; \
 	part test-cupy MARKS=slow; \
@@ -194,7 +195,7 @@ test-cupy: gpu-tools  ## the real CuPy and Numba, on this machine's GPUs or on G
 	$(WITH_CUPY) $(call in_workers,not mpi,4) --ignore $(CUPY_TESTS)/ranks $(CUPY_TESTS) \
 	  $(patsubst %,tests/cuda/test_%.py,kernels few_bits device bench) || failed=1; \
 	($(call on_ranks,$(or $(NP),2),$(CUPY_TESTS)/ranks,$(WITH_CUPY))) || failed=1; \
-	$(if $(NP),,($(call on_ranks,3 4,--repeat=none $(CUPY_TESTS)/ranks,$(WITH_CUPY))) || failed=1;) \
+	$(if $(NP),,($(call on_ranks,3 4,--repeat=$(CUPY_TESTS)/ranks/test_allreduce.py $(CUPY_TESTS)/ranks,$(WITH_CUPY))) || failed=1;) \
 	exit $$failed
 
 test-jax: build $(VENV)/.test-tools $(VENV)/.jax  ## `Averager` with the real JAX, Flax and Equinox
@@ -265,7 +266,7 @@ test-unit: build $(VENV)/.test-tools $(NVRTC) $(OTHER_MPI)
 
 # Those of test-unit and test-torch-scripts at once, so that no core waits between them.
 test-scripts: build $(VENV)/.torch $(FRAMEWORKS) $(NVRTC) $(OTHER_MPI)
-	@$(CROWDED) NP="$(or $(NP),$(TORCH_NP))" $(call in_workers,torch or not torch,3) \
+	@$(CROWDED) NP="$(or $(NP),$(TORCH_NP))" $(call in_workers,torch or not torch,$(if $(ONLY_QUICK),8,3)) \
 	  $(OWN_TARGETS) tests/torch $(UNIT)
 
 test-ptx: build $(VENV)/.torch $(NVRTC)

@@ -52,6 +52,7 @@ def as_of_0_6(folder):
         path.write_text(json.dumps(manifest | {"versions": {"paropt-hpc": "0.6.0"}}))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("is_old", "momentum"), [(True, 0), (False, 0.9)])
 def test_a_sweep_keeps_its_generation_without_its_oldest_run(is_old, momentum):
     first_run()

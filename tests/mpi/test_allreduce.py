@@ -89,6 +89,7 @@ def test_mean_of_three_ranks(world, report_faults, way):
     report_faults([] if near else ["the mean is off"])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("n", [300_001, pytest.param(2_000_003, marks=pytest.mark.medium)])
 @pytest.mark.parametrize("way", WAYS)
 def test_many_rounds(world, report_faults, way, n):

@@ -58,6 +58,7 @@ def test_a_loss_gets_a_setting_that_has_run_for_this_collective(name):
     assert {loss.setting for loss in swept(name)[1]} == {expected.get(name)}
 
 
+@pytest.mark.medium
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("name", [name for name in COLLECTIVES if name != "barrier"])
 def test_a_collective_that_does_nothing_is_not_timed(monkeypatch, name):

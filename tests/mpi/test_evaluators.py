@@ -201,6 +201,7 @@ def test_different_populations_are_refused_on_all_ranks(comm):
         evaluator.evaluate(rows_of(4) + comm.rank)
 
 
+@pytest.mark.medium
 @given(st.lists(st.sampled_from([*Status][: Status.PRUNED]), max_size=12), st.integers(1, 3))
 def test_any_mixture_of_failures(statuses, ahead):
     answers = {Status.OK: 1.0, Status.NAN: math.nan, Status.INFINITE: math.inf,

@@ -58,6 +58,7 @@ def fail_on_the_last_rank(world, comm, way, late):
     return []
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("late", [True, False])
 @pytest.mark.parametrize("way", WAYS)
 def test_a_failure_ends_current_and_later_waits(world, report_faults, way, late):

@@ -188,6 +188,7 @@ CALLS = {
 }
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", CALLS)
 def test_the_result_is_that_for_plain_arrays(name, comm, monkeypatch, report_faults):
     def results(arguments):

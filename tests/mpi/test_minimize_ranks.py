@@ -51,6 +51,7 @@ def test_functions_of_different_names_are_refused(comm):
         minimize(np.sum if OWN else np.prod, BOX, comm=comm)
 
 
+@pytest.mark.medium
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize(
     "keys", [{"workers": 2}, {"vectorized": True}, {"constraints": Bounds(-1, 3)}]
@@ -65,6 +66,7 @@ def test_a_front_of_different_functions_gets_the_values_of_rank_0(comm):
     assert (result.fun == result.x * [1, -1]).all()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("sign", [1, -1])
 @pytest.mark.parametrize("width", [10, 1000])
 def test_a_sum_over_the_ranks_is_no_success(comm, width, sign, monkeypatch):
@@ -89,6 +91,7 @@ def test_a_solver_may_start_from_its_last_solution(comm, tolerance, caplog):
     assert caplog.messages == []
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", ["cached", "heavy tails", "rare"])
 def test_noise_is_a_success(comm, kind):
     rng = np.random.default_rng(comm.rank)

@@ -176,6 +176,7 @@ def test_every_variant_learns(comm, settings, folder):
         assert '"staleness": {"0":' in (folder / "run" / "metrics.jsonl").read_text()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("servers", [1, 2])
 @pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
 def test_the_synchronous_start_has_the_batches_rate_and_clipping_of_allreduce(

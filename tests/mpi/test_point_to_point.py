@@ -77,6 +77,7 @@ def test_bad_arguments_are_refused(comm):
     assert comm.traffic.calls == 0
 
 
+@pytest.mark.medium
 def test_a_rank_that_does_not_send_is_named(world, report_faults):
     comm, faults = Communicator(world, timeout=0.3), []
     if comm.rank == 0:

@@ -59,6 +59,7 @@ def test_an_override_of_state_dict_needs_no_argument(comm, folder):
     assert best_of(Noting) == best_of(CMAES)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("first", [0, 9])
 def test_ranks_follow_the_first_one_once_they_differ(comm, evaluator, first, monkeypatch):
     colour = CMAES._colour
@@ -74,6 +75,7 @@ def test_ranks_follow_the_first_one_once_they_differ(comm, evaluator, first, mon
     assert len({*comm.gather_texts(str(search.algorithms[0]._mean.tolist()))}) == 1
 
 
+@pytest.mark.medium
 @pytest.mark.mpi(min_size=2)
 def test_a_generation_on_equal_ranks_takes_one_collective(comm, evaluator):
     def calls(generations):

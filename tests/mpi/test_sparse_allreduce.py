@@ -96,6 +96,7 @@ def test_quantised_messages_of_some_entries_and_of_all(world, report_faults, val
     report_faults(faults)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("node_size", [None, 1])
 def test_messages_of_any_length_one_after_the_other(world, report_faults, node_size):
     """Shared memory grows with the messages; nodes of one rank send them instead."""

@@ -23,11 +23,11 @@ def pytest_addoption(parser):
 def mostly_slow(cases, *, but):
     """Leave expensive cases to `make test-all`, except those at these positions.
 
-    A tuple has the values of several parameters.
+    A plain tuple has the values of several parameters.
     """
     return [
         pytest.param(
-            *(case if isinstance(case, tuple) else [case]),
+            *(case if type(case) is tuple else [case]),
             marks=() if position in but else pytest.mark.slow,
         )
         for position, case in enumerate(cases)

@@ -302,9 +302,7 @@ def test_all_ranks_name_the_one_that_is_missing(scheme, check, report_faults):
 @pytest.mark.medium
 @pytest.mark.filterwarnings("ignore:the communication time")
 @pytest.mark.parametrize("strategy", ["allreduce", "localsgd"])
-def test_one_setting_trains_with_scales_and_resumes_on_any_ranks(comm, tmp_path, strategy):
-    folder = WORLD.bcast(tmp_path)
-
+def test_one_setting_trains_with_scales_and_resumes_on_any_ranks(comm, folder, strategy):
     def run(ranks, epochs, name="resumed"):
         values = {
             "model": {"hidden": [256]},

@@ -4,6 +4,7 @@ from itertools import product
 from pathlib import Path
 
 import numpy as np
+import pytest
 import torch.distributed as dist
 
 from paropt_hpc.comm.allreduce.library_reduce import ALL_DTYPES
@@ -13,6 +14,7 @@ from paropt_hpc.torch.gloo import GlooCommunicator
 OPS = ("sum", "prod", "min", "max", "and", "or", "xor")
 
 
+@pytest.mark.medium
 def test_all_reductions_have_the_same_bits(folder: Path, rank: int, size: int) -> None:
     store = dist.FileStore(f"{folder}/store")  # type: ignore[attr-defined]
     gloo = GlooCommunicator(store, rank, size, 60)

@@ -155,6 +155,7 @@ def test_a_state_stored_without_velocity_and_counters_loads(rank, folder):
         assert torch.equal(tensor, residuals[name] + 0j)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", STATES)
 def test_an_overflow_in_one_bucket_of_one_rank_leaves_no_trace(rank, size, kind):
     hit, spared = (parallel(STATES[kind](), topk_hook) for _ in range(2))

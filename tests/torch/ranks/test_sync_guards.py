@@ -389,6 +389,7 @@ def nodes(monkeypatch, rank, size):
     monkeypatch.setattr(comm, "node_ranks", (rank,))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("backend", ["paropt", "gloo"])
 def test_collectives_between_nodes_in_every_step_are_named_once(nodes, caplog, rank, size, backend):
     def rarely():

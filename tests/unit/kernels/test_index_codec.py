@@ -73,6 +73,7 @@ def test_wild_gaps(path, codec, gaps):
     check_round_trip(from_gaps(gaps).astype(np.uint64), 2**40, codec)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("codec", WIDE_CODECS)
 @given(gaps=st.lists(st.one_of(st.integers(0, 3), st.integers(0, 2**26)), max_size=60))
 def test_wild_gaps_of_narrow_indices(path, codec, gaps):

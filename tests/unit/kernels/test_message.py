@@ -133,6 +133,7 @@ def test_every_bit_flip(path, codec):
         check_rejected(bad, n, np.float32)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("codec", CODECS)
 def test_every_bit_flip_with_a_fitting_checksum(path, codec):
     n, (indices, values) = 50, sparse(50, 5, np.float32)

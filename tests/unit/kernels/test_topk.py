@@ -257,6 +257,7 @@ def test_random_positions_never_change():
     assert topk.random(1000, 6, 7).tolist() == [51, 344, 460, 467, 487, 667]
 
 
+@pytest.mark.medium
 def test_random_positions_are_even():
     # Each of the 10 pairs of 5 is expected 300 times; chi-square has 9 degrees of freedom.
     pairs = Counter(tuple(topk.random(5, 2, seed).tolist()) for seed in range(3000))

@@ -220,6 +220,7 @@ def test_a_restart_at_an_infeasible_point_does_not_return_to_the_trap():
     assert all(stays_away)
 
 
+@pytest.mark.medium
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize("name", ["shared-sa", "sa", "tempering"])
 def test_a_chain_stays_between_enormous_bounds(name):

@@ -79,6 +79,7 @@ def test_maximising_mirrors_minimising(tmp_path, method):
     assert max(one.values[0] for one in read_evaluations(tmp_path)[1]) == high.fun
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("method", OF_NUMBERS)
 def test_every_method_takes_a_guess_and_earlier_results(tmp_path, method):
     table = tmp_path / "lab.csv"

@@ -137,6 +137,7 @@ def test_bad_selectors_are_refused(options):
         ResultReader(**options)
 
 
+@pytest.mark.medium
 @given(
     FLOATS,
     st.sampled_from(["", "g", "+.3f", "25.16E"]),

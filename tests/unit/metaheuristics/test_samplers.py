@@ -73,6 +73,7 @@ def test_suggestions_lie_in_the_space_and_repeat_with_the_seed(name):
     assert len(np.unique(first, axis=0)) > 10
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ALL)
 def test_a_resumed_search_makes_the_same_suggestions(name):
     options = {"steady-ga": {"population": 5}, "tpe-cmaes": {"explore": 12}}.get(name, {})

@@ -315,6 +315,7 @@ def test_args_fill_parameters_that_have_defaults():
     assert result.x == pytest.approx([0.3, 1.4], abs=1e-5)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("keys", "success"),
     [
