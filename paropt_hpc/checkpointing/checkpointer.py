@@ -6,6 +6,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from paropt_hpc._deprecation import added_attributes
 from paropt_hpc.averaging import Averager, traced
 from paropt_hpc.averaging.structure import structure_of
 from paropt_hpc.checkpointing.averagers import gossips, has_own_state
@@ -27,6 +28,12 @@ __all__ = ["Checkpointer"]
 _all_ranks = cache(world)  # `close` is local, and so could not free a communicator
 
 
+@added_attributes(
+    _Checkpointer__triggers=lambda old: Triggers(old._seconds / 60),
+    _Checkpointer__folder=lambda old: Folder(str(old._store.folder), old._comm),
+    _Checkpointer__nans=lambda old: {name: one.nans for name, one in (old._start or {}).items()},
+    _Checkpointer__has_locked=lambda old: True,
+)
 class Checkpointer:
     """Resume a loop with an `Averager`, save it every few minutes, and stop it after a signal.
 

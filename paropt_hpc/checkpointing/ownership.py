@@ -34,7 +34,7 @@ def shards(merger: Merger, gossips: bool) -> set[str]:
         elif leaf.is_floating:
             is_shard = name in merger.divided and name in merger.differing
         else:
-            is_shard = name in merger.nearly_divided
+            is_shard = _is_divided_order(merger, name)
         if is_shard:
             found.add(name)
     return found
@@ -104,8 +104,14 @@ def _is_divided_list(merger: Merger, name: str, gossips: bool) -> bool:
     items = {one: leaf for one, leaf in items.items() if not leaf.is_container}
     if floats := {one for one, leaf in items.items() if leaf.is_floating}:
         return floats <= merger.differing and not gossips  # or it may be another model
-    is_order = name in merger.nearly_divided and all(leaf.is_discrete for leaf in items.values())
-    return is_order or not merger.differing.isdisjoint(items)
+    is_discrete = all(leaf.is_discrete for leaf in items.values())
+    return (is_discrete and _is_divided_order(merger, name)) or not merger.differing.isdisjoint(items)
+
+
+def _is_divided_order(merger: Merger, name: str) -> bool:
+    """Return whether its length is ``samples // size``. A short one may seem so by chance."""
+    is_telling = name in merger.differing or merger.leaves[name].size >= _MIN_ORDER
+    return is_telling and name in merger.nearly_divided
 
 
 def _is_distinct(merger: Merger, node: Node) -> bool:

@@ -40,7 +40,9 @@ class Builder:
         leaf = self.saved[name]
         if not leaf.is_container:
             return revived(leaf, None)
-        if pattern := pattern if pattern and pattern.kind else self._pattern_for(name):
+        if not (pattern and pattern.kind):
+            pattern = self._pattern_for(name)
+        if pattern:
             pairs = zip(pattern.children.items(), leaf.children, strict=True)
             return pattern.rebuild({key: self.build(child, like) for (key, like), child in pairs})
         items = {self.key(child, name): self.build(child) for child in leaf.children}
@@ -189,8 +191,8 @@ class Plan:
 
 
 def _may_replace(old: Leaf, new: Leaf) -> bool:
-    is_placeholder = new.is_placeholder or (new.kind, old.kind) == ("json", "array")
-    return is_placeholder or old.has_had(new.form)
+    stands_for_an_array = old.kind == "array" and (new.kind == "json" or new.size == 0)
+    return new.is_placeholder or stands_for_an_array or old.has_had(new.form)
 
 
 def _filled(node: Node, items: dict[Any, Make]) -> Any:

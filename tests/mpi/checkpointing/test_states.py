@@ -85,7 +85,7 @@ SHARDS = {
     "files": lambda rank, size, _: [f"part-{number}" for number in range(rank, 7, size)],
     "batches": lambda rank, size, _: [np.ones(2) * number for number in range(rank, 12, size)],
     "too few files": lambda rank, size, _: ["a", "b"][rank::size],
-    "equal lists": lambda _, size, steps: list(range(12 // size)),
+    "equal lists": lambda _, size, steps: list(range(60 // size)),
     "equal orders": lambda _, size, steps: table.order(0, 1001 // size, steps),
 }
 
@@ -105,7 +105,7 @@ def test_a_shard_of_another_size_stays_as_given(world, folder, name, change):
 def test_a_model_of_other_shapes_is_refused(world, folder, change, shapes):
     before, after = sizes(change, world.size)
     for name, options in ("dense", {}), ("gossip", {"method": "gossip"}):
-        own = float(world.rank if options else 0)
+        own = float(world.rank) if options else 0
         old, new = ([np.full(n, own) for n in lengths] for lengths in ([3, 3], shapes))
         save(world, before, folder / name, lambda *_, old=old: old, **options)
         for error in restore(world, after, folder / name, lambda *_, new=new: new, **options):

@@ -96,6 +96,7 @@ def test_keys_that_print_alike_stay_apart():
 
 def test_a_list_of_numbers_is_a_model_if_its_run_has_kept_its_length():
     assert resumed([0, 0], [1, 2], []) == [1, 2]
+    assert resumed(np.zeros(2), np.ones(2), np.empty(0)).tolist() == [1, 1]
     with pytest.raises(ConfigError, match="but restore got"):
         resumed([0, 0], [1, 2], [0, 0, 0])
 
