@@ -96,7 +96,7 @@ BY_NODES := tests/mpi/exchange/nodes tests/mpi/exchange/test_bounded.py tests/mp
 # They divide samples, islands or a graph among the ranks.
 DIVIDING := tests/mpi/gossip $(patsubst %,tests/mpi/test_%.py,training search parameter_server)
 TORCH_STATES      := tests/torch/ranks/test_checkpoint_states.py::test_the_table
-TORCH_COLLECTIVES := $(patsubst %,tests/torch/ranks/test_%.py,collectives groups few_bits top_k)
+TORCH_COLLECTIVES := $(patsubst %,tests/torch/ranks/test_%.py,collectives groups few_bits)
 # `part ARGUMENTS` calls make, and goes on after a failure. $(TOTAL) ends the recipe with one summary.
 BEGIN = status=0; outcomes=$(or $(OUTCOMES),$(VENV)/outcomes)/$@; rm -rf $$outcomes; \
   part() { $(MAKE) -k -o build OUTCOMES=$$outcomes CHECK=0 "$$@" || status=1; }

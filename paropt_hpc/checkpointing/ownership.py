@@ -105,7 +105,9 @@ def _is_divided_list(merger: Merger, name: str, gossips: bool) -> bool:
     if floats := {one for one, leaf in items.items() if leaf.is_floating}:
         return floats <= merger.differing and not gossips  # or it may be another model
     is_discrete = all(leaf.is_discrete for leaf in items.values())
-    return (is_discrete and _is_divided_order(merger, name)) or not merger.differing.isdisjoint(items)
+    return (is_discrete and _is_divided_order(merger, name)) or not merger.differing.isdisjoint(
+        items
+    )
 
 
 def _is_divided_order(merger: Merger, name: str) -> bool:

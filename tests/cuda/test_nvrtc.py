@@ -16,11 +16,12 @@ pytestmark = pytest.mark.medium
 KERNELS = list(cuda_driver.KERNELS.values())
 
 
-@pytest.fixture(scope="module", params=[12, 13])
+@pytest.fixture(scope="module", params=[pytest.param(12, marks=pytest.mark.slow), 13])
 def nvrtc(request):
     return Nvrtc(request.param)
 
 
+@pytest.mark.slow
 def test_all_variants_compile_from_sm_75_to_the_newest_without_spills(nvrtc):
     architectures = [one for one in nvrtc.architectures() if one >= 75]
     assert architectures[0] == 75

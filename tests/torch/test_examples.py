@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from suite_grids import mostly_slow
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
@@ -16,6 +17,7 @@ EXAMPLES = ROOT / "examples"
 pytestmark = pytest.mark.medium
 
 
+@pytest.mark.slow
 def test_a_cnn_reads_digits(start, tmp_path):
     picture = tmp_path / "digits.png"
     done = start((EXAMPLES / "cnn.py").read_text(), ranks=2, arguments=[str(picture)])
@@ -33,7 +35,9 @@ def test_a_gpt_learns_to_write(start):
     assert len(text) > 300
 
 
-@pytest.mark.parametrize("name", ["ddp.py", "torch_loop.py", "torch_gossip.py", "slow_network.py"])
+@pytest.mark.parametrize(
+    "name", mostly_slow(["ddp.py", "torch_loop.py", "torch_gossip.py", "slow_network.py"], but=[0])
+)
 def test_custom_training_loops_converge(start, name):
     done = start((EXAMPLES / name).read_text(), ranks=2)
     assert done.returncode == 0, done.stderr

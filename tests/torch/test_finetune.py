@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 import torch
-from suite_grids import mostly_slow
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "finetune.py"
 WORDS = ["one", "two", "three", "four", "five", "six", "seven"]
@@ -29,11 +28,9 @@ def write_model(folder):
     transformers.LlamaForCausalLM(config).bfloat16().save_pretrained(folder)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")  # of transformers and peft
-@pytest.mark.parametrize(
-    ("lora", "periodic"), mostly_slow([(False, False), (False, True), (True, False)], but=[0])
-)
+@pytest.mark.parametrize(("lora", "periodic"), [(False, False), (False, True), (True, False)])
 @pytest.mark.frameworks
 def test_a_model_learns_to_count(tmp_path, monkeypatch, lora, periodic):
     from transformers import AutoModelForCausalLM

@@ -34,7 +34,7 @@ def test_frameworks_send_little_under_mpi_and_resume_to_the_bit_under_torchrun(
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.frameworks
 @pytest.mark.timeout(400)
 def test_frameworks_exchange_or_say_why_not_and_keep_their_checkpoints(start, tmp_path):

@@ -24,7 +24,7 @@ def site(tmp_path):
     return tmp_path / "site"
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_same_bits_as_over_mpi(site, start, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYTHONPATH", str(site))

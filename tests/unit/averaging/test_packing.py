@@ -63,7 +63,7 @@ def changed(vector):
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(25), pytest.param(range(25, 1200), marks=pytest.mark.medium)]
+    "seeds", [range(25), pytest.param(range(25, 1200), marks=pytest.mark.slow)]
 )
 def test_random_layouts(native, seeds):
     for seed in seeds:

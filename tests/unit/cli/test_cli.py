@@ -195,7 +195,7 @@ def test_help_and_version():
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("ranks", [1, 3])
+@pytest.mark.parametrize("ranks", mostly_slow(mostly_slow([1, 3], but=[0]), but=[0]))
 def test_selftest(ranks):
     done = paropt("selftest", ranks=ranks, timeout=120)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -204,7 +204,7 @@ def test_selftest(ranks):
     assert done.stdout.count(" ok ") >= 15
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_tuning_keeps_a_table(folder, monkeypatch):
     monkeypatch.setenv("PAROPT_TUNING", str(folder / "table.json"))
     done = paropt("tune-comm", ranks=2, timeout=200)

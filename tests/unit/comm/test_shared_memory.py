@@ -59,7 +59,7 @@ exec unshare -m sh -c '
     return start
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_hundred_trainings_leave_no_memory_behind(run_in_small):
     """Each takes 1.3 MB for the gradients of its ranks, from one communicator."""
     output = run_in_small(

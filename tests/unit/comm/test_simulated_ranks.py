@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from suite_grids import mostly_slow
 
 CXX = os.environ.get("CXX", "c++")
 pytestmark = [
@@ -108,7 +109,7 @@ def simulate(flags=(), **settings):
 
 
 @pytest.mark.parametrize("system", SYSTEMS)
-@pytest.mark.parametrize("nodes", LAYOUTS, ids=str)
+@pytest.mark.parametrize("nodes", mostly_slow(LAYOUTS, but=[0, 3, 7]), ids=str)
 def test_random_calls_are_right(nodes, system):
     simulate(nodes=nodes, calls=CALLS, repeats=2 + 80 // sum(nodes), bytes=3 << 20, **system)
 

@@ -3,6 +3,7 @@
 import re
 
 import pytest
+from suite_grids import mostly_slow
 
 pytestmark = pytest.mark.medium
 
@@ -42,13 +43,19 @@ def blamed(output):
 
 @pytest.mark.parametrize(
     "call",
-    [
-        "comm.broadcast(x)",
-        "comm.iallreduce(x).wait()",
-        "comm.iallreduce(x, algorithm='ring').wait()",
-        "comm.neighbor_exchange(x, topology.ring(4))",
-        "comm.neighbor_exchange_bytes(x.view('u1'), topology.ring(4))",
-    ],
+    mostly_slow(
+        mostly_slow(
+            [
+                "comm.broadcast(x)",
+                "comm.iallreduce(x).wait()",
+                "comm.iallreduce(x, algorithm='ring').wait()",
+                "comm.neighbor_exchange(x, topology.ring(4))",
+                "comm.neighbor_exchange_bytes(x.view('u1'), topology.ring(4))",
+            ],
+            but=[0],
+        ),
+        but=[0],
+    ),
 )
 def test_only_the_frozen_rank_is_named(run_ranks, call):
     done = run_ranks(4, HEAD + FROZEN.format(call=call, node_size=None))

@@ -68,7 +68,7 @@ def by_arrays(model, *case):
         ("odd", 4, np.float32, False),
         ("many", 2, np.float32, False),
         ("vectors", 3, np.float32, True),
-        ("wide", 3, np.float32, True),
+        pytest.param(("wide", 3, np.float32, True), marks=pytest.mark.slow),
     ],
 )
 @pytest.mark.filterwarnings("ignore:invalid value", "ignore:overflow")

@@ -5,6 +5,7 @@ import math
 import numpy as np
 import pytest
 from scipy.optimize import LinearConstraint, NonlinearConstraint
+from suite_grids import mostly_slow
 
 from paropt_hpc import minimize
 from paropt_hpc.comm import SerialCommunicator
@@ -51,7 +52,10 @@ def test_a_small_budget_reaches_the_bottom(f, keys):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("options", [{}, {"population": 8}, {"cooling": "lundy-mees"}])
+@pytest.mark.parametrize(
+    "options",
+    mostly_slow(mostly_slow([{}, {"population": 8}, {"cooling": "lundy-mees"}], but=[0]), but=[0]),
+)
 @pytest.mark.parametrize("penalty", [lambda x: 1e10, lambda x: 1e8 * (1 + x @ x), lambda x: 1e4])
 def test_a_penalty_melts_no_seed(options, penalty):
     def f(x):

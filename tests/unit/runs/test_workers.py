@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from suite_grids import mostly_slow
 
 pytestmark = pytest.mark.medium
 
@@ -114,7 +115,10 @@ def test_a_pool_of_ranks_does_not_hang(module, pool, comm, expected):
 
 
 @pytest.mark.torch
-@pytest.mark.parametrize(("method", "early"), [("fork", False), ("fork", True), ("spawn", False)])
+@pytest.mark.parametrize(
+    ("method", "early"),
+    mostly_slow(mostly_slow([("fork", False), ("fork", True), ("spawn", False)], but=[0]), but=[0]),
+)
 def test_a_checkpointer_saves_beside_the_workers_of_a_loader(method, early):
     done = run(LOADER.format(method, early))
     assert (done.returncode, "stopped at step 3" in done.stderr) == (75, True), done.stderr

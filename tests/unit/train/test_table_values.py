@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pyarrow.compute as pc
 import pytest
+from suite_grids import mostly_slow
 
 from paropt_hpc.errors import DataError
 from paropt_hpc.train import load_dataset
@@ -310,7 +311,7 @@ def test_columns_in_one_notation_are_read_together(monkeypatch, notation):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("notation", NOTATIONS)
+@pytest.mark.parametrize("notation", mostly_slow(NOTATIONS, but=[0, 8]))
 def test_columns_are_read_together_as_they_are_alone(monkeypatch, notation):
     other = {"percent": "55", "dollars": "12", "euros": "3 EUR", "unit": "7"}.get(notation, "?")
     text = wide(NOTATIONS[notation], alike._MANY, ["NA", "", other])
