@@ -180,7 +180,7 @@ def test_some_features_are_better_than_all():
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("bits", mostly_slow(mostly_slow([4, 1], but=[0]), but=[0]))
+@pytest.mark.parametrize("bits", mostly_slow([4, 1], but=[0]))
 def test_a_program_of_mpi4py_gains_compression(bits):
     output = mpiexec(2, "-m", "mpi4py", EXAMPLES / "mpi4py_training.py", str(bits))
     result, *_, advice = output.splitlines()

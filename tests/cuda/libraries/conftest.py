@@ -1,5 +1,6 @@
 """Tests with the real CuPy and Numba, which `make test-cupy` runs; see ../runtime/README.md."""
 
+import gc
 import os
 import subprocess
 import sys
@@ -42,6 +43,8 @@ def finished_work(own_gpu):
 def runtime():
     """The module with the counts of the GPUs in software."""
     require_software()
+    # Arrays of earlier tests must not be freed amid this one, which may count calls or hide a GPU.
+    gc.collect()
     return software_gpu
 
 

@@ -195,7 +195,7 @@ def test_help_and_version():
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("ranks", mostly_slow(mostly_slow([1, 3], but=[0]), but=[0]))
+@pytest.mark.parametrize("ranks", mostly_slow([1, 3], but=[0]))
 def test_selftest(ranks):
     done = paropt("selftest", ranks=ranks, timeout=120)
     assert done.returncode == 0, done.stdout + done.stderr

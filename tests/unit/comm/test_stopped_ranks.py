@@ -44,16 +44,13 @@ def blamed(output):
 @pytest.mark.parametrize(
     "call",
     mostly_slow(
-        mostly_slow(
-            [
-                "comm.broadcast(x)",
-                "comm.iallreduce(x).wait()",
-                "comm.iallreduce(x, algorithm='ring').wait()",
-                "comm.neighbor_exchange(x, topology.ring(4))",
-                "comm.neighbor_exchange_bytes(x.view('u1'), topology.ring(4))",
-            ],
-            but=[0],
-        ),
+        [
+            "comm.broadcast(x)",
+            "comm.iallreduce(x).wait()",
+            "comm.iallreduce(x, algorithm='ring').wait()",
+            "comm.neighbor_exchange(x, topology.ring(4))",
+            "comm.neighbor_exchange_bytes(x.view('u1'), topology.ring(4))",
+        ],
         but=[0],
     ),
 )

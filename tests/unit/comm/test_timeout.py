@@ -3,7 +3,6 @@
 import re
 
 import pytest
-from suite_grids import mostly_slow
 
 HEAD = """
 import sys, time
@@ -49,28 +48,22 @@ def outcome(run_ranks, n, source, options="{}", **variables):
 @pytest.mark.medium
 @pytest.mark.parametrize(
     "call",
-    mostly_slow(
-        mostly_slow(
-            [
-                "ranks.allreduce(np.zeros(4), 'sum')",
-                "ranks.allreduce(np.zeros(400_000), 'sum', 'shared')",
-                "ranks.allreduce(np.zeros(400_000), 'sum', 'ring')",
-                "ranks.allreduce(np.zeros(4), 'sum', 'recursive_doubling')",
-                "ranks.allreduce(np.zeros(4), 'sum', 'mpi')",
-                "ranks.barrier()",
-                "ranks.gather_scalars(1.0)",
-                "ranks.allgather_bytes(np.zeros(4, np.uint8))",
-                "exchange.sparse_allreduce(ranks, encode(None, np.ones(4), 4), np.zeros(4))",
-                "ranks.iallreduce(np.zeros(4), 'sum').wait()",
-                # MPI creates and frees communicators without a deadline, so the ranks synchronise before.
-                "ranks.empty(100)",
-                "ranks.split(0)",
-                "ranks.free()",
-            ],
-            but=[0, 2, 12],
-        ),
-        but=[0, 2, 12],
-    ),
+    [
+        "ranks.allreduce(np.zeros(4), 'sum')",
+        "ranks.allreduce(np.zeros(400_000), 'sum', 'shared')",
+        "ranks.allreduce(np.zeros(400_000), 'sum', 'ring')",
+        "ranks.allreduce(np.zeros(4), 'sum', 'recursive_doubling')",
+        "ranks.allreduce(np.zeros(4), 'sum', 'mpi')",
+        "ranks.barrier()",
+        "ranks.gather_scalars(1.0)",
+        "ranks.allgather_bytes(np.zeros(4, np.uint8))",
+        "exchange.sparse_allreduce(ranks, encode(None, np.ones(4), 4), np.zeros(4))",
+        "ranks.iallreduce(np.zeros(4), 'sum').wait()",
+        # MPI creates and frees communicators without a deadline, so the ranks synchronise before.
+        "ranks.empty(100)",
+        "ranks.split(0)",
+        "ranks.free()",
+    ],
 )
 def test_the_missing_rank_is_named_with_its_last_call(run_ranks, call):
     status, output = outcome(run_ranks, 2, LATE.format(call=call), PAROPT_TIMEOUT="1")

@@ -54,7 +54,7 @@ def test_a_small_budget_reaches_the_bottom(f, keys):
 @pytest.mark.medium
 @pytest.mark.parametrize(
     "options",
-    mostly_slow(mostly_slow([{}, {"population": 8}, {"cooling": "lundy-mees"}], but=[0]), but=[0]),
+    mostly_slow([{}, {"population": 8}, {"cooling": "lundy-mees"}], but=[0]),
 )
 @pytest.mark.parametrize("penalty", [lambda x: 1e10, lambda x: 1e8 * (1 + x @ x), lambda x: 1e4])
 def test_a_penalty_melts_no_seed(options, penalty):

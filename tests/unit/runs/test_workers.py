@@ -117,7 +117,7 @@ def test_a_pool_of_ranks_does_not_hang(module, pool, comm, expected):
 @pytest.mark.torch
 @pytest.mark.parametrize(
     ("method", "early"),
-    mostly_slow(mostly_slow([("fork", False), ("fork", True), ("spawn", False)], but=[0]), but=[0]),
+    mostly_slow([("fork", False), ("fork", True), ("spawn", False)], but=[0]),
 )
 def test_a_checkpointer_saves_beside_the_workers_of_a_loader(method, early):
     done = run(LOADER.format(method, early))
