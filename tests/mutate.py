@@ -26,13 +26,13 @@ LOOPS = "mpi/averaging/test_loops.py"
 RELATED = {
     "averaging": [
         (2, "mpi/averaging mpi/exchange/test_bad_steps.py mpi/test_mistakes_in_own_loop.py"),
-        (0, "unit/averaging"),
+        (0, "unit/averaging unit/experiments/test_advisor.py"),
         (2, "torch/ranks/averaging"),
         (3, LOOPS),
     ],
     "exchange": [
         (2, "mpi/exchange mpi/test_exchange.py mpi/test_sparse_allreduce.py mpi/averaging"),
-        (0, "unit/exchange unit/averaging compat/test_trainings.py"),
+        (0, "unit/exchange unit/averaging unit/kernels/test_low_rank.py compat/test_trainings.py"),
         (3, "mpi/exchange/nodes mpi/exchange/test_bounded.py mpi/test_sparse_allreduce.py"),
     ],
     "gossip": [

@@ -37,6 +37,16 @@ def test_a_bias_before_a_normalization_has_nothing_to_learn(has_tensors):
     assert has_warned != has_tensors
 
 
+@pytest.mark.parametrize("arrives", [False, True])
+def test_an_array_that_arrives_late_does_not_starve(arrives):
+    watch = Starvation({"large": (5000,), "small": (5, 8)}, 0.04, None, 0, False)
+    gradient = np.r_[np.ones(5000), np.full(40, 1e-4)]
+    for step in range(8):
+        watch.look(gradient)
+        has_warned = watch.judge(gradient * (arrives and step == 7), "density=0.04")
+    assert has_warned != arrives
+
+
 @pytest.mark.parametrize(
     ("options", "every", "warns"),
     [

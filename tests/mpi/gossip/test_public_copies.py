@@ -48,7 +48,10 @@ def test_halves_change_neither_parameters_nor_traffic(comm, monkeypatch, graph, 
 
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("entries", [[0], [N - 1], [0, N - 1]])
-def test_infinities_of_both_halves_are_reported(comm, monkeypatch, caplog, entries):
+@pytest.mark.parametrize("kernels", ["native", "reference"])
+def test_infinities_of_both_halves_are_reported(monkeypatch, request, caplog, entries, kernels):
+    monkeypatch.setenv("PAROPT_BACKEND", kernels)
+    comm = request.getfixturevalue("comm")
     monkeypatch.setattr(public_copies, "_MIN_HALF_BYTES", 0)
     gossip = Gossip(comm, SGD(0.1), topology.ring(comm.size), overlap=True, bits=4)
     gossip.start(params := np.zeros(N))

@@ -98,6 +98,7 @@ def test_a_server_is_bound_by_its_link_or_by_its_worker():
     )
     one_worker = named(ways(WORK, machine(125e6, ranks=2)), "parameter server")
     assert one_worker.seconds == pytest.approx(0.001 + 0.256 + 2 * message)
+    assert one_worker.communication == pytest.approx(2 * message / one_worker.seconds)
 
 
 def test_the_advised_server_speculates_and_pays_in_steps():

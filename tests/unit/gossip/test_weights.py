@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from paropt_hpc.comm import topology
 from paropt_hpc.gossip.by_nodes import ShareGraph
-from paropt_hpc.gossip.weights import default_momentum, exact_rule, mixing_rule
+from paropt_hpc.gossip.weights import default_momentum, exact_rule, mixing_rule, stable_factors
 from paropt_hpc.kernels import _gossip, few_bits
 
 BITS, MOMENTA = st.sampled_from([0, *few_bits.BITS]), st.floats(0.01, 0.99)
@@ -139,3 +139,9 @@ def test_directed_and_changing_graphs_get_no_momentum():
 @pytest.mark.parametrize("size", [16, 600])
 def test_an_even_ring_is_scaled_by_three_quarters(size):
     assert mixing_rule(topology.ring(size), 4, False, 0.9).gain == pytest.approx(0.75)
+
+
+def test_late_copies_damp_the_fastest_oscillation_of_a_ring():
+    gain, share = stable_factors(topology.ring(6), 4, overlap=True)
+    largest_eigenvalue = 4 / 3  # of I - W, for weights of a third
+    assert gain * largest_eigenvalue * share / (2 - share) == pytest.approx(0.9)

@@ -77,6 +77,11 @@ def test_all_calls_equal_the_array_code(path, case):
         assert_same_bits(found, expected)
 
 
+@pytest.mark.filterwarnings("ignore:invalid value", "ignore:overflow")
+def test_owners_on_the_default_path_equal_the_array_code():
+    test_all_calls_equal_the_array_code(None, ("odd", 3, np.float32, True))
+
+
 def test_arrays_that_do_not_fit_are_refused():
     codec, ones = Codec(Operations(), layout_of([(32, 32)], 1)).fastest(), np.ones(2048, "f4")
     for gradient in [ones[:1023]], [ones[:512], ones[512:]], [ones[::2]], [np.ones(1024)], []:

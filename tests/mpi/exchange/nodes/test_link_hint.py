@@ -14,3 +14,4 @@ def test_each_method_hints_once(comm, caplog):
     for method in "gossip", "Top-k", "gossip":
         log_hint(comm, method, "strategy", 4e6, 1e6)
     assert [text.split()[1] for text in caplog.messages] == ["gossip", "Top-k"]
+    assert "about 4 MB per step; with hierarchical=True it would carry 1 MB" in caplog.text

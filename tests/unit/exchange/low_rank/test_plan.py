@@ -41,3 +41,10 @@ def test_each_entry_of_any_region_travels_once(shape, data):
             assert (at - 7 + start) % stack.columns == 0
             counts[at : at + stack.rows * stack.columns] += 1
     assert counts.tolist() == [0] * 7 + [1] * (stop - start) + [0]
+
+
+@pytest.mark.parametrize("nbytes", [8000, 12_345])
+def test_the_code_is_the_densest_that_fits(nbytes):
+    layout = plan.layout_of([plan.Region(0, (300, 300), 0, 90_000)], 1)
+    code = plan.code_for([layout], nbytes)
+    assert layout.nbytes(code) <= nbytes < layout.nbytes(code._replace(kept=code.kept + 1))
