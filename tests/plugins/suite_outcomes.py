@@ -18,6 +18,7 @@ EXPECTED_SKIPS = [
     r"new in PyTorch|PyTorch [\d.]+ has no |this version of PyTorch lacks",
     r"NumPy 1 cannot read |this mpi4py is linked to its library",
     r"Open MPI('s mpiexec)? does not ",
+    r"this Flax cannot import NNX with this JAX",
     r"this checkout lacks the history",
     *([] if Path(__file__).parents[2].joinpath(".git").exists() else [r"git is not installed"]),
     *([] if os.geteuid() == 0 else [r"needs root"]),

@@ -11,7 +11,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
-from flax import linen, nnx, serialization
+from flax import linen, serialization
 from flax.core import freeze
 from mpi4py import MPI
 
@@ -78,6 +78,12 @@ def test_registered_trees_keep_their_types():
 
 
 def test_flax_nnx():
+    try:
+        from flax import nnx
+    except ImportError as error:  # NNX uses private names of JAX, and so may lag behind its newest
+        if not str(error.name).startswith("jax._src"):
+            raise
+        pytest.skip("this Flax cannot import NNX with this JAX")
     model, average = nnx.Sequential(nnx.Linear(3, 3, rngs=nnx.Rngs(0)), nnx.tanh), Averager(WORLD)
 
     @nnx.jit

@@ -16,6 +16,7 @@ TOP_K += [{"method": "topk", "warmup_steps": 0}]
 RARE = [{"density": 0.04, "bits": 4}, {"density": 0.04, "bits": 8}, {"density": 0.6}, {"bits": 3}]
 METHODS = [*TOP_K, {"bits": 2}, {"bits": 4}, {"method": "quantized"}]
 METHODS += [pytest.param(one, marks=pytest.mark.medium) for one in RARE]
+SCRIPTS = ["..b..", "bbb.", "mmBmm", "b." + 10 * "b" + "."]
 
 
 @pytest.fixture
@@ -45,10 +46,16 @@ def means(comm, options, script, junk=1e3, dtype="f4"):
     return np.array(found)
 
 
-@pytest.mark.parametrize("script", ["..b..", "bbb.", "mmBmm", "b." + 10 * "b" + "."])
+@pytest.mark.parametrize("script", SCRIPTS)
 @pytest.mark.parametrize("options", METHODS, ids=str)
 def test_later_means_do_not_depend_on_a_bad_step(comm, options, script):
     np.testing.assert_array_equal(means(comm, options, script), means(comm, options, script, 3))
+
+
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_a_bad_step_spoils_no_scale_of_top_k(comm, script):
+    first, second = (means(comm, TOP_K[-1], script, junk) for junk in (3, 1e3))
+    np.testing.assert_array_equal(first, second)
 
 
 @pytest.mark.parametrize("dtype", ["f2", "f8"])
