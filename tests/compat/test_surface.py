@@ -1,5 +1,6 @@
 """No public name, argument, default, settings key or flag of a release is gone."""
 
+import enum
 import functools
 import inspect
 import json
@@ -105,6 +106,8 @@ def faults(name, then):
         thing = getattr(thing, member) if member else thing
     except (ImportError, AttributeError):
         return [name]
+    if isinstance(thing, enum.EnumType):  # its signature is Python's, and has changed in 3.12
+        return []
     broken = broken_arguments(then, surface.arguments(thing)) if then else []
     return [f"{path}({argument})" for argument in broken]
 

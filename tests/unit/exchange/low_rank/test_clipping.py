@@ -13,6 +13,7 @@ from paropt_hpc.exchange.low_rank.operations import Operations
         ([1] * 9 + [0.01], 2**-7),
         ([0.1] * 60 + [0.001] * 15, 2**-7),
         ([1] * 9 + [np.nan, np.inf] * 9 + [0.25], 0.25),
+        ([1] * 9 + [0.2], 0.25),  # the nearest power of two, not the one below
         ([1] * 9 + [0.6], 1),
         ([1] * 9 + [np.nan], 1),
         ([1, 0.1] * 30, 1),  # alternating tasks
