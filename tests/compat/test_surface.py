@@ -106,7 +106,7 @@ def faults(name, then):
         thing = getattr(thing, member) if member else thing
     except (ImportError, AttributeError):
         return [name]
-    if isinstance(thing, enum.EnumType):  # its signature is Python's, and has changed in 3.12
+    if isinstance(thing, enum.EnumType) and sys.version_info >= (3, 12):  # Python changed its own
         return []
     broken = broken_arguments(then, surface.arguments(thing)) if then else []
     return [f"{path}({argument})" for argument in broken]

@@ -26,7 +26,7 @@ def test_all_variants_compile_from_sm_75_to_the_newest_without_spills(nvrtc):
     architectures = [one for one in nvrtc.architectures() if one >= 75]
     assert architectures[0] == 75
     assert architectures[-1] >= (121 if nvrtc.version.startswith("13") else 90)
-    for capability in architectures[0], architectures[-1]:
+    for capability in architectures:
         compiled = nvrtc.compile(KERNELS, capability, "--ptxas-options=-v")
         assert compiled.image.startswith(b"\x7fELF")
         assert len({name for name in compiled.symbols.values() if name in compiled.image}) == 46
