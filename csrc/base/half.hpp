@@ -60,8 +60,8 @@ inline void store_float16(void* to, float32x4_t values) {
 }  // namespace neon
 #endif
 
-// A NaN becomes quiet, as in hardware. Multiplying by 2^112 corrects the exponent bias and
-// normalises subnormal numbers.
+// The same number as a float; a NaN becomes quiet, as in hardware. No step involves a subnormal
+// float, which a thread may flush to zero: a subnormal float16 is an integer times 2^-24.
 PAROPT_HOST_DEVICE inline float to_float(Float16 x) {
 #if PAROPT_NEON
   return vgetq_lane_f32(vcvt_f32_f16(vreinterpret_f16_u16(vdup_n_u16(x.bits))), 0);
@@ -69,7 +69,11 @@ PAROPT_HOST_DEVICE inline float to_float(Float16 x) {
   const std::uint32_t magnitude = x.bits & 0x7fffu, sign = (x.bits & 0x8000u) << 16;
   if (magnitude > 0x7c00) return float_of(sign | 0x7fc00000 | (magnitude & 0x3ffu) << 13);
   if (magnitude == 0x7c00) return float_of(sign | 0x7f800000);
-  return float_of(sign | bits_of(float_of(magnitude << 13) * 0x1p112f));
+  const std::uint32_t normal = (magnitude << 13) + (112u << 23);  // the biases differ by 112
+  const std::uint32_t subnormal = bits_of(static_cast<float>(x.bits & 0x3ff) * 0x1p-24f);
+  // A mask selects, since gradients mix both kinds and a branch would be mispredicted.
+  const std::uint32_t is_subnormal = 0u - (magnitude < 0x400);
+  return float_of(sign | (subnormal & is_subnormal) | (normal & ~is_subnormal));
 #endif
 }
 
