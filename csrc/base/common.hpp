@@ -27,7 +27,7 @@
 namespace paropt {
 
 // avx2 is x86-64-v3 without FMA: a fused multiply-add would round differently from the reference.
-// avx512 is the instruction set of Ice Lake and Zen 4; older AVX-512 processors use avx2.
+// avx512 is x86-64-v4: AVX-512 F, BW, CD, DQ and VL, as in Skylake servers and Zen 4.
 enum class Isa { baseline, avx2, avx512 };
 constexpr Isa kIsas[] = {Isa::baseline, Isa::avx2, Isa::avx512};
 
@@ -41,6 +41,11 @@ Isa isa();
 void set_isa(Isa isa);  // throws std::invalid_argument when this processor does not support it
 
 #if PAROPT_X86
+// Whether a loop for avx512 may call functions marked PAROPT_TARGET_ICE_LAKE. Zen 4 qualifies too.
+inline bool has_ice_lake_extensions() {
+  return __builtin_cpu_supports("avx512vbmi2") && __builtin_cpu_supports("vpclmulqdq");
+}
+
 #define PAROPT_DISPATCH(...)                                      \
   (::paropt::isa() == ::paropt::Isa::avx512 ? avx512::__VA_ARGS__ \
    : ::paropt::isa() == ::paropt::Isa::avx2 ? avx2::__VA_ARGS__   \

@@ -7,6 +7,10 @@
 // this one. Helpers are PAROPT_TARGET PAROPT_ALWAYS_INLINE, since a call costs more than most of
 // them. No function opens an OpenMP region, because the compiler would move its body into a
 // function without the target; the callers open it.
+//
+// At level 2, a function that starts with PAROPT_TARGET_ICE_LAKE may also use VBMI2 and VPCLMULQDQ.
+// Its caller checks has_ice_lake_extensions(). Compilers never inline a function into one with a
+// smaller target, so these instructions stay behind that check.
 
 #define PAROPT_LEVEL 0
 #define PAROPT_TARGET
@@ -27,14 +31,16 @@ namespace paropt::avx2 {
 #undef PAROPT_TARGET
 
 #define PAROPT_LEVEL 2
-#define PAROPT_TARGET                                                                     \
-  __attribute__((                                                                         \
-      target("avx2,bmi,bmi2,lzcnt,popcnt,f16c,pclmul,avx512f,avx512bw,avx512cd,avx512dq," \
-             "avx512vl,avx512vbmi,avx512vbmi2,avx512vnni,avx512vpopcntdq,vpclmulqdq")))
+#define PAROPT_X86_64_V4 \
+  "avx2,bmi,bmi2,lzcnt,popcnt,f16c,pclmul,avx512f,avx512bw,avx512cd,avx512dq,avx512vl"
+#define PAROPT_TARGET __attribute__((target(PAROPT_X86_64_V4)))
+#define PAROPT_TARGET_ICE_LAKE __attribute__((target(PAROPT_X86_64_V4 ",avx512vbmi2,vpclmulqdq")))
 namespace paropt::avx512 {
 #include PAROPT_LOOPS
 }  // namespace paropt::avx512
 #undef PAROPT_LEVEL
+#undef PAROPT_X86_64_V4
 #undef PAROPT_TARGET
+#undef PAROPT_TARGET_ICE_LAKE
 
 #endif

@@ -292,8 +292,10 @@ template <bool kDense = false>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t list_ones16(const std::uint8_t* bytes,
                                                            std::size_t size, std::uint16_t* out) {
   const std::uint16_t* begin = out;
-#if PAROPT_LEVEL == 1
-  if (kDense) {  // loading the bytes one by one is cheaper than cutting them from a word
+#if PAROPT_LEVEL >= 1
+  const bool has_vbmi2 = PAROPT_LEVEL == 2 && has_ice_lake_extensions();
+  if (kDense && !has_vbmi2) {
+    // Loading the bytes one by one is cheaper than cutting them from a word.
     __m128i base{};
 #pragma GCC unroll 8
     for (std::size_t i = 0; i < size; ++i, base = _mm_add_epi16(base, _mm_set1_epi16(8))) {
@@ -305,11 +307,13 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t list_ones16(const std::uint8_t* b
     return static_cast<std::size_t>(out - begin);
   }
 #endif
-  for (std::size_t i = 0; i < size; i += 8) {
-    std::uint64_t word = load<std::uint64_t>(bytes + i);
-    if (size - i < 8) word &= (std::uint64_t{1} << (8 * (size - i))) - 1;
-    out = append_ones<false>(word, 8 * i, out);
-  }
+  const std::size_t bits = 8 * size;
+  const auto word_at = [=](std::size_t i) PAROPT_TARGET __attribute__((always_inline)) {
+    std::uint64_t word = load<std::uint64_t>(bytes + i / 8);
+    if (bits - i < 64) word &= (std::uint64_t{1} << (bits - i)) - 1;
+    return word;
+  };
+  out = append_ones_of_words<false>(bits, 0, out, word_at);
   return static_cast<std::size_t>(out - begin);
 }
 
@@ -332,7 +336,13 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void decode_groups(const std::uint8_t* lows,
                                                       std::uint32_t* out) {
   const __m512i lanes = _mm512_setr_epi32(0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15);
   const __m512i bit = _mm512_mullo_epi32(lanes, _mm512_set1_epi32(static_cast<int>(l)));
-  const __m512i byte = _mm512_mullo_epi32(_mm512_srli_epi32(bit, 3), _mm512_set1_epi32(0x01010101));
+  // Bytes move only within 128 bits, so each quarter first gets the words of its four numbers. They
+  // fit: they begin at most 28 bits into a word, and take at most 100.
+  const __m512i first_word = _mm512_srli_epi32(_mm512_shuffle_epi32(bit, _MM_PERM_AAAA), 5);
+  const __m512i words = _mm512_add_epi32(first_word, _mm512_setr4_epi32(0, 1, 2, 3));
+  const __m512i offset =
+      _mm512_sub_epi32(_mm512_srli_epi32(bit, 3), _mm512_slli_epi32(first_word, 2));
+  const __m512i byte = _mm512_mullo_epi32(offset, _mm512_set1_epi32(0x01010101));
   const __m512i bytes = _mm512_add_epi8(byte, _mm512_set1_epi32(0x03020100));
   const __m512i shifts = _mm512_and_si512(bit, _mm512_set1_epi32(7));
   const __m512i mask = _mm512_set1_epi32(static_cast<int>((1u << l) - 1));
@@ -341,7 +351,8 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void decode_groups(const std::uint8_t* lows,
   __m512i before = lanes;  // ones before that of each number
   __m512i base = _mm512_set1_epi32(static_cast<int>(start));
   for (std::size_t i = 0; i < count; i += 16) {
-    __m512i low = _mm512_permutexvar_epi8(bytes, _mm512_loadu_si512(lows));
+    __m512i low = _mm512_permutexvar_epi32(words, _mm512_loadu_si512(lows));
+    low = _mm512_shuffle_epi8(low, bytes);
     low = _mm512_and_si512(_mm512_srlv_epi32(low, shifts), mask);
     const __m512i one =
         _mm512_cvtepu16_epi32(_mm256_loadu_si256(reinterpret_cast<const __m256i*>(ones + i)));

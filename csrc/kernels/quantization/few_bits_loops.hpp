@@ -63,12 +63,12 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void widen_pair(Pair pair, Floats* two) {
   two[0] = reinterpret_cast<Floats>(_mm256_unpacklo_epi16(_mm256_setzero_si256(), ordered));
   two[1] = reinterpret_cast<Floats>(_mm256_unpackhi_epi16(_mm256_setzero_si256(), ordered));
 #elif PAROPT_LEVEL == 2
-  // One shuffle of bytes for each vector, which zeroes the low halves.
-  const Words first = Words{0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15} * 0x02020000;
+  // One shuffle of 16-bit words for each vector, which zeroes the low halves.
+  const Words first = Words{0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15} << 16;
   for (std::uint32_t i = 0; i < 2; ++i) {
-    const auto from = reinterpret_cast<__m512i>(first + 0x01000000 + i * 0x20200000);
+    const auto from = reinterpret_cast<__m512i>(first + (16 * i << 16));
     two[i] = reinterpret_cast<Floats>(
-        _mm512_maskz_permutexvar_epi8(0xcccccccccccccccc, from, reinterpret_cast<__m512i>(pair)));
+        _mm512_maskz_permutexvar_epi16(0xaaaaaaaa, from, reinterpret_cast<__m512i>(pair)));
   }
 #else
   Halves halves[2];

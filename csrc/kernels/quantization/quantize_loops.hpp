@@ -111,18 +111,18 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE float encode_int8(const float* x,
   const float by = 1 / scale;
 #if PAROPT_LEVEL == 2
   const __m512 times = _mm512_set1_ps(by), round = _mm512_set1_ps(0x1.8p23f);
-  // Bytes 0, 4, 8, ... of two vectors.
-  const __m512i lanes = _mm512_setr_epi32(0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15);
-  const __m512i lowest = _mm512_add_epi32(_mm512_mullo_epi32(lanes, _mm512_set1_epi32(0x10101010)),
-                                          _mm512_set1_epi32(0x0c080400));
+  // Packing interleaves the quarters of its four vectors; this permutation undoes that.
+  const __m512i order = _mm512_setr_epi32(0, 4, 8, 12, 1, 5, 9, 13, 2, 6, 10, 14, 3, 7, 11, 15);
   for (std::size_t i = 0; i < kGroup / 16; i += 4) {
     __m512i code[4];
     for (std::size_t j = 0; j < 4; ++j) {
       code[j] = _mm512_castps_si512(_mm512_add_ps(_mm512_mul_ps(group[i + j], times), round));
+      code[j] = _mm512_and_si512(code[j], _mm512_set1_epi32(255));
     }
-    const __m512i low = _mm512_permutex2var_epi8(code[0], lowest, code[1]);
-    const __m512i high = _mm512_permutex2var_epi8(code[2], lowest, code[3]);
-    _mm512_storeu_si512(codes + 16 * i, _mm512_inserti64x4(low, _mm512_castsi512_si256(high), 1));
+    const __m512i low = _mm512_packus_epi32(code[0], code[1]);
+    const __m512i high = _mm512_packus_epi32(code[2], code[3]);
+    const __m512i bytes = _mm512_packus_epi16(low, high);
+    _mm512_storeu_si512(codes + 16 * i, _mm512_permutexvar_epi32(order, bytes));
   }
 #else
   for (std::size_t i = 0; i < kGroup; ++i) codes[i] = static_cast<std::uint8_t>(nearest(x[i] * by));
@@ -158,11 +158,9 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void encode_qsgd4(const float* x, float by, s
                                      _mm512_set1_epi32(static_cast<int>(random)));
   const __m512i stride = _mm512_set1_epi32(static_cast<int>(16 * kGolden));
   const __m512i high = _mm512_set1_epi32(static_cast<int>(0xf0000000));
-  // Words 0, 2, 4, ... of two vectors, and bytes 3, 7, 11, ... of one.
+  // Words 0, 2, 4, ... of two vectors.
   const __m512i even_words = _mm512_add_epi32(
       _mm512_mullo_epi32(lanes, _mm512_set1_epi32(0x00040004)), _mm512_set1_epi32(0x00020000));
-  const __m512i upper_bytes = _mm512_add_epi32(
-      _mm512_mullo_epi32(lanes, _mm512_set1_epi32(0x10101010)), _mm512_set1_epi32(0x0f0b0703));
   for (std::size_t i = 0; i < kGroup; i += 32) {
     const __m512i word = mixed(counter);
     counter = _mm512_add_epi32(counter, stride);
@@ -173,7 +171,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void encode_qsgd4(const float* x, float by, s
     // The code is the upper four bits of 16; two codes are joined in the upper byte of 32.
     const __m512i both = _mm512_ternarylogic_epi32(high, units, _mm512_slli_epi32(units, 12), 0xca);
     _mm_storeu_si128(reinterpret_cast<__m128i*>(codes + i / 2),
-                     _mm512_castsi512_si128(_mm512_permutexvar_epi8(upper_bytes, both)));
+                     _mm512_cvtepi32_epi8(_mm512_srli_epi32(both, 24)));
   }
 #else
   alignas(64) std::uint32_t words[kGroup / 2];

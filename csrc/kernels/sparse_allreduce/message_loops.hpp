@@ -42,9 +42,8 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE __m128i powers_for(const FoldPowers& powers) 
 constexpr std::size_t kLaneBytes = 256;
 
 // Fold 16 lanes at once into `lanes`, while there are bytes for all; return the bytes read.
-PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t fold_lanes(const std::uint8_t* data,
-                                                          std::size_t size, std::uint32_t crc,
-                                                          std::uint8_t* lanes) {
+PAROPT_TARGET_ICE_LAKE std::size_t fold_lanes(const std::uint8_t* data, std::size_t size,
+                                              std::uint32_t crc, std::uint8_t* lanes) {
   const __m512i by = _mm512_broadcast_i32x4(powers_for(kFoldBy256));
   __m512i lane[4];
   for (int i = 0; i < 4; ++i) lane[i] = _mm512_loadu_si512(data + 64 * i);
@@ -94,6 +93,9 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t fold_lanes(const std::uint8_t* da
 // through the tables, which replaces the paper's Barrett reduction.
 PAROPT_TARGET std::uint32_t crc_update(const std::uint8_t* data, std::size_t size,
                                        std::uint32_t crc) {
+#if PAROPT_LEVEL == 2
+  if (!has_ice_lake_extensions()) return avx2::crc_update(data, size, crc);
+#endif
   if (size < 2 * kLaneBytes) return crc_tables(data, size, crc);
   std::uint8_t lanes[kLaneBytes];
   const __m128i by16 = powers_for(kFoldBy16);

@@ -41,12 +41,11 @@ template <class T, class I>
 PAROPT_TARGET std::size_t take_nonzeros(const T* block, std::size_t count, I first, I* indices,
                                         T* values) {
   std::uint16_t places[kBlock / sizeof(T) + kPlaceSlack];
-  std::uint16_t* end = places;
-  std::size_t i = 0;
-  for (; i + 64 <= count; i += 64) {
-    end = append_ones<true>(at_least64(block + i, KeyOf<T>{1}), i, end);
-  }
-  if (i < count) end = append_ones<true>(at_least(block + i, count - i, KeyOf<T>{1}), i, end);
+  const auto nonzeros = [=](std::size_t i) PAROPT_TARGET
+      __attribute__((always_inline)) { return at_least64(block + i, KeyOf<T>{1}); };
+  const std::size_t tail = count / 64 * 64;
+  std::uint16_t* end = append_ones_of_words<true>(tail, 0, places, nonzeros);
+  if (tail < count) end = append_ones(at_least(block + tail, count - tail, KeyOf<T>{1}), tail, end);
   const auto found = static_cast<std::size_t>(end - places);
   for (std::size_t j = 0; j < found; ++j) {
     indices[j] = static_cast<I>(first + places[j]);

@@ -99,15 +99,17 @@ template <class T>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t locate_in(const T* gradient, T* add_to, const T* x,
                                                          std::size_t count, KeyOf<T> bound,
                                                          std::uint16_t* places) {
-  std::uint16_t* end = places;
-  std::size_t i = 0;
-  for (; i + 64 <= count; i += 64) {
-    T* to = add_to == nullptr ? nullptr : add_to + i;
-    end = append_ones<true>(hits64(gradient + i, to, x + i, bound), i, end);
-  }
-  if (i < count) {
-    if (add_to != nullptr) accumulate(add_to + i, gradient + i, count - i);
-    end = append_ones<true>(at_least(x + i, count - i, bound), i, end);
+  const auto hits = [=](std::size_t i) PAROPT_TARGET
+      __attribute__((always_inline)) { return hits64<T>(nullptr, nullptr, x + i, bound); };
+  const auto hits_of_sum = [=](std::size_t i) PAROPT_TARGET __attribute__((always_inline)) {
+    return hits64(gradient + i, add_to + i, add_to + i, bound);
+  };
+  const std::size_t tail = count / 64 * 64;
+  std::uint16_t* end = add_to == nullptr ? append_ones_of_words<true>(tail, 0, places, hits)
+                                         : append_ones_of_words<true>(tail, 0, places, hits_of_sum);
+  if (tail < count) {
+    if (add_to != nullptr) accumulate(add_to + tail, gradient + tail, count - tail);
+    end = append_ones(at_least(x + tail, count - tail, bound), tail, end);
   }
   return static_cast<std::size_t>(end - places);
 }
