@@ -203,7 +203,8 @@ class Engine:
             arrays = slots.real(slots.arrays(given), "arrays")
             packing = Packing(arrays, list(slots.forms))
         agree(comm, [str(packing.dtype)], "pass the same kind of arrays")
-        agree(comm, [f"{self.calls} earlier calls"], "load states of the same step")
+        run = [f"{self.calls} earlier calls", f"the settings {self.method.settings}"]
+        agree(comm, run, "load states of the same step")
         self._may_grow = bool(comm.gather_scalars(len(slots.vacant)).any())
         self._stop()
         packing = on_device.placed(
@@ -268,8 +269,11 @@ class Engine:
         self._stop()
         self.calls, self.held = int(state["calls"]), {}
         self.recorder.restart(self.calls)
+        self.method.settings = states.settings_of(state)
         if saved.forms or self.calls or not own.is_template:
             self._loaded = states.kept(state)
+        elif self._loaded:
+            self._loaded = states.replace_settings(self._loaded, self.method.settings)
 
     def _outline(self) -> states.Outline:
         if not self.started:
@@ -278,4 +282,5 @@ class Engine:
         return states.Outline(self.slots.forms, [paths[i] for i in self.slots.vacant])
 
     def _header(self) -> dict[str, Any]:
-        return states.blank(self.method.saved_options, self.comm) | {"calls": self.calls}
+        blank = states.blank(self.method.saved_options, self.method.settings, self.comm)
+        return blank | {"calls": self.calls}

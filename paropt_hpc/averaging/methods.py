@@ -36,7 +36,10 @@ from paropt_hpc.kernels.reference.few_bits import block_of
 
 # From a vector to another one, or to itself; collective.
 Step = Callable[[Array, Array], None]
+# Values of JSON, never changed in place. A missing key stands for what release 0.10.0 does.
+Settings = dict[str, Any]
 
+LEVELS = "levels"  # in the state of an exchange: a list of numbers that belong to this rank alone
 IN_THE_SAME_CALL = (
     "in gossip, what has always been None must become an array on all ranks in the same call; "
     "otherwise give the Averager all arrays in advance, by like="
@@ -51,6 +54,7 @@ _SHORT_ARRAY = 8192  # entries, which take about as long to copy as their array 
 
 
 @added_attributes(_is_exact=False, saved_options=lambda old: old.options)
+@added_attributes(settings={}, default_settings={})
 class ByExchange:
     """The mean over all ranks in every step.
 
@@ -62,6 +66,8 @@ class ByExchange:
         Whether a step may be taken twice: it has no state, and a copy on the host is cheap.
     has_residual : bool
         Whether a part of a gradient may arrive in later steps.
+    settings, default_settings : dict
+        Those of the next `start`, which a loaded state replaces, and those of a new run.
     """
 
     gossips = is_among_neighbors = _has_warned = _has_starved = False
@@ -104,10 +110,16 @@ class ByExchange:
         self._has_starved = by_arrays  # so that nothing looks for it
         self._is_exact = bool(hierarchical) and comm.shape.nodes == 1
         self.saved_options = self.options
+        self.default_settings: Settings = {}
+        if constants := getattr(self._top_k, "constants", None):
+            self.default_settings["top_k"] = constants
+        self.settings = self.default_settings
         self._comm, self._counts = comm, comm._transport.cached(StepCounts)
 
     def start(self, packing: Packing, arrays: Any, forms: Forms) -> None:
         """Allocate the state and the vector of `packing`; collective."""
+        if isinstance(self._top_k, ScaledTopK):
+            self.part.compressor.constants = self.settings.get("top_k", {})
         padded = self.laid_out(forms)
         is_padded = padded == forms or packing.pad_to([one.entries for one in padded.values()])
         self._gaps = None if is_padded else Gaps(forms, padded, packing.dtype)
@@ -209,7 +221,7 @@ class ByExchange:
 
     def widened(self, state: dict[str, Any], old: Forms, new: Forms) -> dict[str, Any]:
         """Return a state for the `new` arrays with the residual of the `old` ones; collective."""
-        kept = {KEY: state[KEY]} if KEY in state else {}
+        kept = {name: state[name] for name in (KEY, LEVELS) if name in state}
         if self._top_k is not None:
             return kept | widening.of_top_k(state, old, new)
         old, new = self.laid_out(old), self.laid_out(new)
@@ -254,6 +266,7 @@ class ByExchange:
         self._counts.compare(self._index)
 
 
+@added_attributes(settings={}, default_settings={})
 class ByGossip:
     """A weighted mean over the neighbors in every step."""
 
@@ -277,6 +290,8 @@ class ByGossip:
             warn_once(comm, _OWN_MATRIX.format(momentum))
         self._comm, self._mixer, self._steps = comm, Mixer(), StepCounter()
         self._step = self._updates = 0
+        self.default_settings: Settings = {}
+        self.settings = self.default_settings
         sent = f"bits={bits and int(bits)}, overlap={overlap}"
         sent += "".join(f", {flag}=True" for flag in given.flags)
         self.options = self.saved_options = (

@@ -3,12 +3,16 @@
 The checkpoints of PyTorch and Flax fill in the state of a new object. They drop keys that it lacks,
 and refuse a checkpoint that lacks one of its keys. So whatever comes and goes during a run travels
 in a value that every state has: as JSON, in a second line of "options".
+
+That line also has the *settings* of a named method: what a release may tune, and no argument sets.
+They are not compared, since a run keeps those that it began with. Release 0.10.0 saves none.
 """
 
 import base64
 import io
 import json
 import operator
+import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
@@ -20,7 +24,7 @@ import numpy as np
 from paropt_hpc._deprecation import logger
 from paropt_hpc.averaging.forms import Forms, lines_of, parsed
 from paropt_hpc.averaging.leaves import is_tensor
-from paropt_hpc.averaging.methods import ByExchange, ByGossip
+from paropt_hpc.averaging.methods import LEVELS, ByExchange, ByGossip, Settings
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._refusal import first_difference
 from paropt_hpc.errors import ConfigError, VersionError
@@ -31,6 +35,8 @@ VERSION = 1
 
 # The last keys of what an exchange has only after clipping, or while it delivers an old residual.
 _TRANSIENT = {("top_k", "factors"), ("top_k", "noted"), ("nodes", "unsent"), ("nodes", "steps")}
+_COUNTERS = BAD_STEPS, LEVELS  # lists of numbers in the state of a method
+_TUNING = re.compile(r"(?<=method='topk')[^)]*")  # only describes the settings
 
 
 class Outline(NamedTuple):
@@ -95,12 +101,13 @@ def assembled(
     values = {k: one for k, one in flattened(own, ("state",)).items() if k[-2:] in _TRANSIENT}
     values |= flattened(held, ("held",))
     notes: dict[str, Any] = {"vacant": arrays.vacant, "template": arrays.is_template}
-    notes |= {BAD_STEPS: own.pop(BAD_STEPS)} if BAD_STEPS in own else {}
+    notes |= _notes(header)
+    notes |= {name: own.pop(name) for name in _COUNTERS if name in own}
     if values:
         on_host = [one.numpy(force=True) if is_tensor(one) else one for one in values.values()]
         np.savez_compressed(file := io.BytesIO(), *on_host)
         notes |= {"keys": list(values), "values": base64.b64encode(file.getvalue()).decode()}
-    options = header["options"] + ("\n" + json.dumps(notes) if any(notes.values()) else "")
+    options = _with_notes(options_of(header), notes)
     return header | {"options": options, "arrays": lines_of(arrays.forms), "state": own}
 
 
@@ -122,13 +129,28 @@ def contents(state: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
         with np.load(io.BytesIO(base64.b64decode(notes["values"]))) as file:
             for (*keys, last), value in zip(notes["keys"], file.values(), strict=True):
                 reduce(operator.getitem, keys, found)[last] = value
-    if BAD_STEPS in notes and found["state"]:
-        found["state"][BAD_STEPS] = notes[BAD_STEPS]
+    if found["state"]:
+        found["state"] |= {name: notes[name] for name in _COUNTERS if name in notes}
     return found["state"], found["held"]
 
 
 def _notes(state: Mapping[str, Any]) -> Any:
     return json.loads(state["options"].partition("\n")[2] or "{}")
+
+
+def _with_notes(options: str, notes: Mapping[str, Any]) -> str:
+    return options + ("\n" + json.dumps(notes) if any(notes.values()) else "")
+
+
+def settings_of(state: Mapping[str, Any]) -> Settings:
+    """Return the settings with which the run of a state began."""
+    return dict(_notes(state).get("settings", {}))
+
+
+def replace_settings(state: dict[str, Any], settings: Settings) -> dict[str, Any]:
+    """Return the state with other settings, without copying its arrays."""
+    notes = _notes(state) | {"settings": settings}
+    return state | {"options": _with_notes(options_of(state), notes)}
 
 
 def is_state(state: Any) -> bool:
@@ -142,8 +164,9 @@ def options_of(state: Mapping[str, Any]) -> str:
     return str(state["options"]).partition("\n")[0]
 
 
-def blank(options: str, comm: Communicator) -> dict[str, Any]:
+def blank(options: str, settings: Settings, comm: Communicator) -> dict[str, Any]:
     """Return the state before the first call."""
+    options = _with_notes(options, {"settings": settings})
     header = {"averager": VERSION, "options": options, "rank": comm.rank, "size": comm.size}
     return header | {"calls": 0, "arrays": [], "state": {}}
 
@@ -159,7 +182,7 @@ def usable(state: Any, method: ByExchange | ByGossip, comm: Communicator) -> Any
         state["size"],
         comm.size,
     )
-    return blank(method.saved_options, comm)
+    return blank(method.saved_options, settings_of(state), comm)
 
 
 def check_version(state: Any) -> None:
@@ -179,7 +202,7 @@ def check(state: Any, own: Mapping[str, Any]) -> None:
         )
         raise ConfigError(f"expected the state_dict() of an Averager, got {found}")
     options = options_of(state)
-    fits, gossips = fit(options, own["options"]), "topology" in options
+    fits, gossips = fit(options, options_of(own)), "topology" in options
     if gossips and state["size"] != own["size"] and (state["state"] or not fits):
         raise ConfigError(
             f"the state is that of gossip on {state['size']} ranks, but the number of ranks is now "
@@ -189,7 +212,7 @@ def check(state: Any, own: Mapping[str, Any]) -> None:
     if not fits:
         raise ConfigError(
             f"the state was saved with {options}, but this Averager has "
-            f"{own['options']}; pass the same options, or start without the state"
+            f"{options_of(own)}; pass the same options, or start without the state"
         )
     if state["state"] and (state["rank"], state["size"]) != (own["rank"], own["size"]):
         raise ConfigError(
@@ -218,7 +241,7 @@ def fit(saved: str, own: str) -> bool:
     if "hierarchical" in saved + own:
         is_alike = ("exact" in saved) == ("exact" in own)
         return is_alike and saved.split(", ")[1:3] == own.split(", ")[1:3]
-    return saved == own
+    return _TUNING.sub("", saved) == _TUNING.sub("", own)
 
 
 def check_arrays(saved: Outline, own: Outline, origin: str) -> None:

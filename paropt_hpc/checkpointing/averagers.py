@@ -34,11 +34,16 @@ def gossips(averagers: Iterable[Averager]) -> bool:
     return any(one._method.gossips for one in averagers)
 
 
-def afresh(averager: Averager, reason: str = "") -> State:
-    """Return the state of a new `Averager`, with a warning if there is a reason."""
+def afresh(averager: Averager, reason: str = "", *, continues: State | None = None) -> State:
+    """Return the state of a new `Averager`, with a warning if there is a reason.
+
+    It has the settings of the state that it `continues`.
+    """
     if reason and averager.comm.rank == 0:
         logger(__name__).warning("paropt: %s, so the Averager starts afresh", reason)
-    return states.blank(averager._method.saved_options, averager.comm)
+    method = averager._method
+    settings = states.settings_of(continues) if continues else method.default_settings
+    return states.blank(method.saved_options, settings, averager.comm)
 
 
 def state_for(averager: Averager, comm: Communicator, saved: int, read: Read) -> State:
@@ -86,13 +91,13 @@ def _base_state_for(averager: Averager, comm: Communicator, saved: int, read: Re
         return state
     outline = states.outline(state)
     if isinstance(method, ByGossip) or outline.is_template:
-        return afresh(averager)  # nothing is unsent
+        return afresh(averager, continues=state)  # nothing is unsent
     if not state["state"]:
         return state
     if (state["size"], group.size) != (saved, comm.size):
-        return afresh(averager, "its group of ranks has changed")
+        return afresh(averager, "its group of ranks has changed", continues=state)
     tensors = any(map(is_tensor, states.flattened(state).values()))
-    header = afresh(averager) | {"calls": state["calls"]}
+    header = afresh(averager, continues=state) | {"calls": state["calls"]}
     # Of rank 0's state, only the counters and the held gradients stay in memory.
     own, held = states.contents(state)
     state = states.assembled(header, outline, {k: own[k] for k in own.keys() & {BAD_STEPS}}, held)

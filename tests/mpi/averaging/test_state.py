@@ -1,0 +1,71 @@
+"""The settings of a run and the levels of a rank, which travel in the options of a state."""
+
+from contextlib import closing
+
+import numpy as np
+import pytest
+from mpi4py import MPI
+
+from paropt_hpc import Averager, Checkpointer
+from paropt_hpc.averaging import state as states
+from paropt_hpc.averaging.methods import LEVELS
+from paropt_hpc.comm import Communicator
+
+pytestmark = pytest.mark.mpi(min_size=2)
+
+WORLD = MPI.COMM_WORLD
+GRADIENT = np.linspace(-1, 1, 5000)
+every_method = pytest.mark.parametrize("method", ["topk", "quantized", "gossip"])
+
+
+@pytest.fixture(scope="module")
+def comm():
+    with Communicator(WORLD, node_size=1) as made:
+        yield made
+
+
+@every_method
+@pytest.mark.parametrize("calls", [0, 1])
+@pytest.mark.parametrize("settings", [{}, {"tuned": 0.1}], ids=str)
+def test_a_state_brings_its_settings(comm, method, calls, settings):
+    first = Averager(comm, method=method)
+    for _ in range(calls):
+        first(GRADIENT)
+    second = Averager(comm, method=method, like=GRADIENT)
+    second.load_state_dict(states.replace_settings(first.state_dict(), settings))
+    assert states.settings_of(second.state_dict()) == settings
+    second(GRADIENT)
+    assert states.settings_of(second.state_dict()) == settings
+
+
+def test_the_constants_of_top_k_are_not_compared_as_text():
+    saved = "density=0.08 (method='topk': overshoots of 0.175 and 0.55)"
+    assert states.fit(saved, "density=0.08 (method='topk')")
+    assert not states.fit(saved, "density=0.04 (method='topk')")
+    assert not states.fit(saved, "density=0.08")
+
+
+@every_method
+def test_levels_stay_with_their_rank_and_settings_with_the_run(comm, method, tmp_path):
+    folder = WORLD.bcast(tmp_path)
+    levels = [comm.rank, 1 / 3]
+    first = Averager(comm, method=method)
+    first.load_state_dict(states.replace_settings(first.state_dict(), {"tuned": 0.1}))
+    first(GRADIENT)
+    own = first._method.state_dict() | {LEVELS: levels}
+    first._method.state_dict = lambda: own
+    assert LEVELS not in first.state_dict()["state"]
+    with closing(Checkpointer(folder, first)) as checkpointer:
+        checkpointer.step(checkpointer.restore(GRADIENT))
+        checkpointer.save()
+
+    def restored_levels(ranks):
+        second = Averager(ranks, method=method)
+        with closing(Checkpointer(folder, second)) as checkpointer:
+            checkpointer.restore(GRADIENT)
+        assert states.settings_of(second.state_dict()) == {"tuned": 0.1}
+        return states.contents(second.state_dict())[0].get(LEVELS)
+
+    assert restored_levels(comm) == levels
+    if comm.rank == 0:
+        assert restored_levels(MPI.COMM_SELF) is None
