@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Data-parallel training on CPUs, MPI times OpenMP.
 #   sbatch slurm/train.sbatch run.toml [--set KEY=VALUE ...]
-# On a slow network, Top-k sends 1% of the bytes of each node's sum:
+# On a slow network, Top-k sends 2% of the bytes of each node's sum:
 #   --set compress.method=scaled-topk
 #   --set exchange.hierarchical=true
 #

@@ -36,15 +36,23 @@ class TopKCall : public Call {
     step.borders = reinterpret_cast<const std::uint64_t*>(borders.data);
     step.borders_end = step.borders + borders.bytes / sizeof(std::uint64_t);
     step.mean_squares = reinterpret_cast<double*>(squares.data);
-    using Rule = std::tuple<double, double, int, std::uint64_t, double, double>;
-    const auto [density, overshoot, type, seed, push, weight] =
-        py::handle(arguments_[3]).cast<Rule>();
-    step.rule = {density, overshoot, static_cast<ValueType>(type), push, weight};
-    step.seed = seed;
+    const Array totals(plan[7], true);
+    step.totals = reinterpret_cast<TopKTotals*>(totals.data);
+    read_rules(py::reinterpret_borrow<py::tuple>(arguments_[3]), step);
     return run_step(*kernels, step);
   }
 
  private:
+  // The rules of the stages share their seed.
+  static void read_rules(const py::tuple& rules, TopKStep& step) {
+    using Rule = std::tuple<double, double, int, std::uint64_t, double, double>;
+    for (std::size_t stage = 0; stage < kTopKStages; ++stage) {
+      const auto [density, overshoot, type, seed, push, weight] = rules[stage].cast<Rule>();
+      step.rules[stage] = {density, overshoot, static_cast<ValueType>(type), push, weight};
+      step.seed = seed;
+    }
+  }
+
   static bool fits(const Vector& vector, const Array& residual, std::size_t n) {
     return vector.is_like(residual) && vector.array.is_apart_from(residual) &&
            vector.bytes() == n * residual.item;

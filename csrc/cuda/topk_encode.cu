@@ -15,11 +15,6 @@ namespace selection = topk_kernels;
 
 constexpr unsigned kChunk = 16 * kGroup;
 
-template <class T>
-__device__ T finite_or_zero(T x) {
-  return key_of(x) < FloatBits<T>::kInfinity ? x : T{0};
-}
-
 template <class Key>
 __device__ Key warp_max(Key key) {
   for (unsigned by = kWarp / 2; by > 0; by /= 2) {
@@ -47,6 +42,7 @@ struct Job {
   PerRow<Encoded> encoded;
   PerRow<Source> sources;
   PerRow<double> mean_square;
+  PerRow<DotProducts> dots;  // of the scaled blocks
   // Those of a Search.
   PerRow<selection::State> state;
   PerRow<std::uint32_t> bins;
@@ -83,25 +79,47 @@ struct Job {
 
 // ---- scales ------------------------------------------------------------------------------------
 
-// The mean square of a range before the step. Runs in one thread block.
-template <class T, class I>
-__global__ void __launch_bounds__(kThreads) mean_square_kernel(Job<T, I> job) {
+// Returns the sum of term(0) to term(count - 1) in thread 0. All threads of a block must call it.
+template <class Term>
+__device__ double ordered_sum(std::size_t count, Term term) {
   __shared__ double sums[kRangeLanes];
-  const Source source = job.source();
-  const std::size_t* borders = source.blocks.borders;
   for (unsigned lane = threadIdx.x; lane < kRangeLanes; lane += kThreads) {
     double sum = 0;
-    for (std::size_t b = lane; b < source.blocks.count; b += kRangeLanes) {
-      sum += source.mean_squares[b] * static_cast<double>(borders[b + 1] - borders[b]);
-    }
+    for (std::size_t i = lane; i < count; i += kRangeLanes) sum += term(i);
     sums[lane] = sum;
   }
   for (unsigned half = kRangeLanes / 2; half > 0; half /= 2) {
     __syncthreads();
-    for (unsigned lane = threadIdx.x; lane < half; lane += kThreads)
+    for (unsigned lane = threadIdx.x; lane < half; lane += kThreads) {
       sums[lane] += sums[lane + half];
+    }
   }
-  if (threadIdx.x == 0) *job.mean_square.mine() = sums[0] / static_cast<double>(source.n);
+  return threadIdx.x == 0 ? sums[0] : 0;
+}
+
+// The mean square of a range before the step. Runs in one thread block.
+template <class T, class I>
+__global__ void __launch_bounds__(kThreads) mean_square_kernel(Job<T, I> job) {
+  const Source source = job.source();
+  const std::size_t* borders = source.blocks.borders;
+  const double sum = ordered_sum(source.blocks.count, [=](std::size_t b) {
+    return source.mean_squares[b] * static_cast<double>(borders[b + 1] - borders[b]);
+  });
+  if (threadIdx.x == 0) *job.mean_square.mine() = sum / static_cast<double>(source.n);
+}
+
+// Returns the dot products of the block [first, end) in double precision. Runs in one warp.
+template <class T>
+__device__ DotProducts wide_dot_products(const T* sums, const T* gradient, std::size_t first,
+                                         std::size_t end) {
+  double squares = 0;
+  double products = 0;
+  for (std::size_t i = first + lane_number(); i < end; i += kWarp) {
+    const double term = gradient[i];
+    squares += term * term;
+    products += term * sums[i];
+  }
+  return {warp_sum(squares), warp_sum(products)};
 }
 
 // Add the gradient to the residual, and write the scales. A warp takes a block at a time.
@@ -113,23 +131,37 @@ __global__ void __launch_bounds__(kThreads) scale_kernel(Job<T, I> job) {
   const double mean_square = *job.mean_square.mine();
   const Scaling scaling = {job.rule.weight, job.rule.density, mean_square, sqrt(mean_square)};
   T* residual = job.residual();
+  const T* gradient = static_cast<const T*>(source.gradient);
   Count checksum = 0;
   for (std::size_t b = grid_thread() / kWarp; b < source.blocks.count;
        b += grid_threads() / kWarp) {
     const std::size_t first = source.blocks.borders[b], end = source.blocks.borders[b + 1];
     T squares = 0;
+    T products = 0;
     KeyOf<T> peak = 0;
+    bool has_gradient = false;
     for (std::size_t i = first + lane_number(); i < end; i += kWarp) {
-      const T x = static_cast<const T*>(source.gradient)[i];
-      const KeyOf<T> key = key_of(finite_or_zero(residual[i] += x));
-      squares += x * x;
+      const T term = gradient[i];
+      const T sum = residual[i] + term;
+      const KeyOf<T> key = key_of(finite_or_zero(sum));
+      residual[i] = sum;
+      squares += term * term;
+      products += term * sum;
       peak = key > peak ? key : peak;
+      has_gradient |= term != 0;
     }
-    const double present = warp_sum(squares) / static_cast<double>(end - first);
+    DotProducts dots = {warp_sum(squares), warp_sum(products)};
+    if (dots.need_doubles<T>() && __ballot_sync(kAllLanes, has_gradient) != 0) {
+      dots = wide_dot_products(residual, gradient, first, end);
+    }
     peak = warp_max(peak);
     if (lane_number() > 0) continue;
+    const double present = dots.squares / static_cast<double>(end - first);
     const double now = scaling.update(source.mean_squares[b], present);
-    checksum += (b + 1) * (scales.codes()[b] = scaling.code(now, from_key<T>(peak)));
+    const std::uint16_t code = scaling.code(now, from_key<T>(peak));
+    scales.codes()[b] = code;
+    checksum += (b + 1) * code;
+    job.dots.mine()[b] = dots.scaled(scale_of<T>(code));
   }
   if (checksum != 0) atomicAdd(scales.checksum(), checksum);
 }
@@ -157,19 +189,30 @@ __device__ inline double unit_for(Count key) {
   return from_key<double>((exponent < 23 ? 23 : exponent > 2023 ? 2023 : exponent) << 52);
 }
 
-// Choose the shortest codec, and write the header. Runs in one thread block.
+// Choose the codec, and write the header and the answer. Runs in one thread block.
 template <class T, class I>
 __global__ void __launch_bounds__(kThreads) header_kernel(Job<T, I> job) {
   const std::size_t n = job.source().n, k = job.selected();
   codec_kernels::place_blocks(k, job.work());
+  DotProducts dots = {0, 0};
+  if (job.scales().exist()) {
+    const DotProducts* blocks = job.dots.mine();
+    const std::size_t count = job.source().blocks.count;
+    dots.squares = ordered_sum(count, [=](std::size_t b) { return blocks[b].squares; });
+    dots.products = ordered_sum(count, [=](std::size_t b) { return blocks[b].products; });
+  }
   if (threadIdx.x > 0) return;
   const std::size_t bitmap = ceil_div(n, 8), raw = k * (codec_kernels::narrow(n) ? 4 : 8);
   Codec codec = Codec::rice;
   std::size_t bytes = job.codec.mine()->bytes;
   if (bitmap < bytes) codec = Codec::bitmap, bytes = bitmap;
   if (raw < bytes) codec = Codec::raw, bytes = raw;
+  if (job.scales().exist() && prefers_bitmap(n, k, job.rule.values)) {
+    codec = Codec::bitmap;
+    bytes = bitmap;
+  }
   if (k > 0 && k == n) codec = Codec::full, bytes = 0;
-  *job.encoded.mine() = {k, bytes, static_cast<Count>(codec), job.state.mine()->nonfinite};
+  *job.encoded.mine() = {k, bytes, static_cast<Count>(codec), job.state.mine()->nonfinite, dots};
   constexpr Count kStart = 'P' | 'R' << 8 | 'P' << 16 | 'T' << 24 | Count{kMessageVersion} << 32;
   auto* header = reinterpret_cast<Count*>(job.source().message);
   header[0] = kStart | static_cast<Count>(codec) << 40 | static_cast<Count>(job.rule.values) << 48;
@@ -254,12 +297,12 @@ __global__ void __launch_bounds__(kThreads) seal_kernel(Job<T, I> job, crc_kerne
 namespace {
 
 struct Extent {
-  std::size_t rows, n, k;  // the last two are the largest of any range
+  std::size_t rows, n, k, scales;  // the last three are the largest of any range
 };
 
 template <class T, class I>
 Job<T, I> carve(Arena& arena, Extent extent, Rule rule) {
-  const auto [rows, n, k] = extent;
+  const auto [rows, n, k, scales] = extent;
   const std::size_t tiles = ceil_div(n, selection::kTile<T>), blocks = ceil_div(k, kIndexBlock);
   const std::size_t pool = selection::pools<T>(n, k) ? selection::pool_size<T>(n, k) : 0;
   Job<T, I> job = {};
@@ -271,6 +314,7 @@ Job<T, I> carve(Arena& arena, Extent extent, Rule rule) {
   job.largest = arena.take<Count>(rows, 1);
   job.sources = arena.take<Source>(rows, 1);
   job.mean_square = arena.take<double>(rows, 1);
+  job.dots = arena.take<DotProducts>(rows, scales);
   job.runs = arena.take<selection::Run>(rows, tiles);
   job.won_before = arena.take<selection::Won>(rows, tiles);
   job.won = arena.take<selection::Won>(rows, grid_for(tiles, rows).x);
@@ -292,7 +336,7 @@ std::size_t encode_with(const std::vector<Source>& table, Extent extent, Rule ru
   fill_between(job.state.data, job.codec.data, 0, stream);
   fill_between(job.codec.data, job.sources.data, 0xff, stream);
   upload(table, job.sources.data, stream);
-  const auto [rows, n, k] = extent;
+  const auto [rows, n, k, scales] = extent;
   const dim3 one = grid_for(1, rows), tiles = grid_for(job.runs.each, rows);
   const dim3 blocks = grid_for(job.entries.each, rows);
   if (table[0].blocks.borders != nullptr) {
@@ -321,9 +365,11 @@ std::size_t encode_with(const std::vector<Source>& table, Extent extent, Rule ru
 template <class T>
 std::size_t encode(const std::vector<Source>& table, Rule rule, void* workspace,
                    cudaStream_t stream) {
-  Extent extent = {table.size(), 0, 0};
+  Extent extent = {table.size(), 0, 0, 0};
   for (const Source& one : table) {
-    extent = {extent.rows, std::max(extent.n, one.n), std::max(extent.k, one.k)};
+    extent.n = std::max(extent.n, one.n);
+    extent.k = std::max(extent.k, one.k);
+    extent.scales = std::max(extent.scales, one.blocks.count);
   }
   const auto run = codec_kernels::narrow(extent.n) ? encode_with<T, std::uint32_t>
                                                    : encode_with<T, std::uint64_t>;

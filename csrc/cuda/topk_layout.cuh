@@ -3,7 +3,7 @@
 
 #include "cuda/quantize_values.cuh"
 #include "cuda/topk_ranges.cuh"
-#include "kernels/sparse_allreduce/topk_scales.hpp"
+#include "kernels/topk/topk_scales.hpp"
 
 namespace paropt::cuda::ranges {
 

@@ -13,6 +13,7 @@
 #include <cstdint>
 
 #include "kernels/common/message_format.hpp"
+#include "kernels/topk/topk_scales.hpp"
 
 #ifndef __CUDACC_RTC__
 #include <vector>
@@ -44,6 +45,7 @@ struct Source {  // a range to encode
 
 struct Encoded {
   std::uint64_t k, index_bytes, codec, nonfinite;
+  DotProducts dots;  // of the scaled range
 };
 
 struct Arrival {  // a message, whose size the caller has compared with these fields

@@ -86,6 +86,8 @@ _STEPS |= {_TOP_K_BITS: 1.4, _SCALED: 1.15}
 _STEPS |= {f"{name} by nodes": _STEPS[name] for name in (_TOP_K, _TOP_K_BITS)}
 _STEPS[_SERVER] = 1.1  # if it speculates
 _GOSSIP_STEPS = 1.02, 1.11, 1.45  # with Adam: on a few nodes, on a mesh of 16, on a ring of 16
+_FEW_MEMBERS = 8
+MESH = "mesh", "torus"  # two names of one graph
 _OVERLAP_STEPS = 1.2  # of gossip, on top of that
 # The arguments of an `Averager`, for the ways that it offers.
 _OPTIONS: dict[str, dict[str, Any]] = {_NAMES[bits]: {"bits": bits} for bits in STEPS}
@@ -277,12 +279,29 @@ def steps_of(options: dict[str, Any], shape: Shape) -> float:
     if options.get("method") == "topk" and options["density"] >= METHODS["topk"]["density"]:
         return _STEPS[_SCALED]
     if "topology" in options:
-        members = shape.nodes if options.get("hierarchical") else shape.ranks
-        steps = _GOSSIP_STEPS[(members > 8) * (1 + (str(options["topology"]) == "ring"))]
+        members = members_of(options, shape)
+        steps = _GOSSIP_STEPS[(members > _FEW_MEMBERS) + is_long_ring(options["topology"], members)]
         return steps * (_OVERLAP_STEPS if options.get("overlap") else 1)
     if "density" in options:
         return _STEPS[_TOP_K_BITS if "bits" in options else _TOP_K]
     return STEPS.get(options.get("bits", 0), 1.0)
+
+
+def members_of(options: dict[str, Any], shape: Shape) -> int:
+    """Return the size of gossip's graph."""
+    return shape.nodes if options.get("hierarchical") else shape.ranks
+
+
+def is_ring(topology: Any, members: int) -> bool:
+    """Return whether a graph, or the name of one, is a ring. So is a mesh of a prime size."""
+    name = str(getattr(topology, "name", topology))
+    is_prime = all(members % divisor for divisor in range(2, math.isqrt(members) + 1))
+    return name == "ring" or (name in MESH and is_prime)
+
+
+def is_long_ring(topology: Any, members: int) -> bool:
+    """Return whether it is a ring that costs many steps."""
+    return members > _FEW_MEMBERS and is_ring(topology, members)
 
 
 def layouts(work: Workload, machine: Machine) -> list[Way]:
@@ -414,7 +433,7 @@ def _sparse(work: Workload, machine: Machine, plain: _Plain) -> Way:
         _TOP_K,
         talk,
         f'compress.method = "topk"\ncompress.density = {DENSITY}',
-        f"every entry may arrive late: up to {_STEPS[_TOP_K]} times the steps, as with Adam",
+        f"every entry may arrive late: about {_STEPS[_TOP_K]} times the steps, as with Adam",
     )
 
 
@@ -433,7 +452,7 @@ def _quantized_top_k(
         _TOP_K_BITS,
         talk,
         'compress.method = "topk"\ncompress.density = {}\ncompress.bits = {}'.format(*_QUANTIZED),
-        f"up to 10% more steps with SGD, and {_STEPS[_TOP_K_BITS]} times as many with Adam",
+        f"about 10% more steps with SGD, and {_STEPS[_TOP_K_BITS]} times as many with Adam",
     )
 
 
@@ -450,7 +469,7 @@ def _scaled_top_k(work: Workload, machine: Machine, plain: _Plain) -> Way:
         name=_SCALED,
         memory=plain.memory + work.gradient_bytes / shares,
         settings='compress.method = "scaled-topk"',
-        remark=f"up to 7% more steps with SGD, and {_STEPS[_SCALED] - 1:.0%} with Adam; "
+        remark=f"about 7% more steps with SGD, and {_STEPS[_SCALED] - 1:.0%} with Adam; "
         "in an Averager: method='topk'",
     )
 
@@ -500,11 +519,12 @@ def _by_nodes(work: Workload, machine: Machine, plain: _Plain) -> Iterator[Way]:
             )
     for name in ("ring", "mesh"):
         peers = len(make(name, min(nodes, _MAX_GRAPH_RANKS)).neighbors(0).targets)
+        like = "ring" if is_ring(name, nodes) else name
         yield plain.synchronising(PERIOD).way(
             f"gossip, {name} of nodes",
             2 * in_node + peers * links.message(n),
             f'strategy.name = "gossip"\nstrategy.topology = "{name}"\nstrategy.hierarchical = true',
-            f"mixes like a {name} of {nodes} ranks, with strategy.hierarchical = true"
+            f"mixes like a {like} of {nodes} ranks, with strategy.hierarchical = true"
             + "; in an Averager: method='gossip'" * (name == "mesh"),
             converges=False,
         )

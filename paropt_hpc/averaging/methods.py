@@ -22,8 +22,11 @@ from paropt_hpc.errors import RankFailed
 from paropt_hpc.exchange import Dense, FewBits, Sparse, _bounded
 from paropt_hpc.exchange._bad_steps import KEY, BadSteps
 from paropt_hpc.exchange._direct import DirectFewBits, exact_mean
+from paropt_hpc.exchange._levels import Tuning
+from paropt_hpc.exchange._send_log import Sent
 from paropt_hpc.exchange._starvation import Starvation
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
+from paropt_hpc.exchange.sparse import sent_in
 from paropt_hpc.gossip.choice import choose
 from paropt_hpc.gossip.mixer import Mixer
 from paropt_hpc.gossip.options import Options, check_topology, named_graph, warn_once
@@ -59,6 +62,7 @@ class ByExchange:
     """The mean over all ranks in every step.
 
     With `by_arrays`, Top-k scales the blocks of each array, and a quantizer begins one with each.
+    If it also `adapts`, Top-k sets its own density and bits.
 
     Attributes
     ----------
@@ -87,6 +91,7 @@ class ByExchange:
         warmup_steps: int | None = None,
         *,
         by_arrays: bool = False,
+        adapts: bool = False,
     ) -> None:
         self.part: Any = Dense(comm, overlap=False)
         self.options = "no compression"
@@ -111,8 +116,8 @@ class ByExchange:
         self._is_exact = bool(hierarchical) and comm.shape.nodes == 1
         self.saved_options = self.options
         self.default_settings: Settings = {}
-        if constants := getattr(self._top_k, "constants", None):
-            self.default_settings["top_k"] = constants
+        if adapts:
+            self.default_settings["top_k"] = Tuning().as_json()
         self.settings = self.default_settings
         self._comm, self._counts = comm, comm._transport.cached(StepCounts)
 
@@ -207,6 +212,10 @@ class ByExchange:
         if self._top_k is not None:
             return int(self.part.compressor.warmup_steps or 0)
         return WARM_UP_STEPS if self.part.bits < 2 else 0
+
+    def sent_in(self, steps: int) -> Sent:
+        """Return what this rank has sent in the last steps of Top-k with scales, or zeros."""
+        return sent_in(self.part, steps) if self._top_k else Sent()
 
     @property
     def needs_state(self) -> bool:

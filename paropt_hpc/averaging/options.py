@@ -39,6 +39,12 @@ def with_settings(options: dict[str, Any]) -> dict[str, Any]:
     return METHODS.get(options.get("method", ""), {}) | options
 
 
+def sets_own_density(options: dict[str, Any]) -> bool:
+    """Return whether the given options stand for Top-k's closed loop."""
+    is_fixed = options.keys() & {"density", "bits", "warmup_steps"}
+    return options.get("method") == "topk" and not is_fixed
+
+
 def method_for(comm: Communicator, arguments: dict[str, Any]) -> ByExchange | ByGossip:
     """Return what the arguments stand for, or raise ConfigError."""
     name, given = arguments["method"], given_of(arguments)
@@ -55,7 +61,7 @@ def method_for(comm: Communicator, arguments: dict[str, Any]) -> ByExchange | By
 
     def without(*dropped: str) -> ByExchange | ByGossip:
         kept = {key: one for key, one in METHODS[name].items() if key not in dropped}
-        return _built(comm, arguments | kept | given)
+        return _built(comm, arguments | kept | given, adapts=sets_own_density(given))
 
     if name != "gossip":
         return without()
@@ -68,7 +74,9 @@ def method_for(comm: Communicator, arguments: dict[str, Any]) -> ByExchange | By
     return without("pairwise_weights", "bits")  # for the error that the given arguments cause
 
 
-def _built(comm: Communicator, options: dict[str, Any]) -> ByExchange | ByGossip:
+def _built(
+    comm: Communicator, options: dict[str, Any], *, adapts: bool = False
+) -> ByExchange | ByGossip:
     _check_types(options)
     density, bits, steps = options["density"], options["bits"], options["warmup_steps"]
     if steps is not None and density is None:
@@ -79,7 +87,9 @@ def _built(comm: Communicator, options: dict[str, Any]) -> ByExchange | ByGossip
                 f"{name}={options[name]} is for gossip; pass a topology too, or leave it out"
             )
         steps, is_named = None if steps is None else int(steps), bool(options["method"])
-        return ByExchange(comm, density, bits, options["hierarchical"], steps, by_arrays=is_named)
+        return ByExchange(
+            comm, density, bits, options["hierarchical"], steps, by_arrays=is_named, adapts=adapts
+        )
     if density is not None:
         raise ConfigError(
             f"density={density} and topology exclude each other; compress gossip with bits=4"

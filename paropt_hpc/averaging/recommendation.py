@@ -11,10 +11,11 @@ from paropt_hpc.averaging import advisor
 from paropt_hpc.averaging.options import with_settings
 from paropt_hpc.comm.network.cost_model import CostModel, Shape
 from paropt_hpc.compress import why_whole
-from paropt_hpc.exchange.few_bits_cost import HARMLESS_STEPS
+from paropt_hpc.exchange.few_bits_cost import HARMLESS_STEPS, STEPS
 from paropt_hpc.kernels.few_bits import ROW, nbytes
 
 _SELECT_SECONDS = 1e-9  # per entry, on one core; quantizing and decoding take about twice that
+_RING_RATE = 0.67  # Adam's best rate on a long ring, over that on a mesh
 _CAVEAT = "compression needs stochastic gradients, and ruins solvers that rely on exact sums"
 
 
@@ -76,8 +77,32 @@ def recommend(options: dict[str, Any], now: Measured, shape: Shape) -> Recommend
         remarks += [f"a trade is {text}", trade.remark]
     if any(one.changed and _compresses(applied(options, one.changed)) for one in named):
         remarks.append(_CAVEAT)
+    if "topology" in full:
+        remarks += _gossip_remarks(full | best.changed, shape)
     remark = "; ".join(filter(None, dict.fromkeys(remarks)))
     return best._replace(predicted_seconds=best.predicted_seconds + now.others, remark=remark)
+
+
+def quantize_instead(options: dict[str, Any], seconds: float, saving: float) -> Recommendation:
+    """Return the change from Top-k to quantization, which saves this share of the bytes."""
+    changed = dict.fromkeys(options.keys() - {"hierarchical"}) | {"method": "quantized"}
+    remark = f"it would send {saving:.0%} less than Top-k does in this training"
+    return Recommendation(changed, seconds, STEPS[4], remark)
+
+
+def _gossip_remarks(options: dict[str, Any], shape: Shape) -> Iterator[str]:
+    """Yield what the steps of gossip depend on."""
+    members = advisor.members_of(options, shape)
+    is_long_ring = advisor.is_long_ring(options["topology"], members)
+    if (
+        str(options["topology"]) in advisor.MESH
+        and members > 3
+        and advisor.is_ring("mesh", members)
+    ):
+        yield f"{members} is a prime number, so the mesh is a ring and mixes more slowly"
+    if shape.ranks > 1:
+        factor = math.sqrt(shape.ranks) * (_RING_RATE if is_long_ring else 1)
+        yield f"with Adam, gossip needs about {factor:.1f} times the dense learning rate"
 
 
 def applied(options: dict[str, Any], changed: dict[str, Any]) -> dict[str, Any]:
@@ -88,10 +113,10 @@ def applied(options: dict[str, Any], changed: dict[str, Any]) -> dict[str, Any]:
 def described(options: dict[str, Any], seconds: float, step_cost: float) -> str:
     """Return the call with these options, and what it gives."""
     arguments = "".join(f", {name}={_shown(one)}" for name, one in options.items())
-    cost = f"up to {step_cost - 1:.0%} more" if step_cost > 1 else "no more"
+    cost = f"about {step_cost - 1:.0%} more" if step_cost > 1 else "no more"
     return (
         f"Averager(comm{arguments}), for {advisor.written_time(seconds)} per step "
-        f"and {cost} steps than dense training"
+        f"and {cost} steps than dense training in our benchmarks"
     )
 
 

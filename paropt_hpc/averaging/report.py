@@ -17,11 +17,18 @@ from paropt_hpc.averaging.advisor import written_size, written_time
 from paropt_hpc.averaging.engine import Engine
 from paropt_hpc.averaging.forms import shapes_of
 from paropt_hpc.averaging.options import with_settings
-from paropt_hpc.averaging.recommendation import Measured, applied, described, recommend
+from paropt_hpc.averaging.recommendation import (
+    Measured,
+    applied,
+    described,
+    quantize_instead,
+    recommend,
+)
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._node import nodes_of
 from paropt_hpc.comm.gossip._step_counts import ALL_MUST_REPORT, StepCounts
 from paropt_hpc.errors import CollectiveMismatch, CollectiveTimeout, ConfigError
+from paropt_hpc.exchange._send_log import Sent
 from paropt_hpc.gossip.by_nodes import messages_per_link
 from paropt_hpc.gossip.options import Options
 
@@ -46,7 +53,8 @@ class Report:
     """Where the time of a step goes, and what to do; the same on all ranks. Print it.
 
     Times are in seconds per step, as means over the ranks. They and the bytes include the other
-    Averagers of the communicator. What is not known is None.
+    Averagers of the communicator. What is not known is None. For ``method="topk"``, the printed
+    report also has the density and the bits that were sent.
 
     Parameters
     ----------
@@ -100,6 +108,8 @@ class Report:
     step_cost: float = 1.0
     remark: str = ""
 
+    _paropt_sent = ""  # what Top-k has sent; only printed, so it is no field
+
     @property
     def shares(self) -> dict[str, float]:
         """The four parts as fractions of a step; empty if they are not known."""
@@ -119,6 +129,8 @@ class Report:
         link = f"{written_size(self.link_bytes)} per step" if self.link_bytes else "not used"
         if self.variation is not None and self.link_bytes:
             link += f"; the transfer varies by {self.variation:.0%}"
+        if self._paropt_sent:
+            link += f"; Top-k sent {self._paropt_sent}"
         advice = f"change nothing; a step stays at {written_time(self.predicted_seconds)}"
         if self.changes:
             advice = described(self.options, self.predicted_seconds, self.step_cost)
@@ -165,12 +177,13 @@ def gather(engine: Engine, options: dict[str, Any], every: dict[Engine, dict[str
     own = np.hstack(_record(engine, options, others, count))
     rows = np.empty((comm.size if comm.rank == 0 else 1, own.size))
     comm.gather(own, rows)
+    sent = _sent_by_all(engine, count) if options.get("method") == "topk" else Sent()
     hosts, latency, found = comm.gather_texts(socket.gethostname()), _barrier_seconds(comm), {}
     with comm.raise_on_all_ranks():
         if comm.rank == 0:  # once, so that all ranks follow the same advice
             means, steps = np.split(rows.T, [_Record._fields.index("computing")])
             record = _Record(*means, *steps.reshape(-1, count, comm.size))
-            found = _conclude(engine, options, record, latency, is_hidden=any(counts[:, 1]))
+            found = _conclude(engine, options, record, latency, sent, is_hidden=any(counts[:, 1]))
             if recorder.calls <= warm_up and found["diagnosis"] != "unknown":
                 found |= {"remark": f"report again after the warm-up of {warm_up} steps"}
                 found |= {"changed": {}, "predicted_seconds": found["step_seconds"]}
@@ -179,7 +192,16 @@ def gather(engine: Engine, options: dict[str, Any], every: dict[Engine, dict[str
     advised = applied(options, changed)
     host = None if slow is None else hosts[slow]
     found["step_cost"] = advisor.steps_of(advised, comm.shape)
-    return Report(advised, steps=count, slow_host=host, changes=bool(changed), **found)
+    report = Report(advised, steps=count, slow_host=host, changes=bool(changed), **found)
+    if sent.entries:
+        vars(report)["_paropt_sent"] = str(sent)
+    return report
+
+
+def _sent_by_all(engine: Engine, steps: int) -> Sent:
+    """Return the sums over all ranks of what Top-k has sent; collective."""
+    method: Any = engine.method
+    return Sent(*engine.comm.allreduce(np.array(method.sent_in(steps), float)).tolist())
 
 
 @contextmanager
@@ -264,13 +286,22 @@ def _barrier_seconds(comm: Communicator) -> float:
 
 
 def _conclude(
-    engine: Engine, options: dict[str, Any], record: _Record, latency: float, *, is_hidden: bool
+    engine: Engine,
+    options: dict[str, Any],
+    record: _Record,
+    latency: float,
+    top_k: Sent,
+    *,
+    is_hidden: bool,
 ) -> dict[str, Any]:
     """Return the fields of a report, and the `changed` options."""
     comm, sent = engine.comm, record.link_bytes + record.others_link_bytes
     found: dict[str, Any] = {"link_bytes": _busiest(comm, sent)}
+    saving = 1 - top_k.quantized_bytes / top_k.bytes if top_k.bytes else 0.0
     if is_hidden:
         step = float((record.computing + record.inside + record.others_inside).mean())
+        if saving > 0 and engine.recorder.calls > engine.recorder.warm_up:
+            found |= quantize_instead(options, step, saving)._asdict()
         return found | {"diagnosis": "unknown", "step_seconds": step, "predicted_seconds": step}
     parts = _split(engine, record)
     found["step_seconds"] = step = sum(parts[:4])
@@ -282,6 +313,8 @@ def _conclude(
         engine, with_settings(options), [*own, _busiest(comm, record.link_bytes), latency]
     )
     advice = recommend(options, now._replace(others=step - sum(own)), comm.shape)
+    if saving > 0:
+        advice = quantize_instead(options, step - saving * now.streaming, saving)
     if (others := parts.encoding + parts.transfer - sum(own[1:])) > diagnosis.MATTERS * step:
         remark = f"other Averagers take {others / step:.0%} of a step, so see their reports too"
         advice = advice._replace(remark="; ".join(filter(None, [advice.remark, remark])))

@@ -68,18 +68,20 @@ def check_top_k(
     there = [*map(device.as_device, here)]
     for gradient in map(np.copy, gradients):
         gpu, sources, expected = Deferred(moved := device.as_device(gradient)), {}, []
+        totals = np.zeros((2, _topk_message.TOTALS))
         for key, one in enumerate(ranges):
             given = gradient[one], residual[one], rule._replace(seed=rule.seed + key)
             if (borders := borders_in(everywhere, one)) is None:
                 data, _ = _topk_message.encode(*given, topk.Hint())
             else:
                 blocks = _topk_scales.Blocks(borders, squares[one][: len(borders) - 1])
-                data, _ = _topk_message.encode_scaled(*given, blocks)
+                data, _ = _topk_message.encode_scaled(*given, blocks, totals[0])
             _topk_message.decode_add(data, gradient[one], 1 / 3, borders)
             expected.append(data)
             where = _cuda_ranges.Range.of_top_k(one, borders, moved)
             sources[key] = _cuda_ranges.Source(where, *(x[one].pointer for x in (moved, *there)))
-        sent, _ = _cuda_ranges.encode(gpu, sources, moved.dtype, rule)
+        sent, _ = _cuda_ranges.encode(gpu, sources, moved.dtype, rule, totals[1] if sizes else None)
+        _expect("the lag of Top-k", [totals[1]], [totals[0]])
         _expect("a message of Top-k", [device.as_host(one.data) for one in sent], expected)
         _cuda_ranges.add(gpu, sent, moved, 1 / 3, [one.where for one in sources.values()])
         _expect("a step of Top-k", [*map(device.as_host, (moved, *there))], [gradient, *here])

@@ -49,7 +49,7 @@ def examples() -> dict[str, str]:
         _example(
             "train",
             "run.toml [--set KEY=VALUE ...]",
-            "On a slow network, Top-k sends 1% of the bytes of each node's sum:",
+            "On a slow network, Top-k sends 2% of the bytes of each node's sum:",
             "  --set compress.method=scaled-topk",
             "  --set exchange.hierarchical=true",
             cpus_per_task=2,

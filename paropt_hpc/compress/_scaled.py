@@ -1,5 +1,6 @@
 """The recommended Top-k, which `Averager` calls ``method="topk"``."""
 
+from collections.abc import Mapping
 from typing import Annotated, Any, Literal
 
 from pydantic import Field
@@ -11,7 +12,15 @@ DENSITY = 0.08  # about the lowest with which SGD on four nodes needs at most 5%
 
 
 class ScaledTopK(TopK):
-    """Asks the scheme "bounded" for scales, and for an overshoot that is added."""
+    """Asks the scheme "bounded" for scales, and for an overshoot that is added.
+
+    Attributes
+    ----------
+    constants : mapping
+        Those of the closed loop that sets the density and the bits; empty if these are fixed.
+    """
+
+    constants: Mapping[str, Any] = {}
 
     def __init__(self, density: float, **options: Any) -> None:
         super().__init__(density, overshoot=1.0, **options)

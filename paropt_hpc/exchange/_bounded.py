@@ -5,7 +5,7 @@ owns a range of the vector, and gets the others' messages for it. It adds them t
 selects from that again, and sends the result to all: the two passes of error feedback of
 DoubleSqueeze [1]_. Both take three times the density, which costs five nodes about the bytes of
 gathering. An entry passes through two residuals, but the tripled density cuts each delay to a
-third. With scales, the factor is 3.75.
+third. With scales, the factor is 3.75. That is the fixed rule; `_levels` has the closed loop.
 
 References
 ----------
@@ -20,8 +20,12 @@ from typing import Any
 
 import numpy as np
 
+from paropt_hpc._deprecation import added_attributes
 from paropt_hpc.compress import TopK
+from paropt_hpc.compress._scaled import ScaledTopK
 from paropt_hpc.compress.compressor import value_encoder
+from paropt_hpc.exchange._levels import Level, Tuning
+from paropt_hpc.exchange._send_log import SendLog
 from paropt_hpc.exchange.owners import ranges_of
 from paropt_hpc.kernels import _topk_message, topk
 from paropt_hpc.kernels._topk_scales import BLOCK, Blocks, borders_of
@@ -30,6 +34,8 @@ from paropt_hpc.kernels.memory import memory_of
 
 MAX_GATHERING_NODES = 4
 OWNERS_FACTOR = 3  # on the density
+TO_OWNERS, TO_ALL = range(2)  # the stages of a step; only one with owners has the first
+LEVELS = "levels"  # in a state
 
 _MIN_SELECTED = 1024  # entries of a message, beside which its header costs little
 _STRIDE = 0x9E3779B1  # between the seeds of different steps and ranks
@@ -106,10 +112,11 @@ class Scales:
         """Return the state, without copies."""
         return {"mean_square": self.mean_squares, "blocks": self._checksum}
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore a state of the same blocks. Otherwise the next gradient gives new estimates."""
+    def load_state_dict(self, state: dict[str, Any]) -> bool:
+        """Return whether a state has these blocks. If not, the next gradient gives estimates."""
         fits = "mean_square" in state and state.get("blocks") == self._checksum
         self.mean_squares[:] = like(state["mean_square"], self.mean_squares) if fits else 0
+        return fits
 
 
 def borders_in(borders: Array | None, where: slice) -> Array:
@@ -120,6 +127,7 @@ def borders_in(borders: Array | None, where: slice) -> Array:
     return borders[first : last + 1] - where.start
 
 
+@added_attributes(levels=(), totals=lambda _: _new_totals(), log=None)
 class Sender:
     """The messages of one rank, from a compressor whose residual covers the rank's share.
 
@@ -128,6 +136,12 @@ class Sender:
     owned : int
         The number of the range whose message goes to all ranks. Those of the others go to their
         owners.
+    levels : list of Level
+        One for each stage, or none if the density is fixed.
+    totals : ndarray
+        For each stage of the present step, the `_topk_message.TOTALS`.
+    log : SendLog or None
+        What it has sent, with scales.
     """
 
     def __init__(
@@ -138,25 +152,55 @@ class Sender:
         self.ranges = ranges_for(top_k.residual.size, nodes)
         self.owned = node % len(self.ranges)
         self._hints = [topk.Hint() for _ in self.ranges]
+        self.totals = _new_totals()
+        self.levels = []
+        has_owners = nodes > MAX_GATHERING_NODES
+        if isinstance(top_k, ScaledTopK) and top_k.constants:
+            tuning = Tuning(**top_k.constants)
+            senders = nodes, 1 if has_owners else nodes  # an owner has the sum of all already
+            self.levels = [Level(tuning, one, has_owners=has_owners) for one in senders]
+        self.log = None
+        if scales and top_k.residual.size:
+            owned = self.ranges[self.owned]
+            warns = rank == 0 and bool(self.levels)
+            self.log = SendLog(top_k.residual.size, owned.stop - owned.start, nodes, warns=warns)
 
-    def rule(self) -> _topk_message.Rule:
-        """Return the rule of the compressor's next step."""
+    def rules(self) -> tuple[_topk_message.Rule, ...]:
+        """Return the rule of each stage of the compressor's next step."""
         top_k, values = self._top_k, self._values
+        seed = ((int(values.seed) * _STRIDE + top_k.steps) * _STRIDE + self._rank) * _STRIDE
+        seed %= 2**63
+        weight = max(_MIN_WEIGHT, 1 / (top_k.steps + 1)) if self.scales else 0.0
+        if self.levels:
+            return self.levels[TO_OWNERS].rule(seed, weight), self.levels[TO_ALL].rule(seed, weight)
         assert values.type is not None
         factor = SCALED_OWNERS_FACTOR if self.scales else OWNERS_FACTOR
         density = message_density(top_k.density_at(top_k.steps), self._nodes, factor)
         # This overshoot leaves no delay. More, as in a dense warm-up, would only amplify noise.
         most = 2 / (1 + density)
-        seed = ((int(values.seed) * _STRIDE + top_k.steps) * _STRIDE + self._rank) * _STRIDE
-        push, weight = 0.0, 0.0
-        if self.scales:
-            push, weight = min(self.scales.push, most - 1), max(_MIN_WEIGHT, 1 / (top_k.steps + 1))
+        push = min(self.scales.push, most - 1) if self.scales else 0.0
         overshoot = min(top_k.overshoot, most)
-        return _topk_message.Rule(density, overshoot, values.type, seed % 2**63, push, weight)
+        rule = _topk_message.Rule(density, overshoot, values.type, seed, push, weight)
+        return rule, rule
+
+    def begin_step(self) -> None:
+        """Clear what the messages of a step add up."""
+        self._top_k.nonfinite = 0
+        self.totals[:] = 0
+
+    def end_step(self, rules: Sequence[_topk_message.Rule]) -> None:
+        """Count a step with these rules, and move the levels by its `totals`."""
+        self._top_k.steps += 1
+        if self.log is None:
+            return
+        totals = self.totals.tolist()
+        for level, (squares, products, _, _) in zip(self.levels, totals, strict=False):
+            level.update(squares, products)
+        self.log.add(rules, totals)
 
     def to_owners(self, gradient: Array) -> dict[int, Array]:
         """Begin a step; return the message for each other owner."""
-        self._top_k.nonfinite = 0
+        self.begin_step()
         others = (owner for owner in range(len(self.ranges)) if owner != self.owned)
         return {owner: self._encode(gradient[self.ranges[owner]], owner) for owner in others}
 
@@ -170,18 +214,40 @@ class Sender:
         for message in arrived:
             _topk_message.decode_add(message, collected, 1.0, borders)
         own = self._encode(gradient, self.owned)
-        self._top_k.steps += 1
+        self.end_step(self.rules())
         return own
 
+    def state_dict(self) -> dict[str, Any]:
+        """Return the scales, without copies, and the levels."""
+        state: dict[str, Any] = {"scales": self.scales.state_dict()} if self.scales else {}
+        if self.levels:
+            state[LEVELS] = [[one.height, one.lag] for one in self.levels]
+        return state
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore them. They start anew if the state is for other blocks or nodes."""
+        fits = self.scales and self.scales.load_state_dict(state.get("scales", {}))
+        for stage, level in enumerate(self.levels):
+            if fits and LEVELS in state:
+                level.height, level.lag = state[LEVELS][stage]
+            else:
+                level.restart()
+
     def _encode(self, gradient: Array, owner: int) -> Array:
-        where, rule = self.ranges[owner], self.rule()
+        stage = TO_ALL if owner == self.owned else TO_OWNERS
+        where, rule = self.ranges[owner], self.rules()[stage]
         given = gradient, self._top_k.residual[where], rule._replace(seed=rule.seed + owner)
         if self.scales:
-            message, nonfinite = _topk_message.encode_scaled(*given, self.scales.blocks(where))
+            blocks = self.scales.blocks(where)
+            message, nonfinite = _topk_message.encode_scaled(*given, blocks, self.totals[stage])
         else:
             message, nonfinite = _topk_message.encode(*given, self._hints[owner])
         self._top_k.nonfinite += nonfinite
         return message
+
+
+def _new_totals() -> Array:
+    return np.zeros((2, _topk_message.TOTALS))
 
 
 def write_mean(messages: Sequence[Array], share: Array, ranks: int, borders: Array = None) -> None:

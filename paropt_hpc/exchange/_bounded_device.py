@@ -45,9 +45,9 @@ class Tables:
 
     def exchange(self, step: MessageStep, gradient: Array, span: Span) -> list[Message]:
         """Return what each rank sends to all, from this rank's share; collective."""
-        self._top_k.nonfinite = 0
+        self._sender.begin_step()
         own = self._own_message(step, gradient, span) if self._peers else None
-        self._top_k.steps += 1
+        self._sender.end_step(self._sender.rules())
         return step.allgather(own, self._peers)
 
     def write_mean(self, step: MessageStep, messages: Sequence[Message], target: Array) -> None:
@@ -91,8 +91,10 @@ class Tables:
         return sources
 
     def _encode(self, step: MessageStep, sources: dict[int, Source], span: Span) -> list[Message]:
-        dtype, rule = self._top_k.residual.dtype, self._sender.rule()
+        stage = _bounded.TO_ALL if self._sender.owned in sources else _bounded.TO_OWNERS
+        dtype, rule = self._top_k.residual.dtype, self._sender.rules()[stage]
+        totals = self._sender.totals[stage]
         with span("compress"):
-            messages, nonfinite = _cuda_ranges.encode(step.gpu, sources, dtype, rule)
+            messages, nonfinite = _cuda_ranges.encode(step.gpu, sources, dtype, rule, totals)
         self._top_k.nonfinite += nonfinite
         return messages

@@ -16,6 +16,7 @@ from paropt_hpc.compress._scaled import ScaledTopK
 from paropt_hpc.compress.compressor import value_encoder
 from paropt_hpc.errors import ConfigError, MessageError, on_every_rank
 from paropt_hpc.exchange import _bounded, _bounded_device, _sparse_native
+from paropt_hpc.exchange._send_log import SendLog
 from paropt_hpc.exchange._sparse_device import MessageStep
 from paropt_hpc.exchange.exchange import Span
 from paropt_hpc.exchange.nodes.layout import Nodes
@@ -84,7 +85,8 @@ class BoundedMean:
             bounds = [0, *(one.stop for one in self._sent)]
             layout = bounds, by_nodes, len(self._sender.ranges) > 1
             blocks = (scales.borders, scales.mean_squares) if scales else (_NOTHING, _NOTHING)
-            self._plan = implementation().sparse_kernels(), hints, *layout, *blocks
+            totals = self._sender.totals
+            self._plan = implementation().sparse_kernels(), hints, *layout, *blocks, totals
         self._sums_natively = bool(self._plan) and by_nodes and comm._transport.group is not None
 
     @property
@@ -92,17 +94,21 @@ class BoundedMean:
         """The residual of this rank alone: None once it is part of the node's."""
         return self._top_k.residual if self._shared is None else self._shared.residual
 
+    @property
+    def log(self) -> SendLog | None:
+        """What this rank has sent, if it sends with scales."""
+        return self._sender.log
+
     def state_dict(self) -> dict[str, Any]:
         """Return the state of this rank, without copies; local."""
-        scales = {"scales": self._sender.scales.state_dict()} if self._sender.scales else {}
+        own = self._sender.state_dict()
         if self._shared is None:
-            return {"compressor": self._top_k.state_dict()} | scales
-        return self._shared.state_dict() | scales
+            return {"compressor": self._top_k.state_dict()} | own
+        return self._shared.state_dict() | own
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the state of any sparse exchange; local, but every rank must load one."""
-        if self._sender.scales:
-            self._sender.scales.load_state_dict(state.get("scales", {}))
+        self._sender.load_state_dict(state)
         if self._shared is None:
             self._top_k.load_state_dict(without_shares(state)["compressor"])
         else:
@@ -140,14 +146,8 @@ class BoundedMean:
     def _step(self, own: Any, target: Any, span: Span) -> None:
         top_k, done = self._top_k, None
         if self._plan:
-            arguments = (
-                own,
-                target,
-                top_k.residual,
-                self._sender.rule(),
-                self._plan,
-                self._sums_natively,
-            )
+            rules = self._sender.rules()
+            arguments = own, target, top_k.residual, rules, self._plan, self._sums_natively
             done = self._comm._transport.shortcuts.top_k(*arguments)
         if done is None:
             length = self._n if self._sums_natively else len(top_k.residual)
@@ -159,7 +159,7 @@ class BoundedMean:
                 return
             done = self._counted_step(arguments)
         top_k.nonfinite = done[0]
-        top_k.steps += 1
+        self._sender.end_step(rules)
 
     def _counted_step(self, arguments: tuple[Any, ...]) -> Any:
         """Take the native step in checking mode, or on an emulated link."""

@@ -47,11 +47,16 @@ class Source(NamedTuple):
 
 
 def encode(
-    gpu: Deferred, sources: Mapping[int, Source], dtype: np.dtype[Any], rule: Any
+    gpu: Deferred,
+    sources: Mapping[int, Source],
+    dtype: np.dtype[Any],
+    rule: Any,
+    totals: Any = None,
 ) -> tuple[list[Message], int]:
     """Return the messages and how many entries were not finite, after one wait.
 
-    `rule` is a `_topk_message.Rule`, to whose seed the key of a source is added.
+    `rule` is a `_topk_message.Rule`, to whose seed the key of a source is added. The messages'
+    `_topk_message.TOTALS` are added to `totals`.
     """
     if not sources:
         return [], 0
@@ -66,12 +71,15 @@ def encode(
         header, seed = out.pointer + row * room + one.prefix, rule.seed + key
         rows.append((*vectors, one.n, rule.count(one.n), seed, header, *one.blocks, squares))
     arguments = rule.values, (rule.density, rule.overshoot, rule.push, rule.weight)
-    answers = gpu.launch("encode_ranges", dtype, rows, arguments, 4 * len(rows)).reshape(-1, 4)
+    answers = gpu.launch("encode_ranges", dtype, rows, arguments, 6 * len(rows)).reshape(-1, 6)
     gpu.wait()
     messages = []
-    for row, (k, index_bytes, codec, _) in enumerate(answers.tolist()):
+    for row, (k, index_bytes, codec) in enumerate(answers[:, :3].tolist()):
         fields, start = Fields(ranges[row].n, k, index_bytes, codec, rule.values), row * room
         messages.append(Message(out[start : start + ranges[row].prefix + fields.size], fields))
+    if totals is not None:
+        dots = answers.view(np.float64)[:, 4:].cumsum(axis=0)[-1]  # in the order of the ranges
+        totals += [*dots, answers[:, 0].sum(), sum(one.data.size for one in messages)]
     return messages, int(answers[:, 3].sum())
 
 

@@ -1,6 +1,6 @@
 """Top-k with quantized values: from a gradient to a message, and back; on the host or with CuPy.
 
-This is the reference of ``csrc/kernels/sparse_allreduce/topk_message.hpp``. Quantized values decode
+This is the reference of ``csrc/kernels/topk/topk_message.hpp``. Quantized values decode
 to float32. So a message of float64 begins with 8 more bytes: the power of two that is their unit.
 A message with scales begins with those instead, which are a unit for each block.
 """
@@ -14,6 +14,14 @@ from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels import _topk_scales, message, quantize, reduce, topk
 from paropt_hpc.kernels.arrays import Array, like, namespace, to_host
 from paropt_hpc.kernels.memory import memory_of
+
+VALUE_TYPES = {
+    2: quantize.ValueType.TWO_BIT,
+    4: quantize.ValueType.QSGD4,
+    8: quantize.ValueType.INT8,
+}
+# Of messages with scales: both `scaled_dot_products`, the selected entries, and the bytes.
+TOTALS = 4
 
 _UNIT_BYTES = 8
 
@@ -61,13 +69,17 @@ def encode(gradient: Array, residual: Array, rule: Rule, hint: topk.Hint) -> tup
 
 @np.errstate(all="ignore")
 def encode_scaled(
-    gradient: Array, residual: Array, rule: Rule, blocks: _topk_scales.Blocks
+    gradient: Array, residual: Array, rule: Rule, blocks: _topk_scales.Blocks, totals: Array = None
 ) -> tuple[Array, int]:
-    """As `encode`, for the sum divided by the scales of its blocks. It computes on the host."""
+    """As `encode`, for the sum divided by the scales of its blocks. It computes on the host.
+
+    The message's `TOTALS` are added to `totals`.
+    """
     gradient, squares = to_host(gradient), to_host(blocks.mean_squares)
     total, real = to_host(residual) + gradient, residual.dtype.type
+    dots = _topk_scales.dot_products(blocks.borders, gradient, total)
     scales = _topk_scales.update(
-        blocks._replace(mean_squares=squares), gradient, total, rule.weight, rule.density
+        blocks._replace(mean_squares=squares), dots[0], total, rule.weight, rule.density
     )
     units = scales.repeat(np.diff(blocks.borders))
     indices, values, nonfinite = topk.select(total * (1 / units), rule.count(len(total)))
@@ -79,8 +91,30 @@ def encode_scaled(
     total[indices] = (total[indices] - units[indices] * sent) + units[indices] * lost
     residual[:] = like(np.where(np.isfinite(total), total, 0), residual)
     blocks.mean_squares[:] = like(squares, residual)
-    parts = _topk_scales.encode(scales), message.encode(indices, codes, len(total))
-    return like(np.concatenate(parts), residual), nonfinite
+    codec = "bitmap" if prefers_bitmap(len(total), len(indices), rule.values) else "auto"
+    encoded = message.encode(indices, codes, len(total), codec=codec)
+    encoded = np.concatenate([_topk_scales.encode(scales), encoded])
+    if totals is not None:
+        totals += [*_topk_scales.scaled_dot_products(dots, scales), len(indices), len(encoded)]
+    return like(encoded, residual), nonfinite
+
+
+def prefers_bitmap(n: int, k: int, values: quantize.ValueType) -> bool:
+    """Return whether a message with scales has a bitmap, which is faster than Rice codes.
+
+    It does if that makes it at most a tenth longer, for k entries at random places.
+    """
+    if not 0 < k < n:
+        return False
+    density = k / n
+    rice = 1.0  # this and `rest` are in bits per entry of the range
+    longer = 1 - density  # the chance that a gap has a quotient
+    for low_bits in range(1, 5):
+        longer *= longer
+        rice = min(rice, density * (low_bits + 1 / (1 - longer)))
+    value_bits = 8 * quantize.encoded_bytes(values, _topk_scales.BLOCK) / _topk_scales.BLOCK
+    rest = density * value_bits + 16 / _topk_scales.BLOCK
+    return 1 + rest <= 1.1 * (rice + rest)
 
 
 def without_zeros(indices: Array, values: Array) -> tuple[Array, Array]:

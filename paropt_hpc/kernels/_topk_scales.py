@@ -1,6 +1,6 @@
 """The scales by which a sender of Top-k divides the blocks of a range, before it selects.
 
-This is the reference of ``csrc/kernels/sparse_allreduce/topk_scales.hpp``. If curvature grows with
+This is the reference of ``csrc/kernels/topk/topk_scales.hpp``. If curvature grows with
 a gradient's variance, the best threshold is constant for SGD, and grows with the root of the RMS
 for Adam. The root costs SGD nothing, and a cap serves arrays in other units.
 
@@ -21,7 +21,8 @@ BLOCK = 512  # entries at most
 _CAP = 3  # times a block's own RMS
 _MAX_GROWTH = 256  # of a mean square in one step, so that a spike is soon forgotten
 _SUDDEN_FALL = 16  # after which it halves in each step, or its threshold would stay far too high
-_MIN_SHARE = 2.0**-80  # of the range's mean square
+_MIN_SHARE = 2.0**-80  # of the range's mean square, below which steps without a gradient don't go
+_MIN_NARROW_SQUARES = 2.0**-100  # a smaller sum in float32 has lost terms
 _MAX_SQUARE = 2.0**900
 _MAX_SCALED = 16  # over the density; larger values would spoil their group in the quantizer
 
@@ -40,17 +41,43 @@ def borders_of(ranges: Iterable[slice], sizes: Iterable[int]) -> Array:
 
 
 @np.errstate(all="ignore")
-def update(blocks: Blocks, gradient: Array, total: Array, weight: float, density: float) -> Array:
-    """Update the mean squares, and return the scales for `total`, gradient plus residual."""
+def dot_products(borders: Array, gradient: Array, total: Array) -> Array:
+    """Return the gradient's dot product with itself and with `total`, as two rows of blocks."""
+    lengths = np.diff(borders)
+
+    def sums(dtype: np.dtype[np.floating]) -> Array:
+        rows = np.zeros((2, len(lengths), BLOCK), dtype)
+        for row, other in zip(rows, (gradient, total), strict=True):
+            row[np.arange(BLOCK) < lengths[:, None]] = np.multiply(gradient, other, dtype=dtype)
+        return _sum(rows.reshape(-1, BLOCK // 32, 32)).astype(np.float64).reshape(2, -1)
+
+    dots = sums(gradient.dtype)
+    fit = (dots[0] >= _MIN_NARROW_SQUARES) & np.isfinite(dots[0] + dots[1])
+    return dots if fit.all() else np.where(fit, dots, sums(np.dtype(np.float64)))
+
+
+@np.errstate(all="ignore")
+def scaled_dot_products(dots: Array, scales: Array) -> Array:
+    """Return both dot products of the scaled range, without blocks that are 0 or not finite."""
+    factors = 1 / scales.astype(np.float64)
+    scaled = dots * factors * factors
+    count = (scaled[0] > 0) & np.isfinite(scaled[0] + scaled[1])
+    return np.array([_sum_blocks(row) for row in np.where(count, scaled, 0)])
+
+
+@np.errstate(all="ignore")
+def update(blocks: Blocks, squares: Array, total: Array, weight: float, density: float) -> Array:
+    """Update the mean squares, and return the scales for `total`, gradient plus residual.
+
+    `squares` is the first row of `dot_products`.
+    """
     old, lengths = blocks.mean_squares, np.diff(blocks.borders)
-    overall = _sum(np.pad(old * lengths, (0, -len(old) % 256)).reshape(1, -1, 256))[0] / len(total)
-    rows = np.zeros((len(old), BLOCK), gradient.dtype)
-    rows[np.arange(BLOCK) < lengths[:, None]] = gradient * gradient
-    present = _sum(rows.reshape(-1, BLOCK // 32, 32)).astype(np.float64) / lengths
+    overall = _sum_blocks(old * lengths) / len(total)
+    present = squares / lengths
     new = np.where(old > 0, old + weight * (present - old), present)
     new = np.where((present > 0) & (_SUDDEN_FALL * present < old), old / 2, new)
     new = np.where(present < _MAX_SQUARE, new, old)
-    new = np.where(new > 0, np.maximum(new, _MIN_SHARE * overall), 0)
+    new = np.where(present == 0, np.maximum(new, np.minimum(old, _MIN_SHARE * overall)), new)
     old[:] = np.where(old > 0, np.minimum(new, _MAX_GROWTH * old), new)
 
     rms = np.sqrt(np.where(new > 0, new, overall))
@@ -59,6 +86,10 @@ def update(blocks: Blocks, gradient: Array, total: Array, weight: float, density
     scales = np.maximum(scales, peaks.astype(np.float64) * (density / _MAX_SCALED))
     limit = 2.0 ** (np.finfo(total.dtype).maxexp - 8)
     return _from_codes(_codes(scales.clip(1 / limit, limit).astype(total.dtype)), total.dtype)
+
+
+def _sum_blocks(terms: Array) -> Array:
+    return _sum(np.pad(terms, (0, -len(terms) % 256)).reshape(1, -1, 256))[0]
 
 
 def _sum(rows: Array) -> Array:

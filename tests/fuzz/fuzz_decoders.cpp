@@ -18,7 +18,7 @@
 #include "kernels/index_encoding/index_codec.hpp"
 #include "kernels/quantization/few_bits.hpp"
 #include "kernels/quantization/quantize.hpp"
-#include "kernels/sparse_allreduce/topk_message.hpp"
+#include "kernels/topk/topk_message.hpp"
 #include "kernels/topk/block_sync.hpp"
 
 namespace {

@@ -13,7 +13,7 @@
 #include "collectives/algorithms/team.hpp"
 #include "collectives/transport/errors.hpp"
 #include "frames.hpp"
-#include "kernels/sparse_allreduce/sparse_kernels.hpp"
+#include "kernels/exported/sparse_kernels.hpp"
 #include "sparse_ranges.hpp"
 
 namespace paropt {

@@ -113,7 +113,9 @@ class Run {
       sources.push_back({range, Segmented<const T>(step_.gradient).from(where.begin),
                          residual_ + where.begin, squares, step_.seed + owner, step_.hints + owner,
                          nullptr});
-      room = std::max(room, kernels_.max_topk_bytes(range, step_.rule));
+      for (const TopKRule& rule : step_.rules) {
+        room = std::max(room, kernels_.max_topk_bytes(range, rule));
+      }
       if (range.borders) squares += range.blocks;
     }
     std::uint8_t* out = workspace_.encoded.room(sources.size() * room);
@@ -128,7 +130,7 @@ class Run {
     if (step_.has_owners) {
       TopKSource<T> owned = sources[peers.own];
       sources.erase(sources.begin() + peers.own);
-      nonfinite_ += typed_.encode(sources, step_.rule);
+      encode(sources, kToOwners);
       std::vector<MessageBytes> messages;
       for (const TopKSource<T>& one : sources) messages.push_back({one.message, one.bytes});
       messages.insert(messages.begin() + peers.own, MessageBytes{});
@@ -137,8 +139,21 @@ class Run {
       collect(messages, owned);
       sources = {owned};
     }
-    nonfinite_ += typed_.encode(sources, step_.rule);
+    encode(sources, kToAll);
     return {sources[0].message, sources[0].bytes};
+  }
+
+  // Write the messages of a stage, and its totals.
+  void encode(std::vector<TopKSource<T>>& sources, TopKStage stage) {
+    nonfinite_ += typed_.encode(sources, step_.rules[stage]);
+    TopKTotals totals{};
+    for (const TopKSource<T>& source : sources) {
+      totals.dots.squares += source.dots.squares;
+      totals.dots.products += source.dots.products;
+      totals.selected += source.selected;
+      totals.bytes += source.bytes;
+    }
+    step_.totals[stage] = totals;
   }
 
   void collect(const std::vector<MessageBytes>& arrived, TopKSource<T>& owned) {

@@ -7,6 +7,16 @@
 
 namespace paropt {
 
+// The totals of the messages that a rank has made in one stage, added in the order of the ranges.
+struct TopKTotals {
+  DotProducts dots;
+  double selected;
+  double bytes;
+};
+
+// The stages of a step. Only a step with owners has the first one.
+enum TopKStage { kToOwners, kToAll, kTopKStages };
+
 struct TopKStep {
   // Local rank s of every node sends the entries [shares[s], shares[s + 1]), further ranks nothing.
   Bounds shares;
@@ -17,7 +27,8 @@ struct TopKStep {
   void* residual;    // of this rank's share
   Pieces mean;       // of the whole vector; it may overlap the gradient
   std::size_t item;  // 4 or 8
-  TopKRule rule;
+  TopKRule rules[kTopKStages];
+  TopKTotals* totals;  // results, one for each stage
   std::uint64_t seed;  // the message for owner r has seed + r
   Hint* hints;         // one for each node
   // Of the blocks of the whole vector, as in TopKRange; none without scales.

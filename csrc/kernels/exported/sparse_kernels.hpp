@@ -7,10 +7,10 @@
 #include <tuple>
 
 #include "kernels/quantization/quantize.hpp"
+#include "kernels/sparse_allreduce/message.hpp"
+#include "kernels/sparse_allreduce/reduce.hpp"
 #include "kernels/topk/topk.hpp"
-#include "message.hpp"
-#include "reduce.hpp"
-#include "topk_message.hpp"
+#include "kernels/topk/topk_message.hpp"
 
 namespace paropt {
 

@@ -7,8 +7,8 @@
 // of a message, so that a dense warm-up takes little more memory than its messages.
 #pragma once
 
+#include "kernels/sparse_allreduce/message.hpp"
 #include "kernels/topk/topk.hpp"
-#include "message.hpp"
 #include "topk_scales.hpp"
 
 namespace paropt {
@@ -29,9 +29,11 @@ struct TopKRange {
   const std::uint64_t* borders = nullptr;
   std::size_t blocks = 1;
 
+  // Returns the position after a block.
   std::size_t end_of(std::size_t block) const {
     return borders ? borders[block + 1] - *borders : n;
   }
+  // Returns the block of a position. There is a search only if arrays end within the range.
   std::size_t block_at(std::size_t at) const {
     if (!borders) return 0;
     const std::uint64_t* const least = borders + at / kScaleBlock + 1;
@@ -39,15 +41,18 @@ struct TopKRange {
     return std::upper_bound(least, least + cuts, *borders + at) - borders - 1;
   }
 
+  // Returns the bytes before the header of a message.
   template <class T>
   std::size_t unit_bytes() const {
     return borders ? scales_bytes(blocks) : sizeof(T) / 8 * 8;
   }
+  // Returns what a value of 1 stands for in a block.
   template <class T>
   T unit(const std::uint8_t* message, std::size_t block) const {
     if (borders) return scale_of<T>(load<std::uint16_t>(message + 8 + 2 * block));
     return sizeof(T) == 8 ? load<T>(message) : 1;
   }
+  // Returns the sum of the codes of the scales, each times its number.
   std::uint64_t scales_checksum(const std::uint8_t* message) const {
     std::uint64_t sum = 0;
     for (std::size_t i = 4; i < scales_bytes(blocks) / 2; ++i) {
@@ -67,7 +72,11 @@ struct TopKSource {
   std::uint64_t seed;
   Hint* hint;
   std::uint8_t* message;  // has max_topk_bytes
-  std::size_t bytes = 0;  // that were written there
+
+  // The results.
+  std::size_t bytes = 0;      // of the message
+  std::size_t selected = 0;   // its entries
+  DotProducts dots = {0, 0};  // with scales
 };
 
 std::size_t max_topk_bytes(const TopKRange& range, const TopKRule& rule);

@@ -1,0 +1,85 @@
+"""What a sender of Top-k has sent in its last steps, beside what 4-bit quantization would."""
+
+from collections import deque
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from paropt_hpc._deprecation import logger
+from paropt_hpc.kernels import few_bits
+from paropt_hpc.kernels._topk_message import VALUE_TYPES, Rule
+
+_MAX_STEPS = 1000  # more than a report covers
+_PERIOD = 50  # steps between two comparisons with quantization
+_LASTING = 2  # periods in a row, after the first one, that lead to the warning
+_BITS = {kind: bits for bits, kind in VALUE_TYPES.items()}
+
+_SENDS_MORE = (
+    "paropt: to keep up with this training, method='topk' has sent %.1f times the bytes of "
+    "method='quantized' in the last %d steps; pass method='quantized'"
+)
+
+
+class Sent(NamedTuple):
+    """Sums over some steps; those of several ranks can be added. A message counts per receiver."""
+
+    entries: float = 0  # of the ranges that the messages stand for
+    selected: float = 0
+    value_bits: float = 0
+    bytes: float = 0
+    quantized_bytes: float = 0  # what ``method="quantized"`` would have sent
+
+    def __str__(self) -> str:
+        values = f" with {self.value_bits / self.selected:.2g}-bit values" if self.selected else ""
+        return (
+            f"a density of {self.selected / self.entries:.2g}{values}, "
+            f"or {8 * self.bytes / self.entries:.2g} bits per entry"
+        )
+
+
+class SendLog:
+    """The steps of a rank that sends `n` entries to other nodes, `owned` of them to all.
+
+    If it `warns`, it does so once, when quantization has been the cheaper method for long.
+    """
+
+    def __init__(self, n: int, owned: int, nodes: int, *, warns: bool) -> None:
+        self._receivers = np.array([1, nodes - 1])  # of a message, in each stage
+        self._entries = n - owned + (nodes - 1) * owned
+        self._quantized = 2 * (nodes - 1) * few_bits.nbytes(n, 4) / nodes
+        self._warns = warns
+        self._steps: deque[tuple[Sequence[Rule], list[list[float]]]] = deque(maxlen=_MAX_STEPS)
+        self._count = 0
+        self._costly = 0  # the last periods in which it has sent more
+
+    def add(self, rules: Sequence[Rule], totals: list[list[float]]) -> None:
+        """Note a step, by the rule and the totals of each stage."""
+        self._steps.append((rules, totals))
+        self._count += 1
+        if self._warns and self._count % _PERIOD == 0 and self._count > _PERIOD:
+            self._compare()
+
+    def last(self, count: int) -> Sent:
+        """Return the sums over so many steps, or over as many as it remembers."""
+        steps = list(self._steps)[-count:]
+        if not steps:
+            return Sent()
+        bits = np.array([[_BITS[one.values] for one in rules] for rules, _ in steps])
+        totals = np.array([totals for _, totals in steps])
+        selected = totals[:, :, 2] * self._receivers
+        return Sent(
+            entries=len(steps) * self._entries,
+            selected=float(selected.sum()),
+            value_bits=float((selected * bits).sum()),
+            bytes=float((totals[:, :, 3] * self._receivers).sum()),
+            quantized_bytes=len(steps) * self._quantized,
+        )
+
+    def _compare(self) -> None:
+        sent = self.last(_PERIOD)
+        self._costly = self._costly + 1 if sent.bytes > sent.quantized_bytes else 0
+        if self._costly == _LASTING:
+            sent = self.last(steps := _LASTING * _PERIOD)
+            logger(__name__).warning(_SENDS_MORE, sent.bytes / sent.quantized_bytes, steps)
+            self._warns = False
