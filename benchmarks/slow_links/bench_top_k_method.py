@@ -23,6 +23,7 @@ from harness.launching import launch
 from harness.results import Result, Runs, runs_parser
 from slow_links import bench_top_k_bits
 from slow_links.bench_top_k_bits import Samples, Task, with_sgd
+from slow_links.message_bits import WARM_UP, message_bits
 from slow_links.methods import adamw
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
@@ -90,7 +91,14 @@ def resnet(folder: Path, draws: torch.Generator) -> Task:
     return with_sgd(model, 0.05, draw, (x[8000:], y[8000:]))
 
 
+def text_with_adam(folder: Path, draws: torch.Generator) -> Task:
+    """Train the model of the text task at a rate at which a larger second moment costs steps."""
+    task = bench_top_k_bits.text(folder, draws)
+    return task._replace(optimizer=torch.optim.Adam(task.model.parameters(), 0.003, (0.9, 0.99)))
+
+
 TASKS = bench_top_k_bits.TASKS | {"autoencoder": autoencoder, "resnet": resnet}
+TASKS["text, Adam"] = text_with_adam
 
 
 def train(folder: Path, average: Averager, case: Result) -> Result:
@@ -115,9 +123,12 @@ def train(folder: Path, average: Averager, case: Result) -> Result:
             return {"loss": math.nan}
     sent = comm.gather_scalars(comm.traffic.bytes_sent - before).max()
     bits = 8 * float(sent) / steps / sum(one.numel() for one in model.parameters())
+    found = {"sent_bits": bits}
+    if case["options"] == METHOD:
+        found["message_bits"] = message_bits(average, steps - WARM_UP)
     average.finish(model.eval(), out=model)
     with torch.no_grad():
-        return {"loss": comm.rank or task.final_loss(), "sent_bits": bits}
+        return {"loss": comm.rank or task.final_loss()} | found
 
 
 def fit_fields(average: Averager, case: Result) -> Result:
@@ -153,7 +164,7 @@ def cases_of(part: str) -> Iterator[Result]:
         return (case | {"steps": n, "seed": seed} for n, seed in product(lengths, seeds))
 
     if part == "steps":
-        for task in "text", "images", "autoencoder":
+        for task in "text", "text, Adam", "images", "autoencoder":
             yield from runs(task, DENSE, [600, 450], 1)
             yield from runs(task, METHOD, [600], 4)
         for options in DENSE, METHOD, OLD:
@@ -164,8 +175,8 @@ def cases_of(part: str) -> Iterator[Result]:
     if part == "stability":
         for options, ranks in (DENSE, 1), (METHOD, 4):
             yield from runs("autoencoder", options, [600], ranks, seeds=SEEDS)
-            for lr in 0.06, 0.07, 0.08:
-                yield from runs("autoencoder", options, [600], ranks, seeds=SEEDS[:5], lr=lr)
+            for lr, count in (0.06, 5), (0.07, 8), (0.08, 5):
+                yield from runs("autoencoder", options, [600], ranks, seeds=SEEDS[:count], lr=lr)
     if part in ("before", "after"):
         yield from runs("gpt", DENSE, [800, 640], 4 if part == "before" else 1, clip=part)
         yield from runs("gpt", METHOD, [800], 4, clip=part)

@@ -19,24 +19,26 @@ from paropt_hpc.kernels._topk_message import VALUE_TYPES, Rule
 class Tuning(NamedTuple):
     """The constants of the loop, which a state stores. The defaults are those of a new run."""
 
-    # For each level: the density, the bits of a value, and the overshoot over the threshold.
+    # For each level: the density, the bits of a value, and the overshoot over the threshold. A
+    # larger overshoot would help SGD, but it inflates the second moment of Adam.
     gathering: Sequence[Sequence[float]] = (
         (0.08, 2, 0.1),
-        (0.11, 2, 0.07),
-        (0.16, 2, 0.05),
-        (0.22, 2, 0.04),
-        (0.32, 2, 0.03),
-        (0.45, 4, 0.02),
-        (0.64, 4, 0.01),
+        (0.11, 2, 0.1),
+        (0.16, 2, 0.1),
+        (0.22, 2, 0.1),
+        (0.32, 2, 0.1),
+        (0.45, 4, 0.07),
+        (0.64, 4, 0.05),
         (1.0, 8, 0.0),
     )
     with_owners: Sequence[Sequence[float]] = (
         (0.3, 2, 0.1),
         (0.45, 4, 0.07),
         (0.64, 4, 0.05),
+        (1.0, 4, 0.0),
         (1.0, 8, 0.0),
     )
-    target: float = 0.06  # the lag in steps that is accepted
+    target: float = 0.05  # the lag in steps that is accepted
     weight: float = 0.3  # of a step in the running lag
     max_lag: float = 0.6  # of one step, so that an outlier is soon forgotten
     pace: float = 0.25  # the levels by which a step without lag falls

@@ -37,6 +37,15 @@ def test_each_codec(density, dtype, scaled):
     check(drawn(3050, dtype), [1, 2049, 1000], density, scaled)
 
 
+@pytest.mark.parametrize("density", [0.26, 0.29])
+def test_both_sides_of_where_a_longer_bitmap_is_preferred(density):
+    check(drawn(2000), [2000], density, True)
+
+
+def test_squares_beyond_the_range_of_float32():
+    check(drawn(2048) * np.float32([1e30, 1e-30, 0, 1]).repeat(512), [2048], 0.1, True)
+
+
 @pytest.mark.parametrize("values", ["float16", "bfloat16", "int8", "qsgd4", "sign", "two_bit"])
 def test_each_quantizer_over_several_chunks(values):
     check(drawn(9001, steps=1), [9001], 0.93, False, values)

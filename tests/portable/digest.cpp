@@ -16,6 +16,7 @@
 #include "kernels/sparse_allreduce/reduce.hpp"
 #include "kernels/topk/block_sync.hpp"
 #include "kernels/topk/topk.hpp"
+#include "kernels/topk/topk_message.hpp"
 
 namespace {
 
@@ -56,6 +57,34 @@ std::vector<std::uint32_t> check_topk() {
     take(indices), take(values), take(residual);
   }
   return indices;
+}
+
+// Steps of the scaled Top-k. Its values move by lists at the lowest density, and else by masks.
+template <class T>
+void check_topk_messages(double density) {
+  std::vector<std::uint64_t> borders;
+  for (std::size_t at = 0; at <= kEntries; ++at) {
+    if (at % paropt::kScaleBlock == 0 || at % 7001 == 3 || at == kEntries) borders.push_back(at);
+  }
+  const paropt::TopKRange range{kEntries, borders.data(), borders.size() - 1};
+  const paropt::TopKRule rule{density, 1, paropt::ValueType::two_bit, 0.1, 0.5};
+  std::vector<T> gradient(kEntries);
+  std::vector<T> residual(kEntries);
+  std::vector<double> squares(range.blocks);
+  paropt::Hint hint{};
+  for (std::size_t step = 1; step < 3; ++step) {
+    for (std::size_t i = 0; i < kEntries; ++i) gradient[i] = T(step * i * i % 9973) - T{4986.25};
+    std::vector<std::uint8_t> bytes(paropt::max_topk_bytes(range, rule));
+    std::vector<paropt::TopKSource<T>> sources{
+        {range, gradient.data(), residual.data(), squares.data(), step, &hint, bytes.data()}};
+    paropt::encode_topk(sources, rule);
+    bytes.resize(sources[0].bytes);
+    paropt::decode_topk<T>({{range, {{bytes.data(), bytes.size()}}, gradient.data()}}, 3, true);
+    take(bytes);
+    take(gradient);
+    take(residual);
+    take(std::vector{sources[0].dots});
+  }
 }
 
 void check_codecs(const std::vector<std::uint32_t>& indices, const std::vector<float>& values) {
@@ -219,6 +248,10 @@ int main() {
   check_topk<paropt::Float16>();
   check_topk<paropt::BFloat16>();
   check_codecs(check_topk<float>(), values);
+  for (const double density : {0.01, 0.2, 0.7, 1.0}) {
+    check_topk_messages<float>(density);
+    check_topk_messages<double>(density);
+  }
   check_values(values);
   check_sgd(values);
   check_block_sync<float>(values);

@@ -212,3 +212,22 @@ def test_it_ends_near_the_dense_run_or_warns(method, loop, caplog):
     assert warned <= {LOOPS[loop]}, said
     assert "method" not in options or "starves" not in warned
     assert ratio < NEAR or warned
+
+
+def error_at_a_tuned_rate(options, rate, steps):
+    """Fit the README's regression, in which all directions settle within a few steps."""
+    rng, errors = np.random.default_rng(WORLD.rank), np.eye(200, 25, dtype="f4")
+    with unequal_nodes() as comm:
+        average = Averager(comm, **options)
+        for _ in range(steps):
+            x = rng.standard_normal((32, 200), "f4")
+            update = rate * x.T @ (x @ errors) / 32
+            errors -= average(update)
+    return np.linalg.norm(errors)
+
+
+@pytest.mark.parametrize("method", ["topk", "quantized"])
+@pytest.mark.parametrize(("rate", "steps"), [(0.2, 66), (0.3, 75)])
+def test_compression_keeps_up_at_a_tuned_rate(method, rate, steps):
+    dense = error_at_a_tuned_rate({}, rate, 60)
+    assert error_at_a_tuned_rate({"method": method}, rate, steps) < dense < 1e-3

@@ -13,6 +13,7 @@ from paropt_hpc.compress import TopK
 from paropt_hpc.compress._scaled import ScaledTopK
 from paropt_hpc.errors import CollectiveTimeout, ConfigError
 from paropt_hpc.exchange import Sparse, _bounded
+from paropt_hpc.exchange._levels import Tuning
 from paropt_hpc.exchange.sparse import SparseConfig
 from paropt_hpc.train import SGD, Averager, Config, LocalSGD, train
 
@@ -38,6 +39,13 @@ def comm(request):
 
 def gradient(step, dtype=np.float32, n=N, rank=WORLD.rank):
     return np.random.default_rng([step, rank]).laplace(size=n).astype(dtype)
+
+
+def closed_loop(**options):
+    """Return a compressor whose level changes in nearly every step."""
+    top_k = ScaledTopK(**options)
+    top_k.constants = Tuning(pace=1.5, max_move=2.0).as_json()
+    return top_k
 
 
 def started(comm, dtype=np.float32, n=N, *, native=True, kind=TopK, **options):
@@ -72,6 +80,27 @@ def test_the_native_step_equals_the_reference(comm, scheme, dtype, density, bits
         assert_same_bits(native, WORLD.bcast(native))
 
 
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+@pytest.mark.parametrize("density", [0.02, 0.2, 0.29, 0.8, 1.0])
+def test_lists_and_masks_of_every_instruction_set_equal_the_reference(comm, dtype, density):
+    n, own = 20_011, _native.isa()
+    options = {"kind": ScaledTopK, "density": density, "warmup_steps": 0}
+
+    def results(*, native):
+        exchange = started(comm, dtype, n, native=native, **options)
+        means = [mean_by(exchange, gradient(step, dtype, n)) for step in range(2)]
+        totals = exchange._paropt_mean._sender.totals  # with the bytes, and so the codec
+        return [one.tobytes() for one in (*means, exchange.compressor.residual, totals)]
+
+    expected = results(native=False)
+    try:
+        for isa in _native.supported_isas():
+            _native.set_isa(isa)
+            assert results(native=True) == expected, isa
+    finally:
+        _native.set_isa(own)
+
+
 @pytest.fixture
 def unlike_ranks():
     """Give the ranks other instruction sets and threads, also for short vectors."""
@@ -95,7 +124,7 @@ def awkward(rng, dtype, n):
     return given.astype(dtype)
 
 
-@pytest.mark.parametrize("kind", [TopK, ScaledTopK])
+@pytest.mark.parametrize("kind", [TopK, ScaledTopK, closed_loop])
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.medium) for seed in range(1, 15))]
 )

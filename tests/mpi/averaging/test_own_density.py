@@ -1,0 +1,155 @@
+"""``method="topk"`` sets its own density and bits, and reports them."""
+
+import json
+import re
+
+import numpy as np
+import pytest
+from mpi4py import MPI
+
+from paropt_hpc import Averager
+from paropt_hpc.comm import Communicator
+from paropt_hpc.exchange import _bounded
+
+pytestmark = pytest.mark.mpi(min_size=2)
+
+WORLD, N = MPI.COMM_WORLD, 20_000
+BOTH_SCHEMES = pytest.mark.usefixtures("scheme")
+
+
+@pytest.fixture(scope="module")
+def comm():
+    with Communicator(WORLD, node_size=1) as made:
+        yield made
+
+
+@pytest.fixture(params=["gathering", "owners"])
+def scheme(request, monkeypatch):
+    if request.param == "owners":
+        monkeypatch.setattr(_bounded, "MAX_GATHERING_NODES", 1)
+
+
+def noise(step):
+    return np.random.default_rng([step, WORLD.rank]).standard_normal(N, "f4")
+
+
+def notes_of(state):
+    return json.loads(state["options"].partition("\n")[2] or "{}")
+
+
+def heights(average):
+    return np.array(notes_of(average.state_dict())["levels"])[:, 0]
+
+
+def after_noise(comm, steps=60, **options):
+    average = Averager(comm, method="topk", **options)
+    for step in range(steps):
+        average(noise(step))
+    return average
+
+
+def sent_by(report):
+    found = re.search(r"density of (\S+) with (\S+)-bit values, or (\S+) bits", str(report))
+    return [float(one) for one in found.groups()]
+
+
+def with_constants(comm, **changed):
+    state = Averager(comm, method="topk").state_dict()
+    notes = notes_of(state)
+    notes["settings"]["top_k"] |= changed
+    state["options"] = state["options"].partition("\n")[0] + "\n" + json.dumps(notes)
+    (average := Averager(comm, method="topk")).load_state_dict(state)
+    return average
+
+
+@pytest.mark.skipif(WORLD.size > 4, reason="there are owners with more ranks")
+@pytest.mark.parametrize("given", [{"density": 0.08}, {"bits": 2}, {"warmup_steps": 30}, {}])
+def test_only_the_plain_method_follows_a_gradient_that_lasts(comm, given):
+    average = Averager(comm, method="topk", **given)
+    for step in range(60):
+        average(noise(0) + noise(1 + step))
+    density, bits, _ = sent_by(average.report())
+    assert (density, bits) == (0.08, 2) if given else density > 0.2
+
+
+@BOTH_SCHEMES
+def test_the_report_shows_what_was_really_sent(comm):
+    average = after_noise(comm)
+    average.report()
+    before = comm.traffic.bytes_sent
+    for step in range(60, 100):
+        average(noise(step))
+    has_owners = comm.size > _bounded.MAX_GATHERING_NODES
+    entries = 40 * N * (comm.size - 1) * (2 / comm.size if has_owners else 1)
+    counted = 8 * (comm.traffic.bytes_sent - before) / entries
+    expected = [0.3 if has_owners else 0.08, 2, counted]
+    assert sent_by(average.report()) == pytest.approx(expected, rel=0.06)
+
+
+def test_zeros_do_not_count_as_sent(comm):
+    average = Averager(comm, method="topk")
+    for step in range(50):
+        average(noise(step) * (np.arange(N) % 100 == 0))
+    assert sent_by(average.report())[0] == 0.01
+
+
+@pytest.mark.parametrize("sends_more", [False, True])
+def test_it_names_the_quantized_method_if_that_would_send_less(comm, sends_more, caplog):
+    levels = [[1.0, 8, 0.0] if sends_more else [0.2, 2, 0.0]]
+    average, gradient = with_constants(comm, gathering=levels, with_owners=levels), noise(0)
+    for step in range(300):
+        average(gradient)
+        assert step > 100 or not caplog.messages
+    warnings = [one for one in WORLD.allreduce(caplog.messages) if "method='quantized'" in one]
+    report = average.report()
+    assert len(warnings) == sends_more
+    assert sent_by(report)[:2] == levels[0][:2]
+    assert ("less than Top-k" in report.remark) == sends_more
+    assert not sends_more or (report.changes and report.options == {"method": "quantized"})
+
+
+@BOTH_SCHEMES
+def test_zero_gradients_do_not_raise_the_levels(comm):
+    average = after_noise(comm)
+    before = heights(average)
+    for _ in range(40):
+        average(np.zeros(N, "f4"))
+        assert (heights(average) <= before).all()
+
+
+@BOTH_SCHEMES
+def test_steps_that_are_rolled_back_leave_the_levels_alone(comm):
+    average, bad = after_noise(comm), noise(0)
+    bad[0] = np.inf
+    for gradient in bad, noise(1), noise(0):
+        average(gradient)
+    before = notes_of(average.state_dict())["levels"]
+    for _ in range(4):
+        average(bad)
+    assert notes_of(average.state_dict())["levels"] == before
+
+
+@BOTH_SCHEMES
+def test_it_resumes_bitwise_while_the_levels_move(comm):
+    first, second = after_noise(comm, 35), Averager(comm, method="topk", like=noise(0))
+    for _ in range(3):
+        first(noise(0))
+    second.load_state_dict(first.state_dict())
+    before = heights(first)
+    for _ in range(8):
+        np.testing.assert_array_equal(second(noise(0)), first(noise(0)))
+    assert heights(first).tolist() == heights(second).tolist() != before.tolist()
+
+
+@BOTH_SCHEMES
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+@pytest.mark.parametrize("given", [{}, {"density": 0.08}])
+def test_it_learns_from_gradients_of_any_size_side_by_side(comm, dtype, given):
+    average, rng = Averager(comm, method="topk", **given), np.random.default_rng(comm.rank)
+    units = np.array([1e30, 1e-30, 1e19, 1e-25, 1, 1e-20])[:, None]
+    errors = np.random.default_rng(99).normal(size=(len(units), 900))
+    for step in range(120):
+        gradients = (units * rng.normal(errors, 0.1)).astype(dtype)
+        gradients[1] *= step % 10 > 0  # a pause must not give it the scale of the others
+        errors -= 0.04 * np.array(average(list(gradients))) / units
+    assert errors.std(axis=1).max() < 0.05
