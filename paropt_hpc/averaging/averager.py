@@ -17,7 +17,7 @@ from paropt_hpc.averaging import failures, module_state, traced
 from paropt_hpc.averaging.agreement import Samples, checked_samples
 from paropt_hpc.averaging.engine import Engine, Leaves
 from paropt_hpc.averaging.gradients import Gradients, expected_gradients
-from paropt_hpc.averaging.methods import ByGossip
+from paropt_hpc.averaging.methods import ByExchange, ByGossip
 from paropt_hpc.averaging.options import FALSE, given_of, method_for
 from paropt_hpc.averaging.packing import Packing
 from paropt_hpc.averaging.state import usable
@@ -72,6 +72,9 @@ class Averager:
           Adam, or on many nodes, it costs over 5% more steps.
         - ``"quantized"`` is ``bits=4``, where each array begins a block of the quantizer.
         - ``"gossip"`` mixes parameters: ``topology="mesh", bits=4, pairwise_weights=True``.
+
+        The first two average arrays of at most 16 entries exactly, such as a loss or a count. If
+        the arrays are so short that compression would save nothing, all get the exact mean.
 
         The arguments below override these settings, and a setting that they exclude is dropped.
         Those of another method are refused. Without any, the result is the exact mean.
@@ -243,11 +246,12 @@ class Averager:
             As in a call.
         """
         traced.await_callbacks()
-        if self._method.gossips:
+        if isinstance(self._method, ByGossip):
             raise ConfigError(
                 "gradients() is for an Averager without a topology; gossip mixes the parameters, "
                 "by gossip(model, out=model) after the optimizer's step"
             )
+        self._method.is_for_parameters = True
         with self.__recorded():
             self._gradients.average(model, self._samples(samples))
             self._engine.calls += self._engine.started
@@ -372,6 +376,8 @@ class Averager:
                 np.zeros(one.shape, one.dtype) if isinstance(one, abstract) else one
                 for one in structure.leaves(like, "like")
             ]
+        if isinstance(self._method, ByExchange):
+            self._method.is_for_parameters = module_state.are_parameters(given)
         self._engine.prepare(structure, given)
 
     def _mixed(self, model: Any) -> dict[str, Any]:

@@ -148,7 +148,8 @@ def all_like(parts: list[Array], given: list[Any]) -> list[Any]:
     if kinds == {np.ndarray}:
         return parts
     if (torch := sys.modules.get("torch")) and kinds == {torch.Tensor}:
-        return list(map(torch.from_numpy, parts))
+        with suppress(TypeError):  # bfloat16
+            return list(map(torch.from_numpy, parts))
     if len(kinds) == 1 and is_jax(given[0]):
         with suppress(AttributeError, KeyError, TypeError):  # another version of JAX
             return list(map(_adopted, parts, given))

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc._deprecation import added_attributes, compat, logger
-from paropt_hpc.averaging import widening
+from paropt_hpc.averaging import short_arrays, widening
 from paropt_hpc.averaging.alignment import Gaps, aligned
 from paropt_hpc.averaging.forms import Forms, entries_of, shapes_of
 from paropt_hpc.averaging.mistakes import CompressionWatch, check_widths
@@ -35,6 +35,7 @@ from paropt_hpc.gossip.weights import default_momentum
 from paropt_hpc.kernels._array_list import is_list, on_plain, on_vector
 from paropt_hpc.kernels._finite import ResultCheck
 from paropt_hpc.kernels.arrays import Array, copied, namespace
+from paropt_hpc.kernels.few_bits import nbytes
 from paropt_hpc.kernels.reference.few_bits import block_of
 
 # From a vector to another one, or to itself; collective.
@@ -54,6 +55,7 @@ _OWN_MATRIX = (
 )
 _CHEAP_COPY = 1 << 16  # entries, which take about as long to copy as a message between nodes
 _SHORT_ARRAY = 8192  # entries, which take about as long to copy as their array to describe
+_MAX_SHARE = 0.9  # of the dense bytes; it leaves room for headers and uneven ranges
 
 
 @added_attributes(_is_exact=False, saved_options=lambda old: old.options)
@@ -72,9 +74,13 @@ class ByExchange:
         Whether a part of a gradient may arrive in later steps.
     settings, default_settings : dict
         Those of the next `start`, which a loaded state replaces, and those of a new run.
+    is_for_parameters : bool
+        Whether all arrays are known to be gradients of parameters, so that none is a loss.
     """
 
     gossips = is_among_neighbors = _has_warned = _has_starved = False
+    is_for_parameters = False
+    _is_futile = False  # whether compression would save nothing
     bad_steps: BadSteps | None = None
     _starvation: Starvation | None = None
     _gaps: Gaps | None = None
@@ -116,6 +122,9 @@ class ByExchange:
         self._is_exact = bool(hierarchical) and comm.shape.nodes == 1
         self.saved_options = self.options
         self.default_settings: Settings = {}
+        if by_arrays:
+            self.default_settings["exact_up_to"] = short_arrays.MAX_ENTRIES
+            self.default_settings["max_share"] = _MAX_SHARE
         if adapts:
             self.default_settings["top_k"] = Tuning().as_json()
         self.settings = self.default_settings
@@ -126,11 +135,17 @@ class ByExchange:
         if isinstance(self._top_k, ScaledTopK):
             self.part.compressor.constants = self.settings.get("top_k", {})
         padded = self.laid_out(forms)
-        is_padded = padded == forms or packing.pad_to([one.entries for one in padded.values()])
+        short = short_arrays.short_ones(forms, self.settings.get("exact_up_to", 0))
+        self._is_futile = self._saves_nothing(packing, padded, sum(short.values()))
+        sizes = [one.entries for one in padded.values()]
+        is_padded = padded == forms or self._is_futile or packing.pad_to(sizes)
         self._gaps = None if is_padded else Gaps(forms, padded, packing.dtype)
         self.part.shapes = shapes_of(padded)
         self.part.start(entries_of(padded), packing.dtype, packing.xp)
         self._dense = self._is_exact or not self.compresses or bool(self.part.sent_whole)
+        self._dense |= self._is_futile
+        if short and not self._dense:
+            packing.set_aside(arrays, list(short))
         self._packing, self._owes = packing, False
         self._exact = packing.planned_mean() or partial(exact_mean, self._comm)
         self._index = self._counts.add(self._comm._transport)
@@ -146,6 +161,20 @@ class ByExchange:
         elif not self._has_warned:
             self._has_warned = check_widths(self._comm, packing)
 
+    def _saves_nothing(self, packing: Packing, padded: Forms, exact: int) -> bool:
+        """Return whether gaps, scales and the `exact` entries take about the dense bytes.
+
+        It goes by sizes alone, so that no other number of ranks leaves a residual for such arrays.
+        """
+        if "max_share" not in self.settings:
+            return False
+        if self._top_k is None:
+            compressed = nbytes(entries_of(padded), max(2, self.part.bits))
+        else:  # in the warm-up on four nodes, which send twice as often as in an all-reduce
+            compressed = 2 * (packing.size * (self.part.compressor.bits + 1) // 8 + 2 * len(padded))
+        sent = compressed + exact * short_arrays.DTYPE.itemsize
+        return bool(sent > self.settings["max_share"] * packing.size * packing.dtype.itemsize)
+
     def laid_out(self, forms: Forms) -> Forms:
         """Return the arrays as they lie in the vector of the exchange."""
         is_whole = why_whole(entries_of(forms), ranks=2)  # one may inherit the residual of more
@@ -157,7 +186,7 @@ class ByExchange:
         stride = block_of(self.part.bits) if quantizes else 1
         bound = self.part.peak_finder() if self._top_k else self.part.bound
         check = ResultCheck(arrays, packing.dtype, packing.xp, stride, bound)
-        self.bad_steps = BadSteps(self.part, check)
+        self.bad_steps = BadSteps(self.part, check, packing.short and packing.short.vector)
 
     def _watch(self, forms: Forms) -> None:
         density = self._top_k.density if self._top_k else None
@@ -172,6 +201,8 @@ class ByExchange:
             self._starvation = Starvation(
                 shapes, density, bits, self.warm_up, self._packing.has_tensors
             )
+        if self._packing.short or self.is_for_parameters:
+            return
         if any(not one.shape for one in forms.values()) and not self._has_warned:
             self._has_warned = True
             logger(__name__).warning(
@@ -192,7 +223,7 @@ class ByExchange:
         self.part.load_state_dict({name: one for name, one in state.items() if name != KEY})
         if self.bad_steps:
             self.bad_steps.load_state_dict(state)
-        self._owes = self._dense and self._has_unsent()
+        self._owes = self._dense and not self._is_futile and self._has_unsent()
 
     def _has_unsent(self) -> bool:
         if isinstance(self.part, DirectFewBits):
@@ -251,6 +282,8 @@ class ByExchange:
         average: Step = self.part.average_into
         if self._owes and self._top_k is None:
             average = partial(on_vector, self.part.average_exactly)
+        if short := self._packing.short:
+            average = partial(short.average_during, self._comm, average)
         if self.bad_steps:
             average = partial(self.bad_steps.take, average)
         if self._gaps:
@@ -268,7 +301,10 @@ class ByExchange:
     def finish(self, source: Array, target: Array) -> None:
         """Average exactly."""
         self.compare_steps()
-        self._exact(source, target)
+        if short := self._packing.short:
+            short.average_during(self._comm, self._exact, source, target)
+        else:
+            self._exact(source, target)
 
     def compare_steps(self) -> None:
         """Raise unless all ranks have taken equally many steps; collective."""

@@ -1,5 +1,6 @@
 """The tensors of a PyTorch module that no optimizer updates, such as BatchNorm's statistics."""
 
+import sys
 from collections.abc import Iterable
 from typing import Any
 
@@ -13,6 +14,12 @@ def is_module(given: Any) -> bool:
     if not hasattr(given, "named_buffers"):
         return False
     return not (isinstance(given, Iterable) and all(hasattr(one, "detach") for one in given))
+
+
+def are_parameters(given: Iterable[Any]) -> bool:
+    """Return whether all leaves but None are parameters of PyTorch."""
+    kind = getattr(sys.modules.get("torch.nn"), "Parameter", ())
+    return all(one is None or isinstance(one, kind) for one in given)
 
 
 def named(module: Any) -> list[tuple[str, Any]]:

@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from paropt_hpc.averaging import leaves
-from paropt_hpc.averaging.packing import Packed, Packing, weigh
+from paropt_hpc.averaging.packing import Packed, Packing
+from paropt_hpc.averaging.short_arrays import ShortArrays
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.gpu._device_transport import connect
 from paropt_hpc.comm.gpu.gpu_collectives import planned_mean
@@ -32,6 +33,33 @@ class _Located(NamedTuple):
     streams: list[int]  # without repetitions
 
 
+class _ShortOnGpu:
+    """Moves short arrays to the host and back, where their mean gets the bits of NumPy's arrays."""
+
+    def __init__(self, short: ShortArrays, allocate: Callable[..., DeviceArray]) -> None:
+        self._short = short
+        self._memory = allocate(short.vector.size, short.vector.dtype)
+        self._zeros = allocate(short.vector.size, short.vector.dtype)
+        device.put(np.zeros_like(short.vector), self._zeros)
+
+    def without(self, arrays: _Located) -> _Located:
+        """Return the arrays with zeros in place of the short ones."""
+        zeros = [self._zeros.pointer] * len(self._short.parts)
+        return arrays._replace(pointers=self._short.replaced(arrays.pointers, zeros))
+
+    def read(self, pieces: list[tuple[str, int, int]], stream: int) -> None:
+        """Fill the short vector, given the pieces of all arrays."""
+        vector = device.vector(self._memory, stream)
+        _cuda_vectors.move(device.required().pack, self._short.pick(pieces), vector)
+        device.as_host(vector, self._short.vector)
+
+    def write(self, pieces: list[tuple[str, int, int]], stream: int) -> None:
+        """Copy it back."""
+        vector = device.vector(self._memory, stream)
+        device.put(self._short.vector, vector)
+        _cuda_vectors.move(device.required().unpack, self._short.pick(pieces), vector)
+
+
 class DevicePacking(Packing):
     """Packs on the GPU of the arrays, which must be the current one.
 
@@ -42,6 +70,7 @@ class DevicePacking(Packing):
     is_on_host = False
     _zeros: Any = None  # the source of the gaps, if there are any
     _unused: Any = None  # their target
+    _short_on_gpu: _ShortOnGpu | None = None
 
     def __init__(
         self,
@@ -76,6 +105,11 @@ class DevicePacking(Packing):
         device.put(np.zeros(self._zeros.size, self.dtype), self._zeros)
         return True
 
+    def set_aside(self, given: list[Any], positions: list[int]) -> None:
+        """See `Packing`."""
+        self.short = ShortArrays(self.forms, positions)
+        self._short_on_gpu = _ShortOnGpu(self.short, self._allocate)
+
     def parts_of(self, vector: Any) -> list[Any]:
         """Return the part of a source for each array."""
         pairs = zip(self._places, accumulate(self._gaps, initial=0), strict=False)
@@ -106,7 +140,7 @@ class DevicePacking(Packing):
     ) -> Packed:
         """Return one vector as source and target; the function waits for the GPU, once."""
         if factor != 1:
-            weigh((packed := self.pack(given, out, copy=True))[0], factor)
+            self._weigh((packed := self.pack(given, out, copy=True))[0], factor)
             return packed
         if not (sources := self._find(given, writable=out is given)):
             return self._pack_on_host(given, out)
@@ -118,6 +152,9 @@ class DevicePacking(Packing):
             cuda.order(stream, other)
         if self._keeps_dtypes and not copy:
             return sources, targets, lambda: cuda.synchronize(stream) or results
+        if short := self._short_on_gpu:
+            short.read(self._pieces(sources), stream)
+            sources = short.without(sources)
         in_place = len(given) == 1 and not copy and self._can_work_in(targets, sources)
         vector = device.vector(results[0] if in_place else self._memory, stream)
         if not (in_place and sources.pointers == targets.pointers):
@@ -132,6 +169,8 @@ class DevicePacking(Packing):
                 self._take_back(working, vector)
             if not in_place:
                 _cuda_vectors.move(cuda.unpack, self._padded(targets, self._unused), vector)
+            if short:
+                short.write(self._pieces(targets), stream)
             cuda.synchronize(stream)
             return results
 

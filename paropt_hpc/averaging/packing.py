@@ -10,6 +10,7 @@ import numpy as np
 
 from paropt_hpc._deprecation import without_underscore
 from paropt_hpc.averaging import leaves
+from paropt_hpc.averaging.short_arrays import ShortArrays
 from paropt_hpc.averaging.structure import SAME_AS_FIRST
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import backend
@@ -42,9 +43,12 @@ class Packing:
         Whether the new result of a tensor has had its axes in another order.
     describe : callable
         The native ``ArrayForms.describe``, which checks and describes the arrays of a call.
+    short : ShortArrays or None
+        The arrays that have been `set_aside`.
     """
 
     xp: Any = np
+    short: ShortArrays | None = None
     is_on_host = True  # then arrays on a GPU are copied one by one
 
     def __init__(self, given: list[Any], paths: list[str]) -> None:
@@ -83,6 +87,12 @@ class Packing:
         """Return whether `pack` will fill each array up to its size with zeros; before any call."""
         return False
 
+    def set_aside(self, given: list[Any], positions: list[int]) -> None:
+        """Let `pack` put these arrays into `short`, and zeros into the vector; before any call."""
+        self.short = ShortArrays(self.forms, positions)
+        if self._native is not None:
+            self.describe = self.short.describer(self._native, leaves.jax_type(given))
+
     def planned_mean(self) -> Callable[[Vector, Vector], None] | None:
         """Return the exact mean of the results of `pack`, if it can follow a plan on GPUs."""
         return None
@@ -111,7 +121,8 @@ class Packing:
         def unpack() -> Any:
             if pending:
                 copy_vector(target, pending)
-            return out or made or leaves.all_like(written, given)
+            all_like = self.short.all_like if self.short else leaves.all_like
+            return out or made or all_like(written, given)
 
         return source, target, unpack
 
@@ -123,17 +134,30 @@ class Packing:
         parts = [vector[at].reshape(shape) for at, (shape, _) in pairs]
         for view, part in zip(sources, parts, strict=True):
             leaves.read(view, part)
-        weigh(vector, factor)
+        if self.short:
+            self.short.read(sources, parts)
+            parts = self.short.replaced(parts, self.short.parts)
+        self._weigh(vector, factor)
 
         def unpack() -> Any:
             if out is None:
                 self.has_lost_layout |= any(map(leaves.is_permuted, given))
-                return list(map(leaves.like, parts, given))
+                return list(map(leaves.like, self._kept(parts), given))
             for part, view in zip(parts, targets, strict=True):
                 leaves.write(part, view)
             return out
 
         return vector, vector, unpack
+
+    def _weigh(self, vector: Array, factor: float) -> None:
+        weigh(vector, factor)
+        if self.short:
+            weigh(self.short.vector, factor)
+
+    def _kept(self, parts: list[Any]) -> list[Any]:
+        """Return the parts, with copies of those that the next call overwrites."""
+        short = self.short
+        return short.replaced(parts, list(map(np.array, short.parts))) if short else parts
 
     def joined(self, arrays: Any) -> Array:
         """Return the values of the arrays as one vector, which must not be changed."""

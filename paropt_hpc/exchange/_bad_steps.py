@@ -43,6 +43,8 @@ Step = Callable[[Array, Array], None]
 class BadSteps:
     """Guards the steps of a started exchange. Its counters are equal on all ranks.
 
+    `beside` is a vector that each step averages in place. It counts as a part of the gradient.
+
     Attributes
     ----------
     has_cleared : bool
@@ -55,8 +57,9 @@ class BadSteps:
     _share: float  # of the recent steps that were bad
     _size: float  # the usual peak of a sample of the gradients
 
-    def __init__(self, exchange: Any, check: ResultCheck) -> None:
+    def __init__(self, exchange: Any, check: ResultCheck, beside: Array = None) -> None:
         self._exchange, self._check, self.has_cleared = exchange, check, False
+        self._beside = beside
         self.load_state_dict({})
 
     def take(self, step: Step, source: Array, target: Array) -> None:
@@ -70,6 +73,11 @@ class BadSteps:
         step(source, target)
         if not worst:
             self._check.look(target)
+            if self._worst_beside():
+                self._note_bad_mean()
+
+    def _worst_beside(self) -> int:
+        return FINITE if self._beside is None else worst_entry(self._beside)
 
     def _note_bad_mean(self) -> None:
         if not self._alert:
@@ -79,7 +87,7 @@ class BadSteps:
     def _compare(self, source: Array) -> int:
         """Return how bad the worst gradient of any rank is; collective."""
         sample = magnitudes(source, np.arange(_SAMPLED) * 2654435761 % source.size)
-        own = np.array([worst_entry(source), sample.max()])
+        own = np.array([max(worst_entry(source), self._worst_beside()), sample.max()])
         worst, size = self._exchange.comm.allreduce(own, "max").tolist()
         self._alert = _ALERT_STEPS if worst else self._alert - 1
         self._share += (bool(worst) - self._share) / _MEMORY

@@ -106,6 +106,7 @@ def test_quantized_arrays_get_what_padded_ones_would(comm, bits, dtype):
     block = 32 * bits // (1 + (dtype == "c8"))
     for step in range(3):
         given = arrays(step, dtype)
+        given[3][:] = 0  # as the quantizer sees an array that is averaged exactly
         padded = plain([*(np.pad(one, (0, -one.size % block)) for one in given[:-1]), given[-1]])
         if step:  # views of one vector
             given = np.split(np.hstack(given), np.cumsum(SIZES)[:-1])
