@@ -158,6 +158,8 @@ class Engine:
         if objects is not None and math.isnan(target[0]):
             return []
         results = unpack()
+        if not packing.is_on_host and self.method.bad_steps:
+            self.method.bad_steps.confirm()
         if out is not None:
             assert targets
             assert written

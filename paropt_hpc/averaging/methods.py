@@ -319,6 +319,7 @@ class ByGossip:
     gossips = needs_state = True
     is_among_neighbors = False  # whether a step has no sum inside a node
     warm_up = 0
+    bad_steps = None
 
     def __init__(self, comm: Communicator, given: Options) -> None:
         topology, bits, overlap, momentum, hierarchical, exact, _ = given

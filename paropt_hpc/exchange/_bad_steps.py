@@ -76,6 +76,10 @@ class BadSteps:
             if self._worst_beside():
                 self._note_bad_mean()
 
+    def confirm(self) -> None:
+        """Complete the check of a step on a GPU, after waiting for it."""
+        self._check.confirm()
+
     def _worst_beside(self) -> int:
         return FINITE if self._beside is None else worst_entry(self._beside)
 

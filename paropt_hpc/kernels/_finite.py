@@ -62,7 +62,8 @@ class ResultCheck:
     Attributes
     ----------
     found : ndarray, shape (1,)
-        Not 0 if the last result was not finite. A GPU writes it, as its last work of that step.
+        Not 0 if the last result was not finite. A GPU writes it, as its last work of that step, and
+        `confirm` must follow.
     """
 
     def __init__(
@@ -84,6 +85,8 @@ class ResultCheck:
         self._bound, self._safe = bound, min(2.0**127, *(x for _, x in self._limits)) / 2
         self.found = (device.pinned if self._is_on_gpu else np.empty)(1, np.int64)
         self.found[0] = 0
+        self._lowest = min(limit for _, limit in self._limits)
+        self._unconfirmed: Array = None
         if self._is_on_gpu:
             n = sum(count for count, _ in self._limits)
             self._room = xp.empty(
@@ -94,11 +97,21 @@ class ResultCheck:
         """Check the result of the last step."""
         if self._is_on_gpu:
             self._enqueue(device.view(target))
+            self._unconfirmed = target if self._lowest < math.inf else None
         elif self._bound is None or self._bound() >= self._safe:
+            self.found[0] = worst_entry(target, self._limits, self._stride)
+
+    def confirm(self) -> None:
+        """Judge as the host does what a GPU has found, once it has ended the step.
+
+        One launch counts by the lowest limit, which the entries of a wider array may exceed.
+        """
+        target, self._unconfirmed = self._unconfirmed, None
+        if target is not None and self.found[0]:
             self.found[0] = worst_entry(target, self._limits, self._stride)
 
     def _enqueue(self, v: device.View) -> None:
         cuda, kind, room = device.required(), v.dtype.char, self._room.data.ptr
-        infinity = int(np.array(np.inf, v.dtype).view(f"u{v.dtype.itemsize}"))
-        cuda.begin_count_at_least(kind, v.pointer, 0, v.size, infinity, room, v.stream)
+        limit = int(np.array(self._lowest, v.dtype).view(f"u{v.dtype.itemsize}"))
+        cuda.begin_count_at_least(kind, v.pointer, 0, v.size, limit, room, v.stream)
         cuda.begin_copy(self.found.ctypes.data, room + cuda.TOPK_FOUND_AT, 8, v.stream)

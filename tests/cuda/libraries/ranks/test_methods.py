@@ -154,3 +154,15 @@ def test_damaged_scales_are_an_error_on_all_ranks(gathering, nodes, monkeypatch)
         monkeypatch.setattr(_cuda_ranges, "encode", damaging)
     with pytest.raises(MessageError):
         Averager(nodes, method="topk")([*map(cupy.asarray, arrays(nodes, 0))])
+
+
+@pytest.mark.parametrize("large", [0, 1], ids=["float16", "float32"])
+def test_only_an_overflow_of_its_own_dtype_drops_a_step(large, nodes):
+    here, there = (Averager(nodes, method="topk", warmup_steps=0) for _ in range(2))
+    random = np.random.default_rng(1)
+    for step in range(3):
+        given = [random.uniform(-1, 1, 2100).astype(dtype) for dtype in ("f2", "f4")]
+        if step == 1:
+            given[large] *= (65_000, 1e6)[large]
+        assert_same(there([*map(cupy.asarray, given)]), means := here(given))
+        assert np.isinf(means[0]).any() == ((step, large) == (1, 0))
