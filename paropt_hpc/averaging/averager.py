@@ -71,7 +71,8 @@ class Averager:
           block of an array, so that arrays in unlike units all learn. Clip before the call. With
           Adam, or on many nodes, it costs over 5% more steps.
         - ``"quantized"`` is ``bits=4``, where each array begins a block of the quantizer.
-        - ``"gossip"`` mixes parameters: ``topology="mesh", bits=4, pairwise_weights=True``.
+        - ``"gossip"`` mixes parameters: ``topology="mesh", bits=4, pairwise_weights=True``, where
+          each array begins a block too, unless that would send more than the exact mean.
 
         The first two average arrays of at most 16 entries exactly, such as a loss or a count. If
         the arrays are so short that compression would save nothing, all get the exact mean.

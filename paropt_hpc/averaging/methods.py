@@ -27,6 +27,7 @@ from paropt_hpc.exchange._send_log import Sent
 from paropt_hpc.exchange._starvation import Starvation
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.exchange.sparse import sent_in
+from paropt_hpc.gossip.aligned import Arrays
 from paropt_hpc.gossip.choice import choose
 from paropt_hpc.gossip.mixer import Mixer
 from paropt_hpc.gossip.options import Options, check_topology, named_graph, warn_once
@@ -313,15 +314,19 @@ class ByExchange:
 
 @added_attributes(settings={}, default_settings={})
 class ByGossip:
-    """A weighted mean over the neighbors in every step."""
+    """A weighted mean over the neighbors in every step.
+
+    With `by_arrays`, each array begins a block of the quantizer.
+    """
 
     is_repeatable = has_residual = compresses = _has_warned = False
     gossips = needs_state = True
     is_among_neighbors = False  # whether a step has no sum inside a node
     warm_up = 0
     bad_steps = None
+    _by_arrays = False
 
-    def __init__(self, comm: Communicator, given: Options) -> None:
+    def __init__(self, comm: Communicator, given: Options, *, by_arrays: bool = False) -> None:
         topology, bits, overlap, momentum, hierarchical, exact, _ = given
         if isinstance(topology, str):
             topology = named_graph(topology, comm, hierarchical)
@@ -336,8 +341,9 @@ class ByGossip:
             warn_once(comm, _OWN_MATRIX.format(momentum))
         self._comm, self._mixer, self._steps = comm, Mixer(), StepCounter()
         self._step = self._updates = 0
-        self.default_settings: Settings = {}
+        self.default_settings: Settings = {"max_share": _MAX_SHARE} if by_arrays and bits else {}
         self.settings = self.default_settings
+        self._by_arrays = by_arrays
         sent = f"bits={bits and int(bits)}, overlap={overlap}"
         sent += "".join(f", {flag}=True" for flag in given.flags)
         self.options = self.saved_options = (
@@ -354,12 +360,21 @@ class ByGossip:
         if options.bits or options.overlap:
             # The first public copy must be one that all ranks know, and near their values.
             vector = self._mean(vector)
-        self._mixer = choose(comm, options, vector, lists=len(packing.forms) > 1)
+        self._mixer = choose(
+            comm, options, vector, lists=len(forms) > 1, arrays=self._arrays(forms)
+        )
         is_exact = options.hierarchical and comm.shape.nodes == 1
         self._exact = packing.planned_mean() or partial(exact_mean, comm) if is_exact else None
         if not options.bits and not self._has_warned:
             self._has_warned = check_widths(comm, packing)
         self.is_among_neighbors = not options.hierarchical
+
+    def _arrays(self, forms: Forms) -> Arrays | None:
+        if not (self._by_arrays or self.settings):
+            return None
+        names = [f"arrays{path}" for path in forms]
+        sizes = [one.entries for one in forms.values()]
+        return Arrays(names, sizes, self.settings.get("max_share", 0))
 
     def stop(self) -> None:
         """Prepare another `start`."""

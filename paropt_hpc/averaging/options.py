@@ -96,7 +96,8 @@ def _built(
         )
     rest: Any = {name: bool(options[name]) for name in ("overlap", "exact", "pairwise_weights")}
     rest |= {"momentum": options["mixing_momentum"], "hierarchical": options["hierarchical"]}
-    return ByGossip(comm, Options(options["topology"], bits, **rest))
+    given = Options(options["topology"], bits, **rest)
+    return ByGossip(comm, given, by_arrays=bool(options["method"]))
 
 
 def _check_types(options: dict[str, Any]) -> None:

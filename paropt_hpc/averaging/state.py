@@ -29,6 +29,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._refusal import first_difference
 from paropt_hpc.errors import ConfigError, VersionError
 from paropt_hpc.exchange._bad_steps import KEY as BAD_STEPS
+from paropt_hpc.gossip.aligned import GAPS_OF
 from paropt_hpc.kernels.arrays import to_host
 
 VERSION = 1
@@ -100,6 +101,9 @@ def assembled(
     """Return a whole state, from the exported one of the method and the held gradients."""
     values = {k: one for k, one in flattened(own, ("state",)).items() if k[-2:] in _TRANSIENT}
     values |= flattened(held, ("held",))
+    for *keys, last in flattened(own):
+        if last.startswith(GAPS_OF):
+            values["state", *keys, last] = reduce(operator.getitem, keys, own).pop(last)
     notes: dict[str, Any] = {"vacant": arrays.vacant, "template": arrays.is_template}
     notes |= _notes(header)
     notes |= {name: own.pop(name) for name in _COUNTERS if name in own}

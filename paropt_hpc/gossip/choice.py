@@ -1,5 +1,7 @@
 """Chooses the mixer for the options, the layout of the ranks and the place of the vector."""
 
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from paropt_hpc.comm import Communicator
@@ -10,6 +12,8 @@ from paropt_hpc.compress import why_whole
 from paropt_hpc.exchange.nodes.link_hint import log_hint, needs_hint
 from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.exchange.placement import stays_on_gpu
+from paropt_hpc.gossip.aligned import Aligned, Arrays, DeviceAligned, Spacing, spacing_of
+from paropt_hpc.gossip.block_watch import watched
 from paropt_hpc.gossip.by_nodes import (
     NodeGossip,
     ShareGraph,
@@ -18,7 +22,7 @@ from paropt_hpc.gossip.by_nodes import (
     warn_of_small_node,
 )
 from paropt_hpc.gossip.exact_watch import ExactWatch
-from paropt_hpc.gossip.mixer import Mixer, WithMomentum
+from paropt_hpc.gossip.mixer import Mixer
 from paropt_hpc.gossip.native_step import max_degree
 from paropt_hpc.gossip.on_device import DeviceCopies, DeviceMomentumMixer, OnGpu
 from paropt_hpc.gossip.options import Options
@@ -29,15 +33,23 @@ from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.few_bits import nbytes
 from paropt_hpc.kernels.memory import FLOATS
+from paropt_hpc.kernels.reference.few_bits import block_of
 
 
 def choose(
-    comm: Communicator, options: Options, params: Array, *, lists: bool = False, vectors: int = 1
+    comm: Communicator,
+    options: Options,
+    params: Array,
+    *,
+    lists: bool = False,
+    vectors: int = 1,
+    arrays: Arrays | None = None,
 ) -> Mixer:
     """Return the mixer for checked options; collective.
 
     With bits or overlap, `params` must be equal on all ranks. `lists` says that they may come
-    as several arrays, and `vectors` says how many vectors a step will mix.
+    as several arrays, and `vectors` says how many vectors a step will mix. With `arrays`, each
+    gets blocks of the quantizer to itself.
     """
     topology, overlap, hierarchical = options.topology, options.overlap, options.hierarchical
     bits = 0 if why_whole(params.size, comm.size) else int(options.bits or 0)
@@ -51,7 +63,11 @@ def choose(
         warn_of_small_node(comm)
     share = nodes.share_of(params.size) if nodes else None
     options = options._replace(bits=bits)
-    gpu = _gpu_for(comm, options, params, share)
+    spacing = None
+    if arrays and bits and topology.size > 1:
+        part = share or slice(0, params.size)
+        spacing = spacing_of(arrays, part, topology, bits, params.dtype.itemsize)
+    gpu = _gpu_for(comm, options, params, share, int(spacing.gaps.sum()) if spacing else 0)
     own = params if gpu is None else device.vector(params)
     own = own if share is None else own[share]
     lists = lists and not device.is_device(params)
@@ -60,10 +76,9 @@ def choose(
     sizes = [len(node) for node in nodes_of(comm)] if nodes else []
     mixer: Mixer
     if topology.size > 1 and (bits or overlap):
-        rule = options.rule(sizes)
-        mixer = (PublicCopies if gpu is None else DeviceCopies)(
-            comm, graph, rule, own, bits, overlap
-        )
+        kind = PublicCopies if gpu is None else DeviceCopies
+        make = partial(kind, comm, graph, options.rule(sizes), bits=bits, overlap=overlap)
+        mixer = _with_gaps(make, own, spacing, gpu)
     elif topology.size > 1 and (options.momentum or options.exact):
         rule = options.rule(sizes)
         mixer = (MomentumMixer if gpu is None else DeviceMomentumMixer)(comm, graph, rule, own)
@@ -71,8 +86,10 @@ def choose(
         mixer = ListMixer(comm, graph, own)
     else:
         mixer = (ShareMixer if nodes else PlainMixer)(comm, graph, on_gpu=gpu is not None)
-    if options.exact and topology.size > 1 and isinstance(mixer, WithMomentum):
+    if options.exact and topology.size > 1:
         mixer = ExactWatch(mixer, comm, params, share)
+    if arrays and spacing and 0 in (comm.node_ranks if nodes else [comm.rank]):
+        mixer = watched(mixer, arrays, spacing, block_of(bits))
 
     if gpu is not None:
         mixer = OnGpu(mixer, gpu)
@@ -81,8 +98,21 @@ def choose(
     return mixer
 
 
+def _with_gaps(
+    make: Callable[[Array], Mixer], own: Array, spacing: Spacing | None, gpu: int | None
+) -> Mixer:
+    """Return a mixer for this rank's share, which `make` builds for the padded one."""
+    if spacing is None or not spacing.gaps.any():
+        return make(own)
+    padded = spacing.padded(own)
+    if gpu is None:
+        return Aligned(make(padded), spacing, padded)
+    padded = device.to_device_like(padded, own)
+    return DeviceAligned(make(padded), spacing, padded)
+
+
 def _gpu_for(
-    comm: Communicator, options: Options, params: Array, share: slice | None
+    comm: Communicator, options: Options, params: Array, share: slice | None, gaps: int
 ) -> int | None:
     """Return the GPU of the parameters if all ranks can mix on theirs; collective."""
     gpu, needed = device.gpu_of(params), 0
@@ -93,6 +123,8 @@ def _gpu_for(
         needed = own.nbytes * bool(options.momentum or options.exact)
         if has_copies:
             needed += (1 + degree) * (own.nbytes + (nbytes(own.size, bits) if bits else 0))
+        if gaps:  # a padded copy, and longer vectors of state
+            needed = (needed + own.nbytes) * (own.size + gaps) // own.size
         if share is not None or not has_copies:  # the segments in which exact vectors arrive
             needed += min(degree * whole.nbytes, _sums.SEGMENT_BYTES)
     return gpu if comm.size == 1 or stays_on_gpu(comm, near, int(needed), "gossip") else None

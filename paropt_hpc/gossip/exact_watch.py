@@ -8,7 +8,8 @@ import numpy as np
 
 from paropt_hpc._deprecation import logger
 from paropt_hpc.comm import Communicator
-from paropt_hpc.gossip.mixer import Around, Params, WithMomentum
+from paropt_hpc.gossip.aligned import Aligned
+from paropt_hpc.gossip.mixer import Around, Mixer, Params, WithMomentum
 from paropt_hpc.gossip.public_copies import NAN_STEPS, Copies, spreading_nan
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels._array_list import is_list
@@ -34,9 +35,11 @@ class ExactWatch(Around):
     """Watches a mixer of `params`, or of this rank's `share`; its creation is collective."""
 
     def __init__(
-        self, inner: WithMomentum, comm: Communicator, params: Array, share: slice | None
+        self, inner: Mixer, comm: Communicator, params: Array, share: slice | None
     ) -> None:
         self.inner, self._comm, self._share = inner, comm, share
+        inner = inner.inner if isinstance(inner, Aligned) else inner
+        assert isinstance(inner, WithMomentum)
         self._velocity: Array = inner.velocity
         self._counts = device.empty(2, np.int64, self._velocity) if inner.on_gpu else None
         self._seeks_nan = not isinstance(inner, Copies)  # whose messages carry the counts
@@ -75,7 +78,8 @@ class ExactWatch(Around):
 
     def _drift(self, mean: Array) -> float:
         """Return the largest entry of the mean velocity, or 0 if it is harmless; collective."""
-        comm, own, whole = self._comm, to_host(self._velocity), np.zeros_like(mean)
+        comm, whole = self._comm, np.zeros_like(mean)
+        own = self.inner.state_dict()["mixing_velocity"]  # without gaps
         with np.errstate(over="ignore"):
             whole[self._share or slice(None)] = own * (len(comm.node_ranks) if self._share else 1)
         drift = _largest(comm.allreduce(whole, "mean"))

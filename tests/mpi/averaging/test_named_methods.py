@@ -5,6 +5,7 @@ import pytest
 from mpi4py import MPI
 
 from paropt_hpc import Averager
+from paropt_hpc.averaging.state import options_of
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import _bounded
@@ -45,9 +46,9 @@ def assert_same(found, expected):
 def test_given_arguments_override_and_drop_the_settings_of_gossip(comm, given, dropped):
     settings = {name: one for name, one in MESH.items() if name not in dropped} | given
     named, spelled = Averager(comm, method="gossip", **given), Averager(comm, **settings)
-    assert named.state_dict()["options"] == spelled.state_dict()["options"]
+    assert options_of(named.state_dict()) == options_of(spelled.state_dict())
     assert named.report().options == {"method": "gossip"} | given
-    assert_same(*([one(arrays(s)) for s in range(2)][-1] for one in (named, spelled)))
+    assert_same(*([one([np.hstack(arrays(s))]) for s in range(2)][-1] for one in (named, spelled)))
 
 
 def test_a_matrix_of_ranks_gossips_by_ranks(comm):
