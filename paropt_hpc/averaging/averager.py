@@ -13,7 +13,7 @@ import numpy as np
 
 from paropt_hpc._compiling import marked, uncompiled
 from paropt_hpc._deprecation import added_attributes
-from paropt_hpc.averaging import failures, module_state, traced
+from paropt_hpc.averaging import failures, module_state, traced, unequal_modules
 from paropt_hpc.averaging.agreement import Samples, checked_samples
 from paropt_hpc.averaging.engine import Engine, Leaves
 from paropt_hpc.averaging.gradients import Gradients, expected_gradients
@@ -394,7 +394,11 @@ class Averager:
     def _apply(self, arrays: Any, out: Any, samples: Any, is_exact: bool) -> Any:
         if type(arrays) not in _PLAIN or type(out) not in _PLAIN:
             if out is arrays and self._method.gossips and module_state.is_module(out):
+                is_first = not (self._engine.started or self._engine.calls or is_exact)
+                initial = unequal_modules.initial_weights(out) if is_first else {}
                 self._apply(params := self._mixed(out), params, samples, is_exact)
+                if is_first and self._engine.started:
+                    unequal_modules.check_gossip_start(self.comm, initial)
                 return out
             if out is None and self._method.gossips and isinstance(arrays, Iterator):
                 warnings.warn(_RETURNS_COPIES, stacklevel=4)

@@ -12,13 +12,21 @@ from paropt_hpc.averaging.agreement import Samples, tally
 from paropt_hpc.averaging.engine import Engine
 from paropt_hpc.averaging.leaves import is_tensor
 from paropt_hpc.averaging.structure import Structure
+from paropt_hpc.averaging.unequal_modules import EqualityWatch
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._refusal import agree, refuse
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.kernels._array_list import Vector
+from paropt_hpc.kernels._finite import worst_entry
+
+_SAMPLED = 256  # entries of an exact mean; an overflow soon spreads to most
 
 
 class Gradients:
     """Passes ``[p.grad for p in model.parameters()]`` to an engine, without the sparse ones."""
+
+    _equality: EqualityWatch | None = None
+    _is_bad = False  # whether the last exact mean was not finite
 
     def __init__(self, engine: Engine) -> None:
         self._engine, self._comm = engine, engine.comm
@@ -37,8 +45,7 @@ class Gradients:
         if engine.started and self._is_regular:
             objects = bool(sparse) or missing != engine.slots.vacant
             if engine.method.is_repeatable and samples.total is not None:
-                step = engine.method.step
-                is_done = bool(engine.attempt(step, grads, grads, samples, objects=objects))
+                is_done = bool(engine.attempt(self._step, grads, grads, samples, objects=objects))
             else:
                 samples, (objects,) = tally(self._comm, samples, [objects])
                 if is_done := not objects:
@@ -60,6 +67,16 @@ class Gradients:
             self._is_regular &= not (has_unused or (is_sparse | is_dense & is_missing).any())
         for i in copied:
             params[i].grad.detach().copy_(grads[i])
+        if self._equality:
+            guard = engine.method.bad_steps
+            self._equality.after_mean(params, is_bad=self._is_bad or bool(guard and guard.was_bad))
+
+    def _step(self, source: Vector, target: Vector) -> None:
+        """Take a step, and sample an exact mean. A compression checks its own."""
+        method: Any = self._engine.method
+        method.step(source, target)
+        is_sampled = method.is_dense and self._engine.packing.is_on_host
+        self._is_bad = is_sampled and bool(worst_entry(target, (), target.size // _SAMPLED | 1))
 
     def _check_tables(self, model: Any) -> None:
         """Judge by the layers what on the host is judged by the values."""
@@ -85,7 +102,7 @@ class Gradients:
             mistakes.check_order(self._comm, getattr(model, "named_parameters", tuple)())
             lines = [f"parameter {i} of shape {tuple(one.shape)}" for i, one in enumerate(params)]
             agree(self._comm, lines, "have the same parameters")
-            mistakes.check_start(self._comm, params)
+            self._equality = EqualityWatch(self._comm, params)
             self._structure = Structure(params)
             self._usual_type = type(model) if _has_only_registered(model, params) else None
         return self._structure, params
@@ -97,7 +114,7 @@ class Gradients:
             return False
         if not engine.started or engine.slots.have_news(grads):
             engine.start(structure, grads)
-        means = engine.transfer(engine.method.step, grads, grads, samples)
+        means = engine.transfer(self._step, grads, grads, samples)
         if engine.held and (bad := getattr(engine.method, "bad_steps", None)) and bad.has_cleared:
             engine.held.clear()  # it came from the same residual
         if engine.held or (means is not grads and engine.method.has_residual):

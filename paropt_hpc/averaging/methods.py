@@ -237,6 +237,11 @@ class ByExchange:
         return not isinstance(self.part, Dense)
 
     @property
+    def is_dense(self) -> bool:
+        """Whether the steps are exact means; after `start`."""
+        return self._dense
+
+    @property
     def warm_up(self) -> int:
         """The first steps, which send more than later ones; after `start`."""
         if self._dense:

@@ -5,9 +5,7 @@ import logging
 import math
 import re
 import traceback
-import zlib
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -46,20 +44,6 @@ def check_order(comm: Communicator, named: Iterable[tuple[str, Any]]) -> None:
                 rank,
             )
             return
-
-
-def check_start(comm: Communicator, params: Iterable[Any]) -> None:
-    """Warn if the trained PyTorch parameters begin with other values on some rank; collective."""
-    checksum = 0
-    for one in params:
-        with suppress(RuntimeError, TypeError, ValueError):  # sparse, sharded or lazy
-            if one.requires_grad:
-                checksum = zlib.crc32(repr(one.detach().flatten()[:8].tolist()).encode(), checksum)
-    if len(set(comm.gather_scalars(checksum))) > 1 and comm.rank == 0:
-        _log.warning(
-            "paropt: the ranks start from different parameters, and averaging gradients keeps them "
-            "apart; seed all ranks alike before you build the model, or broadcast its parameters"
-        )
 
 
 def check_widths(comm: Communicator, packing: Packing) -> bool:

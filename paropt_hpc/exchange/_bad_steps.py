@@ -76,6 +76,11 @@ class BadSteps:
             if self._worst_beside():
                 self._note_bad_mean()
 
+    @property
+    def was_bad(self) -> bool:
+        """Whether the last mean was not finite."""
+        return self._alert == _ALERT_STEPS or bool(self._check.found[0])
+
     def confirm(self) -> None:
         """Complete the check of a step on a GPU, after waiting for it."""
         self._check.confirm()

@@ -105,3 +105,13 @@ def test_the_profiler_shows_each_call():
             average.gradients(model)
     assert [one.name for one in profile.events()].count("paropt::Averager") == 2
     assert average.report().steps == 1
+
+
+@pytest.mark.parametrize("knows_model", [False, True])
+def test_a_learned_scalar_is_not_taken_for_a_loss(caplog, knows_model):
+    torch.manual_seed(0)
+    model = torch.nn.Linear(100, 60)
+    model.temperature = torch.nn.Parameter(torch.ones(()))
+    (model(torch.ones(100)) / model.temperature).sum().backward()
+    Averager(WORLD, bits=4, like=model if knows_model else None).gradients(model)
+    assert not said(caplog, "scalars")

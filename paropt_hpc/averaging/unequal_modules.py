@@ -1,0 +1,125 @@
+"""Warnings of a PyTorch module that differs between the ranks. Rank 0 logs them."""
+
+import json
+import math
+import zlib
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from paropt_hpc._deprecation import logger
+from paropt_hpc.comm import Communicator
+
+_SEED_ALIKE = "seed all ranks alike before you build the model, or broadcast its parameters"
+_UNEQUAL_START = (
+    "paropt: the ranks start from different parameters, and averaging gradients keeps them apart; "
+    + _SEED_ALIKE
+)
+_UNEQUAL_GOSSIP = (
+    "paropt: the ranks seem to start from different parameters, such as %s, and gossip shrinks "
+    "unrelated weights and never mixes frozen ones; " + _SEED_ALIKE
+)
+_UNEQUAL_SKIP = (
+    "paropt: the ranks have different parameters after a mean that was not finite, as if only some "
+    "had skipped that step; decide by the mean. With a GradScaler, do not call unscale_ before "
+    "gradients(), and clip to limit * scaler.get_scale()"
+)
+_UNREADABLE = RuntimeError, TypeError, ValueError  # of a sparse, sharded or lazy tensor
+_MAX_PAUSE = 256  # calls between two comparisons, if bad means keep coming
+_SAMPLED = 64  # entries of a parameter
+_MIN_SAMPLED = 16
+_MIN_GAIN = 0.1  # the RMS of random weights times the root of their fan-in; PyTorch's is 0.58
+_MAX_COSINE = 0.4  # between unrelated samples
+_MAX_DOWNHILL = 0.8  # share of the random weights whose sign opposes that of their gradient
+_ROUNDING = 0.01  # relative; nodes may compute frozen weights with other instructions
+
+
+class EqualityWatch:
+    """Compares parameters that should be equal: now, and after bad means. It is collective."""
+
+    def __init__(self, comm: Communicator, params: Iterable[Any]) -> None:
+        self._comm = comm
+        self._has_warned = False
+        self._is_due = False
+        self._wait = 0
+        self._pause = 1
+        self._compare(params, _UNEQUAL_START)
+
+    def after_mean(self, params: Iterable[Any], *, is_bad: bool) -> None:
+        """Note a mean, whose effect on the parameters shows in a later call."""
+        self._wait -= 1
+        if self._is_due and self._wait <= 0 and not self._has_warned:
+            self._compare(params, _UNEQUAL_SKIP)
+            self._is_due = False
+            self._wait = self._pause
+            self._pause = min(2 * self._pause, _MAX_PAUSE)
+        self._is_due |= is_bad
+
+    def _compare(self, params: Iterable[Any], warning: str) -> None:
+        checksum = 0
+        for one in params:
+            with suppress(*_UNREADABLE):
+                if one.requires_grad:
+                    first = one.detach().flatten()[:8].tolist()
+                    checksum = zlib.crc32(repr(first).encode(), checksum)
+        self._has_warned = len(set(self._comm.gather_scalars(checksum))) > 1
+        if self._has_warned and self._comm.rank == 0:
+            logger(__name__).warning(warning)
+
+
+class Sample(NamedTuple):
+    """Some entries of a parameter."""
+
+    values: list[float]
+    is_frozen: bool
+
+
+def initial_weights(module: Any) -> dict[str, Sample]:
+    """Sample the parameters that still show their initialization after a first update; local."""
+    found = {}
+    for name, one in module.named_parameters():
+        with suppress(*_UNREADABLE):
+            if not one.requires_grad or _looks_random(one):
+                found[name] = Sample(_sampled(one).tolist(), not one.requires_grad)
+    return found
+
+
+def _sampled(tensor: Any) -> Any:
+    # A fixed stride could meet the same column of every row.
+    places = np.arange(min(_SAMPLED, tensor.numel())) * 2654435761 % tensor.numel()
+    return np.real(tensor.detach().flatten()[places.tolist()].tolist()).astype(np.float64)
+
+
+@np.errstate(all="ignore")
+def _looks_random(param: Any) -> bool:
+    """Return False for one that began at zero: it is small, or follows this rank's gradient."""
+    values = _sampled(param)
+    if np.count_nonzero(values) < _MIN_SAMPLED:
+        return False
+    if param.grad is not None and not param.grad.is_sparse:
+        slopes = values * _sampled(param.grad)
+        if np.count_nonzero(slopes < 0) > _MAX_DOWNHILL * np.count_nonzero(slopes):
+            return False
+    return bool(values.std() * math.sqrt(math.prod(param.shape[1:])) > _MIN_GAIN)
+
+
+def check_gossip_start(comm: Communicator, own: dict[str, Sample]) -> None:
+    """Warn if any rank's `initial_weights` are unrelated to those of rank 0; collective."""
+    text = json.dumps({name: one.values for name, one in own.items()}) if comm.rank == 0 else ""
+    first = json.loads(comm.gather_texts(text)[0])
+    unequal = (name for name, one in own.items() if _differs(one, first.get(name, [])))
+    names = comm.gather_texts(next(unequal, ""))
+    if any(names) and comm.rank == 0:
+        logger(__name__).warning(_UNEQUAL_GOSSIP, next(filter(None, names)))
+
+
+@np.errstate(all="ignore")
+def _differs(own: Sample, other: list[float]) -> bool:
+    if len(own.values) != len(other):
+        return False
+    if own.is_frozen:
+        return math.dist(own.values, other) > _ROUNDING * math.hypot(*other)
+    cosine = np.dot(own.values, other) / (math.hypot(*own.values) * math.hypot(*other))
+    return bool(cosine < _MAX_COSINE)
