@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 
 import numpy as np
 
+from paropt_hpc.averaging import callback_thread
 from paropt_hpc.errors import ConfigError
 
 _BUFFERS = "jax.experimental.buffer_callback"
@@ -35,11 +36,12 @@ def call(function: Callable[..., Any], shapes: Any, *arguments: Any) -> Any:
     if getattr(mesh, "manual_axes", ()):  # `pmap` builds on `shard_map`
         raise ConfigError(_MAPPED)
     (given, inputs), (results, outputs) = jax.tree.flatten(arguments), jax.tree.flatten(shapes)
+    entries = sum(one.size * (2 if one.dtype.kind == "c" else 1) for one in results)
 
     def flat(out: Any, values: Any) -> None:
-        function(
-            outputs.unflatten(map(np.asarray, out)), *inputs.unflatten(map(np.asarray, values))
-        )
+        targets = outputs.unflatten(map(np.asarray, out))
+        sources = inputs.unflatten(map(np.asarray, values))
+        callback_thread.run(partial(function, targets, *sources), entries)
 
     avals = tuple(jax.core.ShapedArray(one.shape, one.dtype) for one in results)
     return outputs.unflatten(_primitive().bind(*given, function=flat, avals=avals))

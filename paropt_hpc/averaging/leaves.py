@@ -4,8 +4,10 @@ No library is imported here: whoever has one of its arrays has imported it.
 """
 
 import sys
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
+from importlib import import_module
+from operator import attrgetter
 from typing import Any
 
 import numpy as np
@@ -23,6 +25,7 @@ FOR_MODULES = (
 )
 
 _FLOATS = {dtype.name: dtype for dtype in ALL_FLOATS}
+_WIDE = {np.dtype(np.float64), np.dtype(np.complex128)}
 
 
 def is_tensor(leaf: Any) -> bool:
@@ -151,9 +154,19 @@ def all_like(parts: list[Array], given: list[Any]) -> list[Any]:
         with suppress(TypeError):  # bfloat16
             return list(map(torch.from_numpy, parts))
     if len(kinds) == 1 and is_jax(given[0]):
-        with suppress(AttributeError, KeyError, TypeError):  # another version of JAX
+        with _keeping_64_bits(parts), suppress(AttributeError, KeyError, TypeError):  # another JAX
             return list(map(_adopted, parts, given))
     return list(map(like, parts, given))
+
+
+def _keeping_64_bits(arrays: list[Any]) -> AbstractContextManager[Any]:
+    """Return a context in which JAX does not narrow these, as it does outside of `enable_x64`."""
+    if _WIDE.isdisjoint(map(attrgetter("dtype"), arrays)):
+        return nullcontext()
+    jax = sys.modules["jax"]
+    module = jax if hasattr(jax, "enable_x64") else import_module("jax.experimental")
+    context: AbstractContextManager[Any] = module.enable_x64(True)
+    return context
 
 
 def _adopted(part: Array, leaf: Any) -> Any:
@@ -184,6 +197,7 @@ def like(part: Array, leaf: Any) -> Any:
         return type(leaf)(part)
     if is_jax(leaf):
         place = leaf.sharding if leaf.committed else None  # or jit would compile again
-        return sys.modules["jax"].device_put(part.astype(leaf.dtype, copy=False), place)
+        with _keeping_64_bits([leaf]):
+            return sys.modules["jax"].device_put(part.astype(leaf.dtype, copy=False), place)
     write(part, made := device.empty_like(leaf))
     return made

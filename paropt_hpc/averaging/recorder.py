@@ -6,6 +6,7 @@ from collections import deque
 from time import perf_counter
 from typing import Any
 
+from paropt_hpc.averaging import callback_thread
 from paropt_hpc.comm import Communicator
 
 MAX_STEPS = 512
@@ -146,7 +147,8 @@ class Recorder:
         """Return whether the steps run beside the user's loop, which may compute meanwhile."""
         caller = self._caller
         # A thread that Python has not started runs the callbacks of JAX, which waits for them.
-        if caller is threading.main_thread() or caller.name.startswith("Dummy-"):
+        is_callback = caller.name.startswith(("Dummy-", callback_thread.NAME))
+        if caller is threading.main_thread() or is_callback:
             return False
         is_pooled = caller is not self._creator and caller.name.startswith("ThreadPoolExecutor")
         return is_pooled or caller is not threading.current_thread()

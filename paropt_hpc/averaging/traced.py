@@ -82,7 +82,8 @@ def average_later(
             is_tracer = isinstance(one, jax.core.Tracer)
             model = np.broadcast_to(np.zeros((), one.dtype), one.shape) if is_tracer else one
             form = form_of(model, "arrays" + path)
-        canonical = jax.dtypes.canonicalize_dtype
+        # An array of JAX keeps its 64 bits outside of `enable_x64`.
+        canonical = np.dtype if isinstance(one, jax.Array) else jax.dtypes.canonicalize_dtype
         shapes.append(form and jax.ShapeDtypeStruct(form.shape, canonical(form.dtype)))
 
     is_complete = all(one is not None for one in given)

@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import threading
 from collections import defaultdict
 from functools import partial
 
@@ -16,6 +17,7 @@ from flax.core import freeze
 from mpi4py import MPI
 
 from paropt_hpc import Averager, Checkpointer
+from paropt_hpc.averaging import callback_thread
 from paropt_hpc.averaging.structure import structure_of
 from paropt_hpc.checkpointing.trees import tree_of
 from paropt_hpc.comm import Communicator
@@ -287,3 +289,32 @@ def test_a_checkpointer_fills_in_what_a_loop_has_added(tmp_path):
     assert eqx.tree_equal(weight, model(2).layers[1].weight, typematch=True)
     names = [leaf.name for leaf in tree_of(end).leaves()]
     assert sorted(names) == sorted(structure_of(end, "state").paths), "those of version 1"
+
+
+@pytest.mark.parametrize("dtypes", [["f8"], ["f8", "f4"], ["f8", "c16"]], ids=str)
+@pytest.mark.parametrize("wrap", [partial, jax.jit], ids=["eager", "jit"])
+def test_results_keep_64_bits_outside_of_enable_x64(dtypes, wrap):
+    with jax.enable_x64(True):
+        given = [jax.device_put(np.full(100, 1 + 2.0**-40, dtype)) for dtype in dtypes]
+    for mean, one in zip(wrap(Averager(WORLD))(given), given, strict=True):
+        assert mean.dtype == one.dtype
+        np.testing.assert_array_equal(np.asarray(mean), np.asarray(one), strict=True)
+
+
+def test_long_callbacks_leave_the_threads_of_xla_and_keep_a_loss_exact(monkeypatch):
+    def step(*vectors):
+        callers.add(threading.current_thread())
+        inner(*vectors)
+
+    monkeypatch.setattr(callback_thread, "_may_start_team", lambda _: True)
+    callers = set()
+    with Communicator(WORLD, node_size=1) as comm:
+        average = Averager(comm, method="topk")
+        inner, average._method.step = average._method.step, step
+        compiled = jax.jit(lambda x, loss: average([x @ x, loss]))
+        for call in compiled, average, compiled, compiled, compiled:
+            given = jax.device_put([np.eye(200, dtype="f4"), np.float32(2 * RANK)])
+            assert (call(given) if call is average else call(*given))[1] == SIZE - 1
+        jax.effects_barrier()
+        assert not average._engine.recorder.is_in_background()
+    assert [one.name for one in callers - {threading.main_thread()}] in ([], [callback_thread.NAME])
