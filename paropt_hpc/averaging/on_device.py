@@ -36,10 +36,10 @@ class _Located(NamedTuple):
 class _ShortOnGpu:
     """Moves short arrays to the host and back, where their mean gets the bits of NumPy's arrays."""
 
-    def __init__(self, short: ShortArrays, allocate: Callable[..., DeviceArray]) -> None:
+    def __init__(self, short: ShortArrays, gpu: int | None) -> None:
         self._short = short
-        self._memory = allocate(short.vector.size, short.vector.dtype)
-        self._zeros = allocate(short.vector.size, short.vector.dtype)
+        self._memory = DeviceArray(short.vector.size, short.vector.dtype, gpu)
+        self._zeros = DeviceArray(short.vector.size, short.vector.dtype, gpu)
         device.put(np.zeros_like(short.vector), self._zeros)
 
     def without(self, arrays: _Located) -> _Located:
@@ -108,7 +108,7 @@ class DevicePacking(Packing):
     def set_aside(self, given: list[Any], positions: list[int]) -> None:
         """See `Packing`."""
         self.short = ShortArrays(self.forms, positions)
-        self._short_on_gpu = _ShortOnGpu(self.short, self._allocate)
+        self._short_on_gpu = _ShortOnGpu(self.short, self._gpu)
 
     def parts_of(self, vector: Any) -> list[Any]:
         """Return the part of a source for each array."""
