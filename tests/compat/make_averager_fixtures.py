@@ -56,10 +56,10 @@ METHODS: dict[str, dict[str, Any]] = {
 STORED = {"4ca5463": OPTIONS, "14e6baa": ADDED, "04d3073": FROM_04D3073, "f6d2c27": METHODS}
 
 
-def make(comm: Communicator, name: str) -> Averager:
+def make(comm: Communicator, name: str, **more: Any) -> Averager:
     if "nodes" in name:
         comm = Communicator(MPI.COMM_WORLD, node_size=2 if "by-nodes" in name else 1)
-    return Averager(comm, **(OPTIONS | ADDED | FROM_04D3073 | METHODS)[name])
+    return Averager(comm, **(OPTIONS | ADDED | FROM_04D3073 | METHODS)[name], **more)
 
 
 def arrays_of(step: int, rank: int, name: str) -> list[Any]:
@@ -88,8 +88,19 @@ def stored(comm: Communicator, name: str) -> bytes:
     return pickle.dumps((average.state_dict(), digest_of_rest(average, name)))
 
 
+def shapes_of(state: Any) -> Any:
+    if isinstance(state, dict):
+        return {key: shapes_of(value) for key, value in state.items()}
+    return np.shape(state)
+
+
 def check(comm: Communicator, name: str) -> None:
     state, digest = pickle.loads(Path(name, f"{comm.rank}.pickle").read_bytes())
+    if name in METHODS:
+        average = make(comm, name, like=arrays_of(0, comm.rank, name))
+        assert shapes_of(average.state_dict()) == shapes_of(state), name
+        average.load_state_dict(state)
+        assert digest_of_rest(average, name) == digest, name
     average = make(comm, name)
     average.load_state_dict(state)
     assert digest_of_rest(average, name) == digest, name
