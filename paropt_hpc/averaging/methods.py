@@ -35,6 +35,7 @@ from paropt_hpc.gossip.steps import StepCounter
 from paropt_hpc.gossip.weights import default_momentum
 from paropt_hpc.kernels._array_list import is_list, on_plain, on_vector
 from paropt_hpc.kernels._finite import ResultCheck
+from paropt_hpc.kernels._topk_message import VALUE_TYPES
 from paropt_hpc.kernels.arrays import Array, copied, namespace
 from paropt_hpc.kernels.few_bits import nbytes
 from paropt_hpc.kernels.reference.few_bits import block_of
@@ -44,7 +45,6 @@ Step = Callable[[Array, Array], None]
 # Values of JSON, never changed in place. A missing key stands for what release 0.10.0 does.
 Settings = dict[str, Any]
 
-LEVELS = "levels"  # in the state of an exchange: a list of numbers that belong to this rank alone
 IN_THE_SAME_CALL = (
     "in gossip, what has always been None must become an array on all ranks in the same call; "
     "otherwise give the Averager all arrays in advance, by like="
@@ -172,7 +172,8 @@ class ByExchange:
         if self._top_k is None:
             compressed = nbytes(entries_of(padded), max(2, self.part.bits))
         else:  # in the warm-up on four nodes, which send twice as often as in an all-reduce
-            compressed = 2 * (packing.size * (self.part.compressor.bits + 1) // 8 + 2 * len(padded))
+            bits = max(VALUE_TYPES) if "top_k" in self.settings else self.part.compressor.bits
+            compressed = 2 * (packing.size * (bits + 1) // 8 + 2 * len(padded))
         sent = compressed + exact * short_arrays.DTYPE.itemsize
         return bool(sent > self.settings["max_share"] * packing.size * packing.dtype.itemsize)
 
@@ -267,7 +268,7 @@ class ByExchange:
 
     def widened(self, state: dict[str, Any], old: Forms, new: Forms) -> dict[str, Any]:
         """Return a state for the `new` arrays with the residual of the `old` ones; collective."""
-        kept = {name: state[name] for name in (KEY, LEVELS) if name in state}
+        kept = {KEY: state[KEY]} if KEY in state else {}
         if self._top_k is not None:
             return kept | widening.of_top_k(state, old, new)
         old, new = self.laid_out(old), self.laid_out(new)

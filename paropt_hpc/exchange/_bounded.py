@@ -35,7 +35,7 @@ from paropt_hpc.kernels.memory import memory_of
 MAX_GATHERING_NODES = 4
 OWNERS_FACTOR = 3  # on the density
 TO_OWNERS, TO_ALL = range(2)  # the stages of a step; only one with owners has the first
-LEVELS = "levels"  # in a state
+LEVELS = "levels"  # in a state: lists of numbers that belong to this rank alone
 
 _MIN_SELECTED = 1024  # entries of a message, beside which its header costs little
 _STRIDE = 0x9E3779B1  # between the seeds of different steps and ranks
