@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.averaging import survey
-from paropt_hpc.cluster import _gpu_kernels
+from paropt_hpc.cluster import _gpu_kernels, _transfers
 from paropt_hpc.comm import Communicator, topology
 from paropt_hpc.comm.core import native
 from paropt_hpc.comm.gpu import _nccl
@@ -65,6 +65,8 @@ def run_selftest(comm: Communicator) -> list[Check]:
         ("allgather_bytes", lambda: _check_allgather(comm)),
         ("gather_scalars", lambda: _check_scalars(comm)),
         ("broadcast", lambda: _check_broadcast(comm)),
+        ("barrier", partial(_transfers.check_barrier, comm)),
+        *((name, partial(_transfers.check, comm, name, SIZES)) for name in _transfers.CALLS),
     ]
     checks += [*collectives, ("Averager", partial(_check_averagers, comm)), *_on_gpu_arrays(comm)]
     return [_run(comm, name, check) for name, check in [*checks, *_on_gpu(comm)]]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paropt_hpc.cluster import selftest
+from paropt_hpc.cluster import _transfers, selftest
 
 pytestmark = pytest.mark.mpi
 
@@ -28,3 +28,31 @@ def test_a_method_that_differs_from_its_reference_on_one_rank_is_named(comm, mon
     monkeypatch.setattr(selftest, "_averaged", averaged)
     check = selftest._run(comm, "", lambda: selftest._check_averagers(comm))
     assert f"{title} differs from the reference" in check.fault
+
+
+class Faulty:
+    """A communicator whose last rank passes wrong data to one call."""
+
+    def __init__(self, comm, name):
+        self.comm = comm
+        self.name = name
+
+    def __getattr__(self, name):
+        found = getattr(self.comm, name)
+        if name != self.name or self.comm.rank < self.comm.size - 1:
+            return found
+        return lambda data, *rest, **more: found(self.spoiled(data), *rest, **more)
+
+    def spoiled(self, data):
+        if isinstance(data, list):
+            return [self.spoiled(one) for one in data]
+        return data + data
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("name", [*list(_transfers.CALLS)[:10], "send", "isend"])
+def test_wrong_data_of_one_rank_fails_the_check_on_all(comm, name):
+    (check,) = (one for one in _transfers.CALLS if name in one.split(", "))
+    sizes = [2 * comm.size - 1, 100]  # the last rank is the root of the first
+    found = selftest._run(comm, name, lambda: _transfers.check(Faulty(comm, name), check, sizes))
+    assert f"{check} of {sizes[0]} entries is wrong" in found.fault
