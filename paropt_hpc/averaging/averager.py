@@ -67,11 +67,14 @@ class Averager:
     method : {"topk", "quantized", "gossip"}, optional
         A recommended method. Each works by nodes, so on a single node it gives the exact mean.
 
-        - ``"topk"`` sends 2% of a gradient's bytes: ``density=0.08, bits=2``, with a scale for each
-          block of an array, so that arrays in unlike units all learn. Clip before the call. With
-          Adam, or on many nodes, it costs over 5% more steps.
-        - ``"quantized"`` is ``bits=4``, where each array begins a block of the quantizer.
-        - ``"gossip"`` mixes parameters: ``topology="mesh", bits=4, pairwise_weights=True``, where
+        ``"quantized"``: ``bits=4``, where each array begins a block of the quantizer.
+
+        ``"topk"``: the largest entries, with a scale for each block of an array. It raises its
+        density and bits from ``density=0.08, bits=2`` while the delay would slow the training. A
+        given `density`, `bits` or `warmup_steps` fixes them instead. Clip before the call. Neural
+        networks can need over 5% more steps.
+
+        ``"gossip"``: mixes parameters: ``topology="mesh", bits=4, pairwise_weights=True``, where
           each array begins a block too, unless that would send more than the exact mean.
 
         The first two average arrays of at most 16 entries exactly, such as a loss or a count. If

@@ -24,7 +24,7 @@ from paropt_hpc._deprecation import added_attributes
 from paropt_hpc.compress import TopK
 from paropt_hpc.compress._scaled import ScaledTopK
 from paropt_hpc.compress.compressor import value_encoder
-from paropt_hpc.exchange._levels import Level, Tuning
+from paropt_hpc.exchange._levels import Tuning, levels_for
 from paropt_hpc.exchange._send_log import SendLog
 from paropt_hpc.exchange.owners import ranges_of
 from paropt_hpc.kernels import _topk_message, topk
@@ -40,8 +40,8 @@ LEVELS = "levels"  # in a state: lists of numbers that belong to this rank alone
 _MIN_SELECTED = 1024  # entries of a message, beside which its header costs little
 _STRIDE = 0x9E3779B1  # between the seeds of different steps and ranks
 # A factor triples the oscillation of an entry that is sent in every step. A share of the threshold
-# leaves such large entries nearly alone. That of a sender must be diluted by the others, or SGD
-# diverges early; owners push a second time.
+# leaves such large entries nearly alone. The overshoot grows with the number of senders, since the
+# mean divides it. With two stages it is applied twice.
 _PUSH_PER_NODE, _OWNERS_PUSH = 0.175, 0.55
 SCALED_OWNERS_FACTOR = 3.75  # the shorter delay keeps that stable
 _MIN_WEIGHT = 0.02  # of a step in the running mean squares
@@ -153,17 +153,13 @@ class Sender:
         self.owned = node % len(self.ranges)
         self._hints = [topk.Hint() for _ in self.ranges]
         self.totals = _new_totals()
+        n = top_k.residual.size
+        owned = self.ranges[self.owned].stop - self.ranges[self.owned].start
         self.levels = []
-        has_owners = nodes > MAX_GATHERING_NODES
         if isinstance(top_k, ScaledTopK) and top_k.constants:
-            tuning = Tuning(**top_k.constants)
-            senders = nodes, 1 if has_owners else nodes  # an owner has the sum of all already
-            self.levels = [Level(tuning, one, has_owners=has_owners) for one in senders]
-        self.log = None
-        if scales and top_k.residual.size:
-            owned = self.ranges[self.owned]
-            warns = rank == 0 and bool(self.levels)
-            self.log = SendLog(top_k.residual.size, owned.stop - owned.start, nodes, warns=warns)
+            self.levels = levels_for(Tuning(**top_k.constants), nodes, n, owned)
+        warns = rank == 0 and bool(self.levels)
+        self.log = SendLog(n, owned, nodes, warns=warns) if scales and n else None
 
     def rules(self) -> tuple[_topk_message.Rule, ...]:
         """Return the rule of each stage of the compressor's next step."""

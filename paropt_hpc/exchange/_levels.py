@@ -32,7 +32,7 @@ class Tuning(NamedTuple):
         (1.0, 8, 0.0),
     )
     with_owners: Sequence[Sequence[float]] = (
-        (0.3, 2, 0.1),
+        (0.3, 2, 0.07),
         (0.45, 4, 0.07),
         (0.64, 4, 0.05),
         (1.0, 4, 0.0),
@@ -43,9 +43,13 @@ class Tuning(NamedTuple):
     max_lag: float = 0.6  # of one step, so that an outlier is soon forgotten
     pace: float = 0.25  # the levels by which a step without lag falls
     max_move: float = 1.0  # the levels that any step can rise or fall
-    # A mean has less noise than one gradient, so the lag counts once for each node. With a larger
-    # factor, noise alone would raise the level.
-    max_nodes: int = 8
+    # A mean has less noise than one gradient, so the lag counts once for each node, up to a limit.
+    # An owner's limit is lower, since it sends a mean already.
+    max_factor: float = 8
+    max_owner_factor: float = 3
+    # The lag of n entries of noise varies as 1 / sqrt(n). So that this does not raise the level,
+    # the factor is also at most sqrt(n) over this margin.
+    margin: float = 8
 
     def as_json(self) -> dict[str, Any]:
         """Return the constants as they come back from a stored state."""
@@ -55,7 +59,7 @@ class Tuning(NamedTuple):
 class Level:
     """The level of one stage of a sender. It starts at the top, which serves as a warm-up.
 
-    `nodes` is the number of senders whose vectors are averaged with this one.
+    The lag is measured on so many `entries`, and counts `factor` times.
 
     Attributes
     ----------
@@ -65,10 +69,10 @@ class Level:
         The running mean.
     """
 
-    def __init__(self, tuning: Tuning, nodes: int, *, has_owners: bool) -> None:
+    def __init__(self, tuning: Tuning, factor: float, entries: int, *, has_owners: bool) -> None:
         self._tuning = tuning
         self._levels = tuning.with_owners if has_owners else tuning.gathering
-        self._factor = min(nodes, tuning.max_nodes)
+        self._factor = min(factor, math.sqrt(entries) / tuning.margin)
         self._top = len(self._levels) - 1.0
         self.restart()
 
@@ -94,3 +98,14 @@ class Level:
         move = tuning.pace * (self.lag / tuning.target - 1)
         move = max(-tuning.max_move, min(move, max_rise))
         self.height = max(0.0, min(self.height + move, self._top))
+
+
+def levels_for(tuning: Tuning, nodes: int, n: int, owned: int) -> list[Level]:
+    """Return those of both stages, for a sender of `n` entries of which `owned` go to all."""
+    has_owners = owned < n
+    first = min(nodes, tuning.max_factor)
+    second = min(nodes, tuning.max_owner_factor) if has_owners else first
+    return [
+        Level(tuning, first, n - owned, has_owners=has_owners),
+        Level(tuning, second, owned, has_owners=has_owners),
+    ]

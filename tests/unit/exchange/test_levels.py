@@ -7,7 +7,7 @@ import pytest
 
 from paropt_hpc.compress._scaled import ScaledTopK
 from paropt_hpc.exchange import _bounded
-from paropt_hpc.exchange._levels import Level, Tuning
+from paropt_hpc.exchange._levels import Level, Tuning, levels_for
 from paropt_hpc.kernels import _topk_message, _topk_scales, message, quantize
 from paropt_hpc.kernels._topk_message import VALUE_TYPES, Rule
 from paropt_hpc.kernels.index_codec import Codec
@@ -24,7 +24,7 @@ def after(level, lag, steps):
 
 @pytest.mark.parametrize(("has_owners", "lowest"), [(False, 0.08), (True, 0.3)])
 def test_a_level_falls_within_the_warm_up_and_rises_with_the_lag(has_owners, lowest):
-    level = Level(Tuning(), 1, has_owners=has_owners)
+    level = Level(Tuning(), 1, 10**4, has_owners=has_owners)
     assert after(level, 0, 0) == (1, VALUE_TYPES[8])
     assert after(level, 0, 30) == (lowest, VALUE_TYPES[2])
     assert after(level, 0.95 * Tuning().target, 300) == (lowest, VALUE_TYPES[2])
@@ -33,15 +33,20 @@ def test_a_level_falls_within_the_warm_up_and_rises_with_the_lag(has_owners, low
     assert list(dict.fromkeys(values for _, values in climb)) == list(VALUE_TYPES.values())
 
 
-@pytest.mark.parametrize(("nodes", "factor"), [(2, 2), (8, 8), (256, 8)])
-def test_the_lag_counts_for_each_of_at_most_eight_nodes(nodes, factor):
-    after(level := Level(Tuning(), nodes, has_owners=True), 0.01, 60)
-    assert level.lag == pytest.approx(0.01 * factor)
+@pytest.mark.parametrize(
+    ("nodes", "owned", "factors"),
+    [(4, 10**6, [0, 4]), (5, 10**5, [5, 3]), (256, 10**4, [8, 3]), (256, 16, [8, 0.5])],
+)
+def test_the_lag_counts_for_each_node_within_limits(nodes, owned, factors):
+    levels = levels_for(Tuning(), nodes, 10**6, owned)
+    for level in levels:
+        after(level, 0.01, 60)
+    assert [one.lag / 0.01 for one in levels] == pytest.approx(factors)
 
 
 @pytest.mark.parametrize("dots", [(0.0, 0.0), (math.inf, 1.0), (1.0, math.nan)])
 def test_a_step_without_a_measurement_does_not_raise_the_level(dots):
-    level = Level(Tuning(), 2, has_owners=False)
+    level = Level(Tuning(), 2, 10**4, has_owners=False)
     after(level, 0, 40)
     after(level, 1e9, 1)
     before = level.height, level.lag
@@ -94,7 +99,8 @@ def sender_of(node, nodes, n):
 
 
 @pytest.mark.parametrize(
-    ("nodes", "lowest"), [(2, 0.08), (4, 0.08), (8, 0.3), pytest.param(256, 0.3, marks=pytest.mark.medium)]
+    ("nodes", "lowest"),
+    [(2, 0.08), (4, 0.08), (8, 0.3), pytest.param(256, 0.3, marks=pytest.mark.medium)],
 )
 def test_pure_noise_stays_at_the_lowest_density(nodes, lowest):
     """One sender stands for all: an owner gets what that one sends to the other ranges."""
