@@ -66,6 +66,11 @@ class Averager:
         The ranks that average together.
     method : {"topk", "quantized", "gossip"}, optional
         A recommended method. Each works by nodes, so on a single node it gives the exact mean.
+        The first two average arrays of at most 16 entries exactly, such as a loss or a count. If
+        the arrays are so short that compression would save nothing, all get the exact mean.
+
+        The arguments below override a method's settings, and a setting that they exclude is
+        dropped. Those of another method are refused. Without any, the result is the exact mean.
 
         ``"quantized"``: ``bits=4``, where each array begins a block of the quantizer.
 
@@ -75,13 +80,7 @@ class Averager:
         networks can need over 5% more steps.
 
         ``"gossip"``: mixes parameters: ``topology="mesh", bits=4, pairwise_weights=True``, where
-          each array begins a block too, unless that would send more than the exact mean.
-
-        The first two average arrays of at most 16 entries exactly, such as a loss or a count. If
-        the arrays are so short that compression would save nothing, all get the exact mean.
-
-        The arguments below override these settings, and a setting that they exclude is dropped.
-        Those of another method are refused. Without any, the result is the exact mean.
+        each array begins a block too, unless that would send more than the exact mean.
     density : float, optional
         Send this share of the entries, by Top-k with error feedback. Without `method`, all entries
         compete by magnitude alone. Without `bits` either, it sends whole values, costs far more

@@ -29,8 +29,8 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._refusal import first_difference
 from paropt_hpc.errors import ConfigError, VersionError
 from paropt_hpc.exchange._bad_steps import KEY as BAD_STEPS
-from paropt_hpc.gossip.aligned import GAPS_OF
 from paropt_hpc.exchange._bounded import LEVELS
+from paropt_hpc.gossip.aligned import GAPS_OF
 from paropt_hpc.kernels.arrays import to_host
 
 VERSION = 1
