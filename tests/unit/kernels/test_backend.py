@@ -1,5 +1,6 @@
 import subprocess
 import sys
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -69,6 +70,13 @@ def test_isa_can_be_forced(isa):
 def test_unknown_isa():
     expected = "PAROPT_ISA must be one of baseline, avx2, avx512, got 'sse9'"
     assert in_new_process("sse9") == expected
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc/cpuinfo")
+def test_avx512_means_x86_64_v4():
+    flags = set(Path("/proc/cpuinfo").read_text().split())
+    is_v4 = flags >= {"avx512f", "avx512bw", "avx512cd", "avx512dq", "avx512vl"}
+    assert ("avx512" in backend.native_module().isas()) == is_v4
 
 
 def test_isa_of_another_processor(monkeypatch):
