@@ -80,17 +80,10 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint64_t add_at_least64(float* residual,
 
 // ---- candidates of a block ---------------------------------------------------------------------
 
-// Bit j is set if x[j] reaches the bound. `add_to` is null, or x to add the gradient first.
+// Prefetch ahead of the cache lines of 64 entries.
 template <class T>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint64_t hits64(const T* gradient, T* add_to, const T* x,
-                                                        KeyOf<T> bound) {
-  constexpr std::size_t kLine = 64 / sizeof(T);
-  for (std::size_t j = 0; j < 64; j += kLine) {
-    fetch_ahead(x + j);
-    if (add_to != nullptr) fetch_ahead(gradient + j);
-  }
-  if (add_to != nullptr) return add_at_least64(add_to, gradient, bound);
-  return at_least64(x, bound);
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void fetch_ahead64(const T* x) {
+  for (std::size_t j = 0; j < 64; j += 64 / sizeof(T)) fetch_ahead(x + j);
 }
 
 // List the places of the entries that reach the bound, and return their number. `add_to` is null,
@@ -99,10 +92,14 @@ template <class T>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t locate_in(const T* gradient, T* add_to, const T* x,
                                                          std::size_t count, KeyOf<T> bound,
                                                          std::uint16_t* places) {
-  const auto hits = [=](std::size_t i) PAROPT_TARGET
-      __attribute__((always_inline)) { return hits64<T>(nullptr, nullptr, x + i, bound); };
+  const auto hits = [=](std::size_t i) PAROPT_TARGET __attribute__((always_inline)) {
+    fetch_ahead64(x + i);
+    return at_least64(x + i, bound);
+  };
   const auto hits_of_sum = [=](std::size_t i) PAROPT_TARGET __attribute__((always_inline)) {
-    return hits64(gradient + i, add_to + i, add_to + i, bound);
+    fetch_ahead64(add_to + i);
+    fetch_ahead64(gradient + i);
+    return add_at_least64(add_to + i, gradient + i, bound);
   };
   const std::size_t tail = count / 64 * 64;
   std::uint16_t* end = add_to == nullptr ? append_ones_of_words<true>(tail, 0, places, hits)
