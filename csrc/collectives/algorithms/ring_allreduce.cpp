@@ -4,6 +4,13 @@
 namespace paropt {
 namespace {
 
+// In step s of a phase, rank r sends or receives chunk r - s - offset, modulo the number of ranks.
+// A rank receives what its left neighbor sends, so that offset is larger by one.
+constexpr int kReduceSendOffset = 1;  // so the last chunk to arrive is the rank's own
+constexpr int kReduceRecvOffset = kReduceSendOffset + 1;
+constexpr int kGatherSendOffset = 0;  // the all-gather begins with that chunk
+constexpr int kGatherRecvOffset = kGatherSendOffset + 1;
+
 std::size_t longest_chunk(const Stripes& stripes) {
   std::size_t bytes = 0;
   for (const Stripe& stripe : stripes) bytes = std::max(bytes, longest(stripe.ranges));
@@ -31,16 +38,18 @@ struct Ring {
   const Stripe& stripe(std::size_t t) const { return stripes[t % stripes.size()]; }
   int left(std::size_t t) const { return stripe(t).team.ranks[team.after(-1)]; }
   int right(std::size_t t) const { return stripe(t).team.ranks[team.after(1)]; }
-  // In step s, the chunk that is lag + s places before this rank's.
-  int chunk(std::size_t t, int lag) const {
-    return team.after(-lag - static_cast<int>(t / per_step));
+  bool in_first_step(std::size_t t) const { return t < per_step; }
+  bool in_last_step(std::size_t t) const { return t + per_step >= items; }
+  // In step s, the chunk that is offset + s places before this rank's.
+  int chunk(std::size_t t, int offset) const {
+    return team.after(-offset - static_cast<int>(t / per_step));
   }
-  Range piece(std::size_t t, int lag) const {
-    return stripe(t).ranges[chunk(t, lag)].segment(t % per_step / stripes.size(), length);
+  Range piece(std::size_t t, int offset) const {
+    return stripe(t).ranges[chunk(t, offset)].segment(t % per_step / stripes.size(), length);
   }
-  auto once_per_step(const ForChunk& call, int lag) const {
-    return [this, &call, lag](std::size_t t) {
-      if (call && t % per_step == 0) call(chunk(t, lag));
+  auto once_per_step(const ForChunk& call, int offset) const {
+    return [this, &call, offset](std::size_t t) {
+      if (call && t % per_step == 0) call(chunk(t, offset));
     };
   }
 };
@@ -91,6 +100,103 @@ void fold_pieces(const Fold& fold, Range range, const Pieces& in, const char* ar
   in.for_tiles<const char>(range.begin, range.bytes, fold.item(), of_tile);
 }
 
+// The two phases of an all-reduce on vectors that lie in several arrays. In item t of a phase, a
+// rank sends one segment to the right and receives one from the left. MPI needs contiguous memory,
+// so a segment that spans arrays or needs a conversion passes through a staging buffer.
+class PiecesAllreduce {
+ public:
+  PiecesAllreduce(Channel& channel, const Ring& ring, const Fold& fold, const Pieces& in,
+                  const Pieces& sums, const Pieces& out)
+      : channel_(channel),
+        ring_(ring),
+        fold_(fold),
+        in_(in),
+        sums_(sums),
+        out_(out),
+        pipeline_{ring.items, ring.window, /*lead=*/ring.per_step, /*overwrites=*/false},
+        send_buffers_(pipeline_.open_sends() + 1),
+        staging_(channel.scratch((ring.window + send_buffers_) * ring.length)) {}
+
+  // Phase 1: leaves this rank's chunk, reduced over all ranks, in both `sums` and `out`.
+  void reduce_scatter() const {
+    const auto send = [this](std::size_t t) {
+      // A chunk starts as one rank's input, and travels on as a partial sum.
+      const Pieces& source = ring_.in_first_step(t) ? in_ : sums_;
+      return outgoing(t, source, ring_.piece(t, kReduceSendOffset));
+    };
+    const auto receive = [this](std::size_t t) {
+      return Incoming{ring_.left(t), recv_buffer(t), ring_.piece(t, kReduceRecvOffset).bytes};
+    };
+    const auto on_arrival = [this](std::size_t t) { reduce_segment(t); };
+    pipeline_.run(channel_, send, receive, on_arrival);
+  }
+
+  // Phase 2: passes the reduced chunks around the ring, and leaves all of them in `out`.
+  void allgather() const {
+    const auto send = [this](std::size_t t) {
+      return outgoing(t, sums_, ring_.piece(t, kGatherSendOffset));
+    };
+    const auto receive = [this](std::size_t t) {
+      return Incoming{ring_.left(t), gather_target(t), ring_.piece(t, kGatherRecvOffset).bytes};
+    };
+    const auto on_arrival = [this](std::size_t t) {
+      // This copies nothing if the segment has arrived in place.
+      channel_.threads.write(out_, ring_.piece(t, kGatherRecvOffset), gather_target(t));
+    };
+    pipeline_.run(channel_, send, receive, on_arrival);
+  }
+
+ private:
+  // The staging buffers of item t, which no other item in flight shares.
+  char* recv_buffer(std::size_t t) const { return staging_ + t % ring_.window * ring_.length; }
+  char* send_buffer(std::size_t t) const {
+    return staging_ + (ring_.window + t % send_buffers_) * ring_.length;
+  }
+
+  // The message with a segment of `source`, which is packed first unless it is in one plain array.
+  Outgoing outgoing(std::size_t t, const Pieces& source, Range segment) const {
+    // Prefer packing into `out`: a source with a factor is usually that same memory, whose cache
+    // lines the conversion reads anyway.
+    char* const in_place = out_.contiguous(segment.begin, segment.bytes);
+    char* const buffer = in_place ? in_place : send_buffer(t);
+    return {ring_.right(t), channel_.threads.view(source, segment, buffer), segment.bytes};
+  }
+
+  // Reduces the received segment and this rank's input into `sums`. The last step completes the
+  // chunk, so only it divides for a mean and writes `out`.
+  void reduce_segment(std::size_t t) const {
+    const Range segment = ring_.piece(t, kReduceRecvOffset);
+    const bool is_complete = ring_.in_last_step(t);
+    const Fold fold = is_complete ? fold_ : fold_.partial();
+    const Pieces& target = is_complete ? out_ : sums_;
+    const auto reduce_part = [&](Range part) {
+      const Range range{segment.begin + part.begin, part.bytes};
+      fold_pieces(fold, range, in_, recv_buffer(t) + part.begin, sums_, target);
+    };
+    const std::size_t traffic = 3 * segment.bytes;  // two reads and a write
+    channel_.threads.divide(traffic, [&](Division& work) { work.add(segment.bytes, reduce_part); });
+  }
+
+  // Where the all-gather receives item t. A segment that is forwarded goes to `sums`, since `out`
+  // may round it.
+  char* gather_target(std::size_t t) const {
+    const Range segment = ring_.piece(t, kGatherRecvOffset);
+    const Pieces& target = ring_.in_last_step(t) ? out_ : sums_;
+    char* const in_place = target.contiguous(segment.begin, segment.bytes);
+    return in_place ? in_place : recv_buffer(t);
+  }
+
+  Channel& channel_;
+  const Ring& ring_;
+  const Fold& fold_;
+  const Pieces& in_;
+  const Pieces& sums_;
+  const Pieces& out_;
+  const Pipeline pipeline_;
+  const std::size_t send_buffers_;  // one for each send in flight, and one that is being packed
+  char* const staging_;             // the receive buffers, then the send buffers
+};
+
 }  // namespace
 
 void ring_reduce_scatter(Channel& channel, const Stripes& stripes, const Fold& fold, const char* in,
@@ -105,26 +211,30 @@ void ring_reduce_scatter(Channel& channel, const Stripes& stripes, const Fold& f
   const std::size_t room = ring.window * ring.length;
   char* const scratch = prepare ? channel.own.take(room) : channel.scratch(room);
   const auto slot = [&](std::size_t t) { return scratch + t % ring.window * ring.length; };
-  const auto sum = [&](std::size_t t, int lag) {
-    const int chunk = ring.chunk(t, lag);
-    const std::size_t at = ring.piece(t, lag).begin - ring.stripe(t).ranges[chunk].begin;
+  const auto sum = [&](std::size_t t, int offset) {
+    const int chunk = ring.chunk(t, offset);
+    const std::size_t at = ring.piece(t, offset).begin - ring.stripe(t).ranges[chunk].begin;
     return sums.of(ring.stripe(t), chunk) + at;
   };
-  if (prepare) prepare(ring.team.after(-1));
+  if (prepare) prepare(ring.team.after(-kReduceSendOffset));
   Pipeline{ring.items, ring.window, ring.per_step, sums.passing != nullptr}.run(
       channel,
       [&](std::size_t t) {
-        const Range piece = ring.piece(t, 1);
-        return Outgoing{ring.right(t), t < ring.per_step ? in + piece.begin : sum(t, 1),
+        const Range piece = ring.piece(t, kReduceSendOffset);
+        return Outgoing{ring.right(t),
+                        ring.in_first_step(t) ? in + piece.begin : sum(t, kReduceSendOffset),
                         piece.bytes};
       },
-      [&](std::size_t t) { return Incoming{ring.left(t), slot(t), ring.piece(t, 2).bytes}; },
       [&](std::size_t t) {
-        const Range piece = ring.piece(t, 2);
-        const Fold step = ring.chunk(t, 2) == ring.team.own ? fold : fold.partial();
-        channel.threads.fold(step, in + piece.begin, slot(t), sum(t, 2), piece.bytes);
+        return Incoming{ring.left(t), slot(t), ring.piece(t, kReduceRecvOffset).bytes};
       },
-      ring.once_per_step(prepare, 2));
+      [&](std::size_t t) {
+        const Range piece = ring.piece(t, kReduceRecvOffset);
+        const Fold step = ring.in_last_step(t) ? fold : fold.partial();
+        channel.threads.fold(step, in + piece.begin, slot(t), sum(t, kReduceRecvOffset),
+                             piece.bytes);
+      },
+      ring.once_per_step(prepare, kReduceRecvOffset));
 }
 
 void ring_allgather(Channel& channel, const Stripes& stripes, Dtype dtype, char* data,
@@ -134,14 +244,14 @@ void ring_allgather(Channel& channel, const Stripes& stripes, Dtype dtype, char*
   Pipeline{ring.items, ring.window, ring.per_step, false}.run(
       channel,
       [&](std::size_t t) {
-        const Range piece = ring.piece(t, 0);
+        const Range piece = ring.piece(t, kGatherSendOffset);
         return Outgoing{ring.right(t), data + piece.begin, piece.bytes};
       },
       [&](std::size_t t) {
-        const Range piece = ring.piece(t, 1);
+        const Range piece = ring.piece(t, kGatherRecvOffset);
         return Incoming{ring.left(t), data + piece.begin, piece.bytes};
       },
-      Nothing(), ring.once_per_step(deliver, 0));
+      Nothing(), ring.once_per_step(deliver, kGatherSendOffset));
   if (deliver) deliver(ring.team.after(1));
 }
 
@@ -149,41 +259,9 @@ void ring_allreduce(Channel& channel, const Team& team, const Fold& fold, const 
                     const Pieces& sums, const Pieces& out) {
   const Stripes stripes{{team, chunks_of({0, in.bytes()}, team.size(), fold.item())}};
   const Ring ring(stripes, channel.segment(fold.item(), longest_chunk(stripes)));
-  const Pipeline pipeline{ring.items, ring.window, ring.per_step, false};
-  const std::size_t joined = pipeline.open_sends() + 1;
-  char* const scratch = channel.scratch((ring.window + joined) * ring.length);
-  const auto slot = [&](std::size_t t) { return scratch + t % ring.window * ring.length; };
-  const auto room = [&](std::size_t i) { return scratch + (ring.window + i) * ring.length; };
-  const ThreadLimits& threads = channel.threads;
-  const auto outgoing = [&](std::size_t t, const Pieces& from, int lag) {
-    const Range piece = ring.piece(t, lag);
-    // A source with a factor is usually its own target, whose lines the conversion reads anyway.
-    char* const own = out.contiguous(piece.begin, piece.bytes);
-    return Outgoing{ring.right(t), threads.view(from, piece, own ? own : room(t % joined)),
-                    piece.bytes};
-  };
-  pipeline.run(
-      channel, [&](std::size_t t) { return outgoing(t, t < ring.per_step ? in : sums, 1); },
-      [&](std::size_t t) { return Incoming{ring.left(t), slot(t), ring.piece(t, 2).bytes}; },
-      [&](std::size_t t) {
-        const Range piece = ring.piece(t, 2);
-        const bool is_last = ring.chunk(t, 2) == team.own;
-        threads.divide(3 * piece.bytes, [&](Division& work) {
-          work.add(piece.bytes, [&](Range part) {
-            fold_pieces(is_last ? fold : fold.partial(), {piece.begin + part.begin, part.bytes}, in,
-                        slot(t) + part.begin, sums, is_last ? out : sums);
-          });
-        });
-      });
-  const auto place = [&](std::size_t t) {
-    const auto [begin, bytes] = ring.piece(t, 1);
-    char* const own = (t + ring.per_step < ring.items ? sums : out).contiguous(begin, bytes);
-    return own ? own : slot(t);
-  };
-  pipeline.run(
-      channel, [&](std::size_t t) { return outgoing(t, sums, 0); },
-      [&](std::size_t t) { return Incoming{ring.left(t), place(t), ring.piece(t, 1).bytes}; },
-      [&](std::size_t t) { threads.write(out, ring.piece(t, 1), place(t)); });
+  const PiecesAllreduce allreduce(channel, ring, fold, in, sums, out);
+  allreduce.reduce_scatter();
+  allreduce.allgather();
 }
 
 }  // namespace paropt
