@@ -9,7 +9,7 @@
 #include "kernels/layout/strided.hpp"
 #include "kernels/sparse_allreduce/reduce.hpp"
 
-namespace paropt::packing {
+namespace paropt::array_list {
 
 namespace py = pybind11;
 
@@ -202,7 +202,7 @@ inline int worst_entry_of(py::handle given,
   return worst;
 }
 
-inline void bind_array_list(py::module_& m) {
+inline void bind(py::module_& m) {
   using List = const ArrayList&;
   py::class_<ArrayList>(m, "ArrayList")
       .def_property_readonly("size", &ArrayList::size)
@@ -221,4 +221,4 @@ inline void bind_array_list(py::module_& m) {
   m.def("worst_entry", &worst_entry_of);
 }
 
-}  // namespace paropt::packing
+}  // namespace paropt::array_list

@@ -39,7 +39,7 @@ void with_gradient(py::handle gradient, std::size_t first, std::size_t rows, boo
     unlocked([&] { f(pieces, zero, n); });
   };
   if (!PyList_Check(gradient.ptr()) && !PyTuple_Check(gradient.ptr())) {
-    return call(paropt::packing::Vector(gradient, writable, sizeof(float))->pieces, float{});
+    return call(paropt::array_list::Vector(gradient, writable, sizeof(float))->pieces, float{});
   }
   const auto arrays = gradient.cast<Arrays>();
   with_type(arrays, [&](auto zero) {

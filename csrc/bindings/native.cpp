@@ -12,6 +12,7 @@
 #include <string>
 #include <type_traits>
 
+#include "array_list.hpp"
 #include "arrays.hpp"
 #include "base/common.hpp"
 #include "base/float_mode.hpp"
@@ -387,7 +388,7 @@ py::object try_topk_message_as(py::handle gradient, py::array& residual, std::si
   constexpr auto kType = sizeof(T) == 4 ? paropt::ValueType::float32 : paropt::ValueType::float64;
   if (py::isinstance<py::array>(gradient) && !Pair<T, T>::of(gradient.cast<py::array>(), residual))
     return py::none();
-  const paropt::packing::Vector vector(gradient, false, sizeof(T));
+  const paropt::array_list::Vector vector(gradient, false, sizeof(T));
   const std::size_t n = vector->size();
   if (n != static_cast<std::size_t>(residual.size()) || k > n || !holds<std::uint32_t>(indices))
     return py::none();
@@ -611,6 +612,7 @@ PYBIND11_MODULE(_native, m, py::mod_gil_not_used()) {
   m.def("try_adam_step", &try_adam_step);
   m.def("try_quantize", &try_quantize);
   m.def("try_topk_message", &try_topk_message);
+  paropt::array_list::bind(m);
   paropt::packing::bind(m);
   m.def("sparse_kernels",
         [] { return py::capsule(&paropt::sparse_kernels(), paropt::kSparseKernelsName); });

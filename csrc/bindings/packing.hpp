@@ -5,8 +5,18 @@
 #include <array>
 
 #include "array_list.hpp"
+#include "arrays.hpp"
 
 namespace paropt::packing {
+
+namespace py = pybind11;
+
+using array_list::array_at;
+using array_list::ArrayList;
+using array_list::copy_changed;
+using array_list::float_dtype;
+using array_list::kind_of;
+using array_list::owned;
 
 // Asks tensors by their Python attributes, since PyTorch has no stable binary interface.
 class Tensors {
@@ -248,7 +258,6 @@ class ArrayForms {
 };
 
 inline void bind(py::module_& m) {
-  bind_array_list(m);
   py::class_<ArrayForms>(m, "ArrayForms")
       .def(py::init<Arrays, std::size_t, py::object, py::object>())
       .def("describe", &ArrayForms::describe)
