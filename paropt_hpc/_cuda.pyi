@@ -122,16 +122,6 @@ def scatter_add(
     workspace: int,
     stream: int,
 ) -> None: ...
-def scatter_sum(
-    type: str,
-    wide: bool,
-    dense: int,
-    n: int,
-    vectors: list[tuple[int, int, int]],
-    scale: float,
-    workspace: int,
-    stream: int,
-) -> None: ...
 def codec_workspace(n: int, k: int, codec: int) -> int: ...
 def rice_bytes(wide: bool, indices: int, k: int, n: int, workspace: int, stream: int) -> int: ...
 def encode_indices(
@@ -150,20 +140,6 @@ def decode_indices(
 ) -> None: ...
 def validate_indices(
     data: int, size: int, n: int, k: int, codec: int, workspace: int, stream: int
-) -> None: ...
-def decode_scatter_add(
-    type: str,
-    data: int,
-    size: int,
-    n: int,
-    k: int,
-    codec: int,
-    value_type: int,
-    values: int,
-    scale: float,
-    dense: int,
-    workspace: int,
-    stream: int,
 ) -> None: ...
 def quantize(
     values: int,

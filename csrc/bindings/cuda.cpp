@@ -308,29 +308,6 @@ void scatter_add(char type, bool wide, Address dense, std::size_t n, Address ind
   if (kWaits) paropt::cuda::check_scatter(at<void>(workspace), s);
 }
 
-// A sparse vector: the addresses of its indices and values, and their number.
-using SparseAddresses = std::tuple<Address, Address, std::size_t>;
-
-void scatter_sum(char type, bool wide, Address dense, std::size_t n,
-                 const std::vector<SparseAddresses>& vectors, double scale, Address workspace,
-                 Address stream) {
-  const OnDevice device(workspace);
-  const auto s = at<CUstream_st>(stream);
-  with_value(type, [&](auto* t) {
-    with_index(wide, [&](auto* i) {
-      using T = Pointee<decltype(t)>;
-      using I = Pointee<decltype(i)>;
-      std::vector<paropt::Sparse<T, I>> parts;
-      for (const auto& [indices, values, k] : vectors) {
-        parts.push_back({at<const I>(indices), at<const T>(values), k});
-      }
-      paropt::cuda::scatter_sum(at<T>(dense), n, parts.data(), parts.size(), static_cast<T>(scale),
-                                at<void>(workspace), s);
-    });
-  });
-  paropt::cuda::check_scatter(at<void>(workspace), s);
-}
-
 paropt::Codec codec_of(int id) {
   constexpr int kLast = static_cast<int>(paropt::Codec::full);  // packed has no GPU kernel
   if (id < 1 || id > kLast) throw py::value_error("codec must be from 1 to 5");
@@ -391,22 +368,6 @@ void validate_indices(Address data, std::size_t size, std::uint64_t n, std::size
   const auto s = at<CUstream_st>(stream);
   paropt::cuda::validate_indices(at<const std::uint8_t>(data), size, n, k, c, at<void>(workspace),
                                  s);
-  paropt::cuda::check_decoded(at<void>(workspace), s);
-}
-
-void decode_scatter_add(char type, Address data, std::size_t size, std::uint64_t n, std::size_t k,
-                        int codec, int value_type, Address values, double scale, Address dense,
-                        Address workspace, Address stream) {
-  const paropt::Codec c = codec_of(codec);
-  const paropt::ValueType v = value_type_of(value_type);
-  const OnDevice device(workspace);
-  const auto s = at<CUstream_st>(stream);
-  with_value(type, [=](auto* t) {
-    using T = Pointee<decltype(t)>;
-    paropt::cuda::decode_scatter_add(at<const std::uint8_t>(data), size, n, k, c, v,
-                                     at<const std::uint8_t>(values), static_cast<T>(scale),
-                                     at<T>(dense), at<void>(workspace), s);
-  });
   paropt::cuda::check_decoded(at<void>(workspace), s);
 }
 
@@ -622,7 +583,6 @@ PYBIND11_MODULE(_cuda, m, py::mod_gil_not_used()) {
   m.attr("SCATTER_WORKSPACE") = paropt::cuda::kScatterWorkspace;
   m.def("scatter_add", &scatter_add<true>);
   m.def("begin_scatter_add", &scatter_add<false>);
-  m.def("scatter_sum", &scatter_sum);
   m.attr("CODEC_BYTES_AT") = paropt::cuda::kEncodedBytesAt;
   m.def("codec_workspace", &codec_workspace);
   m.def("rice_bytes", &rice_bytes);
@@ -630,7 +590,6 @@ PYBIND11_MODULE(_cuda, m, py::mod_gil_not_used()) {
   m.def("begin_encode_indices", &encode_indices<false>);
   m.def("decode_indices", &decode_indices);
   m.def("validate_indices", &validate_indices);
-  m.def("decode_scatter_add", &decode_scatter_add);
   m.attr("QUANTIZE_WORKSPACE") = paropt::cuda::kQuantizeWorkspace;
   m.def("quantize", &quantize);
   m.def("dequantize", &dequantize);

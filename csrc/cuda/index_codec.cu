@@ -2,7 +2,6 @@
 
 #include "cuda/codec_kernels.cuh"
 #include "index_codec.cuh"
-#include "quantize_values.cuh"
 
 namespace paropt::cuda {
 namespace {
@@ -106,21 +105,6 @@ struct List {
   I* out;
   __device__ void operator()(std::size_t i, std::uint64_t index) const {
     out[i] = static_cast<I>(index);
-  }
-};
-
-// A sink that adds values at the indices. No index occurs twice, so threads do not conflict.
-template <class T>
-struct Add {
-  Values values;
-  T scale;
-  T* dense;
-  __device__ void operator()(std::size_t i, std::uint64_t index) const {
-    if constexpr (sizeof(T) == 8) {
-      dense[index] += scale * reinterpret_cast<const double*>(values.data)[i];
-    } else {
-      dense[index] += scale * value_at(values, i);
-    }
   }
 };
 
@@ -337,14 +321,6 @@ void validate_indices(const std::uint8_t* data, std::size_t size, std::uint64_t 
   walk(data, size, n, k, codec, workspace, None{}, stream);
 }
 
-template <class T>
-void decode_scatter_add(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size_t k,
-                        Codec codec, ValueType type, const std::uint8_t* values, T scale, T* dense,
-                        void* workspace, cudaStream_t stream) {
-  const Add<T> sink = {{type, values, k}, scale, dense};
-  walk(data, size, n, k, codec, workspace, sink, stream);
-}
-
 #define PAROPT_CUDA_CODEC(I)                                                                      \
   template void plan_rice(const I*, std::size_t, std::uint64_t, void*, cudaStream_t);             \
   template void encode_indices(const I*, std::size_t, std::uint64_t, Codec, std::uint8_t*, void*, \
@@ -353,11 +329,5 @@ void decode_scatter_add(const std::uint8_t* data, std::size_t size, std::uint64_
                                Codec, I*, void*, cudaStream_t);
 PAROPT_CUDA_CODEC(std::uint32_t)
 PAROPT_CUDA_CODEC(std::uint64_t)
-template void decode_scatter_add(const std::uint8_t*, std::size_t, std::uint64_t, std::size_t,
-                                 Codec, ValueType, const std::uint8_t*, float, float*, void*,
-                                 cudaStream_t);
-template void decode_scatter_add(const std::uint8_t*, std::size_t, std::uint64_t, std::size_t,
-                                 Codec, ValueType, const std::uint8_t*, double, double*, void*,
-                                 cudaStream_t);
 
 }  // namespace paropt::cuda

@@ -44,11 +44,4 @@ constexpr std::size_t kEncodedBytesAt = 0;
 void validate_indices(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size_t k,
                       Codec codec, void* workspace, cudaStream_t stream);
 
-// dense[index] += scale * values[j] for the j-th index; the values are the bytes of k values of a
-// type that decodes to T. As for decode_indices, nothing is written unless all indices are valid.
-template <class T>
-void decode_scatter_add(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size_t k,
-                        Codec codec, ValueType type, const std::uint8_t* values, T scale, T* dense,
-                        void* workspace, cudaStream_t stream);
-
 }  // namespace paropt::cuda

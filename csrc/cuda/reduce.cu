@@ -72,39 +72,9 @@ __global__ void __launch_bounds__(kThreads)
   }
 }
 
-template <class T>
-__global__ void __launch_bounds__(kThreads) zero_kernel(T* dense, std::size_t n, const Count* bad) {
-  constexpr unsigned kEach = Vector<T>::kCount;
-  if (*bad != kNone) return;
-  const bool aligned = vectors_fit(dense);
-  for (std::size_t i = grid_thread() * kEach; i < n; i += grid_threads() * kEach) {
-    store_vector(dense, i, n, aligned, Vector<T>{});
-  }
-}
+}  // namespace
 
 // ---- launchers ---------------------------------------------------------------------------------
-
-template <class T, class I>
-void check(const Sparse<T, I>& vector, std::size_t n, Count* bad, cudaStream_t stream) {
-  if (vector.k == 0) return;
-  const unsigned grid = grid_for(ceil_div(vector.k, kThreads));
-  launch(check_kernel<I>, grid, stream, vector.indices, vector.k, n, bad);
-}
-
-template <class T, class I>
-void scatter(T* dense, const Sparse<T, I>& vector, T scale, const Count* bad, cudaStream_t stream) {
-  if (vector.k == 0) return;
-  const unsigned grid = grid_for(ceil_div(vector.k, kThreads));
-  launch(scatter_kernel<T, I>, grid, stream, dense, vector.indices, vector.values, vector.k, scale,
-         bad);
-}
-
-Count* no_fault(void* workspace, cudaStream_t stream) {
-  CUDA_CHECK(cudaMemsetAsync(workspace, 0xff, kScatterWorkspace, stream));
-  return static_cast<Count*>(workspace);
-}
-
-}  // namespace
 
 template <class T>
 void add(T* out, const T* in, std::size_t n, cudaStream_t stream) {
@@ -123,21 +93,12 @@ void divide(T* values, T divisor, std::size_t n, cudaStream_t stream) {
 template <class T, class I>
 void scatter_add(T* dense, std::size_t n, const I* indices, const T* values, std::size_t k, T scale,
                  void* workspace, cudaStream_t stream) {
-  const Sparse<T, I> vector = {indices, values, k};
-  Count* bad = no_fault(workspace, stream);
-  check(vector, n, bad, stream);
-  scatter(dense, vector, scale, bad, stream);
-}
-
-template <class T, class I>
-void scatter_sum(T* dense, std::size_t n, const Sparse<T, I>* vectors, std::size_t count, T scale,
-                 void* workspace, cudaStream_t stream) {
-  Count* bad = no_fault(workspace, stream);
-  for (std::size_t v = 0; v < count; ++v) check(vectors[v], n, bad, stream);
-  if (n == 0) return;
-  const std::size_t each = std::size_t{kThreads} * Vector<T>::kCount;
-  launch(zero_kernel<T>, grid_for(ceil_div(n, each)), stream, dense, n, bad);
-  for (std::size_t v = 0; v < count; ++v) scatter(dense, vectors[v], scale, bad, stream);
+  auto* const bad = static_cast<Count*>(workspace);
+  CUDA_CHECK(cudaMemsetAsync(bad, 0xff, kScatterWorkspace, stream));  // kNone
+  if (k == 0) return;
+  const unsigned grid = grid_for(ceil_div(k, kThreads));
+  launch(check_kernel<I>, grid, stream, indices, k, n, bad);
+  launch(scatter_kernel<T, I>, grid, stream, dense, indices, values, k, scale, bad);
 }
 
 void check_scatter(const void* workspace, cudaStream_t stream) {
@@ -149,10 +110,8 @@ void check_scatter(const void* workspace, cudaStream_t stream) {
       std::to_string(bad) + " breaks the order");
 }
 
-#define PAROPT_CUDA_SCATTER(T, I)                                                        \
-  template void scatter_add(T*, std::size_t, const I*, const T*, std::size_t, T, void*,  \
-                            cudaStream_t);                                               \
-  template void scatter_sum(T*, std::size_t, const Sparse<T, I>*, std::size_t, T, void*, \
+#define PAROPT_CUDA_SCATTER(T, I)                                                       \
+  template void scatter_add(T*, std::size_t, const I*, const T*, std::size_t, T, void*, \
                             cudaStream_t);
 #define PAROPT_CUDA_REDUCE(T)                                 \
   template void add(T*, const T*, std::size_t, cudaStream_t); \

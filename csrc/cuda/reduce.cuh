@@ -18,7 +18,7 @@ void add(T* out, const T* in, std::size_t n, cudaStream_t stream);
 template <class T>
 void divide(T* values, T divisor, std::size_t n, cudaStream_t stream);
 
-// Bytes of workspace for the sums below; aligned to 8.
+// Bytes of workspace for scatter_add; aligned to 8.
 constexpr std::size_t kScatterWorkspace = 8;
 
 // dense[indices[i]] += scale * values[i] for i < k, in order on `stream`. Unlike on the CPU the
@@ -26,11 +26,6 @@ constexpr std::size_t kScatterWorkspace = 8;
 // not, or if one is not below n, nothing is written and check_scatter throws.
 template <class T, class I>
 void scatter_add(T* dense, std::size_t n, const I* indices, const T* values, std::size_t k, T scale,
-                 void* workspace, cudaStream_t stream);
-
-// paropt::scatter_sum: the list of vectors is on the host, their entries are on the device.
-template <class T, class I>
-void scatter_sum(T* dense, std::size_t n, const Sparse<T, I>* vectors, std::size_t count, T scale,
                  void* workspace, cudaStream_t stream);
 
 // Wait for the last sum with this workspace; throw std::invalid_argument if it was refused.

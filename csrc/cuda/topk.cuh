@@ -8,10 +8,9 @@
 
 namespace paropt::cuda {
 
-// Bytes of workspace for topk, and its alignment in bytes.
+// Bytes of workspace for topk; aligned to 256.
 template <class T, class I>
 std::size_t topk_workspace(std::size_t n, std::size_t k);
-constexpr std::size_t kWorkspaceAlignment = 256;
 
 // paropt::topk without its hint, in order on `stream`: returns at once. All arrays and the
 // workspace are on the device. The usual case reads the vector once.

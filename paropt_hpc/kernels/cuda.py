@@ -105,7 +105,7 @@ def add(out: Any, array: Any) -> None:
 
 def few_bits_encode(pieces: list[Any], residual: Any, square: Any, bits: int, out: Any) -> None:
     """Quantise gradient plus residual."""
-    g, r, s, o = view(_only(pieces)), _residual(residual), view(square), _records(out)
+    g, r, s, o = view(_only(pieces)), _optional(residual), view(square), _records(out)
     args = (g.dtype.char, g.pointer, g.size, r.pointer, s.pointer, bits, o.pointer)
     with device.ordered(g, r, s, o) as stream:
         device.required().few_bits_encode(*args, stream)
@@ -113,7 +113,7 @@ def few_bits_encode(pieces: list[Any], residual: Any, square: Any, bits: int, ou
 
 def few_bits_combine(messages: Any, residual: Any, square: Any, bits: int, out: Any) -> None:
     """Quantise the mean of the messages plus the residual."""
-    m, r, s, o = _records(messages), _residual(residual), view(square), _records(out)
+    m, r, s, o = _records(messages), _optional(residual), view(square), _records(out)
     rows = s.size // reference_few_bits.ROW
     args = (m.pointer, m.size // o.size, r.pointer, s.pointer, rows, bits, o.pointer)
     with device.ordered(m, r, s, o) as stream:
@@ -137,11 +137,6 @@ def _only(pieces: list[Any]) -> Any:
     return pieces[0]
 
 
-def _residual(array: Any) -> View:
-    """Return the null pointer for None."""
-    return View(0, (0,), np.dtype(np.uint16), True, True, 0) if array is None else view(array)
-
-
 def _records(array: Any) -> View:
     found = view(array)
     if found.pointer % 4:
@@ -160,13 +155,15 @@ def scatter_add(dense: Any, indices: Any, values: Any, scale: float) -> None:
 
 def scatter_sum(dense: Any, vectors: list[tuple[Any, Any]], scale: float) -> None:
     """Overwrite `dense` with the sum of sparse vectors whose indices strictly ascend."""
-    cuda, d = device.required(), view(dense)
-    parts = [(view(indices), view(values)) for indices, values in vectors]
-    with device.ordered(d, *(v for part in parts for v in part)) as stream:
-        workspace = device.workspace(cuda.SCATTER_WORKSPACE, d, stream)
-        places = [(i.pointer, v.pointer, i.size) for i, v in parts]
-        wide = any(_wide(i) for i, _ in parts)
-        cuda.scatter_sum(d.dtype.char, wide, d.pointer, d.size, places, scale, workspace, stream)
+    d = view(dense)
+    with device.ordered(d):
+        # The sum is made aside, so that a refused vector leaves `dense` unchanged.
+        total = device.vector(device.empty(d.size, d.dtype, device.vector(dense)), d.stream)
+        device.clear(total)
+        for indices, values in vectors:
+            scatter_add(total, indices, values, scale)
+        device.required().copy(d.pointer, total.pointer, _size(d), d.stream)
+    device.synchronize(d)
 
 
 # ---- indices ---------------------------------------------------------------------------------
@@ -331,15 +328,11 @@ def decode_message(data: Any, indices: Any, values: Any) -> None:
 
 def decode_add_message(data: Any, dense: Any, scale: float) -> None:
     """Add the entries of a message to a dense vector."""
-    cuda, d, out = device.required(), view(data), view(dense)
     header = read_header(data)
-    _, codec, value_type, n, k, index_bytes, _ = header
-    reference.check_message_fits(n, value_type, out.size, out.dtype)
-    with device.ordered(out, d) as stream:
-        payload, encoded = _verified(d, header, stream)
-        workspace = _codec_workspace(n, k, codec, out, stream)
-        args = (payload, index_bytes, n, k, codec, value_type, encoded, scale, out.pointer)
-        cuda.decode_scatter_add(out.dtype.char, *args, workspace, stream)
+    _, _, _, _, k, _, _ = header
+    if k > 2**34:
+        raise ValueError(f"k must be at most 2^34 on the GPU, got {k}")
+    add_messages([data], [header], dense, scale)
 
 
 def add_messages(messages: list[Any], headers: list[Any], dense: Any, scale: float) -> None:
@@ -350,8 +343,19 @@ def add_messages(messages: list[Any], headers: list[Any], dense: Any, scale: flo
         invalid = _cuda_ranges.add(gpu, [*map(Message.with_header, views, headers)], out, scale)
         gpu.wait()
     if invalid >= 0:
-        decode_add_message(views[int(invalid)], dense, scale)  # says what is wrong
+        _check_message(views[int(invalid)], out)
         raise MessageError("a message differs from the header that was announced")
+
+
+def _check_message(d: View, out: View) -> None:
+    """Raise a MessageError that names the fault, unless the message can be added to `out`."""
+    header = read_header(d)
+    _, codec, value_type, n, k, index_bytes, _ = header
+    reference.check_message_fits(n, value_type, out.size, out.dtype)
+    with device.ordered(d) as stream:
+        payload, _ = _verified(d, header, stream)
+        workspace = _codec_workspace(n, k, codec, d, stream)
+        device.required().validate_indices(payload, index_bytes, n, k, codec, workspace, stream)
 
 
 def _optional(array: Any) -> View:

@@ -118,12 +118,7 @@ void run_codec(std::size_t n, std::size_t k, Codec codec) {
   cuda::check_decoded(workspace, nullptr);
   float* values = upload(normal(k));
   float* dense = upload(normal(n));
-  cuda::decode_scatter_add(out, size, n, k, codec, ValueType::float32,
-                           reinterpret_cast<std::uint8_t*>(values), 1.0f, dense, workspace,
-                           nullptr);
   cuda::scatter_add(dense, n, decoded, values, k, 1.0f, workspace, nullptr);
-  const Sparse<float, std::uint32_t> vectors[] = {{decoded, values, k}, {indices, values, k}};
-  cuda::scatter_sum(dense, n, vectors, 2, 1.0f, workspace, nullptr);
   cuda::check_scatter(workspace, nullptr);
   cuda::crc32(out, size, size, allocate<std::uint32_t>(1), nullptr);
   for (std::size_t i = 0; i < k; ++i) {

@@ -12,7 +12,6 @@ CALLS = {
     "add": cuda.add,
     "topk": lambda a, b: cuda.topk(a, None, 1, a, b),
     "scatter_add": lambda a, b: cuda.scatter_add(a, a, b, 1.0),
-    "scatter_sum": lambda a, b: cuda.scatter_sum(a, [(a, b)], 1.0),
     "decode_indices": lambda a, b: cuda.decode_indices(a, 100, 1, b),
     "few_bits_encode": lambda a, b: cuda.few_bits_encode([a], None, a, 4, b),
     "few_bits_combine": lambda a, b: cuda.few_bits_combine(a, None, a, 4, b),
