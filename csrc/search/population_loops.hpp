@@ -66,7 +66,6 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE V only_block(V v, std::size_t at, std::size_t
 PAROPT_TARGET PAROPT_ALWAYS_INLINE V all(double x) { return V{} + x; }
 PAROPT_TARGET PAROPT_ALWAYS_INLINE V min_of(V a, V b) { return a < b ? a : b; }
 PAROPT_TARGET PAROPT_ALWAYS_INLINE V max_of(V a, V b) { return a > b ? a : b; }
-PAROPT_TARGET PAROPT_ALWAYS_INLINE V abs_of(V a) { return (V)((M)a & 0x7fffffffffffffff); }
 // Nearest integer, of numbers below 2^51 in magnitude.
 PAROPT_TARGET PAROPT_ALWAYS_INLINE V rint_of(V a) { return (a + 0x1.8p52) - 0x1.8p52; }
 

@@ -244,12 +244,6 @@ City next_city(const double* attraction, std::size_t n, const City* near, std::s
 
 }  // namespace
 
-double tour_length(const double* distances, std::size_t n, const std::uint32_t* tour) {
-  double length = 0;
-  for (std::size_t i = 0; i < n; ++i) length += distances[tour[i] * n + tour[(i + 1) % n]];
-  return length;
-}
-
 void improve_tours(const double* distances, std::size_t n, const std::uint32_t* near, std::size_t k,
                    std::size_t kicks, std::uint64_t key, std::size_t m, std::uint32_t* tours) {
   if (n < 5) return;  // too short for a move

@@ -10,8 +10,6 @@
 
 namespace paropt {
 
-double tour_length(const double* distances, std::size_t n, const std::uint32_t* tour);
-
 // Improve m tours independently: to a local optimum, then by `kicks` kicks. A kick swaps two
 // neighbouring sections and searches around them; it is undone if the tour became longer.
 void improve_tours(const double* distances, std::size_t n, const std::uint32_t* near, std::size_t k,

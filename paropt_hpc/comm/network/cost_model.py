@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
@@ -292,11 +291,6 @@ class Choice:
         found = _range_of(self.plan, nbytes)
         levels = Levels(found.between, found.stripes, self._smallest)
         return (model or self._model).seconds(name, nbytes, self._shape, levels)
-
-    def shared_reach(self) -> int:
-        """Return the size in bytes up to which ``"auto"`` is ``"shared"`` on one node."""
-        reach = None if self._table is None else self._table.reach("shared", self._shape)
-        return sys.maxsize if reach is None else reach
 
     def _check(self, algorithm: str) -> None:
         if algorithm in ("mpi", "ring"):

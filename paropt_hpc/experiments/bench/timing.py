@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
-__all__ = ["Call", "Row", "Seconds", "Timer", "hot", "time_text"]
+__all__ = ["Call", "Row", "Seconds", "Timer", "hot"]
 
 Call = Callable[[], object]
 
@@ -235,11 +235,3 @@ class Timer:
                 "ratio": baseline.median_s / own.median_s,
             }
         )
-
-
-def time_text(seconds: float) -> str:
-    """Return a time with three digits and its unit."""
-    for unit, factor in (("s", 1), ("ms", 1e3)):
-        if seconds * factor >= 1:
-            return f"{seconds * factor:.3g} {unit}"
-    return f"{seconds * 1e6:.3g} us"

@@ -253,12 +253,6 @@ def test_ours_is_never_the_algorithm_of_the_mpi_library():
     assert Choice(NODE, table).ours(8) == "shared"
 
 
-def test_shared_reach():
-    rows = [(4000, "shared"), (10**9, "ring")]
-    assert Choice(NODE, Table({"4 x 1 x 1": rows})).shared_reach() == 4000
-    assert Choice(NODE).shared_reach() > 2**40
-
-
 def test_predictions_use_the_measured_link():
     link = Link(1e-3, 1e6)
     table = Table({}, {"4 x 1 x 1": link})
