@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections import deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc.comm._async_results import AsyncResults
 from paropt_hpc.comm.communicator import Communicator
 from paropt_hpc.comm.core.buffers import as_bytes, grown
 from paropt_hpc.comm.core.polling import Testable, wait_until
@@ -156,7 +156,7 @@ class Mailbox:
         )
 
 
-class AsyncAllgather:
+class AsyncAllgather(AsyncResults):
     """A sequence of non-blocking all-gathers; collective.
 
     Every rank calls `send` equally often, and takes the results in order when they have arrived.
@@ -174,15 +174,8 @@ class AsyncAllgather:
     """
 
     def __init__(self, comm: Communicator, width: int) -> None:
-        self._comm = comm
+        super().__init__(comm)
         self._width = width
-        self._pending: deque[tuple[MPI.Request | None, NDArray[Any], NDArray[Any]]] = deque()
-        self.taken = 0
-
-    @property
-    def pending(self) -> int:
-        """Number of results that have not been taken yet."""
-        return len(self._pending)
 
     def send(self, numbers: Sequence[float]) -> None:
         """Begin the all-gather of the next `width` numbers."""
@@ -194,11 +187,6 @@ class AsyncAllgather:
         else:
             rows[0] = own
         self._pending.append((request, own, rows))
-
-    def arrived(self) -> bool:
-        """Return whether the oldest result has arrived."""
-        request = self._pending[0][0]
-        return request is None or bool(request.Test())
 
     def take(self) -> NDArray[np.float64]:
         """Return the oldest result, a row for every rank; call it only if `arrived`."""

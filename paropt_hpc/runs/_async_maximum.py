@@ -1,17 +1,16 @@
 """Flags that reach all ranks without making one wait."""
 
-from collections import deque
 from collections.abc import Sequence
 from importlib import import_module
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._async_results import AsyncResults
 
 
-class AsyncMaximum:
+class AsyncMaximum(AsyncResults):
     """A sequence of non-blocking maxima of integers; collective.
 
     Every rank calls `send` equally often, and takes the results in order when they have arrived.
@@ -24,14 +23,8 @@ class AsyncMaximum:
     """
 
     def __init__(self, comm: Communicator) -> None:
-        self._comm, self.taken = comm, 0
+        super().__init__(comm)
         self._max: Any = import_module("mpi4py.MPI").MAX if comm.size > 1 else None
-        self._pending: deque[tuple[Any, NDArray[np.int64], NDArray[np.int64]]] = deque()
-
-    @property
-    def pending(self) -> int:
-        """Number of results that have not been taken yet."""
-        return len(self._pending)
 
     def send(self, numbers: Sequence[int]) -> None:
         """Begin the reduction of the next numbers."""
@@ -39,11 +32,6 @@ class AsyncMaximum:
         if self._comm.size > 1:
             request = self._comm._transport.mpi.Iallreduce(own, largest, self._max)
         self._pending.append((request, own, largest))
-
-    def arrived(self) -> bool:
-        """Return whether the oldest result has arrived."""
-        request = self._pending[0][0]
-        return request is None or bool(request.Test())
 
     def take(self) -> list[int]:
         """Return the oldest result; call it only if `arrived`."""
