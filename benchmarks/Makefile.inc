@@ -17,8 +17,8 @@ measure.topk-step    = $(call measure,collectives/bench_top_k_step,top_k_step)
 measure.ring         = $(call measure,collectives/bench_ring,ring) $(BOTH_MPIS)
 measure.collectives  = $(call measure,collectives/bench_collectives,collectives) $(BOTH_MPIS) --mpi $(BASELINES)/intel
 measure.averager     = $(call measure,collectives/bench_averager,averager)
-measure.gossip       = $(call measure,slow_links/bench_gossip,gossip) --again --parts times
-measure.server       = $(call measure,slow_links/bench_uneven,uneven) --again --parts speculation
+measure.gossip       = $(call measure,slow_links/bench_gossip,gossip) --again
+measure.server       = $(call measure,slow_links/bench_uneven,uneven) --again
 measure.race         = $(call measure,slow_links/bench_race_times,race_times) --again --parts links
 # These train for hours, and their results change only with a method's arithmetic.
 measure.race-steps   = $(call measure,slow_links/bench_race_losses,race_losses) --again

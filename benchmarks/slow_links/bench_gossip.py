@@ -1,9 +1,8 @@
 """Gossip in 4 bits with overlap, beside plain gossip, all-reduce in 4 bits and PeriodicSync.
 
-    python benchmarks/slow_links/bench_gossip.py --json FILE [--parts losses times]
+    python benchmarks/slow_links/bench_gossip.py --json FILE
 
-losses: it trains the GPT of bench_methods.py on a ring of 4 and a mesh of 16 ranks, at the learning
-rates that were best for plain gossip there. times: as in bench_uneven.py, ranks sleep until a
+It times steps on a ring of 4 and a mesh of 16 ranks. As in bench_uneven.py, ranks sleep until a
 gradient has taken 60 ms, here on an emulated link of 100 Mbit/s and 50 ms. The methods take turns,
 in a loop of the user's own. Gossip in 4 bits is that of `Averager`, and is also timed in the loop
 of ``paropt train``. Both have mixing momentum, whose losses are those of bench_gossip_steps.py.
@@ -20,11 +19,9 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import torch
 from harness.launching import launch, seconds
-from harness.results import Result, Runs, read, runs_parser
+from harness.results import Result, Runs, runs_parser
 from slow_links import engine
-from slow_links.bench_methods import trained
 from slow_links.bench_uneven import GRADIENT_S, everybody
-from slow_links.curves import best_rate
 from slow_links.language_model import GPT, Text
 from slow_links.loops import in_engine, in_own_loop
 from slow_links.methods import SIZES
@@ -80,19 +77,11 @@ def time_steps() -> Result:
 
 def main() -> None:
     """Measure what is not stored yet."""
-    parser, parts = runs_parser(__doc__), ["losses", "times"]
-    parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
-    options = parser.parse_args()
-    runs, tuned = Runs(options.json, again=options.again), read("methods")["runs"]
-    for ranks, plain in PLAIN.items():
-        if "losses" in options.parts:
-            lr = best_rate(run for run in tuned if (run["method"], run["ranks"]) == (plain, ranks))
-            trained(
-                runs, SIZES | {"method": plain + engine.OVERLAPPED, "ranks": ranks}, [0, 1, 2], lr
-            )
-        if "times" in options.parts:
-            measure = partial(launch, time_steps, ranks, LINK, emulated=True)
-            runs.get({"part": "times", "ranks": ranks}, ranks, measure)
+    options = runs_parser(__doc__).parse_args()
+    runs = Runs(options.json, again=options.again)
+    for ranks in PLAIN:
+        measure = partial(launch, time_steps, ranks, LINK, emulated=True)
+        runs.get({"part": "times", "ranks": ranks}, ranks, measure)
 
 
 if __name__ == "__main__":

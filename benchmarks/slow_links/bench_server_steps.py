@@ -24,7 +24,7 @@ import torch
 from harness.results import Result, Runs, runs_parser
 from slow_links.bench_few_bits_steps import TASKS
 from slow_links.bench_tuned_ddp import SEEDS, TUNING_SEED
-from slow_links.bench_uneven import CASES, GRADIENT_S, NEAR
+from slow_links.bench_uneven import CASES, GRADIENT_S
 from slow_links.curves import search_rate, tuned_settings
 from slow_links.flat_model import CLIP_NORM, FlatModel, adamw
 from slow_links.methods import WARMUP, schedule
@@ -93,7 +93,7 @@ def main() -> None:
     parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
     parser.add_argument("--starts", nargs="+", type=int, default=[0, 50, 100])
     parser.add_argument("--workers", nargs="+", type=int, choices=(2, 4, 8, 16), default=[4, 16])
-    parser.add_argument("--cases", nargs="+", choices=NEAR, default=NEAR)
+    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--warmups", nargs="+", choices=warmups, default=list(warmups))
     options = parser.parse_args()
     runs = Runs(options.json, again=options.again)

@@ -1,12 +1,9 @@
-"""Gossip and a parameter server beside all-reduce, on ranks of unequal speed or far apart.
+"""The speculating parameter server beside all-reduce, on ranks of unequal speed.
 
-    python benchmarks/slow_links/bench_uneven.py --json FILE [--parts steps trainings speculation]
+    python benchmarks/slow_links/bench_uneven.py --json FILE
 
 Ranks sleep until a gradient has taken the time that the case gives it, and PAROPT_LINK emulates
-their network. steps: only the times, with gradients of zeros; that is enough where the result does
-not depend on timing, and bench_methods.py has the losses. trainings: the asynchronous strategies
-train its GPT, in those cases in which their steps are shorter than those of all-reduce.
-speculation: the speculating server trains it with the settings of bench_tuned_ddp.py. A short run
+their network. The server trains the GPT of bench_tuned_ddp.py with its settings. A short run
 of all-reduce would see too few stalls. So its time there is that of the slowest gradient in each
 step of the whole training, plus the overhead of a step, which is measured on equal ranks.
 DDP is trained here too, because the text differs between installations of Python.
@@ -22,10 +19,10 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import numpy as np
 from harness.launching import launch, slowest
-from harness.results import Result, Runs, read, runs_parser
+from harness.results import Result, Runs, runs_parser
 from slow_links import bench_tuned_ddp, engine
-from slow_links.curves import best_rate, tuned_settings
-from slow_links.engine import ASYNCHRONOUS, GRAPHS, SERVER, SERVERS, SPECULATING
+from slow_links.curves import tuned_settings
+from slow_links.engine import SERVERS, SPECULATING
 from slow_links.language_model import GPT, Text
 from slow_links.methods import SIZES, WARMUP, loss_on
 
@@ -57,10 +54,7 @@ CASES = {
     "equal": Case(),
     "slow": Case(first=4),
     "stalls": Case(stalls=0.1),
-    "latency": Case(latency=0.1),
 }
-NEAR = ["equal", "slow", "stalls"]  # the cases with a low latency
-WORTH = 1.1  # a smaller gain in the time of a step does not make up for the steps of any of them
 
 
 def everybody() -> Communicator:
@@ -112,22 +106,6 @@ def measure(runs: Runs, function: Any, jobs: list[Result]) -> None:
             runs.get(job, ranks, partial(dict, result))
 
 
-def trainings(runs: Runs) -> list[Result]:
-    """Return the trainings that may beat all-reduce, at the rates of bench_methods.py."""
-
-    def step_s(method: str, case: str) -> float:
-        return runs.find({"part": "steps", "workers": 4, "method": method, "case": case})["step_s"]
-
-    tuned, jobs = [run for run in read("methods")["runs"] if run["ranks"] == 4], []
-    for method, like in (SERVER, SERVER), (ASYNCHRONOUS, "gossip with one peer"):
-        job = {"part": "trainings", "workers": 4, "method": method}
-        job["lr"] = best_rate(run for run in tuned if run["method"] == like)
-        for case, seed in itertools.product(CASES, range(3)):
-            if step_s("all-reduce", case) > WORTH * step_s(method, case):
-                jobs.append(job | {"case": case, "seed": seed})
-    return jobs
-
-
 def speculation(runs: Runs, cases: list[str], seeds: int, steps: int) -> None:
     """Time all-reduce on equal ranks, and train with the speculating server."""
     baseline = {"part": "speculation", "workers": 4, "method": "all-reduce", "case": "equal"}
@@ -152,27 +130,14 @@ def train_ddp(runs: Runs, seeds: int, longest: int) -> None:
 
 def main() -> None:
     """Measure what is not stored yet."""
-    parser, parts = runs_parser(__doc__), ["steps", "trainings", "speculation"]
-    parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
-    own = parser.add_argument_group("speculation")
-    own.add_argument("--cases", nargs="+", choices=NEAR, default=NEAR)
-    own.add_argument("--seeds", type=int, default=3)
-    own.add_argument("--steps", type=int, default=SIZES["steps"], help="fewer for a trial")
+    parser = runs_parser(__doc__)
+    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
+    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--steps", type=int, default=SIZES["steps"], help="fewer for a trial")
     options = parser.parse_args()
     runs = Runs(options.json, again=options.again)
-    if "steps" in options.parts:
-        few = ["all-reduce", "gossip with one peer", "gossip on a ring", ASYNCHRONOUS, SERVER]
-        ways = [(4, method) for method in few] + [(16, one) for one in ("all-reduce", *GRAPHS)]
-        jobs = [
-            {"part": "steps", "workers": workers, "method": method, "case": case}
-            for (workers, method), case in itertools.product(ways, CASES)
-        ]
-        measure(runs, time_steps, jobs)
-    if "trainings" in options.parts:
-        measure(runs, train, trainings(runs))
-    if "speculation" in options.parts:
-        speculation(runs, options.cases, options.seeds, options.steps)
-        train_ddp(runs, options.seeds, options.steps)
+    speculation(runs, options.cases, options.seeds, options.steps)
+    train_ddp(runs, options.seeds, options.steps)
 
 
 if __name__ == "__main__":

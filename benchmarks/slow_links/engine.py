@@ -17,12 +17,11 @@ from paropt_hpc.train.step import LOSS_SYNC_INTERVAL
 from paropt_hpc.train.strategies import Strategy
 from paropt_hpc.train.strategies._speculation import DEFAULT_BOUND
 from paropt_hpc.train.strategies.allreduce import AllReduce
-from paropt_hpc.train.strategies.async_gossip import AsyncGossip
 from paropt_hpc.train.strategies.asynchronous import Asynchronous
 from paropt_hpc.train.strategies.gossip import Gossip
 from paropt_hpc.train.strategies.parameter_server import ParameterServer, default_bound
 
-SERVER, ASYNCHRONOUS = "parameter server", "async-gossip"
+SERVER = "parameter server"
 SPECULATING = "speculating server"
 SERVERS = SERVER, SPECULATING
 GRAPHS = {
@@ -50,10 +49,7 @@ def strategy_of(method: str, comm: Communicator, optimizer: Optimizer, steps: in
         workers = comm.size - 1
         bound = default_bound(steps, workers, workers)
         return ParameterServer(comm, optimizer, bound, policy="wait", group=workers)
-    kind = AsyncGossip if method == ASYNCHRONOUS else Gossip
-    options = {"bits": 4, "overlap": True} if method.endswith(OVERLAPPED) else {}
-    graph = topology.make(GRAPHS.get(method.removesuffix(OVERLAPPED), "exponential"), comm.size)
-    gossip = kind(comm, optimizer, graph, **options)
+    gossip = Gossip(comm, optimizer, topology.make(GRAPHS[method], comm.size))
     gossip.clip_norm = 1.0
     return gossip
 
