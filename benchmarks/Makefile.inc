@@ -100,6 +100,7 @@ SEARCH       := $(VENV)/search/bin/python
 bench-search: build $(VENV)/.search-baselines  ## compare what our metaheuristics and other libraries find
 	@$(BIN)/python benchmarks/search/bench_bbob.py --baselines $(SEARCH) --json benchmarks/results/bbob.json
 	@$(BIN)/python benchmarks/search/bench_search_clock.py --baselines $(SEARCH) --json benchmarks/results/search_clock.json
+	@$(BIN)/python benchmarks/search/bench_search_rounds.py --baselines $(SEARCH) --json benchmarks/results/search_rounds.json --again
 	@$(BIN)/python benchmarks/search/bench_methods.py --baselines $(SEARCH) --json benchmarks/results/search_methods.json --again
 	@$(BIN)/python benchmarks/search/bench_genetic.py --baselines $(SEARCH) --json benchmarks/results/genetic.json --again
 	@$(BIN)/python benchmarks/search/bench_classics.py --baselines $(SEARCH) --json benchmarks/results/classics.json

@@ -1,4 +1,4 @@
-"""The defaults for bits and choices with `parallel`, beside `ga` and pymoo's genetic algorithm.
+"""The defaults for bits, integers and choices with `parallel`, beside `ga` and pymoo's GA.
 
     python benchmarks/search/bench_genetic.py --baselines PYTHON --json FILE
 
@@ -23,7 +23,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 import numpy as np
 from harness.results import Result, Runs, runs_parser
 from search.bench_bbob import import_from
-from search.choice_problems import BITS, MIXED, Instance
+from search.choice_problems import BITS, INTEGERS, MIXED, Instance
 
 from paropt_hpc import minimize
 from paropt_hpc.comm import SerialCommunicator
@@ -72,27 +72,41 @@ def ours(method: str, counter: Counter, seed: int) -> None:
     )  # fmt: skip
 
 
+def operators(levels: int) -> dict[str, object]:
+    """Return pymoo's uniform crossover and bit flips, or its rounded operators for integers."""
+    from pymoo.operators.crossover import sbx, ux
+    from pymoo.operators.mutation import bitflip, pm
+    from pymoo.operators.repair.rounding import RoundingRepair
+
+    if levels == 2:
+        return {"crossover": ux.UX(), "mutation": bitflip.BitflipMutation()}
+    rounded = {"prob": 1.0, "eta": 3.0, "vtype": float, "repair": RoundingRepair()}
+    return {"crossover": sbx.SBX(**rounded), "mutation": pm.PM(**rounded)}
+
+
 def pymoo(population: int, counter: Counter, seed: int) -> None:
-    """Run pymoo's GA with uniform crossover, bit flips and no duplicates."""
+    """Run pymoo's GA without duplicates."""
     from pymoo import optimize
     from pymoo.algorithms.soo.nonconvex.ga import GA
     from pymoo.core.problem import Problem
-    from pymoo.operators.crossover.ux import UX
-    from pymoo.operators.mutation.bitflip import BitflipMutation
 
     class Counted(Problem):
         def _evaluate(self, x: np.ndarray, out: dict[str, np.ndarray]) -> None:
             out["F"] = counter(x)
 
     n, ranks = counter.space.dimension, counter.ranks
-    first = np.random.default_rng([seed, 1]).random((max(ranks, population), n)) < 0.5
-    ga = GA(population, first, crossover=UX(), mutation=BitflipMutation(), n_offsprings=ranks)
-    optimize.minimize(Counted(n, xl=0, xu=1), ga, ("n_gen", 10 * ROUNDS[ranks]), seed=seed)
+    levels = int(counter.space.levels[0])
+    drawn = np.random.default_rng([seed, 1]).random((max(ranks, population), n))
+    first = drawn < 0.5 if levels == 2 else (levels * drawn).astype(int)
+    ga = GA(population, first, n_offsprings=ranks, **operators(levels))
+    optimize.minimize(Counted(n, xl=0, xu=levels - 1), ga, ("n_gen", 10 * ROUNDS[ranks]), seed=seed)
 
 
 def measure(problem: Callable[[np.random.Generator], Instance], ranks: int) -> Result:
     """Return for each solver and seed the rounds to the target, and the share of busy ranks."""
     solvers = {name: partial(ours, name) for name in ("ga", "auto")}
+    if problem in INTEGERS:  # their default is `box-cmaes`
+        solvers["fresh-ga"] = partial(ours, "fresh-ga")
     if problem not in MIXED:
         solvers |= {f"pymoo {size}": partial(pymoo, size) for size in POPULATIONS[ranks]}
     rounds, busy = ({name: [] for name in solvers} for _ in range(2))
@@ -119,7 +133,7 @@ def main() -> None:
         import_from(options.baselines)
     logging.disable(logging.WARNING)
     runs = Runs(options.json, again=options.again)
-    for ranks, problem in product(ROUNDS, (*MIXED, *BITS)):
+    for ranks, problem in product(ROUNDS, (*MIXED, *BITS, *INTEGERS)):
         case = {"problem": problem.__name__, "parallel": ranks}
         runs.get(case, 1, partial(measure, problem, ranks))
 

@@ -1,4 +1,4 @@
-"""Random problems with bits or choices. Each cost takes one vector per row.
+"""Random problems with bits, integers or choices. Each cost takes one vector per row.
 
 An infeasible point costs `INFEASIBLE` plus its violation, so every solver ranks by Deb's rules.
 """
@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import numpy as np
 
-from paropt_hpc.metaheuristics import Binary, Categorical, Real, Space
+from paropt_hpc.metaheuristics import Binary, Categorical, Integer, Real, Space
 
 Instance = tuple[Space, Callable[[np.ndarray], np.ndarray]]
 INFEASIBLE = 1e7
@@ -46,6 +46,25 @@ def feature_selection(rng: np.random.Generator) -> Instance:
     signed = labels * (labels * shifts + shared + rng.normal(size=(500, 120)))
     votes = (signed[:200].mean(axis=0) * signed[200:]).T
     return Space(Binary(120)), lambda x: np.log1p(np.exp(-x @ votes)).mean(1) + 0.001 * x.sum(1)
+
+
+def shifts(rng: np.random.Generator) -> Instance:
+    """Hire up to 15 workers for each of 42 overlapping shifts; unmet demand costs overtime."""
+    demand = rng.poisson(np.tile([15, 20, 35, 45, 40, 25], 7))
+    wages = rng.integers(20, 30, 42)
+
+    def cost(x: np.ndarray) -> np.ndarray:
+        present = sum(np.roll(x, periods, axis=1) for periods in range(5))
+        return x @ wages + 15 * np.maximum(demand - present, 0).sum(axis=1)
+
+    return Space(Integer(0, 15, size=42)), cost
+
+
+def bounded_knapsack(rng: np.random.Generator) -> Instance:
+    """Pack up to 12 copies of each of 40 items within three capacities."""
+    weights = rng.integers(1, 1000, (40, 3))
+    profits = weights.sum(axis=1) // 3 + rng.integers(500, size=40)
+    return Space(Integer(0, 12, size=40)), lambda x: _ranked(-x @ profits, (x - 4) @ weights)
 
 
 def _with_choices(reals: int, choices: int, values: int) -> Space:
@@ -90,4 +109,5 @@ def pipeline(rng: np.random.Generator) -> Instance:
 
 
 BITS = knapsack, max_cut, set_cover, feature_selection
+INTEGERS = shifts, bounded_knapsack
 MIXED = one_switch, regression, pipeline
