@@ -12,6 +12,7 @@ trap shows that they do, so later runs cross two parents, and evaluate all candi
 """
 
 import math
+from collections.abc import Mapping
 from typing import Any, ClassVar
 
 import numpy as np
@@ -19,7 +20,12 @@ from numpy.typing import ArrayLike
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.algorithms._lattice import MAX_TRIED, Lattice
-from paropt_hpc.metaheuristics.algorithms.algorithm import Array, PopulationAlgorithm, register
+from paropt_hpc.metaheuristics.algorithms.algorithm import (
+    Array,
+    PopulationAlgorithm,
+    State,
+    register,
+)
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.space import Rows, Space
 
@@ -159,8 +165,11 @@ class FreshGenetic(PopulationAlgorithm):
             signs, moved = rng.choice([-1, 1], len(x)), rows.copy()
             finest = np.where(np.isinf(space.levels[at]), 1e-4, 0.5 / levels)
             moved[each, at] += signs * finest ** (u * u) * (space.upper - space.lower)[at]
-            step = abs(space.vectors(space.clip(moved), fixed=False)[each, at] - old)
-            new = np.where(is_number, old + signs * np.maximum(step, self._lattice.step[at]), new)
+            reached = space.vectors(space.clip(moved), fixed=False)[each, at]
+            is_wide = self._lattice.is_wide[at]
+            step = np.maximum(abs(reached - old), np.where(is_wide, 0, self._lattice.step[at]))
+            new = np.where(is_number, old + signs * step, new)
+            new = np.where(is_wide & (new <= 0), reached, new)  # 16 decades down, the sum cancels
         # An exchange keeps the count of each value, on which constraints often depend.
         fits = (x == new[:, None]) & (space.levels == levels[:, None])
         partners = (fits * rng.random(x.shape)).argmax(axis=1)
@@ -222,6 +231,17 @@ class FreshGenetic(PopulationAlgorithm):
         super().learn_from(x, f, violation)
         x, f, _ = self._checked(x, f, None)
         self._remember(x[np.isfinite(f) & (self.space.clip(x) == x).all(axis=1)])
+
+    def state_dict(self, *, copy: bool = True) -> State:
+        """Return the state; see `Algorithm.state_dict`. Over many decades it has ``wide_codes``."""
+        mark = {"wide_codes": True} if self._lattice.is_wide.any() else {}
+        return super().state_dict(copy=copy) | mark
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore a state; see `Algorithm.load_state_dict`."""
+        super().load_state_dict(state)
+        # Codes cannot be converted, so a search keeps the kind that it began with.
+        self._lattice = Lattice(self.space, is_linear=not state.get("wide_codes"))
 
     def _replaced(self, places: Array) -> None:
         self._remember(self._x[places])
