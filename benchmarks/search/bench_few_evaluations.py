@@ -29,6 +29,7 @@ from rich.console import Console
 from rich.table import Table
 
 from paropt_hpc.metaheuristics import Categorical, Integer, Real, Record, Space, make_sampler
+from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.default_algorithm import default_algorithm
 from paropt_hpc.metaheuristics.samplers.optuna_samplers import Distributions
 
@@ -184,8 +185,8 @@ def pycma(space: Space, objective: Objective, seed: int) -> None:
 
 def ours(space: Space, objective: Objective, seed: int) -> None:
     """Run the default algorithm of `paropt optimize`."""
-    few = {"evaluations": BUDGET, "outputs": 1, "samplers": True}
-    options, _ = default_algorithm({*space.kinds}, space.dimension, **few)
+    config = SearchConfig(budget={"evaluations": BUDGET})
+    options, _ = default_algorithm(config._paropt_traits(space))
     sampler = make_sampler(options.pop("name"), space, seed=seed, **options)
     for number in range(BUDGET):
         row = sampler.suggest(number)

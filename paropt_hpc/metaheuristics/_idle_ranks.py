@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from paropt_hpc.metaheuristics._parallel import (
-    CHAIN,
     MAX_MEMBERS,
     Sizes,
     asynchronous_form,
@@ -17,8 +16,9 @@ from paropt_hpc.metaheuristics._parallel import (
 )
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm
 from paropt_hpc.metaheuristics.config import SearchConfig
+from paropt_hpc.metaheuristics.default_algorithm import faster_form
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Vectorised
-from paropt_hpc.metaheuristics.sections import options_of
+from paropt_hpc.metaheuristics.sections import AlgorithmConfig, options_of
 from paropt_hpc.metaheuristics.space import Space
 
 _log = logging.getLogger("paropt_hpc.metaheuristics.run")
@@ -113,9 +113,11 @@ class Advice:
     def _afterwords(self) -> str:
         text = " (a resumed run keeps its size)" * self.config.run.resume
         if self._name == "sa":
-            is_shared = "permutation" not in self.space.kinds or len(self.space.variables) == 1
-            better = CHAIN if is_shared else "auto"
-            text += f"; but more chains hardly help, so prefer the algorithm {better!r}"
+            text += "; but more chains hardly help"
+            plain = self.config.model_copy(update={"algorithm": AlgorithmConfig(name="sa")})
+            faster = faster_form("sa", plain._paropt_traits(self.space))
+            if not (faster and self.config.run.parallel):  # or it has a warning of its own
+                text += f", so prefer the algorithm {faster['name'] if faster else 'auto'!r}"
         return text
 
     def _set(self, key: str, value: int) -> str:

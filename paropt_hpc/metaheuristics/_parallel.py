@@ -24,7 +24,6 @@ from paropt_hpc.metaheuristics.algorithms.shared_annealing import (
     has_numbers,
 )
 from paropt_hpc.metaheuristics.budget import Budget
-from paropt_hpc.metaheuristics.default_algorithm import default_algorithm
 from paropt_hpc.metaheuristics.samplers.sampler import SAMPLERS, make_sampler
 from paropt_hpc.metaheuristics.sections import AlgorithmConfig, options_of
 from paropt_hpc.metaheuristics.space import Space
@@ -55,20 +54,6 @@ _STEADY: dict[str, dict[str, Any]] = {
     "eigen-pso": {"name": _SWARM},
     **{name: {"name": "steady-ga"} for name in ("ga", _FRESH, "nsga2")},
 }
-
-
-def default_sampler(
-    space: Space, evaluations: int | None, outputs: int
-) -> tuple[dict[str, Any], str]:
-    """Return the settings of the default of an asynchronous search, and the reason."""
-    kinds = {*space.kinds}
-    settings, reason = default_algorithm(
-        kinds, space.dimension, evaluations=evaluations, outputs=outputs,
-        samplers=outputs > 1 or not kinds <= {"real", "integer"},
-    )  # fmt: skip
-    if settings["name"] not in SAMPLERS:
-        settings = dict(_STEADY.get(settings["name"], _STEADY["ga"]))
-    return settings, f"the search is asynchronous, and {reason}"
 
 
 def has_asynchronous_form(name: str | list[str]) -> bool:
@@ -197,6 +182,17 @@ class Sizes(NamedTuple):
         if evaluations:
             parallel = min(parallel, max(2 * population, evaluations // self.rounds))
         return parallel
+
+
+def resumed_budget(stored: int | None, defaults: Sequence[int]) -> int:
+    """Return the default budget with which a run began; the first one if it began with none.
+
+    `minimize` stores a tenth less if it polishes, and a generation less if that has shown how many
+    objectives there are.
+    """
+    near = [one for one in defaults if one - one // 10 <= (stored or 0) <= one]
+    exact = [one for one in near if stored in (one, one - one // 10)]
+    return exact[0] if exact else min(near, default=defaults[0])
 
 
 def _default_population(name: str, space: Space) -> int:

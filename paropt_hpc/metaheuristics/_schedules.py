@@ -12,7 +12,6 @@ from paropt_hpc.metaheuristics.algorithms._steering import moves_to_settle
 from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS
 from paropt_hpc.metaheuristics.algorithms.shared_annealing import fitted_cycle
 from paropt_hpc.metaheuristics.budget import Budget
-from paropt_hpc.metaheuristics.default_algorithm import exploration
 from paropt_hpc.metaheuristics.samplers.sampler import SAMPLERS
 from paropt_hpc.metaheuristics.space import Space
 
@@ -24,6 +23,14 @@ _TEMPERATURES = {"start_temperature", "end_temperature"}
 #: the option that is set with each length
 _COMPANIONS = {"steps": "cooling", "budget": "restart"}
 _LAST_MEMBERS = 4  # of L-SHADE
+#: evaluations up to which a model of the objective pays
+FEW = 500
+_EXPLORE = 0.4  # share of the evaluations before the refinement
+
+
+def exploration(evaluations: int) -> int:
+    """Return how many evaluations of a budget ``tpe-cmaes`` spends before its refinement."""
+    return max(10, round(_EXPLORE * min(evaluations, FEW)))
 
 
 def open_options(names: Sequence[str], given: Mapping[str, Any]) -> set[str]:

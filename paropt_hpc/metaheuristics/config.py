@@ -6,6 +6,7 @@ import re
 import tomllib
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -16,20 +17,17 @@ from pydantic import Field, model_validator
 from paropt_hpc._deprecation import old_members
 from paropt_hpc.comm.launcher import launched_rank
 from paropt_hpc.errors import ConfigError, install_hint
+from paropt_hpc.metaheuristics._hints import warn_of_slow_default
 from paropt_hpc.metaheuristics._parallel import (
-    CHAIN,
     PER_VARIABLE,
     Sizes,
     asynchronous_form,
-    default_sampler,
+    resumed_budget,
 )
+from paropt_hpc.metaheuristics._traits import Traits
 from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, Algorithm, listed_names
 from paropt_hpc.metaheuristics.budget import Budget
-from paropt_hpc.metaheuristics.default_algorithm import (
-    default_algorithm,
-    for_own_operators,
-    successor,
-)
+from paropt_hpc.metaheuristics.default_algorithm import default_algorithm, faster_form, replaces_ga
 from paropt_hpc.metaheuristics.islands.migration import Migration, make_islands
 from paropt_hpc.metaheuristics.objectives.build import build_objective
 from paropt_hpc.metaheuristics.objectives.config import MAY_CHANGE, ObjectiveConfig
@@ -46,7 +44,6 @@ from paropt_hpc.metaheuristics.sections import (
     BudgetConfig,
     IslandsConfig,
     SearchRunConfig,
-    options_of,
 )
 from paropt_hpc.metaheuristics.space import (
     Rows,
@@ -70,6 +67,7 @@ _MAX_COMPLETE = 1000  # islands that are all neighbours
 _REPEATS, _MAX_REPEATS = 40, 200  # of a noisy objective: without a budget of evaluations, with one
 _REFINEMENTS, _LEAST_SQUARES = 20, 100  # Jacobians: after another algorithm, and without a budget
 _SELECTORS = {"label", "pattern", "json_key"}
+_ASKED = "_paropt_names"  # no setting, so it is neither stored nor compared
 
 
 @old_members("tune")
@@ -271,13 +269,44 @@ class SearchConfig(Section):
         resumes = self.run.resume and self.algorithm.name == "auto"
         if resumes and folder is not None and (folder / "config.toml").exists():
             saved = load_saved(folder).algorithm
-        if self.run.resume and folder is not None and (stored := stored_search(folder)):
-            config = self._sized_as(stored)
-        else:
-            config = self
+        stored = stored_search(folder) if self.run.resume and folder is not None else None
+        config = self._sized_as(stored) if stored else self
         is_open = saved is None and "population" not in (config.algorithm.model_extra or {})
         config = config.with_algorithm(saved, samplers=samplers, chain=chain, tolerance=tolerance)
-        return config._without_generations()._for_parallel(sizes_population=is_open)
+        config = config._without_generations()._for_parallel(sizes_population=is_open)
+        is_sized = {"population", "front_size"} & {*(self.algorithm.model_extra or {})}
+        if self.algorithm.name == "auto" and self.budget == BudgetConfig() and not is_sized:
+            config = config.__with_automatic_budget(stored)
+        return config._paropt_asked_as(self._paropt_asked)
+
+    @property
+    def _paropt_asked(self) -> str | list[str]:
+        """The ``algorithm.name`` that the user gave, before `resolved` replaced it."""
+        asked, chosen = vars(self).get(_ASKED, (None, None))
+        return asked if chosen == self.algorithm.name else self.algorithm.name
+
+    def _paropt_asked_as(self, name: str | list[str]) -> "SearchConfig":
+        if name == self._paropt_asked:
+            return self
+        config = self.model_copy()
+        vars(config)[_ASKED] = name, self.algorithm.name
+        return config
+
+    def __with_automatic_budget(self, stored: "SearchConfig | None") -> "SearchConfig":
+        """Give the faster form of a genetic algorithm the default budget of the plain one.
+
+        Its own may be several times larger, and a job's time limit was set for the plain one.
+        """
+        own = self.budget.evaluations
+        is_small_front = self.algorithm.name == "nsga2" and hasattr(self.algorithm, "front_size")
+        if not own or not (is_small_front or replaces_ga(self.algorithm)):
+            return self
+        plain = AlgorithmConfig(name="nsga2" if is_small_front else "ga")
+        unsized = self.model_copy(update={"algorithm": plain, "budget": BudgetConfig()})
+        count = unsized._for_parallel(sizes_population=True).budget.evaluations or own
+        if stored:
+            count = resumed_budget(stored.budget.evaluations, [own, count])
+        return self.model_copy(update={"budget": BudgetConfig(evaluations=count)})
 
     def _sized_as(self, stored: "SearchConfig") -> "SearchConfig":
         """Return these settings with `parallel` and `asynchronous` of the run that they resume."""
@@ -343,93 +372,44 @@ class SearchConfig(Section):
         `samplers` it is a population algorithm, and without `chain` it has independent members.
         With a `tolerance`, the values of a generation must be able to converge.
         """
-        about = self.objective
         if self.algorithm.name != "auto" or not (self.space or self._is_built_in):
             return self
         if saved is not None:
             return self._with(saved.model_dump())
-        space = self._space()
-        own = self.algorithm.model_extra or {}
-        options = {name for name in own if name != "start" or not isinstance(own[name], dict)}
-        cheap = self._is_built_in or about.kind != "scalar"
-        generations = (
-            self.islands != IslandsConfig()
-            or self.budget.generations
-            or self.run.only_for_populations()
-            or options
-            or self.algorithm.constraints != "rules"
-        )
-        # A chain would cling to a lucky value of a noisy objective.
-        chain &= len(space.variables) == 1 and not (about.noisy or options - {"start", "cycle"})
-        chain &= self.islands == IslandsConfig() and not self.budget.generations
-        settings, reason = default_algorithm(
-            {*space.kinds},
-            space.dimension,
-            evaluations=self.budget.evaluations and self.budget.evaluations - self.refinements,
-            outputs=about.outputs,
-            samplers=samplers and not (cheap or generations),
-            chain=chain,
-        )
-        options.discard("start")
-        if self.run.asynchronous:
-            settings, reason = default_sampler(space, self.budget.evaluations, about.outputs)
-        if about.tsplib is not None and options <= options_of("mmas"):
-            settings, reason = {"name": "mmas"}, "the objective is a tour"
-        if options - options_of(settings["name"]) and options <= options_of("de"):
-            settings, reason = {"name": "de"}, f"it has the options {', '.join(sorted(options))}"
-        settings, reason = for_own_operators(own, about.outputs) or (settings, reason)
-        if self.refines and not generations and np.isinf(space.levels).all():
-            settings, reason = {"name": LEAST_SQUARES}, "there are measurements, and real variables"
-        if about.train or self.run.parts > 1 or self.algorithm.pruner != "none":
-            settings, reason = {"name": "tpe"}, "trainings, pruners and run.parts need a sampler"
-        # The integers of `box-cmaes` keep moving, so the values of a generation never agree.
-        is_discrete = np.isfinite(space.levels).any()
-        must_settle = (tolerance or self.budget.generations) and (is_discrete or about.outputs > 1)
-        if not must_settle and self.__is_new_and_parallel():
-            settings = self.__successor(settings, space)
+        search = self._paropt_traits(self._space(), tolerance=tolerance)
+        search = replace(search, allows_samplers=samplers, allows_chain=chain)
+        settings, reason = default_algorithm(search)
+        faster = faster_form(settings["name"], search)
+        # A chain would be the default already, unless the call needs independent members.
+        needs_members = settings["name"] == "ga" and search.has_permutation
+        if faster and (needs_members or (self.run.parallel and not search.is_stored)):
+            if not (needs_members or search.tuning):
+                settings = faster
+            elif not launched_rank(os.environ):
+                warn_of_slow_default(settings["name"], faster, search)
         log = "algorithm %r, since %s; algorithm.name sets another one"
         _LOG.info(log, settings["name"], reason)
-        if settings["name"] == "ga" and options <= options_of(CHAIN):
-            self.__recommend_chain(space)
-        return self._with(self.algorithm.model_dump() | settings | own)
+        own = self.algorithm.model_extra or {}
+        return self._with(self.algorithm.model_dump() | settings | own)._paropt_asked_as("auto")
 
-    def __is_new_and_parallel(self) -> bool:
+    def _paropt_traits(self, space: Space, *, tolerance: bool = False) -> Traits:
         folder = self.folder if self.run.resume else None
         is_stored = folder and any((folder / f).exists() for f in ("checkpoints", "objective.json"))
-        return bool(self.run.parallel and not is_stored)
-
-    def __successor(self, default: dict[str, Any], space: Space) -> dict[str, Any]:
-        """Return what replaces a default with ``run.parallel``; warn if an option prevents that."""
-        name, own = default["name"], self.algorithm.model_extra or {}
-        if name == "sep-cmaes" and {*self.budget.model_dump(exclude_none=True)} == {"target"}:
-            return default  # it ends by itself if the target is out of reach; restarts would not
-        options = {key for key in own if key != "start" or not isinstance(own[key], dict)}
-        options |= {"constraints"} if self.algorithm.constraints != "rules" else set()
-        if name == "nsga2" and not (options or self.objective.noisy):
-            sizes = Sizes(AlgorithmConfig(name=name), space, self.islands.count)
-            usual, evaluations = default.get("population"), self.budget.evaluations
-            return default | sizes.for_front(self.run.parallel or 1, usual, evaluations)
-        better = successor(name, space.kinds, noisy=self.objective.noisy)
-        if not (better and options):
-            return better or default
-        if options <= {"start", *options_of(better["name"])} and not launched_rank(os.environ):
-            _LOG.warning(
-                "with the option %s, the default is %r, which often needs more rounds; set method "
-                "(in a file algorithm.name) to %r%s, or to %r to keep it",
-                min(options), name, better.pop("name"),
-                "".join(f" with the option {key}" for key in better), name,
-            )  # fmt: skip
-        return default
-
-    def __recommend_chain(self, space: Space) -> None:
-        """Warn if only a detail of the call has made ``ga`` the default for a permutation."""
-        is_order = space.is_only("permutation") and len(space.variables) == 1
-        if is_order and not self.objective.noisy and not launched_rank(os.environ):
-            _LOG.warning(
-                "with a callback, a tolerance, a number of generations, a population or islands, "
-                "a permutation gets 'ga', which often ends far worse than %r; set method (in a "
-                "file algorithm.name) to %r, or to 'ga' to keep it", CHAIN, CHAIN,
-            )  # fmt: skip
+        evaluations = self.budget.evaluations or 0
+        if evaluations and not self.run.asynchronous:
+            evaluations -= self.refinements
+        return Traits(
+            space,
+            self.objective,
+            self.algorithm,
+            self.islands,
+            self.budget,
+            self.run,
+            evaluations=evaluations,
+            refines=self.refines,
+            is_stored=bool(is_stored),
+            has_tolerance=tolerance,
+        )
 
     def _with(self, algorithm: dict[str, Any]) -> "SearchConfig":
         return validate(SearchConfig, self.model_dump() | {"algorithm": algorithm}, "the search")

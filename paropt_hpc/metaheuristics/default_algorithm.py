@@ -1,102 +1,162 @@
-"""The default algorithm of a search, which follows from its variables and its budget.
+"""The table that chooses the default algorithm of a search, and the faster form of an algorithm.
 
-``bench_few_evaluations.py``, ``bench_bbob.py`` and ``bench_annealing.py`` in ``benchmarks/search``
-compare the candidates.
+A new automatic search with ``run.parallel`` takes the faster form of its default. Whoever has named
+the algorithm, or has set its options, keeps it and gets a hint.
+
+``bench_few_evaluations.py``, ``bench_bbob.py``, ``bench_annealing.py``, ``bench_methods.py`` and
+``bench_genetic.py`` in ``benchmarks/search`` compare the candidates.
 """
 
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Callable, Iterator
 from importlib.util import find_spec
-from typing import Any
+from typing import Any, NamedTuple
 
 from paropt_hpc.errors import install_hint
+from paropt_hpc.metaheuristics._parallel import Sizes
+from paropt_hpc.metaheuristics._schedules import exploration
+from paropt_hpc.metaheuristics._traits import Traits
 from paropt_hpc.metaheuristics.algorithms._box_cmaes import MAX_FULL
-from paropt_hpc.metaheuristics.algorithms._choices import CHOICES
-from paropt_hpc.metaheuristics.algorithms._own_operators import is_own
+from paropt_hpc.metaheuristics.sections import LEAST_SQUARES, AlgorithmConfig, options_of
 
 __all__ = ["default_algorithm"]
 
-_FEW = 500  # evaluations, for which a model of the objective pays
-_EXPLORE = 0.4  # share of the evaluations before the refinement
-_MAX_CHOICES = 2  # for each number; with more, the genetic algorithm is better
+Settings = dict[str, Any]
 
 
-def successor(name: str, kinds: Sequence[str], *, noisy: bool) -> dict[str, Any] | None:
-    """Return the settings that replace a default in a new search with ``run.parallel``, if any."""
-    if name in ("ipop-cmaes", "sep-cmaes"):
-        return {"name": "box-cmaes"}
-    if name == "steady-cmaes":
-        return {"name": "steady-box-cmaes", **({"noisy": True} if noisy else {})}
-    if name != "ga" or noisy or "permutation" in kinds:
+class _Rule(NamedTuple):
+    #: the algorithms that it replaces
+    names: tuple[str, ...]
+    applies: Callable[[Traits], object]
+    #: what takes their place; None keeps them
+    choice: str | None
+    #: for the log; `s` stands for the traits
+    reason: str = ""
+    options: Callable[[Traits], Settings] = lambda _: {}
+
+
+def _can_model(search: Traits) -> bool:
+    return bool(search.is_short and find_spec("optuna") and find_spec("cmaes"))
+
+
+def _members(search: Traits) -> Settings:
+    """Return fewer than the usual 100 members if those would leave under four generations."""
+    return {"population": max(4, search.evaluations // 4)} if 0 < search.evaluations < 400 else {}
+
+
+def _steady_members(search: Traits) -> Settings:
+    return {"population": min(32, max(4, search.evaluations // 4))}
+
+
+def _front_members(search: Traits) -> Settings:
+    usual = _members(search)
+    sizes = Sizes(AlgorithmConfig(name="nsga2"), search.space, search.islands.count)
+    parallel = search.run.parallel or 1
+    return usual | sizes.for_front(parallel, usual.get("population"), search.budget.evaluations)
+
+
+def _only_de_takes_options(search: Traits) -> bool:
+    others = (rule for rule in _rules_for("auto") if rule.choice != "de")
+    usual = next(rule for rule in others if rule.applies(search))
+    return search.has_options_of("de") and not search.has_options_of(str(usual.choice))
+
+
+_AUTO = ("auto",)
+_CMA = ("cmaes", "ipop-cmaes", "sep-cmaes")
+_SHORT = "there are only {s.evaluations} evaluations"
+_ASYNCHRONOUS = "the search is asynchronous"
+
+#: For each name, the first rule that applies wins.
+_RULES = (
+    # Defaults that a setting demands.
+    _Rule(_AUTO, lambda s: s.needs_sampler,
+          "tpe", "trainings, pruners and run.parts need a sampler"),
+    _Rule(_AUTO, lambda s: s.refines and not (s.needs_generations or s.is_discrete),
+          LEAST_SQUARES, "there are measurements, and real variables"),
+    _Rule(_AUTO, lambda s: "move" in s.options,
+          "shared-sa", "there is a move"),
+    _Rule(_AUTO, lambda s: s.has_own_operators and not s.has_front,
+          "ga", "there is a crossover or a mutation"),
+    _Rule(_AUTO, lambda s: s.objective.tsplib is not None and s.has_options_of("mmas"),
+          "mmas", "the objective is a tour"),
+    _Rule(_AUTO, _only_de_takes_options,
+          "de", "it has the options {options}"),
+
+    # Default samplers.
+    _Rule(_AUTO, lambda s: s.is_short and s.has_front,
+          "steady-ga", _SHORT + ", and {s.objective.outputs} objectives", _steady_members),
+    _Rule(_AUTO, lambda s: s.is_short and s.has_permutation,
+          "steady-ga", _SHORT + ", and a permutation", _steady_members),
+    _Rule(_AUTO, lambda s: s.has_only_numbers and _can_model(s),
+          "tpe-cmaes", _SHORT, lambda s: {"explore": exploration(s.evaluations)}),
+    _Rule(_AUTO, _can_model,
+          "catcma", _SHORT + ", and categories"),
+    _Rule(_AUTO, lambda s: s.run.asynchronous and (s.has_front or not s.has_only_numbers),
+          "steady-ga", _ASYNCHRONOUS + "{missing}"),
+    _Rule(_AUTO, lambda s: s.run.asynchronous,
+          "steady-cmaes", _ASYNCHRONOUS + ", and all variables are numbers",
+          lambda s: {"separable": True} if s.space.dimension > MAX_FULL else {}),
+
+    # Default population algorithms.
+    _Rule(_AUTO, lambda s: s.has_front,
+          "nsga2", "there are {s.objective.outputs} objectives", _members),
+    _Rule(_AUTO, lambda s: s.is_one_permutation and s.suits_chain,
+          "shared-sa", "there is a permutation", _members),
+    _Rule(_AUTO, lambda s: s.has_permutation,
+          "ga", "there is a permutation", _members),
+    _Rule(_AUTO, lambda s: not s.has_only_numbers,
+          "ga", "there are categories{missing}", _members),
+    _Rule(_AUTO, lambda s: s.space.dimension > MAX_FULL,
+          "sep-cmaes", "there are {s.space.dimension} variables{missing}"),
+    _Rule(_AUTO, lambda _: True,
+          "ipop-cmaes", "all variables are numbers{missing}"),
+
+    # Faster forms. Those that select more greedily would cling to a lucky value.
+    _Rule(("ga", "nsga2", "pso", "sa"), lambda s: s.objective.noisy, None),
+    _Rule(("ga", "sa"), lambda s: s.is_one_permutation, "shared-sa"),
+    _Rule(("sa",), lambda s: not s.has_permutation, "shared-sa"),
+    _Rule(("pso",), lambda s: s.has_only_numbers or s.has_reals_and_few_choices, "eigen-pso"),
+    # The integers of `box-cmaes` keep moving, so the values of a generation never agree.
+    _Rule((*_CMA, "steady-cmaes", "ga", "nsga2"), lambda s: s.must_settle, None),
+    # It ends by itself if the target is out of reach; restarts would not.
+    _Rule(("sep-cmaes",), lambda s: s.has_only_target, None),
+    _Rule(_CMA, lambda s: s.has_only_numbers, "box-cmaes"),
+    _Rule(("steady-cmaes",), lambda s: s.has_only_numbers, "steady-box-cmaes",
+          options=lambda s: {"noisy": True} if s.objective.noisy else {}),
+    _Rule(("nsga2",), lambda s: not s.tuning, "nsga2", options=_front_members),
+    # A real that is switched off must be exactly on its bound, which reflected samples never are.
+    _Rule(("ga",), lambda s: s.has_switches, None),
+    _Rule(("ga", "cmaes"), lambda s: s.has_reals_and_few_choices, "box-cmaes",
+          options=lambda s: {} if s.has_only_numbers else {"learn_choices": True}),
+    _Rule(("ga",), lambda s: not s.has_permutation, "fresh-ga"),
+)  # fmt: skip
+
+
+def _rules_for(name: str) -> Iterator[_Rule]:
+    return (rule for rule in _RULES if name in rule.names)
+
+
+def default_algorithm(search: Traits) -> tuple[Settings, str]:
+    """Return the settings of the default without ``run.parallel``, and the reason for it."""
+    rule = next(rule for rule in _rules_for("auto") if rule.applies(search))
+    missing = ""
+    if search.is_short and not _can_model(search):
+        extra = install_hint("optuna", "cmaes")
+        missing = f" ({_SHORT.format(s=search)}: better algorithms for that need {extra})"
+    options = ", ".join(sorted(search.options - {"start"}))
+    reason = rule.reason.format(s=search, missing=missing, options=options)
+    return {"name": rule.choice, **rule.options(search)}, reason
+
+
+def faster_form(name: str, search: Traits) -> Settings | None:
+    """Return the settings that need fewer rounds than an algorithm, if any suit the search."""
+    rule = next((rule for rule in _rules_for(name) if rule.applies(search)), None)
+    if rule is None or rule.choice is None:
         return None
-    choices = sum(map(kinds.count, CHOICES))
-    if "real" in kinds and choices <= _MAX_CHOICES * (len(kinds) - choices):
-        return {"name": "box-cmaes", "learn_choices": True}
-    return {"name": "fresh-ga"}
+    if not search.tuning <= {"start", *options_of(rule.choice)}:
+        return None
+    return {"name": rule.choice, **rule.options(search)}
 
 
-def exploration(evaluations: int) -> int:
-    """Return how many evaluations of a budget ``tpe-cmaes`` spends before its refinement."""
-    return max(10, round(_EXPLORE * min(evaluations, _FEW)))
-
-
-def for_own_operators(
-    options: Mapping[str, Any], outputs: int
-) -> tuple[dict[str, Any], str] | None:
-    """Return the algorithm that takes a user's operators, and the reason; None without any."""
-    if "move" in options:
-        return {"name": "shared-sa"}, "there is a move"
-    if outputs == 1 and any(is_own(options.get(name)) for name in ("crossover", "mutation")):
-        return {"name": "ga"}, "there is a crossover or a mutation"
-    return None
-
-
-def default_algorithm(
-    kinds: Set[str],
-    dimension: int,
-    *,
-    evaluations: int | None,
-    outputs: int,
-    samplers: bool,
-    chain: bool = False,
-) -> tuple[dict[str, Any], str]:
-    """Return the settings of the algorithm, and the reason in a few words.
-
-    Parameters
-    ----------
-    kinds : set of str
-        Kinds of the variables, such as ``real``.
-    dimension : int
-        Number of variables.
-    evaluations : int or None
-        Budget; None if it is unknown.
-    outputs : int
-        Number of objectives.
-    samplers : bool
-        Whether an algorithm without generations may be chosen.
-    chain : bool
-        Whether one chain of annealing may take the place of ``ga`` for a permutation.
-    """
-    real = kinds <= {"real", "integer"}
-    few, missing = f"there are only {evaluations} evaluations", ""
-    budget = evaluations if samplers and evaluations and evaluations <= _FEW else 0
-    # By default `ga`, `shared-sa` and `nsga2` have 100 members.
-    size = {"population": max(4, evaluations // 4)} if evaluations and evaluations < 400 else {}
-    if outputs > 1 or "permutation" in kinds:
-        if budget:
-            members = min(32, max(4, budget // 4))
-            what = f"{outputs} objectives" if outputs > 1 else "a permutation"
-            return {"name": "steady-ga", "population": members}, f"{few}, and {what}"
-        if outputs > 1:
-            return {"name": "nsga2", **size}, f"there are {outputs} objectives"
-        return {"name": "shared-sa" if chain else "ga", **size}, "there is a permutation"
-    if budget:
-        if find_spec("optuna") and find_spec("cmaes"):
-            if not real:
-                return {"name": "catcma"}, f"{few}, and categories"
-            return {"name": "tpe-cmaes", "explore": exploration(budget)}, few
-        missing = f" ({few}: better algorithms for that need {install_hint('optuna', 'cmaes')})"
-    if not real:
-        return {"name": "ga", **size}, f"there are categories{missing}"
-    if dimension > MAX_FULL:
-        return {"name": "sep-cmaes"}, f"there are {dimension} variables{missing}"
-    return {"name": "ipop-cmaes"}, f"all variables are numbers{missing}"
+def replaces_ga(algorithm: AlgorithmConfig) -> bool:
+    """Return whether an automatic choice is a faster form of ``ga``."""
+    return algorithm.name == "fresh-ga" or bool(getattr(algorithm, "learn_choices", False))

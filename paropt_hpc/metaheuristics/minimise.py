@@ -8,6 +8,7 @@ from typing import Any
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics._hints import warn_of_faster_form, warn_of_missed_target
 from paropt_hpc.metaheuristics._parallel import PER_VARIABLE, Sizes
 from paropt_hpc.metaheuristics._schedules import LENGTHS, cut_short, fitted_options, open_options
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm
@@ -107,7 +108,8 @@ def search(
         config = config.resolved()
         objective, space, guess = given or (*config.objective_and_space(), None)
         guess = config.guess(space) if guess is None else guess
-        config = with_schedule(config, space, needs_spread=getattr(watch, "has_tolerance", False))
+        traits = config._paropt_traits(space, tolerance=getattr(watch, "has_tolerance", False))
+        config = with_schedule(config, space, needs_spread=traits.has_tolerance)
         method = config.build_method(
             objective, space, exact_budget=given is not None, objects=objects
         )
@@ -121,6 +123,8 @@ def search(
         measurements = getattr(getattr(objective, "function", None), "measurements", None)
         for text in measurements.guesses if measurements and comm.rank == 0 else ():
             logging.getLogger(__name__).warning("%s", text)  # before the budget is spent
+    if comm.rank == 0:
+        warn_of_faster_form(config._paropt_asked, traits)
     earlier = broadcast_records(comm, earlier)
     doubts_names = bool(measurements and not measurements.is_paired and not earlier)
     # Whoever sets this limit has said how long to try.
@@ -140,6 +144,8 @@ def search(
         if folder is not None:
             folder.write_history(ended.outcome.history)
             folder.finish(summary)
+    if comm.rank == 0 and given is None:  # `minimize` polishes first
+        warn_of_missed_target(config._paropt_asked, traits, ended.outcome)
     return ended.outcome, summary
 
 

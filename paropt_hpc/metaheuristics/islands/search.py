@@ -502,6 +502,9 @@ class Search:
                 if violations is not None:
                     f = np.where(violations > 0, np.inf, f.T).T
                 judged = algorithm._paropt_judged
+                if count := getattr(watch, "members", None):
+                    judged = f if judged is None else judged
+                    x, f = _best_members(algorithm, count)
                 standing = Standing(
                     report.generation, int(report.counts.sum()), algorithm.best_x,
                     self._sign * report.best_f, report.best_violation, front,
@@ -708,6 +711,17 @@ def _is_level(reports: list[Report]) -> bool:
     levels = {report.level for report in reports if not math.isnan(report.level)}
     best = {_feasible(report) for report in reports} - {math.inf}
     return len(levels) == 1 and math.inf not in levels and best <= levels
+
+
+def _best_members(algorithm: Algorithm, count: int) -> tuple[Rows, Rows]:
+    """Return rows and values of the best members, in their order; if they are too few, repeated."""
+    # At a restart, `population` of CMA-ES has the next samples, which have no values yet.
+    state = own_state(algorithm)
+    values = state["values"]
+    if (violations := state.get("violations")) is not None:
+        values = np.where(violations > 0, np.inf, values)
+    best = np.sort(np.resize(np.argsort(values, kind="stable"), count))
+    return state["population"][best], values[best]
 
 
 def _feasible(report: Report) -> float:

@@ -14,10 +14,13 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, EvaluationError, on_every_rank
+from paropt_hpc.metaheuristics._hints import warn_of_missed_target
 from paropt_hpc.metaheuristics.config import SearchConfig, load_saved
+from paropt_hpc.metaheuristics.default_algorithm import replaces_ga
 from paropt_hpc.metaheuristics.minimise import search
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.progress import Outcome, Standing
+from paropt_hpc.metaheuristics.scipy_api._equalities import warn_of_equality
 from paropt_hpc.metaheuristics.scipy_api._same_function import may_differ, verified
 from paropt_hpc.metaheuristics.scipy_api._termination import ending_at_sigterm
 from paropt_hpc.metaheuristics.scipy_api.callbacks import Callbacks
@@ -37,10 +40,6 @@ _NO_TIME = 1e-9  # seconds; a limit must be positive
 _SHAPE = Status.SHAPE.label
 _BUDGETS = ("generations", "evaluations", "seconds")
 _UNCONVERGED = ", but the values have not converged; raise maxiter or evaluations, or tol"
-_EQUALITY = (
-    "a search hardly moves along an equality of real variables, and polishing needs one objective "
-    "without noise, so the result may be poor; eliminate a variable instead, or normalize x in f"
-)
 _MESSAGES = {
     "generations": "maxiter generations have run",
     "callback": "callback function requested stop early",
@@ -121,9 +120,9 @@ class Call:
                 self.settings["budget"]["seconds"] = max(seconds - spent, _NO_TIME)
             config, outcome = self._search(returned, polish and returned == 1)
         self._check(outcome)
-        is_thin = function.constraints.has_equalities and np.isinf(function.space.levels).any()
-        if is_thin and (outcome.front is not None or self._is_noisy) and self.comm.rank == 0:
-            _log.warning(_EQUALITY)
+        traits = config._paropt_traits(function.space)
+        if function.constraints.has_equalities and self.comm.rank == 0:
+            warn_of_equality(traits, outcome.reason)
         fault = None
         if is_doubtful:
             outcome, fault = verified(
@@ -140,6 +139,8 @@ class Call:
             )  # fmt: skip
         if (fault := fault or outcome.fault) and self.comm.rank == 0:
             _log.warning("%s", fault)
+        if self.comm.rank == 0:
+            warn_of_missed_target(config._paropt_asked, traits, outcome)
         skipped = int(self.comm.gather_scalars(function.skipped).sum())
         nfev = outcome.evaluations - outcome.reused + self._wasted - skipped
         is_cut_short = self._is_cut_short(config, outcome)
@@ -172,6 +173,11 @@ class Call:
                 )
             if not config.folder:
                 objective = held.enter_context(ending_at_sigterm(objective))
+            # Callbacks that were written for `ga` may stack its generations into one array.
+            is_like_ga = config._paropt_asked == "auto" and replaces_ga(config.algorithm)
+            self.watch.members = (
+                config.algorithm.options().get("population") if is_like_ga else None
+            )
             given = objective, function.space, self.guess
             facts = _facts(function) if config.folder else {}
             try:
@@ -207,7 +213,8 @@ class Call:
             "algorithm": config.algorithm.model_dump(),
             "budget": budget.model_dump() | limits,
         }
-        return self._resolved(validate(SearchConfig, settings, "minimize"))
+        limited = validate(SearchConfig, settings, "minimize")
+        return self._resolved(limited._paropt_asked_as(config._paropt_asked))
 
     def _resolved(self, config: SearchConfig) -> SearchConfig:
         chain = self.watch.callback is None and not self.watch.has_tolerance

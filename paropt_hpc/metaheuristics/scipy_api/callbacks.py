@@ -34,6 +34,8 @@ class Callbacks:
     #: whether `tol`, `atol` or `maxiter` asks for convergence, and no generation has shown it
     is_unconverged: bool = False
     _first_spread: float = math.inf
+    #: how many of the best members the callback gets; None for all
+    members: int | None = None
 
     def __post_init__(self) -> None:
         if self.callback is not None and not callable(self.callback):

@@ -214,7 +214,7 @@ def minimize(
       a difference. If that is clear, there is a warning, `success` is false, and ``fun`` is the
       value on rank 0. A slower function is not checked.
     - The result has no ``population`` and no ``jac``. The result that the callback gets has the
-      population.
+      population; if ``auto`` has taken a faster form of ``ga``, a fixed number of its best members.
     - Bounds that look like the two corners of ``curve_fit`` get a warning.
     """
     with _ranks(comm) as ranks, as_arguments():

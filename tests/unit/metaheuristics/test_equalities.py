@@ -1,0 +1,44 @@
+"""The warning that an equality holds discrete variables in place, and its remedy."""
+
+from functools import partial
+
+import pytest
+from scipy.optimize import LinearConstraint
+
+import paropt_hpc
+from paropt_hpc.comm import SerialCommunicator
+from paropt_hpc.metaheuristics import Binary, Real
+
+minimize = partial(
+    paropt_hpc.minimize,
+    lambda x: ((x.T - [1, 2, 3]) ** 2).sum(axis=-1),
+    constraints=LinearConstraint([1, 1, 1], 6, 6),
+    vectorized=True,
+    comm=SerialCommunicator(),
+)
+REALS = [(-9, 9)] * 2
+REMEDY = "method='box-cmaes' and options={'constraints': 'penalty'}"
+
+
+@pytest.mark.parametrize(
+    ("bounds", "keys", "is_told"),
+    [
+        ([range(9), *REALS], {}, True),
+        ([Binary(), *REALS], {}, True),
+        ([Real(0, 9, step=0.5), *REALS], {}, True),
+        ([range(9)] * 3, {}, True),
+        ([(0, 9), *REALS], {}, False),
+        ([range(9), *REALS], {"target": 99}, False),
+        ([range(9), *REALS], {"constraints": LinearConstraint([1, 1, 1], 6, 7)}, False),
+    ],
+)
+def test_a_discrete_variable_gets_a_warning(bounds, keys, is_told, caplog):
+    minimize(bounds, [0, 3, 3], 20, **keys)
+    assert caplog.text.count(REMEDY) == is_told
+
+
+@pytest.mark.medium
+def test_the_remedy_finds_the_minimum_without_a_warning(caplog):
+    options = {"constraints": "penalty"}
+    assert minimize([range(9), *REALS], method="box-cmaes", options=options).fun < 1e-6
+    assert "equality" not in caplog.text
