@@ -2,7 +2,7 @@
 
 from harness.layout import hardware, span, table, wrapped
 from harness.results import read
-from pages import averager, gossip, performance, search_clock, top_k_method
+from pages import averager, gossip, performance, search_rounds, top_k_method
 
 Row = tuple[str, str, str, str]  # the part, its gain, the baseline, and the cost
 
@@ -67,13 +67,13 @@ def of_gossip() -> Row:
 
 def of_search() -> Row:
     """Return the row of the search."""
-    many = search_clock.speedups("parallel", durations="constant", ranks=128)
-    few = search_clock.speedups("parallel", durations="log-normal", ranks=16)
+    few, many = (span(search_rounds.speedups(ranks)) for ranks in (16, 128))
     return (
         "search with `parallel=128`",
-        f"the same value {span(many, '.1f')} times sooner",
-        "our default search, also on 128 simulated ranks",
-        f"only {min(few):.1f} times sooner on 16 ranks with uneven evaluation times",
+        f"the same value in {many} times fewer rounds",
+        "pycma and pagmo at their best settings, on simulated ranks",
+        f"{few} times on 16 ranks; our genetic algorithm is level with pymoo on bits, and can be "
+        "behind it on integers",
     )
 
 

@@ -24,12 +24,6 @@ def _rows(result: Result, **case: object) -> list[Result]:
     return [row for row in result["rows"] if case.items() <= row.items()]
 
 
-def speedups(solver: str, over: str = "default", **case: object) -> list[float]:
-    """Return those over another solver, case by case."""
-    slow, fast = (_rows(read("search_clock"), solver=one, **case) for one in (over, solver))
-    return [default["time"] / own["time"] for default, own in zip(slow, fast, strict=True)]
-
-
 def texts() -> dict[str, str]:
     """Return the mean times over the instances, and the speedup of the last column."""
     result, lines = read("search_clock"), []
