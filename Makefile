@@ -450,7 +450,7 @@ lint: $(VENV)/.lint-tools $(VENV)/.torch build  ## check with ruff, mypy, stubte
 	check ruff format --check .; \
 	check mypy; \
 	check python tests/check_stubs.py; \
-	check clang-format --dry-run --Werror $$(git ls-files 'csrc/*' ':!*.md'); \
+	check clang-format --dry-run --Werror $$(find csrc -name '*.[ch]pp' -o -name '*.cu' -o -name '*.cuh'); \
 	check codespell; \
 	cd $(VENV) && export PYTHONPATH=$(CURDIR) && check lint-imports --config $(CURDIR)/pyproject.toml; \
 	exit $$status
