@@ -50,8 +50,20 @@ inline bool has_ice_lake_extensions() {
   (::paropt::isa() == ::paropt::Isa::avx512 ? avx512::__VA_ARGS__ \
    : ::paropt::isa() == ::paropt::Isa::avx2 ? avx2::__VA_ARGS__   \
                                             : baseline::__VA_ARGS__)
+
+// For a loop that is no faster with AVX-512.
+#define PAROPT_DISPATCH_AVX2(...) \
+  (::paropt::isa() != ::paropt::Isa::baseline ? avx2::__VA_ARGS__ : baseline::__VA_ARGS__)
+
+// For a loop on n entries that gains little. Processors before Ice Lake lower their clock for a
+// while after any instruction of 512 bits, which a short call does not repay.
+#define PAROPT_DISPATCH_BY_LENGTH(n, ...)                                             \
+  ((n) >= 32768 || ::paropt::has_ice_lake_extensions() ? PAROPT_DISPATCH(__VA_ARGS__) \
+                                                       : PAROPT_DISPATCH_AVX2(__VA_ARGS__))
 #else
 #define PAROPT_DISPATCH(...) (baseline::__VA_ARGS__)
+#define PAROPT_DISPATCH_AVX2(...) (baseline::__VA_ARGS__)
+#define PAROPT_DISPATCH_BY_LENGTH(n, ...) (baseline::__VA_ARGS__)
 #endif
 
 // Prefetch the cache line one page ahead, which may lie past the end of the array: the hardware

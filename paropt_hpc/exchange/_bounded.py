@@ -137,7 +137,7 @@ class Sender:
         The number of the range whose message goes to all ranks. Those of the others go to their
         owners.
     levels : list of Level
-        One for each stage, or none if the density is fixed.
+        One for each stage that it has, or none if the density is fixed.
     totals : ndarray
         For each stage of the present step, the `_topk_message.TOTALS`.
     log : SendLog or None
@@ -168,7 +168,8 @@ class Sender:
         seed %= 2**63
         weight = max(_MIN_WEIGHT, 1 / (top_k.steps + 1)) if self.scales else 0.0
         if self.levels:
-            return self.levels[TO_OWNERS].rule(seed, weight), self.levels[TO_ALL].rule(seed, weight)
+            last = self.levels[-1].rule(seed, weight)
+            return self.levels[0].rule(seed, weight) if len(self.levels) > 1 else last, last
         assert values.type is not None
         factor = SCALED_OWNERS_FACTOR if self.scales else OWNERS_FACTOR
         density = message_density(top_k.density_at(top_k.steps), self._nodes, factor)
@@ -190,8 +191,9 @@ class Sender:
         if self.log is None:
             return
         totals = self.totals.tolist()
-        for level, (squares, products, _, _) in zip(self.levels, totals, strict=False):
-            level.update(squares, products)
+        for stage in range(-len(self.levels), 0):
+            squares, products, _, _ = totals[stage]
+            self.levels[stage].update(squares, products)
         self.log.add(rules, totals)
 
     def to_owners(self, gradient: Array) -> dict[int, Array]:

@@ -24,6 +24,7 @@ from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.exchange.nodes.top_k import NodeState, without_shares
 from paropt_hpc.exchange.owners import ranges_of
 from paropt_hpc.kernels import topk
+from paropt_hpc.kernels._aligned import aligned_zeros
 from paropt_hpc.kernels._array_list import copy_vector, is_list, on_vector
 from paropt_hpc.kernels.arrays import Array, like, namespace, to_host
 from paropt_hpc.kernels.backend import implementation
@@ -65,7 +66,7 @@ class BoundedMean:
         self._sent = ranges_of(n, _bounded.share_count(n, top_k.density, count, nodes.shares))
         self._shares = nodes.padded(self._sent)
         share = self._shares[self._local]
-        top_k.residual = xp.zeros(share.stop - share.start, dtype)
+        top_k.residual = aligned_zeros(share.stop - share.start, dtype, xp)
         memory_of(top_k.residual).check_array("gradient", top_k.residual, FLOATS)
         self._members = nodes_of(comm) if by_nodes else [(rank,) for rank in range(count)]
         own = next(node for node, ranks in enumerate(self._members) if comm.rank in ranks)

@@ -101,11 +101,11 @@ class Level:
 
 
 def levels_for(tuning: Tuning, nodes: int, n: int, owned: int) -> list[Level]:
-    """Return those of both stages, for a sender of `n` entries of which `owned` go to all."""
-    has_owners = owned < n
-    first = min(nodes, tuning.max_factor)
-    second = min(nodes, tuning.max_owner_factor) if has_owners else first
+    """Return those of the stages of a sender of `n` entries, of which `owned` go to all."""
+    factor = min(nodes, tuning.max_factor)
+    if owned == n:
+        return [Level(tuning, factor, n, has_owners=False)]
     return [
-        Level(tuning, first, n - owned, has_owners=has_owners),
-        Level(tuning, second, owned, has_owners=has_owners),
+        Level(tuning, factor, n - owned, has_owners=True),
+        Level(tuning, min(nodes, tuning.max_owner_factor), owned, has_owners=True),
     ]

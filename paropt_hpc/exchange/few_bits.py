@@ -31,6 +31,7 @@ from paropt_hpc.exchange.nodes.layout import Nodes
 from paropt_hpc.exchange.nodes.shares import ByNodes, NodePeers, Share, on_host
 from paropt_hpc.exchange.owners import Peers, allreduce, bytes_sent, shards_of
 from paropt_hpc.kernels import device, few_bits, reference
+from paropt_hpc.kernels._aligned import aligned_zeros
 from paropt_hpc.kernels._array_list import Vector
 from paropt_hpc.kernels.arrays import Array, Scratch, like
 from paropt_hpc.kernels.backend import implementation
@@ -61,7 +62,7 @@ class Passes:
 
     def zeros(self, n: int) -> Array:
         """Return a new vector of state."""
-        return self._xp.zeros(n, np.uint16)
+        return aligned_zeros(n, np.uint16, self._xp)
 
     def buffer(self, number: int, size: int) -> Array:
         """Return the first or the second buffer for messages."""

@@ -4,8 +4,9 @@ from typing import Any, TypeAlias
 
 from paropt_hpc.comm import PushTopology, Topology
 from paropt_hpc.exchange.placement import write
+from paropt_hpc.kernels._aligned import aligned_zeros
 from paropt_hpc.kernels.arrays import Array, to_host
-from paropt_hpc.kernels.memory import HOST, memory_of
+from paropt_hpc.kernels.memory import memory_of
 
 Graph: TypeAlias = Topology | PushTopology
 # A vector, or a plain list of `paropt_hpc.kernels._array_list`.
@@ -43,9 +44,9 @@ class WithMomentum(Mixer):
     on_gpu = False  # whether the state is on the GPU of the parameters
 
     def __init__(self, momentum: float, params: Array) -> None:
-        memory = memory_of(params) if self.on_gpu else HOST
+        zeros = memory_of(params).zeros if self.on_gpu else aligned_zeros
         self.momentum = momentum
-        self.velocity = memory.zeros(params.size, params.dtype) if momentum else None
+        self.velocity = zeros(params.size, params.dtype) if momentum else None
 
     def restart(self, params: Array) -> None:
         """Start afresh, with these parameters as the public copy if there is one.

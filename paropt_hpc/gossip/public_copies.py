@@ -28,6 +28,7 @@ from paropt_hpc.gossip.mixer import Graph, Params, WithMomentum
 from paropt_hpc.gossip.native_step import Layout, NativeStep, as_vector, native_step, scaled
 from paropt_hpc.gossip.weights import Rule
 from paropt_hpc.kernels import _gossip, few_bits
+from paropt_hpc.kernels._aligned import aligned_zeros
 from paropt_hpc.kernels.arrays import Array, all_finite, to_host
 
 # Copies stay finite, so a message ends with the number of its sender's parameters that are not, and
@@ -259,7 +260,7 @@ class PublicCopies(Copies):
 
 
 def _buffers(count: int, nbytes: int) -> list[Array]:
-    return [np.zeros(nbytes + COUNT_BYTES, np.uint8) for _ in range(count)]
+    return [aligned_zeros(nbytes + COUNT_BYTES, np.uint8) for _ in range(count)]
 
 
 def spreading_nan(comm: Communicator, params: Array, mean: Array) -> str:

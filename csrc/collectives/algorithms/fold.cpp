@@ -70,7 +70,8 @@ struct Operands {
 template <Op kOp, class T, class A = typename Accumulator<T>::type>
 void reduce(const Operands& of, Adjustment<A> adjustment = {}) {
   const std::size_t n = of.bytes / sizeof(T);
-  PAROPT_DISPATCH(reduce_all<kOp, A, T>(of.in, of.inputs, of.out, of.outputs, n, adjustment));
+  PAROPT_DISPATCH_BY_LENGTH(
+      n, reduce_all<kOp, A, T>(of.in, of.inputs, of.out, of.outputs, n, adjustment));
 }
 
 template <class T>
@@ -111,7 +112,7 @@ void reduce_bits(Op op, const Operands& operands) {
 
 void copy_streaming(void* out, const void* in, std::size_t bytes) {
   counts().touched += 2 * bytes;
-  PAROPT_DISPATCH(stream_bytes(static_cast<char*>(out), static_cast<const char*>(in), bytes));
+  PAROPT_DISPATCH_AVX2(stream_bytes(static_cast<char*>(out), static_cast<const char*>(in), bytes));
 }
 
 // Call f with a null pointer of the 16-bit type.
@@ -143,7 +144,7 @@ void Fold::widen(float* wide, const void* in, std::size_t n) const {
   counts().touched += 6 * n;
   with_narrow_type(dtype, [&](auto* type) {
     using T = std::remove_pointer_t<decltype(type)>;
-    PAROPT_DISPATCH(convert_all(wide, static_cast<const T*>(in), n, 1));
+    PAROPT_DISPATCH_BY_LENGTH(n, convert_all(wide, static_cast<const T*>(in), n, 1));
   });
 }
 
@@ -151,24 +152,24 @@ void Fold::into_wide(float* wide, const void* in, std::size_t n) const {
   counts().touched += 10 * n;
   with_narrow_type(dtype, [&](auto* type) {
     const auto* from = static_cast<const std::remove_pointer_t<decltype(type)>*>(in);
-    if (op == Op::min) return PAROPT_DISPATCH(fold_all<Op::min>(wide, from, n));
-    if (op == Op::max) return PAROPT_DISPATCH(fold_all<Op::max>(wide, from, n));
-    if (op == Op::prod) return PAROPT_DISPATCH(fold_all<Op::prod>(wide, from, n));
-    PAROPT_DISPATCH(fold_all<Op::sum>(wide, from, n));
+    if (op == Op::min) return PAROPT_DISPATCH_BY_LENGTH(n, fold_all<Op::min>(wide, from, n));
+    if (op == Op::max) return PAROPT_DISPATCH_BY_LENGTH(n, fold_all<Op::max>(wide, from, n));
+    if (op == Op::prod) return PAROPT_DISPATCH_BY_LENGTH(n, fold_all<Op::prod>(wide, from, n));
+    PAROPT_DISPATCH_BY_LENGTH(n, fold_all<Op::sum>(wide, from, n));
   });
 }
 
 void Fold::narrow(void* out, const float* wide, std::size_t n) const {
   counts().touched += 6 * n;
   with_narrow_type(dtype, [&](auto* type) {
-    PAROPT_DISPATCH(convert_all(static_cast<decltype(type)>(out), wide, n, divisor));
+    PAROPT_DISPATCH_BY_LENGTH(n, convert_all(static_cast<decltype(type)>(out), wide, n, divisor));
   });
 }
 
 template <class T>
 void weighted_sum(T* out, T a, const T* x, T b, const T* y, std::size_t n) {
   counts().touched += 3 * n * sizeof(T);
-  PAROPT_DISPATCH(weigh_all(out, a, x, b, y, n));
+  PAROPT_DISPATCH_BY_LENGTH(n, weigh_all(out, a, x, b, y, n));
 }
 
 template void weighted_sum(float*, float, const float*, float, const float*, std::size_t);
@@ -176,7 +177,7 @@ template void weighted_sum(double*, double, const double*, double, const double*
 
 void copy_between(void* out, const void* in, std::size_t bytes) {
   counts().touched += 2 * bytes;
-  PAROPT_DISPATCH(copy_bytes(static_cast<char*>(out), static_cast<const char*>(in), bytes));
+  PAROPT_DISPATCH_AVX2(copy_bytes(static_cast<char*>(out), static_cast<const char*>(in), bytes));
 }
 
 void copy_offered(void* out, const void* in, std::size_t bytes) {

@@ -14,7 +14,7 @@ constexpr std::size_t kLanes = sizeof(Vector<T>) / sizeof(T);
 
 // Below this share of ones, a loop over the ones is faster than compress and expand.
 template <class T>
-constexpr double kMinMaskDensity = PAROPT_LEVEL > 0 || PAROPT_NEON ? 0.6 / kLanes<T> : 0.6;
+constexpr double kMinMaskDensity = PAROPT_LEVEL > 0 || PAROPT_NEON ? 1.0 / kLanes<T> : 0.6;
 
 template <class T>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE Vector<T> load_vector(const T* from) {
@@ -28,10 +28,13 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void store_vector(T* to, Vector<T> x) {
   std::memcpy(to, &x, sizeof x);
 }
 
-// Returns the mask of the vector that begins at this bit of a word.
+// Returns the mask of the vector that begins at this bit of a bitmap.
 template <class T>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE unsigned mask_at(std::uint64_t word, std::size_t bit) {
-  return word >> bit & ((1u << kLanes<T>)-1);
+PAROPT_TARGET PAROPT_ALWAYS_INLINE unsigned mask_at(const void* bitmap, std::size_t bit) {
+  constexpr std::size_t kCount = kLanes<T>;
+  using Bytes = std::conditional_t<kCount == 16, std::uint16_t, std::uint8_t>;
+  const unsigned bits = load<Bytes>(static_cast<const std::uint8_t*>(bitmap) + bit / 8);
+  return bits >> bit % 8 & ((1u << kCount) - 1);
 }
 
 // Returns the mask of the signed integers that are greater than the bound.
@@ -56,6 +59,24 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE unsigned mask_above(Vector<T> x, T bound) {
   for (std::size_t j = 0; j < kLanes<T>; ++j) mask |= unsigned{x[j] > bound} << j;
   return mask;
 #endif
+}
+
+// The same for the 32 integers of consecutive vectors.
+template <class T>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint32_t mask32_above(const Vector<T>* x, T bound) {
+#if PAROPT_LEVEL == 1
+  if constexpr (sizeof(T) == 4) {  // one mask of bytes is cheaper than four of floats
+    __m256i above[4];
+    for (int i = 0; i < 4; ++i) above[i] = reinterpret_cast<__m256i>(x[i] > bound);
+    const __m256i low = _mm256_packs_epi32(above[0], above[1]);
+    const __m256i high = _mm256_packs_epi32(above[2], above[3]);
+    const __m256i order = _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7);  // packs works on halves
+    return _mm256_movemask_epi8(_mm256_permutevar8x32_epi32(_mm256_packs_epi16(low, high), order));
+  }
+#endif
+  std::uint32_t mask = 0;
+  for (std::size_t j = 0; j < 32; j += kLanes<T>) mask |= mask_above(*x++, bound) << j;
+  return mask;
 }
 
 #if PAROPT_LEVEL == 1 || PAROPT_NEON

@@ -6,7 +6,6 @@
 //
 // No loop runs once per one, since the processor could not predict its end: up to two ones always
 // take the same steps, and more are looked up byte by byte.
-template <bool kFew = true>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint16_t* append_ones(std::uint64_t word, std::size_t first,
                                                               std::uint16_t* list) {
   const auto place = static_cast<int>(first);

@@ -105,7 +105,6 @@ PAROPT_TARGET __attribute__((noinline)) Nonfinite publish_row(T* __restrict para
   Nonfinite found;
   for (std::size_t block = 0, at = 0; block < L::kBlocks; ++block, at += L::kBlock) {
     float* const out = reinterpret_cast<float*>(changes) + at;
-    fetch_later(params + at, L::kBlock);
     peaks[block] = velocity ? write_changes<L::kBlock, true>(params + at, velocity + at, own + at,
                                                              momentum, share, out)
                             : write_changes<L::kBlock, false>(params + at, velocity, own + at,
@@ -120,9 +119,9 @@ PAROPT_TARGET __attribute__((noinline)) Nonfinite publish_row(T* __restrict para
   std::uint16_t scales[L::kBlocks];
 #pragma GCC unroll 4
   for (std::size_t block = 0; block < L::kBlocks; ++block) {
-    fetch_later((velocity ? velocity : own) + block * L::kBlock, L::kBlock);
     scales[block] = code_block<kBits>(changes, block * L::kBlock / kFloats,
-                                      few_bits::Peak(float_of(peaks[block])), false, codes, planes);
+                                      few_bits::Peak(float_of(peaks[block])), false, codes, planes,
+                                      params, velocity ? velocity : own);
   }
   planes.write(kBits > 3 ? bits_of(kRounder) : 0, record);
   std::memcpy(record, scales, sizeof scales);
@@ -130,7 +129,11 @@ PAROPT_TARGET __attribute__((noinline)) Nonfinite publish_row(T* __restrict para
     const float scale = few_bits::widen(scales[block]);
     const float* const code = reinterpret_cast<const float*>(codes) + at;
     fetch_later(own + at, L::kBlock);
-    for (std::size_t i = 0; i < L::kBlock; ++i) own[at + i] += or_zero(code[i] * scale);
+    if (key_of(scale) < key_of(0x1p100f)) {  // so that every product is finite
+      for (std::size_t i = 0; i < L::kBlock; ++i) own[at + i] += code[i] * scale;
+    } else {
+      for (std::size_t i = 0; i < L::kBlock; ++i) own[at + i] += or_zero(code[i] * scale);
+    }
   }
   return found;
 }
@@ -169,17 +172,40 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void move_at(const GossipTile<T>& tile, T mov
   tile.velocity[i] = velocity;
 }
 
-// The first neighbor begins the sums of the moves, and the last applies them.
+// Pulls the entries [first, first + count) of a tile. The first neighbor begins the sums of the
+// moves, and the last applies them. With kSpreads, a move counts even if it is not finite.
+template <bool kDecodes, bool kFirst, bool kLast, bool kSpreads, class T>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void pull_entries(const GossipTile<T>& tile, T* copy,
+                                                     const float* changes, T weight, T* sums,
+                                                     std::size_t first, std::size_t count) {
+#pragma GCC ivdep
+  for (std::size_t j = 0; j < count; ++j) {
+    const std::size_t i = first + j;
+    const T own = tile.own[i], other = kDecodes ? copy[i] += changes[i] : copy[i];
+    const T move = zero_unless(other != own, weight * (other - own));  // equal infinities cancel
+    const T sum = (kFirst ? 0 : sums[i]) + (kSpreads ? move : or_zero(move));
+    kLast ? move_at(tile, sum, i) : void(sums[i] = sum);
+  }
+}
+
+// Pulls a whole tile. Prefetches are spread over the loop, since a burst of them would stall it.
 template <bool kDecodes, bool kFirst, bool kLast, class T>
 PAROPT_TARGET void pull_by_sums(const GossipTile<T> tile, T* copy, const float* changes, T weight,
                                 T* sums) {
-  const bool spreads = tile.retention == 1;
-#pragma GCC ivdep
-  for (std::size_t i = 0; i < tile.n; ++i) {
-    const T own = tile.own[i], other = kDecodes ? copy[i] += changes[i] : copy[i];
-    const T move = zero_unless(other != own, weight * (other - own));  // equal infinities cancel
-    const T sum = (kFirst ? 0 : sums[i]) + (spreads ? move : or_zero(move));
-    kLast ? move_at(tile, sum, i) : void(sums[i] = sum);
+  constexpr std::size_t kStep = 128 / sizeof(T);
+  std::size_t i = 0;
+  for (; kDecodes && i + kStep <= tile.n; i += kStep) {
+    fetch_later(copy + i, kStep);
+    if (tile.retention == 1) {
+      pull_entries<kDecodes, kFirst, kLast, true>(tile, copy, changes, weight, sums, i, kStep);
+    } else {
+      pull_entries<kDecodes, kFirst, kLast, false>(tile, copy, changes, weight, sums, i, kStep);
+    }
+  }
+  if (tile.retention == 1) {
+    pull_entries<kDecodes, kFirst, kLast, true>(tile, copy, changes, weight, sums, i, tile.n - i);
+  } else {
+    pull_entries<kDecodes, kFirst, kLast, false>(tile, copy, changes, weight, sums, i, tile.n - i);
   }
 }
 
@@ -222,7 +248,7 @@ PAROPT_TARGET void pull_tile(const Pass<T>& pass, const RowCodec<T>& codec,
       continue;
     }
     for (std::size_t at = 0; at < tile.n; at += kRow) {
-      fetch_later(copy + tile.at + at, kRow);
+      if (tile.velocity == nullptr) fetch_later(copy + tile.at + at, kRow);
       codec.decode(message + (tile.at + at) / kRow * codec.bytes, decoded + at / kFloats);
     }
     pull_toward<true>(tile, copy + tile.at, reinterpret_cast<const float*>(decoded), weight, j == 0,

@@ -61,7 +61,7 @@ Block plan_rice(const I* indices, std::size_t count, std::uint64_t start) {
   const unsigned width = bit_width(gaps * 177 / 256 / count);
   const unsigned l = width > 0 ? width - 1 : 0;
   std::uint64_t sums[2];
-  const I bits = PAROPT_DISPATCH(quotient_sums(indices, count, start, l, sums));
+  const I bits = PAROPT_DISPATCH_AVX2(quotient_sums(indices, count, start, l, sums));
   const unsigned more = sums[1] + count < sums[0];
   Block block = block_of(count, l + more, sums[more]);
   // Such gaps cannot wrap around and still end after `start`.
@@ -81,7 +81,7 @@ void check_indices(const I* indices, std::size_t k, std::uint64_t n) {
   if (k == 0) return;
   parallel_ranges(k, kBlock, k, [=](std::size_t first, std::size_t end) {
     first -= first > 0;
-    if (PAROPT_DISPATCH(ascending(indices + first, end - first))) return;
+    if (PAROPT_DISPATCH_AVX2(ascending(indices + first, end - first))) return;
     const I* bad =
         std::adjacent_find(indices + first, indices + end, [](I a, I b) { return a >= b; });
     throw std::invalid_argument("indices must be strictly ascending, got " +
@@ -116,7 +116,7 @@ std::size_t encode_blocks(const I* indices, std::size_t k, std::uint64_t n, std:
     // The block is encoded on the stack first, since the loops write whole words.
     std::uint8_t streams[kMaxLowBytes + kMaxUnaryBytes + 2 * kSlack];
     std::uint8_t* unary = streams + block.low_bytes + kSlack;
-    PAROPT_DISPATCH(
+    PAROPT_DISPATCH_AVX2(
         encode_block<kGaps>(indices + i, block.count, start, block.low_bits, streams, unary));
     store(entry, static_cast<std::uint16_t>(block.low_bits << 10 | block.unary_bytes));
     std::memcpy(end, streams, block.low_bytes);
@@ -175,7 +175,7 @@ Block read_entry(const std::uint8_t* data, std::size_t block, std::size_t k) {
 void check_streams(const std::uint8_t* lows, const Block& block, std::size_t number, bool decoded) {
   const std::uint8_t* unary = lows + block.low_bytes;
   if (!decoded || unary[block.unary_bytes - 1] == 0) {
-    const std::size_t ones = PAROPT_DISPATCH(count_ones(unary, block.unary_bytes));
+    const std::size_t ones = PAROPT_DISPATCH_AVX2(count_ones(unary, block.unary_bytes));
     throw FormatError("unary stream must hold " + std::to_string(block.count) +
                       " ones and end with one, got " + std::to_string(ones) + " in block " +
                       std::to_string(number));
@@ -197,12 +197,12 @@ template <class I>
 bool in_order(const I* decoded, const std::uint8_t* lows, const Block& block, std::uint64_t start,
               std::uint64_t end) {
   if (sizeof(I) == 8 || end + (std::uint64_t{1} << block.low_bits) <= std::uint64_t{1} << 32) {
-    return PAROPT_DISPATCH(ascending(decoded, block.count));
+    return PAROPT_DISPATCH_AVX2(ascending(decoded, block.count));
   }
   std::uint64_t whole[kBlock + kSlack];
-  PAROPT_DISPATCH(decode_block<false>(lows, lows + block.low_bytes, block.unary_bytes, block.count,
-                                      start, block.low_bits, whole));
-  return PAROPT_DISPATCH(ascending(whole, block.count));
+  PAROPT_DISPATCH_AVX2(decode_block<false>(lows, lows + block.low_bytes, block.unary_bytes,
+                                           block.count, start, block.low_bits, whole));
+  return PAROPT_DISPATCH_AVX2(ascending(whole, block.count));
 }
 
 // A block's streams with kSlack bytes after them, since the loops read whole words.
@@ -238,8 +238,8 @@ std::uint64_t walk_blocks(const std::uint8_t* data, std::size_t size, std::size_
     const bool direct = out != nullptr && k - b * kBlock >= kBlock + kSlack;
     I* indices = direct ? out + b * kBlock : spare;
     const std::uint64_t end =
-        PAROPT_DISPATCH(decode_block<kGaps>(lows, lows + block.low_bytes, block.unary_bytes,
-                                            block.count, start, block.low_bits, indices));
+        PAROPT_DISPATCH_AVX2(decode_block<kGaps>(lows, lows + block.low_bytes, block.unary_bytes,
+                                                 block.count, start, block.low_bits, indices));
     check_streams(lows, block, b, end != 0);
     if (!kGaps && !in_order(indices, lows, block, start, end)) fail_to_ascend(b);
     start = end;
@@ -287,7 +287,7 @@ void check_bitmap(const std::uint8_t* data, std::size_t size, std::uint64_t n, s
   if (n % 8 != 0 && data[size - 1] >> (n % 8) != 0) {
     throw FormatError("spare bits of the bitmap must be zero");
   }
-  const std::size_t ones = PAROPT_DISPATCH(count_ones(data, size));
+  const std::size_t ones = PAROPT_DISPATCH_AVX2(count_ones(data, size));
   if (ones != k) {
     throw FormatError("bitmap must hold " + std::to_string(k) + " ones, got " +
                       std::to_string(ones));
@@ -306,8 +306,8 @@ void list_bitmap(const std::uint8_t* data, std::size_t first, std::size_t size, 
       std::memcpy(padded, piece, bytes);
       piece = padded;
     }
-    const std::size_t count =
-        PAROPT_DISPATCH(list_ones(piece, bytes, std::uint64_t{at} * 8, indices));
+    const std::size_t count = PAROPT_DISPATCH_BY_LENGTH(
+        8 * size, list_ones(piece, bytes, std::uint64_t{at} * 8, indices));
     out = std::copy_n(indices, count, out);
   }
 }
@@ -318,7 +318,7 @@ void walk_bitmap(const std::uint8_t* data, std::size_t size, std::uint64_t n, st
   check_bitmap(data, size, n, k);
   if (out == nullptr) return;
   const auto range = [=](std::size_t first, std::size_t end, auto& sum_before) {
-    const std::size_t ones = PAROPT_DISPATCH(count_ones(data + first, end - first));
+    const std::size_t ones = PAROPT_DISPATCH_AVX2(count_ones(data + first, end - first));
     list_bitmap(data, first, end, out + sum_before(ones));
   };
   if (!try_parallel_scan(size, kBitmapPiece, 2 * size + k, range)) list_bitmap(data, 0, size, out);
@@ -330,7 +330,7 @@ void write_bitmap(const I* indices, std::size_t k, std::size_t size, std::uint8_
     const I* from = std::lower_bound(indices, indices + k, 8 * first);
     const I* to = std::lower_bound(from, indices + k, 8 * end);
     std::memset(out + first, 0, end - first);
-    PAROPT_DISPATCH(set_ones(from, static_cast<std::size_t>(to - from), out));
+    PAROPT_DISPATCH_AVX2(set_ones(from, static_cast<std::size_t>(to - from), out));
   });
 }
 
@@ -353,7 +353,7 @@ void walk_words(const std::uint8_t* data, std::uint64_t n, std::size_t first, st
     const std::size_t count = std::min(kBlock, k - first);
     U words[kBlock];
     std::memcpy(words, data + first * sizeof(U), count * sizeof(U));
-    if (words[0] < start || !PAROPT_DISPATCH(ascending(words, count))) {
+    if (words[0] < start || !PAROPT_DISPATCH_AVX2(ascending(words, count))) {
       fail_to_ascend(first / kBlock);
     }
     start = std::uint64_t{words[count - 1]} + 1;
@@ -499,7 +499,8 @@ IndexReader::IndexReader(const std::uint8_t* data, std::size_t size, std::uint64
   validate_indices(data, size, n, k, codec);  // which also names what is wrong with rice
   if (codec == Codec::bitmap) {
     for (std::size_t at = 0, first = 0; at < size; at += kBitmapPiece) {
-      const auto ones = PAROPT_DISPATCH(count_ones(data + at, std::min(kBitmapPiece, size - at)));
+      const auto ones =
+          PAROPT_DISPATCH_AVX2(count_ones(data + at, std::min(kBitmapPiece, size - at)));
       if (ones > 0) pieces_.push_back({8 * at, first, at});
       first += ones;
     }
@@ -522,12 +523,12 @@ bool IndexReader::try_rice(std::uint64_t n) {
     if (size_ - at < block.low_bytes + block.unary_bytes) return false;
     const Padded padded(data_ + at, size_ - at, block);
     const std::uint8_t* const unary = padded.lows + block.low_bytes;
-    const std::size_t ones = PAROPT_DISPATCH(count_ones(unary, block.unary_bytes));
+    const std::size_t ones = PAROPT_DISPATCH_AVX2(count_ones(unary, block.unary_bytes));
     check_streams(padded.lows, block, b, ones == block.count);
     pieces_.push_back({start, b * kBlock, at});
     const std::uint64_t last = block.unary_bytes - 1, bits = 8 * last + bit_width(unary[last]);
     start += ones + ((bits - ones) << block.low_bits) +
-             PAROPT_DISPATCH(sum_lows(padded.lows, ones, block.low_bits));
+             PAROPT_DISPATCH_AVX2(sum_lows(padded.lows, ones, block.low_bits));
     if (start > n) return false;
     at += block.low_bytes + block.unary_bytes;
   }
@@ -548,8 +549,8 @@ std::pair<std::size_t, std::size_t> IndexReader::read(std::size_t piece, I* out)
   if (codec_ == Codec::rice) {
     const Block block = read_entry(data_, piece, k_);
     const Padded padded(data_ + at, size_ - at, block);
-    PAROPT_DISPATCH(decode_block<true>(padded.lows, padded.lows + block.low_bytes,
-                                       block.unary_bytes, count, start, block.low_bits, out));
+    PAROPT_DISPATCH_AVX2(decode_block<true>(padded.lows, padded.lows + block.low_bytes,
+                                            block.unary_bytes, count, start, block.low_bits, out));
   } else if (codec_ == Codec::bitmap) {
     list_bitmap(data_, at, std::min(size_, at + kBitmapPiece), out);
   } else if (codec_ == Codec::full) {
@@ -589,11 +590,11 @@ void scatter_decoded(const std::uint8_t* data, std::size_t size, std::uint64_t n
   thread_local Workspace workspace;
   I* indices = reinterpret_cast<I*>(workspace.room(k * sizeof(I)));
   decode_indices(data, size, n, k, codec, indices);
-  for_each_block<T>(
-      type, values, k, std::min(n, kScatterWork * k),
-      [=](const T* decoded, std::size_t first, std::size_t count) {
-        PAROPT_DISPATCH(scatter_block(dense, indices + first, decoded, count, k - first, scale));
-      });
+  for_each_block<T>(type, values, k, std::min(n, kScatterWork * k),
+                    [=](const T* decoded, std::size_t first, std::size_t count) {
+                      PAROPT_DISPATCH_AVX2(
+                          scatter_block(dense, indices + first, decoded, count, k - first, scale));
+                    });
 }
 
 }  // namespace
@@ -606,7 +607,7 @@ void decode_scatter_add(const std::uint8_t* data, std::size_t size, std::uint64_
     check_full(size, n, k);
     for_each_block<T>(type, values, k, k,
                       [=](const T* decoded, std::size_t first, std::size_t count) {
-                        PAROPT_DISPATCH(add_block(dense + first, decoded, count, scale));
+                        PAROPT_DISPATCH_AVX2(add_block(dense + first, decoded, count, scale));
                       });
   } else if (n <= std::uint64_t{1} << 32) {
     scatter_decoded<std::uint32_t>(data, size, n, k, codec, type, values, scale, dense);

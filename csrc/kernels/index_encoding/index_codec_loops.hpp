@@ -44,90 +44,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void encode_rest(const I* indices, std::size_
   }
 }
 
-#if PAROPT_LEVEL == 2
-
-// Join 16 unary codes, each of at most 13 zeros and a one, in pairs until two codes of eight are
-// left; return false if one of these is longer than 56 bits.
-PAROPT_TARGET PAROPT_ALWAYS_INLINE bool join_unary(__m512i quotients, BitWriter& unary) {
-  const __m512i one = _mm512_set1_epi32(1), low_half = _mm512_set1_epi64(0xffffffff);
-  __m512i code = _mm512_sllv_epi32(one, quotients);
-  __m512i size = _mm512_add_epi32(quotients, one);
-  __m512i next = _mm512_srli_epi64(code, 32), next_size = _mm512_srli_epi64(size, 32);
-  size = _mm512_and_si512(size, low_half);
-  code = _mm512_or_si512(_mm512_and_si512(code, low_half), _mm512_sllv_epi64(next, size));
-  size = _mm512_add_epi64(size, next_size);
-  next = _mm512_unpackhi_epi64(code, code);
-  code = _mm512_or_si512(code, _mm512_sllv_epi64(next, size));
-  size = _mm512_add_epi64(size, _mm512_unpackhi_epi64(size, size));
-  next = _mm512_shuffle_i64x2(code, code, 0xf5);
-  code = _mm512_or_si512(code, _mm512_sllv_epi64(next, size));
-  size = _mm512_add_epi64(size, _mm512_shuffle_i64x2(size, size, 0xf5));
-  const __mmask8 wide = _mm512_mask_cmpgt_epu64_mask(0x11, size, _mm512_set1_epi64(56));
-  if (wide != 0) return false;
-  const __m256i code_high = _mm512_extracti64x4_epi64(code, 1);
-  const __m256i size_high = _mm512_extracti64x4_epi64(size, 1);
-  unary.append(static_cast<std::uint64_t>(_mm_cvtsi128_si64(_mm512_castsi512_si128(code))),
-               static_cast<unsigned>(_mm_cvtsi128_si32(_mm512_castsi512_si128(size))));
-  unary.append(static_cast<std::uint64_t>(_mm_cvtsi128_si64(_mm256_castsi256_si128(code_high))),
-               static_cast<unsigned>(_mm_cvtsi128_si32(_mm256_castsi256_si128(size_high))));
-  return true;
-}
-
-// Pack 16 numbers of l < 16 bits into 2 l bytes; writes 16 bytes from the last group of 8 on.
-PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint8_t* pack_lows(__m512i lows, unsigned l,
-                                                           std::uint8_t* to) {
-  const __m128i by1 = _mm_cvtsi32_si128(static_cast<int>(l));
-  const __m128i by2 = _mm_cvtsi32_si128(static_cast<int>(2 * l));
-  const __m512i odd = _mm512_srli_epi64(lows, 32);
-  __m512i packed = _mm512_and_si512(lows, _mm512_set1_epi64(0xffffffff));
-  packed = _mm512_or_si512(packed, _mm512_sll_epi64(odd, by1));
-  packed = _mm512_or_si512(packed, _mm512_sll_epi64(_mm512_unpackhi_epi64(packed, packed), by2));
-  alignas(64) std::uint64_t fours[8];
-  _mm512_store_si512(fours, packed);
-  for (int group = 0; group < 8; group += 4) {
-    const std::uint64_t low = fours[group], high = fours[group + 2];
-    store(to, low | high << (4 * l));
-    store(to + 8, high >> 1 >> (63 - 4 * l));
-    to += l;
-  }
-  return to;
-}
-
-template <bool kGaps>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t encode_groups(const std::uint32_t* indices,
-                                                             std::size_t count, std::uint32_t start,
-                                                             unsigned l, BitWriter& lows,
-                                                             BitWriter& unary) {
-  const __m128i by = _mm_cvtsi32_si128(static_cast<int>(l));
-  const __m512i mask = _mm512_set1_epi32(static_cast<int>((1u << l) - 1));
-  const __m512i first = _mm512_set1_epi32(static_cast<int>(start)), one = _mm512_set1_epi32(1);
-  __m512i before = kGaps ? _mm512_sub_epi32(first, one) : _mm512_setzero_si512();
-  std::size_t i = 0;
-  for (; i + 16 <= count; i += 16) {
-    const __m512i index = _mm512_loadu_si512(indices + i);
-    __m512i distance, quotient;
-    if (kGaps) {
-      distance = _mm512_sub_epi32(index, _mm512_alignr_epi32(index, before, 15));
-      distance = _mm512_sub_epi32(distance, one);
-      quotient = _mm512_srl_epi32(distance, by);
-      before = index;
-    } else {
-      distance = _mm512_sub_epi32(index, first);
-      const __m512i high = _mm512_srl_epi32(distance, by);
-      quotient = _mm512_sub_epi32(high, _mm512_alignr_epi32(high, before, 15));
-      before = high;
-    }
-    lows.to = pack_lows(_mm512_and_si512(distance, mask), l, lows.to);
-    const bool large = _mm512_cmpgt_epu32_mask(quotient, _mm512_set1_epi32(13)) != 0;
-    if (__builtin_expect(!large && join_unary(quotient, unary), 1)) continue;
-    alignas(64) std::uint32_t quotients[16];
-    _mm512_store_si512(quotients, quotient);
-    for (const std::uint32_t q : quotients) unary.append_unary(q);
-  }
-  return i;
-}
-
-#elif PAROPT_LEVEL == 1
+#if PAROPT_LEVEL > 0
 
 // The unary codes of eight quotients. The size is above 56 where they do not fit.
 struct UnaryEight {
@@ -164,7 +81,8 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void append_quotients(const std::uint16_t* qu
   }
 }
 
-// As for AVX-512, but in words of 16 bits, which hold the sum of all quotients of a block.
+// Encode whole groups of 16 indices, and return how many that were. Words of 16 bits hold the sum
+// of all quotients of a block.
 template <bool kGaps>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t encode_groups(const std::uint32_t* indices,
                                                              std::size_t count, std::uint32_t start,
@@ -210,7 +128,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void pack_lows(const std::uint32_t* lows, uns
   store(to + 8, high >> 1 >> (63 - 4 * l));
 }
 
-// As for AVX-512, but 8 indices at once. Their unary codes rarely take more than 56 bits together.
+// The same for groups of 8 indices. Their unary codes rarely take more than 56 bits together.
 template <bool kGaps>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t encode_groups(const std::uint32_t* indices,
                                                              std::size_t count, std::uint32_t start,
@@ -293,8 +211,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t list_ones16(const std::uint8_t* b
                                                            std::size_t size, std::uint16_t* out) {
   const std::uint16_t* begin = out;
 #if PAROPT_LEVEL >= 1
-  const bool has_vbmi2 = PAROPT_LEVEL == 2 && has_ice_lake_extensions();
-  if (kDense && !has_vbmi2) {
+  if (kDense) {
     // Loading the bytes one by one is cheaper than cutting them from a word.
     __m128i base{};
 #pragma GCC unroll 8
@@ -317,61 +234,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t list_ones16(const std::uint8_t* b
   return static_cast<std::size_t>(out - begin);
 }
 
-#if PAROPT_LEVEL == 2
-
-PAROPT_TARGET PAROPT_ALWAYS_INLINE __m512i prefix_sums(__m512i x) {
-  const __m512i zero = _mm512_setzero_si512();
-  x = _mm512_add_epi32(x, _mm512_alignr_epi32(x, zero, 15));
-  x = _mm512_add_epi32(x, _mm512_alignr_epi32(x, zero, 14));
-  x = _mm512_add_epi32(x, _mm512_alignr_epi32(x, zero, 12));
-  return _mm512_add_epi32(x, _mm512_alignr_epi32(x, zero, 8));
-}
-
-// For l <= 25 the bits of a number lie within 4 bytes: gather these for 16 numbers at once, shift
-// and mask. Writes whole groups of 16.
-template <bool kGaps>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE void decode_groups(const std::uint8_t* lows,
-                                                      const std::uint16_t* ones, std::size_t count,
-                                                      std::uint32_t start, unsigned l,
-                                                      std::uint32_t* out) {
-  const __m512i lanes = _mm512_setr_epi32(0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15);
-  const __m512i bit = _mm512_mullo_epi32(lanes, _mm512_set1_epi32(static_cast<int>(l)));
-  // Bytes move only within 128 bits, so each quarter first gets the words of its four numbers. They
-  // fit: they begin at most 28 bits into a word, and take at most 100.
-  const __m512i first_word = _mm512_srli_epi32(_mm512_shuffle_epi32(bit, _MM_PERM_AAAA), 5);
-  const __m512i words = _mm512_add_epi32(first_word, _mm512_setr4_epi32(0, 1, 2, 3));
-  const __m512i offset =
-      _mm512_sub_epi32(_mm512_srli_epi32(bit, 3), _mm512_slli_epi32(first_word, 2));
-  const __m512i byte = _mm512_mullo_epi32(offset, _mm512_set1_epi32(0x01010101));
-  const __m512i bytes = _mm512_add_epi8(byte, _mm512_set1_epi32(0x03020100));
-  const __m512i shifts = _mm512_and_si512(bit, _mm512_set1_epi32(7));
-  const __m512i mask = _mm512_set1_epi32(static_cast<int>((1u << l) - 1));
-  const __m512i last = _mm512_set1_epi32(15), sixteen = _mm512_set1_epi32(16);
-  const __m128i by = _mm_cvtsi32_si128(static_cast<int>(l));
-  __m512i before = lanes;  // ones before that of each number
-  __m512i base = _mm512_set1_epi32(static_cast<int>(start));
-  for (std::size_t i = 0; i < count; i += 16) {
-    __m512i low = _mm512_permutexvar_epi32(words, _mm512_loadu_si512(lows));
-    low = _mm512_shuffle_epi8(low, bytes);
-    low = _mm512_and_si512(_mm512_srlv_epi32(low, shifts), mask);
-    const __m512i one =
-        _mm512_cvtepu16_epi32(_mm256_loadu_si256(reinterpret_cast<const __m256i*>(ones + i)));
-    const __m512i high = _mm512_sll_epi32(_mm512_sub_epi32(one, before), by);
-    __m512i index;
-    if (kGaps) {
-      const __m512i sums = prefix_sums(low);
-      index = _mm512_add_epi32(_mm512_add_epi32(high, before), _mm512_add_epi32(base, sums));
-      base = _mm512_add_epi32(base, _mm512_permutexvar_epi32(last, sums));
-    } else {
-      index = _mm512_add_epi32(_mm512_or_si512(high, low), base);
-    }
-    _mm512_storeu_si512(out + i, index);
-    before = _mm512_add_epi32(before, sixteen);
-    lows += 2 * l;
-  }
-}
-
-#elif PAROPT_LEVEL == 1
+#if PAROPT_LEVEL > 0
 
 // Rice for l <= 9, where low bits lie within 2 bytes: 16 numbers at once, in words of 16 bits. With
 // m = 2^l - 1, an index is start + m + (the sum of all low - m up to it) + (its one << l). Each
@@ -411,7 +274,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void decode_short_gaps(const std::uint8_t* lo
   }
 }
 
-// As for AVX-512, but 8 numbers at once.
+// Decode indices with l <= 25, whose low bits lie within 4 bytes. Writes whole groups of 8 or 16.
 template <bool kGaps>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE void decode_groups(const std::uint8_t* lows,
                                                       const std::uint16_t* ones, std::size_t count,

@@ -67,12 +67,12 @@ std::size_t encode_packed(const I* indices, std::size_t k, std::uint64_t n, std:
   const std::size_t head = ceil_div(k, kPackedBlock);
   const auto range = [=](std::size_t first, std::size_t end, auto& sum_before) {
     const Scratch<std::uint8_t> own(ceil_div(end - first, kPackedBlock) * kMaxPackedBytes);
-    const std::size_t bytes = PAROPT_DISPATCH(pack_blocks(indices, first, end, n, out, own));
+    const std::size_t bytes = PAROPT_DISPATCH_AVX2(pack_blocks(indices, first, end, n, out, own));
     if (bytes == 0) throw std::invalid_argument("indices must ascend");
     std::memcpy(out + head + sum_before(bytes), own, bytes);
   };
   auto bytes = try_parallel_scan(k, kPackedBlock, kCodingWork * k, range);
-  if (!bytes) bytes = PAROPT_DISPATCH(pack_blocks(indices, 0, k, n, out, out + head));
+  if (!bytes) bytes = PAROPT_DISPATCH_AVX2(pack_blocks(indices, 0, k, n, out, out + head));
   return *bytes == 0 ? 0 : head + *bytes;
 }
 
@@ -85,7 +85,7 @@ void decode_packed(const std::uint8_t* data, std::size_t size, std::uint64_t n, 
     return (gap_bits(data, first, end) + 7) / 8;
   };
   const auto decode = [=](std::size_t first, std::size_t end, std::size_t offset) {
-    return PAROPT_DISPATCH(unpack_blocks(data, size, head + offset, n, first, end, out));
+    return PAROPT_DISPATCH_AVX2(unpack_blocks(data, size, head + offset, n, first, end, out));
   };
   if (try_parallel_decode(size - head, n, k, kPackedBlock, out, bytes_of, decode)) return;
   if (const std::uint64_t end = decode(0, k, 0); end > n) {

@@ -13,9 +13,9 @@ template <class T>
 void adam_step(T* params, const T* gradient, T* first, T* second, std::size_t n,
                const AdamStep& step) {
   // Without decay nothing is added: 0 * params is NaN for a parameter that is not finite.
-  const auto run = step.decay == 0  ? PAROPT_DISPATCH(adam_range<T, false, false>)
-                   : step.decoupled ? PAROPT_DISPATCH(adam_range<T, false, true>)
-                                    : PAROPT_DISPATCH(adam_range<T, true, false>);
+  const auto run = step.decay == 0  ? PAROPT_DISPATCH_AVX2(adam_range<T, false, false>)
+                   : step.decoupled ? PAROPT_DISPATCH_AVX2(adam_range<T, false, true>)
+                                    : PAROPT_DISPATCH_AVX2(adam_range<T, true, false>);
   parallel_ranges(n, 64, 4 * n, [&](std::size_t at, std::size_t end) {
     run(params + at, gradient + at, first + at, second + at, end - at, step);
   });

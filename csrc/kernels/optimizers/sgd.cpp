@@ -15,11 +15,13 @@ constexpr std::size_t kGrain = 3 << 15;
 template <class T, bool kDecay>
 void step_block(T* params, const T* gradient, T* velocity, std::size_t n, const SgdStep<T>& step) {
   if (velocity == nullptr) {
-    PAROPT_DISPATCH(descend<T, kDecay>(params, gradient, n, step));
+    PAROPT_DISPATCH_BY_LENGTH(n, descend<T, kDecay>(params, gradient, n, step));
   } else if (step.nesterov) {
-    PAROPT_DISPATCH(descend_with_momentum<T, kDecay, true>(params, gradient, velocity, n, step));
+    PAROPT_DISPATCH_BY_LENGTH(
+        n, descend_with_momentum<T, kDecay, true>(params, gradient, velocity, n, step));
   } else {
-    PAROPT_DISPATCH(descend_with_momentum<T, kDecay, false>(params, gradient, velocity, n, step));
+    PAROPT_DISPATCH_BY_LENGTH(
+        n, descend_with_momentum<T, kDecay, false>(params, gradient, velocity, n, step));
   }
 }
 

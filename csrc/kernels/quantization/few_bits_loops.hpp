@@ -163,20 +163,27 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE Floats lifted(Floats x) {
       reinterpret_cast<Keys>(reinterpret_cast<Words>(key) * few_bits::kDrawFactor >> 8);
   const Floats draw = __builtin_convertvector(hash, Floats) * few_bits::kDrawUnit;
   const Keys sign = reinterpret_cast<Keys>(x) ^ key;
+#if PAROPT_LEVEL == 2
   return as_floats((draw < as_floats(key) ? larger(key, one) : key) | sign);
+#else
+  return as_floats(larger(key, (draw < as_floats(key)) & one) | sign);  // a blend takes longer
+#endif
 }
 
-// Write the codes of the block that begins at a vector, and return its scale.
-template <int kBits>
+// Write the codes of the block that begins at a vector, and return its scale. Meanwhile it
+// prefetches the rows after any `upcoming` ones.
+template <int kBits, class... T>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint16_t code_block(const Floats* x, std::size_t first,
                                                             few_bits::Peak peak, bool lifts,
-                                                            Floats* codes, Planes<kBits>& planes) {
+                                                            Floats* codes, Planes<kBits>& planes,
+                                                            const T*... upcoming) {
   constexpr std::size_t kVectors = Layout<kBits>::kBlock / kFloats;
   constexpr float kToLevel = kRounder + Layout<kBits>::kZero;
   const float to_grid = peak.to_grid(), to_code = Layout<kBits>::kReach / peak.value;
   Floats grid[kVectors], energy{}, dot{};
 #pragma GCC unroll 32
   for (std::size_t i = first; i < first + kVectors; ++i) {
+    (fetch_later_row(upcoming, i), ...);
     const Floats rounded = grid[i - first] = x[i] * to_grid + kRounder - kRounder;
     energy += rounded * rounded;
     if constexpr (kBits != 2) {
@@ -280,7 +287,15 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE bool add_record(const std::uint8_t* __restric
     } else {
       code = reinterpret_cast<Floats>(PAROPT_TWO_BIT_CODE(low[i % P::kLow] >> shift));
     }
-    const Floats value = code * scales[i * kFloats / L::kBlock];
+    const float scale = scales[i * kFloats / L::kBlock];
+    Floats value = code * scale;
+#if PAROPT_LEVEL == 2
+    if constexpr (kBits == 4) {  // one vector holds the values of all 16 codes
+      const Floats table = Floats{0, 1, 2, 3, 4, 5, 6, 7, -8, -7, -6, -5, -4, -3, -2, -1} * scale;
+      const auto codes = reinterpret_cast<__m512i>(low[i % P::kLow] >> shift);
+      value = _mm512_maskz_permutexvar_ps(0xffff, codes, table);
+    }
+#endif
     mean[i] = kAdds ? mean[i] + value : value;
   }
   return tame;
@@ -353,9 +368,49 @@ PAROPT_TARGET __attribute__((noinline)) void add_residual([[maybe_unused]] const
   }
 }
 
+// Write the record of a row without a residual, which needs neither its sizes nor its codes again.
+template <int kBits, class T>
+PAROPT_TARGET __attribute__((noinline)) void encode_without_residual(
+    const T* gradient, const std::uint16_t* square, std::uint8_t* __restrict record) {
+  using L = Layout<kBits>;
+  constexpr std::size_t kVectors = L::kBlock / kFloats;
+  const Sizes sizes(square);
+  Floats x[kRowVectors];
+  float peaks[L::kBlocks];
+#pragma GCC unroll 4
+  for (std::size_t block = 0; block < L::kBlocks; ++block) {
+    Keys peak{};
+#pragma GCC unroll 16
+    for (std::size_t i = block * kVectors; i < (block + 1) * kVectors; i += 2) {
+      fetch_later_row(square, i);
+      Floats size[2];
+      sizes.of(load_pair(square + i * kFloats), size);
+      for (std::size_t j = 0; j < 2; ++j) {
+        x[i + j] = read<Floats>(gradient + (i + j) * kFloats) / size[j];
+        peak = larger(peak, magnitudes(x[i + j]));
+      }
+    }
+    peaks[block] = float_of(static_cast<std::uint32_t>(fold<std::int32_t, true>(&peak)));
+  }
+  Floats unused[kRowVectors];
+  Planes<kBits> planes;
+  std::uint16_t scales[L::kBlocks];
+#pragma GCC unroll 4
+  for (std::size_t block = 0; block < L::kBlocks; ++block) {
+    const few_bits::Peak peak(peaks[block]);
+    if (!peak.usable) std::fill_n(x + block * kVectors, kVectors, Floats{});
+    scales[block] = code_block<kBits>(x, block * kVectors, peak, true, unused, planes, gradient);
+  }
+  planes.write(kBits > 3 ? bits_of(kRounder) : 0, record);
+  std::memcpy(record, scales, sizeof scales);
+}
+
 template <int kBits, class T>
 PAROPT_TARGET void encode_row(const T* gradient, std::uint16_t* residual,
                               const std::uint16_t* square, std::uint8_t* record) {
+  if constexpr (kBits > 3) {  // fewer bits have a residual in training
+    if (residual == nullptr) return encode_without_residual<kBits>(gradient, square, record);
+  }
   Scaled row;
   scale_gradient(gradient, square, row);
   if (residual != nullptr) add_residual<kBits>(gradient, residual, row);
@@ -401,29 +456,32 @@ PAROPT_TARGET __attribute__((noinline)) void begin_row(const Floats* mean, std::
   std::fill_n(square, kRow, few_bits::first_square(fold<std::uint32_t, true>(&largest)));
 }
 
-// The sum of a row's deviations, on their grid; NaN counts as 0.
+// The sum of a row's deviations, on their grid; NaN counts as 0, and with kTame there is none.
+template <bool kTame>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE float total_deviation(const Floats* mean) {
   const Keys limit = keys_of(few_bits::kMaxCounted);
-  Floats total[2] = {};
+  Words total = {};
 #pragma GCC unroll 8
   for (std::size_t i = 0; i < kRowVectors; ++i) {
-    const Keys key = mean[i] == mean[i] ? magnitudes(mean[i]) : Keys{};
-    total[i % 2] +=
-        as_floats(key < limit ? key : limit) * few_bits::kCountGrid + kRounder - kRounder;
+    Keys key = magnitudes(mean[i]);
+    if constexpr (!kTame) key = mean[i] == mean[i] ? key : Keys{};
+    const Floats bounded = as_floats(key < limit ? key : limit);
+    total += reinterpret_cast<Words>(bounded * few_bits::kCountGrid + kRounder);
   }
-  return sum_of(total[0] + total[1]);
+  const std::uint32_t rounders = std::uint32_t{kRow} * bits_of(kRounder);
+  return static_cast<float>(fold<std::uint32_t, false>(&total) - rounders);
 }
 
-// Write the gradient of a row, and move its squares. With kTame the mean has no NaN.
+// Write the gradient of a row, and move its squares. With kTame the mean has no NaN, and
+// needs no damping.
 template <bool kTame, class T>
 PAROPT_TARGET __attribute__((noinline)) void continue_row(const Floats* __restrict mean,
-                                                          const Sizes sizes,
-                                                          few_bits::Update update,
+                                                          const Sizes sizes, float rate,
+                                                          few_bits::Damping damping,
                                                           std::uint16_t* __restrict square,
                                                           T* __restrict gradient) {
   const Pair least = Pair{} + few_bits::kMinSquare, most = Pair{} + few_bits::kMaxSquare;
   const Keys limit = keys_of(few_bits::kMaxDeviation);
-  const few_bits::Damping damping(total_deviation(mean), update.surge);
 #pragma GCC unroll 2
   for (std::size_t i = 0; i < kRowVectors; i += 2) {
     fetch_later_row(square, i);
@@ -434,10 +492,10 @@ PAROPT_TARGET __attribute__((noinline)) void continue_row(const Floats* __restri
     for (std::size_t j = 0; j < 2; ++j) {
       fetch_later_row(gradient, i + j);
       write_gradient<kTame>(gradient + (i + j) * kFloats, mean[i + j] * size[j]);
-      const Keys key =
-          magnitudes(as_floats(magnitudes(mean[i + j])) * damping.factor + damping.common);
+      Keys key = magnitudes(mean[i + j]);
+      if constexpr (!kTame) key = magnitudes(as_floats(key) * damping.factor + damping.common);
       const Floats entry = as_floats(key < limit ? key : limit) * size[j], old = moved[j];
-      moved[j] = old + update.rate * (entry * entry - old);
+      moved[j] = old + rate * (entry * entry - old);
       if constexpr (!kTame) moved[j] = mean[i + j] == mean[i + j] ? moved[j] : old;
     }
     Pair after = narrow_pair(moved);
@@ -454,5 +512,9 @@ PAROPT_TARGET void decode_row(Records records, std::uint16_t* square, few_bits::
   Floats mean[kRowVectors];
   const bool tame = mean_of<kBits>(records, mean);
   if (!sizes.known) return begin_row(mean, square, gradient);
-  (tame ? continue_row<true, T> : continue_row<false, T>)(mean, sizes, update, square, gradient);
+  const float total = tame ? total_deviation<true>(mean) : total_deviation<false>(mean);
+  const few_bits::Damping damping(total, update.surge);
+  const bool is_damped = damping.factor != 1 || damping.common != 0;
+  const auto finish = tame && !is_damped ? continue_row<true, T> : continue_row<false, T>;
+  finish(mean, sizes, update.rate, damping, square, gradient);
 }

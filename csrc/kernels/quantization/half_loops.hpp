@@ -23,89 +23,6 @@ PAROPT_TARGET void dequantize_half(const std::uint8_t* data, std::size_t count, 
   for (; i < count; ++i) out[i] = to_float(Half{load<std::uint16_t>(data + 2 * i)});
 }
 
-#if PAROPT_LEVEL == 2
-
-// A finite value that would round to infinity saturates, and a NaN becomes quiet.
-template <class Half>
-PAROPT_TARGET __m512 tamed(__m512 x, __mmask16 beyond, __mmask16 finite, QuantizeCounts& counts) {
-  const __m512i bits = _mm512_castps_si512(x);
-  const __m512i sign = _mm512_and_si512(bits, _mm512_set1_epi32(static_cast<int>(0x80000000)));
-  const __m512i largest =
-      _mm512_or_si512(sign, _mm512_set1_epi32(static_cast<int>(HalfRange<Half>::kLargest)));
-  const auto saturated = static_cast<__mmask16>(beyond & finite);
-  counts.saturated += static_cast<std::size_t>(__builtin_popcount(saturated));
-  counts.nonfinite += static_cast<std::size_t>(__builtin_popcount(static_cast<__mmask16>(~finite)));
-  const __m512i tame = _mm512_mask_mov_epi32(bits, saturated, largest);
-  if constexpr (std::is_same_v<Half, Float16>) return _mm512_castsi512_ps(tame);
-  const __mmask16 nan = _mm512_cmp_ps_mask(x, x, _CMP_UNORD_Q);
-  const __m512i quiet = _mm512_or_si512(sign, _mm512_set1_epi32(0x7fc00000));
-  return _mm512_castsi512_ps(_mm512_mask_mov_epi32(tame, nan, quiet));
-}
-
-template <class Half>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE __m256i halves_of(__m512 x) {
-  if constexpr (std::is_same_v<Half, Float16>) {
-    return _mm512_cvtps_ph(x, _MM_FROUND_TO_NEAREST_INT);
-  }
-  const __m512i bits = _mm512_castps_si512(x);
-  const __m512i odd = _mm512_and_si512(_mm512_srli_epi32(bits, 16), _mm512_set1_epi32(1));
-  const __m512i sum = _mm512_add_epi32(_mm512_add_epi32(bits, _mm512_set1_epi32(0x7fff)), odd);
-  return _mm512_cvtepi32_epi16(_mm512_srli_epi32(sum, 16));
-}
-
-template <class Half>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE __m512 floats_of(__m256i halves) {
-  if constexpr (std::is_same_v<Half, Float16>) return _mm512_cvtph_ps(halves);
-  return _mm512_castsi512_ps(_mm512_slli_epi32(_mm512_cvtepu16_epi32(halves), 16));
-}
-
-// Convert 16 values, or residual + values, to halves. The residual keeps the rounding errors.
-template <class Half>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE __m256i encode_half16(const float* x, float* residual,
-                                                         QuantizeCounts& counts) {
-  __m512 acc = _mm512_loadu_ps(x);
-  if (residual != nullptr) acc = _mm512_add_ps(_mm512_loadu_ps(residual), acc);
-  const __m512i key = _mm512_and_si512(_mm512_castps_si512(acc), _mm512_set1_epi32(0x7fffffff));
-  const __mmask16 beyond =
-      _mm512_cmpge_epu32_mask(key, _mm512_set1_epi32(static_cast<int>(HalfRange<Half>::kBeyond)));
-  __mmask16 finite = 0xffff;
-  __m512 tame = acc;
-  if (__builtin_expect(beyond != 0, 0)) {
-    finite = _mm512_cmplt_epu32_mask(key, _mm512_set1_epi32(FloatBits<float>::kInfinity));
-    tame = tamed<Half>(acc, beyond, finite, counts);
-  }
-  const __m256i halves = halves_of<Half>(tame);
-  if (residual != nullptr) {
-    _mm512_storeu_ps(residual, _mm512_maskz_sub_ps(finite, acc, floats_of<Half>(halves)));
-  }
-  return halves;
-}
-
-// Encode a group. With `stream`, stores bypass the caches and `out` is aligned to a cache line.
-template <class Half>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE void encode_half(const float* x, float* residual,
-                                                    std::uint8_t* out, bool stream,
-                                                    QuantizeCounts& counts) {
-  for (std::size_t i = 0; i < kGroup; i += 32, out += 64) {
-    float* rest = residual == nullptr ? nullptr : residual + i;
-    for (std::size_t j = 0; stream && rest != nullptr && j < 32; j += 16) {
-      fetch_ahead(x + i + j);
-      fetch_ahead(rest + j);
-    }
-    const __m256i low = encode_half16<Half>(x + i, rest, counts);
-    if (rest != nullptr) rest += 16;
-    const __m256i high = encode_half16<Half>(x + i + 16, rest, counts);
-    const __m512i both = _mm512_inserti64x4(_mm512_castsi256_si512(low), high, 1);
-    if (stream) {
-      _mm512_stream_si512(reinterpret_cast<__m512i*>(out), both);
-    } else {
-      _mm512_storeu_si512(out, both);
-    }
-  }
-}
-
-#else
-
 template <class Half>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE void halves_of(const float* x, std::uint8_t* __restrict out) {
   for (std::size_t i = 0; i < kGroup; ++i) store(out + 2 * i, rounded<Half>(x[i]).bits);
@@ -217,7 +134,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE bool encode_in_range(const float* acc, float*
 
 #endif
 
-// As for AVX-512, but in several passes over the group.
+// Encode a group. With `stream`, stores bypass the caches and `out` is aligned to a cache line.
 template <class Half>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE void encode_half(const float* x, float* residual,
                                                     std::uint8_t* out, bool stream,
@@ -242,8 +159,6 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void encode_half(const float* x, float* resid
   dequantize_half<Half>(halves, kGroup, sent);
   keep(acc, sent, kGroup, residual);
 }
-
-#endif
 
 // Encode less than a group, padded with zeros.
 template <class Half>

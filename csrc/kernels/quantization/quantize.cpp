@@ -57,10 +57,10 @@ struct Job {
     std::uint8_t* to = codes + first * code_bits(type) / 8;
     const bool stream = count >= kStreamFrom;
     if (type == ValueType::float16) {
-      return PAROPT_DISPATCH(quantize_half<Float16>(x, rest, end - first, to, stream));
+      return PAROPT_DISPATCH_AVX2(quantize_half<Float16>(x, rest, end - first, to, stream));
     }
     if (type == ValueType::bfloat16) {
-      return PAROPT_DISPATCH(quantize_half<BFloat16>(x, rest, end - first, to, stream));
+      return PAROPT_DISPATCH_AVX2(quantize_half<BFloat16>(x, rest, end - first, to, stream));
     }
     QuantizeCounts counts;
     for (; first < end; first += kBatch) {
@@ -79,7 +79,7 @@ struct Job {
     if (count < kStreamFrom) {
       std::memcpy(to, made, bytes);
     } else {
-      PAROPT_DISPATCH(stream_bytes(to, made, bytes));
+      PAROPT_DISPATCH_AVX2(stream_bytes(to, made, bytes));
     }
     return counts;
   }
@@ -97,10 +97,10 @@ struct Job {
         return PAROPT_DISPATCH(
             quantize_scaled<ValueType::qsgd4>(x, rest, part, seed, group, scale, made));
       case ValueType::sign:
-        return PAROPT_DISPATCH(
+        return PAROPT_DISPATCH_AVX2(
             quantize_scaled<ValueType::sign>(x, rest, part, seed, group, scale, made));
       default:
-        return PAROPT_DISPATCH(
+        return PAROPT_DISPATCH_AVX2(
             quantize_scaled<ValueType::two_bit>(x, rest, part, seed, group, scale, made));
     }
   }
@@ -142,11 +142,11 @@ static void dequantize_range(ValueType type, const std::uint8_t* data, std::size
     return;
   }
   if (type == ValueType::float16) {
-    PAROPT_DISPATCH(dequantize_half<Float16>(data + 2 * first, count, out));
+    PAROPT_DISPATCH_AVX2(dequantize_half<Float16>(data + 2 * first, count, out));
     return;
   }
   if (type == ValueType::bfloat16) {
-    PAROPT_DISPATCH(dequantize_half<BFloat16>(data + 2 * first, count, out));
+    PAROPT_DISPATCH_AVX2(dequantize_half<BFloat16>(data + 2 * first, count, out));
     return;
   }
   const std::uint8_t* codes = data + scale_bytes(type, total);
@@ -154,13 +154,13 @@ static void dequantize_range(ValueType type, const std::uint8_t* data, std::size
     const std::size_t part = std::min(count, kGroup - first % kGroup);
     const float scale = load<float>(data + first / kGroup * sizeof(float));
     if (type == ValueType::int8) {
-      PAROPT_DISPATCH(dequantize_int8(codes, first, part, scale, out));
+      PAROPT_DISPATCH_AVX2(dequantize_int8(codes, first, part, scale, out));
     } else if (type == ValueType::qsgd4) {
-      PAROPT_DISPATCH(dequantize_qsgd4(codes, first, part, scale, out));
+      PAROPT_DISPATCH_AVX2(dequantize_qsgd4(codes, first, part, scale, out));
     } else if (type == ValueType::sign) {
       PAROPT_DISPATCH(dequantize_sign(codes, first, part, scale, out));
     } else {
-      PAROPT_DISPATCH(dequantize_two_bit(codes, first, part, scale, out));
+      PAROPT_DISPATCH_AVX2(dequantize_two_bit(codes, first, part, scale, out));
     }
     first += part;
     out += part;

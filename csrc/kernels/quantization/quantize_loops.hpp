@@ -191,18 +191,11 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void encode_qsgd4(const float* x, float by, s
 
 PAROPT_TARGET PAROPT_ALWAYS_INLINE void encode_sign(const float* x,
                                                     std::uint8_t* __restrict codes) {
-#if PAROPT_LEVEL == 2
-  for (std::size_t i = 0; i < kGroup; i += 16) {
-    const __mmask16 minus = _mm512_movepi32_mask(_mm512_loadu_si512(x + i));
-    store(codes + i / 8, static_cast<std::uint16_t>(minus));
-  }
-#else
   for (std::size_t i = 0; i < kGroup; i += 8) {
     unsigned byte = 0;
     for (std::size_t j = 0; j < 8; ++j) byte |= (bits_of(x[i + j]) >> 31) << j;
     codes[i / 8] = static_cast<std::uint8_t>(byte);
   }
-#endif
 }
 
 #if PAROPT_LEVEL > 0
@@ -396,8 +389,18 @@ PAROPT_TARGET void dequantize_two_bit(const std::uint8_t* codes, std::size_t fir
                          two_bit_value(2, magnitudes), two_bit_value(3, magnitudes)};
   std::size_t i = 0;
 #if PAROPT_LEVEL > 0
-  const __m256 values = _mm256_broadcast_ps(reinterpret_cast<const __m128*>(table));
+  const __m128 four = _mm_setr_ps(table[0], table[1], table[2], table[3]);
+  const __m256 values = _mm256_set_m128(four, four);
   const __m256i down = _mm256_setr_epi32(0, 2, 4, 6, 8, 10, 12, 14);
+  const std::uint8_t* const bytes = codes + first / 4;
+  const std::size_t whole = first % 4 == 0 ? count / 16 * 16 : 0;
+#pragma GCC unroll 4
+  for (; i < whole; i += 16) {
+    const auto word = load<std::int32_t>(bytes + i / 4);
+    const __m256i low = _mm256_srlv_epi32(_mm256_set1_epi32(word), down);
+    _mm256_storeu_ps(out + i, _mm256_permutevar_ps(values, low));
+    _mm256_storeu_ps(out + i + 8, _mm256_permutevar_ps(values, _mm256_srli_epi32(low, 16)));
+  }
   for (; first % 4 == 0 && i + 8 <= count; i += 8) {
     const __m256i word = _mm256_set1_epi32(load<std::uint16_t>(codes + (first + i) / 4));
     _mm256_storeu_ps(out + i, _mm256_permutevar_ps(values, _mm256_srlv_epi32(word, down)));

@@ -35,7 +35,7 @@ namespace paropt {
 template <class T>
 void add(T* out, const T* in, std::size_t n) {
   parallel_shares(n, 64, threads_for(n), [=](std::size_t first, std::size_t end) {
-    PAROPT_DISPATCH(add_block(out + first, in + first, end - first));
+    PAROPT_DISPATCH_AVX2(add_block(out + first, in + first, end - first));
   });
 }
 
@@ -44,7 +44,7 @@ static bool are_rising(const I* indices, std::size_t k, std::size_t n) {
   std::atomic<bool> all{true};
   parallel_ranges(k, 1, k, [&](std::size_t first, std::size_t end) {
     first -= first > 0;
-    if (all && !PAROPT_DISPATCH(rising(indices + first, end - first, n))) all = false;
+    if (all && !PAROPT_DISPATCH_AVX2(rising(indices + first, end - first, n))) all = false;
   });
   return all;
 }
@@ -58,15 +58,16 @@ void scatter_add(T* dense, std::size_t n, const I* indices, const T* values, std
   if (threads_for_ranges(k, 1, work) > 1 && are_rising(indices, k, n)) {
     return parallel_ranges(k, 1, work, [=](std::size_t first, std::size_t end) {
       const std::size_t count = end - first;
-      PAROPT_DISPATCH(scatter_block(dense, indices + first, values + first, count, count, scale));
+      PAROPT_DISPATCH_AVX2(
+          scatter_block(dense, indices + first, values + first, count, count, scale));
     });
   }
-  const I most = PAROPT_DISPATCH(largest(indices, k));
+  const I most = PAROPT_DISPATCH_AVX2(largest(indices, k));
   if (most >= n) {
     throw std::invalid_argument("indices must be below the length of dense, " + std::to_string(n) +
                                 ", got " + std::to_string(most));
   }
-  PAROPT_DISPATCH(scatter_block(dense, indices, values, k, k, scale));
+  PAROPT_DISPATCH_AVX2(scatter_block(dense, indices, values, k, k, scale));
 }
 
 namespace {
@@ -135,12 +136,13 @@ void sum_range(T* out, std::size_t first, std::size_t n, const Sparse<T, I>* vec
     std::memset(block, 0, bytes);
     for (std::size_t v = 0; v < count; ++v) {
       const auto& [indices, values, k] = vectors[v];
-      next[v] = PAROPT_DISPATCH(add_below(block, begin, end, indices, values, next[v], k, scale));
+      next[v] =
+          PAROPT_DISPATCH_AVX2(add_below(block, begin, end, indices, values, next[v], k, scale));
     }
     if (after != 1) scale_sums(block, begin, vectors, before, next, after), before = next;
     if (!streams) continue;
-    PAROPT_DISPATCH(stream_lines(reinterpret_cast<char*>(out + (begin - first)),
-                                 reinterpret_cast<char*>(block), bytes));
+    PAROPT_DISPATCH_AVX2(stream_lines(reinterpret_cast<char*>(out + (begin - first)),
+                                      reinterpret_cast<char*>(block), bytes));
   }
 #if PAROPT_X86
   _mm_sfence();
@@ -166,9 +168,10 @@ std::size_t merge_range(std::size_t first, std::size_t n, const Sparse<T, I>* ve
     std::memset(block, 0, width * sizeof(T));
     for (std::size_t v = 0; v < count; ++v) {
       const auto& [at, what, k] = vectors[v];
-      next[v] = PAROPT_DISPATCH(add_below(block, begin, begin + width, at, what, next[v], k, T{1}));
+      next[v] =
+          PAROPT_DISPATCH_AVX2(add_below(block, begin, begin + width, at, what, next[v], k, T{1}));
     }
-    found += PAROPT_DISPATCH(
+    found += PAROPT_DISPATCH_AVX2(
         take_nonzeros(block, width, static_cast<I>(begin), indices + found, values + found));
   }
 }
@@ -211,7 +214,7 @@ template <class T>
 double peak(const T* values, std::size_t n) {
   std::atomic<KeyOf<T>> all{0};
   parallel_shares(n, 64, threads_for(n), [&](std::size_t first, std::size_t end) {
-    const KeyOf<T> own = PAROPT_DISPATCH(largest_key(values + first, end - first));
+    const KeyOf<T> own = PAROPT_DISPATCH_AVX2(largest_key(values + first, end - first));
     for (KeyOf<T> seen = all; seen < own && !all.compare_exchange_weak(seen, own);) continue;
   });
   const KeyOf<T> key = std::min(all.load(), FloatBits<T>::kInfinity);
@@ -243,7 +246,7 @@ template int worst_entry<double>(const Pieces&, std::size_t, std::size_t, std::s
 float read_all(const float* in, std::size_t n) {
   std::atomic<float> total{0};
   parallel_shares(n, 64, threads_for(n), [&](std::size_t first, std::size_t end) {
-    const float own = PAROPT_DISPATCH(sum_all(in + first, end - first));
+    const float own = PAROPT_DISPATCH_AVX2(sum_all(in + first, end - first));
     for (float seen = total; !total.compare_exchange_weak(seen, seen + own);) continue;
   });
   return total;

@@ -56,11 +56,7 @@ PAROPT_TARGET std::size_t take_nonzeros(const T* block, std::size_t count, I fir
 
 // Copy whole cache lines with non-temporal stores; `out` is aligned to a line.
 PAROPT_TARGET void stream_lines(char* out, const char* in, std::size_t bytes) {
-#if PAROPT_LEVEL == 2
-  for (std::size_t at = 0; at < bytes; at += 64) {
-    _mm512_stream_si512(reinterpret_cast<__m512i*>(out + at), _mm512_loadu_si512(in + at));
-  }
-#elif PAROPT_LEVEL == 1
+#if PAROPT_LEVEL > 0
   for (std::size_t at = 0; at < bytes; at += 32) {
     _mm256_stream_si256(reinterpret_cast<__m256i*>(out + at),
                         _mm256_loadu_si256(reinterpret_cast<const __m256i*>(in + at)));

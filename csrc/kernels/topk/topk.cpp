@@ -280,16 +280,18 @@ bool Search<T, I>::collect_block(std::size_t block, Key bound, std::size_t& nonf
   const Segmented<const T> x = residual != nullptr && run.seen ? residual_ : gradient_;
   x.for_each(first, first + count, [&](const T* part, std::size_t at, std::size_t length) {
     T* const sums = residual == nullptr ? nullptr : residual_ + at;
-    found += PAROPT_DISPATCH(collect(part, sums, accumulate, length, static_cast<I>(at), bound,
-                                     guess_, list.positions + found, list.values + found));
+    found += PAROPT_DISPATCH_BY_LENGTH(
+        n_, collect(part, sums, accumulate, length, static_cast<I>(at), bound, guess_,
+                    list.positions + found, list.values + found));
     if (!run.seen && bound > FloatBits<T>::kInfinity) {
-      nonfinite += PAROPT_DISPATCH(count_nonfinite(sums == nullptr ? part : sums, length));
+      nonfinite +=
+          PAROPT_DISPATCH_BY_LENGTH(n_, count_nonfinite(sums == nullptr ? part : sums, length));
     }
   });
   if (!run.seen) {
     // Non-finite entries are candidates unless the bound is above the key of infinity.
     if (bound <= FloatBits<T>::kInfinity || residual != nullptr) {
-      nonfinite += PAROPT_DISPATCH(count_nonfinite(list.values, found));
+      nonfinite += PAROPT_DISPATCH_BY_LENGTH(n_, count_nonfinite(list.values, found));
     }
     run.seen = true;
   }
@@ -331,7 +333,8 @@ KeyOf<T> Search<T, I>::prune() {
     strict_after_ = block;
     I* positions = pool_.positions + run.offset;
     T* values = pool_.values + run.offset;
-    run.count = static_cast<std::uint32_t>(PAROPT_DISPATCH(
+    run.count = static_cast<std::uint32_t>(PAROPT_DISPATCH_BY_LENGTH(
+        n_,
         keep(positions, values, run.count, cut, residual_, guess_, positions, values, run.count)));
   }
   close_gaps();
@@ -390,14 +393,14 @@ void Search<T, I>::finish(Cut<T> cut, I* indices, T* values) {
   const auto write = [&](std::size_t first, std::size_t end, Cut<T> own, std::size_t at,
                          std::size_t limit) {
     for_each_list(first, end, [&](List list, std::size_t count) {
-      at += PAROPT_DISPATCH(keep(list.positions, list.values, count, own, residual_, guess_,
-                                 indices + at, values + at, limit - at));
+      at += PAROPT_DISPATCH_BY_LENGTH(n_, keep(list.positions, list.values, count, own, residual_,
+                                               guess_, indices + at, values + at, limit - at));
     });
   };
   const auto range = [&](std::size_t first, std::size_t end, auto& sum_before) {
     std::size_t above = 0, tied = 0;
     for_each_list(first, end, [&](List list, std::size_t count) {
-      PAROPT_DISPATCH(count_around(list.values, count, cut.key, above, tied));
+      PAROPT_DISPATCH_BY_LENGTH(n_, count_around(list.values, count, cut.key, above, tied));
     });
     const std::size_t taken = std::min<std::size_t>(cut.ties, sum_before(tied));
     const std::size_t ties = std::min(tied, cut.ties - taken), at = sum_before(above + ties);
@@ -433,9 +436,10 @@ Reach count_at_least(const T* gradient, T* residual, std::size_t n, KeyOf<T> bou
       const std::size_t count = std::min(kBlock, n - first);
       T* sums = residual == nullptr ? nullptr : residual + first;
       before[first / kBlock + 1] =
-          PAROPT_DISPATCH(count_reaching(gradient + first, sums, count, bound));
+          PAROPT_DISPATCH_BY_LENGTH(n, count_reaching(gradient + first, sums, count, bound));
       const T* acc = residual == nullptr ? gradient + first : sums;
-      if (const std::size_t bad = PAROPT_DISPATCH(count_nonfinite(acc, count))) nonfinite += bad;
+      if (const std::size_t bad = PAROPT_DISPATCH_BY_LENGTH(n, count_nonfinite(acc, count)))
+        nonfinite += bad;
     }
   });
   for (std::size_t b = 1; b < before.size(); ++b) before[b] += before[b - 1];
@@ -449,8 +453,9 @@ void take_at_least(const T* acc, T* clear, std::size_t n, KeyOf<T> bound, const 
     for (; first < end; first += kBlock) {
       const std::size_t count = std::min(kBlock, n - first), at = reach.before[first / kBlock];
       T* residual = clear == nullptr ? nullptr : clear + first;
-      PAROPT_DISPATCH(collect(acc + first, residual, false, count, static_cast<I>(first), bound,
-                              bound, indices + at, values + at));
+      PAROPT_DISPATCH_BY_LENGTH(
+          n, collect(acc + first, residual, false, count, static_cast<I>(first), bound, bound,
+                     indices + at, values + at));
     }
   });
 }

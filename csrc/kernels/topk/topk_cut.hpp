@@ -27,7 +27,7 @@ void parallel_key_range(const T* values, std::size_t m, KeyOf<T>& least, KeyOf<T
   std::mutex mutex;
   parallel_shares(m, 64, threads_for(m), [&](std::size_t first, std::size_t end) {
     KeyOf<T> low, high;
-    PAROPT_DISPATCH(key_range(values + first, end - first, low, high));
+    PAROPT_DISPATCH_BY_LENGTH(m, key_range(values + first, end - first, low, high));
     const std::lock_guard lock(mutex);
     least = std::min(least, low), most = std::max(most, high);
   });
@@ -38,13 +38,14 @@ template <class T>
 std::size_t parallel_narrow(const T* values, std::size_t m, KeyOf<T> least, KeyOf<T> most,
                             KeyOf<T>* keys, std::size_t& above) {
   const std::size_t threads = threads_for(kKeyWork * m);
-  if (threads == 1) return PAROPT_DISPATCH(narrow(values, m, least, most, keys, kMaxKeys, above));
+  if (threads == 1)
+    return PAROPT_DISPATCH_BY_LENGTH(m, narrow(values, m, least, most, keys, kMaxKeys, above));
   std::atomic<std::size_t> all_inside{0}, all_above{0};
   parallel_shares(m, 64, threads, [&](std::size_t first, std::size_t end) {
     const Scratch<KeyOf<T>> own(kMaxKeys + kSlack);
     std::size_t higher = 0;
-    const std::size_t inside = PAROPT_DISPATCH(
-        narrow(values + first, end - first, least, most, own.data(), kMaxKeys, higher));
+    const std::size_t inside = PAROPT_DISPATCH_BY_LENGTH(
+        m, narrow(values + first, end - first, least, most, own.data(), kMaxKeys, higher));
     const std::size_t at = std::min(all_inside.fetch_add(inside), kMaxKeys);
     std::copy_n(own.data(), std::min(inside, kMaxKeys - at), keys + at);
     all_above += higher;
@@ -59,7 +60,7 @@ template <class Key>
 Cut<Key> cut_list(Key* keys, std::size_t m, std::size_t k, std::uint32_t* bins) {
   for (;;) {
     Key least, most;
-    PAROPT_DISPATCH(key_range(keys, m, least, most));
+    PAROPT_DISPATCH_BY_LENGTH(m, key_range(keys, m, least, most));
     if (least == most) return {least, k};
     const unsigned width = bit_width(static_cast<Key>(most - least));
     const unsigned most_bits = m < 256 ? 6 : m < 2048 ? 8 : kBinBits;
@@ -72,7 +73,7 @@ Cut<Key> cut_list(Key* keys, std::size_t m, std::size_t k, std::uint32_t* bins) 
     if (shift == 0) return {low, k};
     const Key high = static_cast<Key>(low + ((Key{1} << shift) - 1));
     std::size_t above = 0;
-    m = PAROPT_DISPATCH(narrow(keys, m, low, high, keys, m, above));
+    m = PAROPT_DISPATCH_BY_LENGTH(m, narrow(keys, m, low, high, keys, m, above));
   }
 }
 
@@ -91,7 +92,7 @@ Cut<T> cut_in_rounds(const T* values, std::size_t m, std::size_t k) {
     std::mutex mutex;
     parallel_shares(m, 64, threads_for(kKeyWork * m), [&](std::size_t first, std::size_t end) {
       std::size_t own[std::size_t{1} << kBinBits] = {};
-      PAROPT_DISPATCH(histogram(values + first, end - first, least, most, shift, own));
+      PAROPT_DISPATCH_BY_LENGTH(m, histogram(values + first, end - first, least, most, shift, own));
       const std::lock_guard lock(mutex);
       for (std::size_t bin = 0; bin < bins.size(); ++bin) bins[bin] += own[bin];
     });

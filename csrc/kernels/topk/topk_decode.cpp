@@ -132,6 +132,12 @@ struct Sum {
   T scale;
   bool adds;
   std::size_t tile;  // a power of two
+
+  // Whether all messages are decoded by lists.
+  bool is_sparse() const {
+    const auto is_dense = [](const Verified& message) { return message.is_dense(); };
+    return std::none_of(messages.begin(), messages.end(), is_dense);
+  }
 };
 
 }  // namespace
@@ -154,8 +160,11 @@ double write_part(const Sum<T>& sum, std::size_t first, std::size_t end) {
   kept.resize(std::max(kept.size(), count));
   Cursor<I>* const cursors = kept.data();
   for (std::size_t m = 0; m < count; ++m) cursors[m].open(sum.messages[m], first);
+  // Lists are no faster with AVX-512.
+  const auto loop = sum.is_sparse() ? PAROPT_DISPATCH_AVX2(write_tiles<T, I>)
+                                    : PAROPT_DISPATCH(write_tiles<T, I>);
   sum.target.dense.for_each(first, end, [&](T* out, std::size_t at, std::size_t n) {
-    PAROPT_DISPATCH(write_tiles(sum, cursors, out, at, at + n));
+    loop(sum, cursors, out, at, at + n);
   });
   double bound = 0;
   for (std::size_t m = 0; m < count; ++m) {
@@ -186,9 +195,7 @@ double decode_topk(const std::vector<TopKTarget<T>>& targets, T scale, bool adds
     row.messages[m] = verified<T>(row.target.messages[m], row.target.range);
   });
   for (Row& row : rows) {
-    const auto is_dense = [](const Verified& message) { return message.is_dense(); };
-    const bool are_sparse = std::none_of(row.messages.begin(), row.messages.end(), is_dense);
-    if (are_sparse && n * sizeof(T) < kCachedBytes) row.tile = kCachedTile;
+    if (row.is_sparse() && n * sizeof(T) < kCachedBytes) row.tile = kCachedTile;
   }
 
   const std::size_t length = (n / (threads == 1 ? 1 : 4 * threads) / kTile + 1) * kTile;

@@ -120,7 +120,9 @@ class Encoder {
     const Sender<T> sender{*source_,  selection.bitmap, selection.count, factor,
                            overshoot, rule_.type,       codes_};
     const Scratch<I> indices(kBatch + 64 + kAhead);
-    PAROPT_DISPATCH(send_batch(sender, batch, codec_ == Codec::rice, indices.data()));
+    const auto loop = rule_.density < kMinWideDensity ? PAROPT_DISPATCH_AVX2(send_batch<T, I>)
+                                                      : PAROPT_DISPATCH(send_batch<T, I>);
+    loop(sender, batch, codec_ == Codec::rice, indices.data());
     if (codec_ != Codec::rice) return;
     // Rice codes hold gaps, so those of a batch are the same alone as in the message.
     const Scratch<std::uint8_t> own(max_encoded_bytes(n_, batch.count, Codec::rice));
@@ -209,7 +211,11 @@ std::size_t encode_topk(std::vector<TopKSource<T>>& sources, const TopKRule& rul
     nonfinite += row.selection.nonfinite;
   }
   const auto batches = [](const Row& row) { return row.batches(); };
-  parallel_rows(rows, threads, batches, [](Row& row, std::size_t b) { row.send(b); });
+  // The sweep has left the end in the caches. But short batches gain more from a prefetch that
+  // continues into the next one.
+  const bool backward = rule.density < 0.2;
+  parallel_rows(rows, threads, batches,
+                [=](Row& row, std::size_t b) { row.send(backward ? row.batches() - 1 - b : b); });
   for_rows([](Row& row) { row.join(); });
   return nonfinite;
 }

@@ -49,12 +49,14 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void quantize_group(const Sender<T>& sender, 
   alignas(64) float lost[kValueGroup];
   const T factor = sender.factor;
   const T overshoot = sender.overshoot;
+#pragma GCC unroll 4
   for (std::size_t i = 0; i < count; ++i) {
     const T scaled = values[i] * (factor / units[i]);
     sent[i] = static_cast<float>(scaled + std::copysign(overshoot, scaled));
     lost[i] = 0;
   }
   quantize_part(sender.type, sent, lost, sender.k, first, count, sender.source.seed, sender.codes);
+#pragma GCC unroll 4
   for (std::size_t i = 0; i < count; ++i) {
     values[i] = finite_or_zero((values[i] - units[i] * sent[i]) + units[i] * lost[i]);
   }
@@ -87,6 +89,14 @@ PAROPT_TARGET void send_by_list(const Sender<T>& sender, const Batch& batch, con
   }
 }
 
+// Prefetches half as many entries as a word has, and advances. The gather and the scatter of a part
+// so fetch the next one between them, and the memory works during both.
+template <class T>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void fetch_half_word(const T*& upcoming) {
+  for (std::size_t j = 0; j < 32; j += 64 / sizeof(T)) __builtin_prefetch(upcoming + j, 0, 2);
+  upcoming += 32;
+}
+
 // Appends the marked entries of [first, end) to `values`, and returns their number. With kLists it
 // also writes their distances from `origin`. Both arrays need room for 64 more. Words that reach
 // beyond the interval go entry by entry, since another thread may own the rest.
@@ -94,12 +104,14 @@ template <bool kLists, class T, class I>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t gather(const std::uint64_t* bitmap,
                                                       const T* residual, std::size_t first,
                                                       std::size_t end, T* values,
-                                                      std::size_t origin, I* list) {
+                                                      std::size_t origin, I* list,
+                                                      const T*& upcoming) {
   Vector<I> lanes = {};
   for (std::size_t j = 0; j < kLanes<I>; ++j) lanes[j] = static_cast<I>(j);
   T* to = values;
   for (std::size_t at = first / 64 * 64; at < end; at += 64) {
     std::uint64_t word = bitmap[at / 64];
+    fetch_half_word(upcoming);
     const auto base = static_cast<I>(at - origin);
     if (__builtin_expect(at < first || at + 64 > end, 0)) {
       for (word = bits_within(word, at, first, end); word != 0; word &= word - 1) {
@@ -110,22 +122,24 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t gather(const std::uint64_t* bitma
     }
 #pragma GCC unroll 16
     for (std::size_t j = 0; j < 64; j += kLanes<T>) {
-      if (j * sizeof(T) % 64 == 0) fetch_ahead(residual + at + j);
-      to = compress(mask_at<T>(word, j), load_vector(residual + at + j), to);
+      const unsigned mask = mask_at<T>(bitmap + at / 64, j);
+      to = compress(mask, load_vector(residual + at + j), to);
       if (kLists && j % kLanes<I> == 0) {
-        list = compress(mask_at<I>(word, j), lanes + base + static_cast<I>(j), list);
+        const unsigned own = sizeof(I) == sizeof(T) ? mask : mask_at<I>(bitmap + at / 64, j);
+        list = compress(own, lanes + base + static_cast<I>(j), list);
       }
     }
   }
   return to - values;
 }
 
-// Writes `values` back to where gather has found them, and prefetches as many entries after them.
+// Writes `values` back to where gather has found them.
 template <class T>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE void scatter(const std::uint64_t* bitmap, T* residual,
-                                                std::size_t first, std::size_t end,
-                                                const T* values) {
+                                                std::size_t first, std::size_t end, const T* values,
+                                                const T* upcoming) {
   for (std::size_t at = first / 64 * 64; at < end; at += 64) {
+    fetch_half_word(upcoming);
     std::uint64_t word = bitmap[at / 64];
     if (__builtin_expect(at < first || at + 64 > end, 0)) {
       for (word = bits_within(word, at, first, end); word != 0; word &= word - 1) {
@@ -136,8 +150,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void scatter(const std::uint64_t* bitmap, T* 
 #pragma GCC unroll 16
     for (std::size_t j = 0; j < 64; j += kLanes<T>) {
       T* const entries = residual + at + j;
-      if (j * sizeof(T) % 128 == 0) __builtin_prefetch(entries + (end - first), 0, 2);
-      store_vector(entries, expand(mask_at<T>(word, j), values, load_vector(entries)));
+      store_vector(entries, expand(mask_at<T>(bitmap + at / 64, j), values, load_vector(entries)));
     }
   }
 }
@@ -145,21 +158,24 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void scatter(const std::uint64_t* bitmap, T* 
 // Sends a batch by masks, in parts that stay in the caches. With kLists it also lists the indices.
 template <bool kLists, class T, class I>
 PAROPT_TARGET void send_by_masks(const Sender<T>& sender, const Batch& batch, I* list) {
-  constexpr std::size_t kPart = 2 * kValueGroup;
+  constexpr std::size_t kPart = 4 * kValueGroup;
+  const bool is_dense = 5 * batch.count > batch.end - batch.start;
+  const std::size_t part = is_dense ? kPart : kValueGroup;
   T* const residual = sender.source.residual;
   const TopKRange range = sender.source.range;
   alignas(64) T values[kPart + 64];
   alignas(64) T units[kPart + 64];
   std::size_t first = batch.start;
-  for (std::size_t done = 0; done < batch.count; done += kPart) {
-    const std::size_t count = std::min(kPart, batch.count - done);
+  for (std::size_t done = 0; done < batch.count; done += part) {
+    const std::size_t count = std::min(part, batch.count - done);
     const std::size_t end = skip_ones(sender.bitmap, first, count);
     std::size_t at = first;
+    const T* upcoming = residual + end;
     std::size_t found = 0;
     for (std::size_t block = range.block_at(first); at < end; ++block) {
       const std::size_t stop = std::min(end, range.end_of(block));
       const std::size_t more = gather<kLists>(sender.bitmap, residual, at, stop, values + found,
-                                              batch.start, list + done + found);
+                                              batch.start, list + done + found, upcoming);
       const T unit = range.unit<T>(sender.source.message, block);
       for (std::size_t i = 0; i < more; i += 64) std::fill_n(units + found + i, 64, unit);
       found += more;
@@ -169,7 +185,7 @@ PAROPT_TARGET void send_by_masks(const Sender<T>& sender, const Batch& batch, I*
       const std::size_t length = std::min<std::size_t>(kValueGroup, count - i);
       quantize_group(sender, batch.first + done + i, length, values + i, units + i);
     }
-    scatter(sender.bitmap, residual, first, end, values);
+    scatter(sender.bitmap, residual, first, end, values, upcoming);
     first = end;
   }
 }

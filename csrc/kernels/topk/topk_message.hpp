@@ -90,7 +90,7 @@ std::size_t encode_topk(std::vector<TopKSource<T>>& sources, const TopKRule& rul
 template <class T>
 struct TopKTarget {
   TopKRange range;
-  std::vector<MessageBytes> messages;
+  std::vector<MessageBytes> messages;  // at least one
   Segmented<T> dense;
 };
 

@@ -19,6 +19,8 @@ namespace {
 
 constexpr std::size_t kChunk = 32768;        // entries that a thread sweeps at a time
 constexpr std::size_t kStrip = kScaleBlock;  // entries that are added, and then marked
+// Below this density, a step mostly waits for memory or is scalar, and is no faster with AVX-512.
+constexpr double kMinWideDensity = 0.125;
 
 // What the sweep has found in a chunk.
 struct Chunk {
@@ -149,8 +151,10 @@ class Selection {
     Sweep<T> own{*source_, scaling_, band_, bitmap, block_dots_, places, keys, chunks_[c]};
     own.chunk.above = 0;
     own.chunk.listed = 0;
+    const auto loop = scaling_.density < kMinWideDensity ? PAROPT_DISPATCH_AVX2(sweep_part<T>)
+                                                         : PAROPT_DISPATCH(sweep_part<T>);
     const auto visit = [&](const T* gradient, std::size_t at, std::size_t count) {
-      PAROPT_DISPATCH(sweep_part(own, gradient, at, at + count));
+      loop(own, gradient, at, at + count);
     };
     if (misses_ > 0) {
       visit(nullptr, first, end - first);
@@ -189,7 +193,7 @@ class Selection {
     const auto begins_before = [=](const Chunk& chunk) { return chunk.before < selected; };
     const Chunk* chunk = std::partition_point(chunks_, chunks_ + chunk_count_, begins_before) - 1;
     const std::size_t first = (chunk - chunks_) * kChunk;
-    return PAROPT_DISPATCH(skip_ones(bitmap, first, selected - chunk->before));
+    return PAROPT_DISPATCH_AVX2(skip_ones(bitmap, first, selected - chunk->before));
   }
 
   // The results.

@@ -151,12 +151,16 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void mark_entries(Sweep<T>& sweep, const T* e
   for (std::size_t i = 0; i < kStrip; i += 64) {
     std::uint64_t above = 0;
     std::uint64_t reached = 0;
-#pragma GCC unroll 32
-    for (std::size_t j = 0; j < 64; j += kLanes<T>) {
-      if (j * sizeof(T) % 64 == 0) fetch_ahead(next_strip + i + j);
-      const auto keys = keys_of<T>(load_vector(entries + i + j) * factor);
-      above |= std::uint64_t{mask_above(keys, most)} << j;
-      reached |= std::uint64_t{mask_above(keys, below)} << j;
+#pragma GCC unroll 2
+    for (std::size_t half = 0; half < 64; half += 32) {
+      Vector<SignedKey<T>> keys[32 / kLanes<T>];
+#pragma GCC unroll 16
+      for (std::size_t j = 0; j < 32; j += kLanes<T>) {
+        if (j * sizeof(T) % 64 == 0) fetch_ahead(next_strip + i + half + j);
+        keys[j / kLanes<T>] = keys_of<T>(load_vector(entries + i + half + j) * factor);
+      }
+      above |= std::uint64_t{mask32_above(keys, most)} << half;
+      reached |= std::uint64_t{mask32_above(keys, below)} << half;
     }
     words[i / 64] = above;
     selected += __builtin_popcountll(above);

@@ -94,7 +94,7 @@ def test_lists_and_masks_of_every_instruction_set_equal_the_reference(comm, dtyp
 
     expected = results(native=False)
     try:
-        for isa in _native.supported_isas():
+        for isa in _native.isas():
             _native.set_isa(isa)
             assert results(native=True) == expected, isa
     finally:

@@ -35,7 +35,7 @@ def test_a_level_falls_within_the_warm_up_and_rises_with_the_lag(has_owners, low
 
 @pytest.mark.parametrize(
     ("nodes", "owned", "factors"),
-    [(4, 10**6, [0, 4]), (5, 10**5, [5, 3]), (256, 10**4, [8, 3]), (256, 16, [8, 0.5])],
+    [(4, 10**6, [4]), (5, 10**5, [5, 3]), (256, 10**4, [8, 3]), (256, 16, [8, 0.5])],
 )
 def test_the_lag_counts_for_each_node_within_limits(nodes, owned, factors):
     levels = levels_for(Tuning(), nodes, 10**6, owned)
