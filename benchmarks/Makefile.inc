@@ -11,7 +11,8 @@ RIVALS    := --baselines $(BASELINES)/bin/python
 measure = $(BIN)/python benchmarks/$(1).py --json benchmarks/results/$(2).json
 ON_TWO := $(MPIEXEC) -n 2
 
-README_PARTS := demo averager
+README_PARTS := demo averager methods
+measure.methods      = $(call measure,collectives/bench_method_speed,method_speed)
 measure.demo         = $(call measure,training/bench_demo,demo)
 measure.topk-step    = $(call measure,collectives/bench_top_k_step,top_k_step)
 measure.ring         = $(call measure,collectives/bench_ring,ring) $(BOTH_MPIS)
@@ -76,6 +77,7 @@ bench-tools: build $(VENV)/.torch $(BASELINES)/.baselines
 # Steps to the same loss, on the data in DATA.
 convergence: build $(VENV)/.finetune-tools
 	@$(call measure,slow_links/bench_top_k_method,top_k_method) --again --data "$(or $(DATA),$(error set DATA to the folder of MNIST and the text))"
+	@$(call measure,slow_links/bench_loops,loops) --again --data "$(DATA)"
 
 # A GPU may be available for minutes only, so the answer comes before the large downloads. The wheels
 # follow the driver, except that PyPI's PyTorch exists only for CUDA 13.

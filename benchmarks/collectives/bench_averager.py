@@ -36,7 +36,7 @@ METHODS = {
     "Top-k": {"density": 0.01},
     "gossip": {"topology": "ring"},
 }
-TOP_K = {"method": "topk", "warmup_steps": 0}  # as after its warm-up
+TOP_K = {"method": "topk", "warmup_steps": 0}  # as at its lowest level
 README = {"README's Top-k": TOP_K, "README's gossip": {"method": "gossip"}}
 ARRAYS, MAX_TURNS, JOBS = 16, 2000, 3
 README_ENTRIES, README_STEPS, REPORTS, RECORDINGS = 100_000, 100, 7, 100_000

@@ -1,22 +1,18 @@
 """Steps of `Averager` on arrays as users hold them, on two ranks; hosts need root.
 
-    sudo python benchmarks/collectives/bench_layouts.py --json FILE [--other FOLDER]
+    sudo python benchmarks/collectives/bench_layouts.py --json FILE
 
 The 60 arrays are the kernels and vectors of 20 convolutions. Each case takes turns with its
-baseline, and every call gets new values. The part `jax` needs JAX and mpi4jax. With --other, jobs
-that time one flat array alternate between the two versions.
+baseline, and every call gets new values. The part `jax` needs JAX and mpi4jax.
 """
 
-import os
 import sys
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import product
 from pathlib import Path
 from statistics import median
-from tempfile import TemporaryDirectory
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
@@ -29,15 +25,15 @@ from paropt_hpc import Averager
 from paropt_hpc.kernels.few_bits import nbytes
 
 WIDTHS = {10**5: 24, 10**6: 76, 10**7: 240}
-TOP_K = {"density": 0.04, "bits": 2, "warmup_steps": 0}
+# Short timings cannot wait for the level to fall, so Top-k is fixed at its lowest one.
+TOP_K = {"method": "topk", "warmup_steps": 0, "hierarchical": False}
 METHODS = {
     "dense": {},
-    "4 bits": {"bits": 4},
+    "quantized": {"method": "quantized"},
     "Top-k": TOP_K,
-    "gossip": {"topology": "mesh", "bits": 4},
+    "gossip": {"method": "gossip"},
 }
 FORMS = "`channels_last`", "Fortran order", "`samples=`"
-FLAT_CASES, TURNS = list(product(METHODS, [10**4, *WIDTHS])), 31
 
 # A call, and the memory of its arrays as vectors, which get new values before it.
 Step = tuple[Callable[[], object], list[Any]]
@@ -170,39 +166,11 @@ def time_jax() -> list[Result]:
 
 def time_link() -> list[Result]:
     """Time the 4-bit mean beside its bytes at 1 Gbit/s."""
-    _, memory = step = averaging("list", n := max(WIDTHS), bits=4)
+    _, memory = step = averaging("list", n := max(WIDTHS), method="quantized")
     link = 8 * nbytes(sum(one.size for one in memory), 4) / 1e9
-    return [row("4 bits", "its bytes over the bandwidth", n, in_turns(n, {"": step})[""], link)]
-
-
-def time_flat(folder: str, side: int) -> list[float]:
-    """Return the seconds of methods on one array. Pipes pass the cores between two jobs."""
-    rank, found = world().rank, []
-    own, other = (os.open(f"{folder}/{one}-{rank}", os.O_RDWR) for one in (side, 1 - side))
-    random = np.random.default_rng(rank)
-    noise = random.standard_normal(2 * max(WIDTHS), np.float32)
-    for name, n in FLAT_CASES:
-        average, x, seconds = Averager(world(), **METHODS[name]), np.zeros(n, np.float32), []
-        for _ in range(TURNS):
-            os.read(own, 1)
-            for _ in range(np.clip(5 * 10**6 // n, 1, 100)):
-                x[:] = noise[random.integers(n) :][:n]
-                seconds.append(timed(partial(average, x, out=x)))
-            os.write(other, b".")
-        found.append(median(seconds))
-    return found
-
-
-def beside(other: Path, name: str) -> list[Result]:
-    """Time flat arrays in two versions, whose jobs take turns since the machine's speed drifts."""
-    with TemporaryDirectory() as folder, ThreadPoolExecutor() as pool:
-        for side, rank in product((0, 1), repeat=2):
-            os.mkfifo(pipe := f"{folder}/{side}-{rank}")
-            os.write(os.open(pipe, os.O_RDWR), b"." * side)
-        job = partial(pool.submit, launch, time_flat, 2, with_torch=False, folder=folder)
-        jobs = job(side=0), job(side=1, package=other)
-        pairs = zip(FLAT_CASES, *(one.result() for one in jobs), strict=True)
-    return [row(f"{case}, one flat array", name, n, *both) for (case, n), *both in pairs]
+    return [
+        row("quantized", "the transfer of its bytes alone", n, in_turns(n, {"": step})[""], link)
+    ]
 
 
 PARTS = {
@@ -218,14 +186,10 @@ def main() -> None:
     """Time the parts."""
     parser = options_parser(__doc__)
     parser.add_argument("--parts", nargs="*", choices=PARTS, default=list(PARTS))
-    parser.add_argument("--other", type=Path, help="the PYTHONPATH of another installed version")
-    parser.add_argument("--other-name", default="the other version", help="for the table")
     options, rows = parser.parse_args(), []
     for function, gbits in map(PARTS.get, options.parts):
         found = launch(function, 2, gbits and (gbits * 1e9, 0.0), with_torch=False)
         rows += [one | {"place": f"{gbits} Gbit/s" if gbits else "one node"} for one in found]
-    if options.other:
-        rows += [one | {"place": "one node"} for one in beside(options.other, options.other_name)]
     for one in rows:
         text = (
             "{place}, {entries:,} entries, {case}: {0:.3f} ms, {1:.2f} times as fast as {baseline}"

@@ -36,13 +36,13 @@ def time_steps(n: int, names: list[str]) -> Result:
         Communicator(MPI.COMM_WORLD, node_size=1),
         np.random.default_rng(MPI.COMM_WORLD.rank),
     )
-    noise, (gradient, other) = rng.standard_normal(n + 9999, "f4"), np.ones((2, n), "f4")
+    noise, (gradient, other) = rng.standard_normal(n + 10**6, "f4"), np.ones((2, n), "f4")
     calls = {"copy": partial(np.copyto, other, gradient)}
     for name in names:
         calls[name] = partial(Averager(comm, **OPTIONS[name]), gradient, out=gradient)
 
     def timed(call: partial) -> float:
-        gradient[:] = noise[rng.integers(9999) :][:n]
+        gradient[:] = noise[rng.integers(10**6) :][:n]
         comm.barrier()
         began = time.perf_counter()
         call()

@@ -12,6 +12,7 @@ COLOURS = {
     "PeriodicSync": "#e69f00",
     "Top-k": "#8c564b",
     "Top-k in 2 bits": "#6a3d9a",
+    "Top-k method": "#d55e00",
     "gossip on a ring": "#f1a7d4",
     "gossip on a mesh": "#cc3d9a",
     "parameter server": "#a5a514",

@@ -56,7 +56,7 @@ def texts() -> dict[str, str]:
     return {
         "averager": wrapped(
             f"These are the speedups of a step of `Averager`, for {SIZES} entries, on "
-            f"{hardware(result)}. The hosts have 10 Gbit/s. Top-k is past its warm-up. In the "
+            f"{hardware(result)}. The hosts have 10 Gbit/s. Top-k has its lowest density. In the "
             "rows whose baseline is `Allreduce`, each call allocates its result, and on one node "
             "has `hierarchical=False`. The others work in place. Our gossip has its default "
             "`mixing_momentum`, which the first baseline lacks. The first `report()` takes "

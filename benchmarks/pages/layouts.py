@@ -7,26 +7,19 @@ from harness.results import read
 
 
 def layouts() -> dict[str, str]:
-    """Return the range over layouts, and the comparison of flat arrays with a release."""
-    result, lines, flat = read("layouts"), defaultdict(list), defaultdict(list)
+    """Return the range over layouts."""
+    result, lines = read("layouts"), defaultdict(list)
     for row in result["rows"]:
-        speedup, (method, _, form) = row["baseline_s"] / row["own_s"], row["case"].partition(", ")
-        if form == "one flat array":
-            flat[method].append(speedup)
-        else:
-            lines[method, row["place"], row["baseline"]].append(speedup)
+        method = row["case"].partition(", ")[0]
+        lines[method, row["place"], row["baseline"]].append(row["baseline_s"] / row["own_s"])
     rows = [(*line, span(each, ".2f")) for line, each in lines.items()]
-    ranges = ", ".join(f"{span(each, '.2f')} ({name})" for name, each in flat.items())
     return {
         "layouts": wrapped(
             "These speedups of `Averager` cover 60 arrays with 10⁵ to 10⁷ entries in all, in "
-            f"`channels_last`, in Fortran order and with `samples`, on {hardware(result)}."
+            f"`channels_last`, in Fortran order and with `samples`, on {hardware(result)}. "
+            "Top-k is the method at its lowest density."
         ),
         "layouts table": table(("step", "link", "baseline", "speedup"), rows),
-        "flat arrays": wrapped(
-            "On one flat array of 10⁴ to 10⁷ entries and one node, the speedups over "
-            f"{result['rows'][-1]['baseline']} are {ranges}."
-        ),
     }
 
 
@@ -40,7 +33,8 @@ def resnet() -> dict[str, str]:
         "resnet": wrapped(
             "These are the milliseconds of a whole step in `channels_last`, on two test hosts that "
             f"share {hardware(result)}. Each has 16 images of 64 by 64 pixels. The columns after "
-            "DDP are methods of `Averager`; one bit is in its warm-up."
+            "DDP use an `Averager`: without options, with each method, and with `bits=1`. Top-k "
+            "has its lowest density, and one bit is in its warm-up."
         ),
         "resnet table": table(("link", *lines[rows[0][0]]), rows),
     }

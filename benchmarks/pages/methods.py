@@ -24,6 +24,7 @@ NAMES = {
     "PeriodicSync": "`PeriodicSync`",
     "Top-k": "plain Top-k, 1%",
     "Top-k in 2 bits": "Top-k, 4% in 2 bits",
+    "Top-k method": '`method="topk"`',
     **{name: f"{name}, 4 bits" for name in ("gossip on a ring", "gossip on a mesh")},
     "parameter server": "parameter server, `speculate`",
 }
@@ -91,6 +92,10 @@ def recommended(ranks: int) -> dict[str, Point]:
     if runs := top_k_bits.runs_of(task="gpt", ranks=ranks, density=0.04):
         sent = mean(run["sent_bits"] for run in runs)
         points["Top-k in 2 bits"] = point_of(runs, "DDP's", sent, tuned)
+    gpt = [run for run in read("top_k_method")["runs"] if run["clip"] == "after"]  # as DDP does
+    if runs := [run for run in gpt if run["ranks"] == ranks]:
+        sent = mean(run["sent_bits"] for run in runs)
+        points["Top-k method"] = point_of(runs, "DDP's", sent, gpt)
     return points
 
 

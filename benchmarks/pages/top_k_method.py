@@ -9,7 +9,7 @@ from slow_links.curves import steps_over_ddp
 
 DENSE, METHOD, OLD = {}, {"method": "topk"}, {"density": 0.04, "bits": 2}
 SGD = [("text", 4, None), ("text", 16, None), ("images", 4, None), ("autoencoder", 4, None)]
-ADAM = [("gpt", 4, "before"), ("gpt", 4, "after")]
+ADAM = [("text, Adam", 4, None), ("gpt", 4, "before"), ("gpt", 4, "after")]
 SEEDS = {4: (100, 101, 102), 16: (103, 104, 105)}  # by nodes
 
 
@@ -35,7 +35,7 @@ def steps_of(task: str, ranks: int, clip: str | None, seeds: tuple[int, ...] = (
 def row_of(task: str, ranks: int, clip: str | None) -> tuple[str, ...]:
     """Return a row of the table of steps."""
     worst = max(steps_of(task, ranks, clip, (seed,)) for seed in SEEDS[ranks])
-    bits = runs_of(task, METHOD, ranks=ranks, clip=clip)[0]["sent_bits"]
+    bits = mean(run["message_bits"] for run in runs_of(task, METHOD, ranks=ranks, clip=clip))
     name = f"small GPT, AdamW, clipped {clip} the mean" if clip else task
     return name, str(ranks), f"{bits:.2f}", f"{steps_of(task, ranks, clip):.2f} ({worst:.2f})"
 
