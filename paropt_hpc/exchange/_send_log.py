@@ -16,8 +16,8 @@ _LASTING = 2  # periods in a row, after the first one, that lead to the warning
 _BITS = {kind: bits for bits, kind in VALUE_TYPES.items()}
 
 _SENDS_MORE = (
-    "paropt: to keep up with this training, method='topk' has sent %.1f times the bytes of "
-    "method='quantized' in the last %d steps; pass method='quantized'"
+    "paropt: to keep up with this training, method='topk' has sent more than quantization would "
+    "in the last %d steps; pass method='quantized'"
 )
 
 
@@ -80,6 +80,5 @@ class SendLog:
         sent = self.last(_PERIOD)
         self._costly = self._costly + 1 if sent.bytes > sent.quantized_bytes else 0
         if self._costly == _LASTING:
-            sent = self.last(steps := _LASTING * _PERIOD)
-            logger(__name__).warning(_SENDS_MORE, sent.bytes / sent.quantized_bytes, steps)
+            logger(__name__).warning(_SENDS_MORE, _LASTING * _PERIOD)
             self._warns = False
