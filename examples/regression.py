@@ -15,7 +15,7 @@ def gradient(w):
     return x.T @ (x @ (w - truth)) / 32
 
 
-average = Averager(comm, method="topk")
+average = Averager(comm, method="quantized")
 for step in range(201):
     w -= 0.02 * average(gradient(w))
     if step % 100 == 0 and comm.rank == 0:

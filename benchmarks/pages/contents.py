@@ -1,85 +1,44 @@
-"""The README's figures: the demo, and each gain beside its cost."""
+"""The README's figures: the demo, the three methods, and the kernels and the search."""
+
+from statistics import median
 
 from harness.layout import hardware, span, table, wrapped
 from harness.results import read
-from pages import averager, gossip, performance, search_rounds, top_k_method
-
-Row = tuple[str, str, str, str]  # the part, its gain, the baseline, and the cost
+from pages import loops, method_speed, performance, search_rounds, top_k_method
 
 
-def of_kernels() -> list[Row]:
-    """Return the rows of the ring, the selection and the codecs."""
-    shares = span((100 * one for one in performance.utilizations("ring")), ".0f")
+def of_methods() -> str:
+    """Return the table of each method's speed and steps."""
+    networks = [top_k_method.steps_of(*case) for case in top_k_method.SGD + top_k_method.ADAM]
+    rows = []
+    for name in loops.METHODS:
+        speeds = (f"{method_speed.speedups(name, gbits)[10**7]:.1f}" for gbits in (1, 10))
+        steps = loops.steps_of(name) + (networks if name == "topk" else [])
+        rows.append((f'`"{name}"`', *speeds, *map(loops.written, (median(steps), max(steps)))))
+    heads = "method", "speed, 1 Gbit/s", "10 Gbit/s", "steps, median", "worst"
+    return table(heads, rows)
+
+
+def of_parts() -> str:
+    """Return the table of the ring, the selection, the default codec and the search."""
     ratios = {work.name: each for work, each in performance.measured().items()}
-    long, short = (ratios[f"Top-k, {n} entries"] for n in ("10 million", "1,000 to 100,000"))
-    return [
+    selection = ratios["Top-k, 10 million entries"] + ratios["Top-k, 1,000 to 100,000 entries"]
+    rows = [
         (
             "ring all-reduce",
-            f"{shares}% utilization",
-            "the link's bandwidth, up to 1 Gbit/s",
-            "the best other library is equally fast",
+            "a slow link's bandwidth",
+            span(performance.utilizations("ring"), ".2f"),
         ),
-        (
-            "Top-k selection",
-            f"{span(long, '.0f')} times as fast",
-            "NumPy, PyTorch",
-            f"only {min(short):.0f} times as fast on short arrays",
-        ),
-        (
-            "index encoding",
-            f"our fastest codec is {span(ratios['`packed` encoding'], '.1f')} times as fast",
-            "pyfastpfor",
-            f"our compact default can be {1 - min(ratios['`rice` encoding']):.0%} slower",
-        ),
+        ("`topk.select`", "NumPy, PyTorch", span(selection, ".0f")),
+        ("Rice index encoding", "pyfastpfor", span(ratios["`rice` encoding"], ".1f")),
+        ("search rounds, 128 simulated ranks", "pycma, pagmo", span(search_rounds.speedups(128))),
     ]
-
-
-def of_top_k() -> Row:
-    """Return the row of training by Top-k."""
-    dense, _, top_k, _ = (row["seconds"] for row in read("demo")["rows"])
-    sgd, adam = (
-        max(top_k_method.steps_of(*case) for case in cases) - 1
-        for cases in (top_k_method.SGD, top_k_method.ADAM)
-    )
-    slowest = min(averager.speedups(case="README's Top-k", place="two hosts"))
-    return (
-        "training by Top-k",
-        f"the same loss {dense / top_k:.0f} times sooner",
-        "dense all-reduce at 100 Mbit/s",
-        f"up to {sgd:.0%} more steps with SGD, {adam:.0%} for a GPT with AdamW; at 10 Gbit/s, "
-        f"averaging can take {1 / slowest - 1:.0%} longer",
-    )
-
-
-def of_gossip() -> Row:
-    """Return the row of gossip with overlap."""
-    methods = (one for ranks in gossip.PLAIN for one in gossip.measured(ranks).items())
-    gains = [speedup for name, (*_, speedup) in methods if gossip.OVERLAPPED in name]
-    worst = gossip.runs_of("gossip_steps", task="lstm", overlap=True, rule="momentum")
-    return (
-        "gossip during computation",
-        f"the same loss {span(gains, '.1f')} times sooner",
-        "4-bit all-reduce at 50 ms latency",
-        f"an LSTM needs {gossip.over_ddp(worst, 'lstm').steps:.1f} times the steps; "
-        "unequal data also cost steps",
-    )
-
-
-def of_search() -> Row:
-    """Return the row of the search."""
-    few, many = (span(search_rounds.speedups(ranks)) for ranks in (16, 128))
-    return (
-        "search with `parallel=128`",
-        f"the same value in {many} times fewer rounds",
-        "pycma and pagmo at their best settings, on simulated ranks",
-        f"{few} times on 16 ranks; our genetic algorithm is level with pymoo on bits, and can be "
-        "behind it on integers",
-    )
+    return table(("part", "baseline", "speedup"), rows)
 
 
 def texts() -> dict[str, str]:
-    """Return both tables, and the demo's caption."""
-    demo, rows = read("demo"), [*of_kernels(), of_top_k(), of_gossip(), of_search()]
+    """Return the tables, and the demo's caption."""
+    demo = read("demo")
     assert all(row["loss"] <= demo["rows"][0]["loss"] for row in demo["rows"])
     runs = [
         (
@@ -97,5 +56,6 @@ def texts() -> dict[str, str]:
             f"emulated link of {link}, on {hardware(demo)}. Faster links and harder tasks "
             "gain less."
         ),
-        "contents": table(("part", "gain", "baseline", "cost or worst case"), rows),
+        "contents methods": of_methods(),
+        "contents": of_parts(),
     }

@@ -3,14 +3,20 @@
 import math
 
 from harness.layout import table
-from harness.results import read
+from harness.results import Result, read
 
 METHODS = "quantized", "topk", "gossip"
 
 
 def written(steps: float) -> str:
     """Return a ratio of steps; it is infinite if the loss ends above the dense run's first one."""
-    return f"{steps:.2f}" if math.isfinite(steps) else "fails"
+    return f"{steps:.2f}" if math.isfinite(steps) else "diverges"
+
+
+def cell(found: Result) -> str:
+    """Return the steps over all seeds, and those of the worst."""
+    worst = f" ({written(max(found['by_seed']))})" if math.isfinite(found["steps"]) else ""
+    return written(found["steps"]) + worst
 
 
 def steps_of(method: str) -> list[float]:
@@ -23,7 +29,7 @@ def texts() -> dict[str, str]:
     rows = []
     for run in sorted(read("loops")["runs"], key=lambda x: (x["optimizer"] != "SGD", x["loop"])):
         case = run["loop"], f"{run['optimizer']} at {run['rate']:g}", str(run["nodes"])
-        steps = (f"{written(run[x]['steps'])} ({written(max(run[x]['by_seed']))})" for x in METHODS)
+        steps = (cell(run[name]) for name in METHODS)
         rows.append((*case, *steps, f"{run['topk']['bits']:.1f}"))
     heads = "loop", "optimizer", "nodes", *(f'`"{name}"`' for name in METHODS), "bits of Top-k"
     return {"loops table": table(heads, rows)}

@@ -20,12 +20,13 @@ def _runs(ranks: int, *, of_integers: bool) -> list[Result]:
 def _on_integers() -> str:
     lines = []
     for runs in zip(_runs(16, of_integers=True), _runs(128, of_integers=True), strict=True):
-        cells = (
-            "; ".join(f"{_ratio(run, solver, 'pymoo'):.2f}" for run in runs)
-            for solver in ("auto", "fresh-ga")
-        )
-        lines.append((f"{runs[0]['problem'].replace('_', ' ')}: rounds over pymoo's", *cells))
-    return table(("integers on 16; 128 ranks", "`box-cmaes`, their default", "`fresh-ga`"), lines)
+        cells = (f"{_ratio(run, x, 'pymoo'):.2f}" for x in ("auto", "fresh-ga") for run in runs)
+        lines.append((runs[0]["problem"].replace("_", " "), *cells))
+    return table(("rounds relative to pymoo", *_heads("default", "`fresh-ga`")), lines)
+
+
+def _heads(*solvers: str) -> list[str]:
+    return [f"{solver}, {ranks} ranks" for solver in solvers for ranks in (16, 128)]
 
 
 def _column(solver: str, ranks: int) -> list[str]:
@@ -39,16 +40,13 @@ def _column(solver: str, ranks: int) -> list[str]:
 def texts() -> dict[str, str]:
     """Return the table of bits and choices, and that of integers."""
     titles = (
-        "bits: rounds over pymoo's",
-        "their ranks with a new point",
-        "reals and choices: rounds over `ga`'s",
+        "bits: rounds relative to pymoo",
+        "bits: ranks kept busy",
+        "reals and choices: rounds relative to `ga`",
     )
-    columns = (
-        map("; ".join, zip(_column(solver, 16), _column(solver, 128), strict=True))
-        for solver in ("auto", "ga")
-    )
+    columns = (_column(solver, ranks) for solver in ("auto", "ga") for ranks in (16, 128))
     lines = [*zip(titles, *columns, strict=True)]
     return {
-        "search genetic": table(("16; 128 ranks", "default with `parallel`", "`ga`"), lines),
+        "search genetic": table(("with `parallel`", *_heads("default", "`ga`")), lines),
         "search integers": _on_integers(),
     }

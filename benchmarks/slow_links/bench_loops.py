@@ -28,6 +28,7 @@ from paropt_hpc.comm import Communicator
 # Each with its rates and numbers of nodes.
 LOOPS = {
     "regression": (field_loops.Regression, [(0.02, 2), (0.2, 2), (0.3, 2), (0.6, 8)]),
+    "regression of the README": (field_loops.WholeRegression, [(0.02, 2)]),
     "word2vec": (field_loops.Word2Vec, [(10, 2)]),
     "tomography": (field_loops.Tomography, [(1, 4)]),
     "sparse coding": (field_loops.SparseCoding, [(2, 4), (2, 8)]),

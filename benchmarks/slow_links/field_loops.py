@@ -53,7 +53,7 @@ def smooth_image(width: float) -> np.ndarray:
 
 
 class Regression(Loop):
-    """The README's linear regression."""
+    """The README's linear regression, with a quarter of its outputs."""
 
     steps = 100
     truth = np.eye(200, 50, dtype=np.float32)
@@ -67,6 +67,13 @@ class Regression(Loop):
 
     def loss(self, params: Arrays) -> float:
         return np.square(params[0] - self.truth, dtype=float).sum()
+
+
+class WholeRegression(Regression):
+    """The README's regression, with all its outputs and steps."""
+
+    steps = 200
+    truth = np.eye(200, dtype=np.float32)
 
 
 class Tomography(Loop):
