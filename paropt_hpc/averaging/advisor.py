@@ -46,7 +46,7 @@ from typing import Any, NamedTuple
 
 from paropt_hpc._deprecation import old_arguments
 from paropt_hpc.averaging._link_load import ENTRY_BYTES, link_load
-from paropt_hpc.averaging.options import METHODS, with_settings
+from paropt_hpc.averaging.options import METHODS, sets_own_density, with_settings
 from paropt_hpc.comm.network.cost_model import Choice, CostModel, Shape
 from paropt_hpc.comm.topology import make
 from paropt_hpc.compress import TopK, why_whole
@@ -84,6 +84,7 @@ _NAMES = {bits: "1 bit" if bits == 1 else f"{bits} bits" for bits in STEPS}
 _STEPS = {_NAMES[bits]: steps for bits, steps in STEPS.items()} | {_TOP_K: 4.3}  # with AdamW
 _STEPS |= {_TOP_K_BITS: 1.4, _SCALED: 1.15}
 _STEPS |= {f"{name} by nodes": _STEPS[name] for name in (_TOP_K, _TOP_K_BITS)}
+_OWN_DENSITY_STEPS = 1.11  # of Top-k with its closed loop, which only an `Averager` has
 _STEPS[_SERVER] = 1.1  # if it speculates
 _GOSSIP_STEPS = 1.02, 1.11, 1.45  # with Adam: on a few nodes, on a mesh of 16, on a ring of 16
 _FEW_MEMBERS = 8
@@ -275,6 +276,8 @@ def averager_ways(work: Workload, machine: Machine) -> Iterator[tuple[Way, dict[
 
 def steps_of(options: dict[str, Any], shape: Shape) -> float:
     """Return the steps to a loss of an `Averager` with these arguments, over the dense run's."""
+    if sets_own_density(options):
+        return _OWN_DENSITY_STEPS
     options = with_settings(options)
     if options.get("method") == "topk" and options["density"] >= METHODS["topk"]["density"]:
         return _STEPS[_SCALED]

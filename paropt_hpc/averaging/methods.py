@@ -133,7 +133,7 @@ class ByExchange:
 
     def start(self, packing: Packing, arrays: Any, forms: Forms) -> None:
         """Allocate the state and the vector of `packing`; collective."""
-        if isinstance(self._top_k, ScaledTopK):
+        if "top_k" in self.default_settings:  # a given density stays fixed with any state
             self.part.compressor.constants = self.settings.get("top_k", {})
         padded = self.laid_out(forms)
         short = short_arrays.short_ones(forms, self.settings.get("exact_up_to", 0))

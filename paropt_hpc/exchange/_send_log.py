@@ -17,7 +17,7 @@ _BITS = {kind: bits for bits, kind in VALUE_TYPES.items()}
 
 _SENDS_MORE = (
     "paropt: to keep up with this training, method='topk' has sent more than quantization would "
-    "in the last %d steps; pass method='quantized'"
+    "in the last %d steps of rank 0; pass method='quantized'"
 )
 
 

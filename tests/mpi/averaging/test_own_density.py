@@ -66,6 +66,7 @@ def with_constants(comm, **changed):
 @pytest.mark.parametrize("given", [{"density": 0.08}, {"bits": 2}, {"warmup_steps": 30}, {}])
 def test_only_the_plain_method_follows_a_gradient_that_lasts(comm, given):
     average = Averager(comm, method="topk", **given)
+    average.load_state_dict(after_noise(comm, 2).state_dict())
     for step in range(60):
         average(noise(0) + noise(1 + step))
     density, bits, _ = sent_by(average.report())
