@@ -237,7 +237,8 @@ class Sender:
         given = gradient, self._top_k.residual[where], rule._replace(seed=rule.seed + owner)
         if self.scales:
             blocks = self.scales.blocks(where)
-            message, nonfinite = _topk_message.encode_scaled(*given, blocks, self.totals[stage])
+            totals = self.totals[stage] if self.log else None  # an empty share is not sent
+            message, nonfinite = _topk_message.encode_scaled(*given, blocks, totals)
         else:
             message, nonfinite = _topk_message.encode(*given, self._hints[owner])
         self._top_k.nonfinite += nonfinite
