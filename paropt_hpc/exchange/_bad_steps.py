@@ -73,7 +73,7 @@ class BadSteps:
         step(source, target)
         if not worst:
             self._check.look(target)
-            if self._worst_beside():
+            if self._beside is not None and worst_entry(self._beside):
                 self._note_bad_mean()
 
     @property

@@ -25,7 +25,7 @@ from paropt_hpc.compress import TopK
 from paropt_hpc.compress._scaled import ScaledTopK
 from paropt_hpc.compress.compressor import value_encoder
 from paropt_hpc.exchange._levels import Tuning, levels_for
-from paropt_hpc.exchange._send_log import SendLog
+from paropt_hpc.exchange._send_log import PERIOD, SendLog
 from paropt_hpc.exchange.owners import ranges_of
 from paropt_hpc.kernels import _topk_message, topk
 from paropt_hpc.kernels._topk_scales import BLOCK, Blocks, borders_of
@@ -158,8 +158,7 @@ class Sender:
         self.levels = []
         if isinstance(top_k, ScaledTopK) and top_k.constants:
             self.levels = levels_for(Tuning(**top_k.constants), nodes, n, owned)
-        warns = rank == 0 and bool(self.levels)
-        self.log = SendLog(n, owned, nodes, warns=warns) if scales and n else None
+        self.log = SendLog(n, owned, nodes) if scales and n else None
 
     def rules(self) -> tuple[_topk_message.Rule, ...]:
         """Return the rule of each stage of the compressor's next step."""
@@ -190,11 +189,17 @@ class Sender:
         self._top_k.steps += 1
         if self.log is None:
             return
+        self.log.steps.append(
+            (rules[TO_OWNERS].values, rules[TO_ALL].values, self.totals.tobytes())
+        )
+        if not self.levels:
+            return
         totals = self.totals.tolist()
         for stage in range(-len(self.levels), 0):
             squares, products, _, _ = totals[stage]
             self.levels[stage].update(squares, products)
-        self.log.add(rules, totals)
+        if self._rank == 0 and self._top_k.steps % PERIOD == 0 and self._top_k.steps > PERIOD:
+            self.log.warn_if_costly()
 
     def to_owners(self, gradient: Array) -> dict[int, Array]:
         """Begin a step; return the message for each other owner."""

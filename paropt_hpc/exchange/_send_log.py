@@ -1,17 +1,17 @@
 """What a sender of Top-k has sent in its last steps, beside what 4-bit quantization would."""
 
 from collections import deque
-from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
 
 from paropt_hpc._deprecation import logger
 from paropt_hpc.kernels import few_bits
-from paropt_hpc.kernels._topk_message import VALUE_TYPES, Rule
+from paropt_hpc.kernels._topk_message import VALUE_TYPES
+from paropt_hpc.kernels.quantize import ValueType
 
 _MAX_STEPS = 1000  # more than a report covers
-_PERIOD = 50  # steps between two comparisons with quantization
+PERIOD = 50  # steps between two comparisons with quantization
 _LASTING = 2  # periods in a row, after the first one, that lead to the warning
 _BITS = {kind: bits for bits, kind in VALUE_TYPES.items()}
 
@@ -41,32 +41,26 @@ class Sent(NamedTuple):
 class SendLog:
     """The steps of a rank that sends `n` entries to other nodes, `owned` of them to all.
 
-    If it `warns`, it does so once, when quantization has been the cheaper method for long.
+    Attributes
+    ----------
+    steps : deque
+        For each step, the value type of both stages, and the bytes of the sender's totals.
     """
 
-    def __init__(self, n: int, owned: int, nodes: int, *, warns: bool) -> None:
+    def __init__(self, n: int, owned: int, nodes: int) -> None:
         self._receivers = np.array([1, nodes - 1])  # of a message, in each stage
         self._entries = n - owned + (nodes - 1) * owned
         self._quantized = 2 * (nodes - 1) * few_bits.nbytes(n, 4) / nodes
-        self._warns = warns
-        self._steps: deque[tuple[Sequence[Rule], list[list[float]]]] = deque(maxlen=_MAX_STEPS)
-        self._count = 0
+        self.steps: deque[tuple[ValueType, ValueType, bytes]] = deque(maxlen=_MAX_STEPS)
         self._costly = 0  # the last periods in which it has sent more
-
-    def add(self, rules: Sequence[Rule], totals: list[list[float]]) -> None:
-        """Note a step, by the rule and the totals of each stage."""
-        self._steps.append((rules, totals))
-        self._count += 1
-        if self._warns and self._count % _PERIOD == 0 and self._count > _PERIOD:
-            self._compare()
 
     def last(self, count: int) -> Sent:
         """Return the sums over so many steps, or over as many as it remembers."""
-        steps = list(self._steps)[-count:]
+        steps = list(self.steps)[-count:]
         if not steps:
             return Sent()
-        bits = np.array([[_BITS[one.values] for one in rules] for rules, _ in steps])
-        totals = np.array([totals for _, totals in steps])
+        bits = np.array([[_BITS[first], _BITS[second]] for first, second, _ in steps])
+        totals = np.frombuffer(b"".join(step[2] for step in steps)).reshape(len(steps), 2, -1)
         selected = totals[:, :, 2] * self._receivers
         return Sent(
             entries=len(steps) * self._entries,
@@ -76,9 +70,11 @@ class SendLog:
             quantized_bytes=len(steps) * self._quantized,
         )
 
-    def _compare(self) -> None:
-        sent = self.last(_PERIOD)
+    def warn_if_costly(self) -> None:
+        """Warn once if quantization has long been the cheaper method; after every `PERIOD`."""
+        if self._costly == _LASTING:
+            return
+        sent = self.last(PERIOD)
         self._costly = self._costly + 1 if sent.bytes > sent.quantized_bytes else 0
         if self._costly == _LASTING:
-            logger(__name__).warning(_SENDS_MORE, _LASTING * _PERIOD)
-            self._warns = False
+            logger(__name__).warning(_SENDS_MORE, _LASTING * PERIOD)

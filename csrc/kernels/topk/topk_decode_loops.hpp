@@ -7,6 +7,7 @@ template <class T, class I>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE void add_by_list(Cursor<I>& cursor, T scale, T unit, T* tile,
                                                     std::size_t first, std::size_t end,
                                                     const T*& upcoming) {
+  // Where the range would begin, so that no index needs a subtraction.
   T* const sum = reinterpret_cast<T*>(reinterpret_cast<std::uintptr_t>(tile) - first * sizeof(T));
   for (;;) {
     const I* index = cursor.indices + cursor.next;
