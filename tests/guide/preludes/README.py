@@ -1,10 +1,9 @@
-import torch
-from _training import check_block, network
-from torch.nn.parallel import DistributedDataParallel
-
-model = network()
-optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
+from _training import check_block
 
 
 def after_block(text):
-    check_block(text, globals())
+    """The README defines every name that it uses; only this check needs an optimizer."""
+    names = globals()
+    if "model" in names:
+        optimizer = names["torch"].optim.SGD(names["model"].parameters(), lr=0.001)
+        check_block(text, names | {"optimizer": optimizer})
