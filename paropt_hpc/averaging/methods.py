@@ -26,7 +26,6 @@ from paropt_hpc.exchange._levels import Tuning
 from paropt_hpc.exchange._send_log import Sent
 from paropt_hpc.exchange._starvation import Starvation
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
-from paropt_hpc.exchange.sparse import sent_in
 from paropt_hpc.gossip.aligned import Arrays
 from paropt_hpc.gossip.choice import choose
 from paropt_hpc.gossip.mixer import Mixer
@@ -253,7 +252,8 @@ class ByExchange:
 
     def sent_in(self, steps: int) -> Sent:
         """Return what this rank has sent in the last steps of Top-k with scales, or zeros."""
-        return sent_in(self.part, steps) if self._top_k else Sent()
+        log = self._top_k.log if isinstance(self._top_k, ScaledTopK) else None
+        return log.last(steps) if log and not self._dense else Sent()
 
     @property
     def needs_state(self) -> bool:

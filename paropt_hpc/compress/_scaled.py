@@ -18,9 +18,12 @@ class ScaledTopK(TopK):
     ----------
     constants : mapping
         Those of the closed loop that sets the density and the bits; empty if these are fixed.
+    log : SendLog or None
+        What the scheme has sent for it in the last steps.
     """
 
     constants: Mapping[str, Any] = {}
+    log: Any = None
 
     def __init__(self, density: float, **options: Any) -> None:
         super().__init__(density, overshoot=1.0, **options)

@@ -159,6 +159,8 @@ class Sender:
         if isinstance(top_k, ScaledTopK) and top_k.constants:
             self.levels = levels_for(Tuning(**top_k.constants), nodes, n, owned)
         self.log = SendLog(n, owned, nodes) if scales and n else None
+        if isinstance(top_k, ScaledTopK):
+            top_k.log = self.log
 
     def rules(self) -> tuple[_topk_message.Rule, ...]:
         """Return the rule of each stage of the compressor's next step."""

@@ -16,7 +16,6 @@ from paropt_hpc.compress._scaled import ScaledTopK
 from paropt_hpc.compress.compressor import value_encoder
 from paropt_hpc.errors import ConfigError, MessageError, on_every_rank
 from paropt_hpc.exchange import _bounded, _bounded_device, _sparse_native
-from paropt_hpc.exchange._send_log import SendLog
 from paropt_hpc.exchange._sparse_device import MessageStep
 from paropt_hpc.exchange.exchange import Span
 from paropt_hpc.exchange.nodes.layout import Nodes
@@ -94,11 +93,6 @@ class BoundedMean:
     def residual(self) -> Array | None:
         """The residual of this rank alone: None once it is part of the node's."""
         return self._top_k.residual if self._shared is None else self._shared.residual
-
-    @property
-    def log(self) -> SendLog | None:
-        """What this rank has sent, if it sends with scales."""
-        return self._sender.log
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of this rank, without copies; local."""

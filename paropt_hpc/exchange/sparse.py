@@ -28,7 +28,6 @@ from paropt_hpc.compress.topk import try_compress_pieces
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import _sparse_native, _sparse_reference
 from paropt_hpc.exchange._bounded_mean import BoundedMean, is_bounded
-from paropt_hpc.exchange._send_log import Sent
 from paropt_hpc.exchange._sparse_reference import SCHEMES, Arguments
 from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig
 from paropt_hpc.exchange.nodes.layout import Nodes, leaders_of
@@ -264,12 +263,6 @@ class Sparse(Exchange):
         if isinstance(self._paropt_mean, NodeMean):
             return self._paropt_mean.bound
         return None if self.sent_whole else _sparse_native.last_bound(self.comm)
-
-
-def sent_in(exchange: Sparse, steps: int) -> Sent:
-    """Return what this rank has sent in the last steps of Top-k with scales; otherwise zeros."""
-    mean = exchange._paropt_mean
-    return mean.log.last(steps) if isinstance(mean, BoundedMean) and mean.log else Sent()
 
 
 _DirectTopK = _SparseByNodes = Sparse  # in the pickles of 0.8.0 and 0.9.0
