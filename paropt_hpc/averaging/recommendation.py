@@ -175,7 +175,7 @@ def _exchanges(options: dict[str, Any], now: Measured, shape: Shape) -> Iterator
         warms_up = "bits" in full and ("density" in full or full["bits"] < 2)
         remark = "it gains only after a warm-up" * warms_up
         seconds = max(way.seconds, now.rest + now.transfer - now.streaming)  # latency stays
-        yield Recommendation(changed, seconds, advisor.steps_of(wanted, shape), remark)
+        yield Recommendation(changed, seconds, way.steps, remark)
 
 
 def _gossip(options: dict[str, Any], now: Measured, shape: Shape) -> Iterator[Recommendation]:
