@@ -62,7 +62,6 @@ def with_constants(comm, **changed):
     return average
 
 
-@pytest.mark.skipif(WORLD.size > 4, reason="there are owners with more ranks")
 @pytest.mark.parametrize("given", [{"density": 0.08}, {"bits": 2}, {"warmup_steps": 30}, {}])
 def test_only_the_plain_method_follows_a_gradient_that_lasts(comm, given):
     average = Averager(comm, method="topk", **given)
@@ -70,7 +69,8 @@ def test_only_the_plain_method_follows_a_gradient_that_lasts(comm, given):
     for step in range(60):
         average(noise(0) + noise(1 + step))
     density, bits, _ = sent_by(average.report())
-    assert (density, bits) == (0.08, 2) if given else density > 0.2
+    lowest = 0.3 if comm.size > _bounded.MAX_GATHERING_NODES else 0.08
+    assert (density, bits) == (lowest, 2) if given else density > lowest + 0.12
 
 
 @BOTH_SCHEMES
