@@ -1,4 +1,6 @@
-"""The steps of the tutorial that need a cluster, as they are printed."""
+"""The steps of the README and the tutorials that need a cluster, as they are printed."""
+
+import re
 
 import pytest
 from cluster import as_user
@@ -19,3 +21,12 @@ def test_the_job_of_the_tutorial_is_stopped_and_resumes(slurm, folder):
 def test_the_own_loop_becomes_a_job(slurm, folder):
     page = ROOT / "docs/tutorials/own-sgd.md"
     assert follow(page, folder, slurm.environ, on_slurm=True, **as_user(slurm.user))
+
+
+def test_the_readme_launches_its_example(slurm, folder, mpi):
+    readme = (ROOT / "README.md").read_text("utf-8")
+    (command,) = re.findall(r"^\$ (srun .*)", readme, re.MULTILINE)
+    (folder / "examples").symlink_to(ROOT / "examples")
+    done = slurm.run("sh", "-c", command.replace("=pmi2", f"={mpi}"))
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.splitlines() == re.findall(r"^step \d+: .*", readme, re.MULTILINE)
