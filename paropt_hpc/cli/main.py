@@ -243,11 +243,12 @@ def _search(config_file: Path, load: Callable[[], SearchConfig], *, check: bool 
             return
         with console.search_progress(comm.rank) as observer:
             summary = optimise(config, comm, observer)
-        if comm.rank == 0:
-            show_results(summary, config, folder)
-            console.line(f"results in {config.run.dir}")
-        if not has_result(summary):
-            raise on_every_rank(EvaluationError(summary["fault"]))
+    # Plotting can take longer than the other ranks would wait to close the communicator.
+    if comm.rank == 0:
+        show_results(summary, config, folder)
+        console.line(f"results in {config.run.dir}")
+    if not has_result(summary):
+        raise on_every_rank(EvaluationError(summary["fault"]))
 
 
 @app.command(epilog="paropt dashboard runs/calibrate")

@@ -66,17 +66,18 @@ def train_command(
             preflight(comm, Path(config.run.dir or "."))
         with console.progress(comm.rank) as observer:
             summary = train(config, comm, observer)
-        if comm.rank == 0:
-            console.summary(asdict(summary))
-            if plot_training(Path(str(config.run.dir))) is None:
-                console.line(f"no loss curve without matplotlib: {install_hint('matplotlib')}")
-            console.line(f"model and results in {config.run.dir}")
-            if trace is not None:
-                console.line(f"timeline in {trace}; open it in chrome://tracing or ui.perfetto.dev")
-            # In a run of a few seconds a slow rank is only noise.
-            slow = summary.straggler >= 0 and summary.wall_s > 10
-            if slow and not config.strategy.balances:
-                console.warning(_about_straggler(summary))
+    # Plotting can take longer than the other ranks would wait to close the communicator.
+    if comm.rank == 0:
+        console.summary(asdict(summary))
+        if plot_training(Path(str(config.run.dir))) is None:
+            console.line(f"no loss curve without matplotlib: {install_hint('matplotlib')}")
+        console.line(f"model and results in {config.run.dir}")
+        if trace is not None:
+            console.line(f"timeline in {trace}; open it in chrome://tracing or ui.perfetto.dev")
+        # In a run of a few seconds a slow rank is only noise.
+        slow = summary.straggler >= 0 and summary.wall_s > 10
+        if slow and not config.strategy.balances:
+            console.warning(_about_straggler(summary))
 
 
 def _about_straggler(summary: Summary) -> str:

@@ -13,9 +13,10 @@ from paropt_hpc.errors import EvaluationError, on_every_rank
 
 
 def run(config: OldSearch, comm: Communicator) -> None:
-    """Run a tuning, and print its results; collective."""
+    """Run a tuning, free `comm`, and print the results; collective."""
     settings = config.tune.model_copy(update={"dir": config.run.dir})
     space, records = tune_training(config.model_copy(update={"tune": settings}), comm)
+    comm.free()  # plotting can take longer than the other ranks would wait for that
     if comm.rank == 0:
         shares, folder = importance(space, records), Path(str(config.run.dir))
         _print(records, list(space.variables), shares)

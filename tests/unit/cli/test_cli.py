@@ -348,3 +348,36 @@ def test_a_closed_pipe_ends_the_command_quietly(words):
     done = subprocess.run(command, stdout=writer, stderr=subprocess.PIPE, timeout=60, check=False)
     os.close(writer)
     assert (done.returncode, done.stderr) == (141, b"")
+
+
+SHOW_WHEN_CLOSED = """
+from importlib import import_module
+from unittest.mock import patch
+from paropt_hpc.cli import main
+from paropt_hpc.comm import world
+
+module = import_module("paropt_hpc.cli.{}")
+comm = world()
+module.world = lambda: comm
+with patch.object(comm, "free", wraps=comm.free) as free:
+    module.{} = lambda *_: print("closed:", free.called)
+    main()
+"""
+SEARCH = """
+objective.function = "builtins:len"
+space.x = { low = -5.0, high = 5.0 }
+budget.generations = 2
+"""
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    ("command", "settings", "plotting"),
+    [("train", SMALL, ("train", "plot_training")), ("optimize", SEARCH, ("main", "show_results"))],
+    ids=["train", "optimize"],
+)
+def test_no_timeout_runs_while_rank_0_plots(folder, command, settings, plotting):
+    (folder / "run.toml").write_text(settings)
+    launcher = [os.environ.get("PAROPT_MPIEXEC", "mpiexec"), "-n", "2", sys.executable]
+    words = [*launcher, "-c", SHOW_WHEN_CLOSED.format(*plotting), command, "run.toml"]
+    assert "closed: True" in subprocess.check_output(words, text=True, timeout=120)
