@@ -8,11 +8,6 @@ namespace paropt::cuda {
 
 constexpr unsigned kGroup = kValueGroup;
 
-// As code_bits, whose table a kernel would keep on its stack.
-PAROPT_HOST_DEVICE constexpr unsigned bits_per_code(ValueType type) {
-  return 0x0201040810104020 >> 8 * (static_cast<int>(type) - 1) & 255;
-}
-
 // The codes of `count` values follow their scales.
 PAROPT_HOST_DEVICE inline std::size_t codes_at(ValueType type, std::size_t count) {
   return type < ValueType::int8 ? 0 : ceil_div(count, kGroup) * sizeof(float);

@@ -49,7 +49,7 @@ struct Message : Arrival {
     for (std::size_t i = kHeaderBytes + index_bytes; i < values_at(index_bytes); ++i) {
       if (message[i] != 0) return false;
     }
-    const unsigned used = k * bits_per_code(type()) % 8;
+    const unsigned used = k * code_bits(type()) % 8;
     return used == 0 || message[size() - 1] >> used == 0;
   }
 };

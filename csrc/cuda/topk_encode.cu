@@ -124,7 +124,7 @@ __device__ DotProducts wide_dot_products(const T* sums, const T* gradient, std::
 
 // Add the gradient to the residual, and write the scales. A warp takes a block at a time.
 template <class T, class I>
-__global__ void __launch_bounds__(kThreads) scale_kernel(Job<T, I> job) {
+__global__ void __launch_bounds__(kThreads, 2) scale_kernel(Job<T, I> job) {
   static_assert(kBlockLanes == kWarp);
   const Source source = job.source();
   const Scales scales = job.scales();
@@ -263,7 +263,7 @@ __global__ void __launch_bounds__(kThreads, 2) values_kernel(Job<T, I> job) {
     }
     __syncthreads();
     const std::uint64_t seed = job.source().seed + group * 0x9e3779b97f4a7c15;  // see group_random
-    std::uint8_t* codes = out + codes_at(type, k) + first * bits_per_code(type) / 8;
+    std::uint8_t* codes = out + codes_at(type, k) + first * code_bits(type) / 8;
     quantize_kernels::quantize_as(
         type, {sent, lost, count, seed, reinterpret_cast<float*>(out) + group, codes, false,
                threadIdx.x, kThreads});

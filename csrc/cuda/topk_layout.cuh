@@ -15,7 +15,7 @@ __device__ inline std::size_t values_at(std::size_t index_bytes) {
 
 __device__ inline std::size_t message_bytes(std::size_t index_bytes, ValueType type,
                                             std::size_t k) {
-  return values_at(index_bytes) + codes_at(type, k) + ceil_div(k * bits_per_code(type), 8);
+  return values_at(index_bytes) + codes_at(type, k) + ceil_div(k * code_bits(type), 8);
 }
 
 // The last place in [first, end) of an ascending list whose entry is at most x; else `first`.

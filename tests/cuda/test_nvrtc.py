@@ -14,6 +14,11 @@ from paropt_hpc.kernels.nvrtc import Nvrtc
 pytestmark = pytest.mark.medium
 
 KERNELS = list(cuda_driver.KERNELS.values())
+NO_STACK = "0 bytes stack frame, 0 bytes spill stores, 0 bytes spill loads"
+
+
+def stack_usage(compiled):
+    return set(re.findall(r"\d+ bytes stack frame.*", compiled.log))
 
 
 @pytest.fixture(scope="module", params=[pytest.param(12, marks=pytest.mark.slow), 13])
@@ -31,11 +36,10 @@ def test_all_variants_compile_from_sm_75_to_the_newest_without_spills(nvrtc):
         assert compiled.image.startswith(b"\x7fELF")
         assert len({name for name in compiled.symbols.values() if name in compiled.image}) == 46
         assert "warning" not in compiled.log
-        usage = re.findall(r"\d+ bytes stack frame.*", compiled.log)
-        assert set(usage) == {"0 bytes stack frame, 0 bytes spill stores, 0 bytes spill loads"}
+        assert stack_usage(compiled) == {NO_STACK}
 
 
-def test_the_kernels_for_tables_of_ranges_compile(nvrtc, monkeypatch):
+def test_the_kernels_for_tables_of_ranges_compile_without_spills(nvrtc, monkeypatch):
     folder = Path(__file__).parents[2] / "csrc"  # an installed package lacks these sources
     sources = {str(one.relative_to(folder)): one.read_text() for one in folder.rglob("*.[ch][up]*")}
     monkeypatch.setattr(module, "_sources", lambda: sources)
@@ -50,9 +54,10 @@ def test_the_kernels_for_tables_of_ranges_compile(nvrtc, monkeypatch):
         for name in "sample", "collect", "histogram", "count", "write":
             kernels.append(f"{own}selection::{name}_kernel<{types}, {own}Job<{types}>>")
         kernels.append(f"{own}windows_kernel<{real}>")
-    compiled = nvrtc.compile(kernels, 80)
+    compiled = nvrtc.compile(kernels, 80, "--ptxas-options=-v")
     assert all(name in compiled.image for name in compiled.symbols.values())
     assert "warning" not in compiled.log
+    assert stack_usage(compiled) == {NO_STACK}
 
 
 def test_a_newer_gpu_gets_ptx_that_rounds_as_the_reference(nvrtc):

@@ -49,8 +49,9 @@ constexpr unsigned kPackedBlock = 128;  // gaps that share a width
 constexpr unsigned kValueGroup = 256;  // values that share a scale
 
 PAROPT_HOST_DEVICE constexpr unsigned code_bits(ValueType type) {
-  constexpr unsigned kBits[] = {0, 32, 64, 16, 16, 8, 4, 1, 2};
-  return kBits[static_cast<int>(type)];
+  // A byte for each type, float32's lowest. A GPU would keep an array on the stack of each thread.
+  constexpr std::uint64_t kBits = 0x02'01'04'08'10'10'40'20;
+  return (kBits >> 8 * (static_cast<int>(type) - 1)) & 255;
 }
 
 // Keys of float32: the smallest that rounds to infinity, and the largest finite one.
