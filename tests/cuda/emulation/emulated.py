@@ -63,10 +63,18 @@ def compile_all(sources, flags, target):
         build_once(target, [*flags, *pool.map(compile_one, sources)])
 
 
+def vector_flags():
+    """Return this processor's vector instructions, on which the interpreter runs a warp's lanes."""
+    known = Path("/proc/cpuinfo").read_text().split()
+    wanted = "avx2", "bmi2", "fma", "avx512f", "avx512bw", "avx512dq", "avx512vl"
+    return [f"-m{name}" for name in wanted if name in known]
+
+
 def emulated_driver():
     """Build the stand-in for NVIDIA's driver, and return its path."""
     compiler_or_skip()
     flags = [*FLAGS, "-O3", "-shared", "-fPIC", "-fno-gnu-unique", "-fno-semantic-interposition"]
+    flags += vector_flags()
     return build_once(folder_for(flags) / "libcuda.so.1", [*flags, EMULATION / "driver.cpp"])
 
 

@@ -31,7 +31,7 @@ enum Special {
 };
 
 template <class Visit>
-void each_lane(unsigned lanes, Visit visit) {
+[[gnu::always_inline]] inline void each_lane(unsigned lanes, Visit visit) {
   if (lanes == kAll) {
     for (unsigned lane = 0; lane < kLanes; ++lane) visit(lane);
   } else {
@@ -43,6 +43,8 @@ template <class T>
 T as(Word word) {
   if constexpr (std::is_integral_v<T>) {
     return static_cast<T>(word);
+  } else if constexpr (sizeof(T) == 4) {
+    return __builtin_bit_cast(T, static_cast<unsigned>(word));  // a copy would not vectorize
   } else {
     T x;
     std::memcpy(&x, &word, sizeof x);
@@ -65,15 +67,17 @@ Word word_of(T x) {
 }
 
 // The first operand gets the result of an expression in the next four: a, b, c and d.
-#define PTX_OPERATION(name, T, ...)                                       \
-  add(all, name, [](Register* registers, const int* at, unsigned lanes) { \
-    each_lane(lanes, [&](unsigned lane) {                                 \
-      [[maybe_unused]] const T a = as<T>(registers[at[1]][lane]),         \
-                               b = as<T>(registers[at[2]][lane]),         \
-                               c = as<T>(registers[at[3]][lane]),         \
-                               d = as<T>(registers[at[4]][lane]);         \
-      registers[at[0]][lane] = word_of(__VA_ARGS__);                      \
-    });                                                                   \
+// With a copy of their numbers, which no result can overwrite, the loop vectorizes.
+#define PTX_OPERATION(name, T, ...)                                                     \
+  add(all, name, [](Register* registers, const int* operands, unsigned lanes) {         \
+    const int at[] = {operands[0], operands[1], operands[2], operands[3], operands[4]}; \
+    each_lane(lanes, [&](unsigned lane) {                                               \
+      [[maybe_unused]] const T a = as<T>(registers[at[1]][lane]),                       \
+                               b = as<T>(registers[at[2]][lane]),                       \
+                               c = as<T>(registers[at[3]][lane]),                       \
+                               d = as<T>(registers[at[4]][lane]);                       \
+      registers[at[0]][lane] = word_of(__VA_ARGS__);                                    \
+    });                                                                                 \
   })
 
 template <class T>

@@ -29,7 +29,7 @@ class Launch {
         data = contents_.emplace_back(one.size * (one.owner == Variable::kThread ? threads_ : 1))
                    .data();
       }
-      variables_.emplace_back((variables_.size() + 1) << kVariableShift, data,
+      variables_.emplace_back(kVariableTag | (variables_.size() + 1) << kVariableShift, data,
                               one.size ? one.size : shared_bytes, false);
     }
     // Kept, since new pages would take longer than most kernels.
@@ -215,53 +215,100 @@ class Launch {
                         : one.kind == Kind::atomic ? Access::atomic
                         : one.read_only            ? Access::read_only
                                                    : Access::read;
-    const unsigned bytes = sizeof(T) * one.items;
-    const Word offset = operand(1)[0];
-    T* cells[kLanes];
-    each_lane(lanes, [&](unsigned lane) {
-      const Word at = operand(0)[lane] + offset, thread = warp.first_thread + lane;
-      cells[lane] = static_cast<T*>(one.in_variable || at >> 32 == kVariableTag >> 32
-                                        ? in_variable(at, bytes, kind, thread)
-                                        : in_allocation(at, bytes, kind, thread));
-      if (at & (bytes - 1)) throw Error("a misaligned access");
-    });
+    char* cells[kLanes];
+    locate(warp, one, lanes, kind, cells);
     for (unsigned item = 0; item < one.items; ++item) {
       Register& value = operand(2 + item);
+      const auto cell = [&](unsigned lane) -> T& {
+        return reinterpret_cast<T*>(cells[lane])[item];
+      };
       if (kind == Access::write) {
-        each_lane(lanes, [&](unsigned lane) { cells[lane][item] = value[lane]; });
-        continue;
+        each_lane(lanes, [&](unsigned lane) { cell(lane) = value[lane]; });
+      } else if (kind != Access::atomic && !one.is_signed) {
+        each_lane(lanes, [&](unsigned lane) { value[lane] = cell(lane); });
+      } else {
+        each_lane(lanes, [&](unsigned lane) {
+          const T old = cell(lane);
+          if (kind == Access::atomic)
+            cell(lane) = updated(one, old, operand(3)[lane], operand(4)[lane]);
+          value[lane] = one.is_signed ? word_of(std::make_signed_t<T>(old)) : old;
+        });
       }
-      each_lane(lanes, [&](unsigned lane) {
-        const T old = cells[lane][item];
-        if (kind == Access::atomic)
-          *cells[lane] = updated(one, old, operand(3)[lane], operand(4)[lane]);
-        value[lane] = one.is_signed ? word_of(std::make_signed_t<T>(old)) : old;
-      });
     }
   }
 
-  [[gnu::always_inline]] void* in_variable(unsigned at, unsigned bytes, Access kind, int thread) {
-    const unsigned index = (at >> kVariableShift) - 1;
+  // Check the addresses of an access, and translate them. The lanes mostly share a region, so the
+  // bounds of the lowest and the highest address are enough.
+  void locate(const Warp& warp, const Instruction& one, unsigned lanes, Access kind, char** cells) {
+    const unsigned bytes = one.bytes * one.items;
+    Register at;
+    const Span span = addresses(warp, one, lanes, at);
+    const bool is_global = span.lowest >> 32 != kVariableTag >> 32;
+    Region& region =
+        is_global ? allocation_at(span.lowest, bytes) : variable_at(span.lowest, bytes);
+    if (!region.has(span.highest, bytes)) {
+      return each_lane(lanes, [&](unsigned lane) { locate(warp, one, 1u << lane, kind, cells); });
+    }
+    if (span.any_bits & (bytes - 1)) throw Error("a misaligned access");
+
+    const Clock clock = device_.clock;
+    const unsigned first = warp.first_thread;
+    const auto owner =
+        is_global ? Variable::kModule : kernel_.variables[&region - variables_.data()].owner;
+    if (device_.checks_races && (is_global || owner == Variable::kBlock)) {
+      each_lane(lanes,
+                [&](unsigned i) { region.check_races(at[i], bytes, kind, first + i, clock); });
+    }
+    if (is_global) device_.accessed += bytes * __builtin_popcount(lanes);
+    if (is_global && device_.is_strict) {
+      each_lane(lanes, [&](unsigned i) { device_.traffic += region.traffic(at[i], kind, clock); });
+    }
+    char* const lowest = region.pointer(span.lowest);
+    const Word stride = owner == Variable::kThread ? region.size : 0;
+    each_lane(lanes, [&](unsigned i) {
+      cells[i] = lowest + (at[i] - span.lowest) + (first + i) * stride;
+    });
+  }
+
+  struct Span {
+    Word lowest;
+    Word highest;
+    Word any_bits;
+  };
+
+  // Write the address of each lane to `at`.
+  static Span addresses(const Warp& warp, const Instruction& one, unsigned lanes, Register& at) {
+    const Register& base = warp.registers[one.operands[0]];
+    const Word offset = warp.registers[one.operands[1]][0];
+    const Word tag = one.in_variable ? kVariableTag : 0;
+    const Word kept = field(0, one.in_variable ? 32 : 64);
+    Word lowest = ~Word{0};
+    Word highest = 0;
+    Word any_bits = 0;
+    each_lane(lanes, [&](unsigned lane) {
+      const Word address = ((base[lane] + offset) & kept) | tag;
+      at[lane] = address;
+      lowest = address < lowest ? address : lowest;
+      highest = address > highest ? address : highest;
+      any_bits |= address;
+    });
+    return {lowest, highest, any_bits};
+  }
+
+  Region& variable_at(Word at, unsigned bytes) {
+    const unsigned index = (static_cast<unsigned>(at) >> kVariableShift) - 1;
     if (index >= variables_.size() || !variables_[index].has(at, bytes)) {
       throw Error("an access out of bounds");
     }
-    Region& region = variables_[index];
-    const Variable::Owner owner = kernel_.variables[index].owner;
-    if (device_.checks_races && owner == Variable::kBlock) {
-      region.check_races(at, bytes, kind, thread, device_.clock);
-    }
-    return region.pointer(at) + (owner == Variable::kThread ? thread * region.size : 0);
+    return variables_[index];
   }
 
-  [[gnu::always_inline]] void* in_allocation(Word at, unsigned bytes, Access kind, int thread) {
+  Region& allocation_at(Word at, unsigned bytes) {
     if (recent_ == nullptr || !recent_->has(at, bytes)) {
       recent_ = &device_.global.find(at, bytes);
       device_.touched.insert(recent_->address);
     }
-    if (device_.checks_races) recent_->check_races(at, bytes, kind, thread, device_.clock);
-    if (device_.is_strict) device_.traffic += recent_->traffic(at, kind, device_.clock);
-    device_.accessed += bytes;
-    return recent_->pointer(at);
+    return *recent_;
   }
 
   static Word updated(const Instruction& atomic, Word old, Word given, Word second) {

@@ -61,7 +61,7 @@ class Region {
   // Return the traffic: a launch reads each sector once, and writes it once, as through a cache.
   unsigned traffic(Word at, Access access, Clock clock) {
     constexpr unsigned kSector = 32;
-    launches_.resize(2 * (size / kSector + 1));
+    if (launches_.empty()) launches_.resize(2 * (size / kSector + 1));
     unsigned& last = launches_[(at - address) / kSector * 2 + (access >= Access::write)];
     return last == clock.launch ? 0 : (last = clock.launch, kSector);
   }
