@@ -137,19 +137,27 @@ test-nodes: build $(VENV)/.test-tools
 
 FULL_PARTS := test-slow test-openmpi test-lowest test-newest test-wheel sanitize portable fuzz test-nvcc \
               test-slurm lint-workflow
+# The architectures of the wheel, whose object files test-nvcc can then reuse.
+test-all: export PAROPT_CUDA_ARCH ?= 75,80,90
 test-all:  ## what .ci/run leaves out: the slow tests and other environments; PARTS="..." takes some
 	@failed=; for part in $(or $(PARTS),$(FULL_PARTS)); do \
 	  echo "==== $$part"; begun=$$(date +%s); $(MAKE) STRICT=1 $$part || failed="$$failed $$part"; \
 	  echo "==== $$part took $$(($$(date +%s) - begun)) s"; \
 	done; test -z "$$failed" || { echo "FAILED$$failed"; exit 1; }
 
+# These start up to 64 ranks, beside which other tests would run into their timeouts.
+MANY_RANKS := tests/unit/comm/test_many_ranks.py
 test-slow: build  ## the few long tests; those that start PyTorch scripts take 3 ranks
 	@$(BEGIN); \
-	part test-scripts test-ptx MARKS=slow NP=3 WORKERS=3; \
+	part test-scripts test-ptx MARKS=slow NP=3 WORKERS=3 UNIT="$(UNIT) --ignore $(MANY_RANKS)"; \
+	part test-unit MARKS=slow WORKERS=0 UNIT=$(MANY_RANKS); \
 	part test-mpi test-torch-ranks MARKS=slow NP=2; \
 	part test-mpi MARKS=slow NP=3 REPEAT=none; \
 	part test-cupy MARKS=slow; \
 	$(TOTAL)
+
+# Optimizing pybind11 takes a third of a build. test-wheel has it optimized, for both MPI libraries.
+test-openmpi test-lowest: export PAROPT_BUILD_BINDING_FLAGS ?= -O0
 
 # Outside tests/mpi, these depend on the MPI library, its launcher or mpi4py.
 LAUNCHING := tests/unit/comm --ignore tests/unit/comm/test_simulated_ranks.py tests/unit/cli/test_cli.py

@@ -64,6 +64,7 @@ class Workplace:
             "PATH": f"{programs}{os.pathsep}{os.environ['PATH']}",
             "PAROPT_MPIEXEC": str(programs / "mpiexec"),
             "PIP_CONSTRAINT": os.devnull,  # a site's constraints would hide what users get
+            "PIP_COMPILE": "0",  # Python compiles the few modules that are imported
         }
 
     def run(self, command, *, required=False):

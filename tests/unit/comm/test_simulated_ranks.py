@@ -3,6 +3,7 @@
 The programs are in ``simulated/``. They need neither MPI nor the installed package.
 """
 
+import fcntl
 import functools
 import hashlib
 import json
@@ -55,13 +56,15 @@ SYSTEMS = [
 
 
 def compiled(*arguments, text=""):
-    """Return the compiler's output file, which is kept for later runs."""
+    """Return the compiler's output file, which is kept for later runs; concurrent calls wait."""
     path = CACHE / hashlib.sha256(repr((CXX, arguments, text)).encode()).hexdigest()[:20]
-    if not path.exists():
-        CACHE.mkdir(parents=True, exist_ok=True)
-        unfinished = path.with_suffix(f".{os.getpid()}")
-        subprocess.run([CXX, *arguments, "-o", unfinished], input=text, text=True, check=True)
-        unfinished.replace(path)
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with path.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not path.exists():
+            unfinished = path.with_suffix(".new")
+            subprocess.run([CXX, *arguments, "-o", unfinished], input=text, text=True, check=True)
+            unfinished.replace(path)
     return path
 
 
