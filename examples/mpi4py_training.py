@@ -35,7 +35,8 @@ if args.checkpoint:
     first = checkpointer.steps
 
 w1, w2 = weights
-for _ in range(first, args.steps):
+for step in range(first, args.steps):
+    rate = 0.4 * 0.5 ** (step / 150)  # at a constant rate, the accuracy would keep jumping
     batch = rng.choice(train, 32)
     hidden = np.maximum(x[batch] @ w1, 0)
     odds = np.exp(hidden @ w2)
@@ -44,7 +45,7 @@ for _ in range(first, args.steps):
     if args.method != "gossip":
         gradients = average(gradients)  # new, in place of Allreduce and the division by comm.size
     for weight, gradient in zip(weights, gradients, strict=True):
-        weight -= 0.2 * gradient
+        weight -= rate * gradient
     if args.method == "gossip":
         average(weights, out=weights)  # new
     if args.checkpoint:
