@@ -27,9 +27,10 @@ measure.race         = $(call measure,slow_links/bench_race_times,race_times) --
 measure.race-steps   = $(call measure,slow_links/bench_race_losses,race_losses) --again
 measure.gossip-steps = $(call measure,slow_links/bench_gossip_steps,gossip_steps) --again
 
-MANUAL_PARTS := ring collectives gossip server race checkpointer simulation-arrays topk-step sparse sizes topk codecs search \
+MANUAL_PARTS := ring collectives gossip server race checkpointer memory simulation-arrays topk-step sparse sizes topk codecs search \
                 small-tensors quantize threads forms hybrid torch 4-bits 1-bit periodic-sync search-ranks advice report link hosts nodes
 measure.simulation-arrays = $(call measure,collectives/bench_simulation_arrays,simulation_arrays)
+measure.memory        = $(call measure,collectives/bench_method_memory,method_memory)
 measure.sparse        = $(call measure,collectives/bench_sparse_allreduce,sparse_allreduce) $(BOTH_MPIS) --repeats 11
 measure.sizes         = $(ON_TWO) $(call measure,collectives/bench_message_sizes,message_sizes)
 measure.topk          = $(call measure,kernels/bench_topk,topk) --repeats 11

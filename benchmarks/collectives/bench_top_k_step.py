@@ -1,13 +1,11 @@
-"""The time and the memory of a step of Top-k, with 10 million entries.
+"""The time of a step of Top-k, with 10 million entries.
 
     python benchmarks/collectives/bench_top_k_step.py --json FILE
 
 Two ranks, each a node, time a step in place and a copy in turns, after the warm-up. Every call gets
-another gradient. Memory is the growth of the resident peak in the first steps, in gradients; pages
-that the ranks of a node share count for each of them.
+another gradient.
 """
 
-import resource
 import sys
 import time
 from functools import partial
@@ -52,32 +50,15 @@ def time_steps(n: int, names: list[str]) -> Result:
     return dict(zip(calls, map(median, zip(*turns, strict=True)), strict=True))
 
 
-def peak_of_node(name: str, node_size: int) -> float:
-    """Return the gradients of memory that the largest node takes."""
-    from mpi4py import MPI
-
-    comm = Communicator(MPI.COMM_WORLD, node_size=node_size, timeout=0)
-    gradient = np.random.default_rng(comm.rank).standard_normal(ENTRIES, "f4")
-    before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    average = Averager(comm, **OPTIONS[name])
-    for _ in range(2):
-        average(gradient, out=gradient)
-    grown = comm.gather_scalars(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before)
-    return 1024 * np.add.reduceat(grown, range(0, comm.size, node_size)).max() / gradient.nbytes
-
-
 def main() -> None:
     """Measure and print."""
-    options, run = options_parser(__doc__).parse_args(), partial(launch, with_torch=False)
-    times, peaks = [], []
+    options = options_parser(__doc__).parse_args()
+    times = []
     for n in 10**4, 10**5, 10**6, ENTRIES:
-        times.append({"entries": n} | run(time_steps, 2, n=n, names=list(OPTIONS)))
+        medians = launch(time_steps, 2, with_torch=False, n=n, names=list(OPTIONS))
+        times.append({"entries": n} | medians)
         print(times[-1])
-    for name, ranks, size in ("options", 4, 1), ("method", 4, 1), ("method", 49, 16):
-        peak = run(peak_of_node, ranks, name=name, node_size=size)
-        peaks.append({"name": name, "ranks": ranks, "node_size": size, "gradients": peak})
-        print(peaks[-1])
-    write(options.json, {"seconds": times, "peaks": peaks}, [2, 4, 49])
+    write(options.json, {"seconds": times}, 2)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The steps, the stability, the time and the memory of ``method="topk"``."""
+"""The steps, the stability and the time of ``method="topk"``."""
 
 from statistics import mean, median
 
@@ -68,16 +68,13 @@ def others() -> str:
 
 
 def step() -> str:
-    """Return the sentences on time and memory."""
+    """Return the sentence on the time of a step."""
     result = read("top_k_step")
-    times, (_, rank, node) = result["seconds"][-1], result["peaks"]
+    times = result["seconds"][-1]
     return wrapped(
         f"On 10⁷ entries and {hardware(result)}, a step of Top-k in place takes "
         f"{times['method'] / times['copy']:.1f} times as long as copying the gradient, or "
-        f"{times['options'] / times['copy']:.1f} times with only `density=0.04, bits=2`. During "
-        f"the warm-up on four nodes, a node needs {rank['gradients']:.1f} times the gradient's "
-        f"size in memory with one rank, and {node['gradients']:.0f} times with 16 ranks. There, "
-        "a page that the ranks share counts once for each of them."
+        f"{times['options'] / times['copy']:.1f} times with only `density=0.04, bits=2`."
     )
 
 

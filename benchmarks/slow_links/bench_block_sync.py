@@ -5,7 +5,6 @@
 Two ranks of one thread. A round, a copy of the parameters and the baseline take turns.
 """
 
-import re
 import sys
 import tempfile
 import time
@@ -19,6 +18,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 import torch
 import torch.distributed as dist
 from harness.launching import launch
+from harness.memory import resident
 from harness.results import options_parser, write
 from torch import Tensor, nn
 
@@ -61,11 +61,6 @@ def seconds_of(call: Callable[[], object]) -> float:
     began = time.perf_counter()
     call()
     return time.perf_counter() - began
-
-
-def resident(key: str) -> int:
-    """Return the present or the largest memory of this process in bytes."""
-    return 1024 * int(re.findall(rf"{key}:\s*(\d+)", Path("/proc/self/status").read_text())[0])
 
 
 def cost(millions: int, repeats: int) -> dict[str, dict[str, float]]:

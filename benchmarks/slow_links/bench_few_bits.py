@@ -17,9 +17,9 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 import torch
 import torch.distributed as dist
 from harness.launching import launch, slowest
+from harness.memory import resident
 from harness.results import Result, Runs, runs_parser
 from harness.timing import Bench
-from slow_links.bench_block_sync import resident
 from slow_links.methods import UNLIMITED
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
