@@ -1,5 +1,6 @@
 """The README's figures: its report, the whole runs, and the three methods."""
 
+import textwrap
 from statistics import median
 
 from harness.layout import hardware, span, table, wrapped
@@ -9,6 +10,7 @@ from pages import inversion, loops, race
 from paropt_hpc.kernels.few_bits import ROW, nbytes
 
 PAGE = "docs/benchmarks/training.md"
+REPORT_WIDTH = 100
 WHEN = {
     "quantized": "the link is the limit",
     "topk": "it is still the limit",
@@ -26,7 +28,7 @@ def of_methods() -> str:
         steps = loops.steps_of(name)
         cells = span(sent, ".2f"), *map(loops.written, (median(steps), max(steps)))
         rows.append((f'`"{name}"`', WHEN[name], *cells))
-    return table(("`method`", "take it if", "bytes", "median steps", "worst"), rows)
+    return table(("`method`", "take it if", "bytes", "median steps", "worst loop"), rows)
 
 
 def of_whole_runs() -> str:
@@ -44,24 +46,36 @@ def of_whole_runs() -> str:
         ),
         (f"[inversion]({PAGE}#an-inversion), Nesterov", link, inversion.speedup("Nesterov")),
         ("inversion, L-BFGS", link, inversion.speedup("L-BFGS")),
-        (f"[GPT]({PAGE}#two-hosts)", "100 Mbit/s", gpt[100]["4 bits"] / gpt[100]["DDP"]),
-        ("GPT", "1 Gbit/s", gpt[1000]["4 bits"] / gpt[1000]["DDP"]),
+        (
+            f"[GPT]({PAGE}#two-hosts), by `compress_gradients`",
+            "100 Mbit/s",
+            gpt[100]["4 bits"] / gpt[100]["DDP"],
+        ),
+        ("the same GPT", "1 Gbit/s", gpt[1000]["4 bits"] / gpt[1000]["DDP"]),
     ]
     return table(("run", "link", "speedup"), ((*row, f"{speedup:.1f}") for *row, speedup in rows))
+
+
+def of_report() -> str:
+    """Return the printed report, with its long lines broken so that the page shows all of them."""
+    lines = read("readme_report")["report"].splitlines()
+    broken = (textwrap.fill(line, REPORT_WIDTH, subsequent_indent="    ") for line in lines)
+    return "\n".join(["```text", *broken, "```"])
 
 
 def texts() -> dict[str, str]:
     """Return the tables and their captions."""
     return {
-        "readme report": f"```text\n{read('readme_report')['report']}\n```",
+        "readme report": of_report(),
         "whole runs": wrapped(
-            "These are whole runs to the same result, in 4 bits against a plain all-reduce, on two "
+            "These whole runs reach the same result in 4 bits as with a plain all-reduce, on two "
             f"emulated hosts that share {hardware(read('demo'))}:"
         ),
         "whole runs table": of_whole_runs(),
         "contents methods": of_methods(),
         "contents methods caption": (
-            "Bytes and steps are relative to dense training in float32, over "
-            f"[{len(read('loops')['runs'])} loops]({PAGE}#loops-of-other-fields)."
+            "Bytes and steps are relative to dense training in float32, in "
+            f"[{len(read('loops')['runs'])} loops]({PAGE}#loops-of-other-fields), "
+            "as means of three seeds."
         ),
     }

@@ -35,7 +35,7 @@ LABELS = {
     "4 bits": ("4 bits", -6, -19),
     "2 bits": ("2 bits", -6, -21),
     "1 bits": ("1 bit", -22, -3),
-    "PeriodicSync": ("PeriodicSync", 34, -15),
+    "PeriodicSync": ("PeriodicSync", 24, 10),
     "Top-k": ("plain Top-k, 1%", 52, -3),
     "Top-k in 2 bits": ("Top-k, 4% in 2 bits", 40, 12),
     "Top-k method": ('method="topk"', 0, 13),

@@ -91,7 +91,8 @@ def draw_panel(panel: Axes, rows: list[dict]) -> None:
         curve = [row for row in rows if row["per_host"] == each]
         ranks = [row["ranks"] for row in curve]
         times = [1e3 * (row["seconds"][row["chosen"]] or float("nan")) for row in curve]
-        ring = [1e3 * row["bounds"]["ring"] for row in curve]
+        # On two ranks, the bound lacks the latency that any real exchange has.
+        ring = [1e3 * row["bounds"]["ring"] if row["ranks"] > 2 else float("nan") for row in curve]
         panel.plot(ranks, times, f"C{color}o-", ms=3, label=f"default, {each} per node")
         panel.plot(ranks, ring, f"C{color}--", lw=1, label=f"plain ring, {each} per node")
     ranks = [4, 16, 64, 256, 1024]

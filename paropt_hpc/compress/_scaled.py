@@ -1,4 +1,4 @@
-"""The recommended Top-k, which `Averager` calls ``method="topk"``."""
+"""Top-k with a scale for each block, on which ``method="topk"`` of `Averager` builds."""
 
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal, Self
