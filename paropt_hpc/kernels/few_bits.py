@@ -59,14 +59,16 @@ _WORD = 4  # a range of a message may begin at any record
 
 def padded(n: int) -> int:
     """Return the length of the state for n entries: whole rows of `ROW` entries."""
-    return -(-as_int(n) // ROW) * ROW
+    if type(n) is not int:
+        n = as_int(n)
+    return -(-n // ROW) * ROW
 
 
 def nbytes(n: int, bits: int) -> int:
     """Return the size of the message for n entries; that of some rows is a slice of it."""
     if bits not in BITS:
         raise ValueError(f"bits must be 2, 3, 4 or 8, got {bits!r}")
-    return padded(n) // ROW * record_bytes(as_int(bits))
+    return padded(n) // ROW * record_bytes(int(bits))
 
 
 def encode(
