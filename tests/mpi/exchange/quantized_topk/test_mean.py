@@ -2,6 +2,7 @@
 
 import math
 import sys
+import traceback
 
 import numpy as np
 import pytest
@@ -9,6 +10,7 @@ from mpi4py import MPI
 
 from paropt_hpc import _native
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.compress import TopK
 from paropt_hpc.compress._scaled import ScaledTopK
 from paropt_hpc.errors import CollectiveTimeout, ConfigError
@@ -264,6 +266,11 @@ def test_few_ranks_get_what_the_compressor_alone_would_give(comm):
         np.testing.assert_allclose(found, expected, atol=1e-6)
 
 
+def is_waiting(frame):
+    """A rank that waits looks for failed ones, and on a busy machine does so in every step."""
+    return any(one.f_code is Transport.look.__code__ for one, _ in traceback.walk_stack(frame))
+
+
 def test_a_step_takes_few_calls_of_python(comm):
     if comm._transport.checks:
         return
@@ -271,9 +278,12 @@ def test_a_step_takes_few_calls_of_python(comm):
 
     def calls_of_a_step():
         calls = []
-        sys.setprofile(
-            lambda frame, event, _: event == "call" and calls.append(frame.f_code.co_name)
-        )
+
+        def note(frame, event, _):
+            if event == "call" and not is_waiting(frame):
+                calls.append(frame.f_code.co_name)
+
+        sys.setprofile(note)
         try:
             average(given)
         finally:
@@ -281,7 +291,6 @@ def test_a_step_takes_few_calls_of_python(comm):
         return calls
 
     average(given)
-    # A step in which a rank waits long also looks for ranks that have failed.
     fewest = min((calls_of_a_step() for _ in range(8)), key=len)
     assert len(fewest) <= 40, fewest
 
