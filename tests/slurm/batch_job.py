@@ -26,5 +26,9 @@ class Job:
 
     def end(self, element=""):
         states = "COMPLETED", "FAILED", "CANCELLED", "TIMEOUT"
-        ended = self.slurm.wait(self.number + element, *states, seconds=200)
+        try:
+            ended = self.slurm.wait(self.number + element, *states, seconds=200)
+        except TimeoutError as error:
+            error.add_note(self.log())  # the folder is gone once the tests have ended
+            raise
         return ended["JobState"], int(ended["Restarts"])
