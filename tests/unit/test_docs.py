@@ -32,7 +32,7 @@ from paropt_hpc.train.config import DebugConfig, RunConfig
 ELSEWHERE = {
     r"^make |benchmarks/": "targets of the Makefile, which call the tests",
     r" tests/chaos ": "in tests/chaos/test_chaos.py",
-    r"^pip install|^python3? -m venv": "installs",
+    r"""^(\w+=("[^"]*"|\S+) )*pip install|^python3? -m venv""": "installs",
     r"^srun |^export MPIR_|^module load|^paropt submit ": "needs Slurm: tests/slurm",
     r"-f hosts|--hostfile |^cat hosts": "needs a cluster without Slurm",
     r"train\.device=gpu": "needs a GPU: tests/cuda",
@@ -192,6 +192,11 @@ def dense_accuracy(folder):
     plain["debug"] = DebugConfig()
     plain["run"] = RunConfig(seed=config.run.seed)
     return train(config.model_copy(update=plain), SerialCommunicator()).test_accuracy
+
+
+def test_every_command_is_known(tmp_path):
+    """Or else only the slow test below would tell."""
+    assert [command for page in OTHER_PAGES for command in commands_of(page, tmp_path)]
 
 
 @pytest.mark.medium
