@@ -11,6 +11,7 @@ from paropt_hpc.kernels.few_bits import ROW, nbytes
 
 PAGE = "docs/benchmarks/training.md"
 REPORT_WIDTH = 100
+LINKS = {100: "100 Mbit/s", 1000: "1 Gbit/s"}
 WHEN = {
     "quantized": "the link is the limit",
     "topk": "it is still the limit",
@@ -37,23 +38,24 @@ def of_whole_runs() -> str:
     dense, quantized = demo["rows"][:2]
     assert quantized["loss"] <= dense["loss"]
     gpt = race.by_link()
-    link = f"{read('inversion')['gbits']:g} Gbit/s"
-    rows = [
-        (
-            "the demo",
-            f"{demo['link'].partition('Mbit')[0]} Mbit/s",
-            dense["seconds"] / quantized["seconds"],
-        ),
-        (f"[inversion]({PAGE}#an-inversion), Nesterov", link, inversion.speedup("Nesterov")),
-        ("inversion, L-BFGS", link, inversion.speedup("L-BFGS")),
-        (
-            f"[GPT]({PAGE}#two-hosts), by `compress_gradients`",
-            "100 Mbit/s",
-            gpt[100]["4 bits"] / gpt[100]["DDP"],
-        ),
-        ("the same GPT", "1 Gbit/s", gpt[1000]["4 bits"] / gpt[1000]["DDP"]),
-    ]
-    return table(("run", "link", "speedup"), ((*row, f"{speedup:.1f}") for *row, speedup in rows))
+    demo_link = int(demo["link"].partition("Mbit")[0])
+    inversion_link = round(1000 * read("inversion")["gbits"])
+    speedups = {
+        "the demo": {demo_link: dense["seconds"] / quantized["seconds"]},
+        f"[inversion]({PAGE}#an-inversion), Nesterov": {
+            inversion_link: inversion.speedup("Nesterov")
+        },
+        "inversion, L-BFGS": {inversion_link: inversion.speedup("L-BFGS")},
+        f"[GPT]({PAGE}#two-hosts), by `compress_gradients`": {
+            mbit: gpt[mbit]["4 bits"] / gpt[mbit]["DDP"] for mbit in LINKS
+        },
+    }
+    assert all(by_link.keys() <= LINKS.keys() for by_link in speedups.values())
+    rows = (
+        (name, *(f"{by_link[mbit]:.1f}" if mbit in by_link else "" for mbit in LINKS))
+        for name, by_link in speedups.items()
+    )
+    return table(("speedup", *LINKS.values()), rows)
 
 
 def of_report() -> str:
@@ -68,8 +70,8 @@ def texts() -> dict[str, str]:
     return {
         "readme report": of_report(),
         "whole runs": wrapped(
-            "These whole runs reach the same result in 4 bits as with a plain all-reduce, on two "
-            f"emulated hosts that share {hardware(read('demo'))}:"
+            "Whole runs in 4 bits reach the same result this much faster than a plain all-reduce, "
+            f"on two emulated hosts that share {hardware(read('demo'))}:"
         ),
         "whole runs table": of_whole_runs(),
         "contents methods": of_methods(),

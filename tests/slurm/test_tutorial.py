@@ -3,6 +3,7 @@
 import re
 
 import pytest
+from batch_job import Job
 from cluster import as_user
 from code_blocks import ROOT
 from tutorials import follow
@@ -23,6 +24,16 @@ def test_the_job_of_the_tutorial_is_stopped_and_resumes(slurm, folder):
 def test_the_own_loop_becomes_a_job(slurm, folder):
     page = ROOT / "docs/tutorials/own-sgd.md"
     assert follow(page, folder, slurm.environ, on_slurm=True, **as_user(slurm.user))
+
+
+def test_the_readme_submits_its_example(slurm, folder):
+    (line,) = re.findall(r"^\$ sbatch (.*)", (ROOT / "README.md").read_text("utf-8"), re.MULTILINE)
+    for name in "slurm", "examples":
+        (folder / name).symlink_to(ROOT / name)
+    job = Job(slurm, folder, *line.split())
+    assert job.end() == ("COMPLETED", 0), job.log()
+    assert "of unseen digits read correctly" in job.log()
+    assert list(folder.glob("saved/step-*"))
 
 
 def test_the_readme_launches_its_example(slurm, folder, mpi):

@@ -33,7 +33,7 @@ ELSEWHERE = {
     r"^make |benchmarks/": "targets of the Makefile, which call the tests",
     r" tests/chaos ": "in tests/chaos/test_chaos.py",
     r"""^(\w+=("[^"]*"|\S+) )*pip install|^python3? -m venv""": "installs",
-    r"^srun |^export MPIR_|^module load|^paropt submit ": "needs Slurm: tests/slurm",
+    r"^srun |^sbatch |^export MPIR_|^module load|^paropt submit ": "needs Slurm: tests/slurm",
     r"-f hosts|--hostfile |^cat hosts": "needs a cluster without Slurm",
     r"train\.device=gpu": "needs a GPU: tests/cuda",
     r"^mpiexec -n \d python (train|examples/)": "needs PyTorch: tests/torch",
