@@ -20,8 +20,8 @@ _RING_RATE = 0.67  # Adam's best rate on a long ring, over that on a mesh
 _QUANTIZED = {"method": "quantized"}
 _TOP_K_LIMIT = 1.15  # the most bytes of Top-k with its own density, over those of quantization
 _CAVEAT = (
-    "without stochastic gradients, pass method='quantized' alone; "
-    "conjugate gradients need exact means"
+    "the options bits and density need stochastic gradients, "
+    "and conjugate gradients need exact means"
 )
 _SPARSE = (
     "with Adam or Adagrad, sparse gradients such as those of embeddings cost it far more steps"
