@@ -70,7 +70,7 @@ def texts() -> dict[str, str]:
     return {
         "readme report": of_report(),
         "whole runs": wrapped(
-            "Whole runs in 4 bits reach the same result this much faster than a plain all-reduce, "
+            "These are whole runs to the same result, in 4 bits against a plain all-reduce, "
             f"on two emulated hosts that share {hardware(read('demo'))}:"
         ),
         "whole runs table": of_whole_runs(),

@@ -229,7 +229,6 @@ def draw() -> None:
     top.set_xlabel("link budget (bits per parameter and step)")
     top.set_xticks(ticks := [1, 2, 4, 8, 16, 32, 64, 128], map(str, ticks))
     top.minorticks_off()
-    figure.suptitle("Training a small GPT on two hosts", fontsize="medium")
     save(figure, "race")
     figure, axis = chart(by_hosts(), "emulated hosts")
     axis.set_title("Simulated computation (sleep); real kernels and TCP", fontsize="medium")
