@@ -145,8 +145,9 @@ def test_the_step_overheads_that_users_see_are_the_worst_measured(load, muon):
 @pytest.mark.medium
 def test_the_advisor_prices_top_k_as_measured(load):
     stored = load("pages.methods").recommended(4)
+    page = load("pages.top_k_method")
     for options, measured in (
-        ({"method": "topk"}, load("pages.top_k_method").steps_of("gpt", 4, "before")),
+        ({"method": "topk"}, max(page.steps_of(*case) for case in page.SGD + page.ADAM)),
         ({"density": 0.04, "bits": 2}, stored["Top-k in 2 bits"].steps),
         ({"density": 0.01}, stored["Top-k"].steps),
     ):

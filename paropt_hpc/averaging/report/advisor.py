@@ -86,7 +86,7 @@ _NAMES = {bits: "1 bit" if bits == 1 else f"{bits} bits" for bits in STEPS}
 _STEPS = {_NAMES[bits]: steps for bits, steps in STEPS.items()} | {_TOP_K: 4.3}  # with AdamW
 _STEPS |= {_TOP_K_BITS: 1.4, _SCALED: 1.15}
 _STEPS |= {f"{name} by nodes": _STEPS[name] for name in (_TOP_K, _TOP_K_BITS)}
-_OWN_DENSITY_STEPS = 1.11  # of Top-k with its closed loop, which only an `Averager` has
+_OWN_DENSITY_STEPS = 1.10  # of method="topk" on the worst of our networks
 _STEPS[_SERVER] = 1.1  # if it speculates
 _GOSSIP_STEPS = 1.02, 1.11, 1.45  # with Adam: on a few nodes, on a mesh of 16, on a ring of 16
 _FEW_MEMBERS = 8
