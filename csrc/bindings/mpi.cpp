@@ -15,6 +15,7 @@
 #include "bindings/mpi_gossip.hpp"
 #include "bindings/mpi_messages.hpp"
 #include "bindings/mpi_quantized.hpp"
+#include "bindings/mpi_tolerance.hpp"
 #include "bindings/mpi_topk.hpp"
 
 namespace py = pybind11;
@@ -192,6 +193,8 @@ void bind_lanes(py::module_& m) {
 PyMethodDef entry_table[] = {
     entry<&CollectiveCall::allreduce, 4>("allreduce", "(buffer, op, algorithm, out)"),
     entry<&CollectiveCall::iallreduce, 4>("iallreduce", "(buffer, op, algorithm, out)"),
+    entry<&ToleranceCall::allreduce, 4>("rounded_allreduce", "(source, op, target, rounding)"),
+    entry<&ToleranceCall::iallreduce, 4>("rounded_iallreduce", "(source, op, target, rounding)"),
     entry<&CollectiveCall::allgather, 3>("allgather", "(buffer, out, counts)"),
     entry<&CollectiveCall::reduce_scatter, 3>("reduce_scatter", "(buffer, out, op)"),
     entry<&CollectiveCall::neighbor_exchange, 3>("neighbor_exchange", "(buffer, out, neighbors)"),
@@ -266,7 +269,8 @@ std::size_t memory(const Endpoint& endpoint) {
     return lane.memory() + (lane.group() ? lane.group()->memory() : 0);
   };
   const std::size_t second = endpoint.background_queue.was_used() ? of(*endpoint.background) : 0;
-  return of(*endpoint.lane) + second + endpoint.ragged.memory();
+  const std::size_t rounding = endpoint.rounding.bytes() + endpoint.background_rounding.bytes();
+  return of(*endpoint.lane) + second + rounding + endpoint.ragged.memory();
 }
 
 void set_timeout(Endpoint& endpoint, double seconds, bool in_background) {

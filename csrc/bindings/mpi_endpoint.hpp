@@ -9,6 +9,7 @@
 #include "collectives/requests/messages.hpp"
 #include "collectives/requests/queue.hpp"
 #include "collectives/sparse/ragged.hpp"
+#include "collectives/tolerance/tolerance.hpp"
 
 namespace paropt::bindings {
 namespace {
@@ -246,6 +247,8 @@ struct Endpoint {
   LaneTransport frames{*lane};
   SparseWorkspace sparse_workspace = {};
   Ragged ragged{*lane, frames};
+  tolerance::Workspace rounding;
+  tolerance::Workspace background_rounding;
   HeldRequests requests;
   // Last, since their jobs use all the others.
   Queue queue{lane->waiting(), of_thread(false)};

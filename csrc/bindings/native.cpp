@@ -32,6 +32,7 @@
 #include "low_rank.hpp"
 #include "packing.hpp"
 #include "population.hpp"
+#include "tolerance.hpp"
 
 namespace py = pybind11;
 
@@ -625,6 +626,7 @@ PYBIND11_MODULE(_native, m, py::mod_gil_not_used()) {
   define_block_sync(m);
   define_few_bits(m);
   paropt::changes::bindings::define(m);
+  paropt::tolerance::bindings::define(m);
   define_low_rank(m);
   define_population(m);
   m.def("crc32", &crc32, py::arg("data").noconvert());

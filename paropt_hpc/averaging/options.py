@@ -7,6 +7,7 @@ from paropt_hpc.averaging.by_exchange import ByExchange
 from paropt_hpc.averaging.by_gossip import ByGossip
 from paropt_hpc.averaging.methods import METHODS, Given, fixes_top_k, without_method
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.allreduce.tolerance import checked_rtol
 from paropt_hpc.errors import ConfigError
 
 # A default that differs from a False that a caller has given.
@@ -37,6 +38,7 @@ def method_for(comm: Communicator, arguments: dict[str, Any]) -> ByExchange | By
     """Return what the arguments stand for, or raise ConfigError."""
     name = arguments["method"]
     given = given_of(arguments)
+    _check_tolerance(arguments.get("rtol"), given)
     if name is None:
         _check_types(arguments)
         _check_pairs(arguments)
@@ -55,6 +57,16 @@ def method_for(comm: Communicator, arguments: dict[str, Any]) -> ByExchange | By
 
 def _defaults_of(method: str) -> Given:
     return METHODS[method].defaults if method in METHODS else {}
+
+
+def _check_tolerance(rtol: object, given: Given) -> None:
+    checked_rtol(rtol)
+    others = [name for name in given if name not in ("rtol", "hierarchical")]
+    if rtol is not None and others:
+        raise ConfigError(
+            f"rtol={rtol} and {' and '.join(others)} exclude each other, since only rtol bounds "
+            "the error of every call; pass a method for SGD, or rtol alone for other loops"
+        )
 
 
 def _check_pairs(options: dict[str, Any]) -> None:

@@ -16,6 +16,8 @@ from numpy.typing import NDArray
 
 from paropt_hpc._whole_numbers import as_int, whole_numbers
 from paropt_hpc.comm.allreduce.dense_reducer import DenseReducer
+from paropt_hpc.comm.allreduce.tolerance import checked_rtol, rounding_for
+from paropt_hpc.comm.core._entries import Entry
 from paropt_hpc.comm.core._spelling import op_name, spelled
 from paropt_hpc.comm.core.buffers import DTYPES
 from paropt_hpc.comm.core.request import Request
@@ -66,6 +68,7 @@ class Collectives(Messages):
         op: str | MPI.Op = "sum",
         algorithm: str = "auto",
         out: NDArray[Any] | None = None,
+        rtol: float | None = None,
     ) -> NDArray[Any]:
         """Reduce a buffer over all ranks, in place or into `out`, and return the result.
 
@@ -102,6 +105,26 @@ class Collectives(Messages):
             of ``"mpi"`` and without a timeout.
         out : ndarray, optional
             Writable, of the size and dtype of `buffer`; the same memory or no overlap.
+        rtol : float, optional
+            Lets a sum or a mean be rounded between nodes, so that fewer bytes cross the network:
+            about 17 bits per number at ``1e-4``. It is below 1, and the same on all ranks. None and
+            0 mean exact. It excludes a named `algorithm`.
+
+            A block is 128 consecutive real numbers in C order. No entry is off by more than `rtol`
+            times the largest magnitude of the exact result in its block, beyond the rounding of
+            any floating-point sum. That includes terms that cancel. An entry that is zero on all
+            ranks stays zero. In a block where no rank has a negative entry, a positive sum stays
+            positive. NaN and infinity appear where the exact sum has them. The first block and
+            those with the last 16 numbers are exact, so a loss can be packed there.
+
+            Do not round indices that are stored as floats, or an ill-conditioned matrix that will
+            be factorized.
+
+            The result is exact on a single node, for other operations, for other dtypes than
+            float32, float64 and their complex types, for fewer than 4,096 real numbers per node,
+            and where rounding would not save a quarter of the bytes. Without the native module it
+            is exact too, with one warning. Arrays on a GPU are rounded if they pass through the
+            host, and are exact by NCCL or a CUDA-aware MPI.
 
         Returns
         -------
@@ -122,7 +145,11 @@ class Collectives(Messages):
         RuntimeError
             MPI failed, or a neighbour passed another size; the result is then undefined.
         """
-        if not self._fast.allreduce(buffer, op, algorithm, out):
+        if rtol is not None and (rtol := checked_rtol(rtol, algorithm)):
+            fast = self._fast
+            if not self.__enter(fast.allreduce, fast.rounded_allreduce, buffer, op, out, rtol):
+                self.__allreduce_within(rtol, buffer, op_name(op, buffer), out)
+        elif not self._fast.allreduce(buffer, op, algorithm, out):
             self._allreduce(buffer, op_name(op, buffer), algorithm, out)
         return buffer if out is None else out
 
@@ -133,6 +160,23 @@ class Collectives(Messages):
         else:
             self._dense.run(buffer, name, algorithm, out)
 
+    def __enter(
+        self, exact: Entry, rounded: Entry, buffer: Any, op: Any, out: Any, rtol: float
+    ) -> Any:
+        """Call the native entry for a tolerance; None for unusual arguments."""
+        if type(buffer) is not np.ndarray:
+            return None
+        if rounding := rounding_for(self._transport, buffer, op_name(op, buffer), rtol):
+            return rounded(buffer, op, buffer if out is None else out, rounding)
+        return exact(buffer, op, "auto", out)
+
+    def __allreduce_within(self, rtol: float, buffer: Any, name: str, out: Any) -> None:
+        on_host = partial(self._dense.run, op=name, algorithm="auto", rtol=rtol)
+        if device.is_device(buffer):
+            gpu_collectives.allreduce(self._transport, buffer, name, "auto", out, on_host)
+        else:
+            on_host(buffer, out=out)
+
     @spelled
     def iallreduce(
         self,
@@ -140,6 +184,7 @@ class Collectives(Messages):
         op: str | MPI.Op = "sum",
         algorithm: str = "auto",
         out: NDArray[Any] | None = None,
+        rtol: float | None = None,
     ) -> Request:
         """Begin an :meth:`allreduce`, and return without waiting for other ranks.
 
@@ -153,7 +198,7 @@ class Collectives(Messages):
 
         Parameters
         ----------
-        buffer, op, algorithm, out
+        buffer, op, algorithm, out, rtol
             See :meth:`allreduce`.
 
         Returns
@@ -165,6 +210,8 @@ class Collectives(Messages):
         TypeError, ValueError, ConfigError, CollectiveMismatch
             As :meth:`allreduce`; later errors are raised by ``wait``.
         """
+        if rtol is not None and (rtol := checked_rtol(rtol, algorithm)):
+            return self.__iallreduce_within(rtol, buffer, op, out)
         request: Request | None = self._fast.iallreduce(buffer, op, algorithm, out)
         if request is not None:
             return request
@@ -172,6 +219,16 @@ class Collectives(Messages):
             self.allreduce(buffer, op, algorithm, out)
             return Request()
         return self._dense.start(buffer, op_name(op, buffer), algorithm, out)
+
+    def __iallreduce_within(self, rtol: float, buffer: Any, op: Any, out: Any) -> Request:
+        entries = self._fast.iallreduce, self._fast.rounded_iallreduce
+        request: Request | None = self.__enter(*entries, buffer, op, out, rtol)
+        if request is not None:
+            return request
+        if device.is_device(buffer):
+            self.__allreduce_within(rtol, buffer, op_name(op, buffer), out)
+            return Request()
+        return self._dense.start(buffer, op_name(op, buffer), "auto", out, rtol)
 
     @spelled
     def reduce_scatter(

@@ -30,7 +30,7 @@ _TAINTED = _RESIDUALS | {"unsent", "square", "mean_square"}
 class Sending(NamedTuple):
     """The form in which the steps travel at present; the same on all ranks."""
 
-    form: str  # "dense", "changes", "quantized", "low rank" or "topk"
+    form: str  # "dense", "rounded", "changes", "quantized", "low rank" or "topk"
     reason: str = "the arguments ask for it"  # it follows "because"
     needs_copies: bool = False  # whether the arrays have proved to have little noise
 

@@ -56,8 +56,9 @@ bool Job::has_released_buffers() const { return has_ended() && !(error() && tran
 Queue::Queue(Waiting& of_lane, const Manner& of_thread) : of_lane_(of_lane), of_thread_(of_thread) {
   of_thread_.look_at_once = &callers_;
   pause_ = [this] {
+    const FloatMode of_job = float_mode();
     fiber_->pause();
-    set_float_mode(current_->float_mode_);
+    set_float_mode(of_job);
     if (cancelled_) throw TimedOut();
   };
 }

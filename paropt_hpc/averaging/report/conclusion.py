@@ -8,15 +8,17 @@ import numpy as np
 from paropt_hpc.averaging.arrays.forms import shapes_of
 from paropt_hpc.averaging.engine import Engine
 from paropt_hpc.averaging.options import with_settings
-from paropt_hpc.averaging.report import advisor, diagnosis
+from paropt_hpc.averaging.report import advisor, by_loop, diagnosis
 from paropt_hpc.averaging.report.forms import sending_of, share_of
 from paropt_hpc.averaging.report.recommendation import (
     Measured,
     Recommendation,
+    applied,
     recommend,
     recommend_by_bytes,
 )
 from paropt_hpc.averaging.report.record import Record
+from paropt_hpc.averaging.tolerance import why_exact
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._node import nodes_of
 from paropt_hpc.gossip.by_nodes import messages_per_link
@@ -26,7 +28,7 @@ from paropt_hpc.gossip.options import has_fixed_edges
 def conclude(
     engine: Engine, options: dict[str, Any], record: Record, latency: float, *, is_hidden: bool
 ) -> dict[str, Any]:
-    """Return the fields of a report, and the `changed` options."""
+    """Return the fields of a report, the `changed` options, and any advice `by_loop`."""
     comm = engine.comm
     found: dict[str, Any] = {"link_bytes": _busiest(comm, record.link_bytes.mean(axis=0))}
     link = [float(_busiest(comm, record.own_link_bytes)), latency]
@@ -40,19 +42,38 @@ def conclude(
         step = sum(parts[:4])
         own = _own_part(record, parts)
         now = _measured(engine, with_settings(options), [*own, *link])
-        advice = recommend(options, now._replace(others=step - sum(own)), comm.shape)
+        now = now._replace(others=step - sum(own))
+        advice = recommend(options, now, comm.shape)
+        asks_for_fewer_bytes = advice.changed and applied(options, advice.changed)
+        if (parts.diagnosis == "slow link" or asks_for_fewer_bytes) and not engine.method.gossips:
+            found["by_loop"] = _by_loop(engine, options, now)
+        if options.get("rtol"):  # no other options would keep its guarantee
+            advice = Recommendation({}, step, 1.0)
         if (others := parts.encoding + parts.transfer - sum(own[1:])) > diagnosis.MATTERS * step:
             remark = f"other Averagers take {others / step:.0%} of a step, so see their reports too"
             advice = advice._replace(remark="; ".join(filter(None, [advice.remark, remark])))
+            if "by_loop" in found:
+                found["by_loop"][-1] += f"; {remark}"
         found |= parts._asdict()
     if engine.recorder.calls <= (warm_up := engine.recorder.warm_up):
         advice = Recommendation({}, step, 1.0, f"report again after the warm-up of {warm_up} steps")
+        found.pop("by_loop", None)
     return found | {
         "step_seconds": step,
         "changed": advice.changed,
         "predicted_seconds": advice.predicted_seconds,
         "remark": advice.remark,
     }
+
+
+def _by_loop(engine: Engine, options: dict[str, Any], now: Measured) -> list[str]:
+    """Return the recommendation for SGD, and that for other loops."""
+    shape = engine.comm.shape
+    reason = why_exact(engine.comm, engine.packing, by_loop.RTOL)
+    return [
+        by_loop.for_sgd(options, now, shape),
+        by_loop.for_other_loops(options, now, shape, reason),
+    ]
 
 
 def _split(engine: Engine, record: Record) -> diagnosis.Split:

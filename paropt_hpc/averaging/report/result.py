@@ -3,12 +3,12 @@
 from dataclasses import dataclass
 from typing import Any
 
-from paropt_hpc.averaging.options import sets_own_density
 from paropt_hpc.averaging.report.advisor import written_size, written_time
-from paropt_hpc.averaging.report.recommendation import described
+from paropt_hpc.averaging.report.recommendation import written_advice
 
 _FORMS = {
     "dense": "uncompressed",
+    "rounded": "rounded within the tolerance",
     "changes": "as quantized changes",
     "quantized": "quantized",
     "low rank": "as a low-rank approximation plus Top-k",
@@ -35,7 +35,8 @@ class Report:
 
     Times are in seconds per step, as means over the ranks. They and the bytes include the other
     Averagers of the communicator. What is not known is None. For ``method="topk"``, the printed
-    report also has the density and the bits that were sent.
+    report also has the density and the bits that were sent. Where the link is the limit, it has
+    two recommendations: a ``method`` for SGD, and ``rtol`` for other loops.
 
     Parameters
     ----------
@@ -62,7 +63,8 @@ class Report:
     options : dict
         The recommended arguments, as in ``Averager(comm, **report.options)``. They need at most 5%
         more steps than dense training, or no more than the present ones. They have ``method`` only
-        if the present ones do.
+        if the present ones do. A change to ``bits`` or ``density`` is for stochastic gradients. A
+        given ``rtol`` stays.
     changes : bool
         Whether the recommended options differ from the present ones.
     predicted_seconds : float
@@ -72,8 +74,8 @@ class Report:
     remark : str
         What else to know of the recommendation, such as a faster method that needs more steps.
     form : str
-        How the last steps were sent: "dense", "changes", "quantized", "low rank" or "topk".
-        "changes" are quantized differences from a copy that the receivers keep.
+        How the last steps were sent: "dense", "rounded", "changes", "quantized", "low rank" or
+        "topk". "changes" are quantized differences from a copy that the receivers keep.
     reason : str
         Why they had this form.
     """
@@ -98,6 +100,7 @@ class Report:
     reason: str = ""
 
     _paropt_sent = ""  # what Top-k has sent; only printed, so it is no field
+    _paropt_by_loop = ()  # likewise: the recommendations for SGD and for other loops
 
     @property
     def shares(self) -> dict[str, float]:
@@ -118,8 +121,7 @@ class Report:
         return (
             f"step: {written_time(self.step_seconds)}, the mean of {self.steps}"
             f"{shares and ': '}{shares}\nlink: {self.__link()}\ndiagnosis: {finding}\n"
-            f"recommendation: {self.__advice(self.predicted_seconds)}"
-            f"{self.remark and '; '}{self.remark}"
+            f"{self.__advice(self.predicted_seconds)}"
         )
 
     def __link(self) -> str:
@@ -133,8 +135,6 @@ class Report:
         return link
 
     def __advice(self, seconds: float) -> str:
-        time = written_time(seconds)
-        if not self.changes:
-            return f"change nothing; a step stays at {time}"
-        bound = "up to " if sets_own_density(self.options) else ""
-        return described(self.options, bound + time, self.step_cost)
+        options = self.options if self.changes else None
+        single = written_advice(options, seconds, self.step_cost, self.remark)
+        return "\n".join(f"recommendation: {one}" for one in self._paropt_by_loop or [single])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -15,6 +16,7 @@ from paropt_hpc.comm.allreduce.library_reduce import (
     has_kernel,
 )
 from paropt_hpc.comm.allreduce.ring_allreduce import ring_volume
+from paropt_hpc.comm.allreduce.tolerance import Rounding, latencies_of, rounding_for
 from paropt_hpc.comm.core._array_order import in_c_order, in_memory_order
 from paropt_hpc.comm.core._threads import in_this_float_mode
 from paropt_hpc.comm.core.buffers import as_numbers, for_kernel, grown
@@ -36,6 +38,7 @@ class _Reduction(NamedTuple):
     target: NDArray[Any]  # may be the source
     op: str
     algorithm: str
+    rounding: Rounding | None = None  # takes the place of the algorithm
 
 
 class DenseReducer:
@@ -54,23 +57,42 @@ class DenseReducer:
         transport.endpoint.set_plans(choice.plan, choice.our_plan)
 
     def run(
-        self, buffer: NDArray[Any], op: str, algorithm: str, out: NDArray[Any] | None = None
+        self,
+        buffer: NDArray[Any],
+        op: str,
+        algorithm: str,
+        out: NDArray[Any] | None = None,
+        rtol: float = 0.0,
     ) -> None:
         """Reduce a buffer, in place or into `out`."""
         buffer, out, store = in_c_order(buffer, out)
-        reduction, detail = self._begin(buffer, op, algorithm, out)
+        reduction, detail = self._begin(buffer, op, algorithm, out, rtol)
         with self._transport.collective("allreduce", detail):
             volume = self._reduce(reduction)
         self._finish("allreduce", reduction, *volume)
         store()
 
+    def average_rounded(self, rounding: Rounding | None, vector: NDArray[Any]) -> None:
+        """Average a vector of several arrays in place, with a given rounding."""
+        reduction, detail = self._begin(vector, "mean", "auto", None, 0.0)
+        reduction = reduction._replace(rounding=rounding)
+        detail += f", rtol={rounding.rtol!r}" if rounding else ""
+        with self._transport.collective("allreduce", detail):
+            volume = self._reduce(reduction)
+        self._finish("allreduce", reduction, *volume)
+
     def start(
-        self, buffer: NDArray[Any], op: str, algorithm: str, out: NDArray[Any] | None = None
+        self,
+        buffer: NDArray[Any],
+        op: str,
+        algorithm: str,
+        out: NDArray[Any] | None = None,
+        rtol: float = 0.0,
     ) -> Request:
         """Begin to reduce a buffer; see :meth:`Communicator.iallreduce`."""
         transport = self._transport
         buffer, out, store = in_c_order(buffer, out)
-        reduction, detail = self._begin(buffer, op, algorithm, out)
+        reduction, detail = self._begin(buffer, op, algorithm, out, rtol)
         if algorithm == "auto" and transport.endpoint.can_start(ours := self._ours(reduction)):
             reduction = reduction._replace(algorithm=ours)
         starts = transport.endpoint.can_start(reduction.algorithm)
@@ -101,17 +123,23 @@ class DenseReducer:
 
     def _start(self, reduction: _Reduction) -> Any:
         """Return the native request; over an emulated link, a future of the finished one."""
-        _, source, target, op, algorithm = reduction
-        start, link = self._transport.entries.iallreduce, self._transport.options.link
+        _, source, target, op, algorithm, rounding = reduction
+        entries, link = self._transport.entries, self._transport.options.link
+        if rounding:
+            start = partial(entries.rounded_iallreduce, source, op, target, rounding)
+        else:
+            start = partial(entries.iallreduce, source, op, algorithm, target)
         if link is None:
-            return start(source, op, algorithm, target)
+            return start()
 
         def paced() -> Any:
-            start(np.zeros(1), "sum", "recursive_doubling", None)._wait_in_background()
-            arrived, request = time.perf_counter(), start(source, op, algorithm, target)
+            entries.iallreduce(np.zeros(1), "sum", "recursive_doubling", None)._wait_in_background()
+            arrived, request = time.perf_counter(), start()
             request._wait_in_background()
             # During the latencies, the link is free for other messages.
             latencies, total = (self._choice.seconds(algorithm, n) for n in (1, source.nbytes))
+            if rounding:
+                latencies, total = map(self._rounded_seconds, (0, max(request._volume)))
             busy = max(0.0, total - latencies)
             sleep_until(link.outgoing.occupy(busy, arrived) + total - busy)
             return request
@@ -164,13 +192,17 @@ class DenseReducer:
             self._paced.stop()
 
     def _begin(
-        self, buffer: NDArray[Any], op: str, algorithm: str, out: NDArray[Any] | None
+        self, buffer: NDArray[Any], op: str, algorithm: str, out: NDArray[Any] | None, rtol: float
     ) -> tuple[_Reduction, str]:
         """Check the arguments and choose the algorithm; also return what checking mode compares."""
         began = self._transport.begin()
         source, target = _reducible(buffer, out, op)
         reduction = _Reduction(began, source, target, op, self._chosen(algorithm, op, source))
-        return reduction, f"{op} of {source.size} {source.dtype}, {algorithm}"
+        detail = f"{op} of {source.size} {source.dtype}, {algorithm}"
+        if not rtol:
+            return reduction, detail
+        rounding = rounding_for(self._transport, source, op, rtol)
+        return reduction._replace(rounding=rounding), f"{detail}, rtol={rtol!r}"
 
     def _chosen(self, algorithm: str, op: str, source: NDArray[Any]) -> str:
         """Return the algorithm for `source`: ``"mpi"`` if there is no kernel of ours."""
@@ -185,8 +217,13 @@ class DenseReducer:
     def _reduce(self, reduction: _Reduction) -> tuple[int, int]:
         """Reduce in the foreground; return the bytes sent and received, if no message has them."""
         transport = self._transport
-        _, source, target, op, algorithm = reduction
+        _, source, target, op, algorithm, rounding = reduction
         self._await_link()
+        if rounding:
+            before = transport.endpoint.usage()
+            transport.entries.rounded_allreduce(source, op, target, rounding)
+            after = transport.endpoint.usage()
+            return after[0] - before[0], after[1] - before[1]
         if algorithm == "mpi" and transport.size > 1:
             target[:] = source
             self._library.reduce(target, op)
@@ -209,8 +246,16 @@ class DenseReducer:
         transfer = None
         if self._transport.options.link is not None:
             seconds = self._choice.seconds(reduction.algorithm, reduction.source.nbytes)
+            if reduction.rounding:
+                seconds = self._rounded_seconds(max(sent, received))
             transfer = self._moving, share * seconds
         self._transport.finish(operation, reduction.began, sent, received, transfer)
+
+    def _rounded_seconds(self, nbytes: int) -> float:
+        """Return the time on the emulated link of a rounded all-reduce that has sent these bytes."""
+        link = self._transport.options.link
+        assert link is not None
+        return link.seconds(nbytes, latencies_of(self._transport.size))
 
 
 def _is_narrow(vector: NDArray[Any]) -> bool:

@@ -41,6 +41,8 @@ class Entries:
     allgather_bytes: Entry = _decline
     alltoall_bytes: Entry = _decline
     neighbor_exchange_bytes: Entry = _decline
+    rounded_allreduce: Entry = _decline
+    rounded_iallreduce: Entry = _decline
 
 
 NO_ENTRIES = Entries()

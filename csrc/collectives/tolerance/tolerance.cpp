@@ -1,0 +1,178 @@
+// The contract and the steps are in tolerance.hpp.
+#include "tolerance.hpp"
+
+#include "base/parallel.hpp"
+#include "collectives/shared/shared_moves.hpp"
+#include "rounding_ring.hpp"
+#include "selection.hpp"
+#include "widths.hpp"
+
+namespace paropt::tolerance {
+namespace {
+
+// Bytes of a rank's stripe of a slab. A node's sum and the rejected blocks each need that room.
+constexpr std::size_t kMaxStripe = 4 * 1024 * 1024;
+constexpr std::size_t kMinChunk = 16;             // blocks that are worth a message of their own
+constexpr std::size_t kMaxWithSample = 4 * 1024;  // bytes of the exact entries
+// Beyond so many nodes, recursive doubling would send the sample too often.
+constexpr int kFewNodes = 4;
+
+// The rest of a vector of so many bytes.
+Ranges complement(const Ranges& ranges, std::size_t bytes) {
+  Ranges gaps;
+  std::size_t at = 0;
+  for (const Range& range : ranges) {
+    gaps.push_back({at, range.begin - at});
+    at = range.end();
+  }
+  gaps.push_back({at, bytes - at});
+  return gaps;
+}
+
+// The same ranges of the input and of the output.
+struct Part {
+  Part(const Pieces& all_in, const Pieces& all_out, const Ranges& ranges, std::size_t unit = 1)
+      : in(all_in, ranges, unit), out(all_out, ranges, unit) {}
+
+  Selection in;
+  Selection out;
+  std::size_t bytes = in.bytes();
+};
+
+template <class T>
+class Allreduce {
+ public:
+  Allreduce(Lane& lane, Workspace& workspace, const Reduction& reduction)
+      : lane_(lane),
+        reduction_(reduction),
+        node_(lane.group() && lane.group()->size() > 1 ? lane.group() : nullptr),
+        plan_{lane.channel(),
+              workspace,
+              lane.group() ? lane.nodes().team_of(lane.group()->rank()) : lane.all(),
+              std::get<Codec<T>>(*reduction.kernels),
+              {},
+              reduction.rtol,
+              {reduction.dtype, reduction.op, reduction.op == Op::mean ? lane.size() : 1}} {}
+
+  void run(const Pieces& in, const Pieces& out) {
+    const Part rounded(in, out, reduction_.rounded, kBlockBytes);
+    const Part exact(in, out, complement(reduction_.rounded, in.bytes()));
+    const bool with_sample = exact.bytes <= kMaxWithSample;
+    const T* const results = choose_widths(rounded.in, exact.in, with_sample ? exact.bytes : 0);
+    if (plan_.widths.gather == 0) return reduce_exactly(in, out);
+    if (with_sample) {
+      exact.out.write(0, exact.bytes, results);
+    } else {
+      reduce_exactly_by_slabs(exact);
+    }
+    reduce_by_slabs(rounded);
+  }
+
+ private:
+  static constexpr std::size_t kBlockBytes = RoundingRing<T>::kBlockBytes;
+
+  // Sum the sample and set the widths. Returns the result for the first bytes of `exact`.
+  const T* choose_widths(const Pieces& rounded, const Pieces& exact, std::size_t exact_bytes) {
+    const std::size_t blocks = rounded.bytes() / kBlockBytes;
+    const std::size_t size = sample_size(blocks);
+    const Range summed{sizeof(Widths), exact_bytes + size * sizeof(Sampled<T>)};
+    char* const memory = plan_.workspace.sample.take(summed.end());
+    char* const sums = memory + summed.begin;
+    auto* const sample = reinterpret_cast<Sampled<T>*>(sums + exact_bytes);
+    exact.read(0, exact_bytes, sums);
+    for (std::size_t i = 0; i < size; ++i) {
+      rounded.read(sampled_block(i, blocks) * kBlockBytes, kBlockBytes, sample[i].numbers);
+      sample[i].of_node = {};
+    }
+    if (node_) lane_.shared().run(sums, sums, summed.bytes, plan_.fold.partial());
+    if (!node_ || node_->rank() == 0) {
+      const int nodes = plan_.team.size();
+      for (std::size_t i = 0; i < size; ++i) sample[i].of_node = magnitudes_of(sample[i].numbers);
+      const auto sum = nodes <= kFewNodes ? recursive_doubling : halving_doubling;
+      sum(plan_.channel, plan_.team, {0, summed.bytes}, plan_.fold.partial(), sums, sums);
+      new (memory) Widths(widths_for(sample, size, nodes, plan_.rtol));
+    }
+    if (node_) shared_broadcast(*node_, 0, memory, sizeof(Widths) + exact_bytes);
+    std::memcpy(&plan_.widths, memory, sizeof(Widths));
+    T* const results = reinterpret_cast<T*>(sums);
+    for (std::size_t i = 0; i < exact_bytes / sizeof(T); ++i) results[i] /= plan_.fold.divisor;
+    return results;
+  }
+
+  void reduce_exactly(const Pieces& in, const Pieces& out) {
+    const Dtype dtype = reduction_.dtype;
+    Algorithm algorithm = lane_.choose(in.bytes(), dtype);
+    if (!lane_.can_run(algorithm)) algorithm = Algorithm::ring;
+    if (reduction_.op == Op::mean) return lane_.average_pieces(algorithm, in, out, dtype);
+    lane_.allreduce(algorithm, in.find(0).first, out.find(0).first, in.bytes(), dtype, Op::sum);
+  }
+
+  void reduce_exactly_by_slabs(const Part& all) {
+    for (std::size_t index = 0; index * kMaxStripe < all.bytes; ++index) {
+      const Range slab = Range{0, all.bytes}.segment(index, kMaxStripe);
+      char* const sums = plan_.workspace.rejected.take(slab.bytes);
+      all.in.read(slab.begin, slab.bytes, sums);
+      reduce_exactly({sums, slab.bytes}, {sums, slab.bytes});
+      all.out.write(slab.begin, slab.bytes, sums);
+    }
+  }
+
+  // At most one for each rank of the smallest node, which would be the last to finish anyway.
+  int stripes_for(std::size_t bytes) const {
+    const std::size_t worthwhile = bytes / (plan_.team.size() * kMinChunk * kBlockBytes);
+    return std::clamp<std::size_t>(worthwhile, 1, lane_.group() ? lane_.nodes().smallest() : 1);
+  }
+
+  void reduce_by_slabs(const Part& all) {
+    const int largest = lane_.group() ? lane_.nodes().largest() : 1;
+    // If few ranks have a stripe, the others still share the node's sum, by an all-reduce. Each
+    // then holds the whole slab.
+    const bool scatters = 2 * stripes_for(all.bytes) > largest;
+    const int stripes = stripes_for(scatters ? all.bytes : std::min(all.bytes, kMaxStripe));
+    const std::size_t most = kMaxStripe * (largest == 1 ? 2 : scatters ? stripes : 1);
+    const std::size_t slabs = ceil_div(all.bytes, most);
+    for (std::size_t index = 0; index < slabs; ++index) {
+      const Part slab(all.in, all.out, {Range{0, all.bytes}.chunk(index, slabs, kBlockBytes)});
+      if (node_) {
+        reduce_by_levels(slab, stripes, scatters);
+      } else {
+        RoundingRing<T>(plan_, slab.in, slab.out).run();
+      }
+    }
+  }
+
+  void reduce_by_levels(const Part& slab, int stripes, bool scatters) {
+    const Shares shares = lane_.nodes().consecutive({0, slab.bytes}, stripes, kBlockBytes).shares;
+    const Range own = node_->rank() < stripes ? shares[node_->rank()][0] : Range{};
+    char* sums = plan_.workspace.node_sum.take(scatters ? own.bytes : slab.bytes);
+    if (scatters) {
+      lane_.shared().reduce_scatter(slab.in, sums, plan_.fold.partial(), shares, true);
+    } else {
+      lane_.shared().run(slab.in, {sums, slab.bytes}, plan_.fold.partial());
+      sums += own.begin;
+    }
+    const Pieces stripe(sums, own.bytes);
+    if (own.bytes > 0) RoundingRing<T>(plan_, stripe, stripe).run();
+    shared_allgather(*node_, shares, sums, true, slab.out, slab.bytes);
+  }
+
+  Lane& lane_;
+  const Reduction& reduction_;
+  SharedGroup* node_;  // null if this rank is a node by itself
+  RingPlan<T> plan_;
+};
+
+}  // namespace
+
+void allreduce(Lane& lane, Workspace& workspace, const Reduction& reduction, const Pieces& in,
+               const Pieces& out) {
+  // A node that flushed subnormal numbers could find other widths than the rest.
+  const StandardArithmetic standard;
+  if (reduction.dtype == Dtype::float32) {
+    Allreduce<float>(lane, workspace, reduction).run(in, out);
+  } else {
+    Allreduce<double>(lane, workspace, reduction).run(in, out);
+  }
+}
+
+}  // namespace paropt::tolerance

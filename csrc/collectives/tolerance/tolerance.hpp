@@ -1,0 +1,46 @@
+// The all-reduce with a tolerance. No entry of its result is off by more than rtol times the
+// largest magnitude of the exact result in its block, and it keeps no state.
+//
+// 1. The nodes sum a sample of the blocks, which gives the widths of the codes (widths.hpp). What
+//    must stay exact travels with the sample.
+// 2. Slab by slab, the ranks of a node add exactly in shared memory, and each takes a stripe.
+// 3. The ranks with the same stripe form a ring, which rounds (rounding_ring.hpp, with the codec of
+//    kernels/tolerance). They then sum the rejected blocks exactly.
+// 4. The ranks of a node copy the stripes from each other.
+//
+// Where ranks cannot share memory, each counts as a node.
+#pragma once
+
+#include "collectives/lane/lane.hpp"
+#include "kernels/tolerance/tolerance.hpp"
+
+namespace paropt::tolerance {
+
+// The memory of one lane, at most 15 MB.
+struct Workspace {
+  Buffer sample;
+  Buffer node_sum;
+  Buffer rejected;
+  Buffer messages;
+
+  std::size_t bytes() const {
+    return sample.bytes() + node_sum.bytes() + rejected.bytes() + messages.bytes();
+  }
+};
+
+// The same on all ranks.
+struct Reduction {
+  Dtype dtype;  // float32 or float64
+  Op op;        // sum or mean
+  double rtol;
+  // The bytes that may be rounded, in ascending order and not empty. Each range begins a block.
+  Ranges rounded;
+  const Kernels* kernels;
+};
+
+// Collective over a lane of several nodes; throws as its collectives do. The vectors overlap only
+// entry by entry, and are contiguous for a sum.
+void allreduce(Lane& lane, Workspace& workspace, const Reduction& reduction, const Pieces& in,
+               const Pieces& out);
+
+}  // namespace paropt::tolerance

@@ -1,0 +1,223 @@
+// The loops of tolerance.hpp; see foreach_isa.hpp. All passes over a block stay in the L1 cache.
+
+namespace {
+
+using namespace tolerance;
+
+#include "kernels/tolerance/packing_loops.hpp"
+
+// As many numbers as a vector has codes.
+template <class T>
+struct Numbers {
+  static constexpr std::size_t kParts = sizeof(T) / 4;
+  static constexpr std::size_t kEach = kLanes / kParts;
+  Vector<T> parts[kParts];
+};
+
+// Round to the nearest integers, with ties to even, in two's complement.
+template <class T>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE Codes to_codes(const Numbers<T>& x) {
+#if PAROPT_LEVEL == 2
+  if constexpr (sizeof(T) == 4) {
+    return reinterpret_cast<Codes>(_mm512_maskz_cvtps_epi32(0xffff, x.parts[0]));
+  } else {
+    const __m512i low = _mm512_castsi256_si512(_mm512_maskz_cvtpd_epi32(0xff, x.parts[0]));
+    const __m256i high = _mm512_maskz_cvtpd_epi32(0xff, x.parts[1]);
+    return reinterpret_cast<Codes>(_mm512_maskz_inserti64x4(0xff, low, high, 1));
+  }
+#elif PAROPT_LEVEL == 1
+  if constexpr (sizeof(T) == 4) {
+    return reinterpret_cast<Codes>(_mm256_cvtps_epi32(x.parts[0]));
+  } else {
+    return reinterpret_cast<Codes>(
+        _mm256_set_m128i(_mm256_cvtpd_epi32(x.parts[1]), _mm256_cvtpd_epi32(x.parts[0])));
+  }
+#else
+  // In the sum with this number, the last bit has the value 1.
+  constexpr double kShifter = 0x1.8p52;
+  Codes codes{};
+  for (std::size_t i = 0; i < kLanes; ++i) {
+    codes[i] = key_of(x.parts[i / x.kEach][i % x.kEach] + kShifter);
+  }
+  return codes;
+#endif
+}
+
+// One vector of the codes, less their offset.
+template <class T>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE Vector<T> from_codes(const std::uint32_t* codes,
+                                                        std::uint32_t offset) {
+  constexpr std::size_t kBytes = 4 * Numbers<T>::kEach;
+  const auto x = read<typename VectorOf<std::uint32_t, kBytes>::Type>(codes) - offset;
+#if PAROPT_LEVEL == 2  // GCC would convert by halves
+  if constexpr (sizeof(T) == 8) return _mm512_maskz_cvtepi32_pd(0xff, reinterpret_cast<__m256i>(x));
+#elif PAROPT_LEVEL == 1
+  if constexpr (sizeof(T) == 8) return _mm256_cvtepi32_pd(reinterpret_cast<__m128i>(x));
+#endif
+  using Signed = typename VectorOf<std::int32_t, kBytes>::Type;
+  return __builtin_convertvector(reinterpret_cast<Signed>(x), Vector<T>);
+}
+
+enum class Across { max, sum };
+
+// Reduce the lanes of a vector of T.
+template <Across kHow, class T, class V>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE T across(V x) {
+  if constexpr (sizeof(V) == 2 * sizeof(T)) {
+    return kHow == Across::sum ? x[0] + x[1] : (x[0] > x[1] ? x[0] : x[1]);
+  } else {
+    using Half = typename VectorOf<T, sizeof(V) / 2>::Type;
+    const Half a = read<Half>(&x);
+    const Half b = read<Half>(reinterpret_cast<const char*>(&x) + sizeof a);
+    return across<kHow, T>(kHow == Across::sum ? a + b : (a > b ? a : b));
+  }
+}
+
+struct Extent {
+  double peak;  // the largest magnitude; infinite if there is a NaN
+  bool has_negative;
+};
+
+template <class T>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE Extent extent_of(const T* block) {
+  using V = Vector<T>;
+  constexpr std::size_t kEach = Numbers<T>::kEach;
+  V high{};
+  V low{};
+  V total{};  // keeps a NaN, which the comparisons may drop
+  for (std::size_t i = 0; i < kBlock; i += 2 * kEach) {
+    const V a = read<V>(block + i);
+    const V b = read<V>(block + i + kEach);
+    const V larger = a > b ? a : b;
+    const V smaller = a < b ? a : b;
+    high = high > larger ? high : larger;
+    low = low < smaller ? low : smaller;
+    total += a + b;
+  }
+  high = total == total ? high : V{} + std::numeric_limits<T>::infinity();
+  low = total == total ? -low : V{};
+  const T depth = across<Across::max, T>(low);
+  return {std::max(across<Across::max, T>(high), depth), depth > 0};
+}
+
+// The nonzero numbers of a block whose magnitude is below a limit.
+template <class T>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE int count_below(const T* block, T limit) {
+  using V = Vector<T>;
+  V count{};
+  for (std::size_t i = 0; i < kBlock; i += Numbers<T>::kEach) {
+    const V x = read<V>(block + i);
+    const V magnitude = x > -x ? x : -x;
+    const V nonzero = x != 0 ? magnitude : V{} + limit;
+    count += nonzero < limit ? V{} + 1 : V{};
+  }
+  return static_cast<int>(across<Across::sum, T>(count));
+}
+
+// Write the codes, and return how many are at most kFewSteps away from zero.
+template <bool kLifts, class T>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE int round_block(const T* block, T factor, std::uint32_t offset,
+                                                   std::uint32_t* codes) {
+  using V = Vector<T>;
+  Codes small{};
+  for (std::size_t i = 0; i < kBlock; i += kLanes) {
+    Numbers<T> scaled;
+    for (std::size_t part = 0; part < scaled.kParts; ++part) {
+      const V x = read<V>(block + i + part * scaled.kEach);
+      const V product = x * factor;
+      const V least = x > 0 ? V{} + 1 : V{};
+      scaled.parts[part] = kLifts ? (product > least ? product : least) : product;
+    }
+    const Codes rounded = to_codes(scaled);
+    small -= reinterpret_cast<Codes>(rounded + kFewSteps <= 2 * kFewSteps);
+    write(codes + i, rounded + offset);
+  }
+  return across<Across::sum, std::uint32_t>(small);
+}
+
+// Write the record of a block whose error so far is at most `bound`, or return false to reject it.
+template <class T>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE bool encode_block(const T* block, double bound, const Hop& hop,
+                                                     std::uint8_t* record) {
+  const auto [peak, is_signed] = extent_of(block);
+  if (peak >= power_of_two(kMaxExponent<T>)) return false;
+  Scale scale{is_signed, exponent_for<T>(peak, std::min(hop.width - is_signed, 31)), bound};
+  const double step = power_of_two(scale.exponent);
+  const T factor = power_of_two(-scale.exponent);
+  if (peak > 0) scale.bound += is_signed ? step / 2 : step;
+  // The exact result's peak is at least this sum's, less its error.
+  if (hop.rtol > 0 && scale.bound > hop.rtol * (peak - bound)) return false;
+  alignas(64) std::uint32_t codes[kBlock];
+  const int small = is_signed ? round_block<false>(block, factor, scale.offset(hop.width), codes)
+                              : round_block<true>(block, factor, 0, codes);
+  if (small >= kManySmall && count_below<T>(block, kFewSteps * step) >= kManySmall) return false;
+  store(record, scale.header());
+  kPackers[hop.width - kMinWidth].pack(codes, record + sizeof(Header));
+  return true;
+}
+
+// Write the numbers of a record, plus `own` if kAdds. Returns its bound.
+template <bool kAdds, class T>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE double decode_block(const std::uint8_t* record, int width,
+                                                       const T* own, T* out) {
+  const Scale scale = scale_of<T>(record);
+  const T step = power_of_two(scale.exponent);
+  alignas(64) std::uint32_t codes[kBlock];
+  kPackers[width - kMinWidth].unpack(record + sizeof(Header), codes);
+  for (std::size_t i = 0; i < kBlock; i += Numbers<T>::kEach) {
+    const Vector<T> x = from_codes<T>(codes + i, scale.offset(width)) * step;
+    write(out + i, kAdds ? x + read<Vector<T>>(own + i) : x);
+  }
+  return scale.bound;
+}
+
+template <class T>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void divide_block(T* block, int divisor) {
+  const bool has_exact_inverse = (divisor & (divisor - 1)) == 0;
+  const T inverse = T{1} / divisor;
+  for (std::size_t i = 0; i < kBlock; i += Numbers<T>::kEach) {
+    const auto x = read<Vector<T>>(block + i);
+    write(block + i, has_exact_inverse ? x * inverse : x / static_cast<T>(divisor));
+  }
+}
+
+template <class T>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void fetch_block_ahead(const T* block) {
+  for (std::size_t i = 0; i < kBlock; i += 64 / sizeof(T)) fetch_ahead(block + i);
+}
+
+template <class T>
+PAROPT_TARGET void encode_blocks(const T* own, const std::uint8_t* arrived, std::size_t blocks,
+                                 const Hop hop, std::uint8_t* records) {
+  for (std::size_t i = 0; i < blocks; ++i, own += kBlock, records += record_bytes(hop.width)) {
+    fetch_block_ahead(own);
+    const std::uint8_t* const earlier =
+        arrived ? arrived + i * record_bytes(hop.arrived_width) : nullptr;
+    if (!earlier || !is_rejected(earlier)) {
+      alignas(64) T sum[kBlock];
+      double bound = earlier ? decode_block<true>(earlier, hop.arrived_width, own, sum) : 0;
+      if (earlier && hop.divisor > 1) {
+        divide_block(sum, hop.divisor);
+        bound /= hop.divisor;
+      }
+      if (encode_block(earlier ? sum : own, bound, hop, records)) continue;
+    }
+    std::memset(records, 0, record_bytes(hop.width));
+    store(records, kRejected);
+  }
+}
+
+template <class T>
+PAROPT_TARGET void decode_blocks(const std::uint8_t* records, std::size_t blocks, int width,
+                                 T* out) {
+  for (std::size_t i = 0; i < blocks; ++i, out += kBlock, records += record_bytes(width)) {
+    fetch_block_ahead(out);
+    if (is_rejected(records)) {
+      std::fill_n(out, kBlock, 0);
+    } else {
+      decode_block<false>(records, width, out, out);
+    }
+  }
+}
+
+}  // namespace

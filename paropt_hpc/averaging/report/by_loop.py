@@ -1,0 +1,44 @@
+"""The two recommendations for a slow link, since a report cannot tell what kind of loop it sees."""
+
+import math
+from typing import Any
+
+from paropt_hpc.averaging.report.advisor import written_time
+from paropt_hpc.averaging.report.recommendation import (
+    Measured,
+    applied,
+    dense_seconds,
+    recommend,
+    written_advice,
+)
+from paropt_hpc.comm.network.cost_model import Shape
+
+RTOL = 1e-4  # the tolerance to try first
+_CODING_SECONDS = 1e-9  # per entry, on one core
+
+
+def for_sgd(options: dict[str, Any], now: Measured, shape: Shape) -> str:
+    """Return the advice in terms of a `method`."""
+    advice = recommend(options, now, shape, by_method=True)
+    advised = applied(options, advice.changed) if advice.changed else None
+    text = written_advice(advised, advice.predicted_seconds, advice.step_cost, advice.remark)
+    return f"for SGD, {text}"
+
+
+def for_other_loops(options: dict[str, Any], now: Measured, shape: Shape, why_exact: str) -> str:
+    """Return the advice on `rtol`; `why_exact` says why it would not round these arrays."""
+    loops = "for solvers, statistics and other loops"
+    if why_exact:
+        return f"{loops}, exact means; rtol would change nothing, because {why_exact}"
+    if options.get("rtol", 0) >= RTOL:
+        return (
+            f"{loops}, keep rtol={options['rtol']:g}; ten times that saves about 3 bits per entry"
+        )
+    bits = 15.5 + 0.75 * math.log2(shape.nodes)  # what noise needs
+    streaming = dense_seconds(now, shape) * bits / (8 * now.itemsize)
+    coding = _CODING_SECONDS * now.entries / shape.node_size  # it overlaps the transfer
+    seconds = now.rest + now.others + now.transfer - now.streaming + max(streaming, coding)
+    return (
+        f"{loops}, Averager(comm, rtol=1e-4), for {written_time(seconds)} per step and a bound on "
+        "the error of every call"
+    )

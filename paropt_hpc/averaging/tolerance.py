@@ -1,0 +1,97 @@
+"""The steps of ``Averager(comm, rtol=...)``: the exact mean's, by the all-reduce with a tolerance."""
+
+import math
+from collections.abc import Callable
+from functools import partial
+from itertools import accumulate, pairwise
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc.averaging.arrays.forms import Forms
+from paropt_hpc.averaging.arrays.packing import Packing
+from paropt_hpc.averaging.by_exchange import ByExchange
+from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.allreduce import tolerance
+from paropt_hpc.comm.allreduce.tolerance import Rounding, Runs
+from paropt_hpc.comm.gpu import gpu_collectives
+from paropt_hpc.exchange._dense_mean import DenseMean
+from paropt_hpc.exchange._mean import Mean, Sending, Settings
+from paropt_hpc.kernels._array_list import Vector, on_vector
+
+
+class WithinTolerance(ByExchange):
+    """The exact mean that the first two arguments describe, but its steps may round."""
+
+    def __init__(self, make: Callable[[Settings], Mean], options: str, rtol: float) -> None:
+        super().__init__(make, options, {})
+        self.options = f"rtol={rtol!r}"  # the ranks compare these, while states have the others
+        self._rtol = rtol
+
+    def start(self, packing: Packing, arrays: Any, forms: Forms) -> None:
+        """See `ByExchange`."""
+        super().start(packing, arrays, forms)
+        comm = self.mean.comm
+        self.why_exact = why_exact(comm, packing, self._rtol)
+        if self.why_exact:
+            return
+        runs = tolerance.runs_of(_places(packing), packing.dtype.itemsize)
+        rounding = tolerance.rounding_of(comm._transport, self._rtol, runs)
+        if rounding is None:
+            self.why_exact = "rtol needs the native module"
+            return
+        step = _mean_on_host if packing.is_on_host else _mean_through_host
+        self._guarded.restart(DenseMean(comm, partial(step, comm, rounding)))
+
+    @property
+    def sending(self) -> Sending:
+        """See `ByExchange`."""
+        return super().sending if self.why_exact else Sending("rounded")
+
+
+def why_exact(comm: Communicator, packing: Packing, rtol: float) -> str:
+    """Return why a tolerance would not round these arrays; empty if it would. Local."""
+    if not packing.crosses_host:
+        return "NCCL and a CUDA-aware MPI add exactly"
+    itemsize = packing.dtype.itemsize
+    sizes = (end - begin for begin, end in _places(packing))
+    count = sum(size for size in sizes if size * itemsize > tolerance.SHORT_TAIL)
+    return tolerance.why_exact(count, packing.dtype, comm.shape.nodes, rtol)
+
+
+def _places(packing: Packing) -> list[tuple[int, int]]:
+    """Return begin and end in the vector of each array whose dtype may be rounded."""
+    ends = accumulate((math.prod(shape) for shape, _ in packing.forms), initial=0)
+    arrays = zip(pairwise(ends), packing.forms, strict=True)
+    return [
+        (begin, end) for (begin, end), (_, dtype) in arrays if begin < end and dtype.itemsize > 2
+    ]
+
+
+def _mean_on_host(comm: Communicator, rounding: Rounding, source: Vector, target: Vector) -> None:
+    if not comm._transport.shortcuts.rounded_allreduce(source, "mean", target, rounding):
+        on_vector(partial(comm._dense.average_rounded, rounding), source, target)
+
+
+def _mean_through_host(
+    comm: Communicator, rounding: Rounding, source: Vector, target: Vector
+) -> None:
+    """Average a vector on a GPU, whose segments reach the host in their order."""
+    done = 0
+
+    def of_segment(segment: np.ndarray) -> None:
+        nonlocal done
+        runs = _clipped(rounding.runs, done, done + segment.size)
+        done += segment.size
+        comm._dense.average_rounded(rounding._replace(runs=runs) if runs else None, segment)
+
+    gpu_collectives.allreduce(comm._transport, source, "mean", "auto", target, of_segment)
+
+
+def _clipped(runs: Runs, start: int, stop: int) -> Runs:
+    """Return the runs within a segment, from its start. A block that begins earlier is left out."""
+    parts = (
+        (max(begin - start, (begin - start) % tolerance.BLOCK), min(end, stop) - start)
+        for begin, end in runs
+    )
+    return tuple((begin, end) for begin, end in parts if begin < end)
