@@ -20,8 +20,9 @@
 #include "kernels/quantization/changes.hpp"
 #include "kernels/quantization/few_bits.hpp"
 #include "kernels/quantization/quantize.hpp"
-#include "kernels/topk/topk_message.hpp"
+#include "kernels/tolerance/tolerance.hpp"
 #include "kernels/topk/block_sync.hpp"
+#include "kernels/topk/topk_message.hpp"
 
 namespace {
 
@@ -346,7 +347,8 @@ void fuzz_changes(const std::uint8_t* data, std::size_t size) {
       error.swap(new_error);
     }
     for (std::size_t i = 0; i < padded; ++i) {
-      demand(square[i] < 0x7f80 && std::isfinite(changes::widen<T>(error[i])), "the state is not finite");
+      demand(square[i] < 0x7f80 && std::isfinite(changes::widen<T>(error[i])),
+             "the state is not finite");
     }
     return found + text(own) + text(square) + text(error) + text(out);
   });
@@ -418,13 +420,50 @@ void fuzz_low_rank(const std::uint8_t* data, std::size_t size) {
   });
 }
 
+// Any bytes as a record, and any numbers from two nodes, whose sum is rejected or within the bound.
+template <class T>
+void fuzz_tolerance(const std::uint8_t* data, std::size_t size) {
+  namespace tolerance = paropt::tolerance;
+  using tolerance::kBlock;
+  if (size < 5) return;
+  const tolerance::Hop last{4 + data[0] % 29, 4 + data[1] % 29, std::ldexp(0.9, -(data[2] % 30)),
+                            1 + data[3] % 4};
+  const auto codec = std::get<tolerance::Codec<T>>(tolerance::kernels());
+  std::vector<std::uint8_t> bytes(2 * kBlock * sizeof(T));
+  for (std::size_t i = 0; i < bytes.size(); ++i) bytes[i] = data[4 + i % (size - 4)];
+  std::vector<T> own(2 * kBlock);
+  std::memcpy(own.data(), bytes.data(), bytes.size());
+  std::vector arrived(bytes.begin(), bytes.begin() + tolerance::record_bytes(last.arrived_width));
+  std::vector<std::uint8_t> record(tolerance::record_bytes(last.width));
+  std::vector<T> result(kBlock);
+  const auto finish = [&] {
+    codec.encode(own.data(), arrived.data(), 1, last, record.data());
+    codec.decode(record.data(), 1, last.width, result.data());
+    return text(record) + text(result);
+  };
+  by_each_isa(finish);
+  const std::string undamaged = by_each_isa([&] {
+    codec.encode(own.data() + kBlock, nullptr, 1, {0, last.arrived_width}, arrived.data());
+    return finish();
+  });
+  demand(accepted(undamaged), "a record of the encoder is refused");
+  if (tolerance::is_rejected(record.data())) return;
+  const auto exact = [&](std::size_t i) { return (own[i] + own[kBlock + i]) / last.divisor; };
+  T peak = 0;
+  for (std::size_t i = 0; i < kBlock; ++i) peak = std::max(peak, std::abs(exact(i)));
+  const double allowed = (last.rtol + 4 * std::numeric_limits<T>::epsilon()) * peak;
+  for (std::size_t i = 0; i < kBlock; ++i) {
+    demand(std::abs(result[i] - exact(i)) <= allowed, "an error is above the tolerance");
+  }
+}
+
 }  // namespace
 
 void fuzz_sparse_allreduce(const std::uint8_t* data, std::size_t size);
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   if (size == 0) return 0;
-  const unsigned kind = data[0] >= 251 ? 262 - data[0] : data[0] % 7;  // as the corpus expects
+  const unsigned kind = data[0] >= 249 ? 262 - data[0] : data[0] % 7;  // as the corpus expects
   if (kind == 0) fuzz_codec(data + 1, size - 1);
   if (kind == 1) fuzz_values(data + 1, size - 1);
   if (kind == 4) fuzz_quantize(data + 1, size - 1);
@@ -436,6 +475,8 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   if (kind == 9) fuzz_sparse_allreduce(data + 1, size - 1);
   if (kind == 10) fuzz_changes<float>(data + 1, size - 1);
   if (kind == 11) fuzz_changes<double>(data + 1, size - 1);
+  if (kind == 12) fuzz_tolerance<float>(data + 1, size - 1);
+  if (kind == 13) fuzz_tolerance<double>(data + 1, size - 1);
   if (kind != 2 && kind != 3) return 0;
   std::vector<std::uint8_t> bytes(data + 1, data + size);
   if (kind == 3 && bytes.size() >= paropt::kHeaderBytes) {

@@ -87,6 +87,9 @@ def main() -> None:
     for scheme in range(5):
         head = bytes([253, 99, scheme, 9, 0, scheme, scheme])
         (CORPUS / f"sparse-allreduce-{scheme}").write_bytes(head + gradient[:20].tobytes())
+    for first, dtype in (250, "float32"), (249, "float64"):
+        head = bytes([first, 13, 11, 12, 2])
+        (CORPUS / f"tolerance-{dtype}").write_bytes(head + gradient[:19].astype(dtype).tobytes())
 
 
 if __name__ == "__main__":

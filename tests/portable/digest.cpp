@@ -15,6 +15,7 @@
 #include "kernels/quantization/quantize.hpp"
 #include "kernels/sparse_allreduce/message.hpp"
 #include "kernels/sparse_allreduce/reduce.hpp"
+#include "kernels/tolerance/tolerance.hpp"
 #include "kernels/topk/block_sync.hpp"
 #include "kernels/topk/topk.hpp"
 #include "kernels/topk/topk_message.hpp"
@@ -262,6 +263,25 @@ void check_collectives() {
   }
 }
 
+template <class T>
+void check_tolerance(const std::vector<float>& values) {
+  namespace tolerance = paropt::tolerance;
+  const auto codec = std::get<tolerance::Codec<T>>(tolerance::kernels());
+  const std::size_t blocks = values.size() / tolerance::kBlock;
+  for (int width = tolerance::kMinWidth; width <= tolerance::kMaxWidth; ++width) {
+    std::vector<T> own(values.begin(), values.end());
+    for (std::size_t i = 0; i < own.size() / 2; ++i) own[i] *= own[i] / 7;  // without signs
+    std::vector<std::uint8_t> first(blocks * tolerance::record_bytes(width));
+    std::vector<std::uint8_t> second(first.size());
+    codec.encode(own.data(), nullptr, blocks, {0, width}, first.data());
+    codec.encode(own.data() + 1, first.data(), blocks, {width, width, 1e-3, 3}, second.data());
+    codec.decode(second.data(), blocks, width, own.data());
+    take(first);
+    take(second);
+    take(own);
+  }
+}
+
 }  // namespace
 
 int main() {
@@ -291,6 +311,8 @@ int main() {
   check_low_rank<float>(values);
   check_low_rank<paropt::Float16>(values);
   check_low_rank<paropt::BFloat16>(values);
+  check_tolerance<float>(values);
+  check_tolerance<double>(values);
   check_collectives();
   std::printf("%08x\n", static_cast<unsigned>(digest));
 }

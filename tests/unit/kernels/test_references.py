@@ -31,6 +31,7 @@ from paropt_hpc.kernels import (
     subspace,
     topk,
 )
+from paropt_hpc.kernels.reference import tolerance
 from paropt_hpc.kernels.reference.moves import ORDER_MOVES
 from paropt_hpc.train import AdamW
 
@@ -45,7 +46,7 @@ NO_KERNELS = [
     *("isa", "isas", "set_isa", "float_mode", "set_float_mode", "read_all"),
     *("openmp_threads", "set_openmp_threads", "entries_per_thread", "set_entries_per_thread"),
     *("thread_team", "start_loop_trace", "stop_loop_trace", "gossip_kernels", "sparse_kernels"),
-    "quantized_kernels",
+    *("quantized_kernels", "tolerance_kernels"),
 ]
 # tests/unit/averaging compares these, also with threads, and tests/mpi/gossip the gaps.
 OF_ARRAY_LISTS = ["copy_vector", "worst_entry", "with_gaps"]
@@ -193,6 +194,17 @@ def energies_of_samples():
 def means_by_changes():
     for dtype in "f4", "f8":
         yield from changes_cases.outcome(2501, dtype)
+
+
+@compares("tolerance_encode tolerance_decode", is_serial=True)  # the ring divides the blocks
+def rounded_blocks():
+    codec = _native if backend.name() == "native" else tolerance
+    first, second = drawn((2, 1280), "f8")
+    arrived, result = np.empty((2, 10 * tolerance.record_bytes(17)), "u1")
+    codec.tolerance_encode(first, None, tolerance.Hop(0, 17), arrived)
+    codec.tolerance_encode(second, arrived, tolerance.Hop(17, 17, 1e-4, 3), result)
+    codec.tolerance_decode(result, 17, first)
+    yield from (result, first)
 
 
 @compares("gossip_extrapolate gossip_publish gossip_pull")
