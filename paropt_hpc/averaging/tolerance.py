@@ -1,4 +1,4 @@
-"""The steps of ``Averager(comm, rtol=...)``: the exact mean's, by the all-reduce with a tolerance."""
+"""The steps of ``Averager(comm, rtol=...)``, by the all-reduce with a tolerance."""
 
 import math
 from collections.abc import Callable

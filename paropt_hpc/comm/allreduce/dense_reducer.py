@@ -252,7 +252,7 @@ class DenseReducer:
         self._transport.finish(operation, reduction.began, sent, received, transfer)
 
     def _rounded_seconds(self, nbytes: int) -> float:
-        """Return the time on the emulated link of a rounded all-reduce that has sent these bytes."""
+        """Return the time on the emulated link of a rounded all-reduce with these bytes."""
         link = self._transport.options.link
         assert link is not None
         return link.seconds(nbytes, latencies_of(self._transport.size))

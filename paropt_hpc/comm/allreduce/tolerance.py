@@ -129,6 +129,13 @@ def latencies_of(nodes: int) -> int:
     return (nodes - 1).bit_length() + 2 * (nodes - 1)
 
 
+def block_error(found: np.ndarray, exact: np.ndarray) -> float:
+    """Return the smallest `rtol` that a real vector meets, if no block of `exact` is all zeros."""
+    starts = np.arange(0, exact.size, BLOCK)
+    errors = np.maximum.reduceat(abs(found - exact), starts)
+    return float((errors / np.maximum.reduceat(abs(exact), starts)).max())
+
+
 class _Notice:
     """Whether a communicator has warned that it cannot round."""
 

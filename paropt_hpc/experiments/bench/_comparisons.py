@@ -34,6 +34,7 @@ class Comparison(NamedTuple):
     is_exact: bool = True
     is_sparse: bool = False  # whether ours delays most entries of the first buffer
     mixing: tuple[str, ...] = ()  # those of ours that gossip with other weights than the baseline
+    rtol: float = 0.0  # of ours
 
 
 def plain_calls(
@@ -83,6 +84,16 @@ def _allreduce(comm: Communicator, x: Vector) -> Comparison:
     names = ["auto", *_algorithms(comm, x), "mpi"]
     settings = {f'algorithm="{name}"': partial(comm.allreduce, x, "sum", name) for name in names}
     return Comparison(ours, theirs, (x,), 2 - 2 / comm.size, settings)
+
+
+def _rounded_allreduce(comm: Communicator, x: Vector) -> Comparison:
+    exact = _allreduce(comm, x)
+    return exact._replace(
+        ours={"rtol=1e-4": partial(comm.allreduce, x, rtol=1e-4)},
+        settings={"rtol=None": exact.ours["auto"]},
+        baseline_bytes=exact.bus_share * x.nbytes,
+        rtol=1e-4,
+    )
 
 
 def _iallreduce(comm: Communicator, x: Vector) -> Comparison:
@@ -267,6 +278,7 @@ class Collective(NamedTuple):
 # If time is short, the first ones get the longest vectors.
 COLLECTIVES = {
     "allreduce": Collective(_allreduce, "Allreduce", title="all-reduce"),
+    "allreduce_rtol": Collective(_rounded_allreduce, "Allreduce", _compressible, "rounded sum"),
     "gossip": Collective(_gossip, "Sendrecv and NumPy"),
     "sparse_allreduce": Collective(_sparse, "Allgather and NumPy", title="sparse sum"),
     "allreduce_4bit": Collective(

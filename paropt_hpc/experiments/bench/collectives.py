@@ -8,6 +8,7 @@ import numpy as np
 
 from paropt_hpc.averaging.gossiped_gradients import gossiping_noise
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.allreduce.tolerance import block_error
 from paropt_hpc.experiments.bench import _advice
 from paropt_hpc.experiments.bench._comparisons import COLLECTIVES, Comparison, Vector
 from paropt_hpc.experiments.bench.cases import Placement
@@ -54,6 +55,7 @@ class Sweeps(Placement):
                 device.put(x, own)
 
         sent = self._check(case, calls, own, rewrite)
+        error = self._error(case, calls, rewrite) if calls.rtol else None
         label = "MPI" if name == "allreduce" else collective.baseline  # a key of stored results
         calls = self._looped(calls)
         rows = self._timer.case(
@@ -61,6 +63,7 @@ class Sweeps(Placement):
         )
         for row in rows.values():
             row.bus_bandwidth = calls.bus_share * row.bytes / row.median_s
+            row.error = None if row.baseline else error
             if calls.baseline_bytes is not None or row.candidate == "hierarchical":
                 row.sent_bytes = calls.baseline_bytes if row.baseline else sent[row.candidate]
         limit = _advice.MARGIN * rows[label].median_s
@@ -88,6 +91,8 @@ class Sweeps(Placement):
                 mean, squares = self._spread(own)
                 self._expect(case, abs(mean - start[0]).max() <= 1e-4 and squares < 0.9 * start[1])
                 continue
+            if calls.rtol:  # `_error` checks it
+                continue
             if calls.is_sparse:
                 agrees = own @ expected[: own.size] > 0
                 self._expect(case, bool(agrees and np.count_nonzero(own) < own.size / 2))
@@ -100,6 +105,16 @@ class Sweeps(Placement):
             else:
                 self._expect(case, error.mean() <= _QUANTIZATION_ERROR * abs(expected).mean())
         return most
+
+    def _error(self, case: str, calls: Comparison, rewrite: Callable[[float], None]) -> float:
+        """Return the error of our one call; raise if it is above the tolerance."""
+        results = []
+        for call in *calls.ours.values(), calls.baseline:
+            rewrite(1)
+            results.append(_result(call(), calls.buffers))
+        error = block_error(*results)
+        self._expect(case, error <= calls.rtol + 1e-7 * self._comm.size)  # any sum rounds
+        return error
 
     def _spread(self, own: Vector) -> tuple[Vector, float]:
         """Return the mean over the ranks, and the sum of their squared distances from it."""

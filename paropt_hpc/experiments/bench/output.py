@@ -83,6 +83,10 @@ def summary_of(measured: Measured) -> str:
             lines.append([name, *(f"{one:.2f}" for one in ratios)])
     parts = [_title(measured), _table(lines, left=(lines[0][0],))]
     parts += ["", _gpu_table(on_gpus)] if on_gpus else []
+    if rounded := [row for row in others if row.error is not None]:
+        error = max(row.error or 0 for row in rounded)
+        exact = "; one node adds exactly" * (measured.provenance["nodes"] == 1)
+        parts.append(f"The largest error with {rounded[0].candidate} was {error:.1e}{exact}.")
     parts += [note for note in measured.notes if " skipped" in note]
     if measured.warning:
         parts += [measured.warning, _NO_ADVICE]
@@ -112,6 +116,8 @@ def _sweep_table(rows: list[Row]) -> str:
         cells = (x for row in own for x in (f"{1e6 * row.median_s:,.1f}", f"{row.bus_rate:.4f}"))
         *_, default, baseline = own
         lines.append([f"{default.bytes:,}", *cells, f"{baseline.median_s / default.median_s:.2f}"])
+    if errors := [f"{row.error:.1e}" for row in rows if row.error is not None]:
+        lines = [[*line, cell] for line, cell in zip(lines, ["error", *errors], strict=True)]
     return _table(lines)
 
 

@@ -63,6 +63,7 @@ class Row:
     threaded_s: float | None = None  # the median with all threads of a rank, if it has several
     bus_bandwidth: float | None = None  # of a collective, in uncompressed bytes per second
     sent_bytes: float | None = None  # by a rank, in the cases with compression
+    error: float | None = None  # with a tolerance: the largest, over the peak of its block
 
     @property
     def work(self) -> str:
