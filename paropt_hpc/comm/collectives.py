@@ -148,17 +148,19 @@ class Collectives(Messages):
         if rtol is not None and (rtol := checked_rtol(rtol, algorithm)):
             fast = self._fast
             if not self.__enter(fast.allreduce, fast.rounded_allreduce, buffer, op, out, rtol):
-                self.__allreduce_within(rtol, buffer, op_name(op, buffer), out)
+                self._allreduce(buffer, op_name(op, buffer), "auto", out, rtol)
         elif not self._fast.allreduce(buffer, op, algorithm, out):
             self._allreduce(buffer, op_name(op, buffer), algorithm, out)
         return buffer if out is None else out
 
-    def _allreduce(self, buffer: Any, name: str, algorithm: str, out: Any) -> None:
+    def _allreduce(
+        self, buffer: Any, name: str, algorithm: str, out: Any, rtol: float = 0.0
+    ) -> None:
         if device.is_device(buffer):
-            on_host = partial(self._dense.run, op=name, algorithm=algorithm)
+            on_host = partial(self._dense.run, op=name, algorithm=algorithm, rtol=rtol)
             gpu_collectives.allreduce(self._transport, buffer, name, algorithm, out, on_host)
         else:
-            self._dense.run(buffer, name, algorithm, out)
+            self._dense.run(buffer, name, algorithm, out, rtol)
 
     def __enter(
         self, exact: Entry, rounded: Entry, buffer: Any, op: Any, out: Any, rtol: float
@@ -169,13 +171,6 @@ class Collectives(Messages):
         if rounding := rounding_for(self._transport, buffer, op_name(op, buffer), rtol):
             return rounded(buffer, op, buffer if out is None else out, rounding)
         return exact(buffer, op, "auto", out)
-
-    def __allreduce_within(self, rtol: float, buffer: Any, name: str, out: Any) -> None:
-        on_host = partial(self._dense.run, op=name, algorithm="auto", rtol=rtol)
-        if device.is_device(buffer):
-            gpu_collectives.allreduce(self._transport, buffer, name, "auto", out, on_host)
-        else:
-            on_host(buffer, out=out)
 
     @spelled
     def iallreduce(
@@ -226,7 +221,7 @@ class Collectives(Messages):
         if request is not None:
             return request
         if device.is_device(buffer):
-            self.__allreduce_within(rtol, buffer, op_name(op, buffer), out)
+            self._allreduce(buffer, op_name(op, buffer), "auto", out, rtol)
             return Request()
         return self._dense.start(buffer, op_name(op, buffer), "auto", out, rtol)
 

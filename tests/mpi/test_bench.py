@@ -51,6 +51,7 @@ def test_a_loss_gets_a_setting_that_has_run_for_this_collective(name):
         "allreduce": 'algorithm="mpi"',
         "iallreduce": 'algorithm="shared"',
         "sparse_allreduce": 'scheme="dense"',
+        "allreduce_rtol": "rtol=None",
         "allreduce_4bit": "bits=None",
         "gossip_4bit": "bits=None",
         "topk_2bit": "density=None, bits=None",
@@ -106,6 +107,21 @@ def test_on_nodes_of_several_ranks_gossip_is_also_timed_between_nodes():
     assert (by_nodes.candidate, by_ranks.candidate) == ("hierarchical", "Averager")
     assert 0 < by_nodes.sent_bytes < by_ranks.sent_bytes
     assert any("strategy.hierarchical = true" in note for note in measured.notes)
+
+
+@pytest.mark.mpi(min_size=2)
+def test_the_rounded_sum_shows_its_measured_error():
+    from mpi4py import MPI
+
+    from paropt_hpc.experiments.bench import output
+
+    with Communicator(MPI.COMM_WORLD, node_size=1) as comm:
+        measured = run_bench(comm, 1e-9, ["allreduce_rtol"], (50_000,), kernels=False)
+    own, baseline = measured.rows
+    assert 1e-5 < own.error <= 1e-4
+    assert own.sent_bytes < 0.6 * baseline.sent_bytes
+    assert f"| {own.error:.1e} |" in output.text_of(measured)
+    assert f"with rtol=1e-4 was {own.error:.1e}." in output.summary_of(measured)
 
 
 @pytest.mark.mpi(min_size=2)

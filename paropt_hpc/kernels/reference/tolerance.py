@@ -51,7 +51,7 @@ def tolerance_encode(own: Floats, arrived: Bytes | None, hop: Hop, message: Byte
     numbers = blocks.astype(np.float64)
     lowest, highest = _EXPONENTS[own.itemsize]
     peak = abs(numbers).max(axis=1)
-    is_signed = (numbers < 0).any(axis=1).astype(np.int64)
+    is_signed = np.asarray((numbers < 0).any(axis=1), np.int64)
     bits = np.minimum(hop.width - is_signed, 31)
     exponent = np.frexp(peak)[1] - bits
     exponent += peak > np.ldexp(2.0**bits - 1, exponent)

@@ -72,14 +72,16 @@ class GlooCommunicator(Communicator):
         check_parts(self._transport, ("buffer", buffer), ("out", out))
         self.swap([own] * self.size, np.split(result, self.size), "allgather")
 
-    def _allreduce(self, buffer: Any, name: str, algorithm: str, out: Any) -> None:
+    def _allreduce(
+        self, buffer: Any, name: str, algorithm: str, out: Any, rtol: float = 0.0
+    ) -> None:
         """Reduce a buffer over all ranks; one on a GPU through the host."""
         if device.is_device(buffer):
             on_host = device.as_host(buffer).reshape(-1)
-            self._dense.run(on_host, name, algorithm)
+            self._dense.run(on_host, name, algorithm, rtol=rtol)
             device.put(on_host, buffer if out is None else out)
         else:
-            self._dense.run(buffer, name, algorithm, out)
+            self._dense.run(buffer, name, algorithm, out, rtol)
 
     def split(self, color: int, key: int | None = None) -> Communicator:
         """Return a new communicator of the ranks that pass the same `color`, ordered by `key`."""

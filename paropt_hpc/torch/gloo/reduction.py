@@ -33,7 +33,7 @@ class GlooReducer(DenseReducer):
 
     def _reduce(self, reduction: _Reduction) -> tuple[int, int]:
         transport = self._transport
-        self._moving, source, target, op, algorithm = reduction
+        self._moving, source, target, op, algorithm, _ = reduction  # only MPI's ring rounds
         chunks, results = (
             [chunk.view(np.uint8) for chunk in np.array_split(vector, transport.size)]
             for vector in (source, target)
