@@ -27,9 +27,11 @@ measure.race         = $(call measure,slow_links/bench_race_times,race_times) --
 measure.race-steps   = $(call measure,slow_links/bench_race_losses,race_losses) --again
 measure.gossip-steps = $(call measure,slow_links/bench_gossip_steps,gossip_steps) --again
 
-MANUAL_PARTS := ring collectives gossip server race checkpointer memory simulation-arrays topk-step sparse sizes topk codecs search \
+MANUAL_PARTS := ring tolerance collectives gossip server race checkpointer memory simulation-arrays topk-step sparse sizes topk codecs search \
                 small-tensors quantize threads forms hybrid torch 4-bits 1-bit periodic-sync search-ranks advice report link hosts nodes
 measure.simulation-arrays = $(call measure,collectives/bench_simulation_arrays,simulation_arrays)
+measure.tolerance     = $(call measure,collectives/bench_tolerance,tolerance) --again && \
+                        $(subst $(VENV),.venv-openmpi,$(call measure,collectives/bench_tolerance,tolerance)) --again --hosts 2
 measure.memory        = $(call measure,collectives/bench_method_memory,method_memory)
 measure.sparse        = $(call measure,collectives/bench_sparse_allreduce,sparse_allreduce) $(BOTH_MPIS) --repeats 11
 measure.sizes         = $(ON_TWO) $(call measure,collectives/bench_message_sizes,message_sizes)
@@ -83,6 +85,7 @@ convergence: build $(VENV)/.finetune-tools
 	@$(call measure,slow_links/bench_top_k_method,top_k_method) --again --data "$(or $(DATA),$(error set DATA to the folder of MNIST and the text))"
 	@$(call measure,slow_links/bench_loops,loops) --again --data "$(DATA)"
 	@$(call measure,slow_links/bench_steady_loops,steady_loops) --again --data "$(DATA)"
+	@$(call measure,slow_links/bench_solvers,solvers) --data "$(DATA)"
 
 # A GPU may be available for minutes only, so the answer comes before the large downloads. The wheels
 # follow the driver, except that PyPI's PyTorch exists only for CUDA 13.

@@ -39,13 +39,13 @@ def of_whole_runs() -> str:
     assert quantized["loss"] <= dense["loss"]
     gpt = race.by_link()
     demo_link = int(demo["link"].partition("Mbit")[0])
-    inversion_link = round(1000 * read("inversion")["gbits"])
+    nesterov, lbfgs = (inversion.rows_of(name, gbits=1) for name in ("Nesterov", "L-BFGS"))
     speedups = {
-        "the demo": {demo_link: dense["seconds"] / quantized["seconds"]},
-        f"[inversion]({PAGE}#an-inversion), Nesterov": {
-            inversion_link: inversion.speedup("Nesterov")
+        "the demo, in 4 bits": {demo_link: dense["seconds"] / quantized["seconds"]},
+        f"[inversion]({PAGE}#an-inversion), Nesterov, `rtol=1e-4`": {
+            1000: inversion.speedup(nesterov, "rtol")
         },
-        "inversion, L-BFGS": {inversion_link: inversion.speedup("L-BFGS")},
+        "inversion, L-BFGS, `rtol=1e-4`": {1000: inversion.speedup(lbfgs, "rtol")},
         f"[GPT]({PAGE}#two-hosts), by `compress_gradients`": {
             mbit: gpt[mbit]["4 bits"] / gpt[mbit]["DDP"] for mbit in LINKS
         },
@@ -70,7 +70,7 @@ def texts() -> dict[str, str]:
     return {
         "readme report": of_report(),
         "whole runs": wrapped(
-            "These are whole runs to the same result, in 4 bits against a plain all-reduce, "
+            "These are whole runs to the same result, against a plain all-reduce, "
             f"on two emulated hosts that share {hardware(read('demo'))}:"
         ),
         "whole runs table": of_whole_runs(),

@@ -1,4 +1,4 @@
-"""The time to the same misfit of a tomography on two hosts, by Allreduce and in 4 bits; needs root.
+"""The time to the same misfit of a tomography on two hosts, by Allreduce and Averager; needs root.
 
     sudo python benchmarks/slow_links/bench_inversion.py --json FILE
 
@@ -31,6 +31,7 @@ DAMPING = 1e-3  # of the largest curvature, which is about 1
 DENSE_CALLS = 30
 MAX_CALLS = 120
 TOLERANCE = 1e-3
+AVERAGERS = {"rtol": {"rtol": 1e-4}, "quantized": {"method": "quantized"}}
 
 Objective = Callable[[np.ndarray], tuple[float, np.ndarray]]
 
@@ -89,10 +90,10 @@ def by_allreduce(arrays: list[np.ndarray]) -> None:
 
 
 def course_of(
-    problem: Tomography, optimizer: str, method: str | None, calls: int, target: float = 0
+    problem: Tomography, optimizer: str, options: Result | None, calls: int, target: float = 0
 ) -> Result:
     """Return the misfit of each call, the seconds until its end, and those in means until then."""
-    average = Averager(world(), method=method) if method else None
+    average = Averager(world(), **options) if options else None
     course: Result = {"misfits": [], "seconds": [], "in_means": []}
     in_means = 0.0
 
@@ -129,17 +130,18 @@ def at_target(course: Result, target: float) -> Result | None:
 
 
 def race(side: int, seeds: list[int]) -> list[Result]:
-    """Run both means, one after the other, for each seed and optimizer."""
+    """Run all means, one after the other, for each seed and optimizer."""
     rows = []
     for seed, optimizer in product(seeds, OPTIMIZERS):
         problem = Tomography(side, seed)
         dense = course_of(problem, optimizer, None, DENSE_CALLS)
         target = min(dense["misfits"]) * (1 + TOLERANCE)
-        quantized = course_of(problem, optimizer, "quantized", MAX_CALLS, target)
         row = {"seed": seed, "optimizer": optimizer, "unknowns": side**2, "target": target}
         row["first_misfit"] = dense["misfits"][0]
         rows.append(row | {"dense": at_target(dense, target)})
-        rows[-1]["quantized"] = at_target(quantized, target)
+        for name, options in AVERAGERS.items():
+            course = course_of(problem, optimizer, options, MAX_CALLS, target)
+            rows[-1][name] = at_target(course, target)
     return rows
 
 
@@ -148,12 +150,15 @@ def main() -> None:
     parser = options_parser(__doc__)
     parser.add_argument("--side", type=int, default=1024, help="of the image")
     parser.add_argument("--seeds", type=int, nargs="+", default=[100, 101, 102])
-    parser.add_argument("--gbits", type=float, default=1, help="of the link")
+    parser.add_argument("--gbits", type=float, nargs="+", default=[1, 10], help="of the link")
     options = parser.parse_args()
-    link = options.gbits * 1e9, 0.0
-    rows = launch(race, 2, link, with_torch=False, side=options.side, seeds=options.seeds)
+    rows = []
+    for gbits in options.gbits:
+        link = gbits * 1e9, 0.0
+        found = launch(race, 2, link, with_torch=False, side=options.side, seeds=options.seeds)
+        rows += [{"gbits": gbits} | row for row in found]
     print(*rows, sep="\n")
-    write(options.json, {"gbits": options.gbits, "rows": rows}, 2)
+    write(options.json, {"rows": rows}, 2)
 
 
 if __name__ == "__main__":
