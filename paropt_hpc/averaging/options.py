@@ -60,9 +60,8 @@ def _defaults_of(method: str) -> Given:
 
 
 def _check_tolerance(rtol: object, given: Given) -> None:
-    checked_rtol(rtol)
     others = [name for name in given if name not in ("rtol", "hierarchical")]
-    if rtol is not None and others:
+    if checked_rtol(rtol) and others:
         raise ConfigError(
             f"rtol={rtol} and {' and '.join(others)} exclude each other, since only rtol bounds "
             "the error of every call; pass a method for SGD, or rtol alone for other loops"

@@ -18,6 +18,9 @@ from paropt_hpc.comm.gpu import gpu_collectives
 from paropt_hpc.exchange._dense_mean import DenseMean
 from paropt_hpc.exchange._mean import Mean, Sending, Settings
 from paropt_hpc.kernels._array_list import Vector, on_vector
+from paropt_hpc.kernels.backend import native_module
+
+_NO_MODULE = "rtol needs the native module"
 
 
 class WithinTolerance(ByExchange):
@@ -30,16 +33,18 @@ class WithinTolerance(ByExchange):
 
     def start(self, packing: Packing, arrays: Any, forms: Forms) -> None:
         """See `ByExchange`."""
-        super().start(packing, arrays, forms)
         comm = self.mean.comm
-        self.why_exact = why_exact(comm, packing, self._rtol)
-        if self.why_exact:
+        reason = why_exact(comm, packing, self._rtol)
+        self.checks.sends_full_width = bool(reason)
+        super().start(packing, arrays, forms)
+        self.why_exact = reason
+        if reason == _NO_MODULE:
+            tolerance.warn_of_missing_module(comm._transport)
+        if reason:
             return
         runs = tolerance.runs_of(_places(packing), packing.dtype.itemsize)
         rounding = tolerance.rounding_of(comm._transport, self._rtol, runs)
-        if rounding is None:
-            self.why_exact = "rtol needs the native module"
-            return
+        assert rounding is not None
         step = _mean_on_host if packing.is_on_host else _mean_through_host
         self._guarded.restart(DenseMean(comm, partial(step, comm, rounding)))
 
@@ -53,10 +58,14 @@ def why_exact(comm: Communicator, packing: Packing, rtol: float) -> str:
     """Return why a tolerance would not round these arrays; empty if it would. Local."""
     if not packing.crosses_host:
         return "NCCL and a CUDA-aware MPI add exactly"
+    if all(dtype.itemsize == 2 for _, dtype in packing.forms):
+        return "floats of 16 bits are not rounded"
     itemsize = packing.dtype.itemsize
     sizes = (end - begin for begin, end in _places(packing))
     count = sum(size for size in sizes if size * itemsize > tolerance.SHORT_TAIL)
-    return tolerance.why_exact(count, packing.dtype, comm.shape.nodes, rtol)
+    if reason := tolerance.why_exact(count, packing.dtype, comm.shape.nodes, rtol):
+        return reason
+    return "" if comm._transport.lane and native_module() else _NO_MODULE
 
 
 def _places(packing: Packing) -> list[tuple[int, int]]:

@@ -35,6 +35,7 @@ KINDS = {
     "counts": lambda x, rng, info: rng.poisson(3, x.shape),
     "heavy tails": lambda x, rng, info: rng.standard_cauchy(x.shape),
     "units": lambda x, rng, info: x * np.resize([1, 1, 1, 1e-6], x.shape[1]),
+    "footprints": lambda x, rng, info: x * 1e-15 ** (x < x.max(0)),
     "positive": _positive,
     "whole range": _whole_range,
     "not finite": _not_finite,

@@ -121,7 +121,7 @@ def test_the_rounded_sum_shows_its_measured_error():
     assert 1e-5 < own.error <= 1e-4
     assert own.sent_bytes < 0.6 * baseline.sent_bytes
     assert f"| {own.error:.1e} |" in output.text_of(measured)
-    assert f"with rtol=1e-4 was {own.error:.1e}." in output.summary_of(measured)
+    assert f"with rtol 1e-4 was {own.error:.1e}." in output.summary_of(measured)
 
 
 @pytest.mark.mpi(min_size=2)

@@ -148,7 +148,9 @@ def test_ranks_may_pass_other_orders_and_kinds_of_buffers(nodes):
         np.testing.assert_array_equal(later, expected)
 
 
-@pytest.mark.parametrize(("kind", "bits"), [("noise", 18), ("positive", 18), ("cancelling", 21)])
+@pytest.mark.parametrize(
+    ("kind", "bits"), [("noise", 18), ("footprints", 18), ("positive", 18), ("cancelling", 21)]
+)
 def test_the_traffic_counts_the_few_bytes(nodes, kind, bits):
     own = rows_of(kind, nodes.size, 2**17)[nodes.rank]
     assert 15 < 64 * sent_by_all(nodes, own, rtol=1e-4) / sent_by_all(nodes, own) < bits
@@ -160,6 +162,12 @@ def test_a_sample_that_finds_no_saving_costs_under_two_percent(nodes):
     assert 1 < sent_by_all(nodes, own, rtol=1e-4) / sent_by_all(nodes, own) < 1.02
     expected = nodes.allreduce(own.copy())
     np.testing.assert_array_equal(nodes.allreduce(own, rtol=1e-4), expected)
+
+
+@pytest.mark.parametrize("scale", [1e-36, 1e37])
+def test_an_array_at_an_end_of_its_range_is_not_sent_twice(nodes, scale):
+    own = scale * noise(2**17, "f4")
+    assert sent_by_all(nodes, own, rtol=1e-4) < 1.02 * sent_by_all(nodes, own)
 
 
 def test_what_is_not_rounded_has_the_bits_and_bytes_of_the_exact_call(nodes, comm):

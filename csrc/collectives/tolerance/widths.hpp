@@ -39,7 +39,7 @@ struct Magnitudes {
 };
 
 template <class T>
-Magnitudes<T> magnitudes_of(const T* block) {
+Magnitudes<T> magnitudes_of(const T* block, bool with_zeros = false) {
   constexpr int kFraction = std::numeric_limits<T>::digits - 1;
   constexpr KeyOf<T> kMaxGap = 48;
   KeyOf<T> peak = 0;
@@ -47,7 +47,8 @@ Magnitudes<T> magnitudes_of(const T* block) {
   int histogram[kMaxGap + 1] = {};
   for (std::size_t i = 0; i < kBlock; ++i) {
     const KeyOf<T> key = key_of(block[i]);
-    histogram[std::min(kMaxGap, (peak >> kFraction) - (key >> kFraction))] += key != 0;
+    histogram[std::min(kMaxGap, (peak >> kFraction) - (key >> kFraction))] +=
+        key != 0 || with_zeros;
   }
   int gap = kMaxGap;
   for (int small = histogram[gap]; small < kManySmall && gap > 0;) small += histogram[--gap];
@@ -69,11 +70,13 @@ struct Demand {
   double partial_peaks;  // the sum of those of all partial sums, over the result's
   double partial_spread;
   double spread;
+  double floor = 0;  // the error, over the result's peak, that the smallest steps leave
 
   // The largest unit_error() of the partial sums with which it passes; not positive if none does.
   double allows(double gather_error, double rtol) const {
     // A step is up to twice the error, and other blocks may have twice the spread.
     constexpr double kResolution = 1.0 / (4 * kFewSteps);
+    gather_error += floor;
     if (!(gather_error * spread <= kResolution && partial_peaks < HUGE_VAL)) return 0;
     const double by_bound = (rtol - gather_error) / ((1 + rtol) * partial_peaks);
     return std::min(by_bound, kResolution / partial_spread);
@@ -92,8 +95,16 @@ Demand demand_of(const Sampled<T>& sum, int nodes) {
     return {partial_peaks(std::sqrt(nodes)), kOfNoise, kOfNoise};
   }
   const Magnitudes<T> result = magnitudes_of(sum.numbers);
-  return {partial_peaks(static_cast<double>(sum.of_node.peak) / result.peak),
-          std::max(result.spread, sum.of_node.spread / nodes), result.spread};
+  if (may_overflow<T>(result.peak)) return {HUGE_VAL, 1, 1};
+  Demand demand{partial_peaks(static_cast<double>(sum.of_node.peak) / result.peak),
+                std::max(result.spread, sum.of_node.spread / nodes), result.spread,
+                std::ldexp(nodes, kMinExponent<T>) / result.peak};
+  // It may be cheaper to let the partial sums be coarse, and to pass the owner's stricter count.
+  if (demand.partial_spread > 2 * demand.partial_peaks * demand.spread) {
+    const double if_coarse = demand.partial_peaks * magnitudes_of(sum.numbers, true).spread;
+    demand.partial_spread = std::min(demand.partial_spread, if_coarse);
+  }
+  return demand;
 }
 
 // The widths that send least, rejected blocks included, if they save a quarter of the bytes.

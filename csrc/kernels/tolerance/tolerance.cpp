@@ -16,13 +16,6 @@ namespace {
 constexpr int kFraction = 52;  // bits of a double
 constexpr int kBias = 1023;
 
-// Exponents of steps. Between them a step, its inverse and the bounds are all normal numbers.
-template <class T>
-constexpr int kMinExponent = sizeof(T) == 4 ? -126 : -990;
-// A block with a magnitude of 2 to this power is rejected. Below it, no sum of a block overflows.
-template <class T>
-constexpr int kMaxExponent = std::numeric_limits<T>::max_exponent - 8;
-
 PAROPT_ALWAYS_INLINE double from_bits(std::uint64_t bits) {
   return load<double>(reinterpret_cast<const std::uint8_t*>(&bits));
 }
@@ -34,6 +27,7 @@ PAROPT_ALWAYS_INLINE double power_of_two(int exponent) {
 // The content of a header.
 struct Scale {
   bool is_signed;
+  bool is_coarse;
   int exponent;
   double bound;
 
@@ -43,7 +37,8 @@ struct Scale {
 
   PAROPT_ALWAYS_INLINE Header header() const {
     const Header rounded_up = ceil_div(key_of(bound), std::uint64_t{1} << (63 - kBoundBits));
-    return Header{is_signed} << 31 | (exponent + kBias) << kBoundBits | rounded_up;
+    return Header{is_signed} << 31 | Header{is_coarse} << 30 | (exponent + kBias) << kBoundBits |
+           rounded_up;
   }
 };
 
@@ -55,7 +50,8 @@ PAROPT_ALWAYS_INLINE Scale scale_of(const std::uint8_t* record) {
   if (exponent < kMinExponent<T> || exponent > kMaxExponent<T>) {
     throw FormatError("a block has a step outside its dtype's range; the message is damaged");
   }
-  return {header >> 31 != 0, exponent, from_bits(header << (64 - kBoundBits) >> 1)};
+  return {header >> 31 != 0, (header >> 30 & 1) != 0, exponent,
+          from_bits(header << (64 - kBoundBits) >> 1)};
 }
 
 // The exponent of the smallest step with peak <= (2^bits - 1) * step.

@@ -28,16 +28,33 @@ constexpr std::size_t kBlock = 128;
 constexpr int kMinWidth = 4;
 constexpr int kMaxWidth = 32;
 
-// A block is rejected if so many of its nonzero numbers are smaller than so many steps. They are
+// A result is rejected if so many of its nonzero numbers are smaller than so many steps. They are
 // probably in other units than their neighbors, and would vanish within the bound.
+//
+// Such a partial sum is only marked as coarse, since later nodes may have large numbers in these
+// places. The owner then also counts zeros, and takes twice the bound so far as a step.
 constexpr int kManySmall = 16;
 constexpr int kFewSteps = 8;
 
+// Exponents of steps. Between them a step, its inverse and the bounds are all normal numbers.
+template <class T>
+constexpr int kMinExponent = sizeof(T) == 4 ? -126 : -990;
+template <class T>
+constexpr int kMaxExponent = sizeof(T) == 4 ? 120 : 1016;
+
+// Whether a block with this largest magnitude is rejected, since it or the sum of its numbers could
+// overflow. Doubles may stand for an array of floats, so the end of that range counts too.
+template <class T>
+PAROPT_ALWAYS_INLINE bool may_overflow(double peak) {
+  if (sizeof(T) == 4) return !(peak < 0x1p120);
+  return !(peak < 0x1p126) && !(0x1p130 <= peak && peak < 0x1p1016);
+}
+
 // From the highest bit on, a header has: whether the codes are signed, and so have 2^(width-1)
-// added; the 11 exponent bits of the step as a double; the 20 leading bits of the bound as a double
-// without its sign, rounded up.
+// added; whether the block is coarse; the 11 exponent bits of the step as a double; the 19 leading
+// bits of the bound as a double without its sign, rounded up.
 using Header = std::uint32_t;
-constexpr int kBoundBits = 20;
+constexpr int kBoundBits = 19;
 constexpr Header kRejected = Header{0x7ff} << (kBoundBits - 11);
 
 constexpr std::size_t record_bytes(int width) { return sizeof(Header) + kBlock / 8 * width; }

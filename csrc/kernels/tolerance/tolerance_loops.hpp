@@ -100,16 +100,17 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE Extent extent_of(const T* block) {
   return {std::max(across<Across::max, T>(high), depth), depth > 0};
 }
 
-// The nonzero numbers of a block whose magnitude is below a limit.
+// The numbers of a block whose magnitude is below a limit.
 template <class T>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE int count_below(const T* block, T limit) {
+PAROPT_TARGET PAROPT_ALWAYS_INLINE int count_below(const T* block, T limit, bool with_zeros) {
   using V = Vector<T>;
+  const V for_zero = V{} + (with_zeros ? 0 : limit);
   V count{};
   for (std::size_t i = 0; i < kBlock; i += Numbers<T>::kEach) {
     const V x = read<V>(block + i);
     const V magnitude = x > -x ? x : -x;
-    const V nonzero = x != 0 ? magnitude : V{} + limit;
-    count += nonzero < limit ? V{} + 1 : V{};
+    const V compared = x != 0 ? magnitude : for_zero;
+    count += compared < limit ? V{} + 1 : V{};
   }
   return static_cast<int>(across<Across::sum, T>(count));
 }
@@ -135,31 +136,37 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE int round_block(const T* block, T factor, std
   return across<Across::sum, std::uint32_t>(small);
 }
 
-// Write the record of a block whose error so far is at most `bound`, or return false to reject it.
+// Write the record of a block that includes an `earlier` rounding, or return false to reject it.
 template <class T>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE bool encode_block(const T* block, double bound, const Hop& hop,
+PAROPT_TARGET PAROPT_ALWAYS_INLINE bool encode_block(const T* block, Scale earlier, const Hop& hop,
                                                      std::uint8_t* record) {
   const auto [peak, is_signed] = extent_of(block);
-  if (peak >= power_of_two(kMaxExponent<T>)) return false;
-  Scale scale{is_signed, exponent_for<T>(peak, std::min(hop.width - is_signed, 31)), bound};
+  if (may_overflow<T>(peak)) return false;
+  const int exponent = exponent_for<T>(peak, std::min(hop.width - is_signed, 31));
+  Scale scale{is_signed, earlier.is_coarse, exponent, earlier.bound};
+  const bool is_owner = hop.rtol > 0;
   const double step = power_of_two(scale.exponent);
   const T factor = power_of_two(-scale.exponent);
   if (peak > 0) scale.bound += is_signed ? step / 2 : step;
   // The exact result's peak is at least this sum's, less its error.
-  if (hop.rtol > 0 && scale.bound > hop.rtol * (peak - bound)) return false;
+  if (is_owner && scale.bound > hop.rtol * (peak - earlier.bound)) return false;
   alignas(64) std::uint32_t codes[kBlock];
   const int small = is_signed ? round_block<false>(block, factor, scale.offset(hop.width), codes)
                               : round_block<true>(block, factor, 0, codes);
-  if (small >= kManySmall && count_below<T>(block, kFewSteps * step) >= kManySmall) return false;
+  if (earlier.is_coarse ? is_owner : small >= kManySmall) {
+    const T limit = kFewSteps * (earlier.is_coarse ? std::max(step, 2 * earlier.bound) : step);
+    scale.is_coarse = count_below(block, limit, earlier.is_coarse) >= kManySmall;
+    if (scale.is_coarse && is_owner) return false;
+  }
   store(record, scale.header());
   kPackers[hop.width - kMinWidth].pack(codes, record + sizeof(Header));
   return true;
 }
 
-// Write the numbers of a record, plus `own` if kAdds. Returns its bound.
+// Write the numbers of a record, plus `own` if kAdds. Returns its header.
 template <bool kAdds, class T>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE double decode_block(const std::uint8_t* record, int width,
-                                                       const T* own, T* out) {
+PAROPT_TARGET PAROPT_ALWAYS_INLINE Scale decode_block(const std::uint8_t* record, int width,
+                                                      const T* own, T* out) {
   const Scale scale = scale_of<T>(record);
   const T step = power_of_two(scale.exponent);
   alignas(64) std::uint32_t codes[kBlock];
@@ -168,7 +175,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE double decode_block(const std::uint8_t* recor
     const Vector<T> x = from_codes<T>(codes + i, scale.offset(width)) * step;
     write(out + i, kAdds ? x + read<Vector<T>>(own + i) : x);
   }
-  return scale.bound;
+  return scale;
 }
 
 template <class T>
@@ -195,12 +202,12 @@ PAROPT_TARGET void encode_blocks(const T* own, const std::uint8_t* arrived, std:
         arrived ? arrived + i * record_bytes(hop.arrived_width) : nullptr;
     if (!earlier || !is_rejected(earlier)) {
       alignas(64) T sum[kBlock];
-      double bound = earlier ? decode_block<true>(earlier, hop.arrived_width, own, sum) : 0;
+      Scale scale = earlier ? decode_block<true>(earlier, hop.arrived_width, own, sum) : Scale{};
       if (earlier && hop.divisor > 1) {
         divide_block(sum, hop.divisor);
-        bound /= hop.divisor;
+        scale.bound /= hop.divisor;
       }
-      if (encode_block(earlier ? sum : own, bound, hop, records)) continue;
+      if (encode_block(earlier ? sum : own, scale, hop, records)) continue;
     }
     std::memset(records, 0, record_bytes(hop.width));
     store(records, kRejected);

@@ -7,13 +7,17 @@ from paropt_hpc.averaging.report.advisor import written_time
 from paropt_hpc.averaging.report.recommendation import (
     Measured,
     applied,
+    dense_bytes,
     dense_seconds,
     recommend,
     written_advice,
 )
 from paropt_hpc.comm.network.cost_model import Shape
+from paropt_hpc.exchange._mean import Sending
 
 RTOL = 1e-4  # the tolerance to try first
+NO_SAVING = Sending("dense", "the terms cancel, or their magnitudes differ too much within blocks")
+_NEARLY_DENSE = 0.9
 _CODING_SECONDS = 1e-9  # per entry, on one core
 
 
@@ -30,10 +34,9 @@ def for_other_loops(options: dict[str, Any], now: Measured, shape: Shape, why_ex
     loops = "for solvers, statistics and other loops"
     if why_exact:
         return f"{loops}, exact means; rtol would change nothing, because {why_exact}"
-    if options.get("rtol", 0) >= RTOL:
-        return (
-            f"{loops}, keep rtol={options['rtol']:g}; ten times that saves about 3 bits per entry"
-        )
+    if (rtol := options.get("rtol", 0)) >= RTOL:
+        looser = "; rtol=1e-3 would save up to 3 bits per entry" * bool(rtol < 10 * RTOL)
+        return f"{loops}, keep rtol={float(rtol):g}{looser}"
     bits = 15.5 + 0.75 * math.log2(shape.nodes)  # what noise needs
     streaming = dense_seconds(now, shape) * bits / (8 * now.itemsize)
     coding = _CODING_SECONDS * now.entries / shape.node_size  # it overlaps the transfer
@@ -42,3 +45,10 @@ def for_other_loops(options: dict[str, Any], now: Measured, shape: Shape, why_ex
         f"{loops}, Averager(comm, rtol=1e-4), for {written_time(seconds)} per step and a bound on "
         "the error of every call"
     )
+
+
+def as_measured(now: Measured, shape: Shape) -> Measured:
+    """Correct the form of steps with a tolerance, which only their bytes reveal."""
+    if now.form == "rounded" and now.link_bytes > _NEARLY_DENSE * dense_bytes(now, shape):
+        return now._replace(sending=NO_SAVING)
+    return now

@@ -58,7 +58,10 @@ def conclude(
     if engine.recorder.calls <= (warm_up := engine.recorder.warm_up):
         advice = Recommendation({}, step, 1.0, f"report again after the warm-up of {warm_up} steps")
         found.pop("by_loop", None)
+    assert now.sending is not None
     return found | {
+        "form": now.sending.form,
+        "reason": now.sending.reason,
         "step_seconds": step,
         "changed": advice.changed,
         "predicted_seconds": advice.predicted_seconds,
@@ -70,6 +73,8 @@ def _by_loop(engine: Engine, options: dict[str, Any], now: Measured) -> list[str
     """Return the recommendation for SGD, and that for other loops."""
     shape = engine.comm.shape
     reason = why_exact(engine.comm, engine.packing, by_loop.RTOL)
+    if now.sending == by_loop.NO_SAVING and options["rtol"] >= by_loop.RTOL:
+        reason = by_loop.NO_SAVING.reason
     return [
         by_loop.for_sgd(options, now, shape),
         by_loop.for_other_loops(options, now, shape, reason),
@@ -123,7 +128,8 @@ def _measured(engine: Engine, options: dict[str, Any], numbers: list[float]) -> 
     )
     sizes, shapes = (packing.size, packing.dtype.itemsize), tuple(shapes_of(engine.forms))
     known = [0.0, sending_of(engine), partial(share_of, engine)]
-    return Measured._make([*numbers, *sizes, by_nodes, is_fixed, shapes, *known])
+    now = Measured._make([*numbers, *sizes, by_nodes, is_fixed, shapes, *known])
+    return by_loop.as_measured(now, shape)
 
 
 def _graph(engine: Engine, steps: int) -> diagnosis.Graph | None:

@@ -104,6 +104,12 @@ def rounding_of(transport: Transport, rtol: float, runs: Runs) -> Rounding | Non
     """Return the argument of the native entries. Without them it is None, and rank 0 warns once."""
     if transport.lane is not None and (kernels := native_module()) is not None:
         return Rounding(rtol, runs, kernels.tolerance_kernels())
+    warn_of_missing_module(transport)
+    return None
+
+
+def warn_of_missing_module(transport: Transport) -> None:
+    """Warn once for a communicator, on its rank 0."""
     notice = transport.cached(_Notice)
     if transport.rank == 0 and not notice.is_given and not transport.freed:
         notice.is_given = True
@@ -113,7 +119,6 @@ def rounding_of(transport: Transport, rtol: float, runs: Runs) -> Rounding | Non
             RuntimeWarning,
             stacklevel=1,  # so that Python shows it once for all communicators
         )
-    return None
 
 
 def rounding_for(transport: Transport, array: np.ndarray, op: str, rtol: float) -> Rounding | None:

@@ -89,7 +89,7 @@ def _allreduce(comm: Communicator, x: Vector) -> Comparison:
 def _rounded_allreduce(comm: Communicator, x: Vector) -> Comparison:
     exact = _allreduce(comm, x)
     return exact._replace(
-        ours={"rtol=1e-4": partial(comm.allreduce, x, rtol=1e-4)},
+        ours={"rtol 1e-4": partial(comm.allreduce, x, rtol=1e-4)},
         settings={"rtol=None": exact.ours["auto"]},
         baseline_bytes=exact.bus_share * x.nbytes,
         rtol=1e-4,

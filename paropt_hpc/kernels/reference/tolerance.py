@@ -19,7 +19,7 @@ _COLUMNS = 16
 _MANY_SMALL = 16
 _FEW_STEPS = 8
 _BIAS = 1023
-_BOUND_BITS = 20
+_BOUND_BITS = 19
 _DROPPED = 63 - _BOUND_BITS  # the bits of a double that a bound does not keep
 _REJECTED = 0x7FF << (_BOUND_BITS - 11)
 _EXPONENTS = {4: (-126, 120), 8: (-990, 1016)}  # the range of steps, by the bytes of a number
@@ -44,7 +44,9 @@ def tolerance_encode(own: Floats, arrived: Bytes | None, hop: Hop, message: Byte
     """Write the records of `own` plus what has `arrived`."""
     blocks = own.reshape(-1, BLOCK)
     earlier = np.zeros(len(blocks))
+    was_coarse = np.zeros(len(blocks), bool)
     if arrived is not None:
+        was_coarse = arrived[3 :: record_bytes(hop.arrived_width)] & 0x40 != 0
         decoded, earlier = decoded_with_bounds(arrived, hop.arrived_width, own.dtype)
         blocks = (decoded + blocks) / hop.divisor
         earlier = earlier / hop.divisor
@@ -59,16 +61,20 @@ def tolerance_encode(own: Floats, arrived: Bytes | None, hop: Hop, message: Byte
     step = np.ldexp(1.0, exponent)
     bound = earlier + np.where(peak > 0, step / (1 + is_signed), 0)
 
-    is_small = (numbers != 0) & (abs(numbers) < _FEW_STEPS * step[:, None])
-    passes = (peak < 2.0**highest) & np.isfinite(bound) & (is_small.sum(axis=1) < _MANY_SMALL)
+    limit = (_FEW_STEPS * np.maximum(step, 2 * earlier * was_coarse)).astype(own.dtype)
+    is_small = ((blocks != 0) | was_coarse[:, None]) & (abs(blocks) < limit[:, None])
+    is_coarse = is_small.sum(axis=1) >= _MANY_SMALL
+    passes = (peak < 2.0**highest) & ((peak < 2.0**126) | (peak >= 2.0**130)) & np.isfinite(bound)
     if hop.rtol:
-        passes &= bound <= hop.rtol * (peak - earlier)
+        passes &= (bound <= hop.rtol * (peak - earlier)) & ~is_coarse
+    else:
+        is_coarse |= was_coarse
 
     codes = np.rint(numbers / step[:, None])
     lifted = np.maximum(codes, numbers > 0)
     codes = np.where(is_signed[:, None], codes + 2 ** (hop.width - 1), lifted)
     rounded_up = -(-bound.view(np.int64) >> _DROPPED)
-    header = is_signed << 31 | (exponent + _BIAS) << _BOUND_BITS | rounded_up
+    header = is_signed << 31 | is_coarse * 2**30 | (exponent + _BIAS) << _BOUND_BITS | rounded_up
     records = message.reshape(-1, record_bytes(hop.width))
     records[:, :4] = np.where(passes, header, _REJECTED).astype("<u4")[:, None].view(np.uint8)
     records[:, 4:] = _packed(np.where(passes[:, None], codes, 0).astype(np.int64), hop.width)

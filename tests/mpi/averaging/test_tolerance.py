@@ -71,6 +71,13 @@ def test_rejected_blocks_are_weighted_once(nodes):
     assert not is_within(own, weighted, 1e-9)
 
 
+def test_float32_beside_float64_neither_overflows_nor_warns(nodes, caplog):
+    own = np.ones(300_000, "f4")
+    own[1280:1408] = np.finfo("f4").min
+    np.testing.assert_array_equal(Averager(nodes, rtol=RTOL)([np.ones(3), own])[1], own)
+    assert not caplog.records
+
+
 def test_an_array_may_appear_later_on_one_rank(nodes):
     average, first, later = Averager(nodes, rtol=RTOL), rows(20_000), rows(5000)
     later[1:] = 0
@@ -93,20 +100,23 @@ def test_its_state_is_that_of_the_exact_averager(nodes):
 
 
 def test_the_report_says_whether_it_rounds(nodes, comm):
+    ones = np.ones(20_000)
     cases = [
-        (nodes, 20_000, RTOL, "rounded within the tolerance"),
-        (comm, 20_000, RTOL, "uncompressed, because a single node"),
-        (nodes, 2000, RTOL, "uncompressed, because there are fewer than"),
-        (nodes, 20_000, 1e-13, "uncompressed, because rtol=1e-13 is too tight"),
+        (nodes, ones, RTOL, "rounded within the tolerance"),
+        (comm, ones, RTOL, "uncompressed, because a single node"),
+        (nodes, ones[:2000], RTOL, "uncompressed, because there are fewer than"),
+        (nodes, ones.astype("f2"), RTOL, "uncompressed, because floats of 16 bits"),
+        (nodes, np.resize([1, 1e-14], 20_000), RTOL, "uncompressed, because the terms cancel, or"),
+        (nodes, ones, 1e-13, "uncompressed, because rtol=1e-13 is too tight"),
     ]
-    for ranks, n, rtol, words in cases:
+    for ranks, own, rtol, words in cases:
         average = Averager(ranks, rtol=rtol)
         for _ in range(3):
-            average(np.ones(n))
+            average(own)
         report = average.report()
         assert words in str(report)
         assert report.options == {"rtol": rtol}
-        assert report.link_bytes < 3 * n or report.form == "dense"
+        assert report.link_bytes < 3 * own.size or report.form == "dense"
 
 
 def test_refusals(nodes):

@@ -91,8 +91,14 @@ def test_16_nonzero_entries_below_8_steps_reject_a_block(codec, sign):
     rows[..., -1] = 255 if sign > 0 else 127  # the largest code
     rows[0, 0, :15] = rows[0, 1, :16] = 7.99
     rows[0, 2, :99] = 8
-    passes = along_the_ring(codec, sign * rows.reshape(1, -1), 8, 8)[2]
+    passes = along_the_ring(codec, sign * rows.reshape(1, -1), 8, 8, rtol=0.1)[2]
     assert passes[::BLOCK].tolist() == [True, False, True]
+
+
+@pytest.mark.parametrize(("later", "passes"), [(0, False), (1e-9, False), (1, True)])
+def test_small_entries_of_a_partial_sum_count_unless_later_ones_outweigh_them(codec, later, passes):
+    rows = np.tile([[-1, 1e-9], [0, 0], [-1, later]], BLOCK // 2)
+    assert along_the_ring(codec, rows, 17, 17, rtol=1e-4)[2].all() == passes
 
 
 def test_counts_arrive_exactly_and_a_second_rounding_changes_nothing(codec):
