@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from paropt_hpc.comm import Communicator, topology
+from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.mailbox import Mailbox
 from paropt_hpc.errors import RankFailed
 from paropt_hpc.exchange import sparse_allreduce
@@ -85,3 +86,27 @@ def test_other_communicators_keep_working(world, report_faults):
             outer.allreduce(total, "sum")
             faults += [] if (total == trial * outer.size).all() else ["wrong sum"]
             report_faults(faults)
+
+
+@pytest.mark.mpi(min_size=3)
+@pytest.mark.ranks(3)
+def test_a_refused_notice_does_not_stop_the_others(world):
+    from mpi4py import MPI
+
+    class Refusing(MPI.Intracomm):
+        def Isend(self, buffer, dest, tag=0):
+            if (dest, tag) == (1, Tag.FAILURE):
+                raise MPI.Exception(MPI.ERR_OTHER)
+            return super().Isend(buffer, dest, tag)
+
+    comm = Communicator(Refusing(world))
+    world.Barrier()
+    if world.rank == 0:
+        comm.interrupt("no such luck")
+    elif world.rank == 1:
+        comm._transport.fail()  # as if it were dead
+    else:
+        with pytest.raises(RankFailed, match=r"rank 0 .* no such luck"):
+            comm.barrier()
+    world.Barrier()
+    comm.free()

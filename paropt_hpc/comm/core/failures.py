@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -31,11 +32,17 @@ class Failures:
 
     def send(self, reason: str) -> list[MPI.Request]:
         """Begin to notify all other ranks, unless one of them has failed before."""
+        from mpi4py import MPI
+
         if self._found:
             return []
         text = np.frombuffer(reason.encode(errors="replace"), np.uint8)
         others = set(range(self._comm.Get_size())) - {self._comm.Get_rank()}
-        return [self._comm.Isend(text, rank, Tag.FAILURE) for rank in others]
+        requests = []
+        for rank in others:
+            with suppress(MPI.Exception):  # some libraries refuse a send to a dead rank
+                requests.append(self._comm.Isend(text, rank, Tag.FAILURE))
+        return requests
 
     def look(self) -> None:
         """Raise RankFailed if another rank has failed, now or before."""
