@@ -3,13 +3,17 @@
 1. Fixed defaults.
 2. Since commit 2e68fe8, defaults follow the data; see `paropt_hpc.train.defaults`.
 3. Since release 0.7.0, gossip mixes with momentum, and a parameter server speculates.
+4. Since release 0.12.0, ``scaled-topk`` adapts its density. That release still records 3, so
+   only the runs tell its folders from earlier ones.
 
 A release whose rules choose another key raises `CURRENT`, and adds the key to `_CHOSEN_SINCE`.
 """
 
 import functools
 import json
-from collections.abc import Iterable, Mapping
+import re
+import tomllib
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -26,12 +30,27 @@ from paropt_hpc.train.config import (
 )
 from paropt_hpc.train.defaults import _is_set, _with, with_fixed_defaults
 
-FIXED, CURRENT = 1, 3
+FIXED, CURRENT = 1, 4
 RECORD = "generation of defaults"
 FITTED = "defaults follow the data"  # a fact of every tuning after the first generation
 
 _FORMAT = Format("generation.json")
-_CHOSEN_SINCE = {"strategy.mixing_momentum": 3, "strategy.staleness_policy": 3}
+_SETTLED = "checked against the runs"  # beside a recorded 3, which is then no 4
+_ADAPTIVE = "compress.adaptive"
+_CHOSEN_SINCE = {
+    "compress.density": 2,
+    "model.hidden": 2,
+    "strategy.gamma": 2,
+    "strategy.group": 2,
+    "train.batch": 2,
+    "train.epochs": 2,
+    "train.lr": 2,
+    "train.momentum": 2,
+    "train.nesterov": 2,
+    "strategy.mixing_momentum": 3,
+    "strategy.staleness_policy": 3,
+    _ADAPTIVE: 4,
+}
 # For folders without a record: by strategy, a key that came with the third generation.
 _NEW_KEYS = {"gossip": "mixing_momentum", "parameter-server": "synchronous_steps"}
 
@@ -61,14 +80,20 @@ def pinned(config: Config, generation: int) -> dict[str, Any]:
 def of_sweep(folder: Path) -> int:
     """Return the generation that a folder records, or else that of its oldest run."""
     if (path := folder / _FORMAT.name).exists():
-        return _checked(_FORMAT.read(read_json(path), path).get(RECORD), path)
+        record = _FORMAT.read(read_json(path), path)
+        if _is_ambiguous(record):
+            return _third_or_fourth(folder.resolve(), folder.stat().st_mtime_ns)
+        return _checked(record.get(RECORD), path)
     return _of_runs(folder.resolve(), folder.stat().st_mtime_ns) if folder.is_dir() else CURRENT
 
 
 def record_sweep(folder: Path) -> None:
     """Record the generation of a folder before a run is added to it."""
-    if not (path := folder / _FORMAT.name).exists():
-        text = json.dumps(_FORMAT.stamped({RECORD: of_sweep(folder)}))
+    if not (path := folder / _FORMAT.name).exists() or _is_ambiguous(read_json(path)):
+        record = {RECORD: of_sweep(folder)}
+        if _is_ambiguous(record):  # the added run would pass for one of the fourth generation
+            record[_SETTLED] = True
+        text = json.dumps(_FORMAT.stamped(record))
         folder.mkdir(parents=True, exist_ok=True)
         write_atomically(path, text + "\n")
 
@@ -82,6 +107,8 @@ def of_tuning(facts: Mapping[str, Any], source: object) -> int:
     key = _NEW_KEYS.get(facts.get("strategy.name", ""))
     if key and f"strategy.{key}" not in facts:
         return 2
+    if _is_ambiguous(facts) and _ADAPTIVE in facts:
+        return 4
     return _checked(facts.get(RECORD, 3 if key else 2), source)
 
 
@@ -90,6 +117,10 @@ def read_json(path: Path) -> dict[str, Any]:
     with suppress(OSError, ValueError, TypeError):
         return dict(json.loads(path.read_bytes()))
     return {}
+
+
+def _is_ambiguous(record: Mapping[str, Any]) -> bool:
+    return record.get(RECORD) == 3 and not record.get(_SETTLED)
 
 
 def _checked(generation: object, source: object) -> int:
@@ -103,19 +134,42 @@ def _checked(generation: object, source: object) -> int:
 
 
 @functools.lru_cache(maxsize=1)  # each run asks, and there may be thousands
-def _of_runs(folder: Path, _modified: int) -> int:
+def _of_runs(folder: Path, modified: int) -> int:
     # Copying a folder changes the times of its files, so the oldest run is that of the lowest.
     runs = (file.parent for file in folder.glob("*seed-*/config.toml"))
-    return min(map(_of_run, runs), default=CURRENT)
+    oldest = min(map(_of_run, runs), default=CURRENT)
+    return _third_or_fourth(folder, modified) if oldest == 3 else oldest
+
+
+@functools.lru_cache(maxsize=1)
+def _third_or_fourth(folder: Path, _modified: int) -> int:
+    return min(filter(None, map(_by_release, folder.glob("*seed-*"))), default=3)
+
+
+def _by_release(run: Path) -> int | None:
+    """Return 3 if a release before 0.12.0 began a run, else 4; None if nothing tells."""
+    if _ADAPTIVE in read_json(run / DEFAULTS_FILE):
+        return 4
+    with suppress(OSError, ValueError, KeyError):
+        compress = tomllib.loads((run / "config.toml").read_text(encoding="utf-8-sig"))["compress"]
+        if compress["method"] == "scaled-topk" and "adaptive" not in compress:
+            return 3
+    return min((3 if release < (0, 12) else 4 for release in _releases(run)), default=None)
+
+
+def _releases(run: Path) -> Iterator[tuple[int, int]]:
+    """Yield the major and minor version that has written each checkpoint."""
+    for path in run.glob("checkpoints/step-*/manifest.json"):
+        version = str(read_json(path).get("versions", {}).get("paropt-hpc"))
+        if match := re.match(r"(\d+)\.(\d+)", version):
+            yield int(match[1]), int(match[2])
 
 
 def _of_run(folder: Path) -> int:
     if predates_defaults(folder):
         return FIXED
-    for path in folder.glob("checkpoints/step-*/manifest.json"):
-        version = str(read_json(path).get("versions", {}).get("paropt-hpc"))
-        if version.startswith(("0.1.", "0.4.", "0.5.", "0.6.")):
-            return 2
+    if any(release < (0, 7) for release in _releases(folder)):
+        return 2
     text = (folder / "config.toml").read_text(encoding="utf-8", errors="replace")
     lacks_key = (f'name = "{name}"' in text and key not in text for name, key in _NEW_KEYS.items())
     return 2 if any(lacks_key) else 3

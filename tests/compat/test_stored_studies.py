@@ -1,7 +1,9 @@
 """Sweeps and tunings go on with the keys and defaults of the release that began them."""
 
+import ast
 import json
 import shutil
+from inspect import getsource
 from pathlib import Path
 
 import numpy as np
@@ -9,10 +11,17 @@ import pytest
 
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, VersionError
-from paropt_hpc.experiments import check_settings, load_sweep, load_tuning, optimise, run_cells
+from paropt_hpc.experiments import (
+    _generations,
+    check_settings,
+    load_sweep,
+    load_tuning,
+    optimise,
+    run_cells,
+)
 from paropt_hpc.experiments._generations import record_sweep
 from paropt_hpc.experiments.sweep import config_of, has_fixed_defaults
-from paropt_hpc.train import load_config, train
+from paropt_hpc.train import defaults, load_config, train
 from paropt_hpc.train.config import stored_config
 
 BASE, SWEEP, FOLDER = Path("base.toml"), Path("sweep.toml"), Path("runs/sweep")
@@ -125,3 +134,71 @@ def test_a_tuning_keeps_a_key_without_effect():
     facts.write_text(json.dumps(stored))
     BASE.write_text(IDLE)
     assert tune("tune.trials=2", "tune.resume=true")["evaluations"] == 2
+
+
+def test_every_default_that_is_chosen_has_a_generation():
+    calls = [one for one in ast.walk(ast.parse(getsource(defaults))) if isinstance(one, ast.Call)]
+    choices = [one for one in calls if getattr(one.func, "attr", "") == "_choose"]
+    assert {ast.literal_eval(one.args[0]) for one in choices} == _generations._CHOSEN_SINCE.keys()
+    assert max(_generations._CHOSEN_SINCE.values()) == _generations.CURRENT
+
+
+TOP_K = "compress.method = 'scaled-topk'\n"
+MANIFEST = "checkpoints/step-00000001/manifest.json"
+TRACES = {
+    "fixed": {"config.toml": TOP_K},
+    "adaptive": {"defaults.json": '{"compress.adaptive": true}'},
+    "0.11.0": {MANIFEST: '{"versions": {"paropt-hpc": "0.11.0"}}'},
+    "0.12.0": {MANIFEST: '{"versions": {"paropt-hpc": "0.12.0"}}'},
+    "unknown": {},
+}
+
+
+@pytest.mark.parametrize(
+    ("runs", "adapts"),
+    [
+        ([], False),
+        (["fixed", "adaptive"], False),
+        (["0.11.0", "0.12.0"], False),
+        (["unknown", "adaptive"], True),
+        (["0.12.0"], True),
+    ],
+)
+def test_the_runs_tell_which_top_k_a_recorded_third_generation_has(runs, adapts):
+    def add_run(name):
+        for file, text in ({"config.toml": "", "defaults.json": "{}"} | TRACES[name]).items():
+            (path := FOLDER / f"{name}-seed-0" / file).parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(text)
+
+    def next_run_adapts():
+        config = config_of(sweep := load_sweep(SWEEP), SWEEP, sweep.runs()[0], FOLDER)
+        return defaults.Defaults(config).fit_exchange(10**6, 2, 100).compress.adaptive
+
+    BASE.write_text(GIVEN + TOP_K)
+    FOLDER.mkdir(parents=True)
+    (FOLDER / "generation.json").write_text('{"version": 1, "generation of defaults": 3}')
+    for name in runs:
+        add_run(name)
+    assert next_run_adapts() == adapts
+    record_sweep(FOLDER)
+    for run in FOLDER.glob("*seed-*"):
+        shutil.rmtree(run)
+    add_run("unknown" if adapts else "0.12.0")
+    assert next_run_adapts() == adapts
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("generation", [3, 4])
+def test_a_tuning_keeps_its_top_k(generation):
+    path, facts = Path("tune.toml"), Path("tuned/objective.json")
+    BASE.write_text(GIVEN + TOP_K + "train.epochs = 1")
+    path.write_text(
+        "tune = {train = 'base.toml', dir = 'tuned'}\nspace.'train.lr' = {low = 0.1, high = 0.2}"
+    )
+    optimise(load_tuning(path, ["tune.trials=1"]), SerialCommunicator())
+    stored = json.loads(facts.read_text()) | {_generations.RECORD: 3}
+    if generation == 3:
+        del stored["compress.adaptive"]
+    facts.write_text(json.dumps(stored))
+    optimise(load_tuning(path, ["tune.trials=2", "tune.resume=true"]), SerialCommunicator())
+    assert _generations.of_tuning(json.loads(facts.read_text()), facts) == generation
