@@ -17,7 +17,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.gpu._device_transport import connect
 from paropt_hpc.comm.gpu.gpu_collectives import planned_mean
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange.placement import on_any_rank, stays_on_gpu
+from paropt_hpc.exchange.placement import needs_host, stays_on_gpu
 from paropt_hpc.kernels import _cuda_vectors, device
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.device import DeviceArray, View
@@ -313,19 +313,23 @@ def placed(
     """Return a packing on the GPU if all ranks can have one, and otherwise `host`; collective."""
     near = first_on_gpu(given)
     gpu = device.gpu_of(near)  # None without our kernels, which `stays_on_gpu` reports
-    if gpu is not None and not _views_on(gpu, given):
+    is_on_host = not device.is_device(near)  # as Numba's mapped and managed arrays are
+    if is_on_host or (gpu is not None and not _views_on(gpu, given)):
         near = None
     xp: Any = np
+    why_no_cupy = ""
     if compresses and near is not None:
-        with suppress(ConfigError):
+        try:
             xp = device.cupy()
+        except ConfigError as error:
+            why_no_cupy = str(error)
     nbytes = host.size * host.dtype.itemsize * (1 if xp is np else _COMPRESSION_VECTORS)
     in_pool = xp is not np or device.library_of(near) == "cupy"
     if in_pool and host.is_uniform and not gossips:
         nbytes = 0  # such a mean always runs on the GPU, since a pool may hold the free memory
     if not stays_on_gpu(comm, near, nbytes, "the Averager"):
         return host
-    via_host = compresses and on_any_rank(comm, xp is np)
+    via_host = compresses and needs_host(comm, why_no_cupy)
     xp, is_dense = np if via_host else xp, not (compresses or gossips)
     return DevicePacking(comm, given, host.paths, xp, via_host=via_host, is_dense=is_dense)
 

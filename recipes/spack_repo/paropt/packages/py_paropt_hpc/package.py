@@ -39,6 +39,9 @@ class PyParoptHpc(PythonPackage, CudaPackage):
         depends_on("py-pydantic@2.9:")
         depends_on("py-jinja2@3.1:")
         depends_on("py-torch@2.8:", when="+torch")
+        depends_on("py-cupy+cuda", when="+cuda")
+        for arch in CudaPackage.cuda_arch_values:
+            depends_on(f"py-cupy cuda_arch={arch}", when=f"+cuda cuda_arch={arch}")
 
     conflicts("^py-typer@0.26.0")
 
