@@ -235,8 +235,9 @@ def find_cuda(ext: Extension) -> str:
     ext.nvcc = next(filter(None, (shutil.which("nvcc", path=place) for place in places)), None)
     if ext.nvcc is None:
         raise CompileError("no nvcc found; set CUDA_HOME or install the CUDA toolkit")
+    ext.host_flags = host_compiler_flags(ext.nvcc)
     # Ask nvcc for its paths. They do not follow from its location, since it may be a wrapper.
-    command = [ext.nvcc, "--dryrun", ext.sources[-1]]
+    command = [ext.nvcc, *ext.host_flags, "--dryrun", ext.sources[-1]]
     shown = subprocess.run(command, capture_output=True, text=True, check=False).stderr
     paths = dict(re.findall(r"^#\$ (INCLUDES|LIBRARIES)=(.*)$", shown, flags=re.MULTILINE))
     if len(paths) < 2:
@@ -246,6 +247,25 @@ def find_cuda(ext: Extension) -> str:
     ext.libraries = ["cudart_static", "dl", "rt", "pthread"]
     ext.toolchain = describe(CXX) + str(paths)
     return f"{ext.nvcc} for {shlex.join(cuda_arch_flags())}, which takes minutes"
+
+
+def host_compiler_flags(nvcc: str) -> list[str]:
+    """Return the option by which nvcc takes a GCC in CXX, unless the user has named it another."""
+    flags = os.environ.get("NVCC_PREPEND_FLAGS", "") + os.environ.get("NVCC_APPEND_FLAGS", "")
+    is_named = os.environ.get("NVCC_CCBIN") or re.search("-ccbin|--compiler-bindir", flags)
+    if is_named or not os.environ.get("CXX"):
+        return []
+    # nvcc takes one program, and CXX may be "ccache g++-12 -pthread".
+    compiler = next(filter(None, map(shutil.which, reversed(CXX))), None)
+    if compiler is None or not gcc_version(compiler):
+        return []
+    command = [nvcc, "-ccbin", compiler, "-E", "-x", "cu", os.devnull]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode != 0:  # each release of CUDA refuses later releases of GCC
+        reason = first_error(done.stderr) or done.stderr.strip()
+        print(f"nvcc refuses {compiler}, and takes its default compiler: {reason}", flush=True)
+        return []
+    return ["-ccbin", compiler]
 
 
 def describe(cxx: list[str]) -> str:
@@ -373,7 +393,7 @@ class BuildExt(build_ext):
     def compile(self, ext: Extension, source: str, header: Future[list[str]] | None = None) -> str:
         """Compile a source if needed; return its object file, in a folder for these flags."""
         if source.endswith(".cu"):
-            command, headers = [ext.nvcc, *NVCC_FLAGS, *cuda_arch_flags()], []
+            command, headers = [ext.nvcc, *ext.host_flags, *NVCC_FLAGS, *cuda_arch_flags()], []
         else:
             command = ext.cxx + PYTHON_FLAGS + CXX_FLAGS
             command += GCC_FLAGS if gcc_version(*ext.cxx) else []
