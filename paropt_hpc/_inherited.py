@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-__all__ = ["has_inherited_step", "inherited_names", "is_slurms_pals"]
+__all__ = ["has_inherited_step", "hosts_in", "inherited_names", "is_slurms_pals"]
 
 
 class _Plugin(NamedTuple):
@@ -88,6 +88,8 @@ def inherited_names(environ: Mapping[str, str]) -> set[str]:
         names -= _matching(_PMI, environ)
     if has_inherited_step(environ):
         names |= _matching(_STEP, environ) | _binding_of_step(environ)
+    elif environ.get("SLURM_STEP_ID") == _BATCH_STEP:  # the script must not pass for a job step
+        names |= _matching("SLURM_STEP_?ID", environ)
     return names
 
 
@@ -99,7 +101,7 @@ def is_slurms_pals(environ: Mapping[str, str]) -> bool:
 def has_inherited_step(environ: Mapping[str, str]) -> bool:
     """Return whether this is a batch script that has the variables of a job step nevertheless."""
     if environ.get("SLURM_STEP_ID") == _BATCH_STEP:
-        return True
+        return "SLURM_STEP_NUM_TASKS" in environ
     # Slurm calls a batch script task 0, and the only task of its node.
     is_first = all(environ.get(f"SLURM_{name}", "0") == "0" for name in ("PROCID", "GTIDS"))
     if not is_first or "SLURM_STEP_NUM_TASKS" not in environ:
@@ -168,8 +170,8 @@ def _binding_of_step(environ: Mapping[str, str]) -> set[str]:
 
 def _contradicts_step(environ: Mapping[str, str]) -> bool:
     """Return whether task 0 of the step that the variables describe would have other ones."""
-    if nodes := _hosts(environ.get("SLURM_STEP_NODELIST", "")):
-        here = _hosts(environ.get("SLURMD_NODENAME") or environ.get("SLURM_JOB_NODELIST", ""))
+    if nodes := hosts_in(environ.get("SLURM_STEP_NODELIST", "")):
+        here = hosts_in(environ.get("SLURMD_NODENAME") or environ.get("SLURM_JOB_NODELIST", ""))
         if here and not nodes & here:
             return True
     has_neighbors = not re.match(r"1\b", environ.get("SLURM_STEP_TASKS_PER_NODE", "1"))
@@ -179,7 +181,7 @@ def _contradicts_step(environ: Mapping[str, str]) -> bool:
     return any(plugin.is_named(environ) and plugin.is_stale(environ) for plugin in _PLUGINS)
 
 
-def _hosts(text: str) -> set[str]:
+def hosts_in(text: str) -> set[str]:
     """Expand a list of nodes, such as ``a[01-04,07],b3``."""
     hosts: set[str] = set()
     for entry in re.findall(r"(?:[^,[]|\[[^]]*])+", text):

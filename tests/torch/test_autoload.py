@@ -1,6 +1,7 @@
 """Scripts that do not use this package behave as without it."""
 
 import os
+import sys
 
 import pytest
 import torch.distributed as dist
@@ -112,3 +113,30 @@ def test_an_integration_warns_if_tasks_train_alone_without_the_variables(monkeyp
     monkeypatch.setattr(os, "environ", {"PMI_RANK": "0", "PMI_SIZE": size})
     check_processes(1, "")
     assert ("PAROPT_TORCH_ENV=1" in caplog.text) == (size == "2")
+
+
+@pytest.mark.parametrize(
+    ("nodes", "variables", "sets_rank", "server"),
+    [
+        ("1122", {}, True, 0),
+        ("2311", {}, True, 2),
+        ("2121", {}, False, 1),
+        ("2311", {"MASTER_ADDR": "127.0.0.3"}, True, 1),
+        ("2311", {"MASTER_ADDR": "127.0.0.3"}, False, 0),
+        ("2311", {"MASTER_ADDR": "no node"}, True, 0),
+    ],
+)
+def test_under_srun_the_named_node_has_the_store(monkeypatch, nodes, variables, sets_rank, server):
+    def of_torch(url):
+        yield os.environ["RANK"] == "0", None, None
+
+    monkeypatch.delitem(sys.modules, "mpi4py.MPI", raising=False)
+    monkeypatch.setattr(dist, "TCPStore", lambda *_, is_master, **__: is_master)
+    for rank, node in enumerate(nodes):
+        task = {"SLURM_STEP_NODELIST": "127.0.0.[1-3]", "SLURMD_NODENAME": f"127.0.0.{node}"}
+        task |= {"SLURM_PROCID": str(rank), "SLURM_LOCALID": str(nodes[:rank].count(node))}
+        task |= {"SLURM_STEP_NUM_TASKS": "4", "MASTER_PORT": "1"}
+        monkeypatch.setattr(os, "environ", task | launcher.ranks(task) | variables)
+        monkeypatch.setattr(autoload, "_chosen_hosts", set())
+        for _ in "first group", "second group":
+            assert next(autoload._rendezvous(of_torch, sets_rank, "env://"))[0] == (rank == server)

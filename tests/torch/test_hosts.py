@@ -116,6 +116,15 @@ def test_under_srun_host_names_and_master_resolve_to_loopback(hosts):
 
 
 @pytest.mark.slow
+def test_under_srun_rank_0_need_not_be_on_the_first_node(hosts):
+    hosts.network("eth0", "192.0.2.{}/24")
+    step = {"SLURM_STEP_NODELIST": "host[0-1]", "SLURM_STEP_NUM_TASKS": 2, "SLURM_LOCALID": 0}
+    tasks = [step | {"SLURM_PROCID": 1 - n, "SLURMD_NODENAME": f"host{n}"} for n in (0, 1)]
+    ranks = [hosts.start(n, [SCRIPT, "env://"], DEBIAN, tasks[n]) for n in (0, 1)]
+    assert addresses_of(reports_of(ranks)) == ["192.0.2.1", "192.0.2.2"]
+
+
+@pytest.mark.slow
 def test_under_torchrun_the_interface_of_nccl_is_preferred(hosts):
     hosts.network("eth0", "192.0.2.{}/24")
     hosts.network("ib0", "198.51.100.{}/24")
