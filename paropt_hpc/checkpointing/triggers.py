@@ -5,7 +5,7 @@ from contextlib import ExitStack
 
 from paropt_hpc.checkpointing.vote import CONTINUE, SAVE, STOP
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.runs import StopRequest
+from paropt_hpc.runs import StopRequest, milestones
 from paropt_hpc.runs._workers import WORKERS
 
 
@@ -19,6 +19,7 @@ class Triggers:
         self._held = ExitStack()
         self._stop: StopRequest | None = None
         self.note_save()
+        milestones.record(milestones.STARTING)
 
     def shield_workers(self) -> None:
         """Keep signals from the workers of a data loader, which start before the first step."""
@@ -26,7 +27,9 @@ class Triggers:
 
     def proposal(self) -> int:
         """Return what this rank would have all do after this step."""
-        self._stop = self._stop or self._held.enter_context(StopRequest())
+        if self._stop is None:
+            self._stop = self._held.enter_context(StopRequest())
+            milestones.record(milestones.STARTED)
         if self._stop.number:
             return STOP
         return SAVE if time.monotonic() >= self._due else CONTINUE
@@ -39,3 +42,4 @@ class Triggers:
         """Give signals their former effect."""
         self._held.close()
         self._stop = None
+        milestones.record(milestones.STARTED)

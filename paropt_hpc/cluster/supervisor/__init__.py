@@ -25,6 +25,7 @@ The processes of a job pass these variables to each other:
 - ``PAROPT_REQUEUES``: the job restarts itself, so a stopped run need not say how to resume.
 - ``PAROPT_MIN_NODES``: the fewest nodes to go on with, so that a Checkpointer can warn in time.
 - ``PAROPT_ABORT_RECORD``: where a rank records its status before ``MPI_Abort`` kills all ranks.
+- ``PAROPT_RECORDS``: where a ``Checkpointer`` records that it exists, and its first step.
 - ``PAROPT_STANDBY``: the orders of the standby processes.
 - ``PAROPT_NODE_IS_LOST``: a command that tells a failed node from a failed simulation.
 - ``PAROPT_STEP_HOSTS``: the surviving nodes, whose free cores Slurm miscounts.

@@ -9,18 +9,33 @@ import time
 from pathlib import Path
 
 from paropt_hpc.cluster.supervisor.decisions import Ending
+from paropt_hpc.errors import StoppedError
 
 _PATIENCE = 1  # seconds for the search of a folder; the time limit may be near
 
 
-def doubt(ending: Ending, begun: float, log: str) -> str:
-    """Return why a program that has run since `begun` may have saved nothing; empty otherwise."""
-    remedy = "if each start repeats the same work, cancel the job, and let the program save"
+def why_unsaved(ending: Ending) -> str:
+    """Return why a stop has certainly saved nothing; empty if it may have."""
+    has_failed = ending.interrupted and ending.status not in (0, StoppedError.status)
+    if ending.starting and has_failed:  # behind torchrun it does not count as killed
+        return (
+            "the program was stopped before its first step had ended, and has saved nothing at "
+            "this stop; if each start takes that long, it makes no progress: raise --time"
+        )
     if ending.killed:
         return (
             "the signal has killed the program, which has saved nothing at this stop: without an "
-            f"earlier checkpoint it makes no progress; {remedy} after SIGTERM"
+            "earlier checkpoint it makes no progress; if it was stopped before its first step had "
+            "ended, raise --time, and otherwise let it save after SIGTERM"
         )
+    return ""
+
+
+def doubt(ending: Ending, begun: float, log: str) -> str:
+    """Return why a program that has run since `begun` may have saved nothing; empty otherwise."""
+    if reason := why_unsaved(ending):
+        return reason
+    remedy = "if each start repeats the same work, cancel the job, and let the program save"
     with contextlib.suppress(OSError):
         if _is_unchanged(folder := Path.cwd(), begun, log):
             return (

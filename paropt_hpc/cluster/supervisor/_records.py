@@ -18,6 +18,7 @@ from typing import Self
 
 from paropt_hpc.cluster.supervisor import _task
 from paropt_hpc.errors import StoppedError
+from paropt_hpc.runs import milestones
 
 _log = logging.getLogger(__name__)
 
@@ -64,7 +65,10 @@ class Records:
     @property
     def variables(self) -> dict[str, str]:
         """The variables by which the program finds the folder."""
-        return {"PAROPT_ABORT_RECORD": str(Path(self.folder, _ABORTED))}
+        return {
+            "PAROPT_ABORT_RECORD": str(Path(self.folder, _ABORTED)),
+            milestones.VARIABLE: self.folder,
+        }
 
     def status(self, of_srun: int) -> int:
         """Return the status of the program: that of the rank that was first to end unasked."""
@@ -75,6 +79,11 @@ class Records:
     def is_caught(self) -> bool:
         """Return whether a rank has caught a signal."""
         return self._read(_task.CAUGHT) is not None
+
+    def is_starting(self) -> bool:
+        """Return whether the program has a Checkpointer, whose first step no rank has reached."""
+        has_checkpointer = self._read(milestones.STARTING) is not None
+        return has_checkpointer and self._read(milestones.STARTED) is None
 
     def is_unasked(self) -> bool:
         """Return whether a rank has stopped with status 75 without a signal."""

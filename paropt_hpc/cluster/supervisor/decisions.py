@@ -94,6 +94,7 @@ class Ending(NamedTuple):
     result_missing: bool = False  # the file of --result
     result_new: bool = False
     killed: bool = False  # by a stop signal that no rank has caught
+    starting: bool = False  # it has a Checkpointer, whose first step no rank has reached
 
 
 class Verdict(enum.Enum):

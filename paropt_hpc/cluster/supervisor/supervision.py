@@ -175,6 +175,7 @@ class Supervision:
             result_missing=self._result is not None and after is None,
             result_new=after not in (None, before),
             killed=status - 128 in self._plan.stop_signals and not records.is_caught(),
+            starting=records.is_starting(),
         )
 
     def _is_interrupted(self, witnessed: int) -> bool:
@@ -288,10 +289,13 @@ class Supervision:
         self._signalled |= {step for step in new if self._controller.signal("TERM", [step])}
 
     def _explain(self, ending: Ending) -> None:
-        if ending.interrupted and ending.status != StoppedError.status:
+        if reason := _progress.why_unsaved(ending):
+            if self._job.is_running and not self._may_requeue:  # otherwise the requeue says it
+                _log.warning("%s", reason)
+        elif ending.interrupted and ending.status != StoppedError.status:
             # Behind torchrun or a shell, a program that has saved has another status too.
             _log.log(
-                logging.INFO if ending.status and not ending.killed else logging.WARNING,
+                logging.INFO if ending.status else logging.WARNING,
                 "without a Checkpointer, the program itself must save at the signal: Lightning by "
                 "ModelCheckpoint(save_on_exception=True), Trainer by enable_jit_checkpoint=True",
             )
