@@ -22,10 +22,22 @@ parser.add_argument("--checkpoint", default="checkpoint")
 options = parser.parse_args()
 comm = MPI.COMM_WORLD
 
+cells, extra = divmod(CELLS, comm.size)
+low = comm.rank * cells + min(comm.rank, extra)
+high = low + cells + (comm.rank < extra)
 
-def own_part(field):
-    """Return this rank's cells, with a halo cell at each end."""
-    return np.pad(np.array_split(field, comm.size)[comm.rank], 1)
+
+def divide(saved):
+    """Return this rank's cells and its halo, reading only the overlaps with the saved parts."""
+    part = np.zeros(high - low + 2)
+    first = 0  # the first cell of a saved part, in the whole field
+    for u in saved:
+        inner = u[1:-1]
+        begin, end = max(low, first), min(high, first + len(inner))
+        if begin < end:
+            part[1:-1][begin - low : end - low] = inner[begin - first : end - first]
+        first += len(inner)
+    return part
 
 
 def joined(saved):
@@ -35,10 +47,10 @@ def joined(saved):
 
 left = (comm.rank - 1) % comm.size
 right = (comm.rank + 1) % comm.size
-start = own_part(np.exp(-(np.linspace(-4, 4, CELLS) ** 2)))
+start = np.pad(np.exp(-(np.linspace(-4, 4, CELLS) ** 2))[low:high], 1)  # a halo cell at each end
 
 checkpointer = Checkpointer(options.checkpoint)
-u = checkpointer.restore(start, redistribute=lambda saved: own_part(joined(saved)))
+u = checkpointer.restore(start, redistribute=divide)
 for _ in range(checkpointer.steps, options.steps):
     comm.Sendrecv(u[-2:-1], right, recvbuf=u[:1], source=left)
     comm.Sendrecv(u[1:2], left, recvbuf=u[-1:], source=right)

@@ -1,6 +1,7 @@
 """Subfolders that take a checkpoint out of the rotation. Each opens like the folder itself."""
 
 import os
+import re
 import shutil
 from collections.abc import Iterable
 from itertools import count
@@ -10,6 +11,8 @@ from uuid import uuid4
 from paropt_hpc.errors import DataError
 
 OTHER_RUN = "other-run"  # has the latest checkpoint of another run
+_LASTING = re.compile(r"kept-step-(\d{8,})(?:-(\d+))?")
+_UNFINISHED = re.compile(rf"\.({_LASTING.pattern}|{OTHER_RUN})-[0-9a-f]{{32}}")
 
 
 def lasting_subfolder(folder: Path, step: int, manifest: str) -> str:
@@ -22,6 +25,24 @@ def lasting_subfolder(folder: Path, step: int, manifest: str) -> str:
     while (folder / name).exists() and not _are_equal(folder / manifest, folder / name / manifest):
         name = f"{first}-{next(numbers)}"
     return name
+
+
+def is_lasting(folder: Path, step: int) -> bool:
+    """Return whether a run works in the very subfolder that keeps this step for good."""
+    match = _LASTING.fullmatch(folder.resolve().name)
+    return bool(match and int(match[1]) == step)
+
+
+def mention(folder: Path) -> str:
+    """Return the end of a line that names the newest lasting subfolder; empty without one."""
+    kept = [match for one in folder.glob("kept-*") if (match := _LASTING.fullmatch(one.name))]
+    if not kept:
+        return ""
+    newest = max(kept, key=lambda match: (int(match[1]), int(match[2] or 1)))
+    others = f" or of {len(kept) - 1} older kept-step folder(s)" if kept[1:] else ""
+    return (
+        f"; to go back to the earlier ranks' states, resume a copy of {folder / newest[0]}{others}"
+    )
 
 
 def keep_for_good(folder: Path, names: Iterable[str], step: int, manifest: str) -> None:
@@ -51,6 +72,13 @@ def keep(folder: Path, names: Iterable[str], subfolder: str) -> None:
         ) from None
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
+
+
+def remove_unfinished(folder: Path) -> None:
+    """Remove what a kill amid `keep` has left; only the folder's writer may call it."""
+    for one in folder.glob(".*"):
+        if _UNFINISHED.fullmatch(one.name):
+            shutil.rmtree(one, ignore_errors=True)
 
 
 def _are_equal(one: Path, other: Path) -> bool:

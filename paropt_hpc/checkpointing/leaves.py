@@ -5,16 +5,19 @@ import json
 import math
 import sys
 from collections.abc import Callable, Iterator
+from functools import cache
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from paropt_hpc.averaging.arrays.leaves import is_jax, is_tensor, viewed
+from paropt_hpc.averaging.arrays.orders import C_ORDER, Order, as_array, as_in_vector
+from paropt_hpc.checkpointing import dtypes
+from paropt_hpc.checkpointing.layouts import BLOCK, c_ordered_blocks, order_of
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import Array, to_host
 
-_BLOCK = 1 << 16  # entries
 GENERATORS = np.random.Generator, np.random.RandomState, np.random.BitGenerator
 
 
@@ -25,15 +28,16 @@ class Leaf(NamedTuple):
     """
 
     kind: str  # "json", "generator", "key" (JAX's generator), "complex", "scalar" or "array"
-    value: str  # JSON text, or the hash of the entries
+    value: str  # JSON text, or the hash of the entries in C order
     dtype: str = ""  # only with entries, or else the algorithm of a generator
     shape: tuple[int, ...] = ()
-    is_fortran: bool = False  # BLAS rounds differently in the other order
+    order: Order = C_ORDER  # of the axes in memory
     nans: int = 0
     origin: str = ""  # the library of an array, or the class of a container
     detail: str = ""  # what else it takes to make such a value: a device, seeds, or fields
     first_form: str = ""  # the form at the start of the run, if the loop has changed it
-    read: Callable[[slice], Array] | None = None  # returns a range of the entries, in C order
+    stored_order: Order = C_ORDER  # files before version 3 have all arrays in C order
+    read: Callable[[slice], Array] | None = None  # returns a range of the entries, in that order
 
     @property
     def size(self) -> int:
@@ -43,9 +47,7 @@ class Leaf(NamedTuple):
     @property
     def is_floating(self) -> bool:
         """Whether it is an array of real or complex floats."""
-        return self.kind == "array" and any(
-            word in np.dtype(self.dtype).name for word in ("float", "complex")
-        )
+        return self.kind == "array" and dtypes.is_floating(dtypes.from_text(self.dtype))
 
     @property
     def is_discrete(self) -> bool:
@@ -90,16 +92,25 @@ class Leaf(NamedTuple):
 
     def blocks(self) -> Iterator[slice]:
         """Divide the entries, so that temporary arrays stay small."""
-        return (slice(at, min(at + _BLOCK, self.size)) for at in range(0, self.size, _BLOCK))
+        return (slice(at, min(at + BLOCK, self.size)) for at in range(0, self.size, BLOCK))
 
     def load(self) -> Any:
         """Return the value in types of Python and NumPy."""
         if self.read is None:
             return json.loads(self.value)
-        array = self.read(slice(0, self.size)).reshape(self.shape)
+        array = as_array(self.read(slice(0, self.size)), self.shape, self.stored_order)
         if self.kind in ("scalar", "complex"):
             return array[()] if self.kind == "scalar" else complex(array)
-        return np.asfortranarray(array) if self.is_fortran else array
+        if self.order == self.stored_order:
+            return array
+        return as_array(as_in_vector(array, self.order).ravel(), self.shape, self.order)
+
+    def stored_in(self, order: Order) -> "Leaf":
+        """Return a leaf whose `read` follows this order, if necessary from a copy."""
+        if self.read is None or order == self.stored_order:
+            return self
+        entries = as_in_vector(self.load(), order).ravel()
+        return self._replace(stored_order=order, read=entries.__getitem__)
 
 
 Leaves = dict[str, Leaf]  # by name
@@ -114,7 +125,7 @@ def below(leaves: Leaves, name: str) -> Iterator[str]:
 
 
 def described(given: Any, name: str) -> Leaf:
-    """Return the leaf for a value; it refers to the entries of a contiguous array on the host."""
+    """Return the leaf for a value; it refers to the entries of an array on the host."""
     origin = "jax" if is_jax(given) else ""
     if origin and not given.shape and getattr(given, "weak_type", False):
         given = given.item()  # from which JAX makes a weakly typed array again
@@ -129,17 +140,34 @@ def described(given: Any, name: str) -> Leaf:
     kind = "scalar" if isinstance(given, np.generic) else "array"
     if type(given) is complex:
         kind = "complex"
-    array = _on_host(given, name)
-    flat = array.ravel()
-    digest = hashlib.sha256(flat.view(np.uint8)).hexdigest()[:32]
-    leaf = Leaf(kind, digest, str(array.dtype), array.shape, np.isfortran(array))
-    blocks = leaf.blocks() if leaf.is_floating else ()
-    return leaf._replace(
-        nans=sum(int(np.count_nonzero(np.isnan(flat[at]))) for at in blocks),
+    array = on_host(given, name)
+    order = order_of(given)
+    digest, nans = _hash_and_nans(array)
+    flat = cache(as_in_vector(array, order).ravel)  # a view with gaps is copied only to be read
+    return Leaf(
+        kind,
+        digest,
+        dtypes.to_text(array.dtype),
+        array.shape,
+        order,
+        nans=nans if kind == "array" else 0,
         origin=origin or device.library_of(given),
         detail=given.device.type if is_tensor(given) else "",
-        read=flat.__getitem__,
+        stored_order=order,
+        read=lambda entries: flat()[entries],
     )
+
+
+def _hash_and_nans(array: Array) -> tuple[str, int]:
+    """Hash the values alone, whatever their order in memory and the padding of their fields."""
+    digest = hashlib.sha256()
+    nans = 0
+    for field in dtypes.plain_fields(array):
+        is_floating = dtypes.is_floating(field.dtype)
+        for block in c_ordered_blocks(field):
+            digest.update(block.view(np.uint8))
+            nans += int(np.count_nonzero(np.isnan(block))) if is_floating else 0
+    return digest.hexdigest()[:32], nans
 
 
 def is_key(given: Any) -> bool:
@@ -164,17 +192,18 @@ def _as_json(value: Any) -> str:
     return json.dumps(value, default=lambda numbers: np.asarray(numbers).tolist())
 
 
-def _on_host(given: Any, name: str) -> Array:
+def on_host(given: Any, name: str) -> Array:
+    """Return the values as a NumPy array, if possible a view."""
     found = type(given).__name__
     if is_tensor(given):
         return viewed(given.detach().cpu(), name)
     if is_jax(given) or isinstance(given, (np.ndarray, np.generic, complex)):
         array = viewed(given, name)
-        if not (array.dtype.hasobject or array.dtype.names):
+        if not array.dtype.hasobject:
             return array
         found = f"the dtype {array.dtype}"
     elif device.is_device(given):
-        return to_host(given)
+        return _from_gpu(given)
     elif hasattr(given, "state_dict"):
         raise ConfigError(
             f"{name} must be an array of numbers, got {found}; pass its state_dict() and load the "
@@ -184,6 +213,15 @@ def _on_host(given: Any, name: str) -> Array:
         f"{name} must be an array of numbers, a number or a random generator of NumPy, got "
         f"{found}; put such values into lists, tuples, dicts or trees that JAX has registered"
     )
+
+
+def _from_gpu(given: Any) -> Array:
+    if device.library_of(given) == "numba":
+        is_fortran = given.is_f_contiguous() and not device.view(given).contiguous
+        if is_fortran or given.dtype.names:  # our own copy knows neither
+            with device.on(device.gpu_of(given)):
+                return given.copy_to_host()
+    return to_host(given)
 
 
 def spawned(source: Any) -> int:

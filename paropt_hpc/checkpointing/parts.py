@@ -1,6 +1,7 @@
 """A rank's file in a checkpoint: its arrays by name, and last an index of all its leaves.
 
 An array that rank 0 or the node's leader has too is only in that rank's file, as the index says.
+Entries are stored in their order in memory, so that a mapping of the file has that order too.
 """
 
 import hashlib
@@ -9,19 +10,23 @@ import zipfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from io import BufferedReader
+from io import BufferedReader, BytesIO
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from paropt_hpc.averaging.arrays.orders import C_ORDER, as_array, as_in_vector
+from paropt_hpc.checkpointing import dtypes
+from paropt_hpc.checkpointing.layouts import fortran_order
 from paropt_hpc.checkpointing.leaves import Leaf, Leaves
 from paropt_hpc.checkpointing.names import implied_containers
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.runs import rank_part
+from paropt_hpc.runs.checkpoint import FortranArray
 from paropt_hpc.runs.formats import Format
 
 
@@ -32,7 +37,16 @@ def _with_containers(index: dict[str, Any]) -> dict[str, Any]:
     return {name: [None, *leaf[:-1]] for name, leaf in containers.items()} | index
 
 
-FORMAT = Format("Checkpointer", 2, {1: _with_containers})
+def _with_orders(index: dict[str, Any]) -> dict[str, Any]:
+    """Put an order of the axes where version 2 has a flag for Fortran order."""
+    rows = {}
+    for name, (owner, kind, value, dtype, shape, is_fortran, *rest) in index.items():
+        order = fortran_order(len(shape)) if is_fortran else C_ORDER
+        rows[name] = [owner, kind, value, dtype, shape, order, *rest]
+    return rows
+
+
+FORMAT = Format("Checkpointer", 3, {1: _with_containers, 2: _with_orders})
 HOLDERS = "holders"  # an optional leaf: the places that still had a shared parameter or generator
 
 
@@ -48,11 +62,7 @@ class Run(NamedTuple):
 
 def part_of(comm: Communicator, leaves: Leaves) -> dict[str, Any]:
     """Return what this rank writes; collective."""
-    hashes = {
-        name: hashlib.sha256(f"{name}{leaf.value}".encode()).hexdigest()[:32]
-        for name, leaf in leaves.items()
-        if leaf.read
-    }
+    hashes = {name: _hash_as_stored(name, leaf) for name, leaf in leaves.items() if leaf.read}
     leader = min(comm.node_ranks)
     texts = comm.gather_texts(" ".join(hashes.values()) if comm.rank == leader else "")
     owners = {one: rank for rank in (leader, 0) for one in texts[rank].split()}
@@ -61,9 +71,28 @@ def part_of(comm: Communicator, leaves: Leaves) -> dict[str, Any]:
         owner = owners.get(hashes[name], comm.rank) if leaf.read else None
         index[name] = [owner, *leaf[:-1]]
         if leaf.read and owner == comm.rank:
-            arrays[name] = leaf.read(slice(None)).reshape(leaf.shape)
+            arrays[name] = _for_npy(leaf.read(slice(None)), leaf)
     text = json.dumps(FORMAT.stamped(index))
     return arrays | {"index": np.frombuffer(text.encode(), np.uint8)}
+
+
+def _hash_as_stored(name: str, leaf: Leaf) -> str:
+    facts = name, leaf.value, leaf.dtype, leaf.shape, leaf.stored_order
+    return hashlib.sha256(repr(facts).encode()).hexdigest()[:32]
+
+
+def _for_npy(entries: Array, leaf: Leaf) -> Array:
+    """Return the view that describes them best to `numpy.load`; we ourselves rely on the index."""
+    if entries.dtype.names:
+        entries = entries.view(dtypes.from_text(leaf.dtype))  # NumPy would warn of metadata
+        try:
+            np.lib.format.write_array(BytesIO(), entries[:0], version=(1, 0))
+        except ValueError:  # such as fields that are out of order, or have Greek names
+            entries = entries.view(f"V{entries.itemsize}")
+    array = as_array(entries, leaf.shape, leaf.stored_order)
+    if array.flags.c_contiguous:
+        return array
+    return array.view(FortranArray) if array.flags.fnc else as_in_vector(array, leaf.stored_order)
 
 
 class Parts:
@@ -85,9 +114,10 @@ class Parts:
                 raise DataError(f"no Checkpointer has written {path}; use another folder")
             index = FORMAT.read(json.loads(file["index"].tobytes()), path)
         found = {}
-        for name, (owner, kind, value, dtype, shape, *rest) in index.items():
+        for name, (owner, *row) in index.items():
             if name.startswith(prefix):
-                leaf = Leaf(kind, value, dtype, tuple(shape), *rest)
+                fields: list[Any] = [tuple(one) if isinstance(one, list) else one for one in row]
+                leaf = Leaf(*fields)
                 read = None if owner is None else partial(self._read, owner, name, leaf)
                 found[name] = leaf._replace(read=read)
         return found
@@ -99,13 +129,18 @@ class Parts:
         return path.open("rb")
 
     def _read(self, owner: int, name: str, leaf: Leaf, entries: slice) -> Array:
-        path, array = self._path(owner), np.empty(entries.stop - entries.start, leaf.dtype)
+        path, dtype = self._path(owner), dtypes.from_text(leaf.dtype)
         with reading(path), self._open(path) as file:
             if path not in self._ends:
                 self._ends[path] = _ends(file)
-            file.seek(self._ends[path][name] - (leaf.size - entries.start) * array.itemsize)
-            if file.readinto(array.view(np.uint8).data) != array.nbytes:
-                raise DataError(f"{path} has changed while it was read; start again")
+            file.seek(self._ends[path][name] - (leaf.size - entries.start) * dtype.itemsize)
+            return self._entries(file, entries.stop - entries.start, dtype)
+
+    def _entries(self, file: BufferedReader, count: int, dtype: np.dtype[Any]) -> Array:
+        """Return those at the position of the file."""
+        array = np.empty(count, dtype)
+        if file.readinto(array.view(np.uint8).data) != array.nbytes:
+            raise OSError("it has changed while it was read")
         return array
 
 

@@ -1,13 +1,15 @@
 """The result of a user's `redistribute`, in the libraries and containers of the given state."""
 
-from collections.abc import Container
+from collections.abc import Callable, Container
 from functools import partial
 from typing import Any
 
 import numpy as np
 
+from paropt_hpc.averaging.arrays.orders import as_in_vector
 from paropt_hpc.checkpointing.in_place import InPlace
-from paropt_hpc.checkpointing.leaves import Leaf
+from paropt_hpc.checkpointing.layouts import is_c_contiguous, order_of
+from paropt_hpc.checkpointing.leaves import Leaf, on_host
 from paropt_hpc.checkpointing.names import PrintedKey, key_of
 from paropt_hpc.checkpointing.restoring import Make, filled
 from paropt_hpc.checkpointing.trees import Node
@@ -27,6 +29,8 @@ class Conversion:
         The places whose form the saved loop has changed, and which may thus hold anything.
     in_place : InPlace
         Sets the parameters and generators of `given`.
+    adopt : callable
+        Returns the value for a part of the result that has no counterpart in `given`.
 
     Attributes
     ----------
@@ -40,10 +44,16 @@ class Conversion:
     """
 
     def __init__(
-        self, result: Node, given: Node, changed: Container[str], in_place: InPlace
+        self,
+        result: Node,
+        given: Node,
+        changed: Container[str],
+        in_place: InPlace,
+        adopt: Callable[[Node], Any],
     ) -> None:
         self._changed = changed
         self._in_place = in_place
+        self._adopt = adopt
         if result.value is None and given.value is not None:
             raise _mismatch(result, given)
         self.make = self._plan(result, given)
@@ -58,11 +68,11 @@ class Conversion:
             return partial(filled, given, {key: self._item(*pair) for key, pair in items.items()})
         is_placeholder = given.value is None or (given.kind and not given.children)
         if is_placeholder or given.name in self._changed:
-            return lambda: result.value
+            return partial(self._adopt, result)
         raise _mismatch(result, given)
 
     def _item(self, result: Node, given: Node | None) -> Make:
-        return self._plan(result, given) if given else lambda: result.value
+        return self._plan(result, given) if given else partial(self._adopt, result)
 
 
 def _matched(result: Node, given: Node) -> dict[Any, tuple[Node, Node | None]] | None:
@@ -101,7 +111,13 @@ def _leaf_for(result: Node, given: Node) -> Leaf:
         leaf = leaf._replace(kind="array")
     if (read := leaf.read) is None:
         return leaf
-    return leaf._replace(read=lambda entries: read(entries).copy())
+    if leaf.kind != "array" or not leaf.shape:
+        return leaf._replace(read=lambda entries: read(entries).copy())
+    # Functions such as numpy.zeros and numpy.pad return C order unasked, so it is no choice.
+    is_alike = is_array and len(given.value.shape) == len(leaf.shape)
+    order = order_of(given.value) if is_alike and is_c_contiguous(result.value) else leaf.order
+    view = as_in_vector(on_host(result.value, result.name), order)
+    return leaf._replace(order=order, stored_order=order, read=lambda at: view.flatten()[at])
 
 
 def _mismatch(result: Node, given: Node) -> ConfigError:

@@ -11,6 +11,8 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.averaging.arrays.leaves import is_jax, is_tensor
+from paropt_hpc.averaging.arrays.orders import as_in_vector
+from paropt_hpc.checkpointing.layouts import order_of
 from paropt_hpc.checkpointing.leaves import GENERATORS, Leaf, described, is_key, spawned
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import Array
@@ -53,7 +55,7 @@ def _in_saved_library(leaf: Leaf, value: Any) -> Any:
             return value  # JAX has 64 bits only where they are switched on
         return _of_jax(leaf, value, None)
     if leaf.origin == "cupy" and device.count():
-        return import_module("cupy").asarray(value)
+        return _of_cupy(value)
     if leaf.origin == "numba" and device.count():
         return import_module("numba.cuda").to_device(value)
     return value
@@ -86,10 +88,18 @@ def _like_tensor(array: Array, like: Any) -> Any:
     return like
 
 
+def _of_cupy(array: Array) -> Any:
+    order = order_of(array)  # a copy from the host keeps only C's and Fortran's
+    made = import_module("cupy").asarray(as_in_vector(array, order))
+    return made.transpose(np.argsort(order).tolist()) if order else made
+
+
 def _on_gpu(array: Array, like: Any) -> Any:
     with device.on(device.gpu_of(like)):
         if device.library_of(like) == "cupy":
-            return sys.modules["cupy"].asarray(array)
+            return _of_cupy(array)
+        if device.library_of(like) == "numba" and array.flags.fnc and order_of(like):
+            return import_module("numba.cuda").to_device(array)
         made = device.empty(array.shape, array.dtype, like)
         device.put(array.ravel(), made)
         return made

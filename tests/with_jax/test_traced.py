@@ -1,5 +1,6 @@
 """`Averager` with the real JAX, Flax and Equinox; `make test-jax` runs this on several ranks."""
 
+import gc
 import os
 import subprocess
 import sys
@@ -15,6 +16,7 @@ import numpy as np
 import pytest
 from flax import linen, serialization
 from flax.core import freeze
+from lone_checkpoints import mappings_of, restored, save_as_ranks
 from mpi4py import MPI
 
 from paropt_hpc import Averager, Checkpointer
@@ -358,3 +360,12 @@ def test_long_callbacks_leave_the_threads_of_xla_and_keep_a_loss_exact(monkeypat
         jax.effects_barrier()
         assert not average._engine.recorder.is_in_background()
     assert [one.name for one in callers - {threading.main_thread()}] in ([], [CALLBACK_THREAD])
+
+
+def test_no_redistributed_array_adopts_a_mapping(tmp_path):
+    save_as_ranks(tmp_path, [jax.numpy.arange(50_000.0)] * 2)
+    found = restored(tmp_path, [jax.numpy.zeros(1)], lambda saved: [*saved, jax.random.key(0)])
+    jax.block_until_ready(found)
+    gc.collect()  # JAX releases its references to Python's objects late
+    assert mappings_of(tmp_path) == 0
+    assert np.array_equal(found[:2], [np.arange(50_000)] * 2)

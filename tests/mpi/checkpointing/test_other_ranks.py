@@ -1,5 +1,6 @@
 """On other ranks the user divides the state, or is told what has become of it; nothing is lost."""
 
+import shutil
 import time
 from collections import OrderedDict, namedtuple
 from contextlib import closing
@@ -292,3 +293,34 @@ def test_a_group_of_a_batch_job_takes_over_the_folder_of_another(world, comm, fo
         elif world.rank == 1:
             Checkpointer(folder, Averager(alone)).close()
             assert len(naps) == 1
+
+
+def test_ranks_may_differ_in_the_order_of_their_arrays(world, folder):
+    def state(rank):
+        return [np.array(values + shift, order="FC"[rank % 2]) for shift in (0, rank)]
+
+    values = np.arange(6.0).reshape(2, 3)
+    job(world, world.size, folder, state, state)
+    for rank, found in enumerate(job(world, world.size, folder, state)):
+        assert np.array_equal(found, state(rank))
+        assert [one.strides for one in found] == [one.strides for one in state(rank)]
+    ((common, mean),) = job(world, 1, folder, state)
+    assert np.array_equal([common, mean], [values, values + (world.size - 1) / 2])
+    assert mean.flags.fnc
+
+
+def test_the_advice_after_a_reset_leads_back_to_the_field(world, folder, caplog, capsys):
+    def start(_):
+        return np.zeros(world.size)
+
+    kept = folder / "kept-step-00000001"
+    job(world, world.size, folder, lambda _: np.zeros(1), lambda rank: np.full(1, rank + 1.0))
+    job(world, 1, folder, start, start)
+    capsys.readouterr()
+    job(world, 1, folder, start, redistribute=pytest.fail)
+    if world.rank == 0:
+        assert f"stays in {kept}\nOnce it has saved, first copy that folder" in caplog.text
+        assert f"resume a copy of {kept}\n" in capsys.readouterr().err
+        shutil.copytree(kept, folder / "copy")
+    (field,) = job(world, 1, folder / "copy", start, redistribute=np.concatenate)
+    assert field.tolist() == [*range(1, world.size + 1)]

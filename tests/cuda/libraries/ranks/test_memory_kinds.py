@@ -1,13 +1,16 @@
 """Mapped and managed arrays, and a GPU whose free memory is in CuPy's pool."""
 
 import gc
+import sys
+from contextlib import closing
 
 import cupy
 import numpy as np
 import pytest
 from numba import cuda
 
-from paropt_hpc import Averager
+from paropt_hpc import Averager, Checkpointer
+from paropt_hpc.exchange import placement
 from paropt_hpc.kernels import device
 
 pytestmark = pytest.mark.mpi
@@ -61,3 +64,46 @@ def test_a_mean_needs_no_memory_beside_the_pool(comm, monkeypatch, options, nccl
         (average := Averager(comm, **options))(there, out=there)
     assert not average._packing.is_on_host
     np.testing.assert_allclose(there.get(), expected, atol=1e-6)
+
+
+@pytest.mark.parametrize("make", [cuda.mapped_array, cuda.managed_array])
+@pytest.mark.parametrize("options", METHODS, ids=str)
+@pytest.mark.parametrize("has_kernels", [True, False])
+def test_mapped_arrays_count_as_those_of_the_host(
+    comm, monkeypatch, caplog, make, options, has_kernels
+):
+    if not has_kernels:
+        monkeypatch.setattr(device, "cuda_module", lambda: None)
+    placement._warn_once.cache_clear()
+    here = np.random.default_rng(comm.rank).standard_normal(5000, np.float32)
+    array = make(5000, np.float32)
+    array[:] = here
+    Averager(comm, **options)(array, out=array)
+    assert np.array_equal(np.asarray(array), Averager(comm, **options)(here))
+    assert "through the host" not in caplog.text
+
+
+@pytest.mark.parametrize(("options", "warns"), [({"bits": 4}, True), ({}, False)])
+def test_a_rank_without_cupy_causes_one_warning(comm, monkeypatch, caplog, options, warns):
+    if comm.rank == comm.size - 1:
+        monkeypatch.setitem(sys.modules, "cupy", None)
+    placement._warn_once.cache_clear()
+    for _ in range(2):
+        array = cuda.to_device(np.ones(5000, np.float32))
+        Averager(comm, **options)(array, out=array)
+    said = [text for text in caplog.messages if "which is slow, because CuPy cannot" in text]
+    assert len(said) == (warns and comm.rank == 0)
+
+
+def test_a_checkpoint_keeps_orders_and_fields_on_the_gpu(comm, folder):
+    values = np.arange(24.0).reshape(2, 3, 4)
+    records = np.array([(1.5, 2)], [("x", "f8"), ("id", "i8")])
+    state = [cupy.asarray(values).transpose(order) for order in ((2, 1, 0), (1, 2, 0))]
+    state += [cuda.to_device(values.T), cuda.to_device(records)]
+    with closing(Checkpointer(folder, Averager(comm))) as own:
+        own.save(state)
+        for given in state, None:
+            for found, saved in zip(own.restore(given), state, strict=True):
+                assert (type(found), found.strides) == (type(saved), saved.strides)
+                to_host = getattr(type(saved), "get", None) or type(saved).copy_to_host
+                assert np.array_equal(to_host(found), to_host(saved))
