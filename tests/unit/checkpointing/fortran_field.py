@@ -10,6 +10,7 @@ import tracemalloc
 from pathlib import Path
 
 import numpy as np
+import numpy.ma  # or `restore` would import it, and that would count as its memory
 from mpi4py import MPI
 
 from paropt_hpc import Checkpointer
