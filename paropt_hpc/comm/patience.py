@@ -21,13 +21,16 @@ class Patience:
 
     An evaluation may take hours, longer than the default timeout. There is no limit until the first
     piece of work has finished. Then the limit is 20 times the longest one, and at least the default
-    timeout. A timeout set by the user, for instance by ``PAROPT_TIMEOUT``, takes precedence.
+    timeout beyond the work's own time limit. A timeout set by the user, for instance by
+    ``PAROPT_TIMEOUT``, takes precedence.
 
     Parameters
     ----------
     comm : Communicator
         The ranks that wait for one another.
     """
+
+    _allowed = 0.0
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
@@ -36,17 +39,24 @@ class Patience:
     @property
     def chosen(self) -> bool:
         """Whether the user has set the timeout."""
-        return self._comm.timeout != DEFAULT_TIMEOUT
+        # The default is a sentinel: a user may ask for the same number of seconds.
+        return self._comm.timeout is not DEFAULT_TIMEOUT
 
     @property
     def seconds(self) -> float:
         """The timeout in seconds; infinite for no limit."""
         if self.chosen:
             return self._comm.timeout or math.inf
-        return max(DEFAULT_TIMEOUT, _TIMES * self._longest) if self._longest else math.inf
+        if not self._longest:
+            return math.inf
+        return max(DEFAULT_TIMEOUT + self._allowed, _TIMES * self._longest)
+
+    def allow(self, seconds: float) -> None:
+        """Set how long the awaited work may take by its own time limits; 0 if it has none."""
+        self._allowed = seconds
 
     def learn(self, seconds: float) -> None:
-        """Record the duration of a piece of work."""
+        """Record the duration of a piece of work that was not cut short; 0 changes nothing."""
         self._longest = max(self._longest, seconds)
 
     def waiting(self) -> AbstractContextManager[None]:
@@ -54,8 +64,11 @@ class Patience:
         seconds = self.seconds
         return nullcontext() if seconds <= self._comm.timeout else self._comm.patience(seconds)
 
-    def raise_on_all_ranks(self, work: Callable[[], _T]) -> _T:
-        """Call `work` on every rank, with this timeout; if it fails on one, raise on all."""
+    def raise_on_all_ranks(self, work: Callable[[], _T], *, learns: bool = True) -> _T:
+        """Call `work` on every rank, with this timeout; if it fails on one, raise on all.
+
+        If it `learns`, the duration on this rank stands for that on the others.
+        """
         error, result, begun = None, None, time.perf_counter()
         try:
             result = work()
@@ -63,7 +76,8 @@ class Patience:
             raise  # a rank is gone: do not wait for all
         except Exception as caught:
             error = caught
-        self.learn(time.perf_counter() - begun)
+        if learns:
+            self.learn(time.perf_counter() - begun)
         with self.waiting(), self._comm.raise_on_all_ranks():
             if error is not None:
                 raise error

@@ -8,7 +8,6 @@ any number of ranks.
 """
 
 import json
-import time
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import replace
@@ -25,6 +24,7 @@ from paropt_hpc.errors import DataError, VersionError
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.algorithms.algorithm import Rows
 from paropt_hpc.metaheuristics.budget import Budget
+from paropt_hpc.metaheuristics.islands._pace import Pace
 from paropt_hpc.metaheuristics.islands.evaluators import Evaluator
 from paropt_hpc.metaheuristics.islands.island import Island
 from paropt_hpc.metaheuristics.islands.migration import (
@@ -34,6 +34,9 @@ from paropt_hpc.metaheuristics.islands.migration import (
     emigrants,
     packed_emigrants,
     unpacked_emigrants,
+)
+from paropt_hpc.metaheuristics.objectives._durations import (
+    allowed_seconds,
 )
 from paropt_hpc.runs import write_atomically
 from paropt_hpc.runs.formats import Format
@@ -221,9 +224,11 @@ class AsyncMigration:
         log = self.replay
         if log is not None:
             budget = replace(budget, generations=max(1, log.generations[number]))
-        begun = time.perf_counter()
+        pace = Pace([island])
         island.advance(evaluator, until, budget, should_stop)
-        self._patience.learn(time.perf_counter() - begun)
+        self._patience.learn(pace.full_seconds())
+        points = self.migration.interval * island.algorithm.population_size * len(self.owners)
+        self._patience.allow(allowed_seconds(evaluator.objective) * points)
         rounds[number] += 1
         ended = island.stopped or island.finished(budget)
         if log is not None:

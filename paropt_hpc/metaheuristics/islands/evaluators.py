@@ -14,8 +14,13 @@ from paropt_hpc.comm import Communicator, SerialCommunicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm.patience import Patience
 from paropt_hpc.errors import ConfigError, EvaluationError, on_every_rank
+from paropt_hpc.metaheuristics._failing_ranks import FailingRanks
 from paropt_hpc.metaheuristics.islands._divided_rows import divided_rows
 from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
+from paropt_hpc.metaheuristics.objectives._durations import (
+    allowed_seconds,
+    full_seconds,
+)
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     Objective,
     Results,
@@ -72,6 +77,13 @@ class Local:
     is_late: Callable[[], bool] = bool
     #: None: the rows must be the same on all ranks. Otherwise whether the last ones differed.
     _paropt_differed: bool | None = None
+    #: set by a search, which has a limit of failures
+    _paropt_failing: FailingRanks | None = None
+
+    @property
+    def _paropt_excluded(self) -> set[int]:
+        """The ranks that get no rows."""
+        return set() if self._paropt_failing is None else self._paropt_failing.excluded
 
     @property
     def keeps(self) -> bool:
@@ -135,6 +147,8 @@ class RowSplit(Local):
         Whether every rank may evaluate all rows.
     """
 
+    __own = slice(0)  # this rank's share of the last rows
+
     def __init__(
         self,
         comm: AnyCommunicator,
@@ -178,7 +192,7 @@ class RowSplit(Local):
 
     def _paropt_evaluated_rows(self, x: Rows) -> Rows:
         """Return each of the last rows as the rank had it that has evaluated it; collective."""
-        return divided_rows(self.comm, lambda begin, end: x[begin:end], len(x))
+        return divided_rows(self.comm, lambda *_: x[self.__own], len(x))
 
     @property
     def _paropt_replicates(self) -> bool:
@@ -188,37 +202,49 @@ class RowSplit(Local):
     def _shared(self, x: Rows, stop: bool) -> Results:
         """Evaluate this rank's rows, or all of them to compare, and gather the values."""
         start = time.perf_counter()
-        m, size, rank = len(x), self.comm.size, self.comm.rank
-        begin, end = m * rank // size, m * (rank + 1) // size
+        m, rank = len(x), self.comm.rank
+        counts = self.__counts(m)
+        begin = sum(counts[:rank])
+        end = begin + counts[rank]
+        self.__own = slice(begin, end)
         whole = self._replicating
         own = self.objective(x) if whole else self.evaluate_here(x[begin:end], begin)
         part = slice(begin, end) if whole else slice(None)
-        width = -(-m // size)
+        width = max(counts)
         columns = own.columns()
         packet = np.zeros(_HEAD + width * (self._width + 1))
-        # A failure does not tell how long a success takes.
-        success = own.seconds if (own.status == 0).any() else 0.0
+        success = full_seconds(own)
         same = _digest(columns) if whole else 0.0
         stop = stop or self.is_late()
         packet[:_HEAD] = own.seconds, _digest(x), stop, self._collective, same, success
         packet[_HEAD : _HEAD + end - begin] = own.status[part]
         values = packet[_HEAD + width :]
         values[: (end - begin) * self._width] = columns[part].ravel()
-        self._patience.learn(success)
+        self._patience.allow(allowed_seconds(self.objective) * (m if whole else width))
         with self._patience.waiting():
             packets = self.comm.gather_vectors(packet)  # type: ignore[arg-type]
+        # Only now: this rank's points may have been far quicker than those of the others.
         self._patience.learn(float(packets[:, 5].max()))
         self._check(packets)
         self._decide(packets, whole)
         joined = self._joined(packets, own, 0 if whole else begin, m, width)
+        if self._paropt_failing is not None:
+            self._paropt_failing.add_rows(range(len(counts)), counts, joined)
         self._collective = time.perf_counter() - start - own.seconds
         return joined
 
+    def __counts(self, m: int) -> list[int]:
+        """Return how many of m rows each rank evaluates."""
+        size = self.comm.size - len(self._paropt_excluded)
+        counts = [m * (r + 1) // size - m * r // size for r in range(size)]
+        for rank in sorted(self._paropt_excluded):
+            counts.insert(rank, 0)
+        return counts
+
     def _joined(self, packets: Rows, own: Results, first: int, m: int, width: int) -> Results:
         """Combine the results of all ranks."""
-        size, at, k = self.comm.size, _HEAD + width, self._width
-        counts = [m * (r + 1) // size - m * r // size for r in range(size)]
-        parts = list(zip(packets, counts, strict=True))
+        at, k = _HEAD + width, self._width
+        parts = list(zip(packets, self.__counts(m), strict=True))
         status = np.concatenate([row[_HEAD : _HEAD + n] for row, n in parts]).astype(np.uint8)
         columns = np.concatenate([row[at : at + n * k] for row, n in parts]).reshape(m, k)
         texts = {first + row: text for row, text in own.texts.items()}

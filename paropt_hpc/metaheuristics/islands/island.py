@@ -20,6 +20,9 @@ from paropt_hpc.metaheuristics.islands.evaluators import Evaluator, RowSplit
 from paropt_hpc.metaheuristics.islands.level import Level
 from paropt_hpc.metaheuristics.islands.manager import ManagerWorker
 from paropt_hpc.metaheuristics.islands.migration import fit_members
+from paropt_hpc.metaheuristics.objectives._durations import (
+    feasible_successes,
+)
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
     Results,
@@ -110,6 +113,7 @@ class Island:
     _agreement: Agreement | None = None
     has_run = False  # a generation since the clock has started
     _paropt_islands = 1  # of the search
+    _paropt_successes = 0  # feasible ones, since the search has started or resumed
     _paropt_front: Front | None = None  # of all evaluations, with several objectives
 
     def __init__(self, number: int, algorithm: Algorithm, share: int | None, tally: Tally) -> None:
@@ -216,6 +220,7 @@ class Island:
             self._level.add(x, results)
             share_failures(evaluator.comm, fresh, are_replicated=replicates)
             self.tally.add(fresh)
+            self._paropt_successes += int(np.count_nonzero(feasible_successes(fresh)))
             if getattr(algorithm, "_ends_on_repeats", False):
                 excess = len(results.status) - (1 + _REPEATS_PER_POINT) * len(fresh.status)
                 self._repeats = max(0, self._repeats + excess)
@@ -373,6 +378,7 @@ class Island:
         before = algorithm.evaluations
         done = algorithm.run_native(function, count, evaluations=self.share, target=budget.target)
         self.tally.add_successes(algorithm.evaluations - before)
+        self._paropt_successes += algorithm.evaluations - before
         return done > 0
 
     def _update_statistics(self, x: Rows, f: Rows) -> None:

@@ -20,6 +20,10 @@ from paropt_hpc.comm.network.layout import ranks_text
 from paropt_hpc.comm.patience import HOW_TO_WAIT, Patience
 from paropt_hpc.errors import CollectiveTimeout, ConfigError
 from paropt_hpc.metaheuristics.islands.evaluators import Local, RowSplit, _digest
+from paropt_hpc.metaheuristics.objectives._durations import (
+    allowed_seconds,
+    full_seconds,
+)
 from paropt_hpc.metaheuristics.objectives._failure_log import Cause, details_of
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
@@ -73,6 +77,7 @@ class ManagerWorker(Local):
     """
 
     __was_split = False  # the last population
+    __rows = 0  # of the running generation; 0 in a stream
 
     @whole_numbers
     def __init__(
@@ -129,17 +134,23 @@ class ManagerWorker(Local):
         values[:, 0] = SKIPPED
         feed = _Feed([x], m)
         texts: dict[int, str] = {}
-        seconds = 0.0
+        seconds = longest = 0.0
+        self.__rows = m
         for done in self._run(feed):
             rows = slice(done.first, done.first + len(done.x))
             values[rows, 0] = done.results.status
             values[rows, 1:] = done.results.columns()
             texts |= {done.first + row: text for row, text in done.results.texts.items()}
             seconds += done.results.seconds
+            longest = max(longest, full_seconds(done.results))
             failed, table = done.results.status.any(), self.table
             if failed and table is not None and table.tally.is_exhausted_by(values[:m, 0]):
                 feed.close()
-        values[m, :2] = self._stop or self.is_late(), self._mean * m
+        # Only now: the first answers may have been far quicker than the others.
+        self._patience.learn(longest)
+        # Only rank 0 knows of excluded ranks, so the rows must not be split.
+        total = max(self._mean * m, _CHEAP * bool(self._paropt_excluded))
+        values[m, :2] = self._stop or self.is_late(), total
         values = self.__of_manager(values, x)
         self._stop, self.total = bool(values[m, 0]), float(values[m, 1])
         self._cheap = self.total < _CHEAP
@@ -183,6 +194,7 @@ class ManagerWorker(Local):
             Read on rank 0 only, as fast as the ranks evaluate. It may use the results yielded so
             far, and may be endless. None means that it needs more results before the next rows.
         """
+        self.__rows = 0
         yield from self._run(_Feed(source))
 
     def _run(self, feed: "_Feed") -> Iterator[Finished]:
@@ -206,7 +218,8 @@ class ManagerWorker(Local):
             while True:
                 self._fill(feed, queued, pending)
                 share = (feed.left + sum(map(len, pending.values()))) / self.comm.size
-                own = feed.take(self._size(share, _POLL)) if self._works else None
+                works = self._works and 0 not in self._paropt_excluded
+                own = feed.take(self._size(share, _POLL)) if works else None
                 if own is not None:
                     yield self._evaluated(*own)
                 elif feed.ended and not pending:
@@ -230,11 +243,12 @@ class ManagerWorker(Local):
     def _fill(self, feed: "_Feed", queued: _Queued, pending: dict[int, Rows]) -> None:
         """Fill the workers' queues with chunks, the shortest first."""
         out = sum(map(len, pending.values()))
+        excluded = self._paropt_excluded
         for level in range(self._ahead):
             for worker, chunks in queued.items():
                 # An equal part of the remaining rows, minus those in its queue.
                 share = (feed.left + out) / self.comm.size - sum(chunks)
-                if len(chunks) > level or (chunks and share < 1):
+                if len(chunks) > level or (chunks and share < 1) or worker in excluded:
                     continue
                 task = feed.take(self._size(share, self._chunk_seconds))
                 if task is None:
@@ -243,10 +257,22 @@ class ManagerWorker(Local):
                 pending[first] = rows
                 chunks.append(len(rows))
                 out += len(rows)
-                limit = self._patience.seconds
+                limit = self.__timeout(sum(chunks))
                 message = _packed(first, len(rows), rows.shape[1], limit, rows)
                 self._inbox.post(worker, message)
                 self.most_pending = max(self.most_pending, out)
+
+    def __timeout(self, queued: int) -> float:
+        """Return the seconds to wait for a rank, which has its share or so many `queued` rows."""
+        if allowed := allowed_seconds(self.objective):
+            share = -(-self.__rows // self.comm.size)
+            share = share or self._ahead * self._size(np.inf, self._chunk_seconds)
+            self._patience.allow(allowed * max(share, queued))
+        return self._patience.seconds
+
+    def __count(self, rank: int, results: Results) -> None:
+        if self._paropt_failing is not None:
+            self._paropt_failing.add_rows(rank, len(results.status), results)
 
     def _size(self, share: float, seconds: float) -> int:
         """Return the chunk size for a rank whose share of the remaining rows is `share`."""
@@ -256,6 +282,7 @@ class ManagerWorker(Local):
 
     def _evaluated(self, first: int, rows: Rows) -> Finished:
         results = self.evaluate_here(rows, first)
+        self.__count(0, results)
         self._learn(results)
         return Finished(first, rows, results)
 
@@ -270,7 +297,7 @@ class ManagerWorker(Local):
 
     def _await(self, queued: _Queued) -> Received:
         """Return the next answer, or raise after the time limit."""
-        limit = self._patience.seconds
+        limit = self.__timeout(max(map(sum, queued.values())))
         answer = self._inbox.take(limit)
         if answer is None:
             silent = ranks_text(tuple(worker for worker, chunks in queued.items() if chunks))
@@ -286,14 +313,15 @@ class ManagerWorker(Local):
         self._stop = self._stop or bool(stop)
         columns = values[m:].reshape(m, self._width)
         results = from_columns(columns, values[:m].astype(np.uint8), texts, seconds, self.objective)
+        self.__count(answer.source, results)
         self._learn(results)
         return Finished(first, rows, results)
 
     def _learn(self, results: Results) -> None:
         self._spent = _DECAY * self._spent + max(results.seconds, 1e-9)
         self._done = _DECAY * self._done + len(results.status)
-        if (results.status == 0).any():
-            self._patience.learn(results.seconds)
+        if not self.__rows:
+            self._patience.learn(full_seconds(results))
 
     def _serve(self) -> None:
         # Rank 0 may evaluate, and then wait for other workers, before it sends work. It gets more

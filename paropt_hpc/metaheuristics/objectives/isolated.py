@@ -15,6 +15,7 @@ from paropt_hpc._waits import within
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.objectives._failure_log import Cause, trace_of
 from paropt_hpc.metaheuristics.objectives.environment import without_launcher
+from paropt_hpc.metaheuristics.objectives.numbering import numbered, running_number
 
 __all__ = ["Isolated", "without_launcher"]
 
@@ -54,19 +55,26 @@ class Isolated:
         self.function = function
         self.time_limit = time_limit
 
+    @property
+    def _paropt_allowed_seconds(self) -> float:
+        return self.time_limit or 0.0
+
     def __call__(self, row: NDArray[np.float64]) -> Any:
         """Evaluate a row in the child."""
         if self._pipe is None:
             self._start()
         assert self._pipe is not None
         try:
-            self._pipe.send(row)
+            self._pipe.send((row, running_number()))
             if not within(self.time_limit, self._pipe.poll):
                 self.close()
                 raise TimeoutError(f"took longer than {self.time_limit} s and was killed")
             good, value = self._pipe.recv()
         except (EOFError, ConnectionError):
             raise RuntimeError(self._exit_cause()) from None
+        except BaseException:
+            self.close()  # or the next call would get the answer to this one
+            raise
         if not good:
             raise RuntimeError(value)
         return value
@@ -119,11 +127,12 @@ def _serve(pipe: Connection, function: Callable[..., Any]) -> None:
     pipe.send(None)
     while True:
         try:
-            row = pipe.recv()
+            row, number = pipe.recv()
         except EOFError:
             return
         try:
-            answer = (True, function(row))
+            with numbered(*number):
+                answer = (True, function(row))
         except Exception as error:
             answer = (False, Cause(f"{type(error).__name__}: {error}", trace_of(error)))
         pipe.send(answer)

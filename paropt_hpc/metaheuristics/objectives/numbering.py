@@ -14,6 +14,8 @@ __all__ = ["ROWS", "RUNNING", "evaluation_name", "numbered", "numbered_from"]
 ROWS: ContextVar[tuple[Sequence[int], int] | None] = ContextVar("rows", default=None)
 #: the index of the row among them that is being evaluated
 RUNNING: ContextVar[int] = ContextVar("running", default=0)
+#: the arguments of `numbered` for one row
+Number = tuple[tuple[int, ...], int]
 
 
 @contextmanager
@@ -33,9 +35,24 @@ def numbered_from(first: int) -> AbstractContextManager[None]:
     return nullcontext() if rows is None else numbered(rows[0][first:], rows[1])
 
 
-def evaluation_name() -> str | None:
-    """Return a name such as ``evaluation-12``; None if the running evaluation has no number."""
+def number_of(index: int) -> Number:
+    """Return the number of a row of the running call, to pass it to another process."""
     numbers, island = ROWS.get() or ((), 0)
-    if RUNNING.get() >= len(numbers):
+    return tuple(numbers[index : index + 1]), island
+
+
+def running_number() -> Number:
+    """Return `number_of` the row that is being evaluated."""
+    return number_of(RUNNING.get())
+
+
+def evaluation_name() -> str | None:
+    """Return a name for the files of the running evaluation, such as ``evaluation-12``.
+
+    Call it in the objective. The number is that of the point in ``evaluations.csv``. A call without
+    a number, as during polishing, gets None.
+    """
+    numbers, island = running_number()
+    if not numbers:
         return None
-    return f"evaluation-{numbers[RUNNING.get()]}" + (f"-island-{island}" if island else "")
+    return f"evaluation-{numbers[0]}" + (f"-island-{island}" if island else "")

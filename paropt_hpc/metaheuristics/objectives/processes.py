@@ -32,6 +32,10 @@ class Processes:
         self._time_limit = time_limit
         self._guards: set[subprocess.Popen[bytes]] = set()
 
+    @property
+    def _paropt_allowed_seconds(self) -> float:
+        return self._time_limit or 0.0
+
     def run(
         self,
         command: list[str],

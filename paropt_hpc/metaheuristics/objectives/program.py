@@ -17,6 +17,9 @@ from numpy.typing import NDArray
 
 from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics.objectives._durations import (
+    allowed_seconds,
+)
 from paropt_hpc.metaheuristics.objectives._missing_output import MissingOutput
 from paropt_hpc.metaheuristics.objectives.command import Command
 from paropt_hpc.metaheuristics.objectives.complaints import Complaints
@@ -176,6 +179,10 @@ class Program:
         self._originals = Originals([path.absolute() for path in exposed], self._folder)
         self._parsed: dict[tuple[str, ...], _Templates] = {}  # by the names of the values
         self._first = {"read": True, "failed:": True}
+
+    @property
+    def _paropt_allowed_seconds(self) -> float:
+        return allowed_seconds(self._processes)
 
     def check(self, row: NDArray[np.float64]) -> None:
         """Check that the values of a row fit the placeholders; starts no program.

@@ -12,6 +12,7 @@ import numpy as np
 from paropt_hpc.comm.core.polling import poll
 from paropt_hpc.comm.inbox import Inbox, Received
 from paropt_hpc.metaheuristics.trials.threads import Channel, Payload
+from paropt_hpc.metaheuristics.trials.trial import longest_silence
 from paropt_hpc.runs import StopRequest
 
 
@@ -45,7 +46,7 @@ class AllThreads:
 
 
 def relay(threads: Channel, inbox: Inbox, request: StopRequest, limit: float) -> None:
-    """Pass messages between rank 0 and the threads, which may all be idle for `limit` seconds."""
+    """Pass messages between rank 0 and the threads, with a timeout that rank 0 updates."""
     alive, running = threads.size - 1, 0
 
     def receive() -> Received | bool | None:
@@ -57,9 +58,12 @@ def relay(threads: Channel, inbox: Inbox, request: StopRequest, limit: float) ->
 
     while alive:
         if not isinstance(received := poll(receive), Received):
-            received = inbox.wait("from rank 0, which manages the evaluations", limit)
+            received = inbox.wait(
+                "from rank 0, which manages the evaluations", longest_silence(limit)
+            )
         thread, payload = _opened(received.payload)
         task = json.loads(payload.tobytes())
+        limit = task.get("timeout", limit)
         if request.number and "number" in task:
             stop = json.dumps({"signal": request.number}).encode()
             inbox.post(0, _addressed(thread, np.frombuffer(stop, np.uint8)))
