@@ -10,6 +10,7 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import on_every_rank
+from paropt_hpc.metaheuristics._infeasible import infeasible_rows
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows, own_state
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.front import Front
@@ -113,6 +114,7 @@ class Island:
     _agreement: Agreement | None = None
     has_run = False  # a generation since the clock has started
     _paropt_islands = 1  # of the search
+    _paropt_infeasible = 0  # evaluations; counted only with an exact budget
     _paropt_successes = 0  # feasible ones, since the search has started or resumed
     _paropt_front: Front | None = None  # of all evaluations, with several objectives
 
@@ -220,6 +222,8 @@ class Island:
             self._level.add(x, results)
             share_failures(evaluator.comm, fresh, are_replicated=replicates)
             self.tally.add(fresh)
+            if self._exact and not evaluator.objective.repeatable:  # so no rank has replicated
+                self._paropt_infeasible += infeasible_rows(fresh, evaluator.comm)
             self._paropt_successes += int(np.count_nonzero(feasible_successes(fresh)))
             if getattr(algorithm, "_ends_on_repeats", False):
                 excess = len(results.status) - (1 + _REPEATS_PER_POINT) * len(fresh.status)
@@ -420,6 +424,7 @@ class Island:
                 "diversity": self.diversity,
                 "level": self._level.value,
                 "repeats": self._repeats,
+                "infeasible": self._paropt_infeasible,
             },
         }
 
@@ -430,6 +435,7 @@ class Island:
         self.median_f = state["figures"]["median_f"]
         self.diversity = state["figures"]["diversity"]
         self._repeats = state["figures"].get("repeats", 0)
+        self._paropt_infeasible = state["figures"].get("infeasible", 0)
         self._level.restore(state["figures"].get("level", np.inf))
         self._paropt_front = None
         if saved := state.get("front"):

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeGuard
 
 import numpy as np
 
@@ -141,7 +141,8 @@ class EvaluationTable:
     def evaluate(self, objective: Objective, x: Rows, first: int) -> Results:
         """Evaluate rows of a generation, which start at index `first` in it; local."""
         if not self.keeps or not len(x):
-            return objective(x)
+            with numbered(self._numbers[first:], self._island):
+                return objective(x)
         known = self._recalled(x, first) if self._ahead else {}
         if not known:
             return self._evaluated(objective, x, range(first, first + len(x)))
@@ -214,7 +215,7 @@ class EvaluationTable:
         if self.stops():
             skipped = np.full(len(x), SKIPPED, np.uint8)
             return from_columns(self._nothing(len(x)), skipped, {}, 0.0, objective)
-        if not isinstance(objective, Scalar):
+        if not _has_observer(objective):
             results = objective(x)
             for i, values in enumerate(results.columns()):
                 outcome = values, int(results.status[i]), results.texts.get(i, "")
@@ -254,6 +255,11 @@ class EvaluationTable:
     def _nothing(self, rows: int) -> Rows:
         """Return NaN as the values of rows without a result."""
         return np.full((rows, self._columns.outputs + self._columns.constrained), np.nan)
+
+
+def _has_observer(objective: Objective) -> TypeGuard[Scalar]:
+    """Return whether an objective reports each row as a `Scalar` does."""
+    return isinstance(objective, Scalar) or hasattr(objective, "_paropt_has_observer")
 
 
 def _machine() -> str:

@@ -1,5 +1,6 @@
 """What objectives and their results tell a `Patience` about the length of evaluations."""
 
+from numbers import Real
 from typing import Any
 
 import numpy as np
@@ -10,7 +11,8 @@ from paropt_hpc.metaheuristics.objectives.evaluation import Results
 
 def allowed_seconds(objective: Any) -> float:
     """Return the time limit of one point, with all its attempts; 0 if there is none."""
-    return float(getattr(objective, "_paropt_allowed_seconds", 0.0))
+    seconds = getattr(objective, "_paropt_allowed_seconds", 0.0)
+    return float(seconds) if isinstance(seconds, Real) else 0.0  # a proxy has every attribute
 
 
 def feasible_successes(results: Results) -> NDArray[np.bool_]:

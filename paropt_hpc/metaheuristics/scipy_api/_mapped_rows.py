@@ -6,18 +6,17 @@ result to whichever call asks first. So each result carries its row, and is pass
 
 import threading
 from collections.abc import Callable, Iterator
-from concurrent.futures import BrokenExecutor
+from contextlib import contextmanager
 from functools import partial
-from itertools import takewhile
 from typing import Any
 
 import numpy as np
 
-from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Results
+from paropt_hpc.metaheuristics.objectives.evaluation import Results
 from paropt_hpc.metaheuristics.space import Rows
 
 
-def _with_row(objective: Objective, rows: Rows) -> tuple[bytes, Results]:
+def _with_row(objective: Callable[[Rows], Results], rows: Rows) -> tuple[bytes, Results]:
     return np.asarray(rows, np.float64).tobytes(), objective(rows)
 
 
@@ -28,29 +27,48 @@ class MatchingMap:
     """
 
     def __init__(
-        self, map_like: Callable[..., Any], objective: Objective, missing: Results
+        self, map_like: Callable[..., Any], objective: Callable[[Rows], Results], missing: Results
     ) -> None:
         self._map, self._missing = partial(map_like, partial(_with_row, objective)), missing
         self._changed = threading.Condition()
         self._calls = 0  # of `map` that have not ended
         self._arrived: dict[bytes, list[Results]] = {}
 
-    def __call__(self, rows: list[Rows]) -> Iterator[Results]:
-        keys = [row.tobytes() for row in rows]
+    def __call__(
+        self, rows: list[Rows], may_start: Callable[[], bool]
+    ) -> Iterator[tuple[int, Results]]:
+        """Yield the index and results of each row, as soon as `map` returns them."""
+        if not may_start():
+            return
+        places: dict[bytes, list[int]] = {}
+        for index, row in enumerate(rows):
+            places.setdefault(row.tobytes(), []).append(index)
+        with self._calling():
+            answers = self._map(rows)
+            # A list has nothing left to cancel, and a sampler's call may hold results of others.
+            can_stop = isinstance(answers, Iterator) and len(rows) > 1
+            for key, results in answers:
+                if places.get(key):
+                    yield places[key].pop(0), results
+                else:
+                    with self._changed:
+                        self._arrived.setdefault(key, []).append(results)
+                if can_stop and not may_start():
+                    return  # an executor cancels the rest when its iterator is dropped
+        for key, indices in places.items():
+            for index in indices:
+                yield index, self._take(key)
+
+    @contextmanager
+    def _calling(self) -> Iterator[None]:
         with self._changed:
             self._calls += 1
         try:
-            for key, results in self._map(rows):
-                with self._changed:
-                    self._arrived.setdefault(key, []).append(results)
-        except BrokenExecutor:
-            yield from map(self._take, takewhile(self._arrived.__contains__, keys))
-            raise
+            yield
         finally:
             with self._changed:
                 self._calls -= 1
                 self._changed.notify_all()
-        yield from map(self._take, keys)
 
     def _take(self, key: bytes) -> Results:
         with self._changed:

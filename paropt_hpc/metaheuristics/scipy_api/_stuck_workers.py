@@ -6,10 +6,12 @@ JAX or GNU OpenMP, then hands its work to threads that do not exist.
 
 import logging
 import threading
+from collections import deque
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ProcessPoolExecutor, wait
+from concurrent.futures import BrokenExecutor, Future, ProcessPoolExecutor
 from contextlib import suppress
 from pathlib import Path
+from queue import Empty, SimpleQueue
 
 from paropt_hpc.metaheuristics.objectives.evaluation import Results
 from paropt_hpc.metaheuristics.scipy_api._worker import evaluate
@@ -33,30 +35,58 @@ class WatchedPool:
     Parameters
     ----------
     pool : ProcessPoolExecutor
+    workers : int
     has_called : callable
         Returns whether a result has taken a call of the user's function.
     """
 
-    def __init__(self, pool: ProcessPoolExecutor, has_called: Callable[[Results], bool]) -> None:
+    def __init__(
+        self, pool: ProcessPoolExecutor, workers: int, has_called: Callable[[Results], bool]
+    ) -> None:
         self._pool = pool
+        self._workers = workers
         self._has_called = has_called
         self._threads = _native_threads()
         self._is_settled = threading.Lock()  # by a result or a warning; never released
 
-    def __call__(self, rows: list[Rows]) -> Iterator[Results]:
-        futures = [self._pool.submit(evaluate, row) for row in rows]
-        for future in futures:
-            if self._threads and not self._is_settled.locked():
-                self._await(future, futures)
-            yield future.result()
+    def __call__(
+        self, rows: list[Rows], may_start: Callable[[], bool]
+    ) -> Iterator[tuple[int, Results]]:
+        """Yield the index and results of each row as it ends."""
+        waiting = deque(enumerate(rows))
+        running: dict[Future[Results], int] = {}
+        ended: SimpleQueue[Future[Results]] = SimpleQueue()
+        broken = None
+        while True:
+            try:
+                # One row for each worker: what the pool has queued cannot be cancelled.
+                while waiting and len(running) < self._workers and may_start():
+                    index, row = waiting.popleft()
+                    future = self._pool.submit(evaluate, row)
+                    running[future] = index
+                    future.add_done_callback(ended.put)
+                if not running:
+                    break
+                future = self._await(ended)
+                yield running.pop(future), future.result()
+            except BrokenExecutor as error:  # other rows may have ended before
+                broken = error
+                waiting.clear()
+        if broken is not None:
+            raise broken
 
-    def _await(self, future: Future[Results], futures: list[Future[Results]]) -> None:
-        is_late = bool(wait([future], _PATIENCE).not_done)
-        ended = [one for one in (futures if is_late else [future]) if one.done()]
-        if any(self._has_called(one.result()) for one in ended if not one.exception()):
+    def _await(self, ended: SimpleQueue[Future[Results]]) -> Future[Results]:
+        if not self._threads or self._is_settled.locked():
+            return ended.get()
+        try:
+            future = ended.get(timeout=_PATIENCE)
+        except Empty:
+            if (runtime := self._suspect()) and self._is_settled.acquire(blocking=False):
+                _log.warning(_STUCK, _PATIENCE, runtime)
+            future = ended.get()
+        if not future.exception() and self._has_called(future.result()):
             self._is_settled.acquire(blocking=False)
-        elif is_late and (runtime := self._suspect()) and self._is_settled.acquire(blocking=False):
-            _log.warning(_STUCK, _PATIENCE, runtime)
+        return future
 
     def _suspect(self) -> str | None:
         for prefix, runtime in _RUNTIMES.items():

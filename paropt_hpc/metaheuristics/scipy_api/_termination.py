@@ -10,7 +10,7 @@ import multiprocessing as mp
 import signal
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
@@ -66,14 +66,34 @@ class _Abandonable:
 def ending_at_sigterm(objective: Objective) -> Iterator[Any]:
     """Return the objective for a search that SIGTERM ends at once."""
     abandonable = _Abandonable(objective)
+    with heeding_sigterm(abandonable.abandon):
+        yield abandonable
+
+
+@contextmanager
+def deferring_sigterm() -> Iterator[None]:
+    """Let a block finish before SIGTERM abandons its evaluation, since other ranks take part."""
+    received = []
+    token = AT_SIGTERM.set(lambda: received.append(True))
+    try:
+        yield
+    finally:
+        AT_SIGTERM.reset(token)
+    if received:
+        AT_SIGTERM.get()()
+
+
+@contextmanager
+def heeding_sigterm(abandon: Callable[[], None]) -> Iterator[None]:
+    """Let a `StopRequest` call `abandon` at SIGTERM, and an uncaught stop end the process by it."""
     with ExitStack() as held:
-        held.callback(AT_SIGTERM.reset, AT_SIGTERM.set(abandonable.abandon))
+        held.callback(AT_SIGTERM.reset, AT_SIGTERM.set(abandon))
         # The user's handler stays, and a worker of a pool would survive the error.
         if signal.getsignal(signal.SIGTERM) != signal.SIG_DFL or mp.parent_process():
             heeded = tuple(one for one in SIGNALS if one != signal.SIGTERM)
             held.callback(HEEDED.reset, HEEDED.set(heeded))
         try:
-            yield abandonable
+            yield
         except StoppedError as error:
             if error.signal == signal.SIGTERM:
                 atexit.register(_end_if_uncaught, error)

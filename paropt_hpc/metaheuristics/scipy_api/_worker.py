@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc._cores import usable_cores
-from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Results
+from paropt_hpc.metaheuristics.objectives.evaluation import Results
 from paropt_hpc.metaheuristics.scipy_api._reachable import reachable
 from paropt_hpc.metaheuristics.space import Rows
 from paropt_hpc.runs._workers import WORKERS
@@ -23,7 +23,7 @@ _GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
 _inherited: list[Callable[[Rows], Results]] = []
 
 
-def adopt(objective: Objective, users_data: Any, noisy: bool) -> None:
+def adopt(objective: Callable[[Rows], Results], users_data: Any, noisy: bool) -> None:
     """Prepare this process, which has inherited the state of every random generator."""
     # Numba ends a forked process by this signal; one that survives it computes wrong values.
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -52,7 +52,7 @@ class _Reseeding:
     evaluation itself may draw data to keep, which must be equal in all workers.
     """
 
-    def __init__(self, objective: Objective, generators: list[Any]) -> None:
+    def __init__(self, objective: Callable[[Rows], Results], generators: list[Any]) -> None:
         self._objective, self._states = objective, [(one, _state(one)) for one in generators]
 
     def __call__(self, rows: Rows) -> Results:

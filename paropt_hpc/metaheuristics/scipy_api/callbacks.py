@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.metaheuristics.progress import Standing
+from paropt_hpc.metaheuristics.scipy_api._excesses import BestExcesses, constraint_fields
 
 __all__ = ["Callbacks"]
 
@@ -25,6 +26,8 @@ class Callbacks:
 
     #: returns the intermediate result, as the user sees it
     describe: Callable[[Standing], Any]
+    #: returns by how much its best point violates each constraint, which may take a simulation
+    excesses: BestExcesses
     callback: Callable[..., Any] | None
     disp: bool
     tol: float | None
@@ -76,6 +79,8 @@ class Callbacks:
         tol = _TOL if self.tol is None else self.tol
         result, eps = self.describe(standing), float(np.finfo(float).eps)
         result["convergence"] = tol / (spread / (size + eps) + eps)
+        if self._takes_result:
+            result |= constraint_fields(self.excesses(standing))
         if self.disp:
             print(f"minimize step {result.nit}: f(x)= {result.fun}")
         if self._asks_to_stop(result):

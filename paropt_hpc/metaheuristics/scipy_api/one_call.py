@@ -17,6 +17,9 @@ from paropt_hpc.comm.core._arrival import is_in_pool
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics._parallel import PER_VARIABLE
 from paropt_hpc.metaheuristics.config import SearchConfig, stored_search
+from paropt_hpc.metaheuristics.progress import Outcome
+from paropt_hpc.metaheuristics.scipy_api._excesses import BestExcesses
+from paropt_hpc.metaheuristics.scipy_api._groups import members_of, search_in_groups
 from paropt_hpc.metaheuristics.scipy_api._stalls import explaining_stalls
 from paropt_hpc.metaheuristics.scipy_api._wording import as_arguments
 from paropt_hpc.metaheuristics.scipy_api.bounds import space_of, warn_of_other_readings
@@ -65,6 +68,7 @@ def minimize(
     folder: PathLike | None = None,
     resume: bool = False,
     comm: "Communicator | MPI.Intracomm | None" = None,
+    group: "Communicator | MPI.Intracomm | None" = None,
     outputs: int | None = None,
     max_failures: int = 1000,
     retries: int = 0,
@@ -148,19 +152,27 @@ def minimize(
     comm : Communicator or mpi4py.MPI.Intracomm, optional
         The ranks that search together, with the same function and data; ``MPI.COMM_SELF`` for a
         search on each rank. Default: all, but only this one in a pool of ``mpi4py.futures``.
+    group : Communicator or mpi4py.MPI.Intracomm, optional
+        The ranks that evaluate a point together with this one, such as
+        ``comm.Split(comm.rank // 8)``; the groups must partition `comm`. All ranks of a group call
+        `f` and the nonlinear constraints with the same point, and its first rank's value counts.
+        What the other arguments say of ranks then holds for groups. Not with `workers` or
+        `time_limit`.
     outputs : int, optional
         The number of objectives. By default the first generation shows it, if it is at most 5, and
         the search then starts anew.
     max_failures : int
         Raise an error after this many failed points in a row. The generation may still be
         completed. A point that violates `constraints` is no failure. It breaks the row only if
-        this limit keeps its default.
+        this limit keeps its default. A rank with so many failures in a row gets no more points if
+        other ranks succeed, unless they fail so often that it may be chance.
     retries : int
         How often to try a failed point again; these calls count neither in `evaluations` nor in
         ``nfev``. Not with `vectorized`.
     time_limit : float, optional
-        Seconds after which a call of `f` fails. It interrupts Python code, but no compiled code,
-        and needs the main thread of a process. Not with `vectorized`.
+        Seconds after which a call of `f` fails, even if it catches the interruption. That reaches
+        Python code, but neither compiled code nor other programs; see :class:`.Isolated`. It needs
+        the main thread of a process. Not with `vectorized`.
     constraints : LinearConstraint, NonlinearConstraint, Bounds, or a sequence of them
         `f` is not called where one is violated; such a point uses the budget, and has the value 0
         in the table. An equality holds within 1e-6. Only `polish` may call `f` at infeasible
@@ -233,13 +245,15 @@ def minimize(
       reach, apart from files and compiled code. If it differs and a call takes under 10 ms, all
       ranks evaluate the best point, outside the budget and ``nfev``; 16 more calls tell noise from
       a difference. If that is clear, there is a warning, `success` is false, and ``fun`` is the
-      value on rank 0. A slower function is not checked.
+      value on rank 0. A slower function gets one such call if it can reach a communicator, and a
+      difference only warns. There is no check with `group`.
     - The result has no ``population`` and no ``jac``. The result that the callback gets has the
       population; if ``auto`` has taken a faster form of ``ga``, a fixed number of its best members.
     - Bounds that look like the two corners of ``curve_fit`` get a warning.
     """
     with _ranks(comm) as ranks, as_arguments():
         with ranks.raise_on_all_ranks():
+            group_ranks = [] if group is None else members_of(group, ranks, workers, time_limit)
             if resume and folder is None:
                 raise ConfigError("resume needs the folder of the search")
             if updating not in ("immediate", "deferred"):
@@ -304,20 +318,43 @@ def minimize(
             guess = None if x0 is None else guess_row(space, x0, "x0")
             outputs = outputs or known_outputs(settings)
             describe = partial(described, function)
-            watch = Callbacks(describe, callback, disp, tol, atol, doubts_outputs=outputs is None)
+            watch = Callbacks(
+                describe,
+                BestExcesses(function),
+                callback,
+                disp,
+                tol,
+                atol,
+                doubts_outputs=outputs is None,
+            )
             watch.is_unconverged = (tol, atol) != (None, None) or (
                 maxiter is not None and not noisy
             )
             objects |= {"strategy": strategy} if callable(strategy) else {}
             # The last digit of a logarithm depends on the processor.
             point = None if guess is None else space.vectors(guess, fixed=False)
-            agreed = {"x0": _plain(point), "outputs": outputs}
+            agreed = {
+                "x0": _plain(point),
+                "outputs": outputs,
+                "the use of group": bool(group_ranks),
+            }
             if callable(strategy) and ranks.size > 1:
                 agreed["strategy (it must draw only from rng)"] = _trial(strategy, space)
         check_agreement(ranks, agreed)
-        call = Call(function, settings, guess, workers, watch, ranks, objects)
-        with explaining_stalls(function, ranks, forks=workers != 1):
-            return call.result(outputs or 1 + (method == "nsga2"), polish)
+
+        def search(among: Communicator) -> tuple[Outcome, dict[str, Any]]:
+            has_groups = bool(group_ranks)
+            call = Call(function, settings, guess, workers, watch, among, objects, has_groups)
+            with explaining_stalls(function, among, forks=workers != 1, has_groups=has_groups):
+                return call.run(outputs or 1 + (method == "nsga2"), polish)
+
+        if group_ranks:
+            outcome, entries = search_in_groups(
+                search, function, group_ranks, ranks, has_folder=folder is not None
+            )
+        else:
+            outcome, entries = search(ranks)
+        return OptimizeResult(described(function, outcome), **entries)
 
 
 def _ranks(comm: Any) -> AbstractContextManager[Communicator]:

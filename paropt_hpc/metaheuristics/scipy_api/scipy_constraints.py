@@ -1,5 +1,7 @@
 """SciPy's `LinearConstraint`, `NonlinearConstraint` and `Bounds` as one violation."""
 
+import time
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -19,9 +21,19 @@ class SciPyConstraints:
     ----------
     given : constraint or sequence of them
     space : Space
+
+    Attributes
+    ----------
+    sizes : list of int
+        The components of each constraint; empty until they have been evaluated.
+    seconds, calls
+        Of the evaluations in this process.
     """
 
     def __init__(self, given: Any, space: Space) -> None:
+        self.sizes: list[int] = []
+        self.seconds = 0.0
+        self.calls = 0
         single = hasattr(given, "lb") or isinstance(given, dict) or not np.iterable(given)
         self.each = [] if given is None else [given] if single else list(given)
         for one in self.each:
@@ -51,19 +63,20 @@ class SciPyConstraints:
         """The numbers that define the constraints."""
         return [[np.asarray(one.lb), np.asarray(one.ub), getattr(one, "A", 0)] for one in self.each]
 
-    def excesses(self, point: Any, vector: Rows) -> list[Rows]:
+    def excesses(self, call: Callable[[int], Any], vector: Rows) -> list[Rows]:
         """Return by how much each component of each constraint is violated.
 
         Parameters
         ----------
-        point : object
-            What the functions of constraints get.
+        call : callable
+            Returns the value of the nonlinear constraint with this index.
         vector : ndarray, shape (n,), or (n, m) for m points at once
         """
+        begun = time.perf_counter()
         excesses = []
-        for one in self.each:
+        for index, one in enumerate(self.each):
             g = (
-                one.fun(point)
+                call(index)
                 if hasattr(one, "fun")
                 else one.A @ vector
                 if hasattr(one, "A")
@@ -75,8 +88,7 @@ class SciPyConstraints:
             with np.errstate(invalid="ignore"):
                 excess = np.maximum(np.fmax(lower - g, g - upper), 0)
             excesses.append(np.where(excess <= slack, 0, excess))
+        self.sizes = [one.shape[-1] for one in excesses]
+        self.seconds += time.perf_counter() - begun
+        self.calls += 1
         return excesses
-
-    def violation(self, point: Any, vector: Rows) -> Any:
-        """Return the sum of all `excesses`, for one point or for each."""
-        return sum(excess.sum(axis=-1) for excess in self.excesses(point, vector))

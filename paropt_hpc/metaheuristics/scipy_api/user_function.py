@@ -1,47 +1,45 @@
 """The function of `minimize` as an objective: row by row, all at once, or in worker processes."""
 
+import math
 import multiprocessing as mp
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import BrokenExecutor, ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 
 import numpy as np
 
 from paropt_hpc._cores import cores_per_rank
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.errors import ConfigError, EvaluationError
+from paropt_hpc.metaheuristics._infeasible import NOT_FINITE
+from paropt_hpc.metaheuristics.objectives._durations import allowed_seconds
 from paropt_hpc.metaheuristics.objectives.evaluation import (
-    SKIPPED,
+    NotFinite,
     Objective,
     Results,
     Scalar,
     Status,
     Vectorised,
     checked_value,
-    from_columns,
-    note_failure,
     wrong_result,
 )
 from paropt_hpc.metaheuristics.scipy_api._equalities import FeasibleValues
+from paropt_hpc.metaheuristics.scipy_api._mapped import Mapped, fatal
 from paropt_hpc.metaheuristics.scipy_api._mapped_rows import MatchingMap
 from paropt_hpc.metaheuristics.scipy_api._stuck_workers import WatchedPool
+from paropt_hpc.metaheuristics.scipy_api._tasks import Answer, answer_to
 from paropt_hpc.metaheuristics.scipy_api._worker import adopt
 from paropt_hpc.metaheuristics.scipy_api.scipy_constraints import SciPyConstraints
 from paropt_hpc.metaheuristics.space import Rows, Space
 from paropt_hpc.runs._workers import WORKERS
-from paropt_hpc.runs.signals import stop_signal
 
 __all__ = ["UserFunction"]
 
-_SETTLE = 0.25  # seconds in which a scheduler has signalled this process as well as its workers
-_DIED = (
-    "a worker process has died; likely f has crashed, has run out of memory, or uses threads or a "
-    "GPU that were started before the fork, as a parallel Numba function that has been called; "
-    "use workers=1, or mpiexec"
-)
+_T = TypeVar("_T")
 _MISSING = (
     "the map in workers has not returned the result of a point; with a sampler or asynchronous it "
     "is called from several threads at once, so use a pool that allows this, or generations"
@@ -63,8 +61,6 @@ class UserFunction:
     #: whether to leave out `f` where a constraint is violated, as SciPy does; its value is then 0
     skips: bool = True
     outputs: int = 1
-    #: evaluations without a call of `f`, on this rank
-    skipped: int = 0
     first_error: Exception | None = None
     #: the other reading of `args`, for a decorator that hides the signature of `f`
     other_args: Sequence[tuple[Any, ...]] = ()
@@ -80,6 +76,8 @@ class UserFunction:
     doubts_outputs: bool = False
     #: of this rank, if an equality may hold discrete variables in place
     feasible: FeasibleValues | None = None
+    #: on the leader of a group: runs `call_here` on all its ranks
+    call_in_group: Callable[[int | None, Rows], Any] | None = None
 
     def __post_init__(self) -> None:
         if not callable(self.f):
@@ -93,15 +91,18 @@ class UserFunction:
         points = self.space.vectors(rows) if self.takes_vectors else self.space.decode_batch(rows)
         return points if isinstance(points, dict) else points.T
 
-    def argument(self, row: Rows) -> Any:
-        """Return `point`, or for a vectorized function the points of this row alone."""
-        return self._points(row[None]) if self.vectorized else self.point(row)
+    def value(self, row: Rows, constraint: int | None = None) -> Any:
+        """Return what the function, or the constraint of this index, returns for a row."""
+        return self._call(row[None] if self.vectorized else row, constraint)
 
-    def value(self, row: Rows) -> Any:
-        """Return what the function returns for a row, whatever the constraints say."""
-        return self._call(self.argument(row))
+    def _call(self, rows: Rows, constraint: int | None = None) -> Any:
+        return (self.call_in_group or self.call_here)(constraint, rows)
 
-    def _call(self, x: Any) -> Any:
+    def call_here(self, constraint: int | None, rows: Rows) -> Any:
+        """Call a constraint, or else `f`, on this rank: with one row, or if vectorized several."""
+        x = self._points(rows) if self.vectorized else self.point(rows)
+        if constraint is not None:
+            return self.constraints.each[constraint].fun(x)
         begun = time.perf_counter()
         try:
             value = self.f(x, *self.args)
@@ -113,16 +114,33 @@ class UserFunction:
         self.calls += 1
         return value
 
+    def with_retries(self, call: Callable[[], _T]) -> _T:
+        """Call user code with `retries` and `time_limit`; raise EvaluationError if it fails."""
+        returned = []
+
+        def attempt(_: Rows) -> float:
+            returned.append(call())
+            return 0.0
+
+        is_main = threading.current_thread() is threading.main_thread()
+        limit = self.time_limit if is_main else None
+        results = Scalar(attempt, retries=self.retries, time_limit=limit)(np.empty((1, 0)))
+        if results.status[0]:
+            raise EvaluationError(results.texts[0])
+        return returned[-1]
+
     def single(self) -> Scalar:
         """Return an objective that calls the function row by row, in the calling process."""
         return _RowByRow(self, self._of_row)
 
     def excesses(self, row: Rows) -> list[Rows]:
         """Return by how much a row violates each constraint."""
-        if not self.vectorized:
-            return self.constraints.excesses(self.point(row), self.space.vectors(row))
-        vectors = self.space.vectors(row[None]).T
-        return [one[0] for one in self.constraints.excesses(self._points(row[None]), vectors)]
+        if self.vectorized:
+            return [one[0] for one in self._excesses(row[None])]
+        return self._excesses(row)
+
+    def _excesses(self, rows: Rows) -> list[Rows]:
+        return self.constraints.excesses(partial(self._call, rows), self.space.vectors(rows).T)
 
     @contextmanager
     def objective(
@@ -132,25 +150,25 @@ class UserFunction:
 
         With `at_once`, that many threads may call it.
         """
-        shape: dict[str, Any] = {"outputs": self.outputs, "constrained": bool(self.constraints)}
         self.sample.clear()
         # Not repeatable: no two ranks call it for the same point, however cheap it is.
         if workers == 1 and self.vectorized:
-            yield _AllAtOnce(self._noted, **shape, repeatable=False)
+            yield _AllAtOnce(self, self._noted)
             return
         if workers == 1:
             yield _RowByRow(self, self._counted)
             return
         single = self.single()
+        answer = partial(answer_to, single, self.constraints)
         if callable(workers):
-            missing = _without_value(single, Status.FATAL, {0: _MISSING})
-            yield _Mapped(self, MatchingMap(workers, single, missing), at_once or 1)
+            matching = MatchingMap(workers, answer, fatal(single, _MISSING))
+            yield Mapped(single, matching, self._count, at_once or 1)
             return
         if not isinstance(workers, int | np.integer) or not (workers > 1 or workers == -1):
             raise ConfigError(f"workers must be at least 1, -1 or like map, got {workers!r}")
         count = max(1, cores_per_rank()) if workers == -1 else int(workers)
         # Forked processes need no importable function, and do not start MPI again.
-        inherited = single, (self.f, self.args, self.constraints.each), noisy
+        inherited = answer, (self.f, self.args, self.constraints.each), noisy
         pool = ProcessPoolExecutor(count, mp.get_context("fork"), adopt, inherited)
 
         def kill() -> None:
@@ -159,13 +177,21 @@ class UserFunction:
 
         with WORKERS.shielding(), pool:
             try:
-                watched = WatchedPool(pool, self._has_called)
+                watched = WatchedPool(pool, count, self._has_called)
                 if at_once:  # fork before these threads exist
                     pool.submit(int)
-                yield _Mapped(self, watched, count, kill)
+                yield Mapped(single, watched, self._count, count, kill)
             except BaseException:  # Ctrl-C does not reach the workers, and the pool waits for them
                 kill()
                 raise
+
+    def _count(self, rows: Rows, results: Results) -> None:
+        """Note the evaluation of a worker."""
+        self.seconds += results.seconds
+        self.calls += 1
+        self.note(rows, results.columns())
+        if isinstance(results, Answer) and results.sizes:
+            self.constraints.sizes = results.sizes
 
     def _has_called(self, results: Results) -> bool:
         return not (self.skips and results.violation is not None and results.violation[0] > 0)
@@ -189,6 +215,8 @@ class UserFunction:
         if not self.constraints:
             return self.value(row)
         violation = sum(excess.sum() for excess in self.excesses(row))
+        if self.skips and not math.isfinite(violation):
+            return [NotFinite(violation, NOT_FINITE)] * (self.outputs + 1)
         value = np.zeros(self.outputs) if self.skips and violation != 0 else self.value(row)
         return None if value is None else self._with_violation(value, violation)
 
@@ -207,8 +235,6 @@ class UserFunction:
         except Exception as error:
             self.first_error = self.first_error or error
             raise
-        if self.constraints and self.skips and isinstance(values, np.ndarray):
-            self.skipped += bool(values[-1] != 0)
         self.note([row], [values])
         return values
 
@@ -220,23 +246,43 @@ class UserFunction:
     def _of_rows(self, rows: Rows) -> Rows:
         try:
             if not self.constraints:
-                return np.transpose(self._call(self._points(rows)))
-            violation = self.constraints.violation(self._points(rows), self.space.vectors(rows).T)
+                return np.transpose(self._call(rows))
+            violation = np.asarray(sum(excess.sum(axis=-1) for excess in self._excesses(rows)))
             called = (violation == 0) | (not self.skips)
             found = np.zeros((self.outputs, 0))
             if called.any():
-                found = np.atleast_2d(self._call(self._points(rows[called])))
+                found = np.atleast_2d(self._call(rows[called]))
         except Exception as error:
             self.first_error = self.first_error or error
             raise
         values = np.zeros((len(rows), len(found)))
         values[called] = found.T
-        self.skipped += int((~called).sum()) * (len(found) == self.outputs)
         return np.column_stack([values, violation])
 
 
 class _AllAtOnce(Vectorised):
-    """An objective that reports a wrong shape as the user's function has returned it."""
+    """An objective that reports failures as the user's functions have caused them."""
+
+    def __init__(self, user: UserFunction, call: Callable[[Rows], Rows]) -> None:
+        super().__init__(
+            self._values, outputs=user.outputs, constrained=bool(user.constraints), repeatable=False
+        )
+        self._call = call
+        self._not_finite: set[bytes] = set()  # rows with such a violation
+
+    def __call__(self, x: Rows) -> Results:
+        self._not_finite.clear()
+        results = super().__call__(x)
+        for i in results.texts:
+            if x[i].tobytes() in self._not_finite:
+                results.texts[i] = NOT_FINITE
+        return results
+
+    def _values(self, rows: Rows) -> Rows:
+        values = self._call(rows)
+        if self.constrained:
+            self._not_finite.update(row.tobytes() for row in rows[~np.isfinite(values[:, -1])])
+        return values
 
     def _one(self, row: Rows) -> Any:
         values = super()._one(row)
@@ -260,56 +306,10 @@ class _RowByRow(Scalar):
     def _again(self, row: Rows, value: Any, code: int, text: str) -> tuple[Any, int, str]:
         if code == Status.SHAPE and self._user.doubts_outputs:
             return value, code, text
-        skipped = self._user.skipped
-        try:
-            return super()._again(row, value, code, text)
-        finally:
-            self._user.skipped = skipped  # only the first attempt counts
+        return super()._again(row, value, code, text)
 
-
-class _Mapped:
-    """An objective that hands each row to a function like `map`."""
-
-    repeatable = False
-
-    def __init__(
-        self,
-        function: UserFunction,
-        map_rows: Callable[[Any], Iterable[Results]],
-        workers: int = 1,
-        kill: Callable[[], None] | None = None,
-    ) -> None:
-        self._function, self._map, self.workers = function, map_rows, workers
-        self.kill, self._counting = kill, threading.Lock()
-        self.outputs, self.constrained = function.outputs, bool(function.constraints)
-
-    def __call__(self, x: Rows) -> Results:
-        each: list[Results] = []
-        try:
-            for one in self._map(list(x[:, None])):
-                each.append(one)
-                note_failure(int(one.status[0]), one.texts.get(0, ""))
-        except BrokenExecutor:
-            each += [self._lost()] * (len(x) - len(each))
-        seconds = sum(one.seconds for one in each)
-        columns = np.reshape([one.columns() for one in each], (-1, self.outputs + self.constrained))
-        status = np.array([one.status[0] for one in each], np.uint8)
-        texts = {i: one.texts[0] for i, one in enumerate(each) if one.texts}
-        with self._counting:
-            self._function.seconds += seconds
-            self._function.calls += len(each)
-            self._function.note(x, columns)
-            if self.constrained and self._function.skips:
-                self._function.skipped += int((columns[:, -1] > 0).sum())
-        return from_columns(columns, status, texts, seconds, self)
-
-    def _lost(self) -> Results:
-        """Return the result of a row whose worker has died; raising would strand other ranks."""
-        time.sleep(_SETTLE)
-        status, texts = (SKIPPED, {}) if stop_signal() else (Status.FATAL, {0: _DIED})
-        return _without_value(self, status, texts)
-
-
-def _without_value(objective: Objective, status: int, texts: dict[int, str]) -> Results:
-    columns = np.full((1, objective.outputs + objective.constrained), np.nan)
-    return from_columns(columns, np.array([status], np.uint8), texts, 0.0, objective)
+    @property
+    def _paropt_allowed_seconds(self) -> float:
+        user = self._user
+        parts = user.f, *(getattr(one, "fun", None) for one in user.constraints.each)
+        return (user.time_limit or sum(map(allowed_seconds, parts))) * (1 + self.retries)

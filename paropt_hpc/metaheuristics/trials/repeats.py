@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from paropt_hpc.metaheuristics._infeasible import infeasible_records
 from paropt_hpc.metaheuristics.front import pareto_front
 from paropt_hpc.metaheuristics.problem import point_keys, rows_of
 from paropt_hpc.metaheuristics.progress import Outcome, count_failures
@@ -76,7 +77,8 @@ class Repeats:
             best, spent = self._select(ranked, count // 2)
             outcome = self._settle_best(outcome, best, count - spent)
         outcome = replace(outcome, evaluations=outcome.evaluations + len(self._records))
-        return count_failures(outcome, self._records)
+        infeasible = outcome._infeasible + infeasible_records(self._records, self._columns.outputs)
+        return count_failures(replace(outcome, _infeasible=infeasible), self._records)
 
     def _select(self, ranked: list[Record], count: int) -> tuple[Rows, int]:
         """Return the winner among the first points, and how many of `count` repeats it took."""

@@ -1,0 +1,45 @@
+"""``minimize.json``: what `minimize` has learned by evaluations that a resume does not repeat."""
+
+import json
+import logging
+from pathlib import Path
+
+from pydantic import BaseModel, NonNegativeInt
+
+from paropt_hpc.errors import VersionError
+from paropt_hpc.runs import write_atomically
+from paropt_hpc.runs.formats import Format
+
+_log = logging.getLogger(__name__)
+_FORMAT = Format("minimize.json")
+
+
+class Notes(BaseModel):
+    """The content of the file, which most searches do not need."""
+
+    #: evaluations that have shown how many objectives there are, and the calls of f among them
+    discarded_evaluations: NonNegativeInt = 0
+    discarded_calls: NonNegativeInt = 0
+    #: the components of each constraint
+    constraint_sizes: list[NonNegativeInt] = []
+
+
+def read_notes(folder: Path) -> Notes:
+    """Return the notes in a run folder; a search can go on without them."""
+    path = folder / _FORMAT.name
+    try:
+        return Notes(**_FORMAT.read(json.loads(path.read_bytes()), path))
+    except VersionError:
+        raise
+    except FileNotFoundError:
+        pass
+    except (OSError, ValueError, TypeError):
+        _log.warning("%s is damaged and is ignored, so nfev may lack the first generation", path)
+    return Notes()
+
+
+def write_notes(folder: Path, notes: Notes) -> None:
+    """Save the notes, unless there is nothing to note or to replace."""
+    path = folder / _FORMAT.name
+    if notes != Notes() or path.exists():
+        write_atomically(path, json.dumps(_FORMAT.stamped(notes.model_dump()), indent=1) + "\n")
