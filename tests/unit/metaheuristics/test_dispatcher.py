@@ -158,3 +158,15 @@ def test_a_front_that_grows_point_by_point_is_that_of_all():
         front = extended_front(front, [record], columns)
         expected = np.hstack(pareto_front(records[:count], columns))
         assert sorted(np.hstack(front).tolist()) == sorted(expected.tolist())
+
+
+def test_a_worker_that_fails_at_once_does_not_spend_the_budget(caplog):
+    class WithFullDisk(Workers):
+        def post(self, rank, payload):
+            self._work = (lambda x: failed.append(x) or (0.001,)) if rank == 3 else bowl
+            super().post(rank, payload)
+
+    failed = []
+    search(WithFullDisk(3, bowl), 100, limit=20, population=6)
+    assert len(failed) == 20
+    assert "keep failing on rank 3 " in caplog.text
