@@ -119,7 +119,7 @@ class Outcome:
     #: of a search against measurements: residuals, standard errors and warnings, as plain values
     fit: dict[str, Any] | None = None
     #: for `minimize`: those of `evaluations` that have missed the constraints, without `reused`
-    _infeasible: int = field(default=0, kw_only=True, repr=False, compare=False)
+    _paropt_infeasible: int = field(default=0, kw_only=True, repr=False, compare=False)
 
     @property
     def has_values(self) -> bool:

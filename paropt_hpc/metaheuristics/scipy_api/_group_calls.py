@@ -6,6 +6,7 @@ their errors and signals, so that a point fails, is retried, or is the last one 
 
 import logging
 import math
+import os
 import pickle
 import signal
 import sys
@@ -176,7 +177,7 @@ class GroupCalls:
         # `Communicator.abort` would begin with the rank within the group.
         print(message, file=sys.stderr, flush=True)
         abort(1)
-        raise SystemExit(1)  # not reached
+        os._exit(1)  # MPICH may return from an abort
 
 
 def _portable(error: BaseException) -> BaseException:

@@ -77,8 +77,9 @@ class Repeats:
             best, spent = self._select(ranked, count // 2)
             outcome = self._settle_best(outcome, best, count - spent)
         outcome = replace(outcome, evaluations=outcome.evaluations + len(self._records))
-        infeasible = outcome._infeasible + infeasible_records(self._records, self._columns.outputs)
-        return count_failures(replace(outcome, _infeasible=infeasible), self._records)
+        infeasible = outcome._paropt_infeasible
+        infeasible += infeasible_records(self._records, self._columns.outputs)
+        return count_failures(replace(outcome, _paropt_infeasible=infeasible), self._records)
 
     def _select(self, ranked: list[Record], count: int) -> tuple[Rows, int]:
         """Return the winner among the first points, and how many of `count` repeats it took."""
