@@ -35,9 +35,7 @@ from paropt_hpc.metaheuristics.islands.migration import (
     packed_emigrants,
     unpacked_emigrants,
 )
-from paropt_hpc.metaheuristics.objectives._durations import (
-    allowed_seconds,
-)
+from paropt_hpc.metaheuristics.objectives._durations import allowed_seconds
 from paropt_hpc.runs import write_atomically
 from paropt_hpc.runs.formats import Format
 

@@ -17,10 +17,7 @@ from paropt_hpc.errors import ConfigError, EvaluationError, on_every_rank
 from paropt_hpc.metaheuristics._failing_ranks import FailingRanks
 from paropt_hpc.metaheuristics.islands._divided_rows import divided_rows
 from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
-from paropt_hpc.metaheuristics.objectives._durations import (
-    allowed_seconds,
-    full_seconds,
-)
+from paropt_hpc.metaheuristics.objectives._durations import allowed_seconds, full_seconds
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     Objective,
     Results,

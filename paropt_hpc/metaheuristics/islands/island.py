@@ -21,9 +21,7 @@ from paropt_hpc.metaheuristics.islands.evaluators import Evaluator, RowSplit
 from paropt_hpc.metaheuristics.islands.level import Level
 from paropt_hpc.metaheuristics.islands.manager import ManagerWorker
 from paropt_hpc.metaheuristics.islands.migration import fit_members
-from paropt_hpc.metaheuristics.objectives._durations import (
-    feasible_successes,
-)
+from paropt_hpc.metaheuristics.objectives._durations import feasible_successes
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
     Results,

@@ -20,10 +20,7 @@ from paropt_hpc.comm.network.layout import ranks_text
 from paropt_hpc.comm.patience import HOW_TO_WAIT, Patience
 from paropt_hpc.errors import CollectiveTimeout, ConfigError
 from paropt_hpc.metaheuristics.islands.evaluators import Local, RowSplit, _digest
-from paropt_hpc.metaheuristics.objectives._durations import (
-    allowed_seconds,
-    full_seconds,
-)
+from paropt_hpc.metaheuristics.objectives._durations import allowed_seconds, full_seconds
 from paropt_hpc.metaheuristics.objectives._failure_log import Cause, details_of
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,

@@ -17,9 +17,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.metaheuristics.objectives._durations import (
-    allowed_seconds,
-)
+from paropt_hpc.metaheuristics.objectives._durations import allowed_seconds
 from paropt_hpc.metaheuristics.objectives._missing_output import MissingOutput
 from paropt_hpc.metaheuristics.objectives.command import Command
 from paropt_hpc.metaheuristics.objectives.complaints import Complaints

@@ -13,9 +13,7 @@ from numpy.typing import NDArray
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.errors import CollectiveTimeout, RankFailed, StoppedError, is_on_every_rank
-from paropt_hpc.metaheuristics.objectives._durations import (
-    allowed_seconds,
-)
+from paropt_hpc.metaheuristics.objectives._durations import allowed_seconds
 from paropt_hpc.metaheuristics.objectives._failure_log import details_of
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
