@@ -33,12 +33,12 @@ from slow_links.methods import clipped_adamw, schedule
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from paropt_hpc.exchange.few_bits import RATE, SURGE, WITH_FEEDBACK
 from paropt_hpc.exchange.low_rank import plan
 from paropt_hpc.exchange.low_rank._clipping import Clipping
 from paropt_hpc.exchange.low_rank.mean import LowRankMean
 from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS, Schedule
+from paropt_hpc.exchange.quantized.values import RATE, SURGE, WITH_FEEDBACK
 from paropt_hpc.kernels import few_bits
 from paropt_hpc.torch.compression.quantizer import WHITENED
 from paropt_hpc.torch.compression.whitening import Whitener

@@ -4,6 +4,27 @@ from typing import Any
 
 from paropt_hpc.averaging.arrays.forms import Form
 from paropt_hpc.averaging.methods import METHODS, without_method
+from paropt_hpc.exchange.quantized.mean import Quantized
+
+
+class DirectFewBits:
+    """What a pickle has of the exchange that took the quantized steps up to 0.12.0."""
+
+    _unsent: Any
+    _unsent_steps = 0
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the residual that the rank has inherited from more ranks."""
+        if not self._unsent_steps:
+            return {}
+        return {"nodes": {"unsent": self._unsent, "steps": self._unsent_steps}}
+
+
+def quantized(old: dict[str, Any]) -> dict[str, Any]:
+    """Convert the attributes of a `Quantized` of 0.12.0, which kept such an exchange."""
+    new = Quantized(old["comm"], old["bits"], None, aligns=False)
+    new.load_state_dict(old.pop("exchange").state_dict())
+    return vars(new) | old
 
 
 def by_exchange(old: dict[str, Any]) -> dict[str, Any]:

@@ -206,7 +206,7 @@ class Around(Mean):
 
 
 @contextmanager
-def rolled_back(state: State, restore: Callable[[State], None]) -> Iterator[None]:
+def rolled_back(state: State, restore: Callable[[State], object]) -> Iterator[None]:
     """Clear the residuals in a live state, and `restore` a copy of it at the end."""
     saved = placed(state, copied)
     clear_arrays(state, _RESIDUALS)  # a loop that uses this mean must not get them twice

@@ -4,7 +4,7 @@ An `Averager` stores them apart, so that the keys and shapes of its state never 
 """
 
 from paropt_hpc.exchange._bad_steps import KEY as BAD_STEPS
-from paropt_hpc.exchange.changes import mean, noise, owed
+from paropt_hpc.exchange.quantized.changes import mean, noise, owed
 from paropt_hpc.exchange.quantized_topk import phases
 from paropt_hpc.exchange.quantized_topk.sender import LEVELS
 

@@ -9,7 +9,7 @@ import pytest
 
 from paropt_hpc._deprecation import logger
 
-# Those of 0.8.0, each with a name that it defined.
+# Those of 0.8.0 and 0.12.0, each with a name that it defined.
 MODULES = """
 train._averager.agreement:Samples train._averager.averager:Averager train._averager.engine:Engine
 train._averager.methods:ByGossip train._averager.packing:Packing train._averager.slots:Slots
@@ -21,6 +21,8 @@ exchange.top_k.exchange:TopKShare exchange.top_k.mean:TopKMean exchange.top_k.pl
 exchange.top_k._clipping:Clipping exchange._by_nodes:ByNodes exchange._link_hint:log_hint
 exchange._node_leaders:NodeLeaders exchange._node_peers:NodePeers exchange._node_sparse:NodeMean
 exchange._node_top_k:NodeTopK exchange._nodes:Nodes
+exchange.quantized:QuantizedMean exchange.few_bits:FewBitMean exchange.few_bits:rate_of
+exchange.changes.mean:Changes exchange.changes.rule:Rule exchange._quantized_mean:Quantized
 """
 PROGRAM = """
 import pickle, sys

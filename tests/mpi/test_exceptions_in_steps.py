@@ -160,7 +160,9 @@ def ring_without_names(*_):
 def test_a_signal_amid_a_step_ends_the_communicator_on_all_ranks(own, monkeypatch, handler):
     average = Averager(own, bits=4)
     average(gradient(own, 0))
-    monkeypatch.setattr(own, "swap", lambda *_, **__: signal.raise_signal(signal.SIGUSR1))
+    monkeypatch.setattr(
+        average._method.mean, "average_into", lambda *_: signal.raise_signal(signal.SIGUSR1)
+    )
     before = signal.signal(signal.SIGUSR1, handler)
     with pytest.raises(Overflow):
         average(gradient(own, 1))

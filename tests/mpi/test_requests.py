@@ -175,17 +175,19 @@ def test_no_call_follows_an_interrupted_collective(world, options, call):
 def test_no_step_follows_an_exception_between_two_collectives(world, monkeypatch):
     monkeypatch.setattr("paropt_hpc.comm._refusal._PATIENCE", 0.05)
     comm = Communicator(world, timeout=20)
-    average, swap = Averager(comm, bits=4), comm.swap
+    average = Averager(comm, bits=4)
     average(gradient := np.ones(100_000, "f4"))
 
-    def swap_then_raise(*arguments, **named):
-        swap(*arguments, **named)
+    step = average._method.mean.average_into
+
+    def step_then_raise(*vectors):
+        step(*vectors)
         raise Alarm
 
     if comm.rank == 0:
-        monkeypatch.setattr(comm, "swap", swap_then_raise)
+        monkeypatch.setattr(average._method.mean, "average_into", step_then_raise)
     with pytest.raises(RankFailed if comm.rank else Alarm):
-        average(average(gradient))  # two ranks need only one swap per step
+        average(average(gradient))
     with pytest.raises(RuntimeError, match="has failed"):
         average(gradient)
     comm.free()

@@ -8,11 +8,11 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange.few_bits import Passes
 from paropt_hpc.exchange.few_bits_cost import EXACTING_STEPS, MUON_STEPS, STEPS, WHOLE
 from paropt_hpc.exchange.low_rank import plan
 from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.exchange.low_rank.schedule import Schedule
+from paropt_hpc.exchange.quantized.values import Passes
 from paropt_hpc.torch._private import removed_loss_scale
 from paropt_hpc.torch.compression import gpu, lanes, optimizers, trial
 from paropt_hpc.torch.compression._samples import Samples

@@ -15,10 +15,10 @@ import torch.distributed as dist
 from torch import Tensor
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.exchange.few_bits import FewBitMean
 from paropt_hpc.exchange.low_rank.mean import LowRankMean
 from paropt_hpc.exchange.nodes import layout
 from paropt_hpc.exchange.owners import Peers
+from paropt_hpc.exchange.quantized.values import FewBitMean
 from paropt_hpc.kernels.few_bits import ROW
 from paropt_hpc.torch._private import base_of, timeout_of
 from paropt_hpc.torch._private_ddp import without_splitting

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from paropt_hpc.exchange.few_bits import Passes
+from paropt_hpc.exchange.quantized.values import Passes
 from paropt_hpc.kernels.reference import few_bits as rule
 from paropt_hpc.kernels.reference.few_bits import ROW, block_of, planes_of, record_bytes
 

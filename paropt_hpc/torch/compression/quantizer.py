@@ -1,4 +1,4 @@
-"""The compressor from 2 bits on, `paropt_hpc.exchange.few_bits`, for the chunks of a model."""
+"""The compressor from 2 bits on, `paropt_hpc.exchange.quantized.values`, for a model's chunks."""
 
 import zlib
 from collections.abc import Mapping, Sequence
@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from paropt_hpc.exchange.few_bits import VECTORS, FewBitMean, Passes
+from paropt_hpc.exchange.quantized.values import VECTORS, FewBitMean, Passes
 from paropt_hpc.kernels.few_bits import nbytes
 from paropt_hpc.torch.compression.chunks import Chunk
 from paropt_hpc.torch.compression.lanes import Job, Lane

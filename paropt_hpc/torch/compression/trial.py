@@ -11,8 +11,8 @@ from typing import Any
 import torch
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.exchange.few_bits import Passes
 from paropt_hpc.exchange.few_bits_cost import STEPS, WHOLE, Costs, overhead
+from paropt_hpc.exchange.quantized.values import Passes
 from paropt_hpc.kernels.few_bits import ROW, nbytes, padded
 from paropt_hpc.torch.compression import lanes
 from paropt_hpc.torch.compression.lanes import Lane

@@ -110,7 +110,7 @@ def test_few_bits_deliver_what_they_would_on_another_layout(world, folder, optio
             for _ in range(20):
                 average([rng.standard_normal(shape, "f4") for shape in SHAPES])
             checkpointer.save()
-        (exchange := average._method.mean.exchange).hand_over()
+        (exchange := average._method.mean).hand_over()
         own = exchange.state_dict()["nodes"]
         owed = comm.allreduce(own["steps"] * own["unsent"], "mean")[: zeros[0].size]
     unsent = np.linalg.norm(owed)

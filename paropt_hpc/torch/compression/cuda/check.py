@@ -9,11 +9,11 @@ import torch
 from torch import Tensor
 
 from paropt_hpc.errors import ParoptError
-from paropt_hpc.exchange.few_bits import SURGE, WITH_FEEDBACK
 from paropt_hpc.exchange.low_rank.codec import Codec, Messages
 from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.exchange.low_rank.plan import DENSE, Layout, Stack
 from paropt_hpc.exchange.owners import cut
+from paropt_hpc.exchange.quantized.values import SURGE, WITH_FEEDBACK
 from paropt_hpc.kernels import rng
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.few_bits import BITS, ROW, nbytes, padded

@@ -13,8 +13,8 @@ from placed_ranks import placed
 from paropt_hpc import Averager
 from paropt_hpc.averaging import methods
 from paropt_hpc.errors import MessageError
-from paropt_hpc.exchange.changes import room
-from paropt_hpc.exchange.changes.rule import Rule
+from paropt_hpc.exchange.quantized.changes import room
+from paropt_hpc.exchange.quantized.changes.rule import Rule
 from paropt_hpc.exchange.quantized_topk import sender as _bounded
 from paropt_hpc.exchange.quantized_topk.phases import Tries
 from paropt_hpc.kernels import _cuda_ranges, device

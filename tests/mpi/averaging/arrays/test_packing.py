@@ -8,7 +8,8 @@ import pytest
 
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator
-from paropt_hpc.exchange import _few_bits_segments, sparse_allreduce
+from paropt_hpc.exchange import sparse_allreduce
+from paropt_hpc.exchange.quantized import pipeline
 from paropt_hpc.kernels import message
 
 pytestmark = [pytest.mark.mpi, pytest.mark.ranks(2, 3), pytest.mark.sanitized]
@@ -105,9 +106,9 @@ def test_segments_change_neither_bits_nor_traffic(world, monkeypatch, node_size,
             swaps = comm.traffic["swap"]
             return pickle.dumps([means, average.state_dict(), swaps.bytes_sent, swaps.calls])
 
-    whole, posted = run(), Mock(wraps=_few_bits_segments.post)
-    monkeypatch.setattr(_few_bits_segments, "_MIN_ROWS", 50)
-    monkeypatch.setattr(_few_bits_segments, "post", posted)
+    whole, posted = run(), Mock(wraps=pipeline.post)
+    monkeypatch.setattr(pipeline, "_MIN_ROWS", 50)
+    monkeypatch.setattr(pipeline, "post", posted)
     assert run() == whole
     if (bits, world.rank) == (4, 0) and world.size > node_size:
         assert posted.call_count > 12

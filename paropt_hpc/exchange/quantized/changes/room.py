@@ -6,9 +6,9 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.exchange.changes.rule import Rule
 from paropt_hpc.exchange.nodes.layout import Nodes
 from paropt_hpc.exchange.placement import on_any_rank
+from paropt_hpc.exchange.quantized.changes.rule import Rule
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import Array
 

@@ -14,7 +14,7 @@ from paropt_hpc import Averager, Checkpointer
 from paropt_hpc.averaging import methods
 from paropt_hpc.averaging.state import flattened, settings_of
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange.changes.rule import Rule
+from paropt_hpc.exchange.quantized.changes.rule import Rule
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, gate=(3,))]
 

@@ -1,23 +1,27 @@
 """A step of a quantized mean as one native call; see ``csrc/bindings/mpi_quantized.hpp``.
 
-It sends what Python's way sends, so each rank may take either. Long vectors take Python's, in
-segments: beside their work its calls cost nothing.
+It sends what `pipeline` sends, so each rank may take either way. Long vectors take the pipeline,
+whose calls cost nothing beside their work.
 """
 
+import time
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.exchange.few_bits import SURGE, FewBitMean, rate_of
+from paropt_hpc.comm.network.emulated_link import sleep_until
 from paropt_hpc.exchange.nodes.layout import Nodes
 from paropt_hpc.exchange.nodes.node_sum import NodeSum, are_even
 from paropt_hpc.exchange.owners import Peers
+from paropt_hpc.exchange.quantized.pipeline import Pipeline
+from paropt_hpc.exchange.quantized.share import QuantizedShare
+from paropt_hpc.exchange.quantized.values import SURGE, rate_of
 from paropt_hpc.kernels import backend
 from paropt_hpc.kernels._array_list import Vector
 from paropt_hpc.kernels.arrays import Array
-from paropt_hpc.kernels.few_bits import ROW, nbytes
+from paropt_hpc.kernels.few_bits import ROW
 
 _FLOAT32 = np.dtype(np.float32)
 
@@ -37,87 +41,108 @@ class Plan(NamedTuple):
     weight: float  # of the node's sum
 
 
+class NativeCopies(Protocol):
+    """What the step needs of `changes.copies.Copies`."""
+
+    is_late: bool
+    pipeline: Pipeline
+
+    def native_state(self) -> tuple[Array, ...] | None:
+        """Return the vectors for the native code, or None if it cannot take the next step."""
+
+
 def is_available(comm: Communicator, node: NodeSum | None) -> bool:
     """Return whether this rank has the native modules, and shared memory if a `node` needs it."""
     transport = comm._transport
     has_memory = node is None or transport.group is not None
     has_modules = transport.lane is not None and backend.name() == "native"
-    return has_modules and has_memory and type(comm).swap is Communicator.swap
+    return has_modules and has_memory
 
 
 class NativeStep:
     """The steps of a `quantizer` on the host, with the sum and the all-gather of its `node`.
 
     They return a bound on the first entries of the mean's blocks, or None if they have done nothing
-    because Python must see the call. That includes a program that has replaced `Communicator.swap`,
-    for example to count its bytes.
+    because Python must see the call.
     """
 
     def __init__(
-        self, comm: Communicator, nodes: Nodes, node: NodeSum | None, n: int, quantizer: FewBitMean
+        self,
+        comm: Communicator,
+        nodes: Nodes,
+        node: NodeSum | None,
+        n: int,
+        quantizer: QuantizedShare,
     ) -> None:
         shares = nodes.shares_of(n)
         peers: Peers = quantizer.peers
         self._transport = comm._transport
-        self._replaced = vars(comm)
+        self._link = comm._transport.options.link
         self._node = node
         self._quantizer = quantizer
         self._share = shares[nodes.local_rank]
         self._has_even_shares = are_even(shares)
         self._has_share = self._share.stop > self._share.start
-        self._state: tuple[Array, ...] = ()
+        self._is_laid_out = False  # a run with copies never needs the messages without
         self._plan = Plan(
             kernels=backend.implementation().quantized_kernels(),
             n=n,
             own=self._share.stop - self._share.start,
             peers=peers.size,
             position=peers.rank,
-            ranks=np.array(nodes.alike(nodes.local_ranks), np.int64),
+            ranks=np.array(quantizer.ranks, np.int64),
             rows=_borders(quantizer.ranges) // ROW,
             local_size=0 if node is None else len(shares),
             shares=_borders(shares),
             weight=nodes.count / nodes.size,
         )
 
-    def without_copies(self, source: Vector, target: Vector, bits: int) -> float | None:
-        """Take the step of `FewBitMean`; collective."""
-        if "swap" in self._replaced:
-            return None
+    def without_copies(self, source: Vector, target: Vector) -> float | None:
+        """Take the step of `QuantizedShare`; collective."""
         quantizer = self._quantizer
-        state = self._state
-        if not state or state[3] is not quantizer.square:  # copies exchange it for their spare one
-            state = (state or self._buffers(bits))[:3]
-            state = self._state = *state, quantizer.square, quantizer.residual, quantizer.owned
-        entry = self._transport.shortcuts.few_bits
+        if not self._is_laid_out:
+            quantizer.lay_out()
+            self._is_laid_out = True
+        sent, arrived, result, _ = quantizer.buffers
+        state = sent, arrived, result, quantizer.square, quantizer.residual, quantizer.owned
+        entry = (self._transport.fast if self._link else self._transport.shortcuts).few_bits
         rate = rate_of(quantizer.steps + 1)
         peak: float | None = None
         if self._node is None:
-            peak = entry(source, target, self._plan, None, state, bits, rate, SURGE)
+            peak = entry(source, target, self._plan, None, state, quantizer.bits, rate, SURGE)
         elif self._has_even_shares:
-            peak = self._by_nodes(entry, source, target, _FLOAT32, state, bits, rate)
+            peak = self._by_nodes(entry, source, target, _FLOAT32, state, quantizer.bits, rate)
         if peak is not None and self._has_share:
             quantizer.steps += 1
+            if self._link:
+                self._await_link(quantizer.pipeline)
         return peak
 
-    def with_copies(
-        self, source: Vector, target: Vector, state: tuple[Array, ...], *, is_late: bool
-    ) -> float | None:
+    def with_copies(self, source: Vector, target: Vector, copies: NativeCopies) -> float | None:
         """Take the step of `changes.copies.Copies`; collective."""
-        if "swap" in self._replaced:
+        if (state := copies.native_state()) is None:
             return None
-        entry = self._transport.shortcuts.changes
+        entry = (self._transport.fast if self._link else self._transport.shortcuts).changes
         rate = rate_of(self._quantizer.steps + 1)
-        if self._node is not None:
-            return self._by_nodes(entry, source, target, source.dtype, state, is_late, rate)
-        peak: float | None = entry(source, target, self._plan, None, state, is_late, rate, SURGE)
+        peak: float | None
+        if self._node is None:
+            peak = entry(source, target, self._plan, None, state, copies.is_late, rate, SURGE)
+        else:
+            peak = self._by_nodes(entry, source, target, source.dtype, state, copies.is_late, rate)
+        if peak is not None:
+            copies.is_late = False
+            if self._link and self._has_share:
+                self._await_link(copies.pipeline)
         return peak
 
-    def _buffers(self, bits: int) -> tuple[Array, ...]:
-        ranges = self._quantizer.ranges
-        owned = ranges[self._plan.position % len(ranges)]
-        sent = np.empty(nbytes(self._plan.own, bits), np.uint8)
-        arrived = np.empty(self._plan.peers * nbytes(owned.stop - owned.start, bits), np.uint8)
-        return sent, arrived, sent
+    def _await_link(self, pipeline: Pipeline) -> None:
+        """Wait as long as the emulated link would have taken for the messages of a step."""
+        assert self._link is not None
+        began = time.perf_counter()
+        seconds = sum(self._link.seconds(max(volume)) for volume in pipeline.volumes)
+        sleep_until(self._link.outgoing.occupy(seconds, began), self._transport.look)
+        slept = time.perf_counter() - began
+        self._transport.traffic.record("swap", 0, 0, slept, calls=0, begun=began)
 
     def _by_nodes(
         self, entry: Any, source: Vector, target: Vector, dtype: Any, *more: Any

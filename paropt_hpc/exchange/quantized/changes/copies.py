@@ -5,11 +5,11 @@ from typing import Any
 
 import numpy as np
 
-from paropt_hpc.exchange._direct import DirectFewBits
-from paropt_hpc.exchange._few_bits_segments import Pipeline, segments_of
 from paropt_hpc.exchange._mean import State
-from paropt_hpc.exchange.changes.segments import Segment, Sender, Vectors
-from paropt_hpc.exchange.few_bits import rate_of
+from paropt_hpc.exchange.quantized.changes.segments import Segment, Sender, Vectors
+from paropt_hpc.exchange.quantized.pipeline import Pipeline, segment_count
+from paropt_hpc.exchange.quantized.share import QuantizedShare
+from paropt_hpc.exchange.quantized.values import rate_of
 from paropt_hpc.kernels import _changes
 from paropt_hpc.kernels._aligned import aligned_zeros
 from paropt_hpc.kernels._array_list import Vector
@@ -17,7 +17,7 @@ from paropt_hpc.kernels.arrays import Array
 
 
 class Copies:
-    """Averages a share by changes, with the peers and the running square of an `exchange`.
+    """Averages a share by changes, with the peers and the running square of its `quantizer`.
 
     A step counts only after `commit`. With more than two peers, each owns a range, of which it
     *mirrors* the others' copies, and all hold a copy of the mean. Two peers mirror the whole share
@@ -27,16 +27,15 @@ class Copies:
     next step, which read those anyway. So a step passes over the memory twice.
     """
 
-    def __init__(self, exchange: DirectFewBits, dtype: np.dtype[Any], xp: Any) -> None:
-        quantizer = self._quantizer = exchange.quantizer
+    def __init__(self, quantizer: QuantizedShare, dtype: np.dtype[Any], xp: Any) -> None:
+        self._quantizer = quantizer
         peers = self._peers = quantizer.peers
         n = quantizer.square.size
-        self._exchange = exchange
         self._has_owners = peers.size > 2
         self._is_on_host = xp is np
-        self._is_late = False
+        self.is_late = False
         self._lacks_mirrors = False
-        ranges = quantizer.ranges if self._has_owners else [slice(0, n)] * peers.size
+        ranges = quantizer.peer_ranges
         mean = aligned_zeros(n * self._has_owners, dtype, xp)
         owned = ranges[peers.rank].stop - ranges[peers.rank].start
         self._vectors = Vectors(
@@ -50,33 +49,28 @@ class Copies:
             mean=mean,
             result=xp.empty(_changes.nbytes(mean.size, dtype), np.uint8),
         )
-        may_cut = self._is_on_host and exchange.comm._transport.has_mpi
-        count = max(1, len(segments_of(n, peers.size))) if may_cut else 1
+        may_cut = self._is_on_host and quantizer.comm._transport.has_mpi
+        count = segment_count(n, peers.size) if may_cut else 1
         self._segments = [
             Segment(self._vectors, ranges, peers.rank, number, count) for number in range(count)
         ]
-        swaps = [segment.swaps for segment in self._segments]
-        self._pipeline = Pipeline(exchange.comm, exchange.peer_ranks, swaps) if count > 1 else None
+        self.pipeline = Pipeline(quantizer.comm, peers, quantizer.ranks, self._segments)
         self._free_rooms: list[Array] = []  # for the late messages of a segment in flight
 
-    def try_native_step(self, source: Vector, target: Vector) -> float | None:
-        """Take a short step in one call, with the node's sum; see `NativeStep`."""
-        native = self._exchange.native_step
-        if native is None or self._pipeline is not None or self._lacks_mirrors:
+    def native_state(self) -> tuple[Array, ...] | None:
+        """See `native.NativeCopies`."""
+        if len(self._segments) > 1 or self._lacks_mirrors:
             return None
         vectors = self._vectors
         own = vectors.own
         owner = vectors.owner
-        state = (
+        return (
             *(vectors.sent, vectors.arrived, vectors.result),
             *(vectors.square, vectors.spare_square),
             *(own.copy, own.error, own.new_error),
             *(vectors.mean, owner.error, owner.new_error),
             vectors.mirrors,
         )
-        peak = native.with_copies(source, target, state, is_late=self._is_late)
-        self._is_late &= peak is None
-        return peak
 
     def average_into(self, source: Vector, target: Vector | None) -> float:
         """Write the mean of the peers' shares, unless there is no target; collective over them.
@@ -88,22 +82,10 @@ class Copies:
         if self._lacks_mirrors:
             self._restore_mirrors()
         rate = rate_of(self._quantizer.steps + 1)
-        if self._pipeline is not None:
-            return self._in_segments(self._pipeline, source, target, rate)
-        self._catch_up()
-        (segment,) = self._segments
-        segment.encode(source, is_late=False)
-        self._peers.swap(*segment.swaps[0])
-        if self._has_owners:
-            segment.combine(is_late=False)
-            self._peers.swap(*segment.swaps[1])
-        return math.inf if target is None else segment.decode(target, rate, is_late=False)
-
-    def _in_segments(
-        self, pipeline: Pipeline, source: Vector, target: Vector | None, rate: float
-    ) -> float:
+        if len(self._segments) == 1:
+            self._catch_up()
         segments = self._segments
-        is_late, self._is_late = self._is_late, False
+        is_late, self.is_late = self.is_late, False
         rooms: dict[int, Array] = {}
         peaks = [0.0]
 
@@ -124,8 +106,7 @@ class Copies:
             if is_late:
                 self._free_rooms.append(rooms.pop(number))
 
-        with self._exchange.among_peers():
-            pipeline.run(encode, combine, decode)
+        self.pipeline.run(encode, combine, decode)
         return max(peaks)
 
     def _room(self) -> Array:
@@ -148,15 +129,15 @@ class Copies:
         if self._is_on_host:
             vectors.square, vectors.spare_square = vectors.spare_square, vectors.square
             self._quantizer.square = vectors.square
-            self._is_late = True
+            self.is_late = True
         else:  # a plan on a GPU has the address of the square
             self._apply_messages(vectors.square)
             vectors.square[:] = vectors.spare_square
 
     def _catch_up(self) -> None:
-        if self._is_late:
+        if self.is_late:
             self._apply_messages(self._vectors.spare_square)
-            self._is_late = False
+            self.is_late = False
 
     def _apply_messages(self, square: Array) -> None:
         vectors = self._vectors

@@ -1,15 +1,11 @@
-"""The passes of a step with copies, in segments that travel while the next ones are encoded.
-
-A segment has a piece of each owner's range. Rows are quantized independently, so the segments
-change no bit.
-"""
+"""The vectors of a step with copies, and its passes over one segment of the `pipeline`."""
 
 from dataclasses import dataclass
 from typing import Any
 
-from paropt_hpc.exchange._few_bits_segments import Swap
-from paropt_hpc.exchange.few_bits import SURGE
-from paropt_hpc.exchange.owners import cut, ranges_of
+from paropt_hpc.exchange.owners import cut
+from paropt_hpc.exchange.quantized.pipeline import Buffers, Layout
+from paropt_hpc.exchange.quantized.values import SURGE
 from paropt_hpc.kernels import _changes
 from paropt_hpc.kernels._aligned import aligned_zeros
 from paropt_hpc.kernels._array_list import Vector
@@ -48,17 +44,12 @@ class Vectors:
     mean: Array  # the copy of all owners
     result: Array  # their messages
 
-    def of(self, message: Array, piece: slice) -> Array:
-        """Return the records of some entries."""
-        dtype = self.own.copy.dtype
-        return message[_changes.nbytes(piece.start, dtype) : _changes.nbytes(piece.stop, dtype)]
 
+class Segment(Layout):
+    """A layout with the copies that its messages change.
 
-class Segment:
-    """The `number`-th of `count` pieces of each peer's range, for the peer at this `position`.
-
-    Two peers both have the whole share as their range. A pass that `is_late` first changes the
-    copies that it reads by the messages of the step before, which `keep_messages` has moved aside.
+    A pass that `is_late` first changes the copies that it reads by the messages of the step before,
+    which `keep_messages` has moved aside.
 
     Attributes
     ----------
@@ -66,8 +57,6 @@ class Segment:
         The messages that arrive for the owned piece, and the copies that they change.
     mirrors : list of arrays
         Those copies, one for each peer.
-    swaps : list
-        What goes to each peer and comes from it, in the one or two stages of a step.
     """
 
     def __init__(
@@ -76,35 +65,20 @@ class Segment:
         peers = len(ranges)
         self._vectors = vectors
         self._has_owners = peers > 2
-        self._pieces = [_piece_of(one, number, count) for one in ranges]
-        self.owned = self._pieces[position]
-        begin = ranges[position].start
-        self._in_range = slice(self.owned.start - begin, self.owned.stop - begin)
-        # Without the others' pieces in between, each kernel takes all of them at once.
-        whole = [slice(0, vectors.square.size)] if self._has_owners else [self.owned]
-        self._runs = self._pieces if self._has_owners and count > 1 else whole
-
+        record = _changes.nbytes(ROW, vectors.own.copy.dtype)
+        buffers = Buffers(vectors.sent, vectors.arrived, vectors.result, record)
+        super().__init__(buffers, ranges, position, number, count)
         own = vectors.own.copy[self.owned]
-        at = self._in_range
+        at = self.in_range
         others = vectors.mirrors[(peers - 1) * at.start : (peers - 1) * at.stop]
         self.mirrors = cut(others, [own.size] * (peers - 1))
         self.mirrors.insert(position, own)
-        arrived = vectors.of(vectors.arrived, slice(peers * at.start, peers * at.stop))
-        self.senders = Senders(arrived, others, own, position)
-        self._arrived = cut(arrived, [arrived.size // peers] * peers)
-        self.swaps: list[Swap] = [(self.parts_of(vectors.sent), self._arrived)]
-        if self._has_owners:
-            results = self.parts_of(vectors.result)
-            self.swaps.append(([results[position]] * peers, results))
+        self.senders = Senders(self.arrived, others, own, position)
         self._kept: list[Array] = []
-
-    def parts_of(self, message: Array) -> list[Array]:
-        """Return the records for each peer."""
-        return [self._vectors.of(message, piece) for piece in self._pieces]
 
     def entries_of(self, vector: Array) -> list[Array]:
         """Return the piece of each peer."""
-        return [vector[piece] for piece in self._pieces]
+        return [vector[piece] for piece in self.pieces]
 
     def keep_messages(self, stage: int, room: Array) -> None:
         """Copy what has arrived in this stage of the last step, before the next one arrives."""
@@ -118,9 +92,8 @@ class Segment:
         """Write this rank's message."""
         vectors = self._vectors
         own = vectors.own
-        for run in self._runs:
+        for run, sent, _ in self.runs:
             copy = own.copy[run]
-            sent = vectors.of(vectors.sent, run)
             late = Late([(sent, copy)], vectors.spare_square[run]) if is_late else None
             encoder = copy, own.error[run], vectors.square[run], sent, own.new_error[run]
             _changes.encode(source, *encoder, run.start, late)
@@ -129,9 +102,9 @@ class Segment:
         """Write the message of the mean, as the owner of a piece."""
         vectors = self._vectors
         owner = vectors.owner
-        at = self._in_range
+        at = self.in_range
         copy = owner.copy[at]
-        out = vectors.of(vectors.result, self.owned)
+        out = self.combined
         late = self._of_mirrors(self._kept, (out, copy)) if is_late else None
         encoder = copy, owner.error[at], vectors.square[self.owned], out, owner.new_error[at]
         _changes.combine(self.senders, *encoder, late)
@@ -140,11 +113,11 @@ class Segment:
         """Write the mean and the next square; return what `_changes.decode` does."""
         vectors = self._vectors
         peak = 0.0
-        for peer, run in enumerate(self._runs):
+        for peer, (run, _, result) in enumerate(self.runs):
             new_square = vectors.spare_square[run]
             if self._has_owners:
                 mean = vectors.mean[run]
-                senders = Senders(vectors.of(vectors.result, run), mean[:0], mean, 0)
+                senders = Senders(result, mean[:0], mean, 0)
                 is_behind = is_late and peer != self.senders.position
                 late = Late([(self._kept[peer], mean)], new_square) if is_behind else None
             else:
@@ -156,15 +129,10 @@ class Segment:
 
     def apply_to_mirrors(self, square: Array) -> None:
         """Change them by the messages that have arrived, which were encoded with this square."""
-        for message, mirror in self._of_mirrors(self._arrived).changes:
+        for message, mirror in self._of_mirrors(self.swaps[0][1]).changes:
             _changes.apply(message, square[self.owned], mirror)
 
     def _of_mirrors(self, messages: list[Array], *further: tuple[Array, Array]) -> Late:
         changes = list(zip(messages, self.mirrors, strict=True))
         del changes[self.senders.position]
         return Late([*changes, *further], self._vectors.spare_square[self.owned])
-
-
-def _piece_of(whole: slice, number: int, count: int) -> slice:
-    piece = ranges_of(whole.stop - whole.start, count, ROW)[number]
-    return slice(whole.start + piece.start, whole.start + piece.stop)

@@ -11,8 +11,10 @@ from mpi4py import MPI
 from placed_ranks import placed
 
 from paropt_hpc import Averager
-from paropt_hpc.exchange import FewBits, _few_bits_segments, _quantized_native
-from paropt_hpc.exchange.changes import copies
+from paropt_hpc.comm import Communicator
+from paropt_hpc.exchange import FewBits
+from paropt_hpc.exchange.quantized import native, pipeline
+from paropt_hpc.exchange.quantized.changes import copies
 from paropt_hpc.kernels import _changes
 
 pytestmark = [
@@ -67,18 +69,18 @@ def outcome(comm, options, dtype, *, is_strided=False, looks=False):
 
 
 def without_native_steps(monkeypatch):
-    monkeypatch.setattr(_quantized_native, "is_available", lambda *_: False)
+    monkeypatch.setattr(native, "is_available", lambda *_: False)
 
 
 @each_dtype
 @each_mean
 def test_each_rank_may_take_either_way(comm, monkeypatch, options, dtype):
-    native = outcome(comm, options, dtype)
+    expected = outcome(comm, options, dtype)
     if WORLD.rank % 2:
         without_native_steps(monkeypatch)
-    assert outcome(comm, options, dtype, is_strided=WORLD.rank > 1) == native
+    assert outcome(comm, options, dtype, is_strided=WORLD.rank > 1) == expected
     without_native_steps(monkeypatch)
-    assert outcome(comm, options, dtype) == native
+    assert outcome(comm, options, dtype) == expected
 
 
 @each_mean
@@ -104,6 +106,23 @@ def test_a_short_step_is_one_native_call(comm, monkeypatch, options):
         assert calls["post"] >= 2 or comm.node_rank > 0
     else:
         assert calls == {own: 2}
+
+
+@each_mean
+def test_an_emulated_link_charges_the_native_step(monkeypatch, options):
+    monkeypatch.setenv("PAROPT_LINK", "10Gbit,1us")
+    with Communicator(WORLD) as comm:
+        average = Averager(comm, **options)
+        average(given := np.ones(256 * 18))
+        link = comm._transport.options.link
+        charged = []
+        with monkeypatch.context() as patch:
+            patch.setattr(link.outgoing, "occupy", lambda seconds, _: charged.append(seconds) or 0)
+            patch.delattr(pipeline.Pipeline, "run")
+            before = comm.traffic.bytes_sent
+            average(given)
+        sent = comm.traffic.bytes_sent - before
+    assert charged == [pytest.approx(link.seconds(sent, 1 + (WORLD.size > 2)))]
 
 
 def test_float64_is_rounded_as_float32_is(comm, monkeypatch):
@@ -142,7 +161,7 @@ def test_top_k_sees_an_overflow_of_float16_inside_a_quantized_block(comm):
 @each_dtype
 def test_segments_with_late_messages_change_no_bit(comm, monkeypatch, dtype):
     whole = outcome(comm, WITH_COPIES, dtype)
-    monkeypatch.setattr(_few_bits_segments, "_MIN_ROWS", 2)
+    monkeypatch.setattr(pipeline, "_MIN_ROWS", 2)
     assert outcome(comm, WITH_COPIES, dtype, looks=True) == whole
     if WORLD.rank == 1:
         monkeypatch.setenv("PAROPT_BACKEND", "reference")
@@ -150,7 +169,7 @@ def test_segments_with_late_messages_change_no_bit(comm, monkeypatch, dtype):
 
 
 def test_a_long_step_has_no_pass_for_the_copies_alone(comm, monkeypatch):
-    monkeypatch.setattr(_few_bits_segments, "_MIN_ROWS", 2)
+    monkeypatch.setattr(pipeline, "_MIN_ROWS", 2)
     passes = []
     monkeypatch.setattr(copies.Copies, "_apply_messages", lambda *_: passes.append(1))
     average = Averager(comm, **WITH_COPIES)
@@ -162,7 +181,7 @@ def test_a_long_step_has_no_pass_for_the_copies_alone(comm, monkeypatch):
 
 
 def test_a_state_resumes_in_segments(comm, monkeypatch):
-    monkeypatch.setattr(_few_bits_segments, "_MIN_ROWS", 2)
+    monkeypatch.setattr(pipeline, "_MIN_ROWS", 2)
     first, second = (Averager(comm, **WITH_COPIES) for _ in "12")
     for step in range(7):
         if step in (2, 4):  # the latter follows the overflow
