@@ -149,6 +149,13 @@ inline py::array take(const ArrayList& list, const Array<std::int64_t>& places) 
   return values;
 }
 
+inline py::array read(const ArrayList& list, std::size_t first, std::size_t count) {
+  require(first <= list.size() && count <= list.size() - first, "the range is outside the vector");
+  py::array values(float_dtype(list.item), static_cast<py::ssize_t>(count));
+  list.pieces.read(first * list.item, count * list.item, values.mutable_data());
+  return values;
+}
+
 inline py::list views(const ArrayList& list) {
   require(list.pieces.is_plain(), "the arrays must be plain");
   py::list found;
@@ -215,6 +222,7 @@ inline void bind(py::module_& m) {
       .def("room", [](List list) { return list.room(); })
       .def("plain", &plain)
       .def("views", &views)
+      .def("read", &read)
       .def("take", &take);
   m.def("copy_vector", &copy_vector);
   m.def("with_gaps", &with_gaps);

@@ -1,6 +1,6 @@
 // The native entries of a short step of a quantized mean; see mpi_call.hpp.
 //
-// paropt_hpc/exchange/_quantized_native.py makes their arguments, and owns the state.
+// paropt_hpc/exchange/quantized/native.py makes their arguments, and owns the state.
 #pragma once
 
 #include "base/narrowed.hpp"

@@ -119,15 +119,41 @@ struct Block {
     for (unsigned k = 0; k < kCount; ++k) sent[k] = head.restarts ? whole[k] : sent[k];
     head.scale =
         quantize(sent, head.restarts ? peaks.whole : peaks.change, head.restarts, size, levels);
-    const bool has_negatives = warp_sum(negatives) > 0;
+    if (warp_sum(negatives) == 0) keep_positive(size, head, levels, whole);
 #pragma unroll
     for (unsigned k = 0; k < kCount; ++k) {
       const T moved = head.moved(copy[k], levels[k], size[k]);
-      const bool stays = given[k] != 0 && (has_negatives || !(moved < 0));
-      error[k] = changes::narrow(only_if(stays && !is_spike, whole[k] - moved));
+      const bool stays = given[k] != 0;
+      if (!head.rests()) error[k] = changes::narrow(only_if(stays && !is_spike, whole[k] - moved));
       levels[k] = stays ? levels[k] : changes::kSpareLevel;
     }
     return head.bits();
+  }
+
+  // Raise the codes of positive entries until their copies are positive, and drop their errors. A
+  // block that runs out of codes doubles its scale.
+  __device__ __forceinline__ void keep_positive(const float* size, Head<T>& head, unsigned* levels,
+                                                T* whole) const {
+    unsigned top;  // of the raised levels
+    do {
+      top = 0;
+#pragma unroll
+      for (unsigned k = 0; k < kCount; ++k) {
+        if (given[k] > 0 && head.moved(copy[k], levels[k], size[k]) <= 0) {
+          whole[k] = head.moved(copy[k], ++levels[k], size[k]);
+          top = levels[k] > top ? levels[k] : top;
+        }
+      }
+      top = warp_largest(top);
+      if (top == 2 * Codes::kZero) {
+#pragma unroll
+        for (unsigned k = 0; k < kCount; ++k) {
+          const float code = static_cast<float>(levels[k]) - Codes::kZero;
+          levels[k] = static_cast<int>(rintf(code / 2)) + Codes::kZero;
+        }
+        head.double_scale();
+      }
+    } while (top > 0);
   }
 };
 
@@ -233,8 +259,10 @@ __global__ void __launch_bounds__(kThreads, 2)
     const RelativeSizes sizes(Sizes(square, row));
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
+      const std::uint8_t* record = message + row * Format<T>::kBytes;
+      if (Head<T>::of(Aligned::get<Half<T>>(record, k / kCount)).rests()) continue;
       T& entry = copy[entry_of(row, k)];
-      entry = changed(message + row * Format<T>::kBytes, k, entry, sizes.of[k], entry);
+      entry = changed(record, k, entry, sizes.of[k], entry);
     }
   }
 }

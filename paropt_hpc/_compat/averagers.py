@@ -24,7 +24,7 @@ def quantized(old: dict[str, Any]) -> dict[str, Any]:
     """Convert the attributes of a `Quantized` of 0.12.0, which kept such an exchange."""
     new = Quantized(old["comm"], old["bits"], None, aligns=False)
     new.load_state_dict(old.pop("exchange").state_dict())
-    return vars(new) | old
+    return vars(new) | old | {"is_one_node": old["_is_one_node"]}
 
 
 def by_exchange(old: dict[str, Any]) -> dict[str, Any]:

@@ -17,20 +17,34 @@ def completed(comm: Communicator, own: Forms, earlier: Forms, tensors: bool) -> 
     """Return the forms of this rank's arrays, of other ranks' and of earlier calls'; collective.
 
     A saved state does not record an array's library, so it gets that of the other arrays. If there
-    are none, it is PyTorch with `tensors`, and else NumPy.
+    are none, it is PyTorch with `tensors`, and else NumPy. A Python number takes the form of a
+    scalar that another rank has, or had.
     """
-    known = {path: one for path, one in earlier.items() if one.library} | dict(own)
+    known = {path: one for path, one in earlier.items() if one.library}
+    known |= {path: one for path, one in own.items() if not _yields(one, known.get(path))}
     # Another rank's GPU is not ours.
     devices = {one.device.partition(":")[0]: one.device for one in known.values()}
     for text in dict.fromkeys(comm.gather_texts(json.dumps(own))):
         for path, (shape, dtype, library, place) in json.loads(text).items():
             kind = place.partition(":")[0]
-            known.setdefault(path, Form(tuple(shape), dtype, library, devices.get(kind, kind)))
+            other = Form(tuple(shape), dtype, library, devices.get(kind, kind))
+            if _yields(known.setdefault(path, other), other):
+                known[path] = other
     usual = next(
         ((one.library, one.device) for one in known.values() if one.library != "float"),
         ("torch", "cpu") if tensors else ("numpy", ""),
     )
-    return {path: Form(one.shape, one.dtype, *usual) for path, one in earlier.items()} | known
+    for path, one in earlier.items():
+        if path not in known or (one.dtype != "float64" and _yields(known[path], one)):
+            known[path] = Form(one.shape, one.dtype, *usual)
+        elif one.dtype == "float64" and not one.shape and _is_narrow_scalar(known[path]):
+            known[path] = Form((), "float64", "float")  # the run began with Python's numbers
+    return known
+
+
+def _yields(form: Form, other: Form | None) -> bool:
+    """Return whether the first is that of a Python number, and the other one that of a scalar."""
+    return form.library == "float" and other is not None and not other.shape
 
 
 def agreed_orders(comm: Communicator, votes: dict[str, Vote]) -> list[Order]:
@@ -82,3 +96,7 @@ def tally(comm: Communicator, samples: Samples, flags: Any) -> tuple[Samples, An
         )
         raise on_every_rank(ConfigError(text))
     return Samples(samples.own, total) if counting else samples, sums[2:] > 0
+
+
+def _is_narrow_scalar(form: Form) -> bool:
+    return not form.shape and form.library == "numpy" and form.dtype in ("float32", "float16")

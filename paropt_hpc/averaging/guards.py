@@ -79,8 +79,8 @@ class Watched(Around):
     def average_into(self, source: Vector, target: Vector) -> None:
         """See `Mean`."""
         if self._watch.is_due():
-            has_copies = self._mean.sending.form == "changes"
-            self._watch.look(self._packing.parts_of(source), has_copies=has_copies)
+            may_have_copies = self._mean.may_have_copies
+            self._watch.look(self._packing.parts_of(source), may_have_copies=may_have_copies)
         self.inner.average_into(source, target)
 
 

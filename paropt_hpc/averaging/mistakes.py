@@ -73,7 +73,7 @@ class CompressionWatch:
         self._steps += 1
         return self._steps == self._next
 
-    def look(self, arrays: Iterable[Any], *, has_copies: bool = False) -> None:
+    def look(self, arrays: Iterable[Any], *, may_have_copies: bool = False) -> None:
         """Warn at most once. Arrays on a GPU are not read, since that would wait for it."""
         self._next *= 4
         if self.bits == 2:
@@ -84,9 +84,9 @@ class CompressionWatch:
                 self.warn(NO_ZERO)
         if not (optimizer := self._exact_optimizer()):
             return
-        if not has_copies:
+        if not may_have_copies:
             self.warn(_EXACT_SUMS.format(optimizer))
-        elif self._next:  # it may lose its copies
+        elif self._next:  # a GPU may yet lack the room
             self._next = self._steps + _WITH_COPIES
 
     def _exact_optimizer(self) -> str:

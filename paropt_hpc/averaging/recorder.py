@@ -63,6 +63,7 @@ class Recorder:
         self.entered = self.left = 0.0
         self.calls = self.reported = self.warm_up = self._next_sample = 0
         self.varies = False
+        self._first_of_form = 0  # the call with which the method has last changed its form
         self.trace: Any = None
         self._comm, self._all = comm, comm._transport.cached(_Inside)
         self._own = 0.0  # those seconds, less what others have added since the last step
@@ -82,6 +83,12 @@ class Recorder:
         self.blocked.clear()
         self.left, self._blocked_before = 0.0, None
         self.calls = self.reported = self._next_sample = calls
+        self._first_of_form = 0
+
+    def note_new_form(self) -> None:
+        """Let reports begin after the present call, which has not sent its arrays yet."""
+        self._first_of_form = self.calls + 1
+        self._observe(None)
 
     def begin(self) -> None:
         """Note that the user's computation has ended."""
@@ -150,6 +157,7 @@ class Recorder:
         is_warm = self.calls >= self.warm_up
         since = max(self.reported, self.warm_up if is_warm else 0)
         continues = self.calls - since < _FIRST_SAMPLES or self._blocked_before is None
+        continues |= self.calls < self._first_of_form  # the first step of a form is not typical
         self._blocked_before = blocked if continues else None
         wanted = self.calls + (1 if continues else _SAMPLE_PERIOD - 1)
         self._next_sample = wanted if is_warm else min(wanted, self.warm_up)
@@ -165,7 +173,8 @@ class Recorder:
         return is_pooled or caller is not threading.current_thread()
 
     def count_new(self) -> int:
-        """Return how many steps a report covers: the new ones, if possible after the warm-up."""
+        """Return how many steps a report covers: new ones in the last form, after any warm-up."""
         count = min(len(self.steps), max(MIN_STEPS, self.calls - self.reported))
+        count = min(count, max(1, self.calls - self._first_of_form))
         self.reported = self._next_sample = self.calls
         return min(count, self.calls - self.warm_up) if self.calls > self.warm_up else count

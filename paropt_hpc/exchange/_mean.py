@@ -68,6 +68,12 @@ class Mean:
         Whether the entries of one array compete with those of others, by their magnitude.
     needs_state : bool
         Whether a lost state is an error, rather than something to estimate anew.
+    is_one_node : bool
+        Of a mean that may have copies: whether it works by nodes, and there is only one.
+    weight : float or None
+        During a step with `samples`, the factor that this rank's source already has.
+    on_new_form : callable or None
+        Is called as the first step in another form begins.
     """
 
     comm: Communicator
@@ -81,6 +87,9 @@ class Mean:
     has_residual = False
     may_starve = False
     needs_state = True
+    is_one_node = False
+    weight: float | None = None
+    on_new_form: Callable[[], None] | None = None
 
     def start(self, shapes: Shapes, dtype: np.dtype[Any], xp: Any) -> None:
         """Allocate a fresh state in arrays of the module `xp`; collective."""
@@ -97,6 +106,16 @@ class Mean:
     def sending(self) -> Sending:
         """The form of the steps, after `start`."""
         return Sending("dense", self.why_exact)
+
+    @property
+    def ended_form(self) -> Sending | None:
+        """The form of the last step, if the next one will have another."""
+        return None
+
+    @property
+    def may_have_copies(self) -> bool:
+        """Whether arrays with little noise would be sent as changes; after `start`."""
+        return False
 
     def max_bytes(self, shapes: Shapes) -> int:
         """Return the most that a step sends, in the place of the bytes of the whole vector."""

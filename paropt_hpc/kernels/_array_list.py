@@ -36,6 +36,11 @@ def is_list(vector: Vector) -> bool:
     return type(vector).__name__ == "ArrayList"
 
 
+def read_range(vector: Vector, first: int, count: int) -> Array:
+    """Return consecutive entries, which must not be changed."""
+    return vector.read(first, count) if is_list(vector) else vector[first : first + count]
+
+
 def copy_vector(source: Vector, target: Vector) -> Vector:
     """Copy the values, and return the target."""
     if source is not target:

@@ -6,8 +6,10 @@ For each block of 128 entries, with ``Q`` for the quantizer of `paropt_hpc.kerne
     copy = 0                       if x has no more energy than x - copy
     copy += Q(x - copy)
     error = x - copy               or 0 after a spike, a source that dwarfs the old copy
-    copy = error = 0               where the source is zero, or where the copy is negative in a
-                                   block of the source without a negative entry
+    copy = error = 0               where the source is zero
+
+In a block without a negative entry, the code of a positive entry is raised until its copy is
+positive. A block of zeros *rests*: it counts as zero, but keeps its copy and its error.
 
 Only `apply` changes a state. The others read the copies as they would be after it, and write the
 next error and the next running square to spare vectors. So a step can be dropped once its mean has
@@ -118,6 +120,13 @@ def apply(message: Array, square: Array, copy: Array) -> None:
     """Change a copy by a message, given the square with which that was encoded."""
     if square.size:
         _kernels(square).changes_apply(message, square, copy)
+
+
+def write_no_change(out: Array, dtype: Any) -> None:
+    """Write the message that leaves a copy as it is: all scales and codes are 0."""
+    records = out.reshape(out.size // record_bytes(dtype), record_bytes(dtype))
+    records[:, : -ROW // 2] = 0
+    records[:, -ROW // 2 :] = 0x11 * reference_changes.ZERO_LEVEL
 
 
 def energies(samples: Array, arrays: Array, count: int, extra: float) -> Array:

@@ -369,3 +369,24 @@ def test_no_redistributed_array_adopts_a_mapping(tmp_path):
     gc.collect()  # JAX releases its references to Python's objects late
     assert mappings_of(tmp_path) == 0
     assert np.array_equal(found[:2], [np.arange(50_000)] * 2)
+
+
+def test_cg_solves_a_complex_system_but_is_not_differentiated():
+    comm = MPI.COMM_WORLD
+    average = Averager(comm)
+    diagonal = jax.numpy.linspace(1, 5 + comm.rank, 50)
+
+    def solve(right):
+        return jax.scipy.sparse.linalg.cg(lambda v: average(diagonal * v), 1j * right)[0]
+
+    ones = jax.numpy.ones(50)
+    np.testing.assert_allclose(average(diagonal * jax.jit(solve)(ones)), 1j * ones, atol=1e-3)
+    with pytest.raises(ConfigError, match=r"under jax\.grad"):
+        jax.jit(jax.grad(lambda right: solve(right).imag.sum()))(ones)
+
+
+def test_a_count_travels_beside_traced_arrays():
+    comm = MPI.COMM_WORLD
+    average = Averager(comm)
+    _, count = jax.jit(lambda x: average([x, len(x) + comm.rank]))(jax.numpy.ones(5))
+    assert count == 5 + (comm.size - 1) / 2

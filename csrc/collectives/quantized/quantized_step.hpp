@@ -1,6 +1,6 @@
 // A whole step of a quantized mean among the peers of one share, with copies or without.
 //
-// paropt_hpc/exchange/few_bits.py and changes/copies.py have the reference. They send the same
+// paropt_hpc/exchange/quantized/pipeline.py has the same schedule in Python. Both send the same
 // messages, so the ranks may take either way in the same step.
 #pragma once
 

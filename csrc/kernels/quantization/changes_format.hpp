@@ -171,6 +171,13 @@ struct Head {
     return static_cast<Half<T>>(narrow(scale) | (restarts ? Format<T>::kRestarts : 0));
   }
   PAROPT_HOST_DEVICE bool is_finite() const { return key_of(scale) < FloatBits<T>::kInfinity; }
+  // A block of zeros counts as zero, but keeps its copy and its error for its next turn.
+  PAROPT_HOST_DEVICE bool rests() const { return restarts && scale == 0; }
+
+  PAROPT_HOST_DEVICE void double_scale() {
+    constexpr T kSmallest = Format<T>::kSmallestPeak;
+    scale = 2 * scale > kSmallest ? 2 * scale : kSmallest;
+  }
 
   // Both products are exact.
   PAROPT_HOST_DEVICE PAROPT_ALWAYS_INLINE T moved(T copy, std::int32_t level, float size) const {

@@ -93,7 +93,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void move_entries(const Words* levels, Head<T
 }
 
 // Write or add a row of a copy after its change by a record. A block that is not finite stays if
-// `out` is the copy, and else becomes NaN.
+// `out` is the copy, and else becomes NaN. One that rests stays too, and else becomes zero.
 template <bool kAdds, class T>
 PAROPT_TARGET __attribute__((noinline)) void move_row(const std::uint8_t* record,
                                                       const RowSizes& sizes, const T* copy,
@@ -113,7 +113,7 @@ PAROPT_TARGET __attribute__((noinline)) void move_row(const std::uint8_t* record
       if (out != copy) std::fill_n(out + first, kBlock, changes::quiet_nan<T>());
     } else if (!has_spare && is_moderate(head.scale)) {
       move_entries<kAdds, true>(levels, head, size, copy + first, out + first);
-    } else {
+    } else if (out != copy || !head.rests()) {
       move_entries<kAdds, false>(levels, head, size, copy + first, out + first);
     }
     for (Words& words : levels) words >>= kBlockBits;
@@ -201,18 +201,20 @@ class Block {
 
   // Write the errors, and the levels in the low bits. Returns the head.
   PAROPT_TARGET PAROPT_ALWAYS_INLINE Half<T> finish(const Floats* size, Half<T>* new_error,
-                                                    Words* levels) const {
+                                                    Words* levels) {
     if (peaks_.overflows()) {
       std::fill_n(levels, kWordVectors, Words{} + 0x1111 * Codes::kZero);
       std::copy_n(error_, kBlock, new_error);
       return Format<T>::kNan;
     }
-    if (has_zeros_ || !has_negatives_ || !is_moderate(head_.scale)) {
+    if (!has_negatives_) keep_positive(size);
+    if (has_zeros_ || !is_moderate(head_.scale)) {
       settle<false>(size, new_error, levels);
     } else {
       settle<true>(size, new_error, levels);
     }
     if (is_spike_) std::fill_n(new_error, kBlock, 0);
+    if (head_.rests()) std::copy_n(error_, kBlock, new_error);
     return head_.bits();
   }
 
@@ -363,14 +365,76 @@ class Block {
     head_.scale = changes::widen<T>(changes::narrow(scale));
   }
 
-  // Unless the block is simple, its zeros and what must not be negative get the spare code, and no
-  // error.
+  // Raise the codes of positive entries until their copies are positive. A block that runs out of
+  // codes doubles its scale.
+  PAROPT_TARGET __attribute__((noinline)) void keep_positive(const Floats* size) {
+    Words low[kBlockVectors];
+    while (find_low(size, low) && !try_raise(size, low)) {
+      for (Floats& codes : codes_) codes = codes / 2 + kRounder - kRounder;
+      head_.double_scale();
+    }
+  }
+
+  // The i-th vector of Floats of the copy, after the change by its codes.
+  PAROPT_TARGET PAROPT_ALWAYS_INLINE void move(const Floats* size, std::size_t i,
+                                               Vec<T>* moved) const {
+    const T* const base = head_.restarts ? reinterpret_cast<const T*>(kZeros) : copy_;
+    to_parts(codes_[i] * size[i], moved);
+    for (std::size_t j = 0; j < kParts<T>; ++j) {
+      moved[j] = vector_at<Vec<T>>(base + i * kFloats + j * kLanes<T>) + moved[j] * head_.scale;
+    }
+  }
+
+  // Mark the positive entries whose copies would not be positive. Returns whether there is one.
+  PAROPT_TARGET PAROPT_ALWAYS_INLINE bool find_low(const Floats* size, Words* low) const {
+    Words any{};
+#pragma GCC unroll 8
+    for (std::size_t i = 0; i < kBlockVectors; ++i) {
+      Vec<T> moved[kParts<T>];
+      VecBits<T> masks[kParts<T>];
+      move(size, i, moved);
+      for (std::size_t j = 0; j < kParts<T>; ++j) {
+        const auto given = vector_at<Vec<T>>(given_ + i * kFloats + j * kLanes<T>);
+        masks[j] = reinterpret_cast<VecBits<T>>((moved[j] <= 0 ? given : 0) > 0);
+      }
+      any |= low[i] = joined_masks(masks);
+    }
+    return is_any(any);
+  }
+
+  // Raise the marked codes one by one, and drop their errors, which could only grow. Returns false
+  // as soon as a code no longer fits.
+  PAROPT_TARGET PAROPT_ALWAYS_INLINE bool try_raise(const Floats* size, Words* low) {
+    for (;;) {
+      Floats top{};
+      Words any{};
+#pragma GCC unroll 8
+      for (std::size_t i = 0; i < kBlockVectors; ++i) {
+        const auto ones = reinterpret_cast<Floats>(low[i] & bits_of(1.0f));
+        top = bound_with<true>(top, codes_[i] += ones);
+        Vec<T> moved[kParts<T>];
+        Vec<T> raised[kParts<T>];
+        VecBits<T> masks[kParts<T>];
+        move(size, i, moved);
+        to_parts(ones, raised);
+        for (std::size_t j = 0; j < kParts<T>; ++j) {
+          Vec<T>& whole = whole_[i * kParts<T> + j];
+          whole = raised[j] > 0 ? moved[j] : whole;
+          masks[j] = reinterpret_cast<VecBits<T>>(moved[j] <= 0);
+        }
+        any |= low[i] &= joined_masks(masks);
+      }
+      if (is_any(reinterpret_cast<Words>(top >= static_cast<float>(Codes::kZero)))) return false;
+      if (!is_any(any)) return true;
+    }
+  }
+
+  // Unless the block is simple, its zeros get the spare code, and no error.
   template <bool kIsSimple>
   PAROPT_TARGET PAROPT_ALWAYS_INLINE void settle(const Floats* size, Half<T>* __restrict new_error,
                                                  Words* __restrict levels) const {
     const T* const base = head_.restarts ? reinterpret_cast<const T*>(kZeros) : copy_;
     const T* const given = given_;
-    const T lowest = has_negatives_ ? -INFINITY : 0;
     const Vec<T> scale = head_.scale - Vec<T>{};
     Words words[kWordVectors] = {};
     Vec<T> errors[2];
@@ -387,7 +451,7 @@ class Block {
         errors[k % 2] = whole_[k] - moved;
         if constexpr (!kIsSimple) {
           const auto is_given = vector_at<Vec<T>>(given + k * kLanes<T>) != 0;
-          stays[j] = reinterpret_cast<VecBits<T>>(is_given & ~(moved < lowest));
+          stays[j] = reinterpret_cast<VecBits<T>>(is_given);
           errors[k % 2] =
               reinterpret_cast<Vec<T>>(reinterpret_cast<VecBits<T>>(errors[k % 2]) & stays[j]);
         }

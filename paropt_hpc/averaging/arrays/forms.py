@@ -54,6 +54,8 @@ Forms = Mapping[str, Form]  # by path, in the order of the vector
 
 def form_of(leaf: Any, name: str) -> Form:
     """Describe an array; raise ConfigError for anything that cannot be averaged."""
+    if leaves.is_plain_number(leaf):
+        return Form((), "float64", "float")
     is_complex = complex_leaves.is_complex(leaf)
     real = complex_leaves.as_pairs(leaf, name) if is_complex else leaf
     shape, dtype = leaves.form_of(leaves.viewed(real, name), name)
@@ -64,7 +66,13 @@ def form_of(leaf: Any, name: str) -> Form:
         return Form(*found, "jax.numpy")
     if device.is_device(leaf):
         return Form(*found, "numba" if type(leaf).__module__.startswith("numba") else "cupy")
-    return Form(*found, "float" if type(leaf) is float else "numpy")
+    return Form(*found, "numpy")
+
+
+def vector_dtype(forms: Iterable[Form]) -> np.dtype[Any]:
+    """Return float64 if any array has it. As in NumPy, a Python number widens no array."""
+    are_wide = [one.dtype in ("float64", "complex128") for one in forms if one.library != "float"]
+    return np.dtype(np.float64 if any(are_wide) or not are_wide else np.float32)
 
 
 def lines_of(forms: Forms) -> list[str]:

@@ -76,13 +76,13 @@ class DevicePacking(Packing):
         self,
         comm: Communicator,
         given: list[Any],
-        paths: list[str],
+        host: Packing,
         xp: Any,
         *,
         via_host: bool,
         is_dense: bool,
     ) -> None:
-        super().__init__(given, paths)
+        super().__init__(given, host.paths, host.dtype)
         near = first_on_gpu(given)
         self.xp, self._gpu, self._kernels = xp, device.gpu_of(near), memory_of(near).kernels()
         self._near = device.empty(1, self.dtype, near)  # keeps no array of the user alive
@@ -332,7 +332,7 @@ def placed(
         return host
     via_host = compresses and needs_host(comm, why_no_cupy)
     xp, is_dense = np if via_host else xp, not (compresses or gossips)
-    return DevicePacking(comm, given, host.paths, xp, via_host=via_host, is_dense=is_dense)
+    return DevicePacking(comm, given, host, xp, via_host=via_host, is_dense=is_dense)
 
 
 def first_on_gpu(given: list[Any]) -> Any:

@@ -1,4 +1,4 @@
-"""The leaves of a call, which may be None or complex, as the real arrays that are packed."""
+"""The leaves of a call, which may be None, numbers or complex, as the real arrays to pack."""
 
 from functools import cached_property
 from types import NoneType
@@ -7,9 +7,11 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.averaging.arrays import complex_leaves, leaves
-from paropt_hpc.averaging.arrays.forms import Forms, form_of
+from paropt_hpc.averaging.arrays.forms import Form, Forms, form_of
 from paropt_hpc.averaging.arrays.structure import SAME_AS_FIRST, Structure
 from paropt_hpc.errors import ConfigError
+
+_NUMBERS = int, float, complex, np.number
 
 
 class Slots:
@@ -34,6 +36,11 @@ class Slots:
         self.are_plain = not self.vacant and not self._complex
 
     @cached_property
+    def scalars(self) -> list[tuple[int, Form]]:
+        """The active leaves without axes, by their position among the active ones."""
+        return [(i, form) for i, form in enumerate(self.forms.values()) if not form.shape]
+
+    @cached_property
     def vacant_keys(self) -> list[Any]:
         """The keys of the outermost container under which there has never been an array."""
         children = self.structure.children.items()
@@ -44,12 +51,22 @@ class Slots:
         return bool(self.vacant) and any(given[i] is not None for i in self.vacant)
 
     def arrays(self, given: list[Any]) -> list[Any]:
-        """Return the active leaves, with new zeros in place of None."""
+        """Return the active leaves, with new zeros in place of None, and numbers as floats."""
         found = [given[i] for i in self.active] if self.vacant else given
+        for i, form in self.scalars:
+            if isinstance(found[i], _NUMBERS) and (new := _fitted(found[i], form)) is not found[i]:
+                found = [*found[:i], new, *found[i + 1 :]]
         if NoneType not in set(map(type, found)):
             return found
         pairs = zip(found, self.forms.values(), strict=True)
         return [form.zeros() if one is None else one for one, form in pairs]
+
+    def writable(self, targets: list[Any]) -> list[Any]:
+        """Return the result of `arrays` with an array for each number in a container."""
+        for i, _ in () if self.structure.is_leaf else self.scalars:
+            if isinstance(targets[i], _NUMBERS):
+                targets = [*targets[:i], np.array(targets[i]), *targets[i + 1 :]]
+        return targets
 
     def real(self, arrays: list[Any], name: str) -> list[Any]:
         """Return the result of `arrays` with views of floats in place of complex ones."""
@@ -79,12 +96,26 @@ class Slots:
             if out[i] is not None:
                 _clear(out[i], "out" + self.structure.paths[i])
         is_complete = arrays is out or all(out[i] is not None for i in self.active)
+        for i, form in self.scalars:
+            old = out[self.active[i]]
+            if isinstance(old, _NUMBERS) or (old is None and form.library == "float"):
+                arrays[i] = arrays[i][()] if isinstance(old, np.inexact) else arrays[i].item()
+                is_complete = False
         return out if is_complete else self._spread(arrays, out.copy())
 
     def _spread(self, arrays: list[Any], into: list[Any]) -> list[Any]:
         for i, one in zip(self.active, arrays, strict=True):
             into[i] = one
         return into
+
+
+def _fitted(number: Any, form: Form) -> Any:
+    """Convert a number to the dtype of its place, unless both have a precision of their own."""
+    if form.library == "float" and isinstance(number, (np.float32, np.float16)):
+        return float(number)
+    if not leaves.is_plain_number(number):
+        return number
+    return float(number) if form.dtype == "float64" else np.dtype(form.dtype).type(number)
 
 
 def _clear(leaf: Any, name: str) -> None:

@@ -48,6 +48,8 @@ def call(function: Callable[..., Any], shapes: Any, *arguments: Any) -> Any:
 
 
 def _lower(effect: Any, context: Any, *values: Any, function: Any, avals: Any) -> Any:
+    if function is _transposed:
+        _transposed()
     if (devices := getattr(context.module_context.axis_context, "num_devices", 1)) > 1:
         raise ConfigError(
             f"an Averager cannot run in a jax.jit that is sharded over {devices} devices; start a "
@@ -93,6 +95,22 @@ def _refuse(text: str, *_: Any, **__: Any) -> NoReturn:
     raise ConfigError(text)
 
 
+_transposed = partial(_refuse, _DIFFERENTIATED)
+
+
+def _transpose(cotangents: Any, *arguments: Any, **_: Any) -> list[Any]:
+    """Return a transposed call that can be traced, and raises if it is compiled or run.
+
+    JAX's solvers trace the transpose of a complex or unsymmetric product, but run it only for a
+    gradient. That would be wrong, since the ranks' own factors would follow the mean.
+    """
+    ad = import_module("jax.interpreters.ad")
+    avals = tuple(one.aval for one in arguments if ad.is_undefined_primal(one))
+    given = map(ad.instantiate_zeros, cotangents)
+    results = iter(_primitive().bind(*given, function=_transposed, avals=avals))
+    return [next(results) if ad.is_undefined_primal(one) else None for one in arguments]
+
+
 @cache
 def _primitive() -> Any:
     jax, io_callback = import_module("jax"), import_module("jax.experimental").io_callback
@@ -104,5 +122,6 @@ def _primitive() -> Any:
     made.def_effectful_abstract_eval(lambda *_, function, avals: (avals, {effect}))
     import_module("jax.interpreters.mlir").register_lowering(made, partial(_lower, effect))
     import_module("jax.interpreters.ad").primitive_jvps[made] = partial(_refuse, _DIFFERENTIATED)
+    import_module("jax.interpreters.ad").primitive_transposes[made] = _transpose
     import_module("jax.interpreters.batching").primitive_batchers[made] = partial(_refuse, _BATCHED)
     return made

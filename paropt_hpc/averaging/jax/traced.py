@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.averaging.arrays.forms import form_of
+from paropt_hpc.averaging.arrays.leaves import is_plain_number
 from paropt_hpc.averaging.engine import Engine, Leaves
 from paropt_hpc.averaging.jax import jax_callback
 from paropt_hpc.comm._refusal import refuse
@@ -75,6 +76,7 @@ def average_later(
 ) -> Leaves:
     """Return the traced results of `average`, which gets NumPy's arrays, samples and `out`."""
     jax, forms = sys.modules["jax"], engine.forms
+    given = [float(one) if is_plain_number(one) else one for one in given]
     shapes: list[Any] = []
     for path, one in zip(paths, given, strict=True):
         form = forms.get(path)

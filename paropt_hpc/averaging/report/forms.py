@@ -14,7 +14,7 @@ from paropt_hpc.exchange._mean import Sending
 def sending_of(engine: Engine) -> Sending:
     """Return the form of the last steps; after the first call."""
     if isinstance(engine.method, ByExchange):
-        return engine.method.sending
+        return engine.method.mean.ended_form or engine.method.sending
     given = engine.method.given
     if given.hierarchical and engine.comm.shape.nodes == 1:
         return Sending("dense", "a single node gets the exact mean")

@@ -45,7 +45,7 @@ def record_bytes(dtype: Any) -> int:
 
 
 def largest_peak(dtype: Any) -> Any:
-    """Return the magnitude at which a block overflows. Below its inverse, a block is zero."""
+    """Return the magnitude at which a block overflows. Its inverse is the least resolved."""
     return np.dtype(dtype).type(2.0 ** (np.finfo(dtype).maxexp - 8))
 
 
@@ -80,11 +80,14 @@ def changes_encode(
     sizes = _relative_sizes(square)
     sent = np.where(overflows, 0, np.where(restarts, whole, change))
     codes, scales = _quantized(sent, sizes, restarts)
-    moved = np.where(restarts, 0, old) + codes * sizes * widen(scales)
-    is_cleared = is_zero | ((moved < 0) & ~(given < 0).any(axis=1, keepdims=True))
-    missed = narrow(np.where(is_cleared | is_spike, 0, whole - moved))
-    new_error[:] = np.where(overflows, errors, missed).ravel()
-    levels = np.where(is_cleared & ~overflows, 0, codes + ZERO_LEVEL).astype(np.uint32)
+    base = np.where(restarts, 0, old)
+    is_positive = (given > 0) & ~(given < 0).any(axis=1, keepdims=True) & ~overflows
+    _keep_positive(is_positive, base, sizes, codes, scales, whole)
+    moved = base + codes * sizes * widen(scales)
+    missed = narrow(np.where(is_zero | is_spike, 0, whole - moved))
+    rests = restarts & (scales == 0)
+    new_error[:] = np.where(overflows | rests, errors, missed).ravel()
+    levels = np.where(is_zero & ~overflows, 0, codes + ZERO_LEVEL).astype(np.uint32)
     signed = np.where(restarts, narrow(-widen(scales)), scales)
     heads = np.where(overflows, narrow(np.full(1, np.nan, copy.dtype)), signed)
     planes = few_bits.packed(levels.reshape(-1, ROW), BITS)
@@ -111,9 +114,10 @@ def changes_decode(
 
 @np.errstate(all="ignore")
 def changes_apply(message: Bytes, square: Halves, copy: _Array) -> None:
-    """Change the copy, except in the blocks that were not finite."""
-    moved, is_finite = _changed(message, square, copy)
-    copy[:] = np.where(is_finite, moved, copy.reshape(-1, BLOCK)).ravel()
+    """Change the copy, except in the blocks that were zero or not finite."""
+    moved, scales = _changed(message, square, copy)
+    rests = np.signbit(scales) & (scales == 0)
+    copy[:] = np.where(np.isfinite(scales) & ~rests, moved, copy.reshape(-1, BLOCK)).ravel()
 
 
 @np.errstate(all="ignore")
@@ -168,15 +172,32 @@ def _quantized(values: _Array, sizes: Floats, lifts: _Array) -> tuple[Floats, _A
     return codes, narrow(np.where(is_usable, factor / to_grid * peak, 0))
 
 
+def _keep_positive(
+    is_positive: _Array, base: _Array, sizes: Floats, codes: Floats, scales: _Array, whole: _Array
+) -> None:
+    """Raise the codes of these entries until their copies are positive; the last three change.
+
+    A raised entry keeps no error, which could only grow. A block that runs out of codes doubles
+    its scale.
+    """
+    while (is_low := is_positive & (base + codes * sizes * widen(scales) <= 0)).any():
+        codes += is_low
+        whole[is_low] = (base + codes * sizes * widen(scales))[is_low]
+        is_full = (codes == ZERO_LEVEL).any(axis=1)
+        codes[is_full] = np.rint(codes[is_full] / 2) + np.float32(0)  # no -0
+        doubled = np.maximum(2 * widen(scales[is_full]), 1 / largest_peak(base.dtype))
+        scales[is_full] = narrow(doubled)
+
+
 def _changed(message: Bytes, square: Halves, copy: _Array) -> tuple[_Array, _Array]:
-    """Return what a message makes of a copy, and which of its blocks are finite."""
+    """Return what a message makes of a copy, and the signed scales of its blocks."""
     records = message.reshape(-1, record_bytes(copy.dtype))
     heads, codes = np.hsplit(records, [records.shape[1] - ROW * BITS // 8])
     scales = widen(heads.copy().view(half_of(copy.dtype))).reshape(-1, 1)
     levels = few_bits.unpacked(codes, BITS).reshape(-1, BLOCK)
     steps = (levels.astype(np.float32) - ZERO_LEVEL) * _relative_sizes(square)
     moved = np.where(np.signbit(scales), 0, copy.reshape(-1, BLOCK)) + steps * abs(scales)
-    return np.where(levels == 0, 0, moved), np.isfinite(scales)
+    return np.where(levels == 0, 0, moved), scales
 
 
 @np.errstate(all="ignore")
@@ -187,6 +208,7 @@ def _mean(senders: Senders, square: Halves) -> _Array:
     copies.insert(position, own)
     pairs = zip(np.split(messages, len(copies)), copies, strict=True)
     changed = (_changed(message, square, copy) for message, copy in pairs)
-    total = functools.reduce(np.add, (np.where(is_finite, x, np.nan) for x, is_finite in changed))
+    terms = (np.where(np.isfinite(scales), x, np.nan) for x, scales in changed)
+    total = functools.reduce(np.add, terms)
     mean = total * (1 / own.dtype.type(len(copies)))
     return np.where(np.isnan(mean), np.nan, mean).ravel()

@@ -154,10 +154,9 @@ def test_complex_scalars_keep_their_types(comm):
 
     average = Averager(comm)
     assert repr(average(tree(2 * comm.rank))) == repr(tree(comm.size - 1))
-    with pytest.raises(ConfigError, match="must be writable"):
-        average(tree(1), out=tree(1))
+    assert repr(average(tree(2 * comm.rank), out=tree(7))) == repr(tree(comm.size - 1))
     with pytest.raises(ConfigError, match=r"float64, expected \(\) and complex128"):
-        average([1.0, *tree(1)[1:]])
+        average([np.float64(1), *tree(1)[1:]])
 
 
 @pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16])

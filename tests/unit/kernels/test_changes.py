@@ -102,7 +102,7 @@ def test_zeros_and_signs_are_kept(dtype, count):
         sources[:, :512] **= 4
         mean = nodes.step(list(sources))
         assert not mean[~is_used].any()
-        assert mean[:512].min() == 0
+        assert (np.sign(mean[:512]) == is_used[:512]).all()
         assert error_of(mean[512:], sources[:, 512:]) < 0.4
 
 
@@ -133,6 +133,35 @@ def test_a_block_that_is_not_finite_keeps_its_copy_and_its_error(dtype, value):
     assert np.flatnonzero(np.isnan(nodes.step(list(sources)))).tolist() == list(range(128, 256))
     assert (nodes.copies[2:, 128:256] == copies[2:, 128:256]).all()
     assert (nodes.errors[2:, 128:256] == errors[2:, 128:256]).all()
+
+
+@each_dtype
+@each_count
+def test_a_block_of_zeros_keeps_its_copy_and_its_error(path, dtype, count):
+    sources = np.random.default_rng(0).standard_normal((count, 512), dtype)
+    nodes = Nodes(512, dtype, count)
+    nodes.step(list(sources))
+    before = nodes.copies.copy(), nodes.errors.copy()
+    assert not nodes.step(list(0 * sources)).any()
+    np.testing.assert_equal((nodes.copies, nodes.errors), before)
+
+
+@each_dtype
+def test_positive_entries_stay_positive_whatever_their_copy(path, dtype):
+    source, copy, error = near_the_limits(dtype, 1, rows=100)
+    source = abs(source)
+    copy[:5120] = source[:5120]  # converged, but for one entry in each block that changes its sign
+    error[:5120] = 0
+    copy[:5120:128] *= -100
+    square = np.zeros(source.size, "u2")
+    found = []
+    for kernels in _changes, REFERENCE:
+        out = np.empty(_changes.nbytes(source.size, dtype), np.uint8)
+        kernels.encode(source, copy, error, square, out, new_error := np.empty_like(error))
+        kernels.apply(out, square, moved := copy.copy())
+        assert (moved[source > 0] > 0).all()
+        found.append(out.tobytes() + new_error.tobytes())
+    assert found[0] == found[1]
 
 
 def near_the_limits(dtype, seed, rows=600):

@@ -2,7 +2,7 @@
 
 A step, for each rank's share of the vector::
 
-    own = the share of the node's sum                 float64 if any array is
+    own = the share of the node's sum                 float64 if any long array is
     message = Q(own + error - copy)                   a block restarts from 0 if that is less
     each owner gets its range of all messages         it mirrors the senders' copies of that range
     mean = that of the copies, with the messages
@@ -14,5 +14,6 @@ A step, for each rank's share of the vector::
 
 `copies` takes this step, by the kernels of `paropt_hpc.kernels._changes`. `noise` finds out whether
 the arrays are noise, which needs no copies, and `room` whether these fit. `owed` keeps the errors
-when the copies must start anew. `mean` joins them, with the constants of `rule`.
+when the copies must start anew, and `weights` follows a changing `samples`. `mean` joins them, with
+the constants of `rule`.
 """

@@ -1,19 +1,24 @@
 """The copies of one share among its peers, and the step that changes them."""
 
 import math
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 
+from paropt_hpc.compress._arithmetic import add, scale
 from paropt_hpc.exchange._mean import State
-from paropt_hpc.exchange.quantized.changes.segments import Segment, Sender, Vectors
+from paropt_hpc.exchange.quantized.changes.room import Room
+from paropt_hpc.exchange.quantized.changes.segments import Segment
+from paropt_hpc.exchange.quantized.changes.vectors import add_error, keep_finite, new_vectors
 from paropt_hpc.exchange.quantized.pipeline import Pipeline, segment_count
 from paropt_hpc.exchange.quantized.share import QuantizedShare
 from paropt_hpc.exchange.quantized.values import rate_of
 from paropt_hpc.kernels import _changes
-from paropt_hpc.kernels._aligned import aligned_zeros
-from paropt_hpc.kernels._array_list import Vector
+from paropt_hpc.kernels._array_list import Vector, copy_vector
 from paropt_hpc.kernels.arrays import Array
+
+_PRIMING_MESSAGES = 3  # each gains about 3.5 bits
 
 
 class Copies:
@@ -25,30 +30,23 @@ class Copies:
 
     On the host the messages of a step are *late*: they change the copies only in the passes of the
     next step, which read those anyway. So a step passes over the memory twice.
+
+    They begin as zeros, but for the vectors in `saved`, which is emptied. That may have those of
+    `state_dict` and `uncommitted`, on all peers; the first step then restores the mirrors.
     """
 
-    def __init__(self, quantizer: QuantizedShare, dtype: np.dtype[Any], xp: Any) -> None:
+    def __init__(
+        self, quantizer: QuantizedShare, dtype: np.dtype[Any], room: Room, saved: State
+    ) -> None:
         self._quantizer = quantizer
         peers = self._peers = quantizer.peers
         n = quantizer.square.size
         self._has_owners = peers.size > 2
-        self._is_on_host = xp is np
+        self._is_on_host = isinstance(quantizer.square, np.ndarray)
         self.is_late = False
-        self._lacks_mirrors = False
+        self._lacks_mirrors = "copy" in saved
         ranges = quantizer.peer_ranges
-        mean = aligned_zeros(n * self._has_owners, dtype, xp)
-        owned = ranges[peers.rank].stop - ranges[peers.rank].start
-        self._vectors = Vectors(
-            square=quantizer.square,
-            spare_square=aligned_zeros(n, np.uint16, xp),
-            own=Sender(aligned_zeros(n, dtype, xp), xp),
-            sent=xp.empty(_changes.nbytes(n, dtype), np.uint8),
-            arrived=xp.empty(peers.size * _changes.nbytes(owned, dtype), np.uint8),
-            mirrors=aligned_zeros((peers.size - 1) * owned, dtype, xp),
-            owner=Sender(mean[ranges[peers.rank]], xp),
-            mean=mean,
-            result=xp.empty(_changes.nbytes(mean.size, dtype), np.uint8),
-        )
+        self._vectors = new_vectors(quantizer, dtype, room, saved)
         may_cut = self._is_on_host and quantizer.comm._transport.has_mpi
         count = segment_count(n, peers.size) if may_cut else 1
         self._segments = [
@@ -116,9 +114,45 @@ class Copies:
         return np.empty(len(first.mirrors) * max(map(len, first.swaps[0][0])), np.uint8)
 
     def prime(self, source: Vector) -> None:
-        """Bring new copies near the source, so that a step on it is as good as one in 7 bits."""
-        self.average_into(source, None)
-        self._apply_messages(self._vectors.square)
+        """Bring new copies near the source, by messages in 4 bits; collective over the peers."""
+        for _ in range(_PRIMING_MESSAGES):
+            self.average_into(source, None)
+            self._apply_messages(self._vectors.square)
+
+    @np.errstate(all="ignore")
+    def average_exactly(self, source: Vector, target: Vector) -> float:
+        """Do what `average_into` does, but set new copies to their source, and send them whole."""
+        vectors = self._vectors
+        if not vectors.sent.size:
+            return math.inf
+        copy_vector(source, vectors.own.copy[: source.size])
+        add_error(vectors.own.copy, vectors.own.error)
+        self._send_copies()
+        for segment in self._segments if vectors.owner.copy.size else ():
+            mean = vectors.mean[segment.owned]
+            for mirror in segment.mirrors:
+                add(mean, mirror)
+            scale(mean, 1 / self._peers.size)
+        self._send_means()
+        for message in vectors.sent, vectors.arrived, vectors.result:
+            _changes.write_no_change(message, vectors.mean.dtype)
+        rate = rate_of(self._quantizer.steps + 1)
+        peak = max(segment.decode(target, rate, is_late=False) for segment in self._segments)
+        for copy in vectors.own.copy, vectors.mirrors, vectors.mean:
+            keep_finite(copy)
+        return peak
+
+    @np.errstate(all="ignore")
+    def rescale(self, factors: Sequence[float]) -> None:
+        """Multiply the copy of each peer by its factor. All peers must pass the same ones."""
+        self._catch_up()
+        own = self._peers.rank
+        pairs = [(self._vectors.own.copy, factors[own])]
+        for segment in self._segments:
+            pairs += [(one, factors[i]) for i, one in enumerate(segment.mirrors) if i != own]
+        for copy, factor in pairs:
+            if factor != 1 and copy.size:
+                scale(copy, factor)
 
     def commit(self) -> None:
         """Let the last step change the copies, the errors and the running square."""
@@ -150,13 +184,18 @@ class Copies:
     def _restore_mirrors(self) -> None:
         """Get from the peers, uncompressed, what only they have saved."""
         self._catch_up()
-        vectors = self._vectors
-        for segment in self._segments:
-            self._swap(segment.entries_of(vectors.own.copy), segment.mirrors)
-            if self._has_owners:
-                own = [vectors.mean[segment.owned]] * self._peers.size
-                self._swap(own, segment.entries_of(vectors.mean))
+        self._send_copies()
+        self._send_means()
         self._lacks_mirrors = False
+
+    def _send_copies(self) -> None:
+        for segment in self._segments:
+            self._swap(segment.entries_of(self._vectors.own.copy), segment.mirrors)
+
+    def _send_means(self) -> None:
+        mean = self._vectors.mean
+        for segment in self._segments if self._has_owners else ():
+            self._swap([mean[segment.owned]] * self._peers.size, segment.entries_of(mean))
 
     def _swap(self, outgoing: list[Array], incoming: list[Array]) -> None:
         self._peers.swap(*([one.view(np.uint8) for one in way] for way in (outgoing, incoming)))
@@ -177,10 +216,3 @@ class Copies:
             "new mean error": vectors.owner.new_error,
             "new square": vectors.spare_square,
         }
-
-    def load_state_dict(self, state: State) -> None:
-        """Restore the former or both; the next step restores the rest. All peers must load."""
-        vectors = self.state_dict() | self.uncommitted()
-        for name, saved in state.items():
-            vectors[name][:] = saved
-        self._lacks_mirrors = True

@@ -1,4 +1,4 @@
-"""The errors of copies that must start anew, which one step adds to its source.
+"""The errors of copies that must start anew, which the next step delivers.
 
 A rank keeps only the *pieces* of the vector for which it owes something, on the host: a whole
 vector on each rank would not fit on a node with many.

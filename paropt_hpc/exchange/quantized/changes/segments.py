@@ -1,48 +1,15 @@
-"""The vectors of a step with copies, and its passes over one segment of the `pipeline`."""
-
-from dataclasses import dataclass
-from typing import Any
+"""The passes of a step with copies over one segment of the `pipeline`."""
 
 from paropt_hpc.exchange.owners import cut
+from paropt_hpc.exchange.quantized.changes.vectors import Vectors
 from paropt_hpc.exchange.quantized.pipeline import Buffers, Layout
 from paropt_hpc.exchange.quantized.values import SURGE
 from paropt_hpc.kernels import _changes
-from paropt_hpc.kernels._aligned import aligned_zeros
 from paropt_hpc.kernels._array_list import Vector
 from paropt_hpc.kernels._changes import Late
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.few_bits import ROW
-from paropt_hpc.kernels.reference.changes import Senders, half_of
-
-
-class Sender:
-    """The copy that the receivers hold, its error, and the error after the last step."""
-
-    def __init__(self, copy: Array, xp: Any) -> None:
-        self.copy = copy
-        self.error = aligned_zeros(copy.size, half_of(copy.dtype), xp)
-        self.new_error = aligned_zeros(copy.size, half_of(copy.dtype), xp)
-
-    def keep_new_error(self) -> None:
-        """Make that the error."""
-        spare = self.error
-        self.error = self.new_error
-        self.new_error = spare
-
-
-@dataclass
-class Vectors:
-    """What all segments share. The last three are empty without owners."""
-
-    square: Array
-    spare_square: Array  # that of the last messages until a step writes the next one to it
-    own: Sender
-    sent: Array
-    arrived: Array  # this and the next have the pieces of all peers, segment after segment
-    mirrors: Array
-    owner: Sender
-    mean: Array  # the copy of all owners
-    result: Array  # their messages
+from paropt_hpc.kernels.reference.changes import Senders
 
 
 class Segment(Layout):

@@ -202,6 +202,28 @@ def test_one_full_gpu_leaves_all_without_copies(nodes, monkeypatch):
     assert "GPU's memory" in average._method.sending.reason
 
 
+def test_copies_are_outside_the_pool_and_need_room_to_return(nodes, runtime, monkeypatch):
+    short = {"first_steps": 2, "period": 2, "window": 2, "steady_below": 1.2}
+    monkeypatch.setattr(methods, "Rule", lambda **given: Rule(**short | given))
+    average, unpooled = Averager(nodes, method="quantized"), []
+    for step in range(5):
+        average(given := cupy.asarray(arrays(nodes, min(step, 1), sizes=[8192])[0]), out=given)
+        unpooled.append(runtime.allocated() - cupy.get_default_memory_pool().total_bytes())
+        monkeypatch.setattr(room, "_LEFT_FREE", 10**8)
+    assert nodes.rank > 0 or unpooled[1] - unpooled[2] > 1.5 * given.nbytes
+    assert "GPU's memory" in average._method.sending.reason
+
+
+def test_turns_samples_and_a_float64_loss_work_as_on_the_host(nodes):
+    here, there = (Averager(nodes, method="quantized") for _ in range(2))
+    for step in range(3):
+        first, second = arrays(nodes, step // 2, sizes=(4001, 300))
+        given = [first**4, second * (step != 1), np.array([0.1])]
+        samples = 1 + step * nodes.rank
+        moved = [*map(cupy.asarray, given)]
+        assert_same(there(moved, samples=samples), here(given, samples=samples))
+
+
 @pytest.mark.parametrize("gathering", [4, 1])
 def test_damaged_scales_are_an_error_on_all_ranks(gathering, nodes, monkeypatch):
     def damaging(*arguments):

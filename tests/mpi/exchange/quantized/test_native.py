@@ -1,9 +1,11 @@
 """The ways of a quantized step have the same bits: one native call, Python's, and segments."""
 
 import pickle
+import traceback
 from collections import Counter
 from dataclasses import replace
 from functools import cache
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -125,6 +127,24 @@ def test_an_emulated_link_charges_the_native_step(monkeypatch, options):
     assert charged == [pytest.approx(link.seconds(sent, 1 + (WORLD.size > 2)))]
 
 
+def test_the_architecture_page_has_the_files_of_a_step():
+    stack = []
+    with Communicator(WORLD, node_size=1, check=False) as comm:
+        (average := Averager(comm, **WITH_COPIES))(given := np.ones(40_000))
+        tracing = replace(
+            comm._transport.fast, changes=lambda *_: stack.extend(traceback.extract_stack())
+        )
+        comm._transport.shortcuts = tracing
+        average(given, out=given)
+    files = (one.filename.partition("/paropt_hpc/")[2] for one in stack)
+    page = (Path(__file__).parents[4] / "docs/design/architecture.md").read_text(encoding="utf-8")
+    listing = page.partition("passes the same guards")[2].split("```")[1]
+    named = [word for word in listing.split() if word.endswith(".py")]
+    assert named == [
+        one for one in dict.fromkeys(files) if one.startswith(("averaging", "exchange"))
+    ]
+
+
 def test_float64_is_rounded_as_float32_is(comm, monkeypatch):
     def means(dtype):
         average = Averager(comm, bits=4)
@@ -154,6 +174,7 @@ def test_an_exchange_takes_wide_floats_in_any_layout(comm):
 def test_top_k_sees_an_overflow_of_float16_inside_a_quantized_block(comm):
     average = Averager(comm, method="topk")
     given = np.where(np.arange(N) % 64 > 0, 65504 * np.cos(np.arange(N) / 20), 1).astype("f2")
+    average(0 * given)  # the first mean is too accurate to overflow
     steps = [(np.isinf(average(given)).any(), average._method.bad_steps.was_bad) for _ in range(3)]
     assert set(steps) - {(False, False)} == {(True, True)}
 
@@ -171,8 +192,9 @@ def test_segments_with_late_messages_change_no_bit(comm, monkeypatch, dtype):
 def test_a_long_step_has_no_pass_for_the_copies_alone(comm, monkeypatch):
     monkeypatch.setattr(pipeline, "_MIN_ROWS", 2)
     passes = []
-    monkeypatch.setattr(copies.Copies, "_apply_messages", lambda *_: passes.append(1))
     average = Averager(comm, **WITH_COPIES)
+    average(array(0, "f8"))  # which primes them
+    monkeypatch.setattr(copies.Copies, "_apply_messages", lambda *_: passes.append(1))
     for step in range(3):
         mean = average(array(step, "f8"))
     exact = WORLD.allreduce(array(2, "f8")) / WORLD.size

@@ -336,3 +336,146 @@ def test_the_peak_grows_by_at_most_five_shares(comm, rule, dtype, in_place):
         tracemalloc.stop()
     assert form_of(average) == "changes"
     assert peaks[1] - peaks[0] < 5 * noise.nbytes
+
+
+@pytest.mark.parametrize("method", ["quantized", "topk"])
+def test_the_first_mean_is_accurate(comm, method):
+    assert abs(run(Averager(comm, method=method), [0])[0] - exact(0)).max() < 1e-3
+
+
+@pytest.mark.parametrize("method", ["quantized", "topk"])
+@pytest.mark.parametrize("saved_on", sorted({(0,) * WORLD.size, UNEQUAL} - {APART}), ids=str)
+def test_the_first_mean_on_other_nodes_is_exact(comms, method, saved_on):
+    before, after = (Averager(comms(nodes), method=method) for nodes in (saved_on, APART))
+    run(before, range(30))
+    after.load_state_dict(before.state_dict())
+    bad = arrays(0, 1)
+    bad[0][5] = np.inf
+    after(bad)
+    after.load_state_dict(after.state_dict())
+    assert abs(run(after, [0])[0] - exact(0)).max() < 1e-12
+
+
+def test_what_is_owed_outlasts_a_bad_first_step(comm):
+    average = quantized(comm)
+    total = sum(average([vector(step, 0.1), None])[0] - exact(step, 0.1) for step in range(3))
+    average([vector(0, 0) * np.inf, np.ones(50)])
+    total += sum(average([vector(0, 0), np.ones(50)])[0] - exact(0) for _ in range(20))
+    assert abs(total).max() < 1e-5
+
+
+@pytest.mark.parametrize("turns", [2, 3])
+@pytest.mark.parametrize("noise", [0, 30])
+def test_arrays_that_take_turns_keep_their_copies_unless_they_are_noise(comm, rule, turns, noise):
+    rule(first_steps=8)
+    average = quantized(comm, like=[vector(0, 0)] * turns)
+    for step in range(37):
+        means = average([vector(step, noise) if step % turns == i else None for i in range(turns)])
+        if step == 12:
+            average.load_state_dict(average.state_dict())
+    assert not means[1].any()
+    assert form_of(average) == ("quantized" if noise else "changes")
+    assert noise or abs(means[0] - exact(0)).max() < 1e-6
+
+
+def test_a_steady_array_that_has_stopped_loses_its_vote(comm):
+    average = quantized(comm)
+    for step in range(72):
+        average([vector(step, 30), vector(0, 0) if step < 8 else None])
+    assert form_of(average) == "quantized"
+
+
+@pytest.mark.parametrize("is_pair", [False, True])
+def test_the_copies_follow_changing_samples_also_after_a_resume(comm, is_pair):
+    average, resumed = quantized(comm), quantized(comm)
+    for step in range(26):
+        counts = np.random.default_rng(step).integers(1, 100, WORLD.size)
+        counts[step % WORLD.size] *= step % 5 != 2
+        samples = (counts[WORLD.rank], counts.sum()) if is_pair else counts[WORLD.rank]
+        mean, other = (one(drawn(5), samples=samples) for one in (average, resumed))
+        np.testing.assert_array_equal(mean, other)
+        assert abs(mean - drawn(5)).max() < (1e-3 if step < 25 else 1e-10)
+        if step in (3, 14):
+            resumed.load_state_dict(resumed.state_dict())
+    assert average._method.mean.watch.ratio < 0.1
+
+
+def test_fixed_samples_soon_need_no_further_all_reduce(comm):
+    average = quantized(comm)
+    calls = []
+    for _ in range(17):
+        average(drawn(5), samples=(1, 1))
+        calls.append(comm.traffic["allreduce"].calls)
+    assert calls[16] - calls[8] == 1
+
+
+@pytest.mark.parametrize(("moves", "form"), [(True, "topk"), (False, "changes")])
+def test_weight_decay_does_not_hide_sparse_noise(comm, moves, form):
+    average, forms = Averager(comm, method="topk"), []
+    for step in range(64):
+        gradient = 1e-5 * np.tile(drawn(5), 8)
+        gradient[np.random.default_rng(step * moves).integers(gradient.size, size=4)] += 1
+        average(given := [gradient[::-1], np.zeros(20)], out=given)
+        forms.append(average._method.sending)
+        if step in (13, 46):
+            average.load_state_dict(average.state_dict())
+    assert forms[41].form == form
+    assert all(one.form == form or "has sent more" in one.reason for one in forms[41:])
+
+
+@pytest.mark.parametrize("method", ["quantized", "topk"])
+def test_a_float64_loss_stays_exact_and_widens_no_copy(comms, method):
+    state = None
+    for nodes, dtype in (APART, "f4"), ((0,) * WORLD.size, "f8"), (APART, "f4"):
+        average = Averager(comms(nodes), method=method)
+        if state:
+            average.load_state_dict(state)
+        for step in range(36):
+            _, loss = average([vector(step, 30).astype("f4"), np.array([1e50, 0.1])])
+            np.testing.assert_allclose(loss, [1e50, 0.1], rtol=1e-15)
+        assert average._packing.dtype == dtype
+        state = average.state_dict()
+
+
+def test_a_report_covers_only_the_last_form(comm, rule):
+    rule(first_steps=16)
+    average, reports = quantized(comm), []
+    for steps in range(16), [16], range(17, 22):
+        run(average, steps, noise=30)
+        reports.append(((report := average.report()).form, report.steps))
+    assert reports == [("changes", 15), ("quantized", 1), ("quantized", 5)]
+
+
+def test_a_long_share_with_some_noise_is_not_warned(comm, rule, caplog):
+    rule(max_share=1000, first_steps=16)
+    run(average := quantized(comm), range(17), noise=0.5)
+    assert average._method.sending.needs_copies
+    assert "bits=8" not in caplog.text
+
+
+def test_lbfgs_is_not_warned_while_copies_can_return(comm, rule, caplog):
+    rule(first_steps=8)
+    average = quantized(comm)
+    caller = {"__name__": "torch.optim.lbfgs", "loop": lambda: run(average, range(20), 30)}
+    exec("loop()", caller)
+    assert form_of(average) == "quantized"
+    assert "relies on exact gradients" not in caplog.text
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("method", ["quantized", "topk"])
+def test_a_resumed_job_needs_no_more_memory(comms, folder, method):
+    given = np.tile(vector(0, 0), 80)
+    peaks = []
+    for nodes in APART, APART, UNEQUAL, APART:
+        tracemalloc.start()
+        average = Averager(comms(nodes), method=method)
+        with closing(Checkpointer(folder, average)) as checkpointer:
+            checkpointer.restore(0)
+            for _ in range(2):
+                average(given, out=given)
+                checkpointer.step(0)
+            checkpointer.save()
+        peaks.append(WORLD.allreduce(tracemalloc.get_traced_memory()[1], MPI.MAX) / given.nbytes)
+        tracemalloc.stop()
+    assert max(peaks) < peaks[0] + 0.25, peaks

@@ -1,0 +1,105 @@
+"""What the `noise` watch sees of the arrays: a few entries of each, or sums of all entries."""
+
+from itertools import accumulate
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paropt_hpc.compress._arithmetic import add, scale
+from paropt_hpc.exchange.nodes.shares import on_host
+from paropt_hpc.kernels._array_list import Vector, read_range
+from paropt_hpc.kernels.arrays import Array, namespace
+
+Rows = NDArray[np.float64]  # a row for each step, and a column for each place
+
+_SAMPLED = 512  # entries, which the arrays share by their sizes
+_FEWEST = 128  # of one array, unless all would then have more than _MOST
+_MOST = 8192
+_FEWEST_OF_MANY = 16
+_SCATTER = 2654435761  # a prime; a small stride could meet the same column of every row
+_MIN_FOLDED = 16  # entries for each sum; the sample of a shorter array misses little
+_CHUNK_ROWS = 64  # of a fold's sums, which stay in the cache
+_MAX_CHUNKS = 64  # of an array, since each is a launch on a GPU
+
+
+class Sampler:
+    """Has fixed places in each array of these `sizes`.
+
+    Attributes
+    ----------
+    places : array
+        In the vector, ascending, and in the memory of the module `xp`.
+    arrays, counts : ndarray
+        The number of the array at each place, and the places of each array.
+    """
+
+    def __init__(self, sizes: list[int], xp: Array) -> None:
+        places, self.arrays = _sample_of(np.array(sizes, np.int64), sum(sizes))
+        self.places = xp.asarray(places)
+        self.counts = np.bincount(self.arrays, minlength=len(sizes))
+        self._sizes = sizes
+        _, self._starts, self._lengths = np.unique(
+            self.arrays, return_index=True, return_counts=True
+        )
+
+    @np.errstate(all="ignore")
+    def with_folds(self, source: Vector) -> Array:
+        """Return the sample, followed by a sum for each place, on the host.
+
+        The sums of a long array have each of its entries once. So they keep the energy of a few
+        large entries, which the sample would miss. Those of a short array are zeros.
+        """
+        xp = namespace(self.places)
+        found = xp.zeros(2 * len(self.arrays), source.dtype)
+        found[: len(self.arrays)] = source.take(self.places)
+        at = len(self.arrays)
+        starts = accumulate(self._sizes, initial=0)
+        for size, count, first in zip(self._sizes, self.counts.tolist(), starts, strict=False):
+            if size > _MIN_FOLDED * count:
+                found[at : at + count] = _folded(source, first, size, count, xp)
+            at += count
+        return on_host(found)
+
+    def without_rests(self, rows: Rows, earlier: Rows | None) -> Rows | None:
+        """Let an array that is zero in some rows alternate between its last two other samples.
+
+        The first of these may be its `earlier` one; without any, the array becomes zero. The rows
+        change in place, and the result is the next `earlier`.
+        """
+        is_active = np.logical_or.reduceat(rows != 0, self._starts, axis=1)
+        if is_active[1:].tobytes() == is_active[:-1].tobytes():
+            return earlier
+        latest = np.zeros(rows.shape[1]) if earlier is None else earlier.copy()
+        for array in np.flatnonzero(is_active.any(axis=0) & ~is_active.all(axis=0)):
+            at = slice(self._starts[array], self._starts[array] + self._lengths[array])
+            *_, before, last = latest[at], *rows[is_active[:, array], at]
+            rows[0::2, at] = before
+            rows[1::2, at] = last if before.any() else 0
+            latest[at] = last
+        return latest
+
+
+def _folded(source: Vector, first: int, size: int, count: int, xp: Array) -> Array:
+    """Return so many signed sums of a range, with the same bits on any processor."""
+    length = count * _MIN_FOLDED
+    while length < min(size, max(count * _CHUNK_ROWS, size // _MAX_CHUNKS)):
+        length *= 2
+    sums = xp.zeros(length, source.dtype)
+    for at in range(0, size, length):
+        chunk = read_range(source, first + at, min(length, size - at))
+        add(sums[: chunk.size], chunk)
+    while sums.size > count:  # by differences, so that an offset of all entries does not add up
+        sums, second = sums.reshape(2, -1)
+        scale(second, -1)
+        add(sums, second)
+    return sums
+
+
+def _sample_of(sizes: NDArray[np.int64], total: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    """Return ascending places in the vector, and the number of the array at each."""
+    fewest = max(_FEWEST_OF_MANY, min(_FEWEST, _MOST // max(1, len(sizes))))
+    counts = np.minimum(sizes, np.maximum(fewest, _SAMPLED * sizes // max(1, total)))
+    arrays = np.arange(len(sizes)).repeat(counts)
+    numbers = np.arange(len(arrays)) - (np.cumsum(counts) - counts)[arrays]
+    places = (np.cumsum(sizes) - sizes)[arrays] + numbers * _SCATTER % sizes[arrays]
+    return np.sort(places), arrays
