@@ -36,3 +36,20 @@ KERNELS = SimpleNamespace(**{name: on_gpu(getattr(_changes, name)) for name in P
 @pytest.mark.parametrize("n", [1, 4_500])
 def test_all_passes_equal_the_reference(dtype, n):
     assert outcome(n, dtype, KERNELS) == outcome(n, dtype, REFERENCE)
+
+
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+def test_blocks_that_run_out_of_codes_stay_positive_as_by_the_reference(dtype):
+    rng = np.random.default_rng(0)
+    source = rng.random(2048, dtype) ** 20
+    copy = rng.standard_normal(2048, dtype)
+    source[::128] = copy[::128] = 100  # so that no block restarts
+    found = []
+    for kernels in KERNELS, REFERENCE:
+        error, new_error = np.zeros((2, 2048), f"u{source.itemsize // 2}")
+        out, square = np.empty(_changes.nbytes(2048, dtype), "u1"), np.zeros(2048, "u2")
+        kernels.encode(source, copy, error, square, out, new_error)
+        kernels.apply(out, square, moved := copy.copy())
+        assert (moved[source > 0] > 0).all()
+        found.append(out.tobytes() + new_error.tobytes())
+    assert found[0] == found[1]
