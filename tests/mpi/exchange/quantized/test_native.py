@@ -1,9 +1,11 @@
 """The ways of a quantized step have the same bits: one native call, Python's, and segments."""
 
 import pickle
+import traceback
 from collections import Counter
 from dataclasses import replace
 from functools import cache
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -11,8 +13,10 @@ from mpi4py import MPI
 from placed_ranks import placed
 
 from paropt_hpc import Averager
-from paropt_hpc.exchange import FewBits, _few_bits_segments, _quantized_native
-from paropt_hpc.exchange.changes import copies
+from paropt_hpc.comm import Communicator
+from paropt_hpc.exchange import FewBits
+from paropt_hpc.exchange.quantized import native, pipeline
+from paropt_hpc.exchange.quantized.changes import copies
 from paropt_hpc.kernels import _changes
 
 pytestmark = [
@@ -67,18 +71,18 @@ def outcome(comm, options, dtype, *, is_strided=False, looks=False):
 
 
 def without_native_steps(monkeypatch):
-    monkeypatch.setattr(_quantized_native, "is_available", lambda *_: False)
+    monkeypatch.setattr(native, "is_available", lambda *_: False)
 
 
 @each_dtype
 @each_mean
 def test_each_rank_may_take_either_way(comm, monkeypatch, options, dtype):
-    native = outcome(comm, options, dtype)
+    expected = outcome(comm, options, dtype)
     if WORLD.rank % 2:
         without_native_steps(monkeypatch)
-    assert outcome(comm, options, dtype, is_strided=WORLD.rank > 1) == native
+    assert outcome(comm, options, dtype, is_strided=WORLD.rank > 1) == expected
     without_native_steps(monkeypatch)
-    assert outcome(comm, options, dtype) == native
+    assert outcome(comm, options, dtype) == expected
 
 
 @each_mean
@@ -104,6 +108,41 @@ def test_a_short_step_is_one_native_call(comm, monkeypatch, options):
         assert calls["post"] >= 2 or comm.node_rank > 0
     else:
         assert calls == {own: 2}
+
+
+@each_mean
+def test_an_emulated_link_charges_the_native_step(monkeypatch, options):
+    monkeypatch.setenv("PAROPT_LINK", "10Gbit,1us")
+    with Communicator(WORLD) as comm:
+        average = Averager(comm, **options)
+        average(given := np.ones(256 * 18))
+        link = comm._transport.options.link
+        charged = []
+        with monkeypatch.context() as patch:
+            patch.setattr(link.outgoing, "occupy", lambda seconds, _: charged.append(seconds) or 0)
+            patch.delattr(pipeline.Pipeline, "run")
+            before = comm.traffic.bytes_sent
+            average(given)
+        sent = comm.traffic.bytes_sent - before
+    assert charged == [pytest.approx(link.seconds(sent, 1 + (WORLD.size > 2)))]
+
+
+def test_the_architecture_page_has_the_files_of_a_step():
+    stack = []
+    with Communicator(WORLD, node_size=1, check=False) as comm:
+        (average := Averager(comm, **WITH_COPIES))(given := np.ones(40_000))
+        tracing = replace(
+            comm._transport.fast, changes=lambda *_: stack.extend(traceback.extract_stack())
+        )
+        comm._transport.shortcuts = tracing
+        average(given, out=given)
+    files = (one.filename.partition("/paropt_hpc/")[2] for one in stack)
+    page = (Path(__file__).parents[4] / "docs/design/architecture.md").read_text(encoding="utf-8")
+    listing = page.partition("passes the same guards")[2].split("```")[1]
+    named = [word for word in listing.split() if word.endswith(".py")]
+    assert named == [
+        one for one in dict.fromkeys(files) if one.startswith(("averaging", "exchange"))
+    ]
 
 
 def test_float64_is_rounded_as_float32_is(comm, monkeypatch):
@@ -135,6 +174,7 @@ def test_an_exchange_takes_wide_floats_in_any_layout(comm):
 def test_top_k_sees_an_overflow_of_float16_inside_a_quantized_block(comm):
     average = Averager(comm, method="topk")
     given = np.where(np.arange(N) % 64 > 0, 65504 * np.cos(np.arange(N) / 20), 1).astype("f2")
+    average(0 * given)  # the first mean is too accurate to overflow
     steps = [(np.isinf(average(given)).any(), average._method.bad_steps.was_bad) for _ in range(3)]
     assert set(steps) - {(False, False)} == {(True, True)}
 
@@ -142,7 +182,7 @@ def test_top_k_sees_an_overflow_of_float16_inside_a_quantized_block(comm):
 @each_dtype
 def test_segments_with_late_messages_change_no_bit(comm, monkeypatch, dtype):
     whole = outcome(comm, WITH_COPIES, dtype)
-    monkeypatch.setattr(_few_bits_segments, "_MIN_ROWS", 2)
+    monkeypatch.setattr(pipeline, "_MIN_ROWS", 2)
     assert outcome(comm, WITH_COPIES, dtype, looks=True) == whole
     if WORLD.rank == 1:
         monkeypatch.setenv("PAROPT_BACKEND", "reference")
@@ -150,10 +190,11 @@ def test_segments_with_late_messages_change_no_bit(comm, monkeypatch, dtype):
 
 
 def test_a_long_step_has_no_pass_for_the_copies_alone(comm, monkeypatch):
-    monkeypatch.setattr(_few_bits_segments, "_MIN_ROWS", 2)
+    monkeypatch.setattr(pipeline, "_MIN_ROWS", 2)
     passes = []
-    monkeypatch.setattr(copies.Copies, "_apply_messages", lambda *_: passes.append(1))
     average = Averager(comm, **WITH_COPIES)
+    average(array(0, "f8"))  # which primes them
+    monkeypatch.setattr(copies.Copies, "_apply_messages", lambda *_: passes.append(1))
     for step in range(3):
         mean = average(array(step, "f8"))
     exact = WORLD.allreduce(array(2, "f8")) / WORLD.size
@@ -162,7 +203,7 @@ def test_a_long_step_has_no_pass_for_the_copies_alone(comm, monkeypatch):
 
 
 def test_a_state_resumes_in_segments(comm, monkeypatch):
-    monkeypatch.setattr(_few_bits_segments, "_MIN_ROWS", 2)
+    monkeypatch.setattr(pipeline, "_MIN_ROWS", 2)
     first, second = (Averager(comm, **WITH_COPIES) for _ in "12")
     for step in range(7):
         if step in (2, 4):  # the latter follows the overflow

@@ -1,23 +1,28 @@
 """The copies of one share among its peers, and the step that changes them."""
 
 import math
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 
-from paropt_hpc.exchange._direct import DirectFewBits
-from paropt_hpc.exchange._few_bits_segments import Pipeline, segments_of
+from paropt_hpc.compress._arithmetic import add, scale
 from paropt_hpc.exchange._mean import State
-from paropt_hpc.exchange.changes.segments import Segment, Sender, Vectors
-from paropt_hpc.exchange.few_bits import rate_of
+from paropt_hpc.exchange.quantized.changes.room import Room
+from paropt_hpc.exchange.quantized.changes.segments import Segment
+from paropt_hpc.exchange.quantized.changes.vectors import add_error, keep_finite, new_vectors
+from paropt_hpc.exchange.quantized.pipeline import Pipeline, segment_count
+from paropt_hpc.exchange.quantized.share import QuantizedShare
+from paropt_hpc.exchange.quantized.values import rate_of
 from paropt_hpc.kernels import _changes
-from paropt_hpc.kernels._aligned import aligned_zeros
-from paropt_hpc.kernels._array_list import Vector
+from paropt_hpc.kernels._array_list import Vector, copy_vector
 from paropt_hpc.kernels.arrays import Array
+
+_PRIMING_MESSAGES = 3  # each gains about 3.5 bits
 
 
 class Copies:
-    """Averages a share by changes, with the peers and the running square of an `exchange`.
+    """Averages a share by changes, with the peers and the running square of its `quantizer`.
 
     A step counts only after `commit`. With more than two peers, each owns a range, of which it
     *mirrors* the others' copies, and all hold a copy of the mean. Two peers mirror the whole share
@@ -25,58 +30,45 @@ class Copies:
 
     On the host the messages of a step are *late*: they change the copies only in the passes of the
     next step, which read those anyway. So a step passes over the memory twice.
+
+    They begin as zeros, but for the vectors in `saved`, which is emptied. That may have those of
+    `state_dict` and `uncommitted`, on all peers; the first step then restores the mirrors.
     """
 
-    def __init__(self, exchange: DirectFewBits, dtype: np.dtype[Any], xp: Any) -> None:
-        quantizer = self._quantizer = exchange.quantizer
+    def __init__(
+        self, quantizer: QuantizedShare, dtype: np.dtype[Any], room: Room, saved: State
+    ) -> None:
+        self._quantizer = quantizer
         peers = self._peers = quantizer.peers
         n = quantizer.square.size
-        self._exchange = exchange
         self._has_owners = peers.size > 2
-        self._is_on_host = xp is np
-        self._is_late = False
-        self._lacks_mirrors = False
-        ranges = quantizer.ranges if self._has_owners else [slice(0, n)] * peers.size
-        mean = aligned_zeros(n * self._has_owners, dtype, xp)
-        owned = ranges[peers.rank].stop - ranges[peers.rank].start
-        self._vectors = Vectors(
-            square=quantizer.square,
-            spare_square=aligned_zeros(n, np.uint16, xp),
-            own=Sender(aligned_zeros(n, dtype, xp), xp),
-            sent=xp.empty(_changes.nbytes(n, dtype), np.uint8),
-            arrived=xp.empty(peers.size * _changes.nbytes(owned, dtype), np.uint8),
-            mirrors=aligned_zeros((peers.size - 1) * owned, dtype, xp),
-            owner=Sender(mean[ranges[peers.rank]], xp),
-            mean=mean,
-            result=xp.empty(_changes.nbytes(mean.size, dtype), np.uint8),
-        )
-        may_cut = self._is_on_host and exchange.comm._transport.has_mpi
-        count = max(1, len(segments_of(n, peers.size))) if may_cut else 1
+        self._is_on_host = isinstance(quantizer.square, np.ndarray)
+        self.is_late = False
+        self._lacks_mirrors = "copy" in saved
+        ranges = quantizer.peer_ranges
+        self._vectors = new_vectors(quantizer, dtype, room, saved)
+        may_cut = self._is_on_host and quantizer.comm._transport.has_mpi
+        count = segment_count(n, peers.size) if may_cut else 1
         self._segments = [
             Segment(self._vectors, ranges, peers.rank, number, count) for number in range(count)
         ]
-        swaps = [segment.swaps for segment in self._segments]
-        self._pipeline = Pipeline(exchange.comm, exchange.peer_ranks, swaps) if count > 1 else None
+        self.pipeline = Pipeline(quantizer.comm, peers, quantizer.ranks, self._segments)
         self._free_rooms: list[Array] = []  # for the late messages of a segment in flight
 
-    def try_native_step(self, source: Vector, target: Vector) -> float | None:
-        """Take a short step in one call, with the node's sum; see `NativeStep`."""
-        native = self._exchange.native_step
-        if native is None or self._pipeline is not None or self._lacks_mirrors:
+    def native_state(self) -> tuple[Array, ...] | None:
+        """See `native.NativeCopies`."""
+        if len(self._segments) > 1 or self._lacks_mirrors:
             return None
         vectors = self._vectors
         own = vectors.own
         owner = vectors.owner
-        state = (
+        return (
             *(vectors.sent, vectors.arrived, vectors.result),
             *(vectors.square, vectors.spare_square),
             *(own.copy, own.error, own.new_error),
             *(vectors.mean, owner.error, owner.new_error),
             vectors.mirrors,
         )
-        peak = native.with_copies(source, target, state, is_late=self._is_late)
-        self._is_late &= peak is None
-        return peak
 
     def average_into(self, source: Vector, target: Vector | None) -> float:
         """Write the mean of the peers' shares, unless there is no target; collective over them.
@@ -88,22 +80,10 @@ class Copies:
         if self._lacks_mirrors:
             self._restore_mirrors()
         rate = rate_of(self._quantizer.steps + 1)
-        if self._pipeline is not None:
-            return self._in_segments(self._pipeline, source, target, rate)
-        self._catch_up()
-        (segment,) = self._segments
-        segment.encode(source, is_late=False)
-        self._peers.swap(*segment.swaps[0])
-        if self._has_owners:
-            segment.combine(is_late=False)
-            self._peers.swap(*segment.swaps[1])
-        return math.inf if target is None else segment.decode(target, rate, is_late=False)
-
-    def _in_segments(
-        self, pipeline: Pipeline, source: Vector, target: Vector | None, rate: float
-    ) -> float:
+        if len(self._segments) == 1:
+            self._catch_up()
         segments = self._segments
-        is_late, self._is_late = self._is_late, False
+        is_late, self.is_late = self.is_late, False
         rooms: dict[int, Array] = {}
         peaks = [0.0]
 
@@ -124,8 +104,7 @@ class Copies:
             if is_late:
                 self._free_rooms.append(rooms.pop(number))
 
-        with self._exchange.among_peers():
-            pipeline.run(encode, combine, decode)
+        self.pipeline.run(encode, combine, decode)
         return max(peaks)
 
     def _room(self) -> Array:
@@ -135,9 +114,45 @@ class Copies:
         return np.empty(len(first.mirrors) * max(map(len, first.swaps[0][0])), np.uint8)
 
     def prime(self, source: Vector) -> None:
-        """Bring new copies near the source, so that a step on it is as good as one in 7 bits."""
-        self.average_into(source, None)
-        self._apply_messages(self._vectors.square)
+        """Bring new copies near the source, by messages in 4 bits; collective over the peers."""
+        for _ in range(_PRIMING_MESSAGES):
+            self.average_into(source, None)
+            self._apply_messages(self._vectors.square)
+
+    @np.errstate(all="ignore")
+    def average_exactly(self, source: Vector, target: Vector) -> float:
+        """Do what `average_into` does, but set new copies to their source, and send them whole."""
+        vectors = self._vectors
+        if not vectors.sent.size:
+            return math.inf
+        copy_vector(source, vectors.own.copy[: source.size])
+        add_error(vectors.own.copy, vectors.own.error)
+        self._send_copies()
+        for segment in self._segments if vectors.owner.copy.size else ():
+            mean = vectors.mean[segment.owned]
+            for mirror in segment.mirrors:
+                add(mean, mirror)
+            scale(mean, 1 / self._peers.size)
+        self._send_means()
+        for message in vectors.sent, vectors.arrived, vectors.result:
+            _changes.write_no_change(message, vectors.mean.dtype)
+        rate = rate_of(self._quantizer.steps + 1)
+        peak = max(segment.decode(target, rate, is_late=False) for segment in self._segments)
+        for copy in vectors.own.copy, vectors.mirrors, vectors.mean:
+            keep_finite(copy)
+        return peak
+
+    @np.errstate(all="ignore")
+    def rescale(self, factors: Sequence[float]) -> None:
+        """Multiply the copy of each peer by its factor. All peers must pass the same ones."""
+        self._catch_up()
+        own = self._peers.rank
+        pairs = [(self._vectors.own.copy, factors[own])]
+        for segment in self._segments:
+            pairs += [(one, factors[i]) for i, one in enumerate(segment.mirrors) if i != own]
+        for copy, factor in pairs:
+            if factor != 1 and copy.size:
+                scale(copy, factor)
 
     def commit(self) -> None:
         """Let the last step change the copies, the errors and the running square."""
@@ -148,15 +163,15 @@ class Copies:
         if self._is_on_host:
             vectors.square, vectors.spare_square = vectors.spare_square, vectors.square
             self._quantizer.square = vectors.square
-            self._is_late = True
+            self.is_late = True
         else:  # a plan on a GPU has the address of the square
             self._apply_messages(vectors.square)
             vectors.square[:] = vectors.spare_square
 
     def _catch_up(self) -> None:
-        if self._is_late:
+        if self.is_late:
             self._apply_messages(self._vectors.spare_square)
-            self._is_late = False
+            self.is_late = False
 
     def _apply_messages(self, square: Array) -> None:
         vectors = self._vectors
@@ -169,13 +184,18 @@ class Copies:
     def _restore_mirrors(self) -> None:
         """Get from the peers, uncompressed, what only they have saved."""
         self._catch_up()
-        vectors = self._vectors
-        for segment in self._segments:
-            self._swap(segment.entries_of(vectors.own.copy), segment.mirrors)
-            if self._has_owners:
-                own = [vectors.mean[segment.owned]] * self._peers.size
-                self._swap(own, segment.entries_of(vectors.mean))
+        self._send_copies()
+        self._send_means()
         self._lacks_mirrors = False
+
+    def _send_copies(self) -> None:
+        for segment in self._segments:
+            self._swap(segment.entries_of(self._vectors.own.copy), segment.mirrors)
+
+    def _send_means(self) -> None:
+        mean = self._vectors.mean
+        for segment in self._segments if self._has_owners else ():
+            self._swap([mean[segment.owned]] * self._peers.size, segment.entries_of(mean))
 
     def _swap(self, outgoing: list[Array], incoming: list[Array]) -> None:
         self._peers.swap(*([one.view(np.uint8) for one in way] for way in (outgoing, incoming)))
@@ -196,10 +216,3 @@ class Copies:
             "new mean error": vectors.owner.new_error,
             "new square": vectors.spare_square,
         }
-
-    def load_state_dict(self, state: State) -> None:
-        """Restore the former or both; the next step restores the rest. All peers must load."""
-        vectors = self.state_dict() | self.uncommitted()
-        for name, saved in state.items():
-            vectors[name][:] = saved
-        self._lacks_mirrors = True
