@@ -6,18 +6,14 @@ from functools import partial
 from itertools import accumulate, pairwise
 from typing import Any
 
-import numpy as np
-
 from paropt_hpc.averaging.arrays.forms import Forms
 from paropt_hpc.averaging.arrays.packing import Packing
 from paropt_hpc.averaging.by_exchange import ByExchange
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._tolerance import mean_on_host, mean_through_host
 from paropt_hpc.comm.allreduce import tolerance
-from paropt_hpc.comm.allreduce.tolerance import Rounding, Runs
-from paropt_hpc.comm.gpu import gpu_collectives
 from paropt_hpc.exchange._dense_mean import DenseMean
 from paropt_hpc.exchange._mean import Mean, Sending, Settings
-from paropt_hpc.kernels._array_list import Vector, on_vector
 from paropt_hpc.kernels.backend import native_module
 
 _NO_MODULE = "rtol needs the native module"
@@ -45,7 +41,7 @@ class WithinTolerance(ByExchange):
         runs = tolerance.runs_of(_places(packing), packing.dtype.itemsize)
         rounding = tolerance.rounding_of(comm._transport, self._rtol, runs)
         assert rounding is not None
-        step = _mean_on_host if packing.is_on_host else _mean_through_host
+        step = mean_on_host if packing.is_on_host else mean_through_host
         self._guarded.restart(DenseMean(comm, partial(step, comm, rounding)))
 
     @property
@@ -75,32 +71,3 @@ def _places(packing: Packing) -> list[tuple[int, int]]:
     return [
         (begin, end) for (begin, end), (_, dtype) in arrays if begin < end and dtype.itemsize > 2
     ]
-
-
-def _mean_on_host(comm: Communicator, rounding: Rounding, source: Vector, target: Vector) -> None:
-    if not comm._transport.shortcuts.rounded_allreduce(source, "mean", target, rounding):
-        on_vector(partial(comm._dense.average_rounded, rounding), source, target)
-
-
-def _mean_through_host(
-    comm: Communicator, rounding: Rounding, source: Vector, target: Vector
-) -> None:
-    """Average a vector on a GPU, whose segments reach the host in their order."""
-    done = 0
-
-    def of_segment(segment: np.ndarray) -> None:
-        nonlocal done
-        runs = _clipped(rounding.runs, done, done + segment.size)
-        done += segment.size
-        comm._dense.average_rounded(rounding._replace(runs=runs) if runs else None, segment)
-
-    gpu_collectives.allreduce(comm._transport, source, "mean", "auto", target, of_segment)
-
-
-def _clipped(runs: Runs, start: int, stop: int) -> Runs:
-    """Return the runs within a segment, from its start. A block that begins earlier is left out."""
-    parts = (
-        (max(begin - start, (begin - start) % tolerance.BLOCK), min(end, stop) - start)
-        for begin, end in runs
-    )
-    return tuple((begin, end) for begin, end in parts if begin < end)
