@@ -11,7 +11,7 @@ from paropt_hpc.averaging.arrays.forms import Form, Forms, form_of
 from paropt_hpc.averaging.arrays.structure import SAME_AS_FIRST, Structure
 from paropt_hpc.errors import ConfigError
 
-_NUMBERS = int, float, complex, np.number
+_NUMBERS = int, float, complex, np.generic  # bfloat16 is no np.number
 
 
 class Slots:
@@ -99,7 +99,8 @@ class Slots:
         for i, form in self.scalars:
             old = out[self.active[i]]
             if isinstance(old, _NUMBERS) or (old is None and form.library == "float"):
-                arrays[i] = arrays[i][()] if isinstance(old, np.inexact) else arrays[i].item()
+                has_dtype = isinstance(old, np.generic) and not leaves.is_plain_number(old)
+                arrays[i] = arrays[i][()] if has_dtype else arrays[i].item()
                 is_complete = False
         return out if is_complete else self._spread(arrays, out.copy())
 

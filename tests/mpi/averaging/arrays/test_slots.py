@@ -1,5 +1,6 @@
 """Python's numbers beside the arrays of a call."""
 
+import ml_dtypes
 import numpy as np
 import pytest
 from placed_ranks import placed
@@ -44,6 +45,13 @@ def test_a_number_takes_the_place_of_other_ranks_scalars(nodes, options, kind):
             assert loss == 6 - 6 * len(idle) / nodes.size
             if step > 1:
                 average.load_state_dict(average.state_dict())
+
+
+def test_a_number_in_out_takes_the_place_of_a_bfloat16(nodes):
+    kind = ml_dtypes.bfloat16 if nodes.rank else float
+    given = [np.ones(5, "f4"), kind(2 * nodes.rank)]
+    Averager(nodes)(given, out=given)
+    assert (given[1], type(given[1])) == (nodes.size - 1, kind)
 
 
 def test_a_bare_number_cannot_be_out(nodes):
