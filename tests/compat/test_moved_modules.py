@@ -23,6 +23,7 @@ exchange._node_leaders:NodeLeaders exchange._node_peers:NodePeers exchange._node
 exchange._node_top_k:NodeTopK exchange._nodes:Nodes
 exchange.quantized:QuantizedMean exchange.few_bits:FewBitMean exchange.few_bits:rate_of
 exchange.changes.mean:Changes exchange.changes.rule:Rule exchange._quantized_mean:Quantized
+exchange.changes.segments:Sender
 """
 PROGRAM = """
 import pickle, sys
