@@ -39,6 +39,7 @@ ELSEWHERE = {
     r"^mpiexec -n \d python (train|examples/)": "needs PyTorch: tests/torch",
     r"-m mpi4py examples/|examples/regression": "in tests/unit/test_examples.py",
     r"python (train|examples/(layouts|slow_.*))\.py|torch_model:": "needs PyTorch: tests/torch",
+    r"python -m paropt_hpc\.accel ": "in tests/unit/accel",
     r"paropt (selftest|tune-comm|bench)": "in tests/unit/cli",
 }
 # Settings for pages that leave them out.

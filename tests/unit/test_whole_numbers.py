@@ -190,6 +190,8 @@ def unconverted(function):
 @pytest.mark.parametrize("of_torch", [False, pytest.param(True, marks=pytest.mark.torch)])
 def test_no_public_argument_is_forgotten(of_torch):
     def is_chosen(module):
+        if module == "paropt_hpc.accel":  # its arguments are mpi4py's, and its class starts MPI
+            return False
         return ("torch" in module) == of_torch and not re.search("metaheur|integrations", module)
 
     functions = set(public_functions(is_chosen))
