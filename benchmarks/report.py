@@ -36,8 +36,14 @@ def source_of(names: list[str]) -> str:
     return wrapped(f"*Measured by {', '.join(scripts)}.*")
 
 
+def _order_of(version: str) -> tuple[list[int], bool]:
+    """Return a key by which development builds precede their release."""
+    release, development, _ = version.partition(".dev")
+    return [int(part) for part in re.findall(r"\d+", release)], not development
+
+
 def _range_of(versions: set[str]) -> str:
-    ordered = sorted(versions, key=lambda one: [int(part) for part in re.findall(r"\d+", one)])
+    ordered = sorted(versions, key=_order_of)
     if len(ordered) == 1:
         return f"version {ordered[0]}"
     return f"versions {ordered[0]} to {ordered[-1]}"

@@ -55,12 +55,18 @@ METHODS: dict[str, dict[str, Any]] = {
 }
 # From 0.11.0 on, a state has the settings of its method, and Top-k its levels.
 FROM_E37A52D = {f"{name}-with-a-loss": options for name, options in METHODS.items()}
+# From 0.12.0 on, it has the order of the arrays, and without noise their copies.
+FROM_E32444F = {
+    "topk-method-by-nodes-with-noise": {"method": "topk"},
+    "topk-method-by-nodes-steady-fortran": {"method": "topk"},
+}
 STORED = {
     "4ca5463": OPTIONS,
     "14e6baa": ADDED,
     "04d3073": FROM_04D3073,
     "f6d2c27": METHODS,
     "e37a52d": FROM_E37A52D,
+    "e32444f": FROM_E32444F,
 }
 ALL = {name: options for cases in STORED.values() for name, options in cases.items()}
 
@@ -74,7 +80,13 @@ def make(comm: Communicator, name: str, **more: Any) -> Averager:
 def arrays_of(step: int, rank: int, name: str) -> list[Any]:
     """Return periodic arrays, which keep the archive small; their sums are exact in any order."""
     period = np.arange(1, 38) * (5 * step + rank + 1) % 53 / 32 - 1
+    if "steady" in name:
+        period = np.arange(1, 38) * (rank + 1) % 53 / 32 + step / 256
+    if "noise" in name:
+        period = np.frombuffer(hashlib.sha512(bytes([step, rank])).digest(), "i1", 37) / 128
     arrays = [np.resize(np.float32(period), shape) for shape in REPLICA["SHAPES"]]
+    if "fortran" in name:
+        return [np.asfortranarray(one) for one in arrays]
     if "none" in name:
         return [arrays[0], np.complex64(1j) * arrays[1] if rank else None, None]
     return [*arrays, np.float32([step, rank])] if "loss" in name else arrays
@@ -93,7 +105,8 @@ def digest_of_rest(average: Averager, name: str) -> str:
 def stored(comm: Communicator, name: str) -> bytes:
     average = make(comm, name)
     for step in BEFORE:
-        average(arrays_of(step, comm.rank, name))
+        arrays = arrays_of(step, comm.rank, name)
+        average(arrays, out=arrays if "fortran" in name else None)
     return pickle.dumps((average.state_dict(), digest_of_rest(average, name)))
 
 

@@ -33,7 +33,8 @@ FILES = {
 # What a later release adds to the last table of a file.
 ADDED = {"04d3073": {"gossip": "exact = true", "top-k": "bits = 2"}}
 # What one replaces in all files.
-REPLACED = {"f6d2c27": ("method = 'topk', density = 0.25", "method = 'scaled-topk'")}
+SCALED = "method = 'topk', density = 0.25", "method = 'scaled-topk'"
+REPLACED = {"f6d2c27": SCALED, "e32444f": SCALED}
 
 
 def train_by_nodes(kind, *assignments, observer=None):

@@ -36,6 +36,9 @@ def pair(p):
 def mixed(p):
     return abs(p["rate"] - 0.01) + abs(p["n"] - 3) + len(p["kind"]) + p["on"]
 
+def switched(p):
+    return bowl(p) + p["on"], max(0.0, p["x"] + 2 - 4 * p["on"])
+
 def bits(p):
     return float(sum(1.1**i * bit for i, bit in enumerate(p["bits"])))
 """
@@ -158,6 +161,15 @@ ADDED = {
             "fresh-ga", function("mixed", MIXED.replace("1e-4", "1e-24")), evaluations=240
         ),
     },
+    "e32444f": {
+        "switches": population(
+            "box-cmaes",
+            function("switched", PLANE + 'space.on = {kind = "binary"}'),
+            "objective.constrained = true",
+            "algorithm.switches = true",
+            evaluations=320,
+        ),
+    },
 }
 SEARCHES = {commit: BOTH | own for commit, own in ONLY.items()} | ADDED
 ASYNCHRONOUS = population(
@@ -196,7 +208,8 @@ def main(commit):
             Path("asynchronous.toml").write_text(ASYNCHRONOUS[0])
             assert run("asynchronous") == 0
         with tarfile.open(target, "w:xz") as archive:
-            archive.add(".")
+            # A lock names the host.
+            archive.add(".", filter=lambda one: None if one.name.endswith(".lock") else one)
 
 
 if __name__ == "__main__":
