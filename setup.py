@@ -14,7 +14,7 @@ PAROPT_CUDA_ARCH : compute capabilities for ``_cuda`` (default ``75,80,90``), th
 PAROPT_BUILD_MPI_PREFIXES : a folder with the installations ``mpich`` and ``openmpi``. Builds for
     other machines, as ``make wheel`` does: ``_mpi`` for both ABIs, and a copy of the OpenMP runtime
 PAROPT_BUILD_ONLY : the one module to build, e.g. ``_mpi`` (default: all)
-PAROPT_BUILD_JOBS : number of files to compile in parallel (default: one per core)
+PAROPT_BUILD_JOBS : number of files to compile in parallel (default: one per core, at most 8)
 PAROPT_BUILD_FLAGS : extra compiler and linker flags, e.g. ``-fsanitize=address``
 PAROPT_BUILD_BINDING_FLAGS : extra compiler flags for csrc/bindings; ``-O0`` shortens a test build
 """
@@ -29,6 +29,7 @@ import subprocess
 import sys
 import sysconfig
 import tempfile
+import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from copy import copy
 from functools import cache
@@ -95,6 +96,7 @@ using Ints = int __attribute__((vector_size(16)));
 Ints converted(std::optional<int> x) { return __builtin_convertvector(Ints{*x}, Ints); }
 """
 OLDEST_GCC = 9
+MAX_DEFAULT_JOBS = 8  # a compiler takes up to 2 GB, and a login node has many cores and users
 LICENSE_KEY = "license_expression" if int(setuptools.__version__.split(".")[0]) >= 77 else "license"
 
 
@@ -291,11 +293,51 @@ def is_current(target: Path) -> bool:
         return False
 
 
+def job_count() -> int:
+    """Return how many compilers may run at once."""
+    given = os.environ.get("PAROPT_BUILD_JOBS")
+    return int(given) if given else min(len(os.sched_getaffinity(0)), MAX_DEFAULT_JOBS)
+
+
+def precompiles(ext: Extension) -> bool:
+    """Return whether the system headers of a module are precompiled, which takes GCC."""
+    return not ext.name.endswith("_cuda") and bool(gcc_version(*ext.cxx))
+
+
+def is_binding(source: str) -> bool:
+    return source.startswith("csrc/bindings/")
+
+
+def command_for(ext: Extension, source: str) -> list[str]:
+    """Return the compiler, and the flags that determine the object file."""
+    if source.endswith(".cu"):
+        command = [ext.nvcc, *NVCC_FLAGS, *cuda_arch_flags()]
+    else:
+        command = ext.cxx + PYTHON_FLAGS + CXX_FLAGS
+        command += GCC_FLAGS if gcc_version(*ext.cxx) else []
+    return command + ext.extra_compile_args + (BINDING_FLAGS if is_binding(source) else [])
+
+
 def record_commit(tree: str) -> None:
     """Write the commit into a copy of the package, which no longer is in a clone."""
     if (file := Path(tree, "paropt_hpc", "_commit.txt")).exists():
         file.unlink()  # it may be a hard link to the source
         file.write_text(runpy.run_path("paropt_hpc/_commit.py")["commit"]() + "\n")
+
+
+class Progress:
+    """Prints numbered lines, in order, from any thread."""
+
+    def __init__(self, total: int) -> None:
+        self.total = total
+        self.count = 0
+        self.lock = threading.Lock()
+
+    def print(self, text: str) -> None:
+        with self.lock:
+            self.count += 1
+            # With its newline in one write, since pip may print at the same time.
+            print(f"[{self.count}/{self.total}] {text}\n", end="", flush=True)
 
 
 class Sdist(sdist):
@@ -337,8 +379,12 @@ class BuildExt(build_ext):
         super().run()
 
     def build_extensions(self) -> None:
-        jobs = int(os.environ.get("PAROPT_BUILD_JOBS") or len(os.sched_getaffinity(0)))
-        pool = ThreadPoolExecutor(jobs)
+        files = [(ext, PRECOMPILED) for ext in self.extensions if precompiles(ext)]
+        files += [(ext, source) for ext in self.extensions for source in ext.sources]
+        targets = [self.target_of(ext, source) for ext, source in files]
+        self.outdated = [target for target in targets if not is_current(target)]
+        self.progress = Progress(len(self.outdated))
+        pool = ThreadPoolExecutor(job_count())
         try:
             # Queued first, so that no thread waits for a header that none is compiling.
             headers = [pool.submit(self.precompile, ext) for ext in self.extensions]
@@ -360,8 +406,8 @@ class BuildExt(build_ext):
             self.compiler.compiler_cxx = python_cxx
 
     def precompile(self, ext: Extension) -> list[str]:
-        """Precompile the system headers, with GCC only; return the flags that include them."""
-        if ext.name.endswith("_cuda") or not gcc_version(*ext.cxx):
+        """Precompile the system headers; return the flags that include them."""
+        if not precompiles(ext):
             return []
         try:
             header = self.compile(ext, PRECOMPILED).removesuffix(".gch")
@@ -370,27 +416,26 @@ class BuildExt(build_ext):
         shutil.copy2(PRECOMPILED, header)  # GCC reads this if it cannot use the precompiled one
         return ["-include", header]
 
+    def target_of(self, ext: Extension, source: str) -> Path:
+        """Return the object file of a source, in a folder for its flags."""
+        bindings = pybind11.__version__ if is_binding(source) else ""
+        key = f"{command_for(ext, source)} {ext.toolchain} {bindings}"
+        digest = hashlib.sha256(key.encode()).hexdigest()[:12]
+        return Path(self.build_temp, digest, source + (".gch" if source == PRECOMPILED else ".o"))
+
     def compile(self, ext: Extension, source: str, header: Future[list[str]] | None = None) -> str:
-        """Compile a source if needed; return its object file, in a folder for these flags."""
-        if source.endswith(".cu"):
-            command, headers = [ext.nvcc, *NVCC_FLAGS, *cuda_arch_flags()], []
-        else:
-            command = ext.cxx + PYTHON_FLAGS + CXX_FLAGS
-            command += GCC_FLAGS if gcc_version(*ext.cxx) else []
-            # Not part of the folder's name: their path changes with every isolated build.
-            headers = PYTHON_HEADERS
-        command += ext.extra_compile_args
-        bindings = pybind11.__version__ if source.startswith("csrc/bindings/") else ""
-        command += BINDING_FLAGS if bindings else []
-        digest = hashlib.sha256(f"{command} {ext.toolchain} {bindings}".encode()).hexdigest()[:12]
-        target = Path(self.build_temp, digest, source + (".gch" if source == PRECOMPILED else ".o"))
-        if is_current(target):
+        """Compile a source if needed; return its object file."""
+        target = self.target_of(ext, source)
+        if target not in self.outdated:
             return str(target)
-        if header and not bindings:  # Python.h must precede all system headers
+        command = command_for(ext, source)
+        if is_binding(source):  # no precompiled header: Python.h must precede all system headers
+            command += GCC_BINDING_FLAGS if gcc_version(*ext.cxx) else []
+        elif header:
             command += header.result()
-        command += GCC_BINDING_FLAGS if bindings and gcc_version(*ext.cxx) else []
-        # With its newline in one write, or the lines of two threads could mix.
-        print(f"compiling {source} for {ext.name}\n", end="", flush=True)
+        # Not part of the folder's name: their path changes with every isolated build.
+        headers = [] if source.endswith(".cu") else PYTHON_HEADERS
+        self.progress.print(f"compiling {source} for {ext.name}")
         target.parent.mkdir(parents=True, exist_ok=True)
         command += [*headers, "-MMD", "-MF", f"{target}.d", "-c", source, "-o", str(target)]
         done = subprocess.run(
