@@ -53,6 +53,10 @@ RELATED = {
         (2, "torch/ranks/test_checkpoint_states.py"),
         WHOLE_RUN,
     ],
+    "metaheuristics": [
+        (0, "unit/metaheuristics"),
+        (2, "mpi/test_search.py mpi/test_minimise.py mpi/test_trials.py"),
+    ],
 }
 FOR_GPUS = re.compile("gpu|cuda|cupy|nccl|device|stream", re.IGNORECASE)
 PAIRS = [(ast.Add, ast.Sub), (ast.Mult, ast.Div), (ast.And, ast.Or), (ast.Eq, ast.NotEq)]

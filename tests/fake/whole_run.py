@@ -47,6 +47,7 @@ class Call(NamedTuple):
     given: dict[str, np.ndarray]
     result: dict[str, np.ndarray]
     checksum: int  # of the whole result
+    bytes_sent: int
 
 
 @cache
@@ -63,6 +64,12 @@ def noise(name, dtype, *key):
     size = math.prod(MODEL[name].shape)
     first = zlib.crc32(repr((name, *key)).encode()) % (POOL - size)
     return pool(dtype)[first : first + size].reshape(MODEL[name].shape)
+
+
+def template():
+    """Return the arrays of a step of gradients, for ``like=``."""
+    arrays = {name: np.zeros(form.shape, "float32") for name, form in MODEL.items()}
+    return arrays | {"loss": np.zeros((), "float32")}
 
 
 def excerpt(arrays):
@@ -118,11 +125,13 @@ class Loop:
         """Average in place in every other step."""
         given = excerpt(arrays)
         function = self.average.finish if kind == "finish" else self.average
+        before = self.comm.traffic.bytes_sent
         result = function(arrays, out=arrays if self.steps % 2 else None, samples=samples)
+        sent = self.comm.traffic.bytes_sent - before
         own = 1 if samples is None else np.ravel(samples)[0]
         # Which entries of a bad step's mean are NaN, and with which sign, is not defined.
         checksum = is_finite(result) if kind == "bad step" else checksum_of(result)
-        self.calls.append(Call(self.stage, kind, own, given, excerpt(result), int(checksum)))
+        self.calls.append(Call(self.stage, kind, own, given, excerpt(result), int(checksum), sent))
         return result
 
     def step(self, gradients=None, samples=None, kind="step"):

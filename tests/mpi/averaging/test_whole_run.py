@@ -1,9 +1,10 @@
 """The dense mean and the methods in a user's whole run, on equal and unequal nodes.
 
-The digests show any change of a bit. After a deliberate one, `make digests` renews them. The other
-tests assert what must hold whatever the digests.
+The digests show any change of a bit, and the stored bytes one of the traffic. After a deliberate
+change, `make digests` renews both. The other checks assert what must hold in any case.
 """
 
+import inspect
 import json
 import time
 import zlib
@@ -12,11 +13,14 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from whole_run import WORLD, Case, calls_of, communicator_for, gossips
+from whole_run import WORLD, Case, calls_of, communicator_for, gossips, template
+
+from paropt_hpc import Averager
 
 pytestmark = [pytest.mark.mpi(min_size=6), pytest.mark.ranks(6)]
 
 DIGESTS = Path(__file__).with_name("whole_run_digests.json")
+BYTES = Path(__file__).with_name("whole_run_bytes.json")
 
 # The node of each rank, and the ranks of the smaller job. Up to four nodes gather each other's
 # messages, and more send them to owners.
@@ -37,6 +41,17 @@ FIXED = {
     "topk with a density": {"method": "topk", "density": 0.1, "warmup_steps": 3},
 }
 UNEQUAL = "1+2+3", "2+1+1+1+1"
+# The other options. In a ring of five nodes, each has two neighbors and two nodes that are none.
+FIVE_NODES = "2+1+1+1+1"
+RING = {"topology": "ring", "hierarchical": True}
+FURTHER = {
+    "density": {"density": 0.6},
+    "quantized with a template": {"method": "quantized", "like": template()},
+    "ring of ranks with momentum": {"topology": "ring", "bits": 8, "mixing_momentum": 0.35},
+    "ring with overlap": RING | {"bits": 4, "overlap": True},
+    "exact ring": RING | {"exact": True},
+    "ring with pairwise weights": RING | {"pairwise_weights": True},
+}
 # How the names of the cases end that `make test` leaves to the gate.
 IN_THE_GATE = (
     "on 2+2+2",
@@ -69,6 +84,10 @@ def cases():
             yield title, Case(options, *ranks, FIRST_STEPS.get(title, 5), dtype)
         for name, options in FIXED.items() if layout in UNEQUAL else ():
             yield f"{name} on {layout}", Case(options, *ranks)
+    for name, options in FURTHER.items():
+        yield f"{name} on {FIVE_NODES}", Case(options, *LAYOUTS[FIVE_NODES])
+    # Each message goes to three nodes, so Top-k's bytes reach those of quantization, its cap.
+    yield "topk on 1+1+1+1", Case(METHODS["topk"], (0, 1, 2, 3), 3, 70)
 
 
 CASES = dict(cases())
@@ -151,26 +170,44 @@ def check_delivery(steps):
     assert delivered @ exact / (exact @ exact) == pytest.approx(1, abs=0.1)
 
 
-def check_gossip(steps):
+def check_gossip(steps, options):
     """Every call conserves the mean. `finish` returns it, and equal parameters stay as they are."""
+    # Exact diffusion goes on to subtract what it expects each rank's own gradient to add.
+    agreeing = ("finish",) if options.get("exact") else ("finish", "at rest")
     for calls in steps:
         for name in calls[0].given:
             check_mean(mean_of(calls, "result", name), calls, name)
-            for call in calls if calls[0].kind != "step" else ():
+            for call in calls if calls[0].kind in agreeing else ():
                 check_mean(call.result[name], calls, name)
 
 
+def stored_in(file, name, found, renews):
+    """Return a case's value for each stage."""
+    stored = json.loads(file.read_text())
+    if renews:
+        stored[name] = found
+        kept = {case: stored[case] for case in CASES if case in stored}
+        file.write_text(json.dumps(kept, indent=1) + "\n")
+    return stored.get(name, {})
+
+
+def check_bytes(name, stages, renews):
+    """Leave room for the pickles by which ranks agree, whose lengths depend on the libraries."""
+    found = {
+        stage: sum(call.bytes_sent for calls in steps for call in calls)
+        for stage, steps in stages.items()
+    }
+    expected = pytest.approx(stored_in(BYTES, name, found, renews), rel=0, abs=4000)
+    assert found == expected, "other bytes; if that is intended, run `make digests`"
+
+
 def check_digests(name, stages, renews):
-    stored = json.loads(DIGESTS.read_text())
     found = {
         stage: f"{zlib.crc32(repr(checksums_of(steps)).encode()):08x}"
         for stage, steps in stages.items()
     }
-    if renews:
-        stored[name] = found
-        kept = {case: stored[case] for case in CASES if case in stored}
-        DIGESTS.write_text(json.dumps(kept, indent=1) + "\n")
-    changed = [stage for stage in found if found[stage] != stored.get(name, {}).get(stage)]
+    stored = stored_in(DIGESTS, name, found, renews)
+    changed = [stage for stage in found if found[stage] != stored.get(stage)]
     assert not changed, f"other bits in {changed}; if that is intended, run `make digests`"
 
 
@@ -185,9 +222,16 @@ def test_a_whole_run(name, communicators, folder, pytestconfig):
     stages = stages_of(ranks)
     steps = [step for stage in stages.values() for step in stage]
     if gossips(case.options):
-        check_gossip(steps)
+        check_gossip(steps, case.options)
     else:
         check_means(steps, case.options)
         check_delivery(stages["start"] + stages["samples"])
+    renews = pytestconfig.getoption("renew_digests")
+    check_bytes(name, stages, renews)
     assert checksums_of(stages.pop("same ranks")) == checksums_of(stages["uninterrupted"])
-    check_digests(name, stages, pytestconfig.getoption("renew_digests"))
+    check_digests(name, stages, renews)
+
+
+def test_every_option_is_in_a_run_on_five_nodes():
+    used = {name for case in CASES.values() if len({*case.nodes}) >= 5 for name in case.options}
+    assert used == inspect.signature(Averager).parameters.keys() - {"comm"}

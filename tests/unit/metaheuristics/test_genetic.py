@@ -108,3 +108,15 @@ def test_generational_survival_keeps_the_elite(elite):
 def test_wrong_settings_are_refused(options, text):
     with pytest.raises(ConfigError, match=text):
         make("ga", Space(Real(0, 1)), **options)
+
+
+def test_crossover_alone_makes_new_strings_of_bits():
+    space = Space(Binary(64))
+    algorithm = make("ga", space, population=20, crossover_rate=1.0, mutation_rate=0.0)
+    rows = algorithm.ask()
+    parents = space.vectors(rows).tolist()
+    algorithm.tell(rows, np.arange(20.0))
+    children = space.vectors(algorithm.ask()).tolist()
+    # Unlike a copy that was altered, a child of two parents is far from all.
+    distances = [np.not_equal(parents, child).sum(axis=1).min() for child in children]
+    assert np.median(distances) > 8
