@@ -1,9 +1,10 @@
 """Count the test functions that the gate has run, and those that it has left out.
 
-    python tests/census.py FOLDER
+    python tests/census.py FOLDER [PART]
 
 The runs have written to FOLDER by --outcomes. The functions are found in the source, so one that no
-run has even collected shows too. Such a function fails the gate.
+run has even collected shows too. Such a function fails the gate. With PART, only the functions of
+that part of the gate count.
 """
 
 import ast
@@ -32,15 +33,15 @@ def functions_in(root):
 
 
 def outcomes_in(folder):
-    """Return the outcomes of all cases of each function, with "slow" for those so marked."""
+    """Return the outcomes of all cases of each function, and "slow" or "torch" if so marked."""
     found = defaultdict(set)
     for file in folder.rglob("*.tsv"):
         for line in file.read_text("utf-8").splitlines():
             case, outcome = line.rsplit("\t", 1)
             found[case.partition("[")[0]].add(outcome)
-    for file in folder.rglob("*.slow"):
+    for file in *folder.rglob("*.slow"), *folder.rglob("*.torch"):
         for case in file.read_text("utf-8").splitlines():
-            found[case.partition("[")[0]].add("slow")
+            found[case.partition("[")[0]].add(file.suffix[1:])
     return found
 
 
@@ -54,11 +55,21 @@ def fate_of(function, outcomes):
     return SKIPPED if "skipped" in outcomes else FORGOTTEN
 
 
-def main(folder, root=ROOT):
+def part_of(function, outcomes):
+    """Return the part of the gate that answers for a function; the Makefile divides them alike."""
+    if function.startswith(("tests/cuda/", "tests/torch/cuda/")):
+        return "gpu"
+    is_marked = "torch" in outcomes and not function.startswith(("tests/mpi/", "tests/with_jax/"))
+    return "torch" if is_marked or function.startswith("tests/torch/") else "core"
+
+
+def main(folder, root=ROOT, part=""):
     """Print the counts, and return the exit status."""
     outcomes, fates = outcomes_in(folder), defaultdict(list)
     for function in functions_in(root):
-        fates[fate_of(function, outcomes[function])].append(function)
+        fate = fate_of(function, outcomes[function])
+        if fate == RAN or part in ("", part_of(function, outcomes[function])):
+            fates[fate].append(function)
     for fate, label in (SKIPPED, "SKIPPED"), (FORGOTTEN, "NOT RUN"):
         for function in fates.get(fate, [])[:20]:
             print(label, function)
@@ -70,4 +81,4 @@ def main(folder, root=ROOT):
 
 
 if __name__ == "__main__":
-    sys.exit(main(Path(sys.argv[1])))
+    sys.exit(main(Path(sys.argv[1]), ROOT, *sys.argv[2:]))

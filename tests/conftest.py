@@ -15,6 +15,10 @@ pytest_plugins = [  # in tests/plugins
     "suite_selection",
     "suite_markers",
     "suite_outcomes",  # after those that deselect, so that it sees all tests
+    "suite_times",
+    "suite_output",
+    "suite_warnings",
+    "suite_without_mpi",
     "suite_installation",
 ]
 
@@ -30,7 +34,7 @@ if "PAROPT_MPIEXEC" not in os.environ:
 
 def pytest_addoption(parser):
     parser.addoption(
-        "--renew-digests", action="store_true", help="store the digests of the whole runs anew"
+        "--renew-digests", action="store_true", help="store whole runs and trajectories anew"
     )
 
 

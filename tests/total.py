@@ -1,6 +1,6 @@
-"""Print the failed tests and one total for all pytest runs of `make test`.
+"""Print the reasons of the skips, the failed tests and one total for all runs of `make test`.
 
-    python tests/total.py FOLDER STATUS
+    python tests/total.py FOLDER STATUS [REMARK]
 
 The runs have written to FOLDER by --outcomes (plugins/). STATUS is not 0 if one of them failed.
 """
@@ -9,7 +9,7 @@ import sys
 from collections import Counter
 from pathlib import Path
 
-BEST_TO_WORST = ["for more ranks", "skipped", "xfailed", "passed", "unfinished", "failed"]
+BEST_TO_WORST = ["for other ranks", "skipped", "xfailed", "passed", "unfinished", "failed"]
 
 
 def read_outcomes(folder: Path) -> dict[str, str]:
@@ -24,7 +24,18 @@ def read_outcomes(folder: Path) -> dict[str, str]:
     return worst
 
 
-def main(folder: Path, status: int) -> int:
+def skips_in(folder: Path) -> list[str]:
+    """Return a line for each reason. A case counts once in a run, on however many ranks."""
+    skips = {
+        (file.parent, *line.rsplit("\t", 1))
+        for file in folder.rglob("*.skips")
+        for line in file.read_text("utf-8").splitlines()
+    }
+    counts = Counter(sorted(reason for _, _, reason in skips))
+    return [f"{count} skipped: {reason}" for reason, count in counts.most_common()]
+
+
+def main(folder: Path, status: int, *remarks: str) -> int:
     """Print the summary, and return the exit status."""
     outcomes = read_outcomes(folder)
     faults = [
@@ -36,9 +47,10 @@ def main(folder: Path, status: int) -> int:
         faults = ["FAILED outside a test; see the output above"]
     counts = Counter(outcomes.values()).most_common()
     total = ", ".join(f"{count} {outcome}" for outcome, count in counts) or "no tests ran"
-    print("", *faults, f"== {'FAILED' if faults else 'OK'}: {total}", sep="\n")
+    verdict = "; ".join([f"== {'FAILED' if faults else 'OK'}: {total}", *remarks])
+    print("", *skips_in(folder), *faults, verdict, sep="\n")
     return 1 if faults else 0
 
 
 if __name__ == "__main__":
-    sys.exit(main(Path(sys.argv[1]), int(sys.argv[2])))
+    sys.exit(main(Path(sys.argv[1]), int(sys.argv[2]), *sys.argv[3:]))

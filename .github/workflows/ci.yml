@@ -28,17 +28,21 @@ jobs:
       # Tests make namespaces, ranks share memory, and somebody must reap killed processes.
       options: --privileged --shm-size=4g --init
     timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [core, torch, gpu]
     steps:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # stored results name their commits
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.part }}
         timeout-minutes: 115 # leaves time for the logs
       - uses: actions/upload-artifact@v4
         if: always()
         with:
-          name: gate-logs
+          name: gate-logs-${{ matrix.part }}
           path: build/ci
 
   full:

@@ -1,4 +1,4 @@
-"""Install as the README says, with the newest libraries of the index, and run what users run.
+"""Run `make test`; install as the README says, with the newest libraries, and run what users run.
 
 Everything happens in a new environment and a copy of the checkout, in a temporary folder. If all
 passes with a later PyTorch than the package knows, that version is recorded as tested.
@@ -20,11 +20,12 @@ ROOT = Path(__file__).parents[2]
 TESTED = ROOT / "paropt_hpc" / "torch" / "newest_tested.txt"
 FRAMEWORKS = ("transformers", "peft", "accelerate", "lightning")
 JAX = ("jax", "flax", "equinox")
+LATE_WHEELS = ("h5py", "scikit-image")  # a new Python lacks them, and only `make test` uses them
 MODEL = "distilbert/distilgpt2"
 EXTRAS = "torch,finetune,data,plots"  # the README installs none
 # The commands of the README that are tested elsewhere, or need a cluster.
 ELSEWHERE = r"make |sbatch |srun |export MPIR_|python3 -m venv"
-PYTEST = "-m pytest -q --no-header --strict-skips -p no:cacheprovider"
+PYTEST = "-m pytest -q --no-header --strict-skips --strict-deprecations -p no:cacheprovider"
 # Prints the version of a released Python that can make an environment and build extensions.
 PROBE = """
 import ensurepip, os, sys, sysconfig, venv
@@ -71,7 +72,7 @@ class Workplace:
         print(f"\n$ {command}", flush=True)
         if subprocess.run(command, shell=True, cwd=self.copy, env=self.environ).returncode:
             if required:
-                sys.exit(f"FAILED {command}")
+                sys.exit("\n".join(f"FAILED {what}" for what in [*self.failed, command]))
             self.failed.append(command)
 
     def output(self, *command):
@@ -112,6 +113,7 @@ def check(place):
         "optional-dependencies"
     ]
     wanted = [one for name in ("test", "accelerate", "lightning") for one in extras[name]]
+    wanted = [one for one in wanted if not one.startswith(LATE_WHEELS)]
     wanted += JAX
     place.run(
         f"pip -q install {shlex.join(one for one in wanted if '[' not in one)}", required=True
@@ -140,8 +142,11 @@ def record(version):
 
 def main():
     with tempfile.TemporaryDirectory(prefix="paropt-newest-") as folder:
-        place = Workplace(Path(folder), sys.argv[1] if sys.argv[1:] else newest_python())
+        python = sys.argv[1] if sys.argv[1:] else newest_python()
+        place = Workplace(Path(folder), python)
         place.run("python --version")
+        # As a newcomer runs it, in an environment of its own.
+        place.run(f"make test STRICT= PYTHON={shlex.quote(str(python))}")
         version = check(place)
     if place.failed:
         sys.exit("\n".join(f"FAILED {what}" for what in place.failed))

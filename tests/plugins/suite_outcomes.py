@@ -16,11 +16,13 @@ EXPECTED_SKIPS = [
     r"this machine has fewer GPUs than ranks",
     r"this processor has no |have a core for every thread here",
     r"Test requires \d+ MPI processes|needs (two|several) ranks|the example has 4 ranks",
+    r"holds only on .* MPI processes",
     r"one rank (reduces nothing|may use any number)|with more (workers|ranks)|only for one worker",
     r"new in PyTorch|PyTorch [\d.]+ has no |this version of PyTorch lacks",
     r"NumPy 1 cannot read |this mpi4py is linked to its library",
     r"Open MPI('s mpiexec)? does not ",
     r"this Flax cannot import NNX with this JAX",
+    r"the trajectory was stored with ",
     r"this checkout lacks the history",
     r"user namespaces are refused here",
     *([] if Path(__file__).parents[2].joinpath(".git").exists() else [r"git is not installed"]),
@@ -53,13 +55,17 @@ def pytest_addoption(parser):
     )
 
 
+def reason_of(skip):
+    return " ".join(skip.longrepr[2].removeprefix("Skipped: ").split())
+
+
 def outcome_of(report):
     if not report.skipped:
         return report.outcome
     if hasattr(report, "wasxfail"):
         return "xfailed"
     # Unlike a missing GPU, that is no excuse for a function that never runs.
-    return "for more ranks" if "MPI processes" in report.longrepr[2] else "skipped"
+    return "for other ranks" if "MPI processes" in report.longrepr[2] else "skipped"
 
 
 class OutcomeLog:
@@ -75,6 +81,9 @@ class OutcomeLog:
     def pytest_runtest_logreport(self, report):
         if report.when == "call" or not report.passed:
             self.file.write(f"{report.nodeid}\t{outcome_of(report)}\n")
+        if report.skipped and not hasattr(report, "wasxfail"):
+            with Path(self.file.name).with_suffix(".skips").open("a", encoding="utf-8") as file:
+                file.write(f"{report.nodeid}\t{reason_of(report)}\n")
 
     pytest_collectreport = pytest_runtest_logreport
 
@@ -95,15 +104,16 @@ def pytest_configure(config):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
-    """Record the slow cases, which tests/census.py does not expect to have run."""
+    """Record the markers by which tests/census.py knows where a case should run."""
     if folder := config.getoption("outcomes"):
-        names = [item.nodeid for item in items if item.get_closest_marker("slow")]
-        (folder / f"{uuid.uuid4()}.slow").write_text("\n".join(names), "utf-8")
+        for marker in "slow", "torch":
+            names = [item.nodeid for item in items if item.get_closest_marker(marker)]
+            (folder / f"{uuid.uuid4()}.{marker}").write_text("\n".join(names), "utf-8")
 
 
 def fail_unexpected_skip(report, config):
     if config.getoption("strict_skips") and report.skipped and not hasattr(report, "wasxfail"):
-        reason = report.longrepr[2].removeprefix("Skipped: ")
+        reason = reason_of(report)
         if not is_expected(reason):
             report.outcome, report.longrepr = "failed", f"unexpected skip: {reason}"
     return report

@@ -159,6 +159,7 @@ def test_the_front_of_a_beam_has_light_and_stiff_designs(tmp_path):
 
 @pytest.mark.medium
 def test_thresholds_equal_those_of_an_exhaustive_search(tmp_path):
+    pytest.importorskip("skimage")
     command = ["-m", "mpi4py", EXAMPLES / "thresholds.py", "--picture", tmp_path / "classes.png"]
     found, exact = mpiexec(2, *command).splitlines()
     assert (tmp_path / "classes.png").exists()

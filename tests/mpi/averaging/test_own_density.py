@@ -80,6 +80,23 @@ def test_the_report_shows_what_was_really_sent(comm):
     assert sent_by(average.report()) == pytest.approx(expected, rel=0.06)
 
 
+@BOTH_SCHEMES
+def test_the_cap_counts_the_bytes_to_every_receiver(comm, monkeypatch):
+    average = after_noise(comm, 40)
+    counted = []
+    end_step = _bounded.Sender.end_step
+
+    def counting(sender, rules):
+        end_step(sender, rules)
+        counted.append(sender.last_bytes)
+
+    monkeypatch.setattr(_bounded.Sender, "end_step", counting)
+    before = comm.traffic.bytes_sent
+    for step in range(40, 48):
+        average(noise(step))
+    assert sum(counted) == pytest.approx(comm.traffic.bytes_sent - before, rel=0.06)
+
+
 def test_zeros_do_not_count_as_sent(comm):
     average = Averager(comm, method="topk")
     for step in range(50):
@@ -102,7 +119,7 @@ def test_a_noisy_array_hides_no_lag_of_another(comm):
     assert error("topk", 110) < error(None, 90)
 
 
-@pytest.mark.ranks(2)  # on more, the residuals that reach an owner can raise its level
+@pytest.mark.ranks(2, only=True)  # on more, the residuals that reach an owner can raise its level
 @BOTH_SCHEMES
 def test_zero_gradients_do_not_raise_the_levels(comm):
     average = after_noise(comm)
