@@ -88,6 +88,8 @@ OTHER_GENES = RATES | {
     "order_crossover": "pmx",
     "order_mutation": "swap",
 }
+# Its better half must span every space, or rounding errors would choose some of its axes.
+SWARM = 34
 PULLS = {"inertia": 0.61, "own": 1.23, "social": 1.87}
 COOLING = {"steps": 9, "start_temperature": 3.7, "end_temperature": 0.06}
 
@@ -113,7 +115,7 @@ VARIANTS = {
     "pso absorbing": ranked(REALS, neighbourhood="von-neumann", bounds="absorb"),
     "pso reflecting": ranked(REALS),
     "binary-pso": ranked(("binary",), neighbourhood="global", speed_limit=2.9, **PULLS),
-    "eigen-pso": ranked(ALL, population=34),
+    "eigen-pso": ranked(ALL, population=SWARM),
     "sa": ranked(ALL, cooling="lundy-mees", starts=17, **COOLING),
     "sa geometric": ranked(REALS, **COOLING),
     "sa adaptive": ranked(REALS, cooling="adaptive", **COOLING),
@@ -143,7 +145,7 @@ VARIANTS = {
     "sobol": sampled(ALL, 8),
     "grid": sampled(NO_TOURS, 8, points=7),
     "steady-ga": sampled(ALL, 24, population=6, **RATES),
-    "steady-pso": sampled(ALL, population=13),
+    "steady-pso": sampled(ALL, 88, population=SWARM),
     "steady-cmaes": sampled(NO_TOURS, population=9, sigma=0.27),
     "steady-cmaes restarting": sampled(REALS, 240, population=7, separable=True, **CMA),
     "steady-box-cmaes": sampled(NO_TOURS, population=9, sigma=0.27, noisy=True),
