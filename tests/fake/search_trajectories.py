@@ -30,6 +30,7 @@ VARIABLES["mixed"] = {
 }
 ALL = tuple(VARIABLES)
 NO_TOURS = tuple(kind for kind in ALL if kind != "permutation")
+FEW_COLUMNS = tuple(kind for kind in NO_TOURS if kind != "binary")
 TOURS = ("permutation",)
 REALS = ("real",)
 MIXED = ("mixed",)
@@ -152,7 +153,8 @@ VARIANTS = {
     "steady-box-cmaes restarting": sampled(REALS, 240, population=7, separable=True, **CMA),
     "catcma": sampled(NO_TOURS, population=7),
     "tpe": sampled(NO_TOURS, 12, startup=6),
-    "tpe-cmaes": sampled(NO_TOURS, 24, startup=6, explore=9, sigma=0.27, population=5),
+    # The same holds as for `SWARM`, so it gets a bit only among the mixed variables.
+    "tpe-cmaes": sampled(FEW_COLUMNS, 24, startup=6, explore=9, sigma=0.27, population=5),
 }
 
 

@@ -88,14 +88,17 @@ def checksum_of(arrays):
 class Loop:
     """The program of one rank, from its start to its end. `calls` receives what it averages."""
 
-    def __init__(self, comm, options, dtype, calls, stage="start"):
+    def __init__(self, comm, case, calls, stage="start"):
         self.comm = comm
-        self.dtype = dtype
+        self.dtype = case.dtype
+        self.drift = case.drift
         self.calls = calls
-        self.average = Averager(comm, **options)
-        self.gossips = gossips(options)
+        self.average = Averager(comm, **case.options)
+        self.gossips = gossips(case.options)
         self.stage = stage
-        self.params = {name: np.zeros(one.shape, dtype, one.order) for name, one in MODEL.items()}
+        self.params = {
+            name: np.zeros(one.shape, case.dtype, one.order) for name, one in MODEL.items()
+        }
         self.steps = 0
         self.has_late = False
 
@@ -112,7 +115,8 @@ class Loop:
         """Return those of the next batch, and its loss."""
         found = {}
         for name, form in MODEL.items():
-            error = self.params[name] - noise(name, self.dtype, "optimum")
+            optimum = noise(name, self.dtype, "optimum") * (1 + self.drift * self.steps)
+            error = self.params[name] - optimum
             error += noise(name, self.dtype, self.comm.rank, self.steps)
             found[name] = np.asarray(error * form.unit, order=form.order)
         found["loss"] = np.array(math.fsum(x * x for x in found["bias"].tolist()), self.dtype)
@@ -221,6 +225,7 @@ class Case(NamedTuple):
     fewer: int
     first_steps: int = 5
     dtype: str = "float32"
+    drift: float = 0.0  # of the optimum in a step, which makes a part of the gradient last
 
 
 def communicator_for(nodes):
@@ -238,7 +243,7 @@ def calls_of(case, communicators, folder):
     comm, smaller = communicators(case.nodes), communicators(case.nodes[: case.fewer])
     if comm is None:
         return calls
-    loop = Loop(comm, case.options, case.dtype, calls)
+    loop = Loop(comm, case, calls)
     loop.run(case.first_steps)
     for loop.stage, take in STAGES.items():
         take(loop)
@@ -247,7 +252,7 @@ def calls_of(case, communicators, folder):
     after_checkpoint(loop)
     for stage, ranks in ("same ranks", comm), ("fewer ranks", smaller):
         if ranks is not None:
-            loop = Loop(ranks, case.options, case.dtype, calls, stage)
+            loop = Loop(ranks, case, calls, stage)
             loop.restore(folder)
             after_checkpoint(loop)
     return calls

@@ -86,8 +86,8 @@ def cases():
             yield f"{name} on {layout}", Case(options, *ranks)
     for name, options in FURTHER.items():
         yield f"{name} on {FIVE_NODES}", Case(options, *LAYOUTS[FIVE_NODES])
-    # Each message goes to three nodes, so Top-k's bytes reach those of quantization, its cap.
-    yield "topk on 1+1+1+1", Case(METHODS["topk"], (0, 1, 2, 3), 3, 70)
+    # Top-k lags, and raises its density until its bytes to three nodes reach those of quantization.
+    yield "topk on 1+1+1+1", Case(METHODS["topk"], (0, 1, 2, 3), 3, 56, drift=1 / 32)
 
 
 CASES = dict(cases())

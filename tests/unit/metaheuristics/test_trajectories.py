@@ -19,7 +19,7 @@ LIBRARIES = {
     "tpe": ["optuna"],
     "tpe-cmaes": ["optuna", "cmaes"],
 }
-# The fit of a Gaussian process amplifies rounding errors.
+# All but one: the fit of a Gaussian process amplifies rounding errors.
 BUILT_IN = {
     name: kind
     for name, kind in (ALGORITHMS | SAMPLERS).items()
@@ -37,7 +37,8 @@ def stored(pytestconfig):
     entries = json.loads(STORED.read_text())
     yield entries
     if pytestconfig.getoption("renew_digests"):
-        lines = [f' "{key}": {json.dumps(entries[key])}' for key in sorted(entries)]
+        keys = {", ".join(case.values) for case in CASES}.union(*LIBRARIES.values())
+        lines = [f' "{key}": {json.dumps(entries[key])}' for key in sorted(keys & entries.keys())]
         STORED.write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
