@@ -3,6 +3,7 @@
     python tests/file_times.py FOLDER
 
 The runs have written to FOLDER by --outcomes. A shared fixture counts for the first test to use it.
+The CPU time lacks ranks that a launcher has killed.
 """
 
 import sys

@@ -152,7 +152,7 @@ class Training:
         pairs = zip(gradients, sizes_of(self.case.shapes), strict=True)
         return torch.cat([(gradient / size).flatten() for gradient, size in pairs])
 
-    def drained(self, steps: int = 600) -> dict[torch.Size, Tensor]:
+    def drained(self, steps: int) -> dict[torch.Size, Tensor]:
         """Return the sums of the gradients of steps without a loss, by their shapes."""
         sums = {one.shape: 0 for one in self.model.parameters()}
         for _ in range(steps):
@@ -237,6 +237,20 @@ def stored_residuals(folder: Path) -> dict[torch.Size, Tensor]:
     return {shape: torch.stack(each).mean(0) for shape, each in found.items()}
 
 
+def delivered_shares(training: Training, residuals: dict[torch.Size, Tensor]) -> Tensor:
+    """Return how much of each residual arrives in 600 steps, or until nothing more does."""
+    shares = torch.zeros(len(residuals))
+    for _ in range(15):
+        found = training.drained(40)
+        added = torch.stack(
+            [(found[key] * x).sum() / (x * x).sum() for key, x in residuals.items()]
+        )
+        shares += added
+        if added.abs().max() < 0.002:
+            break
+    return shares
+
+
 def check_residual(case: Case, folder: Path) -> None:
     then = json.loads((folder / f"{dist.get_rank()}.json").read_text())
     expected = stored_residuals(folder)
@@ -246,8 +260,7 @@ def check_residual(case: Case, folder: Path) -> None:
         training = loaded(case, folder, way)
         assert training.counters() == then["counters"], (folder, way)
         if way == "state_dict":
-            found = training.drained()
-            shares = [(found[shape] * x).sum() / (x * x).sum() for shape, x in expected.items()]
+            shares = delivered_shares(training, expected)
             assert 0.9 < min(shares) <= max(shares) < 1.1, (folder, shares)
         else:
             assert training.step(0) == loaded(case, folder, "state_dict").step(0), (folder, way)

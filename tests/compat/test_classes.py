@@ -1,8 +1,6 @@
 """The pickles of all public classes of a release continue; see make_class_fixtures.py."""
 
 import runpy
-import subprocess
-import sys
 from pathlib import Path
 
 import numpy as np
@@ -10,7 +8,8 @@ import pytest
 
 SCRIPT = Path(__file__).with_name("make_class_fixtures.py")
 MAKER = runpy.run_path(str(SCRIPT))
-ARCHIVES = sorted(Path(__file__).parents[1].glob("fixture/releases/*/classes.tar.xz"))
+RELEASES = Path(__file__).parents[1] / "fixture" / "releases"
+ARCHIVES = sorted(RELEASES.glob("*/classes.tar.xz"))
 # They hold threads, modules, pointers, or the handles of MPI or PyTorch.
 NEVER_PICKLED = {
     *("Compiled", "Pruner", "GaussianProcess", "Parzen", "Refining", "Prefetch", "Trainer"),
@@ -21,12 +20,13 @@ ON_A_GPU = {"paropt_hpc.kernels.device:DeviceArray", "paropt_hpc.kernels.device:
 
 pytestmark = [
     pytest.mark.medium,
-    pytest.mark.parametrize("folder", [one.parent for one in ARCHIVES], ids=lambda one: one.name),
+    pytest.mark.parametrize("commit", [one.parent.name for one in ARCHIVES]),
     pytest.mark.parametrize("torch", [False, pytest.param(True, marks=pytest.mark.torch)]),
 ]
 
 
-def test_every_public_class_has_a_pickle_unless_its_release_has_refused(folder, torch):
+def test_every_public_class_has_a_pickle_unless_its_release_has_refused(commit, torch):
+    folder = RELEASES / commit
     files, outcomes = MAKER["read"](folder)
     names = {*MAKER["public_classes"](folder, torch=torch).values()} - ON_A_GPU
     assert len(names) > 5
@@ -38,7 +38,5 @@ def test_every_public_class_has_a_pickle_unless_its_release_has_refused(folder, 
 @pytest.mark.skipif(
     np.__version__.startswith("1."), reason="NumPy 1 cannot read all pickles of NumPy 2"
 )
-def test_they_load_without_a_warning_and_give_the_values_of_their_release(folder, torch):
-    command = [sys.executable, SCRIPT, "check-torch" if torch else "check", folder]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=240, check=False)
-    assert done.returncode == 0, done.stderr
+def test_they_load_without_a_warning_and_give_the_values_of_their_release(shared_job, torch):
+    shared_job("classes", SCRIPT, "check-torch" if torch else "check", RELEASES / "COMMIT")

@@ -26,15 +26,44 @@ if "RANK" in os.environ:
 else:
     print("alone")
 """
+# One job of three ranks serves the tests of a script that ends well.
+HEALTHY = f"""
+import os, time
+os.environ.pop("OMP_NUM_THREADS", None)
+{SCRIPT}
+print("shares", torch.get_num_threads() * size <= max(size, len(os.sched_getaffinity(0))))
+if rank == 0:
+    time.sleep(4)
+    print("saved")
+"""
+finished = {}
+
+
+@pytest.fixture
+def healthy_output(start):
+    if HEALTHY not in finished:
+        finished[HEALTHY] = start(HEALTHY, ranks=3)
+    done = finished[HEALTHY]
+    assert done.returncode == 0, done.stderr
+    lines = sorted(done.stdout.splitlines())
+    assert len(lines) == 7
+    return lines
 
 
 @pytest.mark.medium
-def test_a_script_under_mpiexec(start):
-    done = start(SCRIPT, ranks=3)
-    assert done.returncode == 0, done.stderr
-    assert sorted(done.stdout.splitlines()) == [
-        f"rank {rank} of 3, local ranks add up to 3" for rank in range(3)
-    ]
+def test_a_rank_may_end_last(healthy_output):
+    """For example, to save the model."""
+    assert healthy_output.count("saved") == 1
+
+
+@pytest.mark.medium
+def test_ranks_share_the_cores(healthy_output):
+    assert healthy_output.count("shares True") == 3
+
+
+@pytest.mark.medium
+def test_a_script_under_mpiexec(healthy_output):
+    assert healthy_output[:3] == [f"rank {rank} of 3, local ranks add up to 3" for rank in range(3)]
 
 
 @pytest.mark.medium
@@ -174,31 +203,6 @@ torch.distributed.barrier()
 
 
 @pytest.mark.medium
-def test_a_rank_may_end_last(start):
-    """For example, to save the model."""
-    done = start("""
-import time, torch
-torch.distributed.init_process_group("paropt")
-if torch.distributed.get_rank() == 0:
-    time.sleep(4)
-    print("saved")
-""", ranks=2)  # fmt: skip
-    assert (done.returncode, done.stdout) == (0, "saved\n"), done.stderr
-
-
-@pytest.mark.medium
-def test_ranks_share_the_cores(start):
-    done = start("""
-import os
-os.environ.pop("OMP_NUM_THREADS", None)
-import torch
-torch.distributed.init_process_group("paropt")
-print(torch.get_num_threads() * 2 <= max(2, len(os.sched_getaffinity(0))))
-""", ranks=2)  # fmt: skip
-    assert done.stdout == "True\n" * 2, done.stderr
-
-
-@pytest.mark.medium
 @pytest.mark.parametrize("what", ["torch.distributed.all_reduce(x)", "model(x).sum().backward()"])
 def test_a_late_rank_is_named(start, what):
     done = start(f"""
@@ -206,7 +210,8 @@ import time, torch
 from datetime import timedelta
 torch.distributed.init_process_group("paropt", timeout=timedelta(seconds=6))
 x = torch.ones(4)
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+if {"model" in what}:  # DDP imports much
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
 if torch.distributed.get_rank() == 1:
     time.sleep(30)
 {what}

@@ -25,6 +25,8 @@ if ranks.rank == 1:
     time.sleep(2.5)
     say("slept")
     sys.exit(0)
+"""
+ATTEMPTS = """
 try:
     {call}
 except errors.CollectiveTimeout as error:
@@ -39,6 +41,7 @@ except RuntimeError as error:
     say(f"nor {{error}}")
 ranks.free()
 """
+LATE += ATTEMPTS
 
 
 def outcome(run_ranks, n, source, options="{}", **variables):
@@ -47,29 +50,50 @@ def outcome(run_ranks, n, source, options="{}", **variables):
     return done.returncode, done.stdout + done.stderr
 
 
+CALLS = [
+    "ranks.allreduce(np.zeros(4), 'sum')",
+    "ranks.allreduce(np.zeros(400_000), 'sum', 'shared')",
+    "ranks.allreduce(np.zeros(400_000), 'sum', 'ring')",
+    "ranks.allreduce(np.zeros(4), 'sum', 'recursive_doubling')",
+    "ranks.allreduce(np.zeros(4), 'sum', 'mpi')",
+    "ranks.barrier()",
+    "ranks.gather_scalars(1.0)",
+    "ranks.allgather_bytes(np.zeros(4, np.uint8))",
+    "exchange.sparse_allreduce(ranks, encode(None, np.ones(4), 4), np.zeros(4))",
+    "ranks.iallreduce(np.zeros(4), 'sum').wait()",
+    # MPI creates and frees communicators without a deadline, so the ranks synchronise before.
+    "ranks.empty(100)",
+    "ranks.split(0)",
+    "ranks.free()",
+]
+# All calls in one job, each on a communicator of its own.
+LATE_FOR_ALL = f"""
+from pathlib import Path
+ended = Path(__file__).with_name("ended")
+each = {{call: comm.Communicator(MPI.COMM_WORLD) for call in {CALLS}}}
+for ranks in each.values():
+    ranks.broadcast(np.zeros(3))
+    ranks.barrier()
+if ranks.rank == 1:
+    while not ended.exists():
+        time.sleep(0.1)
+    sys.exit(0)
+for call, ranks in each.items():
+    print("CALL", flush=True)
+    exec({ATTEMPTS!r}.format(call=call))
+ended.touch()
+"""
+finished = {}
+
+
 @pytest.mark.medium
-@pytest.mark.parametrize(
-    "call",
-    [
-        "ranks.allreduce(np.zeros(4), 'sum')",
-        "ranks.allreduce(np.zeros(400_000), 'sum', 'shared')",
-        "ranks.allreduce(np.zeros(400_000), 'sum', 'ring')",
-        "ranks.allreduce(np.zeros(4), 'sum', 'recursive_doubling')",
-        "ranks.allreduce(np.zeros(4), 'sum', 'mpi')",
-        "ranks.barrier()",
-        "ranks.gather_scalars(1.0)",
-        "ranks.allgather_bytes(np.zeros(4, np.uint8))",
-        "exchange.sparse_allreduce(ranks, encode(None, np.ones(4), 4), np.zeros(4))",
-        "ranks.iallreduce(np.zeros(4), 'sum').wait()",
-        # MPI creates and frees communicators without a deadline, so the ranks synchronise before.
-        "ranks.empty(100)",
-        "ranks.split(0)",
-        "ranks.free()",
-    ],
-)
+@pytest.mark.parametrize("call", CALLS)
 def test_the_missing_rank_is_named_with_its_last_call(run_ranks, call):
-    status, output = outcome(run_ranks, 2, LATE.format(call=call), PAROPT_TIMEOUT="1")
-    assert status == 0, output
+    if LATE_FOR_ALL not in finished:
+        finished[LATE_FOR_ALL] = outcome(run_ranks, 2, LATE_FOR_ALL, PAROPT_TIMEOUT="1")
+    status, whole = finished[LATE_FOR_ALL]
+    assert status == 0, whole
+    output = whole.split("CALL")[1 + CALLS.index(call)]
     assert re.search(r"\[0\] CollectiveTimeout: .* within 1(\.0)? s", output), output
     assert "missing: rank 1 (last seen after barrier, call 2)" in output
     assert "raise PAROPT_TIMEOUT" in output
