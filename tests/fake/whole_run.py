@@ -47,6 +47,7 @@ class Call(NamedTuple):
     given: dict[str, np.ndarray]
     result: dict[str, np.ndarray]
     checksum: int  # of the whole result
+    bytes_sent: int
 
 
 @cache
@@ -65,6 +66,12 @@ def noise(name, dtype, *key):
     return pool(dtype)[first : first + size].reshape(MODEL[name].shape)
 
 
+def template():
+    """Return the arrays of a step of gradients, for ``like=``."""
+    arrays = {name: np.zeros(form.shape, "float32") for name, form in MODEL.items()}
+    return arrays | {"loss": np.zeros((), "float32")}
+
+
 def excerpt(arrays):
     return {name: one.flat[::STRIDE] for name, one in arrays.items() if one is not None}
 
@@ -81,14 +88,17 @@ def checksum_of(arrays):
 class Loop:
     """The program of one rank, from its start to its end. `calls` receives what it averages."""
 
-    def __init__(self, comm, options, dtype, calls, stage="start"):
+    def __init__(self, comm, case, calls, stage="start"):
         self.comm = comm
-        self.dtype = dtype
+        self.dtype = case.dtype
+        self.drift = case.drift
         self.calls = calls
-        self.average = Averager(comm, **options)
-        self.gossips = gossips(options)
+        self.average = Averager(comm, **case.options)
+        self.gossips = gossips(case.options)
         self.stage = stage
-        self.params = {name: np.zeros(one.shape, dtype, one.order) for name, one in MODEL.items()}
+        self.params = {
+            name: np.zeros(one.shape, case.dtype, one.order) for name, one in MODEL.items()
+        }
         self.steps = 0
         self.has_late = False
 
@@ -105,7 +115,8 @@ class Loop:
         """Return those of the next batch, and its loss."""
         found = {}
         for name, form in MODEL.items():
-            error = self.params[name] - noise(name, self.dtype, "optimum")
+            optimum = noise(name, self.dtype, "optimum") * (1 + self.drift * self.steps)
+            error = self.params[name] - optimum
             error += noise(name, self.dtype, self.comm.rank, self.steps)
             found[name] = np.asarray(error * form.unit, order=form.order)
         found["loss"] = np.array(math.fsum(x * x for x in found["bias"].tolist()), self.dtype)
@@ -118,11 +129,13 @@ class Loop:
         """Average in place in every other step."""
         given = excerpt(arrays)
         function = self.average.finish if kind == "finish" else self.average
+        before = self.comm.traffic.bytes_sent
         result = function(arrays, out=arrays if self.steps % 2 else None, samples=samples)
+        sent = self.comm.traffic.bytes_sent - before
         own = 1 if samples is None else np.ravel(samples)[0]
         # Which entries of a bad step's mean are NaN, and with which sign, is not defined.
         checksum = is_finite(result) if kind == "bad step" else checksum_of(result)
-        self.calls.append(Call(self.stage, kind, own, given, excerpt(result), int(checksum)))
+        self.calls.append(Call(self.stage, kind, own, given, excerpt(result), int(checksum), sent))
         return result
 
     def step(self, gradients=None, samples=None, kind="step"):
@@ -212,6 +225,7 @@ class Case(NamedTuple):
     fewer: int
     first_steps: int = 5
     dtype: str = "float32"
+    drift: float = 0.0  # of the optimum in a step, which makes a part of the gradient last
 
 
 def communicator_for(nodes):
@@ -229,7 +243,7 @@ def calls_of(case, communicators, folder):
     comm, smaller = communicators(case.nodes), communicators(case.nodes[: case.fewer])
     if comm is None:
         return calls
-    loop = Loop(comm, case.options, case.dtype, calls)
+    loop = Loop(comm, case, calls)
     loop.run(case.first_steps)
     for loop.stage, take in STAGES.items():
         take(loop)
@@ -238,7 +252,7 @@ def calls_of(case, communicators, folder):
     after_checkpoint(loop)
     for stage, ranks in ("same ranks", comm), ("fewer ranks", smaller):
         if ranks is not None:
-            loop = Loop(ranks, case.options, case.dtype, calls, stage)
+            loop = Loop(ranks, case, calls, stage)
             loop.restore(folder)
             after_checkpoint(loop)
     return calls
