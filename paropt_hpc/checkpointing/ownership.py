@@ -3,6 +3,8 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
+import numpy as np
+
 from paropt_hpc.averaging.arrays.leaves import is_tensor
 from paropt_hpc.checkpointing.leaves import Leaf, Leaves, below
 from paropt_hpc.checkpointing.merging import Merger
@@ -16,6 +18,8 @@ _TWISTER_WORDS = 625
 def is_generator_state(value: Any) -> bool:
     """Return whether it is the state of a generator of Python, NumPy or PyTorch."""
     match value:
+        case np.ndarray():  # NumPy 2.5 matches it as a sequence, which fails without an axis
+            return False
         case [str("MT19937"), _, _, _, _]:
             return True
         case [int(), tuple(words) | list(words), None | float()]:
