@@ -71,8 +71,9 @@ class RoundingRing : RingPlan<T> {
   using RingPlan<T>::channel, RingPlan<T>::workspace, RingPlan<T>::team, RingPlan<T>::widths;
 
   // In blocks. The chunks decide where a block's sum begins, and so the bits of the result.
-  static constexpr std::size_t kMaxChunk = 1024;
-  static constexpr std::size_t kMaxSegment = 512;
+  static constexpr std::size_t kMaxChunk = 864;
+  // Up to 18 bits, that is under 64 KB, which MPI libraries send over TCP without a handshake.
+  static constexpr std::size_t kMaxSegment = 216;
 
   int step_of(std::size_t t) const { return t / per_step_ % steps_; }
   bool gathers(std::size_t t) const { return 2 * step_of(t) >= steps_; }

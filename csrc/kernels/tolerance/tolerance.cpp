@@ -75,17 +75,21 @@ struct VectorOf {
 
 namespace paropt::tolerance {
 
+// The work of a block. Doubles repay a lower clock sooner than floats.
+template <class T>
+constexpr std::size_t kWords = kBlock * sizeof(T) / 4;
+
 template <class T>
 void encode(const T* own, const std::uint8_t* arrived, std::size_t blocks, const Hop& hop,
             std::uint8_t* records) {
   const StandardArithmetic standard;
-  PAROPT_DISPATCH_BY_LENGTH(blocks * kBlock, encode_blocks(own, arrived, blocks, hop, records));
+  PAROPT_DISPATCH_BY_LENGTH(blocks * kWords<T>, encode_blocks(own, arrived, blocks, hop, records));
 }
 
 template <class T>
 void decode(const std::uint8_t* records, std::size_t blocks, int width, T* out) {
   const StandardArithmetic standard;
-  PAROPT_DISPATCH_BY_LENGTH(blocks * kBlock, decode_blocks(records, blocks, width, out));
+  PAROPT_DISPATCH_BY_LENGTH(blocks * kWords<T>, decode_blocks(records, blocks, width, out));
 }
 
 const Kernels& kernels() {

@@ -73,6 +73,16 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE T across(V x) {
   }
 }
 
+PAROPT_TARGET PAROPT_ALWAYS_INLINE bool is_any(Codes mask) {
+#if PAROPT_LEVEL == 2
+  return _mm512_movepi32_mask(reinterpret_cast<__m512i>(mask)) != 0;
+#elif PAROPT_LEVEL == 1
+  return _mm256_movemask_epi8(reinterpret_cast<__m256i>(mask)) != 0;
+#else
+  return (mask[0] | mask[1] | mask[2] | mask[3]) != 0;
+#endif
+}
+
 struct Extent {
   double peak;  // the largest magnitude; infinite if there is a NaN
   bool has_negative;
@@ -94,10 +104,10 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE Extent extent_of(const T* block) {
     low = low < smaller ? low : smaller;
     total += a + b;
   }
-  high = total == total ? high : V{} + std::numeric_limits<T>::infinity();
-  low = total == total ? -low : V{};
-  const T depth = across<Across::max, T>(low);
-  return {std::max(across<Across::max, T>(high), depth), depth > 0};
+  if (is_any(reinterpret_cast<Codes>(total != total))) return {HUGE_VAL, false};
+  const V depth = -low;
+  return {across<Across::max, T>(high > depth ? high : depth),
+          is_any(reinterpret_cast<Codes>(low < 0))};
 }
 
 // The numbers of a block whose magnitude is below a limit.
@@ -136,33 +146,6 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE int round_block(const T* block, T factor, std
   return across<Across::sum, std::uint32_t>(small);
 }
 
-// Write the record of a block that includes an `earlier` rounding, or return false to reject it.
-template <class T>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE bool encode_block(const T* block, Scale earlier, const Hop& hop,
-                                                     std::uint8_t* record) {
-  const auto [peak, is_signed] = extent_of(block);
-  if (may_overflow<T>(peak)) return false;
-  const int exponent = exponent_for<T>(peak, std::min(hop.width - is_signed, 31));
-  Scale scale{is_signed, earlier.is_coarse, exponent, earlier.bound};
-  const bool is_owner = hop.rtol > 0;
-  const double step = power_of_two(scale.exponent);
-  const T factor = power_of_two(-scale.exponent);
-  if (peak > 0) scale.bound += is_signed ? step / 2 : step;
-  // The exact result's peak is at least this sum's, less its error.
-  if (is_owner && scale.bound > hop.rtol * (peak - earlier.bound)) return false;
-  alignas(64) std::uint32_t codes[kBlock];
-  const int small = is_signed ? round_block<false>(block, factor, scale.offset(hop.width), codes)
-                              : round_block<true>(block, factor, 0, codes);
-  if (earlier.is_coarse ? is_owner : small >= kManySmall) {
-    const T limit = kFewSteps * (earlier.is_coarse ? std::max(step, 2 * earlier.bound) : step);
-    scale.is_coarse = count_below(block, limit, earlier.is_coarse) >= kManySmall;
-    if (scale.is_coarse && is_owner) return false;
-  }
-  store(record, scale.header());
-  kPackers[hop.width - kMinWidth].pack(codes, record + sizeof(Header));
-  return true;
-}
-
 // Write the numbers of a record, plus `own` if kAdds. Returns its header.
 template <bool kAdds, class T>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE Scale decode_block(const std::uint8_t* record, int width,
@@ -188,29 +171,91 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void divide_block(T* block, int divisor) {
   }
 }
 
-template <class T>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE void fetch_block_ahead(const T* block) {
-  for (std::size_t i = 0; i < kBlock; i += 64 / sizeof(T)) fetch_ahead(block + i);
+template <std::size_t kCount, class T>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void fetch_numbers_ahead(const T* numbers) {
+  for (std::size_t i = 0; i < kCount; i += 64 / sizeof(T)) fetch_ahead(numbers + i);
 }
 
+// A block on its way to a record, in three stages. Each needs the scalar results of the one before.
+template <class T>
+class Encoding {
+ public:
+  PAROPT_TARGET PAROPT_ALWAYS_INLINE void add(const T* own, const std::uint8_t* arrived,
+                                              const Hop& hop) {
+    numbers_ = arrived ? sum_ : own;
+    if (arrived && is_rejected(arrived)) {
+      extent_ = {HUGE_VAL, false};
+      return;
+    }
+    earlier_ = arrived ? decode_block<true>(arrived, hop.arrived_width, own, sum_) : Scale{};
+    if (arrived && hop.divisor > 1) {
+      divide_block(sum_, hop.divisor);
+      earlier_.bound /= hop.divisor;
+    }
+    extent_ = extent_of(numbers_);
+  }
+
+  PAROPT_TARGET PAROPT_ALWAYS_INLINE void choose_step(const Hop& hop) {
+    const auto [peak, is_signed] = extent_;
+    passes_ = !may_overflow<T>(peak);
+    if (!passes_) return;
+    const int exponent = exponent_for<T>(peak, std::min(hop.width - is_signed, 31));
+    const double error = peak > 0 ? power_of_two(exponent - is_signed) : 0;
+    scale_ = {is_signed, earlier_.is_coarse, exponent, earlier_.bound + error};
+    factor_ = power_of_two(-exponent);
+    // The exact result's peak is at least this sum's, less its error.
+    passes_ = hop.rtol == 0 || scale_.bound <= hop.rtol * (peak - earlier_.bound);
+  }
+
+  PAROPT_TARGET PAROPT_ALWAYS_INLINE void write(const Hop& hop, std::uint8_t* record) {
+    alignas(64) std::uint32_t codes[kBlock];
+    if (passes_ && round(hop, codes)) {
+      store(record, scale_.header());
+      kPackers[hop.width - kMinWidth].pack(codes, record + sizeof(Header));
+    } else {
+      std::memset(record, 0, record_bytes(hop.width));
+      store(record, kRejected);
+    }
+  }
+
+ private:
+  // Returns false if the block's small numbers reject it.
+  PAROPT_TARGET PAROPT_ALWAYS_INLINE bool round(const Hop& hop, std::uint32_t* codes) {
+    const bool is_owner = hop.rtol > 0;
+    const int small = scale_.is_signed
+                          ? round_block<false>(numbers_, factor_, scale_.offset(hop.width), codes)
+                          : round_block<true>(numbers_, factor_, 0, codes);
+    if (earlier_.is_coarse ? !is_owner : small < kManySmall) return true;
+    const double step = power_of_two(scale_.exponent);
+    const T limit = kFewSteps * (earlier_.is_coarse ? std::max(step, 2 * earlier_.bound) : step);
+    scale_.is_coarse = count_below(numbers_, limit, earlier_.is_coarse) >= kManySmall;
+    return !(scale_.is_coarse && is_owner);
+  }
+
+  alignas(64) T sum_[kBlock];
+  const T* numbers_;
+  Scale earlier_;
+  Extent extent_;
+  Scale scale_;
+  T factor_;
+  bool passes_;
+};
+
+// Three blocks are in different stages at a time, so that their latencies overlap.
 template <class T>
 PAROPT_TARGET void encode_blocks(const T* own, const std::uint8_t* arrived, std::size_t blocks,
                                  const Hop hop, std::uint8_t* records) {
-  for (std::size_t i = 0; i < blocks; ++i, own += kBlock, records += record_bytes(hop.width)) {
-    fetch_block_ahead(own);
-    const std::uint8_t* const earlier =
-        arrived ? arrived + i * record_bytes(hop.arrived_width) : nullptr;
-    if (!earlier || !is_rejected(earlier)) {
-      alignas(64) T sum[kBlock];
-      Scale scale = earlier ? decode_block<true>(earlier, hop.arrived_width, own, sum) : Scale{};
-      if (earlier && hop.divisor > 1) {
-        divide_block(sum, hop.divisor);
-        scale.bound /= hop.divisor;
-      }
-      if (encode_block(earlier ? sum : own, scale, hop, records)) continue;
+  constexpr std::size_t kSlots = 4;
+  Encoding<T> slots[kSlots];
+  for (std::size_t i = 0; i < blocks + 2; ++i) {
+    if (i < blocks) {
+      fetch_numbers_ahead<kBlock / 2>(own + i * kBlock);
+      const auto* const record = arrived ? arrived + i * record_bytes(hop.arrived_width) : nullptr;
+      slots[i % kSlots].add(own + i * kBlock, record, hop);
+      fetch_numbers_ahead<kBlock / 2>(own + i * kBlock + kBlock / 2);
     }
-    std::memset(records, 0, record_bytes(hop.width));
-    store(records, kRejected);
+    if (1 <= i && i <= blocks) slots[(i - 1) % kSlots].choose_step(hop);
+    if (2 <= i) slots[(i - 2) % kSlots].write(hop, records + (i - 2) * record_bytes(hop.width));
   }
 }
 
@@ -218,7 +263,7 @@ template <class T>
 PAROPT_TARGET void decode_blocks(const std::uint8_t* records, std::size_t blocks, int width,
                                  T* out) {
   for (std::size_t i = 0; i < blocks; ++i, out += kBlock, records += record_bytes(width)) {
-    fetch_block_ahead(out);
+    fetch_numbers_ahead<kBlock>(out);
     if (is_rejected(records)) {
       std::fill_n(out, kBlock, 0);
     } else {

@@ -48,6 +48,9 @@ def test_every_width_and_instruction_set_has_the_bits_of_the_reference(dtype, re
             _native.set_isa(isa)
             found = along_the_ring(_native, *arguments)
             assert [one.tobytes() for one in found] == [one.tobytes() for one in expected]
+            # Some processors use AVX-512 only for long arrays.
+            result = along_the_ring(_native, np.tile(rows, 10), *arguments[1:])[1]
+            assert result.tobytes() == np.tile(expected[1], 10).tobytes()
 
 
 @st.composite
