@@ -139,7 +139,7 @@ struct Block {
       top = 0;
 #pragma unroll
       for (unsigned k = 0; k < kCount; ++k) {
-        if (given[k] > 0 && head.moved(copy[k], levels[k], size[k]) <= 0) {
+        if (given[k] > 0 && head.moved(copy[k], levels[k], size[k]) <= head.too_low()) {
           whole[k] = head.moved(copy[k], ++levels[k], size[k]);
           top = levels[k] > top ? levels[k] : top;
         }
@@ -180,12 +180,25 @@ __device__ __forceinline__ void encode_row(const T* given, const RelativeSizes& 
   Levels::write(levels, 0, record + Format<T>::kCodesAt);
 }
 
+// What the code 0 stands for in the block that begins with a lane's k-th entry; for the whole warp.
+template <class T>
+__device__ __forceinline__ float zero_code(const std::uint8_t* record, unsigned k) {
+  if (!Head<T>::of(Aligned::get<Half<T>>(record, k / kCount)).restarts) return 0;
+  std::int32_t negatives = 0;
+#pragma unroll
+  for (unsigned i = 0; i < kCount; ++i) {
+    const std::int32_t level = Levels::read(record + Format<T>::kCodesAt, k + i);
+    negatives += level != changes::kSpareLevel && level < Codes::kZero;
+  }
+  return warp_sum(negatives) == 0 ? changes::kFloor : 0;
+}
+
 // What a record makes of a lane's k-th entry of a copy; `otherwise` if its block is not finite.
 template <class T>
 __device__ __forceinline__ T changed(const std::uint8_t* record, unsigned k, T copy, float size,
-                                     T otherwise) {
+                                     float zero, T otherwise) {
   const Head<T> head = Head<T>::of(Aligned::get<Half<T>>(record, k / kCount));
-  const T moved = head.moved(copy, Levels::read(record + Format<T>::kCodesAt, k), size);
+  const T moved = head.moved(copy, Levels::read(record + Format<T>::kCodesAt, k), size, zero);
   return head.is_finite() ? moved : otherwise;
 }
 
@@ -199,9 +212,11 @@ __device__ __forceinline__ void mean_of_copies(changes::Senders<T> senders, std:
   for (std::size_t sender = 0; sender < senders.count; ++sender) {
     const std::uint8_t* record = senders.record(sender, row);
     const T* copy = senders.copy(sender);
+    float zero = 0;
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
-      mean[k] += changed(record, k, copy[entry_of(row, k)], sizes.of[k], nan);
+      if (k % kCount == 0) zero = zero_code<T>(record, k);
+      mean[k] += changed(record, k, copy[entry_of(row, k)], sizes.of[k], zero, nan);
     }
   }
   const T share = 1 / static_cast<T>(senders.count);
@@ -257,12 +272,14 @@ __global__ void __launch_bounds__(kThreads, 2)
                          T* copy) {
   for (std::size_t row = first_row(); row < rows; row += row_step()) {
     const RelativeSizes sizes(Sizes(square, row));
+    float zero = 0;
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
       const std::uint8_t* record = message + row * Format<T>::kBytes;
       if (Head<T>::of(Aligned::get<Half<T>>(record, k / kCount)).rests()) continue;
+      if (k % kCount == 0) zero = zero_code<T>(record, k);
       T& entry = copy[entry_of(row, k)];
-      entry = changed(record, k, entry, sizes.of[k], entry);
+      entry = changed(record, k, entry, sizes.of[k], zero, entry);
     }
   }
 }

@@ -16,6 +16,9 @@ using Codes = few_bits::Layout<4>;
 constexpr std::size_t kBlock = Codes::kBlock;
 constexpr std::size_t kBlocks = Codes::kBlocks;
 constexpr std::int32_t kSpareLevel = 0;  // sets an entry to zero
+// What the code 0 stands for in a block that restarts without a negative code. It keeps small
+// entries positive, where the code 1 would inflate them to a seventh of the peak.
+constexpr float kFloor = 0x1p-12f;
 constexpr float kStaleAbove = 0.625f;
 constexpr float kSpikeAbove = 8;
 
@@ -174,14 +177,21 @@ struct Head {
   // A block of zeros counts as zero, but keeps its copy and its error for its next turn.
   PAROPT_HOST_DEVICE bool rests() const { return restarts && scale == 0; }
 
+  // A positive entry needs a higher code if its copy, without kFloor, would be at most this.
+  PAROPT_HOST_DEVICE T too_low() const {
+    constexpr T kSmallest = Format<T>::kSmallestPeak;
+    return restarts && scale > kSmallest * 0x1p20f ? -kSmallest / 64 : 0;
+  }
+
   PAROPT_HOST_DEVICE void double_scale() {
     constexpr T kSmallest = Format<T>::kSmallestPeak;
     scale = 2 * scale > kSmallest ? 2 * scale : kSmallest;
   }
 
-  // Both products are exact.
-  PAROPT_HOST_DEVICE PAROPT_ALWAYS_INLINE T moved(T copy, std::int32_t level, float size) const {
-    const float step = static_cast<float>(level - Codes::kZero) * size;
+  // Both products are exact. `zero` takes the place of the code 0.
+  PAROPT_HOST_DEVICE PAROPT_ALWAYS_INLINE T moved(T copy, std::int32_t level, float size,
+                                                  float zero = 0) const {
+    const float step = (level == Codes::kZero ? zero : level - Codes::kZero) * size;
     return only_if(level != kSpareLevel, only_if(!restarts, copy) + step * scale);
   }
 };

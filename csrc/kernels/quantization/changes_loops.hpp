@@ -63,18 +63,21 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE Floats codes_of(Words levels, float factor = 
 }
 
 // Write or add the block of a copy after its change. `levels` has them in the low bits. A block is
-// *simple* if it has a moderate scale and no spare code.
+// *simple* if it has a moderate scale, no spare code, and no other `zero` for the code 0.
 template <bool kAdds, bool kIsSimple, class T>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE void move_entries(const Words* levels, Head<T> head,
-                                                     const Floats* size, const T* copy, T* out) {
+                                                     const Floats* size, const T* copy, T* out,
+                                                     float zero = 0) {
   const T* const base = head.restarts ? reinterpret_cast<const T*>(kZeros) : copy;
 #pragma GCC unroll 32
   for (std::size_t i = 0; i < kBlockVectors; ++i) {
     const Words level = levels[i % kWordVectors] >> i / kWordVectors * Codes::kWidth;
     Vec<T> codes[kParts<T>];
     Vec<T> steps[kParts<T>];
-    to_parts(codes_of(level), codes);
-    to_parts(codes_of(level) * size[i], steps);
+    Floats code = codes_of(level);
+    if constexpr (!kIsSimple) code = code == 0 ? Floats{} + zero : code;
+    to_parts(code, codes);
+    to_parts(code * size[i], steps);
     for (std::size_t j = 0; j < kParts<T>; ++j) {
       const std::size_t at = i * kFloats + j * kLanes<T>;
       Vec<T> moved = vector_at<Vec<T>>(base + at);
@@ -90,6 +93,15 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void move_entries(const Words* levels, Head<T
     }
     fetch_later(copy, i);
   }
+}
+
+// Whether the block in the low bits has a level from 1 to 7.
+PAROPT_TARGET PAROPT_ALWAYS_INLINE bool has_negative_code(const Words* levels) {
+  Words found{};
+  for (std::size_t i = 0; i < kWordVectors; ++i) {
+    found |= ((levels[i] & 0x7777) + 0x7777) & ~levels[i];
+  }
+  return is_any(found & 0x8888);
 }
 
 // Write or add a row of a copy after its change by a record. A block that is not finite stays if
@@ -109,12 +121,14 @@ PAROPT_TARGET __attribute__((noinline)) void move_row(const std::uint8_t* record
     const auto head = Head<T>::of(load<Half<T>>(record + block * sizeof(Half<T>)));
     const Floats* const size = sizes.relative + block * kBlockVectors;
     const std::size_t first = block * kBlock;
+    const bool has_floor = head.restarts && !has_negative_code(levels);
     if (!head.is_finite()) {
       if (out != copy) std::fill_n(out + first, kBlock, changes::quiet_nan<T>());
-    } else if (!has_spare && is_moderate(head.scale)) {
+    } else if (!has_spare && !has_floor && is_moderate(head.scale)) {
       move_entries<kAdds, true>(levels, head, size, copy + first, out + first);
     } else if (out != copy || !head.rests()) {
-      move_entries<kAdds, false>(levels, head, size, copy + first, out + first);
+      move_entries<kAdds, false>(levels, head, size, copy + first, out + first,
+                                 has_floor ? changes::kFloor : 0);
     }
     for (Words& words : levels) words >>= kBlockBits;
   }
@@ -387,6 +401,7 @@ class Block {
 
   // Mark the positive entries whose copies would not be positive. Returns whether there is one.
   PAROPT_TARGET PAROPT_ALWAYS_INLINE bool find_low(const Floats* size, Words* low) const {
+    const T too_low = head_.too_low();
     Words any{};
 #pragma GCC unroll 8
     for (std::size_t i = 0; i < kBlockVectors; ++i) {
@@ -395,7 +410,7 @@ class Block {
       move(size, i, moved);
       for (std::size_t j = 0; j < kParts<T>; ++j) {
         const auto given = vector_at<Vec<T>>(given_ + i * kFloats + j * kLanes<T>);
-        masks[j] = reinterpret_cast<VecBits<T>>((moved[j] <= 0 ? given : 0) > 0);
+        masks[j] = reinterpret_cast<VecBits<T>>((moved[j] <= too_low ? given : 0) > 0);
       }
       any |= low[i] = joined_masks(masks);
     }
@@ -405,6 +420,7 @@ class Block {
   // Raise the marked codes one by one, and drop their errors, which could only grow. Returns false
   // as soon as a code no longer fits.
   PAROPT_TARGET PAROPT_ALWAYS_INLINE bool try_raise(const Floats* size, Words* low) {
+    const T too_low = head_.too_low();
     for (;;) {
       Floats top{};
       Words any{};
@@ -420,7 +436,7 @@ class Block {
         for (std::size_t j = 0; j < kParts<T>; ++j) {
           Vec<T>& whole = whole_[i * kParts<T> + j];
           whole = raised[j] > 0 ? moved[j] : whole;
-          masks[j] = reinterpret_cast<VecBits<T>>(moved[j] <= 0);
+          masks[j] = reinterpret_cast<VecBits<T>>(moved[j] <= too_low);
         }
         any |= low[i] &= joined_masks(masks);
       }

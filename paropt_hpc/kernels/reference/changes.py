@@ -18,6 +18,7 @@ _Array = NDArray[Any]
 BITS = 4
 BLOCK = few_bits.block_of(BITS)
 ZERO_LEVEL = 2 ** (BITS - 1)  # of the code 0; the level 0 is the spare code
+FLOOR = np.float32(2**-12)  # for the code 0, in a block that restarts without a negative code
 # So that a spike does not echo, a block drops an error that reaches this share of its new peak, and
 # keeps none if its peak is this many times its copy's. Dropping more would spoil a tomography.
 STALE_ABOVE = 0.625
@@ -82,7 +83,7 @@ def changes_encode(
     codes, scales = _quantized(sent, sizes, restarts)
     base = np.where(restarts, 0, old)
     is_positive = (given > 0) & ~(given < 0).any(axis=1, keepdims=True) & ~overflows
-    _keep_positive(is_positive, base, sizes, codes, scales, whole)
+    _keep_positive(is_positive, restarts, base, sizes, codes, scales, whole)
     moved = base + codes * sizes * widen(scales)
     missed = narrow(np.where(is_zero | is_spike, 0, whole - moved))
     rests = restarts & (scales == 0)
@@ -173,19 +174,30 @@ def _quantized(values: _Array, sizes: Floats, lifts: _Array) -> tuple[Floats, _A
 
 
 def _keep_positive(
-    is_positive: _Array, base: _Array, sizes: Floats, codes: Floats, scales: _Array, whole: _Array
+    is_positive: _Array,
+    restarts: _Array,
+    base: _Array,
+    sizes: Floats,
+    codes: Floats,
+    scales: _Array,
+    whole: _Array,
 ) -> None:
     """Raise the codes of these entries until their copies are positive; the last three change.
 
     A raised entry keeps no error, which could only grow. A block that runs out of codes doubles
-    its scale.
+    its scale. Where it restarts, the code 0 is enough, unless `FLOOR` could underflow.
     """
-    while (is_low := is_positive & (base + codes * sizes * widen(scales) <= 0)).any():
+    smallest = 1 / largest_peak(base.dtype)
+
+    def too_low() -> _Array:
+        return np.where(restarts & (widen(scales) > smallest * 2**20), -smallest / 64, 0)
+
+    while (is_low := is_positive & (base + codes * sizes * widen(scales) <= too_low())).any():
         codes += is_low
         whole[is_low] = (base + codes * sizes * widen(scales))[is_low]
         is_full = (codes == ZERO_LEVEL).any(axis=1)
         codes[is_full] = np.rint(codes[is_full] / 2) + np.float32(0)  # no -0
-        doubled = np.maximum(2 * widen(scales[is_full]), 1 / largest_peak(base.dtype))
+        doubled = np.maximum(2 * widen(scales[is_full]), smallest)
         scales[is_full] = narrow(doubled)
 
 
@@ -195,7 +207,11 @@ def _changed(message: Bytes, square: Halves, copy: _Array) -> tuple[_Array, _Arr
     heads, codes = np.hsplit(records, [records.shape[1] - ROW * BITS // 8])
     scales = widen(heads.copy().view(half_of(copy.dtype))).reshape(-1, 1)
     levels = few_bits.unpacked(codes, BITS).reshape(-1, BLOCK)
-    steps = (levels.astype(np.float32) - ZERO_LEVEL) * _relative_sizes(square)
+    has_negative = ((levels > 0) & (levels < ZERO_LEVEL)).any(axis=1, keepdims=True)
+    is_floor = np.signbit(scales) & ~has_negative & (levels == ZERO_LEVEL)
+    steps = np.where(is_floor, FLOOR, levels.astype(np.float32) - ZERO_LEVEL) * _relative_sizes(
+        square
+    )
     moved = np.where(np.signbit(scales), 0, copy.reshape(-1, BLOCK)) + steps * abs(scales)
     return np.where(levels == 0, 0, moved), scales
 

@@ -164,6 +164,19 @@ def test_positive_entries_stay_positive_whatever_their_copy(path, dtype):
     assert found[0] == found[1]
 
 
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+def test_small_positive_entries_are_not_inflated_to_a_step(path, dtype):
+    source = np.full(512, 1e-6, dtype)
+    source[::128] = 1
+    copy, square = np.zeros_like(source), np.zeros(source.size, "u2")
+    error, new_error = np.zeros((2, source.size), f"u{source.itemsize // 2}")
+    out = np.empty(_changes.nbytes(source.size, dtype), np.uint8)
+    _changes.encode(source, copy, error, square, out, new_error)
+    _changes.apply(out, square, copy)
+    assert copy.min() > 0
+    assert copy.sum() == pytest.approx(source.sum(), rel=0.01)
+
+
 def near_the_limits(dtype, seed, rows=600):
     """Return a source, a copy and an error whose blocks lie around each limit of the rule."""
     rng, shape = np.random.default_rng(seed), (2 * rows, 128)
