@@ -66,6 +66,8 @@ class Sampler:
         The first of these may be its `earlier` one; without any, the array becomes zero. The rows
         change in place, and the result is the next `earlier`.
         """
+        if all(rows.take(self._starts, 1).ravel().tolist()):  # the usual case, decided quickly
+            return earlier
         is_active = np.logical_or.reduceat(rows != 0, self._starts, axis=1)
         if is_active[1:].tobytes() == is_active[:-1].tobytes():
             return earlier
