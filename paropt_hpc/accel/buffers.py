@@ -144,6 +144,13 @@ def _is_readable(address: int) -> bool:
         os.close(writer)
 
 
+def are_apart(sendbuf: Any, array: Any) -> bool:
+    """Return whether a NumPy array and a buffer are certain to be two arrays without an overlap."""
+    return (
+        type(sendbuf) is type(array) and sendbuf is not array and sendbuf.base is array.base is None
+    )
+
+
 def vectors(sendbuf: Any, received: Buffer) -> tuple[Any, Any] | None:
     """Return the source and the target of a sum as NumPy vectors; None if they are invalid."""
     import numpy as np
@@ -158,8 +165,7 @@ def vectors(sendbuf: Any, received: Buffer) -> tuple[Any, Any] | None:
         source = _vector(np, sent, False)
     except (BufferError, ValueError):
         return None
-    are_owners = source.base is None and target.base is None and source is not target
-    if are_owners or not np.may_share_memory(source, target):
+    if are_apart(source, target) or not np.may_share_memory(source, target):
         return source, target
     # The libraries refuse equal addresses, but do not notice other overlaps.
     return None if source.ctypes.data == target.ctypes.data else (source.copy(), target)

@@ -6,6 +6,7 @@ needs no further message. A description is a string, which every serializer of `
 """
 
 import sys
+from functools import lru_cache
 from typing import Any
 
 from paropt_hpc.accel import buffers
@@ -35,11 +36,18 @@ def order_of(array: Any) -> Any:
 
 def describe(array: Any) -> str:
     """Return a text that is equal for arrays of one shape, dtype and order."""
-    return f"{_PREFIX}{array.shape}{array.dtype.char}{order_of(array)}"
+    return _text(array.shape, array.dtype.char, array.flags.fnc)
+
+
+@lru_cache(maxsize=256)
+def _text(*form: object) -> str:
+    return f"{_PREFIX}{form}"
 
 
 def add(left: Any, right: Any) -> Any:
     """Return the sum of two objects, their common description, or `UNLIKE`."""
+    if type(left) is not str and type(right) is not str:
+        return left + right
     is_left_described = type(left) is str and left.startswith(_PREFIX)
     is_right_described = type(right) is str and right.startswith(_PREFIX)
     if not (is_left_described or is_right_described):
