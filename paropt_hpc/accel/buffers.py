@@ -42,7 +42,11 @@ MIN_COUNT = _min_count()
 
 def long_buffer(spec: Any) -> Buffer | str:
     """Return the parts of a long buffer of floats on the host, or why this is none."""
-    if type(spec) is not getattr(sys.modules.get("numpy"), "ndarray", None):
+    if type(spec) is not (ndarray := getattr(sys.modules.get("numpy"), "ndarray", None)):
+        # The commonest short call besides a plain array is [array, datatype].
+        is_typed = type(spec) in _SEQUENCES and len(spec) == 2 and type(spec[1]) is MPI.Datatype
+        if is_typed and type(spec[0]) is ndarray and spec[0].nbytes < 4 * MIN_COUNT:
+            return SHORT
         try:
             return _long_buffer(spec)
         except Exception:  # a foreign array may raise anything, and will do so again in mpi4py

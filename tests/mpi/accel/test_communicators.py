@@ -3,6 +3,7 @@
 import array
 import copy
 import ctypes
+import dataclasses
 import mmap
 import pickle
 from concurrent.futures import ThreadPoolExecutor
@@ -13,6 +14,7 @@ from mpi4py import MPI
 
 from paropt_hpc.accel import Intracomm, attachment, buffers
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.errors import ConfigError
 
 pytestmark = [
@@ -47,6 +49,18 @@ def taken(monkeypatch):
         calls.append(rtol)
         return allreduce(comm, buffer, op, algorithm, out, rtol)
 
+    def counted_shortcuts(transport):
+        entries = vars(transport)["shortcuts"]
+
+        def entry(*arguments):
+            if is_done := entries.allreduce(*arguments):
+                calls.append(None)
+            return is_done
+
+        return dataclasses.replace(entries, allreduce=entry)
+
+    shortcuts = property(counted_shortcuts, lambda own, given: vars(own).update(shortcuts=given))
+    monkeypatch.setattr(Transport, "shortcuts", shortcuts, raising=False)
     monkeypatch.setattr(Communicator, "allreduce", counted)
     return calls
 
