@@ -6,6 +6,7 @@ It measures the MPI library of this Python, and keeps the stored runs of others.
 turns. A turn has several calls in a row, since an idle test link lets a burst through.
 """
 
+import os
 import sys
 import time
 from collections.abc import Callable
@@ -16,7 +17,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import numpy as np
-from harness.launching import launch, slowest
+from harness.launching import _YIELDING, launch, slowest
 from harness.results import Result, Runs, runs_parser
 
 from paropt_hpc.comm import Communicator
@@ -88,7 +89,9 @@ def main() -> None:
     options = parser.parse_args()
     runs = Runs(options.json, again=options.again)
     library = "Open MPI" if Path(sys.executable).with_name("ompi_info").exists() else "MPICH"
-    for hosts, gbits in product(options.hosts, options.gbits):
+    for hosts, gbits in product(sorted(options.hosts), options.gbits):
+        if hosts > len(os.sched_getaffinity(0)):  # a rank that waits must not keep a core busy
+            os.environ.update(_YIELDING)
         turns = 11 if gbits > 1 and hosts == 2 else 5
         given = {"powers": options.powers, "gbits": gbits, "turns": turns}
         run = partial(launch, sweep, hosts, (gbits * 1e9, 0.0), with_torch=False, **given)

@@ -93,7 +93,7 @@ def emission_tomography(part: Part, average: Average) -> list[float]:
     """Reconstruct an image from counts of photons by EM, as Shepp and Vardi (1982) do."""
     problem = Tomography(SIDE, part.seed)
     counts = part.own_rng().poisson(100 * problem.measured.clip(0) + 1)
-    (sensitivity,) = average([problem.back @ np.ones(counts.size)])
+    _, sensitivity = average([np.float64(0), problem.back @ np.ones(counts.size)])
     image = np.ones(SIDE**2)
     values = []
     for _ in range(CALLS):
