@@ -45,6 +45,7 @@ UNEQUAL = "1+2+3", "2+1+1+1+1"
 FIVE_NODES = "2+1+1+1+1"
 RING = {"topology": "ring", "hierarchical": True}
 FURTHER = {
+    "tolerance": {"rtol": 3e-4},
     "density": {"density": 0.6},
     "quantized with a template": {"method": "quantized", "like": template()},
     "ring of ranks with momentum": {"topology": "ring", "bits": 8, "mixing_momentum": 0.35},
@@ -152,7 +153,7 @@ def check_mean(found, calls, name):
 
 def check_means(steps, options):
     """All ranks get the same bits. A method spares the loss and the bias, and `finish` all."""
-    spared = ("loss", "bias") if "method" in options else ()
+    spared = ("loss", "bias") if options.keys() & {"method", "rtol"} else ()
     for calls in steps:
         first = calls[0]
         assert {call.checksum for call in calls} == {first.checksum}, first.stage
