@@ -149,11 +149,15 @@ def test_ranks_may_pass_other_orders_and_kinds_of_buffers(nodes):
 
 
 @pytest.mark.parametrize(
-    ("kind", "bits"), [("noise", 18), ("footprints", 18), ("positive", 18), ("cancelling", 21)]
+    ("kind", "bits"),
+    [("noise", 15.9), ("footprints", 15.9), ("positive", 15.6), ("cancelling", 18.7)],
 )
 def test_the_traffic_counts_the_few_bytes(nodes, kind, bits):
     own = rows_of(kind, nodes.size, 2**17)[nodes.rank]
-    assert 15 < 64 * sent_by_all(nodes, own, rtol=1e-4) / sent_by_all(nodes, own) < bits
+    sent = 64 * sent_by_all(nodes, own, rtol=1e-4) / sent_by_all(nodes, own)
+    # Twice the nodes round twice as often, and larger partial sums, which costs about a bit.
+    # The mean of the two widths moves in half bits.
+    assert sent == pytest.approx(bits + np.log2(nodes.size), abs=0.5)
 
 
 @pytest.mark.ranks(2, 3, 6)
