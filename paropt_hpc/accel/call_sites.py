@@ -42,7 +42,9 @@ class Location:
         file, colon, line = text.rpartition(":") if ":" in text else (text, "", "")
         if not Path(file).name or (colon and not (line.isdecimal() and int(line))):
             raise ArgumentTypeError(f"must be FILE or FILE:LINE, as in solver.py:40, got {text!r}")
-        self._text, self._file, self._line = text, file, int(line or 0)
+        self._text = text
+        self._file = file
+        self._line = int(line or 0)
 
     def __repr__(self) -> str:
         return self._text
@@ -70,7 +72,8 @@ class RoundedSites:
     """Selects the sums that ``--rtol`` and ``--only`` round, and tells the user about them."""
 
     def __init__(self, rtol: float, only: list[Location]) -> None:
-        self.rtol, self.only = rtol, only
+        self.rtol = rtol
+        self.only = only
         self._matched: set[Location] = set()
         self._named: set[Site] = set()
 

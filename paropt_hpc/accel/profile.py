@@ -44,7 +44,9 @@ class Call:
     """Measures one all-reduce."""
 
     def __init__(self, profile: Profile) -> None:
-        self._profile, self._totals, self._route = profile, Totals(calls=1), _EXACT
+        self._profile = profile
+        self._totals = Totals(calls=1)
+        self._route = _EXACT
         self._began = perf_counter()
 
     def exclude_setup(self, seconds: float) -> None:

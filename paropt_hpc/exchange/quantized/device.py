@@ -28,9 +28,12 @@ class Plan:
         self._route = route
         self._cuda = device.required()
         self._kept = [share.residual, share.square, share.owned]
-        self._residual, self._square, self._owned = (
+        residual, square, owned = (
             device.view(one).pointer if len(one) else 0 for one in self._kept
         )
+        self._residual = residual
+        self._square = square
+        self._owned = owned
         self._stages: list[Callable[[DeviceArray], None]] = []  # between encoding and decoding
         self._layout = Layout(share.new_buffers(self._buffer), share.peer_ranges, self.rank, 0, 1)
         pipeline = Pipeline(share.comm, self, share.ranks, [self._layout])

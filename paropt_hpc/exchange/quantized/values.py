@@ -37,7 +37,8 @@ class Passes:
     decode: Callable[..., None] = staticmethod(few_bits.decode)
 
     def __init__(self, xp: Any = np) -> None:
-        self._xp, self._scratch = xp, (Scratch(), Scratch())
+        self._xp = xp
+        self._scratch = (Scratch(), Scratch())
 
     def zeros(self, n: int) -> Array:
         """Return a new vector of state."""
@@ -73,7 +74,9 @@ class Quantizer:
     """
 
     def __init__(self, peers: Peers, passes: Passes, n: int, turn: int = 0) -> None:
-        self._peers, self._passes, self.steps = peers, passes, 0
+        self._peers = peers
+        self._passes = passes
+        self.steps = 0
         self._ranges = shards_of(peers, padded(n), ROW, turn)
         self.square = passes.zeros(padded(n))
         self.residual = self.owned = passes.zeros(0)
