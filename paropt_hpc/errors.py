@@ -53,7 +53,7 @@ class DivergenceError(ParoptError, ArithmeticError):
 
 
 class EvaluationError(ParoptError, RuntimeError):
-    """Too many evaluations of an objective in a row have failed."""
+    """Too many consecutive evaluations of an objective have failed."""
 
 
 class StoppedError(ParoptError, RuntimeError):

@@ -98,9 +98,9 @@ class Collectives(Messages):
             ranks. The ring sends 16-bit floats as they are, the others as float32.
             ``"shared"``: through shared memory, if all ranks are on one node.
             ``"hierarchical"``: through shared memory inside each node, messages between nodes.
-            ``"mpi"``: the blocking all-reduce of the MPI library, which guarantees neither the
-            same bits on all ranks nor the result of min and max with a NaN. It cannot be cancelled:
-            if a rank stops in the middle of it, the timeout ends the job.
+            ``"mpi"``: the blocking all-reduce of the MPI library, which guarantees neither
+            bitwise identical results on all ranks nor the result of min and max with a NaN. It
+            cannot be cancelled: if a rank stops in the middle of it, the timeout ends the job.
             ``"nccl"``: NCCL through CuPy, for arrays on GPUs, one GPU per rank; with the guarantees
             of ``"mpi"`` and without a timeout.
         out : ndarray, optional

@@ -30,14 +30,13 @@ class FewBits(Exchange):
     which needs the `shapes` of the parameters; `paropt_hpc.train.Replica` sets them.
 
     On several nodes, the ranks of each first sum their gradients uncompressed, in float32.
-    Each then compresses one share of the sum, so that a link carries one message per node.
+    Each then compresses one shard of the sum, so that a link carries one message per node.
     On a single node, every rank compresses its own gradient.
 
     Gradients of fewer than `paropt_hpc.compress.MIN_ENTRIES` entries, and those of a single rank,
-    are sent uncompressed. The state has 2 bytes per entry of a share, and 4 with the error feedback
+    are sent uncompressed. The state has 2 bytes per entry of a shard, and 4 with the error feedback
     of 2 and 3 bits. On another number of ranks it starts afresh. It also does if the same ranks
-    form other nodes, but the next steps then deliver the residuals. With a state of release 0.6.0
-    or earlier, every rank continues to count as a node.
+    form other nodes, but the next steps then deliver the residuals.
 
     Parameters
     ----------

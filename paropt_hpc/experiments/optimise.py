@@ -35,7 +35,7 @@ class TuneSection(Section):
     factor: Annotated[int, Field(ge=2)] = 3  # `asha`, `hyperband`: one in `factor` continues
     first: Positive = 1  # epochs until the first trainings end
     ranks_per_trial: Positive = 1  # ranks that train together
-    max_failures: Positive = 20  # failures in a row that end the search
+    max_failures: Positive = 20  # consecutive failures that end the search
     seed: Annotated[int, Field(ge=0)] = 0  # of the sampler
     dir: str | None = None  # folder of the results; by default `runs/NAME`, after the file
     resume: bool = False  # continue with the saved evaluations

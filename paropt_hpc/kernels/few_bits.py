@@ -86,8 +86,8 @@ def encode(
         zeros. It is added to the gradient, and overwritten with the new error. None means no error
         feedback.
     square : ndarray, shape (padded(n),), uint16
-        The running square of the mean gradient, by whose root each entry is divided before it is
-        rounded. Start with zeros; `decode` updates it.
+        The running second moment of the mean gradient, by whose root each entry is divided before
+        it is rounded. Start with zeros; `decode` updates it.
     bits : {2, 3, 4, 8}
         Bits for each entry.
     out : ndarray, shape (nbytes(n, bits),), uint8
@@ -114,7 +114,7 @@ def combine(messages: Array, residual: Array | None, square: Array, bits: int, o
     residual : ndarray, shape (padded(n),), uint16, or None
         The rounding error of the owner's last mean, apart from that of `encode`. It is updated.
     square : ndarray, shape (padded(n),), uint16
-        The running square of the same range, as in `encode`.
+        The running second moment of the same range, as in `encode`.
     bits : {2, 3, 4, 8}
         Bits for each entry.
     out : ndarray, shape (nbytes(n, bits),), uint8
@@ -144,18 +144,18 @@ def decode(
     *,
     surge: float = math.inf,
 ) -> None:
-    """Overwrite `gradient` with the mean of the messages, and update the square.
+    """Overwrite `gradient` with the mean of the messages, and update the second moment.
 
     Parameters
     ----------
     messages : ndarray, uint8
         One or more messages, one after the other. Any bytes of the right length decode.
     square : ndarray, shape (padded(n),), uint16
-        The running square with which they were encoded. It is updated.
+        The running second moment with which they were encoded. It is updated.
     bits : {2, 3, 4, 8}
         As passed to `encode`.
     rate : float
-        The weight of this step in the running square, from 0 to 1.
+        The weight of this step in the running second moment, from 0 to 1.
     gradient : ndarray, shape (n,), float32, float64, float16 or bfloat16
         Overwritten with the mean; float16 saturates at 65504. On the host it may also be a list of
         such pieces.

@@ -125,7 +125,7 @@ class SearchRunConfig(Section):
     parallel: Annotated[int, Field(ge=1, le=_MAX_PARALLEL)] | None = None
     asynchronous: bool = False  # no rank waits for a slow evaluation; the result depends on timing
     evaluator: Literal["rows", "manager"] = "rows"  # `manager` is for evaluations of unequal length
-    max_failures: Positive = 1000  # failures in a row that end the run
+    max_failures: Positive = 1000  # consecutive failures that end the run
     checkpoint_every: Positive | None = None  # generations; default: saving takes 1% of the time
     evaluations: Literal["auto"] | bool = "auto"  # save each; `auto`: not if they take < 100 us
     overwrite: bool = False  # replace the results in a run folder that has some

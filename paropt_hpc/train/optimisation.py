@@ -15,7 +15,7 @@ class TrainConfig(OptimizerConfig, ScheduleConfig):
 
     epochs: Positive = 10  # passes over the training part; by default more for a small table
     device: Literal["cpu", "gpu"] = "cpu"  # `gpu` needs CuPy and a GPU for each rank
-    batch: Positive = 64  # samples in a step, over all ranks
+    batch: Positive = 64  # samples per step, over all ranks
     accumulate: Positive = 1  # steps whose mean gradient makes one update; `allreduce` only
     base_batch: Positive | None = None  # batch that `lr` is for; larger ones scale it linearly
     warmup_epochs: NotNegative = 0.0  # epochs in which the rate rises to `lr`

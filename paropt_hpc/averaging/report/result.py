@@ -48,7 +48,7 @@ class Report:
         The parts of a step: between the calls, for slower ranks, for compressing and decoding, and
         for moving data. What overlaps the computation does not count. `shares` has the fractions.
     link_bytes : float
-        What the busiest node sends to others in a step; an estimate if nodes have several ranks.
+        What the busiest node sends to others per step; an estimate if nodes have several ranks.
     variation : float
         The coefficient of variation of the transfer, if that is at least a tenth of a step. What
         the messages of each step explain does not count.
@@ -75,7 +75,7 @@ class Report:
         What else to know of the recommendation, such as a faster method that needs more steps.
     form : str
         How the last steps were sent: "dense", "rounded", "changes", "quantized", "low rank" or
-        "topk". "changes" are quantized differences from a copy that the receivers keep.
+        "topk". "changes" means delta encoding: quantized differences from a reference vector.
     reason : str
         Why they had this form.
     """

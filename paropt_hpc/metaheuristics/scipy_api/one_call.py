@@ -162,10 +162,10 @@ def minimize(
         The number of objectives. By default the first generation shows it, if it is at most 5, and
         the search then starts anew.
     max_failures : int
-        Raise an error after this many failed points in a row. The generation may still be
-        completed. A point that violates `constraints` is no failure. It breaks the row only if
-        this limit keeps its default. A rank with so many failures in a row gets no more points if
-        other ranks succeed, unless they fail so often that it may be chance.
+        Raise an error after this many consecutive failures. The generation may still be
+        completed. A point that violates `constraints` is no failure. It resets the count only if
+        this limit keeps its default. A rank with so many consecutive failures gets no more points
+        if other ranks succeed, unless they fail so often that it may be chance.
     retries : int
         How often to try a failed point again; these calls count neither in `evaluations` nor in
         ``nfev``. Not with `vectorized`.

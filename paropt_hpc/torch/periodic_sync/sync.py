@@ -48,9 +48,9 @@ class PeriodicSync:
     It replaces ``DistributedDataParallel`` on a slow network. Each rank runs its own optimizer on
     its own batches. The model is cut into `local_steps` fragments, and each `step` sends what the
     optimizer has changed in the next fragment. All ranks also hold a global copy of the parameters,
-    which moves by the mean of these changes.
+    which moves by the mean of these updates.
 
-    Only the largest changes are sent. The others stay in the rank's residual, where they add up
+    Only the largest updates are sent. The others stay in the rank's residual, where they add up
     until they are among the largest. So a change waits for about ``local_steps / density`` steps,
     64 by default, and a run should be at least ten times as long.
 
@@ -63,21 +63,21 @@ class PeriodicSync:
     model : torch.nn.Module
         The model, in float32, bfloat16, float16, float64 or several of them, on any device. If it
         is wrapped by ``DistributedDataParallel`` or ``fully_shard`` over `node_group`, the ranks
-        of a node train as one, and only nodes exchange changes.
+        of a node train as one, and only nodes exchange updates.
     optimizer : torch.optim.Optimizer or sequence of them
         All optimizers of the model, of any type.
     local_steps : int
         Number of steps in a round. A round sends each fragment of the model once. With twice as
         many steps, each sends half the bytes and a change waits twice as long.
     density : float
-        Fraction of a fragment's changes that is sent, from 1/4096 to 1: the largest in each block
-        of 4,096 entries. A lower density sends fewer bytes, and changes wait longer. A model of
+        Fraction of a fragment's updates that is sent, from 1/4096 to 1: the largest in each block
+        of 4,096 entries. A lower density sends fewer bytes, and updates wait longer. A model of
         fewer than 4,096 entries is sent uncompressed.
     values : {"two_bit", "sign", "qsgd4", "int8", "bfloat16", "float16", "float32"}
         The format of each change that is sent. In this order they take 2, 1, 4, 8, 16, 16 and 32
         bits, beside the change's position. The rounding error stays in the residual.
     exchange : callable, optional
-        Selects another method: the changes of the whole model are averaged at the end of each
+        Selects another method: the updates of the whole model are averaged at the end of each
         round, on the host, while training waits. It takes a communicator and returns the exchange
         that averages them, as ``paropt_hpc.exchange.Dense`` does. The exchange decides what is
         sent, so leave out `density` and `values`.
@@ -225,7 +225,7 @@ class PeriodicSync:
         flush : bool, optional
             Whether to send the residuals as well, at a byte per entry. All ranks must pass the
             same value. By default they are sent during the first ``10 * local_steps / density``
-            steps, because they then hold much of what was learned. But if sending them whole might
+            steps, because they then hold much of what was learned. But if sending them all might
             overshoot a minimum, the default ends at the mean of the ranks' models.
 
         Notes
@@ -293,7 +293,7 @@ class PeriodicSync:
         """Resume from a folder of `save` or of ``torch.distributed.checkpoint``; collective.
 
         The same ranks resume exactly. Fewer or more start from the model with all unsent
-        changes applied, each with the optimizers and the `others` of a saved rank. PyTorch's global
+        updates applied, each with the optimizers and the `others` of a saved rank. PyTorch's global
         generators continue as described for `Checkpointer`.
 
         Parameters
@@ -301,7 +301,7 @@ class PeriodicSync:
         folder : str or path
             The folder of the checkpoint.
         missing_ok : bool
-            Whether to go on if there is no checkpoint, so that one script both starts and resumes.
+            Whether to continue without a checkpoint, so that one script both starts and resumes.
         **others
             Further objects to restore, under the names that were given to `save`.
 

@@ -201,7 +201,7 @@ class Gossip(Mixing):
         Also mix an estimate of the mean gradient: converges to the optimum over all samples
         even if those of the ranks differ much, but sends twice the bytes.
     bits : {2, 3, 4, 8}, optional
-        Send the quantized difference from the copy that the neighbors know, in so many bits per
+        Send the quantized difference from the neighbors' reference vector, in so many bits per
         parameter [4]_. The topology must be the same in every step. Fewer than
         `paropt_hpc.compress.MIN_ENTRIES` parameters are sent uncompressed.
     overlap : bool
@@ -218,7 +218,8 @@ class Gossip(Mixing):
     hierarchical : bool, optional
         Average the ranks of a node exactly, and gossip between nodes. The topology then has one row
         for each of ``comm.shape.nodes``. A node averages its gradients before the optimizer, and
-        its ranks share the copies and the momentum. The mean over all ranks is preserved.
+        its ranks share the reference vectors and the momentum. The mean over all ranks is
+        preserved.
     exact : bool
         Remove the bias that unequal data cause, by exact diffusion [6]_ [7]_: at a constant rate,
         gradient descent reaches the optimum over all samples. It takes one vector and no more

@@ -153,7 +153,7 @@ class LocalSGD(Strategy):
 
 
 class LocalSGDConfig(StrategyConfig):
-    """Each rank updates alone; at the end of a round `[exchange]` averages their changes."""
+    """Each rank updates alone; at the end of a round `[exchange]` averages their updates."""
 
     name: Literal["localsgd"] = "localsgd"
     period: Positive = 4  # steps in the first round

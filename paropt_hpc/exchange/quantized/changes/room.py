@@ -15,7 +15,7 @@ from paropt_hpc.kernels import device
 from paropt_hpc.kernels._aligned import aligned_zeros
 from paropt_hpc.kernels.arrays import Array, namespace
 
-FULL_GPU = "copies would leave too little of a GPU's memory free"
+FULL_GPU = "reference vectors would leave too little of a GPU's memory free"
 
 _SHARES = 4  # about the size of the copies, with their errors
 _LEFT_FREE = 4  # times that size, on a GPU: the program may not have allocated its activations yet
@@ -30,7 +30,10 @@ def why_too_long(rule: Rule, nodes: Nodes, n: int) -> str:
     longest = max(one.stop - one.start for one in nodes.shares_of(n))
     if longest <= rule.max_share:
         return ""
-    return f"a rank's share has {longest:,} entries, and copies are for at most {rule.max_share:,}"
+    return (
+        f"a rank's shard has {longest:,} entries, "
+        f"and delta encoding is for at most {rule.max_share:,}"
+    )
 
 
 def take_room(comm: Communicator, sizes: Sizes, near: Array, share_bytes: int) -> Room | None:
