@@ -11,7 +11,7 @@ RIVALS    := --baselines $(BASELINES)/bin/python
 measure = $(BIN)/python benchmarks/$(1).py --json benchmarks/results/$(2).json
 ON_TWO := $(MPIEXEC) -n 2
 
-README_PARTS := demo readme-report averager methods inversion
+README_PARTS := demo readme-report averager methods inversion accel memory ring topk codecs
 measure.readme-report = $(call measure,training/bench_readme_report,readme_report)
 measure.inversion    = $(call measure,slow_links/bench_inversion,inversion)
 measure.methods      = $(call measure,collectives/bench_method_speed,method_speed)
@@ -27,11 +27,12 @@ measure.race         = $(call measure,slow_links/bench_race_times,race_times) --
 measure.race-steps   = $(call measure,slow_links/bench_race_losses,race_losses) --again
 measure.gossip-steps = $(call measure,slow_links/bench_gossip_steps,gossip_steps) --again
 
-MANUAL_PARTS := ring tolerance collectives gossip server race checkpointer memory simulation-arrays topk-step sparse sizes topk codecs search \
-                small-tensors quantize threads forms accel hybrid torch 4-bits 1-bit periodic-sync search-ranks advice report link hosts nodes
+MANUAL_PARTS := tolerance tolerance-codec collectives gossip server race checkpointer simulation-arrays topk-step sparse sizes search \
+                small-tensors quantize threads forms hybrid torch 4-bits 1-bit periodic-sync search-ranks advice report link hosts nodes
 measure.simulation-arrays = $(call measure,collectives/bench_simulation_arrays,simulation_arrays)
 measure.tolerance     = $(call measure,collectives/bench_tolerance,tolerance) --again && \
                         $(subst $(VENV),.venv-openmpi,$(call measure,collectives/bench_tolerance,tolerance)) --again --hosts 2
+measure.tolerance-codec = $(call measure,kernels/bench_tolerance_codec,tolerance_codec)
 measure.memory        = $(call measure,collectives/bench_method_memory,method_memory)
 measure.sparse        = $(call measure,collectives/bench_sparse_allreduce,sparse_allreduce) $(BOTH_MPIS) --repeats 11
 measure.sizes         = $(ON_TWO) $(call measure,collectives/bench_message_sizes,message_sizes)
@@ -61,7 +62,7 @@ measure_parts = failed=; $(foreach part,$(or $(PARTS),$(1)),echo "==== $(part)";
   $(or $(measure.$(part)),$(error $(part) is no part; use some of $(1))) || failed="$$failed $(part)";) \
   $(BIN)/python benchmarks/report.py && test -z "$$failed" || { echo "FAILED$$failed"; exit 1; }
 
-bench-readme: bench-tools  ## as root: time the demo and the steps of Averager again, or PARTS="..."
+bench-readme: bench-tools  ## as root: time the README's kernels and runs, and the steps of Averager, or PARTS="..."
 	@$(call measure_parts,$(README_PARTS))
 
 bench: bench-tools  ## time the other figures of docs/benchmarks, or PARTS="..."; some need root

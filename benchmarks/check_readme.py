@@ -2,8 +2,8 @@
 
     python benchmarks/check_readme.py
 
-An older demo or step of Averager is a failure. The other figures are only listed: measure one again
-if its code has changed.
+An older result of `make bench-readme` is a failure. The other figures are only listed: measure one
+again if its code has changed.
 """
 
 import subprocess
@@ -41,8 +41,9 @@ def main() -> None:
     """Print a line for each older figure."""
     current = commits_of_version(ROOT)
     timed = "demo", "readme_report", "inversion", "averager", "method_speed"
+    timed += "accel", "method_memory", "ring", "topk", "index_codec"
     timings = {name: [read(name)] for name in timed}
-    names = "race_times", "race_losses", "loops"
+    names = "gossip", "gossip_steps", "search_rounds", "loops"
     others = {name: [x] if "provenance" in (x := read(name)) else x["runs"] for name in names}
     for name, commits in outdated(others, current).items():
         print(f"note: measure {name}.json if its code has changed since {', '.join(commits)}")
@@ -50,7 +51,7 @@ def main() -> None:
         print(f"{name}: timed at {', '.join(commits)}")
     if stale:
         sys.exit(f"{len(stale)} figures are not of this version; commit it, then make bench-readme")
-    print("The demo and the steps of Averager are of this version.")
+    print("The kernels, the whole runs and the steps of Averager are of this version.")
 
 
 if __name__ == "__main__":

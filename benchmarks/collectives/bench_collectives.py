@@ -8,7 +8,7 @@ only; the package's build for MPICH works in it. Each rank is bound to a core.
 
 A size is that of the longest buffer. The two sides take turns. A turn rewrites the buffers, waits
 for both ranks, and times as many calls in a row as move 4 MB, up to 200. Calls with a root or a
-sender run once in each direction.
+sender run once in each direction. For comparison, both ranks also copy a buffer at the same time.
 """
 
 import argparse
@@ -27,7 +27,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 import numpy as np
 from harness.network_namespaces import SlowNetwork, check_rights
 from harness.results import Result, write
-from harness.timing import arguments
+from harness.timing import arguments, copy_of
 
 SIZES = (16, 256, 2 << 10, 8 << 10, 64 << 10, 256 << 10, 1 << 20, 4 << 20, 32 << 20)
 NODE, TWO_COPIES, HOSTS = PLACES = ("node", "no-single-copy", "hosts")
@@ -51,6 +51,10 @@ def calls_of(comm: Any, x: np.ndarray, y: np.ndarray, part: np.ndarray) -> dict[
         (recv if other else send)(x, other)
 
     return plain_calls(comm, x, y, part) | {
+        "ring": (
+            lambda: comm.allreduce(x, "sum", "ring"),
+            lambda: world.Allreduce(MPI.IN_PLACE, x),
+        ),
         "send, recv": (
             lambda: ping_pong(comm.send, comm.recv),
             lambda: ping_pong(world.Send, world.Recv),
@@ -95,11 +99,13 @@ def worker(file: Path) -> None:
     with Communicator(MPI.COMM_WORLD) as comm:
         for nbytes in options["sizes"]:
             buffers = [np.empty(nbytes // each, np.float32) for each in (4, 4, 8)]
+            copy = copy_of(buffers[0])
+            copy_s = min(timed((copy, copy), buffers, options["repeats"]))
             for name, pair in calls_of(comm, *buffers).items():
                 if name in (options["calls"] or [name]) and (name != "barrier" or nbytes == 16):
                     ours, theirs = timed(pair, buffers, options["repeats"])
                     row = {"mpi": native.library(), "call": name, "bytes": nbytes}
-                    rows.append(row | {"ours_s": ours, "mpi4py_s": theirs})
+                    rows.append(row | {"ours_s": ours, "mpi4py_s": theirs, "copy_s": copy_s})
     if comm.rank == 0:
         file.write_text(json.dumps(rows))
 

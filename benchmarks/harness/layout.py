@@ -8,7 +8,7 @@ from matplotlib.figure import Figure
 
 from harness.results import ROOT, Result
 
-__all__ = ["hardware", "save", "span", "table", "wrapped"]
+__all__ = ["hardware", "rate", "save", "span", "table", "wrapped"]
 
 
 def hardware(*results: Result) -> str:
@@ -16,6 +16,11 @@ def hardware(*results: Result) -> str:
     each = ("{cores} cores ({processor})".format(**one["provenance"]) for one in results)
     text = " or ".join(dict.fromkeys(each))
     return text.replace("(R)", "").replace(" Processor @", ",")
+
+
+def rate(value: float) -> str:
+    """Return a rate with two significant digits."""
+    return f"{value:#.2g}".rstrip(".") if value < 10 else f"{value:.0f}"
 
 
 def span(values: Iterable[float], spec: str = ".1f") -> str:

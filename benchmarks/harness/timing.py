@@ -3,8 +3,10 @@
 import argparse
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from typing import Any
 
+import numpy as np
 from rich.console import Console
 from rich.table import Table
 
@@ -12,7 +14,7 @@ from harness.results import Result, options_parser, write
 from paropt_hpc.averaging.report.advisor import written_time as time_text
 from paropt_hpc.experiments.bench.timing import Call, Row, Seconds, Timer, hot
 
-__all__ = ["Bench", "Row", "Seconds", "arguments", "hot", "time_text"]
+__all__ = ["Bench", "Call", "Row", "Seconds", "arguments", "copy_of", "hot", "time_text"]
 
 
 @dataclass
@@ -64,6 +66,11 @@ class Bench(Timer):
         """Write the file that ``--json`` names; `ranks` are those of the script's jobs."""
         if not self.quiet:
             write(options.json, self.result(), ranks)
+
+
+def copy_of(array: np.ndarray) -> Call:
+    """Return a call that copies an array to memory that is already mapped."""
+    return partial(np.copyto, array.copy(), array)
 
 
 def arguments(description: str | None) -> argparse.ArgumentParser:

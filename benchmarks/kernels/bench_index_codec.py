@@ -14,7 +14,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 
 import numpy as np
-from harness.timing import Bench, Row, arguments, hot, time_text
+from harness.timing import Bench, Row, arguments, copy_of, hot, time_text
 from harness.worker import Worker
 
 from paropt_hpc.kernels import backend, index_codec, message, reduce
@@ -75,7 +75,9 @@ def uniform(bench: Bench, python: str | None, density: float) -> None:
         bits |= theirs | {"numpy packbits": N / x.size}
         for verb, ours in (("encode", encoders), ("decode", decoders)):
             case = f"{verb}, {density:.1%}"
-            rows = bench.case(case, ours, baselines[verb], moved=4 * x.size, bits=bits)
+            rows = bench.case(
+                case, ours, baselines[verb], moved=x.nbytes, limit=hot(copy_of(x)), bits=bits
+            )
             if REFERENCE in rows:
                 bench.ratios.pop()  # that of our fastest codec, whatever its size
                 compare(bench, case, rows)

@@ -1,4 +1,4 @@
-"""Time quantisation against torch and NumPy, and against a plain read or add of the same arrays.
+"""Time quantisation against torch and NumPy, and against a plain copy or add of the same arrays.
 
 python benchmarks/kernels/bench_quantize.py --json FILE
 """
@@ -12,7 +12,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import ml_dtypes
 import numpy as np
-from harness.timing import Bench, Row, arguments, time_text
+from harness.timing import Bench, Row, arguments, copy_of
 
 from paropt_hpc.kernels import backend, quantize, reduce
 
@@ -96,7 +96,7 @@ def numpy_baselines(x: np.ndarray) -> dict[str, dict[str, Call]]:
 
 
 def encode(bench: Bench, n: int) -> None:
-    """Time every type without a residual against a read, and with one against an add."""
+    """Time every type without a residual against a copy, and with one against an add."""
     fresh = np.random.default_rng(0).standard_normal(n, dtype=np.float32)
     x, residual = fresh.copy(), np.zeros(n, np.float32)
     out, decoded = np.empty(4 * n, np.uint8), np.empty(n, np.float32)
@@ -112,7 +112,7 @@ def encode(bench: Bench, n: int) -> None:
             {"encode": lambda kind=kind: quantize.encode(x, kind, out=out)},
             baselines | theirs.get(kind, {}),
             moved=4 * n,
-            limit=lambda: _native.read_all(x),
+            limit=copy_of(x),
             before=rewrite,
         )
         comment(bench, f"{kind}, n={n:.0e}", rows)
@@ -142,14 +142,6 @@ def comment(bench: Bench, case: str, rows: dict[str, Row]) -> None:
             f"{case}: torch's composition is `(g / (g.abs().amax(1, keepdim=True) / 127)).round()"
             ".to(torch.int8)` for groups `g` of 256; the version in place finds the largest "
             "magnitudes by `vector_norm`, and its other steps write to existing tensors."
-        )
-    if "qsgd4" in case and own.share_of_bandwidth is not None:
-        read = own.share_of_bandwidth * own.median_s
-        best = min(row.median_s for row in rows.values() if row.baseline)
-        bench.note(
-            f"{case}: the best of NumPy takes {time_text(best)}, a plain read of the input "
-            f"{time_text(read)}: no encoder that reads its input is more than {best / read:.0f} "
-            "times as fast."
         )
 
 

@@ -3,19 +3,23 @@
     python benchmarks/kernels/bench_threads.py --json FILE
 
 Sparse vectors hold 1 % or 10 % of the entries. The first two rows only read and add vectors: a
-kernel that waits for the memory gains no more than they do.
+kernel that waits for the memory gains no more than they do. Each kernel also takes turns with
+a copy of its uncompressed input by one thread.
 """
 
+import operator
 import os
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import numpy as np
-from harness.timing import Bench, arguments
+from harness.timing import Bench, arguments, copy_of
+from harness.tolerance_passes import BLOCK, passes
 
 from paropt_hpc.experiments.bench.cases import using_threads
 from paropt_hpc.experiments.bench.timing import Call
@@ -23,6 +27,7 @@ from paropt_hpc.kernels import backend, index_codec, message, quantize, reduce, 
 from paropt_hpc.train import AdamW
 
 N = 30_000_000
+SENDERS = 4
 
 
 def dense_kernels(x: np.ndarray, y: np.ndarray) -> Iterator[tuple[str, Call]]:
@@ -49,9 +54,29 @@ def sparse_kernels(x: np.ndarray, y: np.ndarray, k: int) -> Iterator[tuple[str, 
     room = np.zeros(message.max_bytes(N, k, np.float32), np.uint8)
     yield "message.encode", (encode := partial(message.encode, indices, values, N, room))
     yield "message.decode_add", partial(message.decode_add, encode(), y)
-    workspace = np.tile(indices, 4), np.tile(values, 4)
-    yield "message.decode_sum", partial(message.decode_sum, 4 * [encode()], y, 1, workspace)
+    workspace = np.tile(indices, SENDERS), np.tile(values, SENDERS)
+    yield "message.decode_sum", partial(message.decode_sum, SENDERS * [encode()], y, 1, workspace)
     yield "scatter_add", partial(reduce.scatter_add, y, indices, values)
+
+
+def input_of(name: str, x: np.ndarray, k: int) -> np.ndarray:
+    """Return an array with the bytes of a kernel's uncompressed input."""
+    if name.startswith(("encode", "decode")):
+        return x[:k]
+    if name.startswith(("message", "scatter")):
+        return x[: 2 * k * (SENDERS if name.endswith("sum") else 1)]
+    return x
+
+
+def tolerance_codec(bench: Bench, x: np.ndarray, cores: int) -> None:
+    """Time the codec of `rtol`, whose caller divides the blocks among its threads."""
+    shards = [passes(part.ravel()) for part in np.array_split(x.reshape(-1, BLOCK), cores)]
+    with ThreadPoolExecutor(cores) as pool:
+        for name in shards[0]:
+            calls = [shard[name] for shard in shards]
+            ours = {f"{cores} thread(s)": lambda calls=calls: list(pool.map(operator.call, calls))}
+            one = {"1 thread(s)": lambda calls=calls: [call() for call in calls]}
+            bench.case(f"rtol: {name}, dense", ours, one, moved=x.nbytes, limit=copy_of(x))
 
 
 def main() -> None:
@@ -59,11 +84,12 @@ def main() -> None:
     options, cores = arguments(__doc__).parse_args(), len(os.sched_getaffinity(0))
     bench = Bench("threads", options.repeats)
     x, y = np.random.default_rng(0).standard_normal((2, N), np.float32)
-    kinds = {f"{percent} %": sparse_kernels(x, y, N * percent // 100) for percent in (1, 10)}
-    for kind, kernels in ({"dense": dense_kernels(x, y)} | kinds).items():
-        for name, call in kernels:
+    for kind, k in {"dense": N, "1 %": N // 100, "10 %": N // 10}.items():
+        for name, call in dense_kernels(x, y) if k == N else sparse_kernels(x, y, k):
             ours, one = ({f"{count} thread(s)": using_threads(count)(call)} for count in (cores, 1))
-            bench.case(f"{name}, {kind}", ours, one, moved=4 * N)
+            data = input_of(name, x, k)
+            bench.case(f"{name}, {kind}", ours, one, moved=data.nbytes, limit=copy_of(data))
+    tolerance_codec(bench, x, cores)
     bench.finish(options)
 
 

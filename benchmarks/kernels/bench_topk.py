@@ -1,4 +1,4 @@
-"""Top-k by magnitude against NumPy (with and without AVX-512), torch and a plain read.
+"""Top-k by magnitude against NumPy (with and without AVX-512), torch, a copy and a plain read.
 
 python benchmarks/kernels/bench_topk.py --json FILE
 """
@@ -12,7 +12,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 
 import numpy as np
-from harness.timing import Bench, arguments
+from harness.timing import Bench, arguments, copy_of
 from harness.worker import Worker
 
 from paropt_hpc.kernels import backend, message, reduce, topk
@@ -90,7 +90,7 @@ def densities(bench: Bench, fresh: np.ndarray) -> None:
                 {"select": case.select},
                 baselines,
                 moved=4 * N,
-                limit=case.read,
+                limit=copy_of(case.gradient),
                 before=case.rewrite,
             )
             for worker in workers.values():
@@ -201,6 +201,7 @@ def small(bench: Bench, rng: np.random.Generator) -> None:
             {"select": hundred(lambda x=x, k=k: topk.select(x, k))},
             {"numpy argpartition": hundred(argpartition)},
             moved=400 * n,
+            limit=hundred(copy_of(x)),
         )
 
 

@@ -1,4 +1,4 @@
-"""The final losses of the README's race, from which its steps to the same loss follow.
+"""The final losses of the GPT on two hosts, from which its steps to the same loss follow.
 
     python benchmarks/slow_links/bench_race_losses.py --json FILE [--methods DDP "4 bits" ...]
 

@@ -1,4 +1,4 @@
-"""The times of the README's race, between test hosts; bench_race_losses.py has its steps.
+"""The times of the GPT between test hosts; bench_race_losses.py has its steps.
 
     sudo python benchmarks/slow_links/bench_race_times.py --json FILE [--parts links hosts]
 

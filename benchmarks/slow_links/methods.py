@@ -22,7 +22,7 @@ from paropt_hpc.torch import PeriodicSync, compress_gradients
 from paropt_hpc.torch.hooks import TopKState, topk_hook
 
 SIZES = {"steps": 800, "windows": 8, "width": 96, "blocks": 2}  # windows of all ranks in a step
-RACE = {"steps": 800, "windows": 16, "width": 192, "blocks": 4}  # of the README
+RACE = {"steps": 800, "windows": 16, "width": 192, "blocks": 4}  # of the GPT on two hosts
 RACED = ["DDP", "float16", "PowerSGD 4", "PowerSGD 8", "PowerSGD 16", "PeriodicSync"]
 RACED += ["4 bits", "1 bits", "0.5 bits"]
 UNLIMITED = 8e11, 0.0  # an emulated link that only makes each rank a node

@@ -1,9 +1,9 @@
-"""Run the README's loop and its report over an emulated link, and store what the report prints.
+"""Run the README's loop with exact means over an emulated link, and store its printed report.
 
 python benchmarks/training/bench_readme_report.py --json FILE
 """
 
-import re
+import runpy
 import sys
 from pathlib import Path
 
@@ -12,15 +12,19 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from harness.launching import launch
 from harness.results import ROOT, options_parser, write
 
+from paropt_hpc import Averager
+
 LINK = 1e9, 0.0
 
 
 def report_of_readme() -> str:
-    """Run the first two blocks of Python, and return the report that they have made."""
-    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text("utf-8"), re.DOTALL)
-    names: dict[str, object] = {}
-    exec("\n".join(blocks[:2]), names)
-    return str(names["report"])
+    """Continue the example with exact means, and return their report."""
+    example = runpy.run_path(str(ROOT / "examples" / "regression.py"))
+    w = example["w"]
+    exact = Averager(example["comm"])
+    for _ in range(200):
+        w -= 0.02 * exact(example["gradient"](w))
+    return str(exact.report())
 
 
 if __name__ == "__main__":
