@@ -19,6 +19,7 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 from harness.layout import wrapped
 from harness.results import ROOT, read
+from harness.versions import version_of
 
 KNOWN = sorted(path.stem for path in Path(__file__).with_name("pages").glob("*.py"))
 SOURCE = "source: "
@@ -31,7 +32,7 @@ def source_of(names: list[str]) -> str:
         runs = [run["provenance"] for run in result.get("runs", [result])]
         for about in runs + result.get("earlier", []):
             script = Path(about["command"].split()[0])
-            versions.setdefault(f"{script.parent.name}/{script.name}", set()).add(about["paropt"])
+            versions.setdefault(f"{script.parent.name}/{script.name}", set()).add(version_of(about))
     scripts = (f"`{script}` ({_range_of(each)})" for script, each in versions.items())
     return wrapped(f"*Measured by {', '.join(scripts)}.*")
 

@@ -1,8 +1,8 @@
-"""The speedups of all collectives over mpi4py."""
+"""The speedups of all collectives over mpi4py, and their rates."""
 
 from collections.abc import Iterable
 
-from harness.layout import hardware, span, table, wrapped
+from harness.layout import hardware, rate, span, table, wrapped
 from harness.results import Result, read
 
 PLACES = {
@@ -12,8 +12,16 @@ PLACES = {
 }
 COLUMNS = {
     "all-reduce": lambda row: row["call"] == "allreduce",
-    "others": lambda row: row["call"] != "allreduce",
+    "others": lambda row: row["call"] not in ("allreduce", "ring"),
 }
+RATED = {
+    "allreduce": "`allreduce`",
+    "ring": '`allreduce`, `algorithm="ring"`',
+    "reduce_scatter": "`reduce_scatter`",
+    "allgather": "`allgather`",
+    "alltoall": "`alltoall`",
+}
+SIZES = {8 << 10: "8 KB", 256 << 10: "256 KB", 4 << 20: "4 MB", 32 << 20: "32 MB"}
 
 
 def texts() -> dict[str, str]:
@@ -32,7 +40,23 @@ def texts() -> dict[str, str]:
             f"run on {hardware(result)}, with each library at its defaults."
         ),
         "collectives table": table(("library", "ranks on", *COLUMNS), rows),
+        "collective rates table": rates_table(result["rows"]),
     }
+
+
+def rates_table(rows: list[Result]) -> str:
+    """Return the rates on one node, ours and MPICH's, and those of a copy."""
+    on_node = (row for row in rows if row["place"] == "node" and row["mpi"].startswith("MPICH"))
+    timed = {(row["call"], row["bytes"]): row for row in on_node}
+
+    def rates(call: str, side: str) -> list[str]:
+        return [rate(size / timed[call, size][side] / 1e9) for size in SIZES]
+
+    lines = [
+        [label, *map("{} ({})".format, rates(call, "ours_s"), rates(call, "mpi4py_s"))]
+        for call, label in RATED.items()
+    ]
+    return table(["GB/s", *SIZES.values()], [*lines, ["copy", *rates("allreduce", "copy_s")]])
 
 
 def speedups(rows: Iterable[Result]) -> list[float]:

@@ -1,83 +1,113 @@
-"""The README's figures: its report, the whole runs, and the three methods."""
+"""The README's figures: the parts of the toolkit, the three methods, and their memory."""
 
-import textwrap
+import math
 from statistics import median
 
-from harness.layout import hardware, span, table, wrapped
+from harness.layout import hardware, rate, span, table, wrapped
 from harness.results import read
-from pages import inversion, loops, race
+from pages import gossip, kernels, loops, performance, search_rounds, whole_runs
 
 from paropt_hpc.kernels.few_bits import ROW, nbytes
 
-PAGE = "docs/benchmarks/training.md"
-REPORT_WIDTH = 100
-LINKS = {100: "100 Mbit/s", 1000: "1 Gbit/s"}
+KERNELS = "docs/benchmarks/kernels.md"
+TRAINING = "docs/benchmarks/training.md"
 WHEN = {
-    "quantized": "the link is the limit",
-    "topk": "it is still the limit",
-    "gossip": "latency is the limit",
+    "quantized": "bandwidth limits",
+    "topk": "it still limits",
+    "gossip": "latency limits",
 }
 
 
+def kernel_parts() -> list[tuple[str, str, str]]:
+    """Return the name, the call and a figure of each of the three kernels."""
+    case = "1 Gbit/s, 4 hosts"
+    ring = min(performance.utilizations("ring", case))
+    mpich, openmpi = (max(performance.utilizations(name, case)) for name in ("mpich", "openmpi"))
+    library = f"MPICH {mpich:.0%}" if mpich > openmpi else f"Open MPI {openmpi:.0%}"
+    top = kernels.rows_of("topk", "n=1e7, 1.0%")
+    codecs = kernels.rows_of("index_codec", "encode, 1.0%")
+    fastest = kernels.best_baseline(codecs)
+    return [
+        (
+            "ring all-reduce",
+            "[`allreduce`](docs/mpi/kernels.md#ring-all-reduce)",
+            f"[{ring:.0%}]({KERNELS}#ring-all-reduce-between-hosts) of 1 Gbit/s on four hosts; "
+            f"{library}",
+        ),
+        (
+            "Top-k",
+            "[`topk.select`](docs/mpi/kernels.md#top-k)",
+            f"[{rate(top['select'].rate)} GB/s]({KERNELS}#top-k-selection), "
+            f"{kernels.speedup(top, 'select'):.1f} times "
+            f"{kernels.library_of(kernels.best_baseline(top))}'s speed",
+        ),
+        (
+            "index encoding",
+            "[`index_codec.encode`](docs/mpi/kernels.md#index-encoding)",
+            f"[{codecs['rice'].bits_per_index:.1f} bits]({KERNELS}#index-encoding) per index at 1% "
+            f"density; {kernels.library_of(fastest)} {kernels.fewest_bits(codecs):.1f}",
+        ),
+    ]
+
+
+def algorithm_parts() -> list[tuple[str, str, str]]:
+    """Return the same for what is built on the kernels."""
+    sgd = whole_runs.demo_speedups()['method="quantized"']
+    *_, overlapped = gossip.measured(4)[gossip.PLAIN[4] + gossip.OVERLAPPED]
+    rounds = span(search_rounds.speedups(16) + search_rounds.speedups(128))
+    return [
+        (
+            "SGD",
+            "[`Averager`](docs/mpi/averager.md)",
+            f"[{sgd:.1f} times]({TRAINING}#an-mlp) as fast as dense training, at 100 Mbit/s",
+        ),
+        (
+            "gossip",
+            '[`method="gossip"`](docs/mpi/averager.md#gossip)',
+            f"[{overlapped:.1f} times]({TRAINING}#gossip-on-a-slow-link) as fast as 4-bit "
+            "all-reduce at 50 ms, with overlap",
+        ),
+        (
+            "metaheuristics",
+            "[`minimize`](docs/search/minimize.md)",
+            f"[{rounds} times](docs/benchmarks/search.md#against-pycma-and-pagmo) fewer rounds "
+            "than pycma",
+        ),
+    ]
+
+
+def extra(steps: float) -> str:
+    """Return a ratio of iterations as the percentage that it adds."""
+    return f"{steps - 1:z.0%}" if math.isfinite(steps) else "diverges"
+
+
 def of_methods() -> str:
-    """Return the table of each method's bytes and steps in the loops."""
+    """Return the table of each method's bytes and iterations."""
     quantized = nbytes(ROW, 4) / (4 * ROW)
     runs = read("loops")["runs"]
     rows = []
     for name in loops.METHODS:
         sent = (quantized * run[name]["bytes"] / run["quantized"]["bytes"] for run in runs)
         steps = loops.steps_of(name)
-        cells = span(sent, ".2f"), *map(loops.written, (median(steps), max(steps)))
+        cells = span(sent, ".0%"), extra(median(steps)), extra(max(steps))
         rows.append((f'`"{name}"`', WHEN[name], *cells))
-    return table(("`method`", "take it if", "bytes", "median steps", "worst loop"), rows)
-
-
-def of_whole_runs() -> str:
-    """Return the table of the speedups in time to the same result."""
-    demo = read("demo")
-    dense, quantized = demo["rows"][:2]
-    assert quantized["loss"] <= dense["loss"]
-    gpt = race.by_link()
-    demo_link = int(demo["link"].partition("Mbit")[0])
-    nesterov, lbfgs = (inversion.rows_of(name, gbits=1) for name in ("Nesterov", "L-BFGS"))
-    speedups = {
-        "the demo, in 4 bits": {demo_link: dense["seconds"] / quantized["seconds"]},
-        f"[inversion]({PAGE}#an-inversion), Nesterov, `rtol=1e-4`": {
-            1000: inversion.speedup(nesterov, "rtol")
-        },
-        "inversion, L-BFGS, `rtol=1e-4`": {1000: inversion.speedup(lbfgs, "rtol")},
-        f"[GPT]({PAGE}#two-hosts), by `compress_gradients`": {
-            mbit: gpt[mbit]["4 bits"] / gpt[mbit]["DDP"] for mbit in LINKS
-        },
-    }
-    assert all(by_link.keys() <= LINKS.keys() for by_link in speedups.values())
-    rows = (
-        (name, *(f"{by_link[mbit]:.1f}" if mbit in by_link else "" for mbit in LINKS))
-        for name, by_link in speedups.items()
-    )
-    return table(("speedup", *LINKS.values()), rows)
-
-
-def of_report() -> str:
-    """Return the printed report, with its long lines broken so that the page shows all of them."""
-    lines = read("readme_report")["report"].splitlines()
-    broken = (textwrap.fill(line, REPORT_WIDTH, subsequent_indent="    ") for line in lines)
-    return "\n".join(["```text", *broken, "```"])
+    return table(("`method`", "use if", "bytes", "extra iterations, median", "worst problem"), rows)
 
 
 def texts() -> dict[str, str]:
     """Return the tables and their captions."""
+    timed = *map(read, ("ring", "topk", "demo")), read("gossip")["runs"][-1]
+    peaks = span(row["peak"] for row in read("method_memory")["rows"] if row["method"])
+    measured = f"measured on {hardware(*timed)}, with emulated networks"
     return {
-        "readme report": of_report(),
-        "whole runs": wrapped(
-            "These are whole runs to the same result, against a plain all-reduce, "
-            f"on two emulated hosts that share {hardware(read('demo'))}:"
+        "parts": table(("part", "call", measured), kernel_parts() + algorithm_parts()),
+        "methods": wrapped(
+            "This compares the methods with dense training on "
+            f"[{len(read('loops')['runs'])} problems]({TRAINING}#problems-of-other-fields):"
         ),
-        "whole runs table": of_whole_runs(),
-        "contents methods": of_methods(),
-        "contents methods caption": (
-            "Bytes and steps are relative to dense training in float32, in "
-            f"[{len(read('loops')['runs'])} loops]({PAGE}#loops-of-other-fields), "
-            "as means of three seeds."
+        "methods-table": of_methods(),
+        "memory": (
+            "**A `method` needs memory:** at its peak, "
+            f"[{peaks} times](docs/reference/averager.md#memory) the arrays' size on each node."
         ),
     }

@@ -1,7 +1,18 @@
 """The report of an `Averager` beside planted faults."""
 
+import textwrap
+
 from harness.layout import hardware, span, wrapped
 from harness.results import read
+
+REPORT_WIDTH = 100
+
+
+def sample() -> str:
+    """Return a printed report, with its long lines broken so that the page shows all of them."""
+    lines = read("readme_report")["report"].splitlines()
+    broken = (textwrap.fill(line, REPORT_WIDTH, subsequent_indent="    ") for line in lines)
+    return "\n".join(["```text", *broken, "```"])
 
 
 def texts() -> dict[str, str]:
@@ -14,4 +25,4 @@ def texts() -> dict[str, str]:
         f"{max(row['points_off'] for row in rows):.1f} points off. On the slow link, its advice "
         f"saves {gains} times the predicted seconds."
     )
-    return {"loop report": wrapped(text)}
+    return {"loop report": wrapped(text), "readme report": sample()}

@@ -46,5 +46,5 @@ def texts() -> dict[str, str]:
         sent = run["topk"]["bytes"] / run["quantized"]["bytes"]
         rows.append((*case, *steps, f"{sent:.2f}", settled_bytes(run)))
     methods = (f'`"{name}"`' for name in METHODS)
-    heads = "loop", "optimizer", "nodes", *methods, "bytes of Top-k", "from step 200"
+    heads = "problem", "optimizer", "nodes", *methods, "bytes of Top-k", "from step 200"
     return {"loops table": table(heads, rows)}

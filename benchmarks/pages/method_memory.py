@@ -7,7 +7,7 @@ KEEPS = {
     None: "nothing",
     "quantized": "the messages, and the running RMS of the entries",
     "topk": "the messages, and the residual",
-    "gossip": "copies of its own and its neighbors' parameters, the momentum, and the messages",
+    "gossip": "its own and its neighbors' reference vectors, the momentum, and the messages",
 }
 
 
@@ -32,8 +32,8 @@ def texts() -> dict[str, str]:
     return {
         "method memory": wrapped(
             "The table gives the resident memory that an `Averager` adds to a node of one rank, in "
-            f"multiples of the size of the arrays. It averages {result['entries']:,} noisy float32 "
-            f"entries in place, on {nodes} nodes."
+            "multiples of the size of the arrays. It averages uncorrelated gradients of "
+            f"{result['entries']:,} float32 entries in place, on {nodes} nodes."
         ),
         "method memory table": table(("`method`", "what it keeps", "lasting", "peak"), lines),
     }

@@ -36,8 +36,8 @@ def texts() -> dict[str, str]:
         "method speed": wrapped(
             "These are the speedups of the exchange alone, in place, over a mean by MPICH's "
             "`Allreduce`. Each column is a number of float32 entries. Two hosts share "
-            f"{hardware(read('method_speed'))}. The gradients are noise, on which Top-k keeps its "
-            "lowest density."
+            f"{hardware(read('method_speed'))}. Successive gradients are uncorrelated, so Top-k "
+            "keeps its lowest density."
         ),
         "method speed table": table(("method", "link", *lengths), rows),
         "fast links": on_fast_links(),

@@ -29,6 +29,11 @@ NAMES = {
     **{name: f"{name}, 4 bits" for name in ("gossip on a ring", "gossip on a mesh")},
     "parameter server": "parameter server, `speculate`",
 }
+TABLES = {
+    "methods table": ("DDP", "4 bits", "2 bits", "1 bits", "PeriodicSync"),
+    "top-k steps table": ("Top-k", "Top-k in 2 bits", "Top-k method"),
+    "strategies table": ("gossip on a ring", "gossip on a mesh", "parameter server"),
+}
 # In the chart: a short label, and its offset from the point in typographic points.
 LABELS = {
     "DDP": ("DDP", 0, -17),
@@ -120,21 +125,22 @@ def recommended(ranks: int) -> dict[str, Point]:
 
 
 def texts() -> dict[str, str]:
-    """Return the table."""
+    """Return the tables."""
 
     def cells(one: Point | None, ranks: int) -> tuple[str, str]:
         if one is None:
             return "", ""
         return f"{over_dense(one.bits, ranks):#.3g}", f"{one.steps:.2f} ({one.spread[1]:.2f})"
 
-    rows, by_ranks = [], [recommended(ranks) for ranks in RANKS]
+    rows, by_ranks = {}, [recommended(ranks) for ranks in RANKS]
     for name, label in NAMES.items():
         rates = dict.fromkeys(each[name].rate for each in by_ranks if name in each)
         pairs = zip(by_ranks, RANKS, strict=True)
         figures = (cell for each, ranks in pairs for cell in cells(each.get(name), ranks))
-        rows.append((label, ", ".join(rates), *figures))
-    heads = (f"{what}, {ranks} ranks" for ranks in RANKS for what in ("bytes", "steps"))
-    return {"methods table": table(("method", "learning rate", *heads), rows)}
+        rows[name] = (label, ", ".join(rates), *figures)
+    heads = ["method", "learning rate"]
+    heads += [f"{what}, {ranks} ranks" for ranks in RANKS for what in ("bytes", "steps")]
+    return {marker: table(heads, map(rows.get, names)) for marker, names in TABLES.items()}
 
 
 def draw() -> None:

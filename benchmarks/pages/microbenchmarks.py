@@ -1,13 +1,22 @@
 """Collectives against message size, and kernels against threads."""
 
-from harness.layout import hardware, save, wrapped
+from harness.layout import hardware, rate, save, table, wrapped
 from harness.results import read
 from matplotlib.figure import Figure
+from pages.kernels import rows_of
 
 from paropt_hpc.experiments.bench.chart import draw_collective
 from paropt_hpc.experiments.bench.timing import Row, grouped
 
 KINDS = {"dense": "#444444", "1 %": "#56b4e9", "10 %": "#08519c"}
+RATED = {
+    "read the memory, dense": "read the memory",
+    "Top-k, 1 %": "Top-k at 1%",
+    "encode rice, 10 %": "`rice` at 10%: encode",
+    "decode rice, 10 %": "`rice` at 10%: decode",
+    "rtol: encode, dense": "`rtol`: encode",
+    "rtol: decode, dense": "`rtol`: decode",
+}
 
 
 def sweeps() -> list[Row]:
@@ -15,8 +24,17 @@ def sweeps() -> list[Row]:
     return [Row(**row) for row in read("message_sizes")["rows"]]
 
 
+def rates_table() -> str:
+    """Return the rates of some kernels with one and with two threads."""
+    lines = []
+    for case, label in RATED.items():
+        one, two = (rows_of("threads", case)[f"{count} thread(s)"] for count in (1, 2))
+        lines.append([label, *map(rate, (one.rate, two.rate, one.copy_rate))])
+    return table(("GB/s", "one thread", "two threads", "copy by one thread"), lines)
+
+
 def texts() -> dict[str, str]:
-    """Return the captions."""
+    """Return the captions and the table."""
     sizes = read("message_sizes")
     swept = (
         f"Two ranks run on {hardware(sizes)} with {sizes['mpi']}. The size is that of the "
@@ -27,7 +45,11 @@ def texts() -> dict[str, str]:
         "the chart's first two rows only move memory. At a density of 1%, most index codecs keep "
         "to one thread. The fused kernels of `Averager`'s methods are not part of this benchmark."
     )
-    return {"message sizes": wrapped(swept), "threads": wrapped(threads)}
+    return {
+        "message sizes": wrapped(swept),
+        "threads": wrapped(threads),
+        "threads table": rates_table(),
+    }
 
 
 def draw() -> None:
@@ -37,7 +59,7 @@ def draw() -> None:
         draw_collective(axis, rows, bandwidth=False)
     figure.suptitle("Two ranks on one node")
     save(figure, "message-sizes")
-    figure = Figure((7, 5.5), layout="constrained")
+    figure = Figure((7, 6), layout="constrained")
     axis = figure.add_subplot(xlabel="speedup of two threads over one")
     for kind, color in KINDS.items():
         own = [one for one in read("threads")["ratios"] if one["case"].endswith(f", {kind}")]

@@ -21,7 +21,7 @@ def bytes_texts() -> dict[str, str]:
     text = (
         "These are the kilobytes that one of {hosts} hosts sends in a step on {entries:,} floats, "
         "by its interface counter, and in parentheses relative to the first row. The mesh is "
-        "uncompressed, and Top-k selects 1% of independent noise."
+        "uncompressed, and Top-k selects 1% of independent random entries."
     )
     return {
         "node bytes": wrapped(text.format(**runs[0])),

@@ -5,31 +5,24 @@ from typing import NamedTuple
 
 from harness.layout import hardware, span, table
 from harness.results import Result, read
+from pages import kernels
 
 
 class Work(NamedTuple):
-    """A row of the table; the last three fields are patterns for the start of names in a result."""
+    """A row of the table; the last two fields are patterns for the start of names in a result."""
 
     name: str
     baseline: str
     result: str
     cases: str = ""
     theirs: str = ""
-    ours: str = ""
 
 
-WORKS = [
-    Work("Top-k, 10 million entries", "NumPy, PyTorch", "topk", "n=1e7"),
-    Work("Top-k, 1,000 to 100,000 entries", "NumPy", "topk", ".*100 calls"),
-    Work("`packed` encoding", "pyfastpfor", "index_codec", "encode,", ours="packed$"),
-    Work("`packed` decoding", "pyfastpfor", "index_codec", "decode,", ours="packed$"),
-    Work("`rice` encoding", "pyfastpfor", "index_codec", "encode,", ours="rice$"),
-    Work("`rice` decoding", "pyfastpfor", "index_codec", "decode,", ours="rice$"),
-    Work("to float16, bfloat16", "PyTorch", "quantize", "b?float16", "torch", "encode$"),
-    Work("to int8", "NumPy", "quantize", "int8", "numpy", "encode$"),
-    Work("to signs", "NumPy", "quantize", "sign", "numpy", "encode$"),
-    Work("PyTorch all-reduce", "gloo", "torch", "all_reduce"),
+BACKEND = [
+    Work("all-reduce", "gloo", "torch", "all_reduce"),
     Work("DDP or FSDP2 step", "gloo", "torch", "DDP|FSDP2", "gloo"),
+]
+SEARCHES = [
     Work("particle swarm", "pygmo", "metaheuristics", "pso,"),
     Work("differential evolution", "pygmo", "metaheuristics", "de,"),
     Work("genetic algorithm", "pygmo", "metaheuristics", "ga,"),
@@ -48,16 +41,19 @@ def ratios(work: Work, rows: list[Result]) -> list[float]:
         theirs = [r for r in case if r["baseline"] and re.match(work.theirs, r["candidate"])]
         if not theirs:
             continue
-        ours = [r for r in case if not r["baseline"] and re.match(work.ours, r["candidate"])]
-        for limit in (r["bits_per_index"] for r in theirs if r["candidate"] == "simdbinarypacking"):
-            ours = [r for r in ours if r["bits_per_index"] <= limit]
+        ours = [r for r in case if not r["baseline"]]
         found.append(theirs[0]["median_s"] / ours[0]["median_s"])
     return found
 
 
-def measured() -> dict[Work, list[float]]:
-    """Return the ratios of every kind of work."""
-    return {work: ratios(work, read(work.result)["rows"]) for work in WORKS}
+def speedups_table(works: list[Work]) -> str:
+    """Return the range of the speedups in each kind of work."""
+    rows = [
+        (work.name, work.baseline, span(ratios(work, read(work.result)["rows"]), ".2f"))
+        for work in works
+    ]
+    machines = hardware(*(read(work.result) for work in works))
+    return table((f"on {machines}", "baseline", "speedup"), rows)
 
 
 def utilizations(candidate: str, case: str = "") -> list[float]:
@@ -71,15 +67,17 @@ def ring_table() -> str:
     rows = []
     for case in dict.fromkeys(row["case"] for row in read("ring")["rows"]):
         theirs = (max(utilizations(name, case)) for name in ("mpich", "openmpi", "gloo"))
-        rows.append((case, *(f"{one:.0%}" for one in (min(utilizations("ring", case)), *theirs))))
-    return table((f"on {hardware(read('ring'))}", "our ring", "MPICH", "Open MPI", "gloo"), rows)
+        shares = (f"{one:.0%}" for one in (min(utilizations("ring", case)), *theirs))
+        timed = kernels.rows_of("ring", case).values()
+        rows.append((case, f"{min(row.rate for row in timed if not row.baseline):#.3g}", *shares))
+    heads = "our ring, GB/s", "our ring", "MPICH", "Open MPI", "gloo"
+    return table((f"on {hardware(read('ring'))}", *heads), rows)
 
 
 def texts() -> dict[str, str]:
     """Return the tables."""
-    rows = [(work.name, work.baseline, span(each, ".2f")) for work, each in measured().items()]
-    machines = hardware(*(read(work.result) for work in WORKS))
     return {
-        "performance table": table((f"on {machines}", "baseline", "speedup"), rows),
+        "backend table": speedups_table(BACKEND),
+        "search speed table": speedups_table(SEARCHES),
         "ring table": ring_table(),
     }

@@ -1,4 +1,4 @@
-"""The speedup over one host to the same loss: the README's chart, and that for more hosts."""
+"""The speedup over one host to the same loss: a chart for two hosts, and one for more."""
 
 from collections import defaultdict
 from collections.abc import Callable

@@ -7,8 +7,8 @@ from harness.results import read
 
 STEPS = {
     "dense": "exact mean",
-    "noise": '`"quantized"`, noise',
-    "copies": '`"quantized"` with copies',
+    "noise": '`"quantized"`, uncorrelated',
+    "copies": '`"quantized"`, delta encoding',
 }
 
 
@@ -27,10 +27,10 @@ def texts() -> dict[str, str]:
     by_means = span(row["baseline_mean_s"] / row["own_mean_s"] for row in short)
     return {
         "simulation arrays means": wrapped(
-            "The quantized method has [copies](../mpi/averager.md#quantization) in its first "
-            "steps, and for as long as the arrays have little noise. To find that out, it looks at "
-            "three steps in eight, which the medians hide. By the mean times, its speedup on "
-            f"{sizes[0]:,} entries of noise is {by_means}."
+            "The quantized method uses [delta encoding](../mpi/averager.md#quantization) in its "
+            "first steps, and for as long as successive arrays are correlated. To find that out, "
+            "it looks at three steps in eight, which the medians hide. By the mean times, its "
+            f"speedup on uncorrelated arrays of {sizes[0]:,} entries is {by_means}."
         ),
         "simulation arrays": wrapped(
             "These are the speedups of the exchange alone, in place, over a mean by MPICH's "

@@ -31,4 +31,4 @@ def texts() -> dict[str, str]:
     loops = dict.fromkeys(run["loop"] for run in runs)
     rows = [row_of([run for run in runs if run["loop"] == loop]) for loop in loops]
     nodes = (f"{count} nodes" for count in sorted({run["nodes"] for run in runs}))
-    return {"steady loops table": table(("loop", "dtype", *nodes, "bytes"), rows)}
+    return {"steady loops table": table(("problem", "dtype", *nodes, "bytes"), rows)}

@@ -59,7 +59,7 @@ def texts() -> dict[str, str]:
     return {
         "tolerance": wrapped(
             "These are the speedups of `allreduce(x, rtol=1e-4)` over the library's `Allreduce` "
-            "with its default settings, in place and on noise, by the number of entries. The hosts "
+            "with its default settings, in place, by the number of random entries. The hosts "
             f"have one rank each, and share {hardware(*runs)}. From 2^17 entries on, a number took "
             f"{span(row['bits'] for row in long)} bits, and the largest error was "
             f"{max(row['error'] for row in long):.1e} of its block's largest magnitude. For these "

@@ -27,7 +27,9 @@ def test_the_own_loop_becomes_a_job(slurm, folder):
 
 
 def test_the_readme_submits_its_example(slurm, folder):
-    (line,) = re.findall(r"^\$ sbatch (.*)", (ROOT / "README.md").read_text("utf-8"), re.MULTILINE)
+    readme = (ROOT / "README.md").read_text("utf-8")
+    line, bench = re.findall(r"^\$ sbatch ([^#\n]*)", readme, re.MULTILINE)
+    assert bench.split() == ["slurm/bench.sbatch"]  # test_run.py submits that
     for name in "slurm", "examples":
         (folder / name).symlink_to(ROOT / name)
     job = Job(slurm, folder, *line.split())

@@ -92,6 +92,23 @@ def test_the_commits_of_a_result_are_in_the_history(path, history):
 
 
 @needs_git
+@pytest.mark.usefixtures("history")
+def test_no_release_is_credited_with_later_code(monkeypatch):
+    monkeypatch.syspath_prepend(ROOT / "benchmarks")
+    version_of = importlib.import_module("harness.versions").version_of
+    released = {}
+    for folder in ROOT.glob("tests/fixture/releases/*"):
+        project = " ".join(git(ROOT, "show", f"{folder.name}:pyproject.toml"))
+        commits = released.setdefault(re.search('version = "(.*?)"', project)[1], set())
+        commits.update(commit[:7] for commit in git(ROOT, "rev-list", folder.name))
+    results = ROOT.glob("benchmarks/results/*.json")
+    named = {(version_of(one), one["commit"][:7]) for path in results for one in provenances(path)}
+    credited = [(version, commit) for version, commit in named if version in released]
+    assert credited
+    assert [commit for version, commit in credited if commit not in released[version]] == []
+
+
+@needs_git
 @pytest.mark.parametrize(
     ("written", "mark"),
     [

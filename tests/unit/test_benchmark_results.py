@@ -99,7 +99,11 @@ def test_the_pages_show_the_stored_results(load):
 
 
 @pytest.mark.parametrize(
-    "page", ["../docs/benchmarks/training.md", "../docs/benchmarks/kernels.md", "results/README.md"]
+    "page",
+    [
+        *(f"../docs/benchmarks/{name}.md" for name in ("training", "kernels", "search")),
+        "results/README.md",
+    ],
 )
 def test_each_table_is_followed_by_its_source(page):
     text = (BENCHMARKS / page).read_text("utf-8")
@@ -204,12 +208,29 @@ def test_the_timed_server_is_compared_with_the_ddp_of_its_own_benchmark(load, mo
     assert server.beside_ddp([run | {"loss": 2.0}]).steps == pytest.approx(2)
 
 
+def test_a_kernel_is_compared_with_a_copy_and_its_fastest_baseline(load):
+    page = load("pages.kernels")
+    seconds = {"select": 0.5, "numpy partition": 8, "torch.topk": 4}
+    rows = {
+        name: page.Row("", "", name, name != "select", own, own, 2 * 10**9, 0.1 / own)
+        for name, own in seconds.items()
+    }
+    assert page.compared(rows, "select") == ["4.0", "20", "0.50 (PyTorch)", "8.0"]
+
+
 def test_a_larger_codec_does_not_count(load):
-    page = load("pages.performance")
-    keys = ("candidate", "baseline", "median_s", "bits_per_index")
-    timed = [("simdbinarypacking", True, 2, 9), ("bitmap", False, 1, 10), ("rice", False, 4, 8)]
-    rows = [dict(zip(keys, row, strict=True), case="encode") for row in timed]
-    assert page.ratios(page.Work("", "", ""), rows) == [0.5]
+    page = load("pages.kernels")
+    timed = [
+        ("simdbinarypacking", True, 2, 10),
+        ("simdfastpfor", True, 3, 9),
+        ("rice", False, 4, 8),
+    ]
+    rows = {
+        name: page.Row("", "", name, baseline, seconds, seconds, 1, bits_per_index=bits)
+        for name, baseline, seconds, bits in [*timed, ("bitmap", False, 1, 11)]
+    }
+    assert page.speedup(rows, "rice") == 0.5
+    assert page.fewest_bits(rows) == 9
 
 
 def test_only_the_block_after_a_marker_is_replaced(load):

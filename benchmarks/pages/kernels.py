@@ -1,0 +1,114 @@
+"""The rates of the kernels, each beside a copy of its bytes and beside its best baseline."""
+
+from harness.layout import hardware, rate, table, wrapped
+from harness.results import read
+
+from paropt_hpc.experiments.bench.timing import Row
+
+DENSITIES = "0.1%", "1.0%", "10.0%"
+CODECS = "rice", "elias_fano", "packed"
+PYFASTPFOR = "simdbinarypacking", "simdfastpfor256"
+QUANTIZERS = "float16", "bfloat16", "int8", "qsgd4", "two_bit", "sign"
+LIBRARIES = {"numpy": "NumPy", "torch": "PyTorch", "ml_dtypes": "NumPy", "simd": "pyfastpfor"}
+
+
+def rows_of(result: str, case: str) -> dict[str, Row]:
+    """Return the rows of a case by candidate."""
+    return {row["candidate"]: Row(**row) for row in read(result)["rows"] if row["case"] == case}
+
+
+def best_baseline(rows: dict[str, Row]) -> Row:
+    """Return the fastest one."""
+    return min((row for row in rows.values() if row.baseline), key=lambda row: row.median_s)
+
+
+def fewest_bits(rows: dict[str, Row]) -> float:
+    """Return the bits per index of the most compact baseline."""
+    return min(row.bits_per_index for row in rows.values() if row.baseline)
+
+
+def library_of(row: Row) -> str:
+    """Return the name of a baseline's library."""
+    return next(name for start, name in LIBRARIES.items() if row.candidate.startswith(start))
+
+
+def speedup(rows: dict[str, Row], ours: str) -> float:
+    """Return that over the best baseline."""
+    return rows[ours].rate / best_baseline(rows).rate
+
+
+def compared(rows: dict[str, Row], ours: str) -> list[str]:
+    """Return the cells of our rate, a copy's, the best baseline's, and the speedup."""
+    theirs = best_baseline(rows)
+    return [
+        rate(rows[ours].rate),
+        rate(rows[ours].copy_rate),
+        f"{rate(theirs.rate)} ({library_of(theirs)})",
+        f"{speedup(rows, ours):.1f}",
+    ]
+
+
+def top_k_table() -> str:
+    """Return a line for each length and density."""
+    cases = {(n, "1.0%"): f"n={n}, 1.0%, 100 calls" for n in (1_000, 10_000, 100_000)}
+    cases |= {(10**7, density): f"n=1e7, {density}" for density in DENSITIES}
+    lines = (
+        [f"{n:,}", density, *compared(rows_of("topk", case), "select")]
+        for (n, density), case in cases.items()
+    )
+    heads = "entries", "density", "ours, GB/s", "copy, GB/s", "best baseline, GB/s", "speedup"
+    return table(heads, lines)
+
+
+def codec_lines(density: str) -> list[list[str]]:
+    """Return the lines of our codecs, the baseline and a copy."""
+    both = [rows_of("index_codec", f"{verb}, {density}") for verb in ("encode", "decode")]
+    lines = []
+    for codec in CODECS:
+        rates = (f"{rate(rows[codec].rate)} ({speedup(rows, codec):.1f})" for rows in both)
+        lines.append([f"`{codec}`", f"{both[0][codec].bits_per_index:.1f}", *rates])
+    for name in PYFASTPFOR:
+        theirs = both[0][name]
+        rates = (rate(rows[name].rate) for rows in both)
+        lines.append([f"{library_of(theirs)}, `{name}`", f"{theirs.bits_per_index:.1f}", *rates])
+    lines.append(["copy", "32", *(rate(rows["rice"].copy_rate) for rows in both)])
+    return [[density, *line] for line in lines]
+
+
+def tolerance_table() -> str:
+    """Return a line for each dtype and length, and a column for each pass."""
+    lines: dict[tuple[str, ...], dict[str, str]] = {}
+    for case in dict.fromkeys(row["case"] for row in read("tolerance_codec")["rows"]):
+        name, dtype, n = case.split(", ")
+        rows = rows_of("tolerance_codec", case)
+        cells = lines.setdefault((dtype, f"{int(n):,}"), {"copy": rate(rows["codec"].copy_rate)})
+        cells[name] = f"{rate(rows['codec'].rate)} ({speedup(rows, 'codec'):.1f})"
+    columns = "encode", "add and encode", "decode", "copy"
+    body = ([*line, *(cells[name] for name in columns)] for line, cells in lines.items())
+    return table(["dtype", "entries", *(f"{name}, GB/s" for name in columns)], body)
+
+
+def texts() -> dict[str, str]:
+    """Return the tables, and what they were measured on."""
+    machine = hardware(*map(read, ("topk", "index_codec", "tolerance_codec", "quantize")))
+    quantizers = (
+        [f"`{kind}`", *compared(rows_of("quantize", f"{kind}, n=1e+07"), "encode")]
+        for kind in QUANTIZERS
+    )
+    return {
+        "kernels": wrapped(
+            f"The machine has {machine}, and a kernel uses one thread unless its section says "
+            "otherwise. A rate in GB/s counts the uncompressed bytes once. *Copy* is the rate of "
+            "`numpy.copyto` for the same bytes, in the same run. A kernel that writes little can "
+            "be faster than that."
+        ),
+        "top-k kernel table": top_k_table(),
+        "index codecs table": table(
+            ("density", "codec", "bits per index", "encode, GB/s", "decode, GB/s"),
+            (line for density in DENSITIES for line in codec_lines(density)),
+        ),
+        "tolerance codec table": tolerance_table(),
+        "quantizers table": table(
+            ("type", "ours, GB/s", "copy, GB/s", "best baseline, GB/s", "speedup"), quantizers
+        ),
+    }
