@@ -12,9 +12,9 @@ from paropt_hpc.kernels.few_bits import ROW, nbytes
 KERNELS = "docs/benchmarks/kernels.md"
 TRAINING = "docs/benchmarks/training.md"
 WHEN = {
-    "quantized": "bandwidth limits",
-    "topk": "it still limits",
-    "gossip": "latency limits",
+    "quantized": "bandwidth is the limit",
+    "topk": "it is still the limit",
+    "gossip": "latency is the limit",
 }
 
 
@@ -22,8 +22,7 @@ def kernel_parts() -> list[tuple[str, str, str]]:
     """Return the name, the call and a figure of each of the three kernels."""
     case = "1 Gbit/s, 4 hosts"
     ring = min(performance.utilizations("ring", case))
-    mpich, openmpi = (max(performance.utilizations(name, case)) for name in ("mpich", "openmpi"))
-    library = f"MPICH {mpich:.0%}" if mpich > openmpi else f"Open MPI {openmpi:.0%}"
+    gloo, openmpi = (max(performance.utilizations(name, case)) for name in ("gloo", "openmpi"))
     top = kernels.rows_of("topk", "n=1e7, 1.0%")
     codecs = kernels.rows_of("index_codec", "encode, 1.0%")
     fastest = kernels.best_baseline(codecs)
@@ -32,20 +31,20 @@ def kernel_parts() -> list[tuple[str, str, str]]:
             "ring all-reduce",
             "[`allreduce`](docs/mpi/kernels.md#ring-all-reduce)",
             f"[{ring:.0%}]({KERNELS}#ring-all-reduce-between-hosts) of 1 Gbit/s on four hosts; "
-            f"{library}",
+            f"gloo reaches {gloo:.0%}, Open MPI {openmpi:.0%}",
         ),
         (
             "Top-k",
             "[`topk.select`](docs/mpi/kernels.md#top-k)",
-            f"[{rate(top['select'].rate)} GB/s]({KERNELS}#top-k-selection), "
-            f"{kernels.speedup(top, 'select'):.1f} times "
+            f"[{rate(top['select'].rate)} GB/s]({KERNELS}#top-k-selection) for 1% of 10⁷ entries, "
+            f"{kernels.speedup(top, 'select'):.0f} times "
             f"{kernels.library_of(kernels.best_baseline(top))}'s speed",
         ),
         (
             "index encoding",
             "[`index_codec.encode`](docs/mpi/kernels.md#index-encoding)",
             f"[{codecs['rice'].bits_per_index:.1f} bits]({KERNELS}#index-encoding) per index at 1% "
-            f"density; {kernels.library_of(fastest)} {kernels.fewest_bits(codecs):.1f}",
+            f"density; {kernels.library_of(fastest)} needs {kernels.fewest_bits(codecs):.1f}",
         ),
     ]
 
@@ -59,19 +58,20 @@ def algorithm_parts() -> list[tuple[str, str, str]]:
         (
             "SGD",
             "[`Averager`](docs/mpi/averager.md)",
-            f"[{sgd:.1f} times]({TRAINING}#an-mlp) as fast as dense training, at 100 Mbit/s",
+            f"[{sgd:.1f} times]({TRAINING}#an-mlp) as fast as dense training of an MLP, "
+            "at 100 Mbit/s",
         ),
         (
             "gossip",
             '[`method="gossip"`](docs/mpi/averager.md#gossip)',
             f"[{overlapped:.1f} times]({TRAINING}#gossip-on-a-slow-link) as fast as 4-bit "
-            "all-reduce at 50 ms, with overlap",
+            "all-reduce at 50 ms of latency, with overlap",
         ),
         (
             "metaheuristics",
             "[`minimize`](docs/search/minimize.md)",
             f"[{rounds} times](docs/benchmarks/search.md#against-pycma-and-pagmo) fewer rounds "
-            "than pycma",
+            "than pycma, on simulated ranks",
         ),
     ]
 
@@ -102,8 +102,9 @@ def texts() -> dict[str, str]:
     return {
         "parts": table(("part", "call", measured), kernel_parts() + algorithm_parts()),
         "methods": wrapped(
-            "This compares the methods with dense training on "
-            f"[{len(read('loops')['runs'])} problems]({TRAINING}#problems-of-other-fields):"
+            "The table compares the methods with dense float32 training on "
+            f"[{len(read('loops')['runs'])} problems]({TRAINING}#problems-of-other-fields), "
+            "as means of three seeds:"
         ),
         "methods-table": of_methods(),
         "memory": (
