@@ -25,7 +25,6 @@ def kernel_parts() -> list[tuple[str, str, str]]:
     gloo, openmpi = (max(performance.utilizations(name, case)) for name in ("gloo", "openmpi"))
     top = kernels.rows_of("topk", "n=1e7, 1.0%")
     codecs = kernels.rows_of("index_codec", "encode, 1.0%")
-    fastest = kernels.best_baseline(codecs)
     return [
         (
             "ring all-reduce",
@@ -44,7 +43,7 @@ def kernel_parts() -> list[tuple[str, str, str]]:
             "index encoding",
             "[`index_codec.encode`](docs/mpi/kernels.md#index-encoding)",
             f"[{codecs['rice'].bits_per_index:.1f} bits]({KERNELS}#index-encoding) per index at 1% "
-            f"density; {kernels.library_of(fastest)} needs {kernels.fewest_bits(codecs):.1f}",
+            f"density; SIMD-FastPFor needs {codecs['simdfastpfor256'].bits_per_index:.1f}",
         ),
     ]
 
@@ -65,7 +64,7 @@ def algorithm_parts() -> list[tuple[str, str, str]]:
             "gossip",
             '[`method="gossip"`](docs/mpi/averager.md#gossip)',
             f"[{overlapped:.1f} times]({TRAINING}#gossip-on-a-slow-link) as fast as 4-bit "
-            "all-reduce at 50 ms of latency, with overlap",
+            "all-reduce at 50 ms of latency, on four ranks with overlap",
         ),
         (
             "metaheuristics",
@@ -97,18 +96,18 @@ def of_methods() -> str:
 def texts() -> dict[str, str]:
     """Return the tables and their captions."""
     timed = *map(read, ("ring", "topk", "demo")), read("gossip")["runs"][-1]
-    peaks = span(row["peak"] for row in read("method_memory")["rows"] if row["method"])
+    peak = max(row["peak"] for row in read("method_memory")["rows"])
     measured = f"measured on {hardware(*timed)}, with emulated networks"
     return {
         "parts": table(("part", "call", measured), kernel_parts() + algorithm_parts()),
         "methods": wrapped(
             "The table compares the methods with dense float32 training on "
-            f"[{len(read('loops')['runs'])} problems]({TRAINING}#problems-of-other-fields), "
+            f"[{len(read('loops')['runs'])} cases]({TRAINING}#problems-of-other-fields), "
             "as means of three seeds:"
         ),
         "methods-table": of_methods(),
         "memory": (
-            "**A `method` needs memory:** at its peak, "
-            f"[{peaks} times](docs/reference/averager.md#memory) the arrays' size on each node."
+            "**A `method` needs memory:** from its first step, it adds up to "
+            f"[{peak:.1f} times](docs/reference/averager.md#memory) the arrays' size on each node."
         ),
     }

@@ -22,11 +22,6 @@ def best_baseline(rows: dict[str, Row]) -> Row:
     return min((row for row in rows.values() if row.baseline), key=lambda row: row.median_s)
 
 
-def fewest_bits(rows: dict[str, Row]) -> float:
-    """Return the bits per index of the most compact baseline."""
-    return min(row.bits_per_index for row in rows.values() if row.baseline)
-
-
 def library_of(row: Row) -> str:
     """Return the name of a baseline's library."""
     return next(name for start, name in LIBRARIES.items() if row.candidate.startswith(start))
@@ -100,7 +95,8 @@ def texts() -> dict[str, str]:
             f"The machine has {machine}, and a kernel uses one thread unless its section says "
             "otherwise. A rate in GB/s counts the uncompressed bytes once. *Copy* is the rate of "
             "`numpy.copyto` for the same bytes, in the same run. A kernel that writes little can "
-            "be faster than that."
+            "be faster than that. The speed of this virtual machine drifts, so compare rates only "
+            "within one case."
         ),
         "top-k kernel table": top_k_table(),
         "index codecs table": table(

@@ -40,10 +40,14 @@ def texts() -> dict[str, str]:
         f"Two ranks run on {hardware(sizes)} with {sizes['mpi']}. The size is that of the "
         "uncompressed array, and the sparse sum includes its encoding."
     )
+    one, two = (rows_of("topk", "n=1e7, 1.0%, threads")[f"{count} thread(s)"] for count in (1, 2))
     threads = (
         f"Each kernel works on 30 million floats, on {hardware(read('threads'))}. For comparison, "
         "the chart's first two rows only move memory. At a density of 1%, most index codecs keep "
-        "to one thread. The fused kernels of `Averager`'s methods are not part of this benchmark."
+        "to one thread. The fused kernels of `Averager`'s methods are not part of this benchmark. "
+        "For `rtol`, a pool of Python threads divides the blocks, in place of the collective. "
+        "The gain of a second thread varies: in the benchmark of Top-k, on 10 million entries at "
+        f"1%, it is {two.rate / one.rate:.1f}."
     )
     return {
         "message sizes": wrapped(swept),

@@ -70,7 +70,7 @@ def ring_table() -> str:
         shares = (f"{one:.0%}" for one in (min(utilizations("ring", case)), *theirs))
         timed = kernels.rows_of("ring", case).values()
         rows.append((case, f"{min(row.rate for row in timed if not row.baseline):#.3g}", *shares))
-    heads = "our ring, GB/s", "our ring", "MPICH", "Open MPI", "gloo"
+    heads = "our bus bandwidth, GB/s", "our ring", "MPICH", "Open MPI", "gloo"
     return table((f"on {hardware(read('ring'))}", *heads), rows)
 
 

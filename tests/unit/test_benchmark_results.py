@@ -230,7 +230,6 @@ def test_a_larger_codec_does_not_count(load):
         for name, baseline, seconds, bits in [*timed, ("bitmap", False, 1, 11)]
     }
     assert page.speedup(rows, "rice") == 0.5
-    assert page.fewest_bits(rows) == 9
 
 
 def test_only_the_block_after_a_marker_is_replaced(load):
