@@ -141,16 +141,20 @@ class ZeroExit(NamedTuple):
     ended: float
 
 
-def next_lead(usual: int, limit: float, earlier: Sequence[ZeroExit]) -> int:
+def next_lead(usual: int, left: float, earlier: Sequence[ZeroExit]) -> int:
     """Return how long before the time limit to signal; 0 for no signal.
 
     A program that pays no heed to the signal and needs nearly all of its time would be run again
     and again. So after one such start the signal comes earlier. If the end does not follow it,
     the third start gets no signal, and its status 0 counts.
+
+    `left` seconds remain. A signal that was due already would keep the program from starting, in
+    this start and in every later one.
     """
     if len(earlier) == 1:
         first_lead = max(usual, earlier[0].signalled)  # Slurm's own warning may have come earlier
-        return int(first_lead + min(first_lead, (limit - first_lead) / 2))
+        if left > first_lead:
+            return int(first_lead + min(first_lead, (left - first_lead) / 2))
     if len(earlier) == 2:
         first, second = earlier
         if second.ended - first.ended < (second.signalled - first.signalled) / 2:

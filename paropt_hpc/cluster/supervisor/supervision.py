@@ -40,7 +40,7 @@ class Supervision:
     def __init__(self, plan: Plan, controller: Controller, notes: Notes, stop: StopRequest) -> None:
         self._plan, self._controller, self._notes, self._stop = plan, controller, notes, stop
         self._job, self._asked = controller.await_state(), time.monotonic()
-        self._lead = decisions.next_lead(plan.lead, self._job.limit, notes.zero_exits)
+        self._lead = decisions.next_lead(plan.lead, self._job.end - time.time(), notes.zero_exits)
         self._stopping: float | None = None  # since when
         self._scheduled = 0.0  # seconds before the limit at which the clock has stopped it
         self._signalled: set[str] = set()
