@@ -43,6 +43,7 @@ class Supervision:
         self._lead = decisions.next_lead(plan.lead, self._job.end - time.time(), notes.zero_exits)
         self._stopping: float | None = None  # since when
         self._scheduled = 0.0  # seconds before the limit at which the clock has stopped it
+        self._limit = self._job.end  # as of that moment: Slurm clears it at a requeue
         self._signalled: set[str] = set()
         self._forwarded = False
         self._requeued = False
@@ -275,7 +276,8 @@ class Supervision:
             why = "a signal has arrived" if self._stop.number else "the time limit is near"
             _log.info("%s; sending SIGTERM to the program", why)
             self._stopping = time.monotonic()
-            left, received = self._job.end - time.time(), self._stop.number
+            self._limit = self._job.end
+            left, received = self._limit - time.time(), self._stop.number
             warning = self._plan.warning
             self._scheduled = decisions.scheduled_lead(self._lead, left, received, warning)
             if not self._plan.request.srun:
@@ -303,7 +305,7 @@ class Supervision:
             return
         _log.info("status 0 after a signal does not show that the program has finished")
         if self._scheduled and len(self._notes.zero_exits) < 3:
-            self._note(ZeroExit(self._scheduled, self._job.end - time.time()))
+            self._note(ZeroExit(self._scheduled, self._limit - time.time()))
 
     def _note(self, zero_exit: ZeroExit) -> None:
         self._notes.zero_exits.append(zero_exit)
