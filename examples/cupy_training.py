@@ -17,7 +17,7 @@ from numba import config, cuda
 from paropt_hpc import Averager
 
 FEATURES, HIDDEN, CLASSES, BATCH, RATE = 64, 128, 10, 32, 0.2
-comm, steps = MPI.COMM_WORLD, int(sys.argv[1]) if sys.argv[1:] else 30
+comm, steps = MPI.COMM_WORLD, int(sys.argv[1]) if sys.argv[1:] else 50  # Top-k begins after 32
 config.CUDA_LOW_OCCUPANCY_WARNINGS = False  # this network is far too small for a GPU
 
 
