@@ -11,7 +11,7 @@ RIVALS    := --baselines $(BASELINES)/bin/python
 measure = $(BIN)/python benchmarks/$(1).py --json benchmarks/results/$(2).json
 ON_TWO := $(MPIEXEC) -n 2
 
-README_PARTS := demo readme-report averager methods inversion accel memory ring topk codecs
+README_PARTS := demo readme-report averager methods inversion accel memory ring zeros topk codecs gossip-method
 measure.readme-report = $(call measure,training/bench_readme_report,readme_report)
 measure.inversion    = $(call measure,slow_links/bench_inversion,inversion)
 measure.methods      = $(call measure,collectives/bench_method_speed,method_speed)
@@ -21,6 +21,7 @@ measure.ring         = $(call measure,collectives/bench_ring,ring) $(BOTH_MPIS)
 measure.collectives  = $(call measure,collectives/bench_collectives,collectives) $(BOTH_MPIS) --mpi $(BASELINES)/intel
 measure.averager     = $(call measure,collectives/bench_averager,averager)
 measure.gossip       = $(call measure,slow_links/bench_gossip,gossip) --again
+measure.gossip-method = $(call measure,slow_links/bench_gossip_method,gossip_method) --again --parts times
 measure.server       = $(call measure,slow_links/bench_uneven,uneven) --again
 measure.race         = $(call measure,slow_links/bench_race_times,race_times) --again --parts links
 # These train for hours, and their results change only with a method's arithmetic.
@@ -28,7 +29,7 @@ measure.race-steps   = $(call measure,slow_links/bench_race_losses,race_losses) 
 measure.gossip-steps = $(call measure,slow_links/bench_gossip_steps,gossip_steps) --again
 
 MANUAL_PARTS := tolerance tolerance-codec collectives gossip server race checkpointer simulation-arrays topk-step sparse sizes search \
-                small-tensors quantize threads forms hybrid torch 4-bits 1-bit periodic-sync search-ranks advice report link hosts nodes zeros profile
+                small-tensors quantize threads forms hybrid torch 4-bits 1-bit periodic-sync search-ranks advice report link hosts nodes profile
 measure.simulation-arrays = $(call measure,collectives/bench_simulation_arrays,simulation_arrays)
 measure.tolerance     = $(call measure,collectives/bench_tolerance,tolerance) --again && \
                         $(subst $(VENV),.venv-openmpi,$(call measure,collectives/bench_tolerance,tolerance)) --again --hosts 2
@@ -90,6 +91,7 @@ convergence: build $(VENV)/.finetune-tools
 	@$(call measure,slow_links/bench_loops,loops) --again --data "$(DATA)"
 	@$(call measure,slow_links/bench_steady_loops,steady_loops) --again --data "$(DATA)"
 	@$(call measure,slow_links/bench_solvers,solvers) --data "$(DATA)"
+	@$(call measure,slow_links/bench_gossip_method,gossip_method) --again --parts steps
 
 # A GPU may be available for minutes only, so the answer comes before the large downloads. The wheels
 # follow the driver, except that PyPI's PyTorch exists only for CUDA 13.

@@ -41,10 +41,15 @@ def main() -> None:
     """Print a line for each older figure."""
     current = commits_of_version(ROOT)
     timed = "demo", "readme_report", "inversion", "averager", "method_speed"
-    timed += "accel", "method_memory", "ring", "topk", "index_codec"
+    timed += "accel", "method_memory", "ring", "zeros", "topk", "index_codec"
     timings = {name: [read(name)] for name in timed}
-    names = "gossip", "gossip_steps", "search_rounds", "loops"
-    others = {name: [x] if "provenance" in (x := read(name)) else x["runs"] for name in names}
+    gossip = read("gossip_method")["runs"]
+    timings["gossip_method"] = [run for run in gossip if run["part"] == "times"]
+    others = {
+        "gossip_method": [run for run in gossip if run["part"] == "steps"],
+        "search_rounds": [run for run in read("search_rounds")["runs"] if run["solver"] == "ours"],
+        "loops": read("loops")["runs"],
+    }
     for name, commits in outdated(others, current).items():
         print(f"note: measure {name}.json if its code has changed since {', '.join(commits)}")
     for name, commits in (stale := outdated(timings, current)).items():

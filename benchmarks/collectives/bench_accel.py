@@ -113,7 +113,7 @@ def example(runs: int, *, emulated: bool) -> Result:
     def seconds(*words: str) -> float:
         command = [sys.executable, *words, str(ROOT / "examples" / "deconvolution.py")]
         began = time.perf_counter()
-        run_ranks(command, 2, (1e9, 0.0), emulated=emulated)
+        run_ranks(["env", "PAROPT_SKIP_ZEROS=1", *command], 2, (1e9, 0.0), emulated=emulated)
         return time.perf_counter() - began
 
     baseline = ACCEL if emulated else ("-m", "mpi4py")

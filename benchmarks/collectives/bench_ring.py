@@ -112,6 +112,7 @@ def main() -> None:
     parser.add_argument("--mpi", type=Path, action="append", default=[], metavar="VENV")
     parser.add_argument("--worker", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
+    os.environ["PAROPT_SKIP_ZEROS"] = "1"  # the default, since the baseline is not our own sum
     if options.worker:
         worker(*json.loads(options.worker.read_text()))
         return

@@ -120,11 +120,12 @@ def main() -> None:
     """Measure and print the cases that the file lacks."""
     parser = runs_parser(__doc__)
     parser.add_argument("--baselines", help="interpreter of the environment with the baselines")
+    parser.add_argument("--solvers", nargs="+", choices=SOLVERS, default=list(SOLVERS))
     options = parser.parse_args()
     if options.baselines:
         import_from(options.baselines)
     runs = Runs(options.json, again=options.again)
-    for instance, ranks, solver in itertools.product(INSTANCES, RANKS, SOLVERS):
+    for instance, ranks, solver in itertools.product(INSTANCES, RANKS, options.solvers):
         case = {"solver": solver, "parallel": ranks, "instance": instance}
         runs.get(case, 1, partial(measure, solver, ranks, instance))
 

@@ -49,12 +49,16 @@ def in_engine(comm: Communicator, **sections: dict[str, Any]) -> float:
 
 
 def in_own_loop(comm: Communicator, **options: Any) -> float:
-    """Time as many steps of gossip by an `Averager`."""
-    gossip, optimizer, compute = Averager(comm, **options), SGD(RATE), SleepingGradient(comm.rank)
+    """Time as many steps of an `Averager`, which takes the parameters unless it is "quantized"."""
+    average, optimizer, compute = Averager(comm, **options), SGD(RATE), SleepingGradient(comm.rank)
     params, gradient = np.zeros((2, PARAMETERS), np.float32)
+    gossips = options.get("method") != "quantized"
     for _ in range(STEPS):
         compute(out=gradient)
+        if not gossips:
+            average(gradient, out=gradient)
         optimizer.update(params, gradient)
-        gossip(params, out=params)
-    gossip.finish(params, out=params)
+        if gossips:
+            average(params, out=params)
+    average.finish(params, out=params)
     return compute.step_seconds()

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from paropt_hpc import minimize
 from paropt_hpc.averaging.report.advisor import steps_of
 from paropt_hpc.exchange.few_bits_cost import MUON_STEPS, STEPS, WHOLE
 
@@ -206,6 +207,22 @@ def test_the_timed_server_is_compared_with_the_ddp_of_its_own_benchmark(load, mo
     ddp = [run | {"method": "DDP", "ranks": 1, "steps": n, "loss": 800 / n} for n in (800, 400)]
     monkeypatch.setattr(server, "read", lambda name: {"runs": ddp if name == "uneven" else []})
     assert server.beside_ddp([run | {"loss": 2.0}]).steps == pytest.approx(2)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("parallel", [16, 128])
+def test_the_simulated_search_of_the_readme_is_that_of_minimize(load, parallel):
+    clock = load("search.simulated_clock")
+    points = []
+
+    def sphere(x):
+        points.extend(x.reshape(-1, clock.VARIABLES).tolist())
+        return ((x - 1) ** 2).sum(axis=-1)
+
+    generations = clock.generations(clock.Task(sphere, 1, clock.CONSTANT, 7), parallel)
+    count = sum(len(next(generations)[0]) for _ in range(10))
+    minimize(sphere, [(-5, 5)] * clock.VARIABLES, seed=7, target=1e-3, parallel=parallel)
+    assert points[:count] == points[count : 2 * count]
 
 
 def test_a_kernel_is_compared_with_a_copy_and_its_fastest_baseline(load):
