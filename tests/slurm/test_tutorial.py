@@ -29,7 +29,7 @@ def test_the_own_loop_becomes_a_job(slurm, folder):
 
 def test_the_readme_submits_its_example(slurm, folder):
     readme = (ROOT / "README.md").read_text("utf-8")
-    line, bench = re.findall(r"^\$ sbatch ([^#\n]*)", readme, re.MULTILINE)
+    once, line, bench = re.findall(r"^\$ sbatch ([^#\n]*)", readme, re.MULTILINE)
     assert bench.split() == ["slurm/bench.sbatch"]  # test_run.py submits that
     for name in "slurm", "examples":
         (folder / name).symlink_to(ROOT / name)
@@ -37,6 +37,9 @@ def test_the_readme_submits_its_example(slurm, folder):
     assert job.end() == ("COMPLETED", 0), job.log()
     assert "of unseen digits read correctly" in job.log()
     assert list(folder.glob("saved/step-*"))
+    job = Job(slurm, folder, *once.split())
+    assert job.end() == ("COMPLETED", 0), job.log()
+    assert "step 200: error 0.3" in job.log()
 
 
 def test_the_readme_launches_its_example(slurm, folder, mpi):
