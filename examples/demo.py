@@ -1,16 +1,19 @@
-"""Compare the time to loss of dense training and of the three methods of Averager, on a slow link.
+"""Run an unchanged mpi4py program and the three methods of Averager on a slow link.
 
     python examples/demo.py --mpiexec mpiexec
 
-Two ranks on this machine first teach a perceptron handwritten digits with dense all-reduce. Then
-each method trains at least as long, and until it has the same loss. The link is emulated, with
-100 Mbit/s and 1 ms unless PAROPT_LINK says otherwise. The clock stops while the loss is evaluated.
-The dense run stands for a plain Allreduce, so PAROPT_SKIP_ZEROS=0 makes it send its zeros too.
+Two ranks on this machine first run embedding.py, with and without sending its zeros. Then they
+teach a perceptron handwritten digits with dense all-reduce. Each method trains at least as long,
+and until it has the same loss. The clock stops while the loss is evaluated.
+
+The link is emulated, with 100 Mbit/s and 1 ms unless PAROPT_LINK says otherwise. It slows only our
+own collectives, so our exact sum with PAROPT_SKIP_ZEROS=0 stands for a plain Allreduce.
 """
 
 import argparse
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -23,6 +26,33 @@ METHODS = None, "quantized", "topk", "gossip"
 WIDTHS = 64, 512, 320, 10  # 200,000 parameters
 STEPS, RAMP, EVERY = 230, 46, 5  # of the dense run; of the rate's warm-up; between evaluations
 RESULT, CHART = Path("runs/demo.json"), Path("runs/demo.png")
+EMBEDDING_STEPS = 10
+COLUMNS = "  {:<19}{:>6}{:>11}{:>9}{:>9}{:>12}{:>13}"
+
+
+def embed(launcher, skips_zeros):
+    """Run embedding.py; return its profile's bytes and seconds, and its loss and checksum."""
+    program = Path(__file__).with_name("embedding.py")
+    command = [*launcher, "paropt_hpc.accel", "--profile", str(program), str(EMBEDDING_STEPS)]
+    environment = os.environ | {"PAROPT_SKIP_ZEROS": str(int(skips_zeros))}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    profile = re.search(r"of (\S+) s on rank 0.* (\S+ \w?B)  exact", done.stderr, re.DOTALL)
+    if done.returncode or not profile:
+        sys.exit(f"{done.stderr}{' '.join(command)} has failed, with status {done.returncode}")
+    result = re.search(r"error (\S+), checksum (\d+)", done.stdout)
+    return profile[2], float(profile[1]), result[1], result[2]
+
+
+def compare_sums(launcher):
+    """Print a line for the unchanged program without the skipping of zeros, and one with it."""
+    heads = "steps", "sent", "seconds", "loss", "checksum", "speedup"
+    print(COLUMNS.format("", *heads), flush=True)
+    dense_seconds = None
+    for name, skips_zeros in ("dense all-reduce", False), ("zeros skipped", True):
+        sent, seconds, *result = embed(launcher, skips_zeros)
+        dense_seconds = dense_seconds or seconds
+        cells = EMBEDDING_STEPS, sent, f"{seconds:.1f}", *result, f"{dense_seconds / seconds:.1f}"
+        print(COLUMNS.format(name, *cells), flush=True)
 
 
 def forward(weights, x):
@@ -55,6 +85,7 @@ def train(comm, method, data, target):
     velocities = [np.zeros_like(weight) for weight in weights]
     order = np.concatenate([rng.permutation(len(x)) for _ in range(2 * STEPS * 64 // len(x) + 1)])
     average, seconds, curve = Averager(comm, method=method), 0.0, []
+    before = average.comm.traffic.bytes_sent
     for step in range(1, 2 * STEPS + 1):
         began, batch = time.perf_counter(), order[64 * (step - 1) : 64 * step][comm.rank :: 2]
         gradients = gradients_of(weights, x[batch], y[batch])
@@ -80,16 +111,21 @@ def train(comm, method, data, target):
     accuracy = np.mean(forward(weights, x_test)[1].argmax(1) == y_test)
     name = f'method="{method}"' if method else "dense all-reduce"
     run = {"name": name, "steps": step, "seconds": seconds, "loss": loss}
-    return run | {"accuracy": accuracy, "curve": curve}
+    sent = average.comm.traffic.bytes_sent - before
+    return run | {"bytes": sent, "accuracy": accuracy, "curve": curve}
 
 
 def line_of(run, dense):
-    """Return the steps, seconds and speedup of a run."""
-    gain = f"speedup {dense['seconds'] / run['seconds']:.1f}"
-    return (
-        f"  {run['name']:<19}{run['steps']:>4} steps {run['seconds']:>5.1f} s  "
-        f"loss {run['loss']:.4f}  accuracy {run['accuracy']:.1%}  "
-        + (gain if run["loss"] <= dense["loss"] else "not reached")
+    """Return the line of a run in the table."""
+    speedup = f"{dense['seconds'] / run['seconds']:.1f}"
+    return COLUMNS.format(
+        run["name"],
+        run["steps"],
+        f"{run['bytes'] / 1e6:.1f} MB",
+        f"{run['seconds']:.1f}",
+        f"{run['loss']:.4f}",
+        f"{run['accuracy']:.1%}",
+        speedup if run["loss"] <= dense["loss"] else "not reached",
     )
 
 
@@ -104,6 +140,8 @@ def compare():
     for method in METHODS:
         runs.append(train(comm, method, data, runs[0]["loss"] if runs else np.inf))
         if comm.rank == 0:
+            if method is None:  # after the notice of the emulated link
+                print(COLUMNS.format("", "steps", "sent", "seconds", "loss", "accuracy", "speedup"))
             print(line_of(runs[-1], runs[0]), flush=True)
             RESULT.write_text(json.dumps({"link": os.environ["PAROPT_LINK"], "rows": runs}))
 
@@ -126,17 +164,22 @@ def main():
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--mpiexec", default="mpiexec", help="launcher of the MPI in use")
-    command = [parser.parse_args().mpiexec, "-n", "2", sys.executable, "-m", "mpi4py", __file__]
+    launcher = [parser.parse_args().mpiexec, "-n", "2", sys.executable, "-m"]
     link = os.environ.setdefault("PAROPT_LINK", "100Mbit,1ms")
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     os.environ["PAROPT_SKIP_ZEROS"] = "0"
-    print(f"Two ranks train to the dense run's loss, on an emulated link of {link}:", flush=True)
+    print(f"Two ranks run on an emulated link of {link}:")
+    print("\nAn unchanged mpi4py program, examples/embedding.py, under python -m paropt_hpc.accel")
+    compare_sums(launcher)
+    print("\nAn MLP with an Averager, until it has the dense run's loss", flush=True)
+    command = [*launcher, "mpi4py", __file__]
     RESULT.parent.mkdir(exist_ok=True)
     if status := subprocess.call([*command, "--rank"]):
         sys.exit(f"{' '.join(command)} ended with status {status}")
     draw()
-    print("The dense run sends its zeros too, as a plain Allreduce does (PAROPT_SKIP_ZEROS=0).")
-    print(f"{CHART} plots the losses. Harder tasks add steps: see docs/choosing.md.")
+    print("\nThe bytes are those of rank 0. A busy machine changes the seconds, but not the bytes.")
+    print("The dense runs send their zeros too, as a plain Allreduce does (PAROPT_SKIP_ZEROS=0).")
+    print(f"{CHART} plots the MLP's losses. Harder tasks add steps: see docs/choosing.md.")
 
 
 if __name__ == "__main__":

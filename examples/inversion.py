@@ -1,9 +1,10 @@
-"""A tomography by SciPy's L-BFGS, with exact means and with ``method="quantized"``.
+"""A tomography by SciPy's L-BFGS, with exact means and with ``rtol=1e-4``.
 
     mpiexec -n 4 python -m mpi4py examples/inversion.py
 
 Each rank has the projections from its own sector of the angles, and uses all of them in every
 step. All ranks run the same optimizer on the mean of their misfits and gradients.
+A tolerance applies from 4,096 numbers times the nodes on, so this image suffices for six nodes.
 """
 
 import numpy as np
@@ -13,7 +14,7 @@ from scipy.optimize import minimize
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator
 
-SIDE, ANGLES, DAMPING = 96, 48, 0.001
+SIDE, ANGLES, DAMPING = 160, 48, 0.001
 comm = Communicator(MPI.COMM_WORLD, node_size=1)  # each rank as a node; omit that on a cluster
 
 y, x = np.mgrid[-1 : 1 : SIDE * 1j, -1 : 1 : SIDE * 1j].reshape(2, -1)
@@ -40,12 +41,12 @@ def misfit(image, average):
     return average([value, gradient])
 
 
-for method in None, "quantized":
+for rtol in None, 1e-4:
     before = comm.traffic.bytes_sent
-    average = Averager(comm, method=method)
+    average = Averager(comm, rtol=rtol)
     start, limit = np.zeros(SIDE**2), {"maxfun": 100}
     result = minimize(misfit, start, (average,), "L-BFGS-B", jac=True, options=limit)
     sent = MPI.COMM_WORLD.allreduce(comm.traffic.bytes_sent - before)
     if comm.rank == 0:
-        name = method or "dense"
-        print(f"{name:9}  misfit {result.fun:.1f} after {result.nfev} calls, {sent / 1e6:.2f} MB")
+        name = f"rtol={rtol}" if rtol else "exact"
+        print(f"{name:11}  misfit {result.fun:.1f} after {result.nfev} calls, {sent / 1e6:.2f} MB")

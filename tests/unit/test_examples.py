@@ -36,11 +36,12 @@ def test_a_custom_training_loop_in_numpy(ranks):
 
 
 @pytest.mark.medium
-def test_the_inversion_has_the_dense_misfit_for_a_twelfth_of_the_bytes():
+def test_the_inversion_has_the_exact_misfit_for_about_a_third_of_the_bytes():
     output = mpiexec(4, EXAMPLES / "inversion.py")
-    dense, quantized = re.findall(r"misfit (\S+) after \d+ calls, (\S+) MB", output)
-    assert quantized[0] == dense[0]
-    assert 12 * float(quantized[1]) <= float(dense[1])
+    runs = re.findall(r"misfit (\S+) after (\d+) calls, (\S+) MB", output)
+    assert runs[0][0] == runs[1][0]
+    exact, rounded = (float(sent) / int(calls) for _, calls, sent in runs)
+    assert rounded < 0.4 * exact
 
 
 @pytest.mark.medium
@@ -80,16 +81,22 @@ def test_the_demo_runs_on_a_fast_link(tmp_path, monkeypatch):
     assert done.stdout.splitlines()[0].endswith("on an emulated link of 100Gbit,1us:")
     assert DEMO.CHART.stat().st_size > 10_000
     dense, *others = json.loads(DEMO.RESULT.read_text())["rows"]
+    whole, skipped = (line.split()[2:] for line in done.stdout.splitlines()[4:6])
+    assert (whole[:3], skipped[:3]) == (["10", "51.2", "MB"], ["10", "2.1", "MB"])
+    assert whole[4:6] == skipped[4:6]  # the loss and the checksum
+    assert dense["bytes"] == pytest.approx(4 * 199_808 * DEMO.STEPS, rel=0.001)
     for run, method in zip(others, ("quantized", "topk", "gossip"), strict=True):
         assert f'method="{method}"' in done.stdout
+        assert f"{run['bytes'] / 1e6:.1f} MB" in done.stdout
+        assert 0 < 6 * run["bytes"] < dense["bytes"]
         assert run["loss"] < dense["loss"]
         assert run["steps"] <= 1.15 * dense["steps"]
         assert min(dense["accuracy"], run["accuracy"]) > 0.95
 
 
-@pytest.mark.parametrize(("loss", "end"), [(0.1, "speedup 4.0"), (0.2, "not reached")])
+@pytest.mark.parametrize(("loss", "end"), [(0.1, " 4.0"), (0.2, "not reached")])
 def test_the_demo_gives_a_speedup_only_at_the_same_loss(loss, end):
-    dense = {"name": "", "steps": 20, "seconds": 6.0, "loss": 0.1, "accuracy": 0.9}
+    dense = {"name": "", "steps": 20, "bytes": 1, "seconds": 6.0, "loss": 0.1, "accuracy": 0.9}
     assert DEMO.line_of(dense | {"seconds": 1.5, "loss": loss}, dense).endswith(end)
 
 
