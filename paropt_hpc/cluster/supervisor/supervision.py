@@ -142,7 +142,9 @@ class Supervision:
 
     def _may_start(self) -> bool:
         hosts, least = self._job.hosts, self._plan.min_nodes
-        if self._job.restarts > self._plan.request.max_restarts:  # Slurm requeues jobs as well
+        request = self._plan.request
+        # Slurm requeues jobs as well, possibly before the only start of a program.
+        if self._job.restarts > request.max_restarts and not request.once:
             return False
         if self._history.why_give_up():
             return False
