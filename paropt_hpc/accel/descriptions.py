@@ -18,7 +18,7 @@ UNLIKE = f"{_PREFIX}unlike"
 # Why a call is left to the library, besides the reasons of `buffers` and `tensors`.
 NOT_PLAIN = "no plain array"
 STRIDES = "strides"
-UNLIKE_OBJECTS = "unlike objects"
+UNLIKE_OBJECTS = "different objects"
 _EDITS = {
     STRIDES: "a contiguous copy",
     UNLIKE_OBJECTS: "like arrays on all ranks",

@@ -16,7 +16,7 @@ def verdict(records: Records, run: float) -> list[str]:
 
 def _on_sums(records: Records, run: float) -> list[str]:
     if not records.sums:
-        return ["No sum was taken from the library."]
+        return ["No sum was intercepted."]
     tried = {kind: sums for kind, sums in records.sums.items() if sums.trials}
     seconds = sum(sums.seconds for sums in tried.values())
     if 2 * seconds <= sum(sums.seconds for sums in records.sums.values()):
@@ -84,7 +84,7 @@ def _on_left_calls(records: Records) -> list[str]:
     site, route = max(left, key=left.__getitem__)
     name, _, reason = route.name.partition(": ")
     call = f"the allreduce ({reason})" if reason else name
-    edit = f"; {route.edit} would be taken" if route.edit else ""
+    edit = f"; {route.edit} would be intercepted" if route.edit else ""
     return [
         "Most of the communication's time is in calls that are left to the library.",
         f"The costliest is {call} at {site_text(site)}{edit}.",

@@ -121,10 +121,10 @@ class Collectives(Messages):
             be factorized.
 
             The result is exact on a single node, for other operations, for other dtypes than
-            float32, float64 and their complex types, for fewer than 4,096 real numbers per node,
-            and where rounding would not save a quarter of the bytes. Without the native module it
-            is exact too, with one warning. Arrays on a GPU are rounded if they pass through the
-            host, and are exact by NCCL or a CUDA-aware MPI.
+            float32, float64 and their complex types, for fewer real numbers than 4,096 times the
+            number of nodes, and where rounding would not save a quarter of the bytes. Without the
+            native module it is exact too, with one warning. Arrays on a GPU are rounded if they
+            pass through the host, and are exact by NCCL or a CUDA-aware MPI.
 
         Returns
         -------

@@ -9,7 +9,7 @@ from paropt_hpc.averaging.report.recommendation import written_advice
 _FORMS = {
     "dense": "uncompressed",
     "rounded": "rounded within the tolerance",
-    "changes": "as quantized changes",
+    "changes": "delta-encoded",
     "quantized": "quantized",
     "low rank": "as a low-rank approximation plus Top-k",
     "topk": "by Top-k",
@@ -77,7 +77,7 @@ class Report:
         How the last steps were sent: "dense", "rounded", "changes", "quantized", "low rank" or
         "topk". "changes" means delta encoding: quantized differences from a reference vector.
     reason : str
-        Why they had this form.
+        Why they had this encoding.
     """
 
     options: dict[str, Any]

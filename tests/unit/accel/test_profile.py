@@ -52,7 +52,7 @@ def with_sums(kind, *trials, **more):
         (with_sums(Kind(0, 2, has_tolerance=True), (2, 3, 1)), "in use has saved 10.00", "--rtol"),
         (with_sums(Kind(0, 2, is_emulated=True), (5, 5, 2)), "could pay", "library"),
         (with_sums(Kind(0, 2)), "Too few sums", "pay"),
-        (Records(), "No sum was taken", "pay"),
+        (Records(), "No sum was intercepted", "pay"),
     ],
 )
 def test_the_verdict_follows_from_the_trials(records, said, unsaid):
@@ -67,5 +67,5 @@ def test_the_last_line_names_the_costliest_call_once_most_time_is_left():
     assert "costliest" not in verdict(records, 20)[-1]
     for size in 10**5, 10**6:
         records.add(("a.py", 3), Route("reduce", "allreduce"), size, Totals(1, 2))
-    expected = "The costliest is reduce at a.py:3; allreduce would be taken."
+    expected = "The costliest is reduce at a.py:3; allreduce would be intercepted."
     assert verdict(records, 20)[-1] == expected

@@ -115,7 +115,7 @@ def test_a_slower_form_counts_as_encoding(link):
         (TOP_K, 5000, "topk", "by Top-k"),
         ({"topology": "ring"}, 5000, "dense", "uncompressed"),
         ({"method": "gossip"}, 300, "dense", "uncompressed"),
-        ({"method": "gossip"}, 5000, "changes", "as quantized changes"),
+        ({"method": "gossip"}, 5000, "changes", "delta-encoded"),
     ],
     ids=str,
 )
@@ -142,6 +142,7 @@ def test_a_loop_keeps_the_copies_that_it_needs(link, monkeypatch, needs_copies):
     found = link.report(method="quantized")
     assert "because it is planted" in str(found)
     assert ("a trade is" in found.remark) == (not needs_copies)
+    assert ("a trade-off is" in str(found)) == (not needs_copies)
     assert found.options == {"method": "quantized"}
 
 
