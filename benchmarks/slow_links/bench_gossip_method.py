@@ -61,8 +61,6 @@ def train(options: Result, seed: int, steps: int) -> Result:
                 average(model.params, out=model.params)
         if gossips:
             average.finish(model.params, out=model.params)
-        if comm.rank:
-            return {}
     return {"loss": loss_on(model.module, model.text.report), "lr": case.lr}
 
 
