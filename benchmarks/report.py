@@ -27,14 +27,14 @@ SOURCE = "source: "
 
 def source_of(names: list[str]) -> str:
     """Return the sentence that names the scripts and the versions behind some results."""
-    versions: dict[str, set[str]] = {}
+    provenances = []
     for result in map(read, names):
-        runs = [run["provenance"] for run in result.get("runs", [result])]
-        for about in runs + result.get("earlier", []):
-            script = Path(about["command"].split()[0])
-            versions.setdefault(f"{script.parent.name}/{script.name}", set()).add(version_of(about))
-    scripts = (f"`{script}` ({_range_of(each)})" for script, each in versions.items())
-    return wrapped(f"*Measured by {', '.join(scripts)}.*")
+        provenances += [run["provenance"] for run in result.get("runs", [result])]
+        provenances += result.get("earlier", [])
+    paths = (Path(about["command"].split()[0]) for about in provenances)
+    scripts = dict.fromkeys(f"`{path.parent.name}/{path.name}`" for path in paths)
+    versions = _range_of(set(map(version_of, provenances)))
+    return wrapped(f"*Measured by {', '.join(scripts)} ({versions}).*")
 
 
 def _order_of(version: str) -> tuple[list[int], bool]:

@@ -1,4 +1,4 @@
-"""Estimate which method reaches a loss soonest on 4 nodes; see docs/choosing.md."""
+"""Estimate which method reaches a loss soonest on 4 nodes; see docs/pytorch/choosing.md."""
 
 import argparse
 

@@ -53,6 +53,7 @@ def texts() -> dict[str, str]:
             f"of `Communicator.allreduce`. Two ranks run on {hardware(result)}. A short call, "
             f"which is left to the library, takes up to {1e6 * max(left):.1f} microseconds longer. "
             f"On one node, `allreduce` sums a tensor of 2.6 MB {speedup(tensor):.1f} times as fast."
+            " Nodes with two sockets have not been measured."
         ),
         "accel table": table(
             ["library", "ranks on", *COLUMNS], [cells(taken, *job) for job in jobs]

@@ -45,6 +45,8 @@ def texts() -> dict[str, str]:
     """Return the table, and what it was measured on."""
 
     def cell(cases: list[str], place: str) -> str:
+        if place == "two hosts" and cases[0] in CALLS:
+            return "[in the manual](../../docs/benchmarks/training.md#a-step-of-averager)"
         found = [one for case in cases for one in speedups(case=case, place=place)]
         return span(found, ".2f") if found else ""
 

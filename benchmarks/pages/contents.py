@@ -5,16 +5,25 @@ from statistics import median
 
 from harness.layout import hardware, rate, span, table, wrapped
 from harness.results import read
-from pages import gossip, kernels, loops, performance, search_rounds, whole_runs
+from pages import (
+    accel,
+    gossip_method,
+    kernels,
+    loops,
+    performance,
+    search_rounds,
+    whole_runs,
+    zeros,
+)
 
 from paropt_hpc.kernels.few_bits import ROW, nbytes
 
 KERNELS = "docs/benchmarks/kernels.md"
 TRAINING = "docs/benchmarks/training.md"
 WHEN = {
-    "quantized": "bandwidth is the limit",
-    "topk": "it is still the limit",
-    "gossip": "latency is the limit",
+    "quantized": "low bandwidth",
+    "topk": "still lower bandwidth",
+    "gossip": "high latency",
 }
 
 
@@ -22,15 +31,18 @@ def kernel_parts() -> list[tuple[str, str, str]]:
     """Return the name, the call and a figure of each of the three kernels."""
     case = "1 Gbit/s, 4 hosts"
     ring = min(performance.utilizations("ring", case))
-    gloo, openmpi = (max(performance.utilizations(name, case)) for name in ("gloo", "openmpi"))
+    gloo = max(performance.utilizations("gloo", case))
+    sparse = zeros.lowest_at_1_gbit("5% of the rows")
     top = kernels.rows_of("topk", "n=1e7, 1.0%")
     codecs = kernels.rows_of("index_codec", "encode, 1.0%")
     return [
         (
             "ring all-reduce",
             "[`allreduce`](docs/mpi/kernels.md#ring-all-reduce)",
-            f"[{ring:.0%}]({KERNELS}#ring-all-reduce-between-hosts) of 1 Gbit/s on four hosts; "
-            f"gloo reaches {gloo:.0%}, Open MPI {openmpi:.0%}",
+            f"[{ring:.0%}]({KERNELS}#ring-all-reduce-between-hosts) of 1 Gbit/s on four hosts "
+            f'with `algorithm="ring"`; gloo reaches {gloo:.0%}. Skipping zeros is [{sparse:.0f} '
+            f"times]({KERNELS}#exact-sums-with-zeros) as fast as MPI on two hosts, if 95% of the "
+            "rows are zero",
         ),
         (
             "Top-k",
@@ -51,25 +63,25 @@ def kernel_parts() -> list[tuple[str, str, str]]:
 def algorithm_parts() -> list[tuple[str, str, str]]:
     """Return the same for what is built on the kernels."""
     sgd = whole_runs.demo_speedups()['method="quantized"']
-    *_, overlapped = gossip.measured(4)[gossip.PLAIN[4] + gossip.OVERLAPPED]
-    rounds = span(search_rounds.speedups(16) + search_rounds.speedups(128))
+    overlapped = gossip_method.speedup(gossip_method.OVERLAPPED)
+    rounds = span(search_rounds.speedups(16))
     return [
         (
             "SGD",
-            "[`Averager`](docs/mpi/averager.md)",
+            '[`Averager(method="quantized")`](docs/mpi/averager.md)',
             f"[{sgd:.1f} times]({TRAINING}#an-mlp) as fast as dense training of an MLP, "
             "at 100 Mbit/s",
         ),
         (
             "gossip",
-            '[`method="gossip"`](docs/mpi/averager.md#gossip)',
-            f"[{overlapped:.1f} times]({TRAINING}#gossip-on-a-slow-link) as fast as 4-bit "
-            "all-reduce at 50 ms of latency, on four ranks with overlap",
+            '[`method="gossip", overlap=True`](docs/mpi/averager.md#gossip)',
+            f"[{overlapped:.1f} times]({TRAINING}#gossip-on-a-slow-link) as fast as "
+            '`"quantized"` at 50 ms of latency, on four ranks',
         ),
         (
             "metaheuristics",
-            "[`minimize`](docs/search/minimize.md)",
-            f"[{rounds} times](docs/benchmarks/search.md#against-pycma-and-pagmo) fewer rounds "
+            "[`minimize(parallel=16)`](docs/search/minimize.md)",
+            f"[{rounds} times](docs/benchmarks/search.md#against-pycma-and-pygmo) fewer rounds "
             "than pycma, on simulated ranks",
         ),
     ]
@@ -92,26 +104,32 @@ def of_methods() -> str:
         rows.append((f'`"{name}"`', WHEN[name], *cells))
     control = loops.steps_of("control")
     cells = "100%", extra(median(control)), extra(max(control))
-    rows.append(("none, other batches", "(the control)", *cells))
-    return table(("`method`", "use if", "bytes", "extra iterations, median", "worst problem"), rows)
+    rows.append(("none, other batches", "(control)", *cells))
+    return table(("`method`", "for", "bytes", "extra iterations, median", "worst problem"), rows)
 
 
 def texts() -> dict[str, str]:
     """Return the tables and their captions."""
-    timed = *map(read, ("ring", "topk", "demo")), read("gossip")["runs"][-1]
+    timed = *map(read, ("ring", "zeros", "topk", "demo")), gossip_method.timing()
+    embedding = accel.speedup(read("zeros")["example"])
     peak = max(row["peak"] for row in read("method_memory")["rows"])
     measured = f"measured on {hardware(*timed)}, with emulated networks"
     return {
         "parts": table(("part", "call", measured), kernel_parts() + algorithm_parts()),
+        "unchanged program": wrapped(
+            "This program's gradients are mostly zeros. Without `--profile`, its loop runs "
+            f"[{embedding:.0f} times]({KERNELS}#exact-sums-with-zeros) as fast as plain mpi4py "
+            "between two hosts at 1 Gbit/s. Dense arrays need `--rtol`, which rounds within a "
+            "[guaranteed error](docs/mpi/tolerance.md)."
+        ),
         "methods": wrapped(
-            "The table compares the methods with dense float32 training on "
+            "The baseline is dense float32 training on "
             f"[{len(read('loops')['runs'])} cases]({TRAINING}#problems-of-other-fields), "
-            "as means of three seeds. Where the loss is too flat to count iterations, the learning "
-            "rate decays."
+            "averaged over three seeds."
         ),
         "methods-table": of_methods(),
         "memory": (
-            "**A `method` needs memory:** from its first step, it adds up to "
+            "**A `method` needs memory:** it adds up to "
             f"[{peak:.1f} times](docs/reference/averager.md#memory) the arrays' size on each node."
         ),
     }

@@ -35,5 +35,5 @@ def texts() -> dict[str, str]:
             "multiples of the size of the arrays. It averages uncorrelated gradients of "
             f"{result['entries']:,} float32 entries in place, on {nodes} nodes."
         ),
-        "method memory table": table(("`method`", "what it keeps", "lasting", "peak"), lines),
+        "method memory table": table(("`method`", "what it keeps", "steady state", "peak"), lines),
     }

@@ -31,7 +31,7 @@ NAMES = {
 }
 TABLES = {
     "methods table": ("DDP", "4 bits", "2 bits", "1 bits", "PeriodicSync"),
-    "top-k steps table": ("Top-k", "Top-k in 2 bits", "Top-k method"),
+    "top-k steps table": ("Top-k", "Top-k in 2 bits"),
     "strategies table": ("gossip on a ring", "gossip on a mesh", "parameter server"),
 }
 # In the chart: a short label, and its offset from the point in typographic points.

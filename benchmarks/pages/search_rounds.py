@@ -24,5 +24,5 @@ def texts() -> dict[str, str]:
         columns = (_rounds(solver, ranks) for solver in ("ours", *_BASELINES))
         cells = (", ".join(f"{count:.0f}" for count in column) for column in columns)
         lines.append((ranks, *cells, span(speedups(ranks))))
-    heads = ("ranks", "default with `parallel`", *_BASELINES, "speedup over the better one")
+    heads = ("ranks", "default with `parallel`", "pycma", "pygmo", "speedup over the better one")
     return {"search rounds": table(heads, lines)}

@@ -19,6 +19,7 @@ def texts() -> dict[str, str]:
     for row in sorted(result["rows"], key=lambda row: list(STEPS).index(row["step"])):
         line = STEPS[row["step"]], row["place"], row["dtype"]
         lines[line][row["side"] ** 3].append(row["baseline_s"] / row["own_s"])
+    del lines[STEPS["noise"], "10 Gbit/s", "float32"]  # method_speed.py has that
     sizes = sorted({size for cells in lines.values() for size in cells})
     rows = [(*line, *(span(cells[size]) for size in sizes)) for line, cells in lines.items()]
     short = (

@@ -10,9 +10,10 @@ METHODS = "quantized", "topk"
 
 def calls_of(found: Result) -> str:
     """Return the calls over all seeds, and those of the worst."""
-    both = found["steps"], max(found["by_seed"])
-    steps, worst = (f"{one:.2f}" if math.isfinite(one) else "never" for one in both)
-    return f"{steps} ({worst})"
+    seeds = found["by_seed"]
+    if missed := sum(not math.isfinite(one) for one in seeds):
+        return f"missed by {missed} of {len(seeds)} seeds"
+    return f"{found['steps']:.2f} ({max(seeds):.2f})"
 
 
 def row_of(runs: list[Result]) -> tuple[str, ...]:

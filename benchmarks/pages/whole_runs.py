@@ -30,6 +30,8 @@ def demo_speedups() -> dict[str, float]:
 def bars() -> list[Bar]:
     """Return the runs, from the slowest link to the fastest."""
     found = [Bar("100 Mbit/s", f"MLP, {name}", x) for name, x in demo_speedups().items()]
+    embedding = accel.speedup(read("zeros")["example"])
+    found.append(Bar("1 Gbit/s", "unchanged embedding, exact", embedding))
     unchanged = accel.speedup(read("accel")["example"]["hosts"])
     found.append(Bar("1 Gbit/s", "unchanged deconvolution, rtol=1e-4", unchanged))
     for gbits in 1, 10:
@@ -47,6 +49,7 @@ def texts() -> dict[str, str]:
         (
             f"`{row['name']}`" if row["name"] in speedups else row["name"],
             row["steps"],
+            f"{row['bytes'] / 1e6:.1f}",
             f"{row['seconds']:.1f}",
             f"{speedups.get(row['name'], 1):.1f}",
         )
@@ -59,14 +62,14 @@ def texts() -> dict[str, str]:
             "Each method runs at least as many iterations as the dense run, and until it has the "
             "same loss."
         ),
-        "demo table": table(("exchange", "iterations", "seconds", "speedup"), lines),
+        "demo table": table(("exchange", "iterations", "MB sent", "seconds", "speedup"), lines),
     }
 
 
 def draw() -> None:
     """Draw a bar for each run, in the color of its link."""
     runs = bars()
-    figure = Figure((7.5, 3.4), layout="constrained")
+    figure = Figure((7.5, 3.7), layout="constrained")
     axis = figure.add_subplot(xlabel="speedup over a plain all-reduce, to the same result")
     for link, color in LINKS.items():
         speedups = {place: run.speedup for place, run in enumerate(runs) if run.link == link}

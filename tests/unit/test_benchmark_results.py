@@ -114,7 +114,7 @@ def test_each_table_is_followed_by_its_source(page):
 
 
 @pytest.mark.medium
-def test_a_source_names_each_script_with_the_range_of_its_versions(load, monkeypatch):
+def test_a_source_names_each_script_and_one_range_of_versions(load, monkeypatch):
     def about(script, version):
         return {"command": f"{script} --json a.json", "paropt": version}
 
@@ -125,8 +125,8 @@ def test_a_source_names_each_script_with_the_range_of_its_versions(load, monkeyp
     }
     monkeypatch.setattr(load("report"), "read", results.get)
     assert " ".join(load("report").filled("<!-- source: a b -->\nold\n", {}).split()) == (
-        "<!-- source: a b --> *Measured by `x/bench_a.py` (versions 0.9.0 to 0.10.0), "
-        "`y/bench_b.py` (version 0.2.0), `y/c.py` (version 0.1.0).*"
+        "<!-- source: a b --> *Measured by `x/bench_a.py`, "
+        "`y/bench_b.py`, `y/c.py` (versions 0.1.0 to 0.10.0).*"
     )
 
 
@@ -223,6 +223,18 @@ def test_the_simulated_search_of_the_readme_is_that_of_minimize(load, parallel):
     count = sum(len(next(generations)[0]) for _ in range(10))
     minimize(sphere, [(-5, 5)] * clock.VARIABLES, seed=7, target=1e-3, parallel=parallel)
     assert points[:count] == points[count : 2 * count]
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("loss", "speedup"), [(2.2, 1.5), (2.0, 3), (1.9, 3)])
+def test_the_speedup_of_gossip_pays_for_its_extra_steps(load, monkeypatch, loss, speedup):
+    page = load("pages.gossip_method")
+    trained = (page.QUANTIZED, 800, 2.0), (page.QUANTIZED, 400, 2.2), (page.OVERLAPPED, 800, loss)
+    runs = [dict(zip(("options", "steps", "loss"), one, strict=True)) for one in trained]
+    rows = [{"options": page.QUANTIZED, "step_s": 3}, {"options": page.OVERLAPPED, "step_s": 1}]
+    runs.append({"part": "times", "rows": rows})
+    monkeypatch.setattr(load("pages.gossip"), "read", lambda name: {"runs": runs})
+    assert page.speedup(page.OVERLAPPED) == pytest.approx(speedup)
 
 
 def test_a_kernel_is_compared_with_a_copy_and_its_fastest_baseline(load):
