@@ -228,7 +228,17 @@ class Cluster:
 
     def _await_nodes(self):
         states = ("sinfo", "--all", "-h", "-N", "-o", "%T")
-        _until(lambda: set(self.run(*states).stdout.split()) == {"idle"}, "idle nodes", 60)
+        _until(
+            lambda: set(self.run(*states).stdout.split()) == {"idle"},
+            "idle nodes",
+            60,
+            self._describe_nodes,
+        )
+
+    def _describe_nodes(self):
+        """Return their states with Slurm's reasons, and the last words of their daemons."""
+        ends = ((self.folder / "log" / f"{node}.out").read_text()[-500:] for node in self.nodes)
+        return "\n".join([self.run("sinfo", "-N", "-o", "%N %T %E").stdout, *ends])
 
     def run(self, *command, timeout=60, as_root=False, **environ):
         """Run a client of Slurm, or another command that needs the cluster, as the user."""
