@@ -40,7 +40,7 @@ def kernel_parts() -> list[tuple[str, str, str]]:
             "ring all-reduce",
             "[`allreduce`](docs/mpi/kernels.md#ring-all-reduce)",
             f"[{ring:.0%}]({KERNELS}#ring-all-reduce-between-hosts) of 1 Gbit/s on four hosts "
-            f'with `algorithm="ring"`; gloo reaches {gloo:.0%}. Skipping zeros is [{sparse:.0f} '
+            f'with `algorithm="ring"`; gloo reaches {gloo:.0%}. Skipping zeros is [{sparse:.1f} '
             f"times]({KERNELS}#exact-sums-with-zeros) as fast as MPI on two hosts, if 95% of the "
             "rows are zero",
         ),
@@ -117,10 +117,10 @@ def texts() -> dict[str, str]:
     return {
         "parts": table(("part", "call", measured), kernel_parts() + algorithm_parts()),
         "unchanged program": wrapped(
-            "This program's gradients are mostly zeros. Without `--profile`, its loop runs "
-            f"[{embedding:.0f} times]({KERNELS}#exact-sums-with-zeros) as fast as plain mpi4py "
-            "between two hosts at 1 Gbit/s. Dense arrays need `--rtol`, which rounds within a "
-            "[guaranteed error](docs/mpi/tolerance.md)."
+            "An embedding's gradients are mostly zeros, which we skip. Without `--profile`, this "
+            f"loop runs [{embedding:.1f} times]({KERNELS}#exact-sums-with-zeros) as fast as plain "
+            "mpi4py between two hosts at 1 Gbit/s. There, dense arrays need `--rtol`, which rounds "
+            "within a [guaranteed error](docs/mpi/tolerance.md)."
         ),
         "methods": wrapped(
             "The baseline is dense float32 training on "

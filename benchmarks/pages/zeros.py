@@ -35,7 +35,7 @@ def texts() -> dict[str, str]:
             "These are the lowest speedups of the exact all-reduce over the library's, in place, "
             "at sizes from 1 to 64 MB. Each column says what is nonzero on a rank. The hosts share "
             f"{hardware(result)}, which are the limit at 100 Gbit/s. At 1 Gbit/s, the loop of "
-            f"`examples/embedding.py` runs {speedup(result['example']):.0f} times as fast under "
+            f"`examples/embedding.py` runs {speedup(result['example']):.1f} times as fast under "
             "`paropt_hpc.accel`, with the same checksum. The speed of this machine's memory varies "
             "by a factor of two or more, and with it the figures for the sparsest arrays."
         ),
