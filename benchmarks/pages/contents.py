@@ -123,7 +123,7 @@ def texts() -> dict[str, str]:
             "within a [guaranteed error](docs/mpi/tolerance.md)."
         ),
         "methods": wrapped(
-            "The baseline is dense float32 training on "
+            "The table compares each `method` with dense float32 training on "
             f"[{len(read('loops')['runs'])} cases]({TRAINING}#problems-of-other-fields), "
             "averaged over three seeds."
         ),
