@@ -29,7 +29,7 @@ html_theme = "furo"
 html_title = f"paropt-hpc {release}"
 html_theme_options = {"light_css_variables": {"code-font-size": "75%"}}  # fits 100 characters
 html_static_path = ["_static"]
-html_css_files = ["phone.css"]
+html_css_files = ["phone.css", "tables.css"]
 exclude_patterns = ["_build"]
 
 SHOWN = outside.shown_files()
