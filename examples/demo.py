@@ -179,7 +179,8 @@ def main():
     draw()
     print("\nThe bytes are those of rank 0. A busy machine changes the seconds, but not the bytes.")
     print("The dense runs send their zeros too, as a plain Allreduce does (PAROPT_SKIP_ZEROS=0).")
-    print(f"{CHART} plots the MLP's losses. Harder tasks add steps: see docs/choosing.md.")
+    print(f"{CHART} plots the MLP's losses.")
+    print("Harder tasks need more steps with a method: see docs/benchmarks/training.md.")
 
 
 if __name__ == "__main__":

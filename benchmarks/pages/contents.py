@@ -119,7 +119,7 @@ def texts() -> dict[str, str]:
         "unchanged program": wrapped(
             "An embedding's gradients are mostly zeros, which we skip. Without `--profile`, this "
             f"loop runs [{embedding:.1f} times]({KERNELS}#exact-sums-with-zeros) as fast as plain "
-            "mpi4py between two hosts at 1 Gbit/s. There, dense arrays need `--rtol`, which rounds "
+            "mpi4py between two hosts at 1 Gbit/s. Dense arrays need `--rtol`, which rounds "
             "within a [guaranteed error](docs/mpi/tolerance.md)."
         ),
         "methods": wrapped(

@@ -21,7 +21,7 @@ STRIDES = "strides"
 UNLIKE_OBJECTS = "different objects"
 _EDITS = {
     STRIDES: "a contiguous copy",
-    UNLIKE_OBJECTS: "like arrays on all ranks",
+    UNLIKE_OBJECTS: "matching arrays on all ranks",
     buffers.DATATYPE: "float32 or float64",
     tensors.NEEDS_GRADIENT: "x.detach()",
     tensors.LAZY_SIGN: "x.clone()",
