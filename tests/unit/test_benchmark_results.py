@@ -10,6 +10,7 @@ import pytest
 
 from paropt_hpc import minimize
 from paropt_hpc.averaging.report.advisor import steps_of
+from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.exchange.few_bits_cost import MUON_STEPS, STEPS, WHOLE
 
 BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
@@ -221,7 +222,8 @@ def test_the_simulated_search_of_the_readme_is_that_of_minimize(load, parallel):
 
     generations = clock.generations(clock.Task(sphere, 1, clock.CONSTANT, 7), parallel)
     count = sum(len(next(generations)[0]) for _ in range(10))
-    minimize(sphere, [(-5, 5)] * clock.VARIABLES, seed=7, target=1e-3, parallel=parallel)
+    bounds = [(-5, 5)] * clock.VARIABLES
+    minimize(sphere, bounds, seed=7, target=1e-3, parallel=parallel, comm=SerialCommunicator())
     assert points[:count] == points[count : 2 * count]
 
 
