@@ -14,6 +14,8 @@ from paropt_hpc.cluster.supervisor.plan import Request, make_plan
 TO_SHELL = [("", None), ("", 30), ("B:USR1@60", None), ("B:TERM@40", None), ("B:USR2@120", 20)]
 TO_RANKS = [("USR1@35", None), ("TERM@60", None), ("USR1@90", 30), ("USR2@30", 100)]
 SIGNALS = TO_SHELL + TO_RANKS
+# As one case, these seeds would run into the timeout on a busy machine.
+FURTHER_SEEDS = range(10, 50), range(50, 100), range(100, 150), range(150, 200)
 
 
 class Job:
@@ -47,11 +49,10 @@ class Job:
 
 @pytest.fixture(
     params=[
-        range(2),
-        pytest.param(range(2, 10), marks=pytest.mark.medium),
-        pytest.param(range(10, 200), marks=pytest.mark.slow),
+        pytest.param(range(2), id="few"),
+        pytest.param(range(2, 10), id="more", marks=pytest.mark.medium),
+        *(pytest.param(one, id=f"from-{one[0]}", marks=pytest.mark.slow) for one in FURTHER_SEEDS),
     ],
-    ids=["few", "more", "many"],
 )
 def jobs(request, monkeypatch, tmp_path):
     def made(signals, **options):
