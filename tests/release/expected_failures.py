@@ -42,3 +42,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if reason := listed.get(item.nodeid) or listed.get(item.nodeid.partition("[")[0]):
             item.add_marker(pytest.mark.xfail(reason=reason, run=run, strict=item.nodeid in listed))
+
+
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """A suite on ranks may have no slow test. If nothing matches at all, the other suites fail."""
+    is_empty = session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED
+    if is_empty and session.config.getoption("with_mpi"):
+        session.exitstatus = pytest.ExitCode.OK
