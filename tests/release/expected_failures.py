@@ -47,5 +47,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def pytest_sessionfinish(session: pytest.Session) -> None:
     """A suite on ranks may have no slow test. If nothing matches at all, the other suites fail."""
     is_empty = session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED
-    if is_empty and session.config.getoption("with_mpi"):
+    has_others = "deselected" in session.config.pluginmanager.getplugin("terminalreporter").stats
+    if is_empty and has_others and session.config.getoption("with_mpi"):
         session.exitstatus = pytest.ExitCode.OK

@@ -1,4 +1,4 @@
-"""The plugin of `make test-release` lets a suite on ranks be empty, and hides no failure."""
+"""The plugin of `make test-release` lets a suite on ranks lack slow tests, and hides no failure."""
 
 import os
 import subprocess
@@ -19,10 +19,11 @@ CONFTEST = 'def pytest_addoption(parser): parser.addoption("--with-mpi", action=
     [
         (["--with-mpi", "-m", "slow"], pytest.ExitCode.OK),
         (["--with-mpi"], pytest.ExitCode.TESTS_FAILED),
+        (["--with-mpi", "--ignore=test_quick.py"], pytest.ExitCode.NO_TESTS_COLLECTED),
         (["-m", "slow"], pytest.ExitCode.NO_TESTS_COLLECTED),
     ],
 )
-def test_only_a_suite_on_ranks_may_be_empty(tmp_path, options, status):
+def test_only_a_suite_on_ranks_may_have_all_its_tests_deselected(tmp_path, options, status):
     (tmp_path / "conftest.py").write_text(CONFTEST)
     (tmp_path / "test_quick.py").write_text("def test_fails(): assert False")
     environment = os.environ | {"PYTHONPATH": str(PLUGINS), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
