@@ -8,13 +8,13 @@ turns. Messages below the eager limit need no answer, but cost more processor ti
 from __future__ import annotations
 
 import os
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from paropt_hpc.comm.core import native
+from paropt_hpc.comm.core._rdma_ports import Port, ports_below
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -40,6 +40,11 @@ def duplex_bytes(comm: MPI.Intracomm) -> int:
     return int(comm.Get_attr(_key()) or UNLIMITED)
 
 
+def active_ports() -> list[Port]:
+    """Return this host's active RDMA ports, whatever their rate; starts no MPI."""
+    return ports_below(_DEVICES)
+
+
 def uses_fabric() -> bool:
     """Return whether this host has an RDMA fabric, and the library is not told to use TCP."""
     transports = os.environ.get("OMPI_MCA_btl", "")  # noqa: SIM112  (case-sensitive)
@@ -56,10 +61,7 @@ def _limit_between_hosts() -> int:
 
 def _has_fabric() -> bool:
     """Return whether this host has an active RDMA port, which Open MPI prefers to TCP."""
-    with suppress(OSError):
-        ports = _DEVICES.glob("infiniband/*/ports/*/state")
-        return any(_DEVICES.glob("cxi/*")) or any("ACTIVE" in port.read_text() for port in ports)
-    return False
+    return bool(active_ports())
 
 
 def _key() -> int:
