@@ -64,6 +64,11 @@ FROM_E32444F = {
 FROM_48A65BD = {
     f"{one}-method-by-nodes-steady-primed": {"method": one} for one in ("topk", "quantized")
 }
+# From 0.14.0 on, gossip with overlap has a mixing rule of its own.
+FROM_21202BA = {
+    "gossip-method-on-five-nodes-with-overlap": {"method": "gossip", "overlap": True},
+    "gossip-method-by-nodes-waiting": {"method": "gossip"},
+}
 STORED = {
     "4ca5463": OPTIONS,
     "14e6baa": ADDED,
@@ -72,6 +77,7 @@ STORED = {
     "e37a52d": FROM_E37A52D,
     "e32444f": FROM_E32444F,
     "48a65bd": FROM_48A65BD,
+    "21202ba": FROM_21202BA,
 }
 ALL = {name: options for cases in STORED.values() for name, options in cases.items()}
 
