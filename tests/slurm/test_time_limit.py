@@ -2,6 +2,7 @@
 
 import pytest
 from batch_job import Job
+from cluster import _until
 from code_blocks import ROOT
 
 pytestmark = pytest.mark.timeout(600)
@@ -43,6 +44,10 @@ import signal, time
 signal.signal(signal.SIGUSR1, lambda *_: print("warned"))
 time.sleep(55)
 print("the result")
+"""
+STALLS = """#!/bin/bash
+if [[ $1 == requeue || $1 == --signal=TERM ]] && mkdir stalled 2>/dev/null; then exec sleep 1000; fi
+PATH=${PATH#*:} exec "${0##*/}" "$@"
 """
 
 
@@ -131,3 +136,22 @@ def test_a_failure_has_its_own_status(slurm, folder, command, failure, status):
     assert job.end() == ("FAILED", 0), job.log()
     assert slurm.job(job.number)["ExitCode"] == f"{status}:0", job.log()
     assert ("ZeroDivisionError" in job.log()) == (status == 1)
+
+
+@pytest.mark.parametrize("command", ["scontrol", "scancel"], ids=["during", "before"])
+def test_a_job_whose_limit_passes_while_slurm_is_silent_restarts(slurm, folder, command):
+    """The first order of that command is still waiting when the limit's SIGTERM ends it."""
+    (folder / "bin").mkdir()
+    wrapper = folder / "bin" / command
+    wrapper.write_text(STALLS)
+    wrapper.chmod(0o755)
+    lines = (
+        "((SLURM_RESTART_COUNT)) && exit",
+        "export PATH=$PWD/bin:$PATH",
+        "exec paropt run -- bash -c 'trap \"\" TERM; sleep 1000'",
+    )
+    job = Job.of(slurm, folder, "--time=1 --open-mode=append", *lines)
+    job.shows("requeueing the job")
+    _until(lambda: slurm.job(job.number)["Restarts"] == "1", "the requeue", 120, job.log)
+    assert job.end() == ("COMPLETED", 1), job.log()
+    assert "DUE TO TIME LIMIT" in job.log()

@@ -5,6 +5,7 @@ import logging
 import math
 import signal
 import time
+from collections import deque
 from collections.abc import Iterator, Sequence
 
 from paropt_hpc.cluster.supervisor import decisions
@@ -20,6 +21,7 @@ __all__ = ["Countdown"]
 _log = logging.getLogger(__name__)
 
 _LOOK_AHEAD = 30  # seconds by which the lookout precedes a signal, so that it does not delay it
+_KEPT_ANSWERS = 8
 
 
 class Countdown:
@@ -47,6 +49,7 @@ class Countdown:
         self._has_stopped = False
         self._withholds_warning = False
         self._lookout: Lookout | None = None
+        self._answers: deque[float] = deque(maxlen=_KEPT_ANSWERS)
         self.schedule = make_schedule(plan, job.end - self._begun, earlier)
         self.is_withholding = False
         self.has_warned = False
@@ -74,7 +77,8 @@ class Countdown:
         lead = max(self.schedule.lead, 0 if self.has_warned else self.schedule.warn)
         if lead and self._plan.warning:
             lead = max(lead, self._plan.warning_lead) + EARLY
-        if not (lead and self._may_requeue(job) and self._left <= lead + _LOOK_AHEAD):
+        is_near = lead and job.is_running and self._left <= lead + _LOOK_AHEAD
+        if not (is_near and self._may_requeue(job)):
             self._close_lookout()
             return
         if self._lookout is None:
@@ -87,6 +91,10 @@ class Countdown:
         if job.is_running and not self._has_stopped:
             self._limit = job.end
 
+    def note_answer(self, seconds: float) -> None:
+        """Record how long Slurm has taken to describe the job."""
+        self._answers.append(seconds)
+
     def take_warning(self, job: JobState) -> bool:
         """Return whether the signal of ``--signal=B:`` that has just come is Slurm's warning."""
         if self._plan.request.once or self._warned_of == job.end or not self._is_warning_time(job):
@@ -95,22 +103,24 @@ class Countdown:
         return True
 
     def lead(self, job: JobState) -> float:
-        """Return how long before the limit to send SIGTERM; 0 while it could only kill."""
+        """Return how long before the limit to send SIGTERM; less while it could only kill."""
         is_warned = self._warned_of == job.end and not self.schedule.is_trial
         lead = math.inf if is_warned else self.schedule.lead
         if self._has_stopped:
             return lead
-        withholds = self._left <= lead and not self._may_handle(signal.SIGTERM)
+        latest = decisions.latest_signal(self._answers)
+        withholds = latest < lead and self._left <= lead and not self._may_handle(signal.SIGTERM)
         if withholds and not self.is_withholding:
             _log.info("no process handles SIGTERM, so the program runs on while there is time")
         self.is_withholding = withholds
-        return 0 if withholds else lead
+        return latest if withholds else lead
 
     def is_warning_due(self, job: JobState) -> bool:
         """Return whether to send the ranks Slurm's signal now, ahead of Slurm."""
         if not self.schedule.warn or self._signal_times or self._has_stopped:
             return False
-        is_due = self._left <= self.schedule.warn and self._may_requeue(job) and not job.preempted
+        is_due = self._left <= self.schedule.warn and self._may_requeue(job)
+        is_due = is_due and job.is_running and not job.preempted
         self._withholds_warning = is_due and not self._may_handle(self._plan.rank_warning)
         return is_due and not self._withholds_warning
 

@@ -1,7 +1,7 @@
 """The decisions of the supervisor, as pure functions of what it has observed."""
 
 import enum
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from paropt_hpc.errors import StoppedError
@@ -16,6 +16,7 @@ __all__ = [
     "ZeroExit",
     "earlier_lead",
     "ends_by_itself",
+    "latest_signal",
     "next_action",
     "next_lead",
     "scheduled_lead",
@@ -27,11 +28,12 @@ __all__ = [
     "why_not_requeue",
 ]
 
-LAST_MOMENT = 5  # seconds before the time limit; a job that has reached it does not start again
+LAST_MOMENT = 5  # seconds before the time limit, after which Slurm soon kills the supervisor too
 EARLY = 65  # seconds by which the signal of `#SBATCH --signal` may precede its time
 _NOISE = 2  # seconds by which the measured time of a signal or an end may be off
 _SAME_END = 10  # seconds
 _RECHECK = 8  # restarts
+_ANSWERS = 15  # of Slurm, for which time is kept; a signal and a requeue take about half as many
 _RUNNING = {"RUNNING", "CONFIGURING", "RESIZING", "SIGNALING", "STOPPED", "SUSPENDED"}
 
 
@@ -49,6 +51,7 @@ class JobState(NamedTuple):
     is_batch: bool = True
     log: str = ""
     nodelist: str = ""  # the hosts in Slurm's short notation
+    timed_out: bool = False  # the time limit has ended this start, and nobody has requeued it
 
     @property
     def limit(self) -> float:
@@ -59,6 +62,11 @@ class JobState(NamedTuple):
     def is_running(self) -> bool:
         """Whether the job has its nodes: it is neither cancelled nor requeued."""
         return self.state in _RUNNING
+
+    @property
+    def awaits_requeue(self) -> bool:
+        """Whether it is up to us to requeue the job: nobody has cancelled or requeued it."""
+        return self.is_running or self.timed_out
 
     def has_lost(self, hosts: Sequence[str]) -> bool:
         """Return whether the job goes on without one of these nodes."""
@@ -78,6 +86,8 @@ def next_action(
     job: JobState, hosts: Sequence[str], now: float, lead: float, *, asked_to_stop: bool
 ) -> Action:
     """Return what to do about a program on `hosts` that needs `lead` seconds to save."""
+    if job.timed_out:
+        return Action.REQUEUE  # the program may outlast the seconds that Slurm leaves us
     if not job.is_running:
         return Action.WAIT  # Slurm ends it
     if job.has_lost(hosts):
@@ -86,6 +96,15 @@ def next_action(
         return Action.REQUEUE
     is_due = job.end - now <= lead and not job.preempted  # some programs die of a second SIGTERM
     return Action.SIGNAL if asked_to_stop or is_due else Action.WAIT
+
+
+def latest_signal(answers: Iterable[float]) -> float:
+    """Return until how long before the limit SIGTERM may be withheld; 0 for the last moment.
+
+    Slurm's latest `answers` have taken so many seconds.
+    """
+    needed = _ANSWERS * max(answers, default=0)
+    return needed if needed > LAST_MOMENT else 0
 
 
 def slurm_has_signalled(job: JobState, witnessed: int, stop_signals: Sequence[int]) -> bool:
@@ -135,7 +154,7 @@ def verdict(ending: Ending, *, once: bool = False) -> Verdict:
 
 def why_not_requeue(job: JobState, max_restarts: int) -> str:
     """Return why an unfinished job does not start again; empty if it is to be requeued."""
-    if not job.is_running:
+    if not job.awaits_requeue:
         return f"the job is {job.state}, and is left to Slurm"
     if not (job.is_batch and job.may_requeue):
         return "the job may not be requeued; submit it again to resume"

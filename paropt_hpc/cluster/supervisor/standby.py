@@ -137,7 +137,7 @@ def _take_over(plan: Plan, controller: Controller, notes: Notes, stop: StopReque
         _log.info(
             "the run has ended with status %d; the job is requeued only to tell Slurm", status
         )
-        ends = not controller.await_state().is_running or not controller.requeue()
+        ends = not controller.await_state().awaits_requeue or not controller.requeue()
     if not ends:
         notes.remove()
         supervision.cancel()

@@ -3,12 +3,12 @@
 import contextlib
 import logging
 import math
-import os
 import signal
 import subprocess
 import time
 from pathlib import Path
 
+from paropt_hpc import _nfs
 from paropt_hpc._stopwatch import Stopwatch
 from paropt_hpc.cluster import clients
 from paropt_hpc.cluster.supervisor import _progress, decisions, steps
@@ -41,8 +41,10 @@ class Supervision:
 
     def __init__(self, plan: Plan, controller: Controller, notes: Notes, stop: StopRequest) -> None:
         self._plan, self._controller, self._notes, self._stop = plan, controller, notes, stop
+        begun = time.monotonic()
         self._job, self._asked = controller.await_state(), time.monotonic()
         self._countdown = Countdown(plan, controller, self._job, notes.zero_exits)
+        self._countdown.note_answer(self._asked - begun)
         self._history = History(notes, self._job.restarts)
         self._stopping: float | None = None  # since when
         self._has_request = False  # a signal, and not the clock, stops the program
@@ -52,6 +54,7 @@ class Supervision:
         self._signalled: set[str] = set()
         self._forwarded = False
         self._requeued = False
+        self._note_timeout()
 
     def run(self) -> int | None:
         """Return the exit status of the program; None if it is not finished."""
@@ -85,9 +88,9 @@ class Supervision:
     def requeue(self) -> bool:
         """Requeue the unfinished job; return False if it goes on."""
         self._refresh(wait=True)
-        if self._job.is_running and not self._requeued and (refusal := self._ask_for_requeue()):
-            _log.warning("the program is not finished, and %s", refusal)
-            return False
+        if self._job.awaits_requeue and not self._requeued and (why := self._ask_for_requeue()):
+            _log.warning("the program is not finished, and %s", why)
+            return not self._job.is_running
         return True
 
     def cancel(self) -> None:
@@ -137,8 +140,8 @@ class Supervision:
             self._refresh()
             if self._countdown.take_warning(self._job):
                 number = self._stop.number = 0
-        self._has_request = bool(number)
-        return self._has_request
+        self._has_request = bool(number) and not self._job.timed_out
+        return bool(number)
 
     def _may_start(self) -> bool:
         hosts, least = self._job.hosts, self._plan.min_nodes
@@ -184,19 +187,26 @@ class Supervision:
         witness = Witness(self._controller, hosts, self._plan.stop_signals)
         with self._countdown.running(records):
             status = self._run_commands(environ, hosts, witness, records)
+        ended = time.time()
         witness.close()
         witnessed = witness.number
         is_held = witnessed == self._plan.rank_warning and records.is_holding()
         if is_held and not records.signal_time(witnessed):
             witnessed = 0
+        was_interrupted = self._is_interrupted(witnessed)
         self._refresh(wait=True)
-        lost = not self._is_interrupted(witnessed) and self._controller.node_is_lost(hosts)
-        self._refresh(wait=True)
+        lost = False
+        if not self._job.timed_out:  # after which there is no time for further questions
+            lost = not self._is_interrupted(witnessed) and self._controller.node_is_lost(hosts)
+            self._refresh(wait=True)
+        # The limit may also come only while Slurm answers, after the program's own end.
+        is_in_time = self._job.timed_out and ended < self._job.end
+        interrupted = was_interrupted if is_in_time else self._is_interrupted(witnessed)
         after = _stamp(self._result)
         return Ending(
             status,
             # A signal to the program's step alone passes the witness by.
-            interrupted=self._is_interrupted(witnessed) or (not status and records.is_caught()),
+            interrupted=interrupted or (not status and records.is_caught()),
             node_lost=lost or self._job.has_lost(hosts),
             result_missing=self._result is not None and after is None,
             result_new=after not in (None, before),
@@ -248,7 +258,9 @@ class Supervision:
             self._countdown.advance(self._job, records, witness.number)
             self._warn_if_due(process, records)
             self._release_if_due(records)
-            pause = POLL if self._plan.stands_by or done is not Action.WAIT else _POLL_FIXED
+            # While the signal is withheld, the answers tell how much time a requeue will take.
+            is_watchful = self._plan.stands_by or self._countdown.is_withholding
+            pause = POLL if is_watchful or done is not Action.WAIT else _POLL_FIXED
             if self._action(hosts) is not done:
                 pause = _POLL_URGENT
             if time.monotonic() - self._asked >= pause:
@@ -312,7 +324,7 @@ class Supervision:
 
     def _await_other_steps(self, ending: Ending) -> None:
         """Let programs beside this one save as well: a requeue ends all steps of the job."""
-        if ending.node_lost or not self._controller.steps():
+        if ending.node_lost or self._job.timed_out or not self._controller.steps():
             return
         if not ending.interrupted:
             if not self._may_requeue:
@@ -334,7 +346,9 @@ class Supervision:
 
     def _action(self, hosts: tuple[str, ...]) -> Action:
         asked = self._is_asked_to_stop()
-        job = self._job._replace(end=math.inf) if self._plan.request.once else self._job
+        job = self._job
+        if self._plan.request.once:
+            job = job._replace(end=math.inf, timed_out=False)
         lead = 0 if asked else self._countdown.lead(job)
         return decisions.next_action(job, hosts, time.time(), lead, asked_to_stop=asked)
 
@@ -342,13 +356,15 @@ class Supervision:
         """Return whether the action is done; a step that is only starting gets no signal yet."""
         if action is Action.KILL:
             process.kill()
-        elif action is not Action.WAIT:
+        elif action is not Action.WAIT and not self._job.timed_out:
             self._signal(process)
         if action is Action.REQUEUE and not self._requeued:
             remedy = "see --signal-before"
             if self._countdown.is_withholding:
                 remedy = "if it does not resume by itself, raise --time and use slurm/once.sbatch"
             _log.warning("the program has not ended in time; %s", remedy)
+            if self._stop.number and not self._job.timed_out:
+                self._refresh(wait=True)  # a requeue would revive a job that was just cancelled
             self._ask_for_requeue()
         return action is not Action.SIGNAL or bool(self._signalled) or not self._plan.request.srun
 
@@ -406,16 +422,26 @@ class Supervision:
             self._history.note_zero_exit(new)
 
     def _refresh(self, *, wait: bool = False) -> None:
+        begun = time.monotonic()
         answer = self._controller.await_state() if wait else self._controller.state()
         self._job, self._asked = answer or self._job, time.monotonic()
+        self._countdown.note_answer(self._asked - begun)
         self._countdown.follow(self._job)
+        self._note_timeout()
+
+    def _note_timeout(self) -> None:
+        """Let the SIGTERM of the time limit count as ours, and not as somebody's request."""
+        if self._job.timed_out and self._stopping is None:
+            self._has_request = False
+            self._stopping = time.monotonic()
+            self._countdown.note_sigterm()
 
 
 def _stamp(file: str | None) -> tuple[int, int] | None:
     """Return what changes when a file is written; None if it is missing or empty."""
     with contextlib.suppress(OSError):
         if file is not None:
-            os.scandir(Path(file).parent).close()  # NFS then forgets that the file was missing
+            _nfs.refresh(Path(file))
             about = Path(file).stat()
             return (about.st_ino, about.st_mtime_ns) if about.st_size else None
     return None

@@ -1,0 +1,197 @@
+"""A slow controller costs no restart. The real `Controller` asks a model of Slurm's commands."""
+
+import math
+import signal
+import subprocess
+
+import pytest
+from simulated_job import KILL_WAIT, LIMIT, Program, Start
+
+from paropt_hpc.cluster import clients
+from paropt_hpc.cluster.supervisor import controller
+from paropt_hpc.cluster.supervisor.batch_script import read_script
+from paropt_hpc.cluster.supervisor.decisions import LAST_MOMENT, JobState
+from paropt_hpc.cluster.supervisor.notes import Notes
+from paropt_hpc.cluster.supervisor.plan import Request, make_plan
+
+
+class Killed(Exception):
+    """Slurm's SIGKILL has reached the supervisor."""
+
+
+class SlowStart(Start):
+    """Each command takes `delay(seconds left)`, and Slurm notices the limit `late`, as it may.
+
+    The end of the job sends SIGTERM to all its processes, also to a waiting command. That has had
+    no effect then, unless `loses_answer`.
+    """
+
+    def __init__(self, program, plan, delay, *, restarts=0, left=400, late=0, **events):
+        super().__init__(program, plan, restarts, left, 0)
+        self.requeued_at = self.signalled_at = None
+        self.requests = 0
+        self._delay = delay
+        self._restarts = restarts
+        self._loses_answer = events.get("loses_answer", False)
+        self._cancelled = LIMIT - events.get("cancelled", -math.inf)
+        self._ends_at = min(LIMIT + late, self._cancelled)
+        self._killed_at = self._ends_at + KILL_WAIT
+        self._has_ended = False
+        real = controller.Controller({"SLURM_JOB_ID": "7"})
+        for name in "state", "await_state", "steps", "signal", "requeue":
+            setattr(self, name, getattr(real, name))
+
+    def run(self, monkeypatch, notes):
+        monkeypatch.setattr(clients, "run", self._command)
+        monkeypatch.setattr(controller, "time", self)
+        try:
+            return super().run(monkeypatch, notes)
+        except Killed:
+            return None if self.is_requeued else "killed"
+
+    def sleep(self, seconds):
+        """Return whether the job has ended meanwhile."""
+        had_ended, until = self._has_ended, self.now + seconds
+        while self.now < until and self._has_ended == had_ended:
+            self.now += 0.1
+            self._tick()
+        return self._has_ended != had_ended
+
+    def wait(self, seconds):
+        self.sleep(0.5)
+        if self._status is None:
+            raise subprocess.TimeoutExpired("srun", seconds)
+        return self._status
+
+    def _tick(self):
+        if self.now >= self._killed_at:
+            raise Killed
+        if self.begun is not None and self._status is None:
+            self._work()
+        if self.now >= self._ends_at and not self._has_ended:
+            self._has_ended = True
+            self._stop.number = signal.SIGTERM
+            self._terminate()
+
+    def _terminate(self):
+        if self.begun is not None and self._status is None:
+            self.signalled_at = self.signalled_at or LIMIT - self.now
+            self._to_task(signal.SIGTERM)
+
+    def _command(self, *command, env):
+        line = " ".join(command)
+        if "hostnames" in line:
+            return subprocess.CompletedProcess(command, 0, "n1", "")
+        is_killed = self.sleep(self._delay(LIMIT - self.now))
+        if is_killed and not (self._loses_answer and "requeue" in line):
+            return subprocess.CompletedProcess(command, -signal.SIGTERM, "", "")
+        answer = self._answer(line)
+        return subprocess.CompletedProcess(command, -signal.SIGTERM * is_killed, answer, "")
+
+    def _answer(self, line):
+        if "show job" in line:
+            return self._record()
+        if "show step" in line:
+            return "StepId=7.batch" + "\nStepId=7.0" * (self._status is None)
+        if "--signal=TERM" in line:
+            self._terminate()
+        elif "requeue" in line:
+            self.requests += 1
+            self.is_requeued = True
+            self.requeued_at = LIMIT - self.now
+            self._restarts += 1
+            self._ends_at = min(self._ends_at, self.now)
+            self._killed_at = self._ends_at + KILL_WAIT
+        return ""
+
+    def _record(self):
+        is_over = self._has_ended or self.is_requeued
+        is_timeout = is_over and LIMIT <= self._ends_at < self._cancelled
+        return (
+            f"JobId=7 JobState={'COMPLETING' if is_over else 'RUNNING'} "
+            f"Reason={'TimeLimit' if is_timeout else 'None'} Restarts={self._restarts} "
+            f"StartTime=0 EndTime={int(self._ends_at) if is_over else LIMIT} NodeList=n1"
+        )
+
+
+@pytest.fixture
+def run(monkeypatch, tmp_path):
+    def started(program, delay, request=(), **events):
+        job = JobState("RUNNING", ("n1",), 0, LIMIT)
+        plan = make_plan(Request(("program",), **dict(request)), read_script(""), {}, job)
+        start = SlowStart(program, plan, delay, **events)
+        with monkeypatch.context() as patch:
+            start.status = start.run(patch, Notes(tmp_path / "notes"))
+        return start
+
+    return started
+
+
+def endless(answer="dies"):
+    return Program(math.inf, answer)
+
+
+def stalls(seconds, since=LAST_MOMENT + 1):
+    """Return the delays of a controller that is quick until so long before the limit."""
+    return lambda left: seconds if left < since else 0
+
+
+@pytest.mark.parametrize("answer", ["dies", "ignores"])
+@pytest.mark.parametrize("delay", [0.5, 1, 2, 5, 8])
+def test_the_signal_leaves_time_for_a_requeue_before_the_limit(run, delay, answer):
+    start = run(endless(answer), lambda _: delay)
+    assert (start.status, start.requests) == (None, 1)
+    assert start.signalled_at < min(120, 16 * delay + 1)
+    assert start.requeued_at > 0 or answer == "ignores"
+
+
+def test_a_quick_controller_leaves_the_program_all_its_time(run):
+    start = run(endless(), lambda _: 0.2)
+    assert 0 < start.requeued_at < start.signalled_at <= LAST_MOMENT
+
+
+def test_a_controller_that_slows_down_while_the_signal_is_withheld_is_noticed(run):
+    assert run(endless(), stalls(3, since=70)).requeued_at > 0
+
+
+@pytest.mark.parametrize("answer", ["dies", "ignores", "goes on"])
+@pytest.mark.parametrize("delay", [1, 2, 3, 4, 6, 8])
+@pytest.mark.parametrize("loses_answer", [False, True])
+def test_a_job_that_reaches_its_limit_is_requeued_once(run, delay, answer, loses_answer):
+    """The limit meets each of the commands in turn."""
+    start = run(endless(answer), stalls(delay), loses_answer=loses_answer)
+    assert (start.status, start.requests) == (None, 1)
+
+
+@pytest.mark.parametrize("delay", [0, 1, 2, 4, 8])
+@pytest.mark.parametrize("cancelled", [100, 6, 4, 2, 1])
+def test_a_cancelled_job_is_not_requeued_afterward(run, delay, cancelled):
+    start = run(endless("ignores"), stalls(delay), cancelled=cancelled)
+    assert not start.is_requeued or start.requeued_at > cancelled
+
+
+@pytest.mark.parametrize("rule", [{"once": True}, {"max_restarts": 0}])
+def test_the_limit_overrules_no_reason_against_a_requeue(run, rule):
+    start = run(endless(), stalls(4), rule)
+    assert start.requests == 0
+
+
+def test_a_program_that_has_finished_in_time_does_not_run_again(run):
+    program = Program(400 - 7, "dies")
+    start = run(program, stalls(10, since=7.5))
+    assert (start.status, start.requests, program.finishes) == (0, 0, 1)
+    assert start.now > LIMIT
+
+
+def test_starts_that_time_out_before_the_program_begins_end_after_the_second(run, caplog):
+    starts = [run(endless(), lambda _: 3, restarts=restarts, left=2) for restarts in (0, 1)]
+    assert [one.requests for one in starts] == [1, 0]
+    assert "two starts in a row were too late" in caplog.text
+
+
+def test_a_program_that_ends_after_the_limit_finishes_at_most_three_times(run):
+    program = Program(400 + 3, "goes on")
+    restarts = 0
+    while run(program, stalls(6), restarts=restarts).is_requeued:
+        restarts += 1
+    assert 1 <= program.finishes <= 3
