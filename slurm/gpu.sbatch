@@ -7,7 +7,7 @@
 # SITE: the size of the job. Each rank starts one thread for each of its CPUs.
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=2
-#SBATCH --cpus-per-task=1
+#SBATCH --cpus-per-task=2
 # Per node, not per task: a rank that sees only its own GPU cannot copy to another.
 #SBATCH --gpus-per-node=2
 #SBATCH --time=01:00:00
@@ -31,6 +31,7 @@
 # export PAROPT_NCCL=1
 
 if (($# == 0)); then
+  paropt info | grep -A2 'CUDA kernels *not built' && exit 1  # it would only time CPUs
   paropt run -- paropt selftest || exit
   exec paropt run -- paropt bench
 fi

@@ -175,6 +175,8 @@ def _devices() -> Fact:
         found = device.devices()
     except RuntimeError as error:  # a driver that is there and does not work
         return Fact("GPU devices", str(error).splitlines()[0], False)
+    if not found and device.cuda_module() is None:
+        return Fact("GPU devices", "unknown, since it takes the CUDA kernels to list them", False)
     if not found:
         return Fact("GPU devices", f"0; {device.why_none()}", False)
     lines = [

@@ -50,6 +50,7 @@ _FIRST_ON_GPUS = (
     "# export PAROPT_NCCL=1",
     "",
     "if (($# == 0)); then",
+    "  paropt info | grep -A2 'CUDA kernels *not built' && exit 1  # it would only time CPUs",
     "  paropt run -- paropt selftest || exit",
     "  exec paropt run -- paropt bench",
     "fi",
@@ -83,6 +84,7 @@ def examples() -> dict[str, str]:
             "Start one rank for each GPU: a rank uses the GPU of its place on the node.",
             words=Words(subject='--set train.device=gpu "$@"', preamble=_FIRST_ON_GPUS),
             ntasks_per_node=2,
+            cpus_per_task=2,  # NCCL polls on a thread of its own
             gpus_per_node=2,
         ),
         _example(

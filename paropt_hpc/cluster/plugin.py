@@ -7,12 +7,13 @@ import shutil
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from paropt_hpc.comm.core._duplex import active_ports
 from paropt_hpc.cluster import clients
 from paropt_hpc.cluster.directives import long_options
 from paropt_hpc.comm import mpich_wheel
 from paropt_hpc.comm.launcher import srun_plugin
 
-__all__ = ["default_plugin", "plugin_of_library", "pmi2_library", "pmi2_variables"]
+__all__ = ["default_plugin", "plugin_of_library", "pmi2_library", "pmi2_variables", "unused_ports"]
 
 _log = logging.getLogger(__name__)
 
@@ -50,6 +51,19 @@ def pmi2_variables(
     if mpich_wheel.NETMOD not in environ and not in_container and uses_mpich_wheel(command):
         variables |= mpich_wheel.WORKAROUND
     return variables
+
+
+def unused_ports(command: Sequence[str], environ: Mapping[str, str]) -> list[str]:
+    """Return this host's active RDMA ports if the workaround keeps a command away from them.
+
+    Over libfabric, the wheel prefers sockets to verbs, unless the user names a provider.
+    """
+    from paropt_hpc.cluster.command_library import uses_mpich_wheel
+
+    if environ.get(mpich_wheel.NETMOD) != "ofi" or environ.get("FI_PROVIDER"):
+        return []
+    ports = [str(port) for port in active_ports()]
+    return ports if ports and (mpich_wheel.MARK in environ or uses_mpich_wheel(command)) else []
 
 
 def _at_this_site(plugin: str) -> str:

@@ -32,3 +32,17 @@ def test_the_image_gets_the_sources_of_the_package_and_known_extras():
     assert [name for name in copied if not (ROOT / name).exists()] == []
     extras = set(",".join(re.findall(r"extras=([\w,]+)", APPTAINER)).split(","))
     assert extras <= PROJECT["optional-dependencies"].keys()
+
+
+def test_every_recipe_for_a_cluster_serves_the_readme_and_leaves_pytorch_out():
+    page = (ROOT / "docs/install.md").read_text()
+    section = page.partition("## Without a compiler")[2].partition("## Extras")[0]
+    commands = re.findall(r"pip (?:install|download) ([^`\n#]*)", section)
+    ours = [one for one in commands if re.search(r"""(^| )['"]?(\.|\$\{wheel|dist/)""", one)]
+    assert len(ours) >= 7
+    for command in [*ours, re.search(r"^ +extras=(.*)", APPTAINER, re.MULTILINE)[1]]:
+        assert "data,plots" in command
+        assert "torch" not in command
+        assert re.findall(r"cuda(\d+)", command) == re.findall(r"nvidia-nccl-cu(\d+)", command)
+    assert 'depends_on("py-scikit-learn")' in SPACK
+    assert 'depends_on("py-matplotlib")' in SPACK

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from paropt_hpc import launchers
-from paropt_hpc.cluster.plugin import plugin_of_library, pmi2_variables
+from paropt_hpc.cluster.plugin import plugin_of_library, pmi2_variables, unused_ports
 from paropt_hpc.cluster.supervisor import shared_memory, steps
 from paropt_hpc.cluster.supervisor.abort_status import with_recorded_status
 from paropt_hpc.cluster.supervisor.advice import _threads_line, missing_lines, shares_cores
@@ -112,7 +112,7 @@ def _running_job(controller: Controller) -> JobState:
                 "paropt run needs Slurm's commands, so start it outside any container"
             )
         time.sleep(_PATIENCE / 60)
-    if not job.is_running:
+    if not job.awaits_requeue:
         raise ConfigError(f"job {controller.job} is {job.state}; paropt run needs a running job")
     return job
 
@@ -149,6 +149,13 @@ def _explain(plan: Plan, script: BatchScript, controller: Controller, job: JobSt
         _log.info(
             "the CPUs of this job are hyperthreads, so its threads share cores; for a core each, "
             "add `#SBATCH --hint=nomultithread`"
+        )
+    if ports := unused_ports(plan.request.command, variables):
+        _log.warning(
+            "PyPI's MPICH needs MPIR_CVAR_CH4_NETMOD=ofi under srun, and then connects the nodes "
+            "by TCP, so the RDMA port %s stays unused; for its speed, load the site's MPI library "
+            "and install paropt-hpc against it",
+            ", ".join(ports),
         )
     if "SLURM_STEPMGR" in environ and plan.stands_by:
         _log.info("with Slurm's step manager the job is requeued if it loses a node")

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from paropt_hpc.cluster import sbatch
+from paropt_hpc.cli.machine import show_facts
+from paropt_hpc.cluster import environment, sbatch
 from paropt_hpc.cluster.directives import directives
 from paropt_hpc.cluster.examples import examples
 from paropt_hpc.cluster.sbatch import (
@@ -262,3 +263,25 @@ def test_a_wrong_setting_is_refused_before_submission(tmp_path):
 def test_the_file_for_gpus_has_the_line_for_nccl_that_the_manual_names():
     text = examples()["gpu.sbatch"]
     assert text.index("\n# export PAROPT_NCCL=1\n") < text.index("paropt selftest")
+
+
+@pytest.mark.parametrize("is_built", [False, True])
+@pytest.mark.parametrize("arguments", [(), ("run.toml",)])
+def test_the_file_for_gpus_times_nothing_without_the_cuda_kernels(
+    fake_program, monkeypatch, tmp_path, capsys, is_built, arguments
+):
+    monkeypatch.setattr(environment, "_module", lambda _: object() if is_built else None)
+    show_facts([environment._cuda()])
+    (tmp_path / "info").write_text(capsys.readouterr().out)
+    fake_program("paropt", f'[[ $1 == info ]] && cat {tmp_path}/info || echo "$@"')
+    command = "bash", ROOT / "slurm/gpu.sbatch", *arguments
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    stops = not (is_built or arguments)
+    assert (done.returncode, "run -- paropt" in done.stdout) == (int(stops), not stops)
+    assert ("PAROPT_BUILD_CUDA=1" in done.stdout) == stops
+    assert directives(examples()["gpu.sbatch"])["cpus-per-task"] == "2"
+
+
+def test_info_counts_no_gpus_without_the_cuda_kernels(monkeypatch):
+    monkeypatch.setattr(environment.device, "cuda_module", lambda: None)
+    assert environment._devices().value.startswith("unknown")

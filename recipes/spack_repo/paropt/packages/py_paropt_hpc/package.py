@@ -38,6 +38,8 @@ class PyParoptHpc(PythonPackage, CudaPackage):
         depends_on("py-rich@13.7.1:")
         depends_on("py-pydantic@2.9:")
         depends_on("py-jinja2@3.1:")
+        depends_on("py-scikit-learn")  # the data of the examples
+        depends_on("py-matplotlib")  # the chart of `paropt bench`
         depends_on("py-torch@2.8:", when="+torch")
         depends_on("py-cupy+cuda", when="+cuda")
         for arch in CudaPackage.cuda_arch_values:
