@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote_plus, unquote_plus
 
-from paropt_hpc import launchers
+from paropt_hpc import _nfs, launchers
 
 _PID = os.getpid()
 _STEP = "SLURM_JOB_ID", "SLURM_STEP_ID", "SLURM_SRUN_COMM_PORT"
@@ -65,6 +65,7 @@ def find(mpi: Any, ranks: Sequence[int]) -> tuple[int, str] | None:
 
 def _read(mpi: Any, ranks: Sequence[int]) -> Iterator[str]:
     if path := _file(mpi):
+        _nfs.refresh(path)
         yield from path.read_text(encoding="ascii", errors="replace").splitlines()
     elif _has_name_service(mpi):
         yield mpi.Lookup_name(_name("any"))  # in a healthy job this raises, and is the only lookup

@@ -19,6 +19,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, create_model
 from pydantic.functional_validators import ModelWrapValidatorHandler
 from pydantic_core import InitErrorDetails
 
+from paropt_hpc import _nfs
 from paropt_hpc._deprecation import compat
 from paropt_hpc._whole_numbers import as_int
 from paropt_hpc.errors import ConfigError, check_format_version
@@ -292,6 +293,7 @@ def _drop_displaced(kind: type[Section], values: dict[str, Any], kept: set[str])
 
 def read_toml(path: Path) -> dict[str, Any]:
     """Return the unchecked values of a file of settings; raise ConfigError if it is not TOML."""
+    _nfs.refresh(path)
     try:
         stored_version(content := path.read_bytes(), path)
     except OSError as error:

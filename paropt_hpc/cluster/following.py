@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
+from paropt_hpc import _nfs
 from paropt_hpc.cluster import clients
 from paropt_hpc.cluster.job import Array, Job
 
@@ -45,7 +46,8 @@ def follow(
             now, code = described.get("JobState", "UNKNOWN"), described.get("ExitCode", "unknown")
             if not records:
                 now, code = controller.accounted(number).get(number, (now, code))
-            if (chosen := Path(described.get("StdOut", log))).is_file():
+            chosen = Path(described.get("StdOut", log))
+            if _nfs.exists(chosen) and chosen.is_file():
                 log = chosen
             if ended := now in _ENDED or not records:  # first the last lines, then the state
                 _show_tail(log, shown, show)
@@ -143,6 +145,7 @@ def _elements(described: Mapping[str, str]) -> tuple[int, ...]:
 
 def _show_tail(log: Path, shown: int, show: Callable[[str], None]) -> int:
     """Show the complete lines of a log after position `shown`; return the new position."""
+    _nfs.refresh(log)
     if not log.exists():
         return shown
     with log.open("rb") as file:

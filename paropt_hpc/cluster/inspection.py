@@ -3,12 +3,10 @@
 import json
 import os
 import platform
-import time
 from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
-from uuid import uuid4
 
 import numpy as np
 
@@ -20,6 +18,7 @@ from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm.core import native
 from paropt_hpc.comm.launcher import launched_size, local_device, srun_plugin
 from paropt_hpc.errors import ConfigError, on_every_rank
+from paropt_hpc.runs._sharing import REMEDY, blind_ranks
 from paropt_hpc.runs.versions import commits_differ
 
 __all__ = ["in_job", "inspect", "local_device", "preflight", "visible_devices"]
@@ -136,31 +135,9 @@ def _devices(ranks: list[dict[str, Any]]) -> Fact:
 
 
 def _shared_folder(comm: Communicator, folder: Path) -> Fact:
-    """Let rank 0 write a file and all others look for it."""
-    token = np.frombuffer(uuid4().bytes, np.uint8).copy()
-    comm.broadcast(token)
-    path = folder / f".preflight-{token.tobytes().hex()}"
-    with comm.raise_on_all_ranks():
-        if comm.rank == 0:
-            folder.mkdir(parents=True, exist_ok=True)
-            path.touch()
-    seen = comm.gather_scalars(float(_appears(path)))
-    if comm.rank == 0:
-        path.unlink()
-    blind = np.flatnonzero(seen == 0)
-    if not blind.size:
-        return Fact("run folder", f"{folder}, seen by every rank")
-    value = f"{folder} is not the same on rank {blind[0]}"
-    return Fact("run folder", value, False, "put it on a file system that all nodes share")
-
-
-def _appears(path: Path) -> bool:
-    deadline = time.monotonic() + _ATTRIBUTE_CACHE
-    while not path.exists():
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(0.2)
-    return True
+    if blind := blind_ranks(comm, folder, _ATTRIBUTE_CACHE):
+        return Fact("run folder", f"{folder} is not the same on rank {blind[0]}", False, REMEDY)
+    return Fact("run folder", f"{folder}, seen by every rank")
 
 
 def _versions(comm: Communicator) -> str:

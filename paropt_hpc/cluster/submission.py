@@ -8,6 +8,7 @@ from dataclasses import fields
 from pathlib import Path
 from typing import NamedTuple
 
+from paropt_hpc import _nfs
 from paropt_hpc.cluster import clients, site_options
 from paropt_hpc.cluster.durations import parse_duration, signal_seconds, slurm_duration
 from paropt_hpc.cluster.following import follow, follow_arrays
@@ -211,6 +212,7 @@ def check_folder(folder: Path) -> None:
     ConfigError
         The message names the job or the folder.
     """
+    _nfs.refresh(folder)
     resumable = any((folder / "checkpoints").glob("*"))
     if (folder / "summary.json").exists() and not resumable:
         raise ConfigError(

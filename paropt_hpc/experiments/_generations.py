@@ -19,6 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from paropt_hpc import _nfs
 from paropt_hpc.errors import ConfigError, check_format_version
 from paropt_hpc.metaheuristics import Space
 from paropt_hpc.runs import write_atomically
@@ -82,6 +83,7 @@ def pinned(config: Config, generation: int) -> dict[str, Any]:
 
 def of_sweep(folder: Path) -> int:
     """Return the generation that a folder records, or else that of its oldest run."""
+    _nfs.refresh(folder)
     if (path := folder / _FORMAT.name).exists():
         record = _FORMAT.read(read_json(path), path)
         if _is_ambiguous(record):
@@ -92,6 +94,7 @@ def of_sweep(folder: Path) -> int:
 
 def record_sweep(folder: Path) -> None:
     """Record the generation of a folder before a run is added to it."""
+    _nfs.refresh(folder)
     if not (path := folder / _FORMAT.name).exists() or _is_ambiguous(read_json(path)):
         record = {RECORD: of_sweep(folder)}
         if _is_ambiguous(record):  # the added run would pass for one of the fourth generation
@@ -135,6 +138,7 @@ def warn_of_open_top_k(facts: Mapping[str, Any], base: Config, space: Space) -> 
 
 def read_json(path: Path) -> dict[str, Any]:
     """Return the table in a file; empty if it is missing or damaged, which its owner reports."""
+    _nfs.refresh(path)
     with suppress(OSError, ValueError, TypeError):
         return dict(json.loads(path.read_bytes()))
     return {}

@@ -5,6 +5,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+from paropt_hpc import _nfs
 from paropt_hpc._deprecation import old_arguments
 from paropt_hpc.comm.launcher import mpiexec
 from paropt_hpc.errors import ConfigError, StoppedError
@@ -41,6 +42,7 @@ Outcome = str
 def outcome(folder: Path, run: Run) -> Outcome:
     """Return the state of a run in the folder of an experiment; local."""
     place = folder / run.name
+    _nfs.refresh(place)
     if (place / "summary.json").exists():
         return "done"
     return "failed" if (place / FAILURE).exists() else "missing"
@@ -55,6 +57,8 @@ def check_settings(sweep: Sweep, path: Path, folder: Path) -> None:
     ConfigError
         The message names the run and a setting that has changed.
     """
+    for run in sweep.runs():
+        _nfs.refresh(folder / run.name)
     # A run that has not begun would get today's defaults, and differ from its repetitions.
     all_begun = all((folder / run.name / "config.toml").exists() for run in sweep.runs())
     for run in sweep.runs():

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 from pydantic import Field, model_validator
 
+from paropt_hpc import _nfs
 from paropt_hpc._deprecation import old_members
 from paropt_hpc.comm.launcher import launched_rank
 from paropt_hpc.errors import ConfigError, install_hint
@@ -266,6 +267,8 @@ class SearchConfig(Section):
         Algorithm, population and default budget then suit ``run.parallel`` and ``asynchronous``.
         """
         folder, saved = self.folder or folder, None
+        if self.run.resume and folder is not None:
+            _nfs.refresh(folder)
         resumes = self.run.resume and self.algorithm.name == "auto"
         if resumes and folder is not None and (folder / "config.toml").exists():
             saved = load_saved(folder).algorithm
@@ -623,6 +626,7 @@ def stored_search(folder: Path) -> SearchConfig | None:
 def load_saved(folder: Path) -> SearchConfig:
     """Return the settings that a search has written to its run folder; raises ConfigError."""
     path = folder / "config.toml"
+    _nfs.refresh(path)
     try:
         # Earlier releases did not quote a name such as "höhe".
         text = re.sub(r"(?m)^(\w+)(?= = \{)", r'"\1"', path.read_text(encoding="utf-8-sig"))

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import numpy as np
 
+from paropt_hpc import _nfs
 from paropt_hpc.errors import DataError
 from paropt_hpc.metaheuristics.cells import UnknownChoice
 from paropt_hpc.metaheuristics.record import Columns, Record, table_files
@@ -23,6 +24,7 @@ def earlier_files(names: str | Sequence[str]) -> list[Path]:
     files = []
     for name in [names] if isinstance(names, str) else names:
         path = Path(name).expanduser()
+        _nfs.refresh(path)
         if not (found := [path] if path.is_file() else table_files(path)):
             raise DataError(
                 f"run.earlier must be a CSV file or a run folder with evaluations.csv, got {name!r}"

@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing, suppress
 from typing import Any
 
+from paropt_hpc import _nfs
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.errors import ConfigError
@@ -148,6 +149,8 @@ def search(
         with comm.raise_on_all_ranks():
             if comm.rank == 0 and config.folder is not None:
                 folder = held.enter_context(closing(SearchFolder(config, facts or {})))
+        if config.folder is not None:
+            _nfs.refresh(config.folder)  # all ranks write there, and have just found it missing
         run = Run(config, comm, problem, budget, folder, observer, watch)
         ended = _schedule(run, method, objective, training)
         summary = _summary(run, ended)

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc import _nfs
 from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.errors import DataError
 from paropt_hpc.metaheuristics.cells import Choices
@@ -228,6 +229,7 @@ def best_of(records: Sequence[Record]) -> Record | None:
 
 def table_files(folder: Path) -> list[Path]:
     """Return the files of all writers, ``evaluations.csv`` first."""
+    _nfs.refresh(folder)
     named = [path for path in folder.glob("evaluations*.csv") if _NAME.fullmatch(path.name)]
     return sorted(named, key=lambda path: (len(path.name), path.name))
 

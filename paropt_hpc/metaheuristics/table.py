@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
+from paropt_hpc import _nfs
 from paropt_hpc.errors import DataError
 from paropt_hpc.metaheuristics.last_results import LastResults
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
@@ -71,6 +72,8 @@ class Table:
         self._write(records, drop=0, sync=sync)
 
     def _write(self, records: Sequence[Record], drop: int, sync: bool) -> None:
+        if sync:  # a user on another host may have replaced the file
+            _nfs.refresh(self.path)
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True)
             with self.path.open("a+b", buffering=0) as file:

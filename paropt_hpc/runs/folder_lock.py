@@ -4,12 +4,16 @@ import errno
 import fcntl
 import os
 import platform
+import re
 import time
 import warnings
 import weakref
+from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple, Self
 
-from paropt_hpc import launchers
+from paropt_hpc import _nfs, launchers
+from paropt_hpc._inherited import hosts_in
 from paropt_hpc._stopwatch import Stopwatch
 from paropt_hpc.errors import ConfigError
 
@@ -25,6 +29,49 @@ SHARED_BY_GROUPS = (
     "use another folder: groups of ranks in one job need a folder each, and those of a "
     "Checkpointer share one only if one of its Averagers spans them all"
 )
+
+
+class HeldByEarlierStart(ConfigError):
+    """The lock is still that of a start of this job which has ended."""
+
+
+class _Holder(NamedTuple):
+    """The lines of a lock's file."""
+
+    owner: str = ""  # job and host
+    launch: str = ""
+    restarts: str = ""  # of a Slurm job
+    node: str = ""  # as Slurm calls it
+
+    @classmethod
+    def this(cls) -> Self:
+        return cls(
+            f"{_job()} on host {platform.node()}",
+            _launch(),
+            str(_restarts()),
+            os.environ.get("SLURMD_NODENAME", ""),
+        )
+
+    @classmethod
+    def read(cls, path: Path) -> Self:
+        """Open the file anew, which makes NFS ask its server."""
+        with suppress(OSError), path.open("rb") as file:
+            lines = file.read(1000).decode(errors="replace").strip().split("\n")
+            return cls(*lines[: len(cls._fields)])
+        return cls()
+
+    def is_of(self, job: str) -> bool:
+        return self.owner.startswith(f"{job} ")
+
+    def has_ended(self) -> bool:
+        """Return whether the job has been requeued since, or has lost the holder's node."""
+        restarts = self.restarts
+        if not restarts and (step := re.match(r"step \d+ (\d+) ", self.launch)):
+            restarts = step[1]  # all that releases up to 0.14.0 have noted
+        if restarts.isdecimal() and int(restarts) < _restarts():
+            return True
+        nodes = hosts_in(os.environ.get("SLURM_JOB_NODELIST", ""))
+        return bool(self.node and nodes and self.node not in nodes)
 
 
 class FolderLock:
@@ -49,29 +96,22 @@ class FolderLock:
     """
 
     def __init__(self, folder: Path, name: str = ".lock") -> None:
+        _nfs.refresh(folder)  # a user on another host may have deleted the file
         self._file = os.open(folder / name, os.O_RDWR | os.O_CREAT, 0o644)
         #: Release the lock; at the latest, garbage collection does.
         self.close = weakref.finalize(self, os.close, self._file)
         job, waited = _job(), Stopwatch(max_interval=2.0)
-        launch = _launch()
         while not self._locked(folder):
-            text = os.pread(self._file, 1000, 0).decode(errors="replace").strip()
-            owner, _, owners_launch = text.partition("\n")
-            is_same_job = owner.startswith(f"{job} ")
-            if is_same_job and waited.read() <= _SAME_JOB_S:
+            holder = _Holder.read(folder / name)
+            if holder.is_of(job) and waited.read() <= _SAME_JOB_S:
                 time.sleep(1.0)  # other ranks may be about to release it, too
                 continue
-            if launch and launch == owners_launch:
-                owner = f"other ranks of this job ({owner})"
-                remedy = SHARED_BY_GROUPS
-            elif is_same_job:
-                remedy = "that is this job, so give each of its programs a folder of its own"
-            else:
-                remedy = "wait until it ends, or use another folder"
             self.close()
-            raise ConfigError(f"{folder} is in use by {owner or 'another job'}; {remedy}")
+            raise _refusal(folder / name, holder)
         os.truncate(self._file, 0)
-        os.pwrite(self._file, f"{job} on host {platform.node()}\n{launch}".encode(), 0)
+        os.pwrite(self._file, "\n".join(_Holder.this()).encode(), 0)
+        with suppress(OSError):  # the lock holds even if others cannot read its owner
+            os.fsync(self._file)
 
     def _locked(self, folder: Path) -> bool:
         """Try to take the lock; return False if another process has it."""
@@ -86,6 +126,28 @@ class FolderLock:
                 stacklevel=4,
             )
         return True
+
+
+def _refusal(lock: Path, holder: _Holder) -> ConfigError:
+    owner = holder.owner or "another job"
+    if holder.launch and holder.launch == _launch():
+        owner = f"other ranks of this job ({owner})"
+        remedy = SHARED_BY_GROUPS
+    elif not holder.is_of(_job()):
+        remedy = "wait until it ends, or use another folder"
+    elif holder.has_ended():
+        # NFS 3 keeps the locks of a dead host. But one that is only cut off may write again.
+        return HeldByEarlierStart(
+            f"{lock.parent} is in use by {owner}; that is an earlier start of this job, so delete "
+            f"{lock} once that node is certainly down, and submit the job again"
+        )
+    else:
+        remedy = "that is this job, so give each of its programs a folder of its own"
+    return ConfigError(f"{lock.parent} is in use by {owner}; {remedy}")
+
+
+def _restarts() -> int:
+    return launchers.number(os.environ, ["SLURM_RESTART_COUNT"]) or 0
 
 
 def _launch() -> str:

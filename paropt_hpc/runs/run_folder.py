@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Protocol
 
+from paropt_hpc import _nfs
 from paropt_hpc._deprecation import compat, warn
 from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.errors import ConfigError, UsedFolderError, install_hint
@@ -92,6 +93,8 @@ class RunFolder:
             self.path / "metrics.jsonl",
             self.path / "summary.json",
         )
+        for file in files:
+            _nfs.refresh(file)
         written = any(file.exists() and file.stat().st_size > 0 for file in files)
         return written or any((self.path / "checkpoints").glob("**/step-*"))
 
@@ -160,7 +163,11 @@ def _event_writer(path: Path) -> Any:
 
 
 def check_version(path: Path) -> None:
-    """Raise VersionError if a later release has written anything in a run folder."""
+    """Raise VersionError if a later release has written anything in a run folder.
+
+    Readers call it first, so it also lets them see what other hosts have written there.
+    """
+    _nfs.refresh(path)
     settings = path / "config.toml"
     if settings.is_file():
         stored_version(settings.read_bytes(), settings)

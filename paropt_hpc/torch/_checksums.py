@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from paropt_hpc import _nfs
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
 
@@ -56,11 +57,11 @@ def verify_together(comm: Communicator, files: list[list[Archive]]) -> None:
     """Divide the files among the ranks, and raise DataError on all if one is damaged."""
     own = range(comm.rank, len(files), comm.size)
     unseen = np.zeros(len(files))
-    unseen[[number for number in own if not files[number][0].path.exists()]] = 1
+    unseen[[number for number in own if not _nfs.exists(files[number][0].path)]] = 1
     # The nodes need not share the folder. A file that its rank lacks is left to those that have it.
     numbers = [*own, *np.flatnonzero(comm.allreduce(unseen))]
     with comm.raise_on_all_ranks():
-        visible = [files[number] for number in numbers if files[number][0].path.exists()]
+        visible = [files[number] for number in numbers if _nfs.exists(files[number][0].path)]
         nbytes = sum(archives[0].path.stat().st_size for archives in visible)
     with comm.patience(comm.gather_scalars(nbytes).max() / _SLOW_DISK), comm.raise_on_all_ranks():
         for archives in visible:

@@ -11,6 +11,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, SerializeAsAny, model_validator
 
+from paropt_hpc import _nfs
 from paropt_hpc._deprecation import compat, silenced
 from paropt_hpc.compress import CompressConfig
 from paropt_hpc.errors import ConfigError
@@ -225,6 +226,7 @@ def _keep_written_tables(values: dict[str, Any], default_folder: Path) -> None:
     if not (isinstance(run, dict) and run.get("resume")):
         return
     file = Path(str(RunConfig.completed(run).get("dir", default_folder)), "config.toml")
+    _nfs.refresh(file)
     stored = read_toml(file) if file.is_file() else {}
     for name, table in (("data", DataConfig), ("model", ModelConfig)):
         if table.written_keys <= stored.get(name, {}).keys():
@@ -233,6 +235,7 @@ def _keep_written_tables(values: dict[str, Any], default_folder: Path) -> None:
 
 def predates_defaults(folder: Path) -> bool:
     """Return whether a run was begun by a release whose defaults did not follow the data."""
+    _nfs.refresh(folder)
     return (folder / "config.toml").is_file() and not (folder / DEFAULTS_FILE).exists()
 
 
@@ -271,6 +274,8 @@ def with_defaults_of_then(config: Config) -> Config:
     Where they leave a key to a default that has changed since, the run keeps its value.
     """
     folder, now = config.run.dir, config.strategy
+    if folder is not None:
+        _nfs.refresh(Path(folder))
     if (
         folder is not None
         and (config.data.files or config.data.factory)

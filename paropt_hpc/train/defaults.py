@@ -23,6 +23,7 @@ from typing import Any
 
 import numpy as np
 
+from paropt_hpc import _nfs
 from paropt_hpc.compress import why_whole
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.runs import write_atomically
@@ -57,6 +58,8 @@ class Defaults:
 
     def __init__(self, config: Config) -> None:
         folder = config.run.dir if config.run.resume else None
+        if folder is not None:
+            _nfs.refresh(Path(folder))
         self._begun = folder is not None and any(Path(folder).glob("checkpoints/step-*"))
         self._earlier = folder is not None and predates_defaults(Path(folder))
         self._given = config
@@ -165,7 +168,10 @@ class Defaults:
 
 def as_started(config: Config) -> Config:
     """Return the settings with the defaults that were chosen for the run in their folder; local."""
-    if config.run.dir is None or not (path := Path(config.run.dir, DEFAULTS_FILE)).exists():
+    if config.run.dir is None:
+        return config
+    _nfs.refresh(path := Path(config.run.dir, DEFAULTS_FILE))
+    if not path.exists():
         return config
     _FORMAT.refuse_later(path)
     try:

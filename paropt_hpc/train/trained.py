@@ -10,6 +10,7 @@ from zipfile import BadZipFile
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc import _nfs
 from paropt_hpc._deprecation import silenced
 from paropt_hpc.errors import ConfigError, DataError, VersionError
 from paropt_hpc.runs import replacing
@@ -210,6 +211,7 @@ def load_model(path: str | Path) -> TrainedModel:
         There is no such file, or it contains no model.
     """
     path = Path(path)
+    _nfs.refresh(path)
     file = path / MODEL_FILE if path.is_dir() else path
     if not file.exists() and any(path.glob("checkpoints/step-*")):
         raise DataError(f"{path} has only checkpoints; paropt train --resume writes {MODEL_FILE}")

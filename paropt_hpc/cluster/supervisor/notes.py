@@ -7,6 +7,7 @@ import zlib
 from collections.abc import Sequence
 from pathlib import Path
 
+from paropt_hpc import _nfs
 from paropt_hpc.cluster.supervisor.decisions import ZeroExit
 from paropt_hpc.errors import DataError
 from paropt_hpc.runs import write_atomically
@@ -30,6 +31,7 @@ class Notes:
         self.zero_exits: list[ZeroExit] = []
         self.saves: list[ZeroExit] = []  # those whose end has followed the signal
         self.too_late: int | None = None  # the last restart that had no time for the program
+        _nfs.refresh(path)  # the last start may have had other nodes
         with contextlib.suppress(OSError, ValueError, TypeError, LookupError):
             stored = json.loads(path.read_bytes())
             self.zero_exits = [ZeroExit(*map(float, one)) for one in stored["zero_exits"]]

@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from paropt_hpc import _nfs
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.inbox import Inbox, Received
 from paropt_hpc.comm.patience import Patience
@@ -84,6 +85,7 @@ class MigrationLog(NamedTuple):
         DataError
             If the file cannot be read or is not a migration log.
         """
+        _nfs.refresh(path)
         try:
             first, *lines = path.read_text(encoding="utf-8").splitlines()
             counts = _FORMAT.read(json.loads(first), path)

@@ -7,6 +7,7 @@ as ``evaluations-8.csv`` if rank 8 is their first; these are merged when the run
 A resumed run reads finished evaluations from the table instead of repeating them.
 """
 
+import logging
 import platform
 import sys
 import time
@@ -17,7 +18,9 @@ from typing import Any, TypeGuard
 
 import numpy as np
 
+from paropt_hpc import _nfs
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.network.layout import ranks_text
 from paropt_hpc.errors import DataError
 from paropt_hpc.metaheuristics.islands.cache import Cost
 from paropt_hpc.metaheuristics.objectives.evaluation import (
@@ -34,8 +37,11 @@ from paropt_hpc.metaheuristics.problem import broadcast_records
 from paropt_hpc.metaheuristics.record import Columns, Record, table_files
 from paropt_hpc.metaheuristics.space import Space
 from paropt_hpc.metaheuristics.table import Table, has_values, remove_tables
+from paropt_hpc.runs._sharing import REMEDY, blind_ranks
 
 __all__ = ["EvaluationTable", "has_values", "remove_tables"]
+
+_log = logging.getLogger(__name__)
 
 _PAUSE = 0.5  # seconds between two writes of a rank
 _LONG = 0.01  # seconds; longer evaluations are written at once
@@ -117,10 +123,23 @@ class EvaluationTable:
                 records = [one for one in self._table.open() if one.stage == "search"]
                 if len(table_files(self._table.path.parent)) > 1:
                     self._table.merge()
+        if self._comm.size > 1:
+            self._warn_unless_shared(self._table.path.parent)
         with self._comm.raise_on_all_ranks():
             if leads:
+                _nfs.refresh(self._table.path)  # rank 0 may have merged and removed it
                 self._table.append([])
         return broadcast_records(self._comm, records)
+
+    def _warn_unless_shared(self, folder: Path) -> None:
+        if (blind := blind_ranks(self._comm, folder)) and self._comm.rank == 0:
+            _log.warning(
+                "%s is not the same folder on rank %s, whose evaluations stay on other nodes: "
+                "they will be missing from evaluations.csv, and resuming may fail; %s",
+                folder,
+                ranks_text(tuple(blind)),
+                REMEDY,
+            )
 
     def at(
         self,
@@ -188,6 +207,7 @@ class EvaluationTable:
         """Write the rest, and merge the files of all machines; return the number of lines."""
         with self._comm.raise_on_all_ranks():
             self.flush()
+            _nfs.refresh(self._table.path)  # if a user has replaced it, lost rows follow now
             self._table.append([])
         kept, stale = self._comm.gather_vectors([self._kept, self._stale]).sum(axis=0)
         with self._comm.raise_on_all_ranks():

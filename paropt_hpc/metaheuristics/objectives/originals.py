@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from paropt_hpc import _nfs
 from paropt_hpc.runs import replacing
 
 __all__ = ["Originals", "version"]
@@ -44,10 +45,16 @@ class Originals:
                 with suppress(OSError):
                     self._contents[path] = path.read_bytes()
 
-    def save_changed(self) -> None:
-        """Warn of each file that has lost its contents, once, and save those."""
+    def save_changed(self, *, refresh: bool = False) -> None:
+        """Warn of each file that has lost its contents, once, and save those.
+
+        A change on another node may show only a minute later. So the last call must `refresh`,
+        which would be too slow for each evaluation.
+        """
         with self._lock:
             for path, before in list(self._versions.items()):
+                if refresh:
+                    _nfs.refresh(path)
                 if version(path) != before and not self._is_intact(path):
                     _LOG.warning(
                         "%s has changed during an evaluation%s; if the program writes it, list it "

@@ -15,6 +15,7 @@ from typing import Any, BinaryIO, NamedTuple, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc import _nfs
 from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.objectives._durations import allowed_seconds
@@ -278,12 +279,17 @@ class Program:
         """Run what `prepare` has returned, and read the result."""
         output = self.deck.output
         logs = [folder / name for name in reversed(STREAMS)]
-        before = None if output is None or is_inside(output) else version(folder / output)
+        before = None
+        if output is not None and not is_inside(output):
+            _nfs.refresh(folder / output)
+            before = version(folder / output)
         with (folder / STREAMS[0]).open("w+b") as out, (folder / STREAMS[1]).open("w+b") as err:
             try:
                 with self._place(row) as (launcher, variables):
                     self._processes.run([*launcher, *command], folder, variables, (out, err))
                 results = [folder / name for name in self.deck.results]
+                for path in results:  # the program may have run on other nodes
+                    _nfs.refresh(path)
                 self._complaints.check(logs + results, logs, _name())
                 if self.measurements is not None:
                     return _compared(self.measurements, folder)
@@ -300,6 +306,7 @@ class Program:
     def close(self) -> None:
         """Kill the running programs and their child processes."""
         self._processes.close()
+        self._originals.save_changed(refresh=True)
 
     def _hint(self, folder: Path) -> str:
         missing = [name for name in self._command.left_behind if not (folder / name).exists()]

@@ -146,6 +146,7 @@ def minimize(
         ``x1`` and so on, and ``value``.
     folder : path, optional
         A run folder for the table of evaluations and checkpoints; default: nothing is written.
+        All nodes should share it.
     resume : bool
         Continue the search in `folder`. If its budget has cut a generation short, it then takes
         another way than a single longer search.

@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from paropt_hpc import _nfs
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.runs.files import replacing
@@ -72,6 +73,7 @@ class Compression:
         try:
             with contextlib.suppress(FileNotFoundError):
                 if self.states:
+                    _nfs.refresh(_file_in(folder))
                     Archive(_file_in(folder)).verify()
                     saved = torch.load(_file_in(folder), weights_only=True)
         except (DataError, OSError, RuntimeError, EOFError, pickle.UnpicklingError) as error:

@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
+from paropt_hpc import _nfs
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch.backend import launcher
 from paropt_hpc.torch.hooks.plan import wrapper_in
@@ -227,6 +228,7 @@ class Driver:
     def load(self, folder: Path) -> None:
         """Load the state of each rank, after the framework has loaded that of rank 0."""
         self._stepped.clear()
+        _nfs.refresh(folder)
         if self._sync is None:
             if folder.exists():
                 _warn(f"{folder} is not loaded: that needs several ranks and a prepared optimizer")

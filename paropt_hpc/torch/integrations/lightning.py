@@ -9,6 +9,7 @@ from typing import Any
 from lightning import Callback, Fabric, LightningModule, Trainer
 from torch.optim import Optimizer
 
+from paropt_hpc import _nfs
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.torch.integrations.compression import FOLDER, Compression
@@ -186,6 +187,7 @@ def _beside(checkpoint: str | Path, suffix: str = "periodic-sync") -> Path:
 
 
 def _resolved(checkpoint: str | Path) -> str | Path:
+    _nfs.refresh(Path(checkpoint))
     return os.path.realpath(checkpoint) if Path(checkpoint).is_symlink() else checkpoint
 
 

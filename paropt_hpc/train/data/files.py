@@ -14,6 +14,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from paropt_hpc import _nfs
 from paropt_hpc._cores import loading_openmp
 from paropt_hpc.errors import DataError, install_hint
 
@@ -49,6 +50,7 @@ def require(module: str, package: str, purpose: str) -> Any:
 def existing(path: str | Path) -> Path:
     """Return the path of a file, or raise DataError."""
     file = Path(path).expanduser()
+    _nfs.refresh(file)
     if not file.is_file():
         raise DataError(f"there is no file {path} (looked from {Path.cwd()})")
     return file

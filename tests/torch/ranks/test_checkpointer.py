@@ -86,6 +86,17 @@ def test_a_checkpoint_of_another_method_is_refused(folder, then, now, message):
     assert train(then, folder, steps=0)[0] >= 6
 
 
+@pytest.mark.parametrize("way", ["ddp", "streaming"])
+def test_other_nodes_see_each_new_checkpoint_on_nfs(folder, rank, nfs_client, way):
+    if rank:
+        nfs_client(folder)
+    new = folder / "runs" / "new"
+    assert train(way, new, steps=0)[0] == 0
+    train(way, new, steps=8, minutes=0)
+    assert 6 <= train(way, new, steps=16, minutes=0)[0] <= 8
+    assert train(way, new, steps=0)[0] >= 14
+
+
 @pytest.mark.parametrize("streams", [False, True])
 def test_a_periodic_sync_that_is_left_out_is_named(folder, caplog, streams):
     model = torch.nn.Linear(8, 4)

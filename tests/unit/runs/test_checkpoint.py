@@ -1,4 +1,6 @@
+import errno
 import json
+import pkgutil
 
 import numpy as np
 import pytest
@@ -167,3 +169,24 @@ def test_incomplete_checkpoints_are_removed(checkpoints, monkeypatch):
     with pytest.raises(DataError, match="no space"):
         checkpoints.save(9, {}, {"rank-00000": state_of(9)})
     assert [path.name for path in checkpoints.folder.iterdir()] == ["step-00000007"]
+
+
+@pytest.mark.parametrize("failing", ["os.fsync", "pathlib.Path.replace"])
+@pytest.mark.parametrize("has_saved", [False, True])
+def test_a_failed_save_names_an_earlier_checkpoint_only_if_there_is_one(
+    tmp_path, monkeypatch, failing, has_saved
+):
+    store = Checkpoints(tmp_path, SerialCommunicator())
+    if has_saved:
+        store.save(1, {}, {"part": {"w": np.ones(3)}})
+    real = pkgutil.resolve_name(failing)
+
+    def fail(subject, *others):
+        if isinstance(subject, int) or subject.is_dir():
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return real(subject, *others)
+
+    monkeypatch.setattr(failing, fail)
+    remark = "the last one stays valid" if has_saved else "there is no earlier one"
+    with pytest.raises(DataError, match=f"No space left on device; {remark}"):
+        store.save(2, {}, {"part": {"w": np.ones(3)}})

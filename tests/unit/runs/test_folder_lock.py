@@ -78,3 +78,46 @@ def test_a_folder_is_free_after_close(tmp_path):
         [sys.executable, "-c", HOLD, tmp_path], stdin=subprocess.DEVNULL, capture_output=True
     )
     assert held.stdout == b"locked\n"
+
+
+def refusal(folder, monkeypatch, lines, **variables):
+    """Return the error for a lock whose holder has written these lines."""
+    (folder / ".lock").write_text(lines)
+    monkeypatch.setattr(FolderLock, "_locked", lambda *_: False)
+    monkeypatch.setattr(folder_lock, "_SAME_JOB_S", -1.0)
+    for name, value in ({"JOB_ID": "7", "JOB_NODELIST": "n[1-2]"} | variables).items():
+        monkeypatch.setenv(f"SLURM_{name}", value)
+    with pytest.raises(ConfigError) as raised:
+        FolderLock(folder)
+    return str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("lines", "restarts", "advice"),
+    [
+        ("Slurm job 7 on host a\nstep 7 0 1\n0\nn1", "1", "delete"),
+        ("Slurm job 7 on host a\n\n1\nn1", "2", "delete"),  # without a launcher
+        ("Slurm job 7 on host a\nstep 7 0 1\n0\nn3", "0", "delete"),  # the job has lost n3
+        ("Slurm job 7 on host a\nstep 7 0 1", "1", "delete"),  # as 0.14.0 has written it
+        ("Slurm job 7 on host a\nstep 7 1 1", "1", "a folder of its own"),
+        ("Slurm job 7 on host a\nstep 7 1 1\n1\nn2", "1", "a folder of its own"),
+        ("Slurm job 7 on host a\nchild of 5 on a", "1", "a folder of its own"),
+        ("Slurm job 70 on host a\nstep 70 0 1\n0\nn3", "1", "wait until it ends"),
+        ("", "1", "wait until it ends"),
+    ],
+)
+def test_only_an_earlier_start_gets_the_advice_to_delete_the_lock(
+    tmp_path, monkeypatch, lines, restarts, advice
+):
+    said = refusal(tmp_path, monkeypatch, lines, RESTART_COUNT=restarts)
+    assert advice in said
+    assert (f"{tmp_path}/.lock once that node is certainly down" in said) == (advice == "delete")
+    assert (tmp_path / ".lock").read_text() == lines
+
+
+def test_the_owner_reaches_the_server_and_tells_its_start(tmp_path, monkeypatch):
+    flushed = []
+    monkeypatch.setattr(os, "fsync", lambda file: flushed.append(os.pread(file, 1000, 0).decode()))
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    FolderLock(tmp_path).close()
+    assert "an earlier start" in refusal(tmp_path, monkeypatch, *flushed, RESTART_COUNT="1")

@@ -22,8 +22,8 @@ from paropt_hpc.torch.periodic_sync.trees import converted
 _log = logging.getLogger(__name__)
 
 NOT_SAVED = (
-    "; nothing is saved, so the checkpoint before stays (if that is only a metric, keep it outside "
-    "the model and the optimizer)"
+    "; nothing is saved, so any earlier checkpoint stays (if that is only a metric, keep it "
+    "outside the model and the optimizer)"
 )
 
 
