@@ -7,10 +7,10 @@ import shutil
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from paropt_hpc.comm.core._duplex import active_ports
 from paropt_hpc.cluster import clients
 from paropt_hpc.cluster.directives import long_options
 from paropt_hpc.comm import mpich_wheel
+from paropt_hpc.comm.core._duplex import active_ports
 from paropt_hpc.comm.launcher import srun_plugin
 
 __all__ = ["default_plugin", "plugin_of_library", "pmi2_library", "pmi2_variables", "unused_ports"]

@@ -13,6 +13,7 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
+from paropt_hpc import _nfs
 from paropt_hpc.errors import DataError
 from paropt_hpc.runs._memory import check_memory, process_limit
 from paropt_hpc.runs.text_encoding import decode
@@ -66,6 +67,7 @@ class TextTable(NamedTuple):
 def read_table(path: str | Path, wanted: Collection[str] = ()) -> TextTable:
     """Read a file in any usual encoding; see `parse_table`."""
     remedy = "keep fewer rows, or average them"
+    _nfs.refresh(Path(path))
     try:
         with suppress(MemoryError), io.BufferedReader(io.FileIO(path), 1 << 16) as file:
             check_memory(Path(path).stat().st_size * _growth(file.peek()), str(path), remedy)

@@ -3,6 +3,7 @@
 import os
 import shutil
 import threading
+import time
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,7 +13,8 @@ import pytest
 
 from paropt_hpc import Averager, Checkpointer, _nfs, minimize
 from paropt_hpc.cluster import following, submission
-from paropt_hpc.cluster.supervisor import supervision
+from paropt_hpc.cluster.supervisor import _progress, supervision
+from paropt_hpc.cluster.supervisor.decisions import Ending
 from paropt_hpc.cluster.supervisor.notes import Notes
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, ParoptError, UsedFolderError
@@ -142,6 +144,23 @@ def test_the_supervisor_notices_a_result_that_was_written_in_place(client):
     assert supervision._stamp("done") is None
     write(client, {"done": "1"})
     assert supervision._stamp("done")
+
+
+def test_a_checkpoint_that_another_node_has_overwritten_counts_as_progress(client):
+    write(client, {"checkpoint": "old"})
+    begun = Path("checkpoint").stat().st_ctime + 1e-4
+    assert "changed no file" in _progress.doubt(Ending(75), begun, "log")
+    time.sleep(0.02)  # a tick of the file system's clock
+    write(client, {"checkpoint": "new"})
+    assert not _progress.doubt(Ending(75), begun, "log")
+
+
+def test_the_inputs_of_a_program_may_have_been_missing_in_an_earlier_job(client):
+    assert not (Path("inputs").exists() or Path("tools").exists())
+    write(client, {"inputs/value": "7", "tools/solver.sh": "cat inputs/value"})
+    program = Program("sh tools/solver.sh {x0}", copies=["inputs/value"])
+    assert program(np.ones(1)) == 7
+    program.close()
 
 
 def test_results_that_another_host_has_appended_are_not_overwritten(client):

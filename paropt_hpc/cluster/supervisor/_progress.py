@@ -8,6 +8,7 @@ import os
 import time
 from pathlib import Path
 
+from paropt_hpc import _nfs
 from paropt_hpc.cluster.supervisor.decisions import Ending
 from paropt_hpc.errors import StoppedError
 
@@ -49,6 +50,7 @@ def _is_unchanged(folder: Path, since: float, log: str) -> bool:
     """Return whether nothing but the log was written below a folder; False if it is too large."""
     deadline = time.monotonic() + _PATIENCE
     logs = {Path(name).resolve() for name in (log, "/proc/self/fd/1", "/proc/self/fd/2")}
+    old = []
     for parent, folders, files in os.walk(folder):
         # A link may lead to the checkpoints, on another file system.
         if time.monotonic() > deadline or any(Path(parent, one).is_symlink() for one in folders):
@@ -59,4 +61,12 @@ def _is_unchanged(folder: Path, since: float, log: str) -> bool:
             is_ours = file in logs or "/.paropt-" in str(file) or file.suffix == ".pyc"
             if not is_ours and file.lstat().st_ctime >= since:
                 return False
+            if not is_ours:
+                old.append(file)
+    for file in old:  # another node may just have written one in place
+        if time.monotonic() > deadline:
+            break
+        _nfs.refresh(file)
+        if file.lstat().st_ctime >= since:
+            return False
     return True

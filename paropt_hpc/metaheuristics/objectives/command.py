@@ -7,6 +7,7 @@ import shlex
 import shutil
 from pathlib import Path
 
+from paropt_hpc import _nfs
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.objectives.deck import Deck, is_inside, normal
 
@@ -126,6 +127,7 @@ class Command:
 
 
 def _exists(text: str) -> bool:
+    _nfs.refresh(Path(text))
     try:
         # Without a slash, a folder may have the name of an argument by chance.
         return Path(text).is_file() or ("/" in text and Path(text).is_dir())

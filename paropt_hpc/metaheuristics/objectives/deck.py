@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
+from paropt_hpc import _nfs
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.objectives.template import Template
 
@@ -58,6 +59,8 @@ class Deck:
         self._evaluations = None if folder is None else folder.resolve()
         kinds = {"links": links, "copies": copies, "templates": templates}
         named = [(kind, *pair) for kind, paths in kinds.items() for pair in _pairs(paths)]
+        for _, source, _ in named:
+            _nfs.refresh(source)
         # Outer ones first, so that a file can be treated otherwise than the folder around it.
         named.sort(key=lambda one: (one[1].is_file(), len(_absolute(one[1]).parts)))
         for kind, source, name in named:

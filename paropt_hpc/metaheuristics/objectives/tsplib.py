@@ -16,6 +16,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc import _nfs
 from paropt_hpc.errors import DataError
 from paropt_hpc.metaheuristics.space import Permutation, Space
 from paropt_hpc.runs._memory import check_memory_of_node
@@ -93,6 +94,7 @@ def read_tsplib(path: str | Path) -> Tour:
 
 
 def _text(path: Path) -> str:
+    _nfs.refresh(path)
     try:
         data = path.read_bytes()
         if data.startswith(b"\x1f\x8b"):

@@ -99,7 +99,7 @@ def is_data_file(path: Path) -> bool:
     suffix = path.suffix.lower()
     if suffix in (*_SUFFIXES, ".xlsx", ".gz", ".bz2", ".xz"):
         return True
-    if suffix == ".toml" or not path.is_file():
+    if suffix == ".toml" or not (_nfs.exists(path) and path.is_file()):
         return False
     with opened(path) as file:
         text = file.read(1 << 16).replace(b"\0", b"").lstrip(b"\xef\xbb\xbf\xff\xfe")
