@@ -13,7 +13,7 @@ from collections import defaultdict
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
-ENVIRONMENTS = "tests/slurm/", "tests/wheel/"  # parts of `make test-all`
+ENVIRONMENTS = "tests/slurm/", "tests/virtual_cluster/", "tests/wheel/"  # parts of `make test-all`
 RAN, SKIPPED, FORGOTTEN = "ran", "skip on this machine", "are in no run"
 
 

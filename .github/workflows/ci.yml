@@ -57,9 +57,11 @@ jobs:
       fail-fast: false
       matrix:
         # FULL_PARTS of the Makefile; a test compares the lists.
-        part: [test-slow, test-openmpi, test-lowest, test-newest, test-wheel, sanitize, portable, fuzz, test-nvcc, test-slurm, lint-workflow]
+        part: [test-slow, test-openmpi, test-lowest, test-newest, test-wheel, sanitize, portable, fuzz, test-nvcc, test-slurm, test-cluster, lint-workflow]
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # test-cluster builds an earlier release
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/packages ${{ matrix.part }}
       - if: matrix.part == 'lint-workflow'
