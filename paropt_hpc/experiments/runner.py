@@ -153,7 +153,7 @@ def _run(sweep: Sweep, path: Path, run: Run, folder: Path) -> None:
         status = subprocess.run(command, stdout=log, stderr=log, check=False).returncode
     if status == StoppedError.status:
         raise StoppedError(f"{run.name} was stopped by a signal; the same command resumes it")
-    if status != 0 or not (place / "summary.json").exists():
+    if status != 0 or not _nfs.exists(place / "summary.json"):
         record_failure(folder, run, f"status {status}: {_last_error(place / 'log.txt')}")
 
 

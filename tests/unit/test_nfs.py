@@ -156,7 +156,7 @@ def test_a_checkpoint_that_another_node_has_overwritten_counts_as_progress(clien
 
 
 def test_the_inputs_of_a_program_may_have_been_missing_in_an_earlier_job(client):
-    assert not (Path("inputs").exists() or Path("tools").exists())
+    assert not any(Path(name).exists() for name in ("inputs", "tools"))
     write(client, {"inputs/value": "7", "tools/solver.sh": "cat inputs/value"})
     program = Program("sh tools/solver.sh {x0}", copies=["inputs/value"])
     assert program(np.ones(1)) == 7

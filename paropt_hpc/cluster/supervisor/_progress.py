@@ -65,7 +65,7 @@ def _is_unchanged(folder: Path, since: float, log: str) -> bool:
                 old.append(file)
     for file in old:  # another node may just have written one in place
         if time.monotonic() > deadline:
-            break
+            break  # a minute ago, none had changed
         _nfs.refresh(file)
         if file.lstat().st_ctime >= since:
             return False

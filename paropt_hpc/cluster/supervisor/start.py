@@ -150,7 +150,7 @@ def _explain(plan: Plan, script: BatchScript, controller: Controller, job: JobSt
             "the CPUs of this job are hyperthreads, so its threads share cores; for a core each, "
             "add `#SBATCH --hint=nomultithread`"
         )
-    if ports := unused_ports(plan.request.command, variables):
+    if len(job.hosts) > 1 and (ports := unused_ports(plan.request.command, variables)):
         _log.warning(
             "PyPI's MPICH needs MPIR_CVAR_CH4_NETMOD=ofi under srun, and then connects the nodes "
             "by TCP, so the RDMA port %s stays unused; for its speed, load the site's MPI library "

@@ -13,6 +13,7 @@ from paropt_hpc.launchers import number, own
 
 __all__ = [
     "commands",
+    "has_records",
     "has_shrunk",
     "helper",
     "helper_environment",
@@ -86,6 +87,11 @@ def _starts_directly(plan: Plan, environ: Mapping[str, str]) -> bool:
     by_option = any(map(_ELSEWHERE.fullmatch, long_options(plan.request.srun_options)))
     by_variable = any(map(_ELSEWHERE_VARIABLES.fullmatch, environ))
     return plan.request.srun and (by_option or by_variable or _needs_one_parent(plan, environ))
+
+
+def has_records(plan: Plan, environ: Mapping[str, str], records: str) -> bool:
+    """Return whether the ranks note in the folder `records` that a signal has reached them."""
+    return records != os.devnull and not _starts_directly(plan, environ)
 
 
 def _needs_one_parent(plan: Plan, environ: Mapping[str, str]) -> bool:

@@ -54,6 +54,7 @@ class Supervision:
         self._signalled: set[str] = set()
         self._forwarded = False
         self._requeued = False
+        self._is_stopped_by_limit = False  # before we have sent a signal
         self._note_timeout()
 
     def run(self) -> int | None:
@@ -87,7 +88,7 @@ class Supervision:
 
     def requeue(self) -> bool:
         """Requeue the unfinished job; return False if it goes on."""
-        self._refresh(wait=True)
+        self._await_state()
         if self._job.awaits_requeue and not self._requeued and (why := self._ask_for_requeue()):
             _log.warning("the program is not finished, and %s", why)
             return not self._job.is_running
@@ -187,21 +188,19 @@ class Supervision:
         witness = Witness(self._controller, hosts, self._plan.stop_signals)
         with self._countdown.running(records):
             status = self._run_commands(environ, hosts, witness, records)
-        ended = time.time()
+        undisturbed_at = math.inf if self._is_interrupted(witness.number) else time.time()
         witness.close()
         witnessed = witness.number
         is_held = witnessed == self._plan.rank_warning and records.is_holding()
         if is_held and not records.signal_time(witnessed):
             witnessed = 0
-        was_interrupted = self._is_interrupted(witnessed)
-        self._refresh(wait=True)
-        lost = False
-        if not self._job.timed_out:  # after which there is no time for further questions
-            lost = not self._is_interrupted(witnessed) and self._controller.node_is_lost(hosts)
-            self._refresh(wait=True)
-        # The limit may also come only while Slurm answers, after the program's own end.
-        is_in_time = self._job.timed_out and ended < self._job.end
-        interrupted = was_interrupted if is_in_time else self._is_interrupted(witnessed)
+        self._await_state()
+        lost = not self._is_interrupted(witnessed) and self._controller.node_is_lost(hosts)
+        self._await_state()
+        interrupted = self._is_interrupted(witnessed)
+        if self._is_stopped_by_limit:  # which may have come after the program's end
+            has_records = steps.has_records(self._plan, environ, records.folder)
+            interrupted = undisturbed_at >= self._job.end and not (has_records and status == 0)
         after = _stamp(self._result)
         return Ending(
             status,
@@ -242,9 +241,8 @@ class Supervision:
         """Wait for a process, and return its status as a shell would."""
         done, deadline, stopwatch = Action.WAIT, math.inf, Stopwatch(_MAX_INTERVAL)
         while True:
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                status = process.wait(0.2)
-                return status if status >= 0 else 128 - status
+            if (status := _status(process, 0.2)) is not None:
+                return status
             if not self._plan.request.srun:
                 self._forward(witness.number, process)
             if records.has_just_left():
@@ -266,7 +264,10 @@ class Supervision:
             if time.monotonic() - self._asked >= pause:
                 self._refresh()  # also before each action: the time limit may have been extended
                 self._countdown.advance(self._job, records, witness.number)
-                if self._act(action := self._action(hosts), process):
+                action = self._action(hosts)
+                if action is not done and (status := _status(process, 0)) is not None:
+                    return status  # it has ended while Slurm was answering
+                if self._act(action, process):
                     done = action
 
     def _warn_if_due(self, process: subprocess.Popen[bytes], records: Records) -> None:
@@ -363,8 +364,8 @@ class Supervision:
             if self._countdown.is_withholding:
                 remedy = "if it does not resume by itself, raise --time and use slurm/once.sbatch"
             _log.warning("the program has not ended in time; %s", remedy)
-            if self._stop.number and not self._job.timed_out:
-                self._refresh(wait=True)  # a requeue would revive a job that was just cancelled
+            if self._stop.number:
+                self._await_state()  # a requeue would revive a job that was just cancelled
             self._ask_for_requeue()
         return action is not Action.SIGNAL or bool(self._signalled) or not self._plan.request.srun
 
@@ -410,7 +411,9 @@ class Supervision:
         job = self._job
         is_due = self._action(job.hosts) is not Action.WAIT
         is_disturbed = self._has_request or job.preempted
-        if is_due and not (is_disturbed or steps.has_shrunk(self._controller.environ, job.hosts)):
+        # Of a job that is ending, Slurm lists only the nodes that are still busy.
+        has_shrunk = job.is_running and steps.has_shrunk(self._controller.environ, job.hosts)
+        if is_due and not (is_disturbed or has_shrunk):
             self._history.note_late_start()
 
     def _remember(self, ending: Ending) -> None:
@@ -420,6 +423,11 @@ class Supervision:
             self._history.note_disturbance()
         elif not (ending.status or ending.result_missing) and (new := self._countdown.zero_exit()):
             self._history.note_zero_exit(new)
+
+    def _await_state(self) -> None:
+        """After a timeout only we can change the state, and Slurm leaves us few seconds."""
+        if not self._job.timed_out:
+            self._refresh(wait=True)
 
     def _refresh(self, *, wait: bool = False) -> None:
         begun = time.monotonic()
@@ -432,9 +440,18 @@ class Supervision:
     def _note_timeout(self) -> None:
         """Let the SIGTERM of the time limit count as ours, and not as somebody's request."""
         if self._job.timed_out and self._stopping is None:
+            self._is_stopped_by_limit = True
             self._has_request = False
             self._stopping = time.monotonic()
             self._countdown.note_sigterm()
+
+
+def _status(process: subprocess.Popen[bytes], seconds: float) -> int | None:
+    """Return the status of a process as a shell would; None if it runs on for so long."""
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        status = process.wait(seconds)
+        return status if status >= 0 else 128 - status
+    return None
 
 
 def _stamp(file: str | None) -> tuple[int, int] | None:

@@ -8,7 +8,7 @@ import pytest
 from simulated_job import KILL_WAIT, LIMIT, Program, Start
 
 from paropt_hpc.cluster import clients
-from paropt_hpc.cluster.supervisor import controller
+from paropt_hpc.cluster.supervisor import controller, steps
 from paropt_hpc.cluster.supervisor.batch_script import read_script
 from paropt_hpc.cluster.supervisor.decisions import LAST_MOMENT, JobState
 from paropt_hpc.cluster.supervisor.notes import Notes
@@ -37,6 +37,8 @@ class SlowStart(Start):
         self._ends_at = min(LIMIT + late, self._cancelled)
         self._killed_at = self._ends_at + KILL_WAIT
         self._has_ended = False
+        self._witness.close = lambda: self.sleep(events.get("closing", 0))
+        self.environ = {"SLURM_JOB_NUM_NODES": "2"}
         real = controller.Controller({"SLURM_JOB_ID": "7"})
         for name in "state", "await_state", "steps", "signal", "requeue":
             setattr(self, name, getattr(real, name))
@@ -81,7 +83,7 @@ class SlowStart(Start):
     def _command(self, *command, env):
         line = " ".join(command)
         if "hostnames" in line:
-            return subprocess.CompletedProcess(command, 0, "n1", "")
+            return subprocess.CompletedProcess(command, 0, command[-1].replace(",", " "), "")
         is_killed = self.sleep(self._delay(LIMIT - self.now))
         if is_killed and not (self._loses_answer and "requeue" in line):
             return subprocess.CompletedProcess(command, -signal.SIGTERM, "", "")
@@ -110,7 +112,8 @@ class SlowStart(Start):
         return (
             f"JobId=7 JobState={'COMPLETING' if is_over else 'RUNNING'} "
             f"Reason={'TimeLimit' if is_timeout else 'None'} Restarts={self._restarts} "
-            f"StartTime=0 EndTime={int(self._ends_at) if is_over else LIMIT} NodeList=n1"
+            f"StartTime=0 EndTime={int(self._ends_at) if is_over else LIMIT} "
+            f"NodeList={'n1' if is_over else 'n1,n2'}"  # only those that are still busy
         )
 
 
@@ -136,13 +139,12 @@ def stalls(seconds, since=LAST_MOMENT + 1):
     return lambda left: seconds if left < since else 0
 
 
-@pytest.mark.parametrize("answer", ["dies", "ignores"])
 @pytest.mark.parametrize("delay", [0.5, 1, 2, 5, 8])
-def test_the_signal_leaves_time_for_a_requeue_before_the_limit(run, delay, answer):
-    start = run(endless(answer), lambda _: delay)
+def test_the_signal_leaves_time_for_a_requeue_before_the_limit(run, delay):
+    start = run(endless(), lambda _: delay)
     assert (start.status, start.requests) == (None, 1)
     assert start.signalled_at < min(120, 16 * delay + 1)
-    assert start.requeued_at > 0 or answer == "ignores"
+    assert start.requeued_at > 0
 
 
 def test_a_quick_controller_leaves_the_program_all_its_time(run):
@@ -155,7 +157,7 @@ def test_a_controller_that_slows_down_while_the_signal_is_withheld_is_noticed(ru
 
 
 @pytest.mark.parametrize("answer", ["dies", "ignores", "goes on"])
-@pytest.mark.parametrize("delay", [1, 2, 3, 4, 6, 8])
+@pytest.mark.parametrize("delay", [1, 2, 3, 4, 6, 8, 14])
 @pytest.mark.parametrize("loses_answer", [False, True])
 def test_a_job_that_reaches_its_limit_is_requeued_once(run, delay, answer, loses_answer):
     """The limit meets each of the commands in turn."""
@@ -176,11 +178,19 @@ def test_the_limit_overrules_no_reason_against_a_requeue(run, rule):
     assert start.requests == 0
 
 
-def test_a_program_that_has_finished_in_time_does_not_run_again(run):
-    program = Program(400 - 7, "dies")
-    start = run(program, stalls(10, since=7.5))
+@pytest.mark.parametrize("spare", [5.5, 7, 8, 11, 14])
+@pytest.mark.parametrize("since", [6, 16, 21])
+def test_a_program_that_finishes_while_slurm_is_silent_does_not_run_again(run, spare, since):
+    program = Program(400 - spare, "dies")
+    start = run(program, stalls(22, since), {"signal_before": 0})
     assert (start.status, start.requests, program.finishes) == (0, 0, 1)
-    assert start.now > LIMIT
+
+
+@pytest.mark.parametrize("has_records", [False, True])
+def test_nor_does_one_whose_witness_ends_only_after_the_limit(run, monkeypatch, has_records):
+    monkeypatch.setattr(steps, "has_records", lambda *_: has_records)
+    start = run(Program(400 - 7, "dies"), stalls(0), closing=10)
+    assert (start.status, start.requests) == (0, 0)
 
 
 def test_starts_that_time_out_before_the_program_begins_end_after_the_second(run, caplog):

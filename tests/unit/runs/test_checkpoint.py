@@ -172,13 +172,17 @@ def test_incomplete_checkpoints_are_removed(checkpoints, monkeypatch):
 
 
 @pytest.mark.parametrize("failing", ["os.fsync", "pathlib.Path.replace"])
-@pytest.mark.parametrize("has_saved", [False, True])
+@pytest.mark.parametrize("earlier", ["none", "whole", "damaged"])
 def test_a_failed_save_names_an_earlier_checkpoint_only_if_there_is_one(
-    tmp_path, monkeypatch, failing, has_saved
+    tmp_path, monkeypatch, failing, earlier
 ):
     store = Checkpoints(tmp_path, SerialCommunicator())
-    if has_saved:
+    if earlier != "none":
         store.save(1, {}, {"part": {"w": np.ones(3)}})
+    if earlier == "damaged":
+        (tmp_path / "step-00000001/part.npz").unlink()
+        with pytest.warns(UserWarning, match="is damaged"):
+            store.load()
     real = pkgutil.resolve_name(failing)
 
     def fail(subject, *others):
@@ -187,6 +191,6 @@ def test_a_failed_save_names_an_earlier_checkpoint_only_if_there_is_one(
         return real(subject, *others)
 
     monkeypatch.setattr(failing, fail)
-    remark = "the last one stays valid" if has_saved else "there is no earlier one"
+    remark = "the last one stays valid" if earlier == "whole" else "there is no earlier one"
     with pytest.raises(DataError, match=f"No space left on device; {remark}"):
         store.save(2, {}, {"part": {"w": np.ones(3)}})
