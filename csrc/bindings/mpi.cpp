@@ -89,10 +89,11 @@ std::size_t lane_ring(paropt::Lane& lane, py::handle buffer, py::handle op_name)
   return paropt::counts().sent - before;
 }
 
-void lane_skip_zeros(paropt::Lane& lane, int rule) {
+void lane_skip_zeros(paropt::Lane& lane, int rule, std::size_t min_segment) {
   std::vector<bool> is_remote(lane.size(), true);
   for (const int rank : lane.nodes().members(lane.nodes().own().node)) is_remote[rank] = false;
-  lane.channel().zeros.enable(static_cast<paropt::Skipping>(rule), std::move(is_remote));
+  lane.channel().zeros.enable(static_cast<paropt::Skipping>(rule), min_segment,
+                              std::move(is_remote));
 }
 
 // The share of their bytes that the segments have needed since the last call, in the busier
@@ -201,6 +202,7 @@ void bind_lanes(py::module_& m) {
            [](Lane& lane, std::size_t bytes) { lane.channel().limits.fragment_bytes = bytes; })
       .def("has_skipped", [](Lane& lane) { return lane.channel().zeros.memory() > 0; })
       .def("skip_zeros", &lane_skip_zeros)
+      .def("skipped_bytes", [](Lane& lane) { return lane.channel().zeros.skipped_bytes(); })
       .def("take_moved_share", &lane_take_moved_share)
       .def(
           "one_shot_bytes", [](const Lane& lane) { return lane.shared().one_shot_bytes(); },

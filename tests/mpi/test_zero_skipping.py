@@ -8,7 +8,8 @@ from placed_ranks import FLAT, counted, force, placed
 
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator, communicator, ring_allreduce
-from paropt_hpc.comm.core import _duplex, _fragments, lanes
+from paropt_hpc.comm.core import _duplex, _fragments, lanes, native
+from paropt_hpc.comm.core._network import Network
 from paropt_hpc.errors import RankFailed
 
 pytestmark = [
@@ -22,8 +23,12 @@ N = 120_000
 
 @pytest.fixture(autouse=True)
 def on_ethernet(monkeypatch):
-    monkeypatch.setattr(_duplex, "_has_fabric", lambda: False)
+    monkeypatch.setattr(_duplex, "active_ports", list)
     monkeypatch.delenv("PAROPT_SKIP_ZEROS", raising=False)
+
+
+def on_a_fabric(monkeypatch):
+    monkeypatch.setattr(_duplex, "assumed_network", lambda: Network(True, "it is planted"))
 
 
 def sparse(world, density=0.01, n=N, dtype="f8", row=1):
@@ -91,10 +96,68 @@ def test_zeros_travel_inside_a_node_and_in_other_calls(world):
 
 
 def test_a_fabric_skips_only_empty_lines(world, monkeypatch):
-    monkeypatch.setattr(_duplex, "_has_fabric", lambda: True)
+    on_a_fabric(monkeypatch)
     with placed(world, world.rank) as comm:
         assert share(world, comm, sparse(world, 0.1), algorithm="ring") == 1
         assert share(world, comm, sparse(world, 0.005, row=64), algorithm="ring") < 0.05
+
+
+def test_always_packs_as_for_tcp_and_changes_nothing_else(world, monkeypatch):
+    on_a_fabric(monkeypatch)
+    monkeypatch.setattr("mpi4py.MPI.Get_processor_name", lambda: f"host{world.rank}")
+    monkeypatch.setenv("PAROPT_SKIP_ZEROS", "always")
+    with placed(fresh := world.Dup(), world.rank) as comm:
+        assert share(world, comm, sparse(world, 0.1), algorithm="ring") < 0.4
+        assert comm._transport.options.duplex_bytes == _duplex.UNLIMITED
+    assert _fragments.fragment_bytes(fresh) == 0
+    fresh.Free()
+
+
+@pytest.mark.mpi(min_size=3)
+@pytest.mark.ranks(3, 6)
+@pytest.mark.parametrize(
+    ("network", "segment", "is_packed"),
+    [
+        ("tcp", 2048, True),
+        ("tcp", 2040, False),
+        ("tcp", 15 << 10, True),
+        ("fabric", 15 << 10, False),
+        ("fabric", 16 << 10, True),
+        ("always", 2048, True),
+        ("single ranks", 15 << 10, False),
+    ],
+)
+def test_full_nodes_pack_short_segments_over_tcp(world, monkeypatch, network, segment, is_packed):
+    if network in ("fabric", "always"):
+        on_a_fabric(monkeypatch)
+        monkeypatch.setenv("PAROPT_SKIP_ZEROS", "always" if network == "always" else "1")
+    node = world.rank if network == "single ranks" else 2 * world.rank // world.size
+    x = np.zeros(world.size * segment // 8)
+    x[::200] = 0.1 + world.rank
+    with placed(world, node) as comm:
+        force(comm, "hierarchical" if comm.shape.has_levels else "ring")
+        sent = world.allreduce(counted(partial(comm.allreduce, x))["sent"])
+        sent /= 2 * (comm.shape.nodes - 1) * x.nbytes
+    assert (0 < sent < 0.02) if is_packed else sent == 1
+    np.testing.assert_allclose(x[::200], sum(0.1 + rank for rank in range(world.size)))
+    assert np.count_nonzero(x) == x[::200].size
+
+
+@pytest.mark.mpi(min_size=3)
+@pytest.mark.parametrize("between", FLAT)
+def test_short_packed_segments_keep_their_bits(world, monkeypatch, between):
+    monkeypatch.setenv("PAROPT_SKIP_ZEROS", "0")
+    plain = placed(world, min(world.rank, 1))
+    monkeypatch.delenv("PAROPT_SKIP_ZEROS")
+    with plain, placed(world, min(world.rank, 1)) as comm:
+        force(plain, "hierarchical", between, 2)
+        force(comm, "hierarchical", between, 2)
+        for dtype, op in map(str.split, ("f8 sum", "f2 mean", "u1 xor")):
+            for nbytes in 2048, 4104, 9000:
+                n = world.size * (nbytes // np.dtype(dtype).itemsize + 1)
+                x = sparse(world, 0.05, n, dtype)
+                assert results(comm, x, op) == results(plain, x, op)
+        assert world.allreduce(comm.traffic.bytes_sent) < world.allreduce(plain.traffic.bytes_sent)
 
 
 @pytest.mark.parametrize(("segment", "is_packed"), [(2560 << 10, True), (3 << 20, False)])
@@ -150,7 +213,7 @@ def test_a_report_counts_what_was_sent_and_the_search_as_encoding(world):
 
 @pytest.mark.parametrize(("netmod", "hosts", "length"), [("", 2, 64512), ("ofi", 2, 0), ("", 1, 0)])
 def test_only_ucx_between_hosts_gets_fragments(world, monkeypatch, netmod, hosts, length):
-    monkeypatch.setattr(_fragments.native, "is_open_mpi", lambda: False)
+    monkeypatch.setattr(native, "is_open_mpi", lambda: False)
     monkeypatch.setattr("mpi4py.MPI.Get_library_version", lambda: "MPICH Device:\tch4:ucx ofi")
     monkeypatch.setattr("mpi4py.MPI.Get_processor_name", lambda: f"host{world.rank % hosts}")
     monkeypatch.setenv("MPIR_CVAR_CH4_NETMOD", netmod if world.rank else "")

@@ -39,8 +39,9 @@ class ZeroSkipping {
   Tally received;
 
   // Until this is called, all segments travel whole. `is_remote` is by rank.
-  void enable(Skipping rule, std::vector<bool> is_remote) {
+  void enable(Skipping rule, std::size_t min_segment, std::vector<bool> is_remote) {
     rule_ = rule;
+    min_segment_ = rule == Skipping::never ? SIZE_MAX : min_segment;
     is_remote_ = std::move(is_remote);
     pack_ = zeros::pack;
     unpack_ = zeros::unpack;
@@ -49,12 +50,8 @@ class ZeroSkipping {
   // The message for a segment. It lasts until the next one of that slot.
   Outgoing message_for(Outgoing segment, std::size_t slot) {
     sent.whole += segment.bytes;
-    const std::size_t limit = segment.bytes / 4 * (rule_ == Skipping::zero_words ? 3 : 1);
     if (is_active_ && may_pack(segment, slot) && is_promising(segment)) {
-      char* const room = messages_[slot].take(limit + zeros::kSlack);
-      const std::size_t length = pack_(as_bytes(segment.data), segment.bytes,
-                                       reinterpret_cast<std::uint8_t*>(room), limit);
-      if (length > 0) segment = {segment.rank, room, length};
+      segment = packed(segment, slot);
     }
     sent.moved += segment.bytes;
     return segment;
@@ -74,6 +71,9 @@ class ZeroSkipping {
     unpack_(as_bytes(copy), length, reinterpret_cast<std::uint8_t*>(segment.data), bytes);
   }
 
+  // What packing has saved of all segments that this rank has sent.
+  std::uint64_t skipped_bytes() const { return skipped_bytes_; }
+
   std::size_t memory() const {
     std::size_t bytes = arrived_.bytes();
     for (const Buffer& one : messages_) bytes += one.bytes();
@@ -81,7 +81,7 @@ class ZeroSkipping {
   }
 
  private:
-  static constexpr std::size_t kMinSegment = 16 * 1024;
+  static constexpr std::size_t kShortSegment = 16 * 1024;
 
   static const std::uint8_t* as_bytes(const char* data) {
     return reinterpret_cast<const std::uint8_t*>(data);
@@ -90,16 +90,38 @@ class ZeroSkipping {
   // Long segments use only four slots. These limits keep all buffers together below 16 MB.
   bool may_pack(Outgoing segment, std::size_t slot) const {
     const std::size_t longest = slot < 4 ? 2560 * 1024 : 512 * 1024;
-    return rule_ != Skipping::never && segment.bytes >= kMinSegment && segment.bytes <= longest &&
-           is_remote_[segment.rank];
+    return segment.bytes >= min_segment_ && segment.bytes <= longest && is_remote_[segment.rank];
   }
 
+  // The segment itself if packing would save too little.
+  Outgoing packed(Outgoing segment, std::size_t slot) {
+    const std::size_t limit = segment.bytes / 4 * (rule_ == Skipping::zero_words ? 3 : 1);
+    char* const room = messages_[slot].take(limit + zeros::kSlack);
+    const std::size_t length =
+        pack_(as_bytes(segment.data), segment.bytes, reinterpret_cast<std::uint8_t*>(room), limit);
+    if (length == 0) return segment;
+    skipped_bytes_ += segment.bytes - length;
+    return {segment.rank, room, length};
+  }
+
+  // paropt_hpc.comm.allreduce._zero_estimate predicts this choice, and that of may_pack().
   bool is_promising(Outgoing segment) const {
+    if (segment.bytes < kShortSegment && !shows_a_zero(segment)) return false;
     // A fabric moves bytes about as fast as a core packs them, unless whole lines are skipped.
     if (rule_ == Skipping::empty_lines) return empty_share<zeros::kLine, 64>(segment) >= 7.0 / 8;
     // A segment that is missed by chance costs far more than a second, larger sample.
     const double share = empty_share<4, 64>(segment);
     return (share > 1.0 / 6 && share < 0.5 ? empty_share<4, 512>(segment) : share) >= 1.0 / 3;
+  }
+
+  // A first look at a short segment, whose time even the sample below would lengthen. It takes a
+  // word from each eighth, at irregular places.
+  static bool shows_a_zero(Outgoing segment) {
+    const auto is_zero = [&](std::size_t place) {  // in 1024ths of the segment
+      return load<std::uint32_t>(as_bytes(segment.data) + segment.bytes * place / 4096 * 4) == 0;
+    };
+    return is_zero(83) || is_zero(166) || is_zero(329) || is_zero(444) || is_zero(599) ||
+           is_zero(722) || is_zero(789) || is_zero(968);
   }
 
   // One sample from each of kSamples strata, which are visited out of order. Its place there is
@@ -120,6 +142,8 @@ class ZeroSkipping {
   }
 
   Skipping rule_ = Skipping::never;
+  std::size_t min_segment_ = SIZE_MAX;
+  std::uint64_t skipped_bytes_ = 0;
   bool is_active_ = false;
   std::vector<bool> is_remote_;
   // Pointers, so that a program that never calls enable() need not link the codec.

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from paropt_hpc.comm.core import native
+from paropt_hpc.comm.core._network import Network, network_with
 from paropt_hpc.comm.core._rdma_ports import Port, ports_below
 
 if TYPE_CHECKING:
@@ -45,11 +46,14 @@ def active_ports() -> list[Port]:
     return ports_below(_DEVICES)
 
 
+def assumed_network() -> Network:
+    """Return what the library is taken to use between this host and others, and why."""
+    return network_with(active_ports())
+
+
 def uses_fabric() -> bool:
-    """Return whether this host has an RDMA fabric, and the library is not told to use TCP."""
-    transports = os.environ.get("OMPI_MCA_btl", "")  # noqa: SIM112  (case-sensitive)
-    is_tcp = "tcp" in transports and not transports.startswith("^") and native.is_open_mpi()
-    return _has_fabric() and not is_tcp
+    """Return whether that is an RDMA fabric."""
+    return assumed_network().is_fabric
 
 
 def _limit_between_hosts() -> int:
@@ -57,11 +61,6 @@ def _limit_between_hosts() -> int:
         return UNLIMITED
     limit = os.environ.get("OMPI_MCA_btl_tcp_eager_limit", "")  # noqa: SIM112  (case-sensitive)
     return max(int(limit) if limit.isdecimal() else _EAGER_LIMIT, 8 * _HEADER) - _HEADER
-
-
-def _has_fabric() -> bool:
-    """Return whether this host has an active RDMA port, which Open MPI prefers to TCP."""
-    return bool(active_ports())
 
 
 def _key() -> int:

@@ -7,15 +7,13 @@ long messages in place, and gets slower with short ones.
 
 from __future__ import annotations
 
-import os
-import re
 import zlib
 from typing import TYPE_CHECKING
 
 import numpy as np
 
-from paropt_hpc.comm.core import native
 from paropt_hpc.comm.core._duplex import uses_fabric
+from paropt_hpc.comm.core._network import uses_ucx
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -27,15 +25,8 @@ def fragment_bytes(comm: MPI.Intracomm) -> int:
     """Return the length into which segments are cut, or 0 if they travel whole; collective."""
     from mpi4py import MPI
 
-    is_tcp = _uses_ucx(MPI.Get_library_version()) and not uses_fabric()
+    is_tcp = uses_ucx() and not uses_fabric()
     own = np.array([is_tcp, zlib.crc32(MPI.Get_processor_name().encode())], np.int64)
     comm.Allgather(own, rows := np.empty((comm.Get_size(), 2), np.int64))
     are_tcp, hosts = rows.T
     return _UCX_FRAGMENT if are_tcp.all() and (hosts != hosts[0]).any() else 0
-
-
-def _uses_ucx(version: str) -> bool:
-    if native.is_open_mpi():
-        return os.environ.get("OMPI_MCA_pml") == "ucx"  # noqa: SIM112  (case-sensitive)
-    default = re.search(r"Device:\s*ch4:(\w+)", version)
-    return bool(default and (os.environ.get("MPIR_CVAR_CH4_NETMOD") or default[1]) == "ucx")

@@ -5,6 +5,9 @@ from enum import IntEnum
 
 from paropt_hpc.comm.core._duplex import uses_fabric
 
+_MIN_SEGMENT = 16 * 1024
+_MIN_SEGMENT_OF_FULL_NODES = 2 * 1024
+
 
 class Skipping(IntEnum):
     """The rules of ``csrc/collectives/transport/zero_skipping.hpp``."""
@@ -14,8 +17,26 @@ class Skipping(IntEnum):
     ZERO_WORDS = 2
 
 
+def requested_rule() -> Skipping | None:
+    """Return the rule that ``PAROPT_SKIP_ZEROS`` sets for any network, if it does."""
+    value = os.environ.get("PAROPT_SKIP_ZEROS", "").strip().lower()
+    if value in ("0", "false", "no", "off"):
+        return Skipping.NEVER
+    return Skipping.ZERO_WORDS if value == "always" else None
+
+
 def skipping_rule(*, is_emulated: bool) -> Skipping:
     """Return the rule for this host's network, or for an emulated link; local."""
-    if os.environ.get("PAROPT_SKIP_ZEROS", "").strip().lower() in ("0", "false", "no", "off"):
-        return Skipping.NEVER
+    if (rule := requested_rule()) is not None:
+        return rule
     return Skipping.EMPTY_LINES if not is_emulated and uses_fabric() else Skipping.ZERO_WORDS
+
+
+def min_segment(rule: Skipping, largest_node: int) -> int:
+    """Return the bytes of the shortest segment that is packed, if a node has so many ranks.
+
+    The time of a single short message is mostly latency. But the ranks of a node divide an array
+    into many such messages, which together fill the link.
+    """
+    shares_link = rule is Skipping.ZERO_WORDS and largest_node > 1
+    return _MIN_SEGMENT_OF_FULL_NODES if shares_link else _MIN_SEGMENT

@@ -21,7 +21,7 @@ from paropt_hpc.comm._gpu_context import find_driver
 from paropt_hpc.comm.core import native
 from paropt_hpc.comm.core._duplex import UNLIMITED
 from paropt_hpc.comm.core._fragments import fragment_bytes
-from paropt_hpc.comm.core._skipping import skipping_rule
+from paropt_hpc.comm.core._skipping import min_segment, skipping_rule
 from paropt_hpc.comm.core._tags import Tag, last_tag
 from paropt_hpc.comm.core._threads import thread_limits
 from paropt_hpc.comm.core.buffers import host_array
@@ -112,11 +112,12 @@ class Lane:
         find_driver(module)
         fragment = fragment_bytes(comm) if len(layout.nodes) > 1 else 0
         self.skipping = skipping_rule(is_emulated=options.link is not None)
+        self.min_packed = min_segment(self.skipping, max(map(len, layout.nodes)))
 
         def lane(tag: Tag, group: Any) -> Any:
             tags = tag, Tag.BARRIER, Tag.NEIGHBORS, Tag.NEIGHBOR_BYTES
             made = module.Lane(comm.handle, layout.nodes, group, limits, tags)
-            made.skip_zeros(self.skipping)
+            made.skip_zeros(self.skipping, self.min_packed)
             made.cut_segments(fragment)
             return made
 

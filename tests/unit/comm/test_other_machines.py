@@ -111,7 +111,7 @@ def test_a_container_may_hide_devices_and_libraries(monkeypatch):
     hidden = Mock(**{f"{name}.side_effect": PermissionError for name in ("glob", "read_text")})
     monkeypatch.setattr(_duplex, "_DEVICES", hidden)
     monkeypatch.setattr(gpu_mpi, "Path", lambda _: hidden)
-    assert not _duplex._has_fabric()
+    assert not _duplex.uses_fabric()
     assert gpu_mpi._loaded("libc") == []
 
 
