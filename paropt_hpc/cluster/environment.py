@@ -11,6 +11,8 @@ from paropt_hpc._cores import cores_per_rank
 from paropt_hpc._mpi_import import BrokenLibraryError
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.core import native
+from paropt_hpc.comm.core._duplex import assumed_network
+from paropt_hpc.comm.core._skipping import Skipping, requested_rule
 from paropt_hpc.comm.gpu import gpu_mpi
 from paropt_hpc.comm.gpu._device_transport import wants_nccl
 from paropt_hpc.errors import ConfigError, ParoptError, install_hint
@@ -29,6 +31,11 @@ OPTIONAL = {
 }
 # Other names under which a package is installed.
 _WHEELS = {"cupy": ("cupy-cuda13x", "cupy-cuda12x", "cupy-cuda11x")}
+_SKIPPING = {
+    None: "",
+    Skipping.NEVER: "; PAROPT_SKIP_ZEROS turns the skipping of zeros off",
+    Skipping.ZERO_WORDS: "; PAROPT_SKIP_ZEROS=always skips zeros as over TCP",
+}
 
 
 class Fact(NamedTuple):
@@ -46,7 +53,7 @@ def describe(comm: Communicator) -> list[Fact]:
     return [
         Fact("paropt-hpc", f"{version_text()}, Python {platform.python_version()}"),
         _ranks(comm, hosts),
-        *([Fact("network", comm.network)] if comm.network else []),
+        _network(comm, hosts),
         _cores(comm),
         _native(),
         _mpi_library(),
@@ -63,6 +70,22 @@ def _ranks(comm: Communicator, hosts: list[str]) -> Fact:
     where = ", ".join(f"{name}: {hosts.count(name)}" for name in names[:8])
     more = f" and {len(names) - 8} more" if len(names) > 8 else ""
     return Fact("ranks", f"{comm.size} on {len(names)} node(s) ({where}{more})")
+
+
+def _network(comm: Communicator, hosts: list[str]) -> Fact:
+    """Say what is assumed between nodes, by host if these differ; collective."""
+    if comm.network:
+        return Fact("network", comm.network)
+    try:
+        own = f"assumed to be {assumed_network()}{_SKIPPING[requested_rule()]}"
+    except (ImportError, RuntimeError):
+        own = "none without an MPI library"
+    first_hosts: dict[str, str] = {}
+    for text, host in zip(comm.gather_texts(own), hosts, strict=True):
+        first_hosts.setdefault(text, host)
+    if len(first_hosts) == 1:
+        return Fact("network", own)
+    return Fact("network", "\n".join(f"{host}: {text}" for text, host in first_hosts.items()))
 
 
 def _cores(comm: Communicator) -> Fact:
