@@ -8,7 +8,17 @@ from typing import TYPE_CHECKING
 
 from paropt_hpc.accel.call_sites import call_site
 from paropt_hpc.accel.notices import is_alone, is_first_rank, notify
-from paropt_hpc.accel.records import EXACT, NO_SAVING, ROUNDED, Kind, Records, Route, Times, Totals
+from paropt_hpc.accel.records import (
+    EXACT,
+    NO_SAVING,
+    ROUNDED,
+    Kind,
+    Records,
+    Route,
+    Times,
+    Totals,
+    Volume,
+)
 from paropt_hpc.accel.table import table
 from paropt_hpc.accel.verdict import verdict
 
@@ -35,13 +45,17 @@ class Call:
         comm.barrier()
         arrived = perf_counter()
         trial = summed.prepare()
-        sent, began = comm.traffic.bytes_sent, perf_counter()
+        (sent, skipped), began = summed.counters(), perf_counter()
         summed.run()
         seconds = perf_counter() - began
-        totals.sent = comm.traffic.bytes_sent - sent
+        all_sent, all_skipped = summed.counters()
+        totals.sent = all_sent - sent
+        volume, has_saved_bytes = summed.volume(totals.sent, all_skipped - skipped)
         if summed.kind.has_tolerance:
-            self._route = ROUNDED if summed.has_saved_bytes(totals.sent) else NO_SAVING
-        self._profile.record_sum(summed.kind, seconds, trial)
+            self._route = ROUNDED if has_saved_bytes else NO_SAVING
+        self._profile.record_sum(summed.kind, seconds, volume)
+        if trial:
+            self._profile.record_trial(summed.kind, trial, volume.scaled_to(summed.tried_bytes))
         totals.waiting = arrived - self._began - totals.setup
         totals.measuring = perf_counter() - arrived - seconds
 
@@ -71,13 +85,19 @@ class Profile:
             with self._lock:
                 self.records.add(call_site(), route, nbytes, totals)
 
-    def record_sum(self, kind: Kind, seconds: float, trial: Times | None) -> None:
-        """Keep the time of a sum that was taken, and its trial, for the verdict."""
+    def record_sum(self, kind: Kind, seconds: float, volume: Volume) -> None:
+        """Keep the time and the bytes of a sum that was taken, for the verdict."""
         with self._lock:
             sums = self.records.sums[kind]
             sums.seconds += seconds
-            if trial:
-                sums.trials.append(trial)
+            sums.volume = Volume.total([sums.volume, volume])
+
+    def record_trial(self, kind: Kind, trial: Times, volume: Volume) -> None:
+        """Keep those of a trial."""
+        with self._lock:
+            sums = self.records.sums[kind]
+            sums.trials.append(trial)
+            sums.tried = Volume.total([sums.tried, volume])
 
     def report(self) -> None:
         """Print the table and the verdict on rank 0."""

@@ -72,12 +72,34 @@ class Kind(NamedTuple):
     is_emulated: bool = False
 
 
+class Volume(NamedTuple):
+    """The bytes of some sums. Only `nbytes` counts those that stay on one node."""
+
+    nbytes: float = 0  # of the arrays
+    filled: float = 0  # the same, times the share that an exact sum sends of them
+    sent: float = 0  # by this rank
+    skipped: float = 0  # what that would have been more with its zeros
+    mean_sent: float = 0  # over the ranks
+    mean_skipped: float = 0
+
+    @classmethod
+    def total(cls, parts: list[Volume]) -> Volume:
+        """Add up each figure."""
+        return cls(*map(sum, zip(*parts, strict=True)))
+
+    def scaled_to(self, nbytes: int) -> Volume:
+        """Return the figures for a sample of the arrays."""
+        return Volume(*(value * nbytes / self.nbytes for value in self))
+
+
 @dataclass
 class Sums:
     """The sums of one kind that were taken."""
 
     seconds: float = 0.0  # from the arrival of all ranks
     trials: list[Times] = field(default_factory=list)
+    volume: Volume = field(default_factory=Volume)
+    tried: Volume = field(default_factory=Volume)  # that of the trials
 
 
 class Records:

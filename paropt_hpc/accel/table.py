@@ -17,7 +17,7 @@ def table(records: Records, run: float) -> list[str]:
     """Return the lines for a run of so many seconds, with the busiest rows first."""
     rows = sorted(records.rows.items(), key=lambda row: -row[1].seconds)
     whole = records.whole()
-    title = f"communication took {whole.seconds:.2f} of {run:.2f} s on rank 0"
+    title = f"the visible communication took {whole.seconds:.2f} of {run:.2f} s on rank 0"
     if whole.setup:
         title += f", and the setup of sums {whole.setup:.2f} s"
     cells = [(site_text(key.site), *_cells(key, totals, run)) for key, totals in rows[:_SHOWN_ROWS]]
@@ -31,18 +31,19 @@ def table(records: Records, run: float) -> list[str]:
 
 
 def _cells(key: Key, totals: Totals, run: float) -> tuple[str, ...]:
-    size = "-" if key.size_class is None else _bytes_text(totals.nbytes // totals.calls)
+    size = "-" if key.size_class is None else bytes_text(totals.nbytes // totals.calls)
     times = f"{totals.seconds:.3f}", f"{totals.seconds / run:.1%}"
     is_taken = key.route in TAKEN
-    details = (f"{totals.waiting:.3f}", _bytes_text(totals.sent)) if is_taken else ("-", "-")
+    details = (f"{totals.waiting:.3f}", bytes_text(totals.sent)) if is_taken else ("-", "-")
     return size, str(totals.calls), *times, *details, key.route.name
 
 
-def _bytes_text(nbytes: int) -> str:
+def bytes_text(nbytes: float) -> str:
+    """Return a number of bytes with a decimal unit."""
     for unit, name in (1e9, "GB"), (1e6, "MB"), (1e3, "kB"):
         if nbytes >= unit:
             return f"{nbytes / unit:.1f} {name}"
-    return f"{nbytes} B"
+    return f"{nbytes:.0f} B"
 
 
 def _aligned(rows: list[tuple[str, ...]]) -> list[str]:

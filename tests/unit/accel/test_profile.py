@@ -2,7 +2,17 @@
 
 import pytest
 
-from paropt_hpc.accel.records import EXACT, MAX_ROWS, Kind, Records, Route, Sums, Times, Totals
+from paropt_hpc.accel.records import (
+    EXACT,
+    MAX_ROWS,
+    Kind,
+    Records,
+    Route,
+    Sums,
+    Times,
+    Totals,
+    Volume,
+)
 from paropt_hpc.accel.table import table
 from paropt_hpc.accel.verdict import verdict
 
@@ -69,3 +79,50 @@ def test_the_last_line_names_the_costliest_call_once_most_time_is_left():
         records.add(("a.py", 3), Route("reduce", "allreduce"), size, Totals(1, 2))
     expected = "The costliest is reduce at a.py:3; allreduce would be intercepted."
     assert verdict(records, 20)[-1] == expected
+
+
+def test_no_trifle_is_blamed():
+    records = Records()
+    records.add(("a.py", 1), Route("bcast"), 8, Totals(1, 0.4))
+    assert verdict(records, 10) == ["No sum was intercepted."]
+    assert table(records, 10)[0].startswith("the visible communication took 0.40 of 10.00 s")
+    for line in range(2, 9):
+        records.add(("a.py", line), Route("bcast"), 8, Totals(1, 0.1))
+    assert verdict(records, 10)[-1].startswith("Most of the visible communication is in calls")
+
+
+def with_zeros(tried, real, **options):
+    """Return 100 sums of 1 MB in 5 s and a trial, which send these shares of their bytes."""
+
+    def volume(nbytes, share):
+        return Volume(nbytes, share * nbytes, *2 * [share * nbytes, (1 - share) * nbytes])
+
+    records = with_sums(kind := Kind(0, 2, **options), (0.08, 0.01, 0.005))
+    records.sums[kind].volume = volume(1e8, real)
+    records.sums[kind].tried = volume(1e6, tried)
+    return records
+
+
+@pytest.mark.parametrize(
+    ("records", "said", "unsaid"),
+    [
+        (with_zeros(0.1, 0.6), "would take 8.000 s in the library", "may save"),
+        (with_zeros(1, 1), "would take 40.000 s in the library", "zeros"),
+        (with_zeros(0.1, 0.6), "much sparser than the run", "pay"),
+        (with_zeros(1, 0.6), "much denser than the run", "pay"),
+        (with_zeros(0.55, 0.6), "may save about 25%", "trials"),
+        (with_zeros(0.1, 0.6, has_tolerance=True), "judge the tolerance in use", "in use has"),
+        (with_zeros(0.1, 0.1, is_emulated=True), "sent 10.0 MB in place of 100.0 MB.", "library"),
+    ],
+)
+def test_the_verdict_knows_of_zeros(records, said, unsaid):
+    text = "\n".join(verdict(records, 10))
+    assert said in text
+    assert unsaid not in text
+
+
+def test_a_small_array_with_changing_zeros_leaves_the_figure_for_a_large_one():
+    records = with_zeros(0.1, 0.6)
+    large = Volume(1e10, 1e10, 1e10, 0, 1e10, 0)
+    records.sums[Kind(1, 2)] = Sums(4, [Times(2, 2, 1)], large, large.scaled_to(10**6))
+    assert "A tolerance could pay" in verdict(records, 10)[-1]
