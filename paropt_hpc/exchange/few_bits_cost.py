@@ -42,11 +42,12 @@ class Costs(NamedTuple):
     steps: Mapping[float, float] = STEPS
     top_k_passes: float | None = None  # in place of `passes` below 2 bits; None: as on a CPU
     schedules: Mapping[float, Schedule] = {}  # of the model below 2 bits, which may send more
+    whole_share: float = 1.0  # of their bytes that whole gradients send, if zeros are skipped
 
     def nbytes(self, bits: float) -> float:
         """Return the bytes that a rank sends in a step."""
         if bits == WHOLE:
-            each = self.itemsize
+            each = self.itemsize * self.whole_share
         elif schedule := self.schedules.get(bits):
             each = schedule.bits_of(schedule.code) / 8
         else:

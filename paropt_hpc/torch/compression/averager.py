@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from paropt_hpc.comm.allreduce._zero_estimate import sent_share
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.few_bits_cost import EXACTING_STEPS, MUON_STEPS, STEPS, WHOLE
 from paropt_hpc.exchange.low_rank import plan
@@ -14,6 +15,7 @@ from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.exchange.low_rank.schedule import Schedule
 from paropt_hpc.exchange.quantized.values import Passes
 from paropt_hpc.torch._private import removed_loss_scale
+from paropt_hpc.torch.backend.process_group import ParoptProcessGroup
 from paropt_hpc.torch.compression import gpu, lanes, optimizers, trial
 from paropt_hpc.torch.compression._samples import Samples
 from paropt_hpc.torch.compression.advice import Advisor
@@ -199,6 +201,13 @@ class Averager:
     def _whitens(self) -> bool:
         return self._muon.is_searching or bool(self._muon.whiteners)
 
+    def _whole_share(self, timed: Trial) -> float:
+        """Return the share of their bytes that whole gradients would send; collective."""
+        share = 1.0
+        if isinstance(self.ranks.group, ParoptProcessGroup):
+            share = sent_share(self.ranks.replicas(), timed.zeros)
+        return self.ranks.largest([share])[0]
+
     def _choose(self, timed: Trial) -> None:
         """End the trial; collective."""
         sizes = [(one.entries, self._itemsizes.get(one.name, 0)) for one in self.chunks]
@@ -221,6 +230,8 @@ class Averager:
             schedules[bits] = Schedule(layouts, bits, 0, overlaps=True)
         steps = {bits: steps[bits] for bits in steps if bits >= 2 or bits in schedules}
         costs = timed.costs(self.ranks.agreeing(), lane, self.quantizer.codecs[lane], sent)
-        costs = costs._replace(steps=steps, schedules=schedules)
+        costs = costs._replace(
+            steps=steps, schedules=schedules, whole_share=self._whole_share(timed)
+        )
         self.use(int(self.ranks.agreeing().gather_scalars(costs.best(costs.harmless()))[0]))
         self.ranks.say(trial.explanation(costs, self.bits, knows_optimizers=knows))

@@ -198,6 +198,8 @@ class Reducer:
     def _compressed(self, given: GradBucket, contents: Contents) -> Future[Tensor]:
         """Prepare the jobs of the chunks that this bucket completes."""
         averager, buffer = self._averager, given.buffer()
+        if averager.timing:
+            averager.timing.sample(buffer, averager.ranks.group)
         bucket = _Bucket(buffer, len(contents.pieces))
         self._buffers[given.index()] = buffer
         whiteners = averager.quantizer.whiteners(averager.bits)

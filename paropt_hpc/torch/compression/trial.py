@@ -9,16 +9,22 @@ from statistics import median
 from typing import Any
 
 import torch
+import torch.distributed as dist
+from torch import Tensor
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.allreduce._zero_estimate import Sample, sample_of
 from paropt_hpc.exchange.few_bits_cost import STEPS, WHOLE, Costs, overhead
 from paropt_hpc.exchange.quantized.values import Passes
 from paropt_hpc.kernels.few_bits import ROW, nbytes, padded
+from paropt_hpc.torch.backend.arrays import as_array
+from paropt_hpc.torch.backend.process_group import ParoptProcessGroup
 from paropt_hpc.torch.compression import lanes
 from paropt_hpc.torch.compression.lanes import Lane
 
 BITS = 4  # during the trial
 _UNTIMED, _TIMED = 2, 5  # steps; DDP builds its buckets in the first two
+_SAMPLED = 3  # the last ones; after weights that start at zero, the first gradients are zero too
 _PROBE_BYTES = (1 << 16, 1 << 18, 1 << 20, 1 << 22, 1 << 24)
 _PROBE_SECONDS = 0.03  # a transfer this long is no longer a burst
 _PASS_ENTRIES = 1 << 22
@@ -58,11 +64,14 @@ class Trial:
     ----------
     overlaps : bool
         Whether exchanges will overlap it afterwards.
+    zeros : list of Sample
+        Of the gradients of its last steps, if an exact sum would skip their zeros.
     """
 
     def __init__(self, device: torch.device) -> None:
         self._device, self._clock, self.overlaps = device, Clock(device), True
         self._steps: list[tuple[Any, list[tuple[Any, Any]]]] = []  # its start, and its exchanges
+        self.zeros: list[Sample] = []
 
     def begin_step(self) -> bool:
         """Note that the first gradients of a step are there; return whether the trial is over."""
@@ -79,6 +88,14 @@ class Trial:
         ended = self._clock.mark()
         self._clock.between(began, ended)  # FSDP2 runs the jobs on its own stream, not on a lane's
         self._steps[-1][1].append((began, ended))
+
+    def sample(self, gradients: Tensor, group: dist.ProcessGroup) -> None:
+        """Note the zeros of a vector that the group would otherwise sum whole; local."""
+        is_due = len(self._steps) > _UNTIMED + _TIMED - _SAMPLED
+        # Other backends, and those behind ours for other devices, send zeros like any number.
+        if is_due and isinstance(group, ParoptProcessGroup) and gradients.is_cpu:
+            with self.exchange([]):  # which keeps it out of the time of the computation
+                self.zeros.append(sample_of(as_array(gradients), len(self.zeros)))
 
     def costs(
         self,
@@ -174,6 +191,8 @@ def explanation(costs: Costs, bits: float, *, knows_optimizers: bool = True) -> 
         f". At {8e-6 * costs.bandwidth:,.0f} Mbit/s a step takes about "
         f"{_ms(costs.step(bits))}, and computes for {_ms(costs.compute)}"
     )
+    if bits == WHOLE and costs.whole_share < 1:
+        text += f"; skipping zeros leaves about {max(0.01, costs.whole_share):.0%} of the bytes"
     # One node needs at most this long for the batches of all, since it has one optimizer step.
     if (own := costs.to_loss(bits)) > costs.nodes * costs.compute:
         text += "; one machine alone would be faster"
