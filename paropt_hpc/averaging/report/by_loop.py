@@ -10,6 +10,7 @@ from paropt_hpc.averaging.report.recommendation import (
     dense_bytes,
     dense_seconds,
     recommend,
+    recommend_by_bytes,
     written_advice,
 )
 from paropt_hpc.comm.network.cost_model import Shape
@@ -24,6 +25,8 @@ _CODING_SECONDS = 1e-9  # per entry, on one core
 def for_sgd(options: dict[str, Any], now: Measured, shape: Shape) -> str:
     """Return the advice in terms of a `method`."""
     advice = recommend(options, now, shape, by_method=True)
+    if now.exact_sends_less and not advice.changed:
+        advice = recommend_by_bytes(options, now, shape)
     advised = applied(options, advice.changed) if advice.changed else None
     text = written_advice(advised, advice.predicted_seconds, advice.step_cost, advice.remark)
     return f"for SGD, {text}"
@@ -32,6 +35,8 @@ def for_sgd(options: dict[str, Any], now: Measured, shape: Shape) -> str:
 def for_other_loops(options: dict[str, Any], now: Measured, shape: Shape, why_exact: str) -> str:
     """Return the advice on `rtol`; `why_exact` says why it would not round these arrays."""
     loops = "for solvers, statistics and other loops"
+    if now.exact_sends_less:
+        return f"{loops}, Averager(comm); {recommend_by_bytes(options, now, shape).remark}"
     if why_exact:
         return f"{loops}, exact means; rtol would change nothing, because {why_exact}"
     if (rtol := options.get("rtol", 0)) >= RTOL:
@@ -39,7 +44,9 @@ def for_other_loops(options: dict[str, Any], now: Measured, shape: Shape, why_ex
         return f"{loops}, keep rtol={float(rtol):g}{looser}"
     bits = 15.5 + 0.75 * math.log2(shape.nodes)  # what noise needs
     rounded_bytes = dense_bytes(now, shape) * bits / (8 * now.itemsize)
-    if now.form == "dense" and 0 < now.link_bytes < rounded_bytes:
+    if now.exact_bytes < rounded_bytes or (
+        now.form == "dense" and 0 < now.link_bytes < rounded_bytes
+    ):
         return f"{loops}, exact means; they skip so many zeros that rtol would save little"
     streaming = dense_seconds(now, shape) * bits / (8 * now.itemsize)
     coding = _CODING_SECONDS * now.entries / shape.node_size  # it overlaps the transfer

@@ -14,6 +14,7 @@ from paropt_hpc.averaging.report.recommendation import (
     Measured,
     Recommendation,
     applied,
+    exact_suits_all_loops,
     recommend,
     recommend_by_bytes,
 )
@@ -26,7 +27,13 @@ from paropt_hpc.gossip.options import has_fixed_edges
 
 
 def conclude(
-    engine: Engine, options: dict[str, Any], record: Record, latency: float, *, is_hidden: bool
+    engine: Engine,
+    options: dict[str, Any],
+    record: Record,
+    latency: float,
+    exact_bytes: float,
+    *,
+    is_hidden: bool,
 ) -> dict[str, Any]:
     """Return the fields of a report, the `changed` options, and any advice `by_loop`."""
     comm = engine.comm
@@ -34,20 +41,23 @@ def conclude(
     link = [float(_busiest(comm, record.own_link_bytes)), latency]
     if is_hidden:
         step = float((record.computing + record.inside + record.others_inside).mean())
-        now = _measured(engine, with_settings(options), [step, 0.0, 0.0, *link])
+        now = _measured(engine, with_settings(options), [step, 0.0, 0.0, *link], exact_bytes)
         advice = recommend_by_bytes(options, now, comm.shape)
         found |= {"diagnosis": "unknown"}
     else:
         parts = _split(engine, record)
         step = sum(parts[:4])
         own = _own_part(record, parts)
-        now = _measured(engine, with_settings(options), [*own, *link])
+        now = _measured(engine, with_settings(options), [*own, *link], exact_bytes)
         now = now._replace(others=step - sum(own))
         advice = recommend(options, now, comm.shape)
         asks_for_fewer_bytes = advice.changed and applied(options, advice.changed)
-        if (parts.diagnosis == "slow link" or asks_for_fewer_bytes) and not engine.method.gossips:
+        is_slow = parts.diagnosis == "slow link" or asks_for_fewer_bytes
+        if is_slow and not engine.method.gossips and not exact_suits_all_loops(now, comm.shape):
             found["by_loop"] = _by_loop(engine, options, now)
-        if options.get("rtol"):  # no other options would keep its guarantee
+        if (
+            options.get("rtol") and not now.exact_sends_less
+        ):  # nothing else would keep its guarantee
             advice = Recommendation({}, step, 1.0)
         if (others := parts.encoding + parts.transfer - sum(own[1:])) > diagnosis.MATTERS * step:
             remark = f"other Averagers take {others / step:.0%} of a step, so see their reports too"
@@ -114,7 +124,9 @@ def _own_part(record: Record, parts: diagnosis.Split) -> list[float]:
     return [rest, encoding, seconds - encoding]
 
 
-def _measured(engine: Engine, options: dict[str, Any], numbers: list[float]) -> Measured:
+def _measured(
+    engine: Engine, options: dict[str, Any], numbers: list[float], exact_bytes: float
+) -> Measured:
     """Complete the first fields of the result, up to the latency."""
     method: Any = engine.method
     shape, packing = engine.comm.shape, engine.packing
@@ -127,7 +139,7 @@ def _measured(engine: Engine, options: dict[str, Any], numbers: list[float]) -> 
         method.given.topology, method.given.hierarchical
     )
     sizes, shapes = (packing.size, packing.dtype.itemsize), tuple(shapes_of(engine.forms))
-    known = [0.0, sending_of(engine), partial(share_of, engine)]
+    known = [0.0, sending_of(engine), partial(share_of, engine), exact_bytes]
     now = Measured._make([*numbers, *sizes, by_nodes, is_fixed, shapes, *known])
     return by_loop.as_measured(now, shape)
 

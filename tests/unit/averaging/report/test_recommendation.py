@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from paropt_hpc.averaging.report import Report
+from paropt_hpc.averaging.report import Report, by_loop
 from paropt_hpc.averaging.report.recommendation import (
     Measured,
     applied,
@@ -86,3 +86,23 @@ def test_gossip_names_its_limit(advise):
 def test_a_change_to_top_k_prints_a_bound():
     report = Report({"method": "topk"}, "slow link", 9, 2.0, changes=True, predicted_seconds=1.0)
     assert "for up to 1 s per step" in str(report)
+
+
+@pytest.mark.parametrize(
+    ("options", "form", "sent", "exact", "for_sgd", "for_others"),
+    [
+        ({"rtol": 1e-4}, "rounded", 3e6, 1e5, "Averager(comm)", "Averager(comm)"),
+        ({"rtol": 1e-4}, "rounded", 3e6, 2e6, "method='quantized'", "Averager(comm)"),
+        ({"rtol": 1e-4}, "rounded", 3e6, 4e6, "method='quantized'", "keep rtol"),
+        ({"method": "quantized"}, "quantized", QUANTIZED_BYTES, 2e6, "change nothing", "exact"),
+        ({"method": "quantized"}, "quantized", QUANTIZED_BYTES, 4e6, "change nothing", "rtol=1e-4"),
+    ],
+)
+def test_each_loop_gets_the_exact_mean_if_that_sends_least(
+    options, form, sent, exact, for_sgd, for_others
+):
+    now = measured(form, link_bytes=sent)._replace(exact_bytes=exact)
+    assert for_sgd in by_loop.for_sgd(options, now, HOSTS)
+    assert for_others in by_loop.for_other_loops(options, now, HOSTS, "")
+    advised = applied(options, recommend_by_bytes(options, now, HOSTS).changed)
+    assert advised == ({} if exact < sent else options)
