@@ -15,6 +15,7 @@ import numpy as np
 from harness.timing import Bench, arguments, copy_of
 from harness.worker import Worker
 
+from paropt_hpc.bench import error_feedback
 from paropt_hpc.kernels import backend, message, reduce, topk
 
 Call = Callable[[], object]
@@ -97,17 +98,21 @@ def densities(bench: Bench, fresh: np.ndarray) -> None:
                 worker.close()
 
 
-def fused(bench: Bench, fresh: np.ndarray) -> None:
-    """Time error feedback against the three-stream add of the same arrays."""
+def feedback(bench: Bench, rng: np.random.Generator) -> None:
+    """Time a step of a long training beside its floor, which only adds."""
+    copy = copy_of(np.ones(N, np.float32))
     for density in DENSITIES:
-        case = Case(fresh, int(N * density))
+        step = error_feedback.contest(N, rng, density)
+        for call in *step.ours.values(), *step.baselines.values():
+            call()
+        assert step.agree()
         bench.case(
-            f"n=1e7, {density:.1%}, with residual",
-            {"select": case.fused},
-            {},
-            moved=12 * N,
-            limit=case.add,
-            before=case.rewrite,
+            f"n=1e7, {density:.1%}, with error feedback",
+            step.ours,
+            step.baselines,
+            moved=4 * N,
+            limit=copy,
+            before=step.rewrite,
         )
 
 
@@ -256,7 +261,7 @@ def main() -> None:
     fresh = rng.standard_normal(N, dtype=np.float32)
     bench = Bench("topk", repeats=options.repeats)
     densities(bench, fresh)
-    fused(bench, fresh)
+    feedback(bench, np.random.default_rng(1))
     threads(bench, fresh)
     hints(bench, fresh)
     small(bench, rng)

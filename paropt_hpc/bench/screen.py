@@ -1,5 +1,6 @@
 """What ``paropt bench`` prints; pure."""
 
+from paropt_hpc.bench import error_feedback
 from paropt_hpc.bench._selection import size_text
 from paropt_hpc.bench._tables import NO_ADVICE, label, rate, table, title
 from paropt_hpc.bench.averager_on_gpu import PREFIX
@@ -11,7 +12,7 @@ _ALLREDUCES = {
     "GPU all-reduce": "All-reduce of float32 on GPUs, beside MPI on the host",
 }
 _SIDES = {"auto": "ours", "ring": "ring", "MPI": "MPI"}  # the candidates, with their columns
-_MAIN_KERNELS = ("Top-k", "encode indices", "decode indices")
+_MAIN_KERNELS = ("Top-k", error_feedback.WORK, "encode indices", "decode indices")
 
 
 def summary_of(measured: Measured) -> str:

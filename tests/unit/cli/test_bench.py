@@ -34,14 +34,16 @@ def test_table_chart_and_json(tmp_path, capsys):
     bench.bench_command(tmp_path, NO_TIME)
     result = json.loads((tmp_path / "bench.json").read_text())
     table = (tmp_path / "bench.md").read_text()
-    own, *baselines = (row["median_s"] for row in result["rows"] if row["case"].startswith("Top"))
+    own, *baselines = (
+        row["median_s"] for row in result["rows"] if row["case"].startswith("Top-k,")
+    )
     assert result["ratios"][0]["ratio"] == min(baselines) / own
     assert f"{min(baselines) / own:.2f}" in table
     assert "need more --seconds" in table
     assert "All-reduce needs several ranks" in table
     printed = capsys.readouterr().out
     assert f"{min(one['ratio'] for one in result['ratios']):.2f} |" in printed
-    assert printed.count("| NumPy ") == len(result["ratios"])
+    assert printed.count("| NumPy ") + printed.count("| residual += ") == len(result["ratios"])
     assert "All-reduce needs several ranks" in printed
     assert (tmp_path / "bench.png").read_bytes().startswith(b"\x89PNG")
 
@@ -52,6 +54,7 @@ def test_every_kernel_stands_beside_its_baseline(monkeypatch):
     for row in run.run_bench(SerialCommunicator(), NO_TIME).rows:
         found.setdefault(row.case.partition(",")[0], set()).add(row.candidate)
     assert {"packed", "rice", "NumPy gaps"} <= found["encode indices"] & found["decode indices"]
+    assert found["Top-k with error feedback"] == {"select", "residual += gradient"}
     assert found["quantise"] == found["dequantise"] == {"int8", "NumPy in place"}
     for work in ("encode", "average", "decode"):
         assert found[f"few bits {work}"] == {"4 bits", "NumPy bfloat16"}
@@ -59,10 +62,15 @@ def test_every_kernel_stands_beside_its_baseline(monkeypatch):
     assert found["PeriodicSync apply"] == {"fused", "NumPy in place"}
 
 
+def forgetful_select(real, x, k, *residual, **options):
+    return real(x, k, out=options["out"])
+
+
 @pytest.mark.parametrize(
     ("module", "kernel", "wrong", "case"),
     [
         (topk, "select", lambda real, x, k, out: real(2 * x, k, out=out), "Top-k"),
+        (topk, "select", forgetful_select, "Top-k with error feedback"),
         (index_codec, "decode", lambda real, *given: real(*given) + 1, "rice indices"),
         (quantize, "encode", lambda real, x, kind, out: real(-x, kind, out=out), "quantise"),
         (quantize, "decode", lambda *_: None, "dequantise"),
