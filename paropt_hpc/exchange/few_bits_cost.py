@@ -83,8 +83,13 @@ class Costs(NamedTuple):
         return [bits for bits, steps in self.steps.items() if steps <= HARMLESS_STEPS and bits > 2]
 
     def best(self, among: Iterable[float] | None = None) -> float:
-        """Return the bits that reach a loss soonest; never 2, which can ruin an embedding."""
-        return min((bits for bits in among or self.steps if bits != 2), key=self.to_loss)
+        """Return the bits that reach a loss soonest; never 2, which can ruin an embedding.
+
+        Nor may they send more than whole gradients without their zeros, to gain by overlap alone.
+        """
+        most = self.nbytes(WHOLE) if self.whole_share < 1 else math.inf
+        options = (bits for bits in among or self.steps if bits != 2 and self.nbytes(bits) <= most)
+        return min(options, key=self.to_loss, default=WHOLE)
 
     def periodic_sync(self) -> tuple[float, float]:
         """Predict the seconds of a step of `PeriodicSync`, and its steps over those of DDP."""

@@ -65,3 +65,10 @@ def test_ranges_are_consecutive_whole_units_of_about_one_length(n, size, unit, t
     assert (len(ranges), ranges[-1].stop) == (size, n)
     assert all(one.stop % unit == 0 or one.stop == n for one in ranges)
     assert max(one.stop - one.start for one in ranges) <= n / size + 2 * unit
+
+
+@pytest.mark.parametrize(("share", "bits"), [(0.02, WHOLE), (0.12, WHOLE), (0.14, 4)])
+def test_no_lossy_bits_that_send_more_than_skipping_zeros(share, bits):
+    sparse = costs(1000)._replace(whole_share=share)
+    assert sparse.nbytes(WHOLE) == pytest.approx(share * costs(1000).nbytes(WHOLE))
+    assert sparse.best(sparse.harmless()) == bits
