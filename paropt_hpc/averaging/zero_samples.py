@@ -6,7 +6,7 @@ from typing import Any
 from paropt_hpc.averaging.arrays.forms import Forms, vector_dtype
 from paropt_hpc.averaging.arrays.packing import Packing
 from paropt_hpc.averaging.by_exchange import ByExchange
-from paropt_hpc.comm.allreduce._zero_estimate import Sample, sample_of, skips_zeros
+from paropt_hpc.comm._zero_estimate import Sample, sample_of, skips_zeros
 from paropt_hpc.kernels._array_list import Vector
 
 _KEPT = 3

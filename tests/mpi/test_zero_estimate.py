@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from placed_ranks import counted, placed
 
-from paropt_hpc.comm.allreduce._zero_estimate import sample_of, sent_share
+from paropt_hpc.comm._zero_estimate import sample_of, sent_share
 from paropt_hpc.comm.core import _duplex
 from paropt_hpc.comm.core._network import Network
 

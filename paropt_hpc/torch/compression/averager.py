@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from paropt_hpc.comm.allreduce._zero_estimate import sent_share
+from paropt_hpc.comm._zero_estimate import sent_share
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.few_bits_cost import EXACTING_STEPS, MUON_STEPS, STEPS, WHOLE
 from paropt_hpc.exchange.low_rank import plan

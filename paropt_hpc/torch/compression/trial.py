@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.allreduce._zero_estimate import Sample, sample_of
+from paropt_hpc.comm._zero_estimate import Sample, sample_of
 from paropt_hpc.exchange.few_bits_cost import STEPS, WHOLE, Costs, overhead
 from paropt_hpc.exchange.quantized.values import Passes
 from paropt_hpc.kernels.few_bits import ROW, nbytes, padded

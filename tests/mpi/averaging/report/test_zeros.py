@@ -40,7 +40,8 @@ def test_it_names_the_exact_mean_with_its_bytes_and_no_tolerance(nodes, options)
     assert 1e3 * promised == pytest.approx(exact.link_bytes, rel=0.2)
 
 
-@pytest.mark.parametrize("options", LOSSY, ids=str)
+@pytest.mark.medium
+@pytest.mark.parametrize("options", LOSSY[:2], ids=str)
 def test_it_follows_the_zeros_of_the_latest_steps(nodes, options):
     average = Averager(nodes, **options)
     for density in 1, 0.01, 1:

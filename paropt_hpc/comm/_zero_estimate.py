@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._node import nodes_of
+from paropt_hpc.comm.communicator import Communicator
 from paropt_hpc.comm.core._skipping import Skipping
 from paropt_hpc.comm.network.cost_model import _range_of
 
@@ -59,8 +59,8 @@ def sample_of(vector: Any, seed: int, dtype: Any = None) -> Sample:
     ends = np.arange(count + 1) * (vector.size // width) // max(1, count)
     lines = ends[:-1] + np.random.Philox(seed).random_raw(count).view(np.int64) % np.diff(ends)
     entries = vector.take((width * lines[:, None] + np.arange(width)).ravel())
-    masks = np.packbits(entries.astype(dtype, copy=False).view(np.uint32) != 0)
-    masks = masks.reshape(_STRATA, count // _STRATA, 2)
+    bits = np.packbits(entries.astype(dtype, copy=False).view(np.uint32) != 0)
+    masks = bits.reshape(_STRATA, count // _STRATA, 2)
     return Sample(masks, vector.size * dtype.itemsize, dtype.itemsize)
 
 
