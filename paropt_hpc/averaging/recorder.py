@@ -3,6 +3,7 @@
 import sys
 import threading
 from collections import deque
+from collections.abc import Callable
 from time import perf_counter
 from typing import Any
 
@@ -116,6 +117,15 @@ class Recorder:
             self.calls, self.left, self._own = calls, now, self._all.seconds
         elif self.left:  # neither computation nor a step: a report, for one
             self.left += inside
+
+    def leave_out(self, work: Callable[[], None]) -> None:
+        """Do rare work inside a call without recording it; it would look like an unsteady link."""
+        began = perf_counter()
+        work()
+        seconds = perf_counter() - began
+        self.entered += seconds
+        if self.left:
+            self.left += seconds
 
     def _counters(self) -> tuple[float, int, float, int]:
         """Return the seconds waited for data, the bytes, the seconds blocked, and the calls."""

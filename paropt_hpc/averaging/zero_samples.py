@@ -11,7 +11,7 @@ from paropt_hpc.kernels._array_list import Vector
 
 _KEPT = 3
 # The calls from one sample to the next. They are mostly odd, to meet arrays that take turns.
-_GAPS = 2, 3, 5, 9, 17, 33, 65, 127
+_GAPS = 2, 3, 5, 9, 17, 33, 65, 129, 251
 
 
 class ZeroSamples:
@@ -49,6 +49,6 @@ def samples_for(method: object, packing: Packing, forms: Forms, calls: int) -> Z
     """Return None unless a started method is a lossy mean on the host, and zeros can be skipped."""
     if not isinstance(method, ByExchange) or method.why_exact or not packing.is_on_host:
         return None
-    return (
-        ZeroSamples(vector_dtype(forms.values()), calls) if skips_zeros(method.mean.comm) else None
-    )
+    if not skips_zeros(method.mean.comm):
+        return None
+    return ZeroSamples(vector_dtype(forms.values()), calls)

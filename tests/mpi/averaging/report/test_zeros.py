@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from paropt_hpc import Averager
-from paropt_hpc.averaging import zero_samples
+from paropt_hpc.averaging import recorder, zero_samples
 from paropt_hpc.comm import Communicator
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, gate=(3,))]
@@ -58,13 +58,15 @@ def test_without_skipping_the_tolerance_stays(world, monkeypatch):
         assert report_after(Averager(comm, rtol=1e-4), 0.01).options == {"rtol": 1e-4}
 
 
-def test_few_calls_are_sampled_and_none_of_finish(nodes, monkeypatch):
+def test_few_calls_are_sampled_and_that_is_no_part_of_a_step(nodes, monkeypatch):
     seen = []
     monkeypatch.setattr(zero_samples, "sample_of", lambda _, calls, dtype: seen.append(calls))
+    monkeypatch.setattr(recorder, "perf_counter", lambda: 1.0 + len(seen))
     average, x = Averager(nodes, bits=8), np.ones(8192, "f4")
     average(x)
     average.finish(x)
     assert seen == []
     for _ in range(270):
         average(x, out=x)
-    assert seen == [1, 3, 6, 11, 20, 37, 70, 135, 262]
+    assert seen == [1, 3, 6, 11, 20, 37, 70, 135, 264]
+    assert {step[:2] for step in average._engine.recorder.steps} == {(0, 0)}
