@@ -52,7 +52,7 @@ def sample_of(vector: Any, seed: int, dtype: Any = None) -> Sample:
 
     The ranks must pass the same `seed`, which chooses the lines.
     """
-    dtype = np.dtype(dtype or vector.dtype)
+    dtype = np.dtype(vector.dtype if dtype is None else dtype)
     width = _LINE // dtype.itemsize
     count = min(_STRATA * _MAX_LINES, vector.size // width // _STRATA * _STRATA)
     # One line from each of `count` equal parts: any stride could meet the same column of every row.

@@ -230,8 +230,7 @@ class Averager:
             schedules[bits] = Schedule(layouts, bits, 0, overlaps=True)
         steps = {bits: steps[bits] for bits in steps if bits >= 2 or bits in schedules}
         costs = timed.costs(self.ranks.agreeing(), lane, self.quantizer.codecs[lane], sent)
-        costs = costs._replace(
-            steps=steps, schedules=schedules, whole_share=self._whole_share(timed)
-        )
+        share = self._whole_share(timed)
+        costs = costs._replace(steps=steps, schedules=schedules, whole_share=share)
         self.use(int(self.ranks.agreeing().gather_scalars(costs.best(costs.harmless()))[0]))
         self.ranks.say(trial.explanation(costs, self.bits, knows_optimizers=knows))
