@@ -63,7 +63,7 @@ def test_every_kernel_stands_beside_its_baseline(monkeypatch):
 
 
 def forgetful_select(real, x, k, *residual, **options):
-    return real(x, k, out=options["out"])
+    return real(x, k, out=options.get("out"))
 
 
 @pytest.mark.parametrize(
