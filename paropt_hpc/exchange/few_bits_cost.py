@@ -42,11 +42,12 @@ class Costs(NamedTuple):
     steps: Mapping[float, float] = STEPS
     top_k_passes: float | None = None  # in place of `passes` below 2 bits; None: as on a CPU
     schedules: Mapping[float, Schedule] = {}  # of the model below 2 bits, which may send more
+    whole_share: float = 1.0  # of their bytes that whole gradients send, if zeros are skipped
 
     def nbytes(self, bits: float) -> float:
         """Return the bytes that a rank sends in a step."""
         if bits == WHOLE:
-            each = self.itemsize
+            each = self.itemsize * self.whole_share
         elif schedule := self.schedules.get(bits):
             each = schedule.bits_of(schedule.code) / 8
         else:
@@ -82,8 +83,13 @@ class Costs(NamedTuple):
         return [bits for bits, steps in self.steps.items() if steps <= HARMLESS_STEPS and bits > 2]
 
     def best(self, among: Iterable[float] | None = None) -> float:
-        """Return the bits that reach a loss soonest; never 2, which can ruin an embedding."""
-        return min((bits for bits in among or self.steps if bits != 2), key=self.to_loss)
+        """Return the bits that reach a loss soonest; never 2, which can ruin an embedding.
+
+        Nor may they send more than whole gradients without their zeros, to gain by overlap alone.
+        """
+        most = self.nbytes(WHOLE) if self.whole_share < 1 else math.inf
+        options = (bits for bits in among or self.steps if bits != 2 and self.nbytes(bits) <= most)
+        return min(options, key=self.to_loss, default=WHOLE)
 
     def periodic_sync(self) -> tuple[float, float]:
         """Predict the seconds of a step of `PeriodicSync`, and its steps over those of DDP."""
