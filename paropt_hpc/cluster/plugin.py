@@ -11,6 +11,7 @@ from paropt_hpc.cluster import clients
 from paropt_hpc.cluster.directives import long_options
 from paropt_hpc.comm import mpich_wheel
 from paropt_hpc.comm.core._duplex import active_ports
+from paropt_hpc.comm.core._network import needs_verbs
 from paropt_hpc.comm.launcher import srun_plugin
 
 __all__ = ["default_plugin", "plugin_of_library", "pmi2_library", "pmi2_variables", "unused_ports"]
@@ -62,7 +63,7 @@ def unused_ports(command: Sequence[str], environ: Mapping[str, str]) -> list[str
 
     if environ.get(mpich_wheel.NETMOD) != "ofi" or environ.get("FI_PROVIDER"):
         return []
-    ports = [str(port) for port in active_ports()]
+    ports = [str(port) for port in active_ports() if needs_verbs(port)]
     return ports if ports and (mpich_wheel.MARK in environ or uses_mpich_wheel(command)) else []
 
 

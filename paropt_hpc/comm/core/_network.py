@@ -48,6 +48,11 @@ def uses_ucx() -> bool:
     return _mpich_module() == "ucx"
 
 
+def needs_verbs(port: Port) -> bool:
+    """Return whether libfabric reaches a port only by its provider for verbs."""
+    return not port.name.startswith(_OWN_PROVIDERS)
+
+
 def _why_unused(port: Port) -> str:
     """Return what is known to keep the library from a port; empty if nothing is."""
     if native.is_open_mpi():
@@ -59,7 +64,7 @@ def _why_unused(port: Port) -> str:
             return "FI_PROVIDER selects sockets"
         if not providers.startswith("^"):  # a list of exclusions leaves the choice to MPICH
             return ""
-    if port.name.startswith(_OWN_PROVIDERS):
+    if not needs_verbs(port):
         return ""
     return f"PyPI's MPICH prefers sockets to verbs with {mpich_wheel.NETMOD}=ofi"
 
