@@ -9,13 +9,13 @@ from paropt_hpc.averaging.by_exchange import ByExchange
 from paropt_hpc.comm._zero_estimate import Sample, sample_of, skips_zeros
 from paropt_hpc.kernels._array_list import Vector
 
-_KEPT = 3
+_KEPT = 8
 # The calls from one sample to the next. They are mostly odd, to meet arrays that take turns.
-_GAPS = 2, 3, 5, 9, 17, 33, 65, 129, 251
+_GAPS = 2, 3, 5, 9, 17, 33, 65
 
 
 class ZeroSamples:
-    """Looks at a few calls after the first one and after each report, and later at hardly any.
+    """Looks at a few calls after the first one and after each report, and later at ever fewer.
 
     The exact mean would have a vector of `dtype`. All methods are local.
 

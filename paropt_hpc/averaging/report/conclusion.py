@@ -55,9 +55,8 @@ def conclude(
         is_slow = parts.diagnosis == "slow link" or asks_for_fewer_bytes
         if is_slow and not engine.method.gossips and not exact_suits_all_loops(now, comm.shape):
             found["by_loop"] = _by_loop(engine, options, now)
-        if (
-            options.get("rtol") and not now.exact_sends_less
-        ):  # nothing else would keep its guarantee
+        # Only the exact mean would keep the guarantee of a tolerance.
+        if options.get("rtol") and not now.exact_sends_less:
             advice = Recommendation({}, step, 1.0)
         if (others := parts.encoding + parts.transfer - sum(own[1:])) > diagnosis.MATTERS * step:
             remark = f"other Averagers take {others / step:.0%} of a step, so see their reports too"

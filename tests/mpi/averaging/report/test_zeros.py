@@ -52,6 +52,31 @@ def test_it_does_not_name_an_exact_mean_that_would_send_more(nodes):
     assert "skips the zeros" not in str(report_after(Averager(nodes, method="quantized"), 0.2))
 
 
+@pytest.mark.parametrize(
+    "is_dense", [lambda call: call % 4 == 3, lambda call: call >= 100], ids=["in turns", "late"]
+)
+def test_nor_does_it_if_only_some_calls_are_sparse(nodes, is_dense):
+    average = Averager(nodes, method="quantized")
+    rng = np.random.default_rng(nodes.rank)
+    for call in range(140):
+        x = rng.standard_normal(N // 4, "f4")
+        average(x if is_dense(call) else np.where(rng.random(x.size) < 0.01, x, 0))
+    assert "skips the zeros" not in str(average.report())
+
+
+def test_short_arrays_beside_a_sparse_one_count_in_full(nodes):
+    def report_of(average):
+        rng = np.random.default_rng(nodes.rank)
+        for _ in range(8):
+            sparse = np.where(rng.random(N) < 0.002, 1, 0).astype("f4")
+            average([sparse, *rng.standard_normal((150, 16), "f4")])
+        return average.report()
+
+    said = str(report_of(Averager(nodes, method="quantized")))
+    promised = float(re.search(r"would send about (\S+) kB", said)[1])
+    assert 1e3 * promised == pytest.approx(report_of(Averager(nodes)).link_bytes, rel=0.3)
+
+
 def test_without_skipping_the_tolerance_stays(world, monkeypatch):
     monkeypatch.setenv("PAROPT_SKIP_ZEROS", "0" if world.rank else "1")
     with Communicator(world, node_size=1) as comm:
@@ -68,5 +93,5 @@ def test_few_calls_are_sampled_and_that_is_no_part_of_a_step(nodes, monkeypatch)
     assert seen == []
     for _ in range(270):
         average(x, out=x)
-    assert seen == [1, 3, 6, 11, 20, 37, 70, 135, 264]
+    assert seen == [1, 3, 6, 11, 20, 37, 70, 135, 200, 265]
     assert {step[:2] for step in average._engine.recorder.steps} == {(0, 0)}

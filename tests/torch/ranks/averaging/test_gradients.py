@@ -8,7 +8,7 @@ from torch import nn
 from torch.testing import assert_close
 
 from paropt_hpc import Averager
-from paropt_hpc.comm import SerialCommunicator
+from paropt_hpc.comm import Communicator, SerialCommunicator
 from paropt_hpc.errors import ConfigError
 
 
@@ -265,3 +265,17 @@ def test_a_module_cannot_follow_other_arrays():
     listed([[torch.ones(2)]])
     with pytest.raises(ConfigError, match="is a module"):
         listed([model])
+
+
+@pytest.mark.mpi(min_size=2)
+def test_the_report_names_the_exact_mean_for_an_embedding(mpi, monkeypatch):
+    monkeypatch.setenv("PAROPT_SKIP_ZEROS", "always")
+    table = nn.Embedding(8192, 16)
+    with Communicator(mpi, node_size=1) as nodes:
+        average = Averager(nodes, method="quantized")
+        torch.manual_seed(nodes.rank)
+        for _ in range(8):
+            table.zero_grad()
+            table(torch.randint(8192, (64,))).square().sum().backward()
+            average.gradients(table)
+        assert "the exact mean skips the zeros" in str(average.report())
