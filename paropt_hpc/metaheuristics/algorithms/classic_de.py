@@ -21,6 +21,7 @@ from paropt_hpc.metaheuristics.algorithms.algorithm import (
 )
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.space import Space
+from paropt_hpc.metaheuristics.variables import Permutation
 
 __all__ = ["ClassicDE"]
 
@@ -57,7 +58,8 @@ class ClassicDE(PopulationAlgorithm):
         CR, the probability that a column comes from the mutant.
     init : str or array_like, shape (population, n)
         ``latinhypercube``, ``sobol``, ``halton`` or ``random``; or the first members, as
-        `Space.vectors` returns them, which are clipped to the bounds.
+        `Space.vectors` returns them, which are clipped to the bounds. Of the numbers of a
+        permutation, only the order counts.
     """
 
     _min_population = 5
@@ -169,4 +171,10 @@ def _rows(space: Space, vectors: Rows, what: str) -> Rows:
         else np.full(len(space.lower[space.columns[name]]), True)
         for name in space.names
     ]
-    return space.rows_of(np.clip(vectors, lower, upper)[:, np.concatenate(searched)])
+    is_searched = np.concatenate(searched)
+    clipped = np.clip(vectors, lower, upper)[:, is_searched]
+    for name, variable in space.variables.items():
+        if isinstance(variable, Permutation):  # only its order counts, which clipping would lose
+            columns = space.columns[name]
+            clipped[:, columns] = variable.decode(vectors[:, is_searched][:, columns])
+    return space.rows_of(clipped)
