@@ -12,6 +12,8 @@ from contextlib import contextmanager
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc.averaging import idle_options
+from paropt_hpc.gossip import deviation_watch
 from paropt_hpc.kernels._array_list import Vector
 
 FIRST_STEP = 8  # parameters that start at zero are at first no larger than their updates
@@ -108,10 +110,13 @@ def are_gradients(inputs: Samples, results: Samples) -> bool:
 
 @contextmanager
 def gossiping_noise() -> Iterator[None]:
-    """Keep the warning from a benchmark, which has no model."""
-    was_disabled = _log.disabled
-    _log.disabled = True
+    """Keep the warnings about a user's loop from a benchmark, which has no model."""
+    logs = [_log, *map(logging.getLogger, (deviation_watch.LOGGER, idle_options.LOGGER))]
+    were_disabled = [log.disabled for log in logs]
+    for log in logs:
+        log.disabled = True
     try:
         yield
     finally:
-        _log.disabled = was_disabled
+        for log, was_disabled in zip(logs, were_disabled, strict=True):
+            log.disabled = was_disabled

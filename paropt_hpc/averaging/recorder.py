@@ -64,6 +64,7 @@ class Recorder:
         self.calls = self.reported = self.warm_up = self._next_sample = 0
         self.varies = False
         self._first_of_form = 0  # the call with which the method has last changed its form
+        self._rare = -1  # the calls before the last step that was unlike the others
         self.trace: Any = None
         self._comm, self._all = comm, comm._transport.cached(_Inside)
         self._own = 0.0  # those seconds, less what others have added since the last step
@@ -84,11 +85,16 @@ class Recorder:
         self.left, self._blocked_before = 0.0, None
         self.calls = self.reported = self._next_sample = calls
         self._first_of_form = 0
+        self._rare = -1
 
     def note_new_form(self) -> None:
         """Let reports begin after the present call, which has not sent its arrays yet."""
         self._first_of_form = self.calls + 1
         self._observe(None)
+
+    def note_rare_step(self) -> None:
+        """Keep the present call out of the samples, which stand for all other steps."""
+        self._rare = self.calls
 
     def begin(self) -> None:
         """Note that the user's computation has ended."""
@@ -149,7 +155,8 @@ class Recorder:
     def _sample(self, now: float) -> None:
         (waited, sent, blocked, calls), before = self._counters(), self._before
         busy = max(0.0, now - self.entered - (waited - before[0]))
-        self.samples.append((self.calls + 1, busy, sent - before[1], calls - before[3]))
+        if self.calls != self._rare:
+            self.samples.append((self.calls + 1, busy, sent - before[1], calls - before[3]))
         self._caller = threading.current_thread()
         if self._blocked_before is not None:
             seconds = before[2] - self._blocked_before - (self._all.seconds - self._own)

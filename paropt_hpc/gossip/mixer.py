@@ -1,6 +1,6 @@
 """The interface of all rules of mixing."""
 
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from paropt_hpc.comm import PushTopology, Topology
 from paropt_hpc.exchange.placement import write
@@ -13,6 +13,15 @@ Graph: TypeAlias = Topology | PushTopology
 Params: TypeAlias = Array
 
 
+class Rule(NamedTuple):
+    """The constants of a step; `paropt_hpc.gossip.weights` explains them."""
+
+    gain: float
+    share: float
+    momentum: float
+    retention: float = 1.0
+
+
 class Mixer:
     """A rule of mixing with its state, for vectors of one length."""
 
@@ -22,6 +31,10 @@ class Mixer:
 
     def follow(self, topology: Graph) -> None:
         """Use this topology from now on, if the mixer keeps nothing for the earlier one; local."""
+
+    def use(self, rule: Rule) -> None:
+        """Use other weights from the next step on; local, and for copies without overlap."""
+        raise NotImplementedError
 
     def check_mean(self, params: Array, mean: Array) -> None:
         """Raise on all ranks if `mean` must not replace the parameters; collective."""
@@ -75,6 +88,10 @@ class Around(Mixer):
     def follow(self, topology: Graph) -> None:
         """See `Mixer`."""
         self.inner.follow(topology)
+
+    def use(self, rule: Rule) -> None:
+        """See `Mixer`."""
+        self.inner.use(rule)
 
     def check_mean(self, params: Array, mean: Array) -> None:
         """See `Mixer`."""

@@ -24,9 +24,8 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.gossip._neighbor_transfer import NeighborTransfer, OpenTransfer, polling_thread
 from paropt_hpc.comm.transfers.point_to_point import Message
 from paropt_hpc.errors import DivergenceError, on_every_rank
-from paropt_hpc.gossip.mixer import Graph, Params, WithMomentum
+from paropt_hpc.gossip.mixer import Graph, Params, Rule, WithMomentum
 from paropt_hpc.gossip.native_step import Layout, NativeStep, as_vector, native_step, scaled
-from paropt_hpc.gossip.weights import Rule
 from paropt_hpc.kernels import _gossip, few_bits
 from paropt_hpc.kernels._aligned import aligned_zeros
 from paropt_hpc.kernels.arrays import Array, all_finite, to_host
@@ -101,6 +100,10 @@ class Copies(WithMomentum, ABC):
     def _set_own(self, values: Array) -> None:
         """Overwrite this rank's copy, with 0 for values that are not finite."""
 
+    def use(self, rule: Rule) -> None:
+        """See `Mixer`. The copies and the velocity stay."""
+        self._rule = rule
+
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's copy and the velocity."""
         return {"public": to_host(self.own)} | super().state_dict()
@@ -157,7 +160,13 @@ class PublicCopies(Copies):
             copy[:] = self.own
         self._segments = _segments(params, self._bits, self._overlap)
         self._pending: Sequence[Any] = ()  # requests of the native step, one for each segment
+        self._topology = topology
         self._native = self._native_step(topology)
+
+    def use(self, rule: Rule) -> None:
+        """See `Copies`."""
+        super().use(rule)
+        self._native = self._native_step(self._topology)
 
     def _native_step(self, topology: Graph) -> NativeStep | None:
         size = self.own.size

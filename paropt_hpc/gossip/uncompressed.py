@@ -13,7 +13,7 @@ import numpy as np
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.gossip._neighbor_transfer import NeighborTransfer
 from paropt_hpc.comm.topology import Neighbors
-from paropt_hpc.gossip.mixer import Graph, Params, WithMomentum
+from paropt_hpc.gossip.mixer import Graph, Params, Rule, WithMomentum
 from paropt_hpc.gossip.native_step import (
     MAX_WORKSPACE_BYTES,
     Layout,
@@ -22,7 +22,6 @@ from paropt_hpc.gossip.native_step import (
     native_step,
     scaled,
 )
-from paropt_hpc.gossip.weights import Rule
 from paropt_hpc.kernels import _gossip, device
 from paropt_hpc.kernels.arrays import Array
 

@@ -8,7 +8,7 @@ import numpy as np
 from paropt_hpc.comm import Topology
 from paropt_hpc.comm.gossip.neighbor_exchange import is_periodic
 from paropt_hpc.comm.topology import Neighbors
-from paropt_hpc.gossip.mixer import Graph
+from paropt_hpc.gossip.mixer import Graph, Rule
 
 _ROUNDING = 1e-5  # of a sum of weights, which may have been computed in float32
 # A rounding error returns in later differences, with (1 + a)^2 + a^3 / (2 - a) times its energy
@@ -27,16 +27,8 @@ _MOMENTUM_DAMPING = {2: 0.38, 3: 0.75}
 # rest of that range damps rounding errors.
 _MAX_EXACT_EIGENVALUE, _MAX_EXACT_PRODUCT = 1.55, 3.8
 _MAX_RETENTION = 0.95  # below 1, the kernels keep a NaN out of the velocities
+_WEAK_RETENTION = 0.2  # leaves the velocity little noise, and some hold on unequal data
 _MAX_SOLVED_RANKS = 512  # above, eigenvalues take too long and a bound serves
-
-
-class Rule(NamedTuple):
-    """The constants of a step; `stable_factors` and `exact_rule` explain them."""
-
-    gain: float
-    share: float
-    momentum: float
-    retention: float = 1.0
 
 
 class OverlapTuning(NamedTuple):
@@ -125,6 +117,17 @@ def mixing_rule(topology: Graph, bits: int, overlap: bool, momentum: float) -> R
         share = max(0.5, 1 - 1.5 * (1 - momentum))
         gain *= _MAX_LATE_EIGENVALUE * (2 - share) / share * (1 + momentum) / (1 + 2 * momentum)
     return Rule(gain, share, momentum)
+
+
+def stronger_rule(topology: Graph, bits: int, momentum: float) -> Rule:
+    """Return constants that average more noise than those of `mixing_rule`, for 4 or 8 bits.
+
+    The weights are not scaled, unless an oscillation from step to step would exceed the bound for
+    rounding errors; see `overlap_rule`. They have negative eigenvalues, so this is for plain SGD.
+    """
+    oscillation = 1 + _WEAK_RETENTION * momentum / (1 + momentum)
+    gain = min(1.0, _MAX_EIGENVALUE[bits] / (oscillation * _largest_eigenvalue(topology)))
+    return Rule(gain, 1.0, momentum, _WEAK_RETENTION)
 
 
 def overlap_rule(topology: Graph, bits: int, tuning: OverlapTuning) -> Rule:

@@ -390,3 +390,19 @@ def test_a_count_travels_beside_traced_arrays():
     average = Averager(comm)
     _, count = jax.jit(lambda x: average([x, len(x) + comm.rank]))(jax.numpy.ones(5))
     assert count == 5 + (comm.size - 1) / 2
+
+
+def test_gossip_measures_and_switches_inside_jit():
+    draws = np.random.default_rng(RANK).standard_normal((10, 5000), "f4")
+    updates = draws[1:] - draws[:-1] / 3  # which look like overshoot
+
+    def walk(gossip):
+        x = np.zeros(5000, "f4")
+        for update in updates:
+            x = np.asarray(gossip(x + update))
+        return x.tobytes()
+
+    with Communicator(WORLD, node_size=1) as comm:
+        compiled = walk(jax.jit(Averager(comm, method="gossip").__call__))
+        assert compiled == walk(Averager(comm, method="gossip"))
+        assert compiled != walk(Averager(comm, method="gossip", mixing_momentum=0.9))

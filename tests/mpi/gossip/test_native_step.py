@@ -10,9 +10,9 @@ from paropt_hpc.comm import Communicator, Topology, topology
 from paropt_hpc.comm.topology import Neighbors
 from paropt_hpc.errors import CollectiveTimeout
 from paropt_hpc.gossip import public_copies, uncompressed
+from paropt_hpc.gossip.mixer import Rule
 from paropt_hpc.gossip.public_copies import PublicCopies
 from paropt_hpc.gossip.uncompressed import ListMixer, MomentumMixer
-from paropt_hpc.gossip.weights import Rule
 from paropt_hpc.kernels import backend
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, gate=(4,)), pytest.mark.sanitized]

@@ -15,6 +15,7 @@ from paropt_hpc.gossip.weights import (
     mixing_rule,
     overlap_rule,
     stable_factors,
+    stronger_rule,
 )
 from paropt_hpc.kernels import _gossip, few_bits
 
@@ -141,6 +142,25 @@ def test_exact_diffusion_in_4_bits_reaches_the_optimum_of_unequal_data(name):
 def test_exact_diffusion_has_the_documented_limit(momentum, part):
     rule = exact_rule(graph := topology.make("mesh", 16), 0, False)
     assert growth(graph, rule, False, part * 2 * (1 + momentum), momentum) < 1 + 1e-6
+
+
+@pytest.mark.parametrize("name", ["ring", "mesh", "hypercube", "star", "complete"])
+@pytest.mark.parametrize("size", [2, 16, 64])
+@pytest.mark.parametrize("bits", [4, 8])
+def test_the_stronger_rule_is_stable_for_plain_sgd(name, size, bits):
+    rule = stronger_rule(graph := topology.make(name, size), bits, 0.9)
+    assert max(growth(graph, rule, False, rate, 0) for rate in (0.01, 1, 1.99)) < 1 + 1e-6
+
+
+@pytest.mark.parametrize("bits", [4, 8])
+def test_the_stronger_rule_is_scaled_where_full_weights_would_diverge(bits):
+    graph = topology.from_edges(40, [(i, 20 + j) for i in range(20) for j in range(20)])
+    rule = stronger_rule(graph, bits, 0.9)
+    assert (
+        growth(graph, rule, False, 0.001, 0)
+        < 1
+        < growth(graph, rule._replace(gain=1), False, 0.001, 0)
+    )
 
 
 def test_exact_diffusion_on_a_complete_graph_is_the_mean():

@@ -118,6 +118,28 @@ def test_only_messages_reach_the_host(world, runtime, route, options, per_node):
         assert counts.to_host / 8192 <= (0.55 if "bits" in options else 4)
 
 
+@pytest.mark.usefixtures("route")
+def test_a_measurement_copies_only_its_sample_and_switches_as_on_the_host(world, runtime):
+    draws = np.random.default_rng(world.rank).standard_normal((7, 2, 3 * N), "f4")
+    updates = [0 * draws[0], *(draws[1:] - draws[:-1] / 3)]
+
+    def run(put, **options):
+        gossip, x, copied = Averager(comm, method="gossip", **options), 0, []
+        for update in updates:
+            arrays = list(map(put, x + update))
+            with runtime.counted() as counts:
+                gossip(arrays, out=arrays)
+            copied.append(counts.to_host)
+            x = np.array(list(map(to_host, arrays)))
+        return x.tobytes(), np.array(copied[1:])
+
+    with placed(world, min(world.rank, 1)) as comm:
+        found, copied = run(cupy.asarray)
+        unswitched, ordinary = run(cupy.asarray, mixing_momentum=0.9)
+        assert found == run(np.array)[0] != unswitched
+    assert list((copied - ordinary) / 4096) == [1, 2, 1, 0, 1, 2]
+
+
 @pytest.mark.parametrize("vectors", [0.5, 3])
 def test_without_the_memory_on_one_gpu_the_state_is_on_the_host(
     comm, runtime, monkeypatch, caplog, vectors

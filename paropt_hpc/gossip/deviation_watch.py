@@ -1,0 +1,180 @@
+"""Takes the samples for `paropt_hpc.gossip.deviations` in a run, and acts on the findings."""
+
+import logging
+from collections.abc import Sequence
+from contextlib import nullcontext
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.exchange.nodes.layout import Nodes, leaders_of
+from paropt_hpc.exchange.nodes.node_sum import NodeSum
+from paropt_hpc.gossip import deviations
+from paropt_hpc.gossip.deviations import Findings, Values
+from paropt_hpc.gossip.leader_sum import leader_sum
+from paropt_hpc.gossip.mixer import Mixer
+from paropt_hpc.gossip.options import Options
+from paropt_hpc.gossip.weights import stronger_rule
+from paropt_hpc.kernels import _cuda_vectors, device
+from paropt_hpc.kernels._array_list import Vector
+
+KEY = "deviations"  # of its part of a state
+LOGGER = "paropt_hpc.gossip.unequal_data"
+_SWITCHING_BITS = 4, 8  # fewer leave no room, and without copies the rule would stop a NaN
+_PULL_APART = (
+    "paropt: the nodes' data seem to differ, since each keeps pulling its own way. With Adam and "
+    "its kin, gossip can then end far from the optimum; reshuffle the data across the nodes, or "
+    "use method='quantized'. For SGD, there is exact=True. The run may be fine, as with large "
+    f"batches from fixed shards; logging.getLogger('{LOGGER}').setLevel('ERROR') silences this"
+)
+
+
+def restarted(state: dict[str, Any]) -> dict[str, Any]:
+    """Return the state of a watch that begins anew, but does not repeat its warning."""
+    return {"pulls apart": bool(state.get("pulls apart"))}
+
+
+class DeviationWatch:
+    """Measures in the steps 4, 8, 16 and so on, and samples in the two steps before each.
+
+    Parameters
+    ----------
+    comm : Communicator
+    options : Options
+        With the bits that are really sent.
+    mixer : Mixer
+        Gets the stronger rule while the nodes overshoot.
+    arrays : sequence of (int, dtype)
+        The entries and the real dtype of each array in the vector.
+    """
+
+    _steps: int  # since the measurement has begun
+    _due: int  # the next step that takes a sample
+    _input: Values
+    _result: Values | None  # from two steps before a measurement on
+    _update: Values | None  # that of the step before a measurement
+
+    def __init__(
+        self,
+        comm: Communicator,
+        options: Options,
+        mixer: Mixer,
+        arrays: Sequence[tuple[int, np.dtype[Any]]],
+    ) -> None:
+        self._comm = comm
+        self._options = options
+        self._mixer = mixer
+        self._nodes = Nodes(
+            leaders_of(comm) if options.hierarchical else range(comm.size), comm.rank
+        )
+        self._node = NodeSum(comm, self._nodes)
+        ends = np.cumsum([size for size, _ in arrays])
+        self._places = deviations.sampled_places(int(ends[-1]))
+        precisions = np.array([float(np.spacing(dtype.type(1))) / 2 for _, dtype in arrays])
+        self._precisions = precisions[ends.searchsorted(self._places, "right")]
+        self._findings = Findings()
+        self.load_state_dict({})
+
+    def note_input(self, source: Vector) -> None:
+        """Keep a sample of the input if one is due, before the step overwrites it; local."""
+        if self._result is not None:
+            self._input = self._sample(source)
+
+    def note_result(self, target: Vector) -> bool:
+        """Count a step, and return whether it has measured, which is collective."""
+        self._steps += 1
+        if self._steps < self._due:
+            return False
+        if self._result is not None:
+            update = deviations.updates_of(self._input, self._result, self._precisions)
+            if self._update is not None:
+                self._measure(np.array([self._update, update])[:, None])
+                return True
+            self._update = update
+        self._result = self._sample(target)
+        return False
+
+    def note_finish(self) -> None:
+        """Void an open sample: the loop may go on from the mean, or from the last result."""
+        if self._result is not None:
+            self._result = np.full_like(self._result, np.nan)
+
+    def _measure(self, updates: Values) -> None:
+        self._result = None
+        self._update = None
+        self._due = deviations.next_measurement(self._steps) - 2
+        ranks = np.full((1, 1), float(self._nodes.local_size))
+        with self._node:
+            means = self._mean_of_node(updates)
+            found = deviations.measured(self._findings, self._steps, means, ranks, self._total)
+        if found.pulls_apart and not self._findings.pulls_apart and self._comm.rank == 0:
+            logging.getLogger(LOGGER).warning(_PULL_APART)
+        self._follow(found)
+
+    def _follow(self, found: Findings) -> None:
+        options = self._options
+        may_switch = options.bits in _SWITCHING_BITS and not options.overlap
+        if may_switch and found.overshoots != self._findings.overshoots:
+            stronger = stronger_rule(options.topology, options.bits or 0, options.momentum)
+            self._mixer.use(stronger if found.overshoots else options.rule())
+        self._findings = found
+
+    def _sample(self, vector: Vector) -> Values:
+        if not device.is_device(vector):
+            return np.array(vector.take(self._places), np.float64)
+        view = device.view(vector)
+        addresses = (view.pointer + view.dtype.itemsize * self._places).tolist()
+        room = device.DeviceArray(len(addresses), view.dtype, device.number_of(view))
+        sample = device.vector(room, view.stream)
+        pieces = [(view.dtype.char, address, 1) for address in addresses]
+        _cuda_vectors.move(device.required().pack, pieces, sample)
+        return device.as_host(sample).astype(np.float64)
+
+    def _mean_of_node(self, values: Values) -> Values:
+        if self._nodes.local_size > 1:
+            shares = self._nodes.shares_of(values.size, sender=0)
+            self._node.reduce(values.reshape(-1), shares, self._nodes.local_size)
+            self._node.gather(values.reshape(-1), shares)
+        return values
+
+    def _total(self, values: Values) -> Values:
+        """Return the sum over the nodes of what all ranks of a node have alike."""
+        if self._nodes.local_rank == 0:
+            # Without nodes, another thread may be using the communicator's timeout.
+            with self._node.outlasting(stages=1) if self._options.hierarchical else nullcontext():
+                values = leader_sum(self._comm, sorted(set(self._nodes.leaders)), values)
+        if self._nodes.local_size > 1:
+            self._node.gather(values, self._nodes.shares_of(values.size, sender=0))
+        return values
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the findings and the open samples, in vectors that no later step changes."""
+        overshoots, pulls_apart, direction, norm = self._findings
+        state = {
+            "layout": self._nodes.checksum,
+            "steps": self._steps,
+            "overshoots": overshoots,
+            "pulls apart": pulls_apart,
+            "direction": None if direction is None else direction.ravel(),
+            "norm": norm,
+            "result": self._result,
+            "update": self._update,
+        }
+        return {name: one for name, one in state.items() if one is not None}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore a state, or restart if it is that of other nodes."""
+        if state.get("layout") != self._nodes.checksum:
+            state = restarted(state)
+        direction, result, update = (
+            np.array(state[name], np.float64) if name in state else None
+            for name in ("direction", "result", "update")
+        )
+        rows = None if direction is None else direction[None]
+        verdicts = bool(state.get("overshoots")), bool(state.get("pulls apart"))
+        self._follow(Findings(*verdicts, rows, state.get("norm", 0.0)))
+        self._result = result
+        self._update = update
+        self._steps = int(state.get("steps", 0))
+        self._due = deviations.next_measurement(self._steps) - 2
