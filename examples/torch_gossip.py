@@ -21,7 +21,8 @@ with world() as comm:
     model = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 10))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.03, momentum=0.9)
     # On a cluster the mesh joins nodes, whose ranks are averaged exactly.
-    gossip = Averager(comm, method="gossip", hierarchical=comm.shape.nodes > 1)
+    # `exact` removes the bias that the unequal data would cause.
+    gossip = Averager(comm, method="gossip", exact=True, hierarchical=comm.shape.nodes > 1)
     for batch in own[torch.randint(len(own), (800, 32))]:
         optimizer.zero_grad()
         nn.functional.cross_entropy(model(x[batch]), y[batch]).backward()
