@@ -24,7 +24,8 @@ from slow_links.field_loops import Arrays, Loop
 from slow_links.simulated_gossip import SimulatedGossip
 
 from paropt_hpc.comm import topology
-from paropt_hpc.gossip.weights import OverlapTuning, Rule, mixing_rule, overlap_rule
+from paropt_hpc.gossip.mixer import Rule
+from paropt_hpc.gossip.weights import OverlapTuning, mixing_rule, overlap_rule
 from paropt_hpc.kernels.reference.few_bits import block_of
 from paropt_hpc.train import SGD
 

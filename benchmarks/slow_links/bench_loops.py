@@ -31,16 +31,16 @@ from paropt_hpc.comm import Communicator
 
 # Each with its rates and numbers of nodes.
 LOOPS = {
-    "regression": (field_loops.Regression, [(0.02, 2), (0.2, 2), (0.3, 2), (0.6, 8)]),
-    "regression of the README": (field_loops.WholeRegression, [(0.02, 2)]),
-    "word2vec": (field_loops.Word2Vec, [(10, 2)]),
+    "regression": (field_loops.Regression, [(0.02, 2), (0.2, 2), (0.3, 2), (0.3, 4), (0.6, 8)]),
+    "regression of the README": (field_loops.WholeRegression, [(0.02, 2), (0.02, 4)]),
+    "word2vec": (field_loops.Word2Vec, [(10, 2), (10, 4)]),
     "tomography": (field_loops.Tomography, [(1, 4)]),
     "sparse coding": (field_loops.SparseCoding, [(2, 4), (2, 8)]),
     "sparse coding, unequal data": (field_loops.UnequalSparseCoding, [(2, 4), (2, 16)]),
     "ptychography": (field_loops.Ptychography, [(0.01, 4)]),
-    "PPO": (perceptron_loops.PPO, [(3e-4, 2)]),
+    "PPO": (perceptron_loops.PPO, [(3e-4, 2), (3e-4, 4)]),
     "evolution strategy": (field_loops.EvolutionStrategy, [(0.01, 2), (0.01, 8)]),
-    "physics-informed network": (perceptron_loops.PhysicsInformed, [(0.002, 2)]),
+    "physics-informed network": (perceptron_loops.PhysicsInformed, [(0.002, 2), (0.002, 4)]),
 }
 METHODS = "quantized", "topk", "gossip"
 SEEDS = 100, 101, 102

@@ -61,14 +61,26 @@ def excess_loss(dense: Curves, runs: Curves) -> float:
     return float(np.expm1(smoothed(runs)[-1] - smoothed(dense)[-1]))
 
 
+def never_learns(dense: Curves, runs: Curves) -> bool:
+    """Return whether the runs stall, so that a ratio of steps would mean nothing.
+
+    Their loss then stays above a tenth of the first one, and its logarithm falls by less than a
+    quarter of what that of the dense runs does.
+    """
+    baseline = smoothed(dense)
+    own = smoothed(runs)
+    return bool(own[0] - own[-1] < min(math.log(10), (baseline[0] - baseline[-1]) / 4))
+
+
 def scores(dense: Curves, runs: Curves, constant: Curves | None = None) -> dict[str, Any]:
-    """Return the steps over all seeds and for each, and the excess loss."""
+    """Return the steps over all seeds and for each, the excess loss, and `never_learns`."""
     given = [dense, runs] if constant is None else [dense, runs, constant]
     by_seed = [steps_over_dense(*(one[[seed]] for one in given)) for seed in range(len(dense))]
     return {
         "steps": steps_over_dense(*given),
         "by_seed": by_seed,
         "excess_loss": excess_loss(dense, runs),
+        "never_learns": never_learns(dense, runs),
     }
 
 

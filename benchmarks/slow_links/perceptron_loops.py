@@ -1,4 +1,4 @@
-"""Two loops around small perceptrons, in NumPy: a physics-informed network, and PPO."""
+"""Loops around small perceptrons, in NumPy: a physics-informed network, a classifier, and PPO."""
 
 from collections.abc import Iterator
 from itertools import pairwise
@@ -6,6 +6,8 @@ from itertools import pairwise
 import numpy as np
 from numpy.random import Generator, default_rng
 from slow_links.field_loops import Arrays, Loop
+
+from paropt_hpc.train.data.idx import read_idx
 
 
 def perceptron(rng: Generator, inputs: int, outputs: int) -> Arrays:
@@ -61,6 +63,38 @@ class PhysicsInformed(Loop):
     def loss(self, params: Arrays) -> float:
         inner, boundary, _ = self.errors(params, np.linspace(-1, 1, 101))
         return np.square(inner).mean() + np.square(boundary).sum()
+
+
+class SplitDigits(Loop):
+    """Classify MNIST at half its resolution. Each node has a part of the images sorted by class."""
+
+    epsilon = 1e-8
+
+    def prepare(self) -> None:
+        names = "t10k-images-idx3-ubyte.gz", "t10k-labels-idx1-ubyte.gz"
+        images, labels = read_idx(*(self.folder / name for name in names))
+        pooled = images.reshape(-1, 14, 2, 14, 2).mean(axis=(2, 4), dtype=np.float32)
+        self.x = pooled.reshape(len(labels), -1) / 255 - 0.1
+        self.labels = labels.astype(int)
+        by_class = self.labels[:8000].argsort(kind="stable")
+        self.own = np.array_split(by_class, self.nodes)[self.node]
+
+    def errors(self, params: Arrays, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray, Arrays]:
+        """Return the log-probabilities, the one-hot labels, and the result of `forward`."""
+        values = forward(params, self.x[rows])
+        logs = values[-1] - np.logaddexp.reduce(values[-1], axis=1, keepdims=True)
+        return logs, np.eye(10, dtype=np.float32)[self.labels[rows]], values
+
+    def start(self, rng: Generator) -> Arrays:
+        return perceptron(rng, self.x.shape[1], 10)
+
+    def gradient(self, params: Arrays, rng: Generator) -> Arrays:
+        logs, wanted, values = self.errors(params, rng.choice(self.own, 16))
+        return backward(params, values, (np.exp(logs) - wanted) / len(logs))
+
+    def loss(self, params: Arrays) -> float:
+        logs, wanted, _ = self.errors(params, np.arange(8000, len(self.x)))
+        return -(logs * wanted).sum() / len(logs)
 
 
 class PPO(Loop):

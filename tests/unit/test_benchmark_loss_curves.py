@@ -28,10 +28,19 @@ def test_a_loss_that_grows_diverges(curves, last):
 
 def test_on_a_plateau_a_run_equals_itself_and_the_control_is_off(curves):
     dense, control = np.random.default_rng(0).normal(FALLING.clip(-5), 0.001, (2, 3, 31))
-    assert curves.scores(dense, dense) == {"steps": 1, "by_seed": [1, 1, 1], "excess_loss": 0}
+    equal = {"steps": 1, "by_seed": [1, 1, 1], "excess_loss": 0, "never_learns": False}
+    assert curves.scores(dense, dense) == equal
     assert not curves.is_off(curves.scores(dense, dense))
     assert curves.is_off(curves.scores(dense, control))
     assert curves.excess_loss(dense, dense + np.log(1.02)) == pytest.approx(0.02)
+
+
+@pytest.mark.parametrize(
+    ("dense", "own", "expected"),
+    [(8, 0.8, True), (30, 5, False), (0.3, 0.01, True), (0.3, 0.2, False)],
+)
+def test_a_run_never_learns_if_it_falls_far_less_and_not_far(curves, dense, own, expected):
+    assert curves.never_learns(FALLING.clip(-dense), FALLING.clip(-own)) == expected
 
 
 def test_a_run_that_stalls_counts_in_full(curves):
