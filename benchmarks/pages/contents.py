@@ -100,7 +100,8 @@ def of_methods() -> str:
     for name in loops.METHODS:
         sent = (quantized * run[name]["bytes"] / run["quantized"]["bytes"] for run in runs)
         steps = loops.steps_of(name)
-        cells = span(sent, ".0%"), extra(median(steps)), extra(max(steps))
+        worst = loops.NEVER_LEARNS if loops.fails_to_learn(name) else extra(max(steps))
+        cells = span(sent, ".0%"), extra(median(steps)), worst
         rows.append((f'`"{name}"`', WHEN[name], *cells))
     control = loops.steps_of("control")
     cells = "100%", extra(median(control)), extra(max(control))

@@ -9,6 +9,7 @@ from paropt_hpc.exchange.quantized_topk.sender import MAX_GATHERING_NODES
 from paropt_hpc.kernels.few_bits import ROW, nbytes
 
 METHODS = "quantized", "topk", "gossip"
+NEVER_LEARNS = "never learns"
 
 
 def written(steps: float) -> str:
@@ -18,6 +19,8 @@ def written(steps: float) -> str:
 
 def cell(found: Result) -> str:
     """Return the steps over all seeds, and those of the worst."""
+    if found.get("never_learns") and math.isfinite(found["steps"]):
+        return NEVER_LEARNS
     worst = f" ({written(max(found['by_seed']))})" if math.isfinite(found["steps"]) else ""
     return written(found["steps"]) + worst
 
@@ -35,6 +38,11 @@ def counted(found: Result) -> Result:
 def steps_of(method: str) -> list[float]:
     """Return a method's steps in each loop."""
     return [counted(run[method])["steps"] for run in read("loops")["runs"]]
+
+
+def fails_to_learn(method: str) -> bool:
+    """Return whether a method never learns in some loop."""
+    return any(counted(run[method]).get("never_learns") for run in read("loops")["runs"])
 
 
 def settled_bytes(run: Result) -> str:
@@ -59,13 +67,18 @@ def steps_row(run: Result) -> tuple[str, ...]:
 def excess_row(run: Result) -> tuple[str, ...]:
     """Return the excess losses of a case at its constant rate."""
     losses = (run[name]["excess_loss"] for name in ("control", *METHODS))
-    cells = (format(one, "z.2%" if abs(one) < 0.1 else ".0%") for one in losses)
+    cells = (format(one, "z.2%" if abs(one) < 0.1 else ",.0%") for one in losses)
     return run["loop"], str(run["nodes"]), *cells, control_cell(run["control"])
+
+
+def place_of(run: Result) -> tuple[bool, str, float, int]:
+    """Return the key by which the rows are sorted."""
+    return run["optimizer"] != "SGD", run["loop"], run["rate"], run["nodes"]
 
 
 def texts() -> dict[str, str]:
     """Return the tables."""
-    runs = sorted(read("loops")["runs"], key=lambda x: (x["optimizer"] != "SGD", x["loop"]))
+    runs = sorted(read("loops")["runs"], key=place_of)
     columns = "nodes", "control", *(f'`"{name}"`' for name in METHODS)
     heads = "problem", "optimizer", *columns, "bytes of Top-k", "from step 200"
     excess = [excess_row(run) for run in runs if "decaying" in run["control"]]
