@@ -78,7 +78,7 @@ def test_the_bits_of_the_host_without_crossing_it(
         request.getfixturevalue("aware_mpi")
         monkeypatch.setenv("PAROPT_NCCL", "0")
     here, there = (Averager(nodes, method=method, **METHODS[method]) for _ in range(2))
-    for step in range(3):
+    for step in range(5 if method == "gossip" else 3):  # its steps 2 to 4 copy a sample
         moved = [*map(put, given := arrays(nodes, step))]
         with runtime.counted() as counts:
             there(moved, out=moved)
