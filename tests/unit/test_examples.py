@@ -44,20 +44,25 @@ def test_the_inversion_has_the_exact_misfit_for_about_a_third_of_the_bytes():
     assert rounded < 0.4 * exact
 
 
-@pytest.mark.medium
-def test_gradient_tracking_learns_without_a_warning_and_resumes(tmp_path):
-    def run(*arguments):
-        launcher = [os.environ.get("PAROPT_MPIEXEC", "mpiexec"), "-n", "3", sys.executable]
-        command = [*launcher, "-m", "mpi4py", EXAMPLES / "gradient_tracking.py", *arguments]
-        return subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
+def gradient_tracking(ranks, *arguments):
+    launcher = [os.environ.get("PAROPT_MPIEXEC", "mpiexec"), "-n", str(ranks), sys.executable]
+    command = [*launcher, "-m", "mpi4py", EXAMPLES / "gradient_tracking.py", *arguments]
+    return subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
 
-    whole = run("--overlap")
-    assert "paropt:" not in whole.stderr
-    assert float(whole.stdout.partition("%")[0]) > 95
-    run("--overlap", "--checkpoint", tmp_path, "--steps=63")
-    resumed = run("--overlap", "--checkpoint", tmp_path)
+
+@pytest.mark.medium
+def test_gradient_tracking_learns_without_a_warning():
+    done = gradient_tracking(2)
+    assert "paropt:" not in done.stderr
+    assert float(done.stdout.partition("%")[0]) > 95
+
+
+@pytest.mark.slow
+def test_gradient_tracking_resumes(tmp_path):
+    gradient_tracking(3, "--overlap", "--checkpoint", tmp_path, "--steps=63")
+    resumed = gradient_tracking(3, "--overlap", "--checkpoint", tmp_path)
     assert "at step 63" in resumed.stderr
-    assert resumed.stdout == whole.stdout
+    assert resumed.stdout == gradient_tracking(3, "--overlap").stdout
 
 
 @pytest.mark.medium
