@@ -173,12 +173,16 @@ struct Planes {
   }
 };
 
+// A number in [0, 1) that is a hash of a magnitude.
+PAROPT_TARGET PAROPT_ALWAYS_INLINE Floats draw_for(Floats magnitude) {
+  const Words hash = reinterpret_cast<Words>(magnitude) * few_bits::kDrawFactor >> 8;
+  return __builtin_convertvector(reinterpret_cast<Keys>(hash), Floats) * few_bits::kDrawUnit;
+}
+
 // Raise a number below 1 to 1, with the probability of its magnitude.
 PAROPT_TARGET PAROPT_ALWAYS_INLINE Floats lifted(Floats x) {
   const Keys key = magnitudes(x), one = keys_of(1);
-  const auto hash =
-      reinterpret_cast<Keys>(reinterpret_cast<Words>(key) * few_bits::kDrawFactor >> 8);
-  const Floats draw = __builtin_convertvector(hash, Floats) * few_bits::kDrawUnit;
+  const Floats draw = draw_for(as_floats(key));
   const Keys sign = reinterpret_cast<Keys>(x) ^ key;
 #if PAROPT_LEVEL == 2
   return as_floats((draw < as_floats(key) ? larger(key, one) : key) | sign);
@@ -223,6 +227,73 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint16_t code_block(const Floats* x, std
   }
   return peak.scale(total, sum_of(dot));
 }
+
+#if PAROPT_LEVEL == 1
+
+// Round two vectors to whole numbers of 16 bits. Their order is that of a pack, which an unpack
+// undoes.
+PAROPT_TARGET PAROPT_ALWAYS_INLINE __m256i rounded_pair(Floats first, Floats second) {
+  return _mm256_packs_epi32(_mm256_cvtps_epi32(first), _mm256_cvtps_epi32(second));
+}
+
+// Do what code_block() does at four bits if it lifts, but with the magnitudes as whole numbers of
+// 16 bits, which halves most of the work. `halves` get the block's half of each word of the plane.
+template <class T>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint16_t code_nibbles(const Floats* x, std::size_t first,
+                                                              few_bits::Peak peak, __m256i* halves,
+                                                              const T* upcoming) {
+  constexpr std::size_t kVectors = Layout<4>::kBlock / kFloats;
+  const float to_grid = peak.to_grid();
+  const float to_code = Layout<4>::kReach / peak.value;
+  __m256i energy = {};
+  __m256i dot = {};
+  for (int j = 0; j < 2; ++j) halves[j] = _mm256_set1_epi16(static_cast<short>(0x8888));
+#pragma GCC unroll 8
+  for (std::size_t i = 0; i < kVectors; i += 2) {
+    fetch_later_row(upcoming, first + i);
+    fetch_later_row(upcoming, first + i + 1);
+    const Floats* two = x + first + i;
+    const Floats size[] = {as_floats(magnitudes(two[0])), as_floats(magnitudes(two[1]))};
+    const Floats exact[] = {size[0] * to_code, size[1] * to_code};
+    const __m256i grid = rounded_pair(size[0] * to_grid, size[1] * to_grid);
+    const __m256i is_lifted =
+        _mm256_packs_epi32(reinterpret_cast<__m256i>(draw_for(exact[0]) < exact[0]),
+                           reinterpret_cast<__m256i>(draw_for(exact[1]) < exact[1]));
+    const __m256i code =
+        _mm256_max_epi16(rounded_pair(exact[0], exact[1]), _mm256_abs_epi16(is_lifted));
+    energy = _mm256_add_epi32(energy, _mm256_madd_epi16(grid, grid));
+    dot = _mm256_add_epi32(dot, _mm256_madd_epi16(grid, code));
+    const __m256i signs =
+        _mm256_packs_epi32(reinterpret_cast<__m256i>(two[0]), reinterpret_cast<__m256i>(two[1]));
+    const __m256i nibble = _mm256_slli_epi16(_mm256_sign_epi16(code, signs), i / 4 * 4);
+    halves[i / 2 % 2] = _mm256_add_epi16(halves[i / 2 % 2], nibble);
+  }
+  return peak.scale(static_cast<float>(fold<std::int32_t, false>(&energy)),
+                    static_cast<float>(fold<std::int32_t, false>(&dot)));
+}
+
+// Write the record of four bits for a row in units of its sizes, whose blocks have these peaks.
+template <class T>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void write_nibbles(Floats* x, const float* peaks,
+                                                      std::uint8_t* record, const T* upcoming) {
+  constexpr std::size_t kVectors = Layout<4>::kBlock / kFloats;
+  __m256i halves[2][2];
+  std::uint16_t scales[2];
+#pragma GCC unroll 2
+  for (std::size_t block = 0; block < 2; ++block) {
+    const few_bits::Peak peak(peaks[block]);
+    if (!peak.usable) std::fill_n(x + block * kVectors, kVectors, Floats{});
+    scales[block] = code_nibbles(x, block * kVectors, peak, halves[block], upcoming);
+  }
+  std::memcpy(record, scales, sizeof scales);
+  auto* words = reinterpret_cast<__m256i*>(record + Layout<4>::kLowAt);
+  for (int j = 0; j < 2; ++j) {
+    _mm256_storeu_si256(words + 2 * j, _mm256_unpacklo_epi16(halves[0][j], halves[1][j]));
+    _mm256_storeu_si256(words + 2 * j + 1, _mm256_unpackhi_epi16(halves[0][j], halves[1][j]));
+  }
+}
+
+#endif
 
 // Write the record of a row, and keep its error in `residual` unless that is null.
 template <int kBits>
@@ -409,6 +480,9 @@ PAROPT_TARGET __attribute__((noinline)) void encode_without_residual(
     }
     peaks[block] = float_of(static_cast<std::uint32_t>(fold<std::int32_t, true>(&peak)));
   }
+#if PAROPT_LEVEL == 1
+  if constexpr (kBits == 4) return write_nibbles(x, peaks, record, gradient);
+#endif
   Floats unused[kRowVectors];
   Planes<kBits> planes;
   std::uint16_t scales[L::kBlocks];

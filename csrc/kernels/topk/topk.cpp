@@ -43,6 +43,9 @@ constexpr std::size_t kPlaceSlack = 64;  // the same for a list of places
 #define PAROPT_LOOPS "kernels/common/count_loops.hpp"
 #include "base/foreach_isa.hpp"
 #undef PAROPT_LOOPS
+#define PAROPT_LOOPS "kernels/common/mask_loops.hpp"
+#include "base/foreach_isa.hpp"
+#undef PAROPT_LOOPS
 #define PAROPT_LOOPS "kernels/topk/topk_loops.hpp"
 #include "base/foreach_isa.hpp"
 #include "topk_cut.hpp"
@@ -55,6 +58,7 @@ constexpr std::size_t kMaxLines = 1024;
 constexpr std::size_t kSampledFrom = 512;  // shorter vectors are not sampled
 constexpr std::size_t kTaskBlocks = 2;     // that a thread sweeps at a time
 constexpr std::size_t kFinishWork = 8;     // for a candidate, in entries of a simple loop
+constexpr std::size_t kManyFrom = 25;      // one winner in so many entries suits collect_many()
 
 // The keys that select candidates; see above.
 template <class T>
@@ -280,9 +284,15 @@ bool Search<T, I>::collect_block(std::size_t block, Key bound, std::size_t& nonf
   const Segmented<const T> x = residual != nullptr && run.seen ? residual_ : gradient_;
   x.for_each(first, first + count, [&](const T* part, std::size_t at, std::size_t length) {
     T* const sums = residual == nullptr ? nullptr : residual_ + at;
-    found += PAROPT_DISPATCH_BY_LENGTH(
-        n_, collect(part, sums, accumulate, length, static_cast<I>(at), bound, guess_,
-                    list.positions + found, list.values + found));
+    const auto start = static_cast<I>(at);
+    const List to = list.from(found);
+    if (accumulate && kManyFrom * k_ >= n_) {
+      found += PAROPT_DISPATCH_BY_LENGTH(
+          n_, collect_many(part, sums, length, start, bound, guess_, to.positions, to.values));
+    } else {
+      found += PAROPT_DISPATCH_BY_LENGTH(n_, collect(part, sums, accumulate, length, start, bound,
+                                                     guess_, to.positions, to.values));
+    }
     if (!run.seen && bound > FloatBits<T>::kInfinity) {
       nonfinite +=
           PAROPT_DISPATCH_BY_LENGTH(n_, count_nonfinite(sums == nullptr ? part : sums, length));

@@ -1,4 +1,4 @@
-// The loops of topk.cpp; see foreach_isa.hpp and, for the terms, topk.cpp.
+// The loops of topk.cpp; see foreach_isa.hpp and, for the terms, topk.cpp. It needs mask_loops.hpp.
 
 // ---- residual += gradient ----------------------------------------------------------------------
 
@@ -86,6 +86,27 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void fetch_ahead64(const T* x) {
   for (std::size_t j = 0; j < 64; j += 64 / sizeof(T)) fetch_ahead(x + j);
 }
 
+// How many bytes ahead a loop prefetches that adds the gradient to the residual. With AVX2, AMD's
+// cores gain about 8% from the shorter distance, and Intel's lose as much.
+PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uintptr_t distance_for_sums() {
+#if PAROPT_LEVEL == 1
+  if (__builtin_cpu_is("amd")) return 512;
+#endif
+  return 4096;
+}
+
+// Prefetch so many bytes ahead of the cache lines of kCount entries of both arrays.
+template <std::size_t kCount, class T>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void fetch_terms(const T* residual, const T* gradient,
+                                                    std::uintptr_t distance) {
+  for (const T* x : {residual, gradient}) {
+    for (std::size_t line = 0; line < kCount * sizeof(T); line += 64) {
+      const std::uintptr_t later = reinterpret_cast<std::uintptr_t>(x) + line + distance;
+      __builtin_prefetch(reinterpret_cast<const void*>(later));
+    }
+  }
+}
+
 // List the places of the entries that reach the bound, and return their number. `add_to` is null,
 // or x itself to add the gradient first. Writes up to 64 entries past the list.
 template <class T>
@@ -96,9 +117,9 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t locate_in(const T* gradient, T* a
     fetch_ahead64(x + i);
     return at_least64(x + i, bound);
   };
+  const std::uintptr_t distance = distance_for_sums();
   const auto hits_of_sum = [=](std::size_t i) PAROPT_TARGET __attribute__((always_inline)) {
-    fetch_ahead64(add_to + i);
-    fetch_ahead64(gradient + i);
+    fetch_terms<64>(add_to + i, gradient + i, distance);
     return add_at_least64(add_to + i, gradient + i, bound);
   };
   const std::size_t tail = count / 64 * 64;
@@ -164,6 +185,50 @@ PAROPT_TARGET std::size_t collect(const T* gradient, T* residual, bool add, std:
   return found;
 }
 
+// As collect() with `add`, for many candidates. One pass without a branch moves them by their
+// masks, so the memory never idles. It may overwrite all the room for `count` entries.
+template <class T, class I>
+PAROPT_TARGET std::size_t collect_many(const T* gradient, T* residual, std::size_t count, I first,
+                                       KeyOf<T> bound, KeyOf<T> guess, I* positions, T* values) {
+  std::size_t i = 0;
+  std::size_t found = 0;
+  if constexpr (PAROPT_LEVEL > 0 && sizeof(T) >= 4 && sizeof(I) == 4) {
+    using Key = std::make_signed_t<KeyOf<T>>;  // the comparisons are signed
+    constexpr std::size_t kStep = 16;          // a cache line of positions
+    const auto below_bound = static_cast<Key>(bound - 1);
+    const auto below_guess = static_cast<Key>(std::max(bound, guess) - 1);
+    const std::uintptr_t distance = distance_for_sums();
+    Vector<I> at;
+    for (std::size_t j = 0; j < kLanes<I>; ++j) at[j] = static_cast<I>(first + j);
+    for (; i + kStep <= count; i += kStep) {
+      fetch_terms<kStep>(residual + i, gradient + i, distance);
+      fetch_ahead(positions + found);
+      fetch_ahead(values + found);
+#pragma GCC unroll 2
+      for (std::size_t j = i; j < i + kStep; j += kLanes<I>) {
+        unsigned hits = 0;
+        T* end = values + found;
+#pragma GCC unroll 2
+        for (std::size_t lane = 0; lane < kLanes<I>; lane += kLanes<T>) {
+          T* const sums = residual + j + lane;
+          const Vector<T> total = load_vector(sums) + load_vector(gradient + j + lane);
+          const auto bits = reinterpret_cast<Vector<Key>>(total);
+          const Vector<Key> keys = bits & static_cast<Key>(FloatBits<T>::kMagnitude);
+          const unsigned mask = mask_above(keys, below_bound);
+          store_vector(sums, reinterpret_cast<Vector<T>>(bits & ~(keys > below_guess)));
+          end = compress(mask, total, end);
+          hits |= mask << lane;
+        }
+        compress(hits, at, positions + found);
+        found = static_cast<std::size_t>(end - values);
+        at += static_cast<I>(kLanes<I>);
+      }
+    }
+  }
+  return found + collect(gradient + i, residual + i, true, count - i, static_cast<I>(first + i),
+                         bound, guess, positions + found, values + found);
+}
+
 template <class T>
 PAROPT_TARGET std::size_t count_reaching(const T* gradient, T* residual, std::size_t count,
                                          KeyOf<T> bound) {
@@ -179,6 +244,12 @@ PAROPT_TARGET std::size_t count_nonfinite(const T* x, std::size_t n) {
 }
 
 // ---- winners among candidates ------------------------------------------------------------------
+
+// A pool of many candidates has left the caches when the sweep ends.
+template <class... T>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void fetch_lists_ahead(const T*... lists) {
+  (fetch_ahead(lists), ...);
+}
 
 // Move the candidates that win to `to_positions` and `to_values` (which may be the lists
 // themselves) and return their number. In the residual, candidates with a key of at least `guess`
@@ -226,6 +297,7 @@ PAROPT_TARGET std::size_t keep(const std::uint32_t* positions, const float* valu
   float right_values[16];
   std::size_t i = 0, kept = 0;
   for (; i + 16 <= count && kept + 16 <= room; i += 16) {
+    fetch_lists_ahead(positions + i, values + i, to_positions + kept, to_values + kept);
     const __m512i position = _mm512_loadu_si512(positions + i);
     const __m512i value = _mm512_loadu_si512(values + i);
     const __m512i key = _mm512_and_si512(value, magnitude);
@@ -274,6 +346,7 @@ PAROPT_TARGET std::size_t keep(const std::uint32_t* positions, const float* valu
   const __m256i below_guess = _mm256_set1_epi32(static_cast<int>(guess - 1));
   std::size_t i = 0, kept = 0;
   for (; i + 8 <= count && kept + 8 <= room; i += 8) {
+    fetch_lists_ahead(positions + i, values + i, to_positions + kept, to_values + kept);
     const __m256i position = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(positions + i));
     const __m256i value = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(values + i));
     const __m256i key = value & _mm256_set1_epi32(0x7fffffff);
@@ -366,6 +439,7 @@ PAROPT_TARGET std::size_t narrow(const T* values, std::size_t m, KeyOf<T> least,
     const __m512i low = _mm512_set1_epi32(static_cast<int>(least));
     const __m512i high = _mm512_set1_epi32(static_cast<int>(most));
     for (; i + 16 <= m; i += 16) {
+      fetch_ahead(values + i);
       const __m512i key = _mm512_and_si512(_mm512_loadu_si512(values + i), magnitude);
       const __mmask16 beyond = _mm512_cmpgt_epu32_mask(key, high);
       const __mmask16 inside = _mm512_mask_cmpge_epu32_mask(_knot_mask16(beyond), key, low);
@@ -383,6 +457,7 @@ PAROPT_TARGET std::size_t narrow(const T* values, std::size_t m, KeyOf<T> least,
         _mm256_set1_epi32(static_cast<int>(std::min(most, FloatBits<T>::kMagnitude)));
     std::size_t higher = 0;
     for (; i + 8 <= m; i += 8) {
+      fetch_ahead(values + i);
       const __m256i bits = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(values + i));
       const __m256i key = bits & _mm256_set1_epi32(0x7fffffff);
       const unsigned beyond = lanes_of(_mm256_cmpgt_epi32(key, high));
