@@ -22,6 +22,8 @@ from paropt_hpc.kernels._array_list import Vector
 KEY = "deviations"  # of its part of a state
 LOGGER = "paropt_hpc.gossip.unequal_data"
 _SWITCHING_BITS = 4, 8  # fewer leave no room, and without copies the rule would stop a NaN
+# An array of at most so many entries may hold metrics, whose changes would drown the updates.
+_MAX_METRICS = 16
 _PULL_APART = (
     "paropt: the nodes' data seem to differ, since each keeps pulling its own way. With Adam and "
     "its kin, gossip can then end far from the optimum; reshuffle the data across the nodes, or "
@@ -72,7 +74,10 @@ class DeviationWatch:
         ends = np.cumsum([size for size, _ in arrays])
         self._places = deviations.sampled_places(int(ends[-1]))
         precisions = np.array([float(np.spacing(dtype.type(1))) / 2 for _, dtype in arrays])
-        self._precisions = precisions[ends.searchsorted(self._places, "right")]
+        owners = ends.searchsorted(self._places, "right")
+        self._precisions = precisions[owners]
+        sizes = np.diff(ends, prepend=0)
+        self._is_counted = (sizes[owners] > _MAX_METRICS) | (sizes.max() <= _MAX_METRICS)
         self._findings = Findings()
         self.load_state_dict({})
 
@@ -88,6 +93,7 @@ class DeviationWatch:
             return False
         if self._result is not None:
             update = deviations.updates_of(self._input, self._result, self._precisions)
+            update[~self._is_counted & np.isfinite(update)] = 0
             if self._update is not None:
                 self._measure(np.array([self._update, update])[:, None])
                 return True

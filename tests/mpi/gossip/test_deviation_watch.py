@@ -129,6 +129,13 @@ def test_the_warning_names_the_remedies_and_what_silences_it(comm, caplog):
     assert warnings_in(caplog) == once()
 
 
+def test_metrics_beside_the_weights_do_not_hide_the_pull(comm, caplog):
+    gossip, x = gossip_on(comm), np.zeros(N, "f4")
+    for step in range(64):
+        x, _ = gossip([x + 0.01 * pulling(step), noise(step + 1000, 16)])
+    assert warnings_in(caplog) == once()
+
+
 def test_a_common_pool_gets_no_warning(comm, caplog):
     walk(gossip_on(comm), lambda step: 1 + noise(step), range(64))
     assert not caplog.text

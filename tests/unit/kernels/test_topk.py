@@ -149,6 +149,23 @@ def test_patterns(path, pattern, density):
     check_select(gradient, k, np.full(LARGE, 0.25, np.float32))
 
 
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+@pytest.mark.parametrize("part", [26, 25, 3])
+def test_error_feedback_over_many_calls_with_few_or_many_winners(path, dtype, part):
+    """From one winner in 25 entries on, another loop collects the candidates."""
+    n, rng, hint = 2 * BLOCK + 21, np.random.default_rng(part), topk.Hint()
+    k, residual = -(-n // part), np.zeros(n, dtype)
+    for _ in range(4):
+        gradient = rng.standard_normal(n).astype(dtype)
+        acc = residual + gradient
+        winners = np.sort(order(acc)[:k])
+        found = topk.select(gradient, k, residual, hint=hint)
+        np.testing.assert_array_equal(found.indices, winners)
+        np.testing.assert_array_equal(found.values, acc[winners])
+        acc[winners] = 0
+        np.testing.assert_array_equal(bits(residual), bits(acc))
+
+
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("pattern", ["normal", "ties", "sample too high"])
 def test_wide_indices(path, dtype, pattern):
