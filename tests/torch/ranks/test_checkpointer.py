@@ -90,7 +90,7 @@ def test_a_checkpoint_of_another_method_is_refused(folder, then, now, message):
 def test_other_nodes_see_each_new_checkpoint_on_nfs(folder, rank, nfs_client, way):
     if rank:
         nfs_client(folder)
-    new = folder / "runs" / "new"
+    new = f"{folder}/runs/new"
     assert train(way, new, steps=0)[0] == 0
     train(way, new, steps=8, minutes=0)
     assert 6 <= train(way, new, steps=16, minutes=0)[0] <= 8
