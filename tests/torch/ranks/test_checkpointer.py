@@ -87,14 +87,16 @@ def test_a_checkpoint_of_another_method_is_refused(folder, then, now, message):
 
 
 @pytest.mark.parametrize("way", ["ddp", "streaming"])
-def test_other_nodes_see_each_new_checkpoint_on_nfs(folder, rank, nfs_client, way):
-    if rank:
-        nfs_client(folder)
+def test_nodes_that_have_looked_too_early_resume_what_other_nodes_have_saved(
+    folder, rank, nfs_client, way
+):
+    elsewhere = nfs_client(folder).elsewhere if rank else contextlib.nullcontext
     new = f"{folder}/runs/new"
     assert train(way, new, steps=0)[0] == 0
-    train(way, new, steps=8, minutes=0)
-    assert 6 <= train(way, new, steps=16, minutes=0)[0] <= 8
-    assert train(way, new, steps=0)[0] >= 14
+    for steps in 8, 16:
+        with elsewhere():
+            train(way, new, steps=steps, minutes=0)
+        assert steps - 2 <= train(way, new, steps=0)[0] <= steps
 
 
 @pytest.mark.parametrize("streams", [False, True])
