@@ -20,7 +20,7 @@ pytest_plugins = [  # in tests/plugins
     "suite_warnings",
     "suite_without_mpi",
     "suite_installation",
-    "nfs_client",  # in tests/fake
+    "suite_nfs",
 ]
 
 # As under make: ranks share the cores, and the source folder must not hide the installed package.
