@@ -70,7 +70,7 @@ def _why_unused(port: Port) -> str:
 
 
 def _is_btl_tcp() -> bool:
-    """Return whether Open MPI is told to use its TCP transport, which only the pml ob1 does."""
+    """Return whether Open MPI is set to use its TCP transport, which only the pml ob1 does."""
     layers = os.environ.get("OMPI_MCA_pml", "")  # noqa: SIM112  (case-sensitive)
     transports = os.environ.get("OMPI_MCA_btl", "")  # noqa: SIM112  (case-sensitive)
     allows_ob1 = not layers or ("ob1" in layers) != layers.startswith("^")
