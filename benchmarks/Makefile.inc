@@ -29,7 +29,7 @@ measure.race-steps   = $(call measure,slow_links/bench_race_losses,race_losses) 
 measure.gossip-steps = $(call measure,slow_links/bench_gossip_steps,gossip_steps) --again
 
 MANUAL_PARTS := tolerance tolerance-codec collectives gossip server race checkpointer simulation-arrays topk-step sparse sizes search \
-                small-tensors quantize threads forms hybrid torch 4-bits 1-bit periodic-sync search-ranks advice report link hosts nodes profile
+                quantize threads hybrid torch 4-bits 1-bit periodic-sync search-ranks advice report link hosts nodes profile
 measure.simulation-arrays = $(call measure,collectives/bench_simulation_arrays,simulation_arrays)
 measure.tolerance     = $(call measure,collectives/bench_tolerance,tolerance) --again && \
                         $(subst $(VENV),.venv-openmpi,$(call measure,collectives/bench_tolerance,tolerance)) --again --hosts 2
@@ -40,10 +40,8 @@ measure.sizes         = $(ON_TWO) $(call measure,collectives/bench_message_sizes
 measure.topk          = $(call measure,kernels/bench_topk,topk) --repeats 11
 measure.codecs        = $(call measure,kernels/bench_index_codec,index_codec) $(RIVALS)
 measure.search        = $(call measure,search/bench_metaheuristics,metaheuristics) $(RIVALS) --repeats 5 --families pso de ga cma-es
-measure.small-tensors = $(call measure,collectives/bench_small_tensors,small_tensors)
 measure.quantize      = $(call measure,kernels/bench_quantize,quantize)
 measure.threads       = $(call measure,kernels/bench_threads,threads)
-measure.forms         = $(call measure,collectives/bench_allreduce_forms,allreduce_forms) $(BOTH_MPIS)
 measure.accel         = $(call measure,collectives/bench_accel,accel)
 measure.profile       = $(call measure,collectives/bench_profile,profile)
 measure.zeros         = $(call measure,collectives/bench_zeros,zeros) $(BOTH_MPIS)

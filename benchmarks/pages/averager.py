@@ -15,18 +15,6 @@ def speedups(**case: object) -> list[float]:
     return [row["baseline_s"] / row["own_s"] for row in rows]
 
 
-def small_tensors() -> str:
-    """Return the speedups over flattening PyTorch's tensors by hand."""
-    result, cases = read("small_tensors"), defaultdict(list)
-    for row in result["rows"]:
-        cases[row["case"]].append(f"{row['baseline_s'] / row['own_s']:.1f} in {row['dtype']}")
-    found = "; ".join(f"`{case}`, {' and '.join(each)}" for case, each in cases.items())
-    return wrapped(
-        f"On {result['tensors']} PyTorch tensors of {result['side'] ** 2} entries and one node, "
-        f"these are the speedups over flattening them by hand around one `Allreduce`: {found}."
-    )
-
-
 def cases_of(result: Result) -> dict[tuple[str, str], list[str]]:
     """Return the cases of each line, by its name and baseline; those on many arrays share one."""
     lines = defaultdict(list)
@@ -67,5 +55,4 @@ def texts() -> dict[str, str]:
             f"{1e3 * result['report']['later_s']:.0f} ms."
         ),
         "averager table": table(("step", "baseline", *places()), rows),
-        "small tensors": small_tensors(),
     }
