@@ -38,9 +38,9 @@ def test_a_custom_training_loop_in_numpy(ranks):
 @pytest.mark.medium
 def test_the_inversion_has_the_exact_misfit_for_about_a_third_of_the_bytes():
     output = mpiexec(4, EXAMPLES / "inversion.py")
-    runs = re.findall(r"misfit (\S+) after (\d+) calls, (\S+) MB", output)
+    runs = re.findall(r"misfit (\S+) after \d+ calls, (\S+) MB", output)
     assert runs[0][0] == runs[1][0]
-    exact, rounded = (float(sent) / int(calls) for _, calls, sent in runs)
+    exact, rounded = (float(sent) for _, sent in runs)
     assert rounded < 0.4 * exact
 
 
