@@ -34,12 +34,12 @@ def test_the_image_gets_the_sources_of_the_package_and_known_extras():
     assert extras <= PROJECT["optional-dependencies"].keys()
 
 
-def test_every_recipe_for_a_cluster_serves_the_readme_and_leaves_pytorch_out():
-    page = (ROOT / "docs/install.md").read_text()
-    section = page.partition("## Without a compiler")[2].partition("## Extras")[0]
-    commands = re.findall(r"pip (?:install|download) ([^`\n#]*)", section)
+def test_every_recipe_serves_the_readme_and_leaves_pytorch_out():
+    pages = [ROOT / "docs/install.md", ROOT / "docs/reference/install-sites.md"]
+    text = "\n".join(page.read_text() for page in pages)
+    commands = re.findall(r"pip (?:install|download) ([^`\n#]*)", text)
     ours = [one for one in commands if re.search(r"""(^| )['"]?(\.|\$\{wheel|dist/)""", one)]
-    assert len(ours) >= 7
+    assert len(ours) >= 9
     for command in [*ours, re.search(r"^ +extras=(.*)", APPTAINER, re.MULTILINE)[1]]:
         assert "data,plots" in command
         assert "torch" not in command

@@ -1,4 +1,4 @@
-"""The recipe for Spack 1.0 and later; docs/install.md says how to use it."""
+"""The recipe for Spack 1.0 and later; docs/reference/install-sites.md says how to use it."""
 
 from pathlib import Path
 
