@@ -44,7 +44,8 @@ class Collectives(Messages):
     An array may also be a tensor on the CPU, or any object with DLPack or the buffer protocol. For
     one in Fortran order, `allreduce`, `broadcast` and `neighbor_exchange` work on a copy, so that
     the order may differ between ranks; pass ``array.T`` on all ranks to save it. The other methods
-    take the elements as they lie in memory, as mpi4py does.
+    take the elements as they lie in memory, as mpi4py does, with the exception that
+    :class:`~paropt_hpc.comm.Communicator` describes.
     """
 
     node_rank: int

@@ -7,9 +7,12 @@ more than it saves. `topk.select` keeps a workspace of 2k entries and 1 MB per t
 The following are always single-threaded:
 
 - `scatter_add` with indices that are not strictly ascending, because threads could collide;
-- the reductions inside `allreduce` and `neighbor_exchange`, whose segments are too short to split;
 - LAMB, and Adam with a NumPy scalar as a hyperparameter, which run in NumPy;
 - all kernels in a forked process, where OpenMP would deadlock. Use ``spawn`` to get threads.
+
+A forked child can still run its own OpenMP loops, since a fork first ends the team of threads that
+the kernels have used. That needs the runtime of GCC 9 or newer, and resets the ``threadprivate``
+variables of the team's workers. `paropt_hpc.comm.Communicator` says when collectives use threads.
 """
 
 from paropt_hpc.kernels import (
