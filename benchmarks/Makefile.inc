@@ -6,12 +6,14 @@
 BASELINES ?= .venv-baselines
 BOTH_MPIS := --mpi $(VENV) --mpi .venv-openmpi
 RIVALS    := --baselines $(BASELINES)/bin/python
+# The ml_dtypes that a plain pip install brings, for the runs that include its import.
+ML_DTYPES := $(BASELINES)/ml_dtypes
 
 # $(call measure,SCRIPT,RESULT)
 measure = $(BIN)/python benchmarks/$(1).py --json benchmarks/results/$(2).json
 ON_TWO := $(MPIEXEC) -n 2
 
-README_PARTS := demo readme-report averager methods inversion accel memory ring zeros topk codecs gossip-method
+README_PARTS := demo readme-report averager methods inversion accel embedding profile memory ring dense-sums zeros topk codecs gossip-method
 measure.readme-report = $(call measure,training/bench_readme_report,readme_report)
 measure.inversion    = $(call measure,slow_links/bench_inversion,inversion)
 measure.methods      = $(call measure,collectives/bench_method_speed,method_speed)
@@ -29,7 +31,7 @@ measure.race-steps   = $(call measure,slow_links/bench_race_losses,race_losses) 
 measure.gossip-steps = $(call measure,slow_links/bench_gossip_steps,gossip_steps) --again
 
 MANUAL_PARTS := tolerance tolerance-codec collectives gossip server race checkpointer simulation-arrays topk-step sparse sizes search \
-                quantize threads hybrid torch 4-bits 1-bit periodic-sync search-ranks advice report link hosts nodes profile
+                quantize threads hybrid torch 4-bits 1-bit periodic-sync search-ranks advice report link hosts nodes
 measure.simulation-arrays = $(call measure,collectives/bench_simulation_arrays,simulation_arrays)
 measure.tolerance     = $(call measure,collectives/bench_tolerance,tolerance) --again && \
                         $(subst $(VENV),.venv-openmpi,$(call measure,collectives/bench_tolerance,tolerance)) --again --hosts 2
@@ -42,9 +44,11 @@ measure.codecs        = $(call measure,kernels/bench_index_codec,index_codec) $(
 measure.search        = $(call measure,search/bench_metaheuristics,metaheuristics) $(RIVALS) --repeats 5 --families pso de ga cma-es
 measure.quantize      = $(call measure,kernels/bench_quantize,quantize)
 measure.threads       = $(call measure,kernels/bench_threads,threads)
-measure.accel         = $(call measure,collectives/bench_accel,accel)
-measure.profile       = $(call measure,collectives/bench_profile,profile)
-measure.zeros         = $(call measure,collectives/bench_zeros,zeros) $(BOTH_MPIS)
+measure.accel         = $(call measure,collectives/bench_accel,accel) --ml-dtypes $(ML_DTYPES)
+measure.embedding     = $(call measure,collectives/bench_embedding,embedding) --ml-dtypes $(ML_DTYPES)
+measure.profile       = $(call measure,collectives/bench_profile,profile) --ml-dtypes $(ML_DTYPES)
+measure.zeros         = $(call measure,collectives/bench_zeros,zeros) $(BOTH_MPIS) --ml-dtypes $(ML_DTYPES)
+measure.dense-sums    = $(call measure,collectives/bench_dense_sums,dense_sums) $(BOTH_MPIS)
 measure.hybrid        = $(call measure,collectives/bench_hybrid,hybrid)
 measure.torch         = $(ON_TWO) $(call measure,training/bench_torch,torch) --repeats 11
 measure.4-bits        = $(call measure,slow_links/bench_few_bits,few_bits) --again
@@ -82,6 +86,8 @@ bench-tools: build $(VENV)/.torch $(BASELINES)/.baselines
 	@$(MAKE) MPI=openmpi build
 	@$(BASELINES)/intel/bin/python -m pip --quiet uninstall --yes paropt-hpc
 	@$(BASELINES)/intel/bin/python -m pip --quiet install impi-rt mpi4py $(VENV)/dist/*.whl
+	@rm -rf $(ML_DTYPES)
+	@$(BIN)/python -m pip --quiet install --no-deps --target $(ML_DTYPES) ml_dtypes
 
 # Steps to the same loss, on the data in DATA.
 convergence: build $(VENV)/.finetune-tools

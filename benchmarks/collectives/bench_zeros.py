@@ -1,11 +1,10 @@
-"""The exact all-reduce between hosts beside the MPI library's, on arrays with and without zeros.
+"""The exact all-reduce between hosts beside the MPI library's, on arrays with zeros.
 
     sudo python benchmarks/collectives/bench_zeros.py --mpi .venv-mpich --mpi .venv-openmpi
 
 Sums are in place, and the candidates take turns. Short ones run in a row, since an idle test link
-lets a burst through. Dense arrays also run without the search for zeros, and with whole segments
-in place of fragments. At 100 Gbit/s the processor is the limit. Last, examples/embedding.py runs
-with and without ``paropt_hpc.accel``.
+lets a burst through. Before that, examples/embedding.py runs with and without ``paropt_hpc.accel``.
+bench_dense_sums.py has the arrays without zeros.
 """
 
 import argparse
@@ -24,21 +23,19 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import numpy as np
-from harness.launching import run_ranks
+from collectives import bench_embedding
+from harness import ml_dtypes_folder
 from harness.network_namespaces import SlowNetwork, check_rights
-from harness.results import ROOT, Result, options_parser, write
+from harness.results import Result, options_parser, write
 
 SPARSE = "own part", "30% of the entries", "1% of the entries", "5% of the rows"
-ALL_SIZES = 1, 2, 4, 8, 16, 32, 64
-# Hosts, Gbit/s, dtype, and the MB of dense and of sparse arrays.
-JOBS = [
-    (2, 1, "float64", ALL_SIZES, (1, 8, 64)),
-    (2, 10, "float64", ALL_SIZES, (1, 8, 64)),
-    (2, 100, "float64", ALL_SIZES, ()),
-    (2, 1, "float32", (1, 8), (1, 8)),
-    (2, 10, "float32", (1, 8, 64), (1, 8, 64)),
-    (4, 1, "float64", (1, 8), (1, 8)),
-    (4, 10, "float64", (1, 8), (1, 8)),
+JOBS = [  # sizes are in MB
+    {"hosts": 2, "gbit": 1, "dtype": "float64", "sizes": (1, 8, 64)},
+    {"hosts": 2, "gbit": 10, "dtype": "float64", "sizes": (1, 8, 64)},
+    {"hosts": 2, "gbit": 1, "dtype": "float32", "sizes": (1, 8)},
+    {"hosts": 2, "gbit": 10, "dtype": "float32", "sizes": (1, 8, 64)},
+    {"hosts": 4, "gbit": 1, "dtype": "float64", "sizes": (1, 8)},
+    {"hosts": 4, "gbit": 10, "dtype": "float64", "sizes": (1, 8)},
 ]
 
 
@@ -57,8 +54,8 @@ def term(nonzero: str, n: int, world: Any) -> np.ndarray:
 
 def timed(
     calls: dict[str, Callable[..., Any]], given: np.ndarray, turns: int, world: Any
-) -> Result:
-    """Return the median seconds of each call on the slowest rank."""
+) -> dict[str, list[float]]:
+    """Return the seconds of each call in each turn, on the slowest rank."""
     x, seconds = given.copy(), {name: [] for name in calls}
     for turn in range(turns):
         for name in list(calls)[:: -1 if turn % 2 else 1]:
@@ -70,7 +67,20 @@ def timed(
                 calls[name](x)
                 spent.append(time.perf_counter() - began)
             seconds[name].append(max(world.allgather(statistics.mean(spent))))
-    return {name: statistics.median(each) for name, each in seconds.items()}
+    return seconds
+
+
+def bind_to_a_core(world: Any) -> None:
+    """Give each rank a core of its own, if there are enough."""
+    if world.size <= len(cores := sorted(os.sched_getaffinity(0))):
+        os.sched_setaffinity(0, {cores[world.rank]})
+
+
+def byte_share(ours: Any, given: np.ndarray, world: Any) -> float:
+    """Return the bytes that our sum of an array sends, over those of a dense ring."""
+    ours.traffic.reset()
+    ours.allreduce(given.copy())
+    return world.allreduce(ours.traffic.bytes_sent) / (2 * (world.size - 1) * given.nbytes)
 
 
 def worker(file: Path) -> None:
@@ -80,56 +90,61 @@ def worker(file: Path) -> None:
     from paropt_hpc.comm import Communicator
     from paropt_hpc.comm.core import native
 
-    (hosts, gbit, dtype, dense, sparse), world = json.loads(file.read_text()), MPI.COMM_WORLD
-    if hosts <= len(cores := sorted(os.sched_getaffinity(0))):
-        os.sched_setaffinity(0, {cores[world.rank]})
+    job, world = json.loads(file.read_text()), MPI.COMM_WORLD
+    sizes, dtype, rows = job.pop("sizes"), np.dtype(job["dtype"]), []
+    bind_to_a_core(world)
     ours = Communicator(world)
     os.environ["PAROPT_SKIP_ZEROS"] = "0"
-    unsampled, whole = Communicator(world), Communicator(world)
+    whole = Communicator(world)
     whole._transport.lane.native.cut_segments(0)
-    job, rows = {"mpi": native.library(), "hosts": hosts, "gbit": gbit, "dtype": dtype}, []
-    for nonzero, mb in [*product(["all"], dense), *product(SPARSE, sparse)]:
-        given = term(nonzero, (mb << 20) // np.dtype(dtype).itemsize, world).astype(dtype)
-        ours.traffic.reset()
+    calls = {"baseline_s": partial(world.Allreduce, MPI.IN_PLACE), "seconds": ours.allreduce}
+    for nonzero, mb in product(SPARSE, sizes):
+        given = term(nonzero, (mb << 20) // dtype.itemsize, world).astype(dtype)
         assert ours.allreduce(given.copy()).tobytes() == whole.allreduce(given.copy()).tobytes()
-        share = world.allreduce(ours.traffic.bytes_sent) / (2 * (hosts - 1) * given.nbytes)
-        calls = {"baseline_s": partial(world.Allreduce, MPI.IN_PLACE), "seconds": ours.allreduce}
-        if nonzero == "all":
-            calls |= {"unsampled_s": unsampled.allreduce, "whole_s": whole.allreduce}
-        times = timed(calls, given, 3 if gbit == 1 else 22 // hosts, world)
-        rows.append(job | {"nonzero": nonzero, "mb": mb, "byte_share": share} | times)
+        row = {"mpi": native.library(), **job, "nonzero": nonzero, "mb": mb}
+        row["byte_share"] = byte_share(ours, given, world)
+        seconds = timed(calls, given, 3 if job["gbit"] == 1 else 22 // world.size, world)
+        rows.append(row | {name: statistics.median(each) for name, each in seconds.items()})
     if world.rank == 0:
         file.write_text(json.dumps(rows))
 
 
-def run_job(venv: Path, job: tuple[Any, ...]) -> list[Result]:
-    """Return the rows of a job, and print their speedups."""
-    with tempfile.TemporaryDirectory() as folder, SlowNetwork(job[0], 1e9 * job[1]) as network:
+def rows_of_job(venv: Path, script: str, job: Result) -> list[Result]:
+    """Run a script's workers on the hosts of a job, and return their rows."""
+    network = SlowNetwork(job["hosts"], 1e9 * job["gbit"])
+    with tempfile.TemporaryDirectory() as folder, network:
         (file := Path(folder, "job.json")).write_text(json.dumps(job))
-        command = [str(venv / "bin" / "python"), "-m", "mpi4py", __file__, "--worker", str(file)]
+        command = [str(venv / "bin" / "python"), "-m", "mpi4py", script, "--worker", str(file)]
         network.mpiexec(venv / "bin" / "mpiexec", 1, command, {})
-        rows = json.loads(file.read_text())
-    for nonzero in dict.fromkeys(row["nonzero"] for row in rows):
+        return json.loads(file.read_text())
+
+
+def run_job(venv: Path, job: Result) -> list[Result]:
+    """Return the rows of a job, and print their speedups."""
+    rows = rows_of_job(venv, __file__, job)
+    name = "{mpi}, {hosts} hosts, {gbit} Gbit/s, {dtype},".format(**rows[0])
+    for nonzero in SPARSE:
         gains = (row["baseline_s"] / row["seconds"] for row in rows if row["nonzero"] == nonzero)
-        print(rows[0]["mpi"], *job[:3], nonzero, *(f"{one:.2f}" for one in gains), flush=True)
+        print(name, nonzero, *(f"{one:.2f}" for one in gains), flush=True)
     return rows
 
 
-def example() -> Result:
-    """Return the seconds of the example's loop on two hosts at 1 Gbit/s."""
-    with tempfile.NamedTemporaryFile("r") as log:
-        for module in "mpi4py", "paropt_hpc.accel":
-            command = sys.executable, "-m", module, str(ROOT / "examples" / "embedding.py")
-            run_ranks(["sh", "-c", '"$@" >> "$0"', log.name, *command], 2, (1e9, 0.0))
-        plain, ours = map(str.split, log)
-    assert plain[:-2] == ours[:-2], "the checksums differ"
-    return {"seconds": float(ours[-2]), "baseline_s": float(plain[-2])}
+def example(runs: int, folder: Path | None) -> Result:
+    """Return the median seconds of the example's loop on two hosts at 1 Gbit/s."""
+    commands = {
+        key: [sys.executable, "-m", module, bench_embedding.EXAMPLE]
+        for key, module in (("baseline_s", "mpi4py"), ("seconds", "paropt_hpc.accel"))
+    }
+    found = bench_embedding.median_runs(commands, runs, folder, emulated=False)
+    return {key: run["seconds"] for key, run in found.items()}
 
 
 def main() -> None:
     """Run the jobs, or run as one of their ranks."""
     parser = options_parser(__doc__)
     parser.add_argument("--mpi", type=Path, action="append", metavar="VENV")
+    parser.add_argument("--runs", type=int, default=3, help="of the example, for each command")
+    ml_dtypes_folder.add_option(parser)
     parser.add_argument("--worker", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
     os.environ["PAROPT_SKIP_ZEROS"] = "1"
@@ -137,10 +152,11 @@ def main() -> None:
         worker(options.worker)
         return
     check_rights()
-    print(loop := example())
+    result: Result = {"subject": "zeros", "example": example(options.runs, options.ml_dtypes)}
+    result["ml_dtypes"] = ml_dtypes_folder.version_in(options.ml_dtypes)
     venvs = options.mpi or [Path(sys.prefix)]
     rows = [row for venv in venvs for job in JOBS for row in run_job(venv.absolute(), job)]
-    write(options.json, {"subject": "zeros", "rows": rows, "example": loop}, 2)
+    write(options.json, result | {"rows": rows}, 2)
 
 
 if __name__ == "__main__":

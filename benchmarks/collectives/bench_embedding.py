@@ -1,0 +1,87 @@
+"""The two commands in the docstring of examples/embedding.py, and the setup of their first sum.
+
+    python benchmarks/collectives/bench_embedding.py --ml-dtypes FOLDER
+
+Both commands run under ``paropt_hpc.accel`` on an emulated link of 1 Gbit/s, one with the skipping
+of zeros and one without. They take turns, and the run with the median time is stored. The setup is
+the time that ``--profile`` reports, with the folder's ml_dtypes and with this environment's.
+"""
+
+import os
+import re
+import sys
+import tempfile
+from pathlib import Path
+from statistics import median
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
+from harness import ml_dtypes_folder
+from harness.launching import run_ranks
+from harness.results import ROOT, Result, options_parser, write
+
+EXAMPLE = str(ROOT / "examples" / "embedding.py")
+ACCEL = sys.executable, "-m", "paropt_hpc.accel"
+LINK = 1e9, 0.0
+COMMANDS = {
+    "skipping": [*ACCEL, EXAMPLE],
+    "dense": ["env", "PAROPT_SKIP_ZEROS=0", *ACCEL, EXAMPLE],
+}
+
+
+def printed(command: list[str], folder: Path | None, *, emulated: bool) -> str:
+    """Return all that a command prints on two ranks, with the ml_dtypes of a folder."""
+    with tempfile.NamedTemporaryFile("r") as log:
+        logged = ["sh", "-c", '"$@" >> "$0" 2>&1', log.name, *command]
+        try:
+            run_ranks(logged, 2, LINK, emulated=emulated, package=folder)
+        finally:
+            print(text := log.read(), end="", flush=True)
+    return text
+
+
+def median_runs(
+    commands: dict[str, list[str]], runs: int, folder: Path | None, *, emulated: bool
+) -> dict[str, Result]:
+    """Run commands of the example in turns; return each one's run of the median time."""
+    found: dict[str, list[Result]] = {name: [] for name in commands}
+    for _ in range(runs):
+        for name, command in commands.items():
+            text = printed(command, folder, emulated=emulated)
+            ((line, checksum, seconds),) = re.findall(r"(.* checksum (\d+), in (\S+) s)", text)
+            found[name].append({"line": line, "checksum": int(checksum), "seconds": float(seconds)})
+    checksums = {run["checksum"] for each in found.values() for run in each}
+    assert len(checksums) == 1, "the checksums differ"
+    return {
+        name: sorted(each, key=lambda run: run["seconds"])[runs // 2]
+        for name, each in found.items()
+    }
+
+
+def setup(runs: int, folder: Path | None) -> Result:
+    """Return the median seconds of the setup, with the version of ml_dtypes."""
+    seconds = []
+    for _ in range(1 + runs):  # the first run fills the caches of files and bytecode
+        profile = printed([*ACCEL, "--profile", EXAMPLE, "1"], folder, emulated=True)
+        (found,) = re.findall(r"the setup of sums (\S+) s", profile)
+        seconds.append(float(found))
+    return {"ml_dtypes": ml_dtypes_folder.version_in(folder), "seconds": median(seconds[1:])}
+
+
+def main() -> None:
+    """Measure the setups, then the commands."""
+    parser = options_parser(__doc__)
+    parser.add_argument("--runs", type=int, default=3, help="of each command")
+    ml_dtypes_folder.add_option(parser)
+    options = parser.parse_args()
+    os.environ["PAROPT_SKIP_ZEROS"] = "1"  # as users run it
+    folder = options.ml_dtypes
+    result: Result = {"subject": "embedding", "ml_dtypes": ml_dtypes_folder.version_in(folder)}
+    result["setup"] = setup(options.runs, folder)
+    result["development_setup"] = setup(options.runs, None)
+    result |= median_runs(COMMANDS, options.runs, folder, emulated=True)
+    write(options.json, result, 2)
+
+
+if __name__ == "__main__":
+    main()
