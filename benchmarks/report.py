@@ -7,6 +7,7 @@ Each module pages/NAME.py has a function ``texts()``, which returns Markdown by 
 
 The marker ``<!-- source: RESULT ... -->`` follows each table and chart of the benchmark pages. Its
 text names the scripts that have measured these files of results/, and the versions that they ran.
+That includes the version of ml_dtypes, if a result records it because its times include the import.
 """
 
 import argparse
@@ -27,13 +28,15 @@ SOURCE = "source: "
 
 def source_of(names: list[str]) -> str:
     """Return the sentence that names the scripts and the versions behind some results."""
-    provenances = []
-    for result in map(read, names):
+    provenances, results = [], list(map(read, names))
+    for result in results:
         provenances += [run["provenance"] for run in result.get("runs", [result])]
         provenances += result.get("earlier", [])
     paths = (Path(about["command"].split()[0]) for about in provenances)
     scripts = dict.fromkeys(f"`{path.parent.name}/{path.name}`" for path in paths)
     versions = _range_of(set(map(version_of, provenances)))
+    for imported in sorted({result["ml_dtypes"] for result in results if "ml_dtypes" in result}):
+        versions += f", with ml_dtypes {imported}"
     return wrapped(f"*Measured by {', '.join(scripts)} ({versions}).*")
 
 
@@ -56,7 +59,10 @@ def filled(page: str, texts: dict[str, str]) -> str:
     def replace(found: re.Match[str]) -> str:
         marker = found[1]
         if marker.startswith(SOURCE):
-            return f"<!-- {marker} -->\n{source_of(marker.removeprefix(SOURCE).split())}\n"
+            try:
+                return f"<!-- {marker} -->\n{source_of(marker.removeprefix(SOURCE).split())}\n"
+            except FileNotFoundError:  # like the table above it, this waits for its result
+                return found[0]
         return f"<!-- {marker} -->\n{texts[marker].strip()}\n" if marker in texts else found[0]
 
     return re.sub(r"^<!-- (.+) -->\n(?:.+\n)*", replace, page, flags=re.MULTILINE)

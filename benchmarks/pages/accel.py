@@ -22,7 +22,10 @@ def cells(rows: list[Result], mpi: str, place: str) -> list[str]:
     for row in rows:
         if (row["mpi"], row["place"]) == (mpi, place):
             speedups[row["call"] == "lowercase", row["baseline"]].append(speedup(row))
-    return [mpi, PLACES[place], *(span(values, ".2f") for values in speedups.values())]
+    texts = {column: span(values, ".2f") for column, values in speedups.items()}
+    if place == "hosts":
+        texts[COLUMNS["`Allreduce`"]] = "see [dense exact sums](#dense-exact-sums)"
+    return [mpi, PLACES[place], *texts.values()]
 
 
 def predictions() -> str:
@@ -53,7 +56,6 @@ def texts() -> dict[str, str]:
             f"of `Communicator.allreduce`. Two ranks run on {hardware(result)}. A short call, "
             f"which is left to the library, takes up to {1e6 * max(left):.1f} microseconds longer. "
             f"On one node, `allreduce` sums a tensor of 2.6 MB {speedup(tensor):.1f} times as fast."
-            " Nodes with two sockets have not been measured."
         ),
         "accel table": table(
             ["library", "ranks on", *COLUMNS], [cells(taken, *job) for job in jobs]

@@ -11,7 +11,7 @@ PLACES = {
     "hosts": "two hosts, 10 Gbit/s",
 }
 COLUMNS = {
-    "all-reduce": lambda row: row["call"] == "allreduce",
+    "all-reduce": lambda row: row["call"] == "allreduce" and not is_long_between_hosts(row),
     "others": lambda row: row["call"] not in ("allreduce", "ring"),
 }
 RATED = {
@@ -22,6 +22,11 @@ RATED = {
     "alltoall": "`alltoall`",
 }
 SIZES = {8 << 10: "8 KB", 256 << 10: "256 KB", 4 << 20: "4 MB", 32 << 20: "32 MB"}
+
+
+def is_long_between_hosts(row: Result) -> bool:
+    """Return whether a sum is of the kind that dense_sums.py shows."""
+    return row["place"] == "hosts" and row["bytes"] >= 1 << 20
 
 
 def texts() -> dict[str, str]:
@@ -37,7 +42,9 @@ def texts() -> dict[str, str]:
     return {
         "collectives": wrapped(
             "These are speedups over mpi4py's blocking calls, from 16 bytes to 32 MB. Two ranks "
-            f"run on {hardware(result)}, with each library at its defaults."
+            f"run on {hardware(result)}, with each library at its defaults. Between hosts, the "
+            "all-reduce covers only arrays below 1 MB; longer ones are "
+            "[above](#dense-exact-sums)."
         ),
         "collectives table": table(("library", "ranks on", *COLUMNS), rows),
         "collective rates table": rates_table(result["rows"]),

@@ -76,7 +76,8 @@ def texts() -> dict[str, str]:
         (label(name), ranks, f"{1e3 * seconds:.0f}", f"{speedup:.2f}")
         for ranks in PLAIN
         for name, (_, seconds, speedup) in measured(ranks).items()
-        if name != PLAIN[ranks]
+        # gossip_method.py shows gossip on four ranks.
+        if name in NAMES or (ranks > 4 and name != PLAIN[ranks])
     ]
     text = (
         "The small GPT trains on an emulated link of 100 Mbit/s with a latency of 50 ms, on "

@@ -1,4 +1,4 @@
-"""The steps of the three methods in loops of other fields."""
+"""The steps of the three methods on small problems."""
 
 import math
 

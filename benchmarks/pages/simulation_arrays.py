@@ -20,6 +20,8 @@ def texts() -> dict[str, str]:
         line = STEPS[row["step"]], row["place"], row["dtype"]
         lines[line][row["side"] ** 3].append(row["baseline_s"] / row["own_s"])
     del lines[STEPS["noise"], "10 Gbit/s", "float32"]  # method_speed.py has that
+    for dtype in "float32", "float64":
+        del lines[STEPS["dense"], "10 Gbit/s", dtype]  # dense_sums.py has that
     sizes = sorted({size for cells in lines.values() for size in cells})
     rows = [(*line, *(span(cells[size]) for size in sizes)) for line, cells in lines.items()]
     short = (
@@ -28,10 +30,10 @@ def texts() -> dict[str, str]:
     by_means = span(row["baseline_mean_s"] / row["own_mean_s"] for row in short)
     return {
         "simulation arrays means": wrapped(
-            "The quantized method uses [delta encoding](../mpi/averager.md#quantization) in its "
-            "first steps, and for as long as successive arrays are correlated. To find that out, "
-            "it looks at three steps in eight, which the medians hide. By the mean times, its "
-            f"speedup on uncorrelated arrays of {sizes[0]:,} entries is {by_means}."
+            "The quantized method uses [delta encoding](../../docs/mpi/averager.md#quantization) "
+            "in its first steps, and for as long as successive arrays are correlated. It tests "
+            "that in three of every eight steps, and the table's medians hide this cost. By the "
+            f"mean times, its speedup on uncorrelated arrays of {sizes[0]:,} entries is {by_means}."
         ),
         "simulation arrays": wrapped(
             "These are the speedups of the exchange alone, in place, over a mean by MPICH's "

@@ -20,12 +20,11 @@ def of_calls(runs: list[Result]) -> str:
         rows = {row["entries"]: row for row in run["rows"] if row["dtype"] == dtype}
         cells = [f"{speedup(rows[2**power], 'rtol'):.1f}" for power in POWERS]
         long = [row for entries, row in rows.items() if entries >= 2**17]
-        for name in "exact", "cast":
-            has_run = name in long[0]["median_s"]
-            cells.append(span(speedup(row, name) for row in long) if has_run else "")
+        has_cast = "cast" in long[0]["median_s"]
+        cells.append(span(speedup(row, "cast") for row in long) if has_cast else "")
         lines.append((run["mpi"], run["hosts"], f"{run['gbits']:g}", dtype, *cells))
     sizes = (f"2^{power}" for power in POWERS)
-    return table(("library", "hosts", "Gbit/s", "dtype", *sizes, "exact", "cast"), lines)
+    return table(("library", "hosts", "Gbit/s", "dtype", *sizes, "cast"), lines)
 
 
 def ratio(rows: list[Result], key: str) -> float:
@@ -63,8 +62,7 @@ def texts() -> dict[str, str]:
             f"have one rank each, and share {hardware(*runs)}. From 2^17 entries on, a number took "
             f"{span(row['bits'] for row in long)} bits, and the largest error was "
             f"{max(row['error'] for row in long):.1e} of its block's largest magnitude. For these "
-            "sizes, the last two columns have the speedups of our exact all-reduce, and of "
-            "`Allreduce` with a cast to float32 and back."
+            "sizes, the last column has the speedup of `Allreduce` with a cast to float32 and back."
         ),
         "tolerance table": of_calls(runs),
         "solvers table": of_solvers(solvers),

@@ -1,23 +1,31 @@
-"""The exact all-reduce between hosts, on arrays with and without zeros."""
+"""The exact all-reduce between hosts, on arrays with zeros."""
 
 from harness.layout import hardware, table, wrapped
 from harness.results import Result, read
 from pages.accel import speedup
 
+COLUMNS = {
+    "own part": "one slice per rank",
+    "30% of the entries": "30% of the entries",
+    "1% of the entries": "1% of the entries",
+    "5% of the rows": "5% of the rows",
+}
+
 
 def job_of(row: Result) -> tuple[str, ...]:
     """Return the first cells of a row's line."""
-    return row["mpi"], str(row["hosts"]), str(row["gbit"]), row["dtype"]
+    return row["mpi"], str(row["hosts"]), str(row["gbit"])
 
 
-def lowest_speedups(rows: list[Result]) -> str:
-    """Return a table with a line for each job."""
-    columns, lines = [*dict.fromkeys(row["nonzero"] for row in rows)], []
+def lowest_speedups(result: Result, dtype: str) -> str:
+    """Return a table with a line for each job of a dtype."""
+    rows = [row for row in result["rows"] if row["dtype"] == dtype and row["nonzero"] in COLUMNS]
+    lines = []
     for job in dict.fromkeys(map(job_of, rows)):
         own = [row for row in rows if job_of(row) == job]
-        gains = ([speedup(row) for row in own if row["nonzero"] == one] for one in columns)
-        lines.append([*job, *(f"{min(each):.2f}" if each else "-" for each in gains)])
-    return table(["library", "hosts", "Gbit/s", "dtype", *columns], lines)
+        gains = (min(speedup(row) for row in own if row["nonzero"] == one) for one in COLUMNS)
+        lines.append([*job, *(f"{gain:.2f}" for gain in gains)])
+    return table(["library", "hosts", "Gbit/s", *COLUMNS.values()], lines)
 
 
 def lowest_at_1_gbit(nonzero: str) -> float:
@@ -27,18 +35,21 @@ def lowest_at_1_gbit(nonzero: str) -> float:
 
 
 def texts() -> dict[str, str]:
-    """Return the manual's paragraph and table, and the table of the other jobs."""
+    """Return the manual's paragraphs and table, and the table of float32."""
     result = read("zeros")
-    main = [row for row in result["rows"] if (row["hosts"], row["dtype"]) == (2, "float64")]
     return {
         "zeros": wrapped(
-            "These are the lowest speedups of the exact all-reduce over the library's, in place, "
-            "at sizes from 1 to 64 MB. Each column says what is nonzero on a rank. The hosts share "
-            f"{hardware(result)}, which are the limit at 100 Gbit/s. At 1 Gbit/s, the loop of "
-            f"`examples/embedding.py` runs {speedup(result['example']):.1f} times as fast under "
-            "`paropt_hpc.accel`, with the same checksum. The speed of this machine's memory varies "
-            "by a factor of two or more, and with it the figures for the sparsest arrays."
+            "These are the lowest speedups of our exact all-reduce over the library's, in place, "
+            "for float64. Arrays have 1 to 64 MB on two hosts, and 1 or 8 MB on four. Each column "
+            f"says what is nonzero on a rank. The hosts share {hardware(result)}. Four hosts have "
+            "half a core each, so their times vary widely. The speed of this machine's memory "
+            "varies by a factor of two or more, and with it the figures for the sparsest arrays."
         ),
-        "zeros table": lowest_speedups(main),
-        "further zeros": lowest_speedups([row for row in result["rows"] if row not in main]),
+        "zeros table": lowest_speedups(result, "float64"),
+        "zeros example": wrapped(
+            "Between two hosts at 1 Gbit/s, the loop of `examples/embedding.py` runs "
+            f"{speedup(result['example']):.1f} times as fast under `paropt_hpc.accel` as under "
+            "plain mpi4py, with the same checksum. That includes the setup in its first sum."
+        ),
+        "further zeros": lowest_speedups(result, "float32"),
     }

@@ -1,4 +1,4 @@
-"""The steps that the three methods need in loops of other fields, over those of dense training.
+"""The steps that the three methods need on small problems, over those of dense training.
 
     python benchmarks/slow_links/bench_loops.py --data FOLDER --json FILE [--loops regression ...]
 

@@ -1,5 +1,7 @@
 """The site's pages for the examples, the templates and the changelog show today's files."""
 
+import re
+
 from code_blocks import PAGES, ROOT
 from generators import outside
 
@@ -27,12 +29,14 @@ def test_a_link_to_a_shown_file_leads_to_its_page():
     assert outside.on_site(DOCS / "mpi/page.md", text, SHOWN) == expected
 
 
+def test_links_to_the_further_results_open_a_page():
+    assert "](../_static/race.svg)" in on_site("benchmarks/further-results.md")
+    assert "](further-results.md#time-to-loss)" in on_site("benchmarks/training.md")
+    names = [page.relative_to(DOCS) for page in PAGES if page.is_relative_to(DOCS)]
+    assert [name for name in names if re.search(r"\(path:[^)]*results/README", on_site(name))] == []
+
+
 def test_every_relative_link_names_a_file():
-    pages = [
-        *PAGES,
-        *SHOWN.values(),
-        ROOT / "csrc/README.md",
-        ROOT / "benchmarks/results/README.md",
-    ]
+    pages = [*PAGES, *SHOWN.values(), ROOT / "csrc/README.md"]
     links = [(page, one) for page in pages for one in outside.LINK.findall(page.read_text("utf-8"))]
     assert [(page.name, one) for page, one in links if not (page.parent / one).exists()] == []

@@ -68,7 +68,7 @@ def test_a_faulty_block_is_named_by_its_line(tmp_path, code, error):
 
 def test_the_link_budget_has_the_figures_of_the_benchmarks():
     methods = runpy.run_path(ROOT / "examples" / "link_budget.py")["METHODS"]
-    table = (ROOT / "docs/benchmarks/training.md").read_text("utf-8").split("methods table")[1]
+    table = (ROOT / "benchmarks/results/README.md").read_text("utf-8").split("methods table")[1]
     rows = [line.split("|")[1:] for line in table.splitlines() if line.startswith("|")]
     for name, (*figures, _) in methods.items():
         row = next(row for row in rows if name in row[0])

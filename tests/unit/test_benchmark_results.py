@@ -1,5 +1,6 @@
 """How benchmarks store results, choose rates, and compare with baselines."""
 
+import argparse
 import importlib
 import json
 import math
@@ -129,6 +130,50 @@ def test_a_source_names_each_script_and_one_range_of_versions(load, monkeypatch)
         "<!-- source: a b --> *Measured by `x/bench_a.py`, "
         "`y/bench_b.py`, `y/c.py` (versions 0.1.0 to 0.10.0).*"
     )
+
+
+@pytest.mark.medium
+def test_each_source_names_stored_results(load):
+    pages = "".join(load("report").read_pages().values())
+    named = set(" ".join(re.findall("<!-- source: (.+) -->", pages)).split())
+    assert named
+    assert named - {path.stem for path in BENCHMARKS.glob("results/*.json")} == set()
+
+
+@pytest.mark.medium
+def test_a_source_names_the_ml_dtypes_whose_import_was_timed(load, monkeypatch):
+    result = {"ml_dtypes": "0.7.0", "provenance": {"command": "x/a.py", "paropt": "0.15.0"}}
+    monkeypatch.setattr(load("report"), "read", lambda name: result)
+    assert "(version 0.15.0, with ml_dtypes 0.7.0)" in load("report").source_of(["a"])
+
+
+def test_a_folder_must_hold_the_ml_dtypes_that_a_result_names(load, tmp_path):
+    version_in = load("harness.ml_dtypes_folder").version_in
+    with pytest.raises(argparse.ArgumentTypeError, match="make bench-tools"):
+        version_in(tmp_path)
+    (about := tmp_path / "ml_dtypes-9.1.dist-info").mkdir()
+    (about / "METADATA").write_text("Name: ml_dtypes\nVersion: 9.1\n")
+    assert version_in(tmp_path) == "9.1"
+
+
+def advice_for(load, *dense):
+    """Each case has Gbit/s, MB, the gain of long segments, and the share of turns that they won."""
+    common = {"mpi": "MPICH 5.0.2", "nonzero": "all", "long_s": 1}
+    keys = "gbit", "mb", "seconds", "long_wins"
+    rows = [common | dict(zip(keys, case, strict=True)) for case in dense]
+    sparse = {"nonzero": "1% of the entries", "mb": 16, "seconds": 0.4}
+    rows.append(common | sparse | {"byte_share": 0.02, "long_byte_share": 1})
+    return load("pages.dense_sums").advice({"long_segment": 8 << 20, "rows": rows})
+
+
+@pytest.mark.medium
+def test_long_segments_are_advised_only_where_they_clearly_win(load):
+    unclear = (100, 1, 1.3, 1), (100, 4, 1.05, 1), (100, 32, 1.3, 0.5)
+    text = advice_for(load, (10, 8, 0.8, 0), (100, 8, 1.2, 1), (100, 16, 1.3, 0.9), *unclear)
+    assert "1.2 to 1.3 times as fast as the default for 8 and 16 MB under MPICH at 100 G" in text
+    assert "slower for 8 MB under MPICH at 10 Gbit/s." in text
+    assert "sent 100% of its bytes instead of 2%, and took 2.5 times as long" in text
+    assert advice_for(load, *unclear).startswith("Keep the default")
 
 
 @pytest.mark.medium
