@@ -125,7 +125,9 @@ class _Controller:
 
     def accounted(self, number: str) -> dict[str, tuple[str, str]]:
         """Return state and exit code of a forgotten job or its elements, if the site keeps them."""
-        query = "sacct", "-nXP", "--format=JobID,State,ExitCode", f"--jobs={number}"
+        query = ["sacct", "-nXP", "--format=JobID,State,ExitCode", f"--jobs={number}"]
+        if self._cluster:  # unlike the other commands, sacct does not read SLURM_CLUSTERS
+            query.append(f"--clusters={self._cluster}")
         text = clients.ask(*query, cluster=self._cluster).stdout
         rows = re.findall(r"^(\w+)\|(\w+).*\|(.*)$", text, re.MULTILINE)
         return {name: (state, code) for name, state, code in rows}
