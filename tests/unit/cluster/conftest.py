@@ -1,3 +1,4 @@
+import fake_slurm
 import pytest
 
 
@@ -5,7 +6,7 @@ import pytest
 def fake_program(tmp_path, monkeypatch):
     """Return a function that puts a fake program on PATH."""
     monkeypatch.setenv("PATH", str(tmp_path / "bin"), prepend=":")
-    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin").mkdir(exist_ok=True)
 
     def make(name, script):
         program = tmp_path / "bin" / name
@@ -13,3 +14,9 @@ def fake_program(tmp_path, monkeypatch):
         program.chmod(0o755)
 
     return make
+
+
+@pytest.fixture
+def slurm(tmp_path, monkeypatch):
+    """Slurm's commands, with job 7 running on n1 and n2."""
+    return fake_slurm.install(tmp_path, monkeypatch)

@@ -72,10 +72,10 @@ def test_other_steps_count_and_other_jobs_do_not(tmp_path, job, expected):
     ],
 )
 def test_only_fresh_reports_on_all_nodes_and_steps_rule_a_handler_out(
-    fake_program, monkeypatch, second_node, listed, seconds, may_handle
+    slurm, monkeypatch, second_node, listed, seconds, may_handle
 ):
     reports = f"a prolog\n{_handlers.MARK} 0 2 program\n{_handlers.MARK} {second_node}"
-    fake_program("srun", f"cat <<< '{reports}'; cat")
+    slurm.configure(helpers={"paropt-lookout": f"cat <<< '{reports}'; cat"})
     clock = SimpleNamespace(read=lambda: 0)
     monkeypatch.setattr(lookout, "Stopwatch", lambda _: clock)
     controller = SimpleNamespace(steps=lambda: listed, has_overlapping_steps=lambda: True)

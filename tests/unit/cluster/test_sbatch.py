@@ -1,6 +1,7 @@
 """Batch scripts have the recorded text, are valid shell, and are complete."""
 
 import itertools
+import os
 import shutil
 import subprocess
 from dataclasses import replace
@@ -73,7 +74,7 @@ def test_the_files_of_the_folder_are_those_of_the_same_writer():
         ("bench", {}, "--ntasks-per-node=32 -- paropt bench x"),
         ("bench", {"SLURM_JOB_CPUS_PER_NODE": "128,48(x2),64"}, "--ntasks-per-node=24 "),
         ("bench", {"SLURM_NTASKS_PER_NODE": "1"}, "--ntasks-per-node=1 "),
-        ("bench", {"HYPERTHREADS": "2"}, "--ntasks-per-node=16 "),
+        ("bench", {"SLURM_JOB_NODELIST": "n[2-3]"}, "--ntasks-per-node=16 "),
         ("bench", {"SLURM_NTASKS": "3"}, "run --ntasks=3 --"),
         ("mpi4py", {}, "run --ntasks-per-node=1 -- python -m mpi4py x"),
         ("pytorch", {}, "run --ntasks-per-node=1 -- python x"),
@@ -85,13 +86,11 @@ def test_the_files_of_the_folder_are_those_of_the_same_writer():
         ("gpu", {}, "paropt train --set train.device=gpu x"),
     ],
 )
-def test_a_file_uses_what_it_reserves(tmp_path, name, variables, expected):
-    (tmp_path / "paropt").write_text('#!/bin/sh\necho "$@"\n')
-    (tmp_path / "paropt").chmod(0o755)
-    (tmp_path / "sinfo").write_text("#!/bin/sh\necho ${HYPERTHREADS:-1}\n")
-    (tmp_path / "sinfo").chmod(0o755)
-    environ = {"SLURM_JOB_CPUS_PER_NODE": "64(x2)", "SLURM_CPUS_PER_TASK": "2"} | variables
-    environ["PATH"] = f"{tmp_path}:/usr/bin:/bin"
+def test_a_file_uses_what_it_reserves(slurm, fake_program, name, variables, expected):
+    fake_program("paropt", 'echo "$@"')
+    slurm.configure(nodes={"n[1-2]": {"cpus": 64}, "n3": {"cpus": 64, "threads": 2}})
+    environ = {"SLURM_JOB_CPUS_PER_NODE": "64(x2)", "SLURM_CPUS_PER_TASK": "2"}
+    environ |= {"SLURM_JOB_NODELIST": "n[1-2]", "PATH": os.environ["PATH"]} | variables
     command = "bash", ROOT / "slurm" / f"{name}.sbatch", "x"
     assert expected in subprocess.check_output(command, env=environ, text=True)
 

@@ -5,6 +5,7 @@ import signal
 import subprocess
 
 import pytest
+from fake_slurm import Commands
 from simulated_job import KILL_WAIT, LIMIT, Program, Start
 
 from paropt_hpc.cluster import clients
@@ -38,6 +39,11 @@ class SlowStart(Start):
         self._killed_at = self._ends_at + KILL_WAIT
         self._has_ended = False
         self._witness.close = lambda: self.sleep(events.get("closing", 0))
+        self._commands = Commands()
+        self._commands.job = self._job
+        self._commands.steps = lambda: {"0": "program"} if self._status is None else {}
+        self._commands.signal = self._signal
+        self._commands.requeue = self._requeue
         self.environ = {"SLURM_JOB_NUM_NODES": "2"}
         real = controller.Controller({"SLURM_JOB_ID": "7"})
         for name in "state", "await_state", "steps", "signal", "requeue":
@@ -81,40 +87,38 @@ class SlowStart(Start):
             self._to_task(signal.SIGTERM)
 
     def _command(self, *command, env):
-        line = " ".join(command)
-        if "hostnames" in line:
-            return subprocess.CompletedProcess(command, 0, command[-1].replace(",", " "), "")
+        if "hostnames" in command:  # it needs no controller
+            return subprocess.CompletedProcess(command, *self._commands.answer(command, env))
         is_killed = self.sleep(self._delay(LIMIT - self.now))
-        if is_killed and not (self._loses_answer and "requeue" in line):
+        if is_killed and not (self._loses_answer and "requeue" in command):
             return subprocess.CompletedProcess(command, -signal.SIGTERM, "", "")
-        answer = self._answer(line)
-        return subprocess.CompletedProcess(command, -signal.SIGTERM * is_killed, answer, "")
+        status, *output = self._commands.answer(command, env)
+        return subprocess.CompletedProcess(
+            command, -signal.SIGTERM if is_killed else status, *output
+        )
 
-    def _answer(self, line):
-        if "show job" in line:
-            return self._record()
-        if "show step" in line:
-            return "StepId=7.batch" + "\nStepId=7.0" * (self._status is None)
-        if "--signal=TERM" in line:
+    def _signal(self, number, step):
+        if number == signal.SIGTERM:
             self._terminate()
-        elif "requeue" in line:
-            self.requests += 1
-            self.is_requeued = True
-            self.requeued_at = LIMIT - self.now
-            self._restarts += 1
-            self._ends_at = min(self._ends_at, self.now)
-            self._killed_at = self._ends_at + KILL_WAIT
-        return ""
 
-    def _record(self):
+    def _requeue(self):
+        self.requests += 1
+        self.is_requeued = True
+        self.requeued_at = LIMIT - self.now
+        self._restarts += 1
+        self._ends_at = min(self._ends_at, self.now)
+        self._killed_at = self._ends_at + KILL_WAIT
+
+    def _job(self):
         is_over = self._has_ended or self.is_requeued
         is_timeout = is_over and LIMIT <= self._ends_at < self._cancelled
-        return (
-            f"JobId=7 JobState={'COMPLETING' if is_over else 'RUNNING'} "
-            f"Reason={'TimeLimit' if is_timeout else 'None'} Restarts={self._restarts} "
-            f"StartTime=0 EndTime={int(self._ends_at) if is_over else LIMIT} "
-            f"NodeList={'n1' if is_over else 'n1,n2'}"  # only those that are still busy
-        )
+        return {
+            "JobState": "COMPLETING" if is_over else "RUNNING",
+            "Reason": "TimeLimit" if is_timeout else "None",
+            "Restarts": self._restarts,
+            "EndTime": self._ends_at if is_over else LIMIT,
+            "NodeList": "n1" if is_over else "n1,n2",  # only those that are still busy
+        }
 
 
 @pytest.fixture

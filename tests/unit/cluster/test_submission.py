@@ -6,6 +6,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from fake_slurm import TIMED_OUT, UNREACHABLE
 
 from paropt_hpc.cli import main
 from paropt_hpc.cluster import following, submission
@@ -21,14 +22,15 @@ def job(**changes):
     return Job(**({"config": Path("run.toml"), "folder": Path("runs/run")} | changes))
 
 
-def test_sinfo_is_read(fake_program):
-    lines = (
-        "cpu|cpu*|4|64|(null)|1-00:00:00",
-        "gpu|gpu|1|32|gpu:a100:8(S:0-1)|infinite",
-        "gpu|gpu|1|16+|gpu:4|infinite",
-    )
-    fake_program("sinfo", "\n".join(f"echo '{line}'" for line in lines))
-    assert submission.partitions() == [CPU, GPU]
+def test_sinfo_is_read(slurm):
+    gpu = {"partition": "gpu", "gres": "gpu:a100:8(S:0-1)"}
+    nodes = {"n[1-4]": {"cpus": 64}, "n5": gpu | {"cpus": 16}, "n6": gpu | {"cpus": 32}}
+    nodes |= {"n7": {"partition": "debug", "gres": "gpu:4"}, "n8": {"partition": "debug"}}
+    slurm.configure(limits={"cpu": 86400, "gpu": None, "debug": 1800}, nodes=nodes)
+    debug = Partition("debug", default=False, nodes=2, cpus=4, gpus=4, seconds=1800)
+    assert submission.partitions() == [CPU, GPU, debug]
+    slurm.configure(error=UNREACHABLE)
+    assert submission.partitions() == []
 
 
 def test_without_slurm_there_are_no_partitions(monkeypatch, tmp_path):
@@ -79,8 +81,10 @@ def test_possible_jobs_are_accepted(changes):
     submission.check(job(**changes), [])
 
 
-def test_a_submitted_job_leaves_script_and_number(fake_program, tmp_path):
-    fake_program("sbatch", 'echo "1234;cluster"; env > "$(dirname "$2")/environment"')
+@pytest.mark.parametrize("cluster", ["", "far"])
+def test_a_submitted_job_leaves_script_and_number(slurm, tmp_path, cluster):
+    slurm.describe(JobId=1234)
+    slurm.configure(cluster=cluster)
     task = job(folder=tmp_path / "run")
     script = submission.write(task, tmp_path)
     assert submission.submit(task, script) == "1234"
@@ -88,26 +92,26 @@ def test_a_submitted_job_leaves_script_and_number(fake_program, tmp_path):
     assert script.read_text().startswith("#!/usr/bin/env bash")
 
 
-def test_a_job_submitted_by_a_job_gets_a_clean_environment(fake_program, tmp_path, monkeypatch):
-    fake_program("sbatch", 'env > "${@: -1}.environment"; echo 1')
+def test_a_job_submitted_by_a_job_gets_a_clean_environment(slurm, tmp_path, monkeypatch):
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     monkeypatch.setenv("SLURM_CONF", "/etc/some.conf")
     task = job(folder=tmp_path / "run")
     submission.submit(task, submission.write(task, tmp_path))
-    seen = (tmp_path / "run/job.sbatch.environment").read_text()
+    seen = slurm.submitted_variables()
     assert "SLURM_JOB_ID" not in seen
-    assert "SLURM_CONF=/etc/some.conf" in seen
+    assert seen["SLURM_CONF"] == "/etc/some.conf"
 
 
-def test_the_folder_of_an_unfinished_job_is_refused(fake_program, tmp_path):
-    fake_program("sbatch", "echo 7")
-    fake_program("squeue", f"cat {tmp_path}/queue")
-    task = job(folder=tmp_path / "run")
+@pytest.mark.parametrize("cluster", ["", "far"])
+def test_the_folder_of_an_unfinished_job_is_refused(slurm, tmp_path, monkeypatch, cluster):
+    monkeypatch.setenv("SQUEUE_STATES", "RUNNING")
+    slurm.configure(cluster=cluster)
+    slurm.describe(JobState="PENDING")
+    task = job(folder=tmp_path / "run", site={"clusters": cluster} if cluster else {})
     submission.submit(task, submission.write(task, tmp_path))
-    (tmp_path / "queue").write_text("7 low run root PD\n")
     with pytest.raises(ConfigError, match="job 7 has not ended, and writes into"):
         submission.check_folder(tmp_path / "run")
-    (tmp_path / "queue").write_text("")
+    slurm.describe(JobState="COMPLETED")
     submission.check_folder(tmp_path / "run")
 
 
@@ -120,11 +124,12 @@ def test_existing_results_are_not_replaced(tmp_path):
 
 
 @pytest.fixture
-def submit(fake_program, tmp_path, monkeypatch, capsys):
+def submit(slurm, fake_program, tmp_path, monkeypatch, capsys):
     """Call `paropt submit` in a folder with a script; return its status and output."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").touch()
     fake_program("python", "")
+    slurm.configure(nodes={"n[1-4]": {"gres": "gpu:1"}})
 
     def called(*arguments):
         with pytest.raises(SystemExit) as ended:
@@ -185,8 +190,8 @@ def test_invalid_programs_are_refused(submit, tmp_path, arguments, text):
     assert not (tmp_path / "runs").exists()
 
 
-def test_an_error_of_sbatch_is_reported(fake_program, tmp_path):
-    fake_program("sbatch", "echo 'sbatch: error: Invalid account' >&2; exit 1")
+def test_an_error_of_sbatch_is_reported(slurm, tmp_path):
+    slurm.configure(error="Invalid account or account/partition combination specified")
     task = job(folder=tmp_path / "run")
     with pytest.raises(ConfigError, match=r"sbatch refused .*Invalid account"):
         submission.submit(task, submission.write(task, tmp_path))
@@ -198,20 +203,49 @@ def test_without_sbatch(monkeypatch, tmp_path):
         submission.submit(job(), Path("job.sbatch"))
 
 
-def test_following_shows_states_and_the_log_once(fake_program, tmp_path):
-    log = tmp_path / "run-9.out"
-    fake_program(
-        "scontrol",
-        f"""
-count=$(($(cat {tmp_path}/count 2>/dev/null || echo 0) + 1)); echo $count > {tmp_path}/count
-case $count in
-  1) echo JobState=PENDING Reason=Priority ;;
-  2) printf 'first\\nhalf' > {log}; echo JobState=RUNNING Reason=None ;;
-  *) printf ' line\\n' >> {log}; echo JobState=COMPLETED Reason=None ExitCode=0:0 ;;
-esac""",
-    )
+def in_state(state, **fields):
+    """Return the site's entries for a job in a state."""
+    return {"records": [{"JobState": state} | fields]}
+
+
+def in_states(**elements):
+    """Return those for an array. Slurm has one record for the pending elements."""
+    records = []
+    for state, numbers in elements.items():
+        parts = [numbers] if state == "PENDING" else [[number] for number in numbers]
+        records += [{"JobState": state, "elements": part} for part in parts]
+    return {"records": records}
+
+
+SILENT, FORGOTTEN = {"error": TIMED_OUT}, {"is_forgotten": True}
+
+
+@pytest.fixture
+def answers(slurm):
+    """Let each query of scontrol find the site with other entries; job 9 is in it."""
+    slurm.describe(JobId=9)
+    answer, coming = slurm.answer, []
+
+    def after_a_change(command, environ):
+        if command[0] == "scontrol":
+            slurm.configure(**{"error": ""} | coming.pop(0))
+        return answer(command, environ)
+
+    slurm.answer = after_a_change
+    return lambda *changes: coming.extend(changes)
+
+
+def test_following_shows_states_and_the_log_once(answers, tmp_path, monkeypatch):
+    answers(in_state("PENDING", Reason="Priority"), in_state("RUNNING"), in_state("COMPLETED"))
     shown = []
-    ended = submission.follow(job(folder=tmp_path), "9", shown.append, pause=0)
+
+    def write_log(_):
+        is_running = shown[-1] != "job 9: PENDING (Priority)"
+        (tmp_path / "run-9.out").write_text(next(texts) if is_running else "")
+
+    texts = iter(["first\nhalf", "first\nhalf", "first\nhalf line\n"])
+    monkeypatch.setattr(following.time, "sleep", write_log)
+    ended = submission.follow(job(folder=tmp_path), "9", shown.append)
     assert ended == ("COMPLETED", "0:0")
     assert shown == [
         "job 9: PENDING (Priority)",
@@ -222,17 +256,11 @@ esac""",
     ]
 
 
-def test_following_an_array_counts_its_elements(fake_program, tmp_path):
-    fake_program(
-        "scontrol",
-        f"""
-count=$(($(cat {tmp_path}/count 2>/dev/null || echo 0) + 1)); echo $count > {tmp_path}/count
-case $count in
-  1) echo ArrayTaskId=0-2 JobState=PENDING ;;
-  2) echo ArrayTaskId=1-2 JobState=PENDING; echo ArrayTaskId=0 JobState=RUNNING ;;
-  *) for i in 0 1; do echo ArrayTaskId=$i JobState=COMPLETED; done
-     echo ArrayTaskId=2 JobState=FAILED ;;
-esac""",
+def test_following_an_array_counts_its_elements(answers):
+    answers(
+        in_states(PENDING=[0, 1, 2]),
+        in_states(PENDING=[1, 2], RUNNING=[0]),
+        in_states(COMPLETED=[0, 1], FAILED=[2]),
     )
     shown = []
     ended = submission.follow_arrays({"9": Array((0, 1, 2))}, shown.append, pause=0)
@@ -241,9 +269,9 @@ esac""",
 
 
 @pytest.mark.parametrize("in_job", [False, True])
-def test_variables_hold_unless_an_option_contradicts(submit, fake_program, monkeypatch, in_job):
-    fake_program("sbatch", "env > seen; echo 'a notice'; echo '5;far'")
-    fake_program("scontrol", "echo JobState=COMPLETED Reason=$SLURM_CLUSTERS")
+def test_variables_hold_unless_an_option_contradicts(submit, slurm, monkeypatch, in_job):
+    slurm.describe(JobId=5, JobState="COMPLETED")
+    slurm.configure(cluster="far", notice="a notice")
     kept = {"SBATCH_ACCOUNT": "a", "SBATCH_RESERVATION": "r", "SLURM_CLUSTERS": "near,far"}
     overruled = {"SBATCH_QOS": "low", "SBATCH_MEM_PER_CPU": "1G", "SBATCH_TIMELIMIT": "3"}
     for name, value in (kept | overruled | ({"SLURM_JOB_ID": "1"} if in_job else {})).items():
@@ -251,9 +279,8 @@ def test_variables_hold_unless_an_option_contradicts(submit, fake_program, monke
     further = "--sbatch", "--exclusive -x n7", "--sbatch=comment='a b'"
     status, said = submit("--qos=high", "--mem=4G", *further, "--follow", "--", "python")
     assert status == 0
-    assert said.endswith("job 5: COMPLETED (far)")
-    seen = {line.partition("=")[0] for line in Path("seen").read_text().splitlines()}
-    assert seen & {*kept, *overruled} == {*kept}
+    assert said.endswith("job 5: COMPLETED")
+    assert slurm.submitted_variables().keys() & {*kept, *overruled} == {*kept}
     script = Path("runs/python/job.sbatch").read_text()
     for line in ("exclusive", "exclude=n7", "comment='a b'", "time=00:03:00"):
         assert f"#SBATCH --{line}\n" in script
@@ -291,44 +318,48 @@ def test_a_failed_setup_line_ends_the_job(run_script):
     assert "--setup has failed: test -d nowhere" in done.stderr
 
 
-@pytest.fixture
-def answers(fake_program, tmp_path):
-    """Let scontrol run one line of shell for each query."""
-    path = tmp_path / "answers"
-    fake_program("scontrol", f'line=$(head -1 {path}); sed -i 1d {path}; eval "$line"')
-    return lambda *lines: path.write_text("\n".join(lines))
-
-
-SILENT = "echo Socket timed out >&2; exit 1"
-FORGOTTEN = "echo Invalid job id specified >&2; exit 1"
-
-
-def test_following_outlasts_a_silent_controller(answers, fake_program, monkeypatch):
-    answers("echo JobState=RUNNING", *[SILENT] * 11, FORGOTTEN)
-    fake_program("sacct", "echo '9|COMPLETED|0:0'")
+def test_following_outlasts_a_silent_controller(answers, monkeypatch):
+    answers(in_state("RUNNING"), *[SILENT] * 11, FORGOTTEN | in_state("COMPLETED"))
     shown, slept = [], []
     monkeypatch.setattr(following.time, "sleep", slept.append)
     assert submission.follow(job(), "9", shown.append) == ("COMPLETED", "0:0")
-    assert shown[1:-1] == ["Slurm does not answer (Socket timed out); trying again"]
+    assert shown[1:-1] == [
+        f"Slurm does not answer (slurm_load_jobs error: {TIMED_OUT}); trying again"
+    ]
     assert sum(slept) > 180
 
 
 def test_following_ends_with_a_preempted_job(answers):
-    answers("echo JobState=PREEMPTED ExitCode=0:15", FORGOTTEN)
+    answers(in_state("PREEMPTED", ExitCode="0:15"))
     assert submission.follow(job(), "9", print, pause=0) == ("PREEMPTED", "0:15")
 
 
-def test_following_reads_long_array_lists(answers):
-    array = Array(tuple(range(0, 200, 2)))
-    whole = f'[ "$SLURM_BITSTR_LEN" = 0 ] && echo ArrayTaskId={array}%4 JobState=CANCELLED'
-    answers("echo ArrayTaskId=0,2,1... JobState=PENDING", SILENT, whole)
-    assert submission.follow_arrays({"9": array}, print, pause=0) == {"CANCELLED": 100}
+@pytest.mark.parametrize("cluster", ["", "far"])
+def test_following_asks_the_accounts_for_a_forgotten_job(answers, cluster):
+    gone = FORGOTTEN | {"cluster": cluster}
+    answers(gone | in_state("CANCELLED", ExitCode="0:15"))
+    assert submission.follow(job(), "9", print, 0, cluster) == ("CANCELLED", "0:15")
+    answers(gone | in_states(OUT_OF_MEMORY=[0], COMPLETED=[1, 2]))
+    ended = submission.follow_arrays({"9": Array((0, 1, 2))}, print, 0, cluster)
+    assert ended == {"OUT_OF_MEMORY": 1, "COMPLETED": 2}
 
 
-def test_a_silent_controller_frees_no_folder(fake_program, tmp_path):
+@pytest.mark.parametrize("elements", [[*range(0, 200, 2)], [n * n for n in range(30)]])
+def test_following_reads_long_array_lists(answers, slurm, elements):
+    states = [in_state(state, elements=elements, throttle=4) for state in ("PENDING", "CANCELLED")]
+    answers(states[0], SILENT, states[1])
+    ended = submission.follow_arrays({"9": Array(tuple(elements))}, print, pause=0)
+    assert (ended, slurm.calls("sacct")) == ({"CANCELLED": len(elements)}, [])
+
+
+def test_a_list_that_is_cut_off_names_only_its_whole_numbers():
+    assert following._elements({"ArrayTaskId": "0-1,4,9,1...%4"}) == (0, 1, 4, 9)
+
+
+def test_a_silent_controller_frees_no_folder(slurm, tmp_path):
     (tmp_path / "job.json").write_text('{"job_id": "7"}')
-    fake_program("squeue", SILENT)
+    slurm.configure(**SILENT)
     with pytest.raises(ConfigError, match="cannot tell whether job 7"):
         submission.check_folder(tmp_path)
-    fake_program("squeue", FORGOTTEN)
+    slurm.configure(error="", **FORGOTTEN)
     submission.check_folder(tmp_path)
