@@ -70,7 +70,8 @@ def test_every_result_keeps_its_bits(world, report_faults, monkeypatch, algorith
                 x[world.rank :: 1001] = np.nan
             faults += [f"{op} of {dtype}"] * (results(comm, x, op) != results(plain, x, op))
         report_faults(faults)
-        assert comm.traffic.bytes_received < plain.traffic.bytes_received or fragment
+        packed, dense = (world.allreduce(one.traffic.bytes_received) for one in (comm, plain))
+        assert packed < dense
 
 
 def test_the_bytes_follow_the_nonzero_entries(world):

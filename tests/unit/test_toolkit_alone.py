@@ -6,6 +6,8 @@ import sys
 import time
 from pathlib import Path
 
+import fake_slurm
+
 import paropt_hpc
 
 DELETED = "train", "torch", "experiments"
@@ -15,7 +17,7 @@ import numpy as np
 from mpi4py import MPI
 from paropt_hpc import Averager, Checkpointer, minimize
 from paropt_hpc.accel import Intracomm
-from paropt_hpc.comm import ring_allreduce
+from paropt_hpc.comm import Communicator, ring_allreduce
 from paropt_hpc.kernels import index_codec, topk
 
 assert not any(find_spec("paropt_hpc." + name) for name in {DELETED})
@@ -30,10 +32,13 @@ assert [*index_codec.decode(index_codec.encode(indices, 100, rice), 100, 2, rice
 
 assert isinstance(comm, Intracomm) and (comm.allreduce(own) == 4).all()
 
-for method in None, "quantized", "topk", "gossip":
-    average = Averager(comm, method=method)
-    assert abs(average(own).mean() - 2) < 0.9, method
-
+nodes = Communicator(comm, node_size=1)  # within a node, no method compresses
+for method, share in (None, 1), ("quantized", 1 / 8), ("topk", 1 / 8), ("gossip", 1 / 8):
+    average = Averager(nodes, method=method)
+    for _ in range(2):  # the first call sends more
+        before = nodes.traffic.bytes_sent
+        assert abs(average(own).mean() - 2) < 0.9, method
+    assert abs((nodes.traffic.bytes_sent - before) / own.nbytes - share) < 0.01, method
 for expected in 0, own:  # a start, and a resume
     checkpointer = Checkpointer("saved", average)
     assert (checkpointer.restore(np.zeros_like(own)) == expected).all()
@@ -49,14 +54,11 @@ space.x = { low = 0.0, high = 1.0 }
 budget.generations = 1
 run.plots = false
 """
-# Stand-ins for Slurm, whose helper steps succeed at once.
-SRUN = """
-[[ $* != *--job-name=paropt* ]] || exit 0
-while [[ $1 == -* ]]; do shift; done
-exec "$@"
+# The finder of an editable install would supply the deleted packages.
+WITHOUT_CHECKOUT = """
+import sys
+sys.meta_path[:] = [one for one in sys.meta_path if "__editable__" not in one.__module__]
 """
-JOB = "JobId=7 JobState=RUNNING NodeList=n1 StartTime={0} EndTime={1}"
-SCONTROL = 'case "$*" in *"show job"*) echo {};; *hostnames*) echo n1;; esac'
 
 
 def python(*words, ranks=1, status=0):
@@ -72,16 +74,15 @@ def use_only_the_toolkit(folder, monkeypatch):
     for path in Path(paropt_hpc.__file__).parent.iterdir():
         if path.name not in DELETED:
             (package / path.name).symlink_to(path)
+    (folder / "sitecustomize.py").write_text(WITHOUT_CHECKOUT)
     monkeypatch.setenv("PYTHONPATH", str(folder), prepend=os.pathsep)
 
 
 def enter_a_job(folder, monkeypatch):
     now = int(time.time())
-    scontrol = SCONTROL.format(JOB.format(now, now + 3600))
-    for name, text in {"srun": SRUN, "scontrol": scontrol, "squeue": "", "scancel": ""}.items():
-        (folder / name).write_text(f"#!/usr/bin/env bash\n{text}\n")
-        (folder / name).chmod(0o755)
-    monkeypatch.setenv("PATH", str(folder), prepend=os.pathsep)
+    fake_slurm.install(folder, monkeypatch).describe(
+        NodeList="n1", StartTime=now, EndTime=now + 3600
+    )
     for name, value in {"JOB_ID": "7", "JOB_NUM_NODES": "1", "JOB_NODELIST": "n1"}.items():
         monkeypatch.setenv(f"SLURM_{name}", value)
 
