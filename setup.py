@@ -14,7 +14,8 @@ PAROPT_CUDA_ARCH : compute capabilities for ``_cuda`` (default ``75,80,90``), th
 PAROPT_BUILD_MPI_PREFIXES : a folder with the installations ``mpich`` and ``openmpi``. Builds for
     other machines, as ``make wheel`` does: ``_mpi`` for both ABIs, and a copy of the OpenMP runtime
 PAROPT_BUILD_ONLY : the one module to build, e.g. ``_mpi`` (default: all)
-PAROPT_BUILD_JOBS : number of files to compile in parallel (default: one per core, at most 8)
+PAROPT_BUILD_JOBS : number of files to compile in parallel (default: one per core, at most 8,
+    and fewer if memory is scarce)
 PAROPT_BUILD_FLAGS : extra compiler and linker flags, e.g. ``-fsanitize=address``
 PAROPT_BUILD_BINDING_FLAGS : extra compiler flags for csrc/bindings; ``-O0`` shortens a test build
 """
@@ -96,7 +97,10 @@ using Ints = int __attribute__((vector_size(16)));
 Ints converted(std::optional<int> x) { return __builtin_convertvector(Ints{*x}, Ints); }
 """
 OLDEST_GCC = 9
-MAX_DEFAULT_JOBS = 8  # a compiler takes up to 2 GB, and a login node has many cores and users
+MAX_DEFAULT_JOBS = 8  # a login node has many cores and users
+# What two compilers need for the two largest files, with pip beside them, and each further one.
+TWO_COMPILERS_BYTES = 4.5e9
+COMPILER_BYTES = 0.6e9
 LICENSE_KEY = "license_expression" if int(setuptools.__version__.split(".")[0]) >= 77 else "license"
 
 
@@ -324,8 +328,16 @@ def is_current(target: Path) -> bool:
 
 def job_count() -> int:
     """Return how many compilers may run at once."""
-    given = os.environ.get("PAROPT_BUILD_JOBS")
-    return int(given) if given else min(len(os.sched_getaffinity(0)), MAX_DEFAULT_JOBS)
+    if given := os.environ.get("PAROPT_BUILD_JOBS"):
+        return int(given)
+    spare = free_bytes() - TWO_COMPILERS_BYTES
+    fitting = 2 + spare / COMPILER_BYTES if spare >= 0 else 1
+    return int(min(len(os.sched_getaffinity(0)), MAX_DEFAULT_JOBS, fitting))
+
+
+def free_bytes() -> float:
+    """Return the memory that this machine, container or job has left."""
+    return runpy.run_path("csrc/free_memory.py")["free_bytes"]()
 
 
 def precompiles(ext: Extension) -> bool:

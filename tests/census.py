@@ -56,7 +56,7 @@ def fate_of(function, outcomes):
 
 
 def part_of(function, outcomes):
-    """Return the part of the gate that answers for a function; the Makefile divides them alike."""
+    """Return the part of the gate that answers for a function; jobs.py divides them alike."""
     if function.startswith(("tests/cuda/", "tests/torch/cuda/")):
         return "gpu"
     is_marked = "torch" in outcomes and not function.startswith(("tests/mpi/", "tests/with_jax/"))

@@ -12,6 +12,7 @@ collect_ignore = ["fixture"]
 pytest_plugins = [  # in tests/plugins
     "suite_grids",
     "suite_ranks",
+    "suite_surroundings",
     "suite_selection",
     "suite_markers",
     "suite_outcomes",  # after those that deselect, so that it sees all tests
