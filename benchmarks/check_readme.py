@@ -48,7 +48,7 @@ def main() -> None:
     timings["gossip_method"] = [run for run in gossip if run["part"] == "times"]
     others = {
         "gossip_method": [run for run in gossip if run["part"] == "steps"],
-        "search_rounds": [run for run in read("search_rounds")["runs"] if run["solver"] == "ours"],
+        "top_k_method": read("top_k_method")["runs"],
         "loops": read("loops")["runs"],
     }
     for name, commits in outdated(others, current).items():

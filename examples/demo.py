@@ -28,6 +28,7 @@ STEPS, RAMP, EVERY = 230, 46, 5  # of the dense run; of the rate's warm-up; betw
 RESULT, CHART = Path("runs/demo.json"), Path("runs/demo.png")
 EMBEDDING_STEPS = 10
 COLUMNS = "  {:<19}{:>6}{:>11}{:>9}{:>9}{:>12}{:>13}"
+HEADS = COLUMNS.format("", "steps", "sent", "seconds", "loss", "accuracy", "speedup")
 
 
 def embed(launcher, skips_zeros):
@@ -141,7 +142,7 @@ def compare():
         runs.append(train(comm, method, data, runs[0]["loss"] if runs else np.inf))
         if comm.rank == 0:
             if method is None:  # after the notice of the emulated link
-                print(COLUMNS.format("", "steps", "sent", "seconds", "loss", "accuracy", "speedup"))
+                print(HEADS)
             print(line_of(runs[-1], runs[0]), flush=True)
             RESULT.write_text(json.dumps({"link": os.environ["PAROPT_LINK"], "rows": runs}))
 

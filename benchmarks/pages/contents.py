@@ -1,136 +1,120 @@
-"""The README's figures: the parts of the toolkit, the three methods, and their memory."""
+"""The paragraphs, tables and outputs of the README that have measured figures."""
 
-import math
+import runpy
 from statistics import median
 
 from harness.layout import hardware, rate, span, table, wrapped
-from harness.results import read
-from pages import (
-    accel,
-    gossip_method,
-    kernels,
-    loops,
-    performance,
-    search_rounds,
-    whole_runs,
-    zeros,
-)
+from harness.results import ROOT, read
+from pages import gossip_method, kernels, loops, performance, top_k_method, whole_runs
 
 from paropt_hpc.kernels.few_bits import ROW, nbytes
 
 KERNELS = "docs/benchmarks/kernels.md"
 TRAINING = "docs/benchmarks/training.md"
-WHEN = {
-    "quantized": "low bandwidth",
-    "topk": "still lower bandwidth",
-    "gossip": "high latency",
+METHODS = {
+    "quantized": ("gradients in 4 bits", "the bandwidth is low"),
+    "topk": ("their largest entries", "it is still too low"),
+    "gossip": ("parameters in 4 bits, to neighbors only", "the latency is high"),
 }
 
 
-def kernel_parts() -> list[tuple[str, str, str]]:
-    """Return the name, the call and a figure of each of the three kernels."""
+def opening() -> str:
+    """Return the paragraph on what the package is for, with which the manual opens too."""
+    slow = (bar.speedup for bar in whole_runs.bars() if bar.link != "10 Gbit/s")
+    return wrapped(
+        "paropt-hpc is a toolkit for parallel optimization on MPI clusters. It speeds up Python "
+        "programs that wait for the network while they sum gradients, by sending fewer bytes: it "
+        "skips zeros, rounds within an error bound that you choose, or compresses the gradients. "
+        "On emulated links of 1 Gbit/s or less, our examples reach the same result "
+        f"{span(slow)} times as fast. On faster networks, expect little gain."
+    )
+
+
+def demo_output() -> str:
+    """Return the table of the MLP, as the demo prints it."""
+    demo, runs = runpy.run_path(str(ROOT / "examples" / "demo.py")), read("demo")["rows"]
+    lines = (demo["line_of"](run, runs[0]) for run in runs)
+    return "\n".join(["```text", demo["HEADS"], *lines, "```"])
+
+
+def of_kernels() -> str:
+    """Return the table of the three kernels."""
     case = "1 Gbit/s, 4 hosts"
-    ring = min(performance.utilizations("ring", case))
-    gloo = max(performance.utilizations("gloo", case))
-    sparse = zeros.lowest_at_1_gbit("5% of the rows")
     top = kernels.rows_of("topk", "n=1e7, 1.0%")
+    theirs = kernels.best_baseline(top)
     codecs = kernels.rows_of("index_codec", "encode, 1.0%")
-    return [
-        (
-            "ring all-reduce",
-            "[`allreduce`](docs/mpi/kernels.md#ring-all-reduce)",
-            f"[{ring:.0%}]({KERNELS}#ring-all-reduce-between-hosts) of 1 Gbit/s on four hosts "
-            f'with `algorithm="ring"`; gloo reaches {gloo:.0%}. Skipping zeros is [{sparse:.1f} '
-            f"times]({KERNELS}#exact-sums-with-zeros) as fast as MPI on two hosts, if 95% of the "
-            "rows are zero",
-        ),
-        (
-            "Top-k",
-            "[`topk.select`](docs/mpi/kernels.md#top-k)",
-            f"[{rate(top['select'].rate)} GB/s]({KERNELS}#top-k-selection) for 1% of 10⁷ entries, "
-            f"{kernels.speedup(top, 'select'):.0f} times "
-            f"{kernels.library_of(kernels.best_baseline(top))}'s speed",
-        ),
-        (
-            "index encoding",
-            "[`index_codec.encode`](docs/mpi/kernels.md#index-encoding)",
-            f"[{codecs['rice'].bits_per_index:.1f} bits]({KERNELS}#index-encoding) per index at 1% "
-            f"density; SIMD-FastPFor needs {codecs['simdfastpfor256'].bits_per_index:.1f}",
-        ),
-    ]
+    ring = (
+        f"[ring all-reduce]({KERNELS}#ring-all-reduce-between-hosts)",
+        "four hosts at 1 Gbit/s",
+        f"{min(performance.utilizations('ring', case)):.0%} of the bandwidth",
+        f"{max(performance.utilizations('gloo', case)):.0%} (PyTorch's gloo)",
+    )
+    selection = (
+        f"[Top-k selection]({KERNELS}#top-k-selection)",
+        "1% of 10⁷ entries",
+        f"{rate(top['select'].rate)} GB/s",
+        f"{rate(theirs.rate)} GB/s ({kernels.library_of(theirs)})",
+    )
+    encoding = (
+        f"[index encoding]({KERNELS}#index-encoding)",
+        "the positions of 1% of the entries",
+        f"{codecs['rice'].bits_per_index:.1f} bits each",
+        f"{codecs['simdfastpfor256'].bits_per_index:.1f} bits (SIMD-FastPFor)",
+    )
+    timed = map(read, ("ring", "topk", "index_codec"))
+    heads = "kernel", f"measured on {hardware(*timed)}", "ours", "baseline"
+    return table(heads, [ring, selection, encoding])
 
 
-def algorithm_parts() -> list[tuple[str, str, str]]:
-    """Return the same for what is built on the kernels."""
-    sgd = whole_runs.demo_speedups()['method="quantized"']
-    overlapped = gossip_method.speedup(gossip_method.OVERLAPPED)
-    rounds = span(search_rounds.speedups(16))
-    return [
-        (
-            "SGD",
-            '[`Averager(method="quantized")`](docs/mpi/averager.md)',
-            f"[{sgd:.1f} times]({TRAINING}#an-mlp) as fast as dense training of an MLP, "
-            "at 100 Mbit/s",
-        ),
-        (
-            "gossip",
-            '[`method="gossip", overlap=True`](docs/mpi/averager.md#gossip)',
-            f"[{overlapped:.1f} times]({TRAINING}#gossip-on-a-slow-link) as fast as "
-            '`"quantized"` at 50 ms of latency, on four ranks',
-        ),
-        (
-            "metaheuristics",
-            "[`minimize(parallel=16)`](docs/search/minimize.md)",
-            f"[{rounds} times](docs/benchmarks/search.md#against-pycma-and-pygmo) fewer rounds "
-            "than pycma, on simulated ranks",
-        ),
-    ]
-
-
-def extra(steps: float) -> str:
-    """Return a ratio of iterations as the percentage that it adds."""
-    return f"{steps - 1:z,.0%}" if math.isfinite(steps) else "diverges"
+def unchanged_program() -> str:
+    """Return the two commands of examples/embedding.py, with the last line that each prints."""
+    result = read("embedding")
+    command = "PAROPT_LINK=1Gbit mpirun -n 2 python -m paropt_hpc.accel examples/embedding.py"
+    dense = f"$ PAROPT_SKIP_ZEROS=0 {command}", result["dense"]["line"]
+    skipping = f"$ {command}", result["skipping"]["line"]
+    return "\n".join(["```console", *dense, *skipping, "```"])
 
 
 def of_methods() -> str:
-    """Return the table of each method's bytes and iterations."""
+    """Return the table of what each method sends."""
     quantized = nbytes(ROW, 4) / (4 * ROW)
     runs = read("loops")["runs"]
     rows = []
-    for name in loops.METHODS:
+    for name, cells in METHODS.items():
         sent = (quantized * run[name]["bytes"] / run["quantized"]["bytes"] for run in runs)
-        steps = loops.steps_of(name)
-        worst = loops.NEVER_LEARNS if loops.fails_to_learn(name) else extra(max(steps))
-        cells = span(sent, ".0%"), extra(median(steps)), worst
-        rows.append((f'`"{name}"`', WHEN[name], *cells))
-    control = loops.steps_of("control")
-    cells = "100%", extra(median(control)), extra(max(control))
-    rows.append(("none, other batches", "(control)", *cells))
-    return table(("`method`", "for", "bytes", "extra iterations, median", "worst problem"), rows)
+        rows.append((f'`"{name}"`', *cells, span(sent, ".0%")))
+    return table(("`method`", "sends", "use it if", "share of the bytes of float32"), rows)
+
+
+def extra_steps() -> str:
+    """Return what the methods cost in steps, and what gossip gains."""
+    usual = max(median(loops.steps_of(name)) for name in loops.METHODS)
+    worst = max(max(loops.steps_of(name)) for name in ("quantized", "topk"))
+    networks = max(top_k_method.steps_of(*case) for case in top_k_method.SGD + top_k_method.ADAM)
+    overlapped = gossip_method.speedup(gossip_method.OVERLAPPED)
+    return wrapped(
+        f"On [{len(read('loops')['runs'])} small problems]({TRAINING}#convergence-on-small-problems)"
+        f", the methods need a median of up to {usual - 1:.0%} more steps than uncompressed "
+        f"training. The first two need {worst - 1:.0%} more on their worst problem, whose steps "
+        'vary widely by chance. On our neural networks, `"topk"` needs up to '
+        f"{networks - 1:.0%} more. With a simulated gradient, 100 Mbit/s and 50 ms of latency, "
+        f"gossip that communicates while it computes is [{overlapped:.1f} times]"
+        f'({TRAINING}#gossip-on-a-slow-link) as fast as `"quantized"`.'
+    )
 
 
 def texts() -> dict[str, str]:
-    """Return the tables and their captions."""
-    timed = *map(read, ("ring", "zeros", "topk", "demo")), gossip_method.timing()
-    embedding = accel.speedup(read("zeros")["example"])
+    """Return all texts."""
     peak = max(row["peak"] for row in read("method_memory")["rows"])
-    measured = f"measured on {hardware(*timed)}, with emulated networks"
     return {
-        "parts": table(("part", "call", measured), kernel_parts() + algorithm_parts()),
-        "unchanged program": wrapped(
-            "An embedding's gradients are mostly zeros, which we skip. Without `--profile`, this "
-            f"loop runs [{embedding:.1f} times]({KERNELS}#exact-sums-with-zeros) as fast as plain "
-            "mpi4py between two hosts at 1 Gbit/s. Dense arrays need `--rtol`, which rounds "
-            "within a [guaranteed error](docs/mpi/tolerance.md)."
-        ),
-        "methods": wrapped(
-            "The table compares each `method` with dense float32 training on "
-            f"[{len(read('loops')['runs'])} cases]({TRAINING}#problems-of-other-fields), "
-            "averaged over three seeds."
-        ),
+        "opening": opening(),
+        "demo output": demo_output(),
+        "parts": of_kernels(),
+        "unchanged program": unchanged_program(),
         "methods-table": of_methods(),
+        "methods": extra_steps(),
         "memory": (
-            "**A `method` needs memory:** it adds up to "
-            f"[{peak:.1f} times](docs/reference/averager.md#memory) the arrays' size on each node."
+            "The three methods also need extra memory on each node, up to "
+            f"[{peak:.1f} times](docs/reference/averager.md#memory) the size of your arrays."
         ),
     }

@@ -28,12 +28,6 @@ def lowest_speedups(result: Result, dtype: str) -> str:
     return table(["library", "hosts", "Gbit/s", *COLUMNS.values()], lines)
 
 
-def lowest_at_1_gbit(nonzero: str) -> float:
-    """Return the worst speedup on two hosts in the manual's table."""
-    case = {"hosts": 2, "gbit": 1, "dtype": "float64", "nonzero": nonzero}
-    return min(speedup(row) for row in read("zeros")["rows"] if case.items() <= row.items())
-
-
 def texts() -> dict[str, str]:
     """Return the manual's paragraphs and table, and the table of float32."""
     result = read("zeros")

@@ -4,6 +4,7 @@ Those of distributed training run on two ranks. An emulated link makes each rank
 """
 
 import os
+import re
 import runpy
 import shutil
 import subprocess
@@ -47,6 +48,15 @@ def test_the_blocks_of_a_page_run(page, tmp_path):
     shutil.copytree(ROOT / "examples", tmp_path / "examples")
     done = run(page, tmp_path)
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.medium
+@pytest.mark.needs_mpi
+def test_the_readme_shows_what_its_blocks_print(tmp_path):
+    shown = re.findall(r"^print\(.*\)  # (.*)", (ROOT / "README.md").read_text("utf-8"), re.M)
+    command = [sys.executable, code_blocks.__file__, ROOT / "README.md"]
+    assert shown
+    assert subprocess.check_output(command, cwd=tmp_path, text=True).splitlines()[-2:] == shown
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ FRAMEWORKS = ("transformers", "peft", "accelerate", "lightning")
 JAX = ("jax", "flax", "equinox")
 LATE_WHEELS = ("h5py", "scikit-image")  # a new Python lacks them, and only `make test` uses them
 MODEL = "distilbert/distilgpt2"
-EXTRAS = "torch,finetune,data,plots"  # the README installs only data
+EXTRAS = "torch,finetune,data,plots"  # the README installs data and plots
 # The commands of the README that are tested elsewhere, or need a cluster.
 ELSEWHERE = r"make |sbatch |srun |export MPIR_|python3 -m venv"
 PYTEST = "-m pytest -q --no-header --strict-skips --strict-deprecations -p no:cacheprovider"
