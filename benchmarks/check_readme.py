@@ -47,7 +47,6 @@ def main() -> None:
     gossip = read("gossip_method")["runs"]
     timings["gossip_method"] = [run for run in gossip if run["part"] == "times"]
     others = {
-        "gossip_method": [run for run in gossip if run["part"] == "steps"],
         "top_k_method": read("top_k_method")["runs"],
         "loops": read("loops")["runs"],
     }

@@ -5,16 +5,16 @@ from statistics import median
 
 from harness.layout import hardware, rate, span, table, wrapped
 from harness.results import ROOT, read
-from pages import gossip_method, kernels, loops, performance, top_k_method, whole_runs
+from pages import kernels, loops, performance, top_k_method, whole_runs
 
 from paropt_hpc.kernels.few_bits import ROW, nbytes
 
 KERNELS = "docs/benchmarks/kernels.md"
 TRAINING = "docs/benchmarks/training.md"
 METHODS = {
-    "quantized": ("gradients in 4 bits", "the bandwidth is low"),
-    "topk": ("their largest entries", "it is still too low"),
-    "gossip": ("parameters in 4 bits, to neighbors only", "the latency is high"),
+    "quantized": ("gradients", "the bandwidth limits you"),
+    "topk": ("gradients", "4 bits are still too many"),
+    "gossip": ("parameters, after each step", "the latency is as long as a step"),
 }
 
 
@@ -22,11 +22,13 @@ def opening() -> str:
     """Return the paragraph on what the package is for, with which the manual opens too."""
     slow = (bar.speedup for bar in whole_runs.bars() if bar.link != "10 Gbit/s")
     return wrapped(
-        "paropt-hpc is a toolkit for parallel optimization on MPI clusters. It speeds up Python "
-        "programs that wait for the network while they sum gradients, by sending fewer bytes: it "
-        "skips zeros, rounds within an error bound that you choose, or compresses the gradients. "
-        "On emulated links of 1 Gbit/s or less, our examples reach the same result "
-        f"{span(slow)} times as fast. On faster networks, expect little gain."
+        "paropt-hpc is a toolkit for parallel optimization on MPI clusters. It speeds up mpi4py "
+        "and PyTorch programs that wait for the network while they sum gradients, by sending fewer "
+        "bytes: it skips zeros, rounds within an error bound that you choose, or compresses the "
+        "gradients. "
+        "On emulated links of 1 Gbit/s or less, our examples reach the same loss "
+        f"{span(slow)} times as fast as with a plain all-reduce. On faster networks, expect little "
+        "gain."
     )
 
 
@@ -45,7 +47,7 @@ def of_kernels() -> str:
     codecs = kernels.rows_of("index_codec", "encode, 1.0%")
     ring = (
         f"[ring all-reduce]({KERNELS}#ring-all-reduce-between-hosts)",
-        "four hosts at 1 Gbit/s",
+        "four emulated hosts at 1 Gbit/s",
         f"{min(performance.utilizations('ring', case)):.0%} of the bandwidth",
         f"{max(performance.utilizations('gloo', case)):.0%} (PyTorch's gloo)",
     )
@@ -57,13 +59,11 @@ def of_kernels() -> str:
     )
     encoding = (
         f"[index encoding]({KERNELS}#index-encoding)",
-        "the positions of 1% of the entries",
-        f"{codecs['rice'].bits_per_index:.1f} bits each",
+        "the indices of 1% of the entries",
+        f"{codecs['rice'].bits_per_index:.1f} bits per index",
         f"{codecs['simdfastpfor256'].bits_per_index:.1f} bits (SIMD-FastPFor)",
     )
-    timed = map(read, ("ring", "topk", "index_codec"))
-    heads = "kernel", f"measured on {hardware(*timed)}", "ours", "baseline"
-    return table(heads, [ring, selection, encoding])
+    return table(("kernel", "task", "ours", "baseline"), [ring, selection, encoding])
 
 
 def unchanged_program() -> str:
@@ -83,38 +83,38 @@ def of_methods() -> str:
     for name, cells in METHODS.items():
         sent = (quantized * run[name]["bytes"] / run["quantized"]["bytes"] for run in runs)
         rows.append((f'`"{name}"`', *cells, span(sent, ".0%")))
-    return table(("`method`", "sends", "use it if", "share of the bytes of float32"), rows)
+    return table(("`method`", "pass it the", "use it if", "bytes, relative to dense float32"), rows)
 
 
 def extra_steps() -> str:
-    """Return what the methods cost in steps, and what gossip gains."""
+    """Return what the methods cost in steps."""
     usual = max(median(loops.steps_of(name)) for name in loops.METHODS)
     worst = max(max(loops.steps_of(name)) for name in ("quantized", "topk"))
     networks = max(top_k_method.steps_of(*case) for case in top_k_method.SGD + top_k_method.ADAM)
-    overlapped = gossip_method.speedup(gossip_method.OVERLAPPED)
+    assert loops.fails_to_learn("gossip")
+    problems = f"{len(read('loops')['runs'])} small problems"
     return wrapped(
-        f"On [{len(read('loops')['runs'])} small problems]({TRAINING}#convergence-on-small-problems)"
-        f", the methods need a median of up to {usual - 1:.0%} more steps than uncompressed "
-        f"training. The first two need {worst - 1:.0%} more on their worst problem, whose steps "
-        'vary widely by chance. On our neural networks, `"topk"` needs up to '
-        f"{networks - 1:.0%} more. With a simulated gradient, 100 Mbit/s and 50 ms of latency, "
-        f"gossip that communicates while it computes is [{overlapped:.1f} times]"
-        f'({TRAINING}#gossip-on-a-slow-link) as fast as `"quantized"`.'
+        f"Compression can cost steps. On half of [{problems}]({TRAINING}#convergence-on-small-"
+        f"problems), each method needs at most {usual - 1:.1%} more steps than dense training. On "
+        f'the worst one, `"quantized"` and `"topk"` need {worst - 1:.0%} more, and gossip fails. '
+        f'On [larger networks]({TRAINING}#top-k), `"topk"` needs up to {networks - 1:.0%} more.'
     )
 
 
 def texts() -> dict[str, str]:
     """Return all texts."""
+    timed = map(read, ("ring", "topk", "index_codec"))
     peak = max(row["peak"] for row in read("method_memory")["rows"])
     return {
         "opening": opening(),
         "demo output": demo_output(),
+        "parts caption": f"The kernels were measured on {hardware(*timed)}:",
         "parts": of_kernels(),
         "unchanged program": unchanged_program(),
         "methods-table": of_methods(),
         "methods": extra_steps(),
         "memory": (
-            "The three methods also need extra memory on each node, up to "
-            f"[{peak:.1f} times](docs/reference/averager.md#memory) the size of your arrays."
+            "A compression method also needs extra memory on each node, up to "
+            f"[{peak:.1f} times](docs/reference/averager.md#memory) the size of the gradients."
         ),
     }

@@ -31,13 +31,13 @@ def bars() -> list[Bar]:
     """Return the runs, from the slowest link to the fastest."""
     found = [Bar("100 Mbit/s", f"MLP, {name}", x) for name, x in demo_speedups().items()]
     embedding = accel.speedup(read("zeros")["example"])
-    found.append(Bar("1 Gbit/s", "unchanged embedding, exact", embedding))
+    found.append(Bar("1 Gbit/s", "embedding, zeros skipped", embedding))
     unchanged = accel.speedup(read("accel")["example"]["hosts"])
-    found.append(Bar("1 Gbit/s", "unchanged deconvolution, rtol=1e-4", unchanged))
+    found.append(Bar("1 Gbit/s", "image sharpening, rtol=1e-4", unchanged))
     for gbits in 1, 10:
         for optimizer in "Nesterov", "L-BFGS":
             speedup = inversion.speedup(inversion.rows_of(optimizer, gbits), "rtol")
-            found.append(Bar(f"{gbits} Gbit/s", f"inversion by {optimizer}, rtol=1e-4", speedup))
+            found.append(Bar(f"{gbits} Gbit/s", f"tomography by {optimizer}, rtol=1e-4", speedup))
     return found
 
 
@@ -70,7 +70,7 @@ def draw() -> None:
     """Draw a bar for each run, in the color of its link."""
     runs = bars()
     figure = Figure((7.5, 3.7), layout="constrained")
-    axis = figure.add_subplot(xlabel="speedup over a plain all-reduce, to the same result")
+    axis = figure.add_subplot(xlabel="speedup over a plain all-reduce, to the same loss")
     for link, color in LINKS.items():
         speedups = {place: run.speedup for place, run in enumerate(runs) if run.link == link}
         drawn = axis.barh(list(speedups), list(speedups.values()), color=color, label=link)
