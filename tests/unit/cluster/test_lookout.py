@@ -84,3 +84,5 @@ def test_only_fresh_reports_on_all_nodes_and_steps_rule_a_handler_out(
         step.update(60)
         clock.read = lambda: seconds
         assert step.may_handle(signal.SIGTERM) == may_handle
+    (started,) = slurm.started("paropt-lookout")
+    assert started["options"]["input"] == "all"  # each task ends with its input
