@@ -99,6 +99,8 @@ class Meter:
         wall, communication = self.wall_s - self._earlier[0], self.comm_s - self._earlier[1]
         own["wait"] = self.wait_s
         own["communicate"] = communication - self.wait_s
+        if not self._spans.calls["compute"]:  # a server updates inside its "serve" operation
+            own["communicate"] = max(0.0, own["communicate"] - own.get("update", 0.0))
         values = [own.get(kind, 0.0) for kind in KINDS]
         rows = self._comm.gather_vectors(
             [*values, max(0.0, wall - sum(values)), self._spans.calls["compute"]]
