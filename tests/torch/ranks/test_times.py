@@ -60,6 +60,27 @@ def test_auto_prints_the_link_and_the_steps_of_the_slowest_rank(clock, rank, sai
     assert line.endswith("At 40 Mbit/s a step takes about 218 ms, and computes for 200 ms")
 
 
+def test_auto_reads_the_milliseconds_of_a_gpu_as_seconds(monkeypatch):
+    stream = SimpleNamespace(milliseconds=40)
+
+    class Event(SimpleNamespace):
+        def record(self, stream):
+            self.milliseconds = stream.milliseconds
+
+        def synchronize(self):
+            pass
+
+        def elapsed_time(self, later):
+            return later.milliseconds - self.milliseconds
+
+    streams = SimpleNamespace(Event=Event, current_stream=lambda device: stream)
+    monkeypatch.setattr(trial.lanes, "streams_of", lambda device: streams)
+    on_gpu = trial.Clock(torch.device("cuda"))
+    began = on_gpu.mark()
+    stream.milliseconds += 250
+    assert on_gpu.between(began, on_gpu.mark()) == 0.25
+
+
 def test_ddp_counts_the_wait_from_the_last_gradient_to_the_mean(clock, monkeypatch):
     model, state = compressed(4)
     lane, is_awaited, costs = state._averager.lanes[0], threading.Event(), []
