@@ -98,9 +98,7 @@ Ints converted(std::optional<int> x) { return __builtin_convertvector(Ints{*x}, 
 """
 OLDEST_GCC = 9
 MAX_DEFAULT_JOBS = 8  # a login node has many cores and users
-# What two compilers need for the two largest files, with pip beside them, and each further one.
-TWO_COMPILERS_BYTES = 4.5e9
-COMPILER_BYTES = 0.6e9
+MEMORY = runpy.run_path("csrc/free_memory.py")
 LICENSE_KEY = "license_expression" if int(setuptools.__version__.split(".")[0]) >= 77 else "license"
 
 
@@ -328,16 +326,7 @@ def is_current(target: Path) -> bool:
 
 def job_count() -> int:
     """Return how many compilers may run at once."""
-    if given := os.environ.get("PAROPT_BUILD_JOBS"):
-        return int(given)
-    spare = free_bytes() - TWO_COMPILERS_BYTES
-    fitting = 2 + spare / COMPILER_BYTES if spare >= 0 else 1
-    return int(min(len(os.sched_getaffinity(0)), MAX_DEFAULT_JOBS, fitting))
-
-
-def free_bytes() -> float:
-    """Return the memory that this machine, container or job has left."""
-    return runpy.run_path("csrc/free_memory.py")["free_bytes"]()
+    return MEMORY["compilers"](MEMORY["free_bytes"](), MAX_DEFAULT_JOBS)
 
 
 def precompiles(ext: Extension) -> bool:

@@ -6,12 +6,29 @@ import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-# By controller, which is unnamed in version 2: its folder, its limits, and the line of memory.stat
-# with what the kernel cannot take back, as it can the cache of files.
-CGROUPS = {
-    "": ("sys/fs/cgroup", ["memory.max", "memory.high"], "anon"),
-    "memory": ("sys/fs/cgroup/memory", ["memory.limit_in_bytes"], "total_rss"),
+# What two compilers need for the two largest files, with pip beside them, and each further one.
+TWO_COMPILERS_BYTES = 4.5e9
+COMPILER_BYTES = 0.6e9
+# The folder of the control groups by controller, which is unnamed in version 2.
+CGROUPS = {"": "sys/fs/cgroup", "memory": "sys/fs/cgroup/memory"}
+# Files of both versions, and the key in each. The last covers the groups above a container.
+LIMITS = {
+    "memory.max": "",
+    "memory.high": "",
+    "memory.limit_in_bytes": "",
+    "memory.stat": "hierarchical_memory_limit",
 }
+# The keys of memory.stat with what the kernel cannot take back, as it can the cache of files.
+USED = {"": ("anon", "shmem"), "memory": ("total_rss", "total_shmem")}
+
+
+def compilers(free: float, most: float = math.inf) -> int:
+    """Return how many may run at once with `free` bytes: as many as are asked for, or as fit."""
+    if given := os.environ.get("PAROPT_BUILD_JOBS"):
+        return int(given)
+    spare = free - TWO_COMPILERS_BYTES
+    fitting = 2 + spare / COMPILER_BYTES if spare >= 0 else 1
+    return int(min(len(os.sched_getaffinity(0)), most, fitting))
 
 
 def free_bytes(environ: Mapping[str, str] = os.environ, root: Path = Path("/")) -> float:
@@ -35,11 +52,11 @@ def _of_cgroups(root: Path) -> Iterator[float]:
     for line in _text(root / "proc/self/cgroup").splitlines():
         _, controllers, group = line.split(":", 2)
         for controller in CGROUPS.keys() & controllers.split(","):
-            top, limits, used = CGROUPS[controller]
             own = Path(group.lstrip("/"))
-            for folder in (root / top / part for part in (own, *own.parents)):
-                limit = min(_number(folder / name, "", math.inf) for name in limits)
-                yield limit - _number(folder / "memory.stat", used, 0)
+            for folder in (root / CGROUPS[controller] / part for part in (own, *own.parents)):
+                limit = min(_number(folder / name, key, math.inf) for name, key in LIMITS.items())
+                used = sum(_number(folder / "memory.stat", key, 0) for key in USED[controller])
+                yield limit - used
 
 
 def _number(file: Path, key: str, default: float) -> float:

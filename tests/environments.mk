@@ -16,7 +16,7 @@ test-lowest:  ## with the lowest versions that pyproject.toml admits, PyTorch's 
 	@$(MAKE) VERSIONS=lowest TORCH=2.8.0 jobs-of-$@
 
 test-newest: tools  ## run `make test` and install as the README says, with the newest Python here (or PYTHON=) and the newest PyTorch, frameworks and JAX
-	@$(PYTHON) tests/newest $(if $(findstring command,$(origin PYTHON)),$(PYTHON))
+	@$(PYTHON) tests/surroundings.py $(PYTHON) tests/newest $(if $(findstring command,$(origin PYTHON)),$(PYTHON))
 
 test-wheel: wheel $(VENV)/.pytest  ## install the wheel without a compiler; run it with four MPI libraries, none, PyTorch and Numba
 	@$(RUNNER) $@

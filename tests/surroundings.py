@@ -18,7 +18,7 @@ OF_CI = re.compile(
 )
 OF_SCHEDULERS = re.compile(
     r"(SLURMD?|SRUN|SBATCH|SALLOC|SCANCEL|SCONTROL|SQUEUE|SINFO|SACCT|PBS|LSB|FLUX|PALS)_\w+"
-    r"|PE_HOSTFILE"
+    r"|SGE_\w+|PE_HOSTFILE"
 )
 JOB_IDS = {"SLURM_JOB_ID", "SLURM_JOBID", "PBS_JOBID", "LSB_JOBID", "FLUX_JOB_ID", "PE_HOSTFILE"}
 # Slurm or a batch script sets these for the job's own program. Elsewhere the user sets them.
@@ -33,14 +33,19 @@ ONE_THREAD = {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
 
 def isolated(environ: Mapping[str, str], *, keeps_job: bool = False) -> dict[str, str]:
     """Return an environment without them. The ranks of a running MPI job must keep its own."""
-    leaves_job = not keeps_job and bool(JOB_IDS & environ.keys())
-    patterns = [OF_CI, *[OF_SCHEDULERS] * (not keeps_job), *[OF_A_JOB] * leaves_job]
-    kept = {
+    if keeps_job:
+        return _without(environ, OF_CI)
+    if JOB_IDS.isdisjoint(environ):
+        return _without(environ, OF_CI, OF_SCHEDULERS)
+    return _without(environ, OF_CI, OF_SCHEDULERS, OF_A_JOB) | ONE_THREAD
+
+
+def _without(environ: Mapping[str, str], *patterns: re.Pattern[str]) -> dict[str, str]:
+    return {
         name: value
         for name, value in environ.items()
         if not any(pattern.fullmatch(name) for pattern in patterns)
     }
-    return kept | ONE_THREAD if leaves_job else kept
 
 
 if __name__ == "__main__":

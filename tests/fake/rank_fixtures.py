@@ -14,7 +14,12 @@ from paropt_hpc.kernels import backend
 
 # Every rank must draw the same examples: no random seed, no database of past failures.
 hypothesis.settings.register_profile(
-    "ranks", derandomize=True, database=None, deadline=None, max_examples=25
+    "ranks",
+    derandomize=True,
+    database=None,
+    deadline=None,
+    max_examples=25,
+    suppress_health_check=[hypothesis.HealthCheck.too_slow],  # a busy machine is no failure
 )
 hypothesis.settings.load_profile("ranks")
 

@@ -9,7 +9,8 @@ portable: $(VENV)/.created $(VENV)/portable/here $(VENV)/portable/$(AARCH64)  ##
 	  there=$$($(QEMU) -L /usr/$(AARCH64) $(VENV)/portable/$(AARCH64)) && \
 	  echo "here $$here, aarch64 $$there" && test "$$here" = "$$there"
 	@$(call requirements,p["project"]["dependencies"] + p["build-system"]["requires"]) > $(VENV)/portable/requirements.txt
-	@tests/portable/selftest.sh $(VENV)/portable/arm $(QEMU) $(BIN)/python $(VENV)/portable/requirements.txt
+	@$(BIN)/python tests/surroundings.py \
+	  tests/portable/selftest.sh $(VENV)/portable/arm $(QEMU) $(BIN)/python $(VENV)/portable/requirements.txt
 
 $(VENV)/portable/here $(VENV)/portable/$(AARCH64): tests/portable/digest.cpp csrc/collectives/algorithms/fold.cpp $(KERNELS) $(wildcard csrc/*/*.hpp csrc/*/*/*.hpp tests/fake/*.hpp)
 	@command -v $(AARCH64)-g++ >/dev/null && test -n "$(QEMU)" || { \

@@ -8,6 +8,9 @@ fails does not stop the others.
 """
 
 import argparse
+import contextlib
+import fcntl
+import functools
 import os
 import re
 import runpy
@@ -39,11 +42,15 @@ def this_machine() -> Machine:
     return Machine(len(os.sched_getaffinity(0)), free_bytes())
 
 
-def install(needs: set[str]) -> bool:
-    """Let make create these targets. It keeps the variables of the make above, but not its -j."""
+@functools.cache  # what has failed is not tried again for each job
+def install(need: str) -> bool:
+    """Let make create a target. It keeps the variables of the make above, but not its -j."""
     flags = re.sub(r" ?(-j\d*|--jobserver-\S+)(?= |$)", "", os.environ.get("MAKEFLAGS", ""))
-    command = ["make", "-s", "-o", "build", *sorted(needs)]
-    return not needs or succeeds(command, os.environ | {"MAKEFLAGS": flags})
+    # Under make -j several runners start at once, whose pips would write to the same files.
+    with Path(os.environ.get("VENV", jobs.DEFAULTS["VENV"]), ".installing").open("w") as lock:
+        with contextlib.suppress(OSError):  # some cluster file systems have no locks
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        return succeeds(["make", "-s", "-o", "build", need], os.environ | {"MAKEFLAGS": flags})
 
 
 def compile_yield(folder: Path) -> str:
@@ -58,7 +65,7 @@ def compile_yield(folder: Path) -> str:
 
 def run(command: Command, folder: Path) -> bool:
     """Return whether a command has passed."""
-    if not install(command.needs):
+    if not all(map(install, sorted(command.needs))):
         return False
     environment = isolated(os.environ) | YIELDING | command.variables
     if command.is_crowded:
@@ -73,7 +80,7 @@ def run_target(target: str, folder: Path) -> bool:
     """Return whether all jobs of a target have passed."""
     plan = Plan(target, os.environ, this_machine())
     remarks = []
-    if target in jobs.TORCH_IS_OPTIONAL and not install({f"{plan.variables['VENV']}/.torch"}):
+    if target in jobs.TORCH_IS_OPTIONAL and not install(f"{plan.variables['VENV']}/.torch"):
         print("running the tests that need no PyTorch", flush=True)
         remarks.append("PyTorch could not be installed, so its tests have not run")
         plan = Plan(target, os.environ | {"WITHOUT_TORCH": "1"}, plan.machine)
@@ -89,11 +96,13 @@ def run_target(target: str, folder: Path) -> bool:
 def show(targets: list[str]) -> None:
     """Print the commands of targets, or else those of the gate as .ci/run starts it."""
     given = os.environ | ({} if targets else {"JOINED": "1", "STRICT": "1"})
+    print("export", *map("=".join, YIELDING.items()))
     for target in targets or jobs.GATE:
         for command in Plan(target, given, this_machine()).commands():
             variables = [f"{name}={shlex.quote(text)}" for name, text in command.variables.items()]
             line = " ".join([*variables, shlex.join(command.words)])
-            print(f"# {target}: {command.heading}")
+            preload = "; preloads tests/sleeping_yield.c" if command.is_crowded else ""
+            print(f"# {target}: {command.heading}{preload}")
             print(f"(cd {command.folder} && {line})" if command.folder else line)
 
 

@@ -66,7 +66,9 @@ def files_with_torch(paths: list[str]) -> list[str]:
 def variables_of(target: str, given: Mapping[str, str]) -> dict[str, str]:
     """Return the variables of make that are set, their defaults, and those that follow."""
     variables = defaultdict(str, jobs.DEFAULTS | jobs.TARGET_DEFAULTS.get(target, {}))
-    variables |= {name: value for name, value in given.items() if value}
+    variables |= {name: value for name, value in given.items() if value or name == "MARKS"}
+    if not re.fullmatch(r"[\d ]*", variables["NP"]):
+        raise SystemExit(f'NP={variables["NP"]} is no list of ranks; write it as in NP="2 3"')
     if (part := variables["GATE_PART"]) not in jobs.SCRIPTS:
         raise SystemExit(f"GATE_PART={part} is not known; use one of {', '.join(jobs.GATE_PARTS)}")
     unit = variables["UNIT"].split()
@@ -74,7 +76,7 @@ def variables_of(target: str, given: Mapping[str, str]) -> dict[str, str]:
     variables["PYTHON"] = shlex.quote(str(Path(variables["VENV"], "bin/python").absolute()))
     variables["CPU_UNIT"] = " ".join(path for path in unit if path != "tests/cuda")
     variables["UNIT_WITH_TORCH"] = " ".join(files_with_torch(unit))
-    variables["TAKES_SLOW"] = "1" * can_take(variables["MARKS"], "slow")
+    variables["TAKES_SLOW"] = "1" if can_take(variables["MARKS"], "slow") else ""
     scripts = jobs.SCRIPTS[part][0].format_map(variables)
     if variables["WITHOUT_TORCH"]:
         scripts = " ".join(path for path in scripts.split() if path != "tests/torch")
@@ -103,7 +105,7 @@ class Plan:
 
     def _takes(self, job: Job) -> bool:
         part = self.variables["GATE_PART"]
-        if part and part not in SUITES[job.suite].parts:
+        if part and self.target in jobs.SUMMED and part not in SUITES[job.suite].parts:
             return False
         if job.suite == "torch-ranks" and self.variables["WITHOUT_TORCH"]:
             return False
@@ -153,7 +155,7 @@ class Plan:
         if job.workers not in ("", "auto"):
             return ["-n", job.workers]
         suite = SUITES[job.suite]
-        most = max(suite.max_workers, suite.max_quick_workers * is_quick(job))
+        most = max(suite.max_workers, suite.max_quick_workers if is_quick(job) else 0)
         workers = job.workers or job.default_workers
         if workers == "auto":  # pytest-xdist may count the cores of other jobs too
             most = min(most, self.machine.cores)

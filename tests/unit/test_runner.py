@@ -57,7 +57,8 @@ def test_scarce_memory_only_lowers_the_workers_that_nobody_has_set(target, given
 @pytest.mark.parametrize(
     ("marks", "sizes"),
     [
-        ("", "2"),
+        ("not slow", "2"),
+        ("", "2 3"),
         ("medium and not slow", "2"),
         ("not (slow or medium)", "2"),
         ("slow", "2 3"),
@@ -94,6 +95,7 @@ def test_a_part_that_does_not_exist_is_refused():
 def test_a_signal_ends_all_that_was_started_and_starts_no_further_job(tmp_path, send, number):
     for name in "tests", "csrc":
         (tmp_path / name).symlink_to(ROOT / name)
+    (tmp_path / ".venv-mpich").mkdir()
     for name, text in {"make": "#!/bin/sh\n", "mpiexec": PYTEST}.items():
         (tmp_path / name).write_text(text)
         (tmp_path / name).chmod(0o755)

@@ -26,12 +26,13 @@ VERSION_2 = {
     "sys/fs/cgroup/user/session/memory.max": "max\n",
     "sys/fs/cgroup/user/memory.max": "8000\n",
     "sys/fs/cgroup/user/memory.high": "6000\n",
-    "sys/fs/cgroup/user/memory.stat": "anon 1000\nfile 4000\n",
+    "sys/fs/cgroup/user/memory.stat": "anon 700\nfile 4000\nshmem 300\n",
 }
 # It sees its own group at the top, under whatever name.
 CONTAINER = {
     "proc/self/cgroup": "4:memory:/docker/0123\n",
-    "sys/fs/cgroup/memory/memory.limit_in_bytes": "2000\n",
+    "sys/fs/cgroup/memory/memory.limit_in_bytes": "3000\n",
+    "sys/fs/cgroup/memory/memory.stat": "hierarchical_memory_limit 2000\n",
 }
 
 

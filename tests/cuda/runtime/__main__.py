@@ -47,4 +47,6 @@ if __name__ == "__main__":
     if not sys.argv[1:]:
         sys.exit(__doc__)
     os.environ.update({name: str(value) for name, value in variables().items()})
+    if "EMULATED_LIBRARIES" in os.environ and "EMULATED_GPUS" not in os.environ:
+        os.environ.pop("CUDA_VISIBLE_DEVICES", None)  # a surrounding job has meant the real GPUs
     os.execvp(sys.argv[1], sys.argv[1:])

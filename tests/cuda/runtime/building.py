@@ -7,6 +7,7 @@ import fcntl
 import hashlib
 import os
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -20,6 +21,7 @@ import pybind11
 
 HERE = Path(__file__).resolve().parent
 CSRC = HERE.parents[2] / "csrc"
+MEMORY = runpy.run_path(str(CSRC / "free_memory.py"))
 CACHE = Path(os.environ.get("EMULATED_CACHE", CSRC.parent / "build/emulated/runtime"))
 
 # All are pinned: another version may make calls that the runtime lacks.
@@ -155,7 +157,7 @@ def libraries(packages: Path, cuda: Path) -> Path:
     sources = {source.stem: source for source in sorted(CSRC.glob("cuda/*.cu"))}
     jobs += [(nvcc, *map(sources.pop, names)) for names in CUDA_UNITS]
     jobs += [(nvcc, source) for source in sources.values()]
-    with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
+    with ThreadPoolExecutor(MEMORY["compilers"](MEMORY["free_bytes"]())) as pool:
         binding = pool.submit(cupy_binding, packages, cuda)
         objects = list(pool.map(lambda job: compiled(*job), jobs))
     own, kernels = objects[: len(UNITS)], objects[len(UNITS) :]

@@ -9,6 +9,7 @@ import hashlib
 import json
 import math
 import os
+import runpy
 import shutil
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
@@ -82,7 +83,8 @@ def lanes(flags=(), **relaxed):
         renamed = ("-Dwait_for=real_wait_for",) if source == WAITING else ()
         return object_of(source, flags + renamed, relaxed.get(source.stem))
 
-    with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
+    memory = runpy.run_path(COLLECTIVES.parent / "free_memory.py")
+    with ThreadPoolExecutor(memory["compilers"](memory["free_bytes"]())) as pool:
         objects = list(pool.map(build, LANES))
     return compiled(*FLAGS, *flags, *objects, *(f"-Wl,--wrap={name}" for name in WRAPPED))
 
