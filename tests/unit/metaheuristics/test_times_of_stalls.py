@@ -1,0 +1,124 @@
+"""The seconds in the messages of a search that stands still, after calls of known times."""
+
+import json
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+from fake_clock import known_times
+
+from paropt_hpc import _stopwatch
+from paropt_hpc.comm.communicator import DEFAULT_TIMEOUT
+from paropt_hpc.comm.inbox import Received
+from paropt_hpc.comm.patience import Patience
+from paropt_hpc.errors import CollectiveTimeout
+from paropt_hpc.metaheuristics import Budget, Real, Space, make_sampler
+from paropt_hpc.metaheuristics.objectives.evaluation import Status
+from paropt_hpc.metaheuristics.scipy_api import _group_calls, _stalls, user_function
+from paropt_hpc.metaheuristics.scipy_api.scipy_constraints import SciPyConstraints
+from paropt_hpc.metaheuristics.trials import scheduler
+from paropt_hpc.runs import StopRequest
+
+SPACE = Space({"x": Real(0, 1)})
+ROW = np.zeros(1)
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    return known_times(monkeypatch, _group_calls, _stopwatch, scheduler, user_function)
+
+
+class Worker:
+    """The channel to rank 1, whose evaluations take these whole seconds; the next never ends."""
+
+    size = 2
+
+    def __init__(self, clock, seconds):
+        self._clock = clock
+        self._seconds = iter(seconds)
+        self._due = np.inf
+        self.began = None
+
+    def post(self, rank, payload):
+        if "number" in json.loads(payload.tobytes()):
+            self.began = self._clock.now
+            self._due = self.began + next(self._seconds, np.inf)
+
+    def take(self, timeout):
+        self._clock.sleep(timeout)
+        if self._clock.now < self._due:
+            return None
+        self._due = np.inf
+        result = {"status": Status.OK, "values": [0.0], "cause": "", "reports": [], "seconds": 0}
+        return Received(1, np.frombuffer(json.dumps(result).encode(), np.uint8))
+
+
+@pytest.mark.parametrize(
+    ("timeout", "silent"),
+    # A rank may be silent for 1.5 timeouts and 2 s. The default is 20 times the longest evaluation.
+    [(40, 63), (DEFAULT_TIMEOUT, 753)],
+)
+def test_the_scheduler_counts_from_the_start_of_the_silent_evaluation(clock, timeout, silent):
+    problem = scheduler.Problem(scheduler.Columns(SPACE, 1))
+    search = make_sampler("random", SPACE), Budget(evaluations=9), None
+    table = scheduler.TrialTable(problem.columns)
+    manager = scheduler.Manager(*search, table, (0, 1), 20, None, StopRequest(), problem)
+    worker = Worker(clock, [3, 25, 8])
+    with pytest.raises(CollectiveTimeout) as raised:
+        manager.serve(worker, [1], Patience(SimpleNamespace(timeout=timeout)), heartbeat=30)
+    assert str(raised.value).startswith(f"evaluation 3 on rank 1 has not responded for {silent} s;")
+    assert clock.now - worker.began == silent
+
+
+def function_of(f):
+    return user_function.UserFunction(f, (), SPACE, True, SciPyConstraints(None, SPACE))
+
+
+@pytest.mark.parametrize(
+    ("calls", "silent"),
+    # It looks every 5 s, and warns after 30 mean calls, or after 60 s without any call.
+    [([0.5, 1, 0.25, 4.25], 50), ([], 65)],
+)
+def test_minimize_counts_from_the_last_call_that_has_returned(clock, caplog, calls, silent):
+    function, looks = function_of(clock.slowed(np.sum, calls)), []
+
+    def wait(seconds):
+        """Let a call return before every other look, and then none."""
+        looks.append(seconds)
+        if len(looks) % 2 == 0 and function.calls < len(calls):
+            function.value(ROW)
+        return len(looks) > 100
+
+    _stalls._warn_of_stall(function, SimpleNamespace(wait=wait))
+    (message,) = caplog.messages
+    assert message.startswith(f"no call of f has returned on the last rank for {silent} s,")
+    assert sum(looks[2 * len(calls) :]) == silent
+
+
+@pytest.mark.parametrize(("timeout", "seconds"), [(40, 40), (DEFAULT_TIMEOUT, 325)])
+def test_a_group_gets_its_longest_call_beyond_the_default_timeout(
+    clock, caplog, monkeypatch, timeout, seconds
+):
+    allowed = []
+
+    def patience(seconds):
+        allowed.append(seconds)
+        return nullcontext()
+
+    def gathered(report):
+        if report.cause:
+            raise CollectiveTimeout
+        return [report]
+
+    function = function_of(clock.slowed(lambda x: 1 / float(x[0]), [3, 25, 8, 90]))
+    group, aborts = SimpleNamespace(timeout=timeout, patience=patience), []
+    calls = _group_calls.GroupCalls(group, function, 1)
+    monkeypatch.setattr(_group_calls, "_GRACE", 0)
+    monkeypatch.setattr(calls, "_gathered", gathered)
+    monkeypatch.setattr(calls, "_abort", aborts.append)
+    for x in 1, 1, 1, 0:
+        calls._evaluate(_group_calls._Task(None, ROW + x, _group_calls.running_number()))
+    assert f"the job ends unless it returns within {seconds} s\n" in caplog.text
+    assert f"its group has not returned within {seconds} s;" in aborts[0]
+    assert allowed[-1] == seconds
