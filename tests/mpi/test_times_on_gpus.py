@@ -85,7 +85,7 @@ def test_a_kernel_lasts_until_the_gpu_is_done_but_the_flush_does_not_count(
     enqueue(cases.topk, "select", itertools.chain([0], varying(20e-6)))  # a check comes first
     enqueue(device, "begin_copy", varying(5e-6))
     enqueue(device, "clear", itertools.repeat(1))
-    clock.slow_down(cuda, "synchronize", lambda _: queued.pop() if queued else 0)
+    clock.slow_down(cuda, "synchronize", lambda _: sum(queued.pop() for _ in queued[:]))
     clock.slow_down(np, "argpartition", varying(400e-6))
     clock.slow_down(np, "flatnonzero", varying(160e-6))
     cases.Cases(comm, timer, gpu=True, flush_bytes=64).subjects()[0](100_000)

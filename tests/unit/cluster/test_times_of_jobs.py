@@ -62,7 +62,7 @@ def run(paropt, slurm, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("limit", "options", "lead"), [(600, [], 120), (240, [], 90), (600, ["--signal-before=45"], 45)]
+    ("limit", "options", "lead"), [(600, [], 120), (240, [], 90), (600, ["--signal-before=15"], 15)]
 )
 def test_sigterm_comes_when_run_has_announced_it(run, limit, options, lead):
     said, simulated = run(limit, *options)
