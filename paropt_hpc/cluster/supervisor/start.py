@@ -21,6 +21,7 @@ from paropt_hpc.cluster.supervisor.decisions import JobState
 from paropt_hpc.cluster.supervisor.inheritance import job_variables
 from paropt_hpc.cluster.supervisor.notes import Notes, notes_path
 from paropt_hpc.cluster.supervisor.plan import Plan, Request, make_plan
+from paropt_hpc.cluster.supervisor.schedule import make_schedule
 from paropt_hpc.cluster.supervisor.standby import standing_by
 from paropt_hpc.cluster.supervisor.supervision import Supervision
 from paropt_hpc.errors import ConfigError, StoppedError, on_every_rank
@@ -62,7 +63,8 @@ def supervise(request: Request) -> int:
         environ = job_variables(os.environ, controller.record, text)
         controller.environ = steps.job_environment(environ)
         plan = _planned(request, script, environ, job)
-        _explain(plan, script, controller, job)
+        lead = make_schedule(plan, job.end - time.time(), notes.zero_exits).lead
+        _explain(plan, script, controller, job, lead)
         # `#SBATCH --signal=B:...` may name any signal.
         if plan.warning in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP, signal.SIGINT}:
             context.enter_context(handling(plan.warning, stop._note))
@@ -137,8 +139,10 @@ def _planned(
     return plan._replace(request=plan.request._replace(command=command))
 
 
-def _explain(plan: Plan, script: BatchScript, controller: Controller, job: JobState) -> None:
-    """Tell the user what the job lacks and what is going to run."""
+def _explain(
+    plan: Plan, script: BatchScript, controller: Controller, job: JobState, lead: int
+) -> None:
+    """Tell the user what the job lacks, what is going to run, and the lead of this start."""
     environ = controller.environ
     for text in missing_lines(plan.request, script, environ, job, in_shell=_is_in_shell()):
         _log.warning("%s", text)
@@ -161,7 +165,7 @@ def _explain(plan: Plan, script: BatchScript, controller: Controller, job: JobSt
         _log.info("with Slurm's step manager the job is requeued if it loses a node")
     if steps._starts_directly(plan, environ):
         _log.info("srun starts this command directly: it must be the process that saves (use exec)")
-    signals = plan.lead and math.isfinite(job.limit)
-    stops = f"; SIGTERM {plan.lead} s before the time limit" if signals else ""
+    signals = lead and math.isfinite(job.limit)
+    stops = f"; SIGTERM {lead} s before the time limit" if signals else ""
     _log.info("job %s runs on %s%s", controller.job, job.nodelist, stops)
     _log.info("%s", _threads_line(plan.variables, environ))

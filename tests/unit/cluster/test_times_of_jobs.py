@@ -8,6 +8,8 @@ from simulated_job import LIMIT, TICK, Program, Start
 
 from paropt_hpc.cli import main
 from paropt_hpc.cluster.supervisor import _task, start
+from paropt_hpc.cluster.supervisor.decisions import ZeroExit
+from paropt_hpc.cluster.supervisor.notes import Notes, notes_path
 
 EPOCH = 1_700_000_000
 SUBMIT = "submit", "--mpi=none", "--dry-run"
@@ -45,6 +47,7 @@ def run(paropt, slurm, tmp_path, monkeypatch):
     for name, value in {"JOB_ID": "7", "JOB_NUM_NODES": "2", "JOB_NODELIST": "n[1-2]"}.items():
         monkeypatch.setenv(f"SLURM_{name}", value)
     monkeypatch.setattr(start, "_log_file", lambda job: tmp_path / "log")
+    monkeypatch.setattr(start, "time", SimpleNamespace(time=lambda: EPOCH, monotonic=lambda: 0))
     Path("script").write_text("#SBATCH --open-mode=append\nparopt run -- a\n")
 
     def called(limit, *options, kind=TimedStart):
@@ -68,6 +71,16 @@ def test_sigterm_comes_when_run_has_announced_it(run, limit, options, lead):
     said, simulated = run(limit, *options)
     assert f"; SIGTERM {lead} s before the time limit " in said
     assert lead - TICK <= simulated.signalled <= lead
+
+
+def test_a_start_that_is_signaled_earlier_announces_that(run, slurm, tmp_path):
+    notes = Notes(notes_path(tmp_path, "7", ["true"]))
+    notes.zero_exits.append(ZeroExit(120, 113))
+    notes.save()
+    slurm.describe(Restarts=1)
+    said, simulated = run(600)
+    assert "; SIGTERM 240 s before the time limit " in said
+    assert 240 - TICK <= simulated.signalled <= 240
 
 
 class LosesARank(TimedStart):
