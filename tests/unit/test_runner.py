@@ -7,12 +7,13 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 ROOT = Path(__file__).parents[2]
-with pytest.MonkeyPatch.context() as patch:
-    patch.syspath_prepend(ROOT / "tests")
+with pytest.MonkeyPatch.context() as patch:  # tests/chaos has another module of this name
+    patch.setitem(sys.modules, "jobs", SimpleNamespace(**runpy.run_path(ROOT / "tests/jobs.py")))
     planning = runpy.run_path(ROOT / "tests/runner/planning.py")
 
 # Stands for pytest, with a rank in a session of its own that ignores all signals but SIGKILL.
