@@ -1,4 +1,5 @@
 import os
+import resource
 import subprocess
 import sys
 from collections import Counter
@@ -409,6 +410,10 @@ def test_errors(path, call, error, text):
     assert not OUT[1].any()
 
 
+@pytest.mark.skipif(
+    0 <= resource.getrlimit(resource.RLIMIT_AS)[0] < 2**34,
+    reason="expected: maps 8 GB, for which `ulimit -v` leaves no room",
+)
 def test_indices_too_narrow_for_n(path, tmp_path):
     # A sparse file is long enough, and needs no memory.
     n = 2**32 + 1
