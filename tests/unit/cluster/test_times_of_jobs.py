@@ -105,8 +105,8 @@ def test_run_names_a_limit_and_a_lead_that_do_not_fit(run):
 
 
 def test_submit_writes_the_limit_and_the_lead(paropt):
-    assert not paropt(*SUBMIT, "--time=2h3m4s", "--signal-before=45", "--", "python")
-    script = Path("runs/python/job.sbatch").read_text()
+    assert not paropt(*SUBMIT, "--time=2h3m4s", "--signal-before=45", "--", "true")
+    script = Path("runs/true/job.sbatch").read_text()
     assert "#SBATCH --time=02:03:04\n" in script
     assert " --signal-before=45 " in script
 
@@ -121,4 +121,4 @@ def test_submit_writes_the_limit_and_the_lead(paropt):
 def test_submit_names_the_times_that_do_not_fit(paropt, slurm, option, text):
     nodes = {"n1": {}, "n2": {"partition": "debug"}}
     slurm.configure(limits={"cpu": None, "debug": 1200}, nodes=nodes)
-    assert f"--time {text}" in paropt(*SUBMIT, "--time=1.5h", option, "--", "python")
+    assert f"--time {text}" in paropt(*SUBMIT, "--time=1.5h", option, "--", "true")
