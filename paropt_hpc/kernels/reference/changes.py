@@ -203,7 +203,7 @@ def _floor_codes(given: _Array, base: _Array, steps: _Array) -> _Array:
 def _quantized_for_floors(values: _Array, sizes: Floats, restarts: _Array) -> tuple[Floats, _Array]:
     """Return codes and scales for which `_has_floors` holds."""
     codes, scales = _quantized(values, sizes, lifts=False, unused_codes=np.where(restarts, 0, 1))
-    least = narrow(np.full(1, 1 / largest_peak(values.dtype)))
+    least = narrow(np.full(1, 1 / largest_peak(values.dtype), values.dtype))
     return np.where(restarts, np.maximum(codes, 0), codes), np.where(scales == 0, least, scales)
 
 
