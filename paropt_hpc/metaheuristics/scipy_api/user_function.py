@@ -166,6 +166,7 @@ class UserFunction:
             yield _RowByRow(self, self._counted)
             return
         single = self.single()
+        single._paropt_traces_all = True
         answer = partial(answer_to, single, self.constraints)
         if callable(workers):
             matching = MatchingMap(workers, answer, fatal(single, _MISSING))

@@ -1,5 +1,6 @@
 """The warning at the first failure, and the arguments of `minimize` that limit failures."""
 
+import pickle
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -50,6 +51,19 @@ def test_an_exception_is_logged_once_with_its_traceback(keys, caplog):
     assert ("lower max_failures" if "constraints" in keys else "max_failures=1000") in text
     assert "in typo\n    return misfit" in text
     assert text.count('File "') == 1
+
+
+@pytest.mark.parametrize("is_pickled", [False, True])
+def test_the_traceback_is_logged_if_a_workers_first_result_arrives_last(is_pickled, caplog):
+    def backwards(function, items):
+        function = pickle.loads(pickle.dumps(function)) if is_pickled else function
+        with ThreadPoolExecutor(1) as pool:
+            return [*pool.map(function, [*items][::-1])][::-1]
+
+    with pytest.raises(EvaluationError):
+        minimize(typo, evaluations=30, outputs=1, workers=backwards)
+    (text,) = logged(caplog)
+    assert "in typo\n    return misfit" in text
 
 
 @pytest.mark.parametrize("keys", [{}, {"workers": map}, {"method": "random"}])
