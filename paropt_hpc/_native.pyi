@@ -35,6 +35,7 @@ def topk(
 def reach(gradient: _T, residual: _T | None, key: int) -> tuple[_I, _T, int]: ...
 def read_all(array: NDArray[np.float32]) -> float: ...
 def add(out: _T, array: _T) -> None: ...
+def scale(out: _T, factor: float) -> None: ...
 def scatter_add(dense: _T, indices: _I, values: _T, scale: float) -> None: ...
 def sgd_step(
     params: _T,
@@ -318,7 +319,6 @@ def few_bits_encode(
     bits: int,
     out: _Bytes,
     /,
-    first: int = 0,
 ) -> None: ...
 def few_bits_combine(
     messages: _Bytes,
@@ -336,7 +336,6 @@ def few_bits_decode(
     gradient: list[_T] | _T | ArrayList,
     surge: float,
     /,
-    first: int = 0,
 ) -> float: ...
 def changes_encode(
     source: _T | ArrayList,
@@ -347,7 +346,6 @@ def changes_encode(
     new_error: NDArray[np.uint16 | np.uint32],
     /,
     first: int = 0,
-    late: tuple[list[tuple[_Bytes, _T]], NDArray[np.uint16]] | None = None,
 ) -> None: ...
 def changes_combine(
     senders: tuple[_Bytes, _T, _T, int],
@@ -357,7 +355,6 @@ def changes_combine(
     out: _Bytes,
     new_error: NDArray[np.uint16 | np.uint32],
     /,
-    late: tuple[list[tuple[_Bytes, _T]], NDArray[np.uint16]] | None = None,
 ) -> None: ...
 def changes_decode(
     senders: tuple[_Bytes, _T, _T, int],
@@ -368,8 +365,35 @@ def changes_decode(
     target: _T | ArrayList,
     /,
     first: int = 0,
-    late: tuple[list[tuple[_Bytes, _T]], NDArray[np.uint16]] | None = None,
 ) -> float: ...
+
+class StepPasses:
+    def encode(self, first: int, end: int, room: _Bytes | None, /) -> None: ...
+    def combine(self, first: int, end: int, room: _Bytes | None, /) -> None: ...
+    def decode(self, first: int, end: int, room: _Bytes | None, /) -> float: ...
+    def room_bytes(self, segments: int, /) -> int: ...
+
+def few_bits_passes(
+    source: _T | ArrayList,
+    target: _T | ArrayList,
+    cuts: tuple[Any, ...],
+    state: tuple[Any, ...],
+    bits: int,
+    rate: float,
+    surge: float,
+    /,
+) -> StepPasses: ...
+def changes_passes(
+    source: _T | ArrayList,
+    target: _T | ArrayList | None,
+    cuts: tuple[Any, ...],
+    state: tuple[Any, ...],
+    item: int,
+    is_late: bool,
+    rate: float,
+    surge: float,
+    /,
+) -> StepPasses: ...
 def changes_energies(
     samples: NDArray[np.float64], arrays: NDArray[np.int64], count: int, extra: float, /
 ) -> NDArray[np.float64]: ...

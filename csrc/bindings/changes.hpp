@@ -14,8 +14,6 @@ namespace py = pybind11;
 
 // The messages, the other copies, the own copy and its position.
 using GivenSenders = std::tuple<py::array, py::array, py::array, std::size_t>;
-// Pairs of a message and its copy, and their square.
-using GivenLate = std::optional<std::pair<std::vector<std::pair<py::array, py::array>>, py::array>>;
 
 // Call f with a zero of the type of a copy.
 template <class F>
@@ -50,26 +48,6 @@ Senders<T> senders_of(const GivenSenders& given, std::size_t rows) {
           rows};
 }
 
-// Holds what a Late points to.
-template <class T>
-class CheckedLate {
- public:
-  CheckedLate(const GivenLate& given, std::size_t rows) {
-    if (!given) return;
-    for (const auto& [message, copy] : given->first) {
-      changes_.push_back({entries<const std::uint8_t>(message, rows * Format<T>::kBytes),
-                          entries<T>(copy, rows * kRow)});
-    }
-    square_ = entries<const std::uint16_t>(given->second, rows * kRow);
-  }
-
-  Late<T> get() const { return {changes_.data(), changes_.size(), square_}; }
-
- private:
-  std::vector<Change<T>> changes_;
-  const std::uint16_t* square_ = nullptr;
-};
-
 // Of the part of a vector that begins at `first`, and has the rows of the square.
 inline std::size_t length_of(const array_list::Vector& vector, std::size_t first,
                              const py::array& square) {
@@ -80,34 +58,28 @@ inline std::size_t length_of(const array_list::Vector& vector, std::size_t first
 }
 
 inline void encode_arrays(py::handle source, py::array copy, py::array error, py::array square,
-                          py::array out, py::array new_error, std::size_t first,
-                          const GivenLate& given) {
+                          py::array out, py::array new_error, std::size_t first) {
   with_precision(copy, [&](auto zero) {
     using T = decltype(zero);
     const auto encoder = encoder_of<T>(copy, error, square, out, new_error);
-    const CheckedLate<T> late(given, rows_in(square));
     const array_list::Vector vector(source, false, sizeof(T));
     const std::size_t n = length_of(vector, first, square);
-    unlocked(
-        [&] { encode(Segmented<const T>(vector->pieces).from(first), n, encoder, late.get()); });
+    unlocked([&] { encode(Segmented<const T>(vector->pieces).from(first), n, encoder); });
   });
 }
 
 inline void combine_arrays(const GivenSenders& from, py::array copy, py::array error,
-                           py::array square, py::array out, py::array new_error,
-                           const GivenLate& given) {
+                           py::array square, py::array out, py::array new_error) {
   with_precision(copy, [&](auto zero) {
     using T = decltype(zero);
     const auto encoder = encoder_of<T>(copy, error, square, out, new_error);
     const auto senders = senders_of<T>(from, rows_in(square));
-    const CheckedLate<T> late(given, rows_in(square));
-    unlocked([&] { combine(senders, encoder, late.get()); });
+    unlocked([&] { combine(senders, senders.rows, encoder); });
   });
 }
 
 inline double decode_arrays(const GivenSenders& from, py::array square, float rate, float surge,
-                            py::array new_square, py::handle target, std::size_t first,
-                            const GivenLate& given) {
+                            py::array new_square, py::handle target, std::size_t first) {
   return with_precision(std::get<2>(from), [&](auto zero) -> double {
     using T = decltype(zero);
     const std::size_t rows = rows_in(square);
@@ -115,19 +87,21 @@ inline double decode_arrays(const GivenSenders& from, py::array square, float ra
     const Squares squares = {entries<const std::uint16_t>(square, rows * kRow),
                              entries<std::uint16_t>(new_square, rows * kRow),
                              {rate, surge}};
-    const CheckedLate<T> late(given, rows);
     const array_list::Vector vector(target, true, sizeof(T));
     const Segmented<T> mean = Segmented<T>(vector->pieces).from(first);
     const std::size_t n = length_of(vector, first, square);
-    return unlocked([&] { return decode(senders, squares, mean, n, late.get()); });
+    return unlocked([&] { return decode(senders, squares, mean, n); });
   });
 }
 
 inline void apply_arrays(py::array message, py::array square, py::array copy) {
   with_precision(copy, [&](auto zero) {
-    const CheckedLate<decltype(zero)> late({{{{message, copy}}, square}}, rows_in(square));
+    using T = decltype(zero);
     const std::size_t rows = rows_in(square);
-    unlocked([&] { apply(late.get(), rows); });
+    const Change<T> change = {entries<const std::uint8_t>(message, rows * Format<T>::kBytes),
+                              entries<T>(copy, rows * kRow)};
+    const Late<T> late = {&change, 1, entries<const std::uint16_t>(square, rows * kRow)};
+    unlocked([&] { apply(late, rows); });
   });
 }
 
@@ -147,10 +121,9 @@ inline py::array energies_of(const Array<double>& samples, const Array<std::int6
 inline void define(py::module_& m) {
   const py::arg given;
   const auto first = py::arg("first") = 0;
-  const auto late = py::arg("late") = py::none();
-  m.def("changes_encode", &encode_arrays, given, given, given, given, given, given, first, late);
-  m.def("changes_combine", &combine_arrays, given, given, given, given, given, given, late);
-  m.def("changes_decode", &decode_arrays, given, given, given, given, given, given, first, late);
+  m.def("changes_encode", &encode_arrays, given, given, given, given, given, given, first);
+  m.def("changes_combine", &combine_arrays);
+  m.def("changes_decode", &decode_arrays, given, given, given, given, given, given, first);
   m.def("changes_energies", &energies_of);
   m.def("changes_apply", &apply_arrays);
 }

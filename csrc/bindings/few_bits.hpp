@@ -4,7 +4,6 @@
 #include <pybind11/stl.h>
 
 #include "array_list.hpp"
-#include "kernels/exported/quantized_kernels.hpp"
 #include "kernels/gossip/gossip.hpp"
 #include "kernels/quantization/few_bits.hpp"
 
@@ -29,13 +28,11 @@ few_bits::Messages messages_of(const py::array& array, std::size_t rows, int bit
   return {entries<const std::uint8_t>(array, count * each), count};
 }
 
-// Call f(pieces, a number of their type, n) for a list of NumPy vectors, or for an ArrayList from
-// the entry `first` on.
+// Call f(pieces, a number of their type, n) for a list of NumPy vectors, or for an ArrayList.
 template <class F>
-void with_gradient(py::handle gradient, std::size_t first, std::size_t rows, bool writable, F f) {
+void with_gradient(py::handle gradient, std::size_t rows, bool writable, F f) {
   const auto call = [&](const paropt::Pieces& pieces, auto zero) {
-    const std::size_t size = pieces.bytes() / sizeof zero;
-    const std::size_t n = std::min(size - std::min(size, first), rows * few_bits::kRow);
+    const std::size_t n = pieces.bytes() / sizeof zero;
     require(paropt::ceil_div(n, few_bits::kRow) == rows, "the gradient must cover the state");
     unlocked([&] { f(pieces, zero, n); });
   };
@@ -58,15 +55,14 @@ void with_gradient(py::handle gradient, std::size_t first, std::size_t rows, boo
   are_doubles ? of_arrays(double{}) : with_type(arrays, of_arrays);
 }
 
-void encode(py::handle gradient, Residual residual, py::array square, int bits, py::array out,
-            std::size_t first) {
+void encode(py::handle gradient, Residual residual, py::array square, int bits, py::array out) {
   const std::size_t rows = rows_of(square);
   auto* errors = state_of<std::uint16_t>(residual, rows);
   const auto* squares = state_of<const std::uint16_t>(square, rows);
   auto* bytes = entries<std::uint8_t>(out, rows * few_bits::record_bytes(bits));
-  with_gradient(gradient, first, rows, false, [&](const auto& pieces, auto zero, std::size_t n) {
+  with_gradient(gradient, rows, false, [&](const auto& pieces, auto zero, std::size_t n) {
     const paropt::Segmented<const decltype(zero)> whole(pieces);
-    few_bits::encode(whole.from(first), n, errors, squares, bits, bytes);
+    few_bits::encode(whole, n, errors, squares, bits, bytes);
   });
 }
 
@@ -82,16 +78,16 @@ void combine(py::array arrived, Residual residual, py::array square, int bits, p
 
 // For float32 and float64, returns the magnitude whose key the kernel returns.
 double decode(py::array arrived, py::array square, int bits, float rate, py::handle gradient,
-              float surge, std::size_t first) {
+              float surge) {
   const std::size_t rows = rows_of(square);
   const auto messages = messages_of(arrived, rows, bits);
   auto* squares = state_of<std::uint16_t>(square, rows);
   double peak = INFINITY;
-  with_gradient(gradient, first, rows, true, [&](const auto& pieces, auto zero, std::size_t n) {
+  with_gradient(gradient, rows, true, [&](const auto& pieces, auto zero, std::size_t n) {
     using T = decltype(zero);
     const paropt::Segmented<T> whole(pieces);
     [[maybe_unused]] const auto key =
-        few_bits::decode(messages, squares, bits, {rate, surge}, whole.from(first), n);
+        few_bits::decode(messages, squares, bits, {rate, surge}, whole, n);
     if constexpr (std::is_floating_point_v<T>) peak = few_bits::magnitude_of<T>(key);
   });
   return peak;
@@ -145,12 +141,9 @@ void define_gossip(py::module_& m) {
 }
 
 void define_few_bits(py::module_& m) {
-  const py::arg given;
-  m.def("few_bits_encode", &encode, given, given, given, given, given, py::arg("first") = 0);
+  m.def("few_bits_encode", &encode);
   m.def("few_bits_combine", &combine);
-  m.def("few_bits_decode", &decode, given, given, given, given, given, given, py::arg("first") = 0);
-  m.def("quantized_kernels",
-        [] { return py::capsule(&paropt::quantized_kernels(), paropt::kQuantizedKernelsName); });
+  m.def("few_bits_decode", &decode);
   define_gossip<float>(m);
   define_gossip<double>(m);
   m.def("gossip_kernels",

@@ -5,6 +5,7 @@
 
 #include "base/narrowed.hpp"
 #include "bindings/mpi_messages.hpp"
+#include "bindings/quantized_state.hpp"
 #include "collectives/quantized/quantized_step.hpp"
 #include "collectives/shared/shared_moves.hpp"
 #include "collectives/transport/grace.hpp"
@@ -12,32 +13,12 @@
 namespace paropt::bindings {
 namespace {
 
-// The items of a tuple, one after the other.
-class Items {
- public:
-  explicit Items(PyObject* tuple) : tuple_(py::reinterpret_borrow<py::tuple>(tuple)) {}
-
-  py::handle next() { return tuple_[next_++].ptr(); }
-
-  // The entries of the next item, which is an array of at least so many; null if it is empty.
-  template <class T>
-  T* entries(std::size_t least) {
-    const Array array(next(), true);
-    if (!array || (array.bytes && array.item != sizeof(T)) || array.bytes < least * sizeof(T)) {
-      throw InStep("an array does not fit the plan of the quantized step");
-    }
-    return array.bytes ? reinterpret_cast<T*>(array.data) : nullptr;
-  }
-
- private:
-  py::tuple tuple_;
-  std::size_t next_ = 0;
-};
+using quantized::bindings::Items;
 
 // The fields of `Plan`.
 struct QuantizedPlan {
-  const QuantizedKernels* kernels;
-  quantized::Owners owners;
+  const quantized::Kernels* kernels;
+  quantized::Layout layout;
   const std::int64_t* ranks;  // of the peers
   std::size_t local_size;     // 0 if every rank counts as a node
   const std::int64_t* shares;
@@ -46,14 +27,11 @@ struct QuantizedPlan {
   double weight;
 
   explicit QuantizedPlan(Items items) {
-    kernels = py::reinterpret_borrow<py::capsule>(items.next()).get_pointer<QuantizedKernels>();
+    kernels = py::reinterpret_borrow<py::capsule>(items.next()).get_pointer<quantized::Kernels>();
     n = items.next().cast<std::size_t>();
     own = items.next().cast<std::size_t>();
-    owners.rows = ceil_div(own, few_bits::kRow);
-    owners.count = items.next().cast<std::size_t>();
-    owners.own = items.next().cast<std::size_t>();
-    ranks = items.entries<std::int64_t>(owners.count);
-    owners.borders = items.entries<std::int64_t>(owners.exist() ? owners.count + 1 : 0);
+    layout = quantized::bindings::layout_in(Items(items.next()));
+    ranks = items.entries<std::int64_t>(layout.peers);
     local_size = items.next().cast<std::size_t>();
     shares = items.entries<std::int64_t>(local_size ? local_size + 1 : 0);
     weight = items.next().cast<double>();
@@ -69,57 +47,20 @@ class QuantizedCall : public MessageCall {
   // The option is the bits.
   Result without_copies() {
     return for_share([this](auto share, Items state) {
-      using T = decltype(zero_of(share));
       const int bits = py::handle(arguments_[5]).cast<int>();
-      share.buffers = buffers_in(state, share.owners, few_bits::record_bytes(bits));
-      auto* const square = state.entries<std::uint16_t>(share.owners.rows * few_bits::kRow);
-      auto* const residual = state.entries<std::uint16_t>(0);
-      auto* const owned = state.entries<std::uint16_t>(0);
-      const auto& kernels = std::get<QuantizerKernels<T>>(*plan_.kernels);
-      return quantized::WithoutCopies<T>{share, kernels, bits, square, residual, owned};
+      return quantized::bindings::without_copies(share, state, bits);
     });
   }
 
   // The option says whether the messages of the last step are still to be applied.
   Result with_copies() {
     return for_share([this](auto share, Items state) {
-      using T = decltype(zero_of(share));
-      const quantized::Owners& owners = share.owners;
-      const std::size_t all = owners.rows * few_bits::kRow;
-      const std::size_t owned = share.owned_rows() * few_bits::kRow;
-      share.buffers = buffers_in(state, owners, changes::Format<T>::kBytes);
-      const auto* const square = state.entries<std::uint16_t>(all);
-      auto* const spare = state.entries<std::uint16_t>(all);
-      const auto own = sender_in<T>(state, all, all);
-      const auto owner = sender_in<T>(state, all * owners.exist(), owned * owners.exist());
-      T* const mirrors = state.entries<T>((owners.count - 1) * owned);
-      const auto& kernels = std::get<ChangesKernels<T>>(*plan_.kernels);
-      const bool is_late = arguments_[5] == Py_True;
-      return quantized::WithCopies<T>{share, kernels, square, spare, own, owner, mirrors, is_late};
+      return quantized::bindings::with_copies(share, state, arguments_[5] == Py_True);
     });
   }
 
  private:
-  template <class T>
-  static T zero_of(const quantized::Share<T>&);
-
-  static quantized::Buffers buffers_in(Items& state, const quantized::Owners& owners,
-                                       std::size_t record) {
-    const std::size_t whole = owners.rows * record;
-    auto* const sent = state.entries<std::uint8_t>(whole);
-    auto* const arrived =
-        state.entries<std::uint8_t>(owners.count * owners.length(owners.own) * record);
-    return {sent, arrived, state.entries<std::uint8_t>(whole * owners.exist())};
-  }
-
-  template <class T>
-  static quantized::Sender<T> sender_in(Items& state, std::size_t copied, std::size_t sent) {
-    T* const copy = state.entries<T>(copied);
-    const auto* const error = state.entries<changes::Half<T>>(sent);
-    return {copy, error, state.entries<changes::Half<T>>(sent)};
-  }
-
-  // Take the step with the passes that `make` returns for a share and the state.
+  // Take the step that `make` returns for a share and the state.
   template <class Make>
   Result for_share(const Make& make) {
     const Vector target(arguments_[1], true);
@@ -150,15 +91,16 @@ class QuantizedCall : public MessageCall {
     const auto take = [&](auto zero) {
       using T = decltype(zero);
       const quantized::Share<T> share = {
-          plan_.owners, {}, Segmented<const T>(source), Segmented<T>(target), plan_.own, update};
+          plan_.layout, {}, Segmented<const T>(source), Segmented<T>(target), plan_.own, update};
       return take_step(make(share, Items(arguments_[4])));
     };
     return item == sizeof(float) ? take(float{}) : take(double{});
   }
 
   // The traffic has the time of the swaps alone, as on Python's way.
-  template <class Passes>
-  double take_step(const Passes& passes) {
+  template <class Step>
+  double take_step(const Step& step) {
+    const auto& passes = std::get<quantized::Passes<Step>>(*plan_.kernels);
     Waiting waiting = endpoint_.for_requests;
     const Grace grace(waiting, plan_.local_size > 0 ? 1 : 0);
     Traffic swaps;
@@ -171,7 +113,7 @@ class QuantizedCall : public MessageCall {
       swaps.add({counts().sent - before.sent, counts().received - before.received});
     };
     const double waited = waiting.seconds;
-    const double peak = (WithoutGil(), quantized::take_step(passes, swap));
+    const double peak = (WithoutGil(), quantized::take_step(step, passes, swap));
     Traffic& traffic = endpoint_.traffic_of(Operation::swap);
     traffic.calls += swaps.calls;
     traffic.seconds += swaps.seconds;
@@ -183,15 +125,15 @@ class QuantizedCall : public MessageCall {
 
   template <class Outgoing, class Incoming>
   void swap_among(const Outgoing& outgoing, const Incoming& incoming, Waiting& waiting) {
-    const std::size_t count = plan_.owners.count;
+    const std::size_t count = plan_.layout.peers;
     Batch batch(lane_.channel().comm, lane_.channel().swapped(), endpoint_.hooks.swap_tag);
     for (std::size_t ahead = 1; ahead < count; ++ahead) {
-      const std::size_t to = (plan_.owners.own + ahead) % count;
+      const std::size_t to = (plan_.layout.position + ahead) % count;
       const auto [data, size] = outgoing(to);
       if (size) batch.send(plan_.ranks[to], reinterpret_cast<const char*>(data), size);
     }
     for (std::size_t behind = 1; behind < count; ++behind) {
-      const std::size_t from = (plan_.owners.own + count - behind) % count;
+      const std::size_t from = (plan_.layout.position + count - behind) % count;
       const auto [data, size] = incoming(from);
       if (size) batch.receive(plan_.ranks[from], reinterpret_cast<char*>(data), size);
     }
@@ -221,8 +163,13 @@ class QuantizedCall : public MessageCall {
 
   void sum_in_node(const Pieces& source, const Array& sum) {
     const auto weigh = [&](auto* entries) {
-      const auto weight = static_cast<std::remove_reference_t<decltype(*entries)>>(plan_.weight);
-      for (std::size_t i = 0; i < plan_.own; ++i) entries[i] *= weight;
+      using T = std::remove_reference_t<decltype(*entries)>;
+      const auto of_part = [entries, weight = static_cast<T>(plan_.weight)](Range part) {
+        for (std::size_t i = part.begin / sizeof(T); i < part.end() / sizeof(T); ++i) {
+          entries[i] *= weight;
+        }
+      };
+      lane_.threads().divide(2 * sum.bytes, [&](Division& work) { work.add(sum.bytes, of_part); });
     };
     const Dtype dtype = sum.item == sizeof(float) ? Dtype::float32 : Dtype::float64;
     in_node([&](Lane& lane) {

@@ -32,6 +32,7 @@
 #include "low_rank.hpp"
 #include "packing.hpp"
 #include "population.hpp"
+#include "step_passes.hpp"
 #include "tolerance.hpp"
 #include "zero_codec.hpp"
 
@@ -184,6 +185,13 @@ void add(Array<T>& out, const Array<T>& array) {
   T* o = output(out, n);
   const T* a = input(array);
   unlocked([=] { paropt::add(o, a, n); });
+}
+
+template <class T>
+void scale(Array<T>& out, double factor) {
+  const std::size_t n = length(out);
+  T* o = output(out, n);
+  unlocked([=] { paropt::scale(o, static_cast<T>(factor), n); });
 }
 
 template <class T>
@@ -548,6 +556,7 @@ void define_for_pair(py::module_& m) {
 template <class T>
 void define_for_value(py::module_& m) {
   m.def("add", &add<T>, py::arg("out").noconvert(), py::arg("array").noconvert());
+  m.def("scale", &scale<T>, py::arg("out").noconvert(), py::arg("factor"));
   m.def("sgd_step", &sgd_step<T>, py::arg("params").noconvert(), py::arg("gradient").noconvert(),
         py::arg("velocity").noconvert(), py::arg("rate"), py::arg("momentum"), py::arg("decay"),
         py::arg("nesterov"));
@@ -627,6 +636,7 @@ PYBIND11_MODULE(_native, m, py::mod_gil_not_used()) {
   define_block_sync(m);
   define_few_bits(m);
   paropt::changes::bindings::define(m);
+  paropt::quantized::bindings::define(m);
   paropt::tolerance::bindings::define(m);
   paropt::zeros::bindings::define(m);
   define_low_rank(m);

@@ -4,6 +4,7 @@ import numpy as np
 
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import Array, copied
+from paropt_hpc.kernels.backend import for_long_vectors
 from paropt_hpc.kernels.memory import FLOATS, memory_of
 
 
@@ -11,6 +12,8 @@ def scale(vector: Array, factor: float) -> None:
     """Multiply by a factor, which is first rounded to the dtype of the vector."""
     if _has_kernel(vector):
         memory_of(vector).kernels().scale(vector, float(factor))
+    elif kernels := for_long_vectors(vector):
+        kernels.scale(vector, float(factor))
     else:
         vector *= factor
 

@@ -12,8 +12,10 @@ size, and ``plain()`` puts parts of that in the place of the arrays that are not
 from collections.abc import Callable
 from typing import Any
 
+from numpy import may_share_memory
+
 from paropt_hpc.kernels.arrays import Array
-from paropt_hpc.kernels.backend import implementation
+from paropt_hpc.kernels.backend import for_long_vectors, implementation
 
 Vector = Any  # an array of any library, or an ArrayList
 
@@ -46,6 +48,8 @@ def copy_vector(source: Vector, target: Vector) -> Vector:
     if source is not target:
         if is_list(source) or is_list(target):
             implementation().copy_vector(source, target)
+        elif (kernels := for_long_vectors(source, target)) and not may_share_memory(source, target):
+            kernels.copy_vector(source, target)
         else:
             target[:] = source
     return target

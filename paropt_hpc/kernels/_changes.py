@@ -23,7 +23,7 @@ docs/reference/message-format.md describes the bytes.
 """
 
 import math
-from typing import Any, NamedTuple
+from typing import Any
 
 from paropt_hpc.kernels import reference
 from paropt_hpc.kernels._array_list import Vector
@@ -33,17 +33,6 @@ from paropt_hpc.kernels.memory import memory_of
 from paropt_hpc.kernels.reference import changes as reference_changes
 from paropt_hpc.kernels.reference.changes import Senders, record_bytes
 from paropt_hpc.kernels.reference.few_bits import ROW
-
-
-class Late(NamedTuple):
-    """Messages of an earlier step that a pass applies first, as if by `apply`.
-
-    The native kernels do so row by row, which saves a pass over the copies. The pass may overwrite
-    these messages and their square.
-    """
-
-    changes: list[tuple[Array, Array]]  # pairs of a message and its copy
-    square: Array
 
 
 def nbytes(n: int, dtype: Any) -> int:
@@ -59,16 +48,14 @@ def encode(
     out: Array,
     new_error: Array,
     first: int = 0,
-    late: Late | None = None,
 ) -> None:
     """Write the message of a source from its entry `first` on, and what that misses."""
     if not square.size:
         return
     encoder = copy, error, square, out, new_error
-    if _is_fused(kernels := _kernels(square)):
-        kernels.changes_encode(source, *encoder, first, late)
+    if _is_native(kernels := _kernels(square)):
+        kernels.changes_encode(source, *encoder, first)
     else:
-        _catch_up(late)
         kernels.changes_encode(_part_of(source, first, square), *encoder)
 
 
@@ -79,17 +66,10 @@ def combine(
     square: Array,
     out: Array,
     new_error: Array,
-    late: Late | None = None,
 ) -> None:
     """Do the same for the mean of the senders' changed copies, as the owner of these rows."""
-    if not square.size:
-        return
-    encoder = copy, error, square, out, new_error
-    if _is_fused(kernels := _kernels(square)):
-        kernels.changes_combine(senders, *encoder, late)
-    else:
-        _catch_up(late)
-        kernels.changes_combine(senders, *encoder)
+    if square.size:
+        _kernels(square).changes_combine(senders, copy, error, square, out, new_error)
 
 
 def decode(
@@ -100,7 +80,6 @@ def decode(
     new_square: Array,
     target: Vector,
     first: int = 0,
-    late: Late | None = None,
 ) -> float:
     """Write that mean to `target`, and move the square as `few_bits.decode` does.
 
@@ -110,9 +89,8 @@ def decode(
     if not square.size:
         return 0.0
     squares = square, rate, surge, new_square
-    if _is_fused(kernels := _kernels(square)):
-        return float(kernels.changes_decode(senders, *squares, target, first, late))
-    _catch_up(late)
+    if _is_native(kernels := _kernels(square)):
+        return float(kernels.changes_decode(senders, *squares, target, first))
     kernels.changes_decode(senders, *squares, _part_of(target, first, square))
     return math.inf
 
@@ -145,14 +123,8 @@ def _kernels(square: Array) -> Any:
     return reference_changes if module is reference else module
 
 
-def _is_fused(kernels: Any) -> bool:
-    return hasattr(kernels, "quantized_kernels")  # the native ones
-
-
-def _catch_up(late: Late | None) -> None:
-    if late is not None:
-        for message, copy in late.changes:
-            apply(message, late.square, copy)
+def _is_native(kernels: Any) -> bool:
+    return hasattr(kernels, "quantized_kernels")
 
 
 def _part_of(vector: Array, first: int, square: Array) -> Array:

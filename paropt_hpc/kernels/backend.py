@@ -23,7 +23,7 @@ from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
 
-from numpy import ndarray
+from numpy import dtype, ndarray
 
 from paropt_hpc._cores import loading_openmp
 from paropt_hpc._installed import why_unused
@@ -43,6 +43,8 @@ __all__ = [
 BACKENDS = ("native", "reference", "cuda")
 ISAS = ("baseline", "avx2", "avx512")
 
+_LONG_VECTOR = 1 << 18  # entries; no kernel divides fewer
+_WIDE_FLOATS = dtype("f4"), dtype("f8")
 _BUNDLED_OPENMP = Path("_openmp", "libgomp.so.1")  # beside the modules of a manylinux wheel
 
 
@@ -87,6 +89,27 @@ def fast_path(array: object, out: object) -> ModuleType | None:
         module = implementation(for_arrays=True)
         return None if module is reference else module
     return None
+
+
+def for_long_vectors(*vectors: object) -> ModuleType | None:
+    """Return the native module if its threads would beat NumPy on these vectors.
+
+    They must be alike, contiguous, and of float32 or float64. This never loads OpenMP.
+    """
+    first = vectors[0]
+    if type(first) is not ndarray or first.size < _LONG_VECTOR or first.dtype not in _WIDE_FLOATS:
+        return None
+    if "paropt_hpc._native" not in sys.modules or (module := implementation()) is reference:
+        return None
+    are_plain = all(
+        type(one) is ndarray
+        and one.ndim == 1
+        and one.flags.c_contiguous
+        and one.flags.aligned
+        and (one.size, one.dtype) == (first.size, first.dtype)
+        for one in vectors
+    )
+    return module if are_plain and module.openmp_threads() > 1 else None
 
 
 def name() -> str:

@@ -338,7 +338,7 @@ void fuzz_changes(const std::uint8_t* data, std::size_t size) {
       const changes::Encoder<T> encoder = {own.data(), error.data(), square.data(), out.data(),
                                            new_error.data()};
       changes::decode<T>(senders, {square.data(), new_square.data(), {rate, 1.5f}}, mean.data(), n);
-      changes::combine(senders, encoder);
+      changes::combine(senders, senders.rows, encoder);
       found += text(mean) + text(out);
       const changes::Change<T> change = {bytes.data(), own.data()};
       const changes::Late<T> late = {&change, 1, square.data()};

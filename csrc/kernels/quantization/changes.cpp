@@ -37,16 +37,17 @@ void encode(Segmented<const T> source, std::size_t n, Encoder<T> encoder, Late<T
 }
 
 template <class T>
-void combine(Senders<T> senders, Encoder<T> encoder, Late<T> late) {
+void combine(Senders<T> senders, std::size_t rows, Encoder<T> encoder, Late<T> late) {
   const StandardArithmetic standard;
   const auto apply_one = PAROPT_DISPATCH(changes_rows::apply<T>);
   const auto combine_one = PAROPT_DISPATCH(changes_rows::combine<T>);
-  share_rows(senders.rows, [&](std::size_t first, std::size_t end) {
+  const auto of_rows = [&](std::size_t first, std::size_t end) {
     for (std::size_t row = first; row < end; ++row) {
       apply_one(late, row);
       combine_one(senders, encoder, row);
     }
-  });
+  };
+  share_rows(rows, of_rows, senders.count);
 }
 
 template <class T>
@@ -91,7 +92,7 @@ void add_energies(const double* samples, std::size_t steps, std::size_t n,
 
 #define PAROPT_CHANGES(T)                                                     \
   template void encode(Segmented<const T>, std::size_t, Encoder<T>, Late<T>); \
-  template void combine(Senders<T>, Encoder<T>, Late<T>);                     \
+  template void combine(Senders<T>, std::size_t, Encoder<T>, Late<T>);        \
   template T decode(Senders<T>, Squares, Segmented<T>, std::size_t, Late<T>); \
   template void apply(Late<T>, std::size_t);
 PAROPT_CHANGES(float)

@@ -29,8 +29,9 @@ struct Late {
 template <class T>
 void encode(Segmented<const T> source, std::size_t n, Encoder<T> encoder, Late<T> late = {});
 
+// This and the next may have only the first rows of the senders.
 template <class T>
-void combine(Senders<T> senders, Encoder<T> encoder, Late<T> late = {});
+void combine(Senders<T> senders, std::size_t rows, Encoder<T> encoder, Late<T> late = {});
 
 // Returns the largest magnitude among the first entries of the blocks, or infinity if one is NaN.
 template <class T>

@@ -31,22 +31,23 @@ void encode(Segmented<const T> gradient, std::size_t n, std::uint16_t* residual,
 }
 
 void combine(Messages messages, std::uint16_t* residual, const std::uint16_t* square,
-             std::size_t rows, int bits, std::uint8_t* out) {
-  const std::size_t bytes = record_bytes(bits);
+             std::size_t rows, int bits, std::uint8_t* out, std::size_t stride) {
+  const std::size_t bytes = record_bytes(bits), whole = std::max(rows, stride);
   const auto combine_one =
       with_bits(bits, [](auto kBits) { return PAROPT_DISPATCH(combine_row<kBits()>); });
-  share_rows(rows, [&](std::size_t first, std::size_t end) {
+  const auto of_rows = [&](std::size_t first, std::size_t end) {
     for (std::size_t row = first; row < end; ++row) {
-      const Records records = {messages.bytes + row * bytes, messages.count, rows * bytes};
+      const Records records = {messages.bytes + row * bytes, messages.count, whole * bytes};
       combine_one(records, row_of(residual, row), square + row * kRow, out + row * bytes);
     }
-  });
+  };
+  share_rows(rows, of_rows, messages.count);
 }
 
 template <class T>
 KeyOf<T> decode(Messages messages, std::uint16_t* square, int bits, Update update,
-                Segmented<T> gradient, std::size_t n) {
-  const std::size_t bytes = record_bytes(bits), count = ceil_div(n, kRow);
+                Segmented<T> gradient, std::size_t n, std::size_t stride) {
+  const std::size_t bytes = record_bytes(bits), count = std::max(ceil_div(n, kRow), stride);
   const auto decode_one =
       with_bits(bits, [](auto kBits) { return PAROPT_DISPATCH(decode_row<kBits(), T>); });
   LargestKey<T> largest;
@@ -61,7 +62,8 @@ KeyOf<T> decode(Messages messages, std::uint16_t* square, int bits, Update updat
 #define PAROPT_FEW_BITS(T)                                                                         \
   template void encode(Segmented<const T>, std::size_t, std::uint16_t*, const std::uint16_t*, int, \
                        std::uint8_t*);                                                             \
-  template KeyOf<T> decode(Messages, std::uint16_t*, int, Update, Segmented<T>, std::size_t);
+  template KeyOf<T> decode(Messages, std::uint16_t*, int, Update, Segmented<T>, std::size_t,       \
+                           std::size_t);
 PAROPT_FEW_BITS(float)
 PAROPT_FEW_BITS(double)
 PAROPT_FEW_BITS(Float16)

@@ -44,14 +44,15 @@ template <class T>
 void encode(Segmented<const T> gradient, std::size_t n, std::uint16_t* residual,
             const std::uint16_t* square, int bits, std::uint8_t* out);
 
+// If the call has only a part of each message, `stride` has the rows of a whole one.
 void combine(Messages messages, std::uint16_t* residual, const std::uint16_t* square,
-             std::size_t rows, int bits, std::uint8_t* out);
+             std::size_t rows, int bits, std::uint8_t* out, std::size_t stride = 0);
 
 // Returns the largest key of the entries at multiples of 64. A block turns NaN as a whole, so this
 // spares a pass that looks for one.
 template <class T>
 KeyOf<T> decode(Messages messages, std::uint16_t* square, int bits, Update update,
-                Segmented<T> gradient, std::size_t n);
+                Segmented<T> gradient, std::size_t n, std::size_t stride = 0);
 
 // The magnitude of a float or a double with this key; infinity for a NaN.
 template <class T>

@@ -14,10 +14,10 @@ namespace paropt::few_bits {
 // A row takes several times as long as a row of the simpler kernels, so threads pay sooner.
 constexpr std::size_t kWorkPerEntry = 8;
 
-// Call visit(first, end) for one range of rows on each thread.
+// Call visit(first, end) for one range of rows on each thread. A row has so many `messages`.
 template <class Visit>
-void share_rows(std::size_t rows, const Visit& visit) {
-  parallel_shares(rows, 1, threads_for(rows * kRow * kWorkPerEntry), visit);
+void share_rows(std::size_t rows, const Visit& visit, std::size_t messages = 1) {
+  parallel_shares(rows, 1, threads_for(rows * kRow * kWorkPerEntry * messages), visit);
 }
 
 // Call visit(entries, number) for each row. The last one is padded with zeros.

@@ -39,6 +39,13 @@ void add(T* out, const T* in, std::size_t n) {
   });
 }
 
+template <class T>
+void scale(T* out, T factor, std::size_t n) {
+  parallel_shares(n, 64, threads_for(n), [=](std::size_t first, std::size_t end) {
+    for (std::size_t i = first; i < end; ++i) out[i] *= factor;
+  });
+}
+
 template <class I>
 static bool are_rising(const I* indices, std::size_t k, std::size_t n) {
   std::atomic<bool> all{true};
@@ -254,6 +261,8 @@ float read_all(const float* in, std::size_t n) {
 
 template void add(float*, const float*, std::size_t);
 template void add(double*, const double*, std::size_t);
+template void scale(float*, float, std::size_t);
+template void scale(double*, double, std::size_t);
 template void scatter_add(float*, std::size_t, const std::uint32_t*, const float*, std::size_t,
                           float);
 template void scatter_add(float*, std::size_t, const std::uint64_t*, const float*, std::size_t,

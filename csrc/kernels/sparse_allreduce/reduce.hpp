@@ -13,6 +13,10 @@ namespace paropt {
 template <class T>
 void add(T* out, const T* in, std::size_t n);
 
+// out[i] *= factor for i < n.
+template <class T>
+void scale(T* out, T factor, std::size_t n);
+
 // dense[indices[i]] += scale * values[i] for i < k, in this order; an index may occur repeatedly.
 // The product is rounded before it is added. I is std::uint32_t or std::uint64_t. Throws
 // std::invalid_argument, before anything is written, when an index is not below n.

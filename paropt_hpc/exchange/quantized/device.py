@@ -74,7 +74,7 @@ class Plan:
             self._stages.append(lambda near: cuda.copy(to.start, own.start, len(own), near.stream))
         self._stages.append(lambda near: route.begin("swap", ways[0], ways[1], near))
 
-    def _combine(self, _: int) -> None:
+    def _combine(self, _: range) -> None:
         if out := self._layout.combined:
             cuda, owned, arrived = self._cuda, self._layout.owned, self._layout.arrived
             square, rows = self._square + 2 * owned.start, (owned.stop - owned.start) // ROW

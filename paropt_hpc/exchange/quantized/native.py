@@ -15,13 +15,12 @@ from paropt_hpc.comm.network.emulated_link import sleep_until
 from paropt_hpc.exchange.nodes.layout import Nodes
 from paropt_hpc.exchange.nodes.node_sum import NodeSum, are_even
 from paropt_hpc.exchange.owners import Peers
-from paropt_hpc.exchange.quantized.pipeline import Pipeline
+from paropt_hpc.exchange.quantized.pipeline import Cuts, Pipeline, cuts_of
 from paropt_hpc.exchange.quantized.share import QuantizedShare
 from paropt_hpc.exchange.quantized.values import SURGE, rate_of
 from paropt_hpc.kernels import backend
 from paropt_hpc.kernels._array_list import Vector
 from paropt_hpc.kernels.arrays import Array
-from paropt_hpc.kernels.few_bits import ROW
 
 _FLOAT32 = np.dtype(np.float32)
 
@@ -32,10 +31,8 @@ class Plan(NamedTuple):
     kernels: Any
     n: int
     own: int  # the entries of this rank's share
-    peers: int
-    position: int  # of this rank among them
+    cuts: Cuts
     ranks: Array  # of the peers
-    rows: Array  # the borders of their ranges
     local_size: int  # 0 if every rank counts as a node
     shares: Array  # their borders
     weight: float  # of the node's sum
@@ -88,10 +85,8 @@ class NativeStep:
             kernels=backend.implementation().quantized_kernels(),
             n=n,
             own=self._share.stop - self._share.start,
-            peers=peers.size,
-            position=peers.rank,
+            cuts=cuts_of(quantizer.peer_ranges, peers.rank, 1),
             ranks=np.array(quantizer.ranks, np.int64),
-            rows=_borders(quantizer.ranges) // ROW,
             local_size=0 if node is None else len(shares),
             shares=_borders(shares),
             weight=nodes.count / nodes.size,
@@ -103,8 +98,7 @@ class NativeStep:
         if not self._is_laid_out:
             quantizer.lay_out()
             self._is_laid_out = True
-        sent, arrived, result, _ = quantizer.buffers
-        state = sent, arrived, result, quantizer.square, quantizer.residual, quantizer.owned
+        state = quantizer.native_state()
         entry = (self._transport.fast if self._link else self._transport.shortcuts).few_bits
         rate = rate_of(quantizer.steps + 1)
         peak: float | None = None

@@ -2,6 +2,9 @@
 
 A long share is cut into *segments*, each of which travels while the next is encoded. A segment has
 a piece of each owner's range. Rows are quantized independently, so the segments change no bit.
+
+Threads shorten the passes, but not the calls between them. So a rank with threads takes a *group*
+of segments at a time. Its messages stay the same, and the peers need not know.
 """
 
 import os
@@ -11,9 +14,11 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from typing import NamedTuple
 
+import numpy as np
+
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.core._tags import Tag
-from paropt_hpc.comm.transfers.point_to_point import Message, post
+from paropt_hpc.comm.transfers.point_to_point import Addressed, Message, post
 from paropt_hpc.exchange.nodes.shares import NodePeers
 from paropt_hpc.exchange.owners import Peers, cut, ranges_of
 from paropt_hpc.kernels.arrays import Array
@@ -21,11 +26,12 @@ from paropt_hpc.kernels.few_bits import ROW
 
 _MIN_ROWS = 1024  # of a message, so that its bytes outweigh its calls
 _MAX_SEGMENTS, _IN_FLIGHT, _LATE_SECONDS = 16, 3, 5e-4
+_MIN_GROUPS = 4  # with fewer, too little would travel during the passes
 
 Swap = tuple[list[Array], list[Array]]  # what goes to each peer, and what comes from it
 
 
-Pass = Callable[[int], None]  # the work on the segment with this number
+Pass = Callable[[range], None]  # the work on the segments with these numbers
 
 
 def segment_count(n: int, peers: int) -> int:
@@ -33,6 +39,22 @@ def segment_count(n: int, peers: int) -> int:
     unit = ROW * (peers if peers > 2 else 1)
     length = unit * max(_MIN_ROWS, -(-n // (unit * _MAX_SEGMENTS)))
     return max(1, -(-n // length))
+
+
+class Cuts(NamedTuple):
+    """The pieces of a share, for the native code, which reads this by position."""
+
+    peers: int
+    position: int  # of this rank among them
+    segments: int
+    borders: Array  # in rows: owner by owner, segment by segment
+
+
+def cuts_of(ranges: list[slice], position: int, count: int) -> Cuts:
+    """Return those of the `Layout` of all `count` segments."""
+    owners = ranges if len(ranges) > 2 else ranges[:1]
+    ends = [_piece_of(one, number, count).stop for one in owners for number in range(count)]
+    return Cuts(len(ranges), position, count, np.array([0, *ends], np.int64) // ROW)
 
 
 class Buffers(NamedTuple):
@@ -79,6 +101,7 @@ class Layout:
         self, buffers: Buffers, ranges: list[slice], position: int, number: int, count: int
     ) -> None:
         peers = len(ranges)
+        self.position = position
         self.pieces = [_piece_of(one, number, count) for one in ranges]
         self.owned = self.pieces[position]
         begin = ranges[position].start
@@ -97,13 +120,26 @@ class Layout:
         whole = Run(slice(0, ranges[-1].stop), buffers.sent, buffers.result)
         self.runs = list(map(Run, self.pieces, sent, results)) if count > 1 else [whole]
 
+    def deliver_own_message(self) -> None:
+        """Put it among those that arrive. A blocking swap does so by itself."""
+        own, among_arrived = (way[self.position] for way in self.swaps[0])
+        if own is not among_arrived:
+            among_arrived[:] = own
+
 
 def _piece_of(whole: slice, number: int, count: int) -> slice:
     piece = ranges_of(whole.stop - whole.start, count, ROW)[number]
     return slice(whole.start + piece.start, whole.start + piece.stop)
 
 
-_Queue = deque[tuple[int, Message]]
+class _Group(NamedTuple):
+    """Segments that go through each pass together, and their sends and receives in each stage."""
+
+    numbers: range
+    stages: list[tuple[Addressed, Addressed]]
+
+
+_Queue = deque[tuple[_Group, Message]]
 
 
 class Pipeline:
@@ -130,43 +166,61 @@ class Pipeline:
             for stage in zip(*self._swaps, strict=True)
         ]
         self.bytes_sent = sum(sent for sent, _ in self.volumes)
+        self._groups: dict[int, list[_Group]] = {}  # by their length
 
-    def run(self, encode: Pass, combine: Pass, decode: Pass) -> None:
-        """Take a step; collective over the peers."""
+    def run(self, encode: Pass, combine: Pass, decode: Pass, threads: int = 1) -> None:
+        """Take a step whose passes have so many threads; collective over the peers.
+
+        If there are several segments, `encode` must also deliver this rank's own message.
+        """
         peers = self._peers
         if len(self._swaps) == 1:  # blocking swaps also work on a GPU, and without MPI
             for work, swap in zip((encode, combine), self._swaps[0], strict=False):
-                work(0)
+                work(range(1))
                 peers.swap(*swap)
-            decode(0)
+            decode(range(1))
             return
         for volume in self.volumes:
             self._transport.count_start("swap", self._transport.begin(), *volume)
         patience = peers.outlasting(stages=1) if isinstance(peers, NodePeers) else nullcontext()
         with patience, self._transport.guard:
-            self._overlap(encode, combine, decode)
+            self._overlap(self._groups_for(threads), encode, combine, decode)
 
-    def _overlap(self, encode: Pass, combine: Pass, decode: Pass) -> None:
-        waiting, sent, results = deque(range(len(self._swaps))), _Queue(), _Queue()
+    def _groups_for(self, threads: int) -> list[_Group]:
+        count = len(self._swaps)
+        length = max(1, min(threads, count // _MIN_GROUPS))
+        if length not in self._groups:
+            starts = range(0, count, length)
+            self._groups[length] = [self._group(range(count)[i : i + length]) for i in starts]
+        return self._groups[length]
+
+    def _group(self, numbers: range) -> _Group:
+        def addressed(ways: Sequence[list[Array]]) -> Addressed:
+            return [(self._ranks[i], way[i]) for way in ways for i in self._others if way[i].size]
+
+        stages = []
+        for swaps in zip(*(self._swaps[number] for number in numbers), strict=True):
+            outgoing, incoming = zip(*swaps, strict=True)
+            stages.append((addressed(outgoing), addressed(incoming)))
+        return _Group(numbers, stages)
+
+    def _overlap(self, groups: list[_Group], encode: Pass, combine: Pass, decode: Pass) -> None:
+        waiting, sent, results = deque(groups), _Queue(), _Queue()
         while waiting or sent or results:
             has_room = waiting and len(sent) + len(results) < _IN_FLIGHT
             ready = None if has_room else self._poll(sent, results)
             if waiting and not ready:  # a long link needs more in flight
-                encode(number := waiting.popleft())
-                swaps = self._swaps[number]
-                queue = sent if len(swaps) > 1 else results
-                queue.append((number, self._post(Tag.SWAP, swaps[0])))
-                own, among_arrived = (way[self._peers.rank] for way in swaps[0])
-                if own is not among_arrived:
-                    among_arrived[:] = own
+                encode((group := waiting.popleft()).numbers)
+                queue = sent if len(group.stages) > 1 else results
+                queue.append((group, post(self._transport, Tag.SWAP, *group.stages[0])))
                 continue
-            number, message = (queue := ready or sent or results).popleft()
+            group, message = (queue := ready or sent or results).popleft()
             message.wait("swap")
             if queue is results:
-                decode(number)
+                decode(group.numbers)
                 continue
-            combine(number)
-            results.append((number, self._post(Tag.SWAP_BACK, self._swaps[number][1])))
+            combine(group.numbers)
+            results.append((group, post(self._transport, Tag.SWAP_BACK, *group.stages[1])))
 
     def _poll(self, *queues: _Queue) -> _Queue | None:
         """Return a queue whose first message ends soon. MPI moves data only inside its calls."""
@@ -176,7 +230,3 @@ class Pipeline:
                 os.sched_yield()
         self._transport.count_wait("swap", began)
         return found
-
-    def _post(self, tag: Tag, swap: Swap) -> Message:
-        ways = ([(self._ranks[i], way[i]) for i in self._others if way[i].size] for way in swap)
-        return post(self._transport, tag, *ways)

@@ -9,7 +9,14 @@ from paropt_hpc.exchange._mean import State
 from paropt_hpc.exchange.nodes.layout import Nodes
 from paropt_hpc.exchange.nodes.shares import on_host
 from paropt_hpc.exchange.owners import Peers
-from paropt_hpc.exchange.quantized.pipeline import Buffers, Layout, Pipeline, segment_count
+from paropt_hpc.exchange.quantized.passes import run_passes
+from paropt_hpc.exchange.quantized.pipeline import (
+    Buffers,
+    Layout,
+    Pipeline,
+    cuts_of,
+    segment_count,
+)
 from paropt_hpc.exchange.quantized.values import SURGE, VECTORS, Passes, Quantizer, if_any, rate_of
 from paropt_hpc.kernels import few_bits, reference
 from paropt_hpc.kernels._array_list import Vector
@@ -29,7 +36,7 @@ class QuantizedShare(Quantizer):
         The rank of each peer, and the entries that it receives from all.
     segment_count : int
         Equal on all peers.
-    buffers, pipeline
+    buffers, cuts, pipeline
         After `lay_out`.
     """
 
@@ -50,7 +57,6 @@ class QuantizedShare(Quantizer):
         self._size = nodes.size
         self._laid_out_for: int | None = None  # bits
         self._segments: list[Layout] = []
-        self._may_be_native = False
         self.prepare(bits)
 
     @property
@@ -63,7 +69,6 @@ class QuantizedShare(Quantizer):
         transport = self.comm._transport
         if transport.has_mpi and (self.comm.shape.nodes > 1 or transport.options.link):
             self.segment_count = segment_count(len(self.square), self._peers.size)
-        self._may_be_native = self.segment_count == 1
 
     def new_buffers(self, allocate: Callable[[int, int], Array]) -> Buffers:
         """Return room for the messages, from a function like `Passes.buffer`."""
@@ -71,7 +76,7 @@ class QuantizedShare(Quantizer):
         owned = self.peer_ranges[peers.rank]
         arrived = allocate(1, peers.size * nbytes(owned.stop - owned.start, self.bits))
         sent = arrived[:0]
-        if peers.size > 2 or self._may_be_native:  # the native step always encodes apart
+        if peers.size > 2:
             sent = allocate(0, nbytes(len(self.square), self.bits))
         return Buffers(sent, arrived, sent, nbytes(ROW, self.bits))
 
@@ -85,8 +90,14 @@ class QuantizedShare(Quantizer):
             Layout(self.buffers, self.peer_ranges, self._peers.rank, number, self.segment_count)
             for number in range(self.segment_count)
         ]
+        self.cuts = cuts_of(self.peer_ranges, self._peers.rank, self.segment_count)
         self.pipeline = Pipeline(self.comm, self._peers, self.ranks, self._segments)
         self._laid_out_for = self.bits
+
+    def native_state(self) -> tuple[Array, ...]:
+        """Return the vectors for the native code, after `lay_out`."""
+        sent, arrived, result, _ = self.buffers
+        return sent, arrived, result, self.square, self.residual, self.owned
 
     def average(self, own: Array) -> int:
         """Replace the share by the mean of the peers; return the bytes sent. It checks `own`."""
@@ -95,7 +106,7 @@ class QuantizedShare(Quantizer):
         if self.segment_count > 1:
             self.average_into(own, own)
         else:
-            self._step(self._encode_checked, self._decode_checked, own, own)
+            self._checked_step(own, own)
         return self.pipeline.bytes_sent
 
     def average_into(self, source: Vector, target: Vector) -> float:
@@ -105,61 +116,46 @@ class QuantizedShare(Quantizer):
         """
         kernels = implementation(for_arrays=True)
         if kernels is reference:
-            return self._step(self._encode_checked, self._decode_checked, source, target)
-        return self._step(kernels.few_bits_encode, kernels.few_bits_decode, source, target)
+            self._checked_step(source, target)
+            return math.inf
+        self.lay_out()
+        rate = rate_of(self.steps + 1)
+        state = self.native_state()
+        passes = kernels.few_bits_passes(source, target, self.cuts, state, self.bits, rate, SURGE)
+        peak = run_passes(self.pipeline, passes)
+        self.steps += 1
+        return peak
 
-    def _step(
-        self,
-        encode: Callable[..., None],
-        decode: Callable[..., float],
-        source: Vector,
-        target: Vector,
-    ) -> float:
+    def _checked_step(self, source: Array, target: Array) -> None:
+        """Take a step by the kernels that check their arrays, on the host or on a GPU."""
         self.lay_out()
         bits = self.bits
         square = self.square
         rate = rate_of(self.steps + 1)
-        peaks = [0.0]
+        is_cut = self.segment_count > 1
 
-        def encode_segment(number: int) -> None:
-            for at, sent, _ in self._segments[number].runs:
+        def encode(group: range) -> None:
+            segment = self._segments[group.start]
+            for at, sent, _ in segment.runs:
                 residual = self.residual[at] if len(self.residual) else None
-                encode(source, residual, square[at], bits, sent, at.start)
+                few_bits.encode(source[at] if is_cut else source, residual, square[at], bits, sent)
+            if is_cut:
+                segment.deliver_own_message()
 
-        def combine_segment(number: int) -> None:
-            segment = self._segments[number]
+        def combine(group: range) -> None:
+            segment = self._segments[group.start]
             residual = if_any(self.owned[segment.in_range])
             few_bits.combine(
                 segment.arrived, residual, square[segment.owned], bits, segment.combined
             )
 
-        def decode_segment(number: int) -> None:
-            for at, _, result in self._segments[number].runs:
-                peaks.append(decode(result, square[at], bits, rate, target, SURGE, at.start))
+        def decode(group: range) -> None:
+            for at, _, result in self._segments[group.start].runs:
+                mean = target[at] if is_cut else target
+                few_bits.decode(result, square[at], bits, rate, mean, surge=SURGE)
 
-        self.pipeline.run(encode_segment, combine_segment, decode_segment)
+        self.pipeline.run(encode, combine, decode)  # one segment at a time
         self.steps += 1
-        return max(peaks)
-
-    def _encode_checked(
-        self, source: Array, residual: Array, square: Array, bits: int, out: Array, first: int
-    ) -> None:
-        part = source[first : first + len(square)] if self.segment_count > 1 else source
-        few_bits.encode(part, residual, square, bits, out)
-
-    def _decode_checked(
-        self,
-        messages: Array,
-        square: Array,
-        bits: int,
-        rate: float,
-        target: Array,
-        surge: float,
-        first: int,
-    ) -> float:
-        part = target[first : first + len(square)] if self.segment_count > 1 else target
-        few_bits.decode(messages, square, bits, rate, part, surge=surge)
-        return math.inf
 
     def state_dict(self) -> State:
         """See `Share`."""

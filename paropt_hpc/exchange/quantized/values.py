@@ -4,6 +4,7 @@
 combines the messages, and every rank decodes the same result.
 """
 
+import math
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -12,7 +13,7 @@ import numpy as np
 from ml_dtypes import bfloat16
 
 from paropt_hpc.exchange.owners import Peers, allreduce, bytes_sent, shards_of
-from paropt_hpc.kernels import few_bits
+from paropt_hpc.kernels import backend, few_bits
 from paropt_hpc.kernels._aligned import aligned_zeros
 from paropt_hpc.kernels.arrays import Array, Scratch
 from paropt_hpc.kernels.few_bits import ROW, nbytes, padded
@@ -47,6 +48,25 @@ class Passes:
     def buffer(self, number: int, size: int) -> Array:
         """Return the first or the second buffer for messages."""
         return self._scratch[number].take(size, np.uint8, self._xp)
+
+
+class UncheckedPasses(Passes):
+    """Those of the host, for callers that make all arrays themselves.
+
+    The native kernels still check types and lengths. Python's checks of each piece of a gradient
+    would take as long as many threads need for the pass.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        if backend.name() == "native":
+            kernels = backend.implementation()
+            self.encode = kernels.few_bits_encode
+            self.decode = partial(_with_surge, kernels.few_bits_decode)
+
+
+def _with_surge(decode: Callable[..., Any], *arguments: Any, surge: float = math.inf) -> None:
+    decode(*arguments, surge)
 
 
 class Quantizer:

@@ -45,28 +45,24 @@ def test_any_bytes_decode_as_by_the_reference(path, dtype):
 
 
 @each_dtype
-def test_a_pass_may_overwrite_the_late_messages_that_it_applies(path, dtype):
+def test_a_pass_may_begin_inside_its_vector(path, dtype):
     n = 3000
     nodes = Nodes(n, dtype, 2)
     for step in range(2):
-        before = nodes.copies.copy(), nodes.square
         nodes.step(hard_sources(n, 2, dtype, step))
-    (own, other, _), old_square = before
+    (own, other, _), square, errors = nodes.copies.copy(), nodes.square, nodes.errors[0]
     given = hard_sources(n, 2, dtype, 2)
-    sent, late_sent, square = nodes.sent[:2].copy(), nodes.sent[1].copy(), nodes.square
-    errors, new_error = nodes.errors[0], np.empty_like(nodes.errors[0])
     expected = nodes.step(given)
 
+    sent, new_error, new_square = nodes.sent[:2].copy(), np.empty_like(errors), 0 * square
+    sent[0] = 0
     longer = np.concatenate([np.ones(256, dtype), given[0]])
-    late = _changes.Late([(sent[0], own)], old_square)
-    _changes.encode(longer, own, errors, square, sent[0], new_error, 256, late)
-    sent[1] = nodes.sent[1]
-    late = _changes.Late([(late_sent, other)], old_square)
+    _changes.encode(longer, own, errors, square, sent[0], new_error, 256)
     senders = Senders(sent.ravel(), other, own, 0)
-    peak = _changes.decode(senders, square, 1 / 4, 1.5, old_square, longer, 256, late)
+    peak = _changes.decode(senders, square, 1 / 4, 1.5, new_square, longer, 256)
     assert longer[256:].tobytes() == expected.tobytes()
     assert (new_error == nodes.errors[0]).all()
-    assert (old_square == nodes.square).all()
+    assert (new_square == nodes.square).all()
     assert peak >= np.nan_to_num(abs(expected[::128]), nan=np.inf, posinf=np.inf).max()
 
 

@@ -31,7 +31,7 @@ from paropt_hpc.kernels import (
     subspace,
     topk,
 )
-from paropt_hpc.kernels.reference import tolerance, zero_codec
+from paropt_hpc.kernels.reference import tolerance, vectors, zero_codec
 from paropt_hpc.kernels.reference.moves import ORDER_MOVES
 from paropt_hpc.train import AdamW
 
@@ -50,6 +50,8 @@ NO_KERNELS = [
 ]
 # tests/unit/averaging compares these, also with threads, and tests/mpi/gossip the gaps.
 OF_ARRAY_LISTS = ["copy_vector", "worst_entry", "with_gaps"]
+# tests/mpi/exchange/quantized/test_native.py compares these with a rank of reference kernels.
+OF_STEPS = ["few_bits_passes", "changes_passes"]
 # Its reference has simpler moves; see the last test.
 UNLIKE_ITS_REFERENCE = ["improve_tours"]
 
@@ -107,6 +109,14 @@ def sums():
         reduce.add(total, other)
         reduce.scatter_add(total, indices, values.astype(dtype), 0.3)
         yield total
+
+
+@compares("scale")
+def products():
+    for dtype in "f4", "f8":
+        vector = drawn(10 * N, dtype)
+        (_native if backend.name() == "native" else vectors).scale(vector, 1 / 3)
+        yield vector
 
 
 @compares("sgd_step")
@@ -392,7 +402,7 @@ def test_a_kernel_has_the_bits_of_its_reference(name, short_grain, called):
 def test_every_kernel_has_a_case():
     functions = {name for name, _ in inspect.getmembers(_native, inspect.isbuiltin)}
     compared = {name for case in CASES.values() for name in case.kernels}
-    assert functions - compared == {*NO_KERNELS, *OF_ARRAY_LISTS, *UNLIKE_ITS_REFERENCE}
+    assert functions - compared == {*NO_KERNELS, *OF_ARRAY_LISTS, *OF_STEPS, *UNLIKE_ITS_REFERENCE}
 
 
 def test_improved_tours_are_as_short_as_the_reference_and_alike_on_any_threads(short_grain):

@@ -11,10 +11,11 @@ from paropt_hpc.exchange._mean import State
 from paropt_hpc.exchange.quantized.changes.room import Room
 from paropt_hpc.exchange.quantized.changes.segments import Segment
 from paropt_hpc.exchange.quantized.changes.vectors import add_error, keep_finite, new_vectors
-from paropt_hpc.exchange.quantized.pipeline import Pipeline, segment_count
+from paropt_hpc.exchange.quantized.passes import Rooms, run_passes
+from paropt_hpc.exchange.quantized.pipeline import Pipeline, cuts_of, segment_count
 from paropt_hpc.exchange.quantized.share import QuantizedShare
-from paropt_hpc.exchange.quantized.values import rate_of
-from paropt_hpc.kernels import _changes
+from paropt_hpc.exchange.quantized.values import SURGE, rate_of
+from paropt_hpc.kernels import _changes, backend
 from paropt_hpc.kernels._array_list import Vector, copy_vector
 from paropt_hpc.kernels.arrays import Array
 
@@ -53,12 +54,16 @@ class Copies:
             Segment(self._vectors, ranges, peers.rank, number, count) for number in range(count)
         ]
         self.pipeline = Pipeline(quantizer.comm, peers, quantizer.ranks, self._segments)
-        self._free_rooms: list[Array] = []  # for the late messages of a segment in flight
+        self._cuts = cuts_of(ranges, peers.rank, count)
+        self._rooms = Rooms()
 
     def native_state(self) -> tuple[Array, ...] | None:
         """See `native.NativeCopies`."""
         if len(self._segments) > 1 or self._lacks_mirrors:
             return None
+        return self._all_vectors()
+
+    def _all_vectors(self) -> tuple[Array, ...]:
         vectors = self._vectors
         own = vectors.own
         owner = vectors.owner
@@ -80,38 +85,32 @@ class Copies:
         if self._lacks_mirrors:
             self._restore_mirrors()
         rate = rate_of(self._quantizer.steps + 1)
-        if len(self._segments) == 1:
-            self._catch_up()
-        segments = self._segments
+        if not self._is_on_host or backend.name() != "native":
+            return self._by_kernels(source, target, rate)
         is_late, self.is_late = self.is_late, False
-        rooms: dict[int, Array] = {}
+        state = self._cuts, self._all_vectors(), self._vectors.mean.itemsize
+        passes = backend.implementation().changes_passes(
+            source, target, *state, is_late, rate, SURGE
+        )
+        rooms = self._rooms if is_late and len(self._segments) > 1 else None
+        return run_passes(self.pipeline, passes, rooms, decodes=target is not None)
+
+    def _by_kernels(self, source: Vector, target: Vector | None, rate: float) -> float:
+        self._catch_up()
+        segments = self._segments
         peaks = [0.0]
 
-        def encode(number: int) -> None:
-            segments[number].encode(source, is_late=is_late)
-            if is_late:
-                rooms[number] = self._room()
-                segments[number].keep_messages(0, rooms[number])
+        def encode(group: range) -> None:
+            segments[group.start].encode(source)
+            if len(segments) > 1:
+                segments[group.start].deliver_own_message()
 
-        def combine(number: int) -> None:
-            segments[number].combine(is_late=is_late)
-            if is_late:
-                segments[number].keep_messages(1, rooms[number])
-
-        def decode(number: int) -> None:
+        def decode(group: range) -> None:
             if target is not None:
-                peaks.append(segments[number].decode(target, rate, is_late=is_late))
-            if is_late:
-                self._free_rooms.append(rooms.pop(number))
+                peaks.append(segments[group.start].decode(target, rate))
 
-        self.pipeline.run(encode, combine, decode)
+        self.pipeline.run(encode, lambda group: segments[group.start].combine(), decode)
         return max(peaks)
-
-    def _room(self) -> Array:
-        if self._free_rooms:
-            return self._free_rooms.pop()
-        first = self._segments[0]  # which has the longest pieces
-        return np.empty(len(first.mirrors) * max(map(len, first.swaps[0][0])), np.uint8)
 
     def prime(self, source: Vector) -> None:
         """Bring new copies near the source, by messages in 4 bits; collective over the peers."""
@@ -137,7 +136,7 @@ class Copies:
         for message in vectors.sent, vectors.arrived, vectors.result:
             _changes.write_no_change(message, vectors.mean.dtype)
         rate = rate_of(self._quantizer.steps + 1)
-        peak = max(segment.decode(target, rate, is_late=False) for segment in self._segments)
+        peak = max(segment.decode(target, rate) for segment in self._segments)
         for copy in vectors.own.copy, vectors.mirrors, vectors.mean:
             keep_finite(copy)
         return peak

@@ -11,13 +11,14 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 from placed_ranks import placed
+from thread_counts import threads_on_short_loops
 
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange import FewBits
 from paropt_hpc.exchange.quantized import native, pipeline
 from paropt_hpc.exchange.quantized.changes import copies
-from paropt_hpc.kernels import _changes
+from paropt_hpc.kernels import _changes, backend
 
 pytestmark = [
     pytest.mark.mpi(min_size=2),
@@ -189,6 +190,19 @@ def test_segments_with_late_messages_change_no_bit(comm, monkeypatch, dtype):
     if WORLD.rank == 1:
         monkeypatch.setenv("PAROPT_BACKEND", "reference")
     assert outcome(comm, WITH_COPIES, dtype, is_strided=True) == whole
+
+
+@each_dtype
+@each_mean
+def test_groups_of_segments_on_unequal_threads_change_no_bit(comm, monkeypatch, options, dtype):
+    whole = outcome(comm, options, dtype)
+    monkeypatch.setattr(pipeline, "_MIN_ROWS", 1)
+    with threads_on_short_loops((3, 1, 5)[WORLD.rank % 3]):
+        assert outcome(comm, options, dtype, is_strided=WORLD.rank == 2) == whole
+        if WORLD.rank == 1:
+            monkeypatch.setenv("PAROPT_BACKEND", "reference")
+            backend.implementation.cache_clear()
+        assert outcome(comm, options, dtype) == whole
 
 
 def test_a_long_step_has_no_pass_for_the_copies_alone(comm, monkeypatch):
