@@ -177,6 +177,8 @@ void bind_threads(py::module_& m) {
   // A poll that it waits for may call an operation that the program has written in Python.
   m.def("lend_gpu_context", &paropt::InGpuContext::lend, py::arg("context"),
         py::call_guard<WithoutGil>());
+  m.def("divided_segment", &paropt::tolerance::divided_segment, py::arg("blocks"), py::arg("item"),
+        py::arg("nodes"), py::arg("threads"), py::arg("width"));
   m.def("touched_by_thread", &paropt::touched_by_thread,
         "The bytes that each OpenMP thread has read and written in sums and copies so far.");
 }

@@ -12,10 +12,17 @@ namespace {
 
 // Bytes of a rank's stripe of a slab. A node's sum and the rejected blocks each need that room.
 constexpr std::size_t kMaxStripe = 4 * 1024 * 1024;
-constexpr std::size_t kMinChunk = 16;             // blocks that are worth a message of their own
-constexpr std::size_t kMaxWithSample = 4 * 1024;  // bytes of the exact entries
+constexpr std::size_t kLoneSlab = 2 * kMaxStripe;  // if every rank is a node, and so needs no sum
+constexpr std::size_t kMinChunk = 16;              // blocks that are worth a message of their own
+constexpr std::size_t kMaxWithSample = 4 * 1024;   // bytes of the exact entries
 // Beyond so many nodes, recursive doubling would send the sample too often.
 constexpr int kFewNodes = 4;
+
+// What the first rank of a node tells the others after the sum of the sample.
+struct Choices {
+  Widths widths;
+  std::size_t threads;
+};
 
 // The rest of a vector of so many bytes.
 Ranges complement(const Ranges& ranges, std::size_t bytes) {
@@ -71,12 +78,13 @@ class Allreduce {
  private:
   static constexpr std::size_t kBlockBytes = RoundingRing<T>::kBlockBytes;
 
-  // Sum the sample and set the widths. Returns the result for the first bytes of `exact`.
+  // Sum the sample, and set the widths and the threads. Returns the result for the first bytes of
+  // `exact`.
   const T* choose_widths(const Pieces& rounded, const Pieces& exact, std::size_t exact_bytes) {
     const std::size_t blocks = rounded.bytes() / kBlockBytes;
     const std::size_t size = sample_size(blocks);
-    const Range summed{sizeof(Widths), exact_bytes + size * sizeof(Sampled<T>)};
-    char* const memory = plan_.workspace.sample.take(summed.end());
+    const Range summed{sizeof(Choices), exact_bytes + size * sizeof(Sampled<T>)};
+    char* const memory = plan_.workspace.sample.take(summed.end() + sizeof(T));
     char* const sums = memory + summed.begin;
     auto* const sample = reinterpret_cast<Sampled<T>*>(sums + exact_bytes);
     exact.read(0, exact_bytes, sums);
@@ -88,15 +96,28 @@ class Allreduce {
     if (!node_ || node_->rank() == 0) {
       const int nodes = plan_.team.size();
       for (std::size_t i = 0; i < size; ++i) sample[i].of_node = magnitudes_of(sample[i].numbers);
-      const auto sum = nodes <= kFewNodes ? recursive_doubling : halving_doubling;
-      sum(plan_.channel, plan_.team, {0, summed.bytes}, plan_.fold.partial(), sums, sums);
-      new (memory) Widths(widths_for(sample, size, nodes, plan_.rtol));
+      const std::size_t threads = sum_among_nodes(sums, summed.bytes, blocks >= kMinDividedBlocks);
+      new (memory) Choices{widths_for(sample, size, nodes, plan_.rtol), threads};
     }
-    if (node_) shared_broadcast(*node_, 0, memory, sizeof(Widths) + exact_bytes);
-    std::memcpy(&plan_.widths, memory, sizeof(Widths));
+    if (node_) shared_broadcast(*node_, 0, memory, sizeof(Choices) + exact_bytes);
+    const auto* const choices = reinterpret_cast<const Choices*>(memory);
+    plan_.widths = choices->widths;
+    plan_.threads = choices->threads;
     T* const results = reinterpret_cast<T*>(sums);
     for (std::size_t i = 0; i < exact_bytes / sizeof(T); ++i) results[i] /= plan_.fold.divisor;
     return results;
+  }
+
+  // All nodes must cut their messages alike. So for a long vector, a further number after the
+  // `sums` counts their threads. Returns their mean, rounded up.
+  std::size_t sum_among_nodes(char* sums, std::size_t bytes, bool is_long) {
+    const int nodes = plan_.team.size();
+    T* const threads = reinterpret_cast<T*>(sums + bytes);
+    if (is_long) *threads = plan_.channel.threads.threads_for(SIZE_MAX);
+    const auto sum = nodes <= kFewNodes ? recursive_doubling : halving_doubling;
+    sum(plan_.channel, plan_.team, {0, bytes + is_long * sizeof(T)}, plan_.fold.partial(), sums,
+        sums);
+    return is_long ? ceil_div(static_cast<std::size_t>(*threads), nodes) : 1;
   }
 
   void reduce_exactly(const Pieces& in, const Pieces& out) {
@@ -129,14 +150,16 @@ class Allreduce {
     // then holds the whole slab.
     const bool scatters = 2 * stripes_for(all.bytes) > largest;
     const int stripes = stripes_for(scatters ? all.bytes : std::min(all.bytes, kMaxStripe));
-    const std::size_t most = kMaxStripe * (largest == 1 ? 2 : scatters ? stripes : 1);
-    const std::size_t slabs = ceil_div(all.bytes, most);
-    for (std::size_t index = 0; index < slabs; ++index) {
-      const Part slab(all.in, all.out, {Range{0, all.bytes}.chunk(index, slabs, kBlockBytes)});
+    const std::size_t most = largest == 1 ? kLoneSlab : kMaxStripe * (scatters ? stripes : 1);
+    // A node's sum has room for one slab, so slabs are joined only if every rank is a node.
+    for (Ranges slabs : slabs_of(all.bytes, most, kBlockBytes, largest == 1 && plan_.threads > 1)) {
+      const std::size_t begin = slabs.front().begin;
+      const Part part(all.in, all.out, {Range{begin, total(slabs)}});
+      for (Range& slab : slabs) slab.begin -= begin;
       if (node_) {
-        reduce_by_levels(slab, stripes, scatters);
+        reduce_by_levels(part, stripes, scatters);
       } else {
-        RoundingRing<T>(plan_, slab.in, slab.out).run();
+        RoundingRing<T>(plan_, part.in, part.out, slabs).run();
       }
     }
   }
@@ -152,7 +175,7 @@ class Allreduce {
       sums += own.begin;
     }
     const Pieces stripe(sums, own.bytes);
-    if (own.bytes > 0) RoundingRing<T>(plan_, stripe, stripe).run();
+    if (own.bytes > 0) RoundingRing<T>(plan_, stripe, stripe, {{0, own.bytes}}).run();
     shared_allgather(*node_, shares, sums, true, slab.out, slab.bytes);
   }
 
@@ -163,6 +186,18 @@ class Allreduce {
 };
 
 }  // namespace
+
+std::size_t divided_segment(std::size_t blocks, std::size_t item, std::size_t nodes,
+                            std::size_t threads, int width) {
+  if (blocks < kMinDividedBlocks || threads == 1) return 0;
+  std::size_t shortest = SIZE_MAX;
+  for (const Ranges& slabs : slabs_of(blocks * kBlock * item, kLoneSlab, kBlock * item, true)) {
+    RingLayout layout(slabs, nodes, kBlock * item);
+    if (!layout.cut_for_threads(threads, kMaxSegmentBytes / record_bytes(width))) return 0;
+    shortest = std::min(shortest, layout.longest_segment());
+  }
+  return shortest;
+}
 
 void allreduce(Lane& lane, Workspace& workspace, const Reduction& reduction, const Pieces& in,
                const Pieces& out) {

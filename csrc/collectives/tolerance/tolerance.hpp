@@ -16,15 +16,17 @@
 
 namespace paropt::tolerance {
 
-// The memory of one lane, at most 15 MB.
+// The memory of one lane, at most 15 MB, or 22 MB if the ranks have threads.
 struct Workspace {
   Buffer sample;
   Buffer node_sum;
   Buffer rejected;
   Buffer messages;
+  Buffer verdicts;
 
   std::size_t bytes() const {
-    return sample.bytes() + node_sum.bytes() + rejected.bytes() + messages.bytes();
+    return sample.bytes() + node_sum.bytes() + rejected.bytes() + messages.bytes() +
+           verdicts.bytes();
   }
 };
 
@@ -37,6 +39,11 @@ struct Reduction {
   Ranges rounded;
   const Kernels* kernels;
 };
+
+// For tests of any number of nodes, each of one rank: the blocks that the threads share in a
+// segment of codes of this width, or 0 if a ring would not divide its segments.
+std::size_t divided_segment(std::size_t blocks, std::size_t item, std::size_t nodes,
+                            std::size_t threads, int width);
 
 // Collective over a lane of several nodes; throws as its collectives do. The vectors overlap only
 // entry by entry, and are contiguous for a sum.
