@@ -9,6 +9,7 @@ namespace {
 
 using few_bits::kRow;
 constexpr std::size_t kEntriesPerPoll = 256 * kRow;
+constexpr std::size_t kEntriesPerThread = 1024 * kRow;  // of a group of segments
 
 template <class T>
 class Step {
@@ -73,13 +74,14 @@ class Step {
         neighbors_[j].message = reinterpret_cast<const std::uint8_t*>(arrivals[j]);
         if (threaded_) copy_own(plan_.messages[1 + j] + at, arrivals[j], bytes);
       }
-      if (!threaded_) run(segment(t), true, false);
+      if (!threaded_) return run(segment(t), true, false);
+      if (t + 1 < start_of(group_of(t) + 1)) return;
+      find_copies(now_, group(t).first, true);
+      run(group(t), true, false);
     };
     const Pieces message(plan_.messages[0], counts_at_ + sizeof(Nonfinite));
-    exchange({message, stride(), count_, plan_.messages.data() + 1, producer(), consume});
-    if (!threaded_) return;
-    find_copies(now_, 0, true);
-    run({0, plan_.n}, true, false);
+    const std::size_t ahead = 1 + ceil_div(count_, groups_);  // a group travels during each pass
+    exchange({message, stride(), count_, plan_.messages.data() + 1, producer(), consume, ahead});
   }
 
   void overlapped() {
@@ -103,10 +105,9 @@ class Step {
     }
   }
 
-  // A segment is too short for a team of threads, which therefore takes the whole vector at once.
   auto producer() {
     return [this](std::size_t t) {
-      if (!threaded_ || t == 0) run(threaded_ ? Entries{0, plan_.n} : segment(t), false, true);
+      if (t == start_of(group_of(t))) run(group(t), false, true);
       if (plan_.bits && t + 1 == count_) write_counts();
     };
   }
@@ -169,6 +170,19 @@ class Step {
   Entries segment(std::size_t t) const {
     return {t * length_, std::min(length_, plan_.n - t * length_)};
   }
+  // A segment is too short for a team of threads, which therefore takes a group of them at once.
+  // The whole vector would leave the caches between the two passes.
+  std::size_t count_groups() const {
+    if (!threaded_) return std::max<std::size_t>(1, count_);
+    const std::size_t entries = plan_.kernels->threads(plan_.n) * kEntriesPerThread;
+    return std::clamp<std::size_t>(plan_.n / entries, 1, count_);
+  }
+  std::size_t start_of(std::size_t group) const { return ceil_div(group * count_, groups_); }
+  std::size_t group_of(std::size_t t) const { return t * groups_ / count_; }
+  Entries group(std::size_t t) const {
+    const std::size_t first = start_of(group_of(t)) * length_;
+    return {first, std::min(plan_.n, start_of(group_of(t) + 1) * length_) - first};
+  }
   std::size_t stride() const { return plan_.message_bytes(length_); }
 
   Lane& lane_;
@@ -181,7 +195,8 @@ class Step {
       std::max(kRow, segment_limit(lane_, now_, plan_.n * sizeof(T)) / sizeof(T) / kRow * kRow);
   const std::size_t count_ = ceil_div(plan_.n, length_);  // of the segments
   const std::size_t counts_at_ = plan_.message_bytes(plan_.n);
-  const bool threaded_ = plan_.kernels->uses_threads(plan_.n);
+  const bool threaded_ = plan_.kernels->threads(plan_.n) > 1;
+  const std::size_t groups_ = count_groups();
   std::vector<Neighbor<T>> neighbors_;
   Nonfinite found_;
   Outcome outcome_;

@@ -124,6 +124,7 @@ class ByMessages : Route {
   }
 
   bool is_used() const { return window_ > 0; }
+  std::size_t window() const { return window_; }
 
   // Whether the oldest segment is late, and there is room for another. A long link needs many in
   // flight. On a fast one they would only leave the cache, and delay each other's handshakes.
@@ -220,7 +221,8 @@ void run_pipeline(Lane& lane, const Board& board, const Neighborhood& neighborho
     // One segment ahead hides the neighbors' jitter. Offering more could wait for a slot for ever.
     const std::size_t ahead = std::min(segments.count, t + 2);
     near.offer(std::min(produced, ahead));
-    while (produced < ahead || (produced < segments.count && far.wants_more())) {
+    const std::size_t due = std::min(segments.count, t + std::min(segments.ahead, far.window()));
+    while (produced < std::max(ahead, due) || (produced < segments.count && far.wants_more())) {
       segments.produce(produced);
       far.post(produced++);
       near.offer(std::min(produced, ahead));

@@ -26,6 +26,7 @@ struct Segments {
   char* const* incoming;
   std::function<void(std::size_t)> produce;
   std::function<void(std::size_t, const Arrivals&)> consume;  // may overwrite what it has sent
+  std::size_t ahead = 2;  // segments that are sent before the first of them is awaited
 };
 
 // How many of the `bytes` of a vector a segment should stand for at most; the same for neighbors.

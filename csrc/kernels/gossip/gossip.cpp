@@ -56,12 +56,12 @@ Nonfinite run(const Pass<T>& pass) {
   return {all, nans};
 }
 
-bool uses_threads(std::size_t n) { return threads_for_nested(kWorkPerEntry * n) > 1; }
+std::size_t threads(std::size_t n) { return threads_for_nested(kWorkPerEntry * n); }
 
 }  // namespace
 
 const Kernels& kernels() {
-  static const Kernels table{{run<float>, run<double>}, uses_threads};
+  static const Kernels table{{run<float>, run<double>}, threads};
   return table;
 }
 

@@ -66,7 +66,7 @@ using RunPass = Nonfinite (*)(const Pass<T>&);
 // What the module _native hands to _mpi, as in sparse_kernels.hpp.
 struct Kernels {
   std::tuple<RunPass<float>, RunPass<double>> run;
-  bool (*uses_threads)(std::size_t n);  // in a pass over so many parameters
+  std::size_t (*threads)(std::size_t n);  // of a pass over so many parameters
 };
 
 constexpr char kKernelsName[] = "paropt_hpc._native.gossip_kernels";  // of the capsule
