@@ -34,6 +34,7 @@ DTYPES = tuple(
 """Dtypes that our kernels reduce. 16-bit floats are summed in float32 and rounded once."""
 
 FLOATS = DTYPES[:2]
+_BYTE = np.dtype(np.uint8)
 """Dtypes of a weighted average, as in gossip."""
 
 
@@ -117,6 +118,9 @@ def pair_on_gpu(
 
 def as_bytes(buffer: object, name: str = "buffer", *, writable: bool = True) -> NDArray[np.uint8]:
     """View a contiguous array of plain numbers as bytes; `name` is for error texts."""
+    is_bytes = type(buffer) is np.ndarray and buffer.dtype is _BYTE and buffer.ndim == 1
+    if is_bytes and buffer.flags.carray:  # as all our messages are
+        return buffer
     array = _as_array(buffer, name)
     if array.dtype.hasobject:
         raise TypeError(f"{name} must hold plain numbers, got dtype {array.dtype}")

@@ -62,7 +62,11 @@ class DelayedSend:
 
     def posted(self, seconds: float) -> Any:
         """Return the request, if the message passes the link within some seconds."""
-        return self._begun.result() if futures.wait([self._begun], seconds).done else None
+        try:
+            self._begun.exception(seconds)  # waits, but does not raise an error of the send
+        except TimeoutError:
+            return None
+        return self._begun.result()
 
 
 @functools.cache
