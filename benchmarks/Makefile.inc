@@ -43,7 +43,8 @@ measure.topk          = $(call measure,kernels/bench_topk,topk) --repeats 11
 measure.codecs        = $(call measure,kernels/bench_index_codec,index_codec) $(RIVALS)
 measure.search        = $(call measure,search/bench_metaheuristics,metaheuristics) $(RIVALS) --repeats 5 --families pso de ga cma-es
 measure.quantize      = $(call measure,kernels/bench_quantize,quantize)
-measure.threads       = $(call measure,kernels/bench_threads,threads)
+measure.threads       = $(call measure,kernels/bench_threads,threads) && \
+                        $(call measure,collectives/bench_step_threads,step_threads)
 measure.accel         = $(call measure,collectives/bench_accel,accel) --ml-dtypes $(ML_DTYPES)
 measure.embedding     = $(call measure,collectives/bench_embedding,embedding) --ml-dtypes $(ML_DTYPES)
 measure.profile       = $(call measure,collectives/bench_profile,profile) --ml-dtypes $(ML_DTYPES)

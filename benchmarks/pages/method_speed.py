@@ -20,7 +20,7 @@ def on_fast_links() -> str:
         "Faster links have not been measured. With one core per host, the quantized exchange of "
         f"{row['entries']:,} entries takes {1e3 * row['quantized']:.0f} ms at 10 Gbit/s. A link of "
         f"25 Gbit/s carries them uncompressed in {at_25:.0f} ms, and one of 100 Gbit/s in "
-        f"{at_100:.0f} ms."
+        f"{at_100:.0f} ms. Such links need [more cores](kernels.md#whole-steps)."
     )
 
 
