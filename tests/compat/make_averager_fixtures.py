@@ -69,6 +69,12 @@ FROM_21202BA = {
     "gossip-method-on-five-nodes-with-overlap": {"method": "gossip", "overlap": True},
     "gossip-method-by-nodes-waiting": {"method": "gossip"},
 }
+# Both methods, with delta encoding and after it has ended.
+FROM_EE2937E = {
+    f"{one}-method-by-nodes-{arrays}": {"method": one}
+    for one in ("topk", "quantized")
+    for arrays in ("steady", "with-noise")
+}
 STORED = {
     "4ca5463": OPTIONS,
     "14e6baa": ADDED,
@@ -78,6 +84,7 @@ STORED = {
     "e32444f": FROM_E32444F,
     "48a65bd": FROM_48A65BD,
     "21202ba": FROM_21202BA,
+    "ee2937e": FROM_EE2937E,
 }
 ALL = {name: options for cases in STORED.values() for name, options in cases.items()}
 
