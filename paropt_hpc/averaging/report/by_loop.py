@@ -19,7 +19,6 @@ from paropt_hpc.exchange._mean import Sending
 RTOL = 1e-4  # the tolerance to try first
 NO_SAVING = Sending("dense", "the terms cancel, or their magnitudes differ too much within blocks")
 _NEARLY_DENSE = 0.9
-_CODING_SECONDS = 1e-9  # per entry, on one core
 
 
 def for_sgd(options: dict[str, Any], now: Measured, shape: Shape) -> str:
@@ -49,7 +48,7 @@ def for_other_loops(options: dict[str, Any], now: Measured, shape: Shape, why_ex
     ):
         return f"{loops}, exact means; they skip so many zeros that rtol would save little"
     streaming = dense_seconds(now, shape) * bits / (8 * now.itemsize)
-    coding = _CODING_SECONDS * now.entries / shape.node_size  # it overlaps the transfer
+    coding = now.coding.rounding * now.entries / shape.node_size  # it overlaps the transfer
     seconds = now.rest + now.others + now.transfer - now.streaming + max(streaming, coding)
     return (
         f"{loops}, Averager(comm, rtol=1e-4), for {written_time(seconds)} per step and a bound on "

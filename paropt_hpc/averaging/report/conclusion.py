@@ -1,5 +1,6 @@
 """From the records of all ranks to the fields of a report; on rank 0, and local."""
 
+from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
@@ -9,6 +10,7 @@ from paropt_hpc.averaging.arrays.forms import shapes_of
 from paropt_hpc.averaging.engine import Engine
 from paropt_hpc.averaging.options import with_settings
 from paropt_hpc.averaging.report import advisor, by_loop, diagnosis
+from paropt_hpc.averaging.report.coding import Coding, may_compress
 from paropt_hpc.averaging.report.forms import sending_of, share_of
 from paropt_hpc.averaging.report.recommendation import (
     Measured,
@@ -32,6 +34,7 @@ def conclude(
     record: Record,
     latency: float,
     exact_bytes: float,
+    coding: Coding,
     *,
     is_hidden: bool,
 ) -> dict[str, Any]:
@@ -49,7 +52,7 @@ def conclude(
         step = sum(parts[:4])
         own = _own_part(record, parts)
         now = _measured(engine, with_settings(options), [*own, *link], exact_bytes)
-        now = now._replace(others=step - sum(own))
+        now = now._replace(others=step - sum(own), coding=coding)
         advice = recommend(options, now, comm.shape)
         asks_for_fewer_bytes = advice.changed and applied(options, advice.changed)
         is_slow = parts.diagnosis == "slow link" or asks_for_fewer_bytes
@@ -58,8 +61,7 @@ def conclude(
         # Only the exact mean would keep the guarantee of a tolerance.
         if options.get("rtol") and not now.exact_sends_less:
             advice = Recommendation({}, step, 1.0)
-        if (others := parts.encoding + parts.transfer - sum(own[1:])) > diagnosis.MATTERS * step:
-            remark = f"other Averagers take {others / step:.0%} of a step, so see their reports too"
+        for remark in _remarks(comm, now, parts, is_by_loop="by_loop" in found):
             advice = advice._replace(remark="; ".join(filter(None, [advice.remark, remark])))
             if "by_loop" in found:
                 found["by_loop"][-1] += f"; {remark}"
@@ -76,6 +78,19 @@ def conclude(
         "predicted_seconds": advice.predicted_seconds,
         "remark": advice.remark,
     }
+
+
+def _remarks(
+    comm: Communicator, now: Measured, parts: diagnosis.Split, *, is_by_loop: bool
+) -> Iterator[str]:
+    """Yield what the advice rests on, and what it leaves out."""
+    weighs_encoding = is_by_loop or (now.is_worth_changing and not now.exact_sends_less)
+    if weighs_encoding and may_compress(comm, now.entries):
+        yield now.coding.remark
+    step = sum(parts[:4])
+    others = parts.encoding + parts.transfer - now.encoding - now.transfer
+    if others > diagnosis.MATTERS * step:
+        yield f"other Averagers take {others / step:.0%} of a step, so see their reports too"
 
 
 def _by_loop(engine: Engine, options: dict[str, Any], now: Measured) -> list[str]:
@@ -139,7 +154,7 @@ def _measured(
     )
     sizes, shapes = (packing.size, packing.dtype.itemsize), tuple(shapes_of(engine.forms))
     known = [0.0, sending_of(engine), partial(share_of, engine), exact_bytes]
-    now = Measured._make([*numbers, *sizes, by_nodes, is_fixed, shapes, *known])
+    now = Measured._make([*numbers, *sizes, by_nodes, is_fixed, shapes, *known, Coding()])
     return by_loop.as_measured(now, shape)
 
 

@@ -5,6 +5,7 @@ import re
 import pytest
 
 from paropt_hpc.averaging.report import Report, by_loop
+from paropt_hpc.averaging.report.coding import Coding
 from paropt_hpc.averaging.report.recommendation import (
     Measured,
     applied,
@@ -106,3 +107,17 @@ def test_each_loop_gets_the_exact_mean_if_that_sends_least(
     assert for_others in by_loop.for_other_loops(options, now, HOSTS, "")
     advised = applied(options, recommend_by_bytes(options, now, HOSTS).changed)
     assert advised == ({} if exact < sent else options)
+
+
+def test_every_prediction_follows_the_speed_of_the_kernels():
+    def predictions(nanoseconds):
+        speed = Coding(1e-9 * nanoseconds, 0.5e-9 * nanoseconds, 0.5e-9 * nanoseconds)
+        now = measured("dense", 0.05, 6e6, encoding=0)._replace(rest=0.0, coding=speed)
+        mean = recommend({}, now, HOSTS)
+        gossip = recommend({"topology": "ring", "mixing_momentum": 0.5}, now, HOSTS)
+        assert mean.changed == gossip.changed == {"bits": 4}
+        return mean.predicted_seconds, gossip.predicted_seconds
+
+    assert predictions(5) == pytest.approx([one + 0.004 for one in predictions(1)])
+    slow = measured("dense", 0.05, 6e6)._replace(rest=0.0, coding=Coding(rounding=40e-9))
+    assert "rtol=1e-4), for 40 ms" in by_loop.for_other_loops({}, slow, HOSTS, "")
