@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from paropt_hpc.averaging.report import advisor
+from paropt_hpc.bench.cases import rank_threads
 from paropt_hpc.cli import console
 from paropt_hpc.comm import world
 from paropt_hpc.comm.network.cost_model import Shape
@@ -82,7 +83,7 @@ def advise_command(
         if comm.rank == 0:
             tuned = calibration.is_tuned(shape, work.gradient_bytes)
             machine = advisor.Machine(shape, costs, bytes_each, tuned, sparse)
-            _show(advisor.advise(work, machine), shape.ranks)
+            _show(advisor.advise(work, machine), shape.ranks, rank_threads())
 
 
 def _check_given(
@@ -98,9 +99,13 @@ def _check_given(
             raise ConfigError(f"{option} must be at least {least}, got {value}")
 
 
-def _show(advice: advisor.Advice, ranks: int) -> None:
+def _show(advice: advisor.Advice, ranks: int, threads: int) -> None:
     for answer in advice.answers:
         console.line(f"- {answer}")
+    console.line(
+        f"- compression was timed with {threads} thread(s); set OMP_NUM_THREADS to the cores that "
+        "a rank will have"
+    )
     console.line(
         f"- time of a batch on {ranks} ranks, the same with extra steps, and a rank's memory:"
     )
