@@ -19,10 +19,12 @@ def chosen_names(texts: Sequence[str], known: Collection[str]) -> list[str]:
 
     meanings, names = {letters(name): [name] for name in known} | {"all": [*known]}, []
     meanings[letters("neighbor_exchange")] = ["gossip"]  # the method that it times
+    if methods := [name for name in known if name.startswith("method_")]:
+        meanings["methods"] = methods
     for word in ",".join(texts).split(","):
         if letters(word) not in meanings:
             raise ConfigError(
-                f"--collectives takes all or some of {', '.join(known)}, got {word!r}"
+                f"--collectives takes all, methods, or some of {', '.join(known)}, got {word!r}"
             )
         names += meanings[letters(word)]
     return [*dict.fromkeys(names)]

@@ -1,6 +1,6 @@
 """What ``paropt bench`` prints; pure."""
 
-from paropt_hpc.bench import error_feedback
+from paropt_hpc.bench import error_feedback, method_tables
 from paropt_hpc.bench._selection import size_text
 from paropt_hpc.bench._tables import NO_ADVICE, label, rate, table, title
 from paropt_hpc.bench.averager_on_gpu import PREFIX
@@ -18,8 +18,9 @@ _MAIN_KERNELS = ("Top-k", error_feedback.WORK, "encode indices", "decode indices
 def summary_of(measured: Measured) -> str:
     """Return the all-reduce by size, the main kernels, and a line for each other collective."""
     sweeps = grouped((row for row in measured.rows if row.is_collective), lambda row: row.work)
-    kernels = [row for row in measured.rows if not row.is_collective]
-    if sweeps:  # without them there is room for all kernels
+    methods = [row for row in measured.rows if row.is_method]
+    kernels = [row for row in measured.rows if row.is_kernel]
+    if sweeps or methods:  # without them there is room for all kernels
         kernels = [row for row in kernels if row.work.removeprefix("GPU ") in _MAIN_KERNELS]
     parts = [title(measured)]
     parts += [_allreduce_table(sweeps.pop(work)) for work in _ALLREDUCES if work in sweeps]
@@ -29,6 +30,8 @@ def summary_of(measured: Measured) -> str:
         parts.append(_collective_table(others))
     if on_gpus := [row for row in measured.rows if row.case.startswith(PREFIX)]:
         parts.append(_gpu_table(on_gpus))
+    if methods:
+        parts.append(method_tables.summary(measured))
     return "\n\n".join([*parts, "\n".join(_remarks(measured))])
 
 
@@ -86,13 +89,17 @@ def _microseconds(row: Row) -> str:
     return f"{1e6 * row.median_s:,.1f}"
 
 
+def _is_printed(note: str) -> bool:
+    return " skipped" in note or note == ONE_RANK or note.startswith("The methods ")
+
+
 def _remarks(measured: Measured) -> list[str]:
     lines = [CHECKED]
     if rounded := [row for row in measured.rows if row.error is not None]:
         error = max(row.error or 0 for row in rounded)
         exact = "; one node adds exactly" * (measured.provenance["nodes"] == 1)
         lines.append(f"The largest error with {rounded[0].candidate} was {error:.1e}{exact}.")
-    lines += [note for note in measured.notes if " skipped" in note or note == ONE_RANK]
+    lines += [note for note in measured.notes if _is_printed(note)]
     if measured.warning:
         lines += [measured.warning, NO_ADVICE]
     elif measured.losses:

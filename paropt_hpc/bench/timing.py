@@ -64,6 +64,8 @@ class Row:
     bus_bandwidth: float | None = None  # of a collective, in uncompressed bytes per second
     sent_bytes: float | None = None  # by a rank, in the cases with compression
     error: float | None = None  # with a tolerance: the largest, over the peak of its block
+    form: str | None = None  # beside the methods of Averager: what was sent, as in `Report.form`
+    threads: int | None = None  # likewise: those of the rank that had the fewest
 
     @property
     def work(self) -> str:
@@ -77,8 +79,18 @@ class Row:
 
     @property
     def is_collective(self) -> bool:
-        """Whether it is no kernel."""
-        return self.bus_bandwidth is not None
+        """Whether it belongs to the sweep of a collective."""
+        return not (self.is_kernel or self.is_method)
+
+    @property
+    def is_kernel(self) -> bool:
+        """Whether it sends nothing."""
+        return self.bus_bandwidth is None
+
+    @property
+    def is_method(self) -> bool:
+        """Whether its case is that of a method of `Averager` on the host."""
+        return self.form is not None
 
     @property
     def bus_rate(self) -> float:

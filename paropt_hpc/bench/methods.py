@@ -1,0 +1,184 @@
+"""The methods of `Averager` as a long run finds them, beside Allreduce and our exact mean.
+
+A method chooses its form by the arrays: it begins with delta encoding, and leaves that once they
+have proved to be noise. So each case first takes steps until it has settled, and every call gets
+new arrays. Unlike the collectives, the methods run on all threads of a rank.
+"""
+
+import gc
+import time
+import zlib
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import numpy as np
+
+from paropt_hpc._cores import cores_per_rank, requested_threads
+from paropt_hpc.averaging.averager import Averager
+from paropt_hpc.averaging.gossiped_gradients import gossiping_noise
+from paropt_hpc.averaging.report.forms import sending_of
+from paropt_hpc.bench._comparisons import Method, Vector
+from paropt_hpc.bench.cases import Placement, rank_threads
+from paropt_hpc.bench.timing import Call, Timer
+from paropt_hpc.comm import Communicator
+from paropt_hpc.compress import MIN_ENTRIES
+
+PREFIX = "Averager: "  # of the cases
+OURS, EXACT, LIBRARY = "Averager", "exact mean", "Allreduce"  # their candidates
+
+_SETTLED_STEPS = 16  # in the expected form, in which Top-k finds its density
+_MAX_STEPS = 128  # of a method that does not reach it
+_COUNTED_STEPS = 4  # for the bytes
+_CHECKED_ENTRIES = 1 << 14
+# The least cosine between a result and the exact mean; Top-k delays most entries.
+_MIN_COSINES = {"dense": 0.9999, "changes": 0.9, "quantized": 0.9, "topk": 0.1}
+_MIN_MIXING = 0.02  # the share of its way to the mean that a step of gossip takes
+
+
+class Noise:
+    """Writes new values into `x`: noise alone, or 1% of it on a lasting vector.
+
+    Drawing them would take longer than a step, so they are a window that moves over drawn ones.
+    """
+
+    _SPARE = 1 << 16
+    _STRIDE = 37  # odd, so a window returns only after all others
+
+    def __init__(self, n: int, rng: np.random.Generator, *, is_correlated: bool) -> None:
+        self._drawn = rng.standard_normal(n + self._SPARE, np.float32)
+        self._is_correlated = is_correlated
+        self._start = 0
+        self.x: Vector = np.empty(n, np.float32)
+
+    def rewrite(self) -> None:
+        """Replace the values."""
+        self._start = (self._start + self._STRIDE) % self._SPARE
+        window = self._drawn[self._start :][: self.x.size]
+        if self._is_correlated:
+            np.multiply(window, 0.01, self.x)
+            self.x += self._drawn[: self.x.size]
+        else:
+            self.x[:] = window
+
+
+class Methods(Placement):
+    """Times the `chosen` methods on vectors of float32 on the host; creation is collective.
+
+    Attributes
+    ----------
+    own_threads : int
+        Those with which the caller is to run this rank's kernels.
+    settling_s : float
+        What the last `measure` took before its timed calls, on the slowest rank.
+    """
+
+    def __init__(self, comm: Communicator, timer: Timer, chosen: Sequence[Method]) -> None:
+        super().__init__(comm, timer, gpu=False)
+        self._chosen = chosen
+        self.settling_s = 0.0
+        cores = max(1, cores_per_rank(comm.node_size))
+        # By default OpenMP takes all cores that a rank may run on, also those of other ranks.
+        self.own_threads = rank_threads() if requested_threads() else min(rank_threads(), cores)
+        own = [self.own_threads, rank_threads(), cores]
+        self._threads, self._default_threads, self._cores = comm.gather_vectors(own).astype(int).T
+
+    def notes(self) -> list[str]:
+        """Return what a reader must know about the threads."""
+        fewest, most = self._threads.min(), self._threads.max()
+        notes = []
+        if fewest < most:
+            notes.append(f"The methods had {fewest} to {most} threads; their rows name the fewest.")
+        if (self._threads < self._default_threads).any():
+            notes.append(f"The methods kept to a rank's cores, as with OMP_NUM_THREADS={fewest}.")
+        if (cores := self._cores.min()) >= 2 * most:
+            notes.append(f"The methods left cores idle; try OMP_NUM_THREADS={cores}.")
+        return notes
+
+    @gossiping_noise()
+    def measure(self, n: int) -> None:
+        """Time each method on n entries; collective."""
+        self._timer.budget_s /= len(self._chosen)
+        self.settling_s = sum(self._measure(method, n) for method in self._chosen)
+
+    def _measure(self, method: Method, n: int) -> float:
+        """Time one method, and return the seconds that it took to get ready."""
+        from mpi4py import MPI
+
+        case = f"{PREFIX}{method.title}, {max(n, MIN_ENTRIES):,}"
+        if any(row.case == case for row in self._timer.rows):  # two lengths were rounded alike
+            return 0.0
+        gc.collect()  # the last method's state, which may be several times the vector
+        began = time.perf_counter()
+        noise = Noise(max(n, MIN_ENTRIES), self._rng, is_correlated=method.is_correlated)
+        x = noise.x
+        averagers = {EXACT: Averager(self._comm), OURS: Averager(self._comm, method=method.name)}
+        calls = {name: partial(average, x, out=x) for name, average in averagers.items()}
+        form = partial(_last_form, averagers[OURS])
+        _settle(calls[OURS], noise, form, method.form)
+        self._check(case, calls[OURS], noise, form, mixes=method.name == "gossip")
+        sent = {name: self._bytes_of(call, noise) for name, call in calls.items()}
+        preparing = self._timer.slowest(time.perf_counter() - began)
+
+        forms = []
+
+        def before() -> None:
+            forms.append(form())
+            noise.rewrite()
+
+        library = {LIBRARY: partial(MPI.COMM_WORLD.Allreduce, MPI.IN_PLACE, x)}
+        rows = self._timer.case(case, calls, library, moved=x.nbytes, before=before)
+        timed_forms = dict.fromkeys(forms[len(rows) :])  # the first turn warms up
+        for name, row in rows.items():
+            row.bus_bandwidth = (2 - 2 / self._comm.size) * row.bytes / row.median_s
+            row.sent_bytes = sent.get(name)
+            row.form = ", ".join(timed_forms) if name == OURS else "dense"
+            row.threads = 1 if row.baseline else int(self._threads.min())
+        return preparing
+
+    def _bytes_of(self, call: Call, noise: Noise) -> float:
+        """Return the most that a rank sends in a usual step."""
+        sent = []
+        for _ in range(_COUNTED_STEPS):
+            noise.rewrite()
+            before = self._comm.traffic.bytes_sent
+            call()
+            sent.append(self._comm.traffic.bytes_sent - before)
+        return float(self._comm.gather_scalars(float(np.median(sent))).max())
+
+    def _check(
+        self, case: str, call: Call, noise: Noise, form: Callable[[], str], *, mixes: bool
+    ) -> None:
+        """Take a step, and raise unless a sample of its result is right."""
+        sample = noise.x[:: max(1, noise.x.size // _CHECKED_ENTRIES)]
+        noise.rewrite()
+        given = sample.astype(np.float64)
+        call()
+        result = sample.astype(np.float64)
+        mean, mean_of_results = self._comm.allreduce(np.array([given, result]), "mean")
+        if mixes and form() != "dense":  # gossip keeps the mean, and moves the ranks toward it
+            way = mean - given
+            own = [((result - given) * way).sum(), np.square(way).sum()]
+            moved, whole = self._comm.gather_vectors(own).sum(axis=0)
+            is_kept = abs(mean_of_results - mean).max() <= 1e-3
+            self._expect(case, bool(is_kept and moved > _MIN_MIXING * whole))
+            return
+        checksums = self._comm.gather_scalars(zlib.crc32(result.tobytes()))
+        norms = np.sqrt(np.square(result).sum() * np.square(mean).sum())
+        is_near = (result * mean).sum() > _MIN_COSINES[form()] * norms
+        self._expect(case, bool(is_near and len(set(checksums)) == 1))
+
+
+def _last_form(average: Averager) -> str:
+    """Return that of the last step, which is the same on all ranks."""
+    return sending_of(average._engine).form
+
+
+def _settle(call: Call, noise: Noise, form: Callable[[], str], expected: str) -> None:
+    """Take steps until the form has long been the expected one, or is certain not to change."""
+    in_a_row = 0
+    for _ in range(_MAX_STEPS):
+        noise.rewrite()
+        call()
+        in_a_row = in_a_row + 1 if form() == expected else 0
+        if in_a_row == _SETTLED_STEPS or form() == "dense":
+            return
