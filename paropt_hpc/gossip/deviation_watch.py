@@ -1,4 +1,4 @@
-"""Takes the samples for `paropt_hpc.gossip.deviations` in a run, and acts on the findings."""
+"""Takes the samples for `deviations` and `divergence` in a run, and acts on their findings."""
 
 import logging
 from collections.abc import Sequence
@@ -12,6 +12,7 @@ from paropt_hpc.exchange.nodes.layout import Nodes, leaders_of
 from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.gossip import deviations
 from paropt_hpc.gossip.deviations import Findings, Values
+from paropt_hpc.gossip.divergence import Divergence
 from paropt_hpc.gossip.leader_sum import leader_sum
 from paropt_hpc.gossip.mixer import Mixer
 from paropt_hpc.gossip.options import Options
@@ -27,18 +28,36 @@ _MAX_METRICS = 16
 _PULL_APART = (
     "paropt: the nodes' data seem to differ, since each keeps pulling its own way. With Adam and "
     "its kin, gossip can then end far from the optimum; reshuffle the data across the nodes, or "
-    "use method='quantized'. For SGD, there is exact=True. The run may be fine, as with large "
-    f"batches from fixed shards; logging.getLogger('{LOGGER}').setLevel('ERROR') silences this"
+    "use method='quantized'. For SGD, there is exact=True. The run may be fine, as with small "
+    f"fixed shards or large batches; logging.getLogger('{LOGGER}').setLevel('ERROR') silences this"
 )
+_FIRST_LOOK = 8  # for divergence; the measurements have samples of most earlier steps
+_DIVERGES = "paropt: gossip diverges, since the parameters grow without bound or are not finite; %s"
 
 
 def restarted(state: dict[str, Any]) -> dict[str, Any]:
-    """Return the state of a watch that begins anew, but does not repeat its warning."""
-    return {"pulls apart": bool(state.get("pulls apart"))}
+    """Return the state of a watch that begins anew, but does not repeat its warnings."""
+    divergence = {"is found": bool(state.get("divergence", {}).get("is found"))}
+    return {"pulls apart": bool(state.get("pulls apart")), "divergence": divergence}
+
+
+def _remedies(options: Options) -> str:
+    """Return what may keep a run with these options from diverging."""
+    remedies = [
+        "lower the learning rate, which can be too high for gossip even if all-reduce takes it"
+    ]
+    if options.overlap:
+        remedies.append("leave out overlap=True, which nearly halves the largest stable rate")
+    if options.bits and options.bits < min(_SWITCHING_BITS):
+        remedies.append(f"pass bits=4 in place of bits={options.bits}")
+    return ", or ".join(remedies)
 
 
 class DeviationWatch:
     """Measures in the steps 4, 8, 16 and so on, and samples in the two steps before each.
+
+    Now and then, rank 0 also looks at its own result for divergence. That needs no message, since
+    the mixing carries any node's growth to it.
 
     Parameters
     ----------
@@ -53,6 +72,8 @@ class DeviationWatch:
 
     _steps: int  # since the measurement has begun
     _due: int  # the next step that takes a sample
+    _next_look: int
+    _divergence: Divergence
     _input: Values
     _result: Values | None  # from two steps before a measurement on
     _update: Values | None  # that of the step before a measurement
@@ -83,28 +104,49 @@ class DeviationWatch:
 
     def note_input(self, source: Vector) -> None:
         """Keep a sample of the input if one is due, before the step overwrites it; local."""
-        if self._result is not None:
+        follows_look = self._divergence.result is not None
+        if self._result is not None or follows_look:
             self._input = self._sample(source)
+        if follows_look:
+            self._divergence.note_input(self._input[self._is_counted])
 
     def note_result(self, target: Vector) -> bool:
         """Count a step, and return whether it has measured, which is collective."""
         self._steps += 1
         if self._steps < self._due:
+            self._look_if_due(target)
             return False
         if self._result is not None:
             update = deviations.updates_of(self._input, self._result, self._precisions)
             update[~self._is_counted & np.isfinite(update)] = 0
             if self._update is not None:
                 self._measure(np.array([self._update, update])[:, None])
+                self._look_if_due(target)
                 return True
             self._update = update
         self._result = self._sample(target)
+        if self._seeks_divergence():
+            self._look(self._result)
         return False
 
     def note_finish(self) -> None:
         """Void an open sample: the loop may go on from the mean, or from the last result."""
+        self._divergence.result = None
         if self._result is not None:
             self._result = np.full_like(self._result, np.nan)
+
+    def _seeks_divergence(self) -> bool:
+        return self._comm.rank == 0 and not self._divergence.is_found
+
+    def _look_if_due(self, target: Vector) -> None:
+        if self._steps >= self._next_look and self._seeks_divergence():
+            self._look(self._sample(target))
+
+    def _look(self, sample: Values) -> None:
+        self._divergence.look(sample[self._is_counted], self._steps)
+        self._next_look = max(_FIRST_LOOK, self._divergence.next_look(self._steps))
+        if self._divergence.is_found:
+            logging.getLogger(__name__).warning(_DIVERGES, _remedies(self._options))
 
     def _measure(self, updates: Values) -> None:
         self._result = None
@@ -166,6 +208,8 @@ class DeviationWatch:
             "norm": norm,
             "result": self._result,
             "update": self._update,
+            "next look": self._next_look,
+            "divergence": self._divergence.state_dict(),
         }
         return {name: one for name, one in state.items() if one is not None}
 
@@ -184,3 +228,5 @@ class DeviationWatch:
         self._update = update
         self._steps = int(state.get("steps", 0))
         self._due = deviations.next_measurement(self._steps) - 2
+        self._next_look = int(state.get("next look", _FIRST_LOOK))
+        self._divergence = Divergence(state.get("divergence", {}))

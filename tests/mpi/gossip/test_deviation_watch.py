@@ -123,6 +123,7 @@ def test_the_warning_names_the_remedies_and_what_silences_it(comm, caplog):
     walk(gossip_on(comm, overlap=True), pulling, range(64))
     text = WORLD.bcast(caplog.text)
     assert all(word in text for word in ("Adam", "reshuffle", "quantized", "exact=True", "fine"))
+    assert "small fixed shards" in text
     with caplog.at_level(logging.ERROR, text.split("getLogger('")[1].split("'")[0]):
         caplog.handler.setLevel(logging.WARNING)
         walk(gossip_on(comm), pulling, range(64))
@@ -308,3 +309,88 @@ def test_plain_sgd_at_a_high_rate_converges_far_sooner():
 
     with Communicator(WORLD, node_size=1) as comm:
         assert loss() < loss(**UNMEASURED) / 30
+
+
+def regression(gossip, rate, steps, x=None, *, dtype="f4", calls=1):
+    """Least squares from zero, which one node can take at rates up to 0.28."""
+    truth = np.eye(200, 24, dtype="f4")
+    x = np.zeros_like(truth, dtype) if x is None else x
+    with np.errstate(all="ignore"):
+        for step in steps:
+            batch = noise(step, 6400).reshape(32, 200)
+            x = (x - rate(step) * batch.T @ (batch @ (x - truth)) / 32).astype(dtype)
+            for _ in range(calls):
+                x = gossip(x)
+    return x
+
+
+def divergences_in(caplog):
+    return WORLD.allgather(caplog.text.count("gossip diverges"))
+
+
+@pytest.mark.parametrize("options", [{}, {"overlap": True}, {"bits": 2}], ids=str)
+def test_divergence_gets_one_warning_that_names_its_causes(comm, caplog, options):
+    x = regression(gossip_on(comm, **options), lambda _: 1.0, range(30))
+    assert 100 < abs(x).max() < np.inf
+    assert divergences_in(caplog) == once()
+    text = WORLD.bcast(caplog.text)
+    assert "learning rate" in text
+    assert ("overlap" in text, "bits=2" in text) == ("overlap" in options, "bits" in options)
+
+
+@pytest.mark.parametrize(("dtype", "rate"), [("f2", 30), ("f4", 1e30)])
+def test_an_overflow_gets_one_warning(comm, caplog, dtype, rate):
+    x = regression(gossip_on(comm), lambda _: rate, range(20), dtype=dtype)
+    assert not np.isfinite(x).any()
+    assert divergences_in(caplog) == once()
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("calls", [1, 2])
+def test_divergence_between_two_measurements_gets_its_warning(comm, caplog, calls):
+    gossip = gossip_on(comm)
+    x = regression(gossip, lambda _: 0.1, range(65), calls=calls)
+    assert not any(divergences_in(caplog))
+    regression(gossip, lambda _: 1.0, range(65, 120), x, calls=calls)
+    assert divergences_in(caplog) == once()
+
+
+SCHEDULES = {
+    "linear warm-up": lambda step: 0.2 * step / 130,
+    "exponential warm-up": lambda step: 0.2 * min(1, 10 ** (step / 8 - 8)),
+    "restart": lambda step: 0.1 + 0.1 * np.cos(np.pi * (step % 65) / 65),
+    "overshoot": lambda step: 0.3,
+}
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("schedule", SCHEDULES)
+@pytest.mark.parametrize("overlap", [False, True])
+def test_healthy_schedules_get_no_warning(comm, caplog, schedule, overlap):
+    scale = 0.7 if overlap else 1
+    x = regression(
+        gossip_on(comm, overlap=overlap), lambda s: scale * SCHEDULES[schedule](s), range(130)
+    )
+    assert np.linalg.norm(x - np.eye(200, 24)) < 0.1
+    assert not caplog.text
+
+
+def test_metrics_and_masks_are_no_divergence(comm, caplog):
+    gossip, x = gossip_on(comm), noise(0, 900)
+    for step in range(20):
+        x, *_ = gossip([x, np.full(16, np.inf if step > 3 else 1, "f4"), np.full(99, np.nan, "f4")])
+    assert not any(divergences_in(caplog))
+
+
+def test_resumes_neither_delay_nor_repeat_the_warning_of_divergence(comm, caplog):
+    def counts(renewed):
+        gossip, x, found = gossip_on(comm), None, []
+        caplog.clear()
+        for step in range(24):
+            x = regression(gossip := renewed(gossip), lambda _: 1.0, [step], x)
+            found.append(divergences_in(caplog)[0])
+        return found
+
+    expected = counts(lambda gossip: gossip)
+    assert (expected[0], expected[-1]) == (0, 1)
+    assert counts(lambda gossip: resumed(comm, gossip)) == expected

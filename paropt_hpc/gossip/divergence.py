@@ -1,0 +1,118 @@
+"""Recognizes a run of gossip that diverges, from samples of one rank's parameters; no MPI.
+
+Growth alone proves nothing. Parameters that start at zero grow by many powers of ten in a warm-up,
+and so do the updates when a schedule restarts. But such a run builds on what it has, whereas an
+unstable one overshoots: its optimizer pulls the parameters back, and they come out larger.
+
+The *anchor* is the sample in which the parameters last doubled. A doubling is a *swing* if on the
+way they have changed their sign, or have lost half of the anchor while the updates opposed them.
+Without that opposition, the loss may be the node's own noise, which the mixing has averaged out.
+"""
+
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc.gossip.deviations import Values
+
+_REVERSED, _LOST = -0.5, 0.5  # projections of a sample on the anchor, in units of that
+_OPPOSED = -0.1  # the mean cosine between the parameters and their updates
+_MIN_SWINGS = 3.5  # each counts a little less than 1
+_MIN_DOUBLINGS = 40  # of any kind, since an even number of local steps can hide the swings
+_MAX_PAUSE = 31  # steps; an odd number, since an unstable direction flips in every step
+
+
+class Divergence:
+    """Follows the growth of the parameters, from the start or from a `state_dict`.
+
+    Attributes
+    ----------
+    is_found : bool
+        Whether the run diverges, or once did.
+    result : ndarray or None
+        The sample of the last look, until `note_input` has compared the next input with it.
+    """
+
+    def __init__(self, state: dict[str, Any]) -> None:
+        self.is_found = bool(state.get("is found"))
+        self.result = _vector(state.get("result"))
+        self._anchor = _vector(state.get("anchor"))  # NaN where the parameters are masked
+        self._anchor_step = int(state.get("anchor step", 0))
+        self._projection = float(state.get("projection", 1))  # the lowest since the anchor
+        self._opposition = float(state.get("opposition", 0))  # positive if the updates oppose
+        self._swings = float(state.get("swings", 0))
+        self._doublings = int(state.get("doublings", 0))
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return numbers, and vectors that no later look changes."""
+        state = {
+            "is found": self.is_found,
+            "result": self.result,
+            "anchor": self._anchor,
+            "anchor step": self._anchor_step,
+            "projection": self._projection,
+            "opposition": self._opposition,
+            "swings": self._swings,
+            "doublings": self._doublings,
+        }
+        return {name: one for name, one in state.items() if one is not None}
+
+    def next_look(self, step: int) -> int:
+        """Return the step that needs a look after this one; it comes sooner after a doubling."""
+        return step + min(1 + (step - self._anchor_step) // 2, _MAX_PAUSE)
+
+    @np.errstate(all="ignore")
+    def look(self, sample: Values, step: int) -> None:
+        """Judge the result of a step, in the same entries as before."""
+        if self._anchor is None:
+            self._anchor = np.where(np.isfinite(sample), 0, np.nan)
+        is_used = np.isfinite(self._anchor)
+        anchor = self._anchor[is_used]
+        now = sample[is_used]
+        if not (now.size and np.isfinite(now).all()):
+            self.is_found = True
+            return
+        self.result = np.where(is_used, sample, np.nan)
+        unit = abs(anchor).max()  # the squares must not overflow
+        if self._has_doubled(anchor / unit, now / unit) if unit else now.any():
+            self._anchor = self.result
+            self._anchor_step = step
+            self._projection = 1.0
+            self._opposition = 0.0
+
+    @np.errstate(all="ignore")
+    def note_input(self, sample: Values) -> None:
+        """Note whether the update after a look has opposed the parameters."""
+        assert self.result is not None
+        is_used = np.isfinite(self.result)
+        unit = abs(self.result[is_used]).max()
+        params = self.result[is_used] / unit
+        update = sample[is_used] / unit - params
+        self.result = None
+        cosine = (params * update).sum() / np.sqrt(_energy(params) * _energy(update))
+        if np.isfinite(cosine):
+            self._opposition += _OPPOSED - float(cosine)
+
+    def _has_doubled(self, anchor: Values, now: Values) -> bool:
+        """Note the projection, and count a doubling."""
+        energy = _energy(anchor)
+        self._projection = min(self._projection, float((now * anchor).sum() / energy))
+        if _energy(now) < 4 * energy:
+            return False
+        if self._projection < (_LOST if self._opposition > 0 else _REVERSED):
+            # The number of entries that carry the anchor (Kish, 1965). Few can swing by chance.
+            carrying = energy**2 / _energy(np.square(anchor))
+            self._swings += carrying / (carrying + 3)
+        elif self._projection >= _LOST:
+            self._swings /= 2
+        self._doublings += 1
+        self.is_found |= self._swings >= _MIN_SWINGS or self._doublings >= _MIN_DOUBLINGS
+        return True
+
+
+def _vector(stored: Any) -> Values | None:
+    return None if stored is None else np.array(stored, np.float64)
+
+
+def _energy(values: Values) -> float:
+    return float(np.square(values).sum())
