@@ -4,10 +4,11 @@
 or `top_k`, makes a `Job` of the chunk for one of the `lanes`. The lane sums the chunk inside the
 node, and averages it between the nodes by the compressor's part of `paropt_hpc.exchange`.
 
-Beside that path, `trial` times the first steps for ``"auto"``, and `advice` reports other traffic.
-`state` saves and loads, and `migration` converts a stored state to other chunks. `muon_matrices`
-finds the gradients that pass through `whitening`. On a GPU, `gpu` chooses between the CUDA kernels,
-built or compiled by `paropt_hpc.kernels.nvrtc`, and the plain PyTorch of `passes`.
+Beside that path, `trial` times the first steps for ``"auto"``, `zero_watch` revises a choice that
+rested on zeros, and `advice` reports other traffic. `state` saves and loads, and `migration`
+converts a stored state to other chunks. `muon_matrices` finds the gradients that pass through
+`whitening`. On a GPU, `gpu` chooses between the CUDA kernels, built or compiled by
+`paropt_hpc.kernels.nvrtc`, and the plain PyTorch of `passes`.
 """
 
 from torch import nn
@@ -53,7 +54,8 @@ def compress_gradients(
         compression, and 2 to 8 select quantization. Smaller values select low-rank plus Top-k,
         count the entire message, and do not support HSDP. ``"auto"`` times the first steps at 4
         bits. It then keeps the setting with the shortest predicted time to loss, among those that
-        preserve zeros and add at most 5% more steps.
+        preserve zeros and add at most 5% more steps. If it keeps 32 bits only because the gradients
+        are sparse, it begins to compress within 200 steps after they have become dense.
     start_steps : int
         Below 2 bits, the length of the compression warm-up, whose steps send more entries. Without
         it a run may need far more steps.

@@ -1,15 +1,16 @@
 """Averages the chunks of one model's gradient: all that `ddp` and `hsdp` need of the exchange."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from statistics import median
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from paropt_hpc.comm._zero_estimate import sent_share
+from paropt_hpc.comm._zero_estimate import Sample, sent_share
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange.few_bits_cost import EXACTING_STEPS, MUON_STEPS, STEPS, WHOLE
+from paropt_hpc.exchange.few_bits_cost import EXACTING_STEPS, MUON_STEPS, STEPS, WHOLE, Costs
 from paropt_hpc.exchange.low_rank import plan
 from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.exchange.low_rank.schedule import Schedule
@@ -27,6 +28,7 @@ from paropt_hpc.torch.compression.quantizer import Quantizer
 from paropt_hpc.torch.compression.ranks import Ranks
 from paropt_hpc.torch.compression.top_k import LowRankTopK
 from paropt_hpc.torch.compression.trial import Trial
+from paropt_hpc.torch.compression.zero_watch import ZeroWatch, timings_of
 from paropt_hpc.torch.streams import on_autograd_thread
 
 
@@ -41,6 +43,8 @@ class Averager:
         Those of a state that release 0.4.0 has stored for the same model.
     trial : Trial or None
         While ``"auto"`` has not chosen the bits.
+    zero_watch : ZeroWatch or None
+        While ``"auto"`` sends whole gradients only because of their zeros.
     resume : callable or None
         Is called once, at the start of the next step.
     """
@@ -49,6 +53,7 @@ class Averager:
         self.ranks, self.device, self._start_steps = ranks, device, start_steps
         self.trial = Trial(device) if bits == "auto" else None
         self.bits: float = trial.BITS if self.trial else bits
+        self.zero_watch: ZeroWatch | None = None
         self.lanes: list[Lane] = []
         self.chunks: list[Chunk] = []
         self.unpadded_chunks: list[Chunk] = []
@@ -70,6 +75,12 @@ class Averager:
         bits. They cannot be asked, so nothing is timed then.
         """
         return self.trial if self.ranks.are_all else None
+
+    @property
+    def sampler(self) -> Trial | ZeroWatch | None:
+        """The one that wants to see the zeros of this step's gradients."""
+        watch = self.zero_watch
+        return watch if watch and watch.is_looking else self.timing
 
     def open(self, advisor: Advisor, matrices: Mapping[str, Tensor], why_not: str = "") -> bool:
         """Make the lanes and return True, unless gradients stay uncompressed; collective.
@@ -121,16 +132,23 @@ class Averager:
                 "PyTorch and TF32 setting on all, or pass bits=4"
             )
 
+    def is_exacting(self) -> bool:
+        """Return whether an optimizer needs 8 bits; after a resume, the state may have to tell."""
+        if self.zero_watch and not self._advisor.knows_optimizers:
+            return self.zero_watch.was_exacting
+        return bool(self._advisor.exacting_optimizer(whitens=self._whitens()))
+
     def settle(self) -> None:
         """Wait for the Top-k entries that travel between two steps; all ranks have started them."""
         for lane in self.lanes if self.bits in plan.BITS else ():
             lane.wait()
 
     def use(self, bits: float) -> None:
-        """Send these bits from the next step on, and end the trial."""
+        """Send these bits from the next step on, and end the choosing."""
         self.check(bits)
         self.settle()
         old, self.bits, self.trial = self.compressor, bits, None
+        self.zero_watch = None
         if bits == WHOLE or self.compressor is not old:
             old.load_state_dict({})  # frees the memory
 
@@ -145,6 +163,8 @@ class Averager:
             resume, self.resume = self.resume, None
             resume()
         self.compressor.begin_step(self.chunks, self.bits)
+        if self.zero_watch is not None and self.zero_watch.begin_step():
+            self._reconsider(self.zero_watch)
         if self.trial is not None and self.trial.begin_step():
             self._choose(self.trial)
         self._advisor.begin_step(self._bytes_of_node)
@@ -201,28 +221,44 @@ class Averager:
     def _whitens(self) -> bool:
         return self._muon.is_searching or bool(self._muon.whiteners)
 
-    def _whole_share(self, timed: Trial) -> float:
-        """Return the share of their bytes that whole gradients would send; collective."""
+    def _whole_share(self, zeros: Sequence[Sample]) -> float:
+        """Return the share of their bytes that a step's whole gradients send; collective."""
         share = 1.0
         if isinstance(self.ranks.group, ParoptProcessGroup):
-            share = sent_share(self.ranks.replicas(), timed.zeros)
+            share = sent_share(self.ranks.replicas(), zeros)
         return self.ranks.largest([share])[0]
+
+    def _steps(self) -> Mapping[float, float]:
+        """Return the steps to a loss by bits, for the optimizers of all ranks; collective."""
+        is_exacting, has_muon = self.ranks.largest([self.is_exacting(), self._muon.has_any])
+        return EXACTING_STEPS if is_exacting else MUON_STEPS if has_muon else STEPS
 
     def _choose(self, timed: Trial) -> None:
         """End the trial; collective."""
         sizes = [(one.entries, self._itemsizes.get(one.name, 0)) for one in self.chunks]
         sent = [(entries, itemsize) for entries, itemsize in sizes if itemsize]
-        exacting = self._advisor.exacting_optimizer(whitens=self._whitens())
-        any_sent, is_exacting = self.ranks.largest([bool(sent), bool(exacting)])
-        if not any_sent:  # all modules are too small
+        if not self.ranks.largest([bool(sent)])[0]:  # all modules are too small
             self.use(WHOLE)
+            self.zero_watch = ZeroWatch() if self.ranks.are_all else None
             return
-        steps = EXACTING_STEPS if is_exacting else MUON_STEPS if self._muon.whiteners else STEPS
-        knows = self._advisor.knows_optimizers
+        steps, knows = self._steps(), self._advisor.knows_optimizers
         if self.timing is None:
             self.use(max(trial.BITS, min(steps)))
             self.ranks.say(trial.choice(self.bits, steps[self.bits], knows_optimizers=knows))
             return
+        costs = self._costs(timed, sent, steps)
+        self.use(self._best(costs))
+        if self.bits == WHOLE and self._best(costs._replace(whole_share=1)) != WHOLE:
+            self.zero_watch = ZeroWatch(self.ranks.largest(timings_of(costs)))
+        is_final = self.zero_watch is None
+        self.ranks.say(
+            trial.explanation(costs, self.bits, knows_optimizers=knows, is_final=is_final)
+        )
+
+    def _costs(
+        self, timed: Trial, sent: Sequence[tuple[int, int]], steps: Mapping[float, float]
+    ) -> Costs:
+        """Return the costs of a trial that has sent chunks of (entries, itemsize); collective."""
         lane, schedules = self.lanes[0], {}
         # The work of Top-k follows from that of 4 bits, by a ratio that is known only for CPUs.
         for bits in plan.BITS if self.top_k.shapes and lanes.is_host(self.device) else ():
@@ -230,7 +266,25 @@ class Averager:
             schedules[bits] = Schedule(layouts, bits, 0, overlaps=True)
         steps = {bits: steps[bits] for bits in steps if bits >= 2 or bits in schedules}
         costs = timed.costs(self.ranks.agreeing(), lane, self.quantizer.codecs[lane], sent)
-        share = self._whole_share(timed)
-        costs = costs._replace(steps=steps, schedules=schedules, whole_share=share)
-        self.use(int(self.ranks.agreeing().gather_scalars(costs.best(costs.harmless()))[0]))
-        self.ranks.say(trial.explanation(costs, self.bits, knows_optimizers=knows))
+        share = median(map(self._whole_share, timed.zeros))  # a rare dense step must not decide
+        return costs._replace(steps=steps, schedules=schedules, whole_share=share)
+
+    def _best(self, costs: Costs) -> int:
+        """Return the harmless bits that reach a loss soonest, as rank 0 sees it; collective."""
+        return int(self.ranks.agreeing().gather_scalars(costs.best(costs.harmless()))[0])
+
+    def _reconsider(self, watch: ZeroWatch) -> None:
+        """Judge a look, and compress if the gradients have become dense for good; collective."""
+        has_gradients = bool(self.ranks.largest([watch.has_gradients])[0])
+        if (costs := watch.costs(self.ranks.nodes.count)) is None:
+            if watch.end_look(is_dense=has_gradients):
+                self.use(trial.BITS)
+                self.trial = Trial(self.device)
+                self.trial.overlaps = not lanes.is_host(self.device)  # as always with FSDP2
+            return
+        steps = self._steps()
+        bits = self._best(costs._replace(steps=steps, whole_share=self._whole_share(watch.zeros)))
+        if watch.end_look(is_dense=has_gradients and bits != WHOLE):
+            self.use(bits)
+            line = trial.choice(bits, steps[bits], knows_optimizers=self._advisor.knows_optimizers)
+            self.ranks.say(f"the gradients have become dense; now {line}")

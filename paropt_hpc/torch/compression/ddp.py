@@ -157,6 +157,8 @@ class Reducer:
             self._averaged = threading.Event()
             for lane in averager.lanes:
                 lane.hurry(True)
+        if (sampler := averager.sampler) and self._places.contents(bucket).pieces:
+            sampler.sample(bucket.buffer(), averager.ranks.group)
         contents = None if averager.bits == WHOLE else self._places.contents(bucket)
         if contents and contents.pieces:
             future = self._compressed(bucket, contents)
@@ -198,8 +200,6 @@ class Reducer:
     def _compressed(self, given: GradBucket, contents: Contents) -> Future[Tensor]:
         """Prepare the jobs of the chunks that this bucket completes."""
         averager, buffer = self._averager, given.buffer()
-        if averager.timing:
-            averager.timing.sample(buffer, averager.ranks.group)
         bucket = _Bucket(buffer, len(contents.pieces))
         self._buffers[given.index()] = buffer
         whiteners = averager.quantizer.whiteners(averager.bits)

@@ -135,8 +135,8 @@ class _Reducer:
         self._seen.add(module.name)
         began, replicas = time.perf_counter(), averager.ranks.group.size()
         timing = averager.timing
-        if timing and vector.dtype in DTYPES and module.chunks:
-            timing.sample(vector, averager.ranks.group)
+        if (sampler := averager.sampler) and vector.dtype in DTYPES and module.chunks:
+            sampler.sample(vector, averager.ranks.group)
         with timing.exchange(averager.lanes) if timing else contextlib.nullcontext():
             if averager.bits == WHOLE or vector.dtype not in DTYPES or not module.chunks:
                 self._counters.bytes_sent += averager.uncompressed_bytes(vector.nbytes)

@@ -40,6 +40,11 @@ class MuonMatrices:
         """Whether matrices may still get a whitener."""
         return self._seen is not None
 
+    @property
+    def has_any(self) -> bool:
+        """Whether there are whiteners, or this rank has seen matrices that will get one."""
+        return bool(self.whiteners) or any((self._seen or {}).values())
+
     def begin_step(self, largest_of_ranks: Callable[[Sequence[float]], Sequence[float]]) -> None:
         """Count a step; in the second, or a later power of two, the ranks pool what they saw."""
         if self._seen is None:

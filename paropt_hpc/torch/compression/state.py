@@ -9,12 +9,12 @@ import torch.distributed as dist
 
 from paropt_hpc._whole_numbers import as_int
 from paropt_hpc.errors import ConfigError, DataError
-from paropt_hpc.exchange.few_bits_cost import STEPS, overhead
+from paropt_hpc.exchange.few_bits_cost import STEPS, WHOLE, overhead
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.runs import check_agreement
 from paropt_hpc.runs.formats import Format
 from paropt_hpc.torch._private import keys_being_loaded
-from paropt_hpc.torch.compression import quantizer, top_k, trial
+from paropt_hpc.torch.compression import quantizer, top_k, trial, zero_watch
 from paropt_hpc.torch.compression.averager import Averager
 from paropt_hpc.torch.compression.chunks import Chunk, Piece
 from paropt_hpc.torch.compression.migration import ByParameter
@@ -23,8 +23,13 @@ from paropt_hpc.torch.link import shared
 
 # Version 1 does not say which pieces its chunks have; they follow from the model.
 # Version 2 has no late or held entries below 2 bits.
-_MIGRATIONS = {1: lambda record: record | {"pieces": None}, 2: lambda record: record}
-_FORMAT = Format("state of compress_gradients", 3, _MIGRATIONS)
+# Version 3 has no watch on the zeros, so its choice of bits is final.
+_MIGRATIONS = {
+    1: lambda record: record | {"pieces": None},
+    2: lambda record: record,
+    3: lambda record: record,
+}
+_FORMAT = Format("state of compress_gradients", 4, _MIGRATIONS)
 
 
 def check_bits(bits: Any) -> Any:
@@ -120,12 +125,14 @@ class GradientCompression:
             return {}  # torch.distributed.checkpoint would demand a key that fewer ranks lack
         averager = self._averager
         averager.settle()
+        watch = averager.zero_watch
         record = self._loaded or {
             "bits": None if averager.trial or not averager.lanes else self.bits,
             "assigned": self._assigned,
             "layout": averager.ranks.layout(),
             "counters": (self.bytes_sent, self.seconds_waited),
             "pieces": _described(averager.chunks),
+            "zero watch": watch and watch.state_dict(is_exacting=averager.is_exacting()),
             **averager.compressor.state_dict(),
         }
         # torch.distributed.checkpoint stores a tuple whole, so its content may change.
@@ -160,6 +167,8 @@ class GradientCompression:
         if bits:
             averager.use(check_bits(bits if bits < 1 else int(bits)))
             self._assigned = bool(assigned)
+            if bits == WHOLE and not assigned and ranks.are_all:
+                self._resume_watch(record.get("zero watch"), fits=not lacks)
             if averager.bits < trial.BITS and not assigned:
                 noise = " and noise in gradients that are zero" * (averager.bits == 2)
                 ranks.say(
@@ -167,6 +176,17 @@ class GradientCompression:
                     f"{overhead(STEPS[bits])}{noise}; pass bits={trial.BITS} to avoid that"
                 )
         averager.load_state_dict({} if lacks else self._in_current_chunks(record))
+
+    def _resume_watch(self, state: dict[str, Any] | None, *, fits: bool) -> None:
+        """Keep looking at the zeros if the saved run did, also on added ranks; collective."""
+        own = state["numbers"] if state else [0] * zero_watch.NUMBERS
+        lacks, *numbers = self._averager.ranks.largest([not state, *own])
+        if any(numbers):
+            watch = self._averager.zero_watch = zero_watch.ZeroWatch.from_numbers(numbers)
+            if state and fits and not lacks:
+                watch.load_look(state)
+            else:
+                watch.repeat_look()
 
     def _fits(self, record: dict[str, Any]) -> bool:
         """Return whether the replicas have loaded states that belong together; collective.

@@ -64,14 +64,14 @@ class Trial:
     ----------
     overlaps : bool
         Whether exchanges will overlap it afterwards.
-    zeros : list of Sample
-        Of the gradients of its last steps, if an exact sum would skip their zeros.
+    zeros : list of list of Sample
+        Of the gradients of each of its last steps, if an exact sum would skip their zeros.
     """
 
     def __init__(self, device: torch.device) -> None:
         self._device, self._clock, self.overlaps = device, Clock(device), True
         self._steps: list[tuple[Any, list[tuple[Any, Any]]]] = []  # its start, and its exchanges
-        self.zeros: list[Sample] = []
+        self.zeros: list[list[Sample]] = [[] for _ in range(_SAMPLED)]
 
     def begin_step(self) -> bool:
         """Note that the first gradients of a step are there; return whether the trial is over."""
@@ -91,11 +91,10 @@ class Trial:
 
     def sample(self, gradients: Tensor, group: dist.ProcessGroup) -> None:
         """Note the zeros of a vector that the group would otherwise sum whole; local."""
-        is_due = len(self._steps) > _UNTIMED + _TIMED - _SAMPLED
-        # Other backends, and those behind ours for other devices, send zeros like any number.
-        if is_due and isinstance(group, ParoptProcessGroup) and gradients.is_cpu:
+        left = _UNTIMED + _TIMED - len(self._steps)
+        if left < _SAMPLED and _may_skip_zeros(gradients, group):
             with self.exchange([]):  # which keeps it out of the time of the computation
-                self.zeros.append(sample_of(as_array(gradients), len(self.zeros)))
+                self.zeros[left] += zeros_of(gradients, group, sum(map(len, self.zeros)))
 
     def costs(
         self,
@@ -134,6 +133,16 @@ class Trial:
             if exchanges:
                 windows.append(between(began, exchanges[-1][0]) - sum(waits[:-1]))
         return median(computing), median(windows) if windows and self.overlaps else 0.0
+
+
+def _may_skip_zeros(gradients: Tensor, group: dist.ProcessGroup) -> bool:
+    """Other backends, and those behind ours for other devices, send zeros like any number."""
+    return isinstance(group, ParoptProcessGroup) and gradients.is_cpu
+
+
+def zeros_of(gradients: Tensor, group: dist.ProcessGroup, seed: int) -> list[Sample]:
+    """Return a sample of a vector, or none if the group's exact sum would send its zeros."""
+    return [sample_of(as_array(gradients), seed)] if _may_skip_zeros(gradients, group) else []
 
 
 def time_link(everybody: Communicator, lane: Lane, device: torch.device) -> tuple[float, float]:
@@ -176,18 +185,20 @@ def time_passes(lane: Lane, passes: Passes, entries: int, device: torch.device) 
     return min(times) * max(1, entries / n)
 
 
-def choice(bits: float, steps: float, *, knows_optimizers: bool) -> str:
+def choice(bits: float, steps: float, *, knows_optimizers: bool, is_final: bool = True) -> str:
     """Return the start of the line: the bits, and their cost in steps."""
     text = f"sending {'uncompressed gradients' if bits == WHOLE else f'{bits} bits'}"
     if bits < 8:
         text += f", for {overhead(steps)}"
         text += "" if knows_optimizers else " (far more if Muon trains it: then give it 8 bits)"
-    return f"{text}; pin it with bits={bits}"
+    return f"{text}; pin it with bits={bits}" if is_final else f"{text} while they are sparse"
 
 
-def explanation(costs: Costs, bits: float, *, knows_optimizers: bool = True) -> str:
+def explanation(
+    costs: Costs, bits: float, *, knows_optimizers: bool = True, is_final: bool = True
+) -> str:
     """Return one line with the choice, and the best other option if that is clearly faster."""
-    text = choice(bits, costs.steps[bits], knows_optimizers=knows_optimizers) + (
+    text = choice(bits, costs.steps[bits], knows_optimizers=knows_optimizers, is_final=is_final) + (
         f". At {8e-6 * costs.bandwidth:,.0f} Mbit/s a step takes about "
         f"{_ms(costs.step(bits))}, and computes for {_ms(costs.compute)}"
     )
