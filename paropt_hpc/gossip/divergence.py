@@ -16,7 +16,11 @@ import numpy as np
 from paropt_hpc.gossip.deviations import Values
 
 _REVERSED, _LOST = -0.5, 0.5  # projections of a sample on the anchor, in units of that
-_OPPOSED = -0.1  # the mean cosine between the parameters and their updates
+# Updates oppose the parameters if the mean of their cosines is below the first value. Momentum
+# delays that, so it is enough if one has a cosine with the anchor that is three standard errors
+# below 0, within the other two values.
+_OPPOSED_ON_AVERAGE = -0.1
+_OPPOSED_ONCE = -0.5, -0.12
 _MIN_SWINGS = 3.5  # each counts a little less than 1
 _MIN_DOUBLINGS = 40  # of any kind, since an even number of local steps can hide the swings
 _MAX_PAUSE = 31  # steps; an odd number, since an unstable direction flips in every step
@@ -39,7 +43,8 @@ class Divergence:
         self._anchor = _vector(state.get("anchor"))  # NaN where the parameters are masked
         self._anchor_step = int(state.get("anchor step", 0))
         self._projection = float(state.get("projection", 1))  # the lowest since the anchor
-        self._opposition = float(state.get("opposition", 0))  # positive if the updates oppose
+        self._cosine = float(state.get("cosine", 1))  # likewise, of an update
+        self._opposition = float(state.get("opposition", 0))  # positive if opposed on average
         self._swings = float(state.get("swings", 0))
         self._doublings = int(state.get("doublings", 0))
 
@@ -51,6 +56,7 @@ class Divergence:
             "anchor": self._anchor,
             "anchor step": self._anchor_step,
             "projection": self._projection,
+            "cosine": self._cosine,
             "opposition": self._opposition,
             "swings": self._swings,
             "doublings": self._doublings,
@@ -78,20 +84,22 @@ class Divergence:
             self._anchor = self.result
             self._anchor_step = step
             self._projection = 1.0
+            self._cosine = 1.0
             self._opposition = 0.0
 
     @np.errstate(all="ignore")
     def note_input(self, sample: Values) -> None:
-        """Note whether the update after a look has opposed the parameters."""
+        """Note the direction of the update that follows a look."""
         assert self.result is not None
-        is_used = np.isfinite(self.result)
-        unit = abs(self.result[is_used]).max()
-        params = self.result[is_used] / unit
-        update = sample[is_used] / unit - params
+        assert self._anchor is not None
+        is_used = np.isfinite(self._anchor)
+        params = self.result[is_used]
+        update = sample[is_used] - params
         self.result = None
-        cosine = (params * update).sum() / np.sqrt(_energy(params) * _energy(update))
+        cosine = _cosine(update, params)
         if np.isfinite(cosine):
-            self._opposition += _OPPOSED - float(cosine)
+            self._opposition += _OPPOSED_ON_AVERAGE - cosine
+            self._cosine = min(self._cosine, _cosine(update, self._anchor[is_used]))
 
     def _has_doubled(self, anchor: Values, now: Values) -> bool:
         """Note the projection, and count a doubling."""
@@ -99,9 +107,11 @@ class Divergence:
         self._projection = min(self._projection, float((now * anchor).sum() / energy))
         if _energy(now) < 4 * energy:
             return False
-        if self._projection < (_LOST if self._opposition > 0 else _REVERSED):
-            # The number of entries that carry the anchor (Kish, 1965). Few can swing by chance.
-            carrying = energy**2 / _energy(np.square(anchor))
+        # The number of entries that carry the anchor (Kish, 1965). Few can swing by chance.
+        carrying = energy**2 / _energy(np.square(anchor))
+        limit = np.clip(-1.7 / np.sqrt(carrying), *_OPPOSED_ONCE)
+        is_opposed = self._opposition > 0 or self._cosine < limit
+        if self._projection < (_LOST if is_opposed else _REVERSED):
             self._swings += carrying / (carrying + 3)
         elif self._projection >= _LOST:
             self._swings /= 2
@@ -112,6 +122,13 @@ class Divergence:
 
 def _vector(stored: Any) -> Values | None:
     return None if stored is None else np.array(stored, np.float64)
+
+
+def _cosine(first: Values, second: Values) -> float:
+    """Return NaN if a vector is zero or not finite."""
+    first = first / abs(first).max()
+    second = second / abs(second).max()
+    return float((first * second).sum() / np.sqrt(_energy(first) * _energy(second)))
 
 
 def _energy(values: Values) -> float:

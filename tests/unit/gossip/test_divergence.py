@@ -48,6 +48,15 @@ def test_overshoot_is_found_before_it_has_grown_300_fold(update, unit):
     assert 0 < found_in(update, start=unit * START) < 60
 
 
+def test_momentum_may_delay_the_opposition():
+    """The updates are at right angles to the parameters, and the mixing blurs their direction."""
+
+    def update(x, step):
+        return x + 0.6 * rotated(x, np.pi / 2) + 0.8 * np.sign(noise(step)) * np.roll(x, step)
+
+    assert 0 < found_in(update, mix=lambda x: 0.78 * x) < 80
+
+
 def test_growth_in_one_direction_is_found_only_beyond_any_warm_up():
     assert found_in(lambda x, step: 2.1 * x) == 41
 
