@@ -23,7 +23,9 @@ from paropt_hpc.torch.compression.trial import zeros_of
 _PAUSES = 64, 7, 18, 11, 20, 13, 16, 21
 _TIMINGS = "compute", "window", "passes", "entries", "itemsize", "bandwidth", "latency", "parts"
 _UNTIMED = (0.0,) * len(_TIMINGS)
-NUMBERS = 3 + len(_TIMINGS)  # of a state, which a rank without one can take from the others
+NUMBERS = 3 + len(
+    _TIMINGS
+)  # of a state, none negative, so that a maximum hands them to added ranks
 
 
 class ZeroWatch:
@@ -58,7 +60,7 @@ class ZeroWatch:
 
     @classmethod
     def from_numbers(cls, numbers: Sequence[float]) -> "ZeroWatch":
-        """Return a watch that continues from the "numbers" of a state, of which none is negative."""
+        """Return a watch that continues from the "numbers" of a state."""
         wait, dense, was_exacting, *timings = numbers
         watch = cls(timings, int(wait), int(dense))
         watch.was_exacting = bool(was_exacting)
