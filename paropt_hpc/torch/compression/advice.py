@@ -56,7 +56,7 @@ class Advisor:
         self._traffic = Traffic(set(range(dist.get_world_size())) - ranks.elsewhere, share=0.5)
         self._passes = self._bytes = self._optimizer_steps = 0
         self._accumulation = _Accumulation()
-        self._examined: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        self._examined = weakref.WeakKeyDictionary[Optimizer, int]()  # with so many groups
         self._lbfgs = self._muon = ""  # the names of such optimizers
         self._said: set[str] = set()
         self.knows_optimizers = False
@@ -65,9 +65,9 @@ class Advisor:
     def note(self, optimizer: Optimizer) -> None:
         """Note the step of any optimizer."""
         self._optimizer_steps += 1
-        if optimizer in self._examined:
-            return
-        self._examined.add(optimizer)
+        if self._examined.get(optimizer) == len(optimizer.param_groups):
+            return  # a script may add a group when it unfreezes parameters
+        self._examined[optimizer] = len(optimizer.param_groups)
         own, name = set(map(id, self._params())), type(optimizer).__name__
         for group in optimizer.param_groups:
             if not own.isdisjoint(map(id, group["params"])):

@@ -197,6 +197,16 @@ def test_muon_that_begins_with_the_thaw_gets_whitening(group, said):
     assert len(said("now sending 4 bits, for about 5% more steps")) == 1
 
 
+@pytest.mark.medium
+@pytest.mark.usefixtures("short_pauses")
+def test_the_switch_knows_a_group_that_is_added_at_the_thaw(group):
+    run = Run(group(), after_step_8)
+    run.optimizer = type("LikeBfgs", (torch.optim.SGD,), {})([nn.Parameter(torch.ones(1))])
+    run.until(9)
+    run.optimizer.add_param_group({"params": run.model.parameters()})
+    assert run.until(16)[-1] == 8
+
+
 @pytest.mark.usefixtures("short_pauses")
 def test_a_resume_in_any_step_keeps_looking_and_the_bits(group):
     whole, run = Run(made := group(), after_step_8), Run(made, after_step_8)
