@@ -14,7 +14,7 @@ from paropt_hpc.exchange.few_bits_cost import EXACTING_STEPS, MUON_STEPS, STEPS,
 from paropt_hpc.exchange.low_rank import plan
 from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.exchange.low_rank.schedule import Schedule
-from paropt_hpc.exchange.quantized.values import Passes
+from paropt_hpc.exchange.quantized.values import Passes, UncheckedPasses
 from paropt_hpc.torch._private import removed_loss_scale
 from paropt_hpc.torch.backend.process_group import ParoptProcessGroup
 from paropt_hpc.torch.compression import gpu, lanes, optimizers, trial
@@ -99,7 +99,9 @@ class Averager:
             return False
         if lanes.is_host(self.device):
             self.lanes = lanes.host_lanes(ranks.replicas(), ranks.nodes)
-            self._make_compressors({one: Passes() for one in self.lanes}, Operations(), matrices)
+            self._make_compressors(
+                {one: UncheckedPasses() for one in self.lanes}, Operations(), matrices
+            )
         else:
             self._open_device(matrices)
         advisor.check_bits(self.bits, whitens=self._whitens())
