@@ -178,7 +178,7 @@ void bind_threads(py::module_& m) {
   m.def("lend_gpu_context", &paropt::InGpuContext::lend, py::arg("context"),
         py::call_guard<WithoutGil>());
   m.def("divided_segment", &paropt::tolerance::divided_segment, py::arg("blocks"), py::arg("item"),
-        py::arg("nodes"), py::arg("threads"), py::arg("width"));
+        py::arg("nodes"), py::arg("ranks"), py::arg("threads"), py::arg("width"));
   m.def("touched_by_thread", &paropt::touched_by_thread,
         "The bytes that each OpenMP thread has read and written in sums and copies so far.");
 }

@@ -12,8 +12,9 @@ def scale(vector: Array, factor: float) -> None:
     """Multiply by a factor, which is first rounded to the dtype of the vector."""
     if _has_kernel(vector):
         memory_of(vector).kernels().scale(vector, float(factor))
-    elif kernels := for_long_vectors(vector):
-        kernels.scale(vector, float(factor))
+    elif type(factor) is float and (kernels := for_long_vectors(vector)):
+        # NumPy would multiply by a scalar of its own in the wider precision of both.
+        kernels.scale(vector, factor)
     else:
         vector *= factor
 

@@ -21,12 +21,11 @@ constexpr std::size_t kMinDividedBlocks = 4096;  // of a call that repays waking
 constexpr std::size_t kMaxSegmentBytes = 1024 * 1024;
 
 // The slabs of a vector of whole blocks, with at most so many bytes each, in the groups that share
-// a ring. On many nodes, the chunks of a single slab are too short for threads.
+// a ring.
 inline std::vector<Ranges> slabs_of(std::size_t bytes, std::size_t most, std::size_t block_bytes,
-                                    bool are_joined) {
-  constexpr std::size_t kMaxJoined = 64;  // a ring keeps a byte for each of its blocks
+                                    std::size_t joined) {
   const std::size_t count = ceil_div(bytes, most);
-  std::vector<Ranges> groups(are_joined ? ceil_div(count, kMaxJoined) : count);
+  std::vector<Ranges> groups(ceil_div(count, joined));
   for (std::size_t i = 0; i < count; ++i) {
     groups[i * groups.size() / count].push_back(Range{0, bytes}.chunk(i, count, block_bytes));
   }

@@ -24,6 +24,17 @@ struct Choices {
   std::size_t threads;
 };
 
+// The most slabs that share a ring. On many nodes, the chunks of a single one are too short for
+// threads. A ring keeps a byte for each of its blocks, and a node's sum needs room for all of them.
+std::size_t joined_slabs(std::size_t threads, std::size_t nodes, std::size_t block_bytes,
+                         bool has_node_sums) {
+  if (threads == 1) return 1;
+  if (!has_node_sums) return 64;
+  // Twice what the threads need, since a group may have only half as many slabs.
+  return ceil_div(2 * std::min<std::size_t>(nodes, 64) * kMinBlocksPerThread * block_bytes,
+                  kMaxStripe);
+}
+
 // The rest of a vector of so many bytes.
 Ranges complement(const Ranges& ranges, std::size_t bytes) {
   Ranges gaps;
@@ -151,32 +162,50 @@ class Allreduce {
     const bool scatters = 2 * stripes_for(all.bytes) > largest;
     const int stripes = stripes_for(scatters ? all.bytes : std::min(all.bytes, kMaxStripe));
     const std::size_t most = largest == 1 ? kLoneSlab : kMaxStripe * (scatters ? stripes : 1);
-    // A node's sum has room for one slab, so slabs are joined only if every rank is a node.
-    for (Ranges slabs : slabs_of(all.bytes, most, kBlockBytes, largest == 1 && plan_.threads > 1)) {
+    const std::size_t joined =
+        joined_slabs(plan_.threads, plan_.team.size(), kBlockBytes, largest > 1);
+    for (Ranges slabs : slabs_of(all.bytes, most, kBlockBytes, joined)) {
       const std::size_t begin = slabs.front().begin;
       const Part part(all.in, all.out, {Range{begin, total(slabs)}});
       for (Range& slab : slabs) slab.begin -= begin;
       if (node_) {
-        reduce_by_levels(part, stripes, scatters);
+        reduce_by_levels(part, slabs, stripes, scatters);
       } else {
         RoundingRing<T>(plan_, part.in, part.out, slabs).run();
       }
     }
   }
 
-  void reduce_by_levels(const Part& slab, int stripes, bool scatters) {
-    const Shares shares = lane_.nodes().consecutive({0, slab.bytes}, stripes, kBlockBytes).shares;
-    const Range own = node_->rank() < stripes ? shares[node_->rank()][0] : Range{};
-    char* sums = plan_.workspace.node_sum.take(scatters ? own.bytes : slab.bytes);
-    if (scatters) {
-      lane_.shared().reduce_scatter(slab.in, sums, plan_.fold.partial(), shares, true);
-    } else {
-      lane_.shared().run(slab.in, {sums, slab.bytes}, plan_.fold.partial());
-      sums += own.begin;
+  void reduce_by_levels(const Part& all, const Ranges& slabs, int stripes, bool scatters) {
+    const auto shares_of = [&](Range slab) {
+      return lane_.nodes().consecutive({0, slab.bytes}, stripes, kBlockBytes).shares;
+    };
+    const auto own_of = [&](const Shares& shares) {
+      return node_->rank() < stripes ? shares[node_->rank()][0] : Range{};
+    };
+    const std::size_t room = scatters ? own_of(shares_of(slabs[0])).bytes : slabs[0].bytes;
+    char* const memory = plan_.workspace.node_sum.take(slabs.size() * room);
+    Pieces sums;  // this rank's stripe of each slab
+    Ranges stripe_of;
+    for (const Range slab : slabs) {
+      const Selection in(all.in, {slab});
+      const Shares shares = shares_of(slab);
+      const Range own = own_of(shares);
+      char* const to = memory + stripe_of.size() * room;
+      if (scatters) {
+        lane_.shared().reduce_scatter(in, to, plan_.fold.partial(), shares, true);
+      } else {
+        lane_.shared().run(in, {to, slab.bytes}, plan_.fold.partial());
+      }
+      stripe_of.push_back({sums.bytes(), own.bytes});
+      sums.append(scatters ? to : to + own.begin, own.bytes);
     }
-    const Pieces stripe(sums, own.bytes);
-    if (own.bytes > 0) RoundingRing<T>(plan_, stripe, stripe, {{0, own.bytes}}).run();
-    shared_allgather(*node_, shares, sums, true, slab.out, slab.bytes);
+    if (sums.bytes() > 0) RoundingRing<T>(plan_, sums, sums, stripe_of).run();
+    for (std::size_t i = 0; i < slabs.size(); ++i) {
+      char* const own = stripe_of[i].bytes ? sums.find(stripe_of[i].begin).first : memory;
+      shared_allgather(*node_, shares_of(slabs[i]), own, true, Selection(all.out, {slabs[i]}),
+                       slabs[i].bytes);
+    }
   }
 
   Lane& lane_;
@@ -188,11 +217,15 @@ class Allreduce {
 }  // namespace
 
 std::size_t divided_segment(std::size_t blocks, std::size_t item, std::size_t nodes,
-                            std::size_t threads, int width) {
+                            std::size_t ranks, std::size_t threads, int width) {
   if (blocks < kMinDividedBlocks || threads == 1) return 0;
+  const std::size_t block_bytes = kBlock * item;
+  const std::size_t most = ranks == 1 ? kLoneSlab : ranks * kMaxStripe;
+  const std::size_t joined = joined_slabs(threads, nodes, block_bytes, ranks > 1);
   std::size_t shortest = SIZE_MAX;
-  for (const Ranges& slabs : slabs_of(blocks * kBlock * item, kLoneSlab, kBlock * item, true)) {
-    RingLayout layout(slabs, nodes, kBlock * item);
+  for (Ranges slabs : slabs_of(blocks * block_bytes, most, block_bytes, joined)) {
+    for (Range& slab : slabs) slab = slab.chunk(ranks - 1, ranks, block_bytes);
+    RingLayout layout(slabs, nodes, block_bytes);
     if (!layout.cut_for_threads(threads, kMaxSegmentBytes / record_bytes(width))) return 0;
     shortest = std::min(shortest, layout.longest_segment());
   }

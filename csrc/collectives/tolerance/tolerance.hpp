@@ -16,7 +16,8 @@
 
 namespace paropt::tolerance {
 
-// The memory of one lane, at most 15 MB, or 22 MB if the ranks have threads.
+// The memory of one lane, at most 15 MB, or 22 MB if the ranks have threads. If nodes also have
+// several ranks, their sum takes up to 1 MB more for each of the first 64 nodes.
 struct Workspace {
   Buffer sample;
   Buffer node_sum;
@@ -40,10 +41,10 @@ struct Reduction {
   const Kernels* kernels;
 };
 
-// For tests of any number of nodes, each of one rank: the blocks that the threads share in a
+// For tests of any number of nodes, each of so many ranks: the blocks that the threads share in a
 // segment of codes of this width, or 0 if a ring would not divide its segments.
 std::size_t divided_segment(std::size_t blocks, std::size_t item, std::size_t nodes,
-                            std::size_t threads, int width);
+                            std::size_t ranks, std::size_t threads, int width);
 
 // Collective over a lane of several nodes; throws as its collectives do. The vectors overlap only
 // entry by entry, and are contiguous for a sum.

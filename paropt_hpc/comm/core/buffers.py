@@ -27,6 +27,7 @@ __all__ = [
     "pair_on_gpu",
 ]
 
+_BYTE = np.dtype(np.uint8)
 DTYPES = tuple(
     np.dtype(dtype)
     for dtype in (np.float32, np.float64, np.float16, ml_dtypes.bfloat16, np.int32, np.int64)
@@ -34,7 +35,6 @@ DTYPES = tuple(
 """Dtypes that our kernels reduce. 16-bit floats are summed in float32 and rounded once."""
 
 FLOATS = DTYPES[:2]
-_BYTE = np.dtype(np.uint8)
 """Dtypes of a weighted average, as in gossip."""
 
 

@@ -3,6 +3,7 @@
 import os
 import pickle
 from contextlib import nullcontext
+from itertools import product
 from types import SimpleNamespace
 
 import numpy as np
@@ -15,6 +16,7 @@ from tolerance_cases import BLOCK, rows_of
 from paropt_hpc import Averager, _native
 from paropt_hpc.comm import Communicator, communicator
 from paropt_hpc.comm.core import native
+from paropt_hpc.compress._arithmetic import scale
 from paropt_hpc.exchange.nodes.layout import Nodes
 from paropt_hpc.exchange.quantized import pipeline
 from paropt_hpc.exchange.quantized.changes.copies import Copies
@@ -105,11 +107,11 @@ def test_no_size_and_no_number_of_nodes_leaves_the_threads_idle(monkeypatch, rep
             for n in sizes[nodes // 2 % 4 :: 4] if nodes > 9 else sizes:
                 if idle := idle_passes(nodes, n // shrunk, passes):
                     faults.append(("quantized", nodes, n, idle))
-    for nodes in range(2, 65):
-        for n in filter(lambda n, nodes=nodes: n > max(530_000, 70_000 * nodes), sizes):
-            for item, threads, width in (4, 2, 15), (4, 16, 24), (8, 128, 32):
-                if not native.load().divided_segment(n // BLOCK, item, nodes, threads, width):
-                    faults.append(("rtol", nodes, n, threads))
+    for nodes, ranks, n in product(range(2, 65), (1, 2, 4), sizes):
+        for item, threads, width in (4, 2, 15), (4, 16, 24), (8, 128, 32):
+            divided = native.load().divided_segment(n // BLOCK, item, nodes, ranks, threads, width)
+            if n > max(530_000, 70_000 * nodes * ranks) and not divided:
+                faults.append(("rtol", nodes, ranks, n, threads))
     with Communicator(WORLD, node_size=1) as comm, threads_on_short_loops(THREADS, GRAIN // 16):
         for name in "topk", "gossip":
             for n in sizes[4:12]:
@@ -189,7 +191,29 @@ def test_rtol_joins_slabs_with_rejected_blocks_in_bounded_memory(
     assert 4 <= len(loops) < own.size / 30_000
 
 
+@pytest.mark.medium
+@pytest.mark.mpi(min_size=6)
+@pytest.mark.ranks(6)
+def test_rtol_joins_the_slabs_of_nodes_with_several_ranks():
+    own = np.tile(rows_of("some cancel", WORLD.size, 401 * BLOCK)[WORLD.rank], 30)
+    found = []
+    for threads in 1, 2:
+        with threads_on_short_loops(threads, GRAIN), placed(WORLD, min(WORLD.rank, 4)) as comm:
+            found.append(comm.allreduce(own.copy(), "mean", rtol=1e-4).tobytes())
+    assert found[0] == found[1]
+
+
+@pytest.mark.parametrize("factor", [1 / 3, np.float64(1 / 3), np.float32(1 / 3)], ids=repr)
+def test_a_long_vector_is_scaled_as_by_numpy(factor):
+    expected = noise(LONG)
+    expected *= factor
+    with threads_on_short_loops(THREADS):
+        scale(found := noise(LONG), factor)
+    assert found.tobytes() == expected.tobytes()
+
+
 @pytest.mark.ranks(2, only=True)
+@pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
 def test_a_forked_child_still_copies_a_long_vector():
     source, target = noise(2 * LONG), np.zeros(2 * LONG, "f4")
     with threads_on_short_loops(THREADS, GRAIN):
