@@ -1,5 +1,6 @@
 """HDF5 files, which stay on disk."""
 
+import errno
 from pathlib import Path
 from typing import Any
 
@@ -34,7 +35,7 @@ def _open(path: str | Path, needed: set[str]) -> Any:
     try:
         file = h5py.File(existing(path), "r")
     except OSError as error:
-        raise DataError(f"{path} is not a complete HDF5 file: {error}") from None
+        raise DataError(f"{path} {_fault(error)}") from None
     missing = needed - set(file)
     if missing:
         raise DataError(
@@ -42,3 +43,14 @@ def _open(path: str | Path, needed: set[str]) -> Any:
             f"and has {', '.join(file) or 'none'}"
         )
     return file
+
+
+def _fault(error: OSError) -> str:
+    if "unable to lock" not in str(error).lower():
+        return f"is not a complete HDF5 file: {error}"
+    remedy = "set HDF5_USE_FILE_LOCKING=FALSE"
+    if error.errno == errno.EAGAIN:
+        return (
+            f"is locked: {error}; wait until the program that writes it has closed it, or {remedy}"
+        )
+    return f"cannot be locked: {error}; if its file system has no locks, {remedy}"

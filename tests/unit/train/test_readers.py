@@ -1,4 +1,10 @@
+import fcntl
 import gzip
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -239,3 +245,24 @@ def test_invalid_factories_are_refused(own, data, model, text):
     with pytest.raises((ConfigError, DataError), match=text) as caught:
         built(data, factory=model)
     assert "\n" not in str(caught.value)
+
+
+@pytest.mark.medium
+def test_an_hdf5_file_that_is_being_written_is_not_called_incomplete(tmp_path):
+    path = files(tmp_path, np.ones((4, 2)), np.arange(4) % 2)["hdf5"]["train"]
+    command = sys.executable, "-c", f"import paropt_hpc.train as t; t.open_hdf5({path!r})"
+    with Path(path).open("rb") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        environ = os.environ | {"HDF5_USE_FILE_LOCKING": "TRUE"}
+        said = subprocess.run(command, env=environ, capture_output=True, text=True).stderr
+    assert re.search("xy.h5 is locked: .*wait until .*HDF5_USE_FILE_LOCKING=FALSE", said)
+
+
+def test_an_hdf5_file_without_locks_is_not_called_incomplete(tmp_path, monkeypatch):
+    def refuse(*_):
+        raise OSError(37, "Unable to synchronously open file (unable to lock file, errno = 37)")
+
+    path = files(tmp_path, np.ones((4, 2)), np.arange(4) % 2)["hdf5"]["train"]
+    monkeypatch.setattr("h5py.File", refuse)
+    with pytest.raises(DataError, match=r"xy\.h5 cannot be locked: .*HDF5_USE_FILE_LOCKING=FALSE"):
+        open_hdf5(path)
