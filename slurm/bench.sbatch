@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
-# The microbenchmarks: collectives and kernels beside MPI and NumPy.
+# The microbenchmarks, on exclusive nodes: other jobs would change the timings.
 #   sbatch slurm/bench.sbatch [--collectives allreduce,gossip] [--sizes 1K:4M] [--seconds 60]
-# The nodes are exclusive, because other jobs would change the timings.
 #
 # SITE: the size of the job. Each rank starts one thread for each of its CPUs.
 #SBATCH --nodes=2
@@ -17,6 +16,8 @@
 #SBATCH --requeue
 #SBATCH --open-mode=append
 
+unset OMP_NUM_THREADS OPENBLAS_NUM_THREADS MKL_NUM_THREADS  # a login shell may set them to 1
+[[ -z ${SLURM_CPUS_PER_TASK:-} ]] || export OMP_NUM_THREADS=${SRUN_CPUS_PER_TASK:-$SLURM_CPUS_PER_TASK}
 # SITE: what your cluster needs before Python starts, such as module load.
 # module load python openmpi
 # source ~/paropt/bin/activate

@@ -1,8 +1,7 @@
 #!/usr/bin/env bash
-# Data-parallel training on GPUs.
+# Data-parallel training on GPUs; start one rank for each GPU of a node.
 #   sbatch slurm/gpu.sbatch [run.toml [--set KEY=VALUE ...]]
 # Without arguments it checks the GPUs and times them beside NCCL: do that first.
-# Start one rank for each GPU: a rank uses the GPU of its place on the node.
 #
 # SITE: the size of the job. Each rank starts one thread for each of its CPUs.
 #SBATCH --nodes=2
@@ -21,6 +20,8 @@
 #SBATCH --requeue
 #SBATCH --open-mode=append
 
+unset OMP_NUM_THREADS OPENBLAS_NUM_THREADS MKL_NUM_THREADS  # a login shell may set them to 1
+[[ -z ${SLURM_CPUS_PER_TASK:-} ]] || export OMP_NUM_THREADS=${SRUN_CPUS_PER_TASK:-$SLURM_CPUS_PER_TASK}
 # SITE: what your cluster needs before Python starts, such as module load.
 # module load python openmpi
 # source ~/paropt/bin/activate
@@ -29,7 +30,6 @@
 # export PAROPT_NCCL=allreduce
 # Or, for reproducible bits, our ring, in which one GPU of a node sends everything:
 # export PAROPT_NCCL=1
-
 if (($# == 0)); then
   paropt info | grep -A2 'CUDA kernels *not built' && exit 1  # it would only time CPUs
   paropt run -- paropt selftest || exit

@@ -39,6 +39,11 @@ _ONE_PER_NODE = (
     "((SLURM_NTASKS_PER_NODE || SLURM_NTASKS <= SLURM_JOB_NUM_NODES))"
     " || ranks=--ntasks=$SLURM_NTASKS",
 )
+_PARTS = (
+    "# --array=0-N divides the trials anew. Other elements keep the parts of the first submission.",
+    "parts=$SLURM_ARRAY_TASK_COUNT",
+    "((parts > 1 && ${SLURM_ARRAY_TASK_MAX:-parts - 1} == parts - 1)) || parts=saved",
+)
 _RESTARTS = (
     f"# SITE: an unfinished job restarts up to {MAX_RESTARTS} times. "
     "To change that, add --max-restarts=N after `run`."
@@ -48,7 +53,6 @@ _FIRST_ON_GPUS = (
     "# export PAROPT_NCCL=allreduce",
     "# Or, for reproducible bits, our ring, in which one GPU of a node sends everything:",
     "# export PAROPT_NCCL=1",
-    "",
     "if (($# == 0)); then",
     "  paropt info | grep -A2 'CUDA kernels *not built' && exit 1  # it would only time CPUs",
     "  paropt run -- paropt selftest || exit",
@@ -81,7 +85,7 @@ def examples() -> dict[str, str]:
             "gpu",
             "[run.toml [--set KEY=VALUE ...]]",
             "Without arguments it checks the GPUs and times them beside NCCL: do that first.",
-            "Start one rank for each GPU: a rank uses the GPU of its place on the node.",
+            title="Data-parallel training on GPUs; start one rank for each GPU of a node",
             words=Words(subject='--set train.device=gpu "$@"', preamble=_FIRST_ON_GPUS),
             ntasks_per_node=2,
             cpus_per_task=2,  # NCCL polls on a thread of its own
@@ -135,8 +139,10 @@ def examples() -> dict[str, str]:
             "tune.toml [--set KEY=VALUE ...]",
             "The elements are numbered from 0. Each runs a part of the trials and learns from all;",
             "afterwards `paropt tune tune.toml --resume` combines them. Rank 0 only manages.",
+            "To run a failed element again, submit it alone, as by sbatch --array=1.",
+            "The default sampler needs Optuna: pip install optuna.",
             title="An array of hyper-parameter searches",
-            words=Words(log="%x-%A_%a.out"),
+            words=Words(log="%x-%A_%a.out", parts='"$parts"', preamble=_PARTS),
             nodes=1,
             ntasks_per_node=2,
             array=Array((0, 1, 2)),
@@ -144,8 +150,7 @@ def examples() -> dict[str, str]:
         _example(
             "bench",
             "[--collectives allreduce,gossip] [--sizes 1K:4M] [--seconds 60]",
-            "The nodes are exclusive, because other jobs would change the timings.",
-            title="The microbenchmarks: collectives and kernels beside MPI and NumPy",
+            title="The microbenchmarks, on exclusive nodes: other jobs would change the timings",
             words=Words(subject='paropt bench "$@"', ranks_option='"$ranks"', preamble=_FILL),
             cpus_per_task=2,
             seconds=600,
@@ -161,7 +166,7 @@ def _example(
     template = name if name in KINDS else "program"
     job = replace(_JOB, config=Path(name), template=template, **size)
     heading = [f"{title or KINDS[template].title}.", f"  sbatch slurm/{name}.sbatch {usage}"]
-    words = words or Words()
+    words = (words or Words())._replace(sets_threads=True)
     if not words.once:
         words = words._replace(preamble=(*words.preamble, _RESTARTS))
     return f"{name}.sbatch", compose(job, [*heading, *remarks], words)

@@ -16,6 +16,12 @@ _MAX_LINES = 50
 _SETUP = Path(__file__).with_name("setup.bash")
 _EXIT_TRAP = re.compile(r"\btrap\s.*\s(EXIT|exit|0)\b", re.DOTALL)
 _ELEMENT = '"$SLURM_ARRAY_TASK_ID"'
+# `paropt run` passes the number on to OpenBLAS and MKL, also if the user's setup lines change it.
+_OWN_THREADS = (
+    "unset OMP_NUM_THREADS OPENBLAS_NUM_THREADS MKL_NUM_THREADS  # a login shell may set them to 1",
+    "[[ -z ${SLURM_CPUS_PER_TASK:-} ]] || export OMP_NUM_THREADS="
+    "${SRUN_CPUS_PER_TASK:-$SLURM_CPUS_PER_TASK}",
+)
 
 
 class Kind(NamedTuple):
@@ -68,6 +74,7 @@ class Words(NamedTuple):
     ranks_option: str = ""  # a whole option of ``paropt run``, in place of `ranks_per_node`
     option: str = ""  # in place of that of the `Kind`
     once: bool = False  # the job has no restarts
+    sets_threads: bool = False  # in place of those that the job inherits
 
 
 def compose(job: Job, heading: Sequence[str], words: Words) -> str:
@@ -106,7 +113,8 @@ def _in_one_line(text: str) -> str:
 
 
 def _size(job: Job, words: Words) -> Iterator[str]:
-    yield "# SITE: the size of the job. Each rank starts one thread for each of its CPUs."
+    unless = "" if words.sets_threads else ", unless OMP_NUM_THREADS is set"
+    yield f"# SITE: the size of the job. Each rank starts one thread for each of its CPUs{unless}."
     if job.max_nodes:
         yield f"#SBATCH --nodes={job.nodes}-{job.max_nodes}"
         yield "# The CPUs of a node: --cpus-per-task times the --ntasks-per-node of paropt run."
@@ -159,6 +167,8 @@ def _fixed(job: Job, words: Words) -> Iterator[str]:
 
 
 def _setup(job: Job, words: Words) -> Iterator[str]:
+    if words.sets_threads:
+        yield from _OWN_THREADS
     yield "# SITE: what your cluster needs before Python starts, such as module load."
     if job.setup:
         yield "# shellcheck source=/dev/null"

@@ -8,7 +8,7 @@ from paropt_hpc.cluster.supervisor.decisions import JobState
 from paropt_hpc.cluster.supervisor.plan import _THREADS, Request
 from paropt_hpc.launchers import number
 
-__all__ = ["missing_lines", "shares_cores"]
+__all__ = ["idle_cpus", "missing_lines", "shares_cores"]
 
 
 def missing_lines(
@@ -57,6 +57,25 @@ def _threads_line(variables: Mapping[str, str], environ: Mapping[str, str]) -> s
     chosen = [f"{name}={variables[name]}" for name in _THREADS if not environ.get(name)]
     parts = (("keeping", kept), ("setting", chosen))
     return "; ".join(" ".join([verb, *values]) for verb, values in parts if values)
+
+
+def idle_cpus(variables: Mapping[str, str], cpus: int) -> str:
+    """Return how many of a task's CPUs its numbers of threads leave idle; empty for none."""
+    counts = {name: _thread_count(variables[name]) or cpus for name in _THREADS}
+    if not (low := [name for name in _THREADS if counts[name] < cpus]):
+        return ""
+    # The others follow OMP_NUM_THREADS, unless they are set themselves.
+    name = low[0]
+    return (
+        f"with {name}={variables[name]}, {cpus - counts[name]} of the {cpus} CPUs of each task may "
+        f"idle; unless a task starts several workers, unset {name} before paropt run"
+    )
+
+
+def _thread_count(value: str) -> int:
+    """Return the threads of all nested levels; 0 if the value is not understood."""
+    levels = [level.strip() for level in value.split(",")]
+    return math.prod(int(level) if level.isdecimal() else 0 for level in levels)
 
 
 def shares_cores(

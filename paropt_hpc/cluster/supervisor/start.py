@@ -14,7 +14,12 @@ from paropt_hpc import launchers
 from paropt_hpc.cluster.plugin import plugin_of_library, pmi2_variables, unused_ports
 from paropt_hpc.cluster.supervisor import shared_memory, steps
 from paropt_hpc.cluster.supervisor.abort_status import with_recorded_status
-from paropt_hpc.cluster.supervisor.advice import _threads_line, missing_lines, shares_cores
+from paropt_hpc.cluster.supervisor.advice import (
+    _threads_line,
+    idle_cpus,
+    missing_lines,
+    shares_cores,
+)
 from paropt_hpc.cluster.supervisor.batch_script import BatchScript, read_script
 from paropt_hpc.cluster.supervisor.controller import Controller
 from paropt_hpc.cluster.supervisor.decisions import JobState
@@ -169,3 +174,5 @@ def _explain(
     stops = f"; SIGTERM {lead} s before the time limit" if signals else ""
     _log.info("job %s runs on %s%s", controller.job, job.nodelist, stops)
     _log.info("%s", _threads_line(plan.variables, environ))
+    if idle := idle_cpus(plan.variables, plan.cpus_per_task or 1):
+        _log.info("%s", idle)
