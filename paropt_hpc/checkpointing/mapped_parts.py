@@ -4,6 +4,7 @@ import mmap
 import os
 import resource
 import sys
+from collections.abc import Container
 from contextlib import suppress
 from io import BufferedReader
 from pathlib import Path
@@ -14,6 +15,7 @@ import numpy as np
 
 from paropt_hpc.averaging.arrays.leaves import is_jax, is_tensor
 from paropt_hpc.checkpointing.leaves import is_key
+from paropt_hpc.checkpointing.open_files import OpenFiles
 from paropt_hpc.checkpointing.parts import Parts
 from paropt_hpc.checkpointing.trees import Node
 from paropt_hpc.kernels.arrays import Array
@@ -29,8 +31,8 @@ class MappedParts(Parts):
     use. A mapping holds a descriptor, and ends with the last view of it.
     """
 
-    def __init__(self, folder: Path) -> None:
-        super().__init__(folder)
+    def __init__(self, folder: Path, files: OpenFiles, revisited: Container[int]) -> None:
+        super().__init__(folder, files, revisited)
         self._mappings: WeakValueDictionary[int, mmap.mmap] = WeakValueDictionary()  # by address
         self._copies: dict[int, Any] = {}  # by the id of a mapped array, which may stand twice
 

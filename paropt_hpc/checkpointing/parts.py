@@ -7,7 +7,7 @@ Entries are stored in their order in memory, so that a mapping of the file has t
 import hashlib
 import json
 import zipfile
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import contextmanager
 from functools import partial
 from io import BufferedReader, BytesIO
@@ -22,6 +22,7 @@ from paropt_hpc.checkpointing import dtypes
 from paropt_hpc.checkpointing.layouts import fortran_order
 from paropt_hpc.checkpointing.leaves import Leaf, Leaves
 from paropt_hpc.checkpointing.names import implied_containers
+from paropt_hpc.checkpointing.open_files import OpenFiles
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
 from paropt_hpc.kernels.arrays import Array
@@ -96,10 +97,22 @@ def _for_npy(entries: Array, leaf: Leaf) -> Array:
 
 
 class Parts:
-    """Reads the files of a checkpoint whose checksums are right; local."""
+    """Reads the files of a checkpoint whose checksums are right; local.
 
-    def __init__(self, folder: Path) -> None:
+    Parameters
+    ----------
+    files : OpenFiles
+        Opens them.
+    revisited : container of int, optional
+        The saved ranks whose files are worth keeping open, besides rank 0. By default all are.
+    """
+
+    def __init__(
+        self, folder: Path, files: OpenFiles, revisited: Container[int] | None = None
+    ) -> None:
         self._folder = folder
+        self._files = files
+        self._revisited = revisited
         self._ends: dict[Path, dict[str, int]] = {}
 
     def run(self) -> Run:
@@ -109,7 +122,7 @@ class Parts:
     def leaves(self, prefix: str, rank: int) -> Leaves:
         """Return a saved rank's leaves whose names begin so. Entries are read on demand."""
         path = self._path(rank)
-        with reading(path), self._open(path) as raw, np.load(raw, allow_pickle=False) as file:
+        with reading(path), self._open(rank) as raw, np.load(raw, allow_pickle=False) as file:
             if "index" not in file:
                 raise DataError(f"no Checkpointer has written {path}; use another folder")
             index = FORMAT.read(json.loads(file["index"].tobytes()), path)
@@ -125,12 +138,13 @@ class Parts:
     def _path(self, rank: int) -> Path:
         return self._folder / f"{rank_part(rank)}.npz"
 
-    def _open(self, path: Path) -> BufferedReader:
-        return path.open("rb")
+    def _open(self, rank: int) -> BufferedReader:
+        pin = rank == 0 or self._revisited is None or rank in self._revisited
+        return self._files.open(self._path(rank), pin=pin)
 
     def _read(self, owner: int, name: str, leaf: Leaf, entries: slice) -> Array:
         path, dtype = self._path(owner), dtypes.from_text(leaf.dtype)
-        with reading(path), self._open(path) as file:
+        with reading(path), self._open(owner) as file:
             if path not in self._ends:
                 self._ends[path] = _ends(file)
             file.seek(self._ends[path][name] - (leaf.size - entries.start) * dtype.itemsize)

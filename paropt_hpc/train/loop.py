@@ -29,6 +29,7 @@ from paropt_hpc.runs import (
     rank_part,
     stopped,
 )
+from paropt_hpc.runs._file_waits import waiting_for_files
 from paropt_hpc.runs.checkpoint import merge, only, without
 from paropt_hpc.train.baseline import constant_guess, never_predicted, warn_if_useless
 from paropt_hpc.train.build import (
@@ -131,11 +132,12 @@ def train(config: Config, comm: AnyCommunicator, observer: Observer | None = Non
     """
     comm = as_communicator(comm)
     check_agreement(comm, config.model_dump())
-    with comm.raise_on_all_ranks():
+    resumed = config.run.dir if config.run.resume else None
+    with waiting_for_files(comm, resumed), comm.raise_on_all_ranks():
         config = _as_resumed(config, comm)
     data = load_together(comm, config.data, config.run.seed, config.model.dtype)
     check_agreement(comm, {"data": data.facts()})  # before the run folder is touched
-    with comm.raise_on_all_ranks():
+    with waiting_for_files(comm, resumed), comm.raise_on_all_ranks():
         trainer = Trainer(config, comm, data)
     if comm.rank == 0:
         trainer.defaults.announce()
@@ -267,7 +269,10 @@ class Trainer:
         total = self.sampler.steps_per_epoch * self.config.train.epochs
         self.meter = Meter(self.comm, self.step.spans, total, observer)
         self._watch = self._loss_watch()
-        position = self._resume() if self.config.run.resume else Position(0, 0)
+        position = Position(0, 0)
+        if self.config.run.resume:
+            with waiting_for_files(self.comm, self.config.run.dir):
+                position = self._resume()
         # The loss shows that a run diverges; NumPy would also warn of it on every rank.
         try:
             with self._stop, np.errstate(over="ignore", invalid="ignore"):
@@ -516,8 +521,9 @@ class Trainer:
             record["straggler"] = meter.straggler._asdict()
         if self.comm.network:
             record["network"] = self.comm.network
-        if self.folder is not None:
-            self.folder.add_metrics(record)
+        with waiting_for_files(self.comm, self.config.run.dir):
+            if self.folder is not None:
+                self.folder.add_metrics(record)
         if self.comm.rank == 0:
             _progress.info(
                 "epoch %d of %d: loss %.4g, %s, %.1f s%s",

@@ -2,11 +2,13 @@ import os
 import subprocess
 import sys
 import time
+from contextlib import closing
 
 import pytest
 
+from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.runs import FolderLock, folder_lock
+from paropt_hpc.runs import Checkpoints, FolderLock, folder_lock
 
 HOLD = """
 import sys
@@ -121,3 +123,37 @@ def test_the_owner_reaches_the_server_and_tells_its_start(tmp_path, monkeypatch)
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     FolderLock(tmp_path).close()
     assert "an earlier start" in refusal(tmp_path, monkeypatch, *flushed, RESTART_COUNT="1")
+
+
+def save(folder, step):
+    Checkpoints(folder / "checkpoints", SerialCommunicator()).save(step, {}, {"a": {"b": step}})
+
+
+@pytest.mark.medium
+def test_a_second_job_is_still_refused_after_several_saves(tmp_path, caplog):
+    with closing(FolderLock(tmp_path)):
+        for step in range(3):
+            save(tmp_path, step)
+        command = sys.executable, "-c", HOLD, tmp_path
+        second = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+    assert "is in use by" in second.stderr
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_job_notices_that_another_has_taken_its_folder_and_saves(tmp_path, caplog, is_deleted):
+    partial = tmp_path / "checkpoints/.step-00000009-other.tmp"
+    with closing(FolderLock(tmp_path)):
+        if is_deleted:
+            (tmp_path / ".lock").unlink()
+        save(tmp_path, 1)
+        assert not caplog.messages
+        (tmp_path / ".lock").write_text("Slurm job 2 on host n2\n\n0\nn2")
+        partial.mkdir()
+        for step in 2, 3:
+            save(tmp_path, step)
+    (warning,) = caplog.messages
+    rival = "another job" if is_deleted else "Slurm job 2 on host n2"
+    assert f"{rival} has also taken {tmp_path}" in warning
+    assert (tmp_path / "checkpoints/step-00000003").exists()
+    assert partial.exists()
