@@ -21,6 +21,27 @@ TUNING = """
 tune = { train = "base.toml", sampler = "sobol", trials = 3 }
 space."train.lr" = { low = 0.01, high = 0.3 }
 """
+# The elements of an array begin together, and save in each step. A plain job only loads.
+OVERLAPPING = """
+import os, time, torch, torch.distributed as dist
+from pathlib import Path
+from paropt_hpc.torch import Checkpointer
+dist.init_process_group("paropt")
+model = torch.nn.Linear(1, 1)
+checkpointer = Checkpointer("saved", model=model, minutes=0)
+first = checkpointer.load()
+if element := os.environ.get("SLURM_ARRAY_TASK_ID"):
+    Path(f"ready-{element}").touch()
+    while len([*Path().glob("ready-*")]) < 2:
+        time.sleep(0.01)
+    for step in range(first, 40):
+        model.weight.data.fill_(step + 1)
+        checkpointer.step()
+else:
+    print(f"has loaded step {first} and weight {model.weight.item():.0f}")
+checkpointer.close()
+dist.destroy_process_group()
+"""
 TORCH = """
 import sys, torch, torch.distributed as dist
 dist.init_process_group("paropt")
@@ -309,3 +330,32 @@ def test_the_script_of_a_release_still_runs(slurm, folder, mpi, script):
     job = Job(slurm, folder, "job.sbatch")
     assert job.end() == ("COMPLETED", 0), job.log()
     assert json.loads((folder / "runs/run/summary.json").read_text())["ranks"] >= 2
+
+
+def test_two_elements_of_the_file_for_pytorch_in_one_folder_leave_a_checkpoint(slurm, folder):
+    pytest.importorskip("torch")
+    (folder / "train.py").write_text(OVERLAPPING)
+    files = ROOT / "slurm/pytorch.sbatch", "train.py"
+    job = Job(slurm, folder, "--array=0-1", "--nodes=2", "--output=%A_%a.out", *files)
+    for element in "_0", "_1":
+        assert job.end(element) == ("COMPLETED", 0), job.log()
+    assert re.search(r"also saves in saved.*\$SLURM_ARRAY_TASK_ID", job.log()), job.log()
+    assert len([*folder.glob("saved/periodic-sync-*")]) == 1
+    reader = Job(slurm, folder, "--nodes=2", *files)
+    assert reader.end() == ("COMPLETED", 0), reader.log()
+    assert "has loaded step 40 and weight 40" in reader.log()
+
+
+def test_an_element_of_the_file_for_tunings_is_submitted_again(slurm, folder):
+    (folder / "base.toml").write_text(SHORT)
+    (folder / "tune.toml").write_text(TUNING)
+    template = ROOT / "slurm/tune.sbatch"
+    first = Job(slurm, folder, "--hold", template, "tune.toml")
+    slurm.run("scontrol", "release", f"{first.number}_2")
+    assert first.end("_2") == ("COMPLETED", 0), first.log()
+    slurm.run("scancel", first.number)
+    for part in 0, 1:
+        again = Job(slurm, folder, f"--array={part}", template, "tune.toml")
+        assert again.end(f"_{part}") == ("COMPLETED", 0), again.log()
+        rows = (folder / f"runs/tune/evaluations-{part}.csv").read_text().splitlines()[1:]
+        assert [row.partition(",")[0] for row in rows] == [str(part)]

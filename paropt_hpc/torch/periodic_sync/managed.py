@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.distributed.checkpoint.stateful import Stateful
 from torch.optim import Optimizer
 
+from paropt_hpc.checkpointing.replacing import read_beside_writers
 from paropt_hpc.torch.periodic_sync.collective import Flag
 from paropt_hpc.torch.periodic_sync.guards.remedies import Remedies
 from paropt_hpc.torch.periodic_sync.settings import DENSITY
@@ -132,14 +133,18 @@ class ManagedSync(PeriodicSync):
         """Load what `write` has saved with the present weights; else return why not."""
         with self._working():
             comm = self._everybody()
-            if (saved := resuming.find(comm, folder)) is None:
-                return "is missing"
-            with comm.raise_on_all_ranks():
-                fits = comm.rank > 0 or belongs(saved.read(0), self._replica, self._records)
-            if not comm.gather_scalars(fits).all():
-                return "was saved with other weights than those just loaded, and is not used"
-            others = {"pauses": self._pauses, "framework": framework}
-            self.steps = resuming.load(comm, self._records, folder, others, saved) or 0
+            return read_beside_writers(comm, folder, lambda: self.__read(folder, framework))
+
+    def __read(self, folder: Path, framework: Stateful) -> str:
+        comm = self._everybody()
+        if (saved := resuming.find(comm, folder)) is None:
+            return "is missing"
+        with comm.raise_on_all_ranks():
+            fits = comm.rank > 0 or belongs(saved.read(0), self._replica, self._records)
+        if not comm.gather_scalars(fits).all():
+            return "was saved with other weights than those just loaded, and is not used"
+        others = {"pauses": self._pauses, "framework": framework}
+        self.steps = resuming.load(comm, self._records, folder, others, saved) or 0
         self._own_steps, self._unfinished = self.steps, None
         return ""
 

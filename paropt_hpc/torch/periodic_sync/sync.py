@@ -4,6 +4,7 @@ import contextlib
 import math
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from torch.distributed.checkpoint.stateful import Stateful
 from torch.optim import Optimizer
 
 from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc.checkpointing.replacing import read_beside_writers
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import (
     CollectiveTimeout,
@@ -316,11 +318,11 @@ class PeriodicSync:
             The checkpoint is missing, damaged or of another model; nothing has changed.
         """
         with self._working():
-            with self._everybody().raise_on_all_ranks():
+            comm, path = self._everybody(), Path(folder)
+            with comm.raise_on_all_ranks():
                 self._fitness.expect_saves()
-            steps = resuming.load(
-                self._everybody(), self._records, Path(folder), others, None, self._paropt_account
-            )
+            load = partial(resuming.load, comm, self._records, path, others)
+            steps = read_beside_writers(comm, path, lambda: load(None, self._paropt_account))
         if steps is not None:
             self.steps = steps
         elif not missing_ok:

@@ -157,7 +157,7 @@ def test_a_failed_save_leaves_the_checkpoint_before(rank, folder, monkeypatch):
     run.sync.save(folder)
     run.train(2, 3).sync.save(folder)
     assert notes.exists()
-    assert len(list(Path(folder).iterdir())) == 3
+    assert len(list(Path(folder).iterdir())) == 4  # also manifest, subfolder and lock
     if rank == 1:
         monkeypatch.setattr(torch, "save", full)
     with pytest.raises(DataError, match="No space left"):

@@ -8,6 +8,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from paropt_hpc.errors import DataError
+from paropt_hpc.runs._file_waits import MAX_PAUSE
 from paropt_hpc.torch.backend.arrays import as_array
 from paropt_hpc.torch.periodic_sync.flush import NO_TREND
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
@@ -117,11 +118,13 @@ class Records:
     def merge(self, records: list[Record], total: int) -> None:
         """Continue from the checked records of `sources`, with all that was unsent; collective."""
         self.optimizers.restore(records[0]["optimizer"])
-        if self._group.role == FOLLOWER:
-            self.model.restore(records[0])
-        else:
-            self._merge_with_peers(records, total)
-        self._group.equalize(self._replica.trained() | self._replica.untrained())
+        # The records are mapped, so a rank may still wait for the file system here.
+        with self._group.comm.patience(MAX_PAUSE), self._group.peers.patience(MAX_PAUSE):
+            if self._group.role == FOLLOWER:
+                self.model.restore(records[0])
+            else:
+                self._merge_with_peers(records, total)
+            self._group.equalize(self._replica.trained() | self._replica.untrained())
 
     def _merge_with_peers(self, records: list[Record], total: int) -> None:
         group, rounds = self._group, self._rounds

@@ -1,0 +1,94 @@
+"""Saves and restores outlast a pause of the file system, and make few requests to it."""
+
+from contextlib import closing
+from pathlib import Path
+
+import numpy as np
+import pytest
+from file_requests import impatient, names, requests
+
+from paropt_hpc import Averager, Checkpointer
+from paropt_hpc.checkpointing import replacing
+from paropt_hpc.comm import Communicator
+from paropt_hpc.errors import CollectiveTimeout
+from paropt_hpc.runs._file_waits import waiting_for_files
+from paropt_hpc.train import Config, train
+
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3)]
+
+
+def test_a_loop_waits_at_every_request(comm, folder):
+    before = comm.timeout
+    for _ in range(2):
+        with closing(Checkpointer(folder, Averager(comm), minutes=0)) as checkpointer:
+            with requests(folder, comm) as found:
+                state = checkpointer.restore(np.full(3, comm.rank))
+                for _ in range(3):
+                    checkpointer.step(state)
+            assert names(found, "open", ".npz")
+            assert not impatient(found)
+    assert comm.timeout is before
+
+
+@pytest.mark.filterwarnings("ignore:the communication time")
+def test_a_training_waits_at_every_request_for_checkpoints_and_metrics(comm, folder):
+    for epochs in 1, 2:
+        settings = {"model": {"hidden": [4]}, "train": {"epochs": epochs, "batch": 512}}
+        settings["run"] = {"dir": str(folder), "resume": True}
+        with requests(folder, comm) as found:
+            train(Config.model_validate(settings), comm)
+        assert names(found, "open", "rank-00000.npz") or (epochs == 1 and comm.rank)
+        late = [one.name for one in impatient(found)]
+        assert not [one for one in late if one.startswith(("rank-", "step-", "manifest", "metr"))]
+
+
+@pytest.mark.parametrize("has_arrived", [False, True])
+def test_a_timeout_names_the_folder_once_all_ranks_have_arrived(world, has_arrived):
+    """Before that the usual timeout holds; otherwise this would take half an hour."""
+
+    def wait():
+        comm.timeout = 60 if has_arrived else 0.2
+        with waiting_for_files(comm, "some/folder"), waiting_for_files(comm, "some/folder"):
+            comm.timeout = 0.2
+            if comm.rank:
+                comm.barrier()
+            else:
+                raise KeyError("rank 0 stays away")
+
+    comm, error = Communicator(world), None
+    if comm.rank or has_arrived:
+        with pytest.raises(Exception) as caught:  # noqa: PT011  (the first timeout ends the others)
+            wait()
+        error = caught.value
+    texts = world.allgather(str(error) if isinstance(error, CollectiveTimeout) else "")
+    comm.abandon()
+    assert {text.count("some/folder") for text in texts if text} == {int(has_arrived)}
+
+
+@pytest.mark.parametrize("arrays", [2, 40])
+def test_a_rank_opens_only_its_own_file_and_the_shared_one(comm, folder, arrays):
+    state = [np.full(3, k + comm.rank * (k % 2)) for k in range(arrays)]
+    with closing(Checkpointer(folder, Averager(comm))) as checkpointer:
+        checkpointer.save(state)
+        with requests(folder, comm) as found:
+            np.testing.assert_equal(checkpointer.restore(state), state)
+    own = f"rank-{comm.rank:05d}.npz"
+    assert sorted(names(found, "open", ".npz")) == sorted([own, *{own, "rank-00000.npz"}])
+
+
+@pytest.mark.parametrize("sharing", ["all", "none", "all but rank 0"])
+def test_one_rank_for_each_file_system_removes_an_old_file(comm, world, folder, sharing):
+    place = {"all": 0, "none": comm.rank, "all but rank 0": min(comm.rank, 1)}[sharing]
+    own = Path(folder, str(place), "saved")
+    for _ in range(2):
+        with requests(folder, comm) as found:
+            replacing.replace(comm, own, {}, lambda new: (new / f"{comm.rank}.pt").touch())
+    removed = [name for one in world.allgather(names(found, "unlink", ".pt")) for name in one]
+    assert sorted(removed) == [f"{rank}.pt" for rank in range(comm.size)]
+    assert not impatient(found)
+    assert [*own.glob(f"*/{comm.rank}.pt")] == [
+        own / replacing.current_name(own) / f"{comm.rank}.pt"
+    ]
+    is_keeper = bool(names(found, "replace", ".pending"))
+    assert world.allreduce(is_keeper) == len({*world.allgather(place)})
+    assert is_keeper or len(found) <= 12

@@ -1,0 +1,94 @@
+"""PyTorch's checkpoints on a file system that pauses, and in a folder that other jobs use."""
+
+import shutil
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+from file_requests import impatient, names, requests
+from regression import Run, network, vector
+
+from paropt_hpc.checkpointing import replacing
+from paropt_hpc.runs import _save_lock
+from paropt_hpc.torch import Checkpointer
+from paropt_hpc.torch.connection import connect
+from paropt_hpc.torch.periodic_sync.state import folder as stored
+
+WAYS = ["sync", "objects"]
+
+
+def made(way, folder, seed=0):
+    model = network(seed, width=8)
+    if way == "sync":
+        return model, closing(Checkpointer(folder, Run(model).sync))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    return model, closing(Checkpointer(folder, model=model, optimizer=optimizer))
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_each_request_is_awaited_and_each_old_file_is_removed_once(way, folder, size):
+    for _ in range(2):
+        with made(way, folder)[1] as checkpointer, requests(folder, connect().comm) as found:
+            checkpointer.load()
+            checkpointer.save()
+        assert not impatient(found)
+    removals = torch.tensor(len(names(found, "unlink", ".pt")))
+    dist.all_reduce(removals)
+    assert removals == size
+
+
+def test_periodic_sync_alone_waits_too(folder):
+    sync = Run(network(width=8)).sync
+    with requests(folder, connect().comm) as found:
+        sync.save(folder)
+        sync.load(folder)
+    assert found
+    assert not impatient(found)
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("amid", ["verify", "read"])
+def test_a_reader_follows_a_job_that_replaces_its_checkpoint(way, amid, folder, rank, monkeypatch):
+    def overtaken(*arguments):
+        monkeypatch.setattr(owner, name, real)
+        if rank == 0:
+            old = replacing.current_name(read)
+            shutil.copytree(later, read, dirs_exist_ok=True, ignore=lambda *_: [manifest])
+            (later / manifest).replace(read / manifest)
+            shutil.rmtree(read / old)
+        return real(*arguments)
+
+    read, later, manifest = Path(folder, "read"), Path(folder, "later"), "periodic-sync.json"
+    for seed, place in enumerate([read, later]):
+        expected, context = made(way, place, seed)
+        with context as checkpointer:
+            checkpointer.save()
+    owner, name = (stored.Archive, "verify") if amid == "verify" else (stored, "_read_record")
+    real = getattr(owner, name)
+    monkeypatch.setattr(owner, name, overtaken)
+    model, context = made(way, read, 2)
+    with context as checkpointer:
+        checkpointer.load()
+    assert torch.equal(vector(model), vector(expected))
+
+
+def test_without_the_lock_the_checkpoints_of_other_runs_stay_loadable(folder, monkeypatch):
+    models = []
+    for seed in range(3):
+        monkeypatch.setattr(sys, "argv", ["train.py", str(seed)])
+        monkeypatch.setattr(replacing, "_memories", {})
+        if seed == 2:
+            monkeypatch.setattr(_save_lock._SaveLock, "_locked", lambda *_: False)
+            monkeypatch.setattr(_save_lock, "_WAIT", -1.0)
+        model, context = made("objects", folder, seed)
+        with context as checkpointer:
+            checkpointer.save()
+        models.append(vector(model))
+    for expected, place in zip(models, ["other-run", "kept-step-00000000", ""], strict=True):
+        model, context = made("objects", Path(folder, place), 9)
+        with context as checkpointer:
+            checkpointer.load()
+        assert torch.equal(vector(model), expected)

@@ -1,0 +1,20 @@
+"""Lock a folder by the Checkpointer for mpi4py, and save again when the file FOLDER.go appears.
+
+python holding.py FOLDER
+"""
+
+import sys
+import time
+from pathlib import Path
+
+from paropt_hpc import Averager, Checkpointer, _nfs
+from paropt_hpc.comm import SerialCommunicator
+
+checkpointer = Checkpointer(sys.argv[1], Averager(SerialCommunicator()))
+for _ in range(3):
+    checkpointer.save(0)
+print("holding", flush=True)
+while not _nfs.exists(Path(sys.argv[1]).with_suffix(".go")):
+    time.sleep(0.5)
+checkpointer.save(1)
+print("saved", flush=True)
