@@ -49,7 +49,7 @@ def submit(slurm, folder, *arguments, time="10", link=FAST):
     folder = slurm.user_folder(folder)
     files = ROOT / "slurm/mpi4py.sbatch", ROOT / "examples/mpi4py_training.py"
     command = f"--chdir={folder}", f"--time={time}", *files, *arguments, "--checkpoint=saved"
-    threads = {"OMP_NUM_THREADS": "", "OPENBLAS_NUM_THREADS": ""}  # the job would keep make's
+    threads = {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}  # the template replaces them
     return Job(slurm, folder, *command, f"--steps={STEPS}", PAROPT_LINK=link, **threads)
 
 
