@@ -272,7 +272,9 @@ def test_a_file_runs_a_configuration(slurm, folder, name, text, ranks):
     settings = ["--set", "run.seed=5"] + ["--set", "train.device=cpu"] * (
         name == "gpu"
     )  # fake GPUs
-    job = Job(slurm, folder, ROOT / f"slurm/{name}.sbatch", "my run.toml", *settings)
+    # Two ranks of two threads on a node would be refused, if this machine has only two cores.
+    options = ["--cpus-per-task=1"] * (name == "gpu")
+    job = Job(slurm, folder, *options, ROOT / f"slurm/{name}.sbatch", "my run.toml", *settings)
     assert job.end() == ("COMPLETED", 0), job.log()
     assert json.loads((folder / "runs/my run/summary.json").read_text())["ranks"] == ranks
     settings = (folder / "runs/my run/config.toml").read_text()
