@@ -21,11 +21,14 @@ constexpr std::size_t kMinDividedBlocks = 4096;  // of a call that repays waking
 constexpr std::size_t kMaxSegmentBytes = 1024 * 1024;
 
 // The slabs of a vector of whole blocks, with at most so many bytes each, in the groups that share
-// a ring.
+// a ring. A group has at least `joined` bytes if the vector has, but less than twice that and a
+// slab.
 inline std::vector<Ranges> slabs_of(std::size_t bytes, std::size_t most, std::size_t block_bytes,
                                     std::size_t joined) {
   const std::size_t count = ceil_div(bytes, most);
-  std::vector<Ranges> groups(ceil_div(count, joined));
+  const std::size_t shortest = Range{0, bytes}.chunk(count - 1, count, block_bytes).bytes;
+  const std::size_t each = std::max<std::size_t>(1, ceil_div(joined, shortest));
+  std::vector<Ranges> groups(std::max<std::size_t>(1, count / each));
   for (std::size_t i = 0; i < count; ++i) {
     groups[i * groups.size() / count].push_back(Range{0, bytes}.chunk(i, count, block_bytes));
   }

@@ -24,15 +24,14 @@ struct Choices {
   std::size_t threads;
 };
 
-// The most slabs that share a ring. On many nodes, the chunks of a single one are too short for
-// threads. A ring keeps a byte for each of its blocks, and a node's sum needs room for all of them.
-std::size_t joined_slabs(std::size_t threads, std::size_t nodes, std::size_t block_bytes,
-                         bool has_node_sums) {
-  if (threads == 1) return 1;
-  if (!has_node_sums) return 64;
-  // Twice what the threads need, since a group may have only half as many slabs.
-  return ceil_div(2 * std::min<std::size_t>(nodes, 64) * kMinBlocksPerThread * block_bytes,
-                  kMaxStripe);
+// The bytes of the slabs that should share a ring, since on many nodes the chunks of a single one
+// are too short for threads. A ring keeps a byte for each of its blocks. If nodes have several
+// ranks, each needs room for its sums, which are one of so many `parts` of the slabs.
+std::size_t joined_bytes(std::size_t threads, std::size_t nodes, std::size_t block_bytes,
+                         bool has_node_sums, std::size_t parts) {
+  if (threads == 1) return 0;
+  if (!has_node_sums) return 32 * kLoneSlab;
+  return parts * std::min<std::size_t>(nodes, 64) * kMinBlocksPerThread * block_bytes;
 }
 
 // The rest of a vector of so many bytes.
@@ -162,8 +161,8 @@ class Allreduce {
     const bool scatters = 2 * stripes_for(all.bytes) > largest;
     const int stripes = stripes_for(scatters ? all.bytes : std::min(all.bytes, kMaxStripe));
     const std::size_t most = largest == 1 ? kLoneSlab : kMaxStripe * (scatters ? stripes : 1);
-    const std::size_t joined =
-        joined_slabs(plan_.threads, plan_.team.size(), kBlockBytes, largest > 1);
+    const std::size_t joined = joined_bytes(plan_.threads, plan_.team.size(), kBlockBytes,
+                                            largest > 1, scatters ? stripes : 1);
     for (Ranges slabs : slabs_of(all.bytes, most, kBlockBytes, joined)) {
       const std::size_t begin = slabs.front().begin;
       const Part part(all.in, all.out, {Range{begin, total(slabs)}});
@@ -221,7 +220,7 @@ std::size_t divided_segment(std::size_t blocks, std::size_t item, std::size_t no
   if (blocks < kMinDividedBlocks || threads == 1) return 0;
   const std::size_t block_bytes = kBlock * item;
   const std::size_t most = ranks == 1 ? kLoneSlab : ranks * kMaxStripe;
-  const std::size_t joined = joined_slabs(threads, nodes, block_bytes, ranks > 1);
+  const std::size_t joined = joined_bytes(threads, nodes, block_bytes, ranks > 1, ranks);
   std::size_t shortest = SIZE_MAX;
   for (Ranges slabs : slabs_of(blocks * block_bytes, most, block_bytes, joined)) {
     for (Range& slab : slabs) slab = slab.chunk(ranks - 1, ranks, block_bytes);

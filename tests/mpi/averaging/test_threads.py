@@ -195,7 +195,7 @@ def test_rtol_joins_slabs_with_rejected_blocks_in_bounded_memory(
 @pytest.mark.mpi(min_size=6)
 @pytest.mark.ranks(6)
 def test_rtol_joins_the_slabs_of_nodes_with_several_ranks():
-    own = np.tile(rows_of("some cancel", WORLD.size, 401 * BLOCK)[WORLD.rank], 30)
+    own = np.tile(rows_of("some cancel", WORLD.size, 401 * BLOCK)[WORLD.rank], 12)
     found = []
     for threads in 1, 2:
         with threads_on_short_loops(threads, GRAIN), placed(WORLD, min(WORLD.rank, 4)) as comm:
