@@ -211,7 +211,17 @@ def on_host(given: Any, name: str) -> Array:
         )
     raise ConfigError(
         f"{name} must be an array of numbers, a number or a random generator of NumPy, got "
-        f"{found}; put such values into lists, tuples, dicts or trees that JAX has registered"
+        f"{found}; {_conversion_of(given)}"
+    )
+
+
+def _conversion_of(given: Any) -> str:
+    for getter, setter in ("getstate", "setstate"), ("get_state", "set_state"):
+        if hasattr(given, getter):
+            return f"pass its {getter}(), and give the restored value to its {setter}()"
+    return (
+        "convert it to such values, which may be in lists, tuples, dicts or trees that JAX has "
+        "registered"
     )
 
 

@@ -1,5 +1,8 @@
 """Structured arrays in a checkpoint."""
 
+import random
+from collections import deque
+
 import ml_dtypes
 import numpy as np
 import pytest
@@ -37,6 +40,14 @@ def test_padding_makes_no_difference():
     clean, dirty = np.zeros(1, PADDED), np.zeros(1, PADDED)
     dirty.view(np.uint8)[1] = 9
     assert described(clean, "").value == described(dirty, "").value
+
+
+@pytest.mark.parametrize(
+    ("value", "remedy"), [(random.Random(0), r"its getstate\(\)"), (deque([1]), "convert it")]
+)
+def test_a_refusal_names_the_conversion(value, remedy):
+    with pytest.raises(ConfigError, match=remedy):
+        described(value, "state")
 
 
 def test_objects_and_new_nans_are_refused(tmp_path):
