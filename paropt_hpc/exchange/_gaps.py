@@ -52,6 +52,11 @@ class DeviceGaps(Gaps):
         self._zeros, self._unused = xp.zeros((2, self._zeros.size), dtype)
         self._offsets = (self._pairs.cumsum(0) - self._pairs) * dtype.itemsize
 
+    @property
+    def vector(self) -> Array:
+        """The one that `padded` returns."""
+        return self._vector
+
     def padded(self, source: Vector, target: Vector) -> tuple[Vector, Vector]:
         """See `Gaps`."""
         self._move(device.required().pack, source, self._zeros)

@@ -1,7 +1,7 @@
 """The interface of the means that an `Averager` takes: dense, quantized, or by Top-k."""
 
 import math
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, NamedTuple
 
@@ -33,6 +33,13 @@ class Sending(NamedTuple):
     form: str  # "dense", "rounded", "changes", "quantized", "low rank" or "topk"
     reason: str = "the arguments ask for it"  # it follows "because"
     needs_copies: bool = False  # whether the arrays have proved to have little noise
+
+
+class Entries(NamedTuple):
+    """One of the caller's arrays, without the gap that may follow it in a vector."""
+
+    size: int
+    dtype: np.dtype[Any]
 
 
 class SavedJob(NamedTuple):
@@ -74,6 +81,8 @@ class Mean:
         During a step with `samples`, the factor that this rank's source already has.
     on_new_form : callable or None
         Is called as the first step in another form begins.
+    arrays : sequence of Entries
+        May be set before `start`. By default they are those of the vector.
     """
 
     comm: Communicator
@@ -90,6 +99,7 @@ class Mean:
     is_one_node = False
     weight: float | None = None
     on_new_form: Callable[[], None] | None = None
+    arrays: Sequence[Entries] = ()
 
     def start(self, shapes: Shapes, dtype: np.dtype[Any], xp: Any) -> None:
         """Allocate a fresh state in arrays of the module `xp`; collective."""
@@ -97,6 +107,15 @@ class Mean:
     def average_into(self, source: Vector, target: Vector) -> None:
         """Write the mean, and leave the source alone unless it is the target; collective."""
         raise NotImplementedError
+
+    @property
+    def awaits_gpu(self) -> bool:
+        """Whether `amend` must follow the last step, once the GPU has ended it."""
+        return False
+
+    def amend(self, target: Vector) -> bool:
+        """Return whether it has written a better mean to that step's target; collective."""
+        return False
 
     def take_steps_by(self, step: Step) -> None:
         """Put a function in the place of `average_into`, which spares a short step one call."""

@@ -4,7 +4,7 @@ An `Averager` stores them apart, so that the keys and shapes of its state never 
 """
 
 from paropt_hpc.exchange._bad_steps import KEY as BAD_STEPS
-from paropt_hpc.exchange.quantized.changes import mean, noise, owed
+from paropt_hpc.exchange.quantized.changes import jumps, mean, noise, owed
 from paropt_hpc.exchange.quantized_topk import phases
 from paropt_hpc.exchange.quantized_topk.sender import LEVELS
 
@@ -12,7 +12,7 @@ from paropt_hpc.exchange.quantized_topk.sender import LEVELS
 COUNTERS = BAD_STEPS, LEVELS, mean.COUNTERS, noise.COUNTERS, phases.COURSE
 
 #: The keys, at the top of a state, of dicts with vectors that come and go, and may be long.
-BULKY = owed.COPIES, owed.OWED, noise.SAMPLES, phases.QUANTIZED
+BULKY = owed.COPIES, owed.OWED, noise.SAMPLES, jumps.KEY, phases.QUANTIZED
 
 # The last keys of what a mean has only after clipping, or while it delivers an old residual.
 _TRANSIENT = {("top_k", "factors"), ("top_k", "noted"), ("nodes", "unsent"), ("nodes", "steps")}

@@ -69,6 +69,20 @@ def test_each_reason_gets_its_line(said):
     said([("bits", ALONE), ("bits", WHOLE), ("bits", "join short arrays")])
 
 
+@pytest.mark.parametrize("options", [{"bits": 4}, {"method": "topk", "density": 0.1}], ids=str)
+def test_arrays_that_are_still_none_may_give_an_option_its_effect(said, options):
+    with Communicator(WORLD, node_size=1) as nodes:
+        average = Averager(nodes, **options)
+        for late in None, np.ones(LONG):
+            average([np.ones(SHORT), late])
+    said([])
+
+
+def test_no_later_array_helps_on_one_node(said):
+    Averager(WORLD, method="quantized", bits=4)([np.ones(SHORT), None])
+    said([("bits", ALONE)])
+
+
 def test_one_rank_says_nothing(said):
     Averager(MPI.COMM_SELF, method="gossip", topology="ring", bits=8)(np.ones(SHORT))
     Replica(AllReduce(MPI.COMM_SELF, None, TopK(0.1)), [np.ones(SHORT)])

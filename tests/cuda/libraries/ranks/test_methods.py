@@ -250,3 +250,39 @@ def test_only_an_overflow_of_its_own_dtype_drops_a_step(large, nodes):
             given[large] *= (65_000, 1e6)[large]
         assert_same(there([*map(cupy.asarray, given)]), means := here(given))
         assert np.isinf(means[0]).any() == ((step, large) == (1, 0))
+
+
+@pytest.mark.parametrize("method", ["quantized", "topk"])
+@pytest.mark.parametrize("loading", ["all", "last"])
+def test_a_jump_is_corrected_as_on_the_host(method, loading, nodes):
+    sizes = 3, 4001, 130
+    here, there = (Averager(nodes, method=method) for _ in range(2))
+    first_rank = SimpleNamespace(rank=0)
+    weights = arrays(first_rank, 0, sizes=sizes)
+    for step in range(4):
+        if step == 2 and (loading == "all" or nodes.rank == nodes.size - 1):
+            weights = [
+                x * (30 if loading == "all" else 1) for x in arrays(first_rank, 1, "f4", sizes)
+            ]
+        given = [
+            x + y / 1024 for x, y in zip(weights, arrays(nodes, step, "f4", sizes), strict=True)
+        ]
+        moved = [*map(cupy.asarray, given)]
+        assert_same(there(moved, out=moved), weights := here(given))
+        exact = nodes.allreduce(given[1].copy(), "mean")
+        assert np.linalg.norm(weights[1] - exact) < 2e-3 * np.linalg.norm(exact)
+    np.testing.assert_equal(there.state_dict(), here.state_dict())
+
+
+@pytest.mark.parametrize("method", ["quantized", "topk"])
+def test_watching_for_jumps_adds_no_wait(method, nodes, runtime, monkeypatch):
+    waits = []
+    for rule in Rule, lambda **given: Rule(**given | {"corrects_jumps": False}):
+        monkeypatch.setattr(methods, "Rule", rule)
+        average = Averager(nodes, method=method)
+        weights = cupy.asarray(arrays(SimpleNamespace(rank=0), 0, sizes=[4200])[0])
+        for _ in range(4):
+            with runtime.counted() as counts:
+                average(weights, out=weights)
+        waits.append(counts.waits)
+    assert waits[0] == waits[1]

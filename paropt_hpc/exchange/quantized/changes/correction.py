@@ -1,0 +1,62 @@
+"""The exact mean of a step that the copies have already taken, and may have taken in place."""
+
+import numpy as np
+
+from paropt_hpc.compress._arithmetic import add, scale
+from paropt_hpc.exchange.owners import Peers, cut, ranges_of
+from paropt_hpc.exchange.quantized.changes.copies import Copies
+from paropt_hpc.exchange.quantized.values import SURGE
+from paropt_hpc.kernels import _changes
+from paropt_hpc.kernels.arrays import Array, namespace
+from paropt_hpc.kernels.few_bits import ROW
+from paropt_hpc.kernels.reference.changes import BLOCK, Senders, largest_peak, widen
+
+_PARTS = 8  # of a share, so that the scratch memory is small beside it
+_MIN_PART = 1 << 16  # entries
+
+
+def recovered_source(copies: Copies, square: Array) -> Array:
+    """Return the share that an open step has encoded, as its message plus its error.
+
+    That misses a five-hundredth of the error in float32, and all of it in a block with a spike.
+    """
+    xp = namespace(square)
+    copy = copies.state_dict()["copy"]
+    step = copies.uncommitted()
+    source = xp.empty_like(copy)
+    senders = Senders(step["sent"], copy[:0], copy, 0)
+    _changes.decode(senders, square, 0.0, SURGE, xp.empty_like(square), source)
+    for part in _parts_of(source):
+        lines = source[part].reshape(-1, BLOCK)
+        errors = widen(step["new error"][part]).reshape(-1, BLOCK)
+        # A block that rests has kept an older error.
+        add(source[part], xp.where((lines != 0).any(axis=1, keepdims=True), errors, 0).ravel())
+    return source
+
+
+@np.errstate(all="ignore")
+def average_in_place(peers: Peers, share: Array) -> None:
+    """Replace whole rows by their mean, with the blocks of NaN that a step has; collective."""
+    xp = namespace(share)
+    for part in _parts_of(share):
+        lines = share[part].reshape(-1, BLOCK)
+        fits = (abs(lines) < largest_peak(share.dtype)).all(axis=1, keepdims=True)
+        share[part] = xp.where(fits, lines, share.dtype.type(np.nan)).ravel()
+        pieces = [share[part][one] for one in ranges_of(lines.size, peers.size, ROW)]
+        length = pieces[peers.rank].size
+        arrived = cut(xp.empty(peers.size * length, share.dtype), [length] * peers.size)
+        _swap(peers, pieces, arrived)
+        mean, *others = arrived
+        if length:
+            for other in others:
+                add(mean, other)
+            scale(mean, 1 / peers.size)
+        _swap(peers, [mean] * peers.size, pieces)
+
+
+def _parts_of(share: Array) -> list[slice]:
+    return ranges_of(share.size, min(_PARTS, -(-share.size // _MIN_PART)), ROW)
+
+
+def _swap(peers: Peers, outgoing: list[Array], incoming: list[Array]) -> None:
+    peers.swap(*([one.view(np.uint8) for one in way] for way in (outgoing, incoming)))
