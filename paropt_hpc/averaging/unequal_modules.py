@@ -33,6 +33,7 @@ _UNEQUAL_SKIP = (
 _UNREADABLE = RuntimeError, TypeError, ValueError  # of a sparse, sharded or lazy tensor
 _MAX_PAUSE = 256  # calls between two comparisons, if bad means keep coming
 _SAMPLED = 64  # entries of a parameter
+_SAMPLED_FOR_EQUALITY = 256
 _MIN_SAMPLED = 16
 _MIN_GAIN = 0.1  # the RMS of random weights times the root of their fan-in; PyTorch's is 0.58
 _MAX_COSINE = 0.4  # between unrelated samples
@@ -79,6 +80,18 @@ class EqualityWatch:
         self._has_warned = len(set(self._comm.gather_scalars(checksum))) > 1
         if self._has_warned and self._comm.rank == 0:
             logger(__name__).warning(warning)
+
+
+def differ(comm: Communicator, params: Iterable[Any]) -> bool:
+    """Return whether a sample of the parameters differs between the ranks; collective."""
+    checksum = 0
+    for one in params:
+        with suppress(*_UNREADABLE):
+            if one.numel():
+                # Adding 0 removes the sign of a zero.
+                values = np.nan_to_num(_sampled(one, _SAMPLED_FOR_EQUALITY)) + 0.0
+                checksum = zlib.crc32(values.tobytes(), checksum)
+    return len(set(comm.gather_scalars(checksum))) > 1
 
 
 class Sample(NamedTuple):

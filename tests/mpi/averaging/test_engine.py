@@ -188,6 +188,8 @@ def test_refuses_samples(comm):
             average(np.ones(3), samples=samples)
     with pytest.raises(ConfigError, match="samples=2 and topology"):
         Averager(comm, topology="ring")(np.ones(3), samples=2)
+    with pytest.raises(ConfigError, match="samples=2 and method='gossip'"):
+        Averager(comm, method="gossip")(np.ones(3), samples=2)
 
 
 @pytest.mark.medium
