@@ -28,20 +28,22 @@ _STEADY_BELOW = 0.1  # the usual move of most groups
 _MIN_OWN_JUMP = 0.05  # one rank's update is noisier than the mean
 _NEAR_BELOW = 0.25  # the move from the last mean to a source, in most groups
 _NEAR_STEPS = 3  # for which such a source counts
-_AGREES_BELOW = 0.5  # the move from a rounded mean to its source; 1 or more for unrelated ones
+_ALIKE_BELOW = 0.1  # the variance of the sources among the ranks, over the energy of their mean
 # Weights that begin near zero are not steady at first. Then most groups must jump instead.
 _EARLY_STEPS = 8
+_GROWN = 4.0  # the energy of a source, over that of the one before
 _PAUSE = 64  # steps without a vote, after one has found that the arrays are no parameters
 
 
 class _History(NamedTuple):
-    """What the watch knows after a step. Only `nearness` differs between the ranks."""
+    """What the watch knows after a step. Ranks differ only in `nearness` and `own_energies`."""
 
     last: Floats | None = None  # the sample of the mean; a zero or a NaN leaves the older value
     usual: Floats | None = None  # the largest recent move of each group, up to 1
     nearness: int = 0  # positive if a recent source was near the mean before it; 0 if unknown
     steps: int = 0
     pause: int = 0
+    own_energies: Floats | None = None  # of this rank's source, in an early step
     has_jumped: bool = False
 
 
@@ -66,6 +68,8 @@ class JumpWatch:
         self._groups = groups
         self._weight = 1.0
         self._nearness = 0
+        self._own_energies: Floats | None = None
+        self._source_is_far = False  # from the last mean, in most groups
         self.suspects_source = False
         self.load_state_dict({})
 
@@ -83,9 +87,11 @@ class JumpWatch:
         history = self._history
         self._weight = weight
         self._nearness = history.nearness
-        may_jump = history.last is not None and (history.nearness >= 0 or self._is_early)
+        self._own_energies = None
+        self._source_is_far = False
+        may_jump = history.last is not None and (self._may_be_near or self._is_early)
         self.suspects_source = may_jump and (weight != 0 or not is_alone)
-        if history.last is not None and weight:
+        if weight:
             self._groups.read_source(source)
             if self._groups.is_on_host:
                 self._judge_source()
@@ -97,54 +103,84 @@ class JumpWatch:
 
     @np.errstate(all="ignore")
     def _judge_source(self) -> None:
-        moves = self._moves_to(self._groups.source(self._weight))
-        has_jumped = self._nearness >= 0 and bool((moves > self._own_limits).any())
-        self.suspects_source = has_jumped or self._is_early_jump(moves)
+        history = self._history
+        source = self._groups.source(self._weight)
+        if self._is_early:
+            self._own_energies = np.add.reduce(np.square(source, dtype=np.float64))
+        if history.last is None:
+            return
+        moves = self._moves_to(source)
+        self._source_is_far = self._holds_for_most(moves > self._limits)
+        has_jumped = self._may_be_near and bool((moves > self._own_limits).any())
+        self.suspects_source = has_jumped or self._source_has_grown()
         if self._holds_for_most(moves < _NEAR_BELOW):
             self._nearness = _NEAR_STEPS
         else:
             self._nearness = self._nearness - 1 if self._nearness > 1 else -1
 
+    @property
+    def _may_be_near(self) -> bool:
+        return self._history.usual is not None and self._history.nearness >= 0
+
+    def _source_has_grown(self) -> bool:
+        before, now = self._history.own_energies, self._own_energies
+        return not (before is None or now is None) and self._holds_for_most(now > _GROWN * before)
+
     @np.errstate(all="ignore")
     def judge(self, comm: Communicator) -> bool:
         """Return whether the arrays are parameters, and their mean has jumped; collective.
 
-        Only a mean that has jumped costs a message, in which the ranks vote on the first question.
+        Only a mean that has jumped costs messages, by which the ranks answer the first question.
         """
         self.is_due = False
         old = self._history
-        if old.last is None:
-            self._next = _History(self._groups.mean(0.0), steps=1)
-            return False
         if self._weight and not self._groups.is_on_host:
             self._judge_source()
+        if old.last is None:
+            self._next = _History(self._groups.mean(0.0), steps=1, own_energies=self._own_energies)
+            return False
         sample = self._groups.mean(old.last)
         moves = self._moves_to(sample)
         pause = max(0, old.pause - 1)
         # The step after a jump has new copies, and is accurate in any case.
-        if not (pause or old.has_jumped) and (vote := self._vote_on(sample, moves)) is not None:
-            if comm.allreduce(np.array([vote], np.float64))[0] > 0:
+        if not (pause or old.has_jumped) and self._is_jump(moves):
+            if self._are_parameters(comm, moves):
                 self._next = old._replace(nearness=self._nearness, pause=0, has_jumped=True)
                 return True
             pause = 0 if self._is_early else _PAUSE
         usual = np.fmin(moves, 1)
         if old.usual is not None:
             np.maximum(usual, old.usual / 2, out=usual)
-        self._next = _History(sample, usual, self._nearness, old.steps + 1, pause)
+        self._next = _History(
+            sample, usual, self._nearness, old.steps + 1, pause, self._own_energies
+        )
         return False
 
-    def _vote_on(self, sample: Floats, moves: Floats) -> int | None:
-        """Return None unless the mean has jumped, and else 1 for parameters, -1, or 0 to abstain.
+    def _is_jump(self, moves: Floats) -> bool:
+        return bool((moves > self._limits).any()) and (
+            self._is_steady() or self._is_early_jump(moves)
+        )
 
-        Parameters begin a round as the last mean. Those that were just loaded agree with this one.
-        """
+    def _are_parameters(self, comm: Communicator, moves: Floats) -> bool:
+        """Return whether the rounds began with the last mean, or all ranks have loaded the same."""
+        own = np.array([np.sign(self._nearness), self._source_is_far, self._weight != 0], float)
+        votes, far, ranks = comm.allreduce(own).tolist()
+        if votes > 0 and self._is_steady():
+            return True
         has_jumped = moves > self._limits
-        if not (has_jumped.any() and (self._is_early_jump(moves) or self._is_steady())):
-            return None
-        if self._nearness > 0 or not (self._weight and self._holds_for_most(has_jumped)):
-            return int(np.sign(self._nearness))
-        gaps = np.square(self._groups.source(self._weight) - sample).sum(axis=0)
-        return 1 if self._holds_for_most(gaps < _AGREES_BELOW * (sample**2).sum(axis=0)) else -1
+        if 2 * far <= ranks or not self._holds_for_most(has_jumped):
+            return False
+        return self._holds_for_most(has_jumped & self._alike_groups(comm, ranks))
+
+    def _alike_groups(self, comm: Communicator, ranks: float) -> Array:
+        """Return those in which the sources of so many ranks with samples nearly agree."""
+        sums = np.zeros((GROUP + 1, self._limits.size))
+        if self._weight:
+            sums[1:] = self._groups.source(self._weight)
+            sums[0] = np.add.reduce(np.square(sums[1:]))
+        sums = comm.allreduce(sums)
+        common = np.add.reduce(np.square(sums[1:])) / ranks
+        return sums[0] - common < _ALIKE_BELOW * common
 
     @property
     def _is_early(self) -> bool:
@@ -223,8 +259,9 @@ def _stored(history: _History) -> State:
 
 
 def _restored(saved: State) -> _History:
-    history = _History(**saved)
-    return history._replace(
-        last=None if history.last is None else np.array(history.last).reshape(GROUP, -1),
-        usual=None if history.usual is None else np.array(history.usual),
-    )
+    fields: State = {
+        name: np.array(x) if isinstance(x, np.ndarray) else x for name, x in saved.items()
+    }
+    if "last" in fields:
+        fields["last"] = fields["last"].reshape(GROUP, -1)
+    return _History(**fields)

@@ -235,7 +235,7 @@ def test_spikes_of_unequal_gradients_keep_their_bits_for_one_vote(comm, earlier)
         average(drawn(3, WORLD.rank))
     new, old = (traffic_of(comm, lambda one=one: run(one)) for one in averagers)
     np.testing.assert_array_equal(new[0], old[0])
-    assert new[1][1:] == [old[1][1] + 1, old[1][2]]
+    assert new[1][1:] == [old[1][1] + 2, old[1][2]]  # a vote has two short all-reduces
 
 
 @each_method
