@@ -1,7 +1,7 @@
 """Takes the samples for `deviations` and `divergence` in a run, and acts on their findings."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
 from typing import Any
 
@@ -12,13 +12,14 @@ from paropt_hpc.exchange.nodes.layout import Nodes, leaders_of
 from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.gossip import deviations
 from paropt_hpc.gossip.deviations import Findings, Values
-from paropt_hpc.gossip.divergence import Divergence
+from paropt_hpc.gossip.divergence import Divergence, Overflow
 from paropt_hpc.gossip.leader_sum import leader_sum
 from paropt_hpc.gossip.mixer import Mixer
 from paropt_hpc.gossip.options import Options
 from paropt_hpc.gossip.weights import stronger_rule
 from paropt_hpc.kernels import _cuda_vectors, device
-from paropt_hpc.kernels._array_list import Vector
+from paropt_hpc.kernels._array_list import Vector, read_range
+from paropt_hpc.kernels.arrays import Array
 
 KEY = "deviations"  # of its part of a state
 LOGGER = "paropt_hpc.gossip.unequal_data"
@@ -32,6 +33,8 @@ _PULL_APART = (
     f"fixed shards or large batches; logging.getLogger('{LOGGER}').setLevel('ERROR') silences this"
 )
 _FIRST_LOOK = 8  # for divergence; the measurements have samples of most earlier steps
+_MAX_SCAN_PAUSE = 64  # steps; on a GPU the pause keeps doubling, since a scan copies the vector
+_PART = 1 << 18  # entries that a scan reads at a time
 _DIVERGES = "paropt: gossip diverges, since the parameters grow without bound or are not finite; %s"
 
 
@@ -56,8 +59,9 @@ def _remedies(options: Options) -> str:
 class DeviationWatch:
     """Measures in the steps 4, 8, 16 and so on, and samples in the two steps before each.
 
-    Now and then, rank 0 also looks at its own result for divergence. That needs no message, since
-    the mixing carries any node's growth to it.
+    Now and then, rank 0 also looks at a sample of its own result for divergence, and more rarely
+    scans its input for overflow. That needs no message, since the mixing carries any node's growth
+    to it.
 
     Parameters
     ----------
@@ -73,7 +77,9 @@ class DeviationWatch:
     _steps: int  # since the measurement has begun
     _due: int  # the next step that takes a sample
     _next_look: int
+    _next_scan: int
     _divergence: Divergence
+    _overflow: Overflow
     _input: Values
     _result: Values | None  # from two steps before a measurement on
     _update: Values | None  # that of the step before a measurement
@@ -98,12 +104,16 @@ class DeviationWatch:
         owners = ends.searchsorted(self._places, "right")
         self._precisions = precisions[owners]
         sizes = np.diff(ends, prepend=0)
-        self._is_counted = (sizes[owners] > _MAX_METRICS) | (sizes.max() <= _MAX_METRICS)
+        is_counted = (sizes > _MAX_METRICS) | (sizes.max() <= _MAX_METRICS)
+        self._is_counted = is_counted[owners]
+        self._counted_ranges = np.column_stack([ends - sizes, ends])[is_counted]
         self._findings = Findings()
         self.load_state_dict({})
 
     def note_input(self, source: Vector) -> None:
         """Keep a sample of the input if one is due, before the step overwrites it; local."""
+        if self._steps >= self._next_scan:
+            self._scan(source)
         follows_look = self._divergence.result is not None
         if self._result is not None or follows_look:
             self._input = self._sample(source)
@@ -129,8 +139,10 @@ class DeviationWatch:
             self._look(self._result)
         return False
 
-    def note_finish(self) -> None:
+    def note_finish(self, mean: Vector) -> None:
         """Void an open sample: the loop may go on from the mean, or from the last result."""
+        if self._options.bits or self._options.overlap:  # other mixers turn a mask into NaN
+            self._scan(mean)
         self._divergence.result = None
         if self._result is not None:
             self._result = np.full_like(self._result, np.nan)
@@ -145,8 +157,30 @@ class DeviationWatch:
     def _look(self, sample: Values) -> None:
         self._divergence.look(sample[self._is_counted], self._steps)
         self._next_look = max(_FIRST_LOOK, self._divergence.next_look(self._steps))
+        if self._divergence.has_lost_entries:
+            self._next_scan = self._steps
         if self._divergence.is_found:
-            logging.getLogger(__name__).warning(_DIVERGES, _remedies(self._options))
+            self._warn_of_divergence()
+
+    def _scan(self, vector: Vector) -> None:
+        pause = self._steps if device.is_device(vector) else min(self._steps, _MAX_SCAN_PAUSE)
+        self._next_scan = self._steps + max(pause, _FIRST_LOOK)
+        if self._seeks_divergence() and self._overflow.scan(self._parts(vector)):
+            self._divergence.is_found = True
+            self._warn_of_divergence()
+
+    def _warn_of_divergence(self) -> None:
+        logging.getLogger(__name__).warning(_DIVERGES, _remedies(self._options))
+
+    def _parts(self, vector: Vector) -> Iterator[Array]:
+        """Yield all entries but the metrics, on the host."""
+        for start, end in self._counted_ranges.tolist():
+            for first in range(start, end, _PART):
+                count = min(_PART, end - first)
+                if device.is_device(vector):
+                    yield device.as_host(device.vector(vector)[first : first + count])
+                else:
+                    yield read_range(vector, first, count)
 
     def _measure(self, updates: Values) -> None:
         self._result = None
@@ -209,7 +243,9 @@ class DeviationWatch:
             "result": self._result,
             "update": self._update,
             "next look": self._next_look,
+            "next scan": self._next_scan,
             "divergence": self._divergence.state_dict(),
+            "overflow": self._overflow.state_dict(),
         }
         return {name: one for name, one in state.items() if one is not None}
 
@@ -229,4 +265,6 @@ class DeviationWatch:
         self._steps = int(state.get("steps", 0))
         self._due = deviations.next_measurement(self._steps) - 2
         self._next_look = int(state.get("next look", _FIRST_LOOK))
+        self._next_scan = int(state.get("next scan", 0))
         self._divergence = Divergence(state.get("divergence", {}))
+        self._overflow = Overflow(state.get("overflow", {}))

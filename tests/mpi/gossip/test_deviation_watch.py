@@ -15,6 +15,7 @@ from paropt_hpc import Averager
 from paropt_hpc.averaging.state import flattened, replace_settings, settings_of
 from paropt_hpc.comm import Communicator, topology
 from paropt_hpc.errors import CollectiveMismatch, DivergenceError, RankFailed
+from paropt_hpc.gossip.deviations import sampled_places
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3)]
 
@@ -379,6 +380,40 @@ def test_metrics_and_masks_are_no_divergence(comm, caplog):
     gossip, x = gossip_on(comm), noise(0, 900)
     for step in range(20):
         x, *_ = gossip([x, np.full(16, np.inf if step > 3 else 1, "f4"), np.full(99, np.nan, "f4")])
+    assert not any(divergences_in(caplog))
+
+
+@pytest.mark.parametrize("n", [N, 900])
+@pytest.mark.parametrize("overlap", [False, True])
+def test_a_late_mask_is_no_divergence(comm, caplog, n, overlap):
+    gossip, x = gossip_on(comm, overlap=overlap), noise(0, n)
+    for step in range(34):
+        x[: 300 * (step > 9)] = -np.inf
+        x = gossip(x)
+    gossip.finish(x)
+    assert not any(divergences_in(caplog))
+
+
+@pytest.mark.parametrize(("n", "steps"), [(N, 33), (3000, 33), (N, 28)])
+def test_an_overflow_outside_the_sample_gets_one_warning(comm, caplog, n, steps):
+    unstable = np.setdiff1d(np.arange(n), sampled_places(n + 1))[-7:]
+    gossip, x = gossip_on(comm), np.ones(n, "f4")
+    for step in range(steps):
+        with np.errstate(all="ignore"):
+            x[unstable] -= 100 * x[unstable]
+        x, _ = gossip([x, np.full(1, np.nan if step else 1, "f4")])
+        if step == 16:
+            gossip = resumed(comm, gossip)
+            assert not any(divergences_in(caplog))
+    assert divergences_in(caplog)[0] == (steps > 32)
+    assert np.isnan(gossip.finish([x, np.ones(1, "f4")])[0]).sum() == 7
+    assert divergences_in(caplog) == once()
+
+
+def test_sign_descent_around_zero_may_warm_up(comm, caplog):
+    gossip, x = gossip_on(comm), np.zeros(N, "f4")
+    for step in range(130):
+        x = gossip(x - 5e-5 * (step + 1) * np.sign(x + 1e-6 * noise(step)))
     assert not any(divergences_in(caplog))
 
 

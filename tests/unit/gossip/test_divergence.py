@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from paropt_hpc.gossip.divergence import Divergence
+from paropt_hpc.gossip.divergence import Divergence, Overflow
 
 START = np.random.default_rng(0).standard_normal(1024)
 
@@ -70,11 +70,46 @@ def test_late_divergence_is_found_soon():
 
 
 @pytest.mark.parametrize("fault", [np.inf, np.nan])
-def test_entries_that_stop_being_finite_count_but_a_mask_does_not(fault):
+def test_a_sample_may_have_a_mask_but_needs_finite_entries(fault):
     masked = np.where(START > 2, fault, START)
     assert not found_in(lambda x, step: masked)
-    assert found_in(lambda x, step: masked if step > 5 else START)
+    assert not found_in(lambda x, step: masked if step > 5 else START)
+    assert not found_in(lambda x, step: np.where((START > 0) == (step > 5), fault, START))
     assert found_in(lambda x, step: np.full(9, fault)) == 1
+
+
+def test_a_late_mask_does_not_hide_divergence():
+    assert found_in(lambda x, step: np.where((START > 2) & (step > 5), -np.inf, -1.1 * x))
+
+
+def test_infinities_amid_swings_are_no_mask():
+    assert found_in(lambda x, step: np.where(abs(x) > 20, np.inf, -2.1 * x)) == 4
+
+
+@pytest.mark.parametrize(
+    ("first", "later", "overflows"),
+    [
+        ([1, 1], [1, np.nan], True),
+        ([-np.inf, 1], [-np.inf, np.nan], True),
+        ([np.nan, 1], [np.nan, np.nan], True),
+        ([1, 1], [1, -np.inf], False),
+        ([np.nan, 1], [np.nan, np.inf], False),
+        ([-np.inf, 1], [np.nan, 1], False),
+    ],
+)
+def test_only_new_nans_are_an_overflow(first, later, overflows):
+    watch = Overflow({})
+    assert not watch.scan([np.array(first)])
+    assert Overflow(watch.state_dict()).scan([np.array(later)]) == overflows
+
+
+@pytest.mark.parametrize("power", [0.5, 1, 2])
+@pytest.mark.parametrize("delay", [0, 40])
+def test_swings_that_follow_a_warm_up_are_no_divergence(power, delay):
+    def update(x, step):
+        return x - (1e-3 + max(0, step - delay) ** power) * np.sign(x + 1e-6 * noise(step))
+
+    assert not found_in(update, 300, 0 * START, lambda x: 0.6 * x)
 
 
 @pytest.mark.parametrize(
