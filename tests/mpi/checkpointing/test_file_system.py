@@ -92,3 +92,13 @@ def test_one_rank_for_each_file_system_removes_an_old_file(comm, world, folder, 
     is_keeper = bool(names(found, "replace", ".pending"))
     assert world.allreduce(is_keeper) == len({*world.allgather(place)})
     assert is_keeper or len(found) <= 12
+
+
+def test_a_loop_resumes_in_which_only_rank_0_has_a_state(comm, folder):
+    for start in 0, 2:
+        with closing(Checkpointer(folder, Averager(comm))) as checkpointer:
+            state = checkpointer.restore(None if comm.rank else np.ones(3))
+            assert checkpointer.steps == start
+            checkpointer.step(state)
+            checkpointer.step(state)
+            checkpointer.save()

@@ -92,3 +92,13 @@ def test_without_the_lock_the_checkpoints_of_other_runs_stay_loadable(folder, mo
         with context as checkpointer:
             checkpointer.load()
         assert torch.equal(vector(model), expected)
+
+
+def test_a_loop_resumes_in_which_only_rank_0_has_an_optimizer(folder, rank):
+    model = network(width=8)
+    others = {} if rank else {"optimizer": torch.optim.SGD(model.parameters(), lr=0.1)}
+    for start in 0, 1:
+        with closing(Checkpointer(folder, model=model, **others)) as checkpointer:
+            assert checkpointer.load() == start
+            checkpointer.step()
+            checkpointer.save()
