@@ -119,7 +119,8 @@ class _Held:
         """Return the job that has taken the folder since `sign`; empty if none has."""
         _nfs.refresh(self.path.parent)
         if not self.is_on(self.path):  # somebody has deleted the file
-            return "another job" if self.path.exists() else ""
+            is_own = any(one.is_on(self.path) for one in _own_locks())
+            return "another job" if self.path.exists() and not is_own else ""
         if hasattr(os, "posix_fadvise"):  # NFS would answer from its cache
             os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
         content = os.pread(self._descriptor, _MAX_BYTES, 0)

@@ -3,6 +3,7 @@ import subprocess
 import sys
 import time
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
@@ -157,3 +158,21 @@ def test_a_job_notices_that_another_has_taken_its_folder_and_saves(tmp_path, cap
     assert f"{rival} has also taken {tmp_path}" in warning
     assert (tmp_path / "checkpoints/step-00000003").exists()
     assert partial.exists()
+
+
+def test_a_folder_that_this_process_has_deleted_and_taken_again_has_no_rival(tmp_path, caplog):
+    with closing(FolderLock(tmp_path)):
+        (tmp_path / ".lock").unlink()
+        with closing(FolderLock(tmp_path)):
+            save(tmp_path, 1)
+    assert not caplog.messages
+
+
+def test_a_save_succeeds_if_another_job_removes_it_at_once(tmp_path, monkeypatch):
+    def overtaken(source, target):
+        real(source, target.with_name(target.name.replace("00000001", "00000009")))
+
+    real = Path.replace
+    monkeypatch.setattr(Path, "replace", overtaken)
+    save(tmp_path, 1)
+    assert [one.name for one in (tmp_path / "checkpoints").iterdir()] == ["step-00000009"]
