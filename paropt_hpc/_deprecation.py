@@ -11,6 +11,7 @@ import sys
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from operator import attrgetter
 from types import FrameType, ModuleType
@@ -19,6 +20,8 @@ from typing import Any, TypeVar
 _F = TypeVar("_F", bound=Callable[..., Any])
 _C = TypeVar("_C", bound=type)
 _NOT_THE_USER = {"paropt_hpc", "pydantic", "abc"}
+#: Releases imported all modules of this package with it, so programs may read them as attributes.
+_ONCE_EAGER = "paropt_hpc.metaheuristics"
 
 
 def compat(name: str) -> Any:
@@ -174,8 +177,11 @@ class _OldMember:
 def missing_name(module: str, name: str) -> Any:
     """Return what an old name of a module stands for; raise AttributeError for other names."""
     folders = vars(sys.modules[module]).get("__path__", [])
+    is_module = not name.startswith("__") and PathFinder.find_spec(f"{module}.{name}", folders)
+    if is_module and module.startswith(_ONCE_EAGER):
+        return import_module(f"{module}.{name}")
     # ``from package import module`` asks for the attribute before it imports the module.
-    if name.startswith("_") or PathFinder.find_spec(f"{module}.{name}", folders):
+    if name.startswith("_") or is_module:
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
     return compat("lookup:attribute")(module, name)
 

@@ -1,1 +1,21 @@
 """What is minimised: functions, compiled functions and programs."""
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+from paropt_hpc._deprecation import missing_name
+
+# The settings name these in annotations, which must not load the simulators until they are read.
+_ON_DEMAND = {"Measurements": "programs.measurements", "Program": "programs.program"}
+
+if TYPE_CHECKING:
+    from paropt_hpc.metaheuristics.objectives.programs.measurements import (
+        Measurements as Measurements,
+    )
+    from paropt_hpc.metaheuristics.objectives.programs.program import Program as Program
+else:
+
+    def __getattr__(name: str) -> Any:
+        if name in _ON_DEMAND:
+            return getattr(import_module(f"{__name__}.{_ON_DEMAND[name]}"), name)
+        return missing_name(__name__, name)
