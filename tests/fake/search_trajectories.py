@@ -135,6 +135,10 @@ VARIANTS = {
     "ipop-cmaes restarting": ranked(REALS, 28, start=START, **CMA),
     "bipop-cmaes restarting": ranked(REALS, 48, start=START, **CMA),
     "box-cmaes restarting": ranked(REALS, 28, start=START, separable=True, **CMA),
+    **{
+        f"{name} keeping its start": ranked(REALS, 28, start=START, keep_start=True)
+        for name in ("cmaes", "sep-cmaes", "ipop-cmaes", "bipop-cmaes", "box-cmaes")
+    },
     "box-cmaes with choices": ranked(MIXED, learn_choices=True),
     "box-cmaes with switches": ranked(MIXED, 24, switches=True),
     # These arguments act only in a whole search, or after failures.
@@ -151,6 +155,8 @@ VARIANTS = {
     "steady-cmaes restarting": sampled(REALS, 240, population=7, separable=True, **CMA),
     "steady-box-cmaes": sampled(NO_TOURS, population=9, sigma=0.27, noisy=True),
     "steady-box-cmaes restarting": sampled(REALS, 240, population=7, separable=True, **CMA),
+    "steady-cmaes keeping no start": sampled(REALS, keep_start=True),
+    "steady-box-cmaes keeping no start": sampled(REALS, keep_start=True),
     "catcma": sampled(NO_TOURS, population=7),
     "tpe": sampled(NO_TOURS, 12, startup=6),
     # The same holds as for `SWARM`, so it gets a bit only among the mixed variables.

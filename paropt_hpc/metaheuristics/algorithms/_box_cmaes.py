@@ -65,7 +65,7 @@ class BoxCMAES(IpopCMAES):
 
     Parameters
     ----------
-    space, seed, population, sigma, start, tolerance, constraints
+    space, seed, population, sigma, start, tolerance, constraints, keep_start
         See `CMAES`.
     separable : bool, optional
         Adapt only the diagonal of the covariance matrix, in linear time and memory. Default: above
@@ -99,6 +99,7 @@ class BoxCMAES(IpopCMAES):
         learn_choices: bool = False,
         constraints: Constraints | None = None,
         switches: bool = False,
+        keep_start: bool = False,
     ) -> None:
         whole = space
         if learn_choices and {*CHOICES} & {*space.kinds}:
@@ -118,7 +119,7 @@ class BoxCMAES(IpopCMAES):
             population = 4 + int(3 * math.log(space.dimension))
         super().__init__(
             whole, seed=seed, population=population, sigma=sigma, start=start, tolerance=tolerance,
-            constraints=constraints,
+            constraints=constraints, keep_start=keep_start,
         )  # fmt: skip
         self._is_real = np.isinf(space.levels)
         self._is_logarithm = np.zeros(space.dimension, bool)

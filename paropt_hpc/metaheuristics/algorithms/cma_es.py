@@ -6,10 +6,12 @@ Equation numbers are those of N. Hansen, "The CMA evolution strategy: a tutorial
 complexity", NIPS 2016), and is therefore updated in every generation.
 
 The search runs in the unit cube. Samples outside it are reflected at the bounds. A first run with a
-given start returns to its best point whenever its samples only fail or return a penalty.
+given start returns to its best point whenever its samples only fail or return a penalty. With
+`keep_start` it follows the legs of `_start_rule`.
 """
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
@@ -21,6 +23,7 @@ from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.rng import philox
+from paropt_hpc.metaheuristics.algorithms._start_rule import NARROW, Samples, StartRule
 from paropt_hpc.metaheuristics.algorithms.algorithm import (
     Algorithm,
     Rows,
@@ -112,6 +115,10 @@ class CMAES(Algorithm):
         A run ends when its best values vary by no more than this over some generations, in the
         unit of the objective. Default: they agree to 15 digits. With restarts 11 digits suffice,
         once the steps are below 1e-6 of the range.
+    keep_start : bool
+        While the samples hardly ever beat the guess or the best earlier result, stay there and
+        halve the steps. When this narrow search stalls, one with the initial `sigma` follows. A
+        `start` of one row is evaluated, like a guess. The method ``auto`` sets this option.
     """
 
     _state: ClassVar[dict[str, str]] = {
@@ -142,6 +149,7 @@ class CMAES(Algorithm):
     # The space of the normal distribution, and its columns in a row: all, unless choices are apart.
     _paropt_box: Space
     _paropt_columns: slice | NDArray[np.bool_] = slice(None)
+    _paropt_rule: StartRule | None = None
 
     @whole_numbers
     def __init__(
@@ -155,6 +163,7 @@ class CMAES(Algorithm):
         restarts: str = "none",
         tolerance: float | None = None,
         constraints: Constraints | None = None,
+        keep_start: bool = False,
     ) -> None:
         super().__init__(space, seed=seed, constraints=constraints)
         n = self._paropt_box.dimension
@@ -189,6 +198,10 @@ class CMAES(Algorithm):
         self._stopped = False
         self._x, self._f = np.empty((0, n)), np.empty(0)
         self._begin(self._default, self._sigma0, small=False, budget=0)
+        if keep_start:
+            self._paropt_rule = StartRule.of(space)
+            if self._start is not None and self._has_start:
+                self.start_from(self._start)
 
     # ---- runs ----------------------------------------------------------------------------------
 
@@ -222,6 +235,8 @@ class CMAES(Algorithm):
         """Make a guess the first sample and the first mean; see `Algorithm.start_from`."""
         super().start_from(row)
         self._center(self._guess)
+        if self._paropt_rule and self._guess is not None:
+            self._paropt_rule.start = self._guess
 
     def learn_from(self, x: Rows, f: ArrayLike, violation: ArrayLike | None = None) -> None:
         """Start at the best earlier result, unless a start is given; see `Algorithm.learn_from`."""
@@ -229,6 +244,9 @@ class CMAES(Algorithm):
         self._earlier = None  # immigrants would be evaluated again
         if self._guess is None and self._start is None:
             self._center(self.best_x)
+        if (rule := self._paropt_rule) and self.best_x is not None:
+            rule.start = rule.start if rule.has_start else self.best_x.copy()
+            rule.offer(self.best_x, self.best_f, self.best_violation)
 
     def _center(self, row: Rows | None) -> None:
         if row is not None:
@@ -351,10 +369,13 @@ class CMAES(Algorithm):
         plateau = np.zeros(len(f), bool)
         if self._has_start and self._run == 0:
             plateau = on_plateau(f, violation, self.best_f, self.best_violation)
+        samples = Samples(f, np.zeros(len(f)) if violation is None else violation, self._sigma)
+        if self._paropt_rule and self.generation == 0 and self._guess is not None:
+            self._paropt_rule.offer(x[0], f[0], samples.violation[0])
         if is_lost(plateau):
             self._center(self.best_x)
             self._sigma *= CONTRACTION
-        elif succeeded:
+        elif not self.__holds(samples) and succeeded:
             # The order of equal values means nothing, so none of them may attract the mean.
             better = len(f) - int(plateau.sum())
             self._update(order, min(succeeded, better) if better < self._rates.mu else succeeded)
@@ -363,7 +384,8 @@ class CMAES(Algorithm):
         self._recent[:, :-1] = self._recent[:, 1:]
         middle = keys[order[min(len(order) // 2, max(succeeded - 1, 0))]]
         self._recent[:, -1] = keys[order[0]], middle
-        if self._has_ended(keys[order]):
+        is_over = self._has_ended(keys[order]) or self.__has_stalled(samples)
+        if is_over and not self._paropt_widen():
             self._restart()
 
     def _update(self, order: NDArray[np.intp], succeeded: int) -> None:
@@ -456,9 +478,14 @@ class CMAES(Algorithm):
         """The generations after which a run ends."""
         return 100 + 50 * (self._paropt_box.dimension + 3) ** 2 / math.sqrt(self._samples)
 
+    @property
+    def __window(self) -> int:
+        """The generations in which a run that still gains should find a better value."""
+        return 10 + math.ceil(30 * self._paropt_box.dimension / self._samples)
+
     def _is_flat(self, keys: Rows, step: float) -> bool:
         """Return whether recent best values and the better half of sorted `keys` hardly differ."""
-        window = 10 + math.ceil(30 * self._paropt_box.dimension / self._samples)
+        window = self.__window
         if self._age <= window:
             return False
         recent = self._recent[0, -window:]
@@ -486,6 +513,35 @@ class CMAES(Algorithm):
         first, last = recent[:, :part], recent[:, -part:]
         return bool((np.median(last, axis=1) >= np.median(first, axis=1)).all())
 
+    # ---- keeping a start -----------------------------------------------------------------------
+
+    def __holds(self, samples: Samples) -> bool:
+        """Stay at the start with shorter steps, if the rule of `keep_start` says so."""
+        rule = self._paropt_rule
+        if rule is None or self._run or not rule.holds(samples):
+            return False
+        self._center(rule.anchor)
+        self._sigma *= CONTRACTION
+        return True
+
+    def __has_stalled(self, samples: Samples) -> bool:
+        """Return whether there is a narrow leg that should give way."""
+        rule, best = self._paropt_rule, np.array([self.best_violation, self.best_f])
+        if rule is None or self._run or rule.leg != NARROW:
+            return False
+        return rule.has_stalled(samples, best, self._recent, self.__window)
+
+    def _paropt_widen(self) -> bool:
+        """Let a narrow leg give way to the wide one; return whether there was one."""
+        rule = self._paropt_rule
+        if rule is None or self._run or rule.leg != NARROW:
+            return False
+        self._run = -1  # both legs belong to the first run
+        self._begin(self._samples, rule.wide_sigma, small=False, budget=0)
+        self._center(rule.start)
+        rule.widen()
+        return True
+
     # ---- migration and state -------------------------------------------------------------------
 
     def population(self) -> tuple[Rows, Rows]:
@@ -504,6 +560,18 @@ class CMAES(Algorithm):
         self._guests = np.concatenate([guests, self._guests])[: self._samples]
         self._asked = None
 
+    def state_dict(self, *, copy: bool = True) -> dict[str, Any]:
+        """Return the state; see `Algorithm.state_dict`. `keep_start` adds the ``start_`` keys."""
+        rule = self._paropt_rule
+        return super().state_dict(copy=copy) | (rule.state() if rule else {})
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore a state; see `Algorithm.load_state_dict`. It decides about `keep_start`."""
+        super().load_state_dict(state)
+        self._paropt_rule = StartRule.loaded(state)
+        if self._paropt_rule and self._paropt_rule.has_start:
+            self._has_start = True
+
     def _names(self) -> dict[str, str]:
         return super()._names() | (self._bipop_state if self._restarts == "bipop" else {})
 
@@ -518,7 +586,7 @@ class IpopCMAES(CMAES):
 
     Parameters
     ----------
-    space, seed, population, sigma, start, tolerance, constraints
+    space, seed, population, sigma, start, tolerance, constraints, keep_start
         See `CMAES`.
     """
 
@@ -534,6 +602,7 @@ class IpopCMAES(CMAES):
         start: ArrayLike | None = None,
         tolerance: float | None = None,
         constraints: Constraints | None = None,
+        keep_start: bool = False,
     ) -> None:
         super().__init__(
             space,
@@ -544,6 +613,7 @@ class IpopCMAES(CMAES):
             restarts=self._restart_rule,
             tolerance=tolerance,
             constraints=constraints,
+            keep_start=keep_start,
         )
 
 
@@ -553,7 +623,7 @@ class BipopCMAES(IpopCMAES):
 
     Parameters
     ----------
-    space, seed, population, sigma, start, tolerance, constraints
+    space, seed, population, sigma, start, tolerance, constraints, keep_start
         See `CMAES`.
     """
 

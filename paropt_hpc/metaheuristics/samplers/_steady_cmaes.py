@@ -17,10 +17,12 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._deprecation import added_attributes
 from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.algorithms._box_cmaes import BoxCMAES
+from paropt_hpc.metaheuristics.algorithms._start_rule import KEEP_START
 from paropt_hpc.metaheuristics.algorithms.cma_es import IpopCMAES, _Rates
 from paropt_hpc.metaheuristics.record import Record, best_of
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler, register_sampler
@@ -58,9 +60,30 @@ class _Distribution(IpopCMAES):
         """How many restarts there have been."""
         return self._run
 
+    @property
+    def moves(self) -> int:
+        """How often `keep_start` has set the distribution anew."""
+        return self._paropt_rule.moves if self._paropt_rule else 0
+
+    @property
+    def start(self) -> Rows:
+        """The start of `keep_start`, as the objective gets it."""
+        assert self._paropt_rule is not None
+        return self.space.snapped(self._paropt_rule.start)
+
     def center(self, row: Rows) -> None:
-        """Move the mean to a row."""
+        """Move the mean to a row, which is the start."""
         self._mean = (row - self.space.lower) / self._range
+        if self._paropt_rule:
+            self._paropt_rule.start = row
+
+    def note(self, record: Record, *, is_start: bool = False) -> None:
+        """Let `keep_start` know of a result outside of a generation."""
+        if self._paropt_rule and record.values:
+            f, violation = np.array([[*record.values, 0.0][:2]]).T
+            self._note_best(record.row[None], f, violation)
+            if is_start:
+                self._paropt_rule.offer(record.row, f[0], violation[0])
 
     def draw(self, count: int, rng: np.random.Generator) -> Rows:
         """Return samples as rows."""
@@ -142,6 +165,7 @@ class _Calm(_InBox):
 
 
 @register_sampler("steady-cmaes")
+@added_attributes(_paropt_outdated=lambda _: set())
 @whole_numbers
 @dataclass(kw_only=True, eq=False)
 class SteadyCMAES(Sampler):
@@ -156,7 +180,7 @@ class SteadyCMAES(Sampler):
     population : int, optional
         Results per update of the distribution, best half of the evaluations that run at a time;
         default: that of ``ipop-cmaes``.
-    sigma, tolerance
+    sigma, tolerance, keep_start
         See `CMAES`.
     separable : bool
         Adapt only the diagonal of the covariance matrix, as ``sep-cmaes`` does.
@@ -167,6 +191,7 @@ class SteadyCMAES(Sampler):
     sigma: float = 0.2
     tolerance: float | None = None
     separable: bool = False
+    keep_start: bool = False
 
     def __post_init__(self) -> None:
         if self.outputs > 1:
@@ -176,13 +201,19 @@ class SteadyCMAES(Sampler):
         if self.population is not None:
             self._check_population(self.population, 4)
         self._cma = self._paropt_distribution(
-            seed=self.seed, population=self.population, sigma=self.sigma, tolerance=self.tolerance
+            seed=self.seed,
+            population=self.population,
+            sigma=self.sigma,
+            tolerance=self.tolerance,
+            **({KEEP_START: True} if self.keep_start else {}),
         )
         self.population = self._cma.population_size
         self._running: dict[int, tuple[Rows, Rows, int]] = {}  # row, rounded row, and run
         self._block: dict[int, tuple[Rows, Rows]] = {}  # the last one of this generation
         self._members: list[_Member] = []
         self._failures = 0
+        # Samples from before a move of `keep_start`; as members they would undo or repeat it.
+        self._paropt_outdated: set[int] = set()
         self._has_start = self._is_lost = False
 
     def _paropt_distribution(self, **options: Any) -> _Distribution:
@@ -195,8 +226,11 @@ class SteadyCMAES(Sampler):
 
     def learn_from(self, records: Sequence[Record]) -> None:
         """Center the first distribution on the best result, unless there is a guess."""
-        if not self._has_start and (best := best_of(records)) is not None:
+        if (best := best_of(records)) is None:
+            return
+        if not self._has_start:
             self.start_from(best.row)
+        self._cma.note(best, is_start=True)
 
     def suggest(self, number: int) -> Rows:
         """Return a sample of the current distribution."""
@@ -218,8 +252,14 @@ class SteadyCMAES(Sampler):
         if is_unknown := record.number not in self._running:
             self.suggest(record.number)
         row, rounded, run = self._running.pop(record.number)
+        if self.keep_start and self._has_start and record.number == 0:
+            self._cma.note(record, is_start=self._is_same(record.row, self._cma.start))
+        is_outdated = record.number in self._paropt_outdated
+        self._paropt_outdated.discard(record.number)
         if record.failed:
             self._failures += 1
+        elif is_outdated:
+            self._cma.note(record)
         elif run == self._cma.run or not self._is_last_minimum(record.row):
             is_own = rounded.tobytes() == record.row.tobytes()
             if is_own or (not self.space.is_plain and self._is_same(rounded, record.row)):
@@ -238,7 +278,10 @@ class SteadyCMAES(Sampler):
     def _end_generation(self) -> None:
         self._is_lost, self._failures = not self._members, 0
         if self._members:
+            moves = self._cma.moves
             self._cma.learn(self._members, len(self._running))
+            if self._cma.moves != moves:
+                self._paropt_outdated = {*self._running}
             self._members, self._block = [], {}
 
 
@@ -250,7 +293,7 @@ class SteadyBoxCMAES(SteadyCMAES):
 
     Parameters
     ----------
-    space, seed, outputs, constrained, population, sigma, tolerance
+    space, seed, outputs, constrained, population, sigma, tolerance, keep_start
         See `SteadyCMAES`.
     separable : bool, optional
         See `BoxCMAES`.
