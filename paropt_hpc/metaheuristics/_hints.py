@@ -2,6 +2,7 @@
 
 import logging
 
+from paropt_hpc.metaheuristics._doubts import has_missed_target
 from paropt_hpc.metaheuristics._traits import Traits
 from paropt_hpc.metaheuristics.default_algorithm import Settings, faster_form, replaces_ga
 from paropt_hpc.metaheuristics.progress import Outcome
@@ -37,14 +38,9 @@ def warn_of_faster_form(asked: str | list[str], search: Traits) -> None:
 def warn_of_missed_target(asked: str | list[str], search: Traits, outcome: Outcome) -> None:
     """Name ``fresh-ga`` if CMA-ES has taken the place of ``ga``, and has missed the target."""
     name = search.algorithm.name
-    target = search.budget.target
     if asked != "auto" or name == "fresh-ga" or not replaces_ga(search.algorithm):
         return
-    if target is None or outcome.reason in ("callback", "exhausted") or not outcome.has_values:
-        return
-    # Polishing or least squares may have reached it after the search.
-    sign = -1 if search.objective.maximize in (True, [True]) else 1
-    if not outcome.is_feasible or sign * outcome.best_f > sign * target:
+    if outcome.reason not in ("callback", "exhausted") and has_missed_target(search, outcome):
         _log.warning(
             "%r has missed the target; if there are many local minima, %s in a new search",
             name,

@@ -33,6 +33,19 @@ def exploration(evaluations: int) -> int:
     return max(10, round(_EXPLORE * min(evaluations, FEW)))
 
 
+def scheduled_base(name: str) -> str | None:
+    """Return the algorithm of `LENGTHS` from which a user's class has its schedule, if any."""
+    kinds: dict[str, Any] = {**SAMPLERS, **ALGORITHMS}
+    if name in LENGTHS or not isinstance(kind := kinds.get(name), type):
+        return None
+    ours = (one for one in kind.__mro__ if one.__module__.startswith("paropt_hpc."))
+    base = next(ours, None)
+    if base is None or (known := getattr(base, "name", "")) not in LENGTHS:
+        return None
+    own, usual = (signature(one).parameters.get(LENGTHS[known]) for one in (kind, base))
+    return None if own and usual and own.default != usual.default else known
+
+
 def open_options(names: Sequence[str], given: Mapping[str, Any]) -> set[str]:
     """Return the options of some algorithms that follow from the budget, since they are unset."""
     unset = {LENGTHS[name] for name in names if name in LENGTHS} - {*given}

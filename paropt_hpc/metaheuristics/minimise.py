@@ -9,14 +9,21 @@ from paropt_hpc import _nfs
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics._doubts import (
+    warn_of_default_budget,
+    warn_of_lost_schedule,
+    warn_of_wide_bounds,
+)
 from paropt_hpc.metaheuristics._hints import warn_of_faster_form, warn_of_missed_target
 from paropt_hpc.metaheuristics._parallel import PER_VARIABLE, Sizes
 from paropt_hpc.metaheuristics._schedules import LENGTHS, cut_short, fitted_options, open_options
+from paropt_hpc.metaheuristics.algorithms._start_rule import KEEP_START
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm
 from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.earlier import earlier_files, read_earlier
 from paropt_hpc.metaheuristics.folder import (
     SearchFolder,
+    begun_algorithm,
     resumed_algorithm,
     warn_of_other_objective,
 )
@@ -28,8 +35,10 @@ from paropt_hpc.metaheuristics.objectives._failure_log import (
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Scalar, Status
 from paropt_hpc.metaheuristics.problem import MIN_KNOWN, Problem, broadcast_records
 from paropt_hpc.metaheuristics.progress import Moment, Outcome, Watch, summary_of
+from paropt_hpc.metaheuristics.record import Columns, Record
 from paropt_hpc.metaheuristics.run import Ended, Observer, Run
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
+from paropt_hpc.metaheuristics.sections import options_of
 from paropt_hpc.metaheuristics.space import Rows, Space
 from paropt_hpc.metaheuristics.trials.trial import TrialObjective, trial_objective
 from paropt_hpc.runs import check_agreement
@@ -117,6 +126,7 @@ def search(
         objective, space, guess = given or (*config.objective_and_space(), None)
         guess = config.guess(space) if guess is None else guess
         traits = config._paropt_traits(space, tolerance=getattr(watch, "has_tolerance", False))
+        config = _with_start_rule(config, has_guess=guess is not None, is_call=given is not None)
         config = with_schedule(config, space, needs_spread=traits.has_tolerance)
         method = config.build_method(
             objective, space, exact_budget=given is not None, objects=objects
@@ -131,8 +141,10 @@ def search(
         measurements = getattr(getattr(objective, "function", None), "measurements", None)
         for text in measurements.guesses if measurements and comm.rank == 0 else ():
             logging.getLogger(__name__).warning("%s", text)  # before the budget is spent
+    start = _start(config, columns, guess, earlier)
     if comm.rank == 0:
         warn_of_faster_form(config._paropt_asked, traits)
+        warn_before_start(config, space, start)
     earlier = broadcast_records(comm, earlier)
     doubts_names = bool(measurements and not measurements.is_paired and not earlier)
     # Whoever sets this limit has said how long to try.
@@ -157,9 +169,34 @@ def search(
         if folder is not None:
             folder.write_history(ended.outcome.history)
             folder.finish(summary)
+    if comm.rank == 0 and start is None and ended.outcome.best_x is not None:
+        warn_of_wide_bounds(space, ended.outcome.best_x, is_start=False)
     if comm.rank == 0 and given is None:  # `minimize` polishes first
         warn_of_missed_target(config._paropt_asked, traits, ended.outcome)
+        if config.algorithm.is_least_squares and not config.budget.evaluations:
+            default = config.default_evaluations  # in a file, no other algorithm has one here
+            warn_of_default_budget(traits, ended.outcome, default, "budget.evaluations")
     return ended.outcome, summary
+
+
+def _start(
+    config: SearchConfig, columns: Columns, guess: Rows | None, earlier: list[Record]
+) -> Rows | None:
+    """Return the row at which a search begins, if the user has given one."""
+    if guess is not None:
+        return guess
+    if (config.algorithm.model_extra or {}).get("start") is not None:
+        with suppress(ConfigError):  # a user's algorithm may mean something else by this option
+            return config.first_row(columns.space)
+    best = columns.best(earlier) if columns.outputs == 1 else None
+    return None if best is None else best.row
+
+
+def warn_before_start(config: SearchConfig, space: Space, start: Rows | None) -> None:
+    """Warn of bounds and algorithms that would spoil a search, before it spends its budget."""
+    if start is not None:
+        warn_of_wide_bounds(space, start, is_start=True)
+    warn_of_lost_schedule(config.algorithm, space, config.limits(), config.islands.count)
 
 
 def _default_budget(config: SearchConfig, space: Space) -> int:
@@ -190,6 +227,23 @@ def _warn_of_cut_schedule(run: Run, ended: Ended) -> None:
             "seconds" if is_call else "budget.seconds", name,
             "resume it again to continue the schedule" if ended.before else remedy,
         )  # fmt: skip
+
+
+def _with_start_rule(config: SearchConfig, *, has_guess: bool, is_call: bool) -> SearchConfig:
+    """Return settings in which a new automatic CMA-ES keeps its start; a resumed one, its rule."""
+    name, given = config.algorithm.name, config.algorithm.model_extra or {}
+    if not isinstance(name, str) or KEEP_START in given or KEEP_START not in options_of(name):
+        return config
+    if (saved := begun_algorithm(config)) is not None:
+        keeps = saved.get("name", name) == name and saved.get(KEEP_START)
+    elif "start" in given:  # in a file it is the guess, in `minimize` one of the options
+        keeps = config._paropt_is_untuned and not is_call
+    else:
+        keeps = config._paropt_is_untuned and (has_guess or config.run.earlier)
+    if not keeps:
+        return config
+    algorithm = config.algorithm.model_copy(update={KEEP_START: True})
+    return config.model_copy(update={"algorithm": algorithm})
 
 
 def with_schedule(

@@ -105,7 +105,8 @@ def minimize(
         For each variable ``(low, high)``, a variable such as ``Real(1e-6, 1, log=True)``, a range,
         texts to choose from, or a fixed value. x is a vector, or a dict if they have names.
     x0 : array_like or mapping, optional
-        A starting guess, which is evaluated first.
+        A starting guess, which is evaluated first. Without `method` and `options`, a CMA-ES stays
+        at it and shortens its steps while its samples are worse.
     evaluations : int, optional
         The most calls of `f`; default: 1,000 for each variable, more with `parallel`, and no limit
         with `seconds`.
@@ -122,7 +123,8 @@ def minimize(
     options : mapping, optional
         The arguments of the method's class, such as ``{"population": 50}``.
     target : float, optional
-        End at this value or a better one.
+        End at this value or a better one. The budget still applies, and missing the target does not
+        change `success`; if the default budget was the cause, there is a warning.
     seconds : float, optional
         Start no further generation, or evaluation of a sampler, after this time. The first one
         always runs, and so do the repeats of `noisy`. Several ranks that keep no table of
@@ -279,6 +281,7 @@ def minimize(
                 vectorized=vectorized and workers == 1,
                 skips=options.get("constraints") != "penalty", other_args=other_args,
             )  # fmt: skip
+            has_default_budget = evaluations is None and seconds is None and maxiter is None
             classic = {"strategy": strategy, "mutation": mutation, "recombination": recombination}
             if classic := _classic_options(method, classic | {"init": init}):
                 method, options = _CLASSIC, classic | options
@@ -347,7 +350,10 @@ def minimize(
 
         def search(among: Communicator) -> tuple[Outcome, dict[str, Any]]:
             has_groups = bool(group_ranks)
-            call = Call(function, settings, guess, workers, watch, among, objects, has_groups)
+            call = Call(
+                function, settings, guess, workers, watch, among, objects, has_groups,
+                has_default_budget,
+            )  # fmt: skip
             with explaining_stalls(function, among, forks=workers != 1, has_groups=has_groups):
                 return call.run(outputs or 1 + (method == "nsga2"), polish)
 
