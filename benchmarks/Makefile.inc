@@ -115,7 +115,7 @@ bench-gpu: build  ## check and time Averager and the kernels on this machine's G
 	@$(if $(shell command -v compute-sanitizer),compute-sanitizer --error-exitcode 9 $(BIN)/paropt selftest)
 
 # Optimisers of other packages, in a separate environment.
-SEARCH_BASELINES := numpy scipy pygmo pyswarms pymoo simanneal cma coco-experiment
+SEARCH_BASELINES := numpy scipy pygmo pyswarms pymoo simanneal cma coco-experiment fcmaes minionpy
 SEARCH       := $(VENV)/search/bin/python
 bench-search: build $(VENV)/.search-baselines  ## compare what our metaheuristics and other libraries find
 	@$(BIN)/python benchmarks/search/bench_bbob.py --baselines $(SEARCH) --json benchmarks/results/bbob.json
@@ -123,6 +123,7 @@ bench-search: build $(VENV)/.search-baselines  ## compare what our metaheuristic
 	@$(BIN)/python benchmarks/search/bench_search_rounds.py --baselines $(SEARCH) --json benchmarks/results/search_rounds.json --again
 	@$(BIN)/python benchmarks/search/bench_methods.py --baselines $(SEARCH) --json benchmarks/results/search_methods.json --again
 	@$(BIN)/python benchmarks/search/bench_genetic.py --baselines $(SEARCH) --json benchmarks/results/genetic.json --again
+	@$(BIN)/python benchmarks/search/bench_guesses.py --baselines $(SEARCH) --json benchmarks/results/guesses.json --again
 	@$(BIN)/python benchmarks/search/bench_classics.py --baselines $(SEARCH) --json benchmarks/results/classics.json
 	@$(BIN)/python benchmarks/report.py
 
