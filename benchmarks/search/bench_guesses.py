@@ -30,7 +30,7 @@ from search.bench_bbob import BUDGET, import_from
 from paropt_hpc import minimize
 from paropt_hpc.comm import SerialCommunicator
 
-SEEDS = range(100, 110)
+SEEDS = {"starts": range(100, 110), "peers": range(100, 105)}
 FROM_A_START = 3000  # evaluations
 NOISE = 1.0  # standard deviation, in the unit of the objective
 OFFSETS = {"1% off": 0.01, "10% off": 0.1, "noisy": 0.01, "infeasible": 0.01}
@@ -50,10 +50,7 @@ BEST = {
     ],
 }  # fmt: skip
 #: the searches without a start: problem, ranks and rounds; None is the default serial budget
-RACES = (
-    ("FM sound", 1, None), ("Cassini 1", 1, None), ("GTOC1", 1, None), ("Messenger", 1, None),
-    ("GTOC1", 256, 200),
-)  # fmt: skip
+RACES = (("FM sound", 1, None), ("Cassini 1", 1, None), ("GTOC1", 1, None), ("GTOC1", 256, 200))
 Cases = Iterator[tuple[Result, Callable[[int], float]]]
 
 
@@ -257,7 +254,8 @@ def main() -> None:
     runs = Runs(options.json, again=options.again)
     for part in options.parts:
         for case, solve in PARTS[part]():
-            runs.get(case, 1, lambda solve=solve: {"values": [*map(solve, SEEDS)]})
+            values = map(solve, SEEDS[part])
+            runs.get(case, 1, lambda values=values: {"values": [*values]})
 
 
 if __name__ == "__main__":
