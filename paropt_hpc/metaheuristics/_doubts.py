@@ -4,7 +4,12 @@ import logging
 
 import numpy as np
 
-from paropt_hpc.metaheuristics._schedules import LENGTHS, fitted_options, scheduled_base
+from paropt_hpc.metaheuristics._schedules import (
+    LENGTHS,
+    fitted_options,
+    open_options,
+    scheduled_base,
+)
 from paropt_hpc.metaheuristics._traits import Traits
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.progress import Outcome
@@ -72,15 +77,16 @@ def warn_of_lost_schedule(
     """Warn of each registered subclass whose base would have a schedule that fits the budget."""
     names = [algorithm.name] if isinstance(algorithm.name, str) else algorithm.name
     given = algorithm.model_extra or {}
-    for name in dict.fromkeys(names):
-        base = scheduled_base(name)
-        if base is None or (option := LENGTHS[base]) in given:
+    bases = {name: scheduled_base(name) for name in names}
+    for name, base in bases.items():
+        if base is None or LENGTHS[base] in given:
             continue
-        length = fitted_options({option}, given, space, budget, islands).get(option)
-        if length:
+        unset = open_options([one or own for own, one in bases.items()], given)
+        options = fitted_options(unset, given, space, budget, islands)
+        if options.get(LENGTHS[base]):
             _log.warning(
                 "%r derives from %r, but only that name gets a schedule that fits the budget, so "
-                "the result may be poor; set the option %s to %d, or give it another default in "
-                "the constructor",
-                name, base, option, length,
+                "the result may be poor; set the options %s, or give %s another default in the "
+                "constructor",
+                name, base, options, LENGTHS[base],
             )  # fmt: skip

@@ -1,6 +1,7 @@
 """A search that reports a success warns if it may have missed what was wanted."""
 
 import logging
+from ast import literal_eval
 
 import pytest
 
@@ -83,8 +84,11 @@ def test_a_subclass_is_told_the_length_of_its_schedule(search, base, monkeypatch
     monkeypatch.setitem(ALGORITHMS, "mine", kind)
     said = search(method="mine", evaluations=400)[1]
     assert f"'mine' derives from {base!r}" in said
-    length = int(said.partition(f"set the option {LENGTHS[base]} to ")[2].partition(",")[0])
-    assert not search(method="mine", evaluations=400, options={LENGTHS[base]: length})[1]
+    options = literal_eval(said[said.index("{") : said.index("}") + 1])
+    assert LENGTHS[base] in options
+    result, said = search(method="mine", evaluations=400, options=options)
+    assert result.fun < 1.001
+    assert not said
 
 
 def test_only_a_subclass_without_a_length_of_its_own_loses_a_schedule(monkeypatch):

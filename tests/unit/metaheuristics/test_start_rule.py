@@ -169,8 +169,8 @@ def test_a_file_keeps_its_start(start, tmp_path, monkeypatch):
 def test_the_command_resumes_bitwise_in_a_new_process(tmp_path):
     (tmp_path / "needle_model.py").write_text(MODEL)
     (tmp_path / "fit.toml").write_text(FILE.format(start=f"{{x = {GUESS.tolist()}}}"))
-    for folder, evaluations in ("whole", 720), ("parts", 36), ("parts", 720):
-        settings = ["--set", f"run.dir={folder}", "--set", f"budget.evaluations={evaluations}"]
+    for folder, generations in ("whole", 55), ("parts", 3), ("parts", 55):
+        settings = ["--set", f"run.dir={folder}", "--set", f"budget.generations={generations}"]
         command = [sys.executable, "-m", "paropt_hpc", "optimize", "fit.toml", "--resume"]
         subprocess.run([*command, *settings], cwd=tmp_path, check=True, capture_output=True)
     whole, parts = (
