@@ -21,7 +21,7 @@ def _runs(**case: object) -> list[Result]:
 
 
 def _number(value: float) -> str:
-    return f"{round(value, -3):,.0f}" if abs(value) >= 1e4 else f"{value:.3g}"
+    return f"{round(value, -3):,.0f}" if abs(value) >= 1e3 else f"{value:.3g}"
 
 
 def _cell(**case: object) -> str:
