@@ -27,7 +27,7 @@ REMEDY = "method='box-cmaes' and options={'constraints': 'penalty'}"
         ([range(9), *REALS], {}, True),
         ([Binary(), *REALS], {}, True),
         ([Real(0, 9, step=0.5), *REALS], {}, True),
-        ([range(9)] * 3, {"seed": 2}, True),  # only the guess is feasible
+        ([range(9)] * 3, {"seed": 2, "method": "ipop-cmaes"}, True),  # only the guess is feasible
         ([range(9)] * 3, {}, False),  # it finds the minimum
         ([(0, 9), *REALS], {}, False),
         ([range(9), *REALS], {"target": 99}, False),
