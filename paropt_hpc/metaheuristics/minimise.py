@@ -42,6 +42,7 @@ from paropt_hpc.metaheuristics.sections import options_of
 from paropt_hpc.metaheuristics.space import Rows, Space
 from paropt_hpc.metaheuristics.trials.trial import TrialObjective, trial_objective
 from paropt_hpc.runs import check_agreement
+from paropt_hpc.runs._file_waits import waiting_for_files
 
 __all__ = ["minimise", "sample", "search"]
 
@@ -158,7 +159,7 @@ def search(
     with ExitStack() as held:
         held.callback(FAILURE_LOG.reset, FAILURE_LOG.set(log))
         folder = None
-        with comm.raise_on_all_ranks():
+        with waiting_for_files(comm, config.folder), comm.raise_on_all_ranks():
             if comm.rank == 0 and config.folder is not None:
                 folder = held.enter_context(closing(SearchFolder(config, facts or {})))
         if config.folder is not None:

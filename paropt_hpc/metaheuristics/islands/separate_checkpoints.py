@@ -13,6 +13,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.metaheuristics.islands.island import Island
 from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
 from paropt_hpc.runs import Checkpoint, Checkpoints, SavePolicy
+from paropt_hpc.runs._file_waits import waiting_for_files
 
 __all__ = ["SeparateCheckpoints", "part_of"]
 
@@ -32,7 +33,7 @@ class SeparateCheckpoints:
     def load(self, island: Island, restore: Callable[[Checkpoint, Island], None]) -> None:
         """Pass the newest checkpoint of an island to `restore`, if there is one."""
         if (found := self._of(island).load()) is not None:
-            with self._group.raise_on_all_ranks():
+            with waiting_for_files(self._group, self.folder), self._group.raise_on_all_ranks():
                 restore(found, island)
 
     def save(self, island: Island, table: EvaluationTable | None, *, last: bool = False) -> None:
@@ -41,7 +42,7 @@ class SeparateCheckpoints:
         if not (last or (table and table.keeps) or self._group.gather_scalars(policy.due)[0]):
             return
         with policy.saving():
-            with self._group.raise_on_all_ranks():
+            with waiting_for_files(self._group, self.folder), self._group.raise_on_all_ranks():
                 if table is not None:
                     table.flush()
             parts = {part_of(island): island.state_dict()} if leads else {}
