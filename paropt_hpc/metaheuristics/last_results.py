@@ -20,9 +20,19 @@ class LastResults:
     def __init__(self, table: Path) -> None:
         self._table = table
 
+    @property
+    def folder(self) -> Path:
+        """Where the files are."""
+        return self._table.parent
+
+    @staticmethod
+    def is_worth_keeping(message: dict[str, Any]) -> bool:
+        """Return whether a result is a success that took long."""
+        return bool(message.get("values") and message["seconds"] > _LONG)
+
     def write(self, rank: int, task: dict[str, Any], message: dict[str, Any]) -> None:
         """Keep a success, if this rank can reach the folder."""
-        if message.get("values") and message["seconds"] > _LONG:
+        if self.is_worth_keeping(message):
             path = self._table.with_name(f".{self._table.name}-{rank}.json")
             with suppress(OSError):
                 path.write_text(json.dumps([task["number"], task["row"], message]), "utf-8")

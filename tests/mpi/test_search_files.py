@@ -1,11 +1,22 @@
 """A search's saves and restores outlast a pause of the file system."""
 
+import time
+
 import pytest
 from file_requests import impatient, requests
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.errors import CollectiveTimeout
+from paropt_hpc.metaheuristics import Budget, Random, Space
 from paropt_hpc.metaheuristics.config import SearchConfig
+from paropt_hpc.metaheuristics.last_results import LastResults
 from paropt_hpc.metaheuristics.minimise import minimise
+from paropt_hpc.metaheuristics.record import Columns
+from paropt_hpc.metaheuristics.table import Table
+from paropt_hpc.metaheuristics.trials._pauses import Heartbeats
+from paropt_hpc.metaheuristics.trials.recording import TrialTable
+from paropt_hpc.metaheuristics.trials.scheduler import run_trials
+from paropt_hpc.runs import _file_waits
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3)]
 
@@ -30,3 +41,35 @@ def test_every_request_for_a_checkpoint_is_awaited(world, folder, islands, monke
                 minimise(SearchConfig.model_validate(settings), comm)
             assert found or comm.rank
             assert not [one for one in impatient(found) if one.name != "checkpoints"]
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("owner", "name"), [(Table, "append"), (LastResults, "write")])
+@pytest.mark.parametrize("together", [False, True])
+def test_trials_outlast_a_pause_amid_a_save(world, folder, owner, name, together, monkeypatch):
+    real = getattr(owner, name)
+
+    def paused(*arguments, **options):
+        monkeypatch.setattr(owner, name, real)
+        time.sleep(7)  # a rank may be silent for 5 s
+        return real(*arguments, **options)
+
+    def objective(trial):
+        time.sleep(0.02)
+        return 1.0
+
+    monkeypatch.setattr(owner, name, paused)
+    sampler = Random(Space.box([0], [1]))
+    path = None if world.rank else folder / "evaluations.csv"
+    table = TrialTable(Columns(sampler.space, 1), path)
+    ranks = world.size - 1 if together else 1
+    with Communicator(world, timeout=2) as comm:
+        budget = Budget(evaluations=4)
+        records = run_trials(comm, objective, sampler, budget, table=table, ranks_per_trial=ranks)
+    assert [record.failed for record in records] == 4 * [False]
+
+
+def test_the_end_of_the_wait_names_the_folder(folder, monkeypatch):
+    monkeypatch.setattr(_file_waits, "MAX_PAUSE", 0.02)
+    with pytest.raises(CollectiveTimeout, match=f"file system of {folder}"):
+        Heartbeats(folder, lambda: None, 0.01, 0.01).during(lambda: time.sleep(5))
