@@ -9,7 +9,8 @@ from functools import cache
 from typing import Any
 
 from paropt_hpc.comm.core.transport import Transport
-from paropt_hpc.comm.gpu._nccl import VARIABLE, Nccl, gpu_name
+from paropt_hpc.comm.gpu._nccl import VARIABLE, Nccl
+from paropt_hpc.comm.gpu._nccl_peers import gpu_name
 from paropt_hpc.comm.gpu._route import AwareMpi, Pinned, Route
 from paropt_hpc.comm.gpu.gpu_mpi import through_mpi
 from paropt_hpc.errors import ConfigError, on_every_rank
@@ -107,6 +108,7 @@ def _agree(transport: Transport, number: int) -> Route:
     if nccl[0] and transport.options.link is None:
         connected = Nccl(transport, number, f"{VARIABLE}={nccl[0]}")
         connected.reduces = nccl[0] == "allreduce"
+        connected.allow_node_communicator()
         return connected
     route = _on_mpi(transport, aware=all(aware))
     if route.is_staged and len(set(gpus)) > 1:

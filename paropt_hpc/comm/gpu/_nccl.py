@@ -2,17 +2,17 @@
 
 Unless its all-reduce is asked for, NCCL only moves bytes here, so sums keep our order. It neither
 compares sizes nor has a timeout. So the hosts exchange the sizes of each batch by MPI, or in a step
-one checksum of the whole call. They poll an event behind the groups, and abort NCCL's communicator
+one checksum of the whole call. They poll an event behind the groups, and abort NCCL's communicators
 if either fails.
 """
 
 import atexit
-import platform
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
 from itertools import accumulate
 from typing import Any, NamedTuple
 
@@ -20,8 +20,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm.core._tags import Tag
-from paropt_hpc.comm.core._watchdog import creation_seconds, deadline
 from paropt_hpc.comm.core.transport import Transport
+from paropt_hpc.comm.gpu._nccl_peers import Peers, connecting, join_all, join_node, may_join_node
 from paropt_hpc.comm.gpu._route import (
     ALIGNMENT,
     Addressed,
@@ -34,7 +34,7 @@ from paropt_hpc.comm.gpu._route import (
     span_of,
 )
 from paropt_hpc.comm.transfers.point_to_point import Message, post
-from paropt_hpc.errors import ConfigError, ParoptError, install_hint, on_every_rank
+from paropt_hpc.errors import ParoptError
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.device import DeviceArray
 
@@ -63,7 +63,11 @@ class _Group(NamedTuple):
 
 
 class Nccl(Route):
-    """An NCCL communicator with a stream of its own on GPU `number`; creation is collective."""
+    """NCCL on a stream of its own on GPU `number`; creation is collective.
+
+    The communicator of the node shares that stream with the one of all ranks. So the groups of both
+    run in the order of the calls, as NCCL requires; see `_follow_others`.
+    """
 
     _operation, _counts, _is_aligned = "", False, False  # of the present step
     _deadline: AbstractContextManager[None] | None = None  # from a step's group to its next wait
@@ -73,9 +77,11 @@ class Nccl(Route):
     ) -> None:
         super().__init__(transport)
         self._number, self._asker = number, asker
-        self._comm = _join(transport, number, asker, remedy)
+        self._all = join_all(transport, number, asker, remedy)
+        self._node: Peers | None = None
+        self._peers = self._all  # of the present batches
+        self._may_join_node = False
         self._stream = device.Stream(number)
-        self._connected: set[tuple[int, int]] = set()  # senders and receivers
         self._pending: dict[_Batch, Any] = {}  # with the event behind each
         self._afterwards: list[Callable[[], None]] = []  # of the present step
         self._ended = 0.0  # when the last batch did
@@ -87,16 +93,41 @@ class Nccl(Route):
             self._event = self._cupy.Event(disable_timing=True)
         _open.append(self)
 
+    def allow_node_communicator(self) -> None:
+        """Let the first batch `in_node` create one, if all ranks have the memory; collective."""
+        self._may_join_node = may_join_node(self._transport, self._number)
+
+    @contextmanager
+    def in_node(self, *, may_connect: bool = True) -> Iterator[None]:
+        """See `Route.in_node`."""
+        if may_connect and self._may_join_node:
+            self._may_join_node = False
+            is_behind_group = self._deadline is not None
+            self._end_deadline()  # the wait for the node has a timeout that names the missing rank
+            with self._aborting():
+                self._node = join_node(self._transport, self._number)
+            if is_behind_group:
+                self._begin_deadline()
+        self._peers = self._node or self._all
+        try:
+            yield
+        finally:
+            self._peers = self._all
+
+    @property
+    def _comms(self) -> list[Any]:
+        return [peers.comm for peers in (self._node, self._all) if peers]
+
     def _post(self, tag: int, sends: Addressed, receives: Addressed) -> Message:
         self._check_gpu((sends or receives)[0][1].number)
         batch, own = _Batch(self, tag, sends, receives), self._transport.rank
         pairs = {(own, rank) for rank, _ in sends} | {(rank, own) for rank, _ in receives}
         with self._aborting():
             # NCCL would block until new peers arrive, and a swap is awaited at once anyway.
-            if self.is_planned or tag == Tag.SWAP or not pairs <= self._connected:
+            if self.is_planned or tag == Tag.SWAP or not pairs <= self._peers.connected:
                 self._end_deadline()
                 sends, receives = batch.matching()  # peers may block for these; the rest raises
-                self._connected |= pairs
+                self._peers.connected |= pairs
             self._pending[batch] = self._launch(sends, receives)
             if self.is_planned:  # the arrays' streams wait for it, instead of the host
                 batch.compare_sizes()
@@ -120,7 +151,7 @@ class Nccl(Route):
         for view in one_per_stream(data for _, data in (*sends, *receives)):
             device.order(view, stream, view.stream)
         spans = ([(rank, span_of(data)) for rank, data in way] for way in (sends, receives))
-        with _connecting(self._transport):
+        with connecting(self._transport):
             self._enqueue(self._group(*spans))
         event = self._cupy.Event(disable_timing=True)
         self._cupy.runtime.eventRecord(event.ptr, stream)
@@ -131,11 +162,12 @@ class Nccl(Route):
         self._follow_others(stream)
         for copy in group.before:
             self._cuda.copy(*copy, stream)
+        comm, places = self._peers.comm, self._peers.places
         nccl.groupStart()
         try:
-            for call, way in (self._comm.send, group.sends), (self._comm.recv, group.receives):
+            for call, way in (comm.send, group.sends), (comm.recv, group.receives):
                 for address, size, rank in way:
-                    call(address, size, byte, rank, stream)
+                    call(address, size, byte, places[rank], stream)
         finally:
             nccl.groupEnd()
         for copy in group.after:
@@ -222,7 +254,7 @@ class Nccl(Route):
         if not self.is_planned:
             super().begin(operation, sends, receives, near)
             return
-        if (group := self._groups.get(key := (*sends, None, *receives))) is None:
+        if (group := self._groups.get(key := (*sends, self._peers, *receives))) is None:
             sends, receives = ([one for one in way if one[1]] for way in (sends, receives))
             self._meet(sends, receives)
             if len(self._groups) >= _MAX_GROUPS:
@@ -246,7 +278,7 @@ class Nccl(Route):
             for one in vectors:
                 kind = _TYPES[one.dtype.char]
                 how = _AVERAGE if op == "mean" and one.dtype == np.float16 else _SUM
-                self._comm.allReduce(one.pointer, one.pointer, one.size, kind, how, stream)
+                self._all.comm.allReduce(one.pointer, one.pointer, one.size, kind, how, stream)
         finally:
             self._nccl.groupEnd()
         for one in vectors:
@@ -257,7 +289,7 @@ class Nccl(Route):
 
     def _meet(self, sends: Spans, receives: Spans) -> None:
         """Compare the sizes with new peers, for which NCCL would block without a timeout."""
-        own, known = self._transport.rank, self._connected
+        own, known = self._transport.rank, self._peers.connected
         sends = [(rank, span) for rank, span in sends if (own, rank) not in known]
         receives = [(rank, span) for rank, span in receives if (rank, own) not in known]
         if sends or receives:
@@ -272,7 +304,7 @@ class Nccl(Route):
     def _begin_deadline(self) -> None:
         """Behind a group, even an allocation may block if another rank has failed."""
         if self._deadline is None:
-            self._deadline = _connecting(self._transport)
+            self._deadline = connecting(self._transport)
             self._deadline.__enter__()
 
     def _end_deadline(self) -> None:
@@ -286,7 +318,7 @@ class Nccl(Route):
         self._end_deadline()
         try:
             self._cupy.runtime.eventRecord(self._event.ptr, near.stream)
-            transport.wait_until(self._has_reached_event, f"{self._operation} by NCCL")
+            self._await(self._event, self._operation)
         except BaseException as error:
             self._abort(error)
             raise
@@ -294,9 +326,13 @@ class Nccl(Route):
         if self._counts:
             transport.count_wait(self._operation, began)
 
-    def _has_reached_event(self) -> bool:
-        done = bool(self._event.done)
-        self._comm.check_async_error()
+    def _await(self, event: Any, operation: str) -> None:
+        self._transport.wait_until(partial(self._has_reached, event), f"{operation} by NCCL")
+
+    def _has_reached(self, event: Any) -> bool:
+        done = bool(event.done)
+        for comm in self._comms:
+            comm.check_async_error()
         return done
 
     def _note_end(self) -> None:
@@ -308,7 +344,7 @@ class Nccl(Route):
         """Run NCCL's own all-reduce in place, and wait without a timeout."""
         with device.selected(view):
             self._follow_others(view.stream)
-            self._comm.allReduce(view.pointer, view.pointer, view.size, kind, op, view.stream)
+            self._all.comm.allReduce(view.pointer, view.pointer, view.size, kind, op, view.stream)
         device.synchronize(view)
         self._ended = time.monotonic()
 
@@ -317,16 +353,14 @@ class Nccl(Route):
         if batch not in self._pending:
             return True
         with device.on(self._number):
-            done = bool(self._pending[batch].done)
-            self._comm.check_async_error()
-        return done
+            return self._has_reached(self._pending[batch])
 
     def complete(self, batch: "_Batch", operation: str) -> None:
         """Wait for a batch, with the timeout."""
         if batch in self._pending:
             with self._aborting(), device.on(self._number):
                 batch.compare_sizes()
-                self._transport.wait_until(lambda: self.has_ended(batch), f"{operation} by NCCL")
+                self._await(self._pending[batch], operation)
                 del self._pending[batch]
             self._note_end()
 
@@ -344,32 +378,50 @@ class Nccl(Route):
         self.close()
 
     def close(self, *, collective: bool = False) -> None:
-        """Free NCCL's communicator. Only its abort does not wait for the other ranks."""
+        """Free NCCL's communicators. Only an abort does not wait for the other ranks."""
         if self not in _open:
             return
         _open.remove(self)
         is_sound = not (self._transport.failed or self._pending)
         if is_sound and collective:
-            with device.on(self._number), _connecting(self._transport):
-                self._comm.destroy()
+            with device.on(self._number), connecting(self._transport):
+                for comm in self._comms:
+                    comm.destroy()
             return
         if is_sound and self._transport.shape.nodes > 1:
             time.sleep(max(0.0, self._ended + _LINGER_SECONDS - time.monotonic()))
-        # An abort ends our kernels at once. It then frees pinned memory, which waits for those of
-        # other communicators, perhaps for ever.
-        thread = threading.Thread(target=self._free, name="paropt-nccl-abort", daemon=True)
+        # An abort ends its kernels at once. It then frees pinned memory, which waits for those of
+        # other communicators, perhaps for ever. So neither abort may wait for the other.
+        threads = []
         try:
-            thread.start()
+            for comm in self._comms:
+                free = partial(self._free, comm)
+                thread = threading.Thread(target=free, name="paropt-nccl-abort", daemon=True)
+                thread.start()
+                threads.append(thread)
         except RuntimeError:  # Python starts no thread while it exits
-            with _connecting(self._transport):
-                self._free()
-        else:
-            _aborts.append(thread)
-            thread.join(_ABORT_SECONDS)
+            with connecting(self._transport):
+                self._free_together(self._comms[len(threads) :])
+        _aborts.extend(threads)
+        end = time.monotonic() + _ABORT_SECONDS
+        for thread in threads:
+            thread.join(max(0.0, end - time.monotonic()))
 
-    def _free(self) -> None:
+    def _free(self, comm: Any) -> None:
         with device.on(self._number):
-            self._comm.abort()
+            comm.abort()
+
+    def _free_together(self, comms: list[Any]) -> None:
+        """In a group, NCCL ends the kernels of all before it frees any (``ncclCommAbort``)."""
+        if len(comms) == 1:
+            self._free(*comms)
+            return
+        self._nccl.groupStart()
+        try:
+            for comm in comms:
+                self._free(comm)
+        finally:
+            self._nccl.groupEnd()
 
 
 class _Transfer(NamedTuple):
@@ -427,53 +479,6 @@ class _Batch(Message):
 
     def complete(self, operation: str, *, background: bool = False) -> None:
         self._route.complete(self, operation)
-
-
-def gpu_name(number: int) -> tuple[str, str]:
-    """Return what tells a GPU from all others: its host and its UUID."""
-    return platform.node(), device.required().device_info(number)[-1]
-
-
-def _join(transport: Transport, number: int, asker: str, remedy: str) -> Any:
-    """Return an NCCL communicator of all ranks; collective. The texts are for errors."""
-    transport.barrier("allreduce")
-    gpus, faults = zip(*transport.mpi.allgather((gpu_name(number), _why_missing())), strict=True)
-    if any(faults):
-        raise on_every_rank(ConfigError(f"{asker} needs {max(faults)}, or {remedy}"))
-    first: dict[tuple[str, str], int] = {}
-    for rank, gpu in enumerate(gpus):
-        if first.setdefault(gpu, rank) != rank:
-            raise on_every_rank(
-                ConfigError(
-                    f"{asker} needs a GPU for every rank, but ranks {first[gpu]} and {rank} share "
-                    f"one on {gpu[0]}; start as many ranks as GPUs, or {remedy}"
-                )
-            )
-    nccl = device.nccl()
-    with device.on(number), _connecting(transport):
-        name = transport.mpi.bcast(nccl.get_unique_id() if transport.rank == 0 else None)
-        return nccl.NcclCommunicator(transport.size, name, transport.rank)
-
-
-def _why_missing() -> str:
-    """Return what this rank lacks, with the remedy; empty if it has NCCL."""
-    try:
-        if device.nccl().available:
-            return ""
-    except ConfigError as error:
-        return f"CuPy: {error}"
-    cuda = device.cupy().cuda.runtime.runtimeGetVersion() // 1000
-    return f"NCCL; {install_hint(f'nvidia-nccl-cu{cuda}')}"
-
-
-def _connecting(transport: Transport) -> AbstractContextManager[None]:
-    """Return the deadline of a call that cannot be cancelled, which ends the job."""
-    seconds = creation_seconds(transport.options.timeout, transport.size)
-    text = (
-        f"rank {transport.rank}: CollectiveTimeout: NCCL did not reach the other ranks within "
-        f"{seconds:g} s; NCCL_DEBUG=INFO shows why; raise PAROPT_TIMEOUT if they are only slow"
-    )
-    return deadline(seconds, lambda: text)
 
 
 @atexit.register

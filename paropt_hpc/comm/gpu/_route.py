@@ -3,7 +3,7 @@
 import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from itertools import accumulate
 from typing import Any
@@ -93,6 +93,13 @@ class Route(ABC):
         """
         return self._transport.guard
 
+    def in_node(self, *, may_connect: bool = True) -> AbstractContextManager[None]:
+        """Return a block whose batches stay in the node; collective over its ranks.
+
+        With `may_connect`, the batches are long enough to be worth connections of their own.
+        """
+        return nullcontext()
+
     def begin(self, operation: str, sends: Spans, receives: Spans, near: DeviceArray) -> None:
         """Send and receive in order on the stream of `near`, which owns the bytes unless we do."""
         ways = ([(rank, _array_at(span, near)) for rank, span in way] for way in (sends, receives))
@@ -135,7 +142,8 @@ class Route(ABC):
         self.begin(operation, [(relay, spans[rank]) for relay in relays], arriving, own)
         blocks = {one: range(spans[of[0]].start, spans[of[-1]].stop) for one, of in relayed.items()}
         block = blocks.pop(rank)
-        self.begin(operation, [(other, block) for other in blocks], [*blocks.items()], own)
+        with self.in_node(may_connect=False):
+            self.begin(operation, [(other, block) for other in blocks], [*blocks.items()], own)
         return [messages[sender] for sender in range(transport.size)]
 
     def reserve(self, name: str, size: int, number: int) -> DeviceArray:

@@ -1,0 +1,135 @@
+"""The GPUs of a node sum and gather on an NCCL communicator of their own."""
+
+from collections import Counter
+from types import SimpleNamespace
+
+import cupy
+import numpy as np
+import pytest
+from cupy.cuda import nccl
+from placed_ranks import placed
+
+from paropt_hpc import Averager
+from paropt_hpc.comm.gpu import _nccl, _nccl_peers, _sums
+from paropt_hpc.errors import CollectiveTimeout, RankFailed
+
+pytestmark = [pytest.mark.mpi(min_size=3), pytest.mark.usefixtures("a_gpu_for_each_rank")]
+
+N = 4096 + 256
+BY_NODES = [
+    {"method": "quantized", "bits": 4},
+    {"method": "quantized"},
+    {"method": "topk", "warmup_steps": 0},
+    {"method": "gossip"},
+    {"density": 0.1, "hierarchical": True},
+]
+
+
+@pytest.fixture(autouse=True)
+def seen(monkeypatch):
+    """The sizes of NCCL's communicators, the bytes sent on each, and the size of a faulty one."""
+    found = SimpleNamespace(made=[], sent=Counter(), faulty=0)
+
+    class Watched(nccl.NcclCommunicator):
+        def __init__(self, size, *others):
+            super().__init__(size, *others)
+            found.made.append(size)
+
+        def send(self, address, count, *others):
+            found.sent[self.size()] += count
+            super().send(address, count, *others)
+
+        def check_async_error(self):
+            if self.size() == found.faulty:
+                raise nccl.NcclError(5)
+            super().check_async_error()
+
+    monkeypatch.setenv("PAROPT_NCCL", "1")
+    monkeypatch.setattr(nccl, "NcclCommunicator", Watched)
+    return found
+
+
+def pairs(world):
+    """Three ranks give unequal nodes. The node's ranks are not neighbors."""
+    return placed(world, world.rank % 2)
+
+
+def step(average, xp=cupy, seed=0):
+    rng = np.random.default_rng([average.comm.rank, seed])
+    mean = average(xp.asarray(rng.standard_normal(N, np.float32)))
+    return cupy.asnumpy(mean)
+
+
+@pytest.mark.parametrize("options", BY_NODES, ids=str)
+def test_only_messages_travel_on_the_communicator_of_all(options, world, seen):
+    with pairs(world) as comm:
+        on_gpu, on_host = Averager(comm, **options), Averager(comm, **options)
+        for seed in range(3):
+            seen.sent.clear()
+            found, expected = step(on_gpu, cupy, seed), step(on_host, np, seed)
+            np.testing.assert_allclose(found, expected, atol=1e-5 * ("gossip" in options.values()))
+        has_neighbor = len(comm.node_ranks) > 1
+    assert seen.made == [world.size] + [2] * has_neighbor
+    assert seen.sent[world.size] < 0.35 * 4 * N
+    assert world.allreduce(seen.sent[2], max) >= 0.45 * 4 * N
+
+
+@pytest.mark.parametrize("case", ["one node", "one GPU each", "dense", "no NCCL"])
+def test_other_jobs_create_nothing(case, world, seen, monkeypatch):
+    node = {"one node": 0, "one GPU each": world.rank}.get(case, world.rank % 2)
+    monkeypatch.setenv("PAROPT_NCCL", "0" if case == "no NCCL" else "1")
+    with placed(world, node) as comm:
+        step(Averager(comm, **{} if case == "dense" else BY_NODES[0]))
+    assert seen.made == [world.size] * (case != "no NCCL")
+
+
+@pytest.mark.parametrize("when", ["at the start", "later", "in NCCL"])
+def test_without_memory_on_one_rank_the_sum_keeps_its_way(when, world, seen, monkeypatch):
+    class Failing(nccl.NcclCommunicator):
+        def __init__(self, size, *others):
+            super().__init__(size, *others)
+            if size == 2:
+                self.abort()
+                raise nccl.NcclError(1)
+
+    with pairs(world) as comm:
+        if when != "at the start":
+            step(Averager(comm))
+        if world.rank == 2 and when == "in NCCL":
+            monkeypatch.setattr(nccl, "NcclCommunicator", Failing)
+        elif world.rank == 2:
+            monkeypatch.setattr(cupy.cuda.runtime, "memGetInfo", lambda: (1 << 28, 1 << 33))
+        on_gpu, on_host = (Averager(comm, **BY_NODES[0]) for _ in range(2))
+        for seed in range(2):
+            np.testing.assert_array_equal(step(on_gpu, cupy, seed), step(on_host, np, seed))
+    is_affected = when == "at the start" or world.rank % 2 == 0
+    assert bool(seen.sent[2]) == (not is_affected and world.size == 4)
+
+
+@pytest.mark.parametrize("fault", ["error", "stops", "stops before it joins"])
+def test_a_fault_in_the_node_ends_all_ranks(fault, world, seen, monkeypatch):
+    comm = pairs(world)
+    average = Averager(comm, **BY_NODES[0])
+    step(Averager(comm) if "joins" in fault else average)
+    comm.timeout = 30 if fault == "error" else 2
+
+    def stop(*_):
+        world.Barrier()
+        raise MemoryError("amid the step")
+
+    expected = CollectiveTimeout, RankFailed
+    if world.rank == 2 and fault == "error":
+        seen.faulty, expected = 2, nccl.NcclError
+    elif world.rank == 2:
+        expected = MemoryError
+        owner = (_nccl_peers, "_gather_in_node") if "joins" in fault else (_sums._Plan, "run")
+        monkeypatch.setattr(*owner, stop)
+    with pytest.raises(expected):
+        [step(average) for _ in range(2)]
+    cupy.cuda.Device().synchronize()  # no kernel is left waiting
+    for thread in _nccl._aborts:
+        thread.join(20)
+        assert not thread.is_alive()
+    if expected is not MemoryError:
+        world.Barrier()
+    comm.abandon()
