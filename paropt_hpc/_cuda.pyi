@@ -14,6 +14,7 @@ _Neighbors: TypeAlias = list[tuple[int, int, float]]  # copy, message, weight
 SCATTER_WORKSPACE: int
 QUANTIZE_WORKSPACE: int
 PIECE_WORKSPACE: int  # for each array
+FOLD_WORKSPACE: int  # for each array
 NEIGHBOR_WORKSPACE: int  # for each neighbor
 # Where in the workspace a function with ``begin_`` before its name leaves 64 bits of its result.
 TOPK_NONFINITE_AT: int
@@ -100,6 +101,16 @@ def take_at_least(
 ) -> None: ...
 def add(type: str, out: int, array: int, n: int, stream: int) -> None: ...
 def divide(type: str, values: int, divisor: float, n: int, stream: int) -> None: ...
+def fold(
+    folds: list[tuple[int, ...]],
+    type: str,
+    vector: int,
+    scratch: int,
+    results: int,
+    workspace: int,
+    stream: int,
+    /,
+) -> None: ...
 def sum_rows(
     type: str,
     own: int,

@@ -8,6 +8,7 @@
 #include <pybind11/pybind11.h>
 #include <pybind11/stl.h>
 
+#include <array>
 #include <cstdint>
 #include <string>
 #include <tuple>
@@ -19,6 +20,7 @@
 #include "cuda/changes.cuh"
 #include "cuda/device.hpp"
 #include "cuda/few_bits.cuh"
+#include "cuda/fold.cuh"
 #include "cuda/gossip.cuh"
 #include "cuda/index_codec.cuh"
 #include "cuda/low_rank.cuh"
@@ -354,6 +356,19 @@ void sum_rows(char type, Address own, std::size_t n, Address rows, Order order, 
   });
 }
 
+// Each row has the fields of a Fold.
+void fold(const std::vector<std::array<std::size_t, 6>>& rows, char type, Address vector,
+          Address scratch, Address results, Address workspace, Address stream) {
+  const OnDevice device(vector);
+  std::vector<paropt::cuda::Fold> folds;
+  for (const auto& row : rows) folds.push_back({row[0], row[1], row[2], row[3], row[4], row[5]});
+  with_value(type, [&](auto* t) {
+    using T = Pointee<decltype(t)>;
+    paropt::cuda::fold(folds, at<const T>(vector), at<T>(scratch), at<T>(results),
+                       at<void>(workspace), at<CUstream_st>(stream));
+  });
+}
+
 template <bool kWaits>
 void scatter_add(char type, bool wide, Address dense, std::size_t n, Address indices,
                  Address values, std::size_t k, double scale, Address workspace, Address stream) {
@@ -629,6 +644,8 @@ PYBIND11_MODULE(_cuda, m, py::mod_gil_not_used()) {
   m.def("add", &add);
   m.def("divide", &divide);
   m.def("sum_rows", &sum_rows);
+  m.attr("FOLD_WORKSPACE") = sizeof(paropt::cuda::Fold);
+  m.def("fold", &fold);
   m.def("few_bits_encode", &few_bits_encode);
   m.def("few_bits_combine", &few_bits_combine);
   m.def("few_bits_decode", &few_bits_decode);

@@ -10,6 +10,7 @@ from paropt_hpc.exchange.quantized_topk.sender import borders_in
 from paropt_hpc.kernels import (
     _changes,
     _cuda_ranges,
+    _folds,
     _topk_message,
     _topk_scales,
     cuda,
@@ -38,6 +39,7 @@ def check_kernels() -> None:
         _compare("pack", pieces, vector)
         _compare("unpack", vector / 3, pieces)
         _check_changes(dtype)
+        _check_folds(dtype)
         _check_gossip(dtype)
         _check_messages(dtype)
         _check_both_rules(dtype)
@@ -111,6 +113,14 @@ def _check_changes(dtype: Any) -> None:
     _compare("changes_decode", senders, square, 0.1, 1.5, new_square, source)
     _compare("changes_combine", senders, source, new_error, new_square, sent[2], error)
     _compare("changes_apply", sent[0], square, copy)
+
+
+def _check_folds(dtype: Any) -> None:
+    folds = [_folds.Fold(3, 999, 5 * 32, 1, 5), _folds.Fold(1002, ENTRIES - 1002, 3 * 128, 8, 3)]
+    vector, expected = _drawn(0, dtype), np.ones(12, dtype)
+    _folds.fold(device.as_device(vector), folds, results := device.as_device(expected))
+    _folds.fold(vector, folds, expected)
+    _expect("fold", [device.as_host(results)], [expected])
 
 
 def _check_gossip(dtype: Any) -> None:

@@ -5,9 +5,9 @@ from itertools import accumulate
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.compress._arithmetic import add, scale
 from paropt_hpc.exchange.nodes.shares import on_host
-from paropt_hpc.kernels._array_list import Vector, read_range
+from paropt_hpc.kernels._array_list import Vector
+from paropt_hpc.kernels._folds import Fold, fold
 from paropt_hpc.kernels.arrays import Array, namespace
 
 Rows = NDArray[np.float64]  # a row for each step, and a column for each place
@@ -19,7 +19,7 @@ _FEWEST_OF_MANY = 16
 _SCATTER = 2654435761  # a prime; a small stride could meet the same column of every row
 _MIN_FOLDED = 16  # entries for each sum; the sample of a shorter array misses little
 _CHUNK_ROWS = 64  # of a fold's sums, which stay in the cache
-_MAX_CHUNKS = 64  # of an array, since each is a launch on a GPU
+_MAX_CHUNKS = 64  # of an array, since the host adds each by a call
 
 
 class Sampler:
@@ -52,13 +52,18 @@ class Sampler:
         xp = namespace(self.places)
         found = xp.zeros(2 * len(self.arrays), source.dtype)
         found[: len(self.arrays)] = source.take(self.places)
-        at = len(self.arrays)
-        starts = accumulate(self._sizes, initial=0)
-        for size, count, first in zip(self._sizes, self.counts.tolist(), starts, strict=False):
-            if size > _MIN_FOLDED * count:
-                found[at : at + count] = _folded(source, first, size, count, xp)
-            at += count
+        fold(source, self._folds(), found[len(self.arrays) :])
         return on_host(found)
+
+    def _folds(self) -> list[Fold]:
+        counts = self.counts.tolist()
+        firsts = accumulate(self._sizes, initial=0)
+        places = accumulate(counts, initial=0)
+        return [
+            Fold(first, size, _chunk_length(size, count), place, count)
+            for size, count, first, place in zip(self._sizes, counts, firsts, places, strict=False)
+            if size > _MIN_FOLDED * count
+        ]
 
     def without_rests(self, rows: Rows, earlier: Rows | None) -> Rows | None:
         """Let an array that is zero in some rows alternate between its last two other samples.
@@ -81,20 +86,11 @@ class Sampler:
         return latest
 
 
-def _folded(source: Vector, first: int, size: int, count: int, xp: Array) -> Array:
-    """Return so many signed sums of a range, with the same bits on any processor."""
+def _chunk_length(size: int, count: int) -> int:
     length = count * _MIN_FOLDED
     while length < min(size, max(count * _CHUNK_ROWS, size // _MAX_CHUNKS)):
         length *= 2
-    sums = xp.zeros(length, source.dtype)
-    for at in range(0, size, length):
-        chunk = read_range(source, first + at, min(length, size - at))
-        add(sums[: chunk.size], chunk)
-    while sums.size > count:  # by differences, so that an offset of all entries does not add up
-        sums, second = sums.reshape(2, -1)
-        scale(second, -1)
-        add(sums, second)
-    return sums
+    return length
 
 
 def _sample_of(sizes: NDArray[np.int64], total: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
