@@ -13,6 +13,8 @@ from paropt_hpc.averaging.report import advisor, by_loop, diagnosis
 from paropt_hpc.averaging.report.coding import Coding, may_compress
 from paropt_hpc.averaging.report.forms import sending_of, share_of
 from paropt_hpc.averaging.report.recommendation import (
+    AFTER_WARM_UP,
+    CANNOT_TELL,
     Measured,
     Recommendation,
     applied,
@@ -26,6 +28,8 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._node import nodes_of
 from paropt_hpc.gossip.by_nodes import messages_per_link
 from paropt_hpc.gossip.options import has_fixed_edges
+
+_SEE_BENCH = f"{CANNOT_TELL}, so run paropt bench with the nodes and ranks of this job"
 
 
 def conclude(
@@ -46,6 +50,8 @@ def conclude(
         step = float((record.computing + record.inside + record.others_inside).mean())
         now = _measured(engine, with_settings(options), [step, 0.0, 0.0, *link], exact_bytes)
         advice = recommend_by_bytes(options, now, comm.shape)
+        if not advice.changed:
+            advice = advice._replace(remark="; ".join(filter(None, [_SEE_BENCH, advice.remark])))
         found |= {"diagnosis": "unknown"}
     else:
         parts = _split(engine, record)
@@ -67,7 +73,7 @@ def conclude(
                 found["by_loop"][-1] += f"; {remark}"
         found |= parts._asdict()
     if engine.recorder.calls <= (warm_up := engine.recorder.warm_up):
-        advice = Recommendation({}, step, 1.0, f"report again after the warm-up of {warm_up} steps")
+        advice = Recommendation({}, step, 1.0, f"{AFTER_WARM_UP} of {warm_up} steps")
         found.pop("by_loop", None)
     assert now.sending is not None
     return found | {

@@ -55,7 +55,7 @@ class Report:
     diagnosis : str
         "computation", "encoding", "shared memory", "slow link", "unsteady link", "slow rank" or
         "stalls". It is "no steps" before the second call, and "unknown" for arrays on a GPU or
-        calls in a background thread.
+        calls in a background thread. The options then change only if others would send less.
     slow_rank : int
         The rank that the others wait for.
     slow_host : str
@@ -117,7 +117,7 @@ class Report:
         if mostly and who not in finding:
             finding += f"; the others also wait for {who}"
         if self.step_seconds is None or self.predicted_seconds is None:
-            return f"diagnosis: {finding}\nrecommendation: change nothing"
+            return f"diagnosis: {finding}\nrecommendation: none yet"
         shares = ", ".join(f"{name} {share:.0%}" for name, share in self.shares.items())
         return (
             f"step: {written_time(self.step_seconds)}, the mean of {self.steps}"
