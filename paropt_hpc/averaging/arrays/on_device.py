@@ -17,7 +17,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.gpu._device_transport import connect
 from paropt_hpc.comm.gpu.gpu_collectives import planned_mean
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange.placement import needs_host, stays_on_gpu
+from paropt_hpc.exchange.placement import needs_host, on_any_rank, stays_on_gpu
 from paropt_hpc.kernels import _cuda_vectors, device
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.device import DeviceArray, View
@@ -313,6 +313,10 @@ def placed(
 ) -> Packing:
     """Return a packing on the GPU if all ranks can have one, and otherwise `host`; collective."""
     near = first_on_gpu(given)
+    if not on_any_rank(comm, near is not None):
+        return host
+    if needs_host(comm, _why_mixed(given) if device.is_device(near) else ""):
+        return host
     gpu = device.gpu_of(near)  # None without our kernels, which `stays_on_gpu` reports
     is_on_host = not device.is_device(near)  # as Numba's mapped and managed arrays are
     if is_on_host or (gpu is not None and not _views_on(gpu, given)):
@@ -333,6 +337,18 @@ def placed(
     via_host = compresses and needs_host(comm, why_no_cupy)
     xp, is_dense = np if via_host else xp, not (compresses or gossips)
     return DevicePacking(comm, given, host, xp, via_host=via_host, is_dense=is_dense)
+
+
+def _why_mixed(given: list[Any]) -> str:
+    """Return the reason and the remedy if a leaf beside arrays on a GPU is on the host."""
+    for leaf in given:
+        if isinstance(leaf, (float, np.generic, np.ndarray)) and _view(leaf) is None:
+            kind = "Python float" if type(leaf) is float else "NumPy array or scalar"
+            return (
+                f"the Averager's first call also has a {kind}; move that to the GPU, or give it "
+                "an Averager of its own"
+            )
+    return ""
 
 
 def first_on_gpu(given: list[Any]) -> Any:
