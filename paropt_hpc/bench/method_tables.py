@@ -4,12 +4,13 @@ from collections.abc import Iterable
 from itertools import takewhile
 from typing import NamedTuple
 
+from paropt_hpc.bench import methods_on_gpu
 from paropt_hpc.bench._advice import MARGIN
 from paropt_hpc.bench._selection import size_text
 from paropt_hpc.bench._tables import rate, table
 from paropt_hpc.bench.methods import EXACT, LIBRARY, OURS, PREFIX
 from paropt_hpc.bench.run import Measured
-from paropt_hpc.bench.timing import Row, grouped
+from paropt_hpc.bench.timing import Row, compared, grouped
 
 ONE_NODE = (
     "On one node nothing is compressed: each method takes the exact mean. "
@@ -77,6 +78,22 @@ def by_size(measured: Measured) -> str:
         "exact mean"
     )
     return "\n\n".join([heading, table(lines, _LEFT), "\n".join(_conclusion(measured))]).rstrip()
+
+
+def on_gpus(measured: Measured, *, all_sizes: bool) -> str:
+    """Return a line for each method on GPUs and each route, by default at the largest size."""
+    rows = [row for row in measured.rows if row.is_gpu_method]
+    library = next(row.candidate for row in rows if row.baseline)
+    lines = [["method", "sent", "route", "size", "ms", f"{library}, ms", "speedup"]]
+    for work, own in grouped(rows, lambda row: row.work).items():
+        title = work.removeprefix(methods_on_gpu.PREFIX)
+        for row, baseline, speedup in compared(own):
+            if all_sizes or row.case == own[-1].case:
+                times = (rate(1e3 * one.median_s) for one in (row, baseline))
+                case = title, form_of([row]), row.candidate, size_text(row.bytes)
+                lines.append([*case, *times, f"{speedup:.2f}"])
+    heading = f"Methods of Averager on GPUs, settled on a list of arrays, beside {library}"
+    return ("\n\n" if all_sizes else "\n").join([heading, table(lines, (*_LEFT, "route"))])
 
 
 def _line(title: str, case: Case) -> list[str]:

@@ -10,6 +10,7 @@ import time
 import zlib
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Any
 
 import numpy as np
 
@@ -22,6 +23,7 @@ from paropt_hpc.bench.cases import Placement, rank_threads
 from paropt_hpc.bench.timing import Call, Timer
 from paropt_hpc.comm import Communicator
 from paropt_hpc.compress import MIN_ENTRIES
+from paropt_hpc.kernels.arrays import to_host
 
 PREFIX = "Averager: "  # of the cases
 OURS, EXACT, LIBRARY = "Averager", "exact mean", "Allreduce"  # their candidates
@@ -44,11 +46,13 @@ class Noise:
     _SPARE = 1 << 16
     _STRIDE = 37  # odd, so a window returns only after all others
 
-    def __init__(self, n: int, rng: np.random.Generator, *, is_correlated: bool) -> None:
-        self._drawn = rng.standard_normal(n + self._SPARE, np.float32)
+    def __init__(
+        self, n: int, rng: np.random.Generator, *, is_correlated: bool, xp: Any = np
+    ) -> None:
+        self._drawn = xp.asarray(rng.standard_normal(n + self._SPARE, np.float32))
         self._is_correlated = is_correlated
         self._start = 0
-        self.x: Vector = np.empty(n, np.float32)
+        self.x: Vector = xp.empty(n, np.float32)
 
     def rewrite(self) -> None:
         """Replace the values."""
@@ -61,7 +65,33 @@ class Noise:
             self.x[:] = window
 
 
-class Methods(Placement):
+class CheckedMethods(Placement):
+    """Checks the steps of a method, on the host or on a GPU."""
+
+    def _check(
+        self, case: str, call: Call, noise: Noise, form: Callable[[], str], *, mixes: bool
+    ) -> None:
+        """Take a step, and raise unless a sample of its result is right."""
+        sample = noise.x[:: max(1, noise.x.size // _CHECKED_ENTRIES)]
+        noise.rewrite()
+        given = to_host(sample.copy()).astype(np.float64)
+        call()
+        result = to_host(sample.copy()).astype(np.float64)
+        mean, mean_of_results = self._comm.allreduce(np.array([given, result]), "mean")
+        if mixes and form() != "dense":  # gossip keeps the mean, and moves the ranks toward it
+            way = mean - given
+            own = [((result - given) * way).sum(), np.square(way).sum()]
+            moved, whole = self._comm.gather_vectors(own).sum(axis=0)
+            is_kept = abs(mean_of_results - mean).max() <= 1e-3
+            self._expect(case, bool(is_kept and moved > _MIN_MIXING * whole))
+            return
+        checksums = self._comm.gather_scalars(zlib.crc32(result.tobytes()))
+        norms = np.sqrt(np.square(result).sum() * np.square(mean).sum())
+        is_near = (result * mean).sum() > _MIN_COSINES[form()] * norms
+        self._expect(case, bool(is_near and len(set(checksums)) == 1))
+
+
+class Methods(CheckedMethods):
     """Times the `chosen` methods on vectors of float32 on the host; creation is collective.
 
     Attributes
@@ -113,8 +143,8 @@ class Methods(Placement):
         x = noise.x
         averagers = {EXACT: Averager(self._comm), OURS: Averager(self._comm, method=method.name)}
         calls = {name: partial(average, x, out=x) for name, average in averagers.items()}
-        form = partial(_last_form, averagers[OURS])
-        _settle(calls[OURS], noise, form, method.form)
+        form = partial(last_form, averagers[OURS])
+        settle(calls[OURS], noise, form, method.form)
         self._check(case, calls[OURS], noise, form, mixes=method.name == "gossip")
         sent = {name: self._bytes_of(call, noise) for name, call in calls.items()}
         preparing = self._timer.slowest(time.perf_counter() - began)
@@ -145,35 +175,13 @@ class Methods(Placement):
             sent.append(self._comm.traffic.bytes_sent - before)
         return float(self._comm.gather_scalars(float(np.median(sent))).max())
 
-    def _check(
-        self, case: str, call: Call, noise: Noise, form: Callable[[], str], *, mixes: bool
-    ) -> None:
-        """Take a step, and raise unless a sample of its result is right."""
-        sample = noise.x[:: max(1, noise.x.size // _CHECKED_ENTRIES)]
-        noise.rewrite()
-        given = sample.astype(np.float64)
-        call()
-        result = sample.astype(np.float64)
-        mean, mean_of_results = self._comm.allreduce(np.array([given, result]), "mean")
-        if mixes and form() != "dense":  # gossip keeps the mean, and moves the ranks toward it
-            way = mean - given
-            own = [((result - given) * way).sum(), np.square(way).sum()]
-            moved, whole = self._comm.gather_vectors(own).sum(axis=0)
-            is_kept = abs(mean_of_results - mean).max() <= 1e-3
-            self._expect(case, bool(is_kept and moved > _MIN_MIXING * whole))
-            return
-        checksums = self._comm.gather_scalars(zlib.crc32(result.tobytes()))
-        norms = np.sqrt(np.square(result).sum() * np.square(mean).sum())
-        is_near = (result * mean).sum() > _MIN_COSINES[form()] * norms
-        self._expect(case, bool(is_near and len(set(checksums)) == 1))
 
-
-def _last_form(average: Averager) -> str:
+def last_form(average: Averager) -> str:
     """Return that of the last step, which is the same on all ranks."""
     return sending_of(average._engine).form
 
 
-def _settle(call: Call, noise: Noise, form: Callable[[], str], expected: str) -> None:
+def settle(call: Call, noise: Noise, form: Callable[[], str], expected: str) -> None:
     """Take steps until the form has long been the expected one, or is certain not to change."""
     in_a_row = 0
     for _ in range(_MAX_STEPS):

@@ -30,6 +30,8 @@ def summary_of(measured: Measured) -> str:
         parts.append(_collective_table(others))
     if on_gpus := [row for row in measured.rows if row.case.startswith(PREFIX)]:
         parts.append(_gpu_table(on_gpus))
+    if any(row.is_gpu_method for row in measured.rows):
+        parts.append(method_tables.on_gpus(measured, all_sizes=False))
     if methods:
         parts.append(method_tables.summary(measured))
     return "\n\n".join([*parts, "\n".join(_remarks(measured))])

@@ -80,7 +80,7 @@ class Row:
     @property
     def is_collective(self) -> bool:
         """Whether it belongs to the sweep of a collective."""
-        return not (self.is_kernel or self.is_method)
+        return not self.is_kernel and self.form is None
 
     @property
     def is_kernel(self) -> bool:
@@ -90,7 +90,12 @@ class Row:
     @property
     def is_method(self) -> bool:
         """Whether its case is that of a method of `Averager` on the host."""
-        return self.form is not None
+        return self.form is not None and not self.is_gpu_method
+
+    @property
+    def is_gpu_method(self) -> bool:
+        """Whether its case is that of a method of `Averager` on GPUs."""
+        return self.form is not None and self.case.startswith("GPU ")
 
     @property
     def bus_rate(self) -> float:
