@@ -7,10 +7,13 @@ import pytest
 from paropt_hpc.averaging.report import Report, by_loop
 from paropt_hpc.averaging.report.coding import Coding
 from paropt_hpc.averaging.report.recommendation import (
+    AFTER_WARM_UP,
+    CANNOT_TELL,
     Measured,
     applied,
     recommend,
     recommend_by_bytes,
+    written_advice,
 )
 from paropt_hpc.comm.network.cost_model import Shape
 from paropt_hpc.exchange._mean import Sending
@@ -121,3 +124,9 @@ def test_every_prediction_follows_the_speed_of_the_kernels():
     assert predictions(5) == pytest.approx([one + 0.004 for one in predictions(1)])
     slow = measured("dense", 0.05, 6e6)._replace(rest=0.0, coding=Coding(rounding=40e-9))
     assert "rtol=1e-4), for 40 ms" in by_loop.for_other_loops({}, slow, HOSTS, "")
+
+
+@pytest.mark.parametrize("remark", [f"{AFTER_WARM_UP} of 32 steps", f"{CANNOT_TELL}; and more"])
+def test_options_that_were_not_judged_are_not_recommended(remark):
+    assert written_advice(None, 1.0, 1.0, remark).startswith("none; a step takes ")
+    assert written_advice(None, 1.0, 1.0, "").startswith("change nothing")
