@@ -5,18 +5,19 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property
-from itertools import accumulate
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from paropt_hpc.averaging.arrays import leaves
+from paropt_hpc.averaging.arrays.device_layout import DeviceLayout
 from paropt_hpc.averaging.arrays.packing import Packed, Packing
 from paropt_hpc.averaging.arrays.short_arrays import ShortArrays
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.gpu._device_transport import connect
 from paropt_hpc.comm.gpu.gpu_collectives import planned_mean
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.exchange._spread import Spread, places_in
 from paropt_hpc.exchange.placement import needs_host, on_any_rank, stays_on_gpu
 from paropt_hpc.kernels import _cuda_vectors, device
 from paropt_hpc.kernels.arrays import Array
@@ -68,8 +69,8 @@ class DevicePacking(Packing):
     """
 
     is_on_host = False
-    _zeros: Any = None  # the source of the gaps, if there are any
-    _unused: Any = None  # their target
+    _layout: DeviceLayout | None = None  # of the next call, if its vector has gaps
+    _offered: DeviceLayout | None = None
     _short_on_gpu: _ShortOnGpu | None = None
 
     def __init__(
@@ -93,18 +94,44 @@ class DevicePacking(Packing):
         self._types = [dtype.char for _, dtype in self.forms]
         self._sizes = [math.prod(shape) for shape, _ in self.forms]
         self._expected = [(*form, True, self._gpu) for form in self.forms]
-        self._gaps = [0] * len(given)  # the entries after each array
-        self._length = self.size  # with them
+        self._capacity = self.size  # of the memory, which has room for any gaps
+        self._lent: dict[int, Array] = {}  # that memory as arrays of CuPy, by their lengths
 
     def pad_to(self, sizes: list[int]) -> bool:
         """See `Packing`. The kernel that packs the arrays also copies the zeros."""
         if self._host is not None:
             return False
-        self._gaps = [size - own for size, own in zip(sizes, self._sizes, strict=True)]
-        self._length = sum(sizes)
-        self._zeros, self._unused = (self._allocate(sum(self._gaps), self.dtype) for _ in range(2))
-        device.put(np.zeros(self._zeros.size, self.dtype), self._zeros)
+        self._layout = self._layout_for(Spread(self._sizes, np.subtract(sizes, self._sizes)))
         return True
+
+    def offer_gaps(self, spread: Spread | None) -> None:
+        """See `Packing`."""
+        if spread is not None and self._host is None and self._layout is None:
+            self._offered = self._layout_for(spread)
+
+    def leave_gaps(self, is_wanted: bool) -> None:
+        """See `Packing`."""
+        if self._offered is not None:
+            self._layout = self._offered if is_wanted else None
+
+    def _layout_for(self, spread: Spread) -> DeviceLayout:
+        vars(self).pop("_memory", None)  # which `joined` may have allocated
+        self._capacity = spread.size
+        dtypes = [dtype for _, dtype in self.forms]
+        return DeviceLayout(self._sizes, dtypes, self.dtype, spread, self._allocate)
+
+    @property
+    def _length(self) -> int:
+        return self._layout.spread.size if self._layout else self.size
+
+    @property
+    def _spread(self) -> Spread | None:
+        return self._layout.spread if self._layout else None
+
+    def _vector(self, stream: int) -> DeviceArray:
+        """Return the memory for the next call."""
+        vector, length = device.vector(self._memory, stream), self._length
+        return vector if length == self._capacity else vector[:length]
 
     def set_aside(self, given: list[Any], positions: list[int]) -> None:
         """See `Packing`."""
@@ -113,12 +140,13 @@ class DevicePacking(Packing):
 
     def parts_of(self, vector: Any) -> list[Any]:
         """Return the part of a source for each array."""
-        pairs = zip(self._places, accumulate(self._gaps, initial=0), strict=False)
-        return [vector[at.start + shift : at.stop + shift] for at, shift in pairs]
+        starts = np.array([at.start for at in self._places])
+        starts = places_in(vector, starts, self._spread).tolist()
+        return [vector[at : at + size] for at, size in zip(starts, self._sizes, strict=True)]
 
     @cached_property
     def _memory(self) -> DeviceArray:
-        return self._allocate(self._length, self.dtype)
+        return self._allocate(self._capacity, self.dtype)
 
     def _allocate(self, size: int, dtype: np.dtype[Any]) -> DeviceArray:
         """Return a vector from the arrays' library, whose pool may hold all free memory."""
@@ -156,10 +184,13 @@ class DevicePacking(Packing):
         if short := self._short_on_gpu:
             short.read(self._pieces(sources), stream)
             sources = short.without(sources)
-        in_place = len(given) == 1 and not copy and self._can_work_in(targets, sources)
-        vector = device.vector(results[0] if in_place else self._memory, stream)
+        is_whole = len(given) == 1 and self._layout is None
+        in_place = is_whole and not copy and self._can_work_in(targets, sources)
+        vector = device.vector(results[0], stream) if in_place else self._vector(stream)
+        layout = self._layout
         if not (in_place and sources.pointers == targets.pointers):
-            _cuda_vectors.move(cuda.pack, self._padded(sources, self._zeros), vector)
+            pieces = layout.sources(sources.pointers) if layout else self._pieces(sources)
+            _cuda_vectors.move(cuda.pack, pieces, vector)
         if is_direct := in_place and self.xp is not np and type(results[0]) is self.xp.ndarray:
             working = results[0].ravel()
         else:
@@ -169,7 +200,8 @@ class DevicePacking(Packing):
             if not is_direct:
                 self._take_back(working, vector)
             if not in_place:
-                _cuda_vectors.move(cuda.unpack, self._padded(targets, self._unused), vector)
+                pieces = layout.targets(targets.pointers) if layout else self._pieces(targets)
+                _cuda_vectors.move(cuda.unpack, pieces, vector)
             if short:
                 short.write(self._pieces(targets), stream)
             cuda.synchronize(stream)
@@ -216,29 +248,17 @@ class DevicePacking(Packing):
         parts = map(arrays.__getitem__, self._places)
         return [(self.dtype.char, part.pointer, part.size) for part in parts]
 
-    def _padded(self, arrays: _Located, gaps: DeviceArray | None) -> list[tuple[str, int, int]]:
-        """Return the `_pieces` of the arrays, each followed by its part of `gaps`."""
-        if gaps is None:
-            return self._pieces(arrays)
-        pieces, address = [], gaps.pointer
-        for piece, gap in zip(self._pieces(arrays), self._gaps, strict=True):
-            pieces += [piece, (self.dtype.char, address, gap)]
-            address += gap * self.dtype.itemsize
-        return pieces
-
     def _pack_on_host(self, given: list[Any], out: list[Any] | None) -> Packed:
         """Refuse wrong arrays, and copy those that are only elsewhere than in the first call."""
         source, target, scatter = self._pack_by_numpy(given, out, 1)
-        ends = np.repeat(np.cumsum(self._sizes), self._gaps)
-        device.put(
-            np.insert(source, ends, 0) if ends.size else source,
-            vector := device.vector(self._memory, 0),
-        )
+        spread = self._spread
+        device.put(spread.filled(source) if spread else source, vector := self._vector(0))
         working = self._lend(vector)
 
         def unpack() -> Any:
             self._take_back(working, vector)
-            np.concatenate(self.parts_of(device.as_host(vector)), out=target)
+            result = device.as_host(vector)
+            target[:] = spread.emptied(result) if spread else result
             return scatter()
 
         return working, working, unpack
@@ -290,13 +310,11 @@ class DevicePacking(Packing):
             return device.as_host(vector, self._host)
         if self.xp is np:
             return vector
-        working = self._lent if is_ours else self._as_cupy(vector)
+        if is_ours and vector.size not in self._lent:
+            self._lent[vector.size] = self._as_cupy(vector)
+        working = self._lent[vector.size] if is_ours else self._as_cupy(vector)
         device.order(lent := device.view(working), lent.stream, vector.stream)
         return working
-
-    @cached_property
-    def _lent(self) -> Array:
-        return self._as_cupy(self._memory)
 
     def _as_cupy(self, vector: DeviceArray) -> Array:
         return self.xp.asarray(device.vector(vector, 0))  # CuPy would wait for a named stream
