@@ -16,6 +16,7 @@ from paropt_hpc.comm.gossip._step_counts import StepCounts
 from paropt_hpc.exchange._bad_steps import KEY, BadSteps
 from paropt_hpc.exchange._gaps import Gaps
 from paropt_hpc.exchange._mean import Around, Mean, State, Step
+from paropt_hpc.exchange._spread import Spread, places_in
 from paropt_hpc.exchange._starvation import Starvation
 from paropt_hpc.kernels._array_list import Vector
 from paropt_hpc.kernels._finite import FINITE, NAN, ResultCheck, magnitudes, worst_entry
@@ -131,16 +132,25 @@ class WithoutBadSteps(Around):
     `beside` is a vector that each step averages in place. It counts as a part of the gradient.
     """
 
+    _spread: Spread | None = None
+
     def __init__(self, inner: Mean, check: ResultCheck, beside: Array = None) -> None:
         super().__init__(inner)
         self._check = check
         self._beside = beside
         self._rule = BadSteps()
 
+    def allow_gaps(self, spread: Spread, check: ResultCheck) -> None:
+        """Accept vectors with these gaps too, and look at their results by this check."""
+        self._spread = spread
+        self._checks = {spread.entries: self._check, spread.size: check}
+
     def average_into(self, source: Vector, target: Vector) -> None:
         """See `Mean`."""
         if self._check.found[0]:
             self._note_bad_mean()
+        if self._spread is not None:
+            self._check = self._checks[target.size]
         worst = self._compare(source) if self._rule.alert else FINITE
         if self._rule.alert and not self._admits(worst):
             with self.inner.rolled_back():
@@ -175,7 +185,9 @@ class WithoutBadSteps(Around):
 
     def _compare(self, source: Vector) -> int:
         """Return how bad the worst gradient of any rank is; collective."""
-        sample = magnitudes(source, np.arange(_SAMPLED) * 2654435761 % source.size)
+        entries = self._spread.entries if self._spread else source.size
+        places = np.arange(_SAMPLED) * 2654435761 % entries
+        sample = magnitudes(source, places_in(source, places, self._spread))
         beside = FINITE if self._beside is None else worst_entry(self._beside)
         own = np.array([max(worst_entry(source), beside), sample.max()])
         return self._rule.judge(*self.comm.allreduce(own, "max").tolist())

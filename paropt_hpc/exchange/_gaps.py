@@ -1,11 +1,13 @@
 """Shows a vector as a longer one, in which each array begins a block of a quantizer."""
 
-from collections.abc import Sequence
-from functools import cache, partial
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import cache, cached_property, partial
 from typing import Any
 
 import numpy as np
 
+from paropt_hpc.exchange._spread import Spread
 from paropt_hpc.kernels import _cuda_vectors, backend, device
 from paropt_hpc.kernels._array_list import Vector, is_list
 from paropt_hpc.kernels.arrays import Array
@@ -42,34 +44,45 @@ class Gaps:
 
 
 class DeviceGaps(Gaps):
-    """The same on a GPU, where one kernel copies the arrays apart, and one copies them back."""
+    """The same on a GPU, where one kernel copies the arrays apart, and one copies them back.
+
+    That is needless if the caller's vector has the gaps of `spread` already.
+    """
 
     def __init__(
         self, sizes: Sequence[int], padded: Sequence[int], dtype: np.dtype[Any], xp: Any
     ) -> None:
         super().__init__(sizes, padded, dtype)
-        self._vector = xp.empty(sum(padded), dtype)
+        self.spread = Spread(sizes, self._pairs[:, 1])
         self._zeros, self._unused = xp.zeros((2, self._zeros.size), dtype)
         self._offsets = (self._pairs.cumsum(0) - self._pairs) * dtype.itemsize
 
-    @property
+    @cached_property
     def vector(self) -> Array:
         """The one that `padded` returns."""
-        return self._vector
+        return device.empty(self.spread.size, self._zeros.dtype, self._zeros)
 
     def padded(self, source: Vector, target: Vector) -> tuple[Vector, Vector]:
         """See `Gaps`."""
-        self._move(device.required().pack, source, self._zeros)
-        return self._vector, self._vector
+        self._move(device.required().pack, source, self._zeros, self.vector)
+        return self.vector, self.vector
 
     def write(self, padded: Array, target: Array) -> None:
         """See `Gaps`."""
-        self._move(device.required().unpack, target, self._unused)
+        self._move(device.required().unpack, target, self._unused, padded)
 
-    def _move(self, kernel: Any, vector: Array, gaps: Array) -> None:
-        own, given = device.view(self._vector), device.view(vector)
+    @contextmanager
+    def closed(self, padded: Array) -> Iterator[Array]:
+        """Yield a copy of a vector without its gaps, and write that back at the end."""
+        vector = device.empty(self.spread.entries, padded.dtype, padded)
+        self.write(padded, vector)
+        yield vector
+        self._move(device.required().pack, vector, self._zeros, padded)
+
+    def _move(self, kernel: Any, vector: Array, gaps: Array, padded: Array) -> None:
+        own, given = device.view(padded), device.view(vector)
         addresses = np.add(self._offsets, (given.pointer, device.view(gaps).pointer)).ravel()
         types = own.dtype.char * len(addresses)
         pieces = list(zip(types, addresses.tolist(), self._lengths.tolist(), strict=True))
         with device.joined(own, given):
-            _cuda_vectors.move(kernel, pieces, self._vector)
+            _cuda_vectors.move(kernel, pieces, padded)

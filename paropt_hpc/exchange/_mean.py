@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.exchange._spread import Spread
 from paropt_hpc.kernels._array_list import Vector
 from paropt_hpc.kernels.arrays import Array, copied, placed
 from paropt_hpc.kernels.memory import memory_of
@@ -83,6 +84,8 @@ class Mean:
         Is called as the first step in another form begins.
     arrays : sequence of Entries
         May be set before `start`. By default they are those of the vector.
+    spread : Spread or None
+        After `start`, the gaps with which a step on a GPU also accepts its vector, in place.
     """
 
     comm: Communicator
@@ -100,6 +103,7 @@ class Mean:
     weight: float | None = None
     on_new_form: Callable[[], None] | None = None
     arrays: Sequence[Entries] = ()
+    spread: Spread | None = None
 
     def start(self, shapes: Shapes, dtype: np.dtype[Any], xp: Any) -> None:
         """Allocate a fresh state in arrays of the module `xp`; collective."""
@@ -107,6 +111,11 @@ class Mean:
     def average_into(self, source: Vector, target: Vector) -> None:
         """Write the mean, and leave the source alone unless it is the target; collective."""
         raise NotImplementedError
+
+    @property
+    def wants_gaps(self) -> bool:
+        """Whether the gaps of `spread` would probably save the next step a copy each way."""
+        return False
 
     @property
     def awaits_gpu(self) -> bool:

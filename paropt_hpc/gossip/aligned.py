@@ -5,18 +5,19 @@ shapes with them as without.
 """
 
 from collections.abc import Sequence
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from itertools import pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from paropt_hpc.exchange._spread import Spread
 from paropt_hpc.gossip.mixer import Around, Graph, Mixer, Params
 from paropt_hpc.gossip.native_step import as_vector, max_degree
 from paropt_hpc.kernels import _cuda_vectors, backend, device
 from paropt_hpc.kernels._array_list import is_list
 from paropt_hpc.kernels.arrays import Array, to_host
-from paropt_hpc.kernels.few_bits import nbytes
+from paropt_hpc.kernels.few_bits import ROW, nbytes
 from paropt_hpc.kernels.reference.few_bits import block_of
 
 GAPS_OF = "gaps of "  # before the key of a vector in a state; 2 bits have no code for zero
@@ -46,6 +47,21 @@ class Spacing(NamedTuple):
         found = np.zeros(is_entry.size, vector.dtype)
         found[is_entry] = to_host(vector)
         return found
+
+
+def spread_of(spacings: Sequence[Spacing]) -> tuple[Spread, list[slice]]:
+    """Return the gaps of a vector whose shares have these spacings, and its shares with them.
+
+    A further gap lets each share begin at an address that is as aligned as before.
+    """
+    gaps, shares, start = [], [], 0
+    for spacing in spacings:
+        inner = int(spacing.gaps.sum())
+        shares.append(slice(start, start + int(spacing.sizes.sum()) + inner))
+        gaps += [*spacing.gaps, -inner % ROW]
+        start = shares[-1].stop + gaps[-1]
+    gaps[-1] = 0
+    return Spread([size for one in spacings for size in (*one.sizes, 0)], gaps), shares
 
 
 def spacing_of(arrays: Arrays, share: slice, graph: Graph, bits: int, itemsize: int) -> Spacing:
@@ -120,23 +136,30 @@ class Aligned(Around):
 
 
 class DeviceAligned(Aligned):
-    """As `Aligned`. One kernel copies the arrays into `padded`, and one copies them back."""
+    """As `Aligned`. Unless a vector has the gaps, one kernel copies it apart, and one back."""
 
     def __init__(self, inner: Mixer, spacing: Spacing, padded: Array) -> None:
         super().__init__(inner, spacing, padded)
-        self._padded = padded
+        self._padded_size = padded.size
         self._source_gaps = device.to_device_like(self._zeros, padded)
         self._target_gaps = device.to_device_like(self._zeros, padded)
         pairs = np.column_stack(spacing)
         self._offsets = (pairs.cumsum(0) - pairs) * padded.dtype.itemsize
 
     def mix(self, params: Params, step: int) -> None:
-        """Mix a copy; the caller waits for the stream of `params`."""
+        """Mix the vector or a copy; the caller waits for the stream of `params`."""
+        if params.size == self._padded_size:
+            self.inner.mix(params, step)
+            return
         cuda = device.required()
         padded = device.vector(self._padded, params.stream)
         _cuda_vectors.move(cuda.pack, self._pieces(params, self._source_gaps), padded)
         self.inner.mix(padded, step)
         _cuda_vectors.move(cuda.unpack, self._pieces(params, self._target_gaps), padded)
+
+    @cached_property
+    def _padded(self) -> Array:
+        return device.empty(self._padded_size, self._zeros.dtype, self._source_gaps)
 
     def _pieces(self, params: Array, gaps: Array) -> list[tuple[str, int, int]]:
         addresses = np.add(self._offsets, (params.pointer, gaps.pointer)).ravel().tolist()

@@ -6,6 +6,7 @@ Its changes then round to zero, so its public copy stands still while it moves a
 import numpy as np
 
 from paropt_hpc._deprecation import logger
+from paropt_hpc.exchange._spread import Spread, places_in
 from paropt_hpc.gossip.aligned import Arrays, Spacing
 from paropt_hpc.gossip.mixer import Around, Mixer, Params
 from paropt_hpc.kernels._array_list import is_list
@@ -34,17 +35,18 @@ def watched(mixer: Mixer, arrays: Arrays, spacing: Spacing, block: int) -> Mixer
     stops = np.append(ends[spacing.gaps > 0], ends[-1])
     lasts = stops[stops.searchsorted(firsts, "right")] - 1
     places = np.minimum(firsts[:, None] + np.arange(block), lasts[:, None])
-    return BlockWatch(mixer, arrays, places, ends)
+    return BlockWatch(mixer, arrays, places, spacing)
 
 
 class BlockWatch(Around):
     """Looks at the shared blocks, whose entries are the rows of `places`, in few steps; local."""
 
-    def __init__(self, inner: Mixer, arrays: Arrays, places: Array, ends: Array) -> None:
+    def __init__(self, inner: Mixer, arrays: Arrays, places: Array, spacing: Spacing) -> None:
         super().__init__(inner)
         self._arrays = arrays
         self._places = places
-        owners = ends.searchsorted(places, "right")
+        self._spread = Spread(*spacing)
+        owners = np.cumsum(spacing.sizes).searchsorted(places, "right")
         self._pieces = np.flatnonzero(np.diff(owners, prepend=-1))  # an array's part of a block
         self._owners = owners.take(self._pieces)
         self._copy = np.full(places.shape, np.nan)
@@ -68,7 +70,8 @@ class BlockWatch(Around):
         """Return the name of an array that has not been mixed since the last look, or ""."""
         before = self._copy
         self._copy = copy = self.inner.state_dict()["public"][self._places]
-        values = (params if is_list(params) else to_host(params)).take(self._places.ravel())
+        places = places_in(params, self._places.ravel(), self._spread)
+        values = (params if is_list(params) else to_host(params)).take(places)
         changes = abs(values.reshape(copy.shape) - copy)
         rivals = changes.max(1, initial=0, where=np.isfinite(changes))
         distances = self._peaks(changes)

@@ -114,9 +114,12 @@ class NodeGossip(Around):
     ----------
     regrouped : bool
         Whether a state from another layout of the ranks was loaded, and no step has followed.
+    shares_with_gaps : list of slice
+        If it has a `spread`, those of the node's ranks in such a vector.
     """
 
     regrouped = False
+    shares_with_gaps: list[slice]
 
     def __init__(self, inner: Mixer, node: NodeSum, params: Array, gpu: int | None) -> None:
         self.inner, self._node, self._gpu = inner, node, gpu
@@ -129,6 +132,8 @@ class NodeGossip(Around):
         """Replace a vector by the mean of the node, mixed with those of its neighbors."""
         if self._is_alone:
             self._comm.allreduce(params, "mean")
+        elif self.spread is not None and params.size == self.spread.size:
+            self._through_shares(params, self.shares_with_gaps, self._local_size, step)
         else:
             self._through_shares(params, self._shares, self._local_size, step)
         self.regrouped = False

@@ -12,7 +12,7 @@ from paropt_hpc.compress import why_whole
 from paropt_hpc.exchange.nodes.link_hint import log_hint, needs_hint
 from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.exchange.placement import stays_on_gpu
-from paropt_hpc.gossip.aligned import Aligned, Arrays, DeviceAligned, Spacing, spacing_of
+from paropt_hpc.gossip.aligned import Aligned, Arrays, DeviceAligned, Spacing, spacing_of, spread_of
 from paropt_hpc.gossip.block_watch import watched
 from paropt_hpc.gossip.by_nodes import (
     NodeGossip,
@@ -65,8 +65,10 @@ def choose(
     options = options._replace(bits=bits)
     spacing = None
     if arrays and bits and topology.size > 1:
-        part = share or slice(0, params.size)
-        spacing = spacing_of(arrays, part, topology, bits, params.dtype.itemsize)
+        spaced = partial(
+            spacing_of, arrays, graph=topology, bits=bits, itemsize=params.dtype.itemsize
+        )
+        spacing = spaced(share or slice(0, params.size))
     gpu = _gpu_for(comm, options, params, share, int(spacing.gaps.sum()) if spacing else 0)
     own = params if gpu is None else device.vector(params)
     own = own if share is None else own[share]
@@ -95,7 +97,19 @@ def choose(
         mixer = OnGpu(mixer, gpu)
     if nodes:
         mixer = NodeGossip(mixer, NodeSum(comm, nodes), params, gpu)
+    if spacing and gpu is not None:
+        shares = nodes.shares_of(params.size) if nodes else [slice(0, params.size)]
+        _allow_gaps(mixer, [spaced(one) for one in shares])
     return mixer
+
+
+def _allow_gaps(mixer: Mixer, spacings: list[Spacing]) -> None:
+    """Let a mixer on a GPU take vectors that have the gaps of all the node's shares."""
+    spread, shares = spread_of(spacings)
+    if spread.gaps.size:
+        mixer.spread = spread
+        if isinstance(mixer, NodeGossip):
+            mixer.shares_with_gaps = shares
 
 
 def _with_gaps(

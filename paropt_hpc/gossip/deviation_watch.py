@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.exchange._spread import places_in
 from paropt_hpc.exchange.nodes.layout import Nodes, leaders_of
 from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.gossip import deviations
@@ -172,7 +173,8 @@ class DeviationWatch:
         if not device.is_device(vector):
             return np.array(vector.take(self._places), np.float64)
         view = device.view(vector)
-        addresses = (view.pointer + view.dtype.itemsize * self._places).tolist()
+        places = places_in(view, self._places, self._mixer.spread)
+        addresses = (view.pointer + view.dtype.itemsize * places).tolist()
         room = device.DeviceArray(len(addresses), view.dtype, device.number_of(view))
         sample = device.vector(room, view.stream)
         pieces = [(view.dtype.char, address, 1) for address in addresses]

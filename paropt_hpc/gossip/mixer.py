@@ -3,6 +3,7 @@
 from typing import Any, NamedTuple, TypeAlias
 
 from paropt_hpc.comm import PushTopology, Topology
+from paropt_hpc.exchange._spread import Spread
 from paropt_hpc.exchange.placement import write
 from paropt_hpc.kernels._aligned import aligned_zeros
 from paropt_hpc.kernels.arrays import Array, to_host
@@ -23,7 +24,15 @@ class Rule(NamedTuple):
 
 
 class Mixer:
-    """A rule of mixing with its state, for vectors of one length."""
+    """A rule of mixing with its state, for vectors of one length.
+
+    Attributes
+    ----------
+    spread : Spread or None
+        The gaps with which `mix` also accepts a vector on a GPU, and then need not copy it.
+    """
+
+    spread: Spread | None = None
 
     def mix(self, params: Params, step: int) -> None:
         """Move toward the neighbors, in place; collective."""

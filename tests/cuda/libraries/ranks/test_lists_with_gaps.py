@@ -1,0 +1,73 @@
+"""Gossip and the first phase of Top-k get their gaps from the copy that packs a list."""
+
+import cupy
+import numpy as np
+import pytest
+from placed_ranks import placed
+
+from paropt_hpc import Averager
+
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("a_gpu_for_each_rank")]
+
+FORMS = [(1500, "f4"), (0, "f4"), ((), "f4"), (2304, "f2"), (70, "f4"), ((25, 41), "f4")]
+WIDE = [(3000, "f8"), (33, "f4"), (1500, "f8")]
+
+
+@pytest.fixture(autouse=True)
+def by_nccl(monkeypatch):
+    monkeypatch.setenv("PAROPT_NCCL", "1")
+
+
+def noise(comm, step, forms):
+    """Return sixteenths, whose dense mean is nearly the same in any order."""
+    rng = np.random.default_rng([comm.rank, step])
+    return [np.asarray(np.round(16 * rng.standard_normal(n)) / 16, dtype) for n, dtype in forms]
+
+
+def assert_same(found, expected):
+    for one, other in zip(found, expected, strict=True):
+        np.testing.assert_array_equal(cupy.asnumpy(one), other)
+
+
+def started(comm, steps, forms, **options):
+    """Return two Averagers with the state of so many steps on the host."""
+    on_gpu, on_host = Averager(comm, **options), Averager(comm, **options)
+    for step in range(steps):
+        on_host(arrays := noise(comm, step, forms), out=arrays)
+    on_gpu.load_state_dict(on_host.state_dict())
+    return on_gpu, on_host
+
+
+@pytest.mark.parametrize("forms", [FORMS, WIDE], ids=["float32", "float64"])
+@pytest.mark.parametrize("options", [{}, {"bits": 2}, {"overlap": True}], ids=str)
+def test_gossip_has_the_bits_of_the_host(options, forms, world):
+    with placed(world, world.rank * 2 // world.size) as comm:
+        on_gpu, on_host = started(comm, 1, forms, method="gossip", **options)
+        for step in range(1, 5):  # the last one measures
+            arrays = noise(comm, step, forms)
+            given = list(map(cupy.asarray, arrays))
+            if step == 2 and comm.rank == 1:  # this rank packs on the host
+                given[0] = arrays[0]
+            assert_same(on_gpu(given), on_host(arrays))
+        found, expected = (one.state_dict() for one in (on_gpu, on_host))
+        np.testing.assert_equal(found | {"options": ""}, expected | {"options": ""})
+        for found, expected in zip(on_gpu.finish(given), on_host.finish(arrays), strict=True):
+            np.testing.assert_allclose(found.get(), expected, atol=1e-6)
+
+
+@pytest.mark.parametrize("bad", [None, np.nan, np.inf])
+def test_top_k_has_the_bits_of_the_host_before_and_in_its_try(bad, world):
+    with placed(world, world.rank * 2 // world.size) as comm:
+        on_gpu, on_host = started(comm, 28, FORMS, method="topk")
+        for step in range(28, 38):
+            arrays = noise(comm, step, FORMS)
+            if bad is not None and (step, comm.rank) == (29, 1):
+                arrays[-1][3, 3] = bad
+            weight = {"samples": 1 + comm.rank} if step == 31 else {}
+            assert_same(
+                on_gpu(list(map(cupy.asarray, arrays)), **weight), on_host(arrays, **weight)
+            )
+            if step == 30:
+                exact = on_gpu.finish(list(map(cupy.asarray, arrays)))
+                np.testing.assert_allclose(exact[0].get(), on_host.finish(arrays)[0], atol=1e-6)
+        assert on_gpu.report().form == "topk"
