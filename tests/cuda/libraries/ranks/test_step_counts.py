@@ -1,0 +1,69 @@
+"""What a step of each method asks of a GPU, with a list of arrays and the recommended route."""
+
+import cupy
+import numpy as np
+import pytest
+from placed_ranks import placed
+
+from paropt_hpc import Averager
+from paropt_hpc.averaging.report.forms import sending_of
+from paropt_hpc.kernels import device
+
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("a_gpu_for_each_rank")]
+
+SIZES = [1500, 100, 2304, 200, 1000]  # gaps follow them, also within each share of a node
+# The options, and the steps of noise after which the method has this form.
+STEPS = {
+    "dense": ({}, 1, "dense"),
+    "4 bits": ({"method": "quantized"}, 72, "quantized"),
+    "delta encoding": ({"method": "quantized"}, 8, "changes"),
+    "Top-k": ({"method": "topk"}, 72, "topk"),
+    "Top-k at first": ({"method": "topk"}, 8, "changes"),
+    "gossip": ({"method": "gossip"}, 18, "changes"),
+}
+# The most launches and waits of any rank: on two nodes of one GPU, and on two nodes of two.
+COUNTS = {
+    "dense": [(3, 2), (3, 2)],
+    "4 bits": [(6, 2), (8, 2)],
+    "delta encoding": [(10, 3), (12, 6)],
+    "Top-k": [(23, 4), (24, 4)],
+    "Top-k at first": [(10, 3), (12, 6)],
+    "gossip": [(4, 3), (5, 2)],
+}
+
+
+@pytest.mark.parametrize("name", STEPS)
+def test_launches_waits_and_copies_of_a_list(name, world, runtime, monkeypatch):
+    if world.size not in (2, 4):
+        pytest.skip("expected: the counts are those of two equal nodes")
+    monkeypatch.setenv("PAROPT_NCCL", "allreduce")
+    options, steps, form = STEPS[name]
+    rng, cuda, copies = np.random.default_rng(world.rank), device.required(), []
+
+    def noise(xp):
+        return [xp.asarray(rng.standard_normal(n, np.float32)) for n in SIZES]
+
+    def watch(kernel, move):
+        def noted(pieces, *others):
+            if sum(size for *_, size in pieces) > sum(SIZES) / 4:
+                copies.append(kernel)
+            move(pieces, *others)
+
+        monkeypatch.setattr(cuda, kernel, noted)
+
+    with placed(world, 2 * world.rank // world.size) as comm:
+        average, on_host = Averager(comm, **options), Averager(comm, **options)
+        for _ in range(steps):
+            on_host(arrays := noise(np), out=arrays)
+        average.load_state_dict(on_host.state_dict())
+        for _ in range(2):
+            average(arrays := noise(cupy), out=arrays)
+        arrays = noise(cupy)
+        watch("pack", cuda.pack)
+        watch("unpack", cuda.unpack)
+        with runtime.counted() as counts:
+            average(arrays, out=arrays)
+        assert sending_of(average._engine).form == form
+    found = world.allreduce(counts.launches, max), world.allreduce(counts.waits, max)
+    assert copies == ["pack", "unpack"]
+    assert found == COUNTS[name][world.size // 4]
