@@ -21,6 +21,7 @@ from paropt_hpc.cli import main
 from paropt_hpc.cluster import selftest
 from paropt_hpc.bench import run
 selftest.SIZES, run.LENGTHS, run.SWEEP, run._MAX_REPEATS = (0, 7), (2000,), (2, 16), 1
+run._ON_ONE_NODE = (2,)
 main()
 """
 METHODS = {"dense mean", "gossip", "4-bit gossip", "exact gossip"}
@@ -75,6 +76,7 @@ def test_make_checks_and_times_all_methods_beside_nccl(run, tmp_path):
         assert f"Averager on GPUs: {method}" in printed
         own = {"PAROPT_NCCL=allreduce"} if method == "dense mean" else set()
         assert found[f"Averager: {method}"] == routes | own
+    assert found["method: topk"] == {"PAROPT_NCCL=0", "PAROPT_NCCL=allreduce", "ncclAllReduce"}
     assert found["Top-k"] == {"select", "CuPy argpartition"}
     assert printed.index("nvidia-nccl-cu13") < printed.index("Averager on GPUs, ms")
     assert "CUDA kernels, emulated GPU" in printed

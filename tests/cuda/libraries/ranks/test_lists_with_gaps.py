@@ -8,8 +8,10 @@ from placed_ranks import placed
 from paropt_hpc import Averager
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("a_gpu_for_each_rank")]
+pytestmark += [pytest.mark.ranks(2, gate=(3, 4))]
 
 FORMS = [(1500, "f4"), (0, "f4"), ((), "f4"), (2304, "f2"), (70, "f4"), ((25, 41), "f4")]
+SHARING = [(2100, "f4"), *[(3, "f4")] * 300, (2100, "f4")]  # too many for blocks of their own
 WIDE = [(3000, "f8"), (33, "f4"), (1500, "f8")]
 
 
@@ -38,7 +40,7 @@ def started(comm, steps, forms, **options):
     return on_gpu, on_host
 
 
-@pytest.mark.parametrize("forms", [FORMS, WIDE], ids=["float32", "float64"])
+@pytest.mark.parametrize("forms", [FORMS, SHARING, WIDE], ids=["float32", "sharing", "float64"])
 @pytest.mark.parametrize("options", [{}, {"bits": 2}, {"overlap": True}], ids=str)
 def test_gossip_has_the_bits_of_the_host(options, forms, world):
     with placed(world, world.rank * 2 // world.size) as comm:

@@ -14,6 +14,7 @@ from paropt_hpc.comm.gpu import _nccl, _nccl_peers, _sums
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
 
 pytestmark = [pytest.mark.mpi(min_size=3), pytest.mark.usefixtures("a_gpu_for_each_rank")]
+pytestmark += [pytest.mark.ranks(3, 4)]
 
 N = 4096 + 256
 BY_NODES = [

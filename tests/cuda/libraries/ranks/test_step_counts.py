@@ -32,10 +32,9 @@ COUNTS = {
 }
 
 
+@pytest.mark.ranks(2, 4, only=True)
 @pytest.mark.parametrize("name", STEPS)
 def test_launches_waits_and_copies_of_a_list(name, world, runtime, monkeypatch):
-    if world.size not in (2, 4):
-        pytest.skip("expected: the counts are those of two equal nodes")
     monkeypatch.setenv("PAROPT_NCCL", "allreduce")
     options, steps, form = STEPS[name]
     rng, cuda, copies = np.random.default_rng(world.rank), device.required(), []
