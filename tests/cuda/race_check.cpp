@@ -12,6 +12,7 @@
 #include "cuda/cuda_common.cuh"
 #include "cuda/changes.cuh"
 #include "cuda/few_bits.cuh"
+#include "cuda/fold.cuh"
 #include "cuda/gossip.cuh"
 #include "cuda/index_codec.cuh"
 #include "cuda/message.cuh"
@@ -188,6 +189,9 @@ void run_pack(std::size_t n) {
   const auto* rows = reinterpret_cast<const char*>(vector + n);
   cuda::sum_rows(vector, n, {rows, n * sizeof(float), 3, 0, 1, 1}, 3, nullptr);
   cuda::divide(vector, 3.0f, 3 * n, nullptr);
+  const std::vector<cuda::Fold> folds = {{0, n, 0, 1200, 0, 300}, {n, 2 * n, 1200, 40, 300, 5}};
+  cuda::fold(folds, vector, allocate<float>(1240), allocate<float>(305), allocate<cuda::Fold>(2),
+             nullptr);
 }
 
 // Two ranges with scales, whose messages are then added to one.
