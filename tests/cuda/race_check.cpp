@@ -9,8 +9,8 @@
 #include <string>
 #include <vector>
 
-#include "cuda/cuda_common.cuh"
 #include "cuda/changes.cuh"
+#include "cuda/cuda_common.cuh"
 #include "cuda/few_bits.cuh"
 #include "cuda/fold.cuh"
 #include "cuda/gossip.cuh"
