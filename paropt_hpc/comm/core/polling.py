@@ -26,6 +26,7 @@ _T = TypeVar("_T")
 _EAGER = 100  # polls before the first look at the clock
 _AWAKE, _LOOK_SECONDS = 6e-3, 2e-3
 _SLEEP_SHARE, _MAX_SLEEP = 1 / 32, 2e-3
+_BRIEF_SLEEP = 2e-5
 _EARNED, _MIN_WORK, _MAX_WORK, _MAX_IDLE_POLLS = 16, 5e-7, 2e-4, 5
 _SECONDS_PER_BYTE, _MAX_IN_ADVANCE = 1e-9, 0.04
 _UNUSED_TAG = int(Tag.UNUSED)
@@ -85,6 +86,7 @@ def poll(
     look: Callable[[], None] | None = None,
     nbytes: int = 0,
     max_sleep: float = _MAX_SLEEP,
+    alert_seconds: float = 0.0,
 ) -> _T | None:
     """Call `ask` until its result is true, and return it; None after `seconds`.
 
@@ -99,6 +101,8 @@ def poll(
         The length of the message that is awaited, if it is known.
     max_sleep : float
         The most seconds between two calls.
+    alert_seconds : float
+        For so long, no sleep exceeds 20 microseconds.
     """
     for _ in range(_EAGER if seconds else 1):
         if answer := ask():
@@ -117,7 +121,8 @@ def poll(
         if awake:
             os.sched_yield()
         else:
-            time.sleep(min(_SLEEP_SHARE * (waited - moved), max_sleep))
+            longest = _BRIEF_SLEEP if waited < alert_seconds else max_sleep
+            time.sleep(min(_SLEEP_SHARE * (waited - moved), longest))
         if answer := ask():
             return answer
     return None

@@ -488,11 +488,13 @@ class Transport:
         *,
         fault: str = "",
         nbytes: int = 0,
+        alert_seconds: float = 0.0,
     ) -> None:
         """Poll with the timeout. Its text names the operation, or else the `fault` of a message."""
         start, timeout = time.perf_counter(), self.options.timeout
         try:
-            if not poll(done, timeout or math.inf, partial(self.look, fault), nbytes):
+            look = partial(self.look, fault)
+            if not poll(done, timeout or math.inf, look, nbytes, alert_seconds=alert_seconds):
                 late = f"{fault} within {timeout:g} s; raise PAROPT_TIMEOUT if it is only slow"
                 raise CollectiveTimeout(
                     late if fault else self.explain(f"{operation} did not end", peer, timeout)

@@ -42,6 +42,9 @@ VARIABLE = "PAROPT_NCCL"
 
 _LINGER_SECONDS = 0.5  # a send ends on the GPU before NCCL's thread has passed it to the network
 _ABORT_SECONDS, _EXIT_SECONDS = 1.0, 10.0  # for which an abort is awaited: at first, and at exit
+# A wait includes the caller's kernels, after which the GPU idles until the host wakes up. One that
+# lasts longer than this is probably for a late rank.
+_ALERT_SECONDS = 2.0
 _MAX_GROUPS = 1024  # that are kept; those of Top-k have other lengths in every step
 _MAX_STAGING = 32 << 20  # except in a step on an aligned vector, whose plan leaves room for it
 # The values of nccl.h, of which CuPy lacks some.
@@ -327,7 +330,8 @@ class Nccl(Route):
             transport.count_wait(self._operation, began)
 
     def _await(self, event: Any, operation: str) -> None:
-        self._transport.wait_until(partial(self._has_reached, event), f"{operation} by NCCL")
+        done = partial(self._has_reached, event)
+        self._transport.wait_until(done, f"{operation} by NCCL", alert_seconds=_ALERT_SECONDS)
 
     def _has_reached(self, event: Any) -> bool:
         done = bool(event.done)
