@@ -21,6 +21,7 @@
 #include "block_sync.hpp"
 #include "changes.hpp"
 #include "few_bits.hpp"
+#include "jumps.hpp"
 #include "kernels/exported/sparse_kernels.hpp"
 #include "kernels/index_encoding/index_codec.hpp"
 #include "kernels/optimizers/adam.hpp"
@@ -636,6 +637,7 @@ PYBIND11_MODULE(_native, m, py::mod_gil_not_used()) {
   define_block_sync(m);
   define_few_bits(m);
   paropt::changes::bindings::define(m);
+  paropt::jumps::bindings::define(m);
   paropt::quantized::bindings::define(m);
   paropt::tolerance::bindings::define(m);
   paropt::zeros::bindings::define(m);

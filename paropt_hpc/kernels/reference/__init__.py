@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels.reference import packed_codec as reference_packed_codec
 from paropt_hpc.kernels.reference.gossip import gossip_extrapolate, gossip_publish, gossip_pull
+from paropt_hpc.kernels.reference.jumps import jump_of_mean, jump_of_source
 from paropt_hpc.kernels.reference.moves import propose_moves
 from paropt_hpc.kernels.reference.population import (
     de_control,
@@ -62,6 +63,8 @@ __all__ = [
     "gossip_publish",
     "gossip_pull",
     "improve_tours",
+    "jump_of_mean",
+    "jump_of_source",
     "keep_finite",
     "keys",
     "max_chosen_bytes",

@@ -31,7 +31,7 @@ from paropt_hpc.kernels import (
     subspace,
     topk,
 )
-from paropt_hpc.kernels.reference import tolerance, vectors, zero_codec
+from paropt_hpc.kernels.reference import jumps, tolerance, vectors, zero_codec
 from paropt_hpc.kernels.reference.moves import ORDER_MOVES
 from paropt_hpc.train import AdamW
 
@@ -117,6 +117,33 @@ def products():
         vector = drawn(10 * N, dtype)
         (_native if backend.name() == "native" else vectors).scale(vector, 1 / 3)
         yield vector
+
+
+@compares("jump_of_source jump_of_mean", is_serial=True)
+def watch_for_jumps():
+    kernels = backend.implementation()
+    places = np.arange(12 * jumps.GROUP) * 3
+    kinds = np.arange(12, dtype="u1") % 4
+    for dtype, first_jump in ("f4", 1), ("f8", 5):
+        records = np.zeros((3, jumps.record_length(12)))
+        vector = drawn(300, dtype)
+        vector[:30] = 0
+        verdicts = []
+        for step in range(40):
+            vector *= 1 + drawn(300, dtype, step) / 300
+            vector[40:50] = {7: np.nan, 8: np.inf, 9: 0}.get(step, 1)
+            vector *= 30 if step == first_jump else 1
+            vector[100:130] *= {16: 1.15, 24: 1.3, 32: -1}.get(step, 1)
+            weight = (1.0, 0.7, 1.0, 1.3, 1.0, 1.0, 0.0)[step % 7]
+            source = vector * weight * (3 if step > 34 else 1)
+            verdicts += [
+                kernels.jump_of_source(source, places, records, step, weight, step % 2 == 0),
+                kernels.jump_of_mean(vector, places, records, step, kinds),
+            ]
+            jumps.Record(records, step + 1).counters[jumps.PAUSE] += 3 * (step == 22)
+            yield records.copy()
+        assert 0 < sum(verdicts[1::2]) < 10
+        yield np.array(verdicts)
 
 
 @compares("sgd_step")
