@@ -34,6 +34,7 @@ KEY = "jumps"  # in a state
 
 _REMEMBERED = 8  # steps before the last one
 _ALIKE_BELOW = 0.1  # the variance of the sources among the ranks, over the energy of their mean
+_SWING_BELOW = 4.0  # the energy of a change, over that of the one before
 _PAUSE = 64  # steps without a vote, after one has found that the arrays are no parameters
 
 
@@ -101,6 +102,8 @@ class JumpWatch:
             return False
         old, new = (Record(self._records, self._number - back) for back in (1, 0))
         moves = Moves(old, new.mean)
+        if not moves.were_steady and self._swings_back(moves):
+            return False
         if not self._seem_parameters(comm, new, moves):
             new.counters[PAUSE] = 0 if old.counters[STEPS] < EARLY_STEPS else _PAUSE
         elif self._forget_errors(comm, moves.jumped):
@@ -118,6 +121,13 @@ class JumpWatch:
             groups.source, *step, self._weight, self._is_alone
         )
         return bool(kernels.jump_of_mean(groups.mean, *step, groups.kinds))
+
+    @np.errstate(all="ignore")
+    def _swings_back(self, moves: Moves) -> bool:
+        """Return whether the move is large only because the mean has just passed near zero."""
+        means = [Record(self._records, self._number - back).mean for back in (2, 1, 0)]
+        before, now = energies_of(np.diff(means, axis=0))
+        return moves.holds_for_most(now < _SWING_BELOW * before)
 
     def _seem_parameters(self, comm: Communicator, new: Record, moves: Moves) -> bool:
         """Return whether the rounds began with the last mean, or all ranks have loaded the same."""

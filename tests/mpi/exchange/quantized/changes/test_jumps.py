@@ -238,6 +238,44 @@ def test_spikes_of_unequal_gradients_keep_their_bits_for_one_vote(comm, earlier)
     assert new[1][1:] == [old[1][1] + 2, old[1][2]]  # a vote has two short all-reduces
 
 
+def hopping_source(average):
+    optimum, place = (flat(drawn(seed)) for seed in (0, 1))
+    curvature = np.geomspace(0.05, 1, place.size)
+    for step in range(40):
+        if step % 10 == 9:
+            optimum[100 * step : 100 * step + 1000] += 10
+        place -= 0.1 * average((curvature * (place - optimum)).astype("f4"))
+    return place
+
+
+def early_swings(average):
+    return flat([average(factor * flat(drawn(0))) for factor in (1, 0.1, -0.8, -0.7, -0.1, 0.6)])
+
+
+@pytest.mark.parametrize(("loop", "votes"), [(hopping_source, 2), (early_swings, 0)])
+def test_gradients_that_agree_keep_their_bits(comm, earlier, loop, votes):
+    averagers = Averager(comm, method="quantized"), earlier()
+    new, old = (traffic_of(comm, lambda one=one: loop(one)) for one in averagers)
+    np.testing.assert_array_equal(new[0], old[0])
+    assert new[1][1:] == [old[1][1] + votes, old[1][2]]
+
+
+@pytest.mark.parametrize("rate", [0.001, 0.03, 0.2])
+@pytest.mark.parametrize("frozen", [0, 3000])
+def test_parameters_without_noise_load_again_and_again(comm, rate, frozen):
+    average = Averager(comm, method="quantized")
+    weights = flat(drawn(0)).astype("f4")
+    optimum = flat(drawn(1)) + 0.1 * flat(drawn(2, WORLD.rank))
+    for step in range(48):
+        if step % 12 == 11:
+            weights[: frozen or None] = 3 * np.roll(flat(drawn(3)), step)[: frozen or None]
+        weights[frozen:] -= rate * (weights - optimum)[frozen:]
+        exact = WORLD.allreduce(weights) / WORLD.size
+        average(weights, out=weights)
+        if step % 12 == 11:
+            np.testing.assert_allclose(weights, exact, atol=1e-3)
+
+
 @each_method
 def test_parameters_without_copies_are_warned_in_call_8(comm, method, caplog, monkeypatch):
     monkeypatch.setattr(methods, "Rule", lambda **own: Rule(**own | {"max_share": 1000}))
