@@ -41,7 +41,9 @@ struct Record {
 // In pairs, which keeps the chain of additions short.
 template <class Entry>
 double energy_of(const Entry& entry) {
-  const auto pair = [&](std::size_t i) { return entry(i) * entry(i) + entry(i + 1) * entry(i + 1); };
+  const auto pair = [&](std::size_t i) {
+    return entry(i) * entry(i) + entry(i + 1) * entry(i + 1);
+  };
   return (pair(0) + pair(2)) + (pair(4) + pair(6));
 }
 
@@ -162,7 +164,9 @@ bool read_source(const Step& step, double weight, bool is_alone) {
   const bool is_near = moves.holds_for_most([&](std::size_t g) { return moves[g] < kNearBelow; });
   next.counters[kNearness] = is_near ? kNearSteps : nearness > 1 ? nearness - 1 : -1;
   next.counters[kIsFar] = moves.holds_for_most([&](std::size_t g) { return moves.has_jumped(g); });
-  const auto is_large = [&](std::size_t g) { return moves[g] > kMinOwnJump && moves.has_jumped(g); };
+  const auto is_large = [&](std::size_t g) {
+    return moves[g] > kMinOwnJump && moves.has_jumped(g);
+  };
   return (may_be_near && moves.count(is_large) > 0) || has_grown(old, next, moves);
 }
 

@@ -13,9 +13,8 @@ from paropt_hpc.kernels.reference.jumps import Flags, Floats, energies_of
 
 MIN_STEPS = 5  # with fewer, the scatter of a short array is too uncertain
 
-_SURELY_BELOW = 0.5  # the slope, with a margin of so many standard errors:
-_MARGIN = 4.0
-_ZERO_WITHIN = 2.0  # standard errors; a loop may also take only a part of the result
+_SURELY_BELOW = 0.05  # the slope; a loop may also move only a tenth of the way to the result
+_MARGIN = 4.0  # standard errors
 _EXPLAINED_BELOW = 0.25  # the energy that a slope of 1 leaves over, in a group that inherits
 
 
@@ -54,4 +53,4 @@ def _has_no_slope(causes: Floats, effects: Floats) -> bool:
     # Successive differences share their terms, so the steps of an entry are summed first.
     scores = (causes * (effects - slope * causes)).sum(axis=0)
     error = np.sqrt(np.square(scores).sum()) / energy
-    return bool(slope + _MARGIN * error < _SURELY_BELOW and slope < _ZERO_WITHIN * error)
+    return bool(slope + _MARGIN * error < _SURELY_BELOW)

@@ -261,19 +261,20 @@ def test_gradients_that_agree_keep_their_bits(comm, earlier, loop, votes):
 
 
 @pytest.mark.parametrize("rate", [0.001, 0.03, 0.2])
-@pytest.mark.parametrize("frozen", [0, 3000])
-def test_parameters_without_noise_load_again_and_again(comm, rate, frozen):
+@pytest.mark.parametrize(("frozen", "outer_rate"), [(0, 1), (3000, 1), (0, 0.1)])
+def test_parameters_without_noise_load_again_and_again(comm, rate, frozen, outer_rate):
     average = Averager(comm, method="quantized")
     weights = flat(drawn(0)).astype("f4")
     optimum = flat(drawn(1)) + 0.1 * flat(drawn(2, WORLD.rank))
     for step in range(48):
         if step % 12 == 11:
             weights[: frozen or None] = 3 * np.roll(flat(drawn(3)), step)[: frozen or None]
-        weights[frozen:] -= rate * (weights - optimum)[frozen:]
-        exact = WORLD.allreduce(weights) / WORLD.size
-        average(weights, out=weights)
+        own = weights.copy()
+        own[frozen:] -= rate * (weights - optimum)[frozen:]
+        mean = average(own)
+        weights = (1 - outer_rate) * weights + outer_rate * mean
         if step % 12 == 11:
-            np.testing.assert_allclose(weights, exact, atol=1e-3)
+            np.testing.assert_allclose(mean, WORLD.allreduce(own) / WORLD.size, atol=1e-3)
 
 
 @each_method
