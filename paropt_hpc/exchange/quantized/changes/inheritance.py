@@ -14,6 +14,7 @@ from paropt_hpc.kernels.reference.jumps import Flags, Floats, energies_of
 MIN_STEPS = 5  # with fewer, the scatter of a short array is too uncertain
 
 _SURELY_BELOW = 0.05  # the slope; a loop may also move only a tenth of the way to the result
+_EACH_BELOW = 0.5  # that of a single array, which may have few groups
 _MARGIN = 4.0  # standard errors
 _EXPLAINED_BELOW = 0.25  # the energy that a slope of 1 leaves over, in a group that inherits
 
@@ -41,16 +42,17 @@ def forgets_errors(exact: Floats, results: Floats, jumped: Flags, owners: Array)
     # Each group and step counts alike, whatever its scale, and also if it had a spike.
     scales = np.sqrt(energies_of(causes) + energies_of(effects))[..., None]
     causes, effects = (np.nan_to_num(one / scales) for one in (causes, effects))
-    return all(
-        _has_no_slope(causes[:, owners == array], effects[:, owners == array])
-        for array in np.unique(owners[jumped])
-    )
+    arrays = np.unique(owners[jumped])
+    parts = [(np.isin(owners, arrays), _SURELY_BELOW)]
+    parts += [(owners == array, _EACH_BELOW) for array in arrays]
+    return all(_largest_slope(causes[:, at], effects[:, at]) < limit for at, limit in parts)
 
 
-def _has_no_slope(causes: Floats, effects: Floats) -> bool:
+def _largest_slope(causes: Floats, effects: Floats) -> float:
+    """Return the upper end of the slope's confidence interval, or NaN if there were no errors."""
     energy = np.square(causes).sum()
     slope = (causes * effects).sum() / energy
     # Successive differences share their terms, so the steps of an entry are summed first.
     scores = (causes * (effects - slope * causes)).sum(axis=0)
     error = np.sqrt(np.square(scores).sum()) / energy
-    return bool(slope + _MARGIN * error < _SURELY_BELOW)
+    return float(slope + _MARGIN * error)
