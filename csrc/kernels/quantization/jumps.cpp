@@ -20,6 +20,7 @@ constexpr double kMinOwnJump = 0.05;
 constexpr double kNearBelow = 0.25;
 constexpr double kNearSteps = 3;
 constexpr double kEarlySteps = 8;
+constexpr double kGrowingSteps = 16;
 constexpr double kGrown = 4;
 
 enum Counter { kSteps, kPause, kHasJumped, kNearness, kWeight, kIsFar };
@@ -135,7 +136,7 @@ void round_to(FloatKind kind, double* group) {
 
 bool has_grown(const Record<const double>& old, const Record<double>& next, const Moves& moves) {
   const double before = old.counters[kWeight];
-  if (old.counters[kSteps] >= kEarlySteps || before == 0) return false;
+  if (old.counters[kSteps] >= kGrowingSteps || before == 0) return false;
   const double ratio = next.counters[kWeight] / before;
   return moves.holds_for_most([&](std::size_t g) {
     return energy_at(next.source + g * kGroup) >
@@ -156,7 +157,7 @@ bool read_source(const Step& step, double weight, bool is_alone) {
   next.counters[kIsFar] = 0;
   if (weight == 0) {
     std::fill_n(next.source, step.groups * kGroup, 0.0);
-    return !is_alone && steps >= 1 && (may_be_near || steps < kEarlySteps);
+    return !is_alone && steps >= 1 && (may_be_near || steps < kGrowingSteps);
   }
   take(step, next.source);
   if (steps == 0) return false;

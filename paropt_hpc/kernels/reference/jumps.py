@@ -28,6 +28,7 @@ _COUNTERS = 6
 
 # Weights that begin near zero are not steady at first. Then most groups must jump instead.
 EARLY_STEPS = 8
+_GROWING_STEPS = 16  # the sources of such weights come near the mean only after it is steady
 _JUMP_ABOVE = 16.0  # times the usual move of the group
 # A unit of a network may wake up, so a small jump must also stand out among all groups.
 _SMALL_JUMP_ABOVE = 32.0  # times the largest usual move
@@ -71,7 +72,7 @@ class Record:
     @property
     def may_jump(self) -> bool:
         """Whether the next source can be suspected of a jump."""
-        return self.may_be_near or bool(1 <= self.counters[STEPS] < EARLY_STEPS)
+        return self.may_be_near or bool(1 <= self.counters[STEPS] < _GROWING_STEPS)
 
 
 def energies_of(sample: Floats) -> Floats:
@@ -130,7 +131,7 @@ def jump_of_source(
 
 
 def _has_grown(old: Record, new: Record, moves: Moves) -> bool:
-    if old.counters[STEPS] >= EARLY_STEPS or not old.counters[WEIGHT]:
+    if old.counters[STEPS] >= _GROWING_STEPS or not old.counters[WEIGHT]:
         return False
     ratio = new.counters[WEIGHT] / old.counters[WEIGHT]
     limits = _GROWN * ratio * ratio * energies_of(old.source)

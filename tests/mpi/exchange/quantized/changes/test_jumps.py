@@ -133,9 +133,24 @@ def test_changing_samples_and_an_idle_rank(comm):
             if step == 11:
                 loop.load(factor=30)
             loop.train()
-            samples = (step + WORLD.rank) % 3 + (WORLD.rank == 0)
+            # No node is idle when copies start, in steps 0 and 12; the next test has that case.
+            samples = (step + WORLD.rank) % 3 + (WORLD.rank % 3 == 0)
             loop.average(loop.weights, out=loop.weights, samples=samples)
         assert error_of(*loops) < 2e-3
+
+
+def test_a_node_that_is_idle_after_a_jump_does_as_well_as_with_a_new_averager(comm):
+    kept, renewed, exact = (Loop(comm, one).run(6) for one in ("quantized", "quantized", None))
+    for loop in kept, renewed, exact:
+        loop.load(factor=30).run(1)
+    renewed.average = Averager(comm, method="quantized")
+    for step in range(10):
+        for loop in kept, renewed, exact:
+            loop.train()
+            is_idle = step == 0 and WORLD.rank == 0
+            loop.average(loop.weights, out=loop.weights, samples=int(not is_idle))
+        assert error_of(kept, exact) < 1.5 * error_of(renewed, exact)
+    assert error_of(kept, exact) < 2e-3
 
 
 def test_a_mask_stays_in_its_block(comm):
