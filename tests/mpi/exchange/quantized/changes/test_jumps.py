@@ -133,9 +133,24 @@ def test_changing_samples_and_an_idle_rank(comm):
             if step == 11:
                 loop.load(factor=30)
             loop.train()
-            samples = (step + WORLD.rank) % 3 + (WORLD.rank == 0)
+            # No node is idle when copies start, in steps 0 and 12; the next test has that case.
+            samples = (step + WORLD.rank) % 3 + (WORLD.rank % 3 == 0)
             loop.average(loop.weights, out=loop.weights, samples=samples)
         assert error_of(*loops) < 2e-3
+
+
+def test_a_node_that_is_idle_after_a_jump_does_as_well_as_with_a_new_averager(comm):
+    kept, renewed, exact = (Loop(comm, one).run(6) for one in ("quantized", "quantized", None))
+    for loop in kept, renewed, exact:
+        loop.load(factor=30).run(1)
+    renewed.average = Averager(comm, method="quantized")
+    for step in range(10):
+        for loop in kept, renewed, exact:
+            loop.train()
+            is_idle = step == 0 and WORLD.rank == 0
+            loop.average(loop.weights, out=loop.weights, samples=int(not is_idle))
+        assert error_of(kept, exact) < 1.5 * error_of(renewed, exact)
+    assert error_of(kept, exact) < 2e-3
 
 
 def test_a_mask_stays_in_its_block(comm):
@@ -236,6 +251,45 @@ def test_spikes_of_unequal_gradients_keep_their_bits_for_one_vote(comm, earlier)
     new, old = (traffic_of(comm, lambda one=one: run(one)) for one in averagers)
     np.testing.assert_array_equal(new[0], old[0])
     assert new[1][1:] == [old[1][1] + 2, old[1][2]]  # a vote has two short all-reduces
+
+
+def hopping_source(average):
+    optimum, place = (flat(drawn(seed)) for seed in (0, 1))
+    curvature = np.geomspace(0.05, 1, place.size)
+    for step in range(40):
+        if step % 10 == 9:
+            optimum[100 * step : 100 * step + 1000] += 10
+        place -= 0.1 * average((curvature * (place - optimum)).astype("f4"))
+    return place
+
+
+def early_swings(average):
+    return flat([average(factor * flat(drawn(0))) for factor in (1, 0.1, -0.8, -0.7, -0.1, 0.6)])
+
+
+@pytest.mark.parametrize(("loop", "votes"), [(hopping_source, 2), (early_swings, 0)])
+def test_gradients_that_agree_keep_their_bits(comm, earlier, loop, votes):
+    averagers = Averager(comm, method="quantized"), earlier()
+    new, old = (traffic_of(comm, lambda one=one: loop(one)) for one in averagers)
+    np.testing.assert_array_equal(new[0], old[0])
+    assert new[1][1:] == [old[1][1] + votes, old[1][2]]
+
+
+@pytest.mark.parametrize("rate", [0.001, 0.03, 0.2])
+@pytest.mark.parametrize(("frozen", "outer_rate"), [(0, 1), (3000, 1), (0, 0.1)])
+def test_parameters_without_noise_load_again_and_again(comm, rate, frozen, outer_rate):
+    average = Averager(comm, method="quantized")
+    weights = flat(drawn(0)).astype("f4")
+    optimum = flat(drawn(1)) + 0.1 * flat(drawn(2, WORLD.rank))
+    for step in range(48):
+        if step % 12 == 11:
+            weights[: frozen or None] = 3 * np.roll(flat(drawn(3)), step)[: frozen or None]
+        own = weights.copy()
+        own[frozen:] -= rate * (weights - optimum)[frozen:]
+        mean = average(own)
+        weights = (1 - outer_rate) * weights + outer_rate * mean
+        if step % 12 == 11:
+            np.testing.assert_allclose(mean, WORLD.allreduce(own) / WORLD.size, atol=1e-3)
 
 
 @each_method
