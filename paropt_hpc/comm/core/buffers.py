@@ -118,9 +118,8 @@ def pair_on_gpu(
 
 def as_bytes(buffer: object, name: str = "buffer", *, writable: bool = True) -> NDArray[np.uint8]:
     """View a contiguous array of plain numbers as bytes; `name` is for error texts."""
-    is_bytes = type(buffer) is np.ndarray and buffer.dtype is _BYTE and buffer.ndim == 1
-    if is_bytes and buffer.flags.carray:  # as all our messages are
-        return buffer
+    if type(buffer) is np.ndarray and buffer.dtype is _BYTE and buffer.flags.carray:
+        return buffer if buffer.ndim == 1 else buffer.reshape(-1)
     array = _as_array(buffer, name)
     if array.dtype.hasobject:
         raise TypeError(f"{name} must hold plain numbers, got dtype {array.dtype}")
