@@ -161,6 +161,7 @@ VARIANTS = {
     "tpe": sampled(NO_TOURS, 12, startup=6),
     # The same holds as for `SWARM`, so it gets a bit only among the mixed variables.
     "tpe-cmaes": sampled(FEW_COLUMNS, 24, startup=6, explore=9, sigma=0.27, population=5),
+    "tpe-cmaes keeping no start": sampled(REALS, 24, explore=9, keep_start=True),
 }
 
 

@@ -6,10 +6,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._deprecation import added_attributes
 from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.record import Record, best_of
+from paropt_hpc.metaheuristics.samplers._probes import Probes
 from paropt_hpc.metaheuristics.samplers.catcma import comparable
 from paropt_hpc.metaheuristics.samplers.optuna_samplers import Parzen
 from paropt_hpc.metaheuristics.samplers.sampler import register_sampler
@@ -20,6 +22,7 @@ Rows = NDArray[np.float64]
 
 
 @register_sampler("tpe-cmaes")
+@added_attributes(_paropt_probes=None)
 @whole_numbers
 @dataclass(kw_only=True, eq=False)
 class Refining(Parzen):
@@ -38,6 +41,10 @@ class Refining(Parzen):
         First standard deviation of CMA-ES, as a share of each range.
     population : int
         Evaluations per update of CMA-ES.
+    keep_start : bool
+        If the first phase finds no better region than that of the guess or the best earlier
+        result, halve the steps there until a sample is better. The method ``auto`` sets this
+        option.
 
     Raises
     ------
@@ -48,6 +55,7 @@ class Refining(Parzen):
     explore: int = 80
     sigma: float = 0.05
     population: int = 6
+    keep_start: bool = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -58,16 +66,34 @@ class Refining(Parzen):
         self._cma: Any = None
         self._suggested: dict[int, Rows] = {}  # by CMA-ES, as shares of the ranges
         self._finished: list[tuple[Rows, Record]] = []  # since its last update
+        first = range(self.explore, self.explore + self.population)
+        self._paropt_probes = Probes(self.space, first, self.sigma) if self.keep_start else None
+        if self.keep_start:
+            self._paropt_apart: set[int] = set()  # running, but not from the current distribution
+
+    def start_from(self, row: Rows) -> None:
+        """Note a guess for `keep_start`."""
+        if self._paropt_probes:
+            self._paropt_probes.guess = row
 
     def suggest(self, number: int) -> Rows:
         """Return the suggestion of TPE, or later a sample of CMA-ES."""
         if number < self.explore:
             return super().suggest(number)
-        share = self._suggested[number] = self._sample(philox(self.seed, "trial", number))
+        share = self._suggested[number] = self.__next(number, philox(self.seed, "trial", number))
         return self._row(share)
 
     def _draw(self, number: int, rng: np.random.Generator) -> Rows:
-        return super()._draw(number, rng) if number < self.explore else self._row(self._sample(rng))
+        if number < self.explore:
+            return super()._draw(number, rng)
+        return self._row(self.__next(number, rng))
+
+    def __next(self, number: int, rng: np.random.Generator) -> Rows:
+        """Return a probe of `keep_start`, or else a sample of CMA-ES."""
+        if self._paropt_probes and (probe := self._paropt_probes.draw(number, rng)) is not None:
+            self._paropt_apart.add(number)
+            return probe
+        return self._sample(rng)
 
     def _row(self, share: Rows) -> Rows:
         return self.space.lower + share * (self.space.upper - self.space.lower)
@@ -76,29 +102,53 @@ class Refining(Parzen):
         """Return a sample of CMA-ES, as shares of the ranges."""
         low, span = self.space.lower, self.space.upper - self.space.lower
         if self._cma is None:
-            best = best_of(self._records)
+            probes = self._paropt_probes
+            best = probes.best if probes else best_of(self._records)
             middle = (low + span / 2) if best is None else best.row
+            if best is None and probes and probes.guess is not None:  # it is still running
+                middle = probes.guess
             self._cma = self._new_cma((middle - low) / span)
         self._cma.reseed_rng(int(rng.integers(2**32)))
         return np.asarray(self._cma.ask())
 
     def _new_cma(self, start: Rows) -> Any:
+        return self.__cma_at(start, self.sigma)
+
+    def __cma_at(self, start: Rows, sigma: float) -> Any:
         try:
             from cmaes import CMA
         except ImportError:
             raise ConfigError(f"'tpe-cmaes' needs cmaes: {install_hint('cmaes')}") from None
         bounds = np.array([[0.0, 1.0]] * len(start))
-        return CMA(start, self.sigma, bounds=bounds, population_size=self.population)
+        return CMA(start, sigma, bounds=bounds, population_size=self.population)
+
+    def __takes_as_probe(self, probes: Probes, record: Record, share: Rows) -> bool:
+        """Start CMA-ES anew at a probe that wins; return whether the record is no sample of it."""
+        step = probes.note(record)
+        # A resumed table of several ranks has samples of distributions that are not repeated.
+        is_foreign = not self._is_same(self.space.snapped(self._row(share)), record.row)
+        if record.number not in self._paropt_apart and not (probes.has_won and is_foreign):
+            return False
+        self._paropt_apart.discard(record.number)
+        if step is not None:
+            probes.has_won = True
+            self._cma = self.__cma_at(probes.share(record.row), min(step, self.sigma))
+            self._paropt_apart, self._finished = {*self._suggested}, []
+        return True
 
     def tell(self, record: Record) -> None:
         """Learn from an evaluation, also from one of an earlier run."""
         if record.number < self.explore:
+            if self._paropt_probes:
+                self._paropt_probes.note(record)
             self._records.append(record)
             super().tell(record)
             return
         if record.number not in self._suggested:
             self.suggest(record.number)
         share = self._suggested.pop(record.number)
+        if self._paropt_probes and self.__takes_as_probe(self._paropt_probes, record, share):
+            return
         if record.failed and len(self._suggested) >= self.population:
             return  # quick failures would fill whole generations before the others are back
         low, span = self.space.lower, self.space.upper - self.space.lower

@@ -164,6 +164,59 @@ def test_a_file_keeps_its_start(start, tmp_path, monkeypatch):
     assert minimise(config, SerialCommunicator())["best_f"] < 1e-3
 
 
+def refined(start, *, running=1, resumed_at=None, **options):
+    """Return the records of ``tpe-cmaes``, whose exploration is random and thus quick."""
+    pytest.importorskip("optuna")
+    pytest.importorskip("cmaes")
+
+    def new(records):
+        space = Space.box(-5, [5] * 4)
+        sampler = make_sampler("tpe-cmaes", space, explore=10, startup=10, **options)
+        sampler.start_from(start)
+        for record in records:
+            sampler.tell(record)
+        return sampler
+
+    sampler, queue, records = new([]), [], []
+    for number in range(300):
+        sampler = new(records) if number == resumed_at else sampler
+        queue.append((number, sampler.suggest(number) if number else start))
+        if len(queue) == running:
+            ended, row = queue.pop(0)
+            records.append(Record(ended, row, [float(needle(row))], Status.OK))
+            sampler.tell(records[-1])
+    return records
+
+
+@pytest.mark.parametrize(("running", "resumed_at"), [(1, None), (16, None), (16, 150)])
+def test_a_short_search_keeps_a_good_guess(running, resumed_at):
+    records = refined(GUESS, running=running, resumed_at=resumed_at, keep_start=True)
+    assert min(one.values[0] for one in records) < 0.1
+
+
+def test_a_short_search_resumes_bitwise_and_ignores_a_beaten_guess():
+    def rows(start, **settings):
+        return [one.row.tolist() for one in refined(start, **settings)]
+
+    whole = rows(GUESS, keep_start=True)
+    assert whole == rows(GUESS, keep_start=True, resumed_at=20) != rows(GUESS)
+    assert whole == rows(GUESS, keep_start=True, resumed_at=150)
+    assert rows(-1.5 * NEEDLE, keep_start=True) == rows(-1.5 * NEEDLE)
+
+
+def test_the_default_for_few_evaluations_keeps_the_start_of_a_file(tmp_path, monkeypatch):
+    pytest.importorskip("optuna")
+    pytest.importorskip("cmaes")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "needle_model.py").write_text(MODEL)
+    (tmp_path / "fit.toml").write_text(FILE.format(start=f"{{x = {(NEEDLE + 0.02).tolist()}}}"))
+    config = load_search(tmp_path / "fit.toml", ["budget.evaluations=120"])
+    assert minimise(config, SerialCommunicator())["best_f"] < 0.2
+    saved = load_saved(tmp_path / "run").algorithm
+    assert (saved.name, saved.keep_start) == ("tpe-cmaes", True)
+
+
 @pytest.mark.medium
 @pytest.mark.needs_mpi
 def test_the_command_resumes_bitwise_in_a_new_process(tmp_path):

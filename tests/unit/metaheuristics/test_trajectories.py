@@ -26,7 +26,7 @@ BUILT_IN = {
     if kind.__module__.startswith("paropt_hpc.") and name != "gp"
 }
 CASES = [
-    pytest.param(title, kind, marks=pytest.mark.medium if title in LIBRARIES else ())
+    pytest.param(title, kind, marks=pytest.mark.medium if title.split()[0] in LIBRARIES else ())
     for title, variant in VARIANTS.items()
     for kind in variant.kinds
 ]
@@ -46,7 +46,7 @@ def stored(pytestconfig):
 def test_a_search_follows_its_stored_trajectory(title, kind, stored, pytestconfig):
     key = f"{title}, {kind}"
     found = trajectory(title.split()[0], kind, VARIANTS[title])
-    versions = {library: version(library) for library in LIBRARIES.get(title, ())}
+    versions = {library: version(library) for library in LIBRARIES.get(title.split()[0], ())}
     if pytestconfig.getoption("renew_digests"):
         stored.update({key: found} | versions)
     expected = pytest.approx(stored.get(key, []), rel=0, abs=TOLERANCE)
