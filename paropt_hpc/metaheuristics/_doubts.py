@@ -49,8 +49,8 @@ def warn_of_default_budget(search: Traits, outcome: Outcome, budget: float, sett
         )  # fmt: skip
 
 
-def warn_of_wide_bounds(space: Space, row: Rows, *, is_start: bool) -> None:
-    """Warn if the start, or else the best point, is lost in the rounding errors of its bounds.
+def warn_of_wide_bounds(space: Space, row: Rows, *, is_start: bool) -> bool:
+    """Warn if the start or the best point is lost in rounding errors; return whether it is.
 
     A point is a share of the range, which float64 resolves to about 16 digits.
     """
@@ -58,7 +58,11 @@ def warn_of_wide_bounds(space: Space, row: Rows, *, is_start: bool) -> None:
     steps = 2 * np.finfo(float).eps * half_range
     # A 0 says nothing of the scale, and neither does a small result.
     sizes = np.where(row == 0, 1, np.abs(row)) if is_start else np.maximum(np.abs(row), 1)
-    coarse = np.flatnonzero((half_range > _HUGE / 2) & (steps > _COARSE * sizes))
+    is_coarse = (half_range > _HUGE / 2) & (steps > _COARSE * sizes)
+    is_coarse &= np.isinf(space.levels) | (steps > 1)  # integers need no shorter steps
+    if is_start:  # a large quantity may well start at its bound of 0
+        is_coarse &= (row != 0) | ((space.lower != 0) & (space.upper != 0))
+    coarse = np.flatnonzero(is_coarse)
     if coarse.size:
         i = int(coarse[0])
         name = next(name for name, own in space.columns.items() if own.start <= i < own.stop)
@@ -69,6 +73,7 @@ def warn_of_wide_bounds(space: Space, row: Rows, *, is_start: bool) -> None:
             space.lower[i], space.upper[i], name or "x", "start" if is_start else "result", row[i],
             steps[i],
         )  # fmt: skip
+    return bool(coarse.size)
 
 
 def warn_of_lost_schedule(

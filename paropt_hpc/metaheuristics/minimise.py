@@ -127,8 +127,11 @@ def search(
         objective, space, guess = given or (*config.objective_and_space(), None)
         guess = config.guess(space) if guess is None else guess
         traits = config._paropt_traits(space, tolerance=getattr(watch, "has_tolerance", False))
+    resumed = config.folder if config.run.resume else None
+    with waiting_for_files(comm, resumed), comm.raise_on_all_ranks():
         config = _with_start_rule(config, has_guess=guess is not None, is_call=given is not None)
         config = with_schedule(config, space, needs_spread=traits.has_tolerance)
+    with comm.raise_on_all_ranks():
         method = config.build_method(
             objective, space, exact_budget=given is not None, objects=objects
         )
@@ -143,9 +146,10 @@ def search(
         for text in measurements.guesses if measurements and comm.rank == 0 else ():
             logging.getLogger(__name__).warning("%s", text)  # before the budget is spent
     start = _start(config, columns, guess, earlier)
+    doubts_bounds = False
     if comm.rank == 0:
         warn_of_faster_form(config._paropt_asked, traits)
-        warn_before_start(config, space, start)
+        doubts_bounds = warn_before_start(config, space, start)
     earlier = broadcast_records(comm, earlier)
     doubts_names = bool(measurements and not measurements.is_paired and not earlier)
     # Whoever sets this limit has said how long to try.
@@ -170,7 +174,7 @@ def search(
         if folder is not None:
             folder.write_history(ended.outcome.history)
             folder.finish(summary)
-    if comm.rank == 0 and start is None and ended.outcome.best_x is not None:
+    if comm.rank == 0 and not doubts_bounds and ended.outcome.best_x is not None:
         warn_of_wide_bounds(space, ended.outcome.best_x, is_start=False)
     if comm.rank == 0 and given is None:  # `minimize` polishes first
         warn_of_missed_target(config._paropt_asked, traits, ended.outcome)
@@ -193,11 +197,10 @@ def _start(
     return None if best is None else best.row
 
 
-def warn_before_start(config: SearchConfig, space: Space, start: Rows | None) -> None:
-    """Warn of bounds and algorithms that would spoil a search, before it spends its budget."""
-    if start is not None:
-        warn_of_wide_bounds(space, start, is_start=True)
+def warn_before_start(config: SearchConfig, space: Space, start: Rows | None) -> bool:
+    """Warn of bounds and algorithms that would spoil a search; return whether the bounds would."""
     warn_of_lost_schedule(config.algorithm, space, config.limits(), config.islands.count)
+    return start is not None and warn_of_wide_bounds(space, start, is_start=True)
 
 
 def _default_budget(config: SearchConfig, space: Space) -> int:

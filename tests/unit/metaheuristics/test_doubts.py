@@ -7,7 +7,7 @@ import pytest
 
 from paropt_hpc import minimize
 from paropt_hpc.comm import SerialCommunicator
-from paropt_hpc.metaheuristics import ALGORITHMS, SAMPLERS, Real
+from paropt_hpc.metaheuristics import ALGORITHMS, SAMPLERS, Integer, Real
 from paropt_hpc.metaheuristics._schedules import LENGTHS, scheduled_base
 
 
@@ -76,6 +76,16 @@ def test_bounds_that_cannot_resolve_the_result_are_named(search):
 )
 def test_bounds_that_suit_the_guess_get_no_warning(search, bounds, x0):
     assert not search(bounds=[bounds], x0=[x0], evaluations=50)[1]
+
+
+def test_wide_bounds_that_resolve_every_integer_get_no_warning(search):
+    assert not search(bounds=[Integer(0, 10**12)], x0=[1], evaluations=50)[1]
+
+
+def test_the_result_decides_about_a_start_at_a_bound_of_zero(search):
+    call = {"bounds": [(0, 1e20)], "x0": [0], "evaluations": 100}
+    assert not search(lambda x: bowl(x / 1e18), **call)[1]
+    assert search(**call)[1].count("too wide: near the result 0") == 1
 
 
 @pytest.mark.parametrize("base", ["sa", "lshade", "shared-sa"])
