@@ -168,7 +168,7 @@ class GradientCompression:
             averager.use(check_bits(bits if bits < 1 else int(bits)))
             self._assigned = bool(assigned)
             if bits == WHOLE and not assigned and ranks.are_all:
-                self._resume_watch(record.get("zero watch"), fits=not lacks)
+                self.__resume_watch(record.get("zero watch"), fits=not lacks)
             if averager.bits < trial.BITS and not assigned:
                 noise = " and noise in gradients that are zero" * (averager.bits == 2)
                 ranks.say(
@@ -177,7 +177,7 @@ class GradientCompression:
                 )
         averager.load_state_dict({} if lacks else self._in_current_chunks(record))
 
-    def _resume_watch(self, state: dict[str, Any] | None, *, fits: bool) -> None:
+    def __resume_watch(self, state: dict[str, Any] | None, *, fits: bool) -> None:
         """Keep looking at the zeros if the saved run did, also on added ranks; collective."""
         own = state["numbers"] if state else [0] * zero_watch.NUMBERS
         lacks, *numbers = self._averager.ranks.largest([not state, *own])
