@@ -36,6 +36,7 @@ _PULL_APART = (
 _FIRST_LOOK = 8  # for divergence; the measurements have samples of most earlier steps
 _MAX_SCAN_PAUSE = 64  # steps; on a GPU the pause keeps doubling, since a scan copies the vector
 _PART = 1 << 18  # entries that a scan reads at a time
+_GPU_PART = 1 << 22  # and copies from a GPU at a time
 _DIVERGES = "paropt: gossip diverges, since the parameters grow without bound or are not finite; %s"
 
 
@@ -175,13 +176,21 @@ class DeviationWatch:
 
     def _parts(self, vector: Vector) -> Iterator[Array]:
         """Yield all entries but the metrics, on the host."""
+        if device.is_device(vector):
+            yield from self._parts_from_gpu(device.vector(vector))
+            return
         for start, end in self._counted_ranges.tolist():
             for first in range(start, end, _PART):
-                count = min(_PART, end - first)
-                if device.is_device(vector):
-                    yield device.as_host(device.vector(vector)[first : first + count])
-                else:
-                    yield read_range(vector, first, count)
+                yield read_range(vector, first, min(_PART, end - first))
+
+    def _parts_from_gpu(self, vector: device.DeviceArray) -> Iterator[Array]:
+        """Copy many arrays at a time, since each copy waits. The gaps of an input hold zeros."""
+        ranges = places_in(vector, self._counted_ranges, self._mixer.spread)
+        for first in range(0, vector.size, _GPU_PART):
+            part = device.as_host(vector[first : first + _GPU_PART])
+            for start, end in (ranges - first).clip(0, part.size).tolist():
+                if start < end:
+                    yield part[start:end]
 
     def _measure(self, updates: Values) -> None:
         self._result = None

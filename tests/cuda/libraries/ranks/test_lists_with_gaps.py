@@ -73,3 +73,19 @@ def test_top_k_has_the_bits_of_the_host_before_and_in_its_try(bad, world):
                 exact = on_gpu.finish(list(map(cupy.asarray, arrays)))
                 np.testing.assert_allclose(exact[0].get(), on_host.finish(arrays)[0], atol=1e-6)
         assert on_gpu.report().form == "topk"
+
+
+@pytest.mark.parametrize(("array", "warnings"), [(-2, 0), (-1, 1)], ids=["metric", "parameter"])
+def test_gossip_scans_the_parameters_in_one_copy(array, warnings, world, runtime, caplog):
+    forms = [(9001, "f4"), *[(17, "f4")] * 20, (16, "f4"), (4100, "f4")]
+    with placed(world, world.rank * 2 // world.size) as comm:
+        on_gpu, _ = started(comm, 7, forms, method="gossip")
+        on_gpu(list(map(cupy.asarray, noise(comm, 7, forms))))
+        assert on_gpu._engine.method._mixer.spread is not None
+        arrays = noise(comm, 8, forms)
+        arrays[array][-1] = np.nan
+        given = list(map(cupy.asarray, arrays))
+        with runtime.counted() as counts:
+            on_gpu(given, out=given)
+    assert world.allreduce(caplog.text.count("gossip diverges")) == warnings
+    assert world.allreduce(counts.waits, max) <= 5
