@@ -85,6 +85,7 @@ class DeviationWatch:
     _input: Values
     _result: Values | None  # from two steps before a measurement on
     _update: Values | None  # that of the step before a measurement
+    _room: device.DeviceArray | None = None  # for samples; freeing it would wait for the whole GPU
 
     def __init__(
         self,
@@ -218,8 +219,9 @@ class DeviationWatch:
         view = device.view(vector)
         places = places_in(view, self._places, self._mixer.spread)
         addresses = (view.pointer + view.dtype.itemsize * places).tolist()
-        room = device.DeviceArray(len(addresses), view.dtype, device.number_of(view))
-        sample = device.vector(room, view.stream)
+        if self._room is None:
+            self._room = device.DeviceArray(len(addresses), view.dtype, device.number_of(view))
+        sample = device.vector(self._room, view.stream)
         pieces = [(view.dtype.char, address, 1) for address in addresses]
         _cuda_vectors.move(device.required().pack, pieces, sample)
         return device.as_host(sample).astype(np.float64)

@@ -66,3 +66,17 @@ def test_launches_waits_and_copies_of_a_list(name, world, runtime, monkeypatch):
     found = world.allreduce(counts.launches, max), world.allreduce(counts.waits, max)
     assert copies == ["pack", "unpack"]
     assert found == COUNTS[name][world.size // 4]
+
+
+@pytest.mark.ranks(2, only=True)
+def test_a_sample_of_gossip_adds_one_wait(world, runtime, monkeypatch):
+    monkeypatch.setenv("PAROPT_NCCL", "allreduce")
+    arrays, waits = [cupy.ones(n, "f4") for n in SIZES], set()
+    with placed(world, world.rank) as comm:
+        gossip = Averager(comm, method="gossip")
+        for step in range(29):  # from step 17 on, no step measures or scans
+            with runtime.counted() as counts:
+                gossip(arrays, out=arrays)
+            if step >= 17:
+                waits.add(counts.waits)
+    assert world.allgather(waits) == [{3, 4}, {3}]  # only rank 0 looks for divergence
