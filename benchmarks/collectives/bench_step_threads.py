@@ -90,10 +90,12 @@ def played_back(live: AveragerStep, again: AveragerStep) -> float:
     if world().rank > 0:
         live()
         asleep_until_all_arrive()
+        asleep_until_all_arrive()
         return 0.0
     library.playback_record()
     live()
     library.playback_stop()
+    asleep_until_all_arrive()  # the peer may still be in its step
     again.refill()
     library.playback_play()
     began = time.perf_counter()
@@ -105,10 +107,24 @@ def played_back(live: AveragerStep, again: AveragerStep) -> float:
     return seconds
 
 
+def pin_two_threads(kernels: Any) -> None:
+    """Give the main thread and OpenMP's second one a core each, as a job's binding would."""
+    first, second = sorted(os.sched_getaffinity(0))[:2]
+    before = set(os.listdir("/proc/self/task"))
+    kernels.set_openmp_threads(2)
+    kernels.add(*np.ones((2, 1 << 22), np.float32))
+    kernels.set_openmp_threads(1)
+    (worker,) = set(os.listdir("/proc/self/task")) - before
+    os.sched_setaffinity(int(worker), {second})
+    os.sched_setaffinity(0, {first})
+
+
 def real_threads(kind: str, n: int, turns: int) -> Result:
     """Return the seconds of rank 0's steps with one thread and with two."""
     kernels = backend.native_module()
     live, again = (AveragerStep(world(), kind, n) for _ in range(2))
+    if world().rank == 0:
+        pin_two_threads(kernels)
     found: dict[int, list[float]] = {1: [], 2: []}
     for _ in range(turns):
         for threads, seconds in found.items():

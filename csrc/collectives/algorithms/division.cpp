@@ -7,6 +7,7 @@
 #include <atomic>
 
 #include "collectives/transport/counts.hpp"
+#include "lent_team.hpp"
 
 namespace paropt {
 namespace {
@@ -29,6 +30,10 @@ void on_threads(std::size_t threads, const Task& task) {
 }  // namespace
 
 void lend_threads(const ThreadTeam* team) { lent_team = team; }
+
+void run_on_lent_team(std::size_t count, Schedule schedule, TaskRef task) {
+  lent_team.load()->run(count, schedule, task);
+}
 
 std::size_t available_threads() {
   const ThreadTeam* const team = lent_team;

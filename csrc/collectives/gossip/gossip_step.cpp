@@ -9,7 +9,7 @@ namespace {
 
 using few_bits::kRow;
 constexpr std::size_t kEntriesPerPoll = 256 * kRow;
-constexpr std::size_t kEntriesPerThread = 1024 * kRow;  // of a group of segments
+constexpr std::size_t kEntriesPerThread = 2048 * kRow;  // of a group of segments
 
 template <class T>
 class Step {

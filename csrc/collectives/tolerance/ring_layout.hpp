@@ -16,7 +16,7 @@
 namespace paropt::tolerance {
 
 // In blocks. Coding fewer does not repay the start of a parallel loop.
-constexpr std::size_t kMinBlocksPerThread = 512;
+constexpr std::size_t kMinDividedSegment = 512;
 constexpr std::size_t kMinDividedBlocks = 4096;  // of a call that repays waking the threads
 constexpr std::size_t kMaxSegmentBytes = 1024 * 1024;
 
@@ -96,10 +96,10 @@ class RingLayout {
   // Join rounds until a step has two segments of at most so many blocks, so that one is coded while
   // the other travels. Returns whether they are long enough for threads.
   bool cut_for_threads(std::size_t threads, std::size_t fitting) {
-    const std::size_t most = std::clamp<std::size_t>(fitting, 1, threads * kMinBlocksPerThread);
+    const std::size_t most = std::clamp<std::size_t>(fitting, 1, threads * kBlocksPerThread);
     laps_ = ceil_div(rounds(), std::max<std::size_t>(1, 2 * most / longest_chunk()));
     per_step_ = ceil_div(longest_step(), most);
-    return longest_segment() >= kMinBlocksPerThread;
+    return longest_segment() >= kMinDividedSegment;
   }
 
   std::size_t laps() const { return laps_; }
@@ -114,7 +114,8 @@ class RingLayout {
   }
 
  private:
-  static constexpr std::size_t kMaxChunk = 864;  // blocks
+  static constexpr std::size_t kBlocksPerThread = 2048;  // of a segment, if they fit
+  static constexpr std::size_t kMaxChunk = 864;          // blocks
   // Up to 18 bits, that is under 64 KB, which MPI libraries send over TCP without a handshake.
   static constexpr std::size_t kMaxSegment = 216;
 

@@ -7,6 +7,8 @@
 #include <algorithm>
 #include <cstring>
 
+#include "base/balanced.hpp"
+#include "collectives/algorithms/lent_team.hpp"
 #include "collectives/algorithms/recursive_doubling.hpp"
 #include "collectives/algorithms/ring_allreduce.hpp"
 #include "collectives/transport/pipeline.hpp"
@@ -134,6 +136,7 @@ class RoundingRing : RingPlan<T> {
   // this rank's threads.
   template <class Visit>
   void for_parts(const Segment& segment, const Visit& visit) const {
+    const std::size_t bytes = segment.bytes();
     const auto of_part = [&](Range part) {
       const std::size_t begin = part.begin / kBlockBytes * kBlockBytes;
       const Range blocks{begin, part.end() / kBlockBytes * kBlockBytes - begin};
@@ -141,8 +144,15 @@ class RoundingRing : RingPlan<T> {
                          [&](Range range, std::size_t at) { visit(range, at / kBlockBytes); });
       counts().touched += blocks.bytes;
     };
-    channel.threads.divide(is_divided_ ? SIZE_MAX : segment.bytes(),
-                           [&](Division& work) { work.add(segment.bytes(), of_part); });
+    if (!is_divided_) {
+      return channel.threads.divide(bytes, [&](Division& work) { work.add(bytes, of_part); });
+    }
+    constexpr std::size_t kGrain = 128 * kBlockBytes;
+    const auto of_number = [&](std::size_t part, std::size_t parts) {
+      of_part(Range{0, bytes}.chunk(part, parts, kBlockBytes));
+    };
+    parallel_balanced(bytes / kGrain, channel.threads.threads_for(SIZE_MAX), of_number,
+                      run_on_lent_team);
   }
 
   void encode(const Segment& segment, char* arrived, Hop hop, char* message) const {

@@ -31,7 +31,7 @@ std::size_t joined_bytes(std::size_t threads, std::size_t nodes, std::size_t blo
                          bool has_node_sums, std::size_t parts) {
   if (threads == 1) return 0;
   if (!has_node_sums) return 32 * kLoneSlab;
-  return parts * std::min<std::size_t>(nodes, 64) * kMinBlocksPerThread * block_bytes;
+  return parts * std::min<std::size_t>(nodes, 64) * kMinDividedSegment * block_bytes;
 }
 
 // The rest of a vector of so many bytes.

@@ -4,6 +4,7 @@
 #include <cmath>
 #include <limits>
 
+#include "base/balanced.hpp"
 #include "base/parallel.hpp"
 #include "kernels/quantization/few_bits.hpp"
 
@@ -20,8 +21,8 @@ namespace paropt::gossip {
 namespace {
 
 using few_bits::kRow;
-constexpr std::size_t kTask = 32 * kRow;  // entries that a thread takes at a time
 constexpr std::size_t kWorkPerEntry = 8;
+constexpr std::size_t kGrain = 64;  // rows that a thread takes at least
 
 // Only a quantized row that lies in several arrays is copied.
 template <class T>
@@ -46,17 +47,20 @@ Nonfinite run_range(const Pass<T>& pass, std::size_t at, std::size_t end) {
   return found;
 }
 
+std::size_t threads(std::size_t n) { return threads_for(kWorkPerEntry * n); }
+
 template <class T>
 Nonfinite run(const Pass<T>& pass) {
+  const StandardArithmetic standard;
   std::atomic<std::int64_t> all{0}, nans{0};
-  parallel_for(ceil_div(pass.n, kTask), kWorkPerEntry * pass.n, [&](std::size_t task) {
-    const Nonfinite found = run_range(pass, task * kTask, std::min(pass.n, (task + 1) * kTask));
+  const std::size_t rows = ceil_div(pass.n, kRow);
+  parallel_balanced(rows / kGrain, threads(pass.n), [&](std::size_t part, std::size_t parts) {
+    const std::size_t end = std::min(pass.n, rows * (part + 1) / parts * kRow);
+    const Nonfinite found = run_range(pass, rows * part / parts * kRow, end);
     if (found.all) all += found.all, nans += found.nans;
   });
   return {all, nans};
 }
-
-std::size_t threads(std::size_t n) { return threads_for_nested(kWorkPerEntry * n); }
 
 }  // namespace
 

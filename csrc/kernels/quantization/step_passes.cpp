@@ -5,6 +5,7 @@
 #include <mutex>
 #include <vector>
 
+#include "base/balanced.hpp"
 #include "rows.hpp"
 
 namespace paropt::quantized {
@@ -18,13 +19,13 @@ struct Part {
   std::size_t count;
 };
 
-// One thread's share of the pieces of a group.
-class Worker {
+// One of `count` equal portions of the pieces of a group.
+class Portion {
  public:
-  Worker(const Layout& layout, Group group, std::size_t thread, std::size_t threads)
-      : layout_(layout), group_(group), thread_(thread), threads_(threads) {}
+  Portion(const Layout& layout, Group group, std::size_t number, std::size_t count)
+      : layout_(layout), group_(group), number_(number), count_(count) {}
 
-  // Call visit(part) for this thread's parts of the pieces of all owners.
+  // Call visit(part) for this portion's parts of the pieces of all owners.
   template <class Visit>
   void for_all_pieces(const Visit& visit) const {
     const auto length = [this](std::size_t peer, std::size_t segment) {
@@ -54,8 +55,8 @@ class Worker {
     };
     std::size_t total = 0;
     for_pieces([&](std::size_t, std::size_t, std::size_t rows) { total += rows; });
-    const std::size_t begin = total * thread_ / threads_;
-    const std::size_t end = total * (thread_ + 1) / threads_;
+    const std::size_t begin = total * number_ / count_;
+    const std::size_t end = total * (number_ + 1) / count_;
     std::size_t before = 0;
     for_pieces([&](std::size_t peer, std::size_t segment, std::size_t rows) {
       const std::size_t first = std::max(begin, before);
@@ -67,17 +68,20 @@ class Worker {
 
   const Layout& layout_;
   Group group_;
-  std::size_t thread_;
-  std::size_t threads_;
+  std::size_t number_;
+  std::size_t count_;
 };
 
-// Call work(worker) on each thread. The whole share decides whether threads pay: the passes of a
-// step follow each other so closely that only the first has to wake them.
+// Call work(portion) for all portions of a group. The whole share decides whether threads pay: the
+// passes of a step follow each other so closely that only the first has to wake them.
 template <class Work>
 void on_threads(const Layout& layout, Group group, const Work& work) {
   const std::size_t threads = threads_for(layout.rows() * kRow * few_bits::kWorkPerEntry);
-  const auto task = [&](std::size_t thread) { work(Worker(layout, group, thread, threads)); };
-  parallel_tasks(threads, threads, task, Schedule::fixed);
+  constexpr std::size_t kGrain = 64;  // rows that a thread takes at least
+  const std::size_t rows = layout.rows() * (group.end - group.first) / layout.segments;
+  parallel_balanced(rows / kGrain, threads, [&](std::size_t number, std::size_t count) {
+    work(Portion(layout, group, number, count));
+  });
 }
 
 // Where a part is in the vectors and in the buffers of a step.
@@ -292,9 +296,9 @@ bool keeps_messages(const WithoutCopies<T>&, Group) {
 template <class Step>
 void encode(const Step& step, Group group) {
   const bool keeps = keeps_messages(step, group);
-  on_threads(step.layout, group, [&](const Worker& worker) {
-    worker.for_owned_pieces([&](Part part) { clear_arrived(step, {step, group, part}, keeps); });
-    worker.for_all_pieces([&](Part part) {
+  on_threads(step.layout, group, [&](const Portion& portion) {
+    portion.for_owned_pieces([&](Part part) { clear_arrived(step, {step, group, part}, keeps); });
+    portion.for_all_pieces([&](Part part) {
       const Place<Step> place(step, group, part);
       encode_part(step, place, keeps);
       if (place.is_owned()) place.copy_own_message();
@@ -305,8 +309,8 @@ void encode(const Step& step, Group group) {
 template <class Step>
 void combine(const Step& step, Group group) {
   const bool keeps = keeps_messages(step, group);
-  on_threads(step.layout, group, [&](const Worker& worker) {
-    worker.for_owned_pieces([&](Part part) {
+  on_threads(step.layout, group, [&](const Portion& portion) {
+    portion.for_owned_pieces([&](Part part) {
       const Place<Step> place(step, group, part);
       if (place.rows() > 0) combine_part(step, place, keeps);
       if (keeps) place.keep_results();
@@ -319,9 +323,9 @@ double decode(const Step& step, Group group) {
   const bool keeps = keeps_messages(step, group);
   std::mutex mutex;
   double peak = 0;
-  on_threads(step.layout, group, [&](const Worker& worker) {
+  on_threads(step.layout, group, [&](const Portion& portion) {
     double own = 0;
-    worker.for_all_pieces(
+    portion.for_all_pieces(
         [&](Part part) { own = std::max(own, decode_part(step, {step, group, part}, keeps)); });
     const std::lock_guard lock(mutex);
     peak = std::max(peak, own);
