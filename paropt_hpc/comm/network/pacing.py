@@ -6,7 +6,7 @@ import functools
 import queue
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent import futures
 from typing import TYPE_CHECKING, Any
 
@@ -17,7 +17,7 @@ from paropt_hpc.comm.network.emulated_link import EmulatedLink, sleep_until
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-__all__ = ["DelayedSend", "send_over"]
+__all__ = ["DelayedSend", "send_in_this_thread", "send_over"]
 
 
 class _Thread:
@@ -73,6 +73,23 @@ class DelayedSend:
 def _deliveries() -> _Thread:
     """Return the thread that sends the delayed messages of this process, in order."""
     return _Thread()
+
+
+def send_in_this_thread(
+    link: EmulatedLink, sends: Sequence[tuple[int, Callable[[], Any]]]
+) -> list[Any]:
+    """Begin to send each message of so many bytes once it has passed the link; return the requests.
+
+    That is for a background thread, which has nothing else to do. Handing its messages to another
+    thread would take as long as a fast link does.
+    """
+    now = time.perf_counter()
+    passed = [link.outgoing.occupy(link.seconds(nbytes, 0), now) for nbytes, _ in sends]
+    requests = []
+    for moment, (_, send) in zip(passed, sends, strict=True):
+        sleep_until(moment + link.latency)
+        requests.append(send())
+    return requests
 
 
 def send_over(link: EmulatedLink | None, nbytes: int, send: Callable[[], MPI.Request]) -> Any:

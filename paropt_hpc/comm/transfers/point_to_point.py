@@ -20,7 +20,7 @@ from paropt_hpc.comm.core.buffers import as_bytes
 from paropt_hpc.comm.core.polling import Background
 from paropt_hpc.comm.core.request import ReceiveRequest, Request
 from paropt_hpc.comm.core.transport import Transport
-from paropt_hpc.comm.network.pacing import DelayedSend, send_over
+from paropt_hpc.comm.network.pacing import DelayedSend, send_in_this_thread, send_over
 
 __all__ = ["Message", "ReceiveRequest", "irecv", "isend"]
 
@@ -134,10 +134,18 @@ def swap(
     others = [*range(transport.rank + 1, transport.size), *range(transport.rank)]
     sends = [(rank, outgoing[rank]) for rank in others if outgoing[rank].size]
     receives = [(rank, incoming[rank]) for rank in reversed(others) if incoming[rank].size]
-    volume = (sum(buffer.size for _, buffer in each) for each in (sends, receives))
+    volume = [sum([buffer.size for _, buffer in each]) for each in (sends, receives)]
     with transport.guard:
-        batch = post(transport, Tag.SWAP, sends, receives)
-        transport.count_start(operation, began, *volume)
+        if (link := transport.options.link) and isinstance(idle, Background):
+            begin = partial(transport.entries.post, Tag.SWAP)
+            arriving = begin((), receives)
+            transport.count_start(operation, began, *volume)
+            idle.resting.set()
+            delayed = [(one[1].size, partial(begin, [one], ())) for one in sends]
+            batch = Message(transport, arriving, *send_in_this_thread(link, delayed))
+        else:
+            batch = post(transport, Tag.SWAP, sends, receives)
+            transport.count_start(operation, began, *volume)
         if idle is not None:
             batch.advance(idle)
         batch.wait(operation, background=idle is not None)

@@ -26,7 +26,7 @@ from paropt_hpc.kernels.few_bits import ROW
 
 _MIN_ROWS = 1024  # of a message, so that its bytes outweigh its calls
 _MAX_SEGMENTS, _IN_FLIGHT, _LATE_SECONDS = 16, 3, 5e-4
-_MIN_GROUPS = 4  # with fewer, too little would travel during the passes
+_GROUPS = 4  # about so many are needed for the messages to travel during the passes
 
 Swap = tuple[list[Array], list[Array]]  # what goes to each peer, and what comes from it
 
@@ -188,7 +188,7 @@ class Pipeline:
 
     def _groups_for(self, threads: int) -> list[_Group]:
         count = len(self._swaps)
-        length = max(1, min(threads, count // _MIN_GROUPS))
+        length = min(threads, -(-count // _GROUPS))
         if length not in self._groups:
             starts = range(0, count, length)
             self._groups[length] = [self._group(range(count)[i : i + length]) for i in starts]

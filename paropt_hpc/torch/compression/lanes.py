@@ -135,7 +135,9 @@ class HostLane(Lane):
         if job.mean is None or self.nodes.count < self.nodes.size:
             return super().average(job)
         arrays = list(map(as_array, job.gradients))
-        return job.mean.average(_padded(arrays, np.zeros(ROW, arrays[0].dtype)), job.setting)
+        if len(arrays) > 1:
+            arrays = _padded(arrays, np.zeros(ROW, arrays[0].dtype))
+        return job.mean.average(arrays, job.setting)
 
     def view(self, tensor: Tensor) -> Any:
         """Return a tensor as an array."""
