@@ -87,7 +87,8 @@ def texts() -> dict[str, str]:
             "Each cell has the time of a step with one thread, and the speedup by a second one. "
             f"Each column is a number of float32 entries. The step runs on {hardware(result)} as "
             "one of two nodes. Its peer's messages are played back from a recording, so that the "
-            "peer takes no core, and their time does not count."
+            "peer takes no core, and their time does not count. Each thread is bound to a core, "
+            "and the first one has just written the input."
         ),
         "real threads table": real_table(result["real"]),
         "replayed threads": wrapped(

@@ -56,7 +56,7 @@ def tune_training(
         trials=None if schedule == "halving" else trials,
         pruner=ASHA(settings.first, settings.factor) if schedule == "asha" else None,
         table=table,
-        part=(settings.part, settings.parts),
+        part=(settings.part, int(settings.parts)),
         ranks_per_trial=settings.ranks_per_trial,
         max_failures=settings.max_failures,
         observer=observer,
@@ -82,7 +82,7 @@ def _table(settings: TuneSection, space: Space) -> TrialTable:
 
 
 def _halving(settings: TuneSection, sampler: Sampler, epochs: int) -> Sampler:
-    if settings.parts > 1:
+    if settings.parts != 1:
         raise ConfigError(
             "tune.schedule = 'halving' compares all trials of a rung, which parts cannot; "
             "use 'asha', or leave tune.parts at 1"
