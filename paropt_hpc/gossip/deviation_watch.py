@@ -20,6 +20,7 @@ from paropt_hpc.gossip.options import Options
 from paropt_hpc.gossip.weights import stronger_rule
 from paropt_hpc.kernels import _cuda_vectors, device
 from paropt_hpc.kernels._array_list import Vector, read_range
+from paropt_hpc.kernels._finite import FINITE, worst_entry
 from paropt_hpc.kernels.arrays import Array
 
 KEY = "deviations"  # of its part of a state
@@ -176,9 +177,11 @@ class DeviationWatch:
         logging.getLogger(__name__).warning(_DIVERGES, _remedies(self._options))
 
     def _parts(self, vector: Vector) -> Iterator[Array]:
-        """Yield all entries but the metrics, on the host."""
+        """Yield all entries but the metrics, on the host; none if a quick pass finds all finite."""
         if device.is_device(vector):
             yield from self._parts_from_gpu(device.vector(vector))
+            return
+        if worst_entry(vector) == FINITE:
             return
         for start, end in self._counted_ranges.tolist():
             for first in range(start, end, _PART):
