@@ -51,12 +51,11 @@ def replayed_table(result: Result) -> str:
             row["nodes"],
             f"{1e3 * row['one_s']:.1f}",
             f"{1e3 * row['path_s']:.1f}",
-            f"{row['one_s'] / row['path_s']:.1f}",
         )
         for row in result["replayed"]
     ]
     many = f"{result['threads']} threads, ms"
-    return table(("step", "nodes", "one thread, ms", many, "speedup"), lines)
+    return table(("step", "nodes", "one thread, ms", many), lines)
 
 
 def speedup_on_link(row: Result, gbits: float) -> float:
@@ -98,7 +97,8 @@ def texts() -> dict[str, str]:
             f"each parallel loop, plus an assumed {1e6 * result['loop_s']:.0f} µs per loop. It "
             "leaves out MPI, the caches and the bandwidth of the memory, so it is optimistic. Each "
             "node has one rank and 10 million entries. The ResNet has 11 million, sent in 4 bits "
-            "over an emulated link, and the times of its two background threads are added."
+            "over an emulated link, and the times of its two background threads are added. "
+            "With one thread, the replayed time of `rtol` varies twofold between runs."
         ),
         "replayed threads table": replayed_table(result),
         "socket": wrapped(
