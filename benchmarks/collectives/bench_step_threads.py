@@ -110,12 +110,12 @@ def played_back(live: AveragerStep, again: AveragerStep) -> float:
 def pin_two_threads(kernels: Any) -> None:
     """Give the main thread and OpenMP's second one a core each, as a job's binding would."""
     first, second = sorted(os.sched_getaffinity(0))[:2]
-    before = set(os.listdir("/proc/self/task"))
+    before = set(Path("/proc/self/task").iterdir())
     kernels.set_openmp_threads(2)
     kernels.add(*np.ones((2, 1 << 22), np.float32))
     kernels.set_openmp_threads(1)
-    (worker,) = set(os.listdir("/proc/self/task")) - before
-    os.sched_setaffinity(int(worker), {second})
+    (worker,) = set(Path("/proc/self/task").iterdir()) - before
+    os.sched_setaffinity(int(worker.name), {second})
     os.sched_setaffinity(0, {first})
 
 

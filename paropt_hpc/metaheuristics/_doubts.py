@@ -1,6 +1,7 @@
 """The warnings that a search may report a success, and yet have missed what its user wants."""
 
 import logging
+from collections.abc import Callable
 
 import numpy as np
 
@@ -77,9 +78,12 @@ def warn_of_wide_bounds(space: Space, row: Rows, *, is_start: bool) -> bool:
 
 
 def warn_of_lost_schedule(
-    algorithm: AlgorithmConfig, space: Space, budget: Budget, islands: int
+    algorithm: AlgorithmConfig, space: Space, limits: Callable[[], Budget], islands: int
 ) -> None:
-    """Warn of each registered subclass whose base would have a schedule that fits the budget."""
+    """Warn of each registered subclass whose base would have a schedule that fits the budget.
+
+    Only then does it ask for the `limits`, which a sampler may bring along by itself.
+    """
     names = [algorithm.name] if isinstance(algorithm.name, str) else algorithm.name
     given = algorithm.model_extra or {}
     bases = {name: scheduled_base(name) for name in names}
@@ -87,7 +91,7 @@ def warn_of_lost_schedule(
         if base is None or LENGTHS[base] in given:
             continue
         unset = open_options([one or own for own, one in bases.items()], given)
-        options = fitted_options(unset, given, space, budget, islands)
+        options = fitted_options(unset, given, space, limits(), islands)
         if options.get(LENGTHS[base]):
             _log.warning(
                 "%r derives from %r, but only that name gets a schedule that fits the budget, so "

@@ -199,7 +199,7 @@ def _start(
 
 def warn_before_start(config: SearchConfig, space: Space, start: Rows | None) -> bool:
     """Warn of bounds and algorithms that would spoil a search; return whether the bounds would."""
-    warn_of_lost_schedule(config.algorithm, space, config.limits(), config.islands.count)
+    warn_of_lost_schedule(config.algorithm, space, config.limits, config.islands.count)
     return start is not None and warn_of_wide_bounds(space, start, is_start=True)
 
 

@@ -112,7 +112,7 @@ def test_segments_count_their_polls_and_waits_but_not_their_passes(world, clock,
         monkeypatch.setattr(
             pipeline.Pipeline,
             "run",
-            lambda own, *passes: run(own, *(clock.slowed(one, 100) for one in passes)),
+            lambda own, *given: run(own, *(clock.slowed(one, 100) for one in given[:3]), given[3]),
         )
         clock.slow_down(Message, "Test", [0.25, 0.5, 1])
         clock.slow_down(Message, "complete", [8, 2, 4])
