@@ -1,6 +1,7 @@
 """Sphinx configuration of the guide and reference."""
 
 import sys
+from importlib import import_module
 from importlib.metadata import version as package_version
 from pathlib import Path
 
@@ -33,6 +34,10 @@ html_css_files = ["phone.css", "tables.css"]
 exclude_patterns = ["_build"]
 
 SHOWN = outside.shown_files()
+
+# Autodoc rewrites the annotations of pydantic's base class, after which a table of settings that
+# takes further keys cannot be defined. The search would define its tables only on first use.
+import_module("paropt_hpc.metaheuristics.minimise")
 
 AUTODOC_OPTIONS = {
     "paropt_hpc": [":no-index:"],  # its names are also those of subpackages
