@@ -12,6 +12,7 @@ from paropt_hpc.kernels.few_bits import ROW
 from paropt_hpc.kernels.reference.changes import BLOCK, Senders, largest_peak, widen
 
 _PARTS = 8  # of a share, so that the scratch memory is small beside it
+_MOST_OF_ENTRY = 1 - 2**-9  # that an error takes away from a positive one
 _MIN_PART = 1 << 16  # entries
 
 
@@ -30,7 +31,11 @@ def recovered_source(copies: Copies, square: Array) -> Array:
         lines = source[part].reshape(-1, BLOCK)
         errors = widen(step["new error"][part]).reshape(-1, BLOCK)
         # A block that rests has kept an older error.
-        add(source[part], xp.where((lines != 0).any(axis=1, keepdims=True), errors, 0).ravel())
+        errors = xp.where((lines != 0).any(axis=1, keepdims=True), errors, 0)
+        # The message keeps a block without negative entries so, but the error may reach below zero.
+        is_unsigned = (lines >= 0).all(axis=1, keepdims=True)
+        errors = xp.where(is_unsigned & (errors <= -lines), -_MOST_OF_ENTRY * lines, errors)
+        add(source[part], errors.ravel())
     return source
 
 
