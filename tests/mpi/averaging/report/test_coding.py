@@ -10,7 +10,7 @@ from mpi4py import MPI
 
 from paropt_hpc import Averager
 from paropt_hpc.averaging import recorder
-from paropt_hpc.averaging.report import coding
+from paropt_hpc.averaging.report import coding, gathering
 from paropt_hpc.bench.cases import using_threads
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
@@ -26,6 +26,14 @@ IS_LAST = WORLD.rank == WORLD.size - 1
 
 @pytest.fixture
 def clock(monkeypatch):
+    counters = recorder.Recorder._counters
+
+    def without_waits(own):  # the native collectives count them by the real clock
+        _, sent, _, calls = counters(own)
+        return 0.0, sent, 0.0, calls
+
+    monkeypatch.setattr(recorder.Recorder, "_counters", without_waits)
+    monkeypatch.setattr(gathering, "_barrier_seconds", lambda _: 5e-6)
     return known_times(monkeypatch, recorder, coding)
 
 
@@ -77,7 +85,7 @@ def test_the_slowest_rank_decides_whether_a_fast_link_gains(stepped, kernels, sl
     kernels(slowest if IS_LAST else 0.1)
     with using_threads(3 if IS_LAST else 2):
         report = agreed(average.report())
-    assert report.options == options
+    assert report.options == options, str(report)
     assert "the encoding was timed with 3 threads" in report.remark
     assert str(report).count("timed with 3 threads") == 1
 
