@@ -110,7 +110,8 @@ class StartRule:
     def offer(self, row: Rows, f: float, violation: float) -> None:
         """Note the result of the guess, or an earlier one; the best becomes the anchor."""
         if self.leg == FIRST and f < math.inf and (violation, f) < tuple(self.score):
-            self.anchor, self.score = row.copy(), np.array([violation, f])
+            self.anchor = row.copy()
+            self.score = np.array([violation, f])
 
     def holds(self, samples: Samples) -> bool:
         """Note a generation; return whether the next is drawn at the anchor, with shorter steps."""
@@ -176,7 +177,8 @@ class StartRule:
 
     def widen(self) -> None:
         """Note that the wide leg begins."""
-        self.leg, self.is_holding = WIDE, False
+        self.leg = WIDE
+        self.is_holding = False
         self.moves += 1
 
 

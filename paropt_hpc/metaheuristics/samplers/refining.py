@@ -133,7 +133,8 @@ class Refining(Parzen):
         if step is not None:
             probes.has_won = True
             self._cma = self.__cma_at(probes.share(record.row), min(step, self.sigma))
-            self._paropt_apart, self._finished = {*self._suggested}, []
+            self._paropt_apart = {*self._suggested}
+            self._finished = []
         return True
 
     def tell(self, record: Record) -> None:
