@@ -128,7 +128,8 @@ class DeviationWatch:
         """Count a step, and return whether it has measured, which is collective."""
         self._steps += 1
         if self._steps < self._due:
-            self._look_if_due(target)
+            if self._steps >= self._next_look and self._comm.rank == 0:
+                self._look_if_due(target)
             return False
         if self._result is not None:
             update = deviations.updates_of(self._input, self._result, self._precisions)
@@ -139,7 +140,7 @@ class DeviationWatch:
                 return True
             self._update = update
         self._result = self._sample(target)
-        if self._seeks_divergence():
+        if self._comm.rank == 0 and self._seeks_divergence():  # spares the others a call
             self._look(self._result)
         return False
 

@@ -37,6 +37,11 @@ _MIN_PACE = 0.5
 _RATES = 5
 _MAX_PAUSE = 31  # steps; an odd number, since an unstable direction flips in every step
 
+# The methods of an array would reach these through functions of Python.
+_any = np.logical_or.reduce
+_largest = np.maximum.reduce
+_sum = np.add.reduce
+
 
 class Divergence:
     """Follows the growth of the parameters, from the start or from a `state_dict`.
@@ -90,18 +95,18 @@ class Divergence:
         if self._anchor is None:
             self._anchor = np.zeros_like(sample)
         is_finite = np.isfinite(sample)
-        self.has_lost_entries = bool(np.isfinite(self._anchor[~is_finite]).any())
+        self.has_lost_entries = bool(_any(np.isfinite(self._anchor[~is_finite])))
         # A short range, as that of float16, may end before all swings have been seen.
-        if not is_finite.any() or (self.has_lost_entries and self._has_swung(_MIN_SWINGS / 2)):
+        if not _any(is_finite) or (self.has_lost_entries and self._has_swung(_MIN_SWINGS / 2)):
             self.is_found = True
             return
         self.result = np.where(is_finite, sample, np.nan)
         self._anchor = np.where(is_finite, self._anchor, np.nan)
         is_used = np.isfinite(self._anchor)
         anchor = self._anchor[is_used]
-        unit = abs(anchor).max(initial=0)  # the squares must not overflow
+        unit = _largest(abs(anchor), initial=0)  # the squares must not overflow
         now = sample[is_used] / unit
-        if self._has_doubled(anchor / unit, now, step) if unit else sample[is_finite].any():
+        if self._has_doubled(anchor / unit, now, step) if unit else _any(sample[is_finite]):
             self._anchor = self.result
             self._anchor_step = step
             self._projection = 1.0
@@ -127,7 +132,7 @@ class Divergence:
     def _has_doubled(self, anchor: Values, now: Values, step: int) -> bool:
         """Note the projection, and count a doubling."""
         energy = _energy(anchor)
-        self._projection = min(self._projection, float((now * anchor).sum() / energy))
+        self._projection = min(self._projection, float(_sum(now * anchor) / energy))
         growth = _energy(now) / energy
         if growth < 4:
             return False
@@ -186,10 +191,10 @@ def _vector(stored: Any) -> Values | None:
 
 def _cosine(first: Values, second: Values) -> float:
     """Return NaN if a vector is zero or not finite."""
-    first = first / abs(first).max()
-    second = second / abs(second).max()
-    return float((first * second).sum() / np.sqrt(_energy(first) * _energy(second)))
+    first = first / _largest(abs(first))
+    second = second / _largest(abs(second))
+    return float(_sum(first * second) / np.sqrt(_sum(first * first) * _sum(second * second)))
 
 
 def _energy(values: Values) -> float:
-    return float(np.square(values).sum())
+    return float(_sum(np.square(values)))
