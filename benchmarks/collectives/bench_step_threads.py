@@ -39,7 +39,7 @@ from paropt_hpc.kernels import backend
 SOCKET = 16  # threads of the replay
 LOOP_SECONDS = 5e-6
 INSTANT_LINK = 8e11, 0.0  # which makes each rank of a process group a node
-# A rank takes the threads that it is told to, although its peer has the same cores.
+# A rank uses the requested number of threads, although its peer has the same cores.
 THREADS = {"PAROPT_FORCE_THREADS": "cores", "GOMP_SPINCOUNT": "300000"}
 
 

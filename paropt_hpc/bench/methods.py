@@ -110,7 +110,10 @@ class Methods(CheckedMethods):
         # By default OpenMP takes all cores that a rank may run on, also those of other ranks.
         self.own_threads = rank_threads() if requested_threads() else min(rank_threads(), cores)
         own = [self.own_threads, rank_threads(), cores]
-        self._threads, self._default_threads, self._cores = comm.gather_vectors(own).astype(int).T
+        of_ranks = comm.gather_vectors(own).astype(int)
+        self._threads = of_ranks[:, 0]
+        self._default_threads = of_ranks[:, 1]
+        self._cores = of_ranks[:, 2]
 
     def notes(self) -> list[str]:
         """Return what a reader must know about the threads."""

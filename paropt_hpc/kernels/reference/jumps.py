@@ -62,7 +62,9 @@ class Record:
         groups = (row.size - _COUNTERS) // (1 + 2 * GROUP)
         self.counters = row[:_COUNTERS]
         self.usual = row[_COUNTERS : _COUNTERS + groups]
-        self.source, self.mean = row[_COUNTERS + groups :].reshape(2, groups, GROUP)
+        samples = row[_COUNTERS + groups :].reshape(2, groups, GROUP)
+        self.source = samples[0]
+        self.mean = samples[1]
 
     @property
     def may_be_near(self) -> bool:

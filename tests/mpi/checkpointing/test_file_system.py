@@ -10,7 +10,7 @@ from file_requests import impatient, names, requests
 from paropt_hpc import Averager, Checkpointer
 from paropt_hpc.checkpointing import replacing
 from paropt_hpc.comm import Communicator
-from paropt_hpc.errors import CollectiveTimeout
+from paropt_hpc.errors import CollectiveTimeout, ParoptError
 from paropt_hpc.runs._file_waits import waiting_for_files
 from paropt_hpc.train import Config, train
 
@@ -57,7 +57,8 @@ def test_a_timeout_names_the_folder_once_all_ranks_have_arrived(world, has_arriv
 
     comm, error = Communicator(world), None
     if comm.rank or has_arrived:
-        with pytest.raises(Exception) as caught:  # noqa: PT011  (the first timeout ends the others)
+        # The first timeout ends the other ranks.
+        with pytest.raises((ParoptError, KeyError)) as caught:
             wait()
         error = caught.value
     texts = world.allgather(str(error) if isinstance(error, CollectiveTimeout) else "")

@@ -41,7 +41,9 @@ class Groups:
         self.is_on_host = xp is np
         if not self.is_on_host:
             allocate: Any = device.pinned if places.size else np.empty
-            self.source, self.mean = allocate(2 * places.size, dtype).reshape(2, places.size)
+            copies = allocate(2 * places.size, dtype)
+            self.source = copies[: places.size]
+            self.mean = copies[places.size :]
             self.all_of_copy = np.arange(places.size)
 
     def begin_copy(self, vector: Vector, sample: Array) -> None:

@@ -1,4 +1,4 @@
-"""What a program with arrays on GPUs is told: by its report, by warnings, and by errors."""
+"""The report, the warnings and the errors of a program with arrays on GPUs."""
 
 import cupy
 import numpy as np
