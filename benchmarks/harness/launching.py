@@ -37,10 +37,12 @@ def run_ranks(
     per_host: int = 1,
     emulated: bool = False,
     package: Path | None = None,
+    network: SlowNetwork | None = None,
 ) -> None:
     """Run a command as ranks of one thread; an `emulated` link is that of PAROPT_LINK.
 
     `package` is a folder with another installed version, which the ranks then import.
+    `network` has the hosts of several jobs, and takes the place of `link`.
     """
     folders = [
         str(Path(__file__).parents[1]),
@@ -49,6 +51,10 @@ def run_ranks(
     ]
     variables = {"PYTHONPATH": os.pathsep.join(filter(None, folders)), "PYTHONSAFEPATH": "1"}
     variables |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+    if network:
+        variables |= _YIELDING if ranks > len(os.sched_getaffinity(0)) else {}
+        network.mpiexec(mpiexec(), per_host, command, variables)
+        return
     if link and not emulated:
         check_rights()
         variables |= _YIELDING if per_host > len(os.sched_getaffinity(0)) else {}
@@ -75,6 +81,7 @@ def launch(
     emulated: bool = False,
     per_host: int = 1,
     package: Path | None = None,
+    network: SlowNetwork | None = None,
     with_torch: bool = True,
     **arguments: Any,
 ) -> Any:
@@ -85,7 +92,8 @@ def launch(
         module = f"{source.parent.name}.{source.stem}"
         call.write_text(json.dumps([module, function.__name__, arguments, with_torch]))
         command = [sys.executable, __file__, str(call)]
-        run_ranks(command, ranks, link, per_host=per_host, emulated=emulated, package=package)
+        hosts = {"per_host": per_host, "emulated": emulated, "network": network}
+        run_ranks(command, ranks, link, package=package, **hosts)
         return json.loads(call.with_name("result.json").read_text())
 
 

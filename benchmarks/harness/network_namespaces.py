@@ -48,6 +48,7 @@ class SlowNetwork:
         self._names = [f"{self._prefix}{address}" for address in self.addresses]
         self._switch = f"{self._prefix}switch"
         self._folder = tempfile.TemporaryDirectory(prefix="paropt-")
+        self._agent = self._launcher()  # once, since jobs may start side by side
         self._handler: object = None
 
     def __enter__(self) -> Self:
@@ -78,7 +79,7 @@ class SlowNetwork:
         if isinstance(ranks_per_host, int):
             ranks_per_host = [ranks_per_host] * len(self.addresses)
         hosts = ",".join(map("{}:{}".format, self.addresses, ranks_per_host))
-        agent = str(self._launcher())
+        agent = str(self._agent)
         if mpiexec.with_name("ompi_info").exists():
             launch = ["--prtemca", "plm_ssh_agent", agent]
             launch += ["--prtemca", "plm_ssh_no_tree_spawn", "1"]
