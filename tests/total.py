@@ -1,15 +1,23 @@
-"""Print the reasons of the skips, the failed tests and one total for all runs of `make test`.
+"""Print the reasons of the skips, the failed tests and one total for all jobs of a target of make.
 
     python tests/total.py FOLDER STATUS [REMARK]
 
-The runs have written to FOLDER by --outcomes (plugins/). STATUS is not 0 if one of them failed.
+The jobs have written to FOLDER by --outcomes (plugins/). STATUS is not 0 if one of them failed.
 """
 
 import sys
 from collections import Counter
 from pathlib import Path
 
-BEST_TO_WORST = ["for other ranks", "skipped", "xfailed", "passed", "unfinished", "failed"]
+BEST_TO_WORST = [
+    "for other ranks",
+    "skipped",
+    "xfailed",
+    "passed",
+    "not run",
+    "unfinished",
+    "failed",
+]
 
 
 def read_outcomes(folder: Path) -> dict[str, str]:
@@ -43,6 +51,8 @@ def main(folder: Path, status: int, *remarks: str) -> int:
         for case, outcome in sorted(outcomes.items())
         if outcome in ("unfinished", "failed")
     ]
+    if missed := sorted(case for case, outcome in outcomes.items() if outcome == "not run"):
+        faults.append(f"FAILED to reach {len(missed)} selected case(s), such as {missed[0]}")
     if (status or not outcomes) and not faults:
         faults = ["FAILED outside a test; see the output above"]
     counts = Counter(outcomes.values()).most_common()

@@ -7,6 +7,7 @@ import subprocess
 import uuid
 from pathlib import Path
 
+import job_records
 import pytest
 
 # Begins the reason of a skip that no installation can avoid. With --strict-skips any other fails: a
@@ -45,53 +46,18 @@ def pytest_addoption(parser):
     parser.addoption(
         "--outcomes", type=Path, metavar="FOLDER", help="record the outcomes for tests/total.py"
     )
-
-
-def reason_of(skip):
-    return " ".join(skip.longrepr[2].removeprefix("Skipped: ").split())
-
-
-def outcome_of(report):
-    if not report.skipped:
-        return report.outcome
-    if hasattr(report, "wasxfail"):
-        return "xfailed"
-    # Unlike a missing GPU, that is no excuse for a function that never runs.
-    return "for other ranks" if "MPI processes" in report.longrepr[2] else "skipped"
-
-
-class OutcomeLog:
-    """Writes each change of a case's outcome at once, so that a crash leaves the case's name."""
-
-    def __init__(self, folder):
-        folder.mkdir(parents=True, exist_ok=True)
-        self.file = (folder / f"{uuid.uuid4()}.tsv").open("w", buffering=1, encoding="utf-8")
-
-    def pytest_runtest_logstart(self, nodeid):
-        self.file.write(f"{nodeid}\tunfinished\n")
-
-    def pytest_runtest_logreport(self, report):
-        if report.when == "call" or not report.passed:
-            self.file.write(f"{report.nodeid}\t{outcome_of(report)}\n")
-        if report.skipped and not hasattr(report, "wasxfail"):
-            with Path(self.file.name).with_suffix(".skips").open("a", encoding="utf-8") as file:
-                file.write(f"{report.nodeid}\t{reason_of(report)}\n")
-
-    pytest_collectreport = pytest_runtest_logreport
-
-    def pytest_sessionfinish(self, session):
-        """One part of a run may be empty; tests/total.py fails if all are."""
-        if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
-            session.exitstatus = pytest.ExitCode.OK
-
-    def pytest_unconfigure(self):
-        self.file.close()
+    parser.addoption("--ranks", type=int, metavar="N", help="fail unless the MPI job has N ranks")
+    parser.addoption("--may-be-empty", action="store_true", help="pass if no test is selected")
 
 
 def pytest_configure(config):
-    # The workers of pytest-xdist report to the process that has started them.
-    if (folder := config.getoption("outcomes")) and not hasattr(config, "workerinput"):
-        config.pluginmanager.register(OutcomeLog(folder))
+    job_records.register(config, config.getoption("outcomes"), config.getoption("ranks"))
+
+
+def pytest_sessionfinish(session):
+    is_empty = session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED
+    if is_empty and session.config.getoption("may_be_empty"):
+        session.exitstatus = pytest.ExitCode.OK
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -105,7 +71,7 @@ def pytest_collection_modifyitems(config, items):
 
 def fail_unexpected_skip(report, config):
     if config.getoption("strict_skips") and report.skipped and not hasattr(report, "wasxfail"):
-        reason = reason_of(report)
+        reason = job_records.reason_of(report)
         if not is_expected(reason):
             report.outcome, report.longrepr = "failed", f"unexpected skip: {reason}"
     return report

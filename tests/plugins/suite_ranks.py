@@ -4,6 +4,7 @@ import io
 import os
 import sys
 import threading
+from contextlib import suppress
 
 import pytest
 
@@ -11,7 +12,10 @@ GRACE_SECONDS = 20  # from a failure until all ranks must have left its test
 
 
 def launched():
-    """Return the rank and the size that a launcher has given this process, without starting MPI."""
+    """Return the rank and the size that a launcher has given this process.
+
+    This starts MPI only for a job on ranks whose launcher has set none of the usual variables.
+    """
     for rank, size in (
         ("PMI_RANK", "PMI_SIZE"),
         ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE"),
@@ -19,6 +23,11 @@ def launched():
     ):
         if rank in os.environ and size in os.environ:
             return int(os.environ[rank]), int(os.environ[size])
+    if {"--with-mpi", "--marked=ranks"} & {*sys.argv}:
+        with suppress(ImportError, RuntimeError):  # without a library, the tests skip
+            from mpi4py.MPI import COMM_WORLD
+
+            return COMM_WORLD.rank, COMM_WORLD.size
     return 0, 1
 
 

@@ -63,6 +63,14 @@ def compile_yield(folder: Path) -> str:
     return str(library) if is_built else ""
 
 
+def has_ended(command: Command) -> bool:
+    """Return whether pytest has come to its end on all ranks. Status 0 does not prove that."""
+    ended = len([*command.outcomes.glob("*.ended")])
+    if ended != command.processes:
+        print(f"FAILED: {ended} of {command.processes} pytest process(es) ended", flush=True)
+    return ended == command.processes
+
+
 def run(command: Command, folder: Path) -> bool:
     """Return whether a command has passed."""
     if not all(map(install, sorted(command.needs))):
@@ -73,7 +81,7 @@ def run(command: Command, folder: Path) -> bool:
             return False
         environment["LD_PRELOAD"] = library
     print("==", command.heading, flush=True)
-    return succeeds(command.words, environment, command.folder)
+    return succeeds(command.words, environment, command.folder) and has_ended(command)
 
 
 def run_target(target: str, folder: Path) -> bool:
@@ -84,13 +92,10 @@ def run_target(target: str, folder: Path) -> bool:
         print("running the tests that need no PyTorch", flush=True)
         remarks.append("PyTorch could not be installed, so its tests have not run")
         plan = Plan(target, os.environ | {"WITHOUT_TORCH": "1"}, plan.machine)
-    if plan.outcomes:
-        shutil.rmtree(plan.outcomes, ignore_errors=True)
+    shutil.rmtree(plan.outcomes, ignore_errors=True)
     results = [run(command, folder) for command in plan.commands()]
     has_failed = not all(results) or bool(remarks and plan.variables["STRICT"])
-    if plan.outcomes:
-        return total.main(Path(plan.outcomes), int(has_failed), *remarks) == 0
-    return not has_failed
+    return total.main(plan.outcomes, int(has_failed), *remarks) == 0
 
 
 def show(targets: list[str]) -> None:

@@ -34,6 +34,8 @@ class Command(NamedTuple):
     folder: str
     needs: set[str]
     is_crowded: bool  # more processes than cores, for more than a moment
+    outcomes: Path  # the folder of its records
+    processes: int  # those that write records; none for a script
 
 
 def holds(condition: str, true_names: set[str]) -> bool:
@@ -92,20 +94,22 @@ class Plan:
         self.machine = machine
         self.variables = variables_of(target, given)
         folder = self.variables["OUTCOMES"] or f"{self.variables['VENV']}/outcomes"
-        self.outcomes = f"{folder}/{target}" if target in jobs.SUMMED else ""
+        self.outcomes = Path(folder, target).absolute()
+        self.is_narrowed = any(map(given.get, jobs.NARROWING))
 
     def commands(self) -> Iterator[Command]:
         """Yield the commands in their order."""
-        for job in filter(self._takes, jobs.JOBS[self.target]):
+        for number, job in enumerate(filter(self._takes, jobs.JOBS[self.target])):
             job = self._filled(job)
+            outcomes = self.outcomes / f"job-{number}"
             if SUITES[job.suite].start == "on ranks":
-                yield from self._on_ranks(job)
+                yield from self._on_ranks(job, outcomes)
             else:
-                yield self._on_its_own(job)
+                yield self._on_its_own(job, outcomes)
 
     def _takes(self, job: Job) -> bool:
         part = self.variables["GATE_PART"]
-        if part and self.target in jobs.SUMMED and part not in SUITES[job.suite].parts:
+        if part and self.target in jobs.DIVIDED and part not in SUITES[job.suite].parts:
             return False
         if job.suite == "torch-ranks" and self.variables["WITHOUT_TORCH"]:
             return False
@@ -117,7 +121,7 @@ class Plan:
         job = Job(*(field.format_map(self.variables) for field in job))
         return job._replace(ranks=job.ranks or suite.ranks)
 
-    def _on_ranks(self, job: Job) -> Iterator[Command]:
+    def _on_ranks(self, job: Job, outcomes: Path) -> Iterator[Command]:
         launcher = shlex.split(self.variables["PAROPT_MPIEXEC"] or "mpiexec")
         checks = job.check.split() if SUITES[job.suite].has_checking_mode else [""]
         for check, ranks in product(checks, job.ranks.split()):
@@ -125,27 +129,28 @@ class Plan:
             run = f"NP={ranks}"
             variables = {}
             if check:
-                heading += f", PAROPT_CHECK={check}"
+                heading += "" if check == "0" else ", in checking mode"
                 run += f"-CHECK={check}"
                 # Tests of failures leave receives open, of which UCX warns at the end of the job.
                 level = self.variables["UCX_LOG_LEVEL"] or "error"
                 variables = {"PAROPT_CHECK": check, "UCX_LOG_LEVEL": level}
             words = [*launcher, "-n", ranks, *self._python(job), "-m", "mpi4py", "-m", "pytest"]
-            words += [*ON_RANKS, *self._options(job, run)]
-            yield self._command(job, heading, words, variables)
+            words += [*ON_RANKS, *self._recording(outcomes / run, ranks), *self._options(job)]
+            yield self._command(job, heading, words, variables, outcomes / run, int(ranks))
 
-    def _on_its_own(self, job: Job) -> Command:
+    def _on_its_own(self, job: Job, outcomes: Path) -> Command:
         start = SUITES[job.suite].start
         words = self._python(job)
         if start == "as a script":
             words += [*shlex.split(job.options), job.paths]
-            return self._command(job, Path(words[-2]).name, words, {"NP": "2", "PYTHONPATH": ""})
+            variables = {"NP": "2", "PYTHONPATH": ""}
+            return self._command(job, Path(words[-2]).name, words, variables, outcomes, 0)
         words += ["-m", "pytest"]
         if start == "in workers":
             words += [*self._workers(job), "--dist", "worksteal"]
         paths = re.sub(r"--ignore \S+ | \S+\.py", "", job.paths)
-        words += self._options(job)
-        return self._command(job, f"{job.suite}: {paths}", words, {"NP": job.ranks})
+        words += [*self._recording(outcomes), *self._options(job)]
+        return self._command(job, f"{job.suite}: {paths}", words, {"NP": job.ranks}, outcomes, 1)
 
     def _python(self, job: Job) -> list[str]:
         return shlex.split(f"{SUITES[job.suite].prefix} {{PYTHON}}".format_map(self.variables))
@@ -162,7 +167,18 @@ class Plan:
         most = max(1, int(min(most, self.machine.free_bytes / WORKER_BYTES)))
         return ["-n", workers, f"--maxprocesses={most}"]
 
-    def _options(self, job: Job, run: str = "") -> list[str]:
+    def _recording(self, outcomes: Path, ranks: str = "") -> list[str]:
+        """Return the options of pytest by which a job accounts for its ranks and its tests."""
+        is_release = self.target == "test-release"
+        prefix = "--release-" if is_release else "--"
+        options = [f"{prefix}outcomes={outcomes}"]
+        if ranks:
+            options.append(f"{prefix}ranks={ranks}")
+        if self.is_narrowed and not is_release:
+            options.append("--may-be-empty")
+        return options
+
+    def _options(self, job: Job) -> list[str]:
         """Return the options of pytest that select tests and report on them."""
         markers = [SUITES[job.suite].marker, job.marks]
         if job.suite == "scripts":
@@ -174,17 +190,21 @@ class Plan:
             options += ["-k", job.name]
         if job.marked:
             options.append(f"--marked={job.marked}")
-        if self.outcomes:  # tests/total.py gives the summary
-            options += ["-rN", "-o", "console_output_style=classic"]
-            options.append(f"--outcomes={self.outcomes}/{run}")
-        if self.variables["STRICT"] or not self.outcomes:
+        options += ["-rN", "-o", "console_output_style=classic"]  # tests/total.py gives the summary
+        if self.variables["STRICT"] or not is_quick(job):
             options += ["--durations=10", "--durations-min=1"]
         if self.variables["STRICT"]:
             options += ["--strict-skips", "--strict-deprecations"]
         return [*options, *shlex.split(job.options), *shlex.split(job.paths)]
 
     def _command(
-        self, job: Job, heading: str, words: list[str], variables: dict[str, str]
+        self,
+        job: Job,
+        heading: str,
+        words: list[str],
+        variables: dict[str, str],
+        outcomes: Path,
+        processes: int,
     ) -> Command:
         words = [*shlex.split(SUITES[job.suite].wrapper.format_map(self.variables)), *words]
         folder = ""
@@ -193,7 +213,8 @@ class Plan:
             variables = {"PYTHONPATH": str(Path("tests/release").absolute())} | variables
         has_spare_cores = max(map(int, job.ranks.split())) <= min(2, self.machine.cores)
         is_crowded = SUITES[job.suite].may_preload and not (is_quick(job) and has_spare_cores)
-        return Command(heading, words, variables, folder, self._needs(job), is_crowded)
+        needs = self._needs(job)
+        return Command(heading, words, variables, folder, needs, is_crowded, outcomes, processes)
 
     def _needs(self, job: Job) -> set[str]:
         suite = SUITES[job.suite]

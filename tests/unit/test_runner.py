@@ -83,6 +83,22 @@ def test_two_ranks_are_crowded_on_one_core():
     assert all(one.is_crowded for one in commands("test", cores=1))
 
 
+@pytest.mark.parametrize("target", planning["jobs"].JOBS)
+def test_each_start_of_pytest_has_its_own_records_and_knows_its_size(target):
+    started = [one for one in commands(target) if "pytest" in one.words]
+    assert len({one.outcomes for one in started}) == len(started) > 0
+    for one in started:
+        words = [word.replace("--release-", "--") for word in one.words]
+        assert f"--outcomes={one.outcomes}" in words
+        size = words[words.index("-n") + 1] if "--with-mpi" in words else None
+        assert (f"--ranks={size}" in words, one.processes) == (bool(size), int(size or 1))
+
+
+@pytest.mark.parametrize(("given", "expected"), [({}, False), ({"K": "ring"}, True)])
+def test_only_a_narrowed_selection_may_leave_a_job_empty(given, expected):
+    assert {"--may-be-empty" in one.words for one in commands("test", **given)} == {expected}
+
+
 def test_a_part_that_does_not_exist_is_refused():
     with pytest.raises(SystemExit, match="GATE_PART=cpu is not known; use one of core"):
         commands("test", GATE_PART="cpu")
