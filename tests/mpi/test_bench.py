@@ -1,9 +1,11 @@
 """All ranks of `paropt bench` measure the same cases."""
 
+from unittest.mock import Mock
+
 import numpy as np
 import pytest
 
-from paropt_hpc.bench._comparisons import COLLECTIVES
+from paropt_hpc.bench._comparisons import COLLECTIVES, plain_calls
 from paropt_hpc.bench.collectives import Sweeps
 from paropt_hpc.bench.run import run_bench
 from paropt_hpc.bench.timing import Timer
@@ -17,8 +19,18 @@ pytestmark = pytest.mark.mpi
 def test_all_ranks_have_the_times_of_the_slowest(monkeypatch):
     monkeypatch.setattr("paropt_hpc.bench.run.LENGTHS", (5000,))
     with world() as comm:
-        rows = run_bench(comm, 1e-9).rows
+        measured = run_bench(comm, 1e-9)
+        rows = measured.rows
         assert len({*comm.gather_texts(str([row.median_s for row in rows]))}) == 1
+    about = measured.provenance
+    assert (about["ranks"], about["nodes"]) == (comm.size, comm.shape.nodes)
+    assert (about["mpi"] is None) == (comm.size == 1)
+    assert any(row.is_kernel for row in rows)
+    # The kernels have reached their only length, and a barrier has no length.
+    notes = (note for note in measured.notes if note.startswith("Longer vectors"))
+    short = [work for note in notes for work in note[:-1].partition("--seconds: ")[2].split("; ")]
+    titles = [one.title or name for name, one in COLLECTIVES.items() if name != "barrier"]
+    assert [work for work in short if "GPU" not in work] == (titles if comm.size > 1 else [])
     reductions = {row.candidate for row in rows if "all-reduce" in row.case}
     assert reductions == ({"ring", "auto", "MPI"} if comm.size > 1 else set())
     for row in rows:
@@ -61,9 +73,67 @@ def test_a_loss_gets_a_setting_that_has_run_for_this_collective(name):
     assert {loss.setting for loss in swept(name)[1]} == {expected.get(name)}
 
 
-@pytest.mark.medium
+@pytest.mark.ranks(2, 3)
 @pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("name", [name for name in COLLECTIVES if name != "barrier"])
+def test_the_bus_bytes_are_those_of_nccl_tests():
+    x = np.zeros(12_000, np.float32)
+    with world() as comm:
+        calls = {name: one.prepare(comm, x) for name, one in COLLECTIVES.items()}
+        others = comm.size - 1
+    part, neighbors = others / (others + 1), min(others, 2)
+    sums = "allreduce", "allreduce_rtol", "allreduce_zeros", "allreduce_4bit", "iallreduce"
+    rings = "gossip", "gossip_4bit", "gossip_exact", "neighbor_exchange_bytes"
+    shares = dict.fromkeys(calls, part) | {"broadcast": 1} | dict.fromkeys(rings, neighbors)
+    shares |= dict.fromkeys([*sums, "sparse_allreduce", "topk_2bit"], 2 * part)
+    assert {name: one.bus_share for name, one in calls.items()} == pytest.approx(shares)
+    compressing = "allreduce_rtol", "allreduce_zeros", "allreduce_4bit", "topk_2bit", "gossip_4bit"
+    sent = {name: shares[name] * x.nbytes for name in compressing}
+    sent["sparse_allreduce"] = 120 * (4 + 4) * others
+    found = {name: one.baseline_bytes for name, one in calls.items() if one.baseline_bytes}
+    assert found == pytest.approx(sent)
+    counts = {name: one.collectives_per_call for name, one in calls.items()}
+    assert counts == dict.fromkeys(calls, 1) | {"broadcast": 2, "gather": 2, "scatter": 2}
+    assert [name for name, one in calls.items() if not one.is_exact] == [*compressing[2:]]
+    assert [name for name, one in calls.items() if one.is_sparse] == ["topk_2bit"]
+    assert (calls["allreduce_zeros"].density, calls["allreduce"].density) == (0.01, 1)
+    assert (calls["allreduce_rtol"].rtol, calls["allreduce"].rtol) == (1e-4, 0)
+
+
+@pytest.mark.parametrize("name", ["broadcast", "gather", "scatter"])
+def test_the_first_and_the_last_rank_are_roots(name):
+    comm = Mock(size=5)
+    ours, _ = plain_calls(comm, "x", "y", "part")[name]
+    ours()
+    assert [call.args[-1] for call in getattr(comm, name).call_args_list] == [0, 4]
+
+
+def test_a_length_is_rounded_up_to_equal_parts_or_for_compression():
+    assert [COLLECTIVES["allgather"].fit(n, 5) for n in (11, 15)] == [15, 15]
+    assert [COLLECTIVES["topk_2bit"].fit(n, 5) for n in (11, 4097)] == [4096, 4097]
+    assert COLLECTIVES["broadcast"].fit(11, 5) == 11
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize(("n", "is_tried"), [(1 << 18, True), ((1 << 18) + 1, False)])
+def test_recursive_doubling_is_tried_up_to_1_mib(n, is_tried):
+    with world() as comm:
+        settings = COLLECTIVES["allreduce"].prepare(comm, np.empty(n, np.float32)).settings
+    assert ('algorithm="recursive_doubling"' in settings) == is_tried
+    assert 'algorithm="ring"' in settings
+
+
+ONE_OF_EACH_CHECK = "allreduce", "allreduce_rtol", "allreduce_4bit", "topk_2bit", "allgather_bytes"
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=() if name in ONE_OF_EACH_CHECK else pytest.mark.medium)
+        for name in COLLECTIVES
+        if name != "barrier"
+    ],
+)
 def test_a_collective_that_does_nothing_is_not_timed(monkeypatch, name):
     real = COLLECTIVES[name]
 

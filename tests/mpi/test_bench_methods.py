@@ -113,3 +113,34 @@ def test_it_prints_settled_times_and_settling_counts_toward_the_limit(monkeypatc
     assert "| quantized | quantized | 1 | 32 KiB | 8.00 | 40.0 | 5.00 | 24.0 |" in text
     assert "quantized: pays from 16 KiB on, with a speedup of 3.0 at 32 KiB" in text
     assert "The methods need more --seconds" in text
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize(
+    ("names", "kernels", "node_size", "expected"),
+    [
+        (["method_topk", "gather"], True, 1, [35, 0.8 * 90, 80]),
+        (["method_topk", "gather"], False, 1, [35, 90, 80]),
+        (["method_topk"], False, None, [100, 90, 80]),
+    ],
+)
+def test_methods_collectives_and_kernels_share_the_time(
+    monkeypatch, names, kernels, node_size, expected
+):
+    clock, limits, sizes = known_times(monkeypatch, run), [], []
+
+    def ascend(subjects, timer, seconds, lengths=(), **options):
+        limits.append(seconds)
+        sizes.append([4 * n for n in lengths])
+        clock.sleep(10)
+        return [[]] if "preparing" in options else []
+
+    monkeypatch.setattr(run, "_ascend", ascend)
+    monkeypatch.setattr(run.device, "count", lambda: 0)
+    monkeypatch.setattr(run.cuda_driver, "has_gpu", lambda: False)
+    with Communicator(WORLD, node_size=node_size) as comm:
+        run.run_bench(comm, 100, names, kernels=kernels)
+    assert limits == pytest.approx(expected)
+    mebibytes = [0.25, 1, 4, 16, 64] if node_size else [4]
+    assert [size / 2**20 for size in sizes[0]] == mebibytes
+    assert sizes[1] == [8, *(64 * 4**step for step in range(11))]

@@ -22,6 +22,19 @@ def test_each_record_has_a_line():
     ]
 
 
+def test_lists_are_records_too():
+    lines = json_text({"by": {"pairs": [[1, 2], [3]], "n": 4}}).splitlines()
+    assert lines[1:-1] == [
+        ' "by": {',
+        '  "pairs": [',
+        "   [1, 2],",
+        "   [3]",
+        "  ],",
+        '  "n": 4',
+        " }",
+    ]
+
+
 @pytest.mark.parametrize(
     "result",
     [{}, {1: {None: {}}, "b": []}, {'"\n': ([float("nan")], "µ\n", -0.0, float("inf"), 2**70)}],

@@ -1,13 +1,20 @@
 """`paropt bench`, and the timer that it shares with the benchmarks."""
 
 import json
+import re
 import sys
 from functools import partial
+from pathlib import Path
+from unittest.mock import MagicMock, Mock
 
 import pytest
+import typer
+from fake_clock import known_times
+from typer.testing import CliRunner
 
 from paropt_hpc.bench import output, run, screen
 from paropt_hpc.bench._advice import Loss
+from paropt_hpc.bench._comparisons import COLLECTIVES, METHODS
 from paropt_hpc.bench.timing import Seconds, Timer
 from paropt_hpc.cli import bench
 from paropt_hpc.comm import SerialCommunicator
@@ -145,3 +152,122 @@ def test_disturbed_timings_get_a_warning():
     assert not run.disturbance(steady, 0.01)
     assert "twice their minima" in run.disturbance(scattered, 0.01)
     assert "for a core for 50%" in run.disturbance(steady, 0.5)
+    assert not run.disturbance(steady, 0.1)
+    assert "for a core for 11%" in run.disturbance(steady, 0.11)
+
+
+def test_timings_are_disturbed_if_over_a_tenth_are_over_twice_their_minima():
+    rows = [run.Row("", "", "", False, median, 3, 8) for median in [6.1, 6.1] + 18 * [6]]
+    assert not run.disturbance(rows, 0)
+    assert ": 2 of 19 medians are more" in run.disturbance(rows[:-1], 0)
+
+
+@pytest.mark.parametrize(
+    ("cores", "load", "said"),
+    [(1, 5, ""), (1, 5.5, "The node is busy"), (0, 9, "There are more ranks than cores")],
+)
+def test_a_crowded_node_gets_a_warning(monkeypatch, cores, load, said):
+    monkeypatch.setattr(run, "cores_per_rank", lambda ranks: cores)
+    monkeypatch.setattr(run, "os", Mock(cpu_count=lambda: 4, getloadavg=lambda: (load, 99, 0)))
+    assert run._crowding(SerialCommunicator()).partition(",")[0] == said
+
+
+@pytest.mark.parametrize(("text", "seconds"), [(b"7000000000 2500000000 31", 2.5), (b"", 0)])
+def test_the_time_without_a_core_is_the_second_field_of_schedstat(monkeypatch, text, seconds):
+    monkeypatch.setattr(run, "Path", lambda name: Mock(read_bytes=lambda: text))
+    assert run._queued_seconds() == seconds
+
+
+@pytest.mark.parametrize(("seconds", "reached"), [(103, [2, 4]), (104, [2, 4, 12]), (47, [2])])
+def test_a_length_is_timed_if_preparing_and_five_turns_fit(monkeypatch, seconds, reached):
+    clock, timer = known_times(monkeypatch, run), Timer("")
+    budgets = []
+
+    def subject(n):
+        budgets.append(timer.budget_s)
+        clock.sleep(4)
+        timer.rows += [run.Row("", "", "", False, 9, part * n, n) for part in (0.25, 0.75)]
+
+    # After 2 entries, 4 s have passed and 2 * (12 + 5 * 2) s are needed; after 4 entries,
+    # 8 s and 3 * (12 + 5 * 4) s.
+    (found,) = run._ascend([subject], timer, seconds, (2, 4, 12), preparing=lambda: 12)
+    assert [rows[0].bytes for rows in found] == reached
+    shares = [seconds / 3 / 6, (seconds - 4) / 2 / 3, (seconds - 8) / 2]
+    assert budgets == pytest.approx(shares[: len(reached)])
+
+
+def test_the_notes_name_only_what_applies(monkeypatch):
+    monkeypatch.setattr(run.backend, "name", lambda: "native")
+    plain = run._notes(SerialCommunicator(), kernels=False)
+    assert plain[3:] == [run.ONE_RANK]
+    monkeypatch.setattr(run.backend, "name", lambda: "reference")
+    notes = run._notes(SerialCommunicator(), kernels=True)
+    assert notes[3].startswith("A kernel's GB/s")
+    assert notes[-1].startswith("These are the slow reference kernels")
+
+
+@pytest.fixture
+def command(tmp_path, monkeypatch):
+    """A function that runs the command as the first of 6 ranks, 3 on each node of 72 MiB."""
+    comm = MagicMock(rank=0, size=6, node_size=3, network=None)
+    comm.__enter__.return_value = comm
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(bench, "world", lambda: comm)
+    memory = {"SC_PHYS_PAGES": 72 * 256, "SC_PAGE_SIZE": 4096}
+    monkeypatch.setattr(bench, "os", Mock(sysconf=memory.get))
+    monkeypatch.setattr(run, "run_bench", Mock())
+    monkeypatch.setattr(output, "save", Mock())
+    monkeypatch.setattr(screen, "summary_of", lambda measured: "the summary")
+    app = typer.Typer()
+    app.command()(bench.bench_command)
+
+    def invoke(flags):
+        return CliRunner().invoke(app, flags.split(), catch_exceptions=False).output
+
+    invoke.comm = comm
+    return invoke
+
+
+EVERYTHING = [*COLLECTIVES, *METHODS]
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected", "kernels"),
+    [
+        ("", (60, EVERYTHING, ()), True),
+        ("--seconds 0.5", (0.5, EVERYTHING, ()), True),
+        ("--collectives gather --collectives methods", (60, ["gather", *METHODS], ()), False),
+        ("--sizes 1K:4K --sizes 8", (60, EVERYTHING, (2, 256, 1024)), False),
+        ("--collectives scatter --sizes 64 --kernels", (60, ["scatter"], (16,)), True),
+    ],
+)
+def test_the_flags_choose_what_is_measured(command, flags, expected, kernels):
+    command(flags)
+    run.run_bench.assert_called_once_with(command.comm, *expected, kernels=kernels)
+    _, folder = output.save.call_args.args
+    assert re.fullmatch(r"runs/bench-\d{8}-\d{6}", str(folder))
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_only_the_first_rank_prints_and_writes(command, rank):
+    command.comm.rank = rank
+    printed = command("--dir a/b")
+    assert ("the summary\nresults in a/b\n" in printed) == (rank == 0)
+    assert Path("a/b").is_dir() == output.save.called == (rank == 0)
+
+
+@pytest.mark.parametrize(
+    ("flags", "job", "said"),
+    [
+        ("--sizes 3M", {}, "from 1 B to 2 MiB here"),
+        ("--seconds 0", {}, "positive and finite, got 0"),
+        ("--seconds inf", {}, "positive and finite, got inf"),
+        ("--sizes 8", {"size": 1}, "collectives need several ranks"),
+        ("", {"network": "1 Gbit/s"}, "PAROPT_LINK slows"),
+    ],
+)
+def test_an_impossible_request_is_refused(command, flags, job, said):
+    command.comm.configure_mock(**job)
+    with pytest.raises(ConfigError, match=said):
+        command(flags)
+    assert not run.run_bench.called
