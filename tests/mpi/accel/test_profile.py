@@ -8,6 +8,7 @@ from fake_clock import known_times
 from mpi4py import MPI
 
 from paropt_hpc.accel import Intracomm, attachment, observing, profile, trials
+from paropt_hpc.accel.records import Route, Totals
 from paropt_hpc.comm import Communicator, communicator
 
 pytestmark = pytest.mark.ranks(2, only=True)
@@ -124,3 +125,10 @@ def test_the_calls_of_the_library_have_their_seconds_and_shares(world, clock, ve
     assert first.endswith(" 500.0 kB 3 4.500 37.5% - - Bcast")
     assert second.endswith(" - 3 1.200 10.0% - - Barrier")
     assert finding.startswith("The costliest is Bcast at ")
+
+
+@pytest.mark.parametrize(("seconds", "run"), [(3, "3.00 of 3.00"), (14, "14.00 of 10.00")])
+def test_the_trials_of_several_threads_leave_a_run_its_communication(clock, report, seconds, run):
+    Intracomm._paropt_profile.record(Route("Bcast"), 8, Totals(1, seconds, measuring=12))
+    clock.sleep(10)
+    assert report()[0] == f"the visible communication took {run} s on rank 0"

@@ -6,7 +6,9 @@ from dataclasses import replace
 import pytest
 from paropt_hpc.experiments.advisor import Machine, Workload, advise, layouts, ways
 
+from paropt_hpc.averaging.report import advisor
 from paropt_hpc.comm.network.cost_model import CostModel, Shape
+from paropt_hpc.exchange.quantized_topk.sender import link_bits
 from paropt_hpc.experiments.calibration import measure_workload, parse_bandwidth, parse_memory
 from paropt_hpc.train import load_config
 
@@ -114,6 +116,9 @@ def test_an_untuned_choice_is_predicted_and_reported():
     assert default.allreduce(20_000) > 1.2 * tuned.allreduce(20_000)
     assert any("tune-comm" in text and "ring" in text for text in advise(small, default).answers)
     assert not any("tune-comm" in text for text in advise(small, tuned).answers)
+    gain = default.allreduce(20_000) / tuned.allreduce(20_000)
+    assert f"all-reduce {gain:.1f} times as fast: ring" in advise(small, default).answers[3]
+    assert len(advise(WORK, default).answers) == 3  # long vectors take the ring anyway
 
 
 def test_a_workload_is_measured(tmp_path):
@@ -141,7 +146,14 @@ def test_a_slow_network_needs_compression(bandwidth, bits):
     assert advice.chosen.seconds < advice.chosen.to_loss < top_k.to_loss
     assert advice.ways[0].to_loss <= advice.chosen.to_loss
     assert advice.chosen.converges
-    assert "more steps" in advice.why
+    steps = {0.5: 1.16, 0.25: 1.48}[bits]
+    gain = named(advice.ways, "all-reduce").seconds / (steps * advice.chosen.seconds)
+    assert advice.why == (
+        f"{gain:.1f} times as fast as the dense all-reduce to a loss, "
+        f"in about {steps - 1:.0%} more steps"
+    )
+    for found in advice.ways, advice.layouts:
+        assert [way.to_loss for way in found] == sorted(way.to_loss for way in found)
 
 
 def best_of_few_bits(**changes):
@@ -225,6 +237,10 @@ def test_tensor_parallelism_stays_inside_a_node():
 def test_nothing_fits():
     advice = advise(WORK, machine(12.5e9, memory=1000.0))
     assert "nothing fits" in advice.why
+    assert advice.chosen.memory == min(way.memory for way in advice.layouts)
+    assert advice.answers[0] == (
+        "a replica needs 126 MB of memory, which does not fit the 1 kB of a device"
+    )
 
 
 def test_one_rank_has_no_communication():
@@ -237,7 +253,9 @@ def test_one_rank_has_no_communication():
     [
         ({}, "3,906 steps per epoch, 64 per rank"),
         ({"samples": 2000}, "few steps"),
+        ({"samples": 19 * 256}, "19 steps per epoch, 64 per rank and step: few steps"),
         ({"batch": 16}, "too few per rank"),
+        ({"batch": 30}, "7.5 per rank and step: too few per rank"),
     ],
 )
 def test_the_amount_of_data_is_judged(changes, text):
@@ -268,3 +286,197 @@ def test_memory_is_read():
     assert parse_memory("80GB") == 80e9
     assert parse_memory("512MiB") == 512 * 2**20
     assert math.isinf(machine(1.0).memory)
+
+
+# No two of these figures are equal: 6 nodes with 3 ranks each, and 20 samples for a rank.
+MODEL = replace(WORK, layers=10, states=2, batch=360, step_seconds=0.003, sample_seconds=0.0005)
+CLUSTER = Machine(Shape(18, 6, 3, 2, shares_memory=True), CostModel(1e-3, 2e7), tuned=True)
+COMPUTE = 0.003 + 20 * 0.0005
+REPLICA = 4 * 40e6 + 20 * 1e5
+LOSSES = CLUSTER.allreduce(16 * 18)
+DENSE = CLUSTER.allreduce(40e6)
+IN_NODE = CLUSTER.of(1, 3).allreduce(40e6)
+TOP_K = 1e5 * (4 + 8.1 / 8)  # bytes of a message
+
+
+def on_link(latencies, nbytes):
+    return latencies * 1e-3 + nbytes / 2e7
+
+
+def in_bits(bits):
+    return on_link(2, 2 * 5 / 6 * 1e7 * bits / 8)
+
+
+def in_2_bits(density, sizes):
+    return on_link(1 + (sum(sizes) > 4), link_bits(density, 2, sizes)[0] * 1e7 / 8)
+
+
+# The work beside the computing, the communication, further gradients in memory, and the steps.
+SYNCHRONOUS = {
+    "all-reduce": (0, DENSE, 0, 1),
+    "4 bits": (0.008 / 3, IN_NODE + in_bits(4.125), 1, 1.02),
+    "0.25 bits": (4 * 0.008 / 3, IN_NODE + in_bits(0.25), 1, 1.48),
+    "Top-k 1%": (0.004, on_link(6, 5 * 3 * TOP_K), 1, 4.3),
+    "Top-k 4%, 2 bits": (3 * 0.004, in_2_bits(0.04, [3] * 6), 1, 1.4),
+    "Top-k with scales": (1.3 * 0.004, IN_NODE + in_2_bits(0.1, [1] * 6), 1 / 3, 1.15),
+    "Top-k 1% by nodes": (0.004 / 3, IN_NODE + on_link(6, 5 * TOP_K), 1 / 3, 4.3),
+    "Top-k 4%, 2 bits by nodes": (0.004, IN_NODE + in_2_bits(0.04, [1] * 6), 1 / 3, 1.4),
+}
+DRIFTING = {
+    "local SGD, 8 steps": DENSE / 8,
+    "gossip, one peer": on_link(1, 3 * 40e6),
+    "gossip, ring": 2 * on_link(1, 40e6),
+    "gossip, ring of nodes": 2 * IN_NODE + 2 * on_link(1, 40e6),
+    "gossip, mesh of nodes": 2 * IN_NODE + 3 * on_link(1, 40e6),
+}
+
+
+def figures(way):
+    return way.seconds * (1 - way.communication), way.seconds * way.communication, way.memory
+
+
+def test_every_way_on_a_cluster_has_its_time_and_memory():
+    found = {way.name: way for way in ways(MODEL, CLUSTER)}
+    assert found.keys() == {*SYNCHRONOUS, *DRIFTING, "accumulate 4", "parameter server"}
+    for name, (work, talk, gradients, steps) in SYNCHRONOUS.items():
+        expected = COMPUTE + work, talk + LOSSES, REPLICA + gradients * 40e6
+        assert figures(found[name]) == pytest.approx(expected), name
+        assert (found[name].steps, found[name].converges) == (steps, True), name
+    for name, talk in DRIFTING.items():
+        assert figures(found[name]) == pytest.approx((COMPUTE, talk + LOSSES / 8, REPLICA)), name
+        assert not found[name].converges, name
+    server = found["parameter server"]
+    assert server.seconds == pytest.approx(17 * on_link(1, 3 * 40e6))
+    assert figures(server)[0] == pytest.approx(0.003 + 360 / 17 * 0.0005)
+    assert (server.steps, server.converges) == (1.1, False)
+
+
+def test_the_remarks_belong_to_their_ways():
+    remarks = {way.name: way.remark for way in ways(MODEL, CLUSTER)}
+    assert remarks["accumulate 4"].startswith("like a batch of 1440:")
+    assert remarks["4 bits"].startswith("about 2% more steps; in an Averager: method='quantized'")
+    assert remarks["0.25 bits"].startswith("about 48% more steps, by Top-k after a warm-up of 100")
+    assert remarks["parameter server"].startswith("about 10% more steps")
+    assert "and 15% with Adam" in remarks["Top-k with scales"]
+    for words, name in {
+        "method='quantized'": "4 bits",
+        "method='gossip'": "gossip, mesh of nodes",
+        "like a mesh of 6": "gossip, mesh of nodes",
+        "with tuned Adam": "gossip, ring",
+    }.items():
+        assert [one for one in remarks if words in remarks[one]] == [name]
+
+
+def test_an_averager_gets_the_arguments_of_each_way_and_sends_no_losses():
+    found = {way.name: (way, options) for way, options in advisor.averager_ways(MODEL, CLUSTER)}
+    assert found.keys() == SYNCHRONOUS.keys()
+    assert found["all-reduce"][0].seconds == pytest.approx(COMPUTE + DENSE)
+    assert found["Top-k 1% by nodes"][1] == {"density": 0.01, "hierarchical": True}
+
+
+@pytest.mark.parametrize(
+    ("updates", "bits_start", "top_k_start"), [(400, 1 / 4, 3 / 40), (20, 1, 1)]
+)
+def test_a_warm_up_counts_by_its_share_of_the_run(updates, bits_start, top_k_start):
+    found = ways(replace(MODEL, updates=updates, layers=2), CLUSTER)
+    fewest = [way for way in found if "few-bits" in way.settings][1]
+    usual = in_bits(float(fewest.name.split()[0]))
+    talk = LOSSES + IN_NODE + usual + bits_start * (in_bits(2.25) - usual / 2)
+    # Only two ranks of a node have a layer to work on.
+    assert figures(fewest)[:2] == pytest.approx((COMPUTE + 4 * 0.008 / 2, talk))
+    streaming = (in_2_bits(0.04, [3] * 6) - 2e-3) * (1 + 3 * top_k_start)
+    assert figures(named(found, "Top-k 4%, 2 bits"))[1] == pytest.approx(LOSSES + 2e-3 + streaming)
+
+
+def test_top_k_needs_one_round_on_up_to_four_nodes():
+    four = CLUSTER.of(4, 1)
+    way = named(ways(MODEL, four), "Top-k with scales")
+    talk = four.allreduce(64) + in_2_bits(0.08, [1] * 4)
+    assert figures(way)[:2] == pytest.approx((0.003 + 90 * 0.0005 + 1.5 * 1.3 * 0.004, talk))
+
+
+def test_ranks_of_one_node_use_no_link():
+    node = CLUSTER.of(1, 3)
+    assert node.shape == Shape(3, 1, 3, 2, shares_memory=True)
+    assert node.message(4e6) == pytest.approx(1e-6 + 4e6 / 2e9)
+    found = ways(MODEL, node)
+    talk = node.allreduce(48) + 2e-6 + 2 * 2 / 3 * 1e7 * 4.125 / 8 / 2e9
+    assert figures(named(found, "4 bits"))[:2] == pytest.approx((0.063 + 0.008, talk))
+    assert "Top-k with scales" not in {way.name for way in found}
+
+
+@pytest.mark.parametrize(("samples", "converges"), [(20 * 1440, True), (20 * 1440 - 1, False)])
+def test_accumulation_needs_twenty_updates_in_an_epoch(samples, converges):
+    found = ways(replace(MODEL, samples=samples), CLUSTER)
+    assert named(found, "accumulate 4").converges == converges
+
+
+def test_every_layout_on_a_cluster_has_its_time_and_memory():
+    tensor = 10 * CLUSTER.of(1, 3).allreduce(60 * 1e4) + CLUSTER.of(6, 1).allreduce(40e6 / 3)
+    stages = 2 * 32 * on_link(1, 3 * 180 / 32 * 1e4) + CLUSTER.allreduce(5e6)
+    expected = {
+        "DDP": (COMPUTE, DENSE, REPLICA),
+        "FSDP2": (COMPUTE, 1.5 * DENSE, 160e6 / 18 + 4e6 + 20 * 1e5),
+        "tensor, 3 ranks": (COMPUTE, tensor, 160e6 / 3 + 60 * 1e5),
+        "8 stages, 32 microbatches": (COMPUTE * 39 / 32, stages, 160e6 / 8 + 180 / 32 * 1e5),
+    }
+    found = layouts(MODEL, CLUSTER)
+    assert [way.name for way in found] == list(expected)
+    for way in found:
+        assert figures(way) == pytest.approx(expected[way.name]), way.name
+
+
+@pytest.mark.parametrize(("memory", "stages"), [(math.inf, 2), (50e6, 4), (1.0, 8)])
+def test_the_stages_are_the_fastest_that_fit_or_else_the_most(memory, stages):
+    latent = replace(CLUSTER, costs=CostModel(1e-3, 1e12), memory=memory)
+    assert layouts(MODEL, latent)[-1].name == f"{stages} stages, {4 * stages} microbatches"
+
+
+@pytest.mark.parametrize("share", [0.29, 0.31])
+def test_a_change_is_advised_above_30_percent_of_communication(share):
+    compute = (DENSE + LOSSES) * (1 / share - 1)
+    advice = advise(replace(MODEL, step_seconds=compute, sample_seconds=0), CLUSTER)
+    assert (advice.chosen.name == "all-reduce") == (share < 0.3)
+    assert advice.answers[1] == (
+        f"a dense step takes {compute / (1 - share):.3g} s, {share:.0%} of it communication"
+    )
+
+
+def test_the_answers_at_their_limits():
+    advice = advise(replace(MODEL, batch=144, samples=2880), replace(CLUSTER, memory=160.8e6))
+    assert advice.answers[0].endswith("which fits the 161 MB of a device")
+    assert advice.chosen.name == "all-reduce"  # nothing else that converges fits
+    assert advice.answers[2] == "2,880 samples: 20 steps per epoch, 8 per rank and step"
+    # A dense all-reduce sends 5/3 vectors, and Top-k 5 messages of 1.25% for each rank.
+    assert "on a ring 1.2 and 1.2" in advice.answers[3]
+    assert "up to 0.113 and 0.0376;" in advice.answers[3]
+
+
+@pytest.mark.parametrize(
+    ("options", "nodes", "steps"),
+    [
+        ({}, 4, 1),
+        ({"bits": 8}, 4, 1.01),
+        ({"density": 0.1}, 4, 4.3),
+        ({"density": 0.1, "bits": 2}, 4, 1.4),
+        ({"method": "topk"}, 4, 1.1),
+        ({"method": "topk", "density": 0.08}, 4, 1.15),
+        ({"method": "topk", "density": 0.07}, 4, 1.4),
+        ({"method": "gossip"}, 8, 1.02),
+        ({"method": "gossip"}, 9, 1.11),
+        ({"method": "gossip"}, 11, 1.45),
+        ({"topology": "ring", "hierarchical": True}, 8, 1.02),
+        ({"topology": "ring"}, 3, 1.45),
+        ({"topology": "mesh", "overlap": True}, 4, 1.11 * 1.2),
+    ],
+    ids=str,
+)
+def test_the_steps_to_a_loss(options, nodes, steps):
+    assert advisor.steps_of(options, CLUSTER.of(nodes, 3).shape) == steps
+
+
+def test_sizes_and_times_have_three_digits():
+    sizes = map(advisor.written_size, [999, 1000, 23_456, 3.456e6, 456.7e9, 5.678e12])
+    assert list(sizes) == ["999 B", "1 kB", "23.5 kB", "3.46 MB", "457 GB", "5.68 TB"]
+    times = map(advisor.written_time, [12.34, 1, 0.2346, 1e-3, 34.56e-6])
+    assert list(times) == ["12.3 s", "1 s", "235 ms", "1 ms", "34.6 us"]

@@ -10,6 +10,7 @@ from paropt_hpc import Averager
 from paropt_hpc.averaging import recorder
 from paropt_hpc.averaging.by_exchange import ByExchange
 from paropt_hpc.averaging.report import Report
+from paropt_hpc.averaging.report.forms import share_of
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.network import emulated_link
 from paropt_hpc.exchange._mean import Sending
@@ -144,6 +145,15 @@ def test_a_loop_keeps_the_copies_that_it_needs(link, monkeypatch, needs_copies):
     assert ("a trade is" in found.remark) == (not needs_copies)
     assert ("a trade-off is" in str(found)) == (not needs_copies)
     assert found.options == {"method": "quantized"}
+
+
+def test_the_share_of_a_method_is_what_it_sends_with_its_exact_arrays(link):
+    arrays = [np.ones(1 << 14), *np.ones((20, 3))]
+    average = Averager(link.comm)
+    average(arrays)
+    sent = ((1 << 14) + 20 * 128) * 4.125 / 8 + 60 * 8  # each short array also fills a block
+    share = share_of(average._engine, {"method": "quantized"})
+    assert share == pytest.approx(sent / (8 * (60 + (1 << 14))))
 
 
 def test_a_report_of_an_earlier_release_prints():

@@ -17,3 +17,14 @@ def test_one_crowded_rank_is_named(comm, monkeypatch, count):
     with limits(count if comm.rank == comm.size - 1 else 1, "blas"):
         text = str(average.report())
     assert (f"BLAS threads can slow the steps: rank {comm.size - 1} has 2" in text) == (count == 2)
+
+
+def test_the_first_crowded_rank_is_named_with_its_cores(comm, monkeypatch):
+    first = comm.size // 2
+    monkeypatch.setattr(threads, "cores_per_rank", lambda _: 3 + comm.rank)
+    monkeypatch.setattr(threads, "blas_threads", lambda: 3 + comm.rank + 5 * (comm.rank >= first))
+    cores = 3 + first
+    expected = (
+        f"rank {first} has {cores + 5}, but cores for {cores}, so set OMP_NUM_THREADS={cores} "
+    )
+    assert expected in threads.crowding(comm)

@@ -77,6 +77,20 @@ def test_short_arrays_beside_a_sparse_one_count_in_full(nodes):
     assert 1e3 * promised == pytest.approx(report_of(Averager(nodes)).link_bytes, rel=0.3)
 
 
+def test_the_bytes_are_exact_if_all_lines_are_alike(nodes):
+    x = np.zeros((N // 16, 16), "f4")
+    x[:, nodes.rank % 4] = 1
+
+    def report_of(average):
+        for _ in range(4):
+            average(x)
+        return average.report()
+
+    lossy = report_of(Averager(nodes, bits=8))
+    promised = float(re.search(r"would send about (\S+) kB", lossy.remark)[1])
+    assert 1e3 * promised == pytest.approx(report_of(Averager(nodes)).link_bytes, rel=0.02)
+
+
 def test_without_skipping_the_tolerance_stays(world, monkeypatch):
     monkeypatch.setenv("PAROPT_SKIP_ZEROS", "0" if world.rank else "1")
     with Communicator(world, node_size=1) as comm:

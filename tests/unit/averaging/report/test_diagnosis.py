@@ -5,7 +5,14 @@ import pytest
 
 from paropt_hpc.averaging.report import Report
 from paropt_hpc.averaging.report.advisor import steps_of
-from paropt_hpc.averaging.report.diagnosis import Graph, Load, replayed_waiting, split
+from paropt_hpc.averaging.report.diagnosis import (
+    Graph,
+    Load,
+    evened,
+    find_straggler,
+    replayed_waiting,
+    split,
+)
 from paropt_hpc.averaging.report.recommendation import Measured, applied, recommend
 from paropt_hpc.comm.network.cost_model import Shape
 
@@ -43,6 +50,66 @@ def test_planted_faults_are_found(case, graph):
     assert found.transfer == pytest.approx(transfers.mean())
     assert sum(found[:4]) == pytest.approx((computing + inside).mean())
     assert (found.variation is not None) == case.endswith("link")
+
+
+@pytest.mark.parametrize(
+    ("waiting", "encoding", "transfer", "diagnosis", "slow_rank"),
+    [
+        (0, 12, 17, "computation", None),
+        (0, 12, 19, "slow link", None),
+        (0, 19, 12, "encoding", None),
+        (9, 2, 3, "computation", None),
+        (11, 2, 15, "slow rank", 4),
+        (20, 12, 25, "slow link", 4),
+        (20, 25, 12, "encoding", 4),
+        (26, 12, 25, "slow rank", 4),
+    ],
+)
+def test_the_percentages_of_a_step_decide(waiting, encoding, transfer, diagnosis, slow_rank):
+    computation = 100 - waiting - encoding - transfer
+    computing = np.full((5, RANKS), computation - waiting / 5)
+    computing[:, 4] = computation + waiting
+    found = split(computing, 100 - computing, np.full(RANKS, encoding), None)
+    assert found[:4] == pytest.approx((computation, waiting, encoding, transfer))
+    assert (found.diagnosis, found.slow_rank) == (diagnosis, slow_rank)
+    assert (found.variation is None) == (transfer < 10)
+
+
+@pytest.mark.parametrize(("spread", "diagnosis"), [(0.29, "slow link"), (0.31, "unsteady link")])
+def test_the_variation_is_the_deviation_over_the_mean(spread, diagnosis):
+    inside = np.resize([4 - 4 * spread, 4 + 4 * spread], (RANKS, 6)).T
+    found = split(np.ones((6, RANKS)), inside, np.zeros(RANKS), None)
+    assert (found.variation, found.diagnosis) == (pytest.approx(spread), diagnosis)
+    assert split(np.ones((4, RANKS)), inside[:4], np.zeros(RANKS), None).variation is None
+
+
+def test_the_straggler_is_compared_by_step_with_the_median_of_the_others():
+    assert find_straggler([50, 20, 18, 12, 4], [0, 10, 2, 4, 1]) == (2, 3)
+    assert find_straggler([10, 13], [1, 1]) == (1, 1.3)
+    assert find_straggler([10, 12.9], [1, 1]) is None
+    assert find_straggler([0, 5], [1, 1]) is None
+    assert find_straggler([3, 5], [0, 1]) is None
+    assert find_straggler([0.25, 0.5], [1, 1]) == (1, 2)
+
+
+def test_steps_with_more_calls_are_brought_to_the_mean_transfer():
+    seconds = np.array([[1.0, 2], [9, 7], [3, 4], [9, 10]])
+    assert evened(seconds, np.array([0, 2, 0, 2])).tolist() == [[4, 5], [6, 4], [6, 7], [6, 7]]
+
+
+def test_a_rank_waits_for_its_sources_of_each_step():
+    graph = Graph([[[1], [], []], [[], [], [0]]], [[0], [1], [2]])
+    work = np.array([[1.0, 7, 2], [4, 1, 6]])
+    assert replayed_waiting(work, graph).tolist() == [6 / 3, 3 / 3]
+
+
+@pytest.mark.parametrize(("other", "named"), [(1.9, 2), (2.1, None)])
+def test_a_stalling_rank_is_named_if_it_has_four_fifths_of_the_stalls(other, named):
+    computing = np.full((10, RANKS), 2.0)
+    computing[3, 2] += 8
+    computing[6, 4] += other
+    found = split(computing, stays(computing, np.zeros(10), None), np.zeros(RANKS), None)
+    assert (found.diagnosis, found.slow_rank) == ("stalls", named)
 
 
 @pytest.mark.parametrize("cause", ["bytes", "collectives", "the link"])
