@@ -15,7 +15,8 @@ from paropt_hpc.bench.screen import summary_of
 from paropt_hpc.cli import advise, machine
 from paropt_hpc.cluster import selftest
 from paropt_hpc.comm import Communicator, measure
-from paropt_hpc.comm.network.cost_model import Table
+from paropt_hpc.comm.network.cost_model import Table, shape_key
+from paropt_hpc.errors import ConfigError
 from paropt_hpc.experiments import calibration
 from paropt_hpc.train.step import TrainingStep
 
@@ -112,6 +113,9 @@ def test_tune_comm_prints_and_stores_the_medians_of_the_slowest_rank(
     clock.slow_down(comm, "allreduce", cost)
     clock.slow_down(comm, "barrier", 1)
     monkeypatch.setattr(machine, "measure", partial(measure.measure, sizes=(4, 10**6), repeats=3))
+    earlier = Table({"other": [(8, "ring")], shape_key(comm.shape): [(8, "mpi")]})
+    (tmp_path / "table.json").write_text(earlier.to_json())
+    world.barrier()
     machine.tune_comm()
     _, heads, _, short, long, *_ = printed()
     assert heads == "bytes mpi recursive_doubling ring halving_doubling"
@@ -119,6 +123,7 @@ def test_tune_comm_prints_and_stores_the_medians_of_the_slowest_rank(
     assert long == "1,000,000 900.0 us 800.0 us 540.0 us 700.0 us"
     table = world.bcast(None if comm.rank else Table.load(tmp_path / "table.json"))
     assert [table.choose(n, comm.shape) for n in (2000, 2004)] == ["recursive_doubling", "ring"]
+    assert table.choices["other"] == [(8, "ring")]
     # Doubling takes one latency, and the ring two and the time for 1 MB.
     assert table.link(comm.shape) == pytest.approx((20e-6, 10**6 / 500e-6))
 
@@ -177,3 +182,10 @@ def test_advise_predicts_from_the_medians_of_steps_and_sums(printed, tmp_path, m
     assert link == pytest.approx((1e-3, 1e6), rel=0.01)
     # A rank computes 60 samples in 80 ms, and the ring takes two latencies and sends 19 kB.
     assert "- a dense step takes 101 ms, 21% of it communication" in lines
+
+
+@pytest.mark.parametrize("option", ["nodes", "ntasks_per_node", "latency"])
+def test_advise_refuses_a_description_of_the_network_that_it_measures(printed, tmp_path, option):
+    (config := tmp_path / "run.toml").touch()
+    with pytest.raises(ConfigError, match=f"--{option.replace('_', '-')} needs --network"):
+        advise.advise_command(config, **{option: 3})

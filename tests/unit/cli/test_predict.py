@@ -305,3 +305,48 @@ def test_arrays_of_times_are_predicted_to_the_second(paropt):
     paropt("train t.npz")
     found, _ = ask(paropt, "a\n1700000100\n1700000130\n")
     assert [*map(float, found)] == pytest.approx([100, 130], abs=8)
+
+
+def test_the_flags_say_how_to_read_the_file(paropt):
+    train_on(paropt, str, lambda v: ("low", "high")[v > 50])
+    Path("new.csv").write_text("name;a\nЩи;12,000\n", "cp1251")
+    out = paropt("predict runs/t new.csv --encoding cp1251 --decimal ,").out
+    assert out.splitlines()[1] == "Щи;12,000;low"
+    out = paropt("predict runs/t new.csv --encoding cp1251 --decimal .").out
+    assert out.splitlines()[1].endswith(";high")
+    book = openpyxl.Workbook()
+    for name, value in (("first", 12), ("second", 88), ("third", 20)):
+        sheet = book.create_sheet(name)
+        sheet.append(["a"])
+        sheet.append([value])
+    book.save("new.xlsx")
+    assert paropt("predict runs/t new.xlsx --sheet second").out == "a,predicted_y\n88,high\n"
+    totals = "name,a\nx,30\ny,40\nTotal,70\n"
+    assert ask(paropt, totals)[0] == ["low", "low", ""]
+    assert ask(paropt, totals, "--all-rows")[0] == ["low", "low", "high"]
+
+
+@pytest.fixture
+def parts(monkeypatch):
+    """Return the pieces of text that stand for the predictions."""
+    texts = []
+    monkeypatch.setattr("paropt_hpc.cli.predict.load_model", str)
+    monkeypatch.setattr("paropt_hpc.cli.predict.predict_file", lambda *_, **__: texts)
+    return texts
+
+
+@pytest.mark.parametrize(("head", "mark"), [("size\n", ""), ("größe\n", "\ufeff")])
+def test_a_new_file_has_a_byte_order_mark_only_at_its_start(paropt, parts, head, mark):
+    parts += [head, "süß\n"]
+    assert paropt("predict run new.csv -o out.CSV").out == "predictions in out.CSV\n"
+    assert "out.CSV exists already" in paropt("predict run new.csv --output out.CSV", 2).err
+    assert Path("out.CSV").read_bytes() == f"{mark}{head}süß\n".encode()
+    assert "got out.xlsx; use out.csv" in paropt("predict run new.csv -o out.xlsx", 2).err
+
+
+@pytest.mark.parametrize(("rank", "expected"), [("0", "a\nb\n"), ("1", "")])
+def test_only_rank_0_predicts(paropt, parts, monkeypatch, rank, expected):
+    parts += ["a\n", "b\n"]
+    monkeypatch.setenv("PMI_RANK", rank)
+    monkeypatch.setenv("PMI_SIZE", "2")
+    assert paropt("predict run new.csv").out == expected

@@ -363,3 +363,120 @@ def test_a_silent_controller_frees_no_folder(slurm, tmp_path):
         submission.check_folder(tmp_path)
     slurm.configure(error="", **FORGOTTEN)
     submission.check_folder(tmp_path)
+
+
+def script_lines(path):
+    return Path(path).read_text().replace(" \\\n  ", " ").splitlines()
+
+
+def test_each_flag_has_its_line_in_the_script(submit, slurm):
+    slurm.configure(nodes={"n[1-4]": {"cpus": 64, "gres": "gpu:8"}})
+    Path("a.toml").write_text('train.device = "gpu"')
+    options = {"nodes": 3, "ntasks-per-node": 5, "cpus-per-task": 7, "gpus-per-node": 2}
+    options |= {"time": "01:30:00", "array": "2-9%4", "partition": "cpu", "account": "lab"}
+    options |= {"qos": "high", "constraint": "ib", "mem": "8G"}
+    flags = [f"--{name}={value}" for name, value in options.items()]
+    further = "--run-dir=own", "--setup=module load a", "--signal-before=45", "--dry-run"
+    assert submit("a.toml", *flags, *further)[0] == 0
+    lines = script_lines("own/job.sbatch")
+    assert {f"#SBATCH {flag}" for flag in flags} <= {*lines}
+    assert lines[1].startswith("# Data-parallel training on GPUs: ")
+    assert "module load a" in lines
+    assert " run --mpi=pmi2 --signal-before=45 " in lines[-1]
+    assert slurm.calls("sbatch") == []
+
+
+def test_a_job_has_one_cpu_for_an_hour_by_default(submit, tmp_path):
+    assert submit("--", "python", "train.py") == (0, f"job 7: {tmp_path}/runs/train/job.sbatch")
+    lines = script_lines("runs/train/job.sbatch")
+    assert [line.removeprefix("#SBATCH --") for line in lines if line.startswith("#SBATCH")][
+        :5
+    ] == [
+        "nodes=1",
+        "ntasks-per-node=1",
+        "cpus-per-task=1",
+        "time=01:00:00",
+        "job-name=train",
+    ]
+
+
+def test_a_range_of_nodes_keeps_its_ends(submit):
+    assert submit("--nodes=2-4", "--ntasks-per-node=3", "--dry-run", "--", "python")[0] == 0
+    assert {"#SBATCH --nodes=2-4", "#SBATCH --mincpus=3"} <= {
+        *script_lines("runs/python/job.sbatch")
+    }
+
+
+SPACE = '\nspace."train.lr" = { low = 0.1, high = 1.0 }\n'
+SEARCH = f'objective.function = "builtins:len"{SPACE}budget.evaluations = 9\n'
+TUNING = f'tune.train = "base.toml"{SPACE}'
+
+
+@pytest.mark.parametrize(
+    ("settings", "options", "title", "command"),
+    [
+        ("", [], "Data-parallel training on CPUs, MPI times OpenMP", "train"),
+        ("", ["--template=gossip"], "Training by gossip", "train"),
+        (SEARCH, [], "Metaheuristic islands", "optimize"),
+        (TUNING, [], "Hyper-parameter search", "tune"),
+    ],
+    ids=["train", "gossip", "islands", "tune"],
+)
+def test_the_template_fits_settings_that_are_checked(submit, settings, options, title, command):
+    Path("base.toml").touch()
+    Path("a.toml").write_text(settings)
+    assert submit("a.toml", *options, "--dry-run")[0] == 0
+    lines = script_lines("runs/a/job.sbatch")
+    assert lines[1] == f"# {title}: {Path('a.toml').resolve()}"
+    assert f" -m paropt_hpc {command} " in lines[-1]
+    Path("a.toml").write_text(f"{settings}typo = 1")
+    status, error = submit("a.toml", *options, "--dry-run")
+    assert (status, "unknown key typo" in error) == (2, True)
+
+
+@pytest.fixture
+def sweep(submit):
+    """Write a sweep of four runs, of which run 0 is done and run 3 has failed."""
+    Path("base.toml").touch()
+    Path("s.toml").write_text(
+        'base = "base.toml"\ntarget.value = 1\nrepeats = 2\naxes.ranks = [2, 6]'
+    )
+    for name in ("ranks-2-seed-0/summary.json", "ranks-6-seed-1/failed.txt"):
+        Path("runs/s", name).parent.mkdir(parents=True)
+        Path("runs/s", name).touch()
+    return "s.toml", "--nodes=4", "--ntasks-per-node=3"
+
+
+@pytest.mark.parametrize(
+    ("options", "arrays"),
+    [([], ("1", "2")), (["--array=%8"], ("1%8", "2%8")), (["--array=0,1,3"], ("1", "3"))],
+)
+def test_a_sweep_has_an_array_for_each_number_of_ranks(submit, sweep, options, arrays):
+    assert submit(*sweep, *options, "--dry-run")[0] == 0
+    for ranks, nodes, array in zip((2, 6), (1, 2), arrays, strict=True):
+        expected = {f"#SBATCH --{one}" for one in (f"nodes={nodes}", f"array={array}")}
+        assert expected <= {*script_lines(f"runs/s/job-{ranks}.sbatch")}
+
+
+def test_a_sweep_submits_neither_finished_nor_unknown_runs(submit, sweep, slurm):
+    assert submit(*sweep, "--array=0")[1].startswith("every run has a result;")
+    assert submit(*sweep, "--array=2-4") == (2, "paropt: error: --array 2-4: the runs are 0-3")
+    assert slurm.calls("sbatch") == []
+
+
+@pytest.mark.parametrize(
+    ("options", "site", "fault"),
+    [
+        ([], in_state("FAILED", ExitCode="3:0"), "job 7 ended as FAILED, exit code 3:0"),
+        (
+            ["--array=0-2"],
+            in_states(COMPLETED=[0], TIMEOUT=[1, 2]),
+            "not all elements have completed: 2 TIMEOUT",
+        ),
+    ],
+)
+def test_following_fails_with_the_job(submit, slurm, tmp_path, options, site, fault):
+    slurm.configure(**site)
+    status, said = submit(*options, "--follow", "--", "python")
+    assert status == 2
+    assert said.endswith(f"paropt: error: {fault}; see {tmp_path}/runs/python")

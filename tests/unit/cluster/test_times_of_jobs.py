@@ -7,7 +7,7 @@ import pytest
 from simulated_job import LIMIT, TICK, Program, Start
 
 from paropt_hpc.cli import main
-from paropt_hpc.cluster.supervisor import _task, start
+from paropt_hpc.cluster.supervisor import Request, _task, start
 from paropt_hpc.cluster.supervisor.decisions import ZeroExit
 from paropt_hpc.cluster.supervisor.notes import Notes, notes_path
 
@@ -102,6 +102,30 @@ def test_run_names_the_seconds_that_it_has_given_the_other_ranks(run, lead, grac
 def test_run_names_a_limit_and_a_lead_that_do_not_fit(run):
     (said,) = run(3725, "--signal-before=4000")
     assert "--time 01:02:05 leaves no time for a checkpoint 4000 s before its end" in said
+
+
+@pytest.mark.parametrize(
+    ("words", "fields"),
+    [
+        ("a --once", {}),
+        ("--once -- a --once", {"once": True}),
+        ("--no-srun --mpi=pmix -- a --once", {"srun": False, "mpi": "pmix"}),
+        ("--result=done --check=runs -- a --once", {"result": "done", "check": "runs"}),
+        (
+            "--min-nodes=3 --label --signal-before=45 --max-restarts=7 -- a --once",
+            {"min_nodes": 3, "signal_before": 45, "max_restarts": 7, "srun_options": ("--label",)},
+        ),
+        (
+            "--min-nodes=1 --signal-before=1 --max-restarts=0 -- a --once",
+            {"min_nodes": 1, "signal_before": 1, "max_restarts": 0},
+        ),
+    ],
+)
+def test_each_flag_of_run_reaches_the_supervisor(paropt, monkeypatch, words, fields):
+    requests = []
+    monkeypatch.setattr("paropt_hpc.cli.run.supervise", lambda one: requests.append(one) or 0)
+    assert not paropt("run", *words.split())
+    assert requests == [Request(("a", "--once"), max_restarts=50)._replace(**fields)]
 
 
 def test_submit_writes_the_limit_and_the_lead(paropt):

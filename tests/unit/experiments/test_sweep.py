@@ -2,7 +2,7 @@ import pytest
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.experiments import check_settings, load_sweep
-from paropt_hpc.experiments.sweep import config_of
+from paropt_hpc.experiments.sweep import Target, config_of
 from paropt_hpc.settings import to_toml
 
 SWEEP = """
@@ -108,3 +108,26 @@ def test_runs_with_other_settings_are_not_reused(write, tmp_path):
 def test_too_many_runs_are_refused_by_their_count(write):
     with pytest.raises(ConfigError, match=r"at most 10,000 runs, got 8,000,000,000 = .*repeats"):
         load_sweep(write(SWEEP.replace("repeats = 2", "repeats = 1_000_000_000")))
+
+
+def test_repeats_are_neighbors_and_the_last_axis_changes_first(write):
+    runs = load_sweep(write(SWEEP)).runs()
+    assert [runs[number].name for number in (1, 2, 13)] == [
+        "ranks-1-method-dense-nesterov-True-seed-6",
+        "ranks-1-method-dense-nesterov-False-seed-5",
+        "ranks-4-method-top-k-1--nesterov-True-seed-6",
+    ]
+
+
+def test_by_default_there_are_three_repeats_on_one_rank(write):
+    text = 'base = "base.toml"\ntarget.value = 0.9\naxes."train.lr" = [0.5]'
+    runs = load_sweep(write(text)).runs()
+    assert [(run.ranks, run.seed) for run in runs] == [(1, 0), (1, 1), (1, 2)]
+
+
+@pytest.mark.parametrize(
+    ("metric", "expected"), [("loss", [True, True, False]), ("test_accuracy", [False, True, True])]
+)
+def test_a_target_is_reached_from_the_side_of_its_metric(metric, expected):
+    target = Target(metric=metric, value=0.5)
+    assert [target.reached({metric: value}) for value in (0.4, 0.5, 0.6)] == expected
