@@ -6,6 +6,8 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from checkpoint_states import first_ranks
+from fake_clock import FakeClock
 from placed_ranks import placed
 
 from paropt_hpc import Averager, Checkpointer
@@ -165,6 +167,27 @@ def test_what_is_equal_is_stored_once(comm, folder):
     assert set(found[1]) == {comm.rank}
 
 
+def test_each_averager_gets_its_own_state_and_the_widest_decides(world, comm, folder, caplog):
+    def averagers():
+        return [Averager(alone), *(Averager(wide, density=0.25) for _ in scales), Averager(alone)]
+
+    scales = 1, 10
+    gradient = np.linspace(1, 2, 5000, dtype="f4")
+    with first_ranks(world, world.size) as wide, comm.split(comm.rank) as alone:
+        with closing(Checkpointer(folder, old := averagers())) as checkpointer:
+            for average, scale in zip(old[1:3], scales, strict=True):
+                average(scale * gradient)
+            checkpointer.save(comm.rank)
+        with closing(Checkpointer(folder, new := averagers())) as checkpointer:
+            assert (checkpointer.restore(0), checkpointer.saved_ranks) == (comm.rank, comm.size)
+        for resumed, running in zip(new[1:3], old[1:3], strict=True):
+            assert np.array_equal(resumed(gradient), running(gradient))
+        with closing(Checkpointer(folder, new[1:3])) as checkpointer:
+            checkpointer.restore(0)
+        assert not new[1](0 * gradient).any()
+    assert ("has 4 Averagers, not 2" in caplog.text) == (comm.rank == 0)
+
+
 def test_a_fault_of_one_rank_is_raised_on_all(comm, folder):
     saved(comm, folder, np.ones(3))
     with pytest.raises(DivergenceError, match="rank 1: state has turned NaN"):
@@ -194,6 +217,32 @@ def test_gossip_stops_sooner_if_its_loop_turns_slow(world, comm, monkeypatch, se
         if (step, comm.rank) == (9, 0):
             world.Barrier()
     assert step == last
+
+
+def decisions_of(comm, monkeypatch, seconds, proposal, saved_at=None):
+    """Return by step what all decide if rank 1 proposes something in step 3 of a steady loop."""
+    clock = FakeClock(monkeypatch, vote, now=1000.0)
+    delayed = vote.DelayedVote(comm)
+    decisions = {}
+    for step in range(1, 41):
+        clock.sleep(seconds)
+        if decision := delayed.decide(proposal * (step == 3 and comm.rank == 1)):
+            decisions[step] = decision
+        if step == saved_at:
+            delayed.note_save()
+    delayed.wait("")
+    return decisions
+
+
+@pytest.mark.parametrize(("seconds", "lag"), [(0.01, 28), (0.3, 7), (9, 1), (10, 0)])
+def test_gossip_stops_in_the_first_step_after_two_seconds(comm, monkeypatch, seconds, lag):
+    assert decisions_of(comm, monkeypatch, seconds, vote.STOP) == {3 + lag: vote.STOP}
+
+
+@pytest.mark.parametrize("saved_at", [2, 3, 9])
+def test_a_save_drops_only_the_earlier_proposals_to_save(comm, monkeypatch, saved_at):
+    decisions = decisions_of(comm, monkeypatch, 0.3, vote.SAVE, saved_at)
+    assert decisions == ({10: vote.SAVE} if saved_at < 3 else {})
 
 
 def test_ranks_with_erratic_clocks_decide_alike(world, comm, monkeypatch):

@@ -1,5 +1,6 @@
 """Saves and restores outlast a pause of the file system, and make few requests to it."""
 
+import warnings
 from contextlib import closing
 from pathlib import Path
 
@@ -11,7 +12,9 @@ from paropt_hpc import Averager, Checkpointer
 from paropt_hpc.checkpointing import replacing
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import CollectiveTimeout, ParoptError
+from paropt_hpc.runs import Checkpoints
 from paropt_hpc.runs._file_waits import waiting_for_files
+from paropt_hpc.runs._sharing import blind_ranks, why_unseen
 from paropt_hpc.train import Config, train
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3)]
@@ -103,3 +106,27 @@ def test_a_loop_resumes_in_which_only_rank_0_has_a_state(comm, folder):
             checkpointer.step(state)
             checkpointer.step(state)
             checkpointer.save()
+
+
+@pytest.mark.parametrize("damaged", range(7))
+def test_the_ranks_find_damage_in_any_of_more_files_than_ranks(comm, folder, damaged):
+    store = Checkpoints(folder, comm, keep=3)
+    own = range(comm.rank, 7, comm.size)
+    for step in 3, 20, 100:
+        store.save(step, {}, {f"part-{number}": {"value": step + number} for number in own})
+    if comm.rank == 0:
+        path = folder / f"step-00000100/part-{damaged}.npz"
+        path.write_bytes(path.read_bytes()[::-1])
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.filterwarnings("always", "checkpoint")
+        found = store.load()
+    assert (found.step, found.parts, found.state("part-4")) == (20, 7, {"value": 24})
+    text = f"100 is damaged: size or checksum of part-{damaged}.npz"
+    assert [text in str(one.message) for one in caught] == [True] * (comm.rank == 0)
+
+
+def test_the_rank_that_sees_another_folder_is_named(comm, folder):
+    own = folder / ("local" if comm.rank == 1 else "shared")
+    assert blind_ranks(comm, own) == [1]
+    assert why_unseen(comm, own, own.exists).startswith(f"{folder}/local is not the same folder")
+    assert why_unseen(comm, own, lambda: comm.rank == 1) == ""

@@ -242,6 +242,18 @@ def test_a_job_that_may_shrink_warns_at_its_first_save(
     assert all("one rank: state['field']\n" in text and "redistribute" in text for text in said)
 
 
+def test_a_save_before_the_first_step_does_not_use_up_that_warning(
+    comm, folder, monkeypatch, caplog
+):
+    monkeypatch.setenv("SLURM_JOB_NUM_NODES", "5")
+    monkeypatch.setenv("PAROPT_MIN_NODES", "2")
+    with closing(Checkpointer(folder, Averager(comm), minutes=0)) as own:
+        own.save([np.ones(2), np.zeros(3)])
+        assert not caplog.messages
+        own.step([np.ones(2), np.full(3, comm.rank == 1), *[np.ones(4)] * (comm.rank == 1)])
+    assert caplog.text.count("one rank: state[1], state[2]\n") == (comm.rank == 0)
+
+
 def test_a_lone_reader_is_told_of_read_ranks(world, folder, monkeypatch, caplog):
     def later():
         if "read_ranks" in caplog.text and not sent:

@@ -1,5 +1,6 @@
 """PyTorch's `Checkpointer` with the table of states, damaged files and other runs."""
 
+import signal
 import sys
 from contextlib import closing
 from pathlib import Path
@@ -10,11 +11,13 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 from checkpoint_states import STEPS, TABLE, first_ranks, sizes
+from fake_clock import FakeClock
 from mpi4py import MPI
 
 import paropt_hpc
 from paropt_hpc import Averager
-from paropt_hpc.errors import DataError
+from paropt_hpc.checkpointing import triggers
+from paropt_hpc.errors import DataError, DivergenceError
 from paropt_hpc.torch import Checkpointer, PeriodicSync
 from paropt_hpc.torch._checksums import Archive
 
@@ -172,6 +175,43 @@ def test_the_global_generator_continues(on_ranks, folder, change, differed, diff
     assert not found or torch.initial_seed() == seed
     assert ("global generator" in caplog.text) == (is_reset and rank == 0)
     assert Path(folder, "kept-step-00000000").exists() == is_reset
+
+
+def test_one_rank_makes_all_save_and_stop(folder, monkeypatch, capsys, rank):
+    def saved():
+        return closed(folder, own=(found := Holder(None))).load(), found.state
+
+    clock = FakeClock(monkeypatch, triggers, now=1000.0)
+    monkeypatch.setattr("paropt_hpc.torch.checkpointer.exit_stopped", lambda _: sys.exit("stopped"))
+    with closing(Checkpointer(folder, own=(own := Holder(None)))) as checkpointer:
+        for step in range(1, 9):
+            own.state = 10 * step + rank
+            clock.sleep(100 if rank == 1 else 1)
+            checkpointer.step()
+        assert saved() == (6, 60 + rank)
+        if rank == 1:
+            signal.raise_signal(signal.SIGUSR1)
+        with pytest.raises(SystemExit, match="stopped"):
+            checkpointer.step()
+    assert saved() == (9, 80 + rank)
+    lines = [
+        f"resumed from {folder} at step 6",
+        f"stopped at step 9; saved in {folder}",
+        f"resumed from {folder} at step 9",
+    ]
+    assert capsys.readouterr().err.splitlines() == ([] if rank else lines)
+
+
+def test_a_nan_in_any_model_of_any_rank_is_not_saved(folder, rank):
+    closed(folder, a=linear(1), b=linear(2), c=linear(3)).save()
+    models = {"a": linear(4), "b": linear(5), "c": linear(6)}
+    checkpointer = closed(folder, **models)
+    if rank == 1:
+        torch.nn.init.constant_(models["b"].weight, torch.nan)
+    with pytest.raises(DivergenceError):
+        checkpointer.save()
+    checkpointer.load()
+    assert [one.weight.mean().item() for one in models.values()] == [1, 2, 3]
 
 
 def test_a_job_that_may_shrink_warns_at_its_first_save(folder, monkeypatch, caplog, rank):

@@ -3,6 +3,7 @@
 import errno
 import os
 import pickle
+import signal
 import subprocess
 import sys
 from collections import Counter, namedtuple
@@ -15,9 +16,13 @@ import pytest
 from fake_clock import FakeClock
 
 from paropt_hpc import Averager, Checkpointer
+from paropt_hpc.checkpointing import checkpointer as module
+from paropt_hpc.checkpointing import folder as folders
 from paropt_hpc.checkpointing import triggers
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, DataError, DivergenceError
+from paropt_hpc.runs import Checkpoints, milestones
+from paropt_hpc.runs.folder_lock import HeldByEarlierStart
 
 Pair = namedtuple("Pair", "left right")
 STOPPED = """
@@ -95,13 +100,61 @@ def test_a_start_may_have_placeholders(checkpointer, caplog):
     assert "paropt:" not in caplog.text
 
 
-def test_it_saves_whenever_its_minutes_have_passed(tmp_path, monkeypatch):
-    clock = FakeClock(monkeypatch, triggers)
-    with closing(Checkpointer(tmp_path, Averager(SerialCommunicator()), minutes=2)) as checkpointer:
+def test_only_more_nans_than_at_the_start_or_in_the_checkpoint_are_refused(checkpointer):
+    def state(nans):
+        return [np.ones(2), np.where(np.arange(70_000) % 30_000 < nans, np.nan, 0), np.ones(3)]
+
+    checkpointer.restore(state(2))
+    with pytest.raises(DivergenceError, match=r"state\[1\] has turned NaN by step 1,.*start again"):
+        checkpointer.step(state(3))
+    checkpointer.step(state(2))
+    checkpointer.restore(state(0))
+    checkpointer.step([*state(2), np.float64("nan")])
+    with pytest.raises(DivergenceError, match=r"by step 4,.*resume from the last checkpoint"):
+        checkpointer.step(state(3))
+
+
+@pytest.mark.parametrize(
+    ("options", "seconds", "steps"), [({"minutes": 2}, 1, [120, 240]), ({}, 3, [200, 300])]
+)
+def test_it_saves_whenever_its_minutes_have_passed(tmp_path, monkeypatch, options, seconds, steps):
+    clock = FakeClock(monkeypatch, triggers, now=1000.0)
+    with closing(Checkpointer(tmp_path, Averager(SerialCommunicator()), **options)) as checkpointer:
         for _ in range(300):
-            clock.sleep(1)
+            clock.sleep(seconds)
             checkpointer.step(0)
-    assert steps_in(tmp_path) == [120, 240]
+    assert steps_in(tmp_path) == steps
+
+
+def test_a_signal_amid_a_save_stops_in_that_step(checkpointer, tmp_path, monkeypatch, capsys):
+    def signalled(store, step, *others):
+        if step == 3:
+            signal.raise_signal(signal.SIGUSR1)
+        save(store, step, *others)
+
+    save = Checkpoints.save
+    monkeypatch.setattr(Checkpoints, "save", signalled)
+    monkeypatch.setattr(module, "exit_stopped", lambda _: sys.exit("stopped"))
+    checkpointer.step(10)
+    checkpointer.step(20)
+    with pytest.raises(SystemExit, match="stopped"):
+        checkpointer.step(30)
+    assert checkpointer.restore(0) == 30
+    assert capsys.readouterr().err.splitlines() == [
+        f"stopped at step 3; saved in {tmp_path}",
+        f"resumed from {tmp_path} at step 3",
+    ]
+
+
+@pytest.mark.parametrize(
+    "end", [lambda one: one.step(0), Checkpointer.close], ids=["step", "close"]
+)
+def test_the_supervisor_learns_whether_the_loop_has_begun(tmp_path, monkeypatch, end):
+    monkeypatch.setenv(milestones.VARIABLE, str(tmp_path))
+    with closing(Checkpointer(tmp_path / "saved", Averager(SerialCommunicator()))) as checkpointer:
+        assert {one.name for one in tmp_path.iterdir()} == {"saved", "starting"}
+        end(checkpointer)
+        assert {one.name for one in tmp_path.iterdir()} == {"saved", "starting", "started"}
 
 
 @pytest.mark.parametrize("value", [object(), np.array([None]), {1}])
@@ -147,10 +200,36 @@ def test_saving_a_step_again_keeps_the_old_copy(checkpointer, tmp_path, fault, r
 
 
 def test_a_script_without_restore_leaves_a_longer_run_alone(checkpointer, tmp_path):
-    checkpointer.step(1)
+    for checkpointer.steps in 4, 11:
+        checkpointer.save(1)
     other = Checkpointer(tmp_path, Averager(SerialCommunicator()))
-    with closing(other), pytest.raises(ConfigError, match="call restore first"):
+    other.steps = 7
+    text = "already has step 11, and this is step 7; call restore first"
+    with closing(other), pytest.raises(ConfigError, match=text):
         other.save(0)
+
+
+def test_a_damaged_checkpoint_of_step_0_is_no_empty_folder(checkpointer, tmp_path):
+    checkpointer.save(5)
+    (tmp_path / "step-00000000/manifest.json").unlink()
+    with pytest.warns(UserWarning, match="damaged"), pytest.raises(DataError, match="all check"):
+        checkpointer.restore(0)
+
+
+@pytest.mark.parametrize(
+    ("launched", "kind", "remedy"),
+    [(1, ConfigError, "wait"), (3, HeldByEarlierStart, "wait"), (3, ConfigError, "use another")],
+)
+def test_only_a_part_of_a_job_is_advised_about_groups(
+    tmp_path, monkeypatch, launched, kind, remedy
+):
+    def refuse(_):
+        raise kind("in use; by job 7; wait")
+
+    monkeypatch.setattr(folders, "FolderLock", refuse)
+    monkeypatch.setattr(folders, "launched_size", lambda _: (launched, "PMI_SIZE"))
+    with pytest.raises(kind, match=f"^in use; by job 7; {remedy}"):
+        folders.Folder(str(tmp_path), SerialCommunicator()).lock()
 
 
 @pytest.mark.medium

@@ -1,8 +1,10 @@
 """Subfolders that keep a checkpoint."""
 
+import pytest
 from lone_checkpoints import alone, restored, save_as_ranks
 
 from paropt_hpc import Checkpointer
+from paropt_hpc.checkpointing import keeping
 
 
 def test_a_writer_removes_what_a_kill_has_left_and_nothing_else(tmp_path):
@@ -30,3 +32,40 @@ def test_a_run_inside_a_kept_folder_does_not_lose_it(tmp_path):
             own.step(0)
             own.save()
     assert list(Checkpointer.read_ranks(kept / kept.name)) == [7]
+
+
+@pytest.mark.parametrize(
+    ("names", "end"),
+    [
+        (["00000004"], "00000004"),
+        (["00000004-2", "00000004"], "00000004-2 or of 1 older kept-step folder(s)"),
+        (["00000004-7", "100000000", "99999999"], "100000000 or of 2 older kept-step folder(s)"),
+    ],
+)
+def test_the_step_counts_before_the_number_of_a_copy(tmp_path, names, end):
+    for name in names:
+        (tmp_path / f"kept-step-{name}").mkdir()
+    assert keeping.mention(tmp_path).endswith(f"a copy of {tmp_path}/kept-step-{end}")
+
+
+def test_each_checkpoint_of_a_step_is_kept_once(tmp_path):
+    for text in "first", "second", "third", "second":
+        (tmp_path / "manifest").unlink(missing_ok=True)
+        (tmp_path / "manifest").write_text(text)
+        keeping.keep_for_good(tmp_path, ["manifest"], 40, "manifest")
+    kept = {one.parent.name: one.read_text() for one in tmp_path.glob("*/manifest")}
+    name = "kept-step-00000040"
+    assert kept == {name: "first", f"{name}-2": "second", f"{name}-3": "third"}
+    assert keeping.lasting_subfolder(tmp_path, 40, "manifest") == f"{name}-2"
+    lasting = [keeping.is_lasting(tmp_path / f"{name}-2", step) for step in (2, 40, 41)]
+    assert lasting == [False, True, False]
+
+
+def test_redistributed_states_are_kept_and_their_place_is_named(tmp_path, capsys):
+    save_as_ranks(tmp_path, [5, 9, 7])
+    with alone(tmp_path) as own:
+        assert (own.restore(0, sum), own.saved_ranks) == (21, 3)
+        own.save()
+    kept = tmp_path / "kept-step-00000001"
+    assert f"the states of 3 rank(s) stay in {kept}\n" in capsys.readouterr().err
+    assert list(Checkpointer.read_ranks(kept)) == [5, 9, 7]

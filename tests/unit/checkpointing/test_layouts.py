@@ -9,6 +9,7 @@ import pytest
 from lone_checkpoints import alone, restored, save_as_ranks
 
 from paropt_hpc import Checkpointer
+from paropt_hpc.checkpointing import layouts
 from paropt_hpc.checkpointing.leaves import described
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.runs import Checkpoints
@@ -47,6 +48,29 @@ def test_a_view_returns_without_gaps_and_numpy_reads_fortran_order(tmp_path):
 def test_the_hash_is_that_of_c_order(order):
     array = laid_out(order, (2, 300, 301))
     assert described(array, "").value == hashlib.sha256(array.tobytes()).hexdigest()[:32]
+
+
+@pytest.mark.parametrize(
+    ("shape", "lengths"),
+    [((3, 4), [12]), ((7, 3), [12, 9]), ((2, 3, 5), [10, 5, 10, 5]), ((2, 13), [12, 1, 12, 1])],
+)
+def test_a_block_has_as_many_whole_rows_as_fit(monkeypatch, shape, lengths):
+    monkeypatch.setattr(layouts, "BLOCK", 12)
+    array = laid_out(range(len(shape))[::-1], shape)
+    blocks = list(layouts.c_ordered_blocks(array))
+    assert [len(one) for one in blocks] == lengths
+    assert np.concatenate(blocks).tolist() == [*range(array.size)]
+
+
+@pytest.mark.parametrize("dtype", ["i1", "f8"])
+def test_the_orders_of_views(dtype):
+    array = np.zeros((2, 3, 4), dtype)
+    views = [array, array.T, array[:, :1], array[:1], array[..., ::2], array[0, :2, :2].T]
+    views += [array[0, :, None], array[0, 0, ::2], array[0, :1].T]
+    assert [*map(layouts.is_c_contiguous, views)] == [one.flags.c_contiguous for one in views]
+    assert layouts.order_of(array[0].T) == layouts.fortran_order(2) == (1, 0)
+    assert layouts.order_of(array.T[:0]) == layouts.fortran_order(1) == ()
+    assert layouts.order_of(np.broadcast_to(array[0, 0], (2, 4))) == ()
 
 
 @pytest.mark.parametrize(

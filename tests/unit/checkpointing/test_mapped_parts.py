@@ -7,6 +7,7 @@ import subprocess
 import sys
 import zipfile
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -14,6 +15,7 @@ from code_blocks import ROOT, python_blocks
 from lone_checkpoints import mappings_of, restored, save_as_ranks
 
 from paropt_hpc import Checkpointer
+from paropt_hpc.checkpointing import mapped_parts
 from paropt_hpc.runs import checkpoint
 
 FIELD = np.arange(24_000.0).reshape(20, 30, 40)
@@ -33,6 +35,29 @@ def test_long_arrays_are_mapped_in_their_order_and_a_write_stays_private(tmp_pat
     found = restored(tmp_path, None, divide), Checkpointer.read_ranks(tmp_path)[0]
     assert mappings_of(tmp_path) == 0
     np.testing.assert_equal(found, (state, state))
+
+
+@pytest.mark.parametrize(("entries", "mappings"), [(8191, 0), (8192, 1)])
+def test_an_array_is_mapped_from_64_kib_on(tmp_path, entries, mappings):
+    def divide(saved):
+        return saved[1], mappings_of(tmp_path)
+
+    states = [np.arange(1.0 * entries) + rank for rank in range(3)]
+    save_as_ranks(tmp_path, states)
+    np.testing.assert_equal(restored(tmp_path, None, divide), (states[1], mappings))
+
+
+@pytest.mark.parametrize(
+    ("limit", "first"), [(1000, 750), (10**6, 2**15), (resource.RLIM_INFINITY, 2**15)]
+)
+def test_mappings_leave_a_quarter_of_the_descriptors(monkeypatch, limit, first):
+    def has_room(number):
+        return mapped_parts._has_room(SimpleNamespace(fileno=lambda: number))
+
+    monkeypatch.setattr(mapped_parts, "os", SimpleNamespace(dup=int, close=int))
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (limit, 7 * limit))
+    assert has_room(first - 1)
+    assert not has_room(first)
 
 
 @pytest.mark.parametrize("given", [None, [], [np.zeros(1)], [None, None, None, {}]])

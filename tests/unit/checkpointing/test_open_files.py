@@ -14,6 +14,7 @@ from file_requests import names, requests
 from lone_checkpoints import restored, save_as_ranks
 
 from paropt_hpc.checkpointing import loading
+from paropt_hpc.checkpointing.open_files import OpenFiles
 from paropt_hpc.comm import SerialCommunicator
 
 
@@ -76,3 +77,43 @@ def test_states_that_the_function_keeps_stay_readable_but_hold_no_file(tmp_path)
     restored(tmp_path, None, lambda saved: kept.append(saved) or saved[1])
     assert kept[0][1].tolist() == [1, 1]
     assert not open_files(tmp_path)
+
+
+@pytest.mark.parametrize(("rank", "cells"), [(0, (0, 7)), (2, (15, 22)), (3, (22, 30))])
+def test_a_rank_revisits_the_files_of_its_cells_and_one_on_each_side(rank, cells):
+    """Each of 4 ranks takes seven and a half of 30 files."""
+    job = SimpleNamespace(_run=SimpleNamespace(ranks=30), _comm=SimpleNamespace(rank=rank, size=4))
+    first, last = cells
+    assert loading.Loader._overlapping(job) == range(first - 1, last + 2)
+
+
+def test_the_pinned_files_and_the_four_last_used_stay_open(tmp_path):
+    files = OpenFiles()
+    for name in "abcdebfga":
+        (tmp_path / name).touch()
+        files.open(tmp_path / name, pin=name == "c").close()
+    assert sorted(Path(one).name for one in open_files(tmp_path)) == [*"abcfg"]
+    files.close()
+    assert not open_files(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("pinned", "number", "has_room"), [(24, 49, True), (25, 49, False), (24, 50, False)]
+)
+def test_pins_take_a_quarter_of_the_descriptors_while_half_are_free(
+    monkeypatch, pinned, number, has_room
+):
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (100, 700))
+    files = OpenFiles()
+    files._pinned = dict.fromkeys(range(pinned))
+    assert files._has_room(SimpleNamespace(number=number)) == has_room
+
+
+def test_each_reader_of_a_file_has_its_own_position(tmp_path):
+    (path := tmp_path / "file").write_bytes(b"0123456789")
+    files = OpenFiles()
+    with files.open(path) as first, files.open(path) as second:
+        assert first.raw.read(2) == b"01"
+        assert second.raw.seek(-4, os.SEEK_END) == 6
+        assert first.raw.seek(3, os.SEEK_CUR) == 5
+        assert (first.read(), second.read()) == (b"56789", b"6789")

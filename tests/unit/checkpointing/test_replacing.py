@@ -2,6 +2,7 @@
 
 import errno
 import fcntl
+import json
 import os
 import platform
 import signal
@@ -9,6 +10,7 @@ import subprocess
 import sys
 from contextlib import ExitStack, closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -152,6 +154,57 @@ def test_a_save_that_was_taken_for_dead_cannot_commit(folder, elsewhere, monkeyp
     with pytest.raises(DataError, match="the checkpoint before is unchanged"):
         save(folder, "first", lambda: elsewhere(save, folder, "second"))
     assert content(folder) == "second"
+
+
+@pytest.mark.parametrize(
+    ("claim", "age", "stays"),
+    [
+        ({"host": "elsewhere", "holder": ["Slurm job 8 on host a", "", "0"]}, 3600, True),
+        ({"host": "elsewhere", "holder": ["Slurm job 8 on host a", "", "0"]}, 3601, False),
+        ({"host": "elsewhere", "holder": ["Slurm job 7 on host a", "", "1"]}, 5, False),
+        ({"host": "elsewhere", "holder": ["Slurm job 7 on host a", "", "2"]}, 5, True),
+        ({"host": "here", "pid": "running"}, 5, True),
+        ({"host": "here", "pid": "of another user"}, 5, True),
+        ({"host": "here", "pid": "ended"}, 5, False),
+        ({"host": "here", "pid": "own"}, 5, False),
+        ({}, 5, True),
+    ],
+)
+def test_an_unfinished_save_stays_while_its_writer_may_be_alive(
+    tmp_path, monkeypatch, claim, age, stays
+):
+    def probe(pid, number):
+        assert number == 0
+        if error := {"ended": ProcessLookupError, "of another user": PermissionError}.get(pid):
+            raise error
+
+    monkeypatch.setattr(replacing, "os", SimpleNamespace(kill=probe, getpid=lambda: "own"))
+    monkeypatch.setattr(platform, "node", lambda: "here")
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "2")
+    old, unfinished, own = names = [f"periodic-sync-{digit * 32}" for digit in "123"]
+    for name in names:
+        (tmp_path / name).mkdir()
+    (path := tmp_path / f".{unfinished}.claim").write_text(json.dumps(claim))
+    os.utime(path, (0, 50_000))
+    os.utime(tmp_path / own, (0, 50_000 + age))
+    replacing._remove_others(tmp_path, own)
+    assert [(tmp_path / name).exists() for name in (old, unfinished, own)] == [False, stays, True]
+    assert path.exists() == stays
+
+
+@pytest.mark.parametrize("earlier", [[], ["first"]])
+def test_a_failed_save_leaves_nothing_of_its_own(folder, earlier):
+    def fail():
+        raise replacing.unwritable(folder / "rank0", folder, OSError("full"))
+
+    for word in earlier:
+        save(folder, word)
+    remark = "the checkpoint before is unchanged" if earlier else "nothing is saved"
+    with pytest.raises(DataError, match=f"rank0: full; {remark}"):
+        save(folder, "second", fail)
+    assert stored(folder) == earlier
+    assert [one.name for one in folder.glob(".*")] == [".lock"]
 
 
 def test_a_commit_just_before_the_removal_stays(folder, elsewhere, monkeypatch):

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from paropt_hpc import Averager, Checkpointer
 from paropt_hpc.averaging.arrays.structure import structure_of
 from paropt_hpc.checkpointing.leaves import Leaf
-from paropt_hpc.checkpointing.names import all_listed, implied_containers, key_of, listed
+from paropt_hpc.checkpointing.names import all_listed, implied_containers, key_of, listed, parent_of
 from paropt_hpc.checkpointing.parts import FORMAT
 from paropt_hpc.checkpointing.restoring import Builder, Plan
 from paropt_hpc.checkpointing.trees import tree_of
@@ -77,6 +77,7 @@ def test_none_takes_generators():
         return generator.random(), generator.spawn(1)[0].random(), legacy.randn(), bits.random_raw()
 
     draw(*(state := [np.random.default_rng(1), np.random.RandomState(2), np.random.Philox(3)]))
+    state[0].spawn(2)
     assert draw(*resumed(None, state, None)) == draw(*state)
 
 
@@ -132,9 +133,64 @@ def test_a_generator_in_two_places_stays_in_the_one_that_still_had_it(place):
 def test_a_warning_of_very_many_values_covers_them_all():
     names = [f"state[1][{layer}]['{key}']" for layer in range(60) for key in ("m1", "m2")]
     assert all_listed(names[:100]).split(", ") == sorted(names[:100])
+    assert all_listed(names[:101]) == "state[1][*]['m1'], state[1][*]['m2']"
     assert all_listed([*names, "state[2]"]) == "state[1][*]['m1'], state[1][*]['m2'], state[2]"
 
 
 def test_a_message_lists_only_some_names():
     assert listed("hgfedcba") == "a, b, c, d, e, f, g, h"
     assert listed("abcdefghi") == "a, b, c, d, e, f, g, h and 1 more"
+    assert listed("kjihgfedcba") == "a, b, c, d, e, f, g, h and 3 more"
+
+
+def test_a_name_implies_its_parent_and_the_order_of_a_list():
+    assert parent_of("state['a[0]'][3].bias") == "state['a[0]'][3]"
+    containers = implied_containers(["state[2]", "state[0][1]", "state[1]"])
+    assert containers["state"][:2] == ("list", '["state[0]", "state[1]", "state[2]"]')
+    assert containers["state[0]"].kind == "dict"
+
+
+def test_a_generator_spawns_only_the_children_that_it_lacks():
+    saved, again = np.random.default_rng(1), np.random.default_rng(1)
+    saved.spawn(5)
+    again.spawn(2)
+    assert resumed(saved, saved, again).spawn(1)[0].random() == saved.spawn(1)[0].random()
+
+
+def test_a_copy_takes_the_class_of_the_given_object_with_its_shapes():
+    class Layers(OrderedDict):
+        pass
+
+    def layers(width):
+        made = Layers(w=np.ones(width))
+        made.width = width
+        return made
+
+    start = [layers(2), layers(3), layers(4), None]
+    found = resumed(start, [*start[:3], layers(3)], start)[3]
+    assert (type(found), found.width) == (Layers, 3)
+
+
+@pytest.mark.parametrize(
+    ("start", "end"),
+    [
+        ([1], (2, 3)),
+        ((1,), [2, 3]),
+        ([], (2, 3)),
+        ({0: 1}, [2]),
+        ([1], {0: 2}),
+        (Pair(1, 2), (3, 4, 5)),
+        ({"a": 1, "b": 2}, {"c": 3, "b": 4}),
+    ],
+    ids=str,
+)
+def test_a_loop_may_replace_a_container_by_another(start, end):
+    is_sequence = bool(start) and {type(start), type(end)} == {list, tuple}
+    assert repr(resumed(start, end, start)) == repr(type(start)(end) if is_sequence else end)
+
+
+def test_a_mismatch_names_the_value_and_both_shapes():
+    saved = {"a": np.ones(2), "b": np.ones((3, 4)), "c": np.ones(5)}
+    text = r"\['b'\], the checkpoint has shape \(3, 4\), but restore got shape \(6,\); .* than \S+$"
+    with pytest.raises(ConfigError, match=text):
+        resumed(saved, saved, saved | {"b": np.ones(6)})

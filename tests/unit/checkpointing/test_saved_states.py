@@ -12,6 +12,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from lone_checkpoints import restored, save_as_ranks
 
 from paropt_hpc import Averager, Checkpointer
 from paropt_hpc.checkpointing import held_parts, parts
@@ -35,6 +36,29 @@ def test_it_is_a_sequence_of_plain_states(job, tmp_path):
     assert repr([*saved, saved[-1], *saved[:5]]) == repr([{"pair": (np.ones(2), [3])}] * 3)
     with pytest.raises(IndexError, match="ranks 0 to 0, got 1"):
         saved[1]
+
+
+def test_an_index_is_a_saved_rank_also_once_the_files_are_removed(tmp_path):
+    save_as_ranks(tmp_path, [10 * rank for rank in range(7)])
+    saved = Checkpointer.read_ranks(tmp_path)
+    shutil.rmtree(tmp_path / "step-00000001")
+    assert (saved[2], saved[-3], saved[-7], saved[1:6:2]) == (20, 40, 0, [10, 30, 50])
+    assert repr(saved) == "<the states of 7 rank(s) at step 1>"
+    for index in -8, 7:
+        with pytest.raises(IndexError, match=f"ranks 0 to 6, got {index}"):
+            saved[index]
+
+
+@pytest.mark.parametrize("rank", range(3))
+def test_one_rank_finds_damage_in_the_file_of_any_saved_rank(tmp_path, rank):
+    save_as_ranks(tmp_path, [1, 2, 3])
+    (tmp_path / "step-00000001").rename(tmp_path / "step-00000000")
+    save_as_ranks(tmp_path, [4, 5, 6])
+    (tmp_path / f"step-00000001/rank-0000{rank}.npz").write_bytes(b"half")
+    with pytest.warns(UserWarning, match=f"1 is damaged: .* of rank-0000{rank}"):
+        assert list(Checkpointer.read_ranks(tmp_path)) == [1, 2, 3]
+    with pytest.warns(UserWarning, match="1 is damaged"):
+        assert restored(tmp_path, 0, sum) == 6
 
 
 def test_an_item_is_read_when_it_is_used_even_if_the_job_has_removed_it(job, tmp_path, monkeypatch):
@@ -84,7 +108,15 @@ def test_a_reader_whom_the_other_ranks_leave_alone_is_told_of_it(job, monkeypatc
 
 @pytest.mark.parametrize(
     ("files", "hard", "held", "soft"),
-    [(4, 4096, 4, 1024), (2048, 4096, 2048, 3072), (2048, 1024, 512, 1024)],
+    [
+        (4, 4096, 4, 1024),
+        (256, 4096, 256, 1024),
+        (257, 4096, 257, 1281),
+        (2048, 4096, 2048, 3072),
+        (2048, 1024, 512, 1024),
+        (2048, 1500, 988, 1500),
+        (5000, resource.RLIM_INFINITY, 5000, 6024),
+    ],
 )
 def test_many_ranks_leave_the_program_room_for_its_own_files(monkeypatch, files, hard, held, soft):
     limits = [(1024, hard)]

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from paropt_hpc import Averager, Checkpointer
-from paropt_hpc.checkpointing import checkpointer, parts
+from paropt_hpc.checkpointing import checkpointer, parts, writers
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.runs import checkpoint
@@ -154,3 +154,46 @@ def test_a_reader_does_not_overwrite_what_a_job_has_saved_since(run, tmp_path):
             late.save()
         late.save(late.restore(0) + 1)
     assert Checkpointer(tmp_path).restore(None) == 4
+
+
+def test_a_checkpoint_of_step_0_is_kept_without_restore(tmp_path, monkeypatch):
+    for script in "train.py", "tune.py":
+        monkeypatch.setattr(sys, "argv", [script])
+        with closing(Checkpointer(tmp_path)) as own:
+            own.save(script)
+    assert list(Checkpointer.read_ranks(tmp_path / "other-run")) == ["train.py"]
+
+
+@pytest.mark.parametrize(
+    ("change", "text"),
+    [
+        ({"places": ["/moved/a.py", "../a.py"]}, ""),
+        ({"places": ["/x/a.py", "../../a.py"]}, ""),
+        ({"places": ["/moved/a.py", "../../a.py"]}, "`a.py` in another place"),
+        ({"command": ["a.py", "1", "5", "3"]}, "`a.py` with other arguments"),
+        ({"command": ["x/b.py", "1", "2", "4"], "places": ["/y/b.py"]}, "`b.py`"),
+        ({"element": "6"}, "`a.py`, element 6 of a job array"),
+    ],
+)
+def test_what_sets_another_run_apart_is_named(change, text):
+    own = {"command": ["a.py", "1", "2", "3"], "places": ["/x/a.py", "../a.py"], "element": ""}
+    assert writers.other_run(writers.hashed(own | change), own) == text
+
+
+@pytest.mark.parametrize(
+    ("variables", "element"),
+    [
+        ({"LSB_JOBINDEX": "0", "SGE_TASK_ID": "undefined"}, ""),
+        ({"PBS_ARRAY_INDEX": "0", "SGE_TASK_ID": "5"}, "0"),
+        ({"LSB_JOBINDEX": "0", "SGE_TASK_ID": "5"}, "5"),
+    ],
+)
+def test_a_writer_has_its_code_and_its_element(tmp_path, monkeypatch, variables, element):
+    for name in "SLURM_ARRAY_TASK_ID", "PBS_ARRAY_INDEX", "LSB_JOBINDEX":
+        monkeypatch.delenv(name, raising=False)
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(sys, "argv", ["-c", "a", "b"])
+    monkeypatch.setattr(sys, "orig_argv", ["python", "-P", "-u", "-c", "train()", "a", "b"])
+    writer = writers.this_writer(tmp_path)
+    assert (writer["command"], writer["element"]) == (["-c", "train()", "a", "b"], element)

@@ -1,6 +1,9 @@
 import errno
 import json
+import logging
 import pkgutil
+import shutil
+import zlib
 
 import numpy as np
 import pytest
@@ -63,6 +66,10 @@ def test_an_empty_folder_has_no_checkpoint(checkpoints):
     assert checkpoints.load() is None
 
 
+def steps_in(checkpoints):
+    return sorted(checkpoint.saved_steps(checkpoints.folder).values())
+
+
 def test_the_newest_is_found_and_old_ones_are_deleted(checkpoints):
     for step in (1, 5, 30, 200):
         checkpoints.save(step, {}, {"rank-00000": state_of(step)})
@@ -73,11 +80,64 @@ def test_the_newest_is_found_and_old_ones_are_deleted(checkpoints):
     ]
 
 
+@pytest.mark.parametrize(
+    ("options", "steps"), [({}, [30, 200]), ({"keep": 1}, [200]), ({"keep": 4}, [5, 12, 30, 200])]
+)
+def test_as_many_stay_as_asked(tmp_path, options, steps):
+    store = Checkpoints(tmp_path, SerialCommunicator(), **options)
+    for number, step in enumerate([1, 5, 12, 30, 200], 1):
+        store.save(step, {}, {"part": {"step": step}})
+        assert len(steps_in(store)) == min(number, len(steps))
+    assert steps_in(store) == steps
+
+
+def test_a_copy_that_is_being_replaced_counts_only_without_the_new_one(checkpoints, tmp_path):
+    final = checkpoints.folder / "step-00000005"
+    checkpoints.save(3, {"copy": "earlier"}, {})
+    checkpoints.save(5, {"copy": "old"}, {})
+    old = shutil.copytree(final, tmp_path / "old")
+    checkpoints.save(5, {"copy": "new"}, {})
+    old.rename(final.with_suffix(".old"))
+    assert checkpoints.load().position == {"copy": "new"}
+    shutil.rmtree(final)
+    assert checkpoints.load().position == {"copy": "old"}
+
+
+def test_the_manifest_has_the_size_and_the_checksum_of_each_file(checkpoints):
+    lengths = {"a": 7, "b": 300_000, "c": 90}  # the longest fills more than two blocks
+    checkpoints.save(4, {}, {name: {"w": np.arange(1.0 * n)} for name, n in lengths.items()})
+    found = checkpoints.load()
+    contents = {path.name: path.read_bytes() for path in found.folder.glob("*.npz")}
+    files = {name: {"bytes": len(one), "crc32": zlib.crc32(one)} for name, one in contents.items()}
+    assert json.loads((found.folder / "manifest.json").read_text())["files"] == files
+    assert np.array_equal(found.state("b")["w"], np.arange(300_000))
+    total = sum(map(len, contents.values()))
+    assert checkpoint.reading_seconds(found.folder) == pytest.approx(total / 10e6)
+
+
+def test_parts_of_a_state_are_chosen_by_their_whole_names():
+    state = {"a": {"b": 1, "bc": 2, "d": {"e": 3}}, "f": 4, "g": 5}
+    names = "a/b", "a/d", "g"
+    assert checkpoint.only(state, iter(names)) == {"a": {"b": 1, "d": {"e": 3}}, "g": 5}
+    assert checkpoint.without(state, iter(names)) == {"a": {"bc": 2}, "f": 4}
+    merged = checkpoint.merge({"a": {"b": 1, "c": 2}}, {"a": {"c": 3}, "d": 4})
+    assert merged == {"a": {"b": 1, "c": 3}, "d": 4}
+
+
+def test_only_the_first_checkpoint_is_announced(checkpoints, caplog):
+    caplog.set_level(logging.INFO, checkpoint.__name__)
+    for _ in range(3):
+        checkpoints.announce()
+    (text,) = caplog.messages
+    assert text.startswith(f"first checkpoint in {checkpoints.folder}; ")
+
+
 def test_the_newest_of_a_long_run_is_found(checkpoints):
     for step in (99_999_998, 99_999_999, 100_000_000):
         checkpoints.save(step, {}, {"rank-00000": state_of(7)})
     assert checkpoints.load().step == 100_000_000
     assert len(list(checkpoints.folder.iterdir())) == 2
+    assert steps_in(checkpoints) == [99_999_999, 100_000_000]
 
 
 def test_a_checkpoint_has_the_versions_of_its_packages(checkpoints):
@@ -129,12 +189,47 @@ def test_a_damaged_checkpoint_is_skipped(checkpoints, damage):
     assert_same(found.state("rank-00000"), state_of(1))
 
 
+@pytest.mark.parametrize("part", range(3))
+@pytest.mark.parametrize("damage", [flip_a_bit, lambda path: path.unlink()], ids=["bit", "file"])
+def test_damage_in_any_file_leads_to_the_newest_whole_checkpoint(tmp_path, part, damage):
+    store = Checkpoints(tmp_path, SerialCommunicator(), keep=4)
+    for step in 3, 20, 100, 400:
+        store.save(step, {}, {f"part-{number}": state_of(step + number) for number in range(3)})
+    for step in 100, 400:
+        damage(tmp_path / f"step-{step:08d}/part-{part}.npz")
+    with pytest.warns(UserWarning, match=rf"is damaged: .*part-{part}\.npz") as caught:
+        found = store.load()
+    assert (found.step, found.parts) == (20, 3)
+    assert_same(found.state("part-1"), state_of(21))
+    named = [str(one.message).partition(" is damaged")[0] for one in caught]
+    assert named == [f"checkpoint {tmp_path}/step-{step:08d}" for step in (400, 100)]
+
+
+@pytest.mark.parametrize(("step", "left"), [(25, [20, 25, 500]), (100, [20, 100, 500])])
+def test_a_damaged_checkpoint_is_deleted_before_whole_ones(tmp_path, step, left):
+    store = Checkpoints(tmp_path, SerialCommunicator(), keep=3)
+    for earlier in 3, 20, 100:
+        store.save(earlier, {}, {"part": state_of(earlier)})
+    flip_a_bit(tmp_path / "step-00000100/part.npz")
+    with pytest.warns(UserWarning, match="100 is damaged"):
+        store.load()
+    store.save(step, {}, {"part": state_of(step)})
+    assert steps_in(store) == [3, 20, step]
+    store.save(500, {}, {"part": state_of(500)})
+    assert steps_in(store) == left
+
+
 def test_a_later_format_version_is_refused(checkpoints):
-    checkpoints.save(1, {}, {"rank-00000": state_of(1)})
-    manifest = checkpoints.folder / "step-00000001" / "manifest.json"
+    checkpoints.keep = 3
+    for step in 1, 2, 3:
+        checkpoints.save(step, {}, {"rank-00000": state_of(step)})
+    manifest = checkpoints.folder / "step-00000002" / "manifest.json"
     manifest.write_text(json.dumps(json.loads(manifest.read_text()) | {"version": 99}))
     with pytest.raises(DataError, match="version 99"):
         checkpoints.load()
+    with pytest.raises(DataError, match="version 99"):
+        checkpoints.save(4, {}, {})
+    assert steps_in(checkpoints) == [1, 2, 3]
 
 
 def test_an_incomplete_checkpoint_is_ignored(checkpoints):

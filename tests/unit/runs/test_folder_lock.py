@@ -1,15 +1,20 @@
+import errno
+import fcntl
 import os
+import platform
 import subprocess
 import sys
 import time
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from fake_clock import FakeClock
 
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.runs import Checkpoints, FolderLock, folder_lock
+from paropt_hpc.runs import Checkpoints, FolderLock, _save_lock, folder_lock
 
 HOLD = """
 import sys
@@ -102,6 +107,9 @@ def refusal(folder, monkeypatch, lines, **variables):
         ("Slurm job 7 on host a\n\n1\nn1", "2", "delete"),  # without a launcher
         ("Slurm job 7 on host a\nstep 7 0 1\n0\nn3", "0", "delete"),  # the job has lost n3
         ("Slurm job 7 on host a\nstep 7 0 1", "1", "delete"),  # as 0.14.0 has written it
+        ("Slurm job 7 on host a\nstep 7 2 5", "3", "delete"),
+        ("Slurm job 7 on host a\nstep 7 3 0", "3", "a folder of its own"),
+        ("Slurm job 7 on host a\n\n9\nn2", "10", "delete"),
         ("Slurm job 7 on host a\nstep 7 1 1", "1", "a folder of its own"),
         ("Slurm job 7 on host a\nstep 7 1 1\n1\nn2", "1", "a folder of its own"),
         ("Slurm job 7 on host a\nchild of 5 on a", "1", "a folder of its own"),
@@ -176,3 +184,76 @@ def test_a_save_succeeds_if_another_job_removes_it_at_once(tmp_path, monkeypatch
     monkeypatch.setattr(Path, "replace", overtaken)
     save(tmp_path, 1)
     assert [one.name for one in (tmp_path / "checkpoints").iterdir()] == ["step-00000009"]
+
+
+@pytest.fixture
+def clock(tmp_path, monkeypatch):
+    """The clock of Slurm job 7, which never gets the lock."""
+
+    def busy(*_):
+        raise OSError(errno.EAGAIN, "busy")
+
+    clock = FakeClock(monkeypatch, folder_lock, _save_lock)
+    monkeypatch.setattr(folder_lock, "Stopwatch", lambda **_: SimpleNamespace(read=clock.monotonic))
+    monkeypatch.setattr(fcntl, "lockf", busy)
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "2")
+    return clock
+
+
+@pytest.mark.parametrize(("job", "seconds"), [(7, 121), (8, 0)])
+def test_a_job_waits_two_minutes_for_its_own_lock_only(tmp_path, clock, job, seconds):
+    (tmp_path / ".lock").write_text(f"Slurm job {job} on host a")
+    with pytest.raises(ConfigError, match=f"in use by Slurm job {job} on host a; "):
+        FolderLock(tmp_path)
+    assert clock.now == seconds
+
+
+@pytest.mark.parametrize(("job", "stop", "seconds"), [(8, 0, 60), (8, 15, 10), (7, 0, 0)])
+def test_a_save_waits_less_after_a_signal_and_not_for_an_earlier_start(
+    tmp_path, monkeypatch, clock, job, stop, seconds
+):
+    monkeypatch.setattr(_save_lock, "stop_signal", lambda: stop)
+    (tmp_path / ".lock").write_text(f"Slurm job {job} on host a\n\n1")
+    for _ in range(2):
+        with _save_lock.locked_for_save(tmp_path, lambda _: None) as holder:
+            assert holder == f"Slurm job {job} on host a"
+        assert clock.now == pytest.approx(seconds, abs=0.11)
+
+
+def test_a_file_system_without_locks_refuses_nothing(tmp_path, monkeypatch):
+    def unsupported(*_):
+        raise OSError(errno.ENOLCK, "no locks")
+
+    monkeypatch.setattr(fcntl, "lockf", unsupported)
+    with pytest.warns(UserWarning, match=r"without locks \(no locks\)"):
+        FolderLock(tmp_path).close()
+    with _save_lock.locked_for_save(tmp_path, pytest.fail) as holder:
+        assert holder == ""
+
+
+@pytest.mark.parametrize(
+    ("variable", "job"),
+    [("SLURM_JOB_ID", "Slurm job"), ("PBS_JOBID", "PBS job"), ("LSB_JOBID", "LSF job")],
+)
+def test_a_lock_names_its_job_and_its_host(tmp_path, monkeypatch, variable, job):
+    for name in "SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID":
+        monkeypatch.setenv(name, "41" if name == variable else "")
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "3")
+    monkeypatch.setenv("SLURMD_NODENAME", "n5")
+    FolderLock(tmp_path).close()
+    owner, _, restarts, node = (tmp_path / ".lock").read_text().split("\n")
+    assert (owner, restarts, node) == (f"{job} 41 on host {platform.node()}", "3", "n5")
+
+
+def test_the_locks_of_one_process_are_kept_apart(tmp_path):
+    folders = [tmp_path / name for name in "abc"]
+    for folder in folders:
+        folder.mkdir()
+    locks = [FolderLock(folder) for folder in folders]
+    (tmp_path / "b/.lock").write_text("Slurm job 2 on host n2")
+    assert [folder_lock.notice_other_jobs(one) for one in folders] == [False, True, False]
+    locks[1].close()
+    assert [folder_lock.is_held_here(one) for one in folders] == [True, False, True]
+    for lock in locks:
+        lock.close()

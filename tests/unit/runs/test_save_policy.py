@@ -39,3 +39,22 @@ def test_not_before_the_interval(clock):
     with policy.saving():
         pass
     assert not policy.due
+
+
+@pytest.mark.parametrize(
+    ("options", "costs", "waits"),
+    [
+        # A save is due once the share covers all so far, and another like the last.
+        ({"share": 0.125, "interval": 7}, [3, 5, 1, 2], [7, 48 - 10, 104 - 53, 7]),
+        ({}, [2, 1, 3], [30, 400 - 32, 30]),
+    ],
+)
+def test_the_times_of_saves_of_unequal_cost(clock, options, costs, waits):
+    policy = SavePolicy(**options)
+    for cost, wait in zip(costs, waits, strict=True):
+        clock(wait - 0.5)
+        assert not policy.due
+        clock(0.5)
+        assert policy.due
+        with policy.saving():
+            clock(cost)
