@@ -13,10 +13,11 @@ ML_DTYPES := $(BASELINES)/ml_dtypes
 measure = $(BIN)/python benchmarks/$(1).py --json benchmarks/results/$(2).json
 ON_TWO := $(MPIEXEC) -n 2
 
-README_PARTS := demo readme-report averager methods inversion accel embedding profile memory ring dense-sums zeros topk codecs gossip-method
+README_PARTS := demo readme-report averager methods inversion accel embedding profile memory ring dense-sums zeros topk codecs gossip-method step-threads
 measure.readme-report = $(call measure,training/bench_readme_report,readme_report)
 measure.inversion    = $(call measure,slow_links/bench_inversion,inversion)
 measure.methods      = $(call measure,collectives/bench_method_speed,method_speed)
+measure.step-threads = $(call measure,collectives/bench_step_threads,step_threads)
 measure.demo         = $(call measure,training/bench_demo,demo)
 measure.topk-step    = $(call measure,collectives/bench_top_k_step,top_k_step)
 measure.ring         = $(call measure,collectives/bench_ring,ring) $(BOTH_MPIS)
@@ -43,8 +44,7 @@ measure.topk          = $(call measure,kernels/bench_topk,topk) --repeats 11
 measure.codecs        = $(call measure,kernels/bench_index_codec,index_codec) $(RIVALS)
 measure.search        = $(call measure,search/bench_metaheuristics,metaheuristics) $(RIVALS) --repeats 5 --families pso de ga cma-es
 measure.quantize      = $(call measure,kernels/bench_quantize,quantize)
-measure.threads       = $(call measure,kernels/bench_threads,threads) && \
-                        $(call measure,collectives/bench_step_threads,step_threads)
+measure.threads       = $(call measure,kernels/bench_threads,threads)
 measure.accel         = $(call measure,collectives/bench_accel,accel) --ml-dtypes $(ML_DTYPES)
 measure.embedding     = $(call measure,collectives/bench_embedding,embedding) --ml-dtypes $(ML_DTYPES)
 measure.profile       = $(call measure,collectives/bench_profile,profile) --ml-dtypes $(ML_DTYPES)

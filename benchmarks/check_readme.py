@@ -42,7 +42,7 @@ def main() -> None:
     current = commits_of_version(ROOT)
     timed = "demo", "readme_report", "inversion", "averager", "method_speed"
     timed += "accel", "method_memory", "ring", "zeros", "topk", "index_codec"
-    timed += "dense_sums", "embedding", "profile"
+    timed += "dense_sums", "embedding", "profile", "step_threads"
     timings = {name: [read(name)] for name in timed}
     gossip = read("gossip_method")["runs"]
     timings["gossip_method"] = [run for run in gossip if run["part"] == "times"]

@@ -4,8 +4,8 @@ import runpy
 from statistics import median
 
 from harness.layout import hardware, rate, span, table, wrapped
-from harness.results import ROOT, read
-from pages import kernels, loops, performance, top_k_method, whole_runs
+from harness.results import ROOT, Result, read
+from pages import kernels, loops, performance, step_threads, top_k_method, whole_runs
 
 from paropt_hpc.kernels.few_bits import ROW, nbytes
 
@@ -13,22 +13,39 @@ KERNELS = "docs/benchmarks/kernels.md"
 TRAINING = "docs/benchmarks/training.md"
 METHODS = {
     "quantized": ("gradients", "the bandwidth limits you"),
-    "topk": ("gradients", "4 bits are still too many"),
+    "topk": ("gradients", "4 bits are still too many, and the gradients are noisy"),
     "gossip": ("parameters, after each step", "the latency is as long as a step"),
 }
 
 
 def opening() -> str:
     """Return the paragraph on what the package is for, with which the manual opens too."""
-    slow = (bar.speedup for bar in whole_runs.bars() if bar.link != "10 Gbit/s")
     return wrapped(
         "paropt-hpc is a toolkit for parallel optimization on MPI clusters. It speeds up mpi4py "
         "and PyTorch programs that wait for the network while they sum gradients, by sending fewer "
         "bytes: it skips zeros, rounds within an error bound that you choose, or compresses the "
-        "gradients. "
-        "On emulated links of 1 Gbit/s or less, our examples reach the same loss "
-        f"{span(slow)} times as fast as with a plain all-reduce. On faster networks, expect little "
-        "gain."
+        "gradients."
+    )
+
+
+def gains(choosing: str) -> str:
+    """Return which nodes and networks gain, with a link to that section of the page `choosing`."""
+    slow = (bar.speedup for bar in whole_runs.bars() if bar.link != "10 Gbit/s")
+    fast = (bar.speedup for bar in whole_runs.bars() if bar.link == "10 Gbit/s")
+    result = read("step_threads")
+    rows = [row for row in result["replayed"] if row["step"] in ("quantized", "topk")]
+
+    def calculated(*gbits: int) -> str:
+        return span(step_threads.speedup_on_link(row, one) for row in rows for one in gbits)
+
+    return wrapped(
+        f"[Faster networks need more cores]({choosing}#which-networks-gain). With one core per "
+        "node, we have **measured** our examples on emulated links. At 1 Gbit/s or less, they "
+        f"reach the same loss {span(slow)} times as fast as with a plain all-reduce, and at 10 "
+        f"Gbit/s {span(fast)} times. With {result['threads']} cores per node, we have only "
+        "**calculated** the gain, and only for the exchange of SGD's gradients. It is "
+        f"{calculated(10, 25)} times as fast at 10 to 25 Gbit/s, and {calculated(100)} times at "
+        "100 Gbit/s."
     )
 
 
@@ -45,11 +62,13 @@ def of_kernels() -> str:
     top = kernels.rows_of("topk", "n=1e7, 1.0%")
     theirs = kernels.best_baseline(top)
     codecs = kernels.rows_of("index_codec", "encode, 1.0%")
+    gloo = max(performance.utilizations("gloo", case))
+    mpi = max(max(performance.utilizations(name, case)) for name in ("mpich", "openmpi"))
     ring = (
         f"[ring all-reduce]({KERNELS}#ring-all-reduce-between-hosts)",
         "four emulated hosts at 1 Gbit/s",
         f"{min(performance.utilizations('ring', case)):.0%} of the bandwidth",
-        f"{max(performance.utilizations('gloo', case)):.0%} (PyTorch's gloo)",
+        f"{mpi:.0%} (MPI's all-reduce), {gloo:.0%} (PyTorch's gloo)",
     )
     selection = (
         f"[Top-k selection]({KERNELS}#top-k-selection)",
@@ -75,14 +94,26 @@ def unchanged_program() -> str:
     return "\n".join(["```console", *dense, *skipping, "```"])
 
 
+def bytes_of(method: str, runs: list[Result]) -> str:
+    """Return the range of a method's bytes in some loops, relative to dense float32."""
+    quantized = nbytes(ROW, 4) / (4 * ROW)
+    return span(
+        (quantized * run[method]["bytes"] / run["quantized"]["bytes"] for run in runs), ".0%"
+    )
+
+
 def of_methods() -> str:
     """Return the table of what each method sends."""
-    quantized = nbytes(ROW, 4) / (4 * ROW)
     runs = read("loops")["runs"]
-    rows = []
-    for name, cells in METHODS.items():
-        sent = (quantized * run[name]["bytes"] / run["quantized"]["bytes"] for run in runs)
-        rows.append((f'`"{name}"`', *cells, span(sent, ".0%")))
+    sent = {name: bytes_of(name, runs) for name in METHODS}
+    # Only there has Top-k sent less than 4 bits on every problem.
+    best = [run for run in runs if run["nodes"] == 2 and run["optimizer"] == "SGD"]
+    others = [run for run in runs if run not in best]
+    assert all(run["topk"]["bytes"] < run["quantized"]["bytes"] for run in best)
+    sent["topk"] = (
+        f"{bytes_of('topk', best)} with SGD on two nodes, otherwise {bytes_of('topk', others)}"
+    )
+    rows = [(f'`"{name}"`', *cells, sent[name]) for name, cells in METHODS.items()]
     return table(("`method`", "pass it the", "use it if", "bytes, relative to dense float32"), rows)
 
 
@@ -92,7 +123,7 @@ def extra_steps() -> str:
     worst = max(max(loops.steps_of(name)) for name in ("quantized", "topk"))
     networks = max(top_k_method.steps_of(*case) for case in top_k_method.SGD + top_k_method.ADAM)
     assert loops.fails_to_learn("gossip")
-    problems = f"{len(read('loops')['runs'])} small problems"
+    problems = f"{len(read('loops')['runs'])} small trainings"
     return wrapped(
         f"Compression can cost steps. On half of [{problems}]({TRAINING}#convergence-on-small-"
         f"problems), each method needs at most {usual - 1:.1%} more steps than dense training. On "
@@ -107,6 +138,8 @@ def texts() -> dict[str, str]:
     peak = max(row["peak"] for row in read("method_memory")["rows"])
     return {
         "opening": opening(),
+        "gains": gains("docs/choosing.md"),
+        "gains, in the manual": gains("choosing.md"),
         "demo output": demo_output(),
         "parts caption": f"The kernels were measured on {hardware(*timed)}:",
         "parts": of_kernels(),

@@ -40,7 +40,7 @@ def cases(rows: list[Result]) -> str:
 
 
 def advice(result: Result) -> str:
-    """Return where long segments pay, and what they cost. It has no link, so any page takes it."""
+    """Return where long segments pay, and what they cost."""
     tried = [row for row in result["rows"] if "long_s" in row]
     # An array that fits into one default segment can differ only by chance.
     dense = [row for row in tried if row["nonzero"] == "all" and row["mb"] > DEFAULT_SEGMENT_MB]

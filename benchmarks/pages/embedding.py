@@ -14,6 +14,7 @@ def texts() -> dict[str, str]:
     )
     if development["ml_dtypes"] != users["ml_dtypes"]:
         text += (
-            f" With ml_dtypes {development['ml_dtypes']} it takes {development['seconds']:.2f} s."
+            f" With ml_dtypes {development['ml_dtypes']} it takes {development['seconds']:.2f} s. "
+            f"To get such a version, run `pip install 'ml_dtypes!={users['ml_dtypes']}'`."
         )
     return {"accel setup": wrapped(text)}

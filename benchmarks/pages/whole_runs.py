@@ -37,7 +37,9 @@ def bars() -> list[Bar]:
     for gbits in 1, 10:
         for optimizer in "Nesterov", "L-BFGS":
             speedup = inversion.speedup(inversion.rows_of(optimizer, gbits), "rtol")
-            found.append(Bar(f"{gbits} Gbit/s", f"tomography by {optimizer}, rtol=1e-4", speedup))
+            found.append(
+                Bar(f"{gbits} Gbit/s", f"X-ray reconstruction by {optimizer}, rtol=1e-4", speedup)
+            )
     return found
 
 

@@ -51,6 +51,7 @@ def test_the_blocks_of_a_page_run(page, tmp_path):
 
 
 @pytest.mark.medium
+@pytest.mark.torch
 @pytest.mark.needs_mpi
 def test_the_readme_shows_what_its_blocks_print(tmp_path):
     shown = re.findall(r"^print\(.*\)  # (.*)", (ROOT / "README.md").read_text("utf-8"), re.M)
