@@ -1,8 +1,8 @@
 """Plant random faults in a copy of the installed package, and see which the quick tests catch.
 
-    .venv-mpich/bin/python tests/mutate.py [--seed 0] [--count 30] [--only 3 17]
+    .venv-mpich/bin/python tests/mutate.py [--seed 0] [--count 30] [--parts charts] [--only 3 17]
 
-Each fault changes one operator or constant of the folders in `RELATED`, outside the code for GPUs.
+Each fault changes one operator or constant of the files in `PARTS`, outside the code for GPUs.
 Read those that survive: some change no result, and the others need a test.
 """
 
@@ -11,6 +11,7 @@ import ast
 import os
 import random
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -21,44 +22,7 @@ from typing import NamedTuple
 import paropt_hpc
 
 ROOT = Path(__file__).parents[1]
-WHOLE_RUN = 6, "mpi/averaging/test_whole_run.py"
-# For each folder, the ranks and the paths of its tests in `make test`; 0 is without a launcher.
-RELATED = {
-    "averaging": [
-        (2, "mpi/averaging mpi/exchange/test_bad_steps.py mpi/test_mistakes_in_own_loop.py"),
-        (0, "unit/averaging unit/experiments/test_advisor.py"),
-        (2, "torch/ranks/averaging"),
-        WHOLE_RUN,
-        (3, "mpi/averaging"),
-    ],
-    "exchange": [
-        (2, "mpi/exchange mpi/test_exchange.py mpi/test_sparse_allreduce.py mpi/averaging"),
-        (0, "unit/exchange unit/averaging unit/kernels/test_low_rank.py compat/test_trainings.py"),
-        (
-            3,
-            "mpi/exchange/nodes mpi/exchange/quantized_topk mpi/test_sparse_allreduce.py",
-        ),
-        WHOLE_RUN,
-    ],
-    "gossip": [
-        (2, "mpi/gossip mpi/test_gossip.py mpi/test_gossip_in_own_loop.py mpi/averaging"),
-        (0, "unit/gossip compat/test_trainings.py"),
-        (3, "mpi/gossip/test_by_nodes.py mpi/gossip/test_choice.py mpi/gossip/test_exact_watch.py"),
-        WHOLE_RUN,
-    ],
-    "accel": [(2, "mpi/accel"), (0, "unit/accel")],
-    "checkpointing": [
-        (0, "unit/checkpointing"),
-        (2, "mpi/checkpointing"),
-        (3, "mpi/checkpointing"),
-        (2, "torch/ranks/test_checkpoint_states.py"),
-        WHOLE_RUN,
-    ],
-    "metaheuristics": [
-        (0, "unit/metaheuristics"),
-        (2, "mpi/test_search.py mpi/test_minimise.py mpi/test_trials.py"),
-    ],
-}
+PARTS = runpy.run_path(str(ROOT / "tests/mutated_parts.py"))["PARTS"]
 FOR_GPUS = re.compile("gpu|cuda|cupy|nccl|device|stream", re.IGNORECASE)
 PAIRS = [(ast.Add, ast.Sub), (ast.Mult, ast.Div), (ast.And, ast.Or), (ast.Eq, ast.NotEq)]
 PAIRS += [(ast.Lt, ast.LtE), (ast.Gt, ast.GtE), (ast.In, ast.NotIn), (ast.Is, ast.IsNot)]
@@ -95,8 +59,19 @@ def change(node):
             node.op = SWAPPED[type(node.op)]()
 
 
-def sites_in(package):
-    files = sorted(file for folder in RELATED for file in (package / folder).rglob("*.py"))
+def related_tests(package, parts):
+    """Return the tests of each file of these parts. The last pattern that matches a file counts."""
+    found = {
+        file: (part, tests)
+        for part, sources in PARTS.items()
+        for patterns, tests in sources.items()
+        for pattern in patterns.split()
+        for file in package.glob(pattern)
+    }
+    return {file: tests for file, (part, tests) in sorted(found.items()) if part in parts}
+
+
+def sites_in(files):
     for file in (one for one in files if not FOR_GPUS.search(one.name)):
         lines = file.read_text("utf-8").splitlines()
         for number, node in enumerate(changeable(ast.parse(file.read_bytes()))):
@@ -114,13 +89,14 @@ def plant(site):
     return f"{node.lineno}: {before[:60]} -> {ast.unparse(node)[:60]}"
 
 
-def first_failure(package, folder):
+def first_failure(package, tests):
     """Return the test that fails first; empty if all pass."""
     environment = os.environ | {"PYTHONPATH": str(package.parent)}
-    for ranks, paths in RELATED[folder]:
+    for ranks, paths in tests:
         launcher = [Path(sys.executable).with_name("mpiexec"), "-n", str(ranks)] if ranks else []
         command = [*launcher, sys.executable, "-P", "-m", "pytest", "-qx", "--timeout=60"]
         command += ["-m", "not medium and not slow", *(f"tests/{one}" for one in paths.split())]
+        command += ["--marked=ranks"] if ranks else []  # as in `make test`
         done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
         if done.returncode:
             names = re.findall(r"(?:FAILED|ERROR|failed in) (tests/\S+)", done.stdout + done.stderr)
@@ -132,21 +108,27 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--count", type=int, default=30)
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=[*PARTS])
     parser.add_argument("--only", type=int, nargs="+", help="the numbers of the faults to try")
     given = parser.parse_args()
     with tempfile.TemporaryDirectory() as own:
         package = shutil.copytree(paropt_hpc.__path__[0], Path(own, "paropt_hpc"))
-        for folder in () if given.only else RELATED:
-            if test := first_failure(package, folder):
-                sys.exit(f"{test} fails without a planted fault")
-        drawn = random.Random(given.seed).sample(list(sites_in(package)), given.count)
-        for number in given.only or range(given.count):
+        related = related_tests(package, given.parts)
+        drawn = random.Random(given.seed).sample(list(sites_in(related)), given.count)
+        numbers = given.only or range(given.count)
+        needed = dict.fromkeys(job for number in numbers for job in related[drawn[number].file])
+        if test := first_failure(package, needed):
+            sys.exit(f"{test} fails without a planted fault")
+        caught = 0
+        for number in numbers:
             site = drawn[number]
-            source, name = site.file.read_bytes(), site.file.relative_to(package)
-            print(f"{number} {name}:{plant(site)}", flush=True)
-            test = first_failure(package, name.parts[0])
+            source = site.file.read_bytes()
+            print(f"{number} {site.file.relative_to(package)}:{plant(site)}", flush=True)
+            test = first_failure(package, related[site.file])
             print(f"    caught by {test}" if test else "    SURVIVED", flush=True)
+            caught += bool(test)
             site.file.write_bytes(source)
+        print(f"{caught} of {len(numbers)} faults were caught")
 
 
 if __name__ == "__main__":
