@@ -20,10 +20,8 @@ PARTS = {
     "exchange": {
         "exchange/**/*.py": [
             (2, "mpi/exchange mpi/test_exchange.py mpi/test_sparse_allreduce.py mpi/averaging"),
-            (
-                0,
-                "unit/exchange unit/averaging unit/kernels/test_low_rank.py compat/test_trainings.py",
-            ),
+            (0, "unit/exchange unit/averaging unit/kernels/test_low_rank.py"),
+            (0, "compat/test_trainings.py"),
             (3, "mpi/exchange/nodes mpi/exchange/quantized_topk mpi/test_sparse_allreduce.py"),
             WHOLE_RUN,
         ]
@@ -32,10 +30,7 @@ PARTS = {
         "gossip/**/*.py": [
             (2, "mpi/gossip mpi/test_gossip.py mpi/test_gossip_in_own_loop.py mpi/averaging"),
             (0, "unit/gossip compat/test_trainings.py"),
-            (
-                3,
-                "mpi/gossip/test_by_nodes.py mpi/gossip/test_choice.py mpi/gossip/test_exact_watch.py",
-            ),
+            (3, "mpi/gossip"),
             WHOLE_RUN,
         ]
     },
