@@ -39,13 +39,12 @@ def gains(choosing: str) -> str:
         return span(step_threads.speedup_on_link(row, one) for row in rows for one in gbits)
 
     return wrapped(
-        f"[Faster networks need more cores]({choosing}#which-networks-gain). With one core per "
-        "node, we have **measured** our examples on emulated links. At 1 Gbit/s or less, they "
-        f"reach the same loss {span(slow)} times as fast as with a plain all-reduce, and at 10 "
-        f"Gbit/s {span(fast)} times. With {result['threads']} cores per node, we have only "
-        "**calculated** the gain, and only for the exchange of SGD's gradients. It is "
-        f"{calculated(10, 25)} times as fast at 10 to 25 Gbit/s, and {calculated(100)} times at "
-        "100 Gbit/s."
+        f"[Faster networks need more cores]({choosing}#which-networks-gain). We have **measured** "
+        "nodes of one core, on emulated links. At 1 Gbit/s or less, our examples reach the same "
+        f"loss {span(slow)} times as fast as with a plain all-reduce. At 10 Gbit/s, the speedup is "
+        f"{span(fast)}, and other programs lose. For nodes of {result['threads']} cores, we have "
+        f"only **calculated** the exchange of SGD's gradients: it is {calculated(10, 25)} times as "
+        f"fast at 10 to 25 Gbit/s, and {calculated(100)} times at 100 Gbit/s."
     )
 
 
