@@ -13,8 +13,8 @@ KERNELS = "docs/benchmarks/kernels.md"
 TRAINING = "docs/benchmarks/training.md"
 METHODS = {
     "quantized": ("gradients", "the bandwidth limits you"),
-    "topk": ("gradients", "4 bits are still too many, and the gradients are noisy"),
-    "gossip": ("parameters, after each step", "the latency is as long as a step"),
+    "topk": ("gradients", "4 bits are too many, and you train on minibatches"),
+    "gossip": ("parameters, after each step", "the latency rivals a step; add `overlap=True`"),
 }
 
 
@@ -39,12 +39,13 @@ def gains(choosing: str) -> str:
         return span(step_threads.speedup_on_link(row, one) for row in rows for one in gbits)
 
     return wrapped(
-        f"[Faster networks need more cores]({choosing}#which-networks-gain). We have **measured** "
-        "nodes of one core, on emulated links. At 1 Gbit/s or less, our examples reach the same "
-        f"loss {span(slow)} times as fast as with a plain all-reduce. At 10 Gbit/s, the speedup is "
-        f"{span(fast)}, and other programs lose. For nodes of {result['threads']} cores, we have "
-        f"only **calculated** the exchange of SGD's gradients: it is {calculated(10, 25)} times as "
-        f"fast at 10 to 25 Gbit/s, and {calculated(100)} times at 100 Gbit/s."
+        f"The gain [depends on the link and the cores]({choosing}#which-networks-gain). We have "
+        "**measured** it with one core per node, on emulated links. At 1 Gbit/s or less, our "
+        f"examples reach the same loss {span(slow)} times as fast as with a plain all-reduce. At "
+        f"10 Gbit/s, one of them is {span(fast)} times as fast, and compression can lose. For "
+        f"{result['threads']} cores per node, we have only **calculated** the exchange of SGD's "
+        f"gradients, and no whole run. It would be {calculated(10, 25)} times as fast at 10 to 25 "
+        f"Gbit/s, and {calculated(100)} times at 100 Gbit/s."
     )
 
 
@@ -66,7 +67,7 @@ def of_kernels() -> str:
     ring = (
         f"[ring all-reduce]({KERNELS}#ring-all-reduce-between-hosts)",
         "four emulated hosts at 1 Gbit/s",
-        f"{min(performance.utilizations('ring', case)):.0%} of the bandwidth",
+        f"{min(performance.utilizations('ring', case)):.0%} of the link's rate",
         f"{mpi:.0%} (MPI's all-reduce), {gloo:.0%} (PyTorch's gloo)",
     )
     selection = (
@@ -109,6 +110,7 @@ def of_methods() -> str:
     best = [run for run in runs if run["nodes"] == 2 and run["optimizer"] == "SGD"]
     others = [run for run in runs if run not in best]
     assert all(run["topk"]["bytes"] < run["quantized"]["bytes"] for run in best)
+    sent["quantized"] += ", or 4 bits per entry"
     sent["topk"] = (
         f"{bytes_of('topk', best)} with SGD on two nodes, otherwise {bytes_of('topk', others)}"
     )
@@ -127,7 +129,7 @@ def extra_steps() -> str:
         f"Compression can cost steps. On half of [{problems}]({TRAINING}#convergence-on-small-"
         f"problems), each method needs at most {usual - 1:.1%} more steps than dense training. On "
         f'the worst one, `"quantized"` and `"topk"` need {worst - 1:.0%} more, and gossip fails. '
-        f'On [larger networks]({TRAINING}#top-k), `"topk"` needs up to {networks - 1:.0%} more.'
+        f'On [larger models]({TRAINING}#top-k), `"topk"` needs up to {networks - 1:.0%} more.'
     )
 
 

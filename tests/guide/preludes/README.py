@@ -1,5 +1,6 @@
 import torch
-from _training import check_block, network
+from _training import assert_two_equal_ranks, network
+from _training import step as train_step
 from torch.nn.parallel import DistributedDataParallel
 
 torch.distributed.init_process_group("paropt")
@@ -8,5 +9,7 @@ optimizer = torch.optim.AdamW(model.parameters())
 
 
 def after_block(text):
-    if torch.distributed.get_world_size() > 1:  # one test only compares the printed lines
-        check_block(text, globals())
+    # One test runs the page on a single rank, and only compares the printed lines.
+    if "compress_gradients" in text and torch.distributed.get_world_size() > 1:
+        train_step(model, optimizer)
+        assert_two_equal_ranks(param.grad for param in model.parameters())
