@@ -9,6 +9,19 @@
 
 namespace paropt {
 
+// One wait for the fragments of a segment, which throws as Transfer::wait does. Every wait begins
+// by spinning, so with one for each fragment, a rank would hardly ever yield a core that it shares.
+inline void wait_for_fragments(Waiting& waiting, std::vector<Transfer>& fragments) {
+  if (fragments.empty()) return;
+  auto next = fragments.begin();
+  const auto have_ended = [&] {
+    while (next != fragments.end() && next->test()) ++next;
+    return next == fragments.end();
+  };
+  waiting.peer = next->peer();
+  if (!wait_for(waiting, have_ended, fragments.size() * next->bytes())) throw TimedOut();
+}
+
 // A segment on its way out: as one message, packed or whole, or in fragments.
 class SegmentSend {
  public:
@@ -28,7 +41,7 @@ class SegmentSend {
 
   void wait(Waiting& waiting) {
     first_.wait(waiting);
-    for (Transfer& one : rest_) one.wait(waiting);
+    wait_for_fragments(waiting, rest_);
     rest_.clear();
   }
 
@@ -61,7 +74,7 @@ class SegmentReceive {
       rest.emplace_back().receive(channel.comm, rank, channel.tags.collective, data + at,
                                   std::min(fragment_, bytes - at));
     }
-    for (Transfer& one : rest) one.wait(channel.waiting);
+    wait_for_fragments(channel.waiting, rest);
     channel.zeros.restore(segment_, bytes);
   }
 
