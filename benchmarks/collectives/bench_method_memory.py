@@ -4,6 +4,7 @@
 
 The gradients are noise, so a run begins with copies and then drops them. Each case has processes
 of its own. The figures are those of the rank that grows most, in multiples of the array's size.
+The peak is that of the steps: a first report needs memory of its own, whatever the array's size.
 """
 
 import sys
@@ -14,7 +15,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import numpy as np
 from harness.launching import launch
-from harness.memory import resident
+from harness.memory import forget_peak, resident
 from harness.results import Result, options_parser, write
 
 from paropt_hpc import Averager
@@ -41,14 +42,17 @@ def growth(method: str | None) -> Result:
 
         average = Averager(comm, method=method)
         found: Result = {}
+        peak = 0.0
         for phase, steps in STEPS.items():
             for _ in range(steps):
                 if method != "gossip":  # which mixes parameters, and these accumulate the noise
                     x.fill(0)
                 x += noise[rng.integers(ENTRIES) :][:ENTRIES]
                 average(x, out=x)
+            peak = max(peak, grown("VmHWM"))
             found[phase] = {"memory": grown("VmRSS"), "form": average.report().form}
-        return found | {"peak": grown("VmHWM")}
+            forget_peak()
+        return found | {"peak": peak}
 
 
 def main() -> None:
