@@ -9,6 +9,7 @@
 #include <sys/mman.h>
 #include <sys/uio.h>
 
+#include <cstdlib>
 #include <cstring>
 #include <map>
 #include <simgrid/s4u/Actor.hpp>
@@ -155,6 +156,9 @@ bool wait_for(Waiting&, MPI_Request* request, MPI_Status* status, std::size_t) {
   if (const auto copy = simulated::own().copies.extract(request)) touch(2 * copy.mapped());
   return true;
 }
+
+// Only fragments need this, and the simulated messages have none.
+bool wait_for(Waiting&, const std::function<bool()>&, std::size_t) { std::abort(); }
 
 bool wait_for(Waiting&, const std::atomic<std::uint64_t>& flag, std::uint64_t at_least) {
   simulated::await(reinterpret_cast<const char*>(&flag), at_least);

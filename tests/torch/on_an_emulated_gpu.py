@@ -205,6 +205,7 @@ def bench():
     gpu.device_of, run.LENGTHS = lambda comm: torch.device("cpu"), (3000,)
     run.Cases.subjects, run._MAX_REPEATS = lambda self: [], 3
     run.Sweeps.subjects = run.Cases.subjects
+    run.METHODS = {}  # gossip needs MPI, and these ranks have only gloo
     run.native.library = lambda: None
     measured = run.run_bench(comm, 1)
     assert "our CUDA kernels encode the gradients" in output.text_of(measured)

@@ -323,6 +323,17 @@ bool wait_for(Waiting& waiting, MPI_Request* handle, MPI_Status* status, std::si
   return true;
 }
 
+bool wait_for(Waiting&, const std::function<bool()>& test, std::size_t) {
+  finish_polled = [](MPI_Request* handle, MPI_Status* status) {
+    Waiting for_one;
+    for_one.peer = (*handle)->peer;
+    wait_for(for_one, handle, status, 0);
+  };
+  const bool has_ended = test();
+  finish_polled = nullptr;
+  return has_ended;
+}
+
 // All ranks have it at one address, by which ThreadSanitizer knows it. It is never unmapped.
 SharedSegment::SharedSegment(MPI_Comm node, std::size_t bytes, bool)
     : bytes_(bytes), stride_((bytes / 4096 + 1) * 4096) {

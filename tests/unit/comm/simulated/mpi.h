@@ -38,9 +38,13 @@ inline int MPI_Finalized(int* finalized) {
   return MPI_SUCCESS;
 }
 
-// A transfer ends only in a wait, which is where the simulation changes ranks.
-inline int MPI_Test(MPI_Request*, int* ended, MPI_Status*) {
-  *ended = 0;
+// A transfer ends only in a wait, which is where the simulation changes ranks. One that polls sets
+// this function, which finishes a transfer.
+inline thread_local void (*finish_polled)(MPI_Request*, MPI_Status*) = nullptr;
+
+inline int MPI_Test(MPI_Request* request, int* ended, MPI_Status* status) {
+  *ended = finish_polled != nullptr;
+  if (*ended) finish_polled(request, status);
   return MPI_SUCCESS;
 }
 
