@@ -73,6 +73,10 @@ def test_there_is_no_panel_for_an_unknown_importance(tmp_path, monkeypatch):
     places = [[panel.get_subplotspec().get_geometry() for panel in axes] for axes in drawn]
     assert places[0] == [(2, 3, 0, 2), (2, 1, 1, 1)]
     assert places[1] == [(2, 3, 0, 1), (2, 3, 2, 2), (2, 1, 1, 1)]
+    pairs = [Record(0, np.array([0.5]), [1.0, 2.0])]
+    plot_evaluations(tmp_path, Columns(Space({"x": Real(0, 1)}), 2), pairs, {"x": 1.0})
+    halves = [panel.get_subplotspec().get_geometry() for panel in drawn[2]]
+    assert halves == [(2, 1, 0, 0), (2, 1, 1, 1)]
 
 
 @pytest.mark.usefixtures("unsaved")
