@@ -13,6 +13,7 @@ from paropt_hpc.comm import Communicator, world
 from paropt_hpc.errors import ConfigError, StoppedError, is_on_every_rank
 from paropt_hpc.experiments._generations import record_sweep
 from paropt_hpc.experiments.sweep import config_of
+from paropt_hpc.runs.files import writing_into
 from paropt_hpc.train import train
 
 __all__ = ["experiment_command"]
@@ -69,8 +70,8 @@ def experiment_command(
     console.table(*experiments.overview(analysis))
     for text in experiments.verdicts(analysis):
         console.line(f"- {text}")
-    folder.mkdir(parents=True, exist_ok=True)
-    written = experiments.write_report(analysis, folder)
+    with writing_into(folder):
+        written = experiments.write_report(analysis, folder)
     console.line(f"report in {' and '.join(map(str, written))}")
 
 

@@ -16,6 +16,7 @@ from paropt_hpc.cluster.plugin import plugin_of_library
 from paropt_hpc.cluster.sbatch import Job, render, script_of
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.runs import write_atomically
+from paropt_hpc.runs.files import writing_into
 
 __all__ = [
     "Partition",
@@ -197,8 +198,8 @@ def mpi_plugin() -> str:
 def write(job: Job, working_folder: Path) -> Path:
     """Write a job's script into its run folder; return its path."""
     text = render(job, working_folder)
-    job.folder.mkdir(parents=True, exist_ok=True)
-    write_atomically(job.script, text)
+    with writing_into(job.folder):
+        write_atomically(job.script, text)
     return job.script
 
 

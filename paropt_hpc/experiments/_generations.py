@@ -23,6 +23,7 @@ from paropt_hpc import _nfs
 from paropt_hpc.errors import ConfigError, check_format_version
 from paropt_hpc.metaheuristics import Space
 from paropt_hpc.runs import write_atomically
+from paropt_hpc.runs.files import writing_into
 from paropt_hpc.runs.formats import Format
 from paropt_hpc.train.config import (
     DEFAULTS_FILE,
@@ -100,8 +101,8 @@ def record_sweep(folder: Path) -> None:
         if _is_ambiguous(record):  # the added run would pass for one of the fourth generation
             record[_SETTLED] = True
         text = json.dumps(_FORMAT.stamped(record))
-        folder.mkdir(parents=True, exist_ok=True)
-        write_atomically(path, text + "\n")
+        with writing_into(folder):
+            write_atomically(path, text + "\n")
 
 
 def of_tuning(facts: Mapping[str, Any], source: object) -> int:

@@ -12,6 +12,7 @@ from paropt_hpc.errors import ConfigError, StoppedError
 from paropt_hpc.experiments import _generations
 from paropt_hpc.experiments.sweep import Run, Sweep, config_of, has_fixed_defaults
 from paropt_hpc.runs import read_summary
+from paropt_hpc.runs.files import writing_into
 from paropt_hpc.settings import to_toml, toml_value
 from paropt_hpc.train.config import (
     changed_setting,
@@ -81,8 +82,8 @@ def check_settings(sweep: Sweep, path: Path, folder: Path) -> None:
 def record_failure(folder: Path, run: Run, reason: str) -> None:
     """Write the reason why a run has failed into its folder; local."""
     place = folder / run.name
-    place.mkdir(parents=True, exist_ok=True)
-    (place / FAILURE).write_text(reason + "\n", encoding="utf-8")
+    with writing_into(place):
+        (place / FAILURE).write_text(reason + "\n", encoding="utf-8")
 
 
 @old_arguments("matrix")
@@ -143,8 +144,9 @@ def _arguments(sweep: Sweep, path: Path, run: Run, folder: Path) -> list[str]:
 def _run(sweep: Sweep, path: Path, run: Run, folder: Path) -> None:
     _generations.record_sweep(folder)
     place = folder / run.name
-    place.mkdir(parents=True, exist_ok=True)
-    (place / FAILURE).unlink(missing_ok=True)
+    with writing_into(place):
+        (place / FAILURE).unlink(missing_ok=True)
+        (place / "log.txt").touch()
     command = [sys.executable, "-m", "paropt_hpc", "train", "--resume"]
     command += _arguments(sweep, path, run, folder)
     if run.ranks > 1:

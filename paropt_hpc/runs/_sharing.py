@@ -10,6 +10,7 @@ import numpy as np
 
 from paropt_hpc import _nfs
 from paropt_hpc.comm import Communicator
+from paropt_hpc.runs.files import writing_into
 
 __all__ = ["REMEDY", "blind_ranks", "not_shared", "why_unseen"]
 
@@ -27,8 +28,8 @@ def blind_ranks(comm: Communicator, folder: Path, patience: float = 0) -> list[i
     path = folder / f".preflight-{token.tobytes().hex()}"
     with comm.raise_on_all_ranks():
         if comm.rank == 0:
-            folder.mkdir(parents=True, exist_ok=True)
-            path.touch()
+            with writing_into(folder):
+                path.touch()
     seen = comm.gather_scalars(float(_appears(path, patience)))
     if comm.rank == 0:
         path.unlink()

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import BinaryIO
 from uuid import uuid4
 
-from paropt_hpc.errors import DataError
+from paropt_hpc.errors import ConfigError, DataError
 
 __all__ = ["append", "replacing", "write_atomically"]
 
@@ -61,6 +61,18 @@ def append(path: Path, text: str) -> None:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     except OSError as error:
         raise _fault(path, error) from None
+
+
+@contextmanager
+def writing_into(folder: Path) -> Iterator[None]:
+    """Create a folder; raise `ConfigError` if that fails, or a write in the block."""
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        yield
+    except OSError as error:
+        raise ConfigError(
+            f"cannot write into {folder}: {error.strerror}; name another folder"
+        ) from None
 
 
 def _fault(path: Path, error: OSError) -> DataError:

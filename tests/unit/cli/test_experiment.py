@@ -161,6 +161,20 @@ def test_a_run_that_cannot_be_made_here_is_refused(here, number, text):
     assert here(f"experiment sweep.toml --run={number}", 2).err == [f"paropt: error: {text}"]
 
 
+@pytest.mark.parametrize("option", ["", "--report", "--run 0"])
+def test_a_folder_that_cannot_be_written_is_named(here, option):
+    (error,) = here(f"experiment sweep.toml --dir base.toml/new {option}", 2).err
+    assert error.endswith("cannot write into base.toml/new: Not a directory; name another folder")
+
+
+@pytest.mark.parametrize("option", ["", "--run 0"])
+def test_a_file_in_place_of_the_folder_of_a_run_is_named(here, option):
+    Path("own").mkdir()
+    Path("own/lr-0.1-ranks-1-seed-0").touch()
+    (error,) = here(f"experiment sweep.toml --dir own {option}", 2).err
+    assert "cannot write into own/lr-0.1-ranks-1-seed-0: File exists" in error
+
+
 def test_a_failure_is_recorded_but_a_stop_is_not(here, training):
     training.side_effect = [StoppedError("stopped"), ConfigError("diverged")]
     here("experiment sweep.toml --run 1", 75)
