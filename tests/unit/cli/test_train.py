@@ -11,7 +11,8 @@ import openpyxl
 import pytest
 from command_line import command_line
 
-from paropt_hpc.cli import compare, train, training_output
+from paropt_hpc.cli import train, training_output
+from paropt_hpc.plotting import plots
 from paropt_hpc.train import Summary, load_model
 
 SUMMARY = Summary(
@@ -79,6 +80,15 @@ def test_the_flags_become_settings(paropt, training, options, expected):
     assert (config.run.dir, config.run.resume, config.run.seed, config.data.decimal) == expected
 
 
+@pytest.mark.parametrize(("mark", "scale"), [(",", 1), (".", 1000)])
+def test_the_decimal_mark_decides_what_an_ambiguous_number_means(paropt, mark, scale):
+    rows = [f"{i % 7};{5 + i % 2},500\n" for i in range(60)]
+    Path("t.csv").write_text("a;price\n" + "".join(rows))
+    paropt(f"train t.csv --label price --task regression --decimal {mark} --set train.epochs=1")
+    (price,) = load_model("runs/t").predict({"a": [3]})
+    assert 5 * scale < price < 7 * scale
+
+
 def test_the_summary_is_printed(paropt, training, monkeypatch):
     out, err = paropt("train small.toml")
     assert out[:4] == ["result", "ranks 3", "parameters 1,200", "steps 40"]
@@ -117,7 +127,7 @@ def test_the_bar_shows_step_total_and_loss_on_rank_0(monkeypatch):
 
 
 def epochs(*pairs):
-    return [{"wall_s": seconds, "loss": loss} for seconds, loss in pairs]
+    return [{"wall_s": time, "loss": loss, "bytes_sent": 3e6 * time} for time, loss in pairs]
 
 
 RUNS = {"topk": epochs((2, 20.0), (9, 0.5)), "dense": epochs((1, 3.0), (4, 0.02))}
@@ -144,11 +154,16 @@ def test_compare_has_a_column_for_each_run(paropt):
 
 @pytest.mark.usefixtures("finished")
 def test_compare_plots_the_metrics_of_each_run_under_its_name(paropt, monkeypatch):
-    plot = MagicMock()
-    monkeypatch.setattr(compare, "plot_losses", plot)
+    saved = MagicMock()
+    monkeypatch.setattr(plots, "_saved", saved)
     paropt("compare a/dense a/topk --plot out.png")
-    plot.assert_called_once_with(RUNS, Path("out.png"))
-    plot.return_value = None
+    drawn, path = saved.call_args.args
+    by_time, by_bytes = ([line.get_xydata().tolist() for line in a.lines] for a in drawn.axes)
+    assert path == Path("out.png")
+    assert by_time == [[[1, 3], [4, 0.02]], [[2, 20], [9, 0.5]]]
+    assert by_bytes == [[[3, 3], [12, 0.02]], [[6, 20], [27, 0.5]]]
+    assert [text.get_text() for text in drawn.axes[0].get_legend().texts] == ["dense", "topk"]
+    monkeypatch.setattr(plots, "_figure", lambda *size: None)
     assert "--plot needs matplotlib" in paropt("compare a/topk --plot out.png", 2).err[0]
 
 

@@ -9,7 +9,7 @@ import pytest
 from fake_slurm import TIMED_OUT, UNREACHABLE
 
 from paropt_hpc.cli import main
-from paropt_hpc.cluster import following, submission
+from paropt_hpc.cluster import following, plugin, submission
 from paropt_hpc.cluster.sbatch import Array, Job
 from paropt_hpc.cluster.submission import Partition
 from paropt_hpc.errors import ConfigError
@@ -131,9 +131,9 @@ def submit(slurm, fake_program, tmp_path, monkeypatch, capsys):
     fake_program("python", "")
     slurm.configure(nodes={"n[1-4]": {"gres": "gpu:1"}})
 
-    def called(*arguments):
+    def called(*arguments, mpi=("--mpi=pmi2",)):
         with pytest.raises(SystemExit) as ended:
-            main(["submit", "--mpi=pmi2", *arguments])
+            main(["submit", *mpi, *arguments])
         output = capsys.readouterr()
         return ended.value.code, " ".join((output.out + output.err).split())
 
@@ -176,6 +176,7 @@ def test_a_program_that_only_the_job_finds_is_kept(submit, tmp_path):
         (["--sbatch=--comment='a", "--", "python"], "open quote"),
         (["--sbatch=--comment=a b", "--", "python"], "got 'b'"),
         (["--sbatch=-N3", "--", "python"], "use paropt submit --nodes"),
+        (["--run-dir=train.py/a", "--", "python"], "train.py/a: Not a directory; name another"),
         (["table.csv"], "submit a TOML file with the line data.train"),
         (["train.py"], "write it after --: paropt submit -- python train.py"),
         (["--", "no-such-python", "train.py"], "there is no program 'no-such-python'"),
@@ -409,6 +410,7 @@ def test_a_range_of_nodes_keeps_its_ends(submit):
 
 SPACE = '\nspace."train.lr" = { low = 0.1, high = 1.0 }\n'
 SEARCH = f'objective.function = "builtins:len"{SPACE}budget.evaluations = 9\n'
+STEPS = f'objective = {{ command = "./run", ranks = 8 }}{SPACE}budget.evaluations = 9\n'
 TUNING = f'tune.train = "base.toml"{SPACE}'
 
 
@@ -432,6 +434,42 @@ def test_the_template_fits_settings_that_are_checked(submit, settings, options, 
     Path("a.toml").write_text(f"{settings}typo = 1")
     status, error = submit("a.toml", *options, "--dry-run")
     assert (status, "unknown key typo" in error) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("settings", "option", "command"),
+    [
+        ('strategy.name = "gossip"', "--distribution=block", "train"),
+        ('strategy.name = "parameter-server"', "--distribution=cyclic", "train"),
+        (STEPS, "--no-srun", "optimize"),
+    ],
+    ids=["gossip", "parameter-server", "steps"],
+)
+def test_the_settings_choose_how_the_ranks_are_started(submit, settings, option, command):
+    Path("a.toml").write_text(settings)
+    assert submit("a.toml", "--nodes=3", "--dry-run")[0] == 0
+    options, _, program = script_lines("runs/a/job.sbatch")[-1].partition(" -- ")
+    folder = Path("runs/a").resolve()
+    assert options.endswith(f" run --mpi=pmi2 {option} --result={folder}/summary.json")
+    assert program.endswith(
+        f" {command} {Path('a.toml').resolve()} --resume --set run.dir={folder}"
+    )
+
+
+@pytest.mark.parametrize(("wanted", "chosen"), [("pmi2", "pmi2"), ("pmix", "pmix_v4")])
+def test_the_plugin_is_that_of_the_library_at_this_site(submit, slurm, monkeypatch, wanted, chosen):
+    monkeypatch.setattr(plugin, "srun_plugin", lambda: wanted)
+    slurm.configure(plugins=["none", "pmix_v3", "pmi2", "pmix_v4"], mpi_default="none")
+    assert submit("--dry-run", "--", "python", mpi=())[0] == 0
+    assert f" run --mpi={chosen} " in script_lines("runs/python/job.sbatch")[-1]
+
+
+def test_an_unknown_library_needs_a_named_plugin(submit, monkeypatch):
+    monkeypatch.setattr(plugin, "srun_plugin", lambda: None)
+    status, error = submit("--dry-run", "--", "python", mpi=())
+    assert status == 2
+    assert "--mpi pmi2 or --mpi pmix" in error
+    assert submit("--dry-run", "--", "python")[0] == 0
 
 
 @pytest.fixture
