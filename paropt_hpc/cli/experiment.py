@@ -1,5 +1,6 @@
 """``paropt experiment``: run every combination of some settings, and report the results."""
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -104,5 +105,6 @@ def _run_one(
         raise
     except Exception as error:
         if comm.rank == 0 or not is_on_every_rank(error):
-            experiments.record_failure(folder, chosen, str(error))
+            with suppress(ConfigError):  # a full disk must not hide why the run has failed
+                experiments.record_failure(folder, chosen, str(error))
         raise

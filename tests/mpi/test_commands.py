@@ -69,6 +69,7 @@ def test_info_names_the_hosts_and_the_one_that_differs(comm, printed, monkeypatc
     monkeypatch.setattr(platform, "node", lambda: ("n7", "n3")[comm.rank])
     monkeypatch.setattr(environment, "assumed_network", lambda: ("RDMA", "TCP")[comm.rank])
     monkeypatch.setattr(environment, "cores_per_rank", lambda ranks: 12 // ranks)
+    monkeypatch.setattr(environment, "requested_rule", lambda: None)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", ("0", "")[comm.rank])
     machine.info()
     lines = printed()
@@ -79,8 +80,8 @@ def test_info_names_the_hosts_and_the_one_that_differs(comm, printed, monkeypatc
         "n3: assumed to be TCP",
         "ok cores 6 for this rank, OMP_NUM_THREADS 1",
     ]
-    assert lines[6].startswith("ok MPI library ")
-    assert lines[6].endswith(f", mpi4py {mpi4py.__version__}")
+    (library,) = (line for line in lines if line.startswith("ok MPI library "))
+    assert library.endswith(f", mpi4py {mpi4py.__version__}")
     assert "ok tasks 2, one rank each" in lines
     assert "-- GPUs rank 1 on n3 sees none, others do" in lines
 

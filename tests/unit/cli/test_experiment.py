@@ -167,12 +167,13 @@ def test_a_folder_that_cannot_be_written_is_named(here, option):
     assert error.endswith("cannot write into base.toml/new: Not a directory; name another folder")
 
 
-@pytest.mark.parametrize("option", ["", "--run 0"])
-def test_a_file_in_place_of_the_folder_of_a_run_is_named(here, option):
+def test_a_file_in_place_of_a_run_is_named_but_hides_no_other_error(here, training):
     Path("own").mkdir()
     Path("own/lr-0.1-ranks-1-seed-0").touch()
-    (error,) = here(f"experiment sweep.toml --dir own {option}", 2).err
+    (error,) = here("experiment sweep.toml --dir own", 2).err
     assert "cannot write into own/lr-0.1-ranks-1-seed-0: File exists" in error
+    training.side_effect = ConfigError("diverged")
+    assert here("experiment sweep.toml --dir own --run 0", 2).err == ["paropt: error: diverged"]
 
 
 def test_a_failure_is_recorded_but_a_stop_is_not(here, training):
