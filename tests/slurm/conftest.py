@@ -29,12 +29,18 @@ def mpi():
 
 
 @pytest.fixture(scope="session")
-def srun(mpi):
-    """Plain srun, as the README starts it for the installed MPI library."""
+def for_plain_srun():
+    """The variables that the README sets before a plain srun, for the installed MPI library."""
     from paropt_hpc.comm import mpich_wheel
 
-    for_wheel = ["env", f"{mpich_wheel.NETMOD}=ofi"] if mpich_wheel.is_used() else []
-    return *for_wheel, "srun", f"--mpi={mpi}"
+    return {mpich_wheel.NETMOD: "ofi"} if mpich_wheel.is_used() else {}
+
+
+@pytest.fixture(scope="session")
+def srun(mpi, for_plain_srun):
+    """Plain srun, as the README starts it."""
+    variables = (f"{name}={value}" for name, value in for_plain_srun.items())
+    return "env", *variables, "srun", f"--mpi={mpi}"
 
 
 @pytest.fixture

@@ -324,12 +324,12 @@ def test_the_file_for_the_microbenchmarks(slurm, folder, options, ranks):
 @pytest.mark.parametrize(
     "script", sorted((ROOT / "tests/fixture/slurm/released").iterdir()), ids=lambda path: path.stem
 )
-def test_the_script_of_a_release_still_runs(slurm, folder, mpi, script):
+def test_the_script_of_a_release_still_runs(slurm, folder, mpi, for_plain_srun, script):
     text = script.read_text().replace("/home/ada", str(folder)).replace("=pmi2", f"={mpi}")
     (folder / "job.sbatch").write_text(text.replace("/opt/venv/bin/python", sys.executable))
     (folder / "run.toml").write_text(SHORT)
     slurm.run("mkdir", "-p", "runs/run")
-    job = Job(slurm, folder, "job.sbatch")
+    job = Job(slurm, folder, "job.sbatch", **for_plain_srun)  # these scripts lack `paropt run`
     assert job.end() == ("COMPLETED", 0), job.log()
     assert json.loads((folder / "runs/run/summary.json").read_text())["ranks"] >= 2
 
