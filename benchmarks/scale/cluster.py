@@ -40,6 +40,7 @@ SETTINGS = {
     "smpi/lat-factor": "0:1",
     "network/weight-S": "0",
     "network/crosstraffic": "0",
+    "smpi/test": "0",  # by default, each MPI_Test costs 100 us
     "smpi/privatization": "no",
     "smpi/allgather": "mpich",
     "smpi/host-speed": "1Gf",
