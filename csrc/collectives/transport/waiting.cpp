@@ -19,6 +19,9 @@ constexpr double kQuickYield = 3e-6;  // seconds; if yielding takes less, no oth
 constexpr double kSleepShare = 1.0 / 32, kMaxSleep = 2e-3;
 // Seconds awake per second of work. Interrupts look like work, but take a far smaller share.
 constexpr double kEarned = 16;
+// Polls have worked if they exceed idle ones by this many seconds. A fast core copies a fragment in
+// less, so the excess of successive polls adds up, as in a CUSUM test (Page, 1954).
+constexpr double kMinWork = 4e-7;
 constexpr int kMaxIdlePolls = 8, kMaxIdlePollsBesideTraining = 3;
 constexpr double kSecondsPerByte = 1e-9;  // of a message in fragments, at most
 constexpr double kMaxInAdvance = 0.04;
@@ -48,16 +51,18 @@ long context_switches() {
 
 // Estimates the duration of an idle poll, by the fastest twentieth of all time spent in polls. The
 // minimum would not do: a poll returns at once while another thread is in the library. After the
-// first polls it moves slowly, so that a transfer without idle polls does not raise it.
+// first falls it moves slowly, so that a transfer without idle polls does not raise it.
 class IdlePolls {
  public:
-  // Take the duration of a poll into the estimate; return whether that poll was idle.
-  bool include(double seconds) {
-    constexpr double kMinWork = 4e-7, kRise = 2, kFall = 40;  // the last two per second
-    const double known = seconds_, fall = first_ > 0 && first_-- ? 0.02 : kFall * seconds;
+  // Take the duration of a poll into the estimate; return its excess over twice an idle one.
+  double include(double seconds) {
+    constexpr double kRise = 2, kFall = 40;  // per second
+    const double known = seconds_;
+    // Only falls count, since the first polls may all be busy.
+    const double fall = seconds < known && first_ > 0 && first_-- ? 0.02 : kFall * seconds;
     seconds_.store(std::clamp(seconds, known * (1 - fall), known * (1 + kRise * seconds)),
                    std::memory_order_relaxed);
-    return seconds < 2 * known + kMinWork;
+    return seconds - 2 * known;
   }
 
  private:
@@ -71,17 +76,23 @@ template <class Poll>
 double poll_while_busy(const Poll& poll, int max_idle, bool* done) {
   static IdlePolls idle_polls;
   double work = 0;
+  double excess = 0;
+  double suspected = 0;  // the seconds of the polls that have added to the excess
   const long switches = context_switches();
   for (int idle = 0; idle < max_idle && work < kLookSeconds;) {
     const Clock::time_point start = Clock::now();
     if ((*done = poll())) break;
     const double seconds = seconds_since(start);
-    if (idle_polls.include(seconds)) {
+    excess = std::max(0.0, excess + idle_polls.include(seconds));
+    suspected = excess > 0 ? suspected + seconds : 0;
+    if (excess < kMinWork) {
       ++idle;
     } else if (work == 0 && context_switches() != switches) {
       break;
     } else {
-      idle = 0, work += seconds;
+      work += suspected;
+      idle = 0;
+      excess = suspected = 0;
     }
   }
   return work;

@@ -37,13 +37,15 @@ class _IdlePolls:
 
     seconds, first = 2e-5, 500
 
-    def include(self, seconds: float) -> bool:
-        known, self.first = self.seconds, self.first - 1
+    def include(self, seconds: float) -> float:
+        """Take a poll into the estimate; return its excess over twice an idle one."""
+        known = self.seconds
         if seconds > known:
             self.seconds = known * (1 + 2 * seconds)
         else:
+            self.first -= 1  # only falls count, since the first polls may all be busy
             self.seconds = known * (0.98 if self.first > 0 else 1 / (1 + 40 * seconds))
-        return seconds < 2 * known + _MIN_WORK
+        return seconds - 2 * known
 
 
 _idle_polls = _IdlePolls()
@@ -141,14 +143,19 @@ def drive_mpi() -> float:
 def _probe_while_busy(world: Any) -> float:
     probe, rank, clock = world.Iprobe, world.rank, time.perf_counter
     work, idle, switches = 0.0, 0, _context_switches()
+    excess = suspected = 0.0
     probe(rank, _UNUSED_TAG)  # not timed: after a sleep the caches are cold
     while idle < _MAX_IDLE_POLLS and work < _MAX_WORK:
         begun = clock()
         probe(rank, _UNUSED_TAG)
-        if _idle_polls.include(seconds := clock() - begun):
+        seconds = clock() - begun
+        excess = max(0.0, excess + _idle_polls.include(seconds))
+        suspected = suspected + seconds if excess else 0.0
+        if excess < _MIN_WORK:
             idle += 1
         elif work or _context_switches() == switches:
-            idle, work = 0, work + seconds
+            idle, work = 0, work + suspected
+            excess = suspected = 0.0
         else:
             break
     return work
