@@ -7,6 +7,7 @@ if either fails.
 """
 
 import atexit
+import gc
 import sys
 import threading
 import time
@@ -63,6 +64,21 @@ class _Group(NamedTuple):
     sends: list[tuple[int, int, int]]  # address, bytes, rank
     receives: list[tuple[int, int, int]]
     after: list[tuple[int, int, int]]
+
+
+@contextmanager
+def _without_garbage_collection() -> Iterator[None]:
+    """Keep the collector from freeing GPU memory, which waits for the kernels of a failed group.
+
+    It may hold the GIL meanwhile, so that no thread could abort them.
+    """
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 class Nccl(Route):
@@ -376,11 +392,13 @@ class Nccl(Route):
             self._abort(error)
             raise
 
+    @_without_garbage_collection()
     def _abort(self, error: BaseException) -> None:
         """End NCCL's kernels after an error: they would spin for ever."""
         self._transport.give_up(error)
         self.close()
 
+    @_without_garbage_collection()
     def close(self, *, collective: bool = False) -> None:
         """Free NCCL's communicators. Only an abort does not wait for the other ranks."""
         if self not in _open:

@@ -1,5 +1,6 @@
 """The GPUs of a node sum and gather on an NCCL communicator of their own."""
 
+import gc
 from collections import Counter
 from types import SimpleNamespace
 
@@ -105,6 +106,22 @@ def test_without_memory_on_one_rank_the_sum_keeps_its_way(when, world, seen, mon
             np.testing.assert_array_equal(step(on_gpu, cupy, seed), step(on_host, np, seed))
     is_affected = when == "at the start" or world.rank % 2 == 0
     assert bool(seen.sent[2]) == (not is_affected and world.size == 4)
+
+
+def test_no_garbage_is_collected_until_the_communicators_are_aborted(world, seen, monkeypatch):
+    comm, may_collect, free = pairs(world), [], _nccl.Nccl._free
+
+    def watched(route, one):
+        may_collect.append(gc.isenabled())
+        free(route, one)
+
+    monkeypatch.setattr(_nccl.Nccl, "_free", watched)
+    monkeypatch.setattr(_nccl, "_ABORT_SECONDS", 20)
+    step(Averager(comm, **BY_NODES[0]))
+    world.Barrier()
+    comm.abandon()
+    assert may_collect == [False] * len(seen.made)
+    assert gc.isenabled()
 
 
 @pytest.mark.parametrize("fault", ["error", "stops", "stops before it joins"])
