@@ -51,23 +51,26 @@ long context_switches() {
 
 // Estimates the duration of an idle poll, by the fastest twentieth of all time spent in polls. The
 // minimum would not do: a poll returns at once while another thread is in the library. After the
-// first falls it moves slowly, so that a transfer without idle polls does not raise it.
+// first polls it moves slowly, so that a transfer without idle polls does not raise it.
 class IdlePolls {
  public:
   // Take the duration of a poll into the estimate; return its excess over twice an idle one.
   double include(double seconds) {
     constexpr double kRise = 2, kFall = 40;  // per second
     const double known = seconds_;
-    // Only falls count, since the first polls may all be busy.
-    const double fall = seconds < known && first_ > 0 && first_-- ? 0.02 : kFall * seconds;
+    const bool is_settling = first_ > 0;
+    if (is_settling) first_ -= seconds < known ? kPollsPerFall : 1;
+    const double fall = is_settling ? 0.02 : kFall * seconds;
     seconds_.store(std::clamp(seconds, known * (1 - fall), known * (1 + kRise * seconds)),
                    std::memory_order_relaxed);
     return seconds - 2 * known;
   }
 
  private:
+  // Polls that do not lower the estimate count little, since the first ones may all be busy.
+  static constexpr int kPollsPerFall = 100;
   std::atomic<double> seconds_{2e-5};
-  std::atomic<int> first_{500};
+  std::atomic<int> first_{500 * kPollsPerFall};
 };
 
 // Poll until it is done or finds no more work, or until it is time to look at the deadline. Return

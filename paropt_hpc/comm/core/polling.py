@@ -29,21 +29,24 @@ _SLEEP_SHARE, _MAX_SLEEP = 1 / 32, 2e-3
 _BRIEF_SLEEP = 2e-5
 _EARNED, _MIN_WORK, _MAX_WORK, _MAX_IDLE_POLLS = 16, 5e-7, 2e-4, 5
 _SECONDS_PER_BYTE, _MAX_IN_ADVANCE = 1e-9, 0.04
+_POLLS_PER_FALL = 100
 _UNUSED_TAG = int(Tag.UNUSED)
 
 
 class _IdlePolls:
     """Estimates the duration of a poll that finds no work."""
 
-    seconds, first = 2e-5, 500
+    seconds = 2e-5
+    first = 500 * _POLLS_PER_FALL
 
     def include(self, seconds: float) -> float:
         """Take a poll into the estimate; return its excess over twice an idle one."""
         known = self.seconds
         if seconds > known:
+            self.first -= 1
             self.seconds = known * (1 + 2 * seconds)
         else:
-            self.first -= 1  # only falls count, since the first polls may all be busy
+            self.first -= _POLLS_PER_FALL
             self.seconds = known * (0.98 if self.first > 0 else 1 / (1 + 40 * seconds))
         return seconds - 2 * known
 

@@ -43,6 +43,12 @@ def test_a_first_wait_amid_a_transfer_does_not_hide_later_work(work_in):
     assert work_in(BUSY) == pytest.approx(polling._MAX_WORK, rel=0.05)
 
 
+def test_polls_that_return_at_once_do_not_lower_a_settled_estimate(work_in):
+    work_in(10 * IDLE, times=10_000)
+    work_in(IDLE, times=40)
+    assert work_in(10 * IDLE) == 0
+
+
 @pytest.mark.parametrize(
     "durations",
     [[IDLE], [1.9 * IDLE], [IDLE, BUSY, IDLE, IDLE], [100 * IDLE, *[IDLE] * 9]],
