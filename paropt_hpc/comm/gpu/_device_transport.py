@@ -9,6 +9,7 @@ from functools import cache
 from typing import Any
 
 from paropt_hpc.comm.core.transport import Transport
+from paropt_hpc.comm.gpu._collector import without_garbage_collection
 from paropt_hpc.comm.gpu._nccl import VARIABLE, Nccl
 from paropt_hpc.comm.gpu._nccl_peers import gpu_name
 from paropt_hpc.comm.gpu._route import AwareMpi, Pinned, Route
@@ -29,6 +30,7 @@ class Routes:
         """Bytes of pinned memory."""
         return sum(route.pinned_bytes for route in (self.agreed, self.local) if route)
 
+    @without_garbage_collection()
     def close(self, *, collective: bool = False) -> None:
         """Free connections and buffers; see `Route.close`."""
         for route in filter(None, (self.agreed, self.library)):

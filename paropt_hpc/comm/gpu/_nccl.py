@@ -7,7 +7,6 @@ if either fails.
 """
 
 import atexit
-import gc
 import sys
 import threading
 import time
@@ -22,6 +21,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core.transport import Transport
+from paropt_hpc.comm.gpu._collector import without_garbage_collection
 from paropt_hpc.comm.gpu._nccl_peers import Peers, connecting, join_all, join_node, may_join_node
 from paropt_hpc.comm.gpu._route import (
     ALIGNMENT,
@@ -64,21 +64,6 @@ class _Group(NamedTuple):
     sends: list[tuple[int, int, int]]  # address, bytes, rank
     receives: list[tuple[int, int, int]]
     after: list[tuple[int, int, int]]
-
-
-@contextmanager
-def _without_garbage_collection() -> Iterator[None]:
-    """Keep the collector from freeing GPU memory, which waits for the kernels of a failed group.
-
-    It may hold the GIL meanwhile, so that no thread could abort them.
-    """
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
 
 
 class Nccl(Route):
@@ -392,13 +377,13 @@ class Nccl(Route):
             self._abort(error)
             raise
 
-    @_without_garbage_collection()
+    @without_garbage_collection()
     def _abort(self, error: BaseException) -> None:
         """End NCCL's kernels after an error: they would spin for ever."""
         self._transport.give_up(error)
         self.close()
 
-    @_without_garbage_collection()
+    @without_garbage_collection()
     def close(self, *, collective: bool = False) -> None:
         """Free NCCL's communicators. Only an abort does not wait for the other ranks."""
         if self not in _open:
@@ -504,6 +489,7 @@ class _Batch(Message):
 
 
 @atexit.register
+@without_garbage_collection()
 def _close_all() -> None:
     """Complete what neighbors may still need, unless an exception ends the program."""
     for route in _open.copy():

@@ -108,19 +108,27 @@ def test_without_memory_on_one_rank_the_sum_keeps_its_way(when, world, seen, mon
     assert bool(seen.sent[2]) == (not is_affected and world.size == 4)
 
 
-def test_no_garbage_is_collected_until_the_communicators_are_aborted(world, seen, monkeypatch):
+@pytest.mark.parametrize("has_error", [False, True])
+def test_no_garbage_is_collected_during_an_abort(has_error, world, seen, monkeypatch):
     comm, may_collect, free = pairs(world), [], _nccl.Nccl._free
 
     def watched(route, one):
         may_collect.append(gc.isenabled())
         free(route, one)
 
+    def give_up(error):
+        may_collect.append(gc.isenabled())
+        comm._transport.fail()
+
     monkeypatch.setattr(_nccl.Nccl, "_free", watched)
     monkeypatch.setattr(_nccl, "_ABORT_SECONDS", 20)
     step(Averager(comm, **BY_NODES[0]))
     world.Barrier()
+    if has_error:
+        monkeypatch.setattr(comm._transport, "give_up", give_up)
+        _nccl._open[-1]._abort(nccl.NcclError(5))
     comm.abandon()
-    assert may_collect == [False] * len(seen.made)
+    assert may_collect == [False] * (has_error + len(seen.made))
     assert gc.isenabled()
 
 
