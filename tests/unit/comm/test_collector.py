@@ -1,4 +1,4 @@
-"""The garbage collector stays off during all pauses, and is afterwards as the program had set it."""
+"""The garbage collector stays off during all pauses, and then is as the program had set it."""
 
 import gc
 
