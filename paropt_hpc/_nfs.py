@@ -18,10 +18,19 @@ def exists(path: Path) -> bool:
 
     That suffices for a name that is only ever created. Others need `refresh`.
     """
-    if path.exists():
+    if _is_there(path):
         return True
     refresh(path)
-    return path.exists()
+    return _is_there(path)
+
+
+def _is_there(path: Path) -> bool:
+    """Raise the errors that ``Path.exists`` hides from Python 3.14 on."""
+    try:
+        path.stat()
+    except (FileNotFoundError, NotADirectoryError, ValueError):
+        return False
+    return True
 
 
 def refresh(path: Path) -> None:

@@ -36,6 +36,10 @@ class DataError(ParoptError, ValueError):
     """A data file is missing, truncated, or holds values that cannot be trained on."""
 
 
+class FileSystemError(DataError):
+    """The file system has answered with an error, which says nothing about a file's content."""
+
+
 class UsedFolderError(DataError, ConfigError):
     """A run folder holds results that are neither resumed nor to be replaced."""
 

@@ -2,15 +2,16 @@
 
 import errno
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 from uuid import uuid4
 
-from paropt_hpc.errors import ConfigError, DataError
+from paropt_hpc.errors import ConfigError, FileSystemError
+from paropt_hpc.runs.file_errors import retrying
 
-__all__ = ["append", "replacing", "write_atomically"]
+__all__ = ["append", "remove", "replace_file", "replacing", "write_atomically"]
 
 
 @contextmanager
@@ -26,28 +27,28 @@ def replacing(path: Path) -> Iterator[BinaryIO]:
     DataError
         The file cannot be written, for instance because the disk is full; `path` is unchanged.
     """
-    temporary = path.with_name(f".{path.name}-{uuid4().hex}.tmp")
-    try:
-        with temporary.open("xb") as file:
-            yield file
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(path)
-    except BaseException as error:
-        temporary.unlink(missing_ok=True)
-        if isinstance(error, OSError):
-            raise _fault(path, error) from None
-        raise
+    with _reporting(path), _replacing(path) as file:
+        yield file
+
+
+def replace_file(path: Path, write: Callable[[BinaryIO], object]) -> None:
+    """Do what `replacing` does, and call `write` again after an error that may pass."""
+
+    def attempt() -> None:
+        with _replacing(path) as file:
+            write(file)
+
+    with _reporting(path):
+        retrying(attempt, path, "write")
 
 
 def write_atomically(path: Path, text: str) -> None:
     """Replace a file by one with this text, UTF-8; see :func:`replacing`."""
-    with replacing(path) as file:
-        file.write(text.encode())
+    replace_file(path, lambda file: file.write(text.encode()))
 
 
 def append(path: Path, text: str) -> None:
-    """Append whole lines to a file, by a single write.
+    """Append whole lines to a file that has no other writer, by a single write.
 
     Raises
     ------
@@ -55,12 +56,25 @@ def append(path: Path, text: str) -> None:
         The text cannot be written; the file may contain a part of it.
     """
     content = text.encode()
-    try:
+    end: int | None = None
+
+    def attempt() -> None:
+        nonlocal end
         with path.open("ab", buffering=0) as file:
+            if end is None:
+                end = file.tell()
+            else:  # the failed attempt may have written some of it
+                file.truncate(end)
             if file.write(content) < len(content):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-    except OSError as error:
-        raise _fault(path, error) from None
+
+    with _reporting(path):
+        retrying(attempt, path, "write")
+
+
+def remove(path: Path) -> None:
+    """Remove a file if it exists."""
+    retrying(lambda: path.unlink(missing_ok=True), path, "remove")
 
 
 @contextmanager
@@ -75,5 +89,29 @@ def writing_into(folder: Path) -> Iterator[None]:
         ) from None
 
 
-def _fault(path: Path, error: OSError) -> DataError:
-    return DataError(f"cannot write {path}: {error.strerror}; what was there before is unchanged")
+@contextmanager
+def _replacing(path: Path) -> Iterator[BinaryIO]:
+    temporary = path.with_name(f".{path.name}-{uuid4().hex}.tmp")
+    try:
+        with temporary.open("xb") as file:
+            yield file
+            file.flush()
+            os.fsync(file.fileno())
+        temporary.replace(path)
+    except BaseException:
+        with suppress(OSError):  # it would hide the cause
+            temporary.unlink()
+        raise
+
+
+@contextmanager
+def _reporting(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, FileSystemError) as error:
+        cause = error if isinstance(error, OSError) else error.__cause__
+        if not isinstance(cause, OSError):
+            raise
+        raise FileSystemError(
+            f"cannot write {path}: {cause.strerror}; what was there before is unchanged"
+        ) from None

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from paropt_hpc.errors import check_format_version
+from paropt_hpc.runs.file_errors import read_if_exists
 
 __all__ = ["Format"]
 
@@ -37,9 +38,10 @@ class Format:
 
     def refuse_later(self, path: Path) -> None:
         """Raise VersionError if a JSON file has a later version; damage is left to its reader."""
+        content = read_if_exists(path) or b""
         try:
-            version = int(json.loads(path.read_bytes())["version"])
-        except (OSError, ValueError, LookupError, TypeError):
+            version = int(json.loads(content)["version"])
+        except (ValueError, LookupError, TypeError):
             return
         self.check(max(1, version), path)
 
