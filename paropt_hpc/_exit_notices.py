@@ -17,6 +17,7 @@ from typing import Any
 from urllib.parse import quote_plus, unquote_plus
 
 from paropt_hpc import _nfs, launchers
+from paropt_hpc.errors import CollectiveTimeout
 
 _PID = os.getpid()
 _STEP = "SLURM_JOB_ID", "SLURM_STEP_ID", "SLURM_SRUN_COMM_PORT"
@@ -31,6 +32,26 @@ def uncaught() -> BaseException | None:
     if mpi is None or os.getpid() != _PID or mpi.Is_finalized():  # a forked child is no rank
         return None
     return getattr(sys, "last_value", None)
+
+
+@atexit.register
+def _abort_after_timeout() -> None:
+    """End all ranks if a timeout ends this one: MPI_Finalize would wait for the missing rank."""
+    error = uncaught()
+    if error is not None and any(isinstance(one, CollectiveTimeout) for one in _chain(error)):
+        from mpi4py.run import set_abort_status
+
+        set_abort_status(1)
+
+
+def _chain(error: BaseException) -> list[BaseException]:
+    """Return an exception with all that have led to it."""
+    found = [error]
+    for one in found:
+        members = one.exceptions if isinstance(one, BaseExceptionGroup) else ()
+        causes = one.__cause__, one.__context__, *members
+        found += [cause for cause in causes if cause is not None and cause not in found]
+    return found
 
 
 @atexit.register

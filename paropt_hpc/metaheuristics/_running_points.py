@@ -17,6 +17,7 @@ from pydantic import BaseModel
 from paropt_hpc.comm.network.layout import ranks_text
 from paropt_hpc.metaheuristics.objectives._durations import SLOW_CALL
 from paropt_hpc.metaheuristics.space import Rows
+from paropt_hpc.runs.file_errors import listing, read_if_exists
 
 _log = logging.getLogger(__name__)
 _NAME = ".running-{}.json"
@@ -86,10 +87,11 @@ class NotedCalls:
 def report_running_points(folder: Path) -> None:
     """Log and remove the notes that a crash has left, before any rank writes a new one."""
     notes = []
-    for path in [*folder.glob(_NAME.format("*"))]:
+    for path in listing(folder, _NAME.format("[0-9]*")):
+        content = read_if_exists(path) or b""
         try:
-            notes.append(_Note.model_validate(json.loads(path.read_bytes())))
-        except (OSError, ValueError):  # the crash may have cut it short
+            notes.append(_Note.model_validate(json.loads(content)))
+        except ValueError:  # the crash may have cut it short
             _log.warning("%s is damaged, so the point that its group was running is unknown", path)
         with suppress(OSError):
             path.unlink()

@@ -13,6 +13,7 @@ from paropt_hpc.metaheuristics.record import Columns, Record, table_files
 from paropt_hpc.metaheuristics.space import Rows
 from paropt_hpc.metaheuristics.spreadsheet import Row
 from paropt_hpc.metaheuristics.table_format import Reader, read_bytes
+from paropt_hpc.runs.file_errors import is_file
 
 __all__ = ["earlier_files", "read_earlier"]
 
@@ -25,7 +26,7 @@ def earlier_files(names: str | Sequence[str]) -> list[Path]:
     for name in [names] if isinstance(names, str) else names:
         path = Path(name).expanduser()
         _nfs.refresh(path)
-        if not (found := [path] if path.is_file() else table_files(path)):
+        if not (found := [path] if is_file(path) else table_files(path)):
             raise DataError(
                 f"run.earlier must be a CSV file or a run folder with evaluations.csv, got {name!r}"
             )

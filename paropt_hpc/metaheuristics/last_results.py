@@ -9,6 +9,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from paropt_hpc.runs.file_errors import listing, read_if_exists
+from paropt_hpc.runs.files import remove
+
 __all__ = ["LastResults"]
 
 _LONG = 0.01  # seconds; a shorter evaluation is not worth a file
@@ -41,15 +44,16 @@ class LastResults:
         """Return number, row and message of each result that was written whole."""
         found = []
         for path in self._files():
-            with suppress(OSError, ValueError, TypeError):
-                number, row, message = json.loads(path.read_bytes())
+            content = read_if_exists(path) or b""
+            with suppress(ValueError, TypeError):
+                number, row, message = json.loads(content)
                 found.append((number, row, message))
         return found
 
     def remove(self) -> None:
         """Remove all, once the table has them."""
         for path in self._files():
-            path.unlink(missing_ok=True)
+            remove(path)
 
     def _files(self) -> list[Path]:
-        return sorted(self._table.parent.glob(f".{self._table.name}-*.json"))
+        return listing(self.folder, f".{self._table.name}-[0-9]*.json")

@@ -43,6 +43,7 @@ from paropt_hpc.metaheuristics.space import Rows, Space
 from paropt_hpc.metaheuristics.trials.trial import TrialObjective, trial_objective
 from paropt_hpc.runs import check_agreement
 from paropt_hpc.runs._file_waits import waiting_for_files
+from paropt_hpc.runs.pauses import outlasting_pauses
 
 __all__ = ["minimise", "sample", "search"]
 
@@ -122,12 +123,12 @@ def search(
     """
     check_agreement(comm, config.model_dump(mode="json"))
     # All that can be refused comes before the folder, whose results may be overwritten.
-    with comm.raise_on_all_ranks():
+    resumed = config.folder if config.run.resume else None
+    with waiting_for_files(comm, resumed), comm.raise_on_all_ranks():
         config = config.resolved()
         objective, space, guess = given or (*config.objective_and_space(), None)
         guess = config.guess(space) if guess is None else guess
         traits = config._paropt_traits(space, tolerance=getattr(watch, "has_tolerance", False))
-    resumed = config.folder if config.run.resume else None
     with waiting_for_files(comm, resumed), comm.raise_on_all_ranks():
         config = _with_start_rule(config, has_guess=guess is not None, is_call=given is not None)
         config = with_schedule(config, space, needs_spread=traits.has_tolerance)
@@ -160,7 +161,7 @@ def search(
     )  # fmt: skip
     log = log or BriefFailureLog(f"run.max_failures = {config.run.max_failures}", comm.rank)
     log.doubts_outputs &= not earlier
-    with ExitStack() as held:
+    with outlasting_pauses(config.folder, comm.timeout), ExitStack() as held:
         held.callback(FAILURE_LOG.reset, FAILURE_LOG.set(log))
         folder = None
         with waiting_for_files(comm, config.folder), comm.raise_on_all_ranks():
@@ -171,9 +172,10 @@ def search(
         run = Run(config, comm, problem, budget, folder, observer, watch)
         ended = _schedule(run, method, objective, training)
         summary = _summary(run, ended)
-        if folder is not None:
-            folder.write_history(ended.outcome.history)
-            folder.finish(summary)
+        with waiting_for_files(comm, config.folder), comm.raise_on_all_ranks():
+            if folder is not None:
+                folder.write_history(ended.outcome.history)
+                folder.finish(summary)
     if comm.rank == 0 and not doubts_bounds and ended.outcome.best_x is not None:
         warn_of_wide_bounds(space, ended.outcome.best_x, is_start=False)
     if comm.rank == 0 and given is None:  # `minimize` polishes first

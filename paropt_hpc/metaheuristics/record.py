@@ -10,7 +10,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc import _nfs
 from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.errors import DataError
 from paropt_hpc.metaheuristics.cells import Choices
@@ -18,6 +17,7 @@ from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.space import Categorical, Space
 from paropt_hpc.metaheuristics.spreadsheet import Dialect, Row, Sheet, as_text
 from paropt_hpc.metaheuristics.table_format import Header, Reader, read_bytes
+from paropt_hpc.runs.file_errors import listing
 
 __all__ = ["Columns", "Key", "Record", "best_of", "latest", "lines_of", "table_files"]
 
@@ -229,8 +229,7 @@ def best_of(records: Sequence[Record]) -> Record | None:
 
 def table_files(folder: Path) -> list[Path]:
     """Return the files of all writers, ``evaluations.csv`` first."""
-    _nfs.refresh(folder)
-    named = [path for path in folder.glob("evaluations*.csv") if _NAME.fullmatch(path.name)]
+    named = [path for path in listing(folder, "evaluations*.csv") if _NAME.fullmatch(path.name)]
     return sorted(named, key=lambda path: (len(path.name), path.name))
 
 

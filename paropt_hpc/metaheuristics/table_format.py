@@ -27,6 +27,7 @@ from paropt_hpc.metaheuristics.spreadsheet import (
     parse_number,
     parse_sheet,
 )
+from paropt_hpc.runs.file_errors import retrying
 
 __all__ = ["Header", "Layout", "Reader", "read_bytes"]
 
@@ -321,9 +322,13 @@ _OPTIONAL: dict[str, Callable[[str, str], Any]] = {
 
 def read_bytes(path: Path, start: int = 0, count: int = -1) -> bytes:
     """Return the content of a table, or a part; raises DataError."""
-    try:
+
+    def read() -> bytes:
         with path.open("rb") as file:
             file.seek(start)
             return file.read(count)
+
+    try:
+        return retrying(read, path, "read the evaluations in")
     except OSError as error:
         raise DataError(f"cannot read the evaluations in {path}: {error.strerror}") from None

@@ -13,10 +13,10 @@ from paropt_hpc.metaheuristics.last_results import LastResults
 from paropt_hpc.metaheuristics.minimise import minimise
 from paropt_hpc.metaheuristics.record import Columns
 from paropt_hpc.metaheuristics.table import Table
-from paropt_hpc.metaheuristics.trials._pauses import Heartbeats
 from paropt_hpc.metaheuristics.trials.recording import TrialTable
 from paropt_hpc.metaheuristics.trials.scheduler import run_trials
 from paropt_hpc.runs import _file_waits
+from paropt_hpc.runs.pauses import Heartbeats
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3)]
 

@@ -18,6 +18,7 @@ from typing import Any, Protocol, TypeVar
 from paropt_hpc._stopwatch import Stopwatch
 from paropt_hpc.comm._gpu_context import in_gpu_context
 from paropt_hpc.comm.core._tags import Tag
+from paropt_hpc.comm.core.long_waits import ON_LOOK
 from paropt_hpc.errors import CollectiveTimeout
 
 __all__ = ["Testable", "poll", "wait_until"]
@@ -115,9 +116,12 @@ def poll(
     most = _AWAKE + min(_SECONDS_PER_BYTE * nbytes, _MAX_IN_ADVANCE)
     watch, awake, before, looked, moved = Stopwatch(), most, 0.0, 0.0, 0.0
     while (waited := watch.read()) < seconds:
-        if look is not None and waited >= looked + _LOOK_SECONDS:
+        if waited >= looked + _LOOK_SECONDS:
             looked = waited
-            look()
+            if look is not None:
+                look()
+            elif on_look := ON_LOOK.get():
+                on_look(watch)
         work = drive_mpi()
         awake = max(0.0, awake - min(waited - before, _MAX_SLEEP))
         awake, before = min(most, awake + _EARNED * work), waited

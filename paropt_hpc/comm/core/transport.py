@@ -24,7 +24,7 @@ from paropt_hpc.comm.core import agreement
 from paropt_hpc.comm.core._entries import Entries
 from paropt_hpc.comm.core.failures import Failures
 from paropt_hpc.comm.core.lanes import OPERATIONS, Lane, LaneOptions, abandoned
-from paropt_hpc.comm.core.long_waits import LongWaits
+from paropt_hpc.comm.core.long_waits import ON_LOOK, LongWaits
 from paropt_hpc.comm.core.polling import Testable, poll
 from paropt_hpc.comm.network.cost_model import Shape
 from paropt_hpc.comm.network.emulated_link import sleep_until
@@ -260,6 +260,8 @@ class Transport:
         self._look_for_failures()
         for watch in filter(None, (self.watch, self._also_watch)):
             watch()
+        if on_look := ON_LOOK.get():
+            on_look((id(self), self._calls, self._waiting()))
         if self._long_waits is not None:
             wait = self._calls, self._waiting()  # the latter grows when a wait ends
             missing = self.endpoint.missing

@@ -3,9 +3,7 @@
 The ranks call the function unequally often, so one of its collectives finds no partner.
 """
 
-import atexit
 import logging
-import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -37,7 +35,6 @@ def explaining_stalls(
         yield
     except CollectiveTimeout as error:
         error.args = (f"{error}; {_OF_GROUPS}" if has_groups else f"{error}; also, {_REMEDY}",)
-        atexit.register(_abort_if_uncaught, error)
         raise
     finally:
         ended.set()
@@ -55,11 +52,3 @@ def _warn_of_stall(function: UserFunction, ended: threading.Event) -> None:
                 "communicator; if it is not just slow: %s", waited, _REMEDY,
             )  # fmt: skip
             return
-
-
-def _abort_if_uncaught(error: CollectiveTimeout) -> None:
-    """End all ranks: finalizing MPI would wait for the one that is stuck."""
-    if getattr(sys, "last_value", None) is error:
-        from mpi4py.run import set_abort_status
-
-        set_abort_status(1)

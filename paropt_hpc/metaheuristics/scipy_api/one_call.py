@@ -32,6 +32,7 @@ from paropt_hpc.metaheuristics.sections import SearchRunConfig
 from paropt_hpc.metaheuristics.space import Space
 from paropt_hpc.metaheuristics.variable_config import guess_row
 from paropt_hpc.runs import check_agreement
+from paropt_hpc.runs.pauses import outlasting_pauses
 from paropt_hpc.settings import validate
 
 if TYPE_CHECKING:
@@ -256,7 +257,7 @@ def minimize(
       population; if ``auto`` has taken a faster form of ``ga``, a fixed number of its best members.
     - Bounds that look like the two corners of ``curve_fit`` get a warning.
     """
-    with _ranks(comm) as ranks, as_arguments():
+    with _ranks(comm) as ranks, as_arguments(), outlasting_pauses(folder, ranks.timeout):
         with ranks.raise_on_all_ranks():
             group_ranks = [] if group is None else members_of(group, ranks, workers, time_limit)
             if resume and folder is None:
