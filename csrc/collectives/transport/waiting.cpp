@@ -60,17 +60,30 @@ class IdlePolls {
     const double known = seconds_;
     const bool is_settling = first_ > 0;
     if (is_settling) first_ -= seconds < known ? kPollsPerFall : 1;
-    const double fall = is_settling ? 0.02 : kFall * seconds;
-    seconds_.store(std::clamp(seconds, known * (1 - fall), known * (1 + kRise * seconds)),
-                   std::memory_order_relaxed);
+    const double weight = std::min(seconds, kMaxSleep);  // the job may have been suspended
+    const double fall = is_settling ? 0.02 : kFall * weight;
+    const double next = std::clamp(seconds, known * (1 - fall), known * (1 + kRise * weight));
+    const bool starts_anew = !is_settling && has_settled_too_high(seconds < known / 2);
+    seconds_.store(starts_anew ? seconds : next, std::memory_order_relaxed);
     return seconds - 2 * known;
   }
 
  private:
+  // A long first transfer may fill the whole settling. A run of far shorter polls shows that. It
+  // counts only once, since they may also be polls that return at once.
+  bool has_settled_too_high(bool is_far_shorter) {
+    constexpr int kRun = 240;
+    const int run = run_.load(std::memory_order_relaxed);
+    if (run == kRun) return false;
+    run_.store(is_far_shorter ? run + 1 : 0, std::memory_order_relaxed);
+    return is_far_shorter && run + 1 == kRun;
+  }
+
   // Polls that do not lower the estimate count little, since the first ones may all be busy.
   static constexpr int kPollsPerFall = 100;
   std::atomic<double> seconds_{2e-5};
   std::atomic<int> first_{500 * kPollsPerFall};
+  std::atomic<int> run_{0};
 };
 
 // Poll until it is done or finds no more work, or until it is time to look at the deadline. Return

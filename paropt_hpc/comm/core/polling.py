@@ -31,6 +31,7 @@ _BRIEF_SLEEP = 2e-5
 _EARNED, _MIN_WORK, _MAX_WORK, _MAX_IDLE_POLLS = 16, 5e-7, 2e-4, 5
 _SECONDS_PER_BYTE, _MAX_IN_ADVANCE = 1e-9, 0.04
 _POLLS_PER_FALL = 100
+_RUN = 240
 _UNUSED_TAG = int(Tag.UNUSED)
 
 
@@ -39,17 +40,26 @@ class _IdlePolls:
 
     seconds = 2e-5
     first = 500 * _POLLS_PER_FALL
+    run = 0
 
     def include(self, seconds: float) -> float:
         """Take a poll into the estimate; return its excess over twice an idle one."""
-        known = self.seconds
-        if seconds > known:
+        known, weight = self.seconds, min(seconds, _MAX_SLEEP)  # the job may have been suspended
+        if self.first <= 0 and self._has_settled_too_high(seconds < known / 2):
+            self.seconds = seconds
+        elif seconds > known:
             self.first -= 1
-            self.seconds = known * (1 + 2 * seconds)
+            self.seconds = known * (1 + 2 * weight)
         else:
             self.first -= _POLLS_PER_FALL
-            self.seconds = known * (0.98 if self.first > 0 else 1 / (1 + 40 * seconds))
+            self.seconds = known * (0.98 if self.first > 0 else 1 / (1 + 40 * weight))
         return seconds - 2 * known
+
+    def _has_settled_too_high(self, is_far_shorter: bool) -> bool:
+        if self.run == _RUN:
+            return False
+        self.run = self.run + 1 if is_far_shorter else 0
+        return self.run == _RUN
 
 
 _idle_polls = _IdlePolls()

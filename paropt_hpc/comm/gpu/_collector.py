@@ -1,4 +1,4 @@
-"""Pauses Python's garbage collector while NCCL's communicators are aborted.
+"""Pauses Python's garbage collector while NCCL's kernels are awaited or aborted.
 
 Freeing GPU memory waits for the kernels of a failed group. The collector may hold the GIL
 meanwhile, so that no thread could abort them.

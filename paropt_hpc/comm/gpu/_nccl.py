@@ -320,12 +320,9 @@ class Nccl(Route):
         """Poll, with the timeout. Other ranks may need this one to call MPI meanwhile."""
         began, transport = time.perf_counter(), self._transport
         self._end_deadline()
-        try:
+        with self._aborting():
             self._cupy.runtime.eventRecord(self._event.ptr, near.stream)
             self._await(self._event, self._operation)
-        except BaseException as error:
-            self._abort(error)
-            raise
         self._note_end()
         if self._counts:
             transport.count_wait(self._operation, began)
@@ -371,11 +368,13 @@ class Nccl(Route):
 
     @contextmanager
     def _aborting(self) -> Iterator[None]:
-        try:
-            yield
-        except BaseException as error:
-            self._abort(error)
-            raise
+        """Abort after an error. A peer may have died long before, so the collector pauses now."""
+        with without_garbage_collection():
+            try:
+                yield
+            except BaseException as error:
+                self._abort(error)
+                raise
 
     @without_garbage_collection()
     def _abort(self, error: BaseException) -> None:

@@ -43,6 +43,25 @@ def test_a_first_wait_amid_a_transfer_does_not_hide_later_work(work_in):
     assert work_in(BUSY) == pytest.approx(polling._MAX_WORK, rel=0.05)
 
 
+def test_a_first_transfer_that_outlasts_the_settling_does_not_either(work_in):
+    work_in(BUSY, times=12_000)
+    work_in(IDLE, times=50)
+    assert work_in(BUSY) == pytest.approx(polling._MAX_WORK, rel=0.05)
+
+
+def test_a_suspension_amid_a_poll_does_not_hide_later_work(work_in):
+    work_in(IDLE, times=12_000)
+    polling._idle_polls.include(600.0)
+    assert work_in(BUSY) == pytest.approx(polling._MAX_WORK, rel=0.05)
+
+
+def test_long_runs_of_short_polls_correct_the_estimate_only_once(work_in):
+    work_in(100 * IDLE, times=12_000)
+    work_in(10 * IDLE, times=50)
+    work_in(IDLE, times=200)
+    assert work_in(10 * IDLE) == 0
+
+
 def test_polls_that_return_at_once_do_not_lower_a_settled_estimate(work_in):
     work_in(10 * IDLE, times=10_000)
     work_in(IDLE, times=40)

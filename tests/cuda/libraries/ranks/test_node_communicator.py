@@ -132,6 +132,20 @@ def test_no_garbage_is_collected_during_an_abort(has_error, world, seen, monkeyp
     assert gc.isenabled()
 
 
+def test_no_garbage_is_collected_while_kernels_are_awaited(world, seen, monkeypatch):
+    comm, may_collect, wait = pairs(world), [], _nccl.Nccl._await
+
+    def watched(*arguments):
+        may_collect.append(gc.isenabled())
+        wait(*arguments)
+
+    monkeypatch.setattr(_nccl.Nccl, "_await", watched)
+    step(Averager(comm, **BY_NODES[0]))
+    comm.free()
+    assert set(may_collect) == {False}
+    assert gc.isenabled()
+
+
 @pytest.mark.parametrize("fault", ["error", "stops", "stops before it joins"])
 def test_a_fault_in_the_node_ends_all_ranks(fault, world, seen, monkeypatch):
     comm = pairs(world)
