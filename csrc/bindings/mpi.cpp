@@ -336,6 +336,7 @@ void bind_endpoints(py::module_& m) {
       .def("memory", &memory)
       .def("set_timeout", &set_timeout)
       .def("set_plans", &set_plans)
+      .def("defer_signals", [](Endpoint& self, int failure_tag) { self.failure_tag = failure_tag; })
       .def("enter", [](Endpoint& endpoint, int operation) { endpoint.board->enter(operation); })
       .def("leave", [](Endpoint& endpoint) { endpoint.board->leave(); })
       .def("beat", [](Endpoint&) { paropt::Board::beat_everywhere(); })

@@ -4,12 +4,14 @@
 #include <pybind11/stl.h>
 
 #include <list>
+#include <optional>
 
 #include "bindings/mpi_arguments.hpp"
 #include "collectives/requests/messages.hpp"
 #include "collectives/requests/queue.hpp"
 #include "collectives/sparse/ragged.hpp"
 #include "collectives/tolerance/tolerance.hpp"
+#include "collectives/transport/gpu_context.hpp"
 
 namespace paropt::bindings {
 namespace {
@@ -193,6 +195,7 @@ struct Endpoint {
 
   // Without the GIL, from a long wait: let Python handle signals, and look for ranks that failed.
   void look(const std::string& fault) const {
+    if (failure_tag && !has_failure(*failure_tag)) return Board::beat_everywhere();
     const struct WithGil {
       PyGILState_STATE state = parked_at_exit(PyGILState_Ensure);
       ~WithGil() { PyGILState_Release(state); }
@@ -202,6 +205,15 @@ struct Endpoint {
         [&] { return PyObject_CallMethod(owner.ptr(), "look", "s", fault.c_str()); });
     if (result == nullptr) throw py::error_already_set();
     Py_DECREF(result);
+  }
+
+  // Whether this rank has given the communicator up, or another one has sent word that it has.
+  bool has_failure(int tag) const {
+    if (lane->failed) return true;
+    int found = 0;
+    const InGpuContext context;
+    MPI_CHECK(MPI_Iprobe(MPI_ANY_SOURCE, tag, lane->channel().comm, &found, MPI_STATUS_IGNORE));
+    return found != 0;
   }
 
   std::string missing(const Lane& any, std::uint64_t call) const {
@@ -239,6 +251,8 @@ struct Endpoint {
   std::shared_ptr<Board> board;
   Hooks hooks;
   bool has_threads = allows_threads();
+  // If set, a wait enters Python only after a failure, so no signal handler runs amid a collective.
+  std::optional<int> failure_tag;
   std::atomic<std::thread::id> runner{};  // the thread that is in a blocking collective
   std::function<void()> look_from_lane = [this] { look(missing(*lane, board->calls())); };
   Waiting for_requests;  // each of their waits takes a copy, since any thread may wait

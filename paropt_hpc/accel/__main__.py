@@ -10,6 +10,7 @@ import mpi4py.run
 from paropt_hpc.accel.call_sites import Location, RoundedSites
 from paropt_hpc.accel.notices import look_at_world, report_if_alone
 from paropt_hpc.accel.profile import Profile
+from paropt_hpc.accel.reporting import Reporter
 from paropt_hpc.accel.world import replace_world_on_import
 
 _WITH_VALUE = ("--rtol", "--only", "-rc", "--rc")
@@ -36,7 +37,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--profile",
         action="store_true",
-        help="list the busiest calls of rank 0 at the end, and time its sums beside the library's",
+        help="list the busiest calls of rank 0, and time its sums beside the library's",
     )
     parser.add_argument(
         "--rtol", type=_tolerance, help="round long sums between nodes within this tolerance"
@@ -78,7 +79,7 @@ def main() -> None:
     # These run in reverse order, after the program's own handlers and before an abort.
     atexit.register(report_if_alone if profile or options.rtol is not None else look_at_world)
     if profile:
-        atexit.register(profile.report)
+        Reporter(profile).start()
     if sites:
         atexit.register(sites.report)
     replace_world_on_import(sites, profile)

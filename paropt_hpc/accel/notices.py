@@ -20,6 +20,11 @@ def look_at_world() -> None:
         notify(f"warning: nothing is summed: {text}")
 
 
+def has_seen_world() -> bool:
+    """Return whether the functions here can answer without a call of MPI."""
+    return bool(_world)
+
+
 def is_first_rank() -> bool:
     """Return whether this is rank 0; the launcher tells if MPI was never seen running."""
     look_at_world()

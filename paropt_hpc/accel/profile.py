@@ -99,7 +99,7 @@ class Profile:
             sums.trials.append(trial)
             sums.tried = Volume.total([sums.tried, volume])
 
-    def report(self) -> None:
+    def report(self, prefix: str = "") -> None:
         """Print the table and the verdict on rank 0."""
         with self._lock:
             elapsed, whole = perf_counter() - self._began, self.records.whole()
@@ -108,4 +108,4 @@ class Profile:
             lines = table(self.records, run)
             if not is_alone():
                 lines += verdict(self.records, run)
-        notify("\n".join(lines))
+        notify(prefix + "\n".join(lines))

@@ -227,7 +227,9 @@ class DenseReducer:
             transport.entries.rounded_allreduce(source, op, target, rounding)
             after = transport.endpoint.usage()
             return after[0] - before[0], after[1] - before[1]
-        if algorithm == "mpi" and transport.size > 1:
+        if algorithm == "mpi" and transport.defers_signals and op == "sum":
+            self._library.sum_in_one_call(source, target)
+        elif algorithm == "mpi" and transport.size > 1:
             target[:] = source
             self._library.reduce(target, op)
         else:

@@ -65,6 +65,15 @@ class LibraryReducer:
         self._transport.barrier("allreduce")
         self._reduce_pieces(flat, op)
 
+    def sum_in_one_call(self, source: NDArray[Any], target: NDArray[Any]) -> None:
+        """Sum floats of at least 32 bits, so that no Python code sees a part of the result."""
+        from mpi4py import MPI
+
+        self._transport.barrier("allreduce")
+        own = MPI.IN_PLACE if np.may_share_memory(source, target) else source
+        with blocking(self._transport, "allreduce"):
+            self._transport.mpi.Allreduce(own, target)
+
     def _reduce_pieces(self, flat: NDArray[Any], op: str) -> None:
         if flat.dtype == np.bool_:
             flat, op = flat.view(np.uint8), _OF_TRUTH.get(op, op)

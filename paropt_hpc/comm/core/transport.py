@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from paropt_hpc.comm._gpu_context import in_gpu_context
 from paropt_hpc.comm.core import agreement
 from paropt_hpc.comm.core._entries import Entries
+from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core.failures import Failures
 from paropt_hpc.comm.core.lanes import OPERATIONS, Lane, LaneOptions, abandoned
 from paropt_hpc.comm.core.long_waits import ON_LOOK, LongWaits
@@ -148,6 +149,7 @@ class Transport:
     """
 
     exchanges = 0
+    defers_signals = False
     is_self = False  # whether it stems from MPI.COMM_SELF
     _also_watch: Callable[[], None] | None = None
     turn: threading.RLock | None = None
@@ -243,6 +245,11 @@ class Transport:
         """Set the timeout of later waits, also of `background` reductions; 0 for no limit."""
         self.options = self.options._replace(timeout=seconds)
         self.endpoint.set_timeout(seconds, background)
+
+    def defer_signals(self) -> None:
+        """Let no signal handler run while a sum writes its result, as in a call of mpi4py."""
+        self.defers_signals = True
+        self.endpoint.defer_signals(Tag.FAILURE)
 
     def report_waits(self, seconds: float, among: str) -> None:
         """Carry out :meth:`.Communicator.report_waits`."""

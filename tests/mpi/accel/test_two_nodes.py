@@ -1,5 +1,10 @@
 """The options of `Intracomm` hold in later calls too, on two nodes without an emulated link."""
 
+import os
+import signal
+import time
+from functools import partial
+
 import numpy as np
 import pytest
 import repeated_sums as sums
@@ -10,7 +15,7 @@ from paropt_hpc.accel import Intracomm, buffers
 from paropt_hpc.accel.attachment import attached
 from paropt_hpc.comm import communicator
 from paropt_hpc.comm.core import _duplex
-from paropt_hpc.errors import CollectiveTimeout
+from paropt_hpc.errors import CollectiveTimeout, RankFailed
 
 pytestmark = pytest.mark.ranks(2, only=True)
 
@@ -100,3 +105,43 @@ def test_a_later_sum_has_the_deadline(accelerated, world, monkeypatch):
             comm.Allreduce(MPI.IN_PLACE, np.ones(sums.COUNT))
     world.Barrier()
     ours.abandon()
+
+
+@pytest.mark.parametrize("algorithm", ["ring", "mpi"])
+def test_a_signal_handler_runs_after_the_sum(accelerated, world, monkeypatch, algorithm):
+    comm, term, total, seen = accelerated(), np.ones(sums.COUNT), np.zeros(sums.COUNT), []
+    comm.Allreduce(term, total)
+    if algorithm == "mpi":  # as a table of paropt tune-comm may choose
+        dense = attached(comm)._dense
+        monkeypatch.setattr(dense, "_chosen", lambda *_: "mpi")
+        summing = partial(dense.run, term, "sum", "auto", total)
+    else:
+        summing = partial(comm.Allreduce, term, total)
+    term[:] = 3
+    process = world.bcast(os.getpid())
+    previous = signal.signal(signal.SIGUSR2, lambda *_: seen.append(set(total)))
+    try:
+        world.Barrier()
+        if world.rank:
+            time.sleep(0.2)
+            os.kill(process, signal.SIGUSR2)
+            time.sleep(0.1)
+        summing()
+        world.Barrier()
+    finally:
+        signal.signal(signal.SIGUSR2, previous)
+    # The library's sum follows a barrier, after which the handler may see the earlier result.
+    allowed = [[{6}], [{2}]] if algorithm == "mpi" else [[{6}]]
+    assert world.rank or seen in allowed
+
+
+def test_a_sum_that_waits_still_hears_of_a_failed_rank(accelerated, world):
+    sums.repeat(comm := accelerated())
+    world.Barrier()
+    if world.rank:
+        attached(comm).interrupt("out of memory")
+    else:
+        with pytest.raises(RankFailed, match="out of memory"):
+            comm.Allreduce(MPI.IN_PLACE, np.ones(sums.COUNT))
+    world.Barrier()
+    attached(comm).abandon()

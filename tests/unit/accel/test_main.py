@@ -157,6 +157,59 @@ def test_the_profile_lists_other_calls_and_changes_none(run):
     assert re.search("Not seen: Waitall.* from C.* rewrapped", text)
 
 
+@pytest.mark.parametrize("waits", ["comm.Allreduce(None, x)", "comm.Barrier()", "time.sleep(60)"])
+def test_ctrl_c_prints_the_profile_once_wherever_rank_0_waits(run, waits):
+    code = f"""{START}
+import os, signal, time
+assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+signal.signal(signal.SIGINT, signal.default_int_handler)  # a job in the background ignores it
+comm.Allreduce(None, x := np.ones(10_000))
+first = comm.allgather(os.getpid())[0]
+if comm.rank:
+    time.sleep(0.1)
+    os.kill(first, signal.SIGINT)
+    signal.raise_signal(signal.SIGINT)
+{waits}
+"""
+    text = run(*ACCEL, "--profile", "-c", code, fails=True).stderr
+    assert text.count("visible communication took") == 1
+    assert re.search(r"80.0 kB +1 .* exact", text)
+
+
+def test_a_job_that_is_killed_has_printed_its_profile_at_growing_intervals(run):
+    program = f"""{START}
+import os
+from paropt_hpc.accel import reporting
+comm.Allreduce(None, np.ones(10_000))
+for _ in range(4):
+    reporting.select.turns.release()
+    reporting.select.ended.acquire()
+print(*reporting.select.deadlines, flush=True)
+os._exit(0)
+"""
+    code = f"""
+import sys, threading
+from paropt_hpc.accel import __main__, reporting
+class Clock:
+    now, deadlines, turns, ended = 0, [], threading.Semaphore(0), threading.Semaphore(0)
+    def monotonic(self):
+        return self.now
+    def select(self, *arguments):
+        if self.deadlines:
+            self.ended.release()
+        self.turns.acquire()
+        self.now += int(arguments[-1])
+        self.deadlines.append(self.now)
+        return [], [], []
+reporting.time = reporting.select = Clock()
+sys.argv[1:] = "--profile", "-c", {program!r}
+__main__.main()
+"""
+    done = run("-c", code, ranks=0)
+    assert done.stdout == "60 120 240 480\n"
+    assert done.stderr.count("so far, the visible communication took") == 4
+
+
 @pytest.mark.torch
 def test_tensors_are_summed_as_by_mpi4py(run):
     assert run(*ACCEL, "--profile", HERE / "tensor_program.py").stdout == "equal\n"
