@@ -16,7 +16,7 @@ def load() -> None:
         tested.explain_failed_starts()  # first: what follows depends on the version of PyTorch
         from paropt_hpc.torch import autoload
 
-        autoload.register()
+        autoload.register_at_import()
     except Exception as error:
         _register_fault(error)
 

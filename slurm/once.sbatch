@@ -21,6 +21,7 @@
 
 unset OMP_NUM_THREADS OPENBLAS_NUM_THREADS MKL_NUM_THREADS  # a login shell may set them to 1
 [[ -z ${SLURM_CPUS_PER_TASK:-} ]] || export OMP_NUM_THREADS=${SRUN_CPUS_PER_TASK:-$SLURM_CPUS_PER_TASK}
+export PAROPT_TORCH_ENV=0  # PyTorch must not join the ranks into one training
 # SITE: what your cluster needs before Python starts, such as module load.
 # module load python openmpi
 # source ~/paropt/bin/activate

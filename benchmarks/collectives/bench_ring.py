@@ -62,6 +62,9 @@ def worker(out: str, case: str, job: str, rate: float, n: int, repeats: int, glo
         import torch
         import torch.distributed as dist
 
+        from paropt_hpc.torch import autoload
+
+        autoload.register()  # so that gloo needs no address
         dist.init_process_group("gloo", rank=world.rank, world_size=world.size)
         theirs["gloo"] = lambda: dist.all_reduce(torch.from_numpy(buffer))
     with Communicator(world) as comm:

@@ -70,7 +70,7 @@ def examples() -> dict[str, str]:
             "The program may use all of its time, and gets no early signal.",
             "If it resumes from checkpoints, use mpi4py.sbatch.",
             title="Any mpi4py program, run once",
-            words=Words(subject='python -m mpi4py "$@"', once=True),
+            words=Words(subject='python -m mpi4py "$@"', once=True, is_mpi4py=True),
             ntasks_per_node=2,
         ),
         _example(
@@ -112,7 +112,10 @@ def examples() -> dict[str, str]:
             "needs a Checkpointer: see examples/mpi4py_training.py. Otherwise use once.sbatch.",
             title="An mpi4py script with ranks and OpenMP threads, on a range of nodes",
             words=Words(
-                subject='python -m mpi4py "$@"', ranks_option='"$ranks"', preamble=_ONE_PER_NODE
+                subject='python -m mpi4py "$@"',
+                ranks_option='"$ranks"',
+                preamble=_ONE_PER_NODE,
+                is_mpi4py=True,
             ),
             max_nodes=4,
             cpus_per_task=2,

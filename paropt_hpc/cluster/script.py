@@ -22,6 +22,7 @@ _OWN_THREADS = (
     "[[ -z ${SLURM_CPUS_PER_TASK:-} ]] || export OMP_NUM_THREADS="
     "${SRUN_CPUS_PER_TASK:-$SLURM_CPUS_PER_TASK}",
 )
+_OWN_MODELS = "export PAROPT_TORCH_ENV=0  # PyTorch must not join the ranks into one training"
 
 
 class Kind(NamedTuple):
@@ -75,6 +76,7 @@ class Words(NamedTuple):
     option: str = ""  # in place of that of the `Kind`
     once: bool = False  # the job has no restarts
     sets_threads: bool = False  # in place of those that the job inherits
+    is_mpi4py: bool = False  # the program communicates by itself, and not through PyTorch
 
 
 def compose(job: Job, heading: Sequence[str], words: Words) -> str:
@@ -169,6 +171,8 @@ def _fixed(job: Job, words: Words) -> Iterator[str]:
 def _setup(job: Job, words: Words) -> Iterator[str]:
     if words.sets_threads:
         yield from _OWN_THREADS
+    if words.is_mpi4py or KINDS[job.template].command in ("optimize", "tune"):
+        yield _OWN_MODELS
     yield "# SITE: what your cluster needs before Python starts, such as module load."
     if job.setup:
         yield "# shellcheck source=/dev/null"

@@ -13,7 +13,7 @@ from paropt_hpc import launchers
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import MPIMismatchError, MPINotFoundError
 from paropt_hpc.torch import _private
-from paropt_hpc.torch.autoload import _are_launched
+from paropt_hpc.torch.autoload import _are_launched, join_launcher
 from paropt_hpc.torch.backend import timeouts, work
 from paropt_hpc.torch.backend.creation import interrupt_at_exit
 from paropt_hpc.torch.backend.process_group import ParoptProcessGroup, paropt_group
@@ -21,6 +21,8 @@ from paropt_hpc.torch.backend.rendezvous import wait_for_all_ranks
 from paropt_hpc.torch.gloo import GlooCommunicator
 
 __all__ = ["Connection", "connect"]
+
+join_launcher()  # every part that exchanges between ranks imports this module
 
 
 @dataclass(frozen=True)

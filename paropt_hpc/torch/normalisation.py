@@ -14,8 +14,11 @@ from torch.nn import functional
 from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch._private import BatchNorm
+from paropt_hpc.torch.autoload import join_launcher
 
 __all__ = ["GhostBatchNorm", "SyncBatchNorm"]
+
+join_launcher()
 
 Reduce = Callable[[Tensor], None]
 

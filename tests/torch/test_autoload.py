@@ -2,6 +2,8 @@
 
 import os
 import sys
+from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch.distributed as dist
@@ -14,6 +16,31 @@ from paropt_hpc.torch.backend import ending, launcher, rendezvous
 from paropt_hpc.torch.integrations.driver import check_processes
 
 LAUNCHED = {"PMI_RANK": "0", "PMI_SIZE": "2", "RANK": "0", "WORLD_SIZE": "2"}
+KIN = "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE"
+TASK = {"PMI_RANK": "1", "PMI_SIZE": "2", "MPI_LOCALRANKID": "1", "MPI_LOCALNRANKS": "2"}
+
+
+@pytest.fixture
+def import_torch(monkeypatch):
+    """Return a function that runs a program in a task, whose `load()` stands for the import."""
+
+    def run(source, arguments=(), **variables):
+        monkeypatch.setattr(os, "environ", TASK | variables)
+        monkeypatch.setattr(sys, "argv", ["train.py", *arguments])
+        monkeypatch.setattr(autoload, "_has_joined", False)
+        monkeypatch.setattr(autoload, "_added", set())
+        monkeypatch.setattr(autoload.atexit, "register", lambda _: None)
+        monkeypatch.setattr(
+            autoload._private, "rendezvous_handlers", lambda: defaultdict(lambda: id)
+        )
+        monkeypatch.setattr(autoload._private, "is_registered", lambda: bool(registered))
+        monkeypatch.setattr(autoload._private, "register", (registered := []).append)
+        names = {"load": autoload.register_at_import, "autoload": autoload}
+        with ThreadPoolExecutor() as pool:  # without this file on the stack
+            pool.submit(exec, source, names).result()
+        return {name: os.environ[name] for name in KIN if name in os.environ}
+
+    return run
 
 
 @pytest.mark.parametrize(
@@ -47,12 +74,35 @@ def test_a_group_of_gloo_keeps_its_default_backend(monkeypatch):
         dist.destroy_process_group()
 
 
-@pytest.mark.parametrize("url", ["env://", "tcp://first:1?rank=0&world_size=2"])
-@pytest.mark.parametrize("sets_rank", [False, True])
-def test_with_an_address_the_line_appears_only_for_our_rank(monkeypatch, capsys, url, sets_rank):
-    monkeypatch.setattr(os, "environ", LAUNCHED | {"MASTER_ADDR": "first"})
-    assert autoload._rendezvous(lambda url: url, sets_rank, url) == url
-    assert capsys.readouterr().err.count("AUTOLOAD=0\n") == sets_rank
+@pytest.mark.parametrize(
+    ("source", "arguments", "switch", "is_joined"),
+    [
+        ("load()\ndef main(): init_process_group('gloo')", [], "", False),
+        ("load()", ["--backend", "nccl"], "", False),
+        ("load()", [], "1", True),
+        ("load()", ["--backend=paropt"], "", True),
+        ("load()\ndef main(): init_process_group('paropt')", [], "", True),
+        ("load()\ndef main(): init_process_group('paropt')", [], "0", False),
+        ("load(); autoload.join_launcher()", [], "", True),
+        ("load(); autoload.join_launcher()", [], "0", False),
+        ("autoload.register()", [], "", True),
+    ],
+)
+def test_which_programs_get_the_variables(import_torch, source, arguments, switch, is_joined):
+    found = import_torch(source, arguments, PAROPT_TORCH_ENV=switch)
+    assert found == (dict(zip(KIN, "1212", strict=True)) if is_joined else {})
+
+
+def test_a_variable_that_is_set_stays(import_torch):
+    assert import_torch("load()", PAROPT_TORCH_ENV="1", RANK="17")["RANK"] == "17"
+
+
+@pytest.mark.parametrize("url", ["env://", "env://?rank=1&world_size=2", "tcp://first:1"])
+def test_other_programs_keep_the_rendezvous_of_torch(import_torch, url):
+    import_torch("load()", RANK="1", WORLD_SIZE="2")
+    before = dict(os.environ)
+    assert autoload._rendezvous(lambda url: url, url) == url
+    assert os.environ == before
 
 
 @pytest.mark.parametrize(
@@ -66,7 +116,7 @@ def test_with_an_address_the_line_appears_only_for_our_rank(monkeypatch, capsys,
     ],
 )
 def test_which_scripts_name_the_backend(source, named):
-    assert ending._names_backend(compile(source, "train.py", "exec")) == named
+    assert ending.names_backend(compile(source, "train.py", "exec")) == named
 
 
 @pytest.mark.parametrize("names", LAUNCHERS, ids=lambda names: names.rank)
@@ -78,21 +128,19 @@ def test_an_evaluation_is_no_rank(names):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize(
-    ("rest", "variables", "rank", "lines"),
-    [
-        ("os._exit(0)", {}, "0", 1),
-        ("os.fork()  # mentions paropt", {}, "0", 1),
-        ("from paropt_hpc import Averager", {}, "0", 0),
-        ("", {"PMI_RANK": "1"}, "1", 0),
-        ("", {"PMI_SIZE": "1"}, "0", 0),
-        ("", {"PAROPT_TORCH_ENV": "0"}, "None", 0),
-    ],
-)
-def test_rank_0_says_once_that_the_variables_were_set(start, rest, variables, rank, lines):
-    script = f"import os, torch\nprint(os.environ.get('RANK'), flush=True)\n{rest}"
-    done = start(script, environment={"PMI_RANK": "0", "PMI_SIZE": "2"} | variables)
-    assert (done.stdout.strip(), done.stderr.count("PAROPT_TORCH_ENV=0")) == (rank, lines)
+@pytest.mark.parametrize("part", ["PeriodicSync", "normalisation"])
+def test_only_the_distributed_parts_set_the_variables(start, part):
+    script = f"""
+import os
+import torch
+from paropt_hpc import Averager, minimize
+from paropt_hpc.torch import Muon
+assert not {{*{KIN}}} & os.environ.keys()
+from paropt_hpc.torch import {part}
+print(os.environ["RANK"])
+"""
+    done = start(script, environment=TASK)
+    assert (done.stdout, done.stderr) == ("1\n", "")
 
 
 @pytest.mark.medium
@@ -138,5 +186,6 @@ def test_under_srun_the_named_node_has_the_store(monkeypatch, nodes, variables, 
         task |= {"SLURM_STEP_NUM_TASKS": "4", "MASTER_PORT": "1"}
         monkeypatch.setattr(os, "environ", task | launcher.ranks(task) | variables)
         monkeypatch.setattr(autoload, "_chosen_hosts", set())
+        monkeypatch.setattr(autoload, "_added", {"RANK"} if sets_rank else set())
         for _ in "first group", "second group":
-            assert next(autoload._rendezvous(of_torch, sets_rank, "env://"))[0] == (rank == server)
+            assert next(autoload._rendezvous(of_torch, "env://"))[0] == (rank == server)

@@ -94,13 +94,7 @@ raise ValueError(torch.distributed.get_world_size())
 
 
 @pytest.mark.medium
-def test_an_existing_rank_variable_is_kept(start):
-    done = start("import os, torch; print(os.environ['RANK'])", 1, environment={"RANK": "17"})
-    assert done.stdout == "17\n"
-
-
-@pytest.mark.medium
-def test_another_backend_needs_no_address_either_and_one_line_says_so(start):
+def test_another_backend_needs_no_address_either(start):
     """Also with `device_id`, which the group that paropt adds inherits."""
     done = start("""
 from datetime import timedelta
@@ -120,7 +114,6 @@ for backend in ("gloo", "paropt", "cpu:paropt,cuda:gloo"):
 print(total.item())
 """, ranks=2)  # fmt: skip
     assert done.stdout.count("64.0\n") == 2, done.stderr
-    assert done.stderr.count("TORCH_DEVICE_BACKEND_AUTOLOAD=0") == 1
 
 
 @pytest.mark.medium
@@ -136,7 +129,7 @@ if os.environ["RANK"] == "1":
 while not ended.exists():
     time.sleep(0.1)
 print("finished", flush=True)
-""", ranks=2)  # fmt: skip
+""", ranks=2, environment={"PAROPT_TORCH_ENV": "1"})  # fmt: skip
     assert "finished" in done.stdout, done.stderr
     assert "all ranks end" not in done.stderr
 
@@ -244,7 +237,7 @@ def test_import_torch_loads_little():
     code = "import sys, torch; print(*(m for m in sys.modules if m.startswith('paropt_hpc')))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     light = ["_deprecation", "_mpi_import", "launchers", "torch", "torch.tested"]
-    light += [f"torch.{name}" for name in ("_notice", "_private", "autoload", "backend")]
+    light += [f"torch.{name}" for name in ("_private", "autoload", "backend")]
     light += ["torch.backend.ending", "torch.backend.launcher"]
     assert set(done.stdout.split()) == {"paropt_hpc", *(f"paropt_hpc.{name}" for name in light)}
 

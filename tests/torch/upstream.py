@@ -27,7 +27,7 @@ folder = Path(sys.argv[1])
 for name in ("barrier", "test_dir", "init_dir"):
     (folder / name).mkdir(exist_ok=True)
 # The tests read these variables when they are imported, and BACKEND again when they run.
-os.environ |= {"BACKEND": "gloo", "TEMP_DIR": str(folder)}
+os.environ |= {"BACKEND": "gloo", "TEMP_DIR": str(folder), "PAROPT_TORCH_ENV": "1"}
 
 import torch.distributed as dist  # noqa: E402
 from torch.testing._internal import common_distributed  # noqa: E402

@@ -41,12 +41,12 @@ def end_all_after_failed_start() -> None:
     frames = [frame for frame, _ in traceback.walk_tb(getattr(sys, "last_traceback", None))]
     # Debuggers and test runners also keep tracebacks, of exceptions that they have caught.
     uncaught = frames and frames[0].f_back is None
-    if uncaught and _names_backend((*sys.argv[1:], *(frame.f_code for frame in frames))):
+    if uncaught and names_backend((*sys.argv[1:], *(frame.f_code for frame in frames))):
         print(_failure(), file=sys.stderr)
         _end_all()
 
 
-def _names_backend(program: object) -> bool:
+def names_backend(program: object) -> bool:
     """Return whether code or arguments have "paropt" as a backend; it is also a command."""
     words = "\n".join(_words(program))
     patterns = r"(^|=|cpu:)paropt($|,\w+:)", r"(init_process_group|backend)($|=)"

@@ -67,3 +67,8 @@ def test_only_a_whole_array_divides_a_tuning_anew(fake_program, array, parts):
     variables = {f"SLURM_ARRAY_TASK_{name}": str(value) for name, value in slurm.items()}
     said = run("tune.sbatch", fake_program, 'echo "$@"', **variables)
     assert said.endswith(f"tune.part={array[0]} --set tune.parts={parts}")
+
+
+def test_only_the_templates_for_mpi4py_and_searches_keep_pytorch_from_joining_the_ranks():
+    apart = {name for name, text in examples().items() if "\nexport PAROPT_TORCH_ENV=0 " in text}
+    assert apart == {f"{name}.sbatch" for name in ("mpi4py", "once", "islands", "tune")}

@@ -138,8 +138,12 @@ def test_a_number_of_threads_that_is_set_stays(environ, options, threads):
     assert [variables[name] for name in names] == threads.split()
 
 
+def test_the_tasks_are_one_job_for_pytorch():
+    assert plan().variables["PAROPT_TORCH_ENV"] == "1"
+
+
 def test_other_settings_of_the_user_stay():
-    own = {"PYTHONUNBUFFERED": "0", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT": "9"}
+    own = {"PAROPT_TORCH_ENV": "0", "PYTHONUNBUFFERED": "0", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT": "9"}
     assert own.items() <= plan(environ=own).variables.items()
     independent = {"SLURM_KILL_BAD_EXIT": "0"}
     made = plan(environ=independent)
