@@ -7,6 +7,7 @@ from paropt_hpc.cluster import sbatch
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.experiments import load_tuning
 from paropt_hpc.experiments._jobs import jobs_of_runs, purpose
+from paropt_hpc.settings import toml_value
 from paropt_hpc.train import load_config
 from paropt_hpc.train.data.files import is_data_file
 
@@ -26,8 +27,8 @@ def checked_jobs(job: sbatch.Job) -> list[sbatch.Job]:
     if job.template == "experiment":
         return jobs_of_runs(job)
     if job.template == "tune":
-        load_tuning(job.config)
-    elif job.gpus_per_node and load_config(job.config).train.device == "cpu":
+        load_tuning(job.config, ["tune.resume=true", f"tune.dir={toml_value(str(job.folder))}"])
+    elif job.gpus_per_node and load_config(job.config, ["run.resume=true"]).train.device == "cpu":
         console.warning(
             f"the job reserves GPUs, but {job.config} trains on CPUs; "
             'set train.device = "gpu" there, or leave out --gpus-per-node'

@@ -29,6 +29,7 @@ from paropt_hpc.train.config import (
     DEFAULTS_FILE,
     Config,
     load_accepted,
+    load_begun,
     load_config,
     predates_defaults,
 )
@@ -60,11 +61,16 @@ _CHOSEN_SINCE = {
 _NEW_KEYS = {"gossip": "mixing_momentum", "parameter-server": "synchronous_steps"}
 
 
-def load_in_generation(path: Path, assignments: Iterable[str], generation: int) -> Config:
-    """Read the settings of a run, so that only the rules of this generation complete them."""
+def load_in_generation(
+    path: Path, assignments: Iterable[str], generation: int, *, has_begun: bool = False
+) -> Config:
+    """Read the settings of a run, so that only the rules of this generation complete them.
+
+    Once the sweep or the tuning `has_begun`, they may have the keys of an earlier release.
+    """
     if generation == FIXED:
         return with_fixed_defaults(load_accepted(path, assignments))
-    config = load_config(path, assignments)
+    config = (load_begun if has_begun else load_config)(path, assignments)
     for name, value in pinned(config, generation).items():
         config = _with(config, name, value)
     return config

@@ -19,7 +19,7 @@ def purpose(config: Path) -> sbatch.Purpose:
     """
     if found := sbatch.purpose_by_tables(config):
         return found
-    settings = load_config(config)
+    settings = load_config(config, ["run.resume=true"])  # as the job will
     folder = Path(settings.run.dir or sbatch.default_folder(config))
     return sbatch.Purpose(settings.strategy.template, folder)
 

@@ -12,6 +12,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, field_validator, model_validator
 
 from paropt_hpc.experiments import _generations
+from paropt_hpc.runs.file_errors import exists, listing
 from paropt_hpc.settings import Section, load, toml_value
 from paropt_hpc.train.config import Config
 from paropt_hpc.train.evaluation import MINIMIZED, check_metric
@@ -154,7 +155,14 @@ def load_sweep(path: Path, folder: Path | None = None) -> Sweep:
 def config_of(sweep: Sweep, path: Path, run: Run, folder: Path) -> Config:
     """Return the configuration of one run."""
     base, assignments = path.parent / sweep.base, run.assignments(folder)
-    return _generations.load_in_generation(base, assignments, _generations.of_sweep(folder))
+    generation, has_begun = _generations.of_sweep(folder), _has_begun(folder)
+    return _generations.load_in_generation(base, assignments, generation, has_begun=has_begun)
+
+
+def _has_begun(folder: Path) -> bool:
+    """Return whether an experiment has a record, a batch script or a run."""
+    marks = "job*.sbatch", "*seed-*"
+    return exists(folder / "generation.json") or any(listing(folder, one) for one in marks)
 
 
 def has_fixed_defaults(folder: Path) -> bool:

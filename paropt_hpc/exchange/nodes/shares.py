@@ -6,6 +6,7 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._pickles import former_classes
 from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange.nodes.layout import Nodes
 from paropt_hpc.exchange.nodes.node_sum import NodeSum
@@ -64,3 +65,6 @@ class NodePeers(NodeSum):
             sent[rank], filled[rank] = one, other
         with self.outlasting(stages=1):
             self.comm.swap(sent, filled)
+
+
+__getattr__ = former_classes(__name__, "ByNodes")

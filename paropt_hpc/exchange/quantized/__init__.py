@@ -14,3 +14,7 @@ copy. `pipeline` has the layout of the messages and the schedule of steps 2 to 5
 short vector, all six steps are one call of `native`, and `device` enqueues them for NCCL.
 `for_sparse` is a separate rule: that of the public `Sparse` with the compressor `Quantize`.
 """
+
+from paropt_hpc._pickles import former_classes
+
+__getattr__ = former_classes(__name__, "QuantizedMean")

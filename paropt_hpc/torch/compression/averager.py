@@ -39,8 +39,8 @@ class Averager:
     ----------
     chunks : list of Chunk
         Whoever hands over the gradients sets them before the first step.
-    unpadded_chunks : list of Chunk
-        Those of a state that release 0.4.0 has stored for the same model.
+    unpadded_chunks : callable
+        Returns those of a state that release 0.4.0 has stored for the same model.
     trial : Trial or None
         While ``"auto"`` has not chosen the bits.
     zero_watch : ZeroWatch or None
@@ -56,7 +56,7 @@ class Averager:
         self.zero_watch: ZeroWatch | None = None
         self.lanes: list[Lane] = []
         self.chunks: list[Chunk] = []
-        self.unpadded_chunks: list[Chunk] = []
+        self.unpadded_chunks: Callable[[], list[Chunk]] = list
         self.resume: Callable[[], None] | None = None
         self._itemsizes: dict[str, int] = {}  # of the chunks that have been sent
         self._round_alike, self._has_kernels = True, False

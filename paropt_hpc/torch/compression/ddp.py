@@ -28,7 +28,6 @@ from paropt_hpc.torch.compression.advice import Advisor
 from paropt_hpc.torch.compression.buckets import Contents, Places, Run
 from paropt_hpc.torch.compression.chunks import MAX_ENTRIES, Chunk, cut, tapered
 from paropt_hpc.torch.compression.lanes import Job, Lane
-from paropt_hpc.torch.compression.migration import unpadded_chunks
 from paropt_hpc.torch.compression.state import GradientCompression
 from paropt_hpc.torch.hooks.plan import Plan
 from paropt_hpc.torch.streams import streams_of
@@ -49,13 +48,17 @@ def attach(ddp: DistributedDataParallel, bits: Any, start_steps: int) -> Gradien
     dense = [one for one in _private_ddp.dense_parameters(ddp) if one.dtype in DTYPES]
     device = next(ddp.parameters()).device
     state = GradientCompression(ddp.process_group, device, bits, start_steps=start_steps)
-    averager, names = state._averager, Plan(ddp).names
+    averager, given = state._averager, Plan(ddp)
+    names = given.names
     buffers = _private_ddp.broadcast_buffers(ddp)
     advisor = Advisor(averager.ranks, lambda: dense, _NO_SYNC, *buffers, ddp.module)
     too_small = why_whole(sum(one.numel() for one in dense), 2)
     if averager.open(advisor, {names[one]: one for one in dense}, too_small):
         averager.top_k.holds = ddp.find_unused_parameters
-        averager.unpadded_chunks = unpadded_chunks(ddp, dense)
+        is_default = _private_ddp.has_default_buckets(ddp)
+        averager.unpadded_chunks = functools.partial(
+            _unpadded_chunks, weakref.proxy(ddp), dense, given, is_default
+        )
         averager.chunks = _plan_chunks(ddp, dense, averager.bits, averager.ranks.nodes.count)
         check = functools.partial(_private_ddp.check_join, weakref.proxy(ddp))
         ddp.register_comm_hook(Reducer(state, names, check), few_bits_hook)
@@ -65,6 +68,14 @@ def attach(ddp: DistributedDataParallel, bits: Any, start_steps: int) -> Gradien
 def few_bits_hook(reducer: "Reducer", bucket: GradBucket) -> Future[Tensor]:
     """Average the gradients of a bucket."""
     return reducer.reduce(bucket)
+
+
+def _unpadded_chunks(
+    ddp: DistributedDataParallel, dense: list[Tensor], given: Plan, is_default: bool
+) -> list[Chunk]:
+    from paropt_hpc._stored.chunks import unpadded_chunks
+
+    return unpadded_chunks(ddp, dense, given, is_default=is_default)
 
 
 def _plan_chunks(

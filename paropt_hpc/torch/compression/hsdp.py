@@ -152,7 +152,7 @@ class _Reducer:
     def _plan(self, modules: list[_Module]) -> None:
         if sum(module.plan() for module in modules):
             self._averager.chunks = [chunk for module in self._modules for chunk in module.chunks]
-            self._averager.unpadded_chunks = [
+            self._averager.unpadded_chunks = lambda: [
                 one.unpadded_chunk() for one in self._modules if one.chunks
             ]
 

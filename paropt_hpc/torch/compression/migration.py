@@ -1,49 +1,21 @@
 """Carries a stored state over to other chunks, parameter by parameter.
 
-Release 0.4.0 had larger chunks, without padding between parameters, and did not store their pieces.
-A later state has other chunks if the script has changed the size of DDP's buckets.
+A state has other chunks if the script has changed the size of DDP's buckets, or if release 0.4.0
+has stored it.
 """
 
-import zlib
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange.owners import ranges_of
 from paropt_hpc.kernels.few_bits import ROW, padded
-from paropt_hpc.torch import _private_ddp
-from paropt_hpc.torch.compression.chunks import Chunk, pieces_in
+from paropt_hpc.torch.compression.chunks import Chunk
 from paropt_hpc.torch.compression.lanes import Lane
-from paropt_hpc.torch.hooks.plan import Plan
-
-_DDP_BYTES = 25 << 20
-
-
-def unpadded_chunks(ddp: DistributedDataParallel, dense: Sequence[Tensor]) -> list[Chunk]:
-    """Return the chunks that release 0.4.0 cut from these parameters, and so must not change.
-
-    DDP must still have the buckets that the script gave it.
-    """
-    entries = sum(one.numel() for one in dense)
-    each = max(entries // 8, 1 << 16, ddp.process_group.size() << 12)
-    nbytes = each * sum(one.nbytes for one in dense) // entries
-    resized = _private_ddp.has_default_buckets(ddp) and nbytes < _DDP_BYTES
-    plan = Plan(ddp, nbytes if resized else None)
-    names, chunks = {plan.names[one] for one in dense}, list[Chunk]()
-    for bucket in plan.parts:
-        lengths = {name: plan.entries([name]) for name in bucket if name in names}
-        total = sum(lengths.values())
-        count = max(1, total // min(each, _DDP_BYTES // 4))
-        for wanted in ranges_of(total, count, ROW) if total else ():
-            pieces = pieces_in(lengths, wanted)
-            crc = zlib.crc32(repr([(name, slice(a, b)) for name, a, b in pieces]).encode())
-            chunks.append(Chunk(f"{pieces[0].parameter} {crc:08x}", len(chunks), tuple(pieces)))
-    return chunks
 
 
 class ByParameter:

@@ -211,7 +211,7 @@ class GradientCompression:
             averager.chunks = _chunks(described)
         if "parts" not in record or described == _described(averager.chunks):
             return record
-        stored = averager.unpadded_chunks if described is None else _chunks(described)
+        stored = averager.unpadded_chunks() if described is None else _chunks(described)
         node = shared.split(ranks.replicas(), ranks.nodes.leaders, ranks.nodes.local_ranks, "state")
         state = ByParameter(averager.lanes[0], node)
         state.read(stored, record["parts"], is_padded=described is not None)

@@ -2,7 +2,7 @@
 
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, PrivateAttr, model_validator
+from pydantic import Field, PrivateAttr, field_validator, model_validator
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.settings import Positive, Section
@@ -87,6 +87,13 @@ class DataConfig(Section):
         elif "test" not in idle:
             idle["test_fraction"] = "with data.test"
         return idle | {"options": "without data.factory"}
+
+    @field_validator("format", mode="before")
+    @classmethod
+    def _format_is_no_factory(cls, name: Any) -> Any:
+        if ":" in str(name):
+            raise ValueError(f"data.format names a format of files; set data.factory = {name!r}")
+        return name
 
     @model_validator(mode="after")
     def _keys_fit_the_format(self) -> "DataConfig":

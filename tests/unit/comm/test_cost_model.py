@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from paropt_hpc.experiments.advisor import Machine
 
 from paropt_hpc.comm import measure
 from paropt_hpc.comm.network.cost_model import (
@@ -20,6 +19,7 @@ from paropt_hpc.comm.network.cost_model import (
     table_path,
 )
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.experiments.advisor import Machine
 
 pytestmark = pytest.mark.launching
 
