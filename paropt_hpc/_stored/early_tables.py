@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._stored.tables import DroppingSelection
 from paropt_hpc.train.data.tables.categories import Categories, count_words
 from paropt_hpc.train.data.tables.cells import (
     Cells,
@@ -23,12 +24,12 @@ from paropt_hpc.train.data.tables.cells import (
 from paropt_hpc.train.data.tables.columns import FEW, ColumnReader
 from paropt_hpc.train.data.tables.identifiers import CODE_NAMES
 from paropt_hpc.train.data.tables.scan import Scan
-from paropt_hpc.train.data.tables.selection import IDENTIFIER, MAX_CATEGORIES, Selection
+from paropt_hpc.train.data.tables.selection import IDENTIFIER, MAX_CATEGORIES
 
 __all__ = ["EarlySelection"]
 
 
-class EarlySelection(Selection):
+class EarlySelection(DroppingSelection):
     """Decides by spelling and by the majority of cells."""
 
     is_early = True

@@ -1,4 +1,4 @@
-"""CSV files as spreadsheets save them: any separator, decimal mark, encoding and title.
+"""CSV files as spreadsheets save them: any separator, decimal mark and title.
 
 Rows keep their text, so that a file can be written again without changing what it holds.
 
@@ -11,14 +11,17 @@ corrected values take effect only through ``run.earlier``.
 import csv
 import io
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from paropt_hpc._text import decode, encoding_of
 from paropt_hpc.errors import DataError
-from paropt_hpc.runs.text_encoding import decode
+from paropt_hpc.runs.csv_text import csv_text
 from paropt_hpc.runs.text_layout import SPACES, find_layout, first_lines, split_lines
 from paropt_hpc.runs.text_numbers import decimal_marks, parse_number
+from paropt_hpc.runs.text_tables import refuse_workbook
 
 __all__ = [
     "FALSE",
@@ -34,6 +37,11 @@ __all__ = [
 
 _MAX_TITLE = 50  # lines above the header
 _BOM = "\ufeff"
+# In which Excel saves CSV, by the language of the system.
+_CODE_PAGES = [
+    f"cp{page}" for page in (1252, 1250, 1251, *range(1253, 1259), 874, 932, 936, 949, 950)
+]
+_CODE_PAGES += ["mac-roman", "cp850"]
 # Spreadsheets write truth values in the language of their user.
 TRUE = ("true", "wahr", "vrai", "verdadero", "verdadeiro", "vero", "waar")
 FALSE = ("false", "falsch", "faux", "falso", "onwaar")  # codespell:ignore
@@ -58,25 +66,20 @@ class Dialect:
 
     def line(self, cells: Iterable[Any]) -> str:
         """Return a row as text."""
-        return self.separator.join(map(self._cell, cells)) + self.newline
+        return self.lines([cells])
 
-    def _cell(self, cell: Any) -> str:
-        text = str(cell)
-        if isinstance(cell, float | int):
-            if self.decimal == ".":
-                return text
-            text = text.replace(".", self.decimal)
-        lost = self.separator == SPACES and text.split() != [text]
-        if lost or self.separator in text or '"' in text or "\n" in text or "\r" in text:
-            return '"' + text.replace('"', '""') + '"'
-        return text
+    def lines(self, rows: Iterable[Iterable[Any]]) -> str:
+        """Return new rows as text, with an escape for a character that the encoding lacks."""
+        text = csv_text(([*map(self._cell, row)] for row in rows), self.separator, self.newline)
+        return text.encode(self.encoding, "backslashreplace").decode(self.encoding)
+
+    def _cell(self, cell: Any) -> Any:
+        is_changed = self.decimal != "." and isinstance(cell, float)
+        return str(cell).replace(".", self.decimal) if is_changed else cell
 
     def encode(self, text: str) -> bytes:
         """Return text as bytes; those that could not be decoded are as they were."""
-        try:
-            return text.encode(self.encoding, "surrogateescape")
-        except UnicodeEncodeError:
-            return text.encode(self.encoding, "backslashreplace")
+        return text.encode(self.encoding, "surrogateescape")
 
 
 class Row(NamedTuple):
@@ -100,7 +103,9 @@ class Sheet(NamedTuple):
     rest: Row | None
 
 
-def parse_sheet(content: bytes, source: str, known: Callable[[list[str]], int]) -> Sheet:
+def parse_sheet(
+    content: bytes, source: str, known: Callable[[list[str]], int], words: Collection[str] = ()
+) -> Sheet:
     """Split a file into header and rows.
 
     Parameters
@@ -110,13 +115,19 @@ def parse_sheet(content: bytes, source: str, known: Callable[[list[str]], int]) 
         Name of the file, for messages.
     known : callable
         Counts the expected names among cells. The header is the line with the most.
+    words : collection of str
+        The names and choices that the search writes to this table.
 
     Raises
     ------
     DataError
         If it is not CSV.
     """
-    text, encoding = decode(content, source)
+    refuse_workbook(content, source)
+    encoding = encoding_of(content, _spelling_of(words, content))
+    # The notes of the user are not read, and only have to keep their bytes.
+    errors = "strict" if encoding.startswith(("utf-16", "utf-32")) else "surrogateescape"
+    text = decode(content, source, encoding, errors=errors)
     lines = io.StringIO(text.removeprefix(_BOM), newline="").readlines()
     layout = find_layout(first_lines(lines, _MAX_TITLE), known)
     first, separator = (layout.first, layout.separator) if layout.hits else (0, ",")
@@ -131,6 +142,21 @@ def parse_sheet(content: bytes, source: str, known: Callable[[list[str]], int]) 
     if layout.hits and layout.row_names and rows and rows[0].text.startswith(('"', separator)):
         names = ["", *names]
     return Sheet(Dialect(encoding, separator, newline), head, names, rows, rest)
+
+
+def _spelling_of(words: Collection[str], content: bytes) -> str:
+    """Return the encoding in which a file has our own words; a spreadsheet may have saved it.
+
+    That can be checked, unlike a guess: a name or a choice that does not match is refused.
+    """
+    words = [word for word in words if not word.isascii()]
+    counts = {"utf-8": 0}
+    for encoding in ("utf-8", *_CODE_PAGES) if words else ():
+        with suppress(UnicodeEncodeError):
+            counts[encoding] = sum(word.encode(encoding) in content for word in words)
+        if counts.get(encoding) == len(words):
+            break
+    return max(counts, key=counts.__getitem__)
 
 
 def _rows(

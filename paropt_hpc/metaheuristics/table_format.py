@@ -72,6 +72,12 @@ class Header:
         return [parser for one in variables for parser in [parser_of(one)] * (one.size or 1)]
 
     @cached_property
+    def words(self) -> set[str]:
+        """The names and choices that a table can have."""
+        choices = (c for one in self.space.variables.values() for c in getattr(one, "choices", ()))
+        return {*map(str, (*self._bare, *choices, *(one.cells[0] for one in self.fixed)))}
+
+    @cached_property
     def _simplified(self) -> set[str]:
         return {_simple(name) for name in self.header}
 
@@ -131,7 +137,7 @@ class Layout:
         """Return lines, whose cells are in the order of `Header.header`, as text of this file."""
         if (order := self.order) is not None:
             lines = (["" if i is None else line[i] for i in order] for line in lines)
-        return "".join(map(self.dialect.line, lines))
+        return self.dialect.lines(lines)
 
 
 class Reader:
@@ -160,7 +166,8 @@ class Reader:
     @classmethod
     def of(cls, columns: Header, content: bytes, source: Path) -> "Reader":
         """Return the reader of the content of a file."""
-        return cls(columns, parse_sheet(content, str(source), columns.count_known), str(source))
+        sheet = parse_sheet(content, str(source), columns.count_known, columns.words)
+        return cls(columns, sheet, str(source))
 
     @property
     def layout(self) -> Layout:
@@ -269,7 +276,7 @@ class Reader:
             "number": self.parse(row, own["number"], parse_whole),
             "status": status,
             "values": [] if status else self.values(row),
-            "cause": self.text(row, "cause").removeprefix("'"),
+            "cause": self.text(row, "cause").removeprefix("'").encode(errors="replace").decode(),
             "reports": [],
         }
         for name, parser in _OPTIONAL.items():

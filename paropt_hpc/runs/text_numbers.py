@@ -1,24 +1,48 @@
-"""Numbers in the cells of a text table, with a decimal point or a decimal comma."""
+"""Numbers in the cells of a text table, with a decimal point or a decimal comma.
+
+The patterns also suit pyarrow, which applies them to whole columns of a training's table.
+"""
 
 import re
+from collections import Counter
 from collections.abc import Iterable
 
-__all__ = ["decimal_marks", "parse_number"]
+__all__ = ["AMBIGUOUS", "GROUPING", "NUMBER", "count_marks", "decimal_marks", "parse_number"]
 
-_NUMBER = re.compile(r"[-+]?(\d+([.,]\d*)?|[.,]\d+)([eEdD][-+]?\d+)?", re.ASCII)
-_GROUPED = re.compile(r"[-+]?[1-9]\d{0,2}([., '\xa0\u202f])\d{3}(\1\d{3})*(?!\1)[.,]\d+")
-_AMBIGUOUS = re.compile(r"[-+]?[1-9]\d{0,2}[.,]\d{3}")  # 1,234: a fraction, or thousands
+_SPACES = " \xa0\u2000-\u200a\u202f\u205f\u3000'\u2019"
+
+
+def _number(mark: str, other: str) -> str:
+    grouped = (
+        rf"[1-9]\d{{0,2}}({between}\d{{3}})+|[1-9]\d?({between}\d\d)+{between}\d{{3}}"  # or Indian
+        for between in (f"[{other}]", f"[{_SPACES}]")
+    )
+    return rf"^[-+]?((\d+|{'|'.join(grouped)})([{mark}]\d*)?|[{mark}]\d+)([eEdD][-+]?\d+)?$"
+
+
+#: By decimal mark: the pattern of a number, and of what may separate its thousands.
+NUMBER = {".": _number(".", ","), ",": _number(",", ".")}
+GROUPING = {".": f"[,{_SPACES}]", ",": f"[.{_SPACES}]"}
+#: 1,234 is a fraction, or has thousands.
+AMBIGUOUS = r"^[^\d.,]*[1-9]\d{0,2}[.,]\d{3}\D*$"
+
+_COMPILED = {mark: re.compile(pattern, re.ASCII) for mark, pattern in NUMBER.items()}
 _PLAIN = str.maketrans(",dD", ".ee")  # Fortran writes 1.0D-03
+
+
+def _possible_marks(text: str) -> list[str]:
+    return [mark for mark, number in _COMPILED.items() if number.fullmatch(text)]
+
+
+def count_marks(cells: Iterable[str]) -> Counter[str]:
+    """Return for point and comma how many cells are numbers only with that decimal mark."""
+    found = (_possible_marks(cell.strip()) for cell in cells if "." in cell or "," in cell)
+    return Counter(marks[0] for marks in found if len(marks) == 1)
 
 
 def decimal_marks(cells: Iterable[str]) -> str:
     """Return the marks, of point and comma, that some cell uses beyond doubt as a decimal one."""
-
-    def uses(cell: str, mark: str) -> bool:
-        return mark in cell and bool(_NUMBER.fullmatch(cell)) and not _AMBIGUOUS.fullmatch(cell)
-
-    texts = [cell.strip() for cell in cells]
-    return "".join(mark for mark in ".," if any(uses(text, mark) for text in texts))
+    return "".join(sorted(count_marks(cells), reverse=True))
 
 
 def parse_number(cell: str, marks: str = ".") -> float:
@@ -30,12 +54,14 @@ def parse_number(cell: str, marks: str = ".") -> float:
         If it is no finite number, or could be two.
     """
     text = cell.strip().removeprefix("'").replace("\N{MINUS SIGN}", "-")
-    if not _NUMBER.fullmatch(text):
-        if not (grouped := _GROUPED.fullmatch(text)):
-            raise ValueError(f"must be a number, got {cell[:40]!r}")
-        text = text.replace(grouped[1], "")
-    elif _AMBIGUOUS.fullmatch(text) and text[-4] != (marks or "."):
-        raise ValueError(f"is {cell!r}, where {text[-4]!r} may mark decimals or thousands")
-    if abs(number := float(text.translate(_PLAIN))) == float("inf"):
+    if not (possible := _possible_marks(text)):
+        raise ValueError(f"must be a number, got {cell[:40]!r}")
+    mark = possible[0]
+    if len(possible) > 1 and (used := "." * ("." in text) + "," * ("," in text)):
+        # With an exponent, nobody groups digits.
+        if used != (marks or ".") and re.match(AMBIGUOUS, text):
+            raise ValueError(f"is {cell!r}, where {used!r} may mark decimals or thousands")
+        mark = used
+    if abs(number := float(re.sub(GROUPING[mark], "", text).translate(_PLAIN))) == float("inf"):
         raise ValueError(f"must be finite, got {cell[:40]!r}")
     return number

@@ -1,22 +1,22 @@
 """Reads a small table of text, as a spreadsheet, a simulator or R has written it.
 
-`text_encoding` and `text_layout` find encoding, separator and header, here as for the large
-tables of a training and for the evaluations of a search.
+`text_layout` finds separator and header, here as for the large tables of a training and for the
+evaluations of a search.
 """
 
 import csv
 import io
 import re
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
 from paropt_hpc import _nfs
+from paropt_hpc._text import decode, encoding_of
 from paropt_hpc.errors import DataError
 from paropt_hpc.runs._memory import check_memory, process_limit
-from paropt_hpc.runs.text_encoding import decode
 from paropt_hpc.runs.text_layout import (
     MAX_TITLE,
     SPACES,
@@ -32,7 +32,17 @@ from paropt_hpc.runs.text_layout import (
 )
 from paropt_hpc.runs.text_numbers import decimal_marks, parse_number
 
-__all__ = ["TextRow", "TextTable", "parse_number", "parse_table", "read_table"]
+__all__ = [
+    "TextRow",
+    "TextTable",
+    "parse_number",
+    "parse_table",
+    "read_table",
+    "refuse_workbook",
+    "whole_file",
+]
+
+_WORKBOOKS = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 
 
 class TextRow(NamedTuple):
@@ -64,18 +74,37 @@ class TextTable(NamedTuple):
         return keys.index(key) if keys.count(key) == 1 else None
 
 
-def read_table(path: str | Path, wanted: Collection[str] = ()) -> TextTable:
-    """Read a file in any usual encoding; see `parse_table`."""
-    remedy = "keep fewer rows, or average them"
-    _nfs.refresh(Path(path))
+def read_table(
+    path: str | Path, wanted: Collection[str] = (), encoding: str | None = None, setting: str = ""
+) -> TextTable:
+    """Read a file of Unicode, or in the `encoding` that a `setting` names; see `parse_table`."""
+    with whole_file(Path(path), "keep fewer rows, or average them") as content:
+        refuse_workbook(content, path)
+        text = decode(content, path, encoding_of(content, encoding), setting=setting)
+        return parse_table(text, wanted, str(path))
+
+
+@contextmanager
+def whole_file(path: Path, remedy: str) -> Iterator[bytes]:
+    """Yield the content of a table; name it in an error if its cells do not fit into memory."""
+    _nfs.refresh(path)
     try:
-        with suppress(MemoryError), io.BufferedReader(io.FileIO(path), 1 << 16) as file:
-            check_memory(Path(path).stat().st_size * _growth(file.peek()), str(path), remedy)
-            return parse_table(decode(file.read(), str(path))[0], wanted, str(path))
+        with io.BufferedReader(io.FileIO(path), 1 << 16) as file:
+            check_memory(path.stat().st_size * _growth(file.peek()), str(path), remedy)
+            yield file.read()
     except OSError as error:
         raise DataError(f"cannot read {path}: {error.strerror}") from None
-    limit = process_limit() / 1e9
-    raise DataError(f"{path} needs more memory than the limit here, {limit:,.1f} GB; {remedy}")
+    except MemoryError:
+        limit = f"{process_limit() / 1e9:,.1f} GB"
+        raise DataError(
+            f"{path} needs more memory than the limit here, {limit}; {remedy}"
+        ) from None
+
+
+def refuse_workbook(content: bytes, source: object) -> None:
+    """Raise DataError if a spreadsheet has saved a table in its own format."""
+    if content.startswith(_WORKBOOKS):
+        raise DataError(f"{source} is a workbook, not a text file; save it as CSV")
 
 
 def _growth(start: bytes) -> float:

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError, DataError
+from paropt_hpc.runs.csv_text import csv_text
 from paropt_hpc.settings import validate
 from paropt_hpc.train.data import libsvm
 from paropt_hpc.train.data.config import DataConfig
@@ -33,6 +34,7 @@ _READERS: dict[str, Callable[[str], Any]] = {
 }
 # Spreadsheets compute a cell that begins like this; signed amounts and a bare sign are safe.
 _FORMULA = re.compile(r"[\t\r]|\s*(?:[=@]|[-+](?![\d.,\s$€£%]*(?:[eEdD][-+]?\d+)?$))")
+_SUSPECT = re.compile(r"[\r\t=@]|[-+](?![\d.]+\0)")
 
 
 def predict_file(
@@ -87,7 +89,7 @@ def _of_table(model: TrainedModel, config: DataConfig, probabilities: bool) -> I
 
     named = "columns" in model.schema
     if named:
-        new = NewTable(config.source, model.schema, config, model.config.data.encoding)
+        new = NewTable(config.source, model.schema, config, "--encoding")
     else:
         new = by_position(config, model.features)
     table, name = new.table, f"predicted_{model.schema['label']}" if named else "predicted"
@@ -140,15 +142,10 @@ def _texts(found: NDArray[Any], model: TrainedModel, mark: str) -> list[str]:
 
 
 def _as_csv(rows: Iterable[Sequence[str]], separator: str) -> str:
-    quoted = re.compile(f'["\r\n{separator}]' + "|\t|^$" * (separator == " "))
+    def as_text(row: Sequence[str]) -> Sequence[str]:
+        # Most rows need no look at each cell, which would dominate a wide table.
+        if not _SUSPECT.search("\0".join([*row, ""])):
+            return row
+        return ["'" + text if _FORMULA.match(text) else text for text in row]
 
-    def cell(text: str) -> str:
-        text = "'" + text if _FORMULA.match(text) else text
-        return '"' + text.replace('"', '""') + '"' if quoted.search(text) else text
-
-    # Most rows need no look at each cell, which would dominate a wide table.
-    suspect = re.compile(f'["\r\n\t=@{separator}]|\0\0|[-+](?![\\d.]+\0)')
-    return "".join(
-        separator.join(map(cell, row) if suspect.search("\0".join(["", *row, ""])) else row) + "\n"
-        for row in rows
-    )
+    return csv_text(map(as_text, rows), separator)

@@ -30,7 +30,7 @@ def test_any_text_comes_back(table):
     assert tomllib.loads(written) == {"table": {k: v for k, v in table.items() if v is not None}}
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
 def test_files_of_other_editors(tmp_path, encoding, newline):
     path = tmp_path / "run.toml"
@@ -39,9 +39,43 @@ def test_files_of_other_editors(tmp_path, encoding, newline):
     assert (config.run.dir, repr(config.train.epochs)) == ("höhe", "100")
 
 
-def test_an_unknown_encoding_is_not_guessed(tmp_path):
-    (tmp_path / "run.toml").write_text("# 高さ、幅", "shift_jis")
-    with pytest.raises(ConfigError, match="save it as UTF-8"):
+@pytest.mark.parametrize(
+    ("word", "encoding"), [("高さ、幅", "shift_jis"), ("żeliwo", "cp1250"), ("Düse", "cp1252")]
+)
+def test_another_encoding_is_not_guessed(tmp_path, word, encoding):
+    (tmp_path / "run.toml").write_text(f"[run]\n# {word}", encoding)
+    for assignments in ([], ["run.resume=true"]):
+        with pytest.raises(ConfigError, match=r"line 2: .* save the file as UTF-8$"):
+            load_config(tmp_path / "run.toml", assignments)
+
+
+@pytest.mark.parametrize(
+    ("assignment", "message"),
+    [
+        ("data.options = " + "[" * 5000 + "]" * 5000, "nested 100 deep"),
+        ("data.options = " + "[" * 150 + "]" * 150, "nested 100 deep"),
+        ("data.options = " + "{a=" * 5000 + "1" + "}" * 5000, "nested 100 deep"),
+        ("data.options = {" + "a." * 3000 + "a = 1}", "nested 100 deep"),
+        ("data.options." + "a." * 300_000 + "a = 1", "100 (deep|dots)"),
+        ("train.epochs = " + "1" * 5000, "300 digits"),
+        ("train.lr = -" + "1" * 400, "300 digits"),
+        ("train.epochs = 0x" + "f" * 5000, "300 digits"),
+    ],
+    ids=range(8),
+)
+def test_settings_past_a_limit(tmp_path, assignment, message):
+    path = tmp_path / "run.toml"
+    for text, assignments, source in ((assignment, [], "run.toml"), ("", [assignment], "--set ")):
+        path.write_text(text)
+        with pytest.raises(ConfigError, match=f"{source}.*{message}") as raised:
+            load_config(path, assignments)
+        assert len(str(raised.value)) < 400
+
+
+def test_a_huge_file_is_named(tmp_path):
+    with (tmp_path / "run.toml").open("wb") as file:
+        file.truncate(8 << 30)
+    with pytest.raises(ConfigError, match=r"run\.toml has 8,192 MiB"):
         load_config(tmp_path / "run.toml")
 
 

@@ -1,11 +1,13 @@
 """The settings of a measured quantity.
 
-- The default ``x`` skips an unnamed first column, where pandas and R number the rows. It also skips
-  a column of remarks, unless they fill every row and ``output_x`` is not set.
+- The default ``x`` skips a first column that numbers the rows, if it has no name, as in pandas and
+  R, or one such as ``sample``. It must be set if that leaves several columns, or if the first is
+  constant, or counts up under a name that is not one of a quantity.
+- It also skips a column of remarks, unless they fill every row and ``output_x`` is not set.
 - If the column ``x`` holds names, each row is one value, and its name is the label to find in the
   output.
-- Of two simulated columns with one name the first is read, and of several tables with one header
-  the last. Pages whose abscissa continues in the same direction count as one table.
+- Two simulated columns with one name must be equal. Of several tables with one header the last is
+  read. Pages whose abscissa continues in the same direction count as one table.
 - A curve whose abscissa turns back fails, unless it has exactly the measured abscissae.
 - If the first output looks complete but lacks the columns, or has a nearly equal label or file
   name, the settings are wrong. That evaluation is ``fatal``, and no further one starts.
@@ -32,6 +34,7 @@ class MeasuredConfig(Section):
     value: float | list[float] | None = None  # what was measured
     at: float | list[float] | None = None  # the abscissa of each `value`, such as a time
     file: str | None = None  # a table of measurements, in place of `value`
+    encoding: str | None = None  # of a `file` that is not Unicode, such as `cp1252`
     x: str | int | None = None  # its column of abscissae; default: `output_x`, or the first
     y: str | int | None = None  # its column of values; default: NAME, or the second of two
     # standard deviation: a number, one for each `value`, a share such as `"2%"`, or a column's name
@@ -70,7 +73,8 @@ class MeasuredConfig(Section):
             return "needs either value or file"
         if len(ways) > 1:
             return f"has {ways[0]} and {ways[1]}, which exclude each other"
-        for key, needed in (("at", "value"), ("x", "file"), ("y", "file"), ("at", "output_x")):
+        of_file = ((key, "file") for key in ("x", "y", "encoding"))
+        for key, needed in (("at", "value"), *of_file, ("at", "output_x")):
             if key in given and needed not in given:
                 return f"has {key}, which needs {needed}"
         for key in ("x", "y", "output_x", "output_y", "below"):

@@ -4,7 +4,6 @@ G. Reinelt, "TSPLIB - a traveling salesman problem library", ORSA Journal on Com
 Distances between coordinates are integers, rounded as in section 2 of "TSPLIB 95".
 """
 
-import codecs
 import gzip
 import math
 import re
@@ -17,9 +16,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc import _nfs
+from paropt_hpc._text import decode
 from paropt_hpc.errors import DataError
 from paropt_hpc.metaheuristics.space import Permutation, Space
-from paropt_hpc.runs._memory import check_memory_of_node
+from paropt_hpc.runs._memory import check_memory, check_memory_of_node
 
 __all__ = ["Tour", "read_tsplib"]
 
@@ -96,14 +96,15 @@ def read_tsplib(path: str | Path) -> Tour:
 def _text(path: Path) -> str:
     _nfs.refresh(path)
     try:
+        if (size := path.stat().st_size) > 1 << 20:
+            check_memory(10 * size, str(path), "check that it is a TSPLIB file")
         data = path.read_bytes()
         if data.startswith(b"\x1f\x8b"):
             data = gzip.decompress(data)
     except (OSError, EOFError, zlib.error) as error:
         raise DataError(f"cannot read {path}: {getattr(error, 'strerror', '') or error}") from None
-    wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     # Other encodings differ only in names and comments.
-    return data.decode("utf-16" if wide else "utf-8-sig", errors="replace").rstrip("\x1a")
+    return decode(data, path, errors="replace").removeprefix("\ufeff").rstrip("\x1a")
 
 
 def _split(text: str) -> tuple[dict[str, str], dict[str, Lines]]:

@@ -68,7 +68,7 @@ def prepare(
 
 def _checked(config: DataConfig, source: str, samples: Samples, dtype: str) -> Samples:
     x, y = samples
-    y = checked_labels(source, y, len(x))
+    y = checked_labels(config, source, y, len(x))
     if not math.prod(x.shape):
         raise DataError(f"{source} has no {'features' if len(x) else 'samples'}")
     # Unscaled data on disk starts without a pass over it.

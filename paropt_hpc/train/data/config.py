@@ -13,7 +13,7 @@ __all__ = ["DataConfig"]
 # The keys that only some formats use.
 _FORMATS_OF: dict[str, tuple[str, ...]] = {
     **dict.fromkeys(("label", "ignore", "categorical", "numeric", "missing", "decimal"), TABLES),
-    **dict.fromkeys(("any_case", "max_categories"), TABLES),
+    **dict.fromkeys(("any_case", "max_categories", "day_first"), TABLES),
     "all_rows": ("csv", "tsv", "xlsx"),
     **dict.fromkeys(("train", "test"), (*TABLES, "libsvm", "idx", "npz", "npy", "hdf5")),
     **dict.fromkeys(("train_labels", "test_labels"), ("idx", "npy")),
@@ -55,11 +55,14 @@ class DataConfig(Section):
     numeric: list[str] | None = None  # columns to read as numbers, whatever they look like
     missing: list[str] | None = None  # further texts that mean an empty cell, such as `"-999"`
     decimal: Literal[".", ","] | None = None  # decimal mark; by default from the cells
-    encoding: str | None = None  # of CSV; by default UTF-8, UTF-16 or Windows-1252
+    encoding: str | None = None  # of CSV that is not Unicode, such as `cp1252`
+    day_first: bool | None = None  # whether 01/02/2024 is in February, where no date tells
     sheet: str | None = None  # of a workbook; by default the one that has the label
     all_rows: bool | None = None  # read every row as data, also what looks like totals or units
     any_case: bool | None = None  # also join frequent categories that differ only in letter case
     max_categories: Positive | None = None  # of a column; by default the 1,000 most frequent
+    # set when a run of that or an earlier release is resumed, which keeps its encoding and columns
+    rules: Literal["0.16"] | None = None
 
     _early: bool = PrivateAttr(default=False)
 
@@ -129,7 +132,7 @@ class DataConfig(Section):
 
     def as_early(self) -> "DataConfig":
         """Return a copy that `is_early`."""
-        copy = self.model_copy()
+        copy = self.model_copy(update={"rules": "0.16"})
         copy._early = True
         return copy
 

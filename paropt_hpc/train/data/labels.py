@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._text import decode
 from paropt_hpc.errors import DataError
 from paropt_hpc.kernels import rng
 from paropt_hpc.train.data.config import DataConfig
@@ -38,7 +39,7 @@ class Labels(NamedTuple):
     target: tuple[float, float] | None = None
 
 
-def checked_labels(source: str, y: NDArray[Any], samples: int) -> NDArray[Any]:
+def checked_labels(config: DataConfig, source: str, y: NDArray[Any], samples: int) -> NDArray[Any]:
     """Return one finite number, truth value or text for each sample, or raise DataError."""
     y = y[:, 0] if y.shape[1:] == (1,) else y
     if y.shape != (samples,):
@@ -47,13 +48,25 @@ def checked_labels(source: str, y: NDArray[Any], samples: int) -> NDArray[Any]:
             f"{y.shape}" + ("; of one-hot labels take argmax(axis=1)" if y.ndim == 2 else "")
         )
     if y.dtype.kind in "OS":
-        y = np.array([v.decode(errors="replace") if isinstance(v, bytes) else v for v in y])
+        y = _decoded(config, source, y)
     if y.dtype.kind not in "biufU":
         raise DataError(f"{source}: labels must be numbers or text, got dtype {y.dtype}")
     if y.dtype.kind == "f" and not np.isfinite(y).all():
         row = np.isfinite(y).argmin()
         raise DataError(f"{source}: the label of row {row} (counted from 0) is {y[row]}; remove it")
     return y
+
+
+def _decoded(config: DataConfig, source: str, y: NDArray[Any]) -> NDArray[Any]:
+    if config.rules:
+        from paropt_hpc._stored.encodings import decoded_labels
+
+        return decoded_labels(y)
+    texts = {
+        one: decode(one, f"the labels of {source}", "utf-8", line=row)
+        for one, row in {v: row for row, v in enumerate(y, 1) if isinstance(v, bytes)}.items()
+    }
+    return np.array([texts[one] if isinstance(one, bytes) else one for one in y])
 
 
 def is_regression(config: DataConfig, y: NDArray[Any]) -> bool:

@@ -79,8 +79,6 @@ def load_together(comm: Communicator, config: DataConfig, seed: int, dtype: str)
             data = load_dataset(config, seed, dtype)
     if comm.rank == 0 and config.files:
         _log.info("%s", data.description)
-    elif comm.rank == 0 and config.train:
-        _log.warning("data.train does nothing in these settings: the data are %s", config.source)
     return data
 
 

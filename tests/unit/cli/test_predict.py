@@ -44,7 +44,7 @@ def test_prices_in_the_users_units_and_dialect(paropt):
     said = paropt("train houses.csv --label price --ignore kind").err
     assert "regression; left out: kind (ignored), id (identifier" in said
     Path("new.csv").write_text("TOWN;note;Area\nköln;@x;20,50\nUlm;-1;70,5\nRom;;\n", "cp1252")
-    out, err = paropt("predict runs/houses new.csv")
+    out, err = paropt("predict runs/houses new.csv --encoding cp1252")
     cells, prices = zip(*(line.rsplit(";", 1) for line in out.splitlines()), strict=True)
     assert cells == ("TOWN;note;Area", "köln;'@x;20,50", "Ulm;-1;70,5", "Rom;;")
     assert prices[0] == "predicted_price"
@@ -259,7 +259,7 @@ def test_columns_between_spaces_are_answered_so(paropt):
     Path("new.dat").write_text('"note" "a"\n"1" "very low" 12\n"2" "" 88\n')
     assert (
         paropt("predict runs/t new.dat").out
-        == '"" note a predicted_y\n1 "very low" 12 a\n2 "" 88 b\n'
+        == '"" "note" "a" "predicted_y"\n1 "very low" 12 a\n"2" "" "88" "b"\n'
     )
 
 

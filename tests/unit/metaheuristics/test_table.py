@@ -92,6 +92,25 @@ def test_a_saved_table_is_read_and_continued(tmp_path_factory, content, running)
     assert plain(COLUMNS.read(path)) == plain(RECORDS)
 
 
+@pytest.mark.parametrize(
+    ("words", "encoding"),
+    [
+        (["höhe", "Düse", "Döse", "a"], "cp1252"),
+        (["h", "żeliwo", "stal", "miedź"], "cp1250"),
+        (["сорт", "брак", "норм", "высш"], "cp1251"),
+        (["段階", "小", "成", "老"], "shift_jis"),
+    ],
+)
+def test_a_table_that_excel_has_saved_in_a_code_page_is_continued(tmp_path, words, encoding):
+    columns, path = Columns(Space({words[0]: Categorical(words[1:])})), tmp_path / "evaluations.csv"
+    records = [Record(i, np.array([i], float), [1.5]) for i in range(3)]
+    path.write_text(text_of(records[:2], columns), encoding)
+    table = Table(columns, path)
+    assert plain(table.open()) == plain(records[:2])
+    table.append(records[2:])
+    assert path.read_text(encoding) == text_of(records, columns)
+
+
 PIECES = st.binary(max_size=3) | st.sampled_from(
     [b'"', b",", b";", b"\n", b"\r", b"e999", b"\xff\xfe"]
 )

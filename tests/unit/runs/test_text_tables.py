@@ -54,9 +54,23 @@ def test_forms(form, wanted):
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-32", "cp1252"])
 def test_encodings(tmp_path, encoding):
     (tmp_path / "t").write_bytes(FORMS["units"][0].replace("\n", "\r\n").encode(encoding))
-    table = read_table(tmp_path / "t")
+    table = read_table(tmp_path / "t", encoding="cp1252")
     assert (table.names, table.units) == (["time", "temp"], ["s", "°C"])
     assert table.rows[0] == (3, ["0.5", "20.25"])
+
+
+@pytest.mark.parametrize(
+    ("cell", "marks", "number"),
+    [
+        ("1,234", ",", 1.234),
+        ("1,234e3", ".", 1234),
+        ("1 234,567", ".", 1234.567),
+        ("1.234.567", "", 1234567),
+        ("1'234.5", ",", 1234.5),
+    ],
+)
+def test_numbers_with_groups_of_digits(cell, marks, number):
+    assert parse_number(cell, marks) == number
 
 
 @pytest.mark.parametrize("before", [0, 95, 203, 1000])

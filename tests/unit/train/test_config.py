@@ -144,5 +144,5 @@ def test_missing_and_broken_files(tmp_path):
     with pytest.raises(ConfigError, match="not valid TOML"):
         load_config(tmp_path / "broken.toml")
     (tmp_path / "binary.toml").write_bytes(b"\xff\xfe\x00")
-    with pytest.raises(ConfigError, match="not valid TOML"):
+    with pytest.raises(ConfigError, match="save the file as UTF-8"):
         load_config(tmp_path / "binary.toml")

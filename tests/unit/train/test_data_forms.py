@@ -34,8 +34,15 @@ def npz(**arrays):
 
 
 def settings(text, *assignments):
-    Path("s.toml").write_text(text, "cp1252")
+    Path("s.toml").write_text(text, "utf-8")
     return load_config(Path("s.toml"), assignments)
+
+
+def test_labels_in_bytes_must_be_utf_8():
+    names = np.array(["小", "成"])
+    assert npz(x=X, y=np.char.encode(names, "utf-8")[Y]).labels.tolist() == [*names]
+    with pytest.raises(DataError, match=r"the labels of d\.npz.* UTF-8"):
+        npz(x=X, y=np.char.encode(names, "shift_jis")[Y])
 
 
 @pytest.mark.parametrize("names", [[-1, 1], ["dry", "wet"], [False, True]])

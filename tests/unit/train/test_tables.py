@@ -65,9 +65,7 @@ def assert_as_clean(data):
 
 CLEAN = written()
 FORMS = {
-    "german": written(";", "{:,} €", "%d/%m/%y")
-    .translate({44: 46, 46: 44, 47: 46})
-    .encode("cp1252"),
+    "german": written(";", "{:,} €", "%d/%m/%y").translate({44: 46, 46: 44, 47: 46}).encode(),
     "decimal commas": "sep=;\n" + written(";").replace(".", ","),
     "american": written(",", '"${:,}"', "%m/%d/%Y", "N/A"),
     "spaces": written(", ", date='"%b %d, %Y"', gap="-"),
@@ -188,7 +186,6 @@ def test_unusable_tables(content, cause):
         ("rating", lambda i: ("good", "average")[i % 2], 3, "200 rows"),
         ("gene", lambda i: ("AA", "Aa", "aa")[i % 3], 4, "nothing"),
         ("clock", lambda i: 10**12 + i % 7, 2, "nothing"),
-        ("when", lambda i: f"1/{i % 12 + 1}/2024", 1, "day or month first"),
         ("when", lambda i: f"{i // 10 + 1}/1/2024", 2, "1 of dates"),
         ("year", lambda i: 0.1, 1, "year (constant)"),
         ("x", lambda i: i % 5, 2, "2 numeric"),
@@ -198,6 +195,39 @@ def test_kinds_of_columns(name, cell, features, said):
     data = load(with_column(name, cell))
     assert said in data.description
     assert data.features == features
+
+
+@pytest.mark.usefixtures("_pieces")
+def test_a_code_page_must_be_named():
+    table = with_column("stage", lambda i: "小成老"[i % 3] if i > 99 else "a").encode("shift_jis")
+    with pytest.raises(DataError, match=r"t\.csv, line 102: .* UTF-8, or .* data\.encoding"):
+        load(table, label="stage")
+    assert load(table, label="stage", encoding="shift_jis").labels.tolist() == [*"a小成老"]
+
+
+@pytest.mark.parametrize("name", ["load", "threads", "rpm"])
+def test_a_swept_column_is_a_feature(name):
+    table = with_column(name, str)
+    assert load(table, label="x").features == 2
+    with pytest.raises(DataError, match=rf"{name}' counts up .* data\.numeric .* data\.ignore"):
+        load(table)  # the price rises with every row
+    assert (load(table, numeric=[name]).features, load(table, ignore=[name]).features) == (2, 1)
+
+
+def test_a_counter_must_not_give_classes_away():
+    with pytest.raises(DataError, match="sorted by the label"):
+        load("plant,x,price\n" + "".join(f"{i},{i % 7},{'201'[i // 10]}\n" for i in range(30)))
+
+
+@pytest.mark.parametrize("empty", [0, 190])
+@pytest.mark.usefixtures("_pieces")
+def test_the_order_of_day_and_month_is_not_guessed(empty):
+    table = with_column("when", lambda i: f"1/{i % 2 + 1}/2024" * (i >= empty))
+    with pytest.raises(DataError, match=r"'when' may begin .* data\.day_first"):
+        load(table)
+    for day_first, days in ((True, 31), (False, 1)):
+        column = load(table, day_first=day_first).schema["columns"][0]
+        assert column["high"] - column["low"] == days
 
 
 def test_the_user_has_the_last_word():

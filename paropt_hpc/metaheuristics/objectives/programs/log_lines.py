@@ -1,10 +1,11 @@
 """The lines of a program's output, in memory that does not depend on its size."""
 
-import codecs
 import os
 import re
 from collections.abc import Iterator
 from typing import BinaryIO
+
+from paropt_hpc._text import decode, encoding_of
 
 __all__ = ["blocks_backwards", "excerpt", "lines_backwards", "lines_forwards"]
 
@@ -12,7 +13,6 @@ _BLOCK = 1 << 18  # bytes; a longer line may be returned in pieces
 _SHOWN = 120  # characters of a line in a message
 # Colours and movements of the cursor, titles, character sets, the byte order mark.
 _INVISIBLE = re.compile(r"\x1b(?:\[[0-?]*+[ -/]*+[@-~]|\][^\a\x1b\n]*+\a?|[ -/]*+[0-~])|\ufeff")
-_UTF_16 = {codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}
 
 
 def lines_backwards(file: BinaryIO) -> Iterator[str]:
@@ -36,7 +36,7 @@ def blocks_backwards(file: BinaryIO) -> Iterator[str]:
 def _blocks(file: BinaryIO) -> Iterator[tuple[int, int, str, bytes]]:
     """Yield start, end, encoding and content of each block, the last one first."""
     file.seek(0)
-    encoding = _UTF_16.get(file.read(2), "utf-8")
+    encoding = encoding_of(file.read(3))  # zero bytes prove nothing here
     borders = [character.encode(encoding) for character in "\n\r ,"]
     end = file.seek(0, os.SEEK_END)
     while end:
@@ -50,21 +50,8 @@ def _blocks(file: BinaryIO) -> Iterator[tuple[int, int, str, bytes]]:
 
 
 def _visible(block: bytes, encoding: str) -> str:
-    text = _decoded(block, encoding)
+    text = decode(block, "the output", encoding, errors="replace")
     return _INVISIBLE.sub("", text) if "\x1b" in text or "\ufeff" in text else text
-
-
-def _decoded(block: bytes, encoding: str) -> str:
-    try:
-        return block.decode(encoding)
-    except UnicodeDecodeError:
-        if encoding != "utf-8":
-            return block.decode(encoding, "replace")
-        # Line by line, since a program and its libraries may differ in their encoding.
-        lines = block.splitlines()
-        if len(lines) == 1:
-            return block.decode("cp1252", "replace")
-        return "\n".join(_decoded(line, encoding) for line in lines)
 
 
 def excerpt(line: str) -> str:

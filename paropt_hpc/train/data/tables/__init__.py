@@ -10,8 +10,11 @@ The rules for ambiguous input:
 - For a label of integers, a name such as ``class`` or ``price`` decides the task.
 - ``(12)`` and ``12-`` are -12. ``50%`` beside ``50`` or ``0.5`` gets the reading that fits the
   other cells, and is an error if both do.
-- Dates become days, and are left out if day and month are ambiguous. Years of two digits get the
-  century in which the dates lie closest. Times are converted to the first zone of their column.
+- Dates become days, and need ``data.day_first`` if day and month are ambiguous. Years of two
+  digits get the century in which the dates lie closest. Times are converted to the first zone of
+  their column.
+- A first column that runs 1, 2, 3 is a feature, unless it has a name such as ``sample`` or ``No.``
+  If the rows are sorted by the label, and neither name nor unit tells, the table is refused.
 - ``Ulm`` and ``ULM`` are one category, unless both are frequent.
 - Identifiers such as ``007``, or a column ``shop_id``, are categories. They are numbers if they
   rarely recur and neighbors have similar labels. A dropped column keeps its frequent values.

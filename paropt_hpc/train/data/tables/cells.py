@@ -12,6 +12,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
+from paropt_hpc.runs.text_numbers import AMBIGUOUS, GROUPING, NUMBER, count_marks
+
 __all__ = [
     "AMBIGUOUS",
     "ISO",
@@ -66,8 +68,6 @@ NO_NUMBER = (
     "\u2013",
     "\u2014",
 )
-#: 1,234 is a fraction, or has thousands.
-AMBIGUOUS = r"^[^\d.,]*[1-9]\d{0,2}[.,]\d{3}\D*$"
 #: In place of an order of day and month, for dates that need none.
 ISO = "iso"
 CENTURY = 36525  # days
@@ -180,17 +180,20 @@ def parse_amounts(text: Cells, mark: str) -> tuple[NDArray[np.float64], NDArray[
     signs = None
     if found.null_count < len(found):
         signs = np.array(found.fill_null("").to_pylist())[places]
-    text = pc.replace_substring_regex(text, rf"^'|\pZ*({_CURRENCY}|%)\pZ*", "")
-    text = pc.replace_substring_regex(text, "[\u2212\u2013]", "-")
-    text = pc.replace_substring_regex(text, r"^\((.*)\)$|^(.*\d)-$", r"-\1\2")
-    group = "[" + ("," if mark == "." else ".") + "\\pZ'\u2019]"
-    whole = rf"(\d+|[1-9]\d{{0,2}}({group}\d{{3}})+|[1-9]\d?({group}\d\d)+{group}\d{{3}})"
-    valid = matches(text, rf"^[-+]?({whole}([{mark}]\d*)?|[{mark}]\d+)([eEdD][-+]?\d+)?$")
-    text = pc.replace_substring_regex(pc.if_else(valid, text, None), group, "")
+    text = _bare(text)
+    text = pc.if_else(matches(text, NUMBER[mark]), text, None)
+    text = pc.replace_substring_regex(text, GROUPING[mark], "")
     values = as_floats(
         pc.replace_substring(pc.utf8_lower(pc.replace_substring(text, mark, ".")), "d", "e")
     )
     return values[places], signs
+
+
+def _bare(text: Cells) -> Cells:
+    """Return amounts without their currency or ``%``, and with a leading minus if negative."""
+    text = pc.replace_substring_regex(text, rf"^'|\pZ*({_CURRENCY}|%)\pZ*", "")
+    text = pc.replace_substring_regex(text, "[\u2212\u2013]", "-")
+    return pc.replace_substring_regex(text, r"^\((.*)\)$|^(.*\d)-$", r"-\1\2")
 
 
 def negated(text: Cells, values: NDArray[Any]) -> NDArray[np.bool_]:
@@ -226,8 +229,8 @@ def decimal_mark(text: Cells) -> str | None:
     marked = marked.filter(~matches(marked, AMBIGUOUS))[:100]
     if not len(marked):
         return None
-    point, comma = (np.isfinite(parse_numbers(marked, mark)).sum() for mark in ".,")
-    return None if point == comma else "." if point > comma else ","
+    counts = count_marks(_bare(marked).to_pylist())
+    return None if counts["."] == counts[","] else max(counts, key=counts.__getitem__)
 
 
 def zone_of(text: Cells) -> str:

@@ -1,8 +1,9 @@
-"""Tables of text in any dialect and encoding, parsed by pyarrow."""
+"""Tables of text in any dialect, parsed by pyarrow."""
 
 import csv
 import io
 import re
+from collections import deque
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from itertools import islice
@@ -12,8 +13,8 @@ import numpy as np
 import pyarrow as pa
 from pyarrow import csv as arrow_csv
 
+from paropt_hpc._text import decode, encoding_of
 from paropt_hpc.errors import DataError
-from paropt_hpc.runs.text_encoding import marked_encoding, to_utf8
 from paropt_hpc.runs.text_layout import (
     MAX_LINE,
     SPACES,
@@ -37,23 +38,27 @@ _SPACED_CELL = re.compile(rb'"(?:[^"]|"")*+"(?!\S)|\S+')
 
 
 class Delimited(Table):
-    """A text file whose header is the row with the `wanted` names."""
+    """A text file whose header is the row with the `wanted` names.
+
+    It is Unicode, or has the `encoding` that the user has named by `setting`.
+    """
 
     def __init__(
         self,
         path: str,
         wanted: Collection[str],
         encoding: str | None = None,
-        code_page: str | None = None,
+        setting: str = "data.encoding",
         *,
         units: bool = True,
     ) -> None:
-        self.path, self._code_page = path, code_page or "cp1252"
+        self.path, self._setting = path, setting
         with opened(path) as file:
             start = file.read(1 << 16)
-        marked = marked_encoding(start)
-        self._encoding = None if marked == "utf-8" else marked or encoding
-        self._transcodes = bool(self._encoding or re.search(rb"\r[^\r\n]", start))
+        self._encoding = encoding_of(start, encoding)
+        if self._encoding == "utf-8" and b"\0" in start.partition(b"\n")[0]:
+            raise DataError(f"{path} is no text file; save it as CSV, Parquet or xlsx")
+        self._transcodes = bool(self._encoding != "utf-8" or re.search(rb"\r[^\r\n]", start))
         lines = first_lines(within_limits(self._lines(), path))
         if any("\0" in line for line in lines):
             raise DataError(f"{path} is no text file; save it as CSV, Parquet or xlsx")
@@ -87,16 +92,17 @@ class Delimited(Table):
                 yield file
                 return
             try:
-                errors = "strict" if self._encoding else "surrogateescape"
-                with io.TextIOWrapper(file, self._encoding or "utf-8", errors) as text:
+                errors = "surrogateescape" if self._encoding == "utf-8" else "strict"  # see `_utf8`
+                with io.TextIOWrapper(file, self._encoding, errors) as text:
                     yield text
             except (UnicodeError, LookupError) as error:
-                raise DataError(f"{self.path}: {error}; check data.encoding") from None
+                raise DataError(f"{self.path}: {error}; check {self._setting}") from None
 
-    def _utf8(self, content: bytes) -> bytes:
-        if (transcoded := to_utf8(content, self._code_page)) is not content:
-            self.remark = "read as Windows-1252, else set data.encoding"
-        return transcoded
+    def _utf8(self, content: bytes, line: int = 1) -> bytes:
+        """Return lines from the number `line` on as pyarrow needs them, or raise DataError."""
+        if not content.isascii():
+            decode(content, self.path, "utf-8", setting=self._setting, line=line)
+        return content
 
     def _line(self, file: Any) -> Any:
         check_length(line := file.readline(MAX_LINE + 1), self.path)
@@ -104,8 +110,8 @@ class Delimited(Table):
 
     def _lines(self) -> Iterator[str]:
         with self._open() as file:
-            while line := self._line(file):
-                yield self._utf8(_bytes(line)).decode().lstrip("\ufeff")
+            for number, line in enumerate(iter(lambda: self._line(file) or None, None), 1):
+                yield self._utf8(_bytes(line), number).decode().lstrip("\ufeff")
 
     def pieces(self) -> Iterator[bytes]:
         """Yield whole rows; the last piece is long enough to hold all of a footer."""
@@ -170,7 +176,11 @@ class Delimited(Table):
 
     def cells(self, piece: bytes, plain: Collection[int]) -> list[Cells]:
         """Parse a piece, the fastest way that succeeds."""
-        piece, spaced = self._utf8(piece), self.separator == SPACES
+        try:
+            piece, spaced = self._utf8(piece), self.separator == SPACES
+        except DataError:
+            deque(self._lines(), maxlen=0)  # raises the same with the line in the whole file
+            raise
         if spaced:
             piece = b"\n".join(map(self._single_spaced, piece.splitlines()))
         if (start := self._open_quote(piece)) is not None:

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 from paropt_hpc.train.data.tables.cells import Cells, as_floats, is_text, matches, parse_numbers
 from paropt_hpc.train.data.tables.columns import FEW, ColumnReader
 
-__all__ = ["CODE_NAMES", "is_quantity", "looks_like_codes", "numbers_the_rows"]
+__all__ = ["CODE_NAMES", "counts_up", "is_quantity", "is_serial", "is_sorted", "looks_like_codes"]
 
 # Names of columns whose whole numbers may be no quantities, and of those that may number the rows.
 CODE_NAMES = re.compile(
@@ -18,10 +18,6 @@ CODE_NAMES = re.compile(
 _SERIAL = re.compile(
     r"(?i)^(column 1|unnamed: 0.*|__index_level_\d+__|#|index|idx|row.?(names|number)?|key)$"
     r"|(^|[\W_])(no|nr)\.?$"
-)
-_AXIS = re.compile(
-    r"(?i)([a-z]\d*$|time|day|week|month|year|hour|min|sec|step|age|cycle"
-    r"|level|dose|size|temp|depth|jahr|monat|woche|alter)"
 )
 
 
@@ -69,15 +65,28 @@ def is_quantity(reader: ColumnReader, codes: NDArray[Any], y: NDArray[Any]) -> b
     return not named and 0.5 < different.size / values.size < 0.95
 
 
-def numbers_the_rows(reader: ColumnReader, values: NDArray[Any]) -> bool:
-    """Return whether a column only numbers the rows: in a sorted table it gives the label away."""
-    if reader.stated or reader.kind != "number" or reader.scale != 1:
+def is_serial(reader: ColumnReader, values: NDArray[Any]) -> bool:
+    """Return whether a column is called an index, and has another whole number in each row."""
+    if not (_may_count(reader) and _SERIAL.search(reader.name)):
         return False
     values = values[:100_000]
-    if _SERIAL.search(reader.name):
-        return (
-            not ((values % 1).any() or reader.origin % 1) and np.unique(values).size == values.size
-        )
-    name = reader.name if reader.is_early else reader.name.lstrip("#% ")  # a header as a comment
-    first = reader.index == 0 and values.size >= FEW and not _AXIS.match(name)
-    return bool(first and (np.diff(values) == 1).mean() > 0.9)
+    return not ((values % 1).any() or reader.origin % 1) and np.unique(values).size == values.size
+
+
+def counts_up(reader: ColumnReader, values: NDArray[Any]) -> bool:
+    """Return whether a column with another name is the first, and runs 1, 2, 3 or similar."""
+    if not _may_count(reader) or _SERIAL.search(reader.name):
+        return False
+    first = reader.index == 0 and values.size >= FEW
+    return bool(first and (np.diff(values[:100_000]) == 1).mean() > 0.9)
+
+
+def _may_count(reader: ColumnReader) -> bool:
+    return not reader.stated and reader.kind == "number" and reader.scale == 1
+
+
+def is_sorted(y: NDArray[Any]) -> bool:
+    """Return whether the rows are sorted or grouped by the label, which their number then tells."""
+    steps = np.diff(y)
+    up, down = np.count_nonzero(steps > 0), np.count_nonzero(steps < 0)
+    return bool(min(up, down) <= 0.01 * (up + down) or up + down < np.unique(y).size <= y.size / 2)

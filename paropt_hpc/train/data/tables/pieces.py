@@ -46,20 +46,22 @@ class Piece(NamedTuple):
 
 
 def open_table(
-    path: str, wanted: Collection[str], config: DataConfig, code_page: str | None = None
+    path: str, wanted: Collection[str], config: DataConfig, setting: str = "data.encoding"
 ) -> Table:
-    """Open a table whose header has the `wanted` names."""
+    """Open a table whose header has the `wanted` names; `setting` names its encoding."""
     stated = path == config.train and config.format in TABLES
     name = config.format if stated else detect_format(path)
     if name not in TABLES:
         raise DataError(f"{path} has the format {name!r}; expected a table with named columns")
-    units = not config.all_rows
+    units, delimited = not config.all_rows, Delimited
+    if config.rules:
+        from paropt_hpc._stored.tables import GuessingDelimited as delimited
     table = (
         Parquet(path)
         if name == "parquet"
         else Workbook(path, wanted, config.sheet, units=units)
         if name == "xlsx"
-        else Delimited(path, wanted, config.encoding, code_page, units=units)
+        else delimited(path, wanted, config.encoding, setting, units=units)
     )
     if (width := len(table.names)) > _WIDE:
         what = f"{path}, with {width:,} columns,"

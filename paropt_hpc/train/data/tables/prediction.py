@@ -38,7 +38,7 @@ _log = logging.getLogger(__name__)
 class NewTable:
     """A table that has the columns of a `Dataset.schema`, in any order, format and dialect.
 
-    Text that is not Unicode is read in `code_page`, by default that of Western Windows.
+    The user can name the encoding of its text by `setting`.
     """
 
     def __init__(
@@ -46,12 +46,12 @@ class NewTable:
         source: str | Table,
         schema: Mapping[str, Any],
         config: DataConfig,
-        code_page: str | None = None,
+        setting: str = "data.encoding",
     ) -> None:
         self._columns = [Column(**column) for column in schema["columns"]]
         names = [column.name for column in self._columns]
         self.table = table = (
-            open_table(source, names, config, code_page) if isinstance(source, str) else source
+            open_table(source, names, config, setting) if isinstance(source, str) else source
         )
         further = {*table.names} - {*schema["names"]}
         for name in names:
@@ -147,7 +147,7 @@ class NewTable:
 
 def by_position(config: DataConfig, features: int) -> NewTable:
     """Open a table of numbers for a model of arrays, whose features have no names."""
-    table = open_table(config.source, (), config)
+    table = open_table(config.source, (), config, "--encoding")
     header = table.header[table.row_names :]
     numbered = header == [*map(str, range(len(header)))]  # as pandas names them
     if table.lacks_header and not (numbered and features > 2) and not table.only_data:

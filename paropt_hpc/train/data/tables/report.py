@@ -93,7 +93,7 @@ def describe(
         f"label {selection.label.name}: {describe_task(labels)}; {left_out(selection, found)}"
     )
     used = [selection.label, *(selection.readers[place] for place in columns)]
-    remarks = [*_header(table), *about_rows(table, selection.label, found)]
+    remarks = [*_header(table, selection), *about_rows(table, selection.label, found)]
     remarks += _kinds(selection, used, labels)
     remarks += _gaps(table, selection, found, columns)
     for about in (_mixed, _empty_words, _spellings):
@@ -139,8 +139,8 @@ def about_units(table: Table, remedy: str) -> str:
     return f"1 row below the header has units: {units}; {remedy} reads it as data"
 
 
-def _header(table: Table) -> Iterator[str]:
-    if table.is_early:
+def _header(table: Table, selection: Selection) -> Iterator[str]:
+    if selection.has_earlier_rules:
         yield "an earlier release has begun this run, so its rules apply; a new run has today's"
     if table.units:
         yield about_units(table, "data.all_rows = true")

@@ -11,7 +11,8 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.errors import ConfigError, DataError
+from paropt_hpc.runs.text_columns import names_a_counter, names_an_axis
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.scaling import Moments, fits_float32, is_slip, origin_and_scale
 from paropt_hpc.train.data.tables.alike import make_readers
@@ -31,7 +32,13 @@ from paropt_hpc.train.data.tables.cells import (
 )
 from paropt_hpc.train.data.tables.columns import FEW, ColumnReader, are_measured
 from paropt_hpc.train.data.tables.features import Column
-from paropt_hpc.train.data.tables.identifiers import is_quantity, looks_like_codes, numbers_the_rows
+from paropt_hpc.train.data.tables.identifiers import (
+    counts_up,
+    is_quantity,
+    is_serial,
+    is_sorted,
+    looks_like_codes,
+)
 from paropt_hpc.train.data.tables.notation import affixes
 from paropt_hpc.train.data.tables.pieces import in_threads, sample
 from paropt_hpc.train.data.tables.scan import Extent, Scan, numbers_of
@@ -65,6 +72,7 @@ class Selection:
         How many cells, and different values, are too rare for a category.
     """
 
+    has_earlier_rules = False  # whether an earlier release has begun the run
     is_early = False  # as in `Column`
     #: of labels whose whole numbers are classes, however many there are
     names_of_classes = re.compile(
@@ -125,9 +133,32 @@ class Selection:
         elif reader.kind == "category" and len(cells) >= 1000 and len(cells.unique()) == len(cells):
             self.left_out[reader.name] = IDENTIFIER
         if reader.kind == "date" and reader.form is None:
-            reader.form = reader.date_order(self._table)
-        if reader.kind == "date" and reader.form is None:
-            self.left_out[reader.name] = "day or month first? write dates as 2024-12-31"
+            self._settle_order(reader)
+
+    def _settle_order(self, reader: ColumnReader) -> None:
+        """Find the order of day and month in the further rows, or else in the settings."""
+        stated = {None: None, True: "%d-%m", False: "%m-%d"}[self._config.day_first]
+        reader.form = reader.date_order(self._table) or stated
+        if reader.form is None:
+            raise DataError(
+                f"{self._table.path}: the dates in column {reader.name!r} may begin with the day "
+                "or the month; set data.day_first to true or false, or list it in data.ignore"
+            )
+
+    def _numbers_the_rows(self, reader: ColumnReader, x: NDArray[Any], y: NDArray[Any]) -> bool:
+        """Return whether a column only numbers the rows; raise DataError if that is in doubt."""
+        if not counts_up(reader, x):
+            return is_serial(reader, x)
+        name = reader.name.lstrip("#% ")  # a header as a comment
+        if names_a_counter(name):
+            return True
+        if is_sorted(y) and not (names_an_axis(name) or reader.unit or reader.sign):
+            raise DataError(
+                f"{self._table.path}: column {reader.name!r} counts up by 1, and the rows are "
+                "sorted by the label; list it in data.numeric if it is a quantity, or in "
+                "data.ignore if it numbers the rows, which would give the label away"
+            )
+        return False
 
     def _are_codes(self, reader: ColumnReader, cells: Cells) -> bool:
         """Return whether numbers seem to name things."""
@@ -232,6 +263,8 @@ class Selection:
         reader.looks, reader.like, reader.origin, reader.scale = "", None, 0.0, 1.0
         if was_empty:
             reader.guess(pa.array(reader.unread))
+            if reader.kind == "date" and reader.form is None:
+                self._settle_order(reader)
             reader.learn_notation(pa.array(reader.unread))
         if not (was_empty and reader.kind == "date" and reader.form):
             reader.kind = "category"
@@ -277,7 +310,7 @@ class Selection:
             elif reader.kind == "category":
                 if categories := self._categories(reader, x[:, place], rows):
                     columns[place] = self.column(reader, gaps=gaps, categories=categories)
-            elif len(self.readers) > 1 and numbers_the_rows(reader, x[:, place]):
+            elif len(self.readers) > 1 and self._numbers_the_rows(reader, x[:, place], found.y):
                 self.left_out[reader.name] = ROW_NUMBER
             else:
                 scaling = {"fill": mean, "shift": mean, "factor": 1 / (deviation or 1)}

@@ -1,0 +1,62 @@
+"""The encoding that releases up to 0.16.0 guessed, for the runs that they have begun."""
+
+import codecs
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.settings import _assign, has_earlier_rules
+from paropt_hpc.toml_text import parse_toml
+
+__all__ = ["GUESSED", "decoded_labels", "settings_of_stored_run"]
+
+#: A codec that only decodes: each line as UTF-8 if it can be, and else as Windows-1252.
+GUESSED = "utf_8_or_cp1252"
+
+
+def _guessed(content: bytes) -> str:
+    try:
+        return content.decode()
+    except UnicodeDecodeError:
+        lines = content.splitlines(keepends=True)
+        if len(lines) > 1:
+            return "".join(map(_guessed, lines))
+        return content.decode("cp1252", "replace")
+
+
+def _decode(content: Any, errors: str = "strict") -> tuple[str, int]:
+    return _guessed(bytes(content)), len(content)
+
+
+_CODEC = codecs.CodecInfo(codecs.getencoder("utf-8"), _decode, name=GUESSED)
+codecs.register({GUESSED: _CODEC}.get)
+
+
+def decoded_labels(labels: NDArray[Any]) -> NDArray[Any]:
+    """Return the labels of arrays, with a mark in place of the bytes that are not UTF-8."""
+    return np.array([v.decode(errors="replace") if isinstance(v, bytes) else v for v in labels])
+
+
+def settings_of_stored_run(
+    content: bytes, path: Path, assignments: Iterable[str] | None
+) -> dict[str, Any] | None:
+    """Return the values of a file that is not UTF-8, if it resumes a run that has accepted it.
+
+    Such a file was read as Windows-1252 throughout. Without `assignments`, the caller does not
+    know whether the run is resumed, and only looks at the settings.
+    """
+    with suppress(ConfigError, UnicodeDecodeError, AttributeError):
+        content = content.decode("cp1252").encode()
+        values = parse_toml(content, path)
+        for assignment in assignments or ():
+            _assign(values, assignment)
+        run = values.get("run", {})
+        folder = Path(str(run.get("dir", Path("runs", path.stem)))).expanduser()
+        if (assignments is None or run.get("resume")) and has_earlier_rules(folder):
+            return parse_toml(content, path)
+    return None
