@@ -75,6 +75,14 @@ FROM_EE2937E = {
     for one in ("topk", "quantized")
     for arrays in ("steady", "with-noise")
 }
+# From 0.16.0 on, the methods watch for jumps, and one comes after the state.
+FROM_C2667DD = FROM_EE2937E | {
+    **{f"{one}-method-by-nodes-before-a-jump": {"method": one} for one in ("topk", "quantized")},
+    "gossip-method-by-nodes": {"method": "gossip"},
+    "4-bits-by-nodes": {"bits": 4},
+    "top-k-2-bits-by-nodes": TOP_K | {"hierarchical": True},
+    "gossip-4-bits-overlap-by-nodes": BY_NODES | {"bits": 4, "overlap": True},
+}
 STORED = {
     "4ca5463": OPTIONS,
     "14e6baa": ADDED,
@@ -85,6 +93,7 @@ STORED = {
     "48a65bd": FROM_48A65BD,
     "21202ba": FROM_21202BA,
     "ee2937e": FROM_EE2937E,
+    "c2667dd": FROM_C2667DD,
 }
 ALL = {name: options for cases in STORED.values() for name, options in cases.items()}
 
@@ -102,6 +111,9 @@ def arrays_of(step: int, rank: int, name: str) -> list[Any]:
         period = np.arange(1, 38) * (rank + 1) % 53 / 32 + step / 256
     if "noise" in name:
         period = np.frombuffer(hashlib.sha512(bytes([step, rank])).digest(), "i1", 37) / 128
+    if "jump" in name:  # weights that are alike on all ranks, and then others
+        noise = np.frombuffer(hashlib.sha512(bytes([step, rank])).digest(), "i1", 37) / 4096
+        period = np.arange(1, 38) * (5 if step < AFTER[2] else 11) % 53 / 32 - 1 + noise
     arrays = [np.resize(np.float32(period), shape) for shape in REPLICA["SHAPES"]]
     if "fortran" in name:
         return [np.asfortranarray(one) for one in arrays]

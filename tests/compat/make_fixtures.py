@@ -1,12 +1,10 @@
 """Let a release write the run folders and states that the tests open.
 
-With the release's source tree built in place:
-
-    PYTHONPATH=TREE python tests/compat/make_fixtures.py tests/fixture/releases/COMMIT
+    python tests/compat/make_fixtures.py tests/fixture/releases/COMMIT
 
 The archive has, for each training, the user's ``NAME.toml``, ``stopped/NAME`` from a run that a
 signal ended inside an epoch, and ``finished/NAME`` from one that was not disturbed.
-Releases that have them add ``tables/``, ``hooks/`` and ``sync/``.
+It also has ``tables/``, ``hooks/`` and ``sync/``, if the release has those features.
 """
 
 import os
@@ -17,12 +15,11 @@ import sys
 import tarfile
 import tempfile
 from contextlib import suppress
-from importlib.util import find_spec
 from pathlib import Path
 
 from paropt_hpc.comm import world
 from paropt_hpc.errors import StoppedError
-from paropt_hpc.train import Config, load_config, train
+from paropt_hpc.train import load_config, train
 
 LARGE = "model.hidden=[55] "  # just enough parameters to be compressed
 TOPK = LARGE + "compress.method='topk' compress.density=0.25 "
@@ -37,41 +34,20 @@ TRAININGS = {
     "async-gossip": "strategy.name='async-gossip' strategy.lead=2",
     "push-sum": "strategy.name='push-sum'",
     "choco": TOPK + "strategy.name='choco' train.momentum=0.0",
-}
-WITH_EXCHANGE = {"float16": "exchange.dtype='float16' exchange.loss_scale_period=3"}
-WITH_FEW_BITS = {
+    "float16": "exchange.dtype='float16' exchange.loss_scale_period=3",
     "few-bits": LARGE + "exchange.name='few-bits'",
     "few-bits-2": LARGE + "exchange.name='few-bits' exchange.bits=2",
-}
-WITH_TOP_K = {
-    "few-bits-1": LARGE + "exchange.name='few-bits' exchange.bits=1 exchange.start_steps=5"
-}
-WITH_QUANTIZED_GOSSIP = {
-    "gossip-4-bits": LARGE + "strategy.name='gossip' strategy.bits=4 strategy.overlap=true"
-}
-WITH_SPECULATION = {
+    "few-bits-1": LARGE + "exchange.name='few-bits' exchange.bits=1 exchange.start_steps=5",
+    "gossip-4-bits": LARGE + "strategy.name='gossip' strategy.bits=4 strategy.overlap=true",
     "speculation": "strategy.name='parameter-server' strategy.staleness_policy='speculate' "
     "strategy.synchronous_steps=3",
     "gossip-momentum": "strategy.name='gossip' strategy.mixing_momentum=0.6",
-}
-BEFORE_EXCHANGE = {
-    "float16": "strategy.wire='float16' strategy.loss_scale_period=3",
-    "reselect": TOPK + "strategy.sparse_scheme='reselect' compress.min_entries=2000 "
-    "compress.clip_norm=0.5 train.momentum=0.0",
-    "cnn": "model.name='cnn' model.channels=[2] model.norm='batch'",
-    "virtual-norm": "model.norm='virtual' compress.density=0.5 strategy.period=2",
 }
 SWEEP = """base = "localsgd.toml"
 repeats = 3
 target.value = 0.3
 axes.ranks = [2]
 """
-HAS_EXCHANGE = "exchange" in Config.model_fields
-HAS_FEW_BITS = HAS_EXCHANGE and find_spec("paropt_hpc.exchange.few_bits") is not None
-HAS_TOP_K = HAS_FEW_BITS and find_spec("paropt_hpc.exchange.top_k") is not None
-HAS_QUANTIZED_GOSSIP = bool(find_spec("paropt_hpc.train.strategies").submodule_search_locations)
-HAS_SPECULATION = find_spec("paropt_hpc.train._averager") is not None  # of the same release
-HAS_TABLES = find_spec("paropt_hpc.train.data.tables") is not None
 HOUSES = "id,area,town,built,price,kind\n" + "".join(
     f"{i},{'' if i % 41 == 0 else i % 97 + 0.5},{('Ulm', 'Köln', 'Graz')[i % 3]},"
     f"{1950 + i % 70}-03-{13 + i % 15},{1000 * (i % 97) + 50_000 * (i % 3)},"
@@ -87,11 +63,7 @@ TABLES = {
 
 
 def write_settings():
-    trainings = TRAININGS | (WITH_EXCHANGE if HAS_EXCHANGE else BEFORE_EXCHANGE)
-    trainings |= WITH_TOP_K if HAS_TOP_K else {}
-    trainings |= WITH_QUANTIZED_GOSSIP if HAS_QUANTIZED_GOSSIP else {}
-    trainings |= WITH_SPECULATION if HAS_SPECULATION else {}
-    for name, own in (trainings | (WITH_FEW_BITS if HAS_FEW_BITS else {})).items():
+    for name, own in TRAININGS.items():
         lines = f"model.hidden=[4] train.epochs=3 train.batch=128 train.lr=0.05 {own}".split()
         values = dict(line.split("=") for line in lines)
         Path(f"{name}.toml").write_text("".join(f"{k} = {v}\n" for k, v in values.items()))
@@ -145,11 +117,9 @@ def main(target):
             shutil.rmtree(checkpoints)
         Path("sweep.toml").write_text(SWEEP)
         subprocess.run([sys.executable, "-m", "paropt_hpc", "experiment", "sweep.toml"], check=True)
-        if HAS_EXCHANGE:
-            subprocess.run([*two_ranks, here.with_name("hook_states.py"), "write"], check=True)
-        if HAS_TABLES:
-            write_tables(Path("tables"))
-            subprocess.run([*two_ranks, here.with_name("sync_folders.py"), "write"], check=True)
+        write_tables(Path("tables"))
+        for script in "hook_states.py", "sync_folders.py":
+            subprocess.run([*two_ranks, here.with_name(script), "write"], check=True)
         with tarfile.open(target / "training.tar.xz", "w:xz") as archive:
             archive.add(".", filter=anonymous)
 

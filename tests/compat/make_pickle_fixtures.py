@@ -67,6 +67,7 @@ UNKNOWN |= {
     for name in METHODS | COMPRESSED
     for commit in ("ecbb87e", "c152d2b", "4ca5463", "14e6baa", "04d3073", "f6d2c27")
 }
+UNKNOWN |= {(name, "b1666b2") for name, commit in UNKNOWN if commit == "ecbb87e"}
 
 
 def replica(name):

@@ -170,6 +170,18 @@ ADDED = {
             evaluations=320,
         ),
     },
+    "c2667dd": {
+        **{
+            f"keep-start-{name}": search(
+                name, None, "algorithm.keep_start = true", "algorithm.start = {x = 0.2, y = -0.9}"
+            )
+            for name in ("box-cmaes", "ipop-cmaes", "steady-cmaes")
+        },
+        "default": search(None, evaluations=240),
+        "default-mixed": search(None, function("mixed", MIXED), evaluations=24),
+        "wide-bounds": search(None, function("bowl", PLANE.replace("2", "1e20")), evaluations=240),
+        **{name: BOTH[name] for name in ("program", "preempted", "penalty", "tune-part")},
+    },
 }
 SEARCHES = {commit: BOTH | own for commit, own in ONLY.items()} | ADDED
 ASYNCHRONOUS = population(

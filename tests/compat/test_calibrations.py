@@ -14,7 +14,7 @@ from paropt_hpc.metaheuristics.minimise import minimise
 pytestmark = pytest.mark.parametrize("name", ["curve", "uncertainties", "refined"])
 
 
-@pytest.fixture(autouse=True, params=["b1666b2"])
+@pytest.fixture(autouse=True, params=["b1666b2", "c2667dd"])
 def _stored(request, unpack_release):
     unpack_release(request.param, "calibration")
 

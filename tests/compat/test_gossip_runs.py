@@ -14,8 +14,6 @@ from paropt_hpc.experiments.optimise import optimise
 from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.train import SGD, PushSum, load_config, train
 
-pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use :DeprecationWarning")
-
 
 @pytest.fixture(autouse=True)
 def settings(tmp_path, monkeypatch):

@@ -9,7 +9,7 @@ import pytest
 from paropt_hpc.cluster.supervisor.notes import Notes
 from paropt_hpc.metaheuristics._running_points import report_running_points
 
-pytestmark = pytest.mark.parametrize("commit", ["21202ba", "ee2937e"])
+pytestmark = pytest.mark.parametrize("commit", ["21202ba", "ee2937e", "c2667dd"])
 
 UNPICKLE = """
 import pickle

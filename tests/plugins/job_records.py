@@ -1,7 +1,4 @@
-"""What one job records for tests/total.py, and the check that it has the ranks that were asked for.
-
-`make test-release` loads this file into the suites of earlier releases, so it stands alone.
-"""
+"""What one job records for tests/total.py, and the check of its number of ranks."""
 
 import uuid
 from pathlib import Path

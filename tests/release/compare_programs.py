@@ -19,6 +19,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import tomllib
 from pathlib import Path
 
 HERE = Path(__file__).parent
@@ -80,6 +81,13 @@ def verdict(old: Outcome, new: Outcome) -> str:
     return ""
 
 
+def judged(name: str, fault: str, on_purpose: dict[str, str]) -> str:
+    """Return the fault of a program, unless it is broken on purpose; then it must have one."""
+    if name not in on_purpose:
+        return fault
+    return "" if fault else "is listed as broken on purpose, but works"
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("release", type=Path, help="the folder that has the release's paropt_hpc")
@@ -89,12 +97,13 @@ def main() -> None:
     given, broken = parser.parse_args(), 0
     if not (given.release / "paropt_hpc").is_dir():
         parser.error(f"{given.release} has no paropt_hpc; make test-release installs it")
+    on_purpose = tomllib.loads((HERE / "broken_on_purpose.toml").read_text(encoding="utf-8"))
     for file in given.files:
         old, new = (
             outcomes(file, one, given.seeds, given.seconds) for one in (given.release, None)
         )
         for name in new:
-            fault = verdict(old[name], new[name])
+            fault = judged(f"{file.stem}::{name}", verdict(old[name], new[name]), on_purpose)
             broken += bool(fault)
             note = fault or (f"in the release it {old[name]}" if type(old[name]) is str else "")
             print("FAILED" if fault else "ok", f"{file.stem}::{name}", note, flush=True)

@@ -236,7 +236,7 @@ def test_import_torch_loads_little():
     """Slow modules, and MPI, are loaded with the process group."""
     code = "import sys, torch; print(*(m for m in sys.modules if m.startswith('paropt_hpc')))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    light = ["_deprecation", "_mpi_import", "launchers", "torch", "torch.tested"]
+    light = ["_mpi_import", "_pickles", "launchers", "torch", "torch.tested"]
     light += [f"torch.{name}" for name in ("_private", "autoload", "backend")]
     light += ["torch.backend.ending", "torch.backend.launcher"]
     assert set(done.stdout.split()) == {"paropt_hpc", *(f"paropt_hpc.{name}" for name in light)}

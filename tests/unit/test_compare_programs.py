@@ -1,11 +1,14 @@
 """The comparison of `make test-release` reports each way in which a program can break."""
 
+import runpy
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
 
+ROOT = Path(__file__).parents[2]
 PROGRAMS = """
 import os, time
 NEW = not os.environ.get("PYTHONPATH", "").endswith("old")
@@ -29,3 +32,19 @@ def test_each_kind_of_break_is_reported(tmp_path):
     for line, words in zip(done.stdout.splitlines(), expected, strict=True):
         assert words in line
     assert done.returncode == 1
+
+
+def test_a_program_that_is_broken_on_purpose_must_fail():
+    judged = runpy.run_path(str(ROOT / "tests/release/compare_programs.py"))["judged"]
+    listed = {"p::a": "its step"}
+    assert (judged("p::a", "now hangs", listed), judged("p::b", "now hangs", listed)) == (
+        "",
+        "now hangs",
+    )
+    assert "but works" in judged("p::a", "", listed)
+
+
+def test_each_break_quotes_its_upgrade_step():
+    listed = tomllib.loads((ROOT / "tests/release/broken_on_purpose.toml").read_text("utf-8"))
+    newest = (ROOT / "CHANGELOG.md").read_text("utf-8").split("\n## ")[1]
+    assert [name for name, step in listed.items() if not (step and step in newest)] == []

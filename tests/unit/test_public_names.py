@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-listed = runpy.run_path(str(Path(__file__).with_name("surface.py")))["listed"]
+listed = runpy.run_path(str(ROOT / "tests" / "compat" / "public_names.py"))["listed"]
 LISTED = listed((ROOT / "docs" / "reference" / "public-names.md").read_text(encoding="utf-8"))
 NEEDS = [
     "nothing",
