@@ -10,7 +10,7 @@ from importlib import import_module
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
 from pkgutil import resolve_name
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 #: A former folder and today's, with the modules that have moved between them.
@@ -74,6 +74,8 @@ CLASSES = {
     "_compat.settings:OldLocalSGDConfig": "train.strategies.local_sgd:LocalSGDConfig",
     "_compat.strategies:_HeavyBall": "train.strategies.outer_step:OuterStep",
     "_compat.sweeps:Matrix": "experiments.sweep:Sweep",
+    "comm.neighbor_exchange:_Workspace": "_stored.pickles:Dropped",
+    "comm.point_to_point:_UnderWay": "_stored.pickles:Dropped",
     "exchange._by_nodes:ByNodes": "exchange.few_bits:FewBits",
     "exchange._direct:DirectFewBits": "_stored.averagers:DirectFewBits",
     "exchange.changes.segments:Sender": "exchange.quantized.changes.vectors:Sender",
@@ -92,6 +94,7 @@ CLASSES = {
 }
 _FOLDERS = {path.rpartition(".")[0] for path in MODULES}
 
+Dropped = SimpleNamespace  # a serial communicator builds its internals anew
 Summary = dict  # what `read_summary` returns
 
 

@@ -14,10 +14,9 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.exchange.quantized.mean import Quantized, checked_bits
-from paropt_hpc.exchange.quantized.values import FewBitMean, Passes
 from paropt_hpc.kernels.arrays import Array, all_finite, on_gpu_of
 
-__all__ = ["FewBitMean", "FewBits", "FewBitsConfig", "Passes"]
+__all__ = ["FewBits", "FewBitsConfig"]
 
 # The typing standard has no literal floats, but pydantic checks and lists them.
 _Bits = Literal[0.25, 0.5, 1, 2, 3, 4, 8]  # type: ignore[valid-type]

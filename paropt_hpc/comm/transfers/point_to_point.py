@@ -9,7 +9,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -26,7 +25,6 @@ __all__ = ["Message", "ReceiveRequest", "irecv", "isend"]
 
 Addressed = Sequence[tuple[int, NDArray[np.uint8]]]  # ranks and buffers
 
-_UnderWay = SimpleNamespace  # in older pickles of a serial communicator, which drops it
 _LOOK_SECONDS = 0.02  # between two looks for ranks that have failed
 
 

@@ -9,10 +9,10 @@ import pytest
 from top_k_ranks import layout_of
 
 from paropt_hpc import _native
-from paropt_hpc.exchange.few_bits import FewBitMean, Passes
 from paropt_hpc.exchange.low_rank.mean import LowRankMean
 from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.exchange.low_rank.schedule import Schedule
+from paropt_hpc.exchange.quantized.values import FewBitMean, Passes
 from paropt_hpc.kernels import _gossip, few_bits, message, quantize, reduce, topk
 from paropt_hpc.train import SGD, Adam
 
