@@ -2,7 +2,12 @@
 
 import json
 import threading
-from unittest.mock import Mock
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
+from queue import Queue
+from unittest.mock import MagicMock, Mock
+from urllib.parse import urlsplit
+from wsgiref.simple_server import WSGIServer
 
 import numpy as np
 import pytest
@@ -22,13 +27,33 @@ from paropt_hpc.settings import validate
 optuna_dashboard = pytest.importorskip("optuna_dashboard")
 
 
+@contextmanager
+def serving(monkeypatch, show):
+    servers, serve = Queue(), WSGIServer.serve_forever
+    monkeypatch.setattr(WSGIServer, "serve_forever", lambda one: servers.put(one) or serve(one))
+    (thread := threading.Thread(target=show, daemon=True)).start()
+    server = servers.get(timeout=120)
+    try:
+        yield server
+    finally:
+        server.shutdown()
+        thread.join()
+
+
+def get(server, path, **headers):
+    with closing(HTTPConnection("127.0.0.1", server.server_port, timeout=120)) as connection:
+        connection.request("GET", path, headers=headers)
+        answer = connection.getresponse()
+        return answer.status, answer.getheader("Set-Cookie", "").partition(";")[0], answer.read()
+
+
 def bowl(values):
     return values["x"] ** 2
 
 
 @pytest.mark.medium
 @pytest.mark.parametrize("name", ["de", "random"])
-def test_any_search_is_shown(tmp_path, monkeypatch, name):
+def test_any_search_is_shown(tmp_path, monkeypatch, capsys, name):
     settings = {
         "objective": {"function": f"{__name__}:bowl"},
         "space": {"x": {"low": -1.0, "high": 1.0}},
@@ -37,16 +62,17 @@ def test_any_search_is_shown(tmp_path, monkeypatch, name):
         "run": {"dir": str(tmp_path)},
     }
     summary = optimise(validate(SearchConfig, settings, "test"), SerialCommunicator())
-    served = []
-    monkeypatch.setattr(optuna_dashboard, "run_server", lambda *a, **k: served.append((a, k)))
-    show_dashboard(tmp_path, "127.0.0.1", 9)
-    ((storage,), address) = served[0]
-    assert address == {"host": "127.0.0.1", "port": 9}
-    application, answered = optuna_dashboard.wsgi(storage), []
-    environment = {"PATH_INFO": "/api/studies/0", "REQUEST_METHOD": "GET", "QUERY_STRING": ""}
-    body = b"".join(application(environment, lambda status, *_: answered.append(status)))
-    study = json.loads(body)
-    assert answered == ["200 OK"]
+    with serving(monkeypatch, lambda: show_dashboard(tmp_path, port=0)) as server:
+        address = urlsplit(capsys.readouterr().out.strip())
+        assert address.netloc == f"127.0.0.1:{server.server_port}"
+        for wrong in ("", "?token=", "?token=%C3%B6", f"?{address.query}x"):
+            assert get(server, f"/api/studies/0{wrong}")[0] == 403
+        status, cookie, _ = get(server, f"{address.path}?{address.query}")
+        assert status == 200
+        assert get(server, "/api/studies", Cookie=cookie + "x")[0] == 403
+        study = json.loads(get(server, "/api/studies/0", Cookie=f"other=a b; {cookie}")[2])
+        with pytest.raises(ConfigError, match=r"cannot listen .* another --host or --port"):
+            show_dashboard(tmp_path, port=server.server_port)
     assert len(study["trials"]) == 100
     assert min(trial["values"][0] for trial in study["trials"]) == summary["best_f"]
     shown = [
@@ -88,15 +114,17 @@ def test_the_command_serves_old_and_new_evaluations(tmp_path, monkeypatch, flags
     records = [Record(4, np.array([0.5]), [7.0]), Record(2, np.array([0.25]), [3.0])]
     reads = Mock(side_effect=[(columns, records[:1]), (columns, records)])
     added, real = threading.Event(), dashboard.add_records
-    server = Mock(side_effect=lambda *_, **__: added.wait(30))
+    server, wsgi = MagicMock(), Mock()
+    server.return_value.__enter__.return_value.serve_forever = lambda: added.wait(30)
     monkeypatch.setattr(dashboard, "_PAUSE", 60)
     monkeypatch.setattr(dashboard, "read_evaluations", reads)
     monkeypatch.setattr(dashboard, "add_records", lambda *given: real(*given) or added.set())
-    monkeypatch.setattr(optuna_dashboard, "run_server", server)
+    monkeypatch.setattr(optuna_dashboard, "wsgi", wsgi)
+    monkeypatch.setattr(dashboard, "make_server", server)
     app = typer.Typer()
     app.command()(search.dashboard)
     CliRunner().invoke(app, [str(tmp_path / "wing"), *flags], catch_exceptions=False)
-    (storage,), options = server.call_args
-    assert (options["host"], options["port"]) == address
+    (storage,) = wsgi.call_args.args
+    assert server.call_args.args[:2] == address
     trials = storage.get_all_trials(storage.get_study_id_from_name("wing"))
     assert [(one.user_attrs["number"], one.value) for one in trials] == [(4, 7), (2, 3)]
