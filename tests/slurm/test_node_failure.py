@@ -109,8 +109,9 @@ def test_job_steps_on_a_lost_node_are_no_failed_evaluations(node, ranks, slurm, 
     (folder / "simulate.sh").write_text(
         f"sleep {1 / ranks}; ((SLURM_PROCID)) || echo $1 | tee -a {calls}"
     )
+    shares = f"ranks = {ranks}" + '\nlauncher = "srun"' * (ranks > 1)
     (folder / "run.toml").write_text(
-        PROGRAMS.replace("FOLDER", str(folder)).replace("cores = 1", f"ranks = {ranks}")
+        PROGRAMS.replace("FOLDER", str(folder)).replace("cores = 1", shares)
     )
     job = Job(slurm, folder, "run.toml")
     _until(calls.exists, "an evaluation", DEADLINE, job.log)

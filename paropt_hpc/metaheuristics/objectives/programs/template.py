@@ -2,11 +2,12 @@
 
 import re
 import string
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
+from paropt_hpc.metaheuristics.objectives.programs.shell import as_argument
 from paropt_hpc.metaheuristics.rounding import short_text
 
 __all__ = ["Template", "placeholder_values"]
@@ -66,14 +67,21 @@ class Template:
                 self.unknown.append(braces[0])
         yield text[end:], None, ""
 
-    def fill(self, values: Mapping[str, Any]) -> str:
-        """Return the text with these values; raise RuntimeError if a format does not fit."""
-        pieces = []
+    def fill(self, values: Mapping[str, Any], after: Sequence[str] = ()) -> str:
+        """Return the text with these values; raise RuntimeError if a format does not fit.
+
+        In a word of a command, which comes `after` others, no shell takes a value for code.
+        """
+        pieces: list[str] = []
+
+        def quoted(text: str) -> str:
+            return as_argument(text, after, "".join(pieces)) if after else text
+
         for literal, name, spec in self._parts:
             pieces.append(literal)
             if name is not None:
                 try:
-                    pieces.append(_written(values[name], spec.format_map(values)))
+                    pieces.append(_written(values[name], spec.format_map(values), quoted))
                 except (ValueError, TypeError, LookupError) as error:
                     raise RuntimeError(f"cannot fill '{{{name}:{spec}}}': {error}") from None
         return "".join(pieces)
@@ -103,12 +111,14 @@ def placeholder_values(variables: Mapping[str, Any]) -> dict[str, Any]:
     return elements | dict(variables)
 
 
-def _written(value: Any, spec: str) -> str:
+def _written(value: Any, spec: str, quoted: Callable[[str], str]) -> str:
     """Write a value, by default a number in 20 characters; vectors are joined by spaces."""
     if isinstance(value, np.ndarray | np.generic):
         value = value.tolist()
     if isinstance(value, list | tuple):
-        return " ".join(_written(element, spec) for element in value)
+        return " ".join(_written(element, spec, quoted) for element in value)
+    if not isinstance(value, int | float):
+        return quoted(format(value, spec))
     if spec:
         return format(value, spec)
     return short_text(value) if isinstance(value, float) else str(value)
