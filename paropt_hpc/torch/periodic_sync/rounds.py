@@ -51,7 +51,7 @@ class Rounds:
     ) -> None:
         self.replica, self.outer, self.meter, self.scheme = replica, outer, meter, scheme
         self.edits, self.restarts = Edits(replica.model, replica.params), Restarts(outer)
-        self.sketch = Sketch(self.edits.sample, lag, replica.remedies, speaks=meter.link.rank == 0)
+        self.sketch = Sketch(self.edits.sample, lag, replica, speaks=meter.link.rank == 0)
         self.progress = Progress()
         self.pending: PendingCollective | None = None
         self._request = self._heard = Flag.NONE  # of this rank, and of any peer
@@ -62,7 +62,7 @@ class Rounds:
     def step(self, local_steps: int) -> None:
         """Apply the collective that the last step has started, and start the next if it is due."""
         self._notice_edits()
-        self.sketch.begin_step(self.edits.sample)
+        self.sketch.begin_step(self.edits.sample, local_steps)
         self._own = None
         self.progress.steps += 1
         self.progress.resting, applied = False, self.progress.collectives
@@ -72,8 +72,8 @@ class Rounds:
             if not self.scheme.overlaps:
                 self._arrive()
         self.edits.accept()
-        if applied < (number := self.progress.collectives) and self._sketches(number + 1):
-            self.sketch.end_step(self.edits.sample)
+        measures = applied < (number := self.progress.collectives) and self._sketches(number + 1)
+        self.sketch.end_step(self.edits.sample, measures=measures)
 
     def _send(self, flags: Flag, flush: bool = False) -> PendingCollective:
         outer, number = self.outer, self.progress.collectives

@@ -54,16 +54,49 @@ class Masters(torch.optim.SGD):
             param.data.copy_(master.sub_(param.grad, alpha=0.02))
 
 
+ROUNDS = [{}, {"exchange": Dense, "local_steps": 2}]
+
+
 @pytest.mark.medium
-@pytest.mark.parametrize("options", [{}, {"exchange": Dense, "local_steps": 2}])
-@pytest.mark.parametrize("follows", [False, True])
-def test_an_optimizer_that_undoes_what_arrives_is_named(caplog, options, follows):
+@pytest.mark.parametrize("options", [*ROUNDS, {"exchange": Dense, "local_steps": 1}])
+def test_an_optimizer_that_undoes_what_arrives_is_refused(options):
     model = small().bfloat16()
-    Run(model, Masters(model.parameters(), follows), **options).train(40)
-    if follows:
-        assert not caplog.messages
-    else:
-        assert said_once(caplog, "undoes", "master weights", "compress_gradients")
+    with pytest.raises(ConfigError, match=r"undoes.*master weights.*compress_gradients"):
+        Run(model, Masters(model.parameters(), False), **options).train(40)
+
+
+@pytest.mark.medium
+def test_master_weights_outside_the_optimizer_are_refused_too():
+    run = Run(model := small(), exchange=Dense, local_steps=2)
+    masters = [param.detach().clone() for param in model.parameters()]
+
+    def train():
+        for step in range(60):
+            gradients = torch.autograd.grad(error(model, 100 * step + dist.get_rank()), params)
+            for param, master, gradient in zip(params, masters, gradients, strict=True):
+                param.data.copy_(master.sub_(gradient, alpha=0.02))
+            run.sync.step()
+
+    params = list(model.parameters())
+    with pytest.raises(ConfigError, match="master weights"):
+        train()
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("options", ROUNDS)
+def test_master_weights_that_follow_the_model_are_welcome(caplog, options):
+    model = small().bfloat16()
+    Run(model, Masters(model.parameters(), True), **options).train(40)
+    assert not caplog.messages
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("options", [{"local_steps": 1}, {"exchange": Dense, "local_steps": 1}])
+@pytest.mark.parametrize(("rate", "momentum"), [(0.005, 0.95), (0.1, 0)])
+def test_momentum_and_oscillations_are_not_taken_for_master_weights(options, rate, momentum):
+    model = small()
+    optimizer = torch.optim.SGD(model.parameters(), rate, momentum)
+    assert equal_on_all_ranks(Run(model, optimizer, **options).train(40).result())
 
 
 @pytest.mark.medium

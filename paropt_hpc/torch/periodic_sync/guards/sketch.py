@@ -21,8 +21,10 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
+from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.torch.periodic_sync.device import bus
-from paropt_hpc.torch.periodic_sync.guards.remedies import Remedies
+from paropt_hpc.torch.periodic_sync.guards.master_weights import MasterWeights
+from paropt_hpc.torch.periodic_sync.replica import Replica
 
 _log = logging.getLogger(__name__)
 
@@ -51,13 +53,16 @@ class Sketch:
         Whether the peers' common parameters differed in the last collective.
     """
 
-    def __init__(self, sample: Tensor, lag: float, remedies: Remedies, *, speaks: bool) -> None:
+    def __init__(self, sample: Tensor, lag: float, replica: Replica, *, speaks: bool) -> None:
         self.distance, self.common_differs = 0.0, False
         self._first = self._sample = sample.float()
         bits = np.random.Generator(np.random.Philox(0)).integers(2, size=len(sample) + _SHIFTS)
         (self._signs,) = bus.moved([torch.from_numpy(2 * bits - 1).float()], sample.device)
-        self._lag, self._remedies, self._speaks = lag, remedies, speaks
-        self._arrival: tuple[Tensor, Tensor] | None = None  # the sample after it, and its change
+        self._lag, self._remedies, self._speaks = lag, replica.remedies, speaks
+        self._masters = MasterWeights(replica.optimizers, replica.params)
+        self._arrival: Tensor | None = None  # its change of the sample
+        self._left = self._sample  # the sample after the last step's exchange
+        self._last_step = torch.zeros_like(self._sample)
         self._undone: Tensor | None = None
         self._own = (0.0, 0.0)  # squares of the norm, and of the way since the start
         self._squares: collections.deque[tuple[float, ...]] = collections.deque(maxlen=_MEMORY)
@@ -69,20 +74,24 @@ class Sketch:
         """Return whether the collective with this number carries a sketch while ranks train."""
         return number < _FIRST or number % _EVERY == 0
 
-    def begin_step(self, sample: Tensor) -> None:
-        """Note the parameters as the optimizers have left them."""
+    def begin_step(self, sample: Tensor, local_steps: int) -> None:
+        """Note the parameters as the optimizers have left them, and what they have undone."""
         self._steps += 1
-        if sample.shape == self._first.shape and sample.device == self._first.device:
+        if self._fits(sample):
             self._sample = sample.float()
-        if self._arrival is not None:
-            after, change = self._arrival
-            self._undone = (after - self._sample).dot(change) / change.dot(change)
-        self._arrival = None
+        step = self._sample - self._left
+        if (change := self._arrival) is not None:
+            self._undone = self._masters.share_undone(change, step, self._last_step, local_steps)
+        self._last_step, self._arrival = step, None
 
-    def end_step(self, sample: Tensor) -> None:
-        """Note the parameters after an arrival has changed them."""
-        if sample.shape == self._first.shape and sample.device == self._first.device:
-            self._arrival = sample.float(), sample.float() - self._sample
+    def end_step(self, sample: Tensor, *, measures: bool) -> None:
+        """Note the parameters after the exchange; `measures` what the next step undoes of it."""
+        self._left = sample.float() if self._fits(sample) else self._sample
+        if measures:
+            self._arrival = self._left - self._sample
+
+    def _fits(self, sample: Tensor) -> bool:
+        return sample.shape == self._first.shape and sample.device == self._first.device
 
     def make(self, common: Tensor, number: int) -> bytes:
         """Return the sketch for the collective with this number."""
@@ -98,7 +107,7 @@ class Sketch:
         return _SKETCH.pack(*found[0].tolist(), share, int(found[2]) % 2**32)
 
     def read(self, sketches: Sequence[bytes], *, all_train: bool, same_restarts: bool) -> None:
-        """Take the sketches of all peers, and warn once of each fault."""
+        """Take the sketches of all peers, warn once of each fault, and refuse master weights."""
         if not all(map(any, sketches)):  # zeros, or of a checkpoint
             return
         rows = np.array([_SKETCH.unpack(one) for one in sketches])
@@ -123,12 +132,13 @@ class Sketch:
         by_noise = 2 * peers * self._lag / max(1, steps)
         few_bits = f"or use {self._remedies.few_bits}, which keeps the ranks equal"
         if len(self._shares) == _MEMORY and statistics.median(self._shares) > _MAX_UNDONE:
-            self._say(
+            error = ConfigError(
                 "each step undoes what has arrived from the other ranks, so they train apart. An "
                 "optimizer with its own copy of the weights, such as float32 master weights, does "
                 f"that; let it add outside changes to its copy, {few_bits}"
             )
-        elif (
+            raise on_every_rank(error)  # all peers have the same sketches
+        if (
             self.distance > _MIN_DISTANCE
             and apart > max(by_noise, _MAX_APART**2) * travelled
             and by_noise < 1
