@@ -25,9 +25,9 @@ def completed(comm: Communicator, own: Forms, earlier: Forms, tensors: bool) -> 
     # Another rank's GPU is not ours.
     devices = {one.device.partition(":")[0]: one.device for one in known.values()}
     for text in dict.fromkeys(comm.gather_texts(json.dumps(own))):
-        for path, (shape, dtype, library, place) in json.loads(text).items():
+        for path, (shape, dtype, library, place, axes) in json.loads(text).items():
             kind = place.partition(":")[0]
-            other = Form(tuple(shape), dtype, library, devices.get(kind, kind))
+            other = Form(tuple(shape), dtype, library, devices.get(kind, kind), tuple(axes))
             if _yields(known.setdefault(path, other), other):
                 known[path] = other
     usual = next(

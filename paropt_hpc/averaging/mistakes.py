@@ -12,7 +12,6 @@ import numpy as np
 
 from paropt_hpc.averaging.arrays.packing import Packing
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm._refusal import first_difference
 from paropt_hpc.compress import MIN_ENTRIES
 from paropt_hpc.kernels._array_list import ListPart
 
@@ -29,22 +28,6 @@ _EXACT_SUMS = (
 _WITH_COPIES = 8  # steps between two looks at such an optimizer
 _SAMPLED = 512  # entries of an array
 _MIN_ENTRIES = 2048  # shorter arrays are looked at together
-
-
-def check_order(comm: Communicator, named: Iterable[tuple[str, Any]]) -> None:
-    """Warn if the ranks list the same tensors of a module in different orders; collective."""
-    own = (re.sub(r"\b(_orig_mod|module)\.", "", name) for name, _ in named)  # of wrappers
-    texts = comm.gather_texts("\n".join(own))
-    for rank, text in enumerate(texts if comm.rank == 0 else ()):
-        if text != texts[0] and sorted(other := text.split("\n")) == sorted(texts[0].split("\n")):
-            _log.warning(
-                "paropt: tensors are paired by position, but the ranks have them in different "
-                "orders, so %s of rank 0 is mixed with %s of rank %d; build the model in one order "
-                "on all ranks, as from sorted(names) instead of a set",
-                *first_difference(texts[0].split("\n"), other) or (),
-                rank,
-            )
-            return
 
 
 def check_widths(comm: Communicator, packing: Packing) -> bool:

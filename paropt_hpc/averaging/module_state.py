@@ -1,12 +1,19 @@
-"""The tensors of a PyTorch module that no optimizer updates, such as BatchNorm's statistics."""
+"""Gives all ranks the same parameters and buffers of a PyTorch module."""
 
 import sys
-from collections.abc import Iterable
+import zlib
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import numpy as np
 
+from paropt_hpc.averaging import restored
+from paropt_hpc.averaging.arrays.packing import weigh
+from paropt_hpc.averaging.pairing import names_of, paired
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._refusal import agree
+
+_SHARED_PART = "if some layers are each rank's own, pass the submodule that the ranks share"
 
 
 def is_module(given: Any) -> bool:
@@ -22,11 +29,6 @@ def are_parameters(given: Iterable[Any]) -> bool:
     return all(one is None or isinstance(one, kind) for one in given)
 
 
-def named(module: Any) -> list[tuple[str, Any]]:
-    """Return the parameters and the buffers with their names."""
-    return [*module.named_parameters(), *module.named_buffers()]
-
-
 def trained(module: Any) -> list[Any]:
     """Return the parameters that require a gradient."""
     return [one for one in module.parameters() if one.requires_grad]
@@ -39,33 +41,117 @@ def untrained(module: Any) -> list[Any]:
 
 def broadcast(comm: Communicator, tensors: Iterable[Any]) -> None:
     """Give all ranks the values of rank 0; collective."""
-    for tensor in tensors:
-        comm.broadcast(values := _values(tensor))
+    for tensor in _unequal(comm, list(tensors)):
+        _broadcast(comm, tensor, 0)
+
+
+def start_from_rank_0(comm: Communicator, module: Any, params: Sequence[Any]) -> None:
+    """Broadcast paired parameters and the module's buffers, unless restored; collective."""
+    tensors = _unequal(comm, [*params, *_common_buffers(comm, module)])
+    kept = comm.allreduce(np.array([restored.has(one) for one in tensors], np.int32), "max")
+    for tensor, is_kept in zip(tensors, kept, strict=True):
+        if not is_kept:
+            _broadcast(comm, tensor, 0)
+
+
+def _common_buffers(comm: Communicator, module: Any) -> list[Any]:
+    """Return those that all ranks have alike. A cache may have grown with a rank's first batch."""
+    buffers = list(getattr(module, "buffers", tuple)())
+    own = dict(zip(_described(module, buffers), buffers, strict=True))
+    everywhere = (text.split("\n") for text in set(comm.gather_texts("\n".join(own))))
+    return [own[line] for line in sorted(set(own).intersection(*everywhere))]
+
+
+def average_module(comm: Communicator, module: Any, weight: float) -> None:
+    """Do what `average` does, for all parameters and buffers; collective."""
+    for kind, own in ("parameters", module.parameters()), ("buffers", module.buffers()):
+        tensors = paired(comm, module, own)
+        check_forms(comm, module, tensors, kind)
+        average(comm, tensors, weight)
+
+
+def check_forms(comm: Communicator, module: Any, tensors: Sequence[Any], kind: str) -> None:
+    """Raise on all ranks unless paired tensors have one shape and dtype; names may differ."""
+    if len(set(comm.gather_texts("\n".join(map(_form, tensors))))) > 1:
+        agree(comm, _described(module, tensors), f"have the same {kind}", _SHARED_PART)
+
+
+def _form(tensor: Any) -> str:
+    is_lazy = sys.modules["torch"].nn.parameter.is_lazy(tensor)
+    return "no shape yet" if is_lazy else f"shape {tuple(tensor.shape)} and {tensor.dtype}"
+
+
+def _described(module: Any, tensors: Sequence[Any]) -> list[str]:
+    names = names_of(module, tensors)
+    return [f"{names[i] or f'tensor {i}'} of {_form(one)}" for i, one in enumerate(tensors)]
+
+
+def average(comm: Communicator, tensors: Iterable[Any], weight: float) -> None:
+    """Replace floats by their weighted mean, and the rest by those of the first rank that counts.
+
+    Tensors that are equal on all ranks keep their bits, and are not sent. It is collective.
+    """
+    weights = comm.gather_scalars(float(weight))
+    for tensor in _unequal(comm, list(tensors)):
+        if tensor.is_floating_point() or tensor.is_complex():
+            _average(comm, tensor, float(weight * comm.size / weights.sum()))
+        else:
+            _broadcast(comm, tensor, int(np.flatnonzero(weights)[0]))
+
+
+def _average(comm: Communicator, tensor: Any, factor: float) -> None:
+    torch = sys.modules["torch"]
+    # Buffers are short, and may be masks with the largest finite number.
+    is_buffer = not isinstance(tensor, torch.nn.Parameter)
+    is_wide = is_buffer or tensor.dtype in (torch.float64, torch.complex128)
+    real = torch.float64 if is_wide else torch.float32
+    values = _on_host(tensor, real.to_complex() if tensor.is_complex() else real)
+    floats = (torch.view_as_real(values) if tensor.is_complex() else values).numpy()
+    weigh(floats, factor)
+    comm.allreduce(floats, "mean")
+    _store(values, tensor)
+
+
+def _broadcast(comm: Communicator, tensor: Any, root: int) -> None:
+    values = _on_host(tensor, tensor.dtype)
+    comm.broadcast(_bytes_of(values), root)
+    if comm.rank != root:
         _store(values, tensor)
 
 
-def average(comm: Communicator, tensors: Iterable[Any], counts: bool) -> None:
-    """Replace floats by their mean over the ranks that count, and the rest by rank 0's values."""
-    ranks = comm.gather_scalars(counts).sum()
-    for tensor in tensors:
-        comm.broadcast(values := _values(tensor))
-        if tensor.is_floating_point():
-            # The mean of the differences leaves a constant as it is, even an infinite one.
-            own, differences = _values(tensor), np.zeros_like(values)
-            base = np.where(np.isfinite(values), values, 0)
-            np.subtract(own, base, out=differences, where=(own != values) & counts)
-            comm.allreduce(differences)
-            with np.errstate(invalid="ignore"):
-                values += differences / ranks
-        _store(values, tensor)
+def _unequal(comm: Communicator, tensors: Sequence[Any]) -> list[Any]:
+    """Return the dense tensors whose bits differ between the ranks; collective, and short."""
+    if comm.size == 1:
+        return []
+    own = np.array(list(map(_checksum, tensors)), np.int64)
+    highest, negated_lowest = np.split(comm.allreduce(np.append(own, -own), "max"), 2)
+    differs = (highest != -negated_lowest) & (negated_lowest <= 0)
+    return [tensors[position] for position in np.flatnonzero(differs)]
 
 
-def _values(tensor: Any) -> Any:
-    """Return a flat copy; floats as float64, since NumPy lacks some of PyTorch's."""
-    wide = tensor.double() if tensor.is_floating_point() else tensor
-    return wide.numpy(force=True).flatten()
+def _checksum(tensor: Any) -> int:
+    """Return a negative number for one that cannot be read."""
+    return zlib.crc32(_bytes_of(_on_host(tensor, tensor.dtype))) if _is_plain(tensor) else -1
+
+
+def _is_plain(tensor: Any) -> bool:
+    """Return False for a tensor that is sparse, sharded or quantized, or has no values yet."""
+    torch = sys.modules["torch"]
+    if torch.nn.parameter.is_lazy(tensor) or hasattr(tensor, "__tensor_flatten__"):
+        return False
+    return tensor.layout is torch.strided and not (tensor.is_meta or tensor.is_quantized)
+
+
+def _on_host(tensor: Any, dtype: Any) -> Any:
+    """Return a flat copy."""
+    values = sys.modules["torch"].empty(tensor.numel(), dtype=dtype, device="cpu")
+    values.view(tensor.shape).copy_(tensor.detach())
+    return values
+
+
+def _bytes_of(values: Any) -> Any:
+    return values.view(sys.modules["torch"].uint8).numpy()
 
 
 def _store(values: Any, tensor: Any) -> None:
-    if not np.array_equal(values, _values(tensor)):  # a constant may be an unwritable view
-        tensor.detach().copy_(tensor.new_tensor(values).view(tensor.shape))
+    tensor.data.copy_(values.view(tensor.shape))  # a retained graph would refuse a new version

@@ -19,6 +19,7 @@ class Form(NamedTuple):
     dtype: str
     library: str = ""  # a state does not record it
     device: str = ""  # of a tensor
+    axes: tuple[int, ...] = ()  # of a tensor that is not C-ordered; see `leaves.axes_of`
 
     @property
     def is_complex(self) -> bool:
@@ -42,7 +43,9 @@ class Form(NamedTuple):
             return 0.0
         if self.library == "torch":
             torch = import_module("torch")
-            return torch.zeros(self.shape, dtype=getattr(torch, self.dtype), device=self.device)
+            axes = self.axes or range(len(self.shape))
+            kind = {"dtype": getattr(torch, self.dtype), "device": self.device}
+            return torch.empty_permuted(self.shape, tuple(axes), **kind).zero_()
         if self.library == "numba":
             device.clear(made := import_module("numba.cuda").device_array(self.shape, self.dtype))
             return made
@@ -61,7 +64,7 @@ def form_of(leaf: Any, name: str) -> Form:
     shape, dtype = leaves.form_of(leaves.viewed(real, name), name)
     found = (shape[:-1], f"complex{16 * dtype.itemsize}") if is_complex else (shape, dtype.name)
     if leaves.is_tensor(leaf):
-        return Form(*found, "torch", str(leaf.device))
+        return Form(*found, "torch", str(leaf.device), leaves.axes_of(leaf))
     if leaves.is_jax(leaf):
         return Form(*found, "jax.numpy")
     if device.is_device(leaf):

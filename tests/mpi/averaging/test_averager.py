@@ -99,11 +99,9 @@ def test_nan_reaches_all_ranks_at_once_and_spares_the_next_step(comm, options):
 
 
 @pytest.mark.mpi(min_size=2)
-def test_warns_of_a_compressed_loss_and_of_parameters_that_it_cannot_change(comm, caplog):
+def test_warns_of_a_compressed_loss(comm, caplog):
     Averager(comm, bits=4)((np.ones(5000), 0.25))
     assert ("scalars are compressed" in caplog.text) == (comm.rank == 0)
-    with pytest.warns(UserWarning, match="out=model"):
-        Averager(comm, topology="ring")(iter([np.ones(3)]))
 
 
 @pytest.mark.parametrize("options", GOSSIP, ids=str)

@@ -147,13 +147,12 @@ def test_gossip_follows_freezing_and_unfreezing(mpi):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.cfloat])
-def test_warns_once_of_a_lost_layout(mpi, caplog, dtype):
+def test_each_result_has_the_layout_of_its_own_input(mpi, dtype):
     average, x = Averager(mpi), torch.ones(2, 3, 4, 10, dtype=dtype)[..., ::2]
     last = x.contiguous(memory_format=torch.channels_last)
-    average(x), average(last, out=last)
-    assert not caplog.text
-    assert all(average(last).is_contiguous() for _ in range(2))
-    assert caplog.text.count("out= or call average.gradients(model)") == 1
+    for _ in range(2):
+        assert average(x).is_contiguous()
+        assert_close(average(last), last, check_stride=True)
 
 
 def test_gossip_takes_the_trained_parameters_in_place_of_their_module(mpi):

@@ -15,29 +15,6 @@ def said(caplog, words):
     return WORLD.allreduce(sum(words in one for one in caplog.messages))
 
 
-@pytest.mark.parametrize("kind", ["gradients", "replica", "buffers"])
-@pytest.mark.parametrize("is_swapped", [False, True])
-def test_tensors_in_another_order_get_a_warning(caplog, kind, is_swapped):
-    model = torch.nn.Linear(1, 1).apply(lambda one: [x.data.zero_() for x in one.parameters()])
-    for name in "ba" if is_swapped and WORLD.rank == 1 else "ab":
-        if kind == "buffers":
-            model.register_buffer(name, torch.zeros(3))
-        else:
-            model.register_parameter(name, torch.nn.Parameter(torch.zeros(3)))
-    if kind == "gradients":
-        Averager(WORLD).gradients(model)
-    else:
-        Replica(AllReduce(WORLD), model)
-    assert said(caplog, "a of rank 0 is mixed with b of rank 1") == (is_swapped and SEVERAL)
-    assert not said(caplog, "start from different")
-
-
-def test_unequal_initial_parameters_get_a_warning(caplog):
-    torch.manual_seed(WORLD.rank)
-    Averager(WORLD).gradients(torch.nn.Linear(2, 2))
-    assert said(caplog, "start from different") == SEVERAL
-
-
 @pytest.mark.parametrize("is_inside", [False, True])
 def test_the_optimizers_state_inside_the_servers_loop_gets_a_warning(caplog, is_inside):
     model = torch.nn.Linear(4, 1)

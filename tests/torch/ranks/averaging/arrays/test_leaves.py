@@ -71,20 +71,6 @@ def test_buffers_are_averaged_after_gradients_too(mpi):
     assert average.finish(model, out=model).running_mean.tolist() == 3 * [mpi.size - 1]
 
 
-@pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("differs", [False, True])
-def test_finish_warns_once_of_parameters_that_it_leaves_apart(mpi, caplog, differs):
-    torch.manual_seed(0)
-    average, model = Averager(mpi), nn.Sequential(nn.Linear(80, 80), nn.BatchNorm1d(80))
-    model[1].running_mean += mpi.rank
-    model[1].bias.data[7] += differs * (mpi.rank == mpi.size - 1)
-    before = nn.utils.parameters_to_vector(model.parameters())
-    for _ in range(2):
-        average.finish(model, out=model)
-    assert torch.equal(nn.utils.parameters_to_vector(model.parameters()), before)
-    assert caplog.text.count("averages only the buffers") == (differs and mpi.rank == 0)
-
-
 @pytest.mark.parametrize("method", [None, "quantized", "topk"])
 def test_the_refusal_of_a_module_names_a_call_that_works(mpi, method):
     model = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8))
@@ -118,3 +104,9 @@ def test_a_strided_tensor_of_another_device_passes_through_the_host():
     leaves.read(tensor, part)
     leaves.write(2 * part, tensor)
     assert tensor.tolist() == [[0, 6], [2, 8], [4, 10]]
+
+
+def test_the_refusal_of_a_variable_of_keras_names_its_weights(mpi):
+    variable = type("Variable", (), {"assign": None, "numpy": None})()
+    with pytest.raises(ConfigError, match="get_weights"):
+        Averager(mpi)([variable])

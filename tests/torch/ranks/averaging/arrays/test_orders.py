@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from mpi4py import MPI
 from torch import nn
 
 from paropt_hpc import Averager
@@ -13,8 +14,6 @@ LAST = 0, 2, 3, 1
 
 @pytest.fixture
 def comm():
-    from mpi4py import MPI
-
     torch.manual_seed(MPI.COMM_WORLD.rank)
     with Communicator(MPI.COMM_WORLD, node_size=1) as made:
         yield made
@@ -25,7 +24,7 @@ def drawn(dtype=torch.float32):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.cfloat])
-def test_the_steps_are_those_of_the_permuted_tensor(comm, dtype, caplog):
+def test_the_steps_are_those_of_the_permuted_tensor(comm, dtype):
     average, plain = (Averager(comm, method="quantized") for _ in range(2))
     for step in range(3):
         given = drawn(dtype)
@@ -33,8 +32,17 @@ def test_the_steps_are_those_of_the_permuted_tensor(comm, dtype, caplog):
         given = given.contiguous() if step == 1 else given
         found = average(given, out=given if step < 2 else None)
         assert torch.equal(found.permute(LAST), expected)
-        assert ("its result is C-ordered" in caplog.text) == (step == 2)
-    assert found.is_contiguous()
+    assert found.stride() == given.stride()
+
+
+@pytest.mark.parametrize("beside", [torch.ones(3), torch.ones(3).half(), 0.5])
+def test_a_result_has_the_layout_of_its_tensor(comm, beside):
+    average, given = Averager(comm), [drawn(), torch.randn(7, 5).T, beside]
+    for is_missing in comm.rank == 1, False, comm.rank == 0:
+        means = average([None if is_missing else given[0], *given[1:]])
+        assert [one.stride() for one in means[:2]] == [one.stride() for one in given[:2]]
+    expected = MPI.COMM_WORLD.allreduce(given[1]) / comm.size
+    torch.testing.assert_close(means[1], expected)
 
 
 def test_a_missing_gradient_does_not_spoil_the_order(comm):
