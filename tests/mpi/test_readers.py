@@ -7,7 +7,7 @@ import pytest
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
-from paropt_hpc.train import Config, read_libsvm, readers, train
+from paropt_hpc.train import Config, read_libsvm, read_libsvm_together, train
 from paropt_hpc.train.data import libsvm
 
 pytestmark = pytest.mark.mpi
@@ -47,7 +47,7 @@ def test_all_ranks_have_all_samples(world, folder, report_faults, monkeypatch, l
     x, y = read_libsvm(path)
     counts = parsed(monkeypatch)
     with Communicator(world) as comm:
-        got_x, got_y = readers.read_libsvm_together(comm, path)
+        got_x, got_y = read_libsvm_together(comm, path)
         total = comm.gather_scalars(counts[0]).sum()
         shares = comm.size if packed else 1
     faults = [] if total == shares * lines else [f"parsed {total} lines"]
@@ -64,12 +64,12 @@ def test_an_error_in_one_part_is_raised_on_all_ranks(world, folder, report_fault
     with Communicator(world) as comm:
         invalid = ""
         try:
-            readers.read_libsvm_together(comm, path)
+            read_libsvm_together(comm, path)
         except DataError as error:
             invalid = str(error)
         missing = ""
         try:
-            readers.read_libsvm_together(comm, folder / "nothing")
+            read_libsvm_together(comm, folder / "nothing")
         except DataError as error:
             missing = str(error)
     faults = [] if "line 91: " in invalid and "got '1 3:x'" in invalid else [invalid]

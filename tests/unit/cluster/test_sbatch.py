@@ -19,10 +19,10 @@ from paropt_hpc.cluster.sbatch import (
     Purpose,
     by_ranks,
     program_purpose,
-    purpose,
     render,
 )
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.experiments._jobs import purpose
 
 ROOT = Path(__file__).parents[3]
 RECORDED = ROOT / "tests" / "fixture" / "slurm"

@@ -62,7 +62,7 @@ def test_a_library_without_the_query(monkeypatch, uncached_awareness):
 @pytest.mark.medium
 @pytest.mark.skipif(sys.platform != "linux", reason="looks at /proc")
 def test_the_loaded_library_is_queried(run_python):
-    done = run_python("from paropt_hpc.comm import gpu_mpi; print(*gpu_mpi.awareness())")
+    done = run_python("from paropt_hpc.comm.gpu import gpu_mpi; print(*gpu_mpi.awareness())")
     aware, reason = done.stdout.strip().split(" ", 1)
     assert reason == f"MPIX_Query_cuda_support is {int(aware == 'True')}"
 
