@@ -2,10 +2,11 @@
 
 import resource
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from paropt_hpc.checkpointing.open_files import OpenFiles
-from paropt_hpc.checkpointing.parts import Parts, reading
+from paropt_hpc.checkpointing.parts import Parts
 
 
 class HeldParts(Parts):
@@ -14,8 +15,7 @@ class HeldParts(Parts):
     def __init__(self, folder: Path) -> None:
         super().__init__(folder, OpenFiles(), revisited=())
         for rank in range(_room_for(self.run().ranks)):
-            with reading(path := self._path(rank)):
-                self._files.pin(path)
+            self._reading(path := self._path(rank), partial(self._files.pin, path))
 
 
 def _room_for(files: int) -> int:

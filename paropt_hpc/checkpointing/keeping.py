@@ -3,28 +3,55 @@
 import os
 import re
 import shutil
-from collections.abc import Iterable
+from functools import partial
 from itertools import count
 from pathlib import Path
+from typing import Any, NamedTuple
 from uuid import uuid4
 
-from paropt_hpc.errors import DataError
+from paropt_hpc.errors import FileSystemError
+from paropt_hpc.runs import checkpoint_entries
+from paropt_hpc.runs.file_errors import (
+    exists,
+    is_dir,
+    is_passing,
+    listing,
+    read_if_exists,
+    retrying,
+)
 
 OTHER_RUN = "other-run"  # has the latest checkpoint of another run
 _LASTING = re.compile(r"kept-step-(\d{8,})(?:-(\d+))?")
 _UNFINISHED = re.compile(rf"\.({_LASTING.pattern}|{OTHER_RUN})-[0-9a-f]{{32}}")
+# What PyTorch's classes have beside the folders of their checkpoints.
+_OF_PYTORCH = re.compile(r"periodic-sync(\.json|-[0-9a-f]{32})|frozen-[0-9a-f]{32}-\d+\.pt")
 
 
-def lasting_subfolder(folder: Path, step: int, manifest: str) -> str:
-    """Return the name of the subfolder in which a checkpoint stays for good.
+class Found(NamedTuple):
+    """A checkpoint of any format in a folder."""
 
-    It is free, unless it has this very checkpoint, whose manifest has that path within `folder`.
-    """
-    first = name = f"kept-step-{step:08d}"
+    step: int
+    writer: Any  # as `writers.hashed` has returned it
+    manifest: str  # the path, within the folder, of a file that no other checkpoint has
+    entries: list[str]  # the names in the folder that it consists of, the main one first
+    seconds: float  # that reading it may take
+    source: Any  # what its reader needs
+
+
+def lasting_subfolder(folder: Path, found: Found) -> str:
+    """Return the subfolder in which a checkpoint stays for good: a free one, unless it has it."""
+    first = name = f"kept-step-{found.step:08d}"
     numbers = count(2)
-    while (folder / name).exists() and not _are_equal(folder / manifest, folder / name / manifest):
+    while exists(folder / name) and not _has(folder, name, found):
         name = f"{first}-{next(numbers)}"
     return name
+
+
+def place_of_other_run(folder: Path, found: Found) -> str:
+    """Return `OTHER_RUN`, unless that has files of the user, or a run has worked in it."""
+    place = folder / OTHER_RUN
+    is_ours = is_dir(place) and all(map(_is_replaceable, listing(place)))
+    return OTHER_RUN if is_ours or not exists(place) else lasting_subfolder(folder, found)
 
 
 def is_lasting(folder: Path, step: int) -> bool:
@@ -35,7 +62,7 @@ def is_lasting(folder: Path, step: int) -> bool:
 
 def mention(folder: Path) -> str:
     """Return the end of a line that names the newest lasting subfolder; empty without one."""
-    kept = [match for one in folder.glob("kept-*") if (match := _LASTING.fullmatch(one.name))]
+    kept = [match for one in listing(folder) if (match := _LASTING.fullmatch(one.name))]
     if not kept:
         return ""
     newest = max(kept, key=lambda match: (int(match[1]), int(match[2] or 1)))
@@ -45,51 +72,60 @@ def mention(folder: Path) -> str:
     )
 
 
-def keep_for_good(folder: Path, names: Iterable[str], step: int, manifest: str) -> None:
-    """Put these entries of `folder` into their `lasting_subfolder`; they also stay."""
-    subfolder = lasting_subfolder(folder, step, manifest)
-    if not (folder / subfolder).exists():
-        keep(folder, names, subfolder)
-
-
-def keep(folder: Path, names: Iterable[str], subfolder: str) -> None:
-    """Make these entries of `folder` the content of a subfolder; they also stay."""
-    temporary = folder / f".{subfolder}-{uuid4().hex}"
+def keep(folder: Path, found: Found, subfolder: str) -> None:
+    """Make a checkpoint the content of a subfolder, unless it is already; it also stays."""
     try:
-        (temporary / "new").mkdir(parents=True)
-        for name in names:
-            if (folder / name).is_dir():
-                shutil.copytree(folder / name, temporary / "new" / name, copy_function=_link)
-            else:
-                _link(folder / name, temporary / "new" / name)
-        if (folder / subfolder).exists():
-            (folder / subfolder).rename(temporary / "old")
-        (temporary / "new").rename(folder / subfolder)
-    except OSError as error:
-        raise DataError(
-            f"cannot keep the earlier checkpoint in {folder / subfolder}: {error}; make room "
-            "there, or use another folder"
+        retrying(partial(_keep, folder, found, subfolder), folder / subfolder, "write")
+    except (OSError, FileSystemError) as error:
+        raise FileSystemError(
+            f"cannot keep the earlier checkpoint in {folder / subfolder}: "
+            f"{error.__cause__ or error}; make room there, or use another folder"
         ) from None
-    finally:
-        shutil.rmtree(temporary, ignore_errors=True)
 
 
 def remove_unfinished(folder: Path) -> None:
     """Remove what a kill amid `keep` has left; only the folder's writer may call it."""
-    for one in folder.glob(".*"):
+    for one in listing(folder):
         if _UNFINISHED.fullmatch(one.name):
             shutil.rmtree(one, ignore_errors=True)
 
 
-def _are_equal(one: Path, other: Path) -> bool:
+def _keep(folder: Path, found: Found, subfolder: str) -> None:
+    if _has(folder, subfolder, found):
+        return
+    temporary = folder / f".{subfolder}-{uuid4().hex}"
     try:
-        return one.read_bytes() == other.read_bytes()
-    except OSError:
-        return False
+        (temporary / "new").mkdir(parents=True)
+        for name in found.entries:
+            if exists(folder / name):  # each node's disk may have a part
+                _link(folder / name, temporary / "new" / name)
+        if subfolder == OTHER_RUN and exists(folder / subfolder):
+            (folder / subfolder).rename(temporary / "old")
+        (temporary / "new").rename(folder / subfolder)
+    finally:
+        shutil.rmtree(temporary, ignore_errors=True)
 
 
-def _link(source: str | Path, target: str | Path) -> None:
+def _has(folder: Path, subfolder: str, found: Found) -> bool:
+    kept = read_if_exists(folder / subfolder / found.manifest)
+    return kept is not None and kept == read_if_exists(folder / found.manifest)
+
+
+def _is_replaceable(path: Path) -> bool:
+    if _OF_PYTORCH.fullmatch(path.name):
+        return True
+    return "step-" in path.name and checkpoint_entries.has_only_ours(path)
+
+
+def _link(source: Path, target: Path) -> None:
+    if is_dir(source):
+        target.mkdir()
+        for one in listing(source):
+            _link(one, target / one.name)
+        return
     try:
         os.link(source, target)
-    except OSError:  # not every file system has hard links
-        shutil.copyfile(source, target)
+    except OSError as error:
+        if is_passing(error):
+            raise
+        shutil.copyfile(source, target)  # not every file system has hard links

@@ -21,13 +21,14 @@ class OpenFiles:
     def __init__(self) -> None:
         self._pinned: dict[Path, _Descriptor] = {}
         self._recent: dict[Path, _Descriptor] = {}  # the oldest first
+        self._identities: dict[Path, os.stat_result] = {}
         self._is_closed = False
         self._mutex = threading.Lock()
 
     def open(self, path: Path, *, pin: bool = False) -> io.BufferedReader:
         """Return a reader with a position of its own. It pins only if descriptors are plentiful."""
         with self._mutex:
-            descriptor = self._pinned.get(path) or self._recent.pop(path, None) or _Descriptor(path)
+            descriptor = self._pinned.get(path) or self._recent.pop(path, None) or self._new(path)
             if not (self._is_closed or path in self._pinned):
                 kept = self._pinned if pin and self._has_room(descriptor) else self._recent
                 kept[path] = descriptor
@@ -38,14 +39,27 @@ class OpenFiles:
     def pin(self, path: Path) -> None:
         """Keep a file open, however few descriptors are left."""
         self._pinned[path] = (
-            self._pinned.get(path) or self._recent.pop(path, None) or _Descriptor(path)
+            self._pinned.get(path) or self._recent.pop(path, None) or self._new(path)
         )
+
+    def discard(self, path: Path) -> None:
+        """Close a file after an error, so that the next use opens it anew."""
+        with self._mutex:
+            self._pinned.pop(path, None)
+            self._recent.pop(path, None)
 
     def close(self) -> None:
         """Close all files. A later read opens its file anew, and does not keep it."""
         self._is_closed = True
         self._pinned.clear()
         self._recent.clear()
+
+    def _new(self, path: Path) -> "_Descriptor":
+        descriptor = _Descriptor(path)
+        found = os.fstat(descriptor.number)
+        if not os.path.samestat(found, self._identities.setdefault(path, found)):
+            raise OSError("a job has replaced it while it was read")
+        return descriptor
 
     def _has_room(self, descriptor: "_Descriptor") -> bool:
         """Take a quarter of the descriptors at most, and none once half of them are in use."""

@@ -7,13 +7,12 @@ Entries are stored in their order in memory, so that a mapping of the file has t
 import hashlib
 import json
 import zipfile
-from collections.abc import Container, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Container
 from functools import partial
 from io import BufferedReader, BytesIO
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
@@ -27,8 +26,12 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.runs import rank_part
+from paropt_hpc.runs._hidden_errors import revealing
 from paropt_hpc.runs.checkpoint import FortranArray
+from paropt_hpc.runs.file_errors import retrying
 from paropt_hpc.runs.formats import Format
+
+T = TypeVar("T")
 
 
 def _with_containers(index: dict[str, Any]) -> dict[str, Any]:
@@ -48,6 +51,7 @@ def _with_orders(index: dict[str, Any]) -> dict[str, Any]:
 
 
 FORMAT = Format("Checkpointer", 3, {1: _with_containers, 2: _with_orders})
+STARTS = "begun"  # an optional leaf: digests of the values that the run began with
 HOLDERS = "holders"  # an optional leaf: the places that still had a shared parameter or generator
 
 
@@ -122,10 +126,14 @@ class Parts:
     def leaves(self, prefix: str, rank: int) -> Leaves:
         """Return a saved rank's leaves whose names begin so. Entries are read on demand."""
         path = self._path(rank)
-        with reading(path), self._open(rank) as raw, np.load(raw, allow_pickle=False) as file:
-            if "index" not in file:
-                raise DataError(f"no Checkpointer has written {path}; use another folder")
-            index = FORMAT.read(json.loads(file["index"].tobytes()), path)
+
+        def read() -> bytes:
+            with self._open(rank) as raw, np.load(raw, allow_pickle=False) as file:
+                if "index" not in file:
+                    raise DataError(f"no Checkpointer has written {path}; use another folder")
+                return bytes(file["index"].tobytes())
+
+        index = FORMAT.read(json.loads(self._reading(path, read)), path)
         found = {}
         for name, (owner, *row) in index.items():
             if name.startswith(prefix):
@@ -134,6 +142,11 @@ class Parts:
                 read = None if owner is None else partial(self._read, owner, name, leaf)
                 found[name] = leaf._replace(read=read)
         return found
+
+    def starts(self, rank: int) -> dict[str, str] | None:
+        """Return the digests of the values that a saved rank has begun with, if they are known."""
+        leaf = self.leaves(STARTS, rank).get(STARTS)
+        return None if leaf is None else dict(leaf.load())
 
     def _path(self, rank: int) -> Path:
         return self._folder / f"{rank_part(rank)}.npz"
@@ -144,11 +157,31 @@ class Parts:
 
     def _read(self, owner: int, name: str, leaf: Leaf, entries: slice) -> Array:
         path, dtype = self._path(owner), dtypes.from_text(leaf.dtype)
-        with reading(path), self._open(owner) as file:
-            if path not in self._ends:
-                self._ends[path] = _ends(file)
-            file.seek(self._ends[path][name] - (leaf.size - entries.start) * dtype.itemsize)
-            return self._entries(file, entries.stop - entries.start, dtype)
+
+        def read() -> Array:
+            with self._open(owner) as file:
+                if path not in self._ends:
+                    self._ends[path] = _ends(file)
+                file.seek(self._ends[path][name] - (leaf.size - entries.start) * dtype.itemsize)
+                return self._entries(file, entries.stop - entries.start, dtype)
+
+        return self._reading(path, read)
+
+    def _reading(self, path: Path, read: Callable[[], T]) -> T:
+        """Raise DataError for a file that a running job removes or replaces."""
+
+        def attempt() -> T:
+            try:
+                with revealing():
+                    return read()
+            except OSError:
+                self._files.discard(path)  # its descriptor may fail for good
+                raise
+
+        try:
+            return retrying(attempt, path)
+        except (OSError, KeyError, zipfile.BadZipFile) as error:
+            raise DataError(f"cannot read {path}: {error}; start again") from None
 
     def _entries(self, file: BufferedReader, count: int, dtype: np.dtype[Any]) -> Array:
         """Return those at the position of the file."""
@@ -156,15 +189,6 @@ class Parts:
         if file.readinto(array.view(np.uint8).data) != array.nbytes:
             raise OSError("it has changed while it was read")
         return array
-
-
-@contextmanager
-def reading(path: Path) -> Iterator[None]:
-    """Raise DataError for a file that a running job removes or replaces."""
-    try:
-        yield
-    except (OSError, KeyError, zipfile.BadZipFile) as error:
-        raise DataError(f"cannot read {path}: {error}; start again") from None
 
 
 def _ends(file: BufferedReader) -> dict[str, int]:

@@ -1,11 +1,14 @@
 """Where each value of an mpi4py loop comes from on other ranks, if the user does not say."""
 
 from collections.abc import Callable, Iterable
+from typing import Any
 
 from paropt_hpc.checkpointing import ownership
 from paropt_hpc.checkpointing.fates import Fates, unlike_values
 from paropt_hpc.checkpointing.leaves import Leaves, below
+from paropt_hpc.checkpointing.losses import Losses
 from paropt_hpc.checkpointing.merging import Merger, union
+from paropt_hpc.checkpointing.names import parent_of
 from paropt_hpc.checkpointing.parts import Run
 from paropt_hpc.checkpointing.trees import Node
 from paropt_hpc.comm import Communicator
@@ -23,10 +26,19 @@ class Rules:
         The state of the new run, and its leaves.
     gossips : bool
         Whether the new run does.
+    losses : Losses, optional
+        Judges what must not be lost. Without it, nothing is refused.
     """
 
     def __init__(
-        self, comm: Communicator, merger: Merger, run: Run, given: Node, new: Leaves, gossips: bool
+        self,
+        comm: Communicator,
+        merger: Merger,
+        run: Run,
+        given: Node,
+        new: Leaves,
+        gossips: bool,
+        losses: Losses | None,
     ) -> None:
         self._comm = comm
         self._merger = merger
@@ -37,6 +49,9 @@ class Rules:
         self._continues = merger.saved == 1 and comm.rank == 0
         # A single saved rank is judged by the new values, which gossip may let differ.
         self._own = ownership.own_names(merger, run.gossiped or (merger.saved == 1 and gossips))
+        self._losses = losses
+        if losses and not run.gossiped:
+            self._own |= losses.constants()
         self._saved = merger.leaves
         # What this rank takes from the saved rank of its number, rather than from rank 0.
         self._handed_out = set(ownership.made_by_ranks(merger, new))
@@ -68,12 +83,34 @@ class Rules:
             return not self._is_reader
         return not self._continues and ownership.is_own_value(merger, node)
 
-    def means(self) -> Leaves:
-        """Return the leaves of the arrays that take their mean."""
+    def averaged(self) -> set[str]:
+        """Return the arrays that take their mean; local."""
         # Without new shapes nothing tells a shard from a model, and only gossip's models differ.
         if self._is_reader and self._comm.size == 1 and not self._run.gossiped:
-            return {}
-        return self._merger.means(self._own | ownership.within(self._merger, self._whole))
+            return set()
+        return set(self._merger.averaged(self._own | ownership.within(self._merger, self._whole)))
+
+    def lost(self, fates: Fates, headers: list[dict[str, Any]]) -> set[str]:
+        """Return the values of single ranks that these `fates` would lose or blend."""
+        merger, run, losses = self._merger, self._run, self._losses
+        if losses is None:
+            return set()
+        # A single saved rank continues as rank 0, but for its shards.
+        reset = fates.reset & self._own if merger.saved == 1 else fates.reset
+        averaged = union(self._comm, fates.averaged)
+        apart = set() if run.gossiped else losses.begun_apart(averaged, headers)
+        is_training = run.averagers or losses.has_common_model()
+        if not (is_training or losses.are_replicas(averaged - apart)):
+            return losses.of_a_simulation(reset)
+        inside = ownership.within(merger, self._whole | reset)
+        parents = inside | merger.further
+        ragged = {
+            name
+            for name in merger.ragged - inside
+            if parent_of(name) not in parents
+            and not (name in merger.leaves and merger.leaves[name].is_container)
+        }
+        return apart | losses.of_shards(reset | ragged)
 
     def fates(self, kept: Iterable[Node], means: set[str]) -> Fates:
         """Return what has become of the values, if this rank has kept these nodes."""

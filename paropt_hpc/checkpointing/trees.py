@@ -13,8 +13,10 @@ from typing import Any
 from paropt_hpc.averaging.arrays.leaves import is_jax
 from paropt_hpc.averaging.arrays.structure import Structure, structure_of
 from paropt_hpc.checkpointing.leaves import Leaf, Leaves, described
+from paropt_hpc.errors import ConfigError
 
 _PLAIN = list, tuple, dict
+MAX_DEPTH = 100  # of containers, so that functions may recurse over a state
 
 
 @dataclass
@@ -76,8 +78,14 @@ class Node:
 def tree_of(state: Any, root: str = "state") -> Node:
     """Return the tree. Its leaves have the names that `structure_of` gives them."""
     seen: Counter[str] = Counter()
+    around: list[int] = []
 
     def visit(value: Any, path: str, by_jax: bool) -> Node:
+        if id(value) in around:
+            raise ConfigError(f"{path} is a container around itself; a state must have no cycle")
+        if len(around) > MAX_DEPTH:
+            raise too_deep(path)
+        around.append(id(value))
         # Keys such as tensors can differ, yet print alike.
         node = Node(f"{path}#{seen[path]}" if seen[path] else path, value, _kind_of(value))
         seen[path] += 1
@@ -95,11 +103,23 @@ def tree_of(state: Any, root: str = "state") -> Node:
             node.rebuild = partial(_refilled, value)
             for key, item in value.items() if node.kind == "dict" else enumerate(value):
                 node.children[key] = visit(item, f"{path}[{key!r}]", by_jax)
+        around.pop()
         return node
 
-    tree = visit(state, root, False)
+    try:
+        tree = visit(state, root, False)
+    except RecursionError:  # JAX takes its own classes apart at once
+        raise too_deep(root) from None
     _note_loose_functions(tree)
     return tree
+
+
+def too_deep(name: str) -> ConfigError:
+    """Return the error for a state whose containers are nested beyond `MAX_DEPTH`."""
+    return ConfigError(
+        f"{name[:60]} has a cycle, or more than {MAX_DEPTH} containers inside each other; put its "
+        "values into a flat list or dict"
+    )
 
 
 def _note_loose_functions(tree: Node) -> None:

@@ -1,33 +1,30 @@
-"""A lock that lets only one job use a run folder."""
+"""A lock that lets only one job write in a folder.
+
+The operating system's lock refuses a second job. But it may hold only within a node, be lost with
+an NFS 4 lease, or outlive its node on NFS 3. So the holder also signs the file, and `check_held`
+reads that signature before each commit: the job that has signed last goes on, and any other stops.
+"""
 
 import errno
 import fcntl
-import logging
+import json
 import os
-import platform
-import re
+import threading
 import time
-import warnings
 import weakref
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple, Self
+from uuid import uuid4
 
-from paropt_hpc import _nfs, launchers
-from paropt_hpc._inherited import hosts_in
+from paropt_hpc import _nfs
 from paropt_hpc._stopwatch import Stopwatch
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.runs._lock_holder import Holder
+from paropt_hpc.runs.file_errors import MISSING, is_passing, read_if_exists, retrying, status
 
 __all__ = ["FolderLock"]
 
-_log = logging.getLogger(__name__)
-
-# How schedulers name a job.
-_JOBS = {"SLURM_JOB_ID": "Slurm job", "PBS_JOBID": "PBS job", "LSB_JOBID": "LSF job"}
-_BUSY = (errno.EACCES, errno.EAGAIN)
-# A requeued job still finds the lock of its previous run until the file server has noticed that
-# the old node is gone.
-_SAME_JOB_S = 120.0
+_SAME_JOB_S = 120.0  # for which a program waits for another of its job, which may be about to end
 _MAX_BYTES = 1000  # of a lock's file
 SHARED_BY_GROUPS = (
     "use another folder: groups of ranks in one job need a folder each, and those of a "
@@ -38,105 +35,180 @@ ONE_FOLDER_EACH = (
 )
 
 
-class HeldByEarlierStart(ConfigError):
-    """The lock is still that of a start of this job which has ended."""
+class InUse(ConfigError):
+    """Another process has the lock of a folder."""
 
 
-class _Holder(NamedTuple):
-    """The lines of a lock's file."""
+class _Claim:
+    """The right of this process to write below a lock's folder, as long as its signature stays."""
 
-    owner: str = ""  # job and host
-    launch: str = ""
-    restarts: str = ""  # of a Slurm job
-    node: str = ""  # as Slurm calls it
+    def __init__(self, path: Path, signature: Holder) -> None:
+        self.path = path.absolute()
+        self.signature = signature
+        self.pid = os.getpid()  # a fork inherits the descriptor, but not the lock
+        self.users = 0
+        self._rival: Holder | None = None
+        self._mutex = threading.Lock()
 
-    @classmethod
-    def this(cls) -> Self:
-        return cls(
-            f"{_job()} on host {platform.node()}",
-            _launch(),
-            str(_restarts()),
-            os.environ.get("SLURMD_NODENAME", ""),
-        )
+    def rival(self) -> Holder | None:
+        """Return who has taken the folder since; once there is one, it stays."""
+        with self._mutex:
+            if self._rival is None:
+                self._rival = retrying(self._look, self.path, "check the lock")
+            return self._rival
 
-    @classmethod
-    def read(cls, path: Path) -> Self:
-        """Open the file anew, which makes NFS ask its server."""
-        with suppress(OSError), path.open("rb") as file:
-            return cls.parse(file.read(_MAX_BYTES))
-        return cls()
+    def release(self) -> None:
+        """Give up what the claim holds."""
 
-    @classmethod
-    def parse(cls, content: bytes) -> Self:
-        lines = content.decode(errors="replace").strip().split("\n")
-        return cls(*lines[: len(cls._fields)])
-
-    def is_of(self, job: str) -> bool:
-        return self.owner.startswith(f"{job} ")
-
-    def has_ended(self) -> bool:
-        """Return whether the job has been requeued since, or has lost the holder's node."""
-        restarts = self.restarts
-        if not restarts and (step := re.match(r"step \d+ (\d+) ", self.launch)):
-            restarts = step[1]  # all that releases up to 0.14.0 have noted
-        if restarts.isdecimal() and int(restarts) < _restarts():
-            return True
-        nodes = hosts_in(os.environ.get("SLURM_JOB_NODELIST", ""))
-        return bool(self.node and nodes and self.node not in nodes)
-
-    def is_earlier_start(self) -> bool:
-        return self.is_of(_job()) and self.has_ended()
+    def _look(self) -> Holder | None:
+        _nfs.refresh(self.path.parent)
+        found = Holder.parse(read_if_exists(self.path) or b"")
+        return found if found.owner and found != self.signature else None
 
 
-class _Held:
-    """A lock that this process has taken.
+class _Held(_Claim):
+    """A lock that this process takes.
 
-    Closing any descriptor of its file would release it, so nothing here opens that file.
+    Closing any descriptor of its file would release it, so all users of a process share one.
     """
 
-    def __init__(self, path: Path, descriptor: int) -> None:
-        self.path = path.absolute()
-        self.pid = os.getpid()  # a fork inherits the descriptor, but not the lock
-        self.is_shared = False  # whether another job has ever taken it too
-        self._descriptor = descriptor
-        self.sign()
+    def __init__(self, path: Path) -> None:
+        super().__init__(path, Holder.this())
+        self.previous = Holder()  # who has signed before
+        self._descriptor: int | None = None
+        self._identity: os.stat_result | None = None
 
-    def sign(self) -> None:
-        """Write the names of this host and job."""
-        self._text = "\n".join(_Holder.this()).encode()
-        os.truncate(self._descriptor, 0)
-        os.pwrite(self._descriptor, self._text, 0)
-        with suppress(OSError):  # the lock holds even if others cannot read its owner
-            os.fsync(self._descriptor)
+    def is_on(self, found: os.stat_result | None) -> bool:
+        """Return whether this is the status of the locked file."""
+        return bool(found and self._identity and os.path.samestat(found, self._identity))
 
-    def is_on(self, path: Path) -> bool:
-        """Return whether a path leads to the locked file."""
-        with suppress(OSError):
-            return os.path.samestat(path.stat(), os.fstat(self._descriptor))
-        return False
+    def is_busy(self) -> bool:
+        """Return whether another process has the lock, without taking it or writing."""
+        try:
+            self._open(self.path, os.O_RDONLY)
+            is_free, self.previous = self._lock(fcntl.LOCK_SH), self._read()
+        except MISSING:
+            return False
+        finally:
+            self.release()
+        return not (is_free or self.previous.is_earlier_start)
 
-    def rival(self) -> str:
-        """Return the job that has taken the folder since `sign`; empty if none has."""
+    def take(self) -> bool:
+        """Lock and sign the file; return False if `previous` keeps this process out."""
+        self.release()
+        try:
+            self._open(self.path, os.O_RDWR | os.O_CREAT)
+            is_writable = True
+        except PermissionError:
+            if not _nfs.exists(self.path):
+                raise
+            self._open(self.path, os.O_RDONLY)  # another user's, in a folder of a group
+            is_writable = False
+        is_free = self._lock(fcntl.LOCK_EX if is_writable else fcntl.LOCK_SH)
+        holder = self.previous = self._read()
+        is_ours = is_free or holder.is_earlier_start
+        if not is_ours or holder.is_later_start or not holder.is_signature:
+            self.release()
+            return False
+        if is_free and is_writable:
+            self._sign()
+        else:
+            self._replace()
+        return True
+
+    def release(self) -> None:
+        """Close the file."""
+        descriptor, self._descriptor = self._descriptor, None
+        if descriptor is not None:
+            with suppress(OSError):  # it is closed even then
+                os.close(descriptor)
+
+    def _replace(self) -> None:
+        """Put a new file in its place, since NFS 3 keeps the locks of a dead node."""
+        self.release()
+        temporary = self.path.with_name(f"{self.path.name}-{uuid4().hex}.tmp")
+        try:
+            self._open(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL)
+            self._lock(fcntl.LOCK_EX)
+            self._sign()
+            temporary.replace(self.path)
+        finally:
+            with suppress(OSError):
+                temporary.unlink()
+
+    def _look(self) -> Holder | None:
         _nfs.refresh(self.path.parent)
-        if not self.is_on(self.path):  # somebody has deleted the file
-            is_own = any(one.is_on(self.path) for one in _own_locks())
-            return "another job" if self.path.exists() and not is_own else ""
+        try:
+            if self._descriptor is None or not self.is_on(status(self.path)):
+                self.release()
+                self._open(self.path, os.O_RDWR | os.O_CREAT)
+            # A program that copies its folder reads the file, and so releases the lock.
+            is_free, found = self._lock(fcntl.LOCK_EX), self._read()
+            if found == self.signature:
+                return None
+            if found.owner or not is_free:
+                self.release()
+                return found
+            self._sign()  # somebody has deleted the file, and no job has come since
+        except MISSING:  # the whole folder is gone
+            pass
+        except OSError:
+            self.release()  # once NFS 4 has lost a lock, its descriptor fails for good
+            raise
+        return None
+
+    def _open(self, path: Path, flags: int) -> None:
+        self._descriptor = os.open(path, flags, 0o666)
+        self._identity = os.fstat(self._descriptor)
+
+    def _lock(self, kind: int) -> bool:
+        """Return False if another process has it. Without locks, the signature has to do."""
+        assert self._descriptor is not None
+        try:
+            fcntl.lockf(self._descriptor, kind | fcntl.LOCK_NB)
+        except OSError as error:
+            if error.errno in (errno.EACCES, errno.EAGAIN):
+                return False
+            if is_passing(error):
+                raise
+        return True
+
+    def _read(self) -> Holder:
+        assert self._descriptor is not None
         if hasattr(os, "posix_fadvise"):  # NFS would answer from its cache
             os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
-        content = os.pread(self._descriptor, _MAX_BYTES, 0)
-        return "" if content == self._text else _Holder.parse(content).owner or "another job"
+        return Holder.parse(os.pread(self._descriptor, _MAX_BYTES, 0))
+
+    def _sign(self) -> None:
+        assert self._descriptor is not None
+        content = self.signature.encode()
+        os.pwrite(self._descriptor, content, 0)
+        os.truncate(self._descriptor, len(content))
+        os.fsync(self._descriptor)
 
 
-# The operating system's locks belong to the process, too.
-_held: dict[int, _Held] = {}  # by descriptor
+_claims: list[_Claim] = []  # the operating system's locks belong to the process, too
 
 
-class FolderLock:
+class _User:
+    """Keeps a claim until it is closed."""
+
+    def __init__(self, claim: _Claim | None) -> None:
+        if claim:
+            if not claim.users:
+                _claims.append(claim)
+            claim.users += 1
+        #: Release the lock; at the latest, garbage collection does.
+        self.close = weakref.finalize(self, _leave, claim)
+
+
+class FolderLock(_User):
     """Keeps other jobs out of a run folder, from any host, until it is closed.
 
     It is an advisory lock of the operating system on the file ``.lock``, which is released when the
-    process ends in any way. The file contains the names of host and job. On a file system whose
-    locks hold only within a node, a job on another node is not refused.
+    process ends in any way. The file contains the names of host and job. A requeued job takes over
+    the lock of its earlier start. On a file system whose locks hold only within a node, a job on
+    another node is not refused; the first job then stops before its next checkpoint.
 
     Parameters
     ----------
@@ -149,114 +221,108 @@ class FolderLock:
     ------
     ConfigError
         Another running job uses the folder; the message names its host and job.
-    OSError
+    DataError
         The file cannot be written.
     """
 
     def __init__(self, folder: Path, name: str = ".lock") -> None:
+        path = folder / name
         _nfs.refresh(folder)  # a user on another host may have deleted the file
-        self._file = os.open(folder / name, os.O_RDWR | os.O_CREAT, 0o644)
-        #: Release the lock; at the latest, garbage collection does.
-        self.close = weakref.finalize(self, _release, self._file)
-        waited = Stopwatch(max_interval=2.0)
-        while not self._locked(folder):
-            holder = _Holder.read(folder / name)
-            if not self._paropt_wait(holder, waited.read()):
-                self.close()
-                raise _refusal(folder / name, holder)
-        _held[self._file] = _Held(folder / name, self._file)
-
-    def _paropt_wait(self, holder: _Holder, waited: float) -> bool:
-        """Pause before the next attempt; return False instead if there is to be none."""
-        if not holder.is_of(_job()) or waited > _SAME_JOB_S:
-            return False
-        time.sleep(1.0)  # other ranks may be about to release it, too
-        return True
-
-    def _locked(self, folder: Path) -> bool:
-        """Try to take the lock; return False if another process has it."""
-        try:
-            fcntl.lockf(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            if error.errno in _BUSY:
-                return False
-            warnings.warn(
-                f"{folder} is on a file system without locks ({error.strerror}): nothing keeps a "
-                "second job out of it",
-                stacklevel=4,
-            )
-        return True
+        super().__init__(_held_at(path) or _taken(path))
 
 
-def _release(descriptor: int) -> None:
-    _held.pop(descriptor, None)
-    os.close(descriptor)
+def check_held(folder: Path) -> None:
+    """Raise ConfigError if this process has lost its lock on a folder or on a parent; local."""
+    for claim in _claims_on(folder):
+        if (rival := claim.rival()) is not None:
+            raise _loss(claim.path.parent, rival)
 
 
-def _own_locks() -> list[_Held]:
-    return [one for one in list(_held.values()) if one.pid == os.getpid()]
+def refuse_if_held(folder: Path, name: str = ".lock") -> None:
+    """Raise ConfigError if another process has this lock; local, and it writes nothing."""
+    probe = _Held(path := folder / name)
+    if not _held_at(path) and retrying(probe.is_busy, path, "check the lock"):
+        raise _refusal(path, probe.previous)
 
 
-def is_held_here(folder: Path) -> bool:
-    """Return whether this process has the lock of a folder."""
-    return any(one.is_on(folder / ".lock") for one in _own_locks())
+def token(folder: Path) -> str:
+    """Return the argument of `follow` for the nearest lock of this process; empty without one."""
+    claims = sorted(_claims_on(folder), key=lambda claim: len(claim.path.parts))
+    return json.dumps([str(claims[-1].path), claims[-1].signature]) if claims else ""
 
 
-def notice_other_jobs(folder: Path) -> bool:
-    """Return whether another job has taken a lock of this process on a folder or on its parents.
+def follow(token: str) -> _User:
+    """Let `check_held` watch the lock of another rank, until the result is closed; local."""
+    if not token:
+        return _User(None)
+    name, lines = json.loads(token)
+    path = Path(name)
+    return _User(_held_at(path) or _Claim(path, Holder(*lines)))
 
-    That happens where locks hold only within a node. It warns once for each lock.
-    """
+
+def _claims_on(folder: Path) -> list[_Claim]:
     folder = folder.absolute()
-    locks = [one for one in _own_locks() if folder.is_relative_to(one.path.parent)]
-    for lock in locks:
-        with suppress(OSError):  # the save reports a fault of the file system
-            if not lock.is_shared and (rival := lock.rival()):
-                lock.is_shared = True
-                _log.warning(
-                    "paropt: %s has also taken %s, whose lock was deleted or holds only within a "
-                    "node; this job goes on saving, but the two overwrite each other's results: %s",
-                    *(rival, lock.path.parent, ONE_FOLDER_EACH),
-                )
-                lock.sign()  # so that the other job notices too
-    return any(one.is_shared for one in locks)
+    own = (one for one in _claims.copy() if one.pid == os.getpid())
+    return [one for one in own if folder.is_relative_to(one.path.parent)]
 
 
-def _refusal(lock: Path, holder: _Holder) -> ConfigError:
+def _held_at(path: Path) -> _Held | None:
+    """Return the lock that this process still has on a file, and forget one that it has lost."""
+    found = status(path)
+    for held in _claims.copy():
+        if not isinstance(held, _Held) or held.pid != os.getpid():
+            continue
+        if held.path == path.absolute() or held.is_on(found):
+            if held.rival() is None:
+                return held
+            held.release()
+            _claims.remove(held)
+    return None
+
+
+def _taken(path: Path) -> _Held:
+    held, waited = _Held(path), Stopwatch(max_interval=2.0)
+    try:
+        while not retrying(held.take, path, "lock"):
+            holder = held.previous
+            if not holder.is_this_job or holder.is_later_start or waited.read() > _SAME_JOB_S:
+                raise _refusal(path, holder)
+            time.sleep(1.0)
+    except BaseException:
+        held.release()
+        raise
+    return held
+
+
+def _leave(claim: _Claim | None) -> None:
+    if claim is None:
+        return
+    claim.users -= 1
+    if not claim.users:
+        with suppress(ValueError):  # it was lost, and has been taken anew
+            _claims.remove(claim)
+        claim.release()
+
+
+def _refusal(lock: Path, holder: Holder) -> ConfigError:
+    if not holder.is_signature:
+        return ConfigError(f"{lock} is not a lock of ours; move it, or use another folder")
+    if holder.is_later_start:
+        return _loss(lock.parent, holder)
     owner = holder.owner or "another job"
-    if holder.launch and holder.launch == _launch():
+    if holder.is_this_launch:
         owner = f"other ranks of this job ({owner})"
         remedy = SHARED_BY_GROUPS
-    elif not holder.is_of(_job()):
-        remedy = "wait until it ends, or use another folder"
-    elif holder.has_ended():
-        # NFS 3 keeps the locks of a dead host. But one that is only cut off may write again.
-        return HeldByEarlierStart(
-            f"{lock.parent} is in use by {owner}; that is an earlier start of this job, so delete "
-            f"{lock} once that node is certainly down, and submit the job again"
-        )
-    else:
+    elif holder.is_this_job:
         remedy = "that is this job, so give each of its programs a folder of its own"
-    return ConfigError(f"{lock.parent} is in use by {owner}; {remedy}")
+    else:
+        remedy = "wait until it ends, or use another folder"
+    return InUse(f"{lock.parent} is in use by {owner}; {remedy}")
 
 
-def _restarts() -> int:
-    return launchers.number(os.environ, ["SLURM_RESTART_COUNT"]) or 0
-
-
-def _launch() -> str:
-    """Return a text that this rank shares only with ranks of its launch; empty without one."""
-    if launchers.is_srun(os.environ):
-        names = "SLURM_JOB_ID", "SLURM_RESTART_COUNT", "SLURM_STEP_ID"
-        return "step " + " ".join(os.environ.get(name, "0") for name in names)
-    if launchers.find(os.environ):
-        return f"child of {os.getppid()} on {platform.node()}"
-    return ""
-
-
-def _job() -> str:
-    """Return the scheduler's name for this job; without one, that of the process."""
-    for variable, label in _JOBS.items():
-        if os.environ.get(variable):
-            return f"{label} {os.environ[variable]}"
-    return f"process {os.getpid()}"
+def _loss(folder: Path, rival: Holder) -> ConfigError:
+    remedy = "that is a later start of this job" if rival.is_later_start else ONE_FOLDER_EACH
+    return ConfigError(
+        f"{rival.owner or 'another job'} has taken {folder}, so this process saves nothing more "
+        f"there; {remedy}"
+    )

@@ -14,15 +14,18 @@ from paropt_hpc.checkpointing import ownership, shrinking
 from paropt_hpc.checkpointing.averagers import base_states, gossips, state_for
 from paropt_hpc.checkpointing.fates import Fates, mixed_by_gossip, unlike_values
 from paropt_hpc.checkpointing.leaves import Leaf, Leaves
+from paropt_hpc.checkpointing.losses import Losses, refusal, starts_of
 from paropt_hpc.checkpointing.merging import Merger, union
 from paropt_hpc.checkpointing.ownership import is_generator_state, is_own_value, own_values, within
 from paropt_hpc.checkpointing.reviving import revived
 from paropt_hpc.checkpointing.trees import Node, tree_of
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.torch.periodic_sync.state.optimizers import is_zero
 
 States = dict[str, Any]  # by the name of the object
 Read = Callable[[int], Mapping[str, Any]]  # returns the record of a saved rank
+_REMEDY = "save the whole of it on every rank, and divide it in load_state_dict"
 
 
 def of_averagers(comm: Communicator, saved: int, read: Read, others: Mapping[str, Any]) -> States:
@@ -54,7 +57,9 @@ class Objects:
         self._read = read
         self._others = others
         self._fates = fates
-        self._names = sorted(name for name, one in others.items() if not isinstance(one, Averager))
+        # Each has rules of its own for other ranks.
+        apart = {name for name, one in others.items() if isinstance(one, Averager) or is_zero(one)}
+        self._names = sorted(others.keys() - apart)
 
     def merged(self, own: States) -> States:
         """Return what replaces the states that this rank has taken from a saved one."""
@@ -67,7 +72,8 @@ class Objects:
                 self.name_unlike_values()
             return states
         with comm.raise_on_all_ranks():
-            first = self._read(0)["others"]
+            # The same ranks may each have a disk of their own.
+            first = self._read(comm.rank if self._saved == comm.size else 0)["others"]
         headers = [one.value for one in base_states(tree_of(first))]
         gossiped = any("topology" in options_of(one) for one in headers)
         if self._saved == comm.size and (gossips(averagers) or not gossiped):
@@ -75,6 +81,7 @@ class Objects:
         with comm.raise_on_all_ranks():
             taken = tree_of({name: own[name] for name in self._names})
             new = _new_states(self._others, self._names)
+            first = self._read(0)["others"]
         merger = self._merger(first, self._names, new)
         self._fates.mixed = mixed_by_gossip(merger.leaves, headers)
         return dict(taken.replaced(self._replacements(merger, taken, new, gossiped)))
@@ -84,8 +91,9 @@ class Objects:
         with self._comm.raise_on_all_ranks():
             last = self._read(self._saved - 1).get("others", {})
             names = [name for name in self._names if name in last]  # not DDP's, which are equal
-            # Only the new values tell what the ranks of a run on one rank would have had apart.
-            new = _new_states(self._others, names if self._saved == 1 else ())
+            # The new values tell what is a shard, and what one rank would have had apart.
+            asked = [name for name in names if self._saved == 1 or _has_arrays(last[name])]
+            new = _new_states(self._others, asked)
         self._fates.taken |= set(unlike_values(self._merger({}, names, new), self._fates.reset))
 
     def with_new_generators(self, own: States) -> States:
@@ -118,7 +126,20 @@ class Objects:
             chosen = {name: states[name] for name in names if name in states}
             return _described(tree_of(chosen).walk(), _opaque)
 
-        return Merger(self._comm, self._saved, leaves, _described(new.walk()))
+        comm, given = self._comm, _described(new.walk())
+        merger = Merger(comm, self._saved, leaves, given)
+        if self._saved != comm.size:
+            self._refuse_shards(merger, leaves, given)
+        return merger
+
+    def _refuse_shards(self, merger: Merger, read: Callable[[int], Leaves], new: Leaves) -> None:
+        """Raise ConfigError for arrays that the ranks have divided among them, and changed."""
+        comm = self._comm
+        resized = (merger.reshaped & merger.differing) | merger.ragged | merger.divided
+        names = resized & merger.refilled & new.keys()
+        names = union(comm, {name for name in names if merger.leaves[name].kind == "array"})
+        if names and (lost := Losses(comm, merger, read, new).of_shards(names)):
+            raise refusal(lost, self._saved, comm.size, _REMEDY)
 
     def _replacements(self, merger: Merger, taken: Node, new: Node, gossiped: bool) -> States:
         """Return the values, by their names in the tree, that come from no single saved rank."""
@@ -132,7 +153,7 @@ class Objects:
         objects = {name for name in plain if _would_mix(merger, name, shards)}
         lists, ragged = _whole_lists(merger, plain, new)
         lists = union(comm, lists)
-        means = merger.means(divided | within(merger, objects | lists | ragged))
+        means = merger.means(merger.averaged(divided | within(merger, objects | lists | ragged)))
 
         def are_outside(nodes: list[Node], tops: set[str]) -> list[Node]:
             inside = {one.name for top in new.walk() if top.name in tops for one in top.walk()}
@@ -162,6 +183,18 @@ def unlike_tensors(comm: Communicator, others: Mapping[str, Any]) -> set[str]:
         leaves = _described(one for one in tree.leaves() if one.name not in generators)
         headers = [one.value for one in base_states(_new_states(others, averagers))]
     return shrinking.unlike_arrays(comm, leaves) - mixed_by_gossip(leaves, headers)
+
+
+def fingerprint(others: Mapping[str, Any]) -> str:
+    """Return a text that changes with the states of these objects; local."""
+    return repr(starts_of(_described(_new_states(others, others).walk(), _opaque)))
+
+
+def _has_arrays(state: Any) -> bool:
+    """Return whether it has any besides the state of a generator."""
+    tree = tree_of(state)
+    skipped = {leaf.name for one in _generators(tree) for leaf in one.leaves()}
+    return any(getattr(one.value, "ndim", 0) for one in tree.leaves() if one.name not in skipped)
 
 
 def _is_replica(one: Any) -> bool:

@@ -1,5 +1,6 @@
 """Verifies the checksums that ``torch.save`` writes, and ``torch.load`` ignores."""
 
+import errno
 import io
 import struct
 import zipfile
@@ -9,12 +10,13 @@ from typing import NamedTuple
 
 import numpy as np
 
-from paropt_hpc import _nfs
 from paropt_hpc.comm import Communicator
-from paropt_hpc.errors import DataError
+from paropt_hpc.errors import DataError, FileSystemError
+from paropt_hpc.runs._hidden_errors import revealing
+from paropt_hpc.runs.checksums import SLOW_DISK
+from paropt_hpc.runs.file_errors import exists, retrying, status
 
 _BLOCK = 1 << 20  # bytes
-_SLOW_DISK = 10e6  # bytes per second of the slowest disk that ranks wait for
 # What `zipfile` raises, depending on the field that is damaged.
 _DAMAGE = zipfile.BadZipFile, zlib.error, struct.error, EOFError, OSError, RuntimeError, ValueError
 
@@ -29,18 +31,26 @@ class Archive(NamedTuple):
     def verify(self) -> None:
         """Raise DataError if it is damaged, and FileNotFoundError if it is missing."""
         try:
-            with self.path.open("rb") as file:
-                file.seek(self.offset)
-                content = file if self.length is None else io.BytesIO(file.read(self.length))
-                with zipfile.ZipFile(content) as archive:
-                    _read_through(archive)
-        except FileNotFoundError:
+            retrying(self._read, self.path)
+        except (FileNotFoundError, FileSystemError):
             raise
         except _DAMAGE as error:
             raise DataError(
                 f"cannot read {self.path}: {error}; if it is damaged, restore it from a backup, or "
                 "use another folder"
             ) from None
+
+    def _read(self) -> None:
+        try:
+            with revealing(), self.path.open("rb") as file:
+                file.seek(self.offset)
+                content = file if self.length is None else io.BytesIO(file.read(self.length))
+                with zipfile.ZipFile(content) as archive:
+                    _read_through(archive)
+        except OSError as error:
+            if error.errno == errno.EINVAL:  # a damaged offset leads before the file's beginning
+                raise zipfile.BadZipFile("it is truncated, or has a wrong offset") from None
+            raise
 
 
 def _read_through(archive: zipfile.ZipFile) -> None:
@@ -57,13 +67,15 @@ def verify_together(comm: Communicator, files: list[list[Archive]]) -> None:
     """Divide the files among the ranks, and raise DataError on all if one is damaged."""
     own = range(comm.rank, len(files), comm.size)
     unseen = np.zeros(len(files))
-    unseen[[number for number in own if not _nfs.exists(files[number][0].path)]] = 1
+    with comm.raise_on_all_ranks():
+        unseen[[number for number in own if not exists(files[number][0].path)]] = 1
     # The nodes need not share the folder. A file that its rank lacks is left to those that have it.
     numbers = [*own, *np.flatnonzero(comm.allreduce(unseen))]
     with comm.raise_on_all_ranks():
-        visible = [files[number] for number in numbers if _nfs.exists(files[number][0].path)]
-        nbytes = sum(archives[0].path.stat().st_size for archives in visible)
-    with comm.patience(comm.gather_scalars(nbytes).max() / _SLOW_DISK), comm.raise_on_all_ranks():
+        found = [(files[number], status(files[number][0].path)) for number in numbers]
+    visible = [archives for archives, one in found if one]
+    nbytes = sum(one.st_size for _, one in found if one)
+    with comm.patience(comm.gather_scalars(nbytes).max() / SLOW_DISK), comm.raise_on_all_ranks():
         for archives in visible:
             for archive in archives:
                 archive.verify()

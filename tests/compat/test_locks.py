@@ -44,8 +44,6 @@ def test_the_lock_of_a_job_that_has_ended_is_taken_over(folder, monkeypatch):
     [
         ("8", "0", "n[1-2]", "wait until it ends"),
         ("7", "1", "n[1-2]", "that is this job"),
-        ("7", "2", "n[1-2]", "an earlier start of this job"),
-        ("7", "1", "n[3-4]", "an earlier start of this job"),
     ],
 )
 def test_the_holder_and_its_start_are_named(held, monkeypatch, job, restarts, nodes, remedy):
@@ -54,3 +52,12 @@ def test_the_holder_and_its_start_are_named(held, monkeypatch, job, restarts, no
     monkeypatch.setenv("SLURM_JOB_NODELIST", nodes)
     with pytest.raises(ConfigError, match=rf"Slurm job 7 on host n2\.site; .*{remedy}"):
         folder_lock.FolderLock(held)
+
+
+@pytest.mark.parametrize(("restarts", "nodes"), [("2", "n[1-2]"), ("1", "n[3-4]")])
+def test_the_lock_of_an_earlier_start_is_taken_over(held, monkeypatch, restarts, nodes):
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setenv("SLURM_RESTART_COUNT", restarts)
+    monkeypatch.setenv("SLURM_JOB_NODELIST", nodes)
+    folder_lock.FolderLock(held).close()
+    assert "n2.site" not in (held / ".lock").read_text()

@@ -70,8 +70,8 @@ TABLE = {
     "short order": Row(
         lambda rank, _, steps: np.roll([0, *np.roll([1, 2, 3, 4], rank)], steps).tolist(), "own"
     ),
-    "rows": Row(lambda rank, size, steps: np.arange(60.0)[rank::size] + steps, "shard"),
-    "uneven rows": Row(lambda rank, size, steps: np.arange(61.0)[rank::size] + steps, "shard"),
+    "rows": Row(lambda rank, size, _: np.arange(60.0)[rank::size], "shard"),
+    "uneven rows": Row(lambda rank, size, _: np.arange(61.0)[rank::size], "shard"),
 }
 
 

@@ -1,23 +1,30 @@
 """What all integrations of `compress_gradients` do when their framework wraps, saves or logs."""
 
 import contextlib
+import copy
 import logging
-import pickle
+import re
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import torch
 import torch.distributed as dist
 from torch import nn
 
 from paropt_hpc import _nfs
-from paropt_hpc.errors import ConfigError, DataError
+from paropt_hpc.errors import ConfigError, DataError, FileSystemError
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
-from paropt_hpc.runs.files import replacing
+from paropt_hpc.runs._file_waits import waiting_for_files
+from paropt_hpc.runs._hidden_errors import revealing
+from paropt_hpc.runs.file_errors import listing, retrying
+from paropt_hpc.runs.files import remove, replace_file
 from paropt_hpc.torch._checksums import Archive
 from paropt_hpc.torch.compression import GradientCompression, compress_gradients
 from paropt_hpc.torch.compression.state import check_bits, check_start
+from paropt_hpc.torch.connection import connect
 from paropt_hpc.torch.hooks.plan import wrapper_in
+from paropt_hpc.torch.periodic_sync.state import files
 
 _log = logging.getLogger(__name__)
 
@@ -63,23 +70,49 @@ class Compression:
     def save(self, folder: Path) -> None:
         """Write this rank's file; local. Ranks whose files do not fit together start afresh."""
         if self.states:
-            folder.mkdir(parents=True, exist_ok=True)
-            with replacing(_file_in(folder)) as file:
-                torch.save([state.state_dict() for state in self.states], file)
+            retrying(partial(folder.mkdir, parents=True, exist_ok=True), folder, "write in")
+            saved = [state.state_dict() for state in self.states]
+            replace_file(_file_in(folder), partial(_write, saved))
 
     def load(self, folder: Path) -> None:
         """Read this rank's file, if there is one; call it on all ranks."""
-        saved: list[dict[str, Any]] = []
-        try:
-            with contextlib.suppress(FileNotFoundError):
-                if self.states:
-                    _nfs.refresh(_file_in(folder))
-                    Archive(_file_in(folder)).verify()
-                    saved = torch.load(_file_in(folder), weights_only=True)
-        except (DataError, OSError, RuntimeError, EOFError, pickle.UnpicklingError) as error:
-            _log.warning("compress_gradients starts afresh: cannot read %s (%s)", folder, error)
+        if not self.states:
+            return
+        ranks = connect()
+        ranks.sequence.run(lambda: None)
+        with waiting_for_files(ranks.comm, folder), ranks.comm.raise_on_all_ranks():
+            saved = _read(folder)
         for number, state in enumerate(self.states):
             state.load_state_dict(saved[number] if number < len(saved) else {})
+
+    def discard(self, folder: Path) -> None:
+        """Remove the ranks' files, and the folder if that empties it; local."""
+        for path in listing(folder):
+            if re.fullmatch(r"rank\d+\.pt", path.name):
+                remove(path)
+        with contextlib.suppress(OSError):
+            folder.rmdir()
+
+
+def _write(saved: object, file: BinaryIO) -> None:
+    with revealing():
+        torch.save(saved, file)
+
+
+def _read(folder: Path) -> list[dict[str, Any]]:
+    """Return no states if the file is missing or damaged; an error of the file system is raised."""
+    path = _file_in(folder)
+    try:
+        _nfs.refresh(path)
+        Archive(path).verify()
+        return list(copy.deepcopy(files.read(path)))
+    except FileSystemError:
+        raise
+    except FileNotFoundError:
+        return []
+    except (DataError, EOFError) as error:
+        _log.warning("compress_gradients starts afresh: cannot read %s (%s)", folder, error)
+        return []
 
 
 def _file_in(folder: Path) -> Path:

@@ -5,7 +5,6 @@ import inspect
 import logging
 import math
 import os
-import shutil
 import types
 from collections.abc import Callable
 from pathlib import Path
@@ -15,8 +14,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
-from paropt_hpc import _nfs
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.runs.file_errors import exists
 from paropt_hpc.torch.backend import launcher
 from paropt_hpc.torch.hooks.plan import wrapper_in
 from paropt_hpc.torch.integrations.stages import Stages
@@ -25,6 +24,7 @@ from paropt_hpc.torch.periodic_sync.guards.remedies import Remedies
 from paropt_hpc.torch.periodic_sync.guards.watchdog import Watchdog
 from paropt_hpc.torch.periodic_sync.managed import ManagedSync
 from paropt_hpc.torch.periodic_sync.replica import Models
+from paropt_hpc.torch.periodic_sync.state.folder import discard
 
 _log = logging.getLogger(__name__)
 
@@ -216,7 +216,7 @@ class Driver:
 
     def discard(self, folder: Path) -> None:
         """Remove a state whose checkpoint is overwritten or removed; local."""
-        shutil.rmtree(folder, ignore_errors=True)
+        discard(folder)
 
     def save(self, folder: Path) -> None:
         """Save what the checkpoint of the framework lacks: the state of each rank."""
@@ -228,11 +228,10 @@ class Driver:
     def load(self, folder: Path) -> None:
         """Load the state of each rank, after the framework has loaded that of rank 0."""
         self._stepped.clear()
-        _nfs.refresh(folder)
         if self._sync is None:
-            if folder.exists():
+            if exists(folder):
                 _warn(f"{folder} is not loaded: that needs several ranks and a prepared optimizer")
-        elif (why := self._sync.read(folder, self)) and (self._sync.exchanges or folder.exists()):
+        elif (why := self._sync.read(folder, self)) and (self._sync.exchanges or exists(folder)):
             _warn(f"{folder} {why}: all ranks resume with the optimizer of rank 0, no residual")
 
     def state_dict(self) -> dict[str, Any]:

@@ -1,7 +1,6 @@
 """`compress_gradients` and `PeriodicSync` in Lightning's ``Trainer`` and ``Fabric``."""
 
 import os
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -83,7 +82,7 @@ def _compress_in_trainer(trainer: Trainer, models: Compression) -> None:
     @around(strategy, "remove_checkpoint")
     def _(remove: Call, filepath: str) -> None:
         remove(filepath)
-        shutil.rmtree(_beside(filepath, FOLDER), ignore_errors=True)
+        models.discard(_beside(filepath, FOLDER))
 
     trainer.callbacks.append(_Metrics(models))
 

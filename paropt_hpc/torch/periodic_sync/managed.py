@@ -11,6 +11,7 @@ when it has grown by a quarter.
 
 import dataclasses
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,13 +19,14 @@ from torch import Tensor, nn
 from torch.distributed.checkpoint.stateful import Stateful
 from torch.optim import Optimizer
 
-from paropt_hpc.checkpointing.replacing import read_beside_writers
 from paropt_hpc.torch.periodic_sync.collective import Flag
 from paropt_hpc.torch.periodic_sync.guards.remedies import Remedies
 from paropt_hpc.torch.periodic_sync.settings import DENSITY
 from paropt_hpc.torch.periodic_sync.state import resuming
 from paropt_hpc.torch.periodic_sync.state.belonging import belongs
+from paropt_hpc.torch.periodic_sync.state.folder import RecordFolder
 from paropt_hpc.torch.periodic_sync.state.record import Record
+from paropt_hpc.torch.periodic_sync.state.saved import Saved
 from paropt_hpc.torch.periodic_sync.sync import PeriodicSync
 from paropt_hpc.torch.periodic_sync.tensors import checksums
 from paropt_hpc.torch.periodic_sync.trees import converted
@@ -119,32 +121,41 @@ class ManagedSync(PeriodicSync):
         self._check_fit_to_save({})
 
     def write(self, folder: Path, framework: Stateful) -> None:
-        """Save after a pause and `check_finite`."""
+        """Save after a pause and `check_finite`. A frozen base is left to the framework."""
         earlier: Record = {"final": None}
         pauses = self._pauses
         if self._unfinished is not None and self._unfinished[0] == self._checksums():
             final, state, pauses = self._unfinished
             earlier = state | {"final": final[: len(self._replica.params)]}
         with self._working():
-            others = {"pauses": pauses, "framework": framework}
-            resuming.save(self._everybody(), self._records, folder, self.steps, others, earlier)
+            comm, records = self._everybody(), self._records
+            with comm.raise_on_all_ranks():
+                record = records.collect(self.steps, lasting=False) | earlier
+                record |= resuming.extras(
+                    {"pauses": pauses, "framework": framework}, records.device
+                )
+            # It belongs to one checkpoint of the framework, which may move or remove it.
+            place = RecordFolder(str(folder), comm, keep=1)
+            try:
+                place.write_record(record, keeps_other_run=False)
+            finally:
+                place.unlock()
 
     def read(self, folder: Path, framework: Stateful) -> str:
         """Load what `write` has saved with the present weights; else return why not."""
         with self._working():
-            comm = self._everybody()
-            return read_beside_writers(comm, folder, lambda: self.__read(folder, framework))
+            place = RecordFolder(str(folder), self._everybody())
+            why = place.read(partial(self.__read, folder, framework))
+        return "is missing" if why is None else why
 
-    def __read(self, folder: Path, framework: Stateful) -> str:
+    def __read(self, folder: Path, framework: Stateful, saved: Saved) -> str:
         comm = self._everybody()
-        if (saved := resuming.find(comm, folder)) is None:
-            return "is missing"
         with comm.raise_on_all_ranks():
             fits = comm.rank > 0 or belongs(saved.read(0), self._replica, self._records)
         if not comm.gather_scalars(fits).all():
             return "was saved with other weights than those just loaded, and is not used"
         others = {"pauses": self._pauses, "framework": framework}
-        self.steps = resuming.load(comm, self._records, folder, others, saved) or 0
+        self.steps = resuming.load(comm, self._records, folder, others, saved)
         self._own_steps, self._unfinished = self.steps, None
         return ""
 

@@ -4,8 +4,7 @@ import contextlib
 import math
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import partial
-from pathlib import Path
+from functools import cached_property, partial
 from typing import Any
 
 import torch
@@ -15,7 +14,6 @@ from torch.distributed.checkpoint.stateful import Stateful
 from torch.optim import Optimizer
 
 from paropt_hpc._whole_numbers import whole_numbers
-from paropt_hpc.checkpointing.replacing import read_beside_writers
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import (
     CollectiveTimeout,
@@ -39,6 +37,7 @@ from paropt_hpc.torch.periodic_sync.settings import DENSITY, VALUES, Arguments
 from paropt_hpc.torch.periodic_sync.start import ddp_bytes, start
 from paropt_hpc.torch.periodic_sync.state import resuming
 from paropt_hpc.torch.periodic_sync.state.fitness import Fitness
+from paropt_hpc.torch.periodic_sync.state.folder import Folders
 from paropt_hpc.torch.periodic_sync.state.layout import Layout, record_of
 from paropt_hpc.torch.periodic_sync.state.record import Records
 from paropt_hpc.torch.periodic_sync.steps import Steps
@@ -100,9 +99,10 @@ class PeriodicSync:
         Where the global copy, the residual and the other state live, 9 bytes per trained
         entry. By default that is the device of the parameters if it has room, and else the host.
     save_frozen : bool, optional
-        Whether checkpoints hold the frozen parameters that have not changed. If not, load these
-        yourself before `load`. By default they are left out if they are more than two thirds of
-        the model, as with LoRA.
+        Whether checkpoints hold the frozen parameters. By default `save` writes them once for each
+        folder, and again only those that have changed. `state_dict` and the integrations leave them
+        out if they are more than two thirds of the model, as with LoRA, unless it is True. If they
+        are left out, load them yourself first.
 
     Attributes
     ----------
@@ -263,8 +263,8 @@ class PeriodicSync:
     def save(self, folder: str | os.PathLike[str], **others: Stateful) -> None:
         """Write a checkpoint, atomically, at any step and without changing the run; collective.
 
-        It replaces the one in `folder`, and holds model, optimizers and PyTorch's random state of
-        every rank.
+        It holds model, optimizers and PyTorch's random state of every rank. The folder also keeps
+        the checkpoint before, and is locked against other jobs until this object is deleted.
 
         Parameters
         ----------
@@ -277,17 +277,23 @@ class PeriodicSync:
         ------
         DivergenceError
             The state of some rank is not finite; the checkpoint in `folder` stays.
+        ConfigError
+            Another job uses the folder; or this script has loaded the checkpoint of a run with
+            other arguments from it, and has taken no step since.
 
         Notes
         -----
         Loading runs no code, so an optimizer's state may hold only tensors, plain values and
         classes allowed by ``torch.serialization.add_safe_globals``. A ``ZeroRedundancyOptimizer``
         within a node needs no consolidation. ``torch.distributed.checkpoint`` also accepts
-        ``{"sync": sync}``; on a different number of ranks, read its folder with `load`.
+        ``{"sync": sync}``; on a different number of ranks, read its folder with `load`. That
+        runs no code either, unlike PyTorch's own reader.
         """
         self._check_fit_to_save(others)
         with self._working():
-            resuming.save(self._everybody(), self._records, Path(folder), self.steps, others)
+            comm = self._everybody()
+            place = self._folders.to_write(comm, folder)
+            resuming.save(comm, self._records, place, self.steps, others)
 
     def load(
         self, folder: str | os.PathLike[str], *, missing_ok: bool = False, **others: Stateful
@@ -318,11 +324,12 @@ class PeriodicSync:
             The checkpoint is missing, damaged or of another model; nothing has changed.
         """
         with self._working():
-            comm, path = self._everybody(), Path(folder)
+            comm = self._everybody()
             with comm.raise_on_all_ranks():
                 self._fitness.expect_saves()
-            load = partial(resuming.load, comm, self._records, path, others)
-            steps = read_beside_writers(comm, path, lambda: load(None, self._paropt_account))
+                resuming.check_stateful(others)
+            load = partial(resuming.load, comm, self._records, folder, others)
+            steps = self._folders.at(comm, folder).read(partial(load, account=self._paropt_account))
         if steps is not None:
             self.steps = steps
         elif not missing_ok:
@@ -355,6 +362,10 @@ class PeriodicSync:
             )
             self._records.restore(record)
         self.steps = record["steps"]
+
+    @cached_property
+    def _folders(self) -> Folders:
+        return Folders()
 
     def _agree(self, request: Flag) -> Flag:
         """Return the request of any rank on all, some steps later, without waiting for the link."""

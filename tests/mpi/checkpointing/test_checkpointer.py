@@ -131,11 +131,15 @@ def test_few_bits_deliver_what_they_would_on_another_layout(world, folder, optio
 def test_the_rules_for_other_ranks_and_for_leaving_gossip(world, comm, folder, caplog, lost):
     def state(rank, seed):
         arrays = {"w": np.full(70_000, rank, "f2"), "z": np.full(2, 1j * rank)}
-        numbers = {"counts": np.full(2, rank + 7), "loss": rank + 0.5, "ragged": np.ones(rank + 1)}
+        numbers = {
+            "counts": np.full(2, rank + 7),
+            "loss": rank + 0.5,
+            "ragged": np.arange(rank + 1),
+        }
         rngs = {"own": np.random.default_rng(rank), "common": np.random.default_rng(seed)}
         return arrays | numbers | rngs
 
-    shard = np.full(world.size - lost, world.rank)
+    shard = np.arange(world.size - lost) + world.rank
     saved(comm, folder, (state(world.rank, 50), shard), topology="ring")
     with ranks(world, world.size - lost) as left:
         if left:
@@ -146,7 +150,7 @@ def test_the_rules_for_other_ranks_and_for_leaving_gossip(world, comm, folder, c
         assert (found["counts"].tolist(), found["loss"], len(found["ragged"])) == ([7, 7], 0.5, 21)
         assert found["own"].random() == np.random.default_rng(20).random()
         assert found["common"].random() == np.random.default_rng(50).random()
-        assert set(shard) == {9 * lost}
+        assert shard.tolist() == ([9] * world.size if lost else [*range(world.size)])
         assert ("state[0]['own'], state[0]['ragged']" in caplog.text) == (world.rank == 0)
         assert ("starts afresh" in caplog.text) == (world.rank == 0)
 

@@ -9,12 +9,11 @@ import pytest
 from file_requests import impatient, names, requests
 
 from paropt_hpc import Averager, Checkpointer
-from paropt_hpc.checkpointing import replacing
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import CollectiveTimeout, ParoptError
-from paropt_hpc.runs import Checkpoints
+from paropt_hpc.runs import Checkpoints, rank_part
 from paropt_hpc.runs._file_waits import waiting_for_files
-from paropt_hpc.runs._sharing import blind_ranks, why_unseen
+from paropt_hpc.runs._sharing import blind_ranks, keeper_of, why_unseen
 from paropt_hpc.train import Config, train
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3)]
@@ -84,18 +83,17 @@ def test_a_rank_opens_only_its_own_file_and_the_shared_one(comm, folder, arrays)
 def test_one_rank_for_each_file_system_removes_an_old_file(comm, world, folder, sharing):
     place = {"all": 0, "none": comm.rank, "all but rank 0": min(comm.rank, 1)}[sharing]
     own = Path(folder, str(place), "saved")
+    store = Checkpoints(own, comm, keep=1, shared=False)
+    store.keeper = keeper_of(comm, own)
+    assert store.keeper == place
     for _ in range(2):
         with requests(folder, comm) as found:
-            replacing.replace(comm, own, {}, lambda new: (new / f"{comm.rank}.pt").touch())
+            store.save(5, {}, {rank_part(comm.rank): Path.touch})
     removed = [name for one in world.allgather(names(found, "unlink", ".pt")) for name in one]
-    assert sorted(removed) == [f"{rank}.pt" for rank in range(comm.size)]
+    assert sorted(removed) == [f"{rank_part(rank)}.pt" for rank in range(comm.size)]
     assert not impatient(found)
-    assert [*own.glob(f"*/{comm.rank}.pt")] == [
-        own / replacing.current_name(own) / f"{comm.rank}.pt"
-    ]
-    is_keeper = bool(names(found, "replace", ".pending"))
-    assert world.allreduce(is_keeper) == len({*world.allgather(place)})
-    assert is_keeper or len(found) <= 12
+    assert [one.name for one in own.iterdir()] == [store.load().folder.name] == ["step-00000005.1"]
+    assert comm.rank == place or len(found) <= 12
 
 
 def test_a_loop_resumes_in_which_only_rank_0_has_a_state(comm, folder):

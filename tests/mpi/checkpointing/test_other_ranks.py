@@ -15,7 +15,7 @@ from paropt_hpc.checkpointing import checkpointer as module
 from paropt_hpc.comm import world as all_ranks
 from paropt_hpc.comm.core import _arrival
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.runs import folder_lock
+from paropt_hpc.runs import _lock_holder, folder_lock
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3)]
 
@@ -294,7 +294,7 @@ def test_a_group_of_a_batch_job_takes_over_the_folder_of_another(world, comm, fo
     naps = []
     monkeypatch.setenv("SLURM_JOB_ID", "4711")
     monkeypatch.setattr(folder_lock, "time", SimpleNamespace(sleep=nap))
-    monkeypatch.setattr(folder_lock, "_launch", lambda: "one launch")
+    monkeypatch.setattr(_lock_holder, "_launch", lambda: "one launch")
     with comm.split(comm.rank) as alone:
         first = Checkpointer(folder, Averager(alone)) if world.rank == 0 else None
         world.Barrier()
@@ -312,7 +312,7 @@ def test_ranks_may_differ_in_the_order_of_their_arrays(world, folder):
         return [np.array(values + shift, order="FC"[rank % 2]) for shift in (0, rank)]
 
     values = np.arange(6.0).reshape(2, 3)
-    job(world, world.size, folder, state, state)
+    job(world, world.size, folder, lambda _: state(0), state)
     for rank, found in enumerate(job(world, world.size, folder, state)):
         assert np.array_equal(found, state(rank))
         assert [one.strides for one in found] == [one.strides for one in state(rank)]
@@ -321,12 +321,12 @@ def test_ranks_may_differ_in_the_order_of_their_arrays(world, folder):
     assert mean.flags.fnc
 
 
-def test_the_advice_after_a_reset_leads_back_to_the_field(world, folder, caplog, capsys):
+def test_the_advice_after_a_reset_leads_back_to_the_orders(world, folder, caplog, capsys):
     def start(_):
-        return np.zeros(world.size)
+        return np.zeros(world.size, int)
 
     kept = folder / "kept-step-00000001"
-    job(world, world.size, folder, lambda _: np.zeros(1), lambda rank: np.full(1, rank + 1.0))
+    job(world, world.size, folder, lambda _: np.zeros(1, int), lambda rank: np.full(1, rank + 1))
     job(world, 1, folder, start, start)
     capsys.readouterr()
     job(world, 1, folder, start, redistribute=pytest.fail)
@@ -334,5 +334,5 @@ def test_the_advice_after_a_reset_leads_back_to_the_field(world, folder, caplog,
         assert f"stays in {kept}\nOnce it has saved, first copy that folder" in caplog.text
         assert f"resume a copy of {kept}\n" in capsys.readouterr().err
         shutil.copytree(kept, folder / "copy")
-    (field,) = job(world, 1, folder / "copy", start, redistribute=np.concatenate)
-    assert field.tolist() == [*range(1, world.size + 1)]
+    (order,) = job(world, 1, folder / "copy", start, redistribute=np.concatenate)
+    assert order.tolist() == [*range(1, world.size + 1)]

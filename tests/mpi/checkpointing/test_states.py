@@ -20,8 +20,11 @@ any_ranks = pytest.mark.parametrize("change", ["same", "fewer", "more"])
 def save(world, size, folder, state_of, **options):
     with first_ranks(world, size) as comm:
         if comm:
-            with closing(Checkpointer(folder, Averager(comm, **options))) as checkpointer:
+            with closing(
+                Checkpointer(folder, average := Averager(comm, **options))
+            ) as checkpointer:
                 checkpointer.restore(state_of(comm.rank, size, 0))
+                average(np.ones(4))  # as local SGD would the table's walkers
                 checkpointer.save(state_of(comm.rank, size, STEPS))
 
 
@@ -81,7 +84,7 @@ def test_without_an_averager_all_ranks_of_the_job_take_part(world, folder):
 
 
 SHARDS = {
-    "cells with a halo": lambda rank, size, steps: np.full(60 // size + 2, 1.0 * rank + steps),
+    "cells with a halo": lambda rank, size, _: np.full(60 // size + 2, 1.0 * rank),
     "files": lambda rank, size, _: [f"part-{number}" for number in range(rank, 7, size)],
     "batches": lambda rank, size, _: [np.ones(2) * number for number in range(rank, 12, size)],
     "too few files": lambda rank, size, _: ["a", "b"][rank::size],

@@ -18,8 +18,8 @@ import paropt_hpc
 from paropt_hpc import Averager
 from paropt_hpc.checkpointing import triggers
 from paropt_hpc.errors import DataError, DivergenceError
+from paropt_hpc.runs import checksums
 from paropt_hpc.torch import Checkpointer, PeriodicSync
-from paropt_hpc.torch._checksums import Archive
 
 WORLD = MPI.COMM_WORLD
 
@@ -272,6 +272,7 @@ def saver_and_loader(way, model, folder):
 
 
 @pytest.mark.parametrize("way", ["Checkpointer", "PeriodicSync", "distributed checkpoint"])
+@pytest.mark.filterwarnings("ignore:checkpoint .* is damaged")
 def test_nothing_damaged_is_loaded(folder, way, rank):
     saver_and_loader(way, linear(3), folder)[0]()
     if rank == 0:
@@ -279,7 +280,7 @@ def test_nothing_damaged_is_loaded(folder, way, rank):
         weights = linear(3).weight[0].numpy(force=True).tobytes()
         file.write_bytes(file.read_bytes().replace(weights, bytes(len(weights)), 1))
     WORLD.Barrier()
-    with pytest.raises(DataError, match="Bad CRC"):
+    with pytest.raises(DataError, match=r"Bad CRC|checksum of rank"):
         saver_and_loader(way, model := linear(5), folder)[1]()
     assert model.weight.eq(5).all()
 
@@ -289,9 +290,9 @@ def test_nothing_damaged_is_loaded(folder, way, rank):
 def test_a_whole_file_is_verified_once_and_loads(folder, way, has_checksums, monkeypatch, request):
     request.addfinalizer(lambda: torch.serialization.set_crc32_options(True))
     torch.serialization.set_crc32_options(has_checksums)
-    verified, verify = [], Archive.verify
-    monkeypatch.setattr(Archive, "verify", lambda one: verified.append(one.path) or verify(one))
     saver_and_loader(way, linear(3), folder)[0]()
+    verified, verify = [], checksums.facts_of
+    monkeypatch.setattr(checksums, "facts_of", lambda one: verified.append(one) or verify(one))
     saver_and_loader(way, model := linear(5), folder)[1]()
     assert WORLD.allreduce(verified) == sorted(Path(folder).glob("*/*.pt"))
     assert model.weight.eq(3).all()
@@ -305,8 +306,9 @@ def test_the_checkpoint_of_another_run_is_named_and_kept(folder, monkeypatch, ca
         rates.state.append(rate)
         checkpointer.save()
         checkpointer.save()
+        checkpointer.close()
     assert caplog.text.count("another run") == caplog.text.count("`train.py` with") == (rank == 0)
-    assert "--rate" not in caplog.text + Path(folder, "periodic-sync.json").read_text()
+    assert "--rate" not in caplog.text + max(Path(folder).glob("*/*.json")).read_text()
     assert rates.state == [1, 1, 2, 2]
     closed(Path(folder, "other-run"), rates=rates).load()
     assert rates.state == [1, 1]

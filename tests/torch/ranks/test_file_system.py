@@ -11,11 +11,10 @@ import torch.distributed as dist
 from file_requests import impatient, names, requests
 from regression import Run, network, vector
 
-from paropt_hpc.checkpointing import replacing
-from paropt_hpc.runs import _save_lock
+from paropt_hpc.runs import checksums
 from paropt_hpc.torch import Checkpointer
 from paropt_hpc.torch.connection import connect
-from paropt_hpc.torch.periodic_sync.state import folder as stored
+from paropt_hpc.torch.periodic_sync.state import files
 
 WAYS = ["sync", "objects"]
 
@@ -55,18 +54,17 @@ def test_a_reader_follows_a_job_that_replaces_its_checkpoint(way, amid, folder, 
     def overtaken(*arguments):
         monkeypatch.setattr(owner, name, real)
         if rank == 0:
-            old = replacing.current_name(read)
-            shutil.copytree(later, read, dirs_exist_ok=True, ignore=lambda *_: [manifest])
-            (later / manifest).replace(read / manifest)
-            shutil.rmtree(read / old)
+            (old,), (new,) = (list(place.glob("torch-step-*")) for place in (read, later))
+            new.rename(read / f"{old.name}.1")
+            shutil.rmtree(old)
         return real(*arguments)
 
-    read, later, manifest = Path(folder, "read"), Path(folder, "later"), "periodic-sync.json"
+    read, later = Path(folder, "read"), Path(folder, "later")
     for seed, place in enumerate([read, later]):
         expected, context = made(way, place, seed)
         with context as checkpointer:
             checkpointer.save()
-    owner, name = (stored.Archive, "verify") if amid == "verify" else (stored, "_read_record")
+    owner, name = (checksums, "facts_of") if amid == "verify" else (files, "read")
     real = getattr(owner, name)
     monkeypatch.setattr(owner, name, overtaken)
     model, context = made(way, read, 2)
@@ -75,14 +73,12 @@ def test_a_reader_follows_a_job_that_replaces_its_checkpoint(way, amid, folder, 
     assert torch.equal(vector(model), vector(expected))
 
 
-def test_without_the_lock_the_checkpoints_of_other_runs_stay_loadable(folder, monkeypatch):
+def test_a_folder_of_the_user_is_not_replaced_by_the_checkpoint_of_another_run(folder, monkeypatch):
     models = []
     for seed in range(3):
         monkeypatch.setattr(sys, "argv", ["train.py", str(seed)])
-        monkeypatch.setattr(replacing, "_memories", {})
         if seed == 2:
-            monkeypatch.setattr(_save_lock._SaveLock, "_locked", lambda *_: False)
-            monkeypatch.setattr(_save_lock, "_WAIT", -1.0)
+            Path(folder, "other-run/notes.txt").touch()
         model, context = made("objects", folder, seed)
         with context as checkpointer:
             checkpointer.save()

@@ -109,13 +109,13 @@ def test_a_state_that_was_overwritten_but_not_loaded_is_noticed(rank):
 
 
 @pytest.mark.medium
-def test_a_frozen_base_takes_no_space_and_must_be_the_same(folder):
+def test_a_frozen_base_that_is_left_out_takes_no_space_and_must_be_the_same(folder):
     def tuned(seed, **options):
         model = network(seed, width=1000)
         model[2].requires_grad_(False)
         return Run(model, **options)
 
-    run, resumed = tuned(0).train(5), tuned(0)
+    run, resumed = tuned(0, save_frozen=False).train(5), tuned(0)
     run.model[2].bias.add_(1)
     run.sync.save(folder)
     assert (
@@ -157,7 +157,7 @@ def test_a_failed_save_leaves_the_checkpoint_before(rank, folder, monkeypatch):
     run.sync.save(folder)
     run.train(2, 3).sync.save(folder)
     assert notes.exists()
-    assert len(list(Path(folder).iterdir())) == 4  # also manifest, subfolder and lock
+    assert len(list(Path(folder).iterdir())) == 5  # also version, two checkpoints and lock
     if rank == 1:
         monkeypatch.setattr(torch, "save", full)
     with pytest.raises(DataError, match="No space left"):
@@ -165,6 +165,7 @@ def test_a_failed_save_leaves_the_checkpoint_before(rank, folder, monkeypatch):
     assert Run().sync.load(folder) == 3
 
 
+@pytest.mark.filterwarnings("ignore:checkpoint .* is damaged")
 def test_a_refused_checkpoint_changes_nothing(rank, folder):
     def refused(text, kind=DataError):
         dist.barrier()
@@ -177,12 +178,12 @@ def test_a_refused_checkpoint_changes_nothing(rank, folder):
     refused("another model")
     Run().sync.save(folder)
     if rank == 0:
-        (path,) = Path(folder).rglob("rank1.pt")
+        (path,) = Path(folder).glob("torch-step-*.1/rank-00001.pt")
         path.write_bytes(path.read_bytes()[:5000])
-    refused("cannot read .*rank1")
+    refused("all checkpoints .* are damaged .*rank-00001")
     if rank == 0:
-        manifest.write_text(json.dumps({"version": 3}))
-    refused("version 3", VersionError)
+        manifest.write_text(json.dumps({"version": 4}))
+    refused("version 4", VersionError)
     with pytest.raises(VersionError):
         run.sync.save(folder)
     assert torch.equal(run.train(3, 6).result(), Run().train(6).result())

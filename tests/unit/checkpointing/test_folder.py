@@ -22,7 +22,7 @@ from paropt_hpc.checkpointing import triggers
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, DataError, DivergenceError
 from paropt_hpc.runs import Checkpoints, milestones
-from paropt_hpc.runs.folder_lock import HeldByEarlierStart
+from paropt_hpc.runs.folder_lock import InUse
 
 Pair = namedtuple("Pair", "left right")
 STOPPED = """
@@ -127,10 +127,10 @@ def test_it_saves_whenever_its_minutes_have_passed(tmp_path, monkeypatch, option
 
 
 def test_a_signal_amid_a_save_stops_in_that_step(checkpointer, tmp_path, monkeypatch, capsys):
-    def signalled(store, step, *others):
+    def signalled(store, step, *others, **options):
         if step == 3:
             signal.raise_signal(signal.SIGUSR1)
-        save(store, step, *others)
+        save(store, step, *others, **options)
 
     save = Checkpoints.save
     monkeypatch.setattr(Checkpoints, "save", signalled)
@@ -218,7 +218,7 @@ def test_a_damaged_checkpoint_of_step_0_is_no_empty_folder(checkpointer, tmp_pat
 
 @pytest.mark.parametrize(
     ("launched", "kind", "remedy"),
-    [(1, ConfigError, "wait"), (3, HeldByEarlierStart, "wait"), (3, ConfigError, "use another")],
+    [(1, InUse, "wait"), (3, ConfigError, "wait"), (3, InUse, "use another")],
 )
 def test_only_a_part_of_a_job_is_advised_about_groups(
     tmp_path, monkeypatch, launched, kind, remedy
@@ -228,7 +228,7 @@ def test_only_a_part_of_a_job_is_advised_about_groups(
 
     monkeypatch.setattr(folders, "FolderLock", refuse)
     monkeypatch.setattr(folders, "launched_size", lambda _: (launched, "PMI_SIZE"))
-    with pytest.raises(kind, match=f"^in use; by job 7; {remedy}"):
+    with pytest.raises(ConfigError, match=f"^in use; by job 7; {remedy}"):
         folders.Folder(str(tmp_path), SerialCommunicator()).lock()
 
 

@@ -49,14 +49,15 @@ def test_the_step_counts_before_the_number_of_a_copy(tmp_path, names, end):
 
 
 def test_each_checkpoint_of_a_step_is_kept_once(tmp_path):
+    found = keeping.Found(40, None, "manifest", ["manifest"], 0, None)
     for text in "first", "second", "third", "second":
         (tmp_path / "manifest").unlink(missing_ok=True)
         (tmp_path / "manifest").write_text(text)
-        keeping.keep_for_good(tmp_path, ["manifest"], 40, "manifest")
+        keeping.keep(tmp_path, found, keeping.lasting_subfolder(tmp_path, found))
     kept = {one.parent.name: one.read_text() for one in tmp_path.glob("*/manifest")}
     name = "kept-step-00000040"
     assert kept == {name: "first", f"{name}-2": "second", f"{name}-3": "third"}
-    assert keeping.lasting_subfolder(tmp_path, 40, "manifest") == f"{name}-2"
+    assert keeping.lasting_subfolder(tmp_path, found) == f"{name}-2"
     lasting = [keeping.is_lasting(tmp_path / f"{name}-2", step) for step in (2, 40, 41)]
     assert lasting == [False, True, False]
 

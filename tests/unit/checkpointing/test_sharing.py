@@ -14,7 +14,7 @@ from paropt_hpc import Averager, Checkpointer
 from paropt_hpc.checkpointing import checkpointer, parts, writers
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, DataError
-from paropt_hpc.runs import checkpoint
+from paropt_hpc.runs import checksums
 
 
 @pytest.fixture(autouse=True)
@@ -119,7 +119,7 @@ def test_only_a_step_or_a_save_writes(run, tmp_path):
 
 
 @pytest.mark.parametrize("action", ["step", "save"])
-@pytest.mark.parametrize(("owner", "name"), [(checkpoint, "_checked"), (parts.Parts, "_read")])
+@pytest.mark.parametrize(("owner", "name"), [(checksums, "facts_of"), (parts.Parts, "_read")])
 def test_a_reader_follows_a_job_that_removes_its_checkpoint(
     tmp_path, monkeypatch, owner, name, action
 ):
@@ -150,7 +150,7 @@ def test_a_reader_does_not_overwrite_what_a_job_has_saved_since(run, tmp_path):
     with closing(Checkpointer(tmp_path)) as late:
         late.restore(0)
         run()
-        with pytest.raises(ConfigError, match="call restore again"):
+        with pytest.raises(ConfigError, match="call restore or load again"):
             late.save()
         late.save(late.restore(0) + 1)
     assert Checkpointer(tmp_path).restore(None) == 4

@@ -10,7 +10,7 @@ import pytest
 
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import DataError
-from paropt_hpc.runs import checkpoint
+from paropt_hpc.runs import checkpoint, checksums
 from paropt_hpc.runs.checkpoint import Checkpoints, flatten, unflatten
 
 
@@ -112,7 +112,7 @@ def test_the_manifest_has_the_size_and_the_checksum_of_each_file(checkpoints):
     assert json.loads((found.folder / "manifest.json").read_text())["files"] == files
     assert np.array_equal(found.state("b")["w"], np.arange(300_000))
     total = sum(map(len, contents.values()))
-    assert checkpoint.reading_seconds(found.folder) == pytest.approx(total / 10e6)
+    assert checksums.reading_seconds(found.files) == pytest.approx(total / 10e6)
 
 
 def test_parts_of_a_state_are_chosen_by_their_whole_names():
@@ -276,7 +276,7 @@ def test_a_failed_save_names_an_earlier_checkpoint_only_if_there_is_one(
         store.save(1, {}, {"part": {"w": np.ones(3)}})
     if earlier == "damaged":
         (tmp_path / "step-00000001/part.npz").unlink()
-        with pytest.warns(UserWarning, match="is damaged"):
+        with pytest.warns(UserWarning, match="is damaged"), pytest.raises(DataError, match="all"):
             store.load()
     real = pkgutil.resolve_name(failing)
 

@@ -10,11 +10,12 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from failing_files import FailingFiles
 from fake_clock import FakeClock
 
 from paropt_hpc.comm import SerialCommunicator
-from paropt_hpc.errors import ConfigError
-from paropt_hpc.runs import Checkpoints, FolderLock, _save_lock, folder_lock
+from paropt_hpc.errors import ConfigError, DataError
+from paropt_hpc.runs import Checkpoints, FolderLock, folder_lock
 
 HOLD = """
 import sys
@@ -88,28 +89,31 @@ def test_a_folder_is_free_after_close(tmp_path):
     assert held.stdout == b"locked\n"
 
 
-def refusal(folder, monkeypatch, lines, **variables):
-    """Return the error for a lock whose holder has written these lines."""
-    (folder / ".lock").write_text(lines)
-    monkeypatch.setattr(FolderLock, "_locked", lambda *_: False)
+def busy_for_old_files(monkeypatch, folder):
+    """Let the present file of the lock stay locked, as NFS 3 keeps that of a dead node."""
+    os.link(folder / ".lock", folder / "inode")  # so that no new file gets its number
+    old, real = (folder / ".lock").stat(), fcntl.lockf
+
+    def lock(descriptor, kind):
+        if os.path.samestat(os.fstat(descriptor), old):
+            raise OSError(errno.EAGAIN, "busy")
+        real(descriptor, kind)
+
+    monkeypatch.setattr(fcntl, "lockf", lock)
     monkeypatch.setattr(folder_lock, "_SAME_JOB_S", -1.0)
-    for name, value in ({"JOB_ID": "7", "JOB_NODELIST": "n[1-2]"} | variables).items():
-        monkeypatch.setenv(f"SLURM_{name}", value)
-    with pytest.raises(ConfigError) as raised:
-        FolderLock(folder)
-    return str(raised.value)
 
 
 @pytest.mark.parametrize(
     ("lines", "restarts", "advice"),
     [
-        ("Slurm job 7 on host a\nstep 7 0 1\n0\nn1", "1", "delete"),
-        ("Slurm job 7 on host a\n\n1\nn1", "2", "delete"),  # without a launcher
-        ("Slurm job 7 on host a\nstep 7 0 1\n0\nn3", "0", "delete"),  # the job has lost n3
-        ("Slurm job 7 on host a\nstep 7 0 1", "1", "delete"),  # as 0.14.0 has written it
-        ("Slurm job 7 on host a\nstep 7 2 5", "3", "delete"),
+        ("Slurm job 7 on host a\nstep 7 0 1\n0\nn1", "1", None),
+        ("Slurm job 7 on host a\n\n1\nn1", "2", None),  # without a launcher
+        ("Slurm job 7 on host a\nstep 7 0 1\n0\nn3", "0", None),  # the job has lost n3
+        ("Slurm job 7 on host a\nstep 7 0 1", "1", None),  # as 0.14.0 has written it
+        ("Slurm job 7 on host a\nstep 7 2 5", "3", None),
         ("Slurm job 7 on host a\nstep 7 3 0", "3", "a folder of its own"),
-        ("Slurm job 7 on host a\n\n9\nn2", "10", "delete"),
+        ("Slurm job 7 on host a\n\n9\nn2", "10", None),
+        ("Slurm job 7 on host a\n\n10\nn3", "9", "a later start of this job"),
         ("Slurm job 7 on host a\nstep 7 1 1", "1", "a folder of its own"),
         ("Slurm job 7 on host a\nstep 7 1 1\n1\nn2", "1", "a folder of its own"),
         ("Slurm job 7 on host a\nchild of 5 on a", "1", "a folder of its own"),
@@ -117,21 +121,60 @@ def refusal(folder, monkeypatch, lines, **variables):
         ("", "1", "wait until it ends"),
     ],
 )
-def test_only_an_earlier_start_gets_the_advice_to_delete_the_lock(
+def test_only_the_lock_of_an_earlier_start_is_taken_over(
     tmp_path, monkeypatch, lines, restarts, advice
 ):
-    said = refusal(tmp_path, monkeypatch, lines, RESTART_COUNT=restarts)
-    assert advice in said
-    assert (f"{tmp_path}/.lock once that node is certainly down" in said) == (advice == "delete")
-    assert (tmp_path / ".lock").read_text() == lines
+    (tmp_path / ".lock").write_text(lines)
+    busy_for_old_files(monkeypatch, tmp_path)
+    for name, value in {"JOB_ID": "7", "JOB_NODELIST": "n[1-2]", "RESTART_COUNT": restarts}.items():
+        monkeypatch.setenv(f"SLURM_{name}", value)
+    if advice:
+        with pytest.raises(ConfigError, match=advice):
+            FolderLock(tmp_path)
+    else:
+        with closing(FolderLock(tmp_path)):
+            folder_lock.check_held(tmp_path)
+    assert ((tmp_path / ".lock").read_text() == lines) == bool(advice)
+    assert sorted(one.name for one in tmp_path.iterdir()) == [".lock", "inode"]
 
 
-def test_the_owner_reaches_the_server_and_tells_its_start(tmp_path, monkeypatch):
+def test_the_signature_reaches_the_server(tmp_path, monkeypatch):
     flushed = []
-    monkeypatch.setattr(os, "fsync", lambda file: flushed.append(os.pread(file, 1000, 0).decode()))
-    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setattr(os, "fsync", lambda file: flushed.append(os.pread(file, 1000, 0)))
     FolderLock(tmp_path).close()
-    assert "an earlier start" in refusal(tmp_path, monkeypatch, *flushed, RESTART_COUNT="1")
+    assert flushed == [(tmp_path / ".lock").read_bytes()]
+
+
+def test_a_file_of_the_user_is_no_lock(tmp_path):
+    (tmp_path / ".lock").write_text("my own")
+    with pytest.raises(ConfigError, match="is not a lock of ours; move it"):
+        FolderLock(tmp_path)
+    assert (tmp_path / ".lock").read_text() == "my own"
+
+
+def test_the_file_of_another_user_is_replaced(tmp_path, monkeypatch):
+    def guarded(path, flags, *mode):
+        if Path(path).name == ".lock" and flags & os.O_RDWR:
+            raise PermissionError(errno.EACCES, "denied")
+        return real(path, flags, *mode)
+
+    (tmp_path / ".lock").write_text("Slurm job 2 on host n2")
+    real = os.open
+    monkeypatch.setattr(os, "open", guarded)
+    with closing(FolderLock(tmp_path)):
+        save(tmp_path, 1)
+    assert "Slurm job 2 " not in (tmp_path / ".lock").read_text()
+
+
+def run_job(folder, **variables):
+    """Let another process take the lock and end, and return its complaint."""
+    command, environ = (sys.executable, "-c", HOLD, folder), os.environ | variables
+    done = subprocess.run(command, input="", env=environ, capture_output=True, text=True)
+    return done.stderr
+
+
+def saved(folder):
+    return sorted(one.name for one in (folder / "checkpoints").iterdir())
 
 
 def save(folder, step):
@@ -139,41 +182,107 @@ def save(folder, step):
 
 
 @pytest.mark.medium
-def test_a_second_job_is_still_refused_after_several_saves(tmp_path, caplog):
+def test_a_second_job_is_still_refused_after_saves_a_copy_and_a_second_user(tmp_path):
     with closing(FolderLock(tmp_path)):
-        for step in range(3):
-            save(tmp_path, step)
-        command = sys.executable, "-c", HOLD, tmp_path
-        second = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True)
-    assert "is in use by" in second.stderr
-    assert not caplog.messages
+        FolderLock(tmp_path).close()
+        folder_lock.refuse_if_held(tmp_path)
+        assert "is in use by" in run_job(tmp_path)
+        (tmp_path / ".lock").read_bytes()
+        save(tmp_path, 1)
+        assert "is in use by" in run_job(tmp_path)
+
+
+@pytest.mark.medium
+def test_a_probe_names_the_holder_and_writes_nothing(tmp_path, other):
+    with pytest.raises(ConfigError, match="in use by Slurm job 4711"):
+        folder_lock.refuse_if_held(tmp_path)
+    folder_lock.refuse_if_held(tmp_path, ".lock-3")
+    assert [one.name for one in tmp_path.iterdir()] == [".lock"]
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
-def test_a_job_notices_that_another_has_taken_its_folder_and_saves(tmp_path, caplog, is_deleted):
-    partial = tmp_path / "checkpoints/.step-00000009-other.tmp"
+def test_a_job_that_notices_another_in_its_folder_stops(tmp_path, is_deleted):
+    partial = tmp_path / f"checkpoints/.step-00000009-{'a' * 32}.tmp"
     with closing(FolderLock(tmp_path)):
         if is_deleted:
             (tmp_path / ".lock").unlink()
         save(tmp_path, 1)
-        assert not caplog.messages
+        if is_deleted:
+            (tmp_path / ".lock").unlink()
         (tmp_path / ".lock").write_text("Slurm job 2 on host n2\n\n0\nn2")
         partial.mkdir()
         for step in 2, 3:
-            save(tmp_path, step)
-    (warning,) = caplog.messages
-    rival = "another job" if is_deleted else "Slurm job 2 on host n2"
-    assert f"{rival} has also taken {tmp_path}" in warning
-    assert (tmp_path / "checkpoints/step-00000003").exists()
-    assert partial.exists()
+            with pytest.raises(ConfigError, match=f"Slurm job 2 on host n2 has taken {tmp_path},"):
+                save(tmp_path, step)
+            (tmp_path / ".lock").unlink(missing_ok=True)
+    assert saved(tmp_path) == [partial.name, "step-00000001"]
 
 
-def test_a_folder_that_this_process_has_deleted_and_taken_again_has_no_rival(tmp_path, caplog):
+@pytest.mark.medium
+def test_an_earlier_start_cannot_commit_the_save_that_it_has_begun(tmp_path, monkeypatch):
+    def write(path):
+        path.write_bytes(b"late")
+        assert not run_job(tmp_path, SLURM_RESTART_COUNT="1")
+
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    with closing(FolderLock(tmp_path)):
+        save(tmp_path, 1)
+        with pytest.raises(ConfigError, match="saves nothing more there; that is a later start"):
+            Checkpoints(tmp_path / "checkpoints", SerialCommunicator()).save(2, {}, {"a": write})
+    assert saved(tmp_path) == ["step-00000001"]
+    with pytest.raises(ConfigError, match="a later start"):
+        FolderLock(tmp_path)
+
+
+@pytest.mark.parametrize("has_rival", [False, True])
+def test_a_lock_that_nfs_4_has_lost_is_taken_again_or_noticed(tmp_path, monkeypatch, has_rival):
+    """Its descriptor then fails until the file is opened anew."""
+
+    def read(*arguments):
+        if len(opened) == 1:
+            raise OSError(errno.EIO, "lost")
+        return real_read(*arguments)
+
+    opened, real_open, real_read = [], os.open, os.pread
+    FailingFiles(monkeypatch, tmp_path)
+    monkeypatch.setattr(os, "open", lambda *one: opened.append(one) or real_open(*one))
+    with closing(FolderLock(tmp_path)):
+        monkeypatch.setattr(os, "pread", read)
+        if has_rival:
+            (tmp_path / ".lock").write_text("Slurm job 2 on host n2")
+            with pytest.raises(ConfigError, match="Slurm job 2 on host n2 has taken"):
+                folder_lock.check_held(tmp_path)
+        else:
+            folder_lock.check_held(tmp_path)
+    assert [Path(one[0]).name for one in opened] == [".lock"] * 2
+
+
+def test_an_error_is_not_taken_for_a_lock_that_still_holds(tmp_path, monkeypatch):
+    files = FailingFiles(monkeypatch, tmp_path)
+    with closing(FolderLock(tmp_path)):
+        files.fail(name=".lock")
+        with pytest.raises(DataError, match="Input/output error"):
+            folder_lock.check_held(tmp_path)
+
+
+def test_a_process_that_follows_a_lock_stops_too(tmp_path):
+    with closing(FolderLock(tmp_path)):
+        token = folder_lock.token(tmp_path / "checkpoints")
+    assert not folder_lock.token(tmp_path)
+    with closing(folder_lock.follow(token)), closing(folder_lock.follow("")):
+        save(tmp_path, 1)
+        (tmp_path / ".lock").write_text("Slurm job 2 on host n2")
+        with pytest.raises(ConfigError, match="has taken"):
+            save(tmp_path, 2)
+    assert saved(tmp_path) == ["step-00000001"]
+
+
+def test_a_folder_that_this_process_has_deleted_and_taken_again_has_no_rival(tmp_path):
     with closing(FolderLock(tmp_path)):
         (tmp_path / ".lock").unlink()
         with closing(FolderLock(tmp_path)):
             save(tmp_path, 1)
-    assert not caplog.messages
+    assert saved(tmp_path) == ["step-00000001"]
 
 
 def test_a_save_succeeds_if_another_job_removes_it_at_once(tmp_path, monkeypatch):
@@ -193,7 +302,7 @@ def clock(tmp_path, monkeypatch):
     def busy(*_):
         raise OSError(errno.EAGAIN, "busy")
 
-    clock = FakeClock(monkeypatch, folder_lock, _save_lock)
+    clock = FakeClock(monkeypatch, folder_lock)
     monkeypatch.setattr(folder_lock, "Stopwatch", lambda **_: SimpleNamespace(read=clock.monotonic))
     monkeypatch.setattr(fcntl, "lockf", busy)
     monkeypatch.setenv("SLURM_JOB_ID", "7")
@@ -209,27 +318,16 @@ def test_a_job_waits_two_minutes_for_its_own_lock_only(tmp_path, clock, job, sec
     assert clock.now == seconds
 
 
-@pytest.mark.parametrize(("job", "stop", "seconds"), [(8, 0, 60), (8, 15, 10), (7, 0, 0)])
-def test_a_save_waits_less_after_a_signal_and_not_for_an_earlier_start(
-    tmp_path, monkeypatch, clock, job, stop, seconds
-):
-    monkeypatch.setattr(_save_lock, "stop_signal", lambda: stop)
-    (tmp_path / ".lock").write_text(f"Slurm job {job} on host a\n\n1")
-    for _ in range(2):
-        with _save_lock.locked_for_save(tmp_path, lambda _: None) as holder:
-            assert holder == f"Slurm job {job} on host a"
-        assert clock.now == pytest.approx(seconds, abs=0.11)
-
-
-def test_a_file_system_without_locks_refuses_nothing(tmp_path, monkeypatch):
+def test_a_file_system_without_locks_has_the_signature(tmp_path, monkeypatch):
     def unsupported(*_):
         raise OSError(errno.ENOLCK, "no locks")
 
     monkeypatch.setattr(fcntl, "lockf", unsupported)
-    with pytest.warns(UserWarning, match=r"without locks \(no locks\)"):
-        FolderLock(tmp_path).close()
-    with _save_lock.locked_for_save(tmp_path, pytest.fail) as holder:
-        assert holder == ""
+    with closing(FolderLock(tmp_path)):
+        save(tmp_path, 1)
+        (tmp_path / ".lock").write_text("Slurm job 2 on host n2")
+        with pytest.raises(ConfigError, match="has taken"):
+            save(tmp_path, 2)
 
 
 @pytest.mark.parametrize(
@@ -242,7 +340,7 @@ def test_a_lock_names_its_job_and_its_host(tmp_path, monkeypatch, variable, job)
     monkeypatch.setenv("SLURM_RESTART_COUNT", "3")
     monkeypatch.setenv("SLURMD_NODENAME", "n5")
     FolderLock(tmp_path).close()
-    owner, _, restarts, node = (tmp_path / ".lock").read_text().split("\n")
+    owner, _, restarts, node, _ = (tmp_path / ".lock").read_text().split("\n")
     assert (owner, restarts, node) == (f"{job} 41 on host {platform.node()}", "3", "n5")
 
 
@@ -252,8 +350,11 @@ def test_the_locks_of_one_process_are_kept_apart(tmp_path):
         folder.mkdir()
     locks = [FolderLock(folder) for folder in folders]
     (tmp_path / "b/.lock").write_text("Slurm job 2 on host n2")
-    assert [folder_lock.notice_other_jobs(one) for one in folders] == [False, True, False]
+    for folder in folders[::2]:
+        folder_lock.check_held(folder)
+    with pytest.raises(ConfigError, match="has taken"):
+        folder_lock.check_held(folders[1])
     locks[1].close()
-    assert [folder_lock.is_held_here(one) for one in folders] == [True, False, True]
+    assert [bool(folder_lock.token(one)) for one in folders] == [True, False, True]
     for lock in locks:
         lock.close()

@@ -15,7 +15,7 @@ from paropt_hpc.torch.periodic_sync.guards import finiteness
 from paropt_hpc.torch.periodic_sync.replica import Replica
 from paropt_hpc.torch.periodic_sync.replica_group import FOLLOWER, ReplicaGroup
 from paropt_hpc.torch.periodic_sync.rounds import Rounds
-from paropt_hpc.torch.periodic_sync.state import folder
+from paropt_hpc.torch.periodic_sync.state import files
 from paropt_hpc.torch.periodic_sync.state.record import Records
 from paropt_hpc.torch.periodic_sync.trees import converted
 
@@ -86,7 +86,7 @@ class Fitness:
 
         try:
             state = self._records.optimizers.collect()
-            folder.round_trip(converted(state, Tensor, first_of_its_kind))
+            files.round_trip(converted(state, Tensor, first_of_its_kind))
         except (OSError, MemoryError):  # no property of the optimizer
             return
         except Exception as error:  # any code of the optimizer may fail

@@ -1,6 +1,5 @@
-"""The model in a record. A large frozen base stands there as checksums only."""
+"""The model in a record. A large frozen base may stand there as checksums only."""
 
-import logging
 from typing import Any
 
 import torch
@@ -13,8 +12,6 @@ from paropt_hpc.torch import _private
 from paropt_hpc.torch.periodic_sync.replica import Replica
 from paropt_hpc.torch.periodic_sync.tensors import checksums, local
 from paropt_hpc.torch.periodic_sync.trees import converted
-
-_log = logging.getLogger(__name__)
 
 
 def named_parameters(layer: nn.Module, prefix: str = "") -> dict[str, Tensor]:
@@ -49,8 +46,11 @@ class ModelState:
         Checksums at the start of the frozen parameters that are saved only if they have changed.
     """
 
+    _stores_frozen = False
+
     def __init__(self, replica: Replica, save_frozen: bool | None) -> None:
         self._replica = replica
+        self._stores_frozen = save_frozen is not False
         frozen = set(replica.frozen().values())
         if save_frozen is None:
             save_frozen = sum(map(torch.numel, frozen)) <= 2 * sum(map(torch.numel, replica.params))
@@ -59,10 +59,16 @@ class ModelState:
         base = {} if save_frozen else self._frozen | self._companions()
         self.base = _checksums(base)
 
-    def collect(self) -> dict[str, Any]:
-        """Return this rank's tensors, without copies."""
+    def frozen(self) -> dict[str, Tensor]:
+        """Return this rank's frozen tensors, unless the user wants them left out; no copies."""
+        names = {*self._frozen, *self._companions()} if self._stores_frozen else ()
+        present = self._present().items()
+        return {name: local(one) for name, one in present if name in names and torch.is_tensor(one)}
+
+    def collect(self, *, with_frozen: bool = False) -> dict[str, Any]:
+        """Return this rank's tensors, without copies; `with_frozen`, also all of `frozen`."""
         model = converted(self._present(), DTensor, local)
-        same = _matching(self.base, model)
+        same = {} if with_frozen and self._stores_frozen else _matching(self.base, model)
         for name in same:
             del model[name]
         return {
@@ -91,10 +97,10 @@ class ModelState:
                 "PeriodicSync(..., save_frozen=True)"
             )
         if absent:
-            _log.warning(
-                "frozen parameters such as %s keep their values; to read them from this "
-                "checkpoint use sync.load(folder), or PeriodicSync(..., save_frozen=True)",
-                min(absent),
+            raise DataError(
+                f"the state lacks the frozen parameter {min(absent)}, and cannot tell whether it "
+                "has changed; read its folder by sync.load(folder), or create "
+                "PeriodicSync(..., save_frozen=True)"
             )
 
     def restore(self, record: dict[str, Any]) -> None:

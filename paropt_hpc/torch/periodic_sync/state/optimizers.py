@@ -34,7 +34,7 @@ class OptimizerState:
         """Return the state of all optimizers, without copies of tensors."""
         found: dict[str, Any] = {"state": {}, "param_groups": [], "others": []}
         for optimizer, params in self._named():
-            own = _state_of(optimizer)
+            own = state_of(optimizer)
             if not _has_usual_form(own, len(params)):
                 found["param_groups"] += [{"params": one} for one in _groups(optimizer, params)]
                 found["others"].append({"whole": _portable(own, params)})
@@ -81,7 +81,7 @@ class OptimizerState:
                 if name in saved["state"]:
                     shard = functools.partial(sharded_like, like=param)
                     own["state"][number] = converted(saved["state"][name], Tensor, shard)
-            usual = _has_usual_form(_state_of(optimizer), len(params))
+            usual = _has_usual_form(state_of(optimizer), len(params))
             target = optimizer if usual else innermost(optimizer)  # frameworks saved that alone
             target.load_state_dict(own)
             for number, param in enumerate(params.values()):
@@ -89,7 +89,7 @@ class OptimizerState:
 
     def are_sharded(self) -> bool:
         """Return whether a rank has the state of some parameters only."""
-        return any(map(_is_zero, self._replica.optimizers))
+        return any(map(is_zero, self._replica.optimizers))
 
     @functools.cached_property
     def slots(self) -> dict[str, dict[str, Any]]:
@@ -121,13 +121,14 @@ class OptimizerState:
         return found
 
 
-def _is_zero(optimizer: Optimizer) -> bool:
+def is_zero(optimizer: object) -> bool:
+    """Return whether it is a ``ZeroRedundancyOptimizer``."""
     return hasattr(optimizer, "consolidate_state_dict") and hasattr(optimizer, "optim")
 
 
-def _state_of(optimizer: Any) -> Any:
+def state_of(optimizer: Any) -> Any:
     """Return the ``state_dict``; of a ``ZeroRedundancyOptimizer``, with this rank's share."""
-    if not _is_zero(optimizer):
+    if not is_zero(optimizer):
         return optimizer.state_dict()
     params = (param for group in optimizer.param_groups for param in group["params"])
     states = optimizer.optim.state

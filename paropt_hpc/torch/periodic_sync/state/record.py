@@ -64,10 +64,10 @@ class Records:
             arguments,
         )
 
-    def collect(self, steps: int, *, lasting: bool) -> Record:
+    def collect(self, steps: int, *, lasting: bool, with_frozen: bool = False) -> Record:
         """Return the record of this rank; if `lasting`, one that further steps do not change."""
         exchange = self._rounds and outer.collect(self._rounds, lasting=lasting)
-        own = self.model.collect() | {"optimizer": self.optimizers.collect()}
+        own = self.model.collect(with_frozen=with_frozen) | {"optimizer": self.optimizers.collect()}
         own = _copied(own) if lasting else own
         return own | {"steps": steps, "roles": list(self._group.roles), "outer": exchange}
 

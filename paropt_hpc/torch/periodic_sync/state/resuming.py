@@ -3,63 +3,63 @@
 import copy
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
+from typing import Any
 
 import torch
+from torch import nn
 from torch.distributed.checkpoint.stateful import Stateful
 
 from paropt_hpc.checkpointing.fates import Fates, warn_of_copies
 from paropt_hpc.comm import Communicator
-from paropt_hpc.errors import ConfigError, DataError, on_every_rank
+from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.torch import _generators
 from paropt_hpc.torch._averagers import Objects, of_averagers
-from paropt_hpc.torch._checksums import verify_together
-from paropt_hpc.torch.periodic_sync.state import folder
+from paropt_hpc.torch.periodic_sync.state.folder import RecordFolder
+from paropt_hpc.torch.periodic_sync.state.optimizers import is_zero, state_of
 from paropt_hpc.torch.periodic_sync.state.record import Record, Records
+from paropt_hpc.torch.periodic_sync.state.saved import Saved
+from paropt_hpc.torch.periodic_sync.state.sharing import Tensors, is_plain
 
 
 @dataclass
 class Account:
     """What a load has found and done, for a `Checkpointer` to tell the user."""
 
-    saved: folder.Saved | None = None
+    saved: Saved | None = None
     fates: Fates = field(default_factory=Fates)
 
 
 def save(
     comm: Communicator,
     records: Records,
-    path: Path,
+    folder: RecordFolder,
     steps: int,
     others: Mapping[str, Stateful],
-    replaced: Record | None = None,
 ) -> None:
-    """Write a checkpoint, with some entries of the record `replaced`; collective."""
+    """Write a checkpoint; collective."""
+    if folder.has_other_arguments(steps):
+        raise folder.stale_result()
     with comm.raise_on_all_ranks():
         check_stateful(others)
-        record = records.collect(steps, lasting=False) | (replaced or {})
+        record = records.collect(steps, lasting=False, with_frozen=True)
         record |= extras(others, records.device)
-    folder.write(comm, path, record)
+        frozen = frozen_in(records) | frozen_among(others)
+    folder.write_record(record, frozen)
 
 
 def load(
     comm: Communicator,
     records: Records,
-    path: Path,
+    path: object,
     others: Mapping[str, Stateful],
-    saved: folder.Saved | None = None,
+    saved: Saved,
     account: Account | None = None,
-) -> int | None:
-    """Restore a checkpoint and return its steps, None if there is none; collective.
+) -> int:
+    """Restore a checkpoint and return its steps; collective.
 
-    Nothing changes until every rank has read and checked its records. `saved` is the result of
-    `find`, if the caller has it. An `account` is filled in, in place of a warning.
+    Nothing changes until every rank has read and checked its records. An `account` is filled in, in
+    place of a warning.
     """
-    with comm.raise_on_all_ranks():
-        check_stateful(others)
-    saved = saved or find(comm, path)
-    if saved is None:
-        return None
     same = saved.roles == records.roles
     with comm.raise_on_all_ranks():
         ranks, total = records.sources(saved.roles)
@@ -71,14 +71,16 @@ def load(
             for rank in range(len(saved.roles)):  # each has the state of some parameters
                 states = saved.read(rank)["optimizer"]["state"]
                 own["optimizer"]["state"] = states | own["optimizer"]["state"]
-    states = own.get("others", {})
+        states = own.get("others", {})
+        if not same:
+            join_shares(saved, states, others)
     fates = account.fates if account else Fates()
     objects = Objects(comm, len(saved.roles), saved.read, others, fates)
     states |= objects.with_new_generators(states)
+    if not same:
+        objects.name_unlike_values()
     if account:
         account.saved = saved
-        if not same:
-            objects.name_unlike_values()
         if not same and total > 1:
             fates.averaged.add("the model of PeriodicSync")
             fates.taken.add("the optimizers of PeriodicSync")
@@ -97,27 +99,38 @@ def load(
     return int(own["steps"])
 
 
-def find(comm: Communicator, path: Path) -> folder.Saved | None:
-    """Return the checkpoint that all ranks see, or raise DataError if it is damaged; collective."""
-    with comm.raise_on_all_ranks():
-        if path.is_file():
-            raise DataError(f"{path} is a file; name a folder for the checkpoints")
-        saved = folder.find(path)
-    if len(set(comm.gather_texts(saved.name if saved else ""))) > 1:
-        raise on_every_rank(
-            DataError(
-                f"the ranks find different checkpoints in {path}, or some none; use a shared folder"
-            )
-        )
-    if saved:
-        verify_together(comm, saved.files)
-    return saved
+def frozen_in(records: Records) -> Tensors:
+    """Return the frozen tensors of a `PeriodicSync`, by their places in a record."""
+    return {("model", name): one for name, one in records.model.frozen().items()}
+
+
+def frozen_among(others: Mapping[str, Stateful]) -> Tensors:
+    """Return the frozen parameters of the caller's models, by their places in a record."""
+    found: Tensors = {}
+    for name, model in others.items():
+        params = model.parameters() if isinstance(model, nn.Module) else ()
+        if addresses := {
+            one.data_ptr() for one in params if is_plain(one) and not one.requires_grad
+        }:
+            for key, one in model.state_dict().items():
+                if is_plain(one) and one.data_ptr() in addresses:
+                    found["others", name, key] = one
+    return found
+
+
+def join_shares(saved: Saved, states: dict[str, Any], others: Mapping[str, Stateful]) -> None:
+    """Complete the `states` of ZeRO's optimizers, of which each saved rank had a share; local."""
+    names = [name for name, one in others.items() if is_zero(one)]
+    for rank in range(len(saved.roles)) if names else ():
+        shares = saved.read(rank).get("others", {})
+        for name in shares.keys() & names:
+            states[name]["state"] = shares[name]["state"] | states[name]["state"]
 
 
 def extras(others: Mapping[str, Stateful], device: torch.device) -> Record:
     """Return the entries of a record for the caller's objects and the random numbers."""
     random = _generators.collect(device)
-    return {"others": {name: one.state_dict() for name, one in others.items()}, "random": random}
+    return {"others": {name: state_of(one) for name, one in others.items()}, "random": random}
 
 
 def restore_extras(own: Record, others: Mapping[str, Stateful], device: torch.device) -> None:

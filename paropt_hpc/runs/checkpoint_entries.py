@@ -1,0 +1,135 @@
+"""The checkpoints among the entries of a folder, and their removal; all is local.
+
+A name proves nothing, since users and other libraries also write folders such as ``step-00000100``.
+So the content decides what is ours, and a removal spares any file that we have not written.
+"""
+
+import json
+import re
+import shutil
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from typing import Any, NamedTuple
+from uuid import uuid4
+
+from paropt_hpc.errors import FileSystemError
+from paropt_hpc.runs import files
+from paropt_hpc.runs.file_errors import MISSING, is_dir, listing, read_if_exists, retrying
+
+MANIFEST = "manifest.json"
+OLD = ".old"  # marks a checkpoint that is being replaced
+_NAME = r"step-(\d{8,})(?:\.(\d+))?(\.old)?"
+_UNFINISHED = r"step-\d{8,}(-[0-9a-f]{32})?\.tmp"
+_PART = re.compile(r"(rank|island)-\d{5,}\.(npz|pt)")
+
+
+class Entry(NamedTuple):
+    """A checkpoint, whole or not. The newest sorts last."""
+
+    step: int
+    copy: int  # tells several of one step apart
+    is_current: bool
+    path: Path
+
+
+def named(folder: Path, prefix: str = "") -> list[Entry]:
+    """Return all that has the name of a checkpoint, by a single request."""
+    matches = ((one, re.fullmatch(prefix + _NAME, one.name)) for one in listing(folder))
+    return sorted(Entry(int(m[1]), int(m[2] or 0), not m[3], one) for one, m in matches if m)
+
+
+def entries(folder: Path, prefix: str = "") -> list[Entry]:
+    """Return our checkpoints."""
+    return [one for one in named(folder, prefix) if _is_ours(one.path)]
+
+
+def manifest_of(checkpoint: Path) -> dict[str, Any] | None:
+    """Return the manifest as it is stored; None if it is missing, damaged or not ours."""
+    try:
+        stored = json.loads(read_if_exists(checkpoint / MANIFEST) or b"")
+    except (ValueError, RecursionError):
+        return None
+    match stored:
+        case {"step": int(), "position": dict(), "files": dict()}:
+            return dict(stored)
+    return None
+
+
+def has_only_ours(checkpoint: Path) -> bool:
+    """Return whether `remove` would leave nothing of a checkpoint."""
+    return is_dir(checkpoint) and len(_own_files(checkpoint)) == len(_content(checkpoint))
+
+
+def new_entry(folder: Path, prefix: str, step: int, *, may_replace: bool) -> Entry:
+    """Return the place for a checkpoint: a free one, or that of our own earlier copy."""
+    taken = [one for one in named(folder, prefix) if one.step == step]
+    if may_replace:
+        blocked = {one.copy for one in taken if not has_only_ours(one.path)}
+        copy = next(number for number in count() if number not in blocked)
+    else:
+        copy = max((one.copy + 1 for one in taken), default=0)
+    return Entry(step, copy, True, folder / f"{prefix}step-{step:08d}{f'.{copy}' * bool(copy)}")
+
+
+def unfinished_place(folder: Path, prefix: str, step: int) -> Path:
+    """Return a new name under which a checkpoint is written.
+
+    A client of NFS remembers where a name has led, even after another has renamed the folder. So a
+    name that is used twice could lead into a finished checkpoint.
+    """
+    return folder / f".{prefix}step-{step:08d}-{uuid4().hex}.tmp"
+
+
+def remove(checkpoint: Path) -> None:
+    """Remove our files, and the folder if that empties it."""
+    # The manifest goes last, since it tells which files are ours.
+    for path in sorted(_own_files(checkpoint), key=lambda one: one.name == MANIFEST):
+        files.remove(path)
+    with suppress(FileSystemError, *MISSING):
+        retrying(checkpoint.rmdir, checkpoint, "remove")
+
+
+def remove_unfinished(folder: Path, prefix: str = "") -> None:
+    """Remove what a crash has left; only the holder of the lock may call it."""
+    for path in listing(folder):
+        if re.fullmatch(rf"\.{prefix}{_UNFINISHED}", path.name):
+            with suppress(OSError):
+                # If its writer is still alive, that must not commit half of it.
+                shutil.rmtree(path.replace(unfinished_place(folder, prefix, 0)))
+
+
+def rename(source: Path, target: Path) -> None:
+    """Rename a folder. An attempt that has ended with an error may yet have reached the server."""
+    attempts = count()
+
+    def attempt() -> None:
+        is_repeated = next(attempts)
+        try:
+            source.replace(target)
+        except FileNotFoundError:
+            if not (is_repeated and is_dir(target)):
+                raise
+
+    retrying(attempt, target, "write")
+
+
+def _content(checkpoint: Path) -> list[Path]:
+    """NFS renames a file that is removed while it is open."""
+    return [one for one in listing(checkpoint) if not one.name.startswith(".nfs")]
+
+
+def _is_ours(checkpoint: Path) -> bool:
+    """Take an empty one for damaged: a purge of scratch space leaves only folders."""
+    content = _content(checkpoint)
+    if any(_PART.fullmatch(one.name) for one in content):
+        return True
+    return manifest_of(checkpoint) is not None if content else is_dir(checkpoint)
+
+
+def _own_files(checkpoint: Path) -> list[Path]:
+    content, manifest = _content(checkpoint), manifest_of(checkpoint)
+    names = {one.name for one in content if _PART.fullmatch(one.name)}
+    if names or manifest:
+        names |= {MANIFEST, *(manifest["files"] if manifest else ())}
+    return [one for one in content if one.name in names]
