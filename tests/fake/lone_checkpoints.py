@@ -17,10 +17,10 @@ def alone(folder):
     return closing(Checkpointer(folder, Averager(SerialCommunicator())))
 
 
-def save_as_ranks(folder, states, *, averagers=0):
+def save_as_ranks(folder, states):
     """Write the checkpoint of as many ranks as there are states, from a single process."""
     comm = SerialCommunicator()
-    run = {"run": described(list(Run(1, len(states), averagers, False)), "run")}
+    run = {"run": described(list(Run(1, len(states), 0, False)), "run")}
     parts = {}
     for rank, state in enumerate(states):
         own = SimpleNamespace(rank=rank, node_ranks=[0], gather_texts=lambda _: [""])

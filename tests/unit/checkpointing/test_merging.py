@@ -25,12 +25,9 @@ def named(keys):
 
 def test_the_mean_counts_each_rank_also_if_some_are_equal(tmp_path):
     field = np.arange(70_000.0)  # longer than one block
-    save_as_ranks(
-        tmp_path,
-        [[factor * field, np.full(2, factor * 1j)] for factor in (1, 8, 8, 3, 8)],
-        averagers=1,
-    )
-    real, imaginary = restored(tmp_path, [0 * field, np.zeros(2, complex)])
+    states = [[factor * field, np.full(2, factor * 1j), np.ones(1)] for factor in (1, 8, 8, 3, 8)]
+    save_as_ranks(tmp_path, states)
+    real, imaginary, _ = restored(tmp_path, [0 * field, np.zeros(2, complex), np.zeros(1)])
     np.testing.assert_allclose(real, 5.6 * field)
     np.testing.assert_allclose(imaginary, [5.6j, 5.6j])
 
@@ -134,11 +131,11 @@ def test_any_fate_counts_and_matters_to_a_reader_unless_it_is_a_generators(fate)
 def test_the_warning_has_each_value_under_its_fate(tmp_path, caplog):
     def state(rank):
         values = {"shard": np.arange(rank + 1), "w": np.full(2, 1.0 * rank), "loss": rank + 0.5}
-        return values | {"equal": 3}
+        return values | {"equal": np.full(1, 3.0 * (rank < 8))}
 
-    save_as_ranks(tmp_path, [state(0), state(1), state(5)], averagers=1)
+    save_as_ranks(tmp_path, [state(0), state(1), state(5)])
     found = restored(tmp_path, state(8))
-    np.testing.assert_equal(found, {"shard": np.arange(9), "w": [2, 2], "loss": 0.5, "equal": 3})
+    np.testing.assert_equal(found, {"shard": range(9), "w": [2, 2], "loss": 0.5, "equal": [3]})
     assert caplog.messages[-1].splitlines()[:4] == [
         "paropt: some values do not return as 3 rank(s) have saved them:",
         "  these belonged to single ranks, and keep their new values: state['shard']",

@@ -133,7 +133,9 @@ def test_a_reader_follows_a_job_that_removes_its_checkpoint(
     with closing(Checkpointer(tmp_path, minutes=0)) as job:
         job.step([1, np.full(3, 1)])
         monkeypatch.setattr(owner, name, overtaken)
-        np.testing.assert_equal(Checkpointer(tmp_path).restore(None), [2, np.full(3, 2)])
+        found = Checkpointer(tmp_path).restore(None)
+    value = 1 if (name, action) == ("_read", "step") else 2  # a removed file stays readable
+    np.testing.assert_equal(found, [value, np.full(3, value)])
 
 
 def test_a_reader_reports_real_damage(run, tmp_path):
