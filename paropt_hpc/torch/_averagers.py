@@ -21,7 +21,7 @@ from paropt_hpc.checkpointing.reviving import revived
 from paropt_hpc.checkpointing.trees import Node, tree_of
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.torch.periodic_sync.state.optimizers import is_zero
+from paropt_hpc.torch._zero import is_zero
 
 States = dict[str, Any]  # by the name of the object
 Read = Callable[[int], Mapping[str, Any]]  # returns the record of a saved rank

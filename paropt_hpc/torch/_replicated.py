@@ -17,6 +17,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.torch import _generators
 from paropt_hpc.torch._averagers import Objects, fingerprint, of_averagers
+from paropt_hpc.torch._zero import is_zero
 from paropt_hpc.torch.compression import GradientCompression
 from paropt_hpc.torch.connection import Connection
 from paropt_hpc.torch.periodic_sync.collective import Flag
@@ -24,7 +25,6 @@ from paropt_hpc.torch.periodic_sync.guards import finiteness, watchdog
 from paropt_hpc.torch.periodic_sync.state import resuming
 from paropt_hpc.torch.periodic_sync.state.fitness import NOT_SAVED
 from paropt_hpc.torch.periodic_sync.state.folder import Folders
-from paropt_hpc.torch.periodic_sync.state.optimizers import is_zero
 from paropt_hpc.torch.periodic_sync.state.saved import Saved
 
 _log = logging.getLogger(__name__)

@@ -15,6 +15,7 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from paropt_hpc.errors import DataError
+from paropt_hpc.torch._zero import is_zero, state_of
 from paropt_hpc.torch.periodic_sync.replica import Replica
 from paropt_hpc.torch.periodic_sync.state.model import named_parameters, sharded_like
 from paropt_hpc.torch.periodic_sync.steps import innermost
@@ -119,21 +120,6 @@ class OptimizerState:
                 names[param] += "#"
             found.append((optimizer, own))
         return found
-
-
-def is_zero(optimizer: object) -> bool:
-    """Return whether it is a ``ZeroRedundancyOptimizer``."""
-    return hasattr(optimizer, "consolidate_state_dict") and hasattr(optimizer, "optim")
-
-
-def state_of(optimizer: Any) -> Any:
-    """Return the ``state_dict``; of a ``ZeroRedundancyOptimizer``, with this rank's share."""
-    if not is_zero(optimizer):
-        return optimizer.state_dict()
-    params = (param for group in optimizer.param_groups for param in group["params"])
-    states = optimizer.optim.state
-    own = {number: states[param] for number, param in enumerate(params) if param in states}
-    return Optimizer.state_dict(optimizer) | {"state": own}
 
 
 def _has_usual_form(state: Any, params: int) -> bool:

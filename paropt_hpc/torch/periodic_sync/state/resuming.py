@@ -14,8 +14,8 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.torch import _generators
 from paropt_hpc.torch._averagers import Objects, of_averagers
+from paropt_hpc.torch._zero import is_zero, state_of
 from paropt_hpc.torch.periodic_sync.state.folder import RecordFolder
-from paropt_hpc.torch.periodic_sync.state.optimizers import is_zero, state_of
 from paropt_hpc.torch.periodic_sync.state.record import Record, Records
 from paropt_hpc.torch.periodic_sync.state.saved import Saved
 from paropt_hpc.torch.periodic_sync.state.sharing import Tensors, is_plain
