@@ -1,4 +1,4 @@
-"""Warn of mistakes in a user's loop that a `Replica` can suspect, but not prove."""
+"""Mistakes in a user's loop: a `Replica` refuses those that it can prove, and warns of others."""
 
 import logging
 import weakref
@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.errors import ConfigError
 from paropt_hpc.runs.checkpoint import flatten
 from paropt_hpc.train.strategies import Strategy
 
@@ -56,7 +57,7 @@ class UnchangedParameters:
 
 
 class SharedState:
-    """Notices replicas that take turns with one optimizer or strategy that has vectors of state."""
+    """Refuses replicas that take turns with one optimizer or strategy that has vectors of state."""
 
     # By the id of an optimizer; every strategy has one, if only an idle one.
     _last: "weakref.WeakValueDictionary[int, SharedState]" = weakref.WeakValueDictionary()
@@ -70,12 +71,11 @@ class SharedState:
         strategy, key = self._strategy, id(self._strategy.optimizer)
         last, self._last[key] = self._last.get(key, self), self
         if self._stepped and last is not self and not self._checked:
-            self._checked = last._checked = True
             part = strategy if last._strategy is strategy else strategy.optimizer
-            if any(map(np.ndim, flatten(part.state_dict()).values())) and strategy.comm.rank == 0:
-                _log.warning(
-                    "paropt: two replicas take turns with one %s, which mixes up the states of "
-                    "their models; make one for each",
-                    type(part).__name__,
+            if any(map(np.ndim, flatten(part.state_dict()).values())):
+                raise ConfigError(
+                    f"two replicas take turns with one {type(part).__name__}, which mixes up the "
+                    "states of their models; make one for each"
                 )
+            self._checked = last._checked = True
         self._stepped = True

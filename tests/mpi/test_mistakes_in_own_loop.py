@@ -3,6 +3,7 @@
 import dataclasses
 import threading
 import time
+from contextlib import nullcontext
 from copy import deepcopy
 
 import numpy as np
@@ -287,11 +288,12 @@ def test_one_exchange_for_two_models_works_like_two(comm, kind, make):
 
 
 @pytest.mark.parametrize("momentum", [0, 0.9])
-def test_one_momentum_for_two_models_gets_a_warning(comm, caplog, momentum):
+def test_one_momentum_for_two_models_is_refused(comm, momentum):
     optimizer = SGD(0.1, momentum)
-    for replica in 3 * [Replica(AllReduce(comm, optimizer), [np.zeros(3)]) for _ in range(2)]:
-        replica.step([np.ones(3)])
-    assert caplog.text.count("one SGD") == (momentum > 0 and comm.rank == 0)
+    replicas = [Replica(AllReduce(comm, optimizer), [np.zeros(3)]) for _ in range(2)]
+    with pytest.raises(ConfigError, match="one SGD") if momentum else nullcontext():
+        for replica in 3 * replicas:
+            replica.step([np.ones(3)])
 
 
 def test_an_array_on_a_gpu_is_named(comm):

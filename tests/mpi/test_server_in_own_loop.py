@@ -114,19 +114,28 @@ def test_what_cannot_be_dealt_is_refused(comm):
         ParameterServer(comm, None)
 
 
-@pytest.mark.parametrize("change", ["clamp", "rate", "between epochs"])
-def test_a_change_that_the_server_ignores_gets_one_warning(comm, caplog, change):
-    rate = [0.5]
-    strategy, replica, w = served(comm, SGD(lambda step: rate[0]))
+@pytest.mark.parametrize("change", ["clamp", "between epochs"])
+def test_a_change_that_the_server_overwrites_gets_one_warning(comm, caplog, change):
+    strategy, replica, w = served(comm, SGD(0.5))
     for _ in range(2):
         for _ in range(3 * strategy.works):
             replica.step([w - 1])
             np.minimum(w, 0.5 if change == "clamp" else 9, out=w)
-            rate[0] /= 1 + (change == "rate")
         replica.finish()
         w += change == "between epochs" and comm.rank == 0
-    text = "learning rate" if change == "rate" else "its parameters"
-    assert [text in line for line in gathered(caplog.messages)] == [True] * (comm.size > 1)
+    warnings = gathered(caplog.messages)
+    assert ["its parameters" in line for line in warnings] == [True] * (comm.size > 1)
+
+
+@pytest.mark.mpi(min_size=2)
+def test_a_rate_that_the_server_ignores_is_refused_on_all_ranks(comm):
+    rate = [0.5]
+    strategy, replica, w = served(comm, SGD(lambda step: rate[0]))
+    for _ in range(3 * strategy.works):
+        replica.step([w - 1])
+        rate[0] /= 2
+    with pytest.raises(ConfigError, match="learning rate"):
+        replica.finish()
 
 
 @pytest.mark.mpi(min_size=3)

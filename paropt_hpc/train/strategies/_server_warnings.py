@@ -1,6 +1,7 @@
 """Notice what a user's loop does that a parameter server cannot honor.
 
-Workers report their findings with their next message, so that the leader warns once for all.
+Workers report their findings with their next message, so that the leader warns once for all. A
+finding that proves a wrong result ends the phase with an error on all ranks.
 """
 
 import logging
@@ -12,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.train.optimizers import Optimizer
 from paropt_hpc.train.strategies._torch_optimizer import TorchOptimizer
@@ -20,7 +22,7 @@ _log = logging.getLogger(__name__)
 
 
 class Finding(IntFlag):
-    """The reasons for a warning."""
+    """The reasons for a warning or an error."""
 
     PARAMETERS = auto()
     SETTINGS = auto()
@@ -34,7 +36,11 @@ class Finding(IntFlag):
     LOADER = auto()
     CHECKPOINT = auto()
     OTHER_DATA = auto()
+    UNEQUAL_SETTINGS = auto()
 
+
+#: The others may be harmless, as a loop is that changes its parameters and restores them.
+REFUSED = Finding.SETTINGS | Finding.SCHEDULER | Finding.NEW_PARAMETERS
 
 _TEXTS = {
     Finding.PARAMETERS: "a worker has changed its parameters, which the server overwrites; call no "
@@ -43,6 +49,8 @@ _TEXTS = {
     Finding.SETTINGS: "a worker has changed the learning rate, another setting or the state of its "
     "optimizer, but only the server's counts; give the server the schedule (in PyTorch by "
     "scheduler=), and make other changes and load checkpoints between epochs on all ranks",
+    Finding.UNEQUAL_SETTINGS: "the optimizers of the ranks differ in their settings or state, and "
+    "only the server's counts; make changes and load checkpoints between epochs on all ranks",
     Finding.SCHEDULER: "the loop steps a scheduler that the server also steps after each update; "
     "remove scheduler.step(), or leave out scheduler= if it counts epochs",
     Finding.NEW_PARAMETERS: "the server does not train parameters that were unfrozen or added to "
@@ -87,6 +95,8 @@ class LoopWatch:
     fingerprint : (int, int) or None
         Of the parameters and settings with which this rank has begun the phase.
     """
+
+    _of_all = Finding(0)
 
     def __init__(self, optimizer: Optimizer, alone: bool) -> None:
         self._optimizer, self._alone = optimizer, alone  # a single rank honors every change
@@ -140,13 +150,22 @@ class LoopWatch:
     def compare_ranks(self, comm: Communicator, leader: int) -> None:
         """Warn of changes that only some ranks made before this phase; collective, at its end."""
         *columns, found = comm.gather_vectors([*(self.fingerprint or (-1, -1)), self.found]).T
+        self._of_all = Finding(int(np.bitwise_or.reduce(found.astype(int))))
         if comm.rank == leader:
             for column, finding in zip(
-                columns, (Finding.PARAMETERS, Finding.SETTINGS), strict=True
+                columns, (Finding.PARAMETERS, Finding.UNEQUAL_SETTINGS), strict=True
             ):
                 if len(set(column) - {-1}) > 1:
                     self.found |= finding
-            self.warn(int(np.bitwise_or.reduce(found.astype(int))))
+            self.warn(self._of_all, ends=True)
+
+    def refuse(self) -> None:
+        """Raise ConfigError for what the server has ignored; on all ranks, after a phase."""
+        refused = (self.found | self._of_all) & REFUSED
+        self.found &= ~REFUSED
+        self._of_all = Finding(0)
+        for finding in refused:
+            raise on_every_rank(ConfigError(_TEXTS[finding]))
 
     def _scheduler_steps(self) -> int | None:
         if not isinstance(self._optimizer, TorchOptimizer):
@@ -171,10 +190,10 @@ class LoopWatch:
         if self._late_gradients > min(max(2 * workers, self._gradients / 50), 20 * workers):
             self.found |= Finding.FEW_WORKERS
 
-    def warn(self, reported: int = 0) -> None:
-        """Log each finding of this rank or of a worker, once."""
+    def warn(self, reported: int = 0, *, ends: bool = False) -> None:
+        """Log each finding of this rank or of a worker once, unless the phase `ends` by it."""
         if not (self.found or reported):
             return
-        for finding in (self.found | reported) & ~self._warned:
+        for finding in (self.found | reported) & ~self._warned & ~(REFUSED if ends else Finding(0)):
             self._warned |= finding
             _log.warning("paropt: %s", _TEXTS[finding])

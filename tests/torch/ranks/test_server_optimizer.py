@@ -198,19 +198,24 @@ def test_batch_norm_gets_two_samples_and_every_rank_its_statistics():
 
 
 @pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize(
-    "text", ["its parameters", "learning rate", "also steps", "unfrozen", "state_dict"]
-)
-def test_what_the_server_cannot_honor_gets_one_warning(caplog, text):
+@pytest.mark.parametrize("text", ["its parameters", "state_dict"])
+def test_what_may_be_harmless_gets_one_warning(caplog, text):
+    script = Script(*METHODS[1])
+    replica = script.replica()
+    mistake = replica.state_dict if text == "state_dict" else script.optimizer.step
+    script.epoch(replica.step, mistake, deal=replica.batches)
+    assert [text in line for line in warnings_of(caplog)] == [True]
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("text", ["learning rate", "also steps", "unfrozen"])
+def test_what_the_server_would_ignore_is_refused_on_all_ranks(caplog, text):
     script = Script(*METHODS[1])
     replica = script.replica(per_update=text != "learning rate")
-    mistakes = {
-        "its parameters": script.optimizer.step,
-        "unfrozen": script.model.requires_grad_,
-        "state_dict": replica.state_dict,
-    }
-    script.epoch(replica.step, mistakes.get(text, script.scheduler.step), deal=replica.batches)
-    assert [text in line for line in warnings_of(caplog)] == [True]
+    mistake = script.model.requires_grad_ if text == "unfrozen" else script.scheduler.step
+    with pytest.raises(ConfigError, match=text):
+        script.epoch(replica.step, mistake, deal=replica.batches)
+    assert not warnings_of(caplog)
 
 
 @pytest.mark.mpi(min_size=2)
