@@ -6,7 +6,7 @@ import pytest
 from guest_image import CHECKOUT
 from guests import until
 
-REPLACING = f"python {CHECKOUT}/programs/replacing.py"
+SAVING = f"python {CHECKOUT}/programs/saving.py"
 HOLDING = f"python {CHECKOUT}/programs/holding.py"
 LOCKING = f"python {CHECKOUT}/programs/locking.py"
 REMEDY = "$SLURM_ARRAY_TASK_ID"
@@ -31,7 +31,7 @@ class Background:
 
 def checkpoints(n0, folder):
     """Return the number of subfolders on the server's own disk."""
-    return n0.run(f"ls /export{folder}").output.count("periodic-sync-")
+    return n0.run(f"ls /export{folder}").output.count("step-")
 
 
 @pytest.fixture
@@ -47,36 +47,34 @@ def with_local_locks(nodes, new_folder):
 
 
 @pytest.mark.parametrize("version", [4, 3])
-def test_a_second_writer_waits_for_its_turn(nodes, new_folder, version):
+def test_a_second_writer_is_refused_amid_a_save_and_a_reader_is_not(nodes, new_folder, version):
     n0, n1 = nodes
     folder = new_folder(version)
-    first = Background(n1, 1, f"{REPLACING} {folder} stall").shows("amid a save")
-    second = Background(n0, 2, f"{REPLACING} {folder} second").shows("job 1 on host n1 also saves")
-    assert REMEDY in second.log()
-    assert "saved" not in second.log()
+    first = Background(n1, 1, f"{SAVING} {folder} first stall").shows("amid a save")
+    second = n0.run(f"SLURM_JOB_ID=2 {SAVING} {folder} second", check=False)
+    assert "in use by Slurm job 1 on host n1" in second.output
+    assert n0.run(f"{SAVING} {folder}").output == "first\n"
     n0.run(f"touch {folder}.go")
     first.shows("saved stall")
-    second.shows("saved second")
-    assert n1.run(f"{REPLACING} {folder}").output == "second\n"
+    assert n0.run(f"{SAVING} {folder}").output == "stall\n"
     assert checkpoints(n0, folder) == 1
 
 
-def test_writers_that_no_lock_keeps_apart_leave_a_checkpoint(nodes, with_local_locks):
+def test_of_writers_that_no_lock_keeps_apart_only_the_later_commits(nodes, with_local_locks):
     n0, n1 = nodes
     folder = with_local_locks
-    first = Background(n1, 1, f"{REPLACING} {folder} first stall last").shows("amid a save")
-    n0.run(f"SLURM_JOB_ID=2 {REPLACING} {folder} second third; touch {folder}.go")
-    first.shows("saved last")
-    assert n0.run(f"{REPLACING} {folder}").output == "last\n"
+    first = Background(n1, 1, f"{SAVING} {folder} first stall last").shows("amid a save")
+    n0.run(f"SLURM_JOB_ID=2 {SAVING} {folder} second third; touch {folder}.go")
+    assert "saved stall" not in first.shows("refused").log()
+    assert n0.run(f"{SAVING} {folder}").output == "third\n"
     assert checkpoints(n0, folder.replace("/local", "/nfs3")) == 1
 
 
-def test_a_job_notices_that_another_node_has_taken_its_folder(nodes, with_local_locks):
+def test_a_job_stops_once_another_node_has_taken_its_folder(nodes, with_local_locks):
     n0, n1 = nodes
     first = Background(n1, 1, f"{HOLDING} {with_local_locks}").shows("holding")
     n0.run(f"SLURM_JOB_ID=2 {LOCKING} {with_local_locks} 0; touch {with_local_locks}.go")
-    first.shows("saved")
-    assert "Slurm job 2 on host n0 has also taken" in first.log()
+    assert REMEDY in first.shows("Slurm job 2 on host n0 has taken").log()
 
 
 @pytest.mark.parametrize("version", [4, 3])
@@ -89,17 +87,16 @@ def test_a_second_job_is_refused_after_several_saves(nodes, new_folder, version)
     assert first.shows("saved").log() == "holding\nsaved\n"
 
 
-def test_a_save_goes_on_while_nfs_3_keeps_the_lock_of_a_dead_node(nodes, new_folder):
+def test_a_requeued_job_takes_over_the_lock_that_nfs_3_keeps_for_a_dead_node(nodes, new_folder):
     n0, n1 = nodes
     folder = new_folder(3)
-    Background(n1, 1, f"{REPLACING} {folder} first stall").shows("amid a save")
+    Background(n1, 1, f"{SAVING} {folder} first stall").shows("amid a save")
     n1.cut_power()
-    said = n0.run(f"SLURM_JOB_ID=2 WAIT=3 {REPLACING} {folder} second third").output
-    assert said.count("Slurm job 1 on host n1 does not release the lock") == 1
-    assert n0.run(f"{REPLACING} {folder}").output == "third\n"
-    assert checkpoints(n0, folder) == 3  # both of the dead job stay
+    other = n0.run(f"SLURM_JOB_ID=2 {SAVING} {folder} second", check=False)
+    assert "in use by Slurm job 1 on host n1" in other.output
+    assert n0.run(f"{SAVING} {folder}").output == "first\n"
 
-    restart = f"SLURM_JOB_ID=1 SLURM_RESTART_COUNT=1 {REPLACING} {folder}"
-    assert f"delete {folder}/.lock" in n0.run(f"{restart} fourth").output
-    assert n0.run(f"rm {folder}/.lock; {restart} fifth").output == "saved fifth\n"
-    assert checkpoints(n0, folder) == 1
+    restart = f"SLURM_JOB_ID=1 SLURM_RESTART_COUNT=1 {SAVING} {folder} third"
+    assert n0.run(restart).output == "saved third\n"
+    assert n0.run(f"{SAVING} {folder}").output == "third\n"
+    assert ".tmp" not in n0.run(f"ls -A /export{folder}").output

@@ -32,7 +32,7 @@ def test_a_job_saves_before_its_time_limit_and_resumes(nodes, new_folder):
 
 
 def test_a_job_goes_on_after_a_loss_of_power_amid_a_save(nodes, new_folder):
-    """Meanwhile another job's lock on NFS 3 outlives the node, and its restart names the cure."""
+    """Meanwhile another job's lock on NFS 3 outlives the node, and its restart takes it over."""
     n0, n1 = nodes
     folder, locked = new_folder(4), new_folder(3)
     n1.run(f"ls /nfs3; SLURM_JOB_ID=77 setsid -f {LOCKING} {locked} 3600 > /tmp/lock 2>&1")
@@ -50,6 +50,4 @@ def test_a_job_goes_on_after_a_loss_of_power_amid_a_save(nodes, new_folder):
     assert ".tmp" not in n0.run(f"ls -A /export{folder}/runs/new").output
 
     restart = f"SLURM_JOB_ID=77 SLURM_RESTART_COUNT=1 {LOCKING} {locked} 0"
-    advice = f"delete {locked}/.lock once that node is certainly down"
-    assert advice in n0.run(restart, check=False).output
-    assert n0.run(f"rm {locked}/.lock; {restart}").output == "locked\n"
+    assert n0.run(restart).output == "locked\n"

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from paropt_hpc import Averager, Checkpointer, _nfs
 from paropt_hpc.comm import SerialCommunicator
+from paropt_hpc.errors import ConfigError
 
 checkpointer = Checkpointer(sys.argv[1], Averager(SerialCommunicator()))
 for _ in range(3):
@@ -16,5 +17,8 @@ for _ in range(3):
 print("holding", flush=True)
 while not _nfs.exists(Path(sys.argv[1]).with_suffix(".go")):
     time.sleep(0.5)
-checkpointer.save(1)
+try:
+    checkpointer.save(1)
+except ConfigError as error:
+    sys.exit(str(error))
 print("saved", flush=True)
