@@ -10,7 +10,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.settings import _assign, has_earlier_rules
+from paropt_hpc.runs.run_folder import has_earlier_rules
+from paropt_hpc.settings import _assign
 from paropt_hpc.toml_text import parse_toml
 
 __all__ = ["GUESSED", "decoded_labels", "settings_of_stored_run"]

@@ -16,7 +16,9 @@ from paropt_hpc.cluster.plugin import plugin_of_library
 from paropt_hpc.cluster.sbatch import Job, render, script_of
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.runs import write_atomically
+from paropt_hpc.runs.file_errors import exists, listing, read_if_exists
 from paropt_hpc.runs.files import writing_into
+from paropt_hpc.runs.own_files import is_ours, refuse_foreign
 
 __all__ = [
     "Partition",
@@ -198,6 +200,7 @@ def mpi_plugin() -> str:
 def write(job: Job, working_folder: Path) -> Path:
     """Write a job's script into its run folder; return its path."""
     text = render(job, working_folder)
+    refuse_foreign(job.folder, [job.script.name, job.script.with_suffix(".json").name], "--run-dir")
     with writing_into(job.folder):
         write_atomically(job.script, text)
     return job.script
@@ -214,13 +217,13 @@ def check_folder(folder: Path) -> None:
         The message names the job or the folder.
     """
     _nfs.refresh(folder)
-    resumable = any((folder / "checkpoints").glob("*"))
-    if (folder / "summary.json").exists() and not resumable:
+    resumable = listing(folder / "checkpoints")
+    if exists(folder / "summary.json") and not resumable:
         raise ConfigError(
             f"{folder} already holds the results of a run; name another --run-dir, or remove it"
         )
-    for kept in sorted(folder.glob("job*.json")):
-        about = json.loads(kept.read_text(encoding="utf-8"))
+    for kept in filter(is_ours, listing(folder, "job*.json")):
+        about = json.loads(read_if_exists(kept) or b"")
         number, cluster = about["job_id"], about.get("cluster", "")
         done = clients.ask("squeue", "--noheader", "--jobs", number, cluster=cluster)
         if done.returncode and shutil.which("squeue") and not clients.is_forgotten(done):
@@ -256,6 +259,7 @@ def submit(job: Job, script: Path) -> str:
     # Wrappers of sites print notices first.
     number, _, cluster = done.stdout.strip().rpartition("\n")[2].partition(";")
     values = {each.name: getattr(job, each.name) for each in fields(job)}
+    del values["command"], values["setup"]  # they may hold secrets, and the script has them
     values["cluster"] = cluster if _is_remote(job) else ""
     known = {name: str(value) for name, value in values.items() if value}
     text = json.dumps({"job_id": number} | known, indent=2)

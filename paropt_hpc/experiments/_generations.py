@@ -23,6 +23,7 @@ from paropt_hpc import _nfs
 from paropt_hpc.errors import ConfigError, check_format_version
 from paropt_hpc.metaheuristics import Space
 from paropt_hpc.runs import write_atomically
+from paropt_hpc.runs.file_errors import exists, listing, read_if_exists, status
 from paropt_hpc.runs.files import writing_into
 from paropt_hpc.runs.formats import Format
 from paropt_hpc.train.config import (
@@ -91,18 +92,22 @@ def pinned(config: Config, generation: int) -> dict[str, Any]:
 def of_sweep(folder: Path) -> int:
     """Return the generation that a folder records, or else that of its oldest run."""
     _nfs.refresh(folder)
-    if (path := folder / _FORMAT.name).exists():
+    if exists(path := folder / _FORMAT.name):
         record = _FORMAT.read(read_json(path), path)
         if _is_ambiguous(record):
-            return _third_or_fourth(folder.resolve(), folder.stat().st_mtime_ns)
+            return _third_or_fourth(folder.resolve(), _modified(folder))
         return _checked(record.get(RECORD), path)
-    return _of_runs(folder.resolve(), folder.stat().st_mtime_ns) if folder.is_dir() else CURRENT
+    return _of_runs(folder.resolve(), _modified(folder))
+
+
+def _modified(folder: Path) -> int:
+    return found.st_mtime_ns if (found := status(folder)) else 0
 
 
 def record_sweep(folder: Path) -> None:
     """Record the generation of a folder before a run is added to it."""
     _nfs.refresh(folder)
-    if not (path := folder / _FORMAT.name).exists() or _is_ambiguous(read_json(path)):
+    if not exists(path := folder / _FORMAT.name) or _is_ambiguous(read_json(path)):
         record = {RECORD: of_sweep(folder)}
         if _is_ambiguous(record):  # the added run would pass for one of the fourth generation
             record[_SETTLED] = True
@@ -146,8 +151,9 @@ def warn_of_open_top_k(facts: Mapping[str, Any], base: Config, space: Space) -> 
 def read_json(path: Path) -> dict[str, Any]:
     """Return the table in a file; empty if it is missing or damaged, which its owner reports."""
     _nfs.refresh(path)
-    with suppress(OSError, ValueError, TypeError):
-        return dict(json.loads(path.read_bytes()))
+    content = read_if_exists(path) or b""
+    with suppress(ValueError, TypeError):
+        return dict(json.loads(content))
     return {}
 
 
@@ -168,22 +174,23 @@ def _checked(generation: object, source: object) -> int:
 @functools.lru_cache(maxsize=1)  # each run asks, and there may be thousands
 def _of_runs(folder: Path, modified: int) -> int:
     # Copying a folder changes the times of its files, so the oldest run is that of the lowest.
-    runs = (file.parent for file in folder.glob("*seed-*/config.toml"))
+    runs = (run for run in listing(folder, "*seed-*") if exists(run / "config.toml"))
     oldest = min(map(_of_run, runs), default=CURRENT)
     return _third_or_fourth(folder, modified) if oldest == 3 else oldest
 
 
 @functools.lru_cache(maxsize=1)
 def _third_or_fourth(folder: Path, _modified: int) -> int:
-    return min(filter(None, map(_by_release, folder.glob("*seed-*"))), default=3)
+    return min(filter(None, map(_by_release, listing(folder, "*seed-*"))), default=3)
 
 
 def _by_release(run: Path) -> int | None:
     """Return 3 if a release before 0.12.0 began a run, else 4; None if nothing tells."""
     if _ADAPTIVE in read_json(run / DEFAULTS_FILE):
         return 4
-    with suppress(OSError, ValueError, KeyError):
-        compress = tomllib.loads((run / "config.toml").read_text(encoding="utf-8-sig"))["compress"]
+    text = _settings_text(run)
+    with suppress(ValueError, KeyError):
+        compress = tomllib.loads(text)["compress"]
         if compress["method"] == "scaled-topk" and "adaptive" not in compress:
             return 3
     return min((3 if release < (0, 12) else 4 for release in _releases(run)), default=None)
@@ -191,10 +198,14 @@ def _by_release(run: Path) -> int | None:
 
 def _releases(run: Path) -> Iterator[tuple[int, int]]:
     """Yield the major and minor version that has written each checkpoint."""
-    for path in run.glob("checkpoints/step-*/manifest.json"):
-        version = str(read_json(path).get("versions", {}).get("paropt-hpc"))
+    for checkpoint in listing(run / "checkpoints", "step-*"):
+        version = str(read_json(checkpoint / "manifest.json").get("versions", {}).get("paropt-hpc"))
         if match := re.match(r"(\d+)\.(\d+)", version):
             yield int(match[1]), int(match[2])
+
+
+def _settings_text(run: Path) -> str:
+    return (read_if_exists(run / "config.toml") or b"").decode("utf-8-sig", errors="replace")
 
 
 def _of_run(folder: Path) -> int:
@@ -202,6 +213,6 @@ def _of_run(folder: Path) -> int:
         return FIXED
     if any(release < (0, 7) for release in _releases(folder)):
         return 2
-    text = (folder / "config.toml").read_text(encoding="utf-8", errors="replace")
+    text = _settings_text(folder)
     lacks_key = (f'name = "{name}"' in text and key not in text for name, key in _NEW_KEYS.items())
     return 2 if any(lacks_key) else 3

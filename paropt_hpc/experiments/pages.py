@@ -11,6 +11,7 @@ from paropt_hpc.experiments.analysis import Analysis, Point, Spread
 from paropt_hpc.experiments.charts import draw
 from paropt_hpc.experiments.verdicts import verdicts
 from paropt_hpc.runs import write_atomically
+from paropt_hpc.runs.own_files import refuse_foreign
 from paropt_hpc.train.evaluation import MINIMIZED, quantity
 from paropt_hpc.train.report import data_size
 
@@ -118,6 +119,7 @@ def write_report(analysis: Analysis, folder: Path) -> list[Path]:
         verdicts=verdicts(analysis),
         plots=draw(analysis),
     )
+    refuse_foreign(folder, ["report.md", "report.html"], "--dir")
     written = []
     for name, text in (("report.md", markdown(analysis)), ("report.html", page)):
         write_atomically(folder / name, text)

@@ -53,6 +53,8 @@ class Target(Section):
         """Return whether the metrics of an epoch reach the target."""
         check_metric("target.metric", self.metric, "test_rmse" in record)
         got = record[self.metric]
+        if got is None:  # there are no test samples, or all steps were skipped
+            return False
         return bool(got <= self.value if self.metric in MINIMIZED else got >= self.value)
 
 

@@ -5,7 +5,6 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing, suppress
 from typing import Any
 
-from paropt_hpc import _nfs
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.errors import ConfigError
@@ -25,6 +24,7 @@ from paropt_hpc.metaheuristics.folder import (
     SearchFolder,
     begun_algorithm,
     resumed_algorithm,
+    sharing_lock,
     warn_of_other_objective,
 )
 from paropt_hpc.metaheuristics.objectives._failure_log import (
@@ -168,7 +168,7 @@ def search(
             if comm.rank == 0 and config.folder is not None:
                 folder = held.enter_context(closing(SearchFolder(config, facts or {})))
         if config.folder is not None:
-            _nfs.refresh(config.folder)  # all ranks write there, and have just found it missing
+            held.enter_context(sharing_lock(comm, config.folder))
         run = Run(config, comm, problem, budget, folder, observer, watch)
         ended = _schedule(run, method, objective, training)
         summary = _summary(run, ended)

@@ -59,8 +59,14 @@ def rows_of(records: Sequence[Record], space: Space) -> Rows:
 
 def broadcast_records(comm: Communicator, records: Sequence[Record]) -> list[Record]:
     """Return the records of rank 0 on all ranks; collective."""
+    return gather_records(comm, records if comm.rank == 0 else [])
+
+
+def gather_records(comm: Communicator, records: Sequence[Record]) -> list[Record]:
+    """Return the records of all ranks on all ranks; collective."""
     if comm.size == 1:
         return list(records)
-    plain = [vars(one) | {"row": one.row.tolist()} for one in records if comm.rank == 0]
-    gathered = json.loads(comm.gather_texts(json.dumps(plain))[0])
+    plain = [vars(one) | {"row": one.row.tolist()} for one in records]
+    texts = comm.gather_texts(json.dumps(plain) if plain else "")
+    gathered = (one for text in texts if text for one in json.loads(text))
     return [Record(**one | {"row": np.array(one["row"])}) for one in gathered]

@@ -11,6 +11,7 @@ import os
 import time
 from collections import deque
 from collections.abc import Collection, Sequence
+from io import FileIO
 from pathlib import Path
 
 from paropt_hpc import _nfs
@@ -20,7 +21,10 @@ from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.record import Columns, Record, latest, table_files
 from paropt_hpc.metaheuristics.spreadsheet import Dialect, parse_sheet
 from paropt_hpc.metaheuristics.table_format import Layout, Reader, read_bytes
-from paropt_hpc.runs import replacing
+from paropt_hpc.runs.file_errors import retrying, status
+from paropt_hpc.runs.files import remove, replace_file
+from paropt_hpc.runs.folder_lock import check_held
+from paropt_hpc.runs.own_files import remove_own
 
 __all__ = ["SIMULATED", "Table", "has_values", "remove_tables"]
 
@@ -72,31 +76,39 @@ class Table:
         self._write(records, drop=0, sync=sync)
 
     def _write(self, records: Sequence[Record], drop: int, sync: bool) -> None:
-        if sync:  # a user on another host may have replaced the file
-            _nfs.refresh(self.path)
-        try:
+        def attempt() -> None:
+            nonlocal drop
+            if sync:  # a user on another host may have replaced the file
+                _nfs.refresh(self.path)
             self.path.parent.mkdir(parents=True, exist_ok=True)
             with self.path.open("a+b", buffering=0) as file:
                 if drop:
                     file.truncate(file.tell() - drop)
-                before = self._before_next_row(file.fileno())
-                encode = self._layout.dialect.encode
-                lines = self.columns.lines([*self._lost(file.fileno()), *records])
-                content = before + encode(self._layout.text(lines))
-                written = os.write(file.fileno(), content)
-                if written < len(content):
-                    if file.tell() == os.fstat(file.fileno()).st_size:  # no other rank has written
-                        file.truncate(file.tell() - written)
-                    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-                self._recent += records
-                if end := content[-256:]:
-                    self._last = file.tell() - len(end), end
+                    drop = 0
+                self._add_lines(file, records)
                 if sync:
                     os.fsync(file.fileno())
+
+        check_held(self.path.parent)
+        try:  # a row that is written twice counts once
+            retrying(attempt, self.path, "write the evaluations to")
         except OSError as error:
             raise DataError(
                 f"cannot write the evaluations to {self.path}: {error.strerror}"
             ) from None
+
+    def _add_lines(self, file: FileIO, records: Sequence[Record]) -> None:
+        before = self._before_next_row(file.fileno())
+        lines = self.columns.lines([*self._lost(file.fileno()), *records])
+        content = before + self._layout.dialect.encode(self._layout.text(lines))
+        written = os.write(file.fileno(), content)
+        if written < len(content):
+            if file.tell() == os.fstat(file.fileno()).st_size:  # no other rank has written
+                file.truncate(file.tell() - written)
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        self._recent += records
+        if end := content[-256:]:
+            self._last = file.tell() - len(end), end
 
     def _lost(self, file: int) -> list[Record]:
         """Return the recent records that the file lacks, if somebody else has rewritten it."""
@@ -135,7 +147,7 @@ class Table:
 
     def _appended(self, file: Path) -> list[Record]:
         head, start = self._followed.pop(file, (b"", 0))
-        if read_bytes(file, 0, len(head)) != head or file.stat().st_size < start:
+        if read_bytes(file, 0, len(head)) != head or _size(file) < start:
             head, start = b"", 0
         if not (new := read_bytes(file, start)):
             self._followed[file] = head, start
@@ -175,12 +187,16 @@ class Table:
         text += layout.text(
             self.columns.lines([one for one in moved if one in valid or not one.failed])
         )
-        with replacing(self.path) as merged:
-            merged.write(sheet.dialect.encode(text))
+        check_held(self.path.parent)
+        replace_file(self.path, lambda merged: merged.write(sheet.dialect.encode(text)))
         self._last = 0, b""
         for file in emptied:
-            file.unlink()
+            remove(file)
         return sum(one.stage == "search" for one in valid)
+
+
+def _size(path: Path) -> int:
+    return found.st_size if (found := status(path)) else 0
 
 
 def _torn_end(reader: Reader, found: Collection[int]) -> bytes:
@@ -202,7 +218,7 @@ def _torn_end(reader: Reader, found: Collection[int]) -> bytes:
 
 def has_values(folder: Path) -> bool:
     """Return whether a folder has a table with more than failures, or one that a user has made."""
-    failures = {status.label for status in Status} - {Status.OK.label, Status.PRUNED.label}
+    failures = {one.label for one in Status} - {Status.OK.label, Status.PRUNED.label}
     for path in table_files(folder):
         content = read_bytes(path)
         head = content.partition(b"\n")[0]
@@ -217,8 +233,9 @@ def has_values(folder: Path) -> bool:
     return False
 
 
-def remove_tables(folder: Path) -> None:
-    """Remove the tables of an earlier search."""
-    LastResults(folder / "evaluations*.csv").remove()
-    for path in (*table_files(folder), folder / SIMULATED):
-        path.unlink(missing_ok=True)
+def remove_tables(folder: Path, spared: Collection[str] = ()) -> None:
+    """Remove the tables of an earlier search, except for the files of these names."""
+    names = {"evaluations.csv", *(path.name for path in table_files(folder))} - {*spared}
+    for name in names:
+        LastResults(folder / name).remove()
+    remove_own(folder, [*names, SIMULATED])

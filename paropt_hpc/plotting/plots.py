@@ -1,5 +1,6 @@
 """Plots of trainings, searches and tunings, from their run folders; need matplotlib."""
 
+import io
 import textwrap
 import warnings
 from collections.abc import Mapping
@@ -10,7 +11,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.plotting.plot_text import MISSING_GLYPH, add_fonts, legend, literal
-from paropt_hpc.runs import read_metrics, replacing
+from paropt_hpc.runs import read_metrics
+from paropt_hpc.runs.file_errors import exists, is_file
+from paropt_hpc.runs.files import replace_file
+from paropt_hpc.runs.own_files import PLOT_MARK, head, is_ours, plot_names, refuse_foreign
 
 if TYPE_CHECKING:
     from paropt_hpc.metaheuristics import Columns, Record
@@ -45,10 +49,12 @@ def plot_training(folder: Path) -> Path | None:
     key, factor, label = "test_accuracy", 100, "test accuracy, %"
     if any("test_rmse" in record for record in records):
         key, factor, label = "test_rmse", 1, "test RMSE, in the units of the label"
-    below.plot(epochs, [factor * record[key] for record in records], ".-", color="C2")
+    below.plot(
+        epochs, factor * np.array([one[key] for one in records], np.float64), ".-", color="C2"
+    )
     below.set(xlabel="epoch", ylabel=label)
     below.xaxis.get_major_locator().set_params(integer=True)
-    return _saved(figure, folder / "loss.png")
+    return _saved_in_run(figure, folder, "loss")
 
 
 def plot_losses(runs: Mapping[str, list[dict[str, Any]]], path: Path) -> Path | None:
@@ -111,7 +117,7 @@ def plot_convergence(folder: Path) -> Path | None:
     above.legend()
     below.plot(evaluations, [moment["diversity"] for moment in moments], color="tab:green")
     below.set(xlabel="evaluations", ylabel="diversity (uniform = 1)", yscale="log")
-    return _saved(figure, folder / "convergence.png")
+    return _saved_in_run(figure, folder, "convergence")
 
 
 def plot_evaluations(
@@ -159,7 +165,7 @@ def plot_evaluations(
     first.set_yscale(_scale(values[:, :2][:, -1]))
     first.legend()
     _parallel(figure.add_subplot(2, 1, 2), columns, done, best)
-    return _saved(figure, folder / "evaluations.png")
+    return _saved_in_run(figure, folder, "evaluations")
 
 
 def _name(name: str) -> str:
@@ -197,8 +203,34 @@ def _figure(width: float, height: float) -> Any:
 
 
 def _saved(figure: Any, path: Path) -> Path:
-    add_fonts(figure)
-    with replacing(path) as file, warnings.catch_warnings():
-        warnings.filterwarnings("ignore", MISSING_GLYPH)
-        figure.savefig(file, dpi=120, format="png")
+    content = _as_png(figure)
+    replace_file(path, lambda file: file.write(content))
     return path
+
+
+def _saved_in_run(figure: Any, folder: Path, plot: str) -> Path:
+    """Save a plot under its usual name, or beside a user's file of that name."""
+    content = _as_png(figure)
+    usual, other = plot_names(plot)
+    path = folder / usual
+    if exists(path) and not (is_ours(path) or _is_unmarked_plot(path, content)):
+        path = folder / other
+        refuse_foreign(folder, [other])
+    replace_file(path, lambda file: file.write(content))
+    return path
+
+
+def _as_png(figure: Any) -> bytes:
+    add_fonts(figure)
+    content = io.BytesIO()
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", MISSING_GLYPH)
+        figure.savefig(content, dpi=120, format="png", metadata=dict([PLOT_MARK]))
+    return content.getvalue()
+
+
+def _is_unmarked_plot(path: Path, new: bytes) -> bool:
+    """Know the plots of releases up to 0.16.0 by their program, size and resolution."""
+    old = head(path) if is_file(path) else b""
+    resolution = new[new.index(b"pHYs") :][:12]
+    return old[:24] == new[:24] and resolution in old and b"Software\0Matplotlib" in old

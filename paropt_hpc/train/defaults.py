@@ -27,12 +27,15 @@ from paropt_hpc import _nfs
 from paropt_hpc.compress import why_whole
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.runs import write_atomically
+from paropt_hpc.runs.checkpoint import saved_steps
+from paropt_hpc.runs.file_errors import read_if_exists
 from paropt_hpc.runs.formats import Format
 from paropt_hpc.settings import toml_value
 from paropt_hpc.train.config import DEFAULTS_FILE, Config, predates_defaults
 from paropt_hpc.train.data import Dataset
 from paropt_hpc.train.delay import ample_density, stable_gamma, stable_rate
 from paropt_hpc.train.evaluation import batches, spread_rows
+from paropt_hpc.train.stored_run import is_finished
 from paropt_hpc.train.strategies._speculation import SPECULATE
 from paropt_hpc.train.strategies.gossip import GossipConfig
 
@@ -58,9 +61,7 @@ class Defaults:
 
     def __init__(self, config: Config) -> None:
         folder = config.run.dir if config.run.resume else None
-        if folder is not None:
-            _nfs.refresh(Path(folder))
-        self._begun = folder is not None and any(Path(folder).glob("checkpoints/step-*"))
+        self._begun = folder is not None and _has_begun(Path(folder))
         self._earlier = folder is not None and predates_defaults(Path(folder))
         self._given = config
         self.config = as_started(config) if self._begun else config
@@ -166,19 +167,23 @@ class Defaults:
             write_atomically(folder / DEFAULTS_FILE, text + "\n")
 
 
+def _has_begun(folder: Path) -> bool:
+    return bool(saved_steps(folder / "checkpoints")) or is_finished(folder)
+
+
 def as_started(config: Config) -> Config:
     """Return the settings with the defaults that were chosen for the run in their folder; local."""
     if config.run.dir is None:
         return config
     _nfs.refresh(path := Path(config.run.dir, DEFAULTS_FILE))
-    if not path.exists():
+    if (content := read_if_exists(path)) is None:
         return config
     _FORMAT.refuse_later(path)
     try:
-        for name, value in _FORMAT.read(json.loads(path.read_bytes()), path).items():
+        for name, value in _FORMAT.read(json.loads(content), path).items():
             if not _is_set(config, name):
                 config = _with(config, name, value)
-    except (OSError, ValueError, TypeError, AttributeError) as error:
+    except (ValueError, TypeError, AttributeError) as error:
         raise ConfigError(
             f"{path} is damaged: {error}; remove it, and resume with the settings in "
             f"{path.with_name('config.toml')}"

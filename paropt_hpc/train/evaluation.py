@@ -80,6 +80,8 @@ def describe_figures(record: Mapping[str, Any]) -> str:
     """Return the test figures of an epoch as text."""
     if "test_rmse" in record:
         return f"test RMSE {quantity(record['test_rmse'])}, R2 {record['test_r2']:.4f}"
+    if record["test_accuracy"] is None:
+        return "no test samples"
     return f"test accuracy {100 * record['test_accuracy']:.2f} %"
 
 

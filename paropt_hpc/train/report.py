@@ -69,7 +69,8 @@ def _quality(summary: Mapping[str, Any]) -> dict[str, str]:
     """Return the test figures of the task, and whether the loss has exploded."""
     texts = {"loss exploded": f"in epoch {epoch}"} if (epoch := summary.get("exploded")) else {}
     if (error := summary.get("test_rmse")) is None:
-        texts["test accuracy"] = f"{summary['test_accuracy']:.4f}"
+        accuracy = summary["test_accuracy"]
+        texts["test accuracy"] = "no test samples" if accuracy is None else f"{accuracy:.4f}"
         if (guess := summary.get("baseline_accuracy")) is not None:
             texts["accuracy of a constant guess"] = f"{guess:.4f}"
         return texts

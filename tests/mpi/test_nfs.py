@@ -1,6 +1,5 @@
 """First starts in a new folder. All ranks but rank 0 stand for other nodes."""
 
-import logging
 from pathlib import Path
 
 import numpy as np
@@ -124,12 +123,16 @@ def test_a_checkpoint_that_only_the_first_node_has_is_not_called_damaged(comm, w
 
 
 @pytest.mark.usefixtures("on_each_node")
-def test_a_search_on_each_nodes_own_disk_runs_and_warns(world, caplog):
-    found = search(60)
-    said = [one.message for one in caplog.records if one.levelno >= logging.WARNING]
-    assert 0 < rows(world) < found.nfev
-    named = [one for one in said if "runs/new is not" in one and "other nodes" in one]
-    assert len(named) == (world.rank == 0)
+def test_a_search_on_each_nodes_own_disk_keeps_all_evaluations(world):
+    assert search(60).nfev == rows(world)
+    with pytest.raises(DataError, match=NOT_SHARED):
+        search(90, resume=True)
+
+
+@pytest.mark.usefixtures("on_each_node")
+def test_a_training_on_each_nodes_own_disk_is_refused_at_its_first_save(comm):
+    with pytest.raises(DataError, match=NOT_SHARED):
+        train(comm, 1)
 
 
 @pytest.mark.usefixtures("on_nfs")

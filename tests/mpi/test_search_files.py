@@ -9,13 +9,16 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import CollectiveTimeout
 from paropt_hpc.metaheuristics import Budget, Random, Space
 from paropt_hpc.metaheuristics.config import SearchConfig
+from paropt_hpc.metaheuristics.folder import SearchFolder
 from paropt_hpc.metaheuristics.last_results import LastResults
 from paropt_hpc.metaheuristics.minimise import minimise
+from paropt_hpc.metaheuristics.objectives.programs.program import Program
 from paropt_hpc.metaheuristics.record import Columns
 from paropt_hpc.metaheuristics.table import Table
+from paropt_hpc.metaheuristics.trials import scheduler
 from paropt_hpc.metaheuristics.trials.recording import TrialTable
 from paropt_hpc.metaheuristics.trials.scheduler import run_trials
-from paropt_hpc.runs import _file_waits
+from paropt_hpc.runs import _file_waits, pauses
 from paropt_hpc.runs.pauses import Heartbeats
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3)]
@@ -73,3 +76,42 @@ def test_the_end_of_the_wait_names_the_folder(folder, monkeypatch):
     monkeypatch.setattr(_file_waits, "MAX_PAUSE", 0.02)
     with pytest.raises(CollectiveTimeout, match=f"file system of {folder}"):
         Heartbeats(folder, lambda: None, 0.01, 0.01).during(lambda: time.sleep(5))
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    ("algorithm", "owner", "name", "everywhere"),
+    [
+        ({"name": "random"}, Program, "new_folder", False),
+        ({"name": "random"}, Program, "run", True),
+        ({"name": "de", "population": 4}, Program, "new_folder", True),
+        ({"name": "de", "population": 4}, SearchFolder, "finish", False),
+    ],
+)
+def test_a_search_of_a_program_outlasts_a_pause(
+    world, folder, algorithm, owner, name, everywhere, monkeypatch
+):
+    """The pause hits one rank in its work, and `everywhere` also all that touch the folder."""
+    real, touch, sign = getattr(owner, name), pauses.touch, folder / "paused"
+
+    def paused(*arguments):
+        monkeypatch.setattr(owner, name, real)
+        sign.touch()
+        time.sleep(7)  # a rank may be silent for 5 s
+        sign.unlink()
+        return real(*arguments)
+
+    def blocked(path):
+        while everywhere and sign.exists():
+            time.sleep(0.05)
+        touch(path)
+
+    if world.rank == (owner is Program):
+        monkeypatch.setattr(owner, name, paused)
+    for module in pauses, scheduler:
+        monkeypatch.setattr(module, "touch", blocked)
+    settings = {"objective": {"command": "echo {x}"}, "space": {"x": {"low": 0.0, "high": 1.0}}}
+    settings |= {"algorithm": algorithm, "budget": {"evaluations": 8}}
+    settings["run"] = {"dir": str(folder / "run")}
+    with Communicator(world, timeout=2) as comm:
+        assert minimise(SearchConfig.model_validate(settings), comm)["evaluations"] == 8

@@ -10,7 +10,7 @@ from pathlib import Path
 from paropt_hpc import _nfs
 from paropt_hpc.cluster.supervisor.decisions import ZeroExit
 from paropt_hpc.errors import DataError
-from paropt_hpc.runs import write_atomically
+from paropt_hpc.runs import replacing
 
 __all__ = ["Notes", "notes_path"]
 
@@ -44,7 +44,8 @@ class Notes:
         names = "status", "zero_exits", "saves", "too_late"
         text = json.dumps({name: getattr(self, name) for name in names})
         try:
-            write_atomically(self.path, text)
+            with replacing(self.path) as file:  # no retries, which could outlast the time limit
+                file.write(text.encode())
         except DataError as error:
             _log.warning("%s", error)
 

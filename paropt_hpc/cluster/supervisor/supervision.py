@@ -20,8 +20,9 @@ from paropt_hpc.cluster.supervisor.history import History
 from paropt_hpc.cluster.supervisor.notes import Notes
 from paropt_hpc.cluster.supervisor.plan import Plan
 from paropt_hpc.cluster.supervisor.witness import Witness
-from paropt_hpc.errors import StoppedError
+from paropt_hpc.errors import FileSystemError, StoppedError
 from paropt_hpc.runs import StopRequest
+from paropt_hpc.runs.file_errors import retrying
 
 __all__ = ["POLL", "Supervision"]
 
@@ -201,7 +202,7 @@ class Supervision:
         if self._is_stopped_by_limit:  # which may have come after the program's end
             has_records = steps.has_records(self._plan, environ, records.folder)
             interrupted = undisturbed_at >= self._job.end and not (has_records and status == 0)
-        after = _stamp(self._result)
+        after = _stamp(self._result, waits=not interrupted)
         return Ending(
             status,
             # A signal to the program's step alone passes the witness by.
@@ -454,11 +455,14 @@ def _status(process: subprocess.Popen[bytes], seconds: float) -> int | None:
     return None
 
 
-def _stamp(file: str | None) -> tuple[int, int] | None:
-    """Return what changes when a file is written; None if it is missing or empty."""
-    with contextlib.suppress(OSError):
+def _stamp(file: str | None, *, waits: bool = True) -> tuple[int, int] | None:
+    """Return what changes when a file is written; None if it is missing or empty.
+
+    If it `waits`, a passing error of the file system is not taken for a missing file.
+    """
+    with contextlib.suppress(OSError, FileSystemError):
         if file is not None:
-            _nfs.refresh(Path(file))
-            about = Path(file).stat()
+            _nfs.refresh(path := Path(file))
+            about = retrying(path.stat, path) if waits else path.stat()
             return (about.st_ino, about.st_mtime_ns) if about.st_size else None
     return None

@@ -3,11 +3,11 @@
 The ranks of a machine append to one file. Each append is a single write of whole lines, so that
 lines stay intact. The machine of rank 0 writes ``evaluations.csv``. Other machines write files such
 as ``evaluations-8.csv`` if rank 8 is their first; these are merged when the run ends or resumes.
+Ranks that do not see the folder send their rows to rank 0 before each checkpoint.
 
 A resumed run reads finished evaluations from the table instead of repeating them.
 """
 
-import logging
 import platform
 import sys
 import time
@@ -20,8 +20,7 @@ import numpy as np
 
 from paropt_hpc import _nfs
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.network.layout import ranks_text
-from paropt_hpc.errors import DataError
+from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.metaheuristics.islands.cache import Cost
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
@@ -33,15 +32,13 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
     from_columns,
 )
 from paropt_hpc.metaheuristics.objectives.numbering import numbered
-from paropt_hpc.metaheuristics.problem import broadcast_records
+from paropt_hpc.metaheuristics.problem import broadcast_records, gather_records
 from paropt_hpc.metaheuristics.record import Columns, Record, table_files
 from paropt_hpc.metaheuristics.space import Space
 from paropt_hpc.metaheuristics.table import Table, has_values, remove_tables
-from paropt_hpc.runs._sharing import REMEDY, blind_ranks
+from paropt_hpc.runs._sharing import blind_ranks
 
 __all__ = ["EvaluationTable", "has_values", "remove_tables"]
-
-_log = logging.getLogger(__name__)
 
 _PAUSE = 0.5  # seconds between two writes of a rank
 _LONG = 0.01  # seconds; longer evaluations are written at once
@@ -123,23 +120,13 @@ class EvaluationTable:
                 records = [one for one in self._table.open() if one.stage == "search"]
                 if len(table_files(self._table.path.parent)) > 1:
                     self._table.merge()
-        if self._comm.size > 1:
-            self._warn_unless_shared(self._table.path.parent)
+        blind = blind_ranks(self._comm, self._table.path.parent) if self._comm.size > 1 else []
+        self._is_shared, self._is_blind = not blind, self._comm.rank in blind
         with self._comm.raise_on_all_ranks():
-            if leads:
+            if leads and not self._is_blind:
                 _nfs.refresh(self._table.path)  # rank 0 may have merged and removed it
                 self._table.append([])
         return broadcast_records(self._comm, records)
-
-    def _warn_unless_shared(self, folder: Path) -> None:
-        if (blind := blind_ranks(self._comm, folder)) and self._comm.rank == 0:
-            _log.warning(
-                "%s is not the same folder on rank %s, whose evaluations stay on other nodes: "
-                "they will be missing from evaluations.csv, and resuming may fail; %s",
-                folder,
-                ranks_text(tuple(blind)),
-                REMEDY,
-            )
 
     def at(
         self,
@@ -197,18 +184,30 @@ class EvaluationTable:
             If the file cannot be written.
         """
         self._written = time.perf_counter()
-        if not self._new:
+        if not self._new or self._is_blind:
             return
         self._table.append(self._new, sync=self._new[-1].seconds > _SYNC)
         self._kept += len(self._new)
         self._new.clear()
 
-    def close(self) -> int:
-        """Write the rest, and merge the files of all machines; return the number of lines."""
+    def flush_all(self) -> None:
+        """Do what `flush` does, also for the ranks that do not see the folder; collective."""
+        if not self._is_shared:
+            sent = gather_records(self._comm, self._new if self._is_blind else [])
+            if self._is_blind:
+                self._new.clear()
+            if self._comm.rank == 0:
+                self._new += sent
         with self._comm.raise_on_all_ranks():
             self.flush()
-            _nfs.refresh(self._table.path)  # if a user has replaced it, lost rows follow now
-            self._table.append([])
+
+    def close(self) -> int:
+        """Write the rest, and merge the files of all machines; return the number of lines."""
+        self.flush_all()
+        with self._comm.raise_on_all_ranks():
+            if not self._is_blind:
+                _nfs.refresh(self._table.path)  # if a user has replaced it, lost rows follow now
+                self._table.append([])
         kept, stale = self._comm.gather_vectors([self._kept, self._stale]).sum(axis=0)
         with self._comm.raise_on_all_ranks():
             if self._comm.rank == 0 and (stale or len(table_files(self._table.path.parent)) > 1):
@@ -269,7 +268,7 @@ class EvaluationTable:
         )
         if seconds > _LONG or time.perf_counter() - self._written > _PAUSE:
             # All ranks raise the error together, at the next checkpoint or at the end.
-            with suppress(DataError):
+            with suppress(DataError, ConfigError):
                 self.flush()
 
     def _nothing(self, rows: int) -> Rows:

@@ -8,7 +8,9 @@ from pydantic import BaseModel, NonNegativeInt
 
 from paropt_hpc.errors import VersionError
 from paropt_hpc.runs import write_atomically
+from paropt_hpc.runs.file_errors import read_if_exists
 from paropt_hpc.runs.formats import Format
+from paropt_hpc.runs.own_files import is_ours
 
 _log = logging.getLogger(__name__)
 _FORMAT = Format("minimize.json")
@@ -27,19 +29,19 @@ class Notes(BaseModel):
 def read_notes(folder: Path) -> Notes:
     """Return the notes in a run folder; a search can go on without them."""
     path = folder / _FORMAT.name
+    if (content := read_if_exists(path)) is None:
+        return Notes()
     try:
-        return Notes(**_FORMAT.read(json.loads(path.read_bytes()), path))
+        return Notes(**_FORMAT.read(json.loads(content), path))
     except VersionError:
         raise
-    except FileNotFoundError:
-        pass
-    except (OSError, ValueError, TypeError):
+    except (ValueError, TypeError):
         _log.warning("%s is damaged and is ignored, so nfev may lack the first generation", path)
     return Notes()
 
 
 def write_notes(folder: Path, notes: Notes) -> None:
-    """Save the notes, unless there is nothing to note or to replace."""
+    """Save the notes, unless there is nothing to note or to replace, or the file is the user's."""
     path = folder / _FORMAT.name
-    if notes != Notes() or path.exists():
+    if is_ours(path) or (notes != Notes() and not read_if_exists(path)):
         write_atomically(path, json.dumps(_FORMAT.stamped(notes.model_dump()), indent=1) + "\n")

@@ -323,7 +323,7 @@ def minimize(
                 },
             }  # fmt: skip
             guess = None if x0 is None else guess_row(space, x0, "x0")
-            outputs = outputs or known_outputs(settings)
+            given_outputs, outputs = outputs, outputs or known_outputs(settings)
             describe = partial(described, function)
             watch = Callbacks(
                 describe,
@@ -342,12 +342,14 @@ def minimize(
             point = None if guess is None else space.vectors(guess, fixed=False)
             agreed = {
                 "x0": _plain(point),
-                "outputs": outputs,
+                "outputs": given_outputs,
                 "the use of group": bool(group_ranks),
             }
             if callable(strategy) and ranks.size > 1:
                 agreed["strategy (it must draw only from rng)"] = _trial(strategy, space)
         check_agreement(ranks, agreed)
+        outputs = int(ranks.gather_scalars(outputs or 0)[0]) or None  # only rank 0 needs the folder
+        watch.doubts_outputs = outputs is None
 
         def search(among: Communicator) -> tuple[Outcome, dict[str, Any]]:
             has_groups = bool(group_ranks)

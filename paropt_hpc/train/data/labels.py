@@ -108,7 +108,7 @@ def split(
     # Programs train on all their arrays by a tiny fraction; labels that never recur are a mistake.
     meant = not regression and config.format not in TABLES and len(y) >= 2 * len(groups)
     if meant and not is_test.any():
-        text = "%s: data.test_fraction = %g leaves no test samples, so the test accuracy shows as 0"
+        text = "%s: data.test_fraction = %g leaves no test samples, so there is no test accuracy"
         _log.warning(text, config.source, config.test_fraction)
     elif is_test.all() or not is_test.any():
         raise DataError(

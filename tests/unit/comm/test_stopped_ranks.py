@@ -122,3 +122,22 @@ comm = Communicator(parent := Freezing(world), timeout=1)
     done = run_ranks(2, HEAD + source + call)
     assert done.returncode != 0
     assert text in done.stderr
+
+
+UNCAUGHT = """
+comm = Communicator(world, timeout=2)
+world.Barrier()
+if world.rank == 1:
+    os.kill(os.getpid(), signal.SIGSTOP)
+try:
+    comm.allreduce(x)
+except CollectiveTimeout as error:
+    {reaction}
+"""
+
+
+@pytest.mark.parametrize("reaction", ["raise", "raise RuntimeError('lost') from error"])
+def test_a_timeout_ends_the_job_under_plain_python(run_ranks, reaction):
+    done = run_ranks(2, HEAD + UNCAUGHT.format(reaction=reaction), aborts=False)
+    assert done.returncode
+    assert "CollectiveTimeout" in done.stderr
