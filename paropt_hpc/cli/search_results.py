@@ -15,7 +15,7 @@ from paropt_hpc.metaheuristics.folder import read_evaluations
 from paropt_hpc.plotting.fit_plot import plot_fit
 from paropt_hpc.plotting.plots import plot_convergence, plot_evaluations
 
-__all__ = ["has_result", "show_results"]
+__all__ = ["show_results"]
 
 _MAX_RANKED = 50  # variables; the importance of more takes seconds, and fits into no plot
 
@@ -32,11 +32,7 @@ def show_results(summary: Mapping[str, Any], config: SearchConfig, folder: Path)
     if "fit" in summary:
         _show_fit(summary, columns)
     shares = {}
-    is_told = summary.get("fault") in summary.get("fit", {}).get("warnings", ())
-    if has_result(summary) and not summary.get("success", True) and not is_told:
-        remedy = "paropt optimize --check shows what the objective gets and returns"
-        console.warning(f"{summary['fault']}; {remedy}")
-    elif (listed or plotted) and "fit" not in summary and columns.space.dimension <= _MAX_RANKED:
+    if (listed or plotted) and "fit" not in summary and columns.space.dimension <= _MAX_RANKED:
         shares = importance(columns, records)
     if listed:
         search_output.evaluations(columns, records, shares)
@@ -75,4 +71,5 @@ def _show_fit(summary: Mapping[str, Any], columns: Columns) -> None:
     ]
     console.table(["measured", "values", "RMS difference"], rows)
     for text in fit["warnings"]:
-        console.warning(text)
+        if text != summary.get("fault"):  # which ends the command
+            console.warning(text)

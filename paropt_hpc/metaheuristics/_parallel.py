@@ -7,7 +7,6 @@ on the number of ranks, or the result would too.
 
 import math
 from collections.abc import Sequence
-from inspect import signature
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -16,7 +15,12 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics._schedules import fitted_options
 from paropt_hpc.metaheuristics.algorithms._choices import CHOICES
 from paropt_hpc.metaheuristics.algorithms._steering import moves_to_settle
-from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, listed_names, make
+from paropt_hpc.metaheuristics.algorithms.algorithm import (
+    ALGORITHMS,
+    listed_names,
+    make,
+    parameters_of,
+)
 from paropt_hpc.metaheuristics.algorithms.shared_annealing import (
     _OWN_TRIALS,
     _TRIALS,
@@ -184,21 +188,10 @@ class Sizes(NamedTuple):
         return parallel
 
 
-def resumed_budget(stored: int | None, defaults: Sequence[int]) -> int:
-    """Return the default budget with which a run began; the first one if it began with none.
-
-    `minimize` stores a tenth less if it polishes, and a generation less if that has shown how many
-    objectives there are.
-    """
-    near = [one for one in defaults if one - one // 10 <= (stored or 0) <= one]
-    exact = [one for one in near if stored in (one, one - one // 10)]
-    return exact[0] if exact else min(near, default=defaults[0])
-
-
 def _default_population(name: str, space: Space) -> int:
     if name == CHAIN:  # in most spaces it cannot be made without the user's move
         return _TRIALS
-    default = signature(ALGORITHMS.get(name) or SAMPLERS[name]).parameters["population"].default
+    default = parameters_of(ALGORITHMS.get(name) or SAMPLERS[name])["population"].default
     if isinstance(default, int):
         return default
     if name in ALGORITHMS:

@@ -5,14 +5,14 @@ They never depend on the number of ranks, or the result would too.
 """
 
 from collections.abc import Mapping, Sequence
-from inspect import signature
 from typing import Any
 
 from paropt_hpc.metaheuristics.algorithms._steering import moves_to_settle
-from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS
+from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, parameters_of
 from paropt_hpc.metaheuristics.algorithms.shared_annealing import fitted_cycle
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.samplers.sampler import SAMPLERS
+from paropt_hpc.metaheuristics.samplers.sequences import Grid
 from paropt_hpc.metaheuristics.space import Space
 
 #: the option of each algorithm that sets the length of its schedule
@@ -33,26 +33,35 @@ def exploration(evaluations: int) -> int:
     return max(10, round(_EXPLORE * min(evaluations, FEW)))
 
 
-def scheduled_base(name: str) -> str | None:
-    """Return the algorithm of `LENGTHS` from which a user's class has its schedule, if any."""
-    kinds: dict[str, Any] = {**SAMPLERS, **ALGORITHMS}
-    if name in LENGTHS or not isinstance(kind := kinds.get(name), type):
-        return None
-    ours = (one for one in kind.__mro__ if one.__module__.startswith("paropt_hpc."))
-    base = next(ours, None)
-    if base is None or (known := getattr(base, "name", "")) not in LENGTHS:
-        return None
-    own, usual = (signature(one).parameters.get(LENGTHS[known]) for one in (kind, base))
-    return None if own and usual and own.default != usual.default else known
+def _kind(name: str) -> Any:
+    return ALGORITHMS.get(name) or SAMPLERS.get(name)
+
+
+def _base(name: str) -> str:
+    """Return the name of our algorithm from which a registered class derives; or its own name."""
+    ours = (one for one in getattr(_kind(name), "__mro__", ()) if _kind(getattr(one, "name", "")))
+    bases = [one.name for one in ours if one.__module__.startswith("paropt_hpc.")]
+    return next(iter(bases), name)
+
+
+def _decided(name: str) -> set[str]:
+    """Return the options of its base that a subclass lacks, or for which it has defaults."""
+    if _base(name) == name:
+        return set()
+    own, usual = parameters_of(_kind(name)), parameters_of(_kind(_base(name)))
+    return {key for key in usual if key not in own or own[key].default != usual[key].default}
 
 
 def open_options(names: Sequence[str], given: Mapping[str, Any]) -> set[str]:
     """Return the options of some algorithms that follow from the budget, since they are unset."""
-    unset = {LENGTHS[name] for name in names if name in LENGTHS} - {*given}
-    unset |= {_COMPANIONS[key] for key in unset & {*_COMPANIONS}} - {*given}
+    bases, decided = {*map(_base, names)}, {*given}.union(*map(_decided, names))
+    unset = {LENGTHS[name] for name in bases if name in LENGTHS} - decided
+    unset |= {_COMPANIONS[key] for key in unset & {*_COMPANIONS}} - decided
+    if bases == {"grid"}:
+        return {"points"} - decided
     # Given steps were chosen for the usual chains, and all islands share `population`.
-    of_chains = {"population", "redraw", "starts"} - {*given}  # stored runs have `redraw`
-    return unset | of_chains if unset and {*names} == {"sa"} else unset
+    of_chains = {"population", "redraw", "starts"} - decided  # stored runs have `redraw`
+    return unset | of_chains if unset and bases == {"sa"} else unset
 
 
 def fitted_options(
@@ -79,13 +88,15 @@ def fitted_options(
         # Within a number of generations, fewer members would only mean fewer evaluations.
         if (budget.generations or evaluations) * _LAST_MEMBERS >= evaluations:
             values["budget"], values["restart"] = evaluations, True
+    if evaluations and "points" in unset and (points := _grid_points(space, evaluations)):
+        values["points"] = points
     values["cycle"] = fitted_cycle(given, space, budget, islands)
     return {key: value for key, value in values.items() if key in unset}
 
 
 def own_options(name: str, names: Sequence[str], options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options of islands of one algorithm, without the schedules of the others."""
-    others = {LENGTHS.get(one) for one in names if one != name}
+    others = {LENGTHS.get(_base(one)) for one in names} - {LENGTHS.get(_base(name))}
     others |= {companion for key, companion in _COMPANIONS.items() if key in others}
     return {key: value for key, value in options.items() if key not in others}
 
@@ -94,12 +105,24 @@ def cut_short(
     names: Sequence[str], options: Mapping[str, Any], generations: int, evaluations: int
 ) -> str | None:
     """Return an algorithm whose schedule is longer than these counts of an island."""
-    for name in filter(LENGTHS.__contains__, names):
-        option = signature(ALGORITHMS.get(name) or SAMPLERS[name]).parameters[LENGTHS[name]]
-        length = options.get(option.name, option.default)
-        if length and (generations if option.name == "steps" else evaluations) < length:
-            return name
+    for name in filter(length_option, names):
+        if option := parameters_of(_kind(name)).get(length_option(name)):
+            length = options.get(option.name, option.default)
+            if length and (generations if option.name == "steps" else evaluations) < length:
+                return name
     return None
+
+
+def length_option(name: str) -> str:
+    """Return the option that sets the length of an algorithm's schedule; empty if it has none."""
+    return LENGTHS.get(_base(name), "")
+
+
+def _grid_points(space: Space, evaluations: int) -> int:
+    """Return the most values of a variable that fit into a budget; 0 if the default does."""
+    fitting = (n for n in range(Grid.points, 2, -1) if Grid(space, points=n).fits(evaluations))
+    points = next(fitting, 2)
+    return 0 if points == Grid.points else points
 
 
 def _steps(space: Space, budget: Budget, affordable: int | None) -> int:

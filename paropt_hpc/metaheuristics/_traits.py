@@ -35,11 +35,8 @@ class Traits:
     evaluations: int
     #: whether least squares can fit the objective to measurements
     refines: bool
-    #: whether it resumes a run, whose algorithm cannot change
-    is_stored: bool
     has_tolerance: bool
     allows_samplers: bool = True
-    allows_chain: bool = True
 
     @property
     def has_only_numbers(self) -> bool:
@@ -74,6 +71,11 @@ class Traits:
     def is_discrete(self) -> bool:
         """Whether any variable has finitely many values."""
         return bool(np.isfinite(self.space.levels).any())
+
+    @property
+    def has_start(self) -> bool:
+        """Whether the settings have a guess or earlier results."""
+        return "start" in self._given or bool(self.run.earlier)
 
     @property
     def has_front(self) -> bool:
@@ -134,9 +136,9 @@ class Traits:
     def suits_chain(self) -> bool:
         """Whether one chain of annealing can stand in for a population."""
         # A chain would cling to a lucky value of a noisy objective.
-        if self.objective.noisy or self._counts_generations:
+        if self.objective.noisy or self._counts_generations or self.has_tolerance:
             return False
-        return self.allows_chain and self.options <= {"start", "cycle"}
+        return self.options <= {"start", "cycle"}
 
     @property
     def must_settle(self) -> bool:

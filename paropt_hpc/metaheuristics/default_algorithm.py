@@ -1,10 +1,10 @@
-"""The table that chooses the default algorithm of a search, and the faster form of an algorithm.
+"""The table that chooses the default algorithm of a search.
 
-A new automatic search with ``run.parallel`` takes the faster form of its default. Whoever has named
-the algorithm, or has set its options, keeps it and gets a hint.
+Its first part chooses a plain algorithm, and its second part the faster form of that. The plain one
+stays where the faster one does not suit, or lacks an option that the user has set.
 
-``bench_few_evaluations.py``, ``bench_bbob.py``, ``bench_annealing.py``, ``bench_methods.py`` and
-``bench_genetic.py`` in ``benchmarks/search`` compare the candidates.
+``bench_defaults.py``, ``bench_few_evaluations.py``, ``bench_annealing.py`` and ``bench_genetic.py``
+in ``benchmarks/search`` compare the candidates.
 """
 
 from collections.abc import Callable, Iterator
@@ -43,6 +43,10 @@ def _members(search: Traits) -> Settings:
     return {"population": max(4, search.evaluations // 4)} if 0 < search.evaluations < 400 else {}
 
 
+def _fresh_members(search: Traits) -> Settings:
+    return _members(search) if search.evaluations < 4 * 32 else {}
+
+
 def _steady_members(search: Traits) -> Settings:
     return {"population": min(32, max(4, search.evaluations // 4))}
 
@@ -66,7 +70,7 @@ def _only_de_takes_options(search: Traits) -> bool:
 
 
 _AUTO = ("auto",)
-_CMA = ("cmaes", "ipop-cmaes", "sep-cmaes")
+_CMA = ("ipop-cmaes", "sep-cmaes")
 _SHORT = "there are only {s.evaluations} evaluations"
 _ASYNCHRONOUS = "the search is asynchronous"
 
@@ -93,7 +97,7 @@ _RULES = (
           "steady-ga", _SHORT + ", and a permutation", _steady_members),
     _Rule(_AUTO, lambda s: s.has_only_numbers and _can_model(s),
           "tpe-cmaes", _SHORT, lambda s: {"explore": exploration(s.evaluations)}),
-    _Rule(_AUTO, _can_model,
+    _Rule(_AUTO, lambda s: _can_model(s) and not (s.has_start and s.has_reals_and_few_choices),
           "catcma", _SHORT + ", and categories"),
     _Rule(_AUTO, lambda s: s.run.asynchronous and (s.has_front or not s.has_only_numbers),
           "steady-ga", _ASYNCHRONOUS + "{missing}"),
@@ -116,10 +120,7 @@ _RULES = (
           "ipop-cmaes", "all variables are numbers{missing}"),
 
     # Faster forms. Those that select more greedily would cling to a lucky value.
-    _Rule(("ga", "nsga2", "pso", "sa"), lambda s: s.objective.noisy, None),
-    _Rule(("ga", "sa"), lambda s: s.is_one_permutation, "shared-sa"),
-    _Rule(("sa",), lambda s: not s.has_permutation, "shared-sa"),
-    _Rule(("pso",), lambda s: s.has_only_numbers or s.has_reals_and_few_choices, "eigen-pso"),
+    _Rule(("ga", "nsga2"), lambda s: s.objective.noisy, None),
     # The integers of `box-cmaes` keep moving, so the values of a generation never agree.
     _Rule((*_CMA, "steady-cmaes", "ga", "nsga2"), lambda s: s.must_settle, None),
     # It ends by itself if the target is out of reach; restarts would not.
@@ -127,10 +128,10 @@ _RULES = (
     _Rule(_CMA, lambda s: s.has_only_numbers, "box-cmaes", options=_box_options),
     _Rule(("steady-cmaes",), lambda s: s.has_only_numbers, "steady-box-cmaes",
           options=lambda s: {"noisy": True} if s.objective.noisy else {}),
-    _Rule(("nsga2",), lambda s: not s.tuning, "nsga2", options=_front_members),
-    _Rule(("ga", "cmaes"), lambda s: s.has_reals_and_few_choices, "box-cmaes",
+    _Rule(("nsga2",), lambda s: s.run.parallel and not s.tuning, "nsga2", options=_front_members),
+    _Rule(("ga",), lambda s: s.has_reals_and_few_choices, "box-cmaes",
           options=_box_options),
-    _Rule(("ga",), lambda s: not s.has_permutation, "fresh-ga"),
+    _Rule(("ga",), lambda s: not s.has_permutation, "fresh-ga", options=_fresh_members),
 )  # fmt: skip
 
 
@@ -139,7 +140,7 @@ def _rules_for(name: str) -> Iterator[_Rule]:
 
 
 def default_algorithm(search: Traits) -> tuple[Settings, str]:
-    """Return the settings of the default without ``run.parallel``, and the reason for it."""
+    """Return the settings of the default, and the reason for it."""
     rule = next(rule for rule in _rules_for("auto") if rule.applies(search))
     missing = ""
     if search.is_short and not _can_model(search):
@@ -147,11 +148,12 @@ def default_algorithm(search: Traits) -> tuple[Settings, str]:
         missing = f" ({_SHORT.format(s=search)}: better algorithms for that need {extra})"
     options = ", ".join(sorted(search.options - {"start"}))
     reason = rule.reason.format(s=search, missing=missing, options=options)
-    return {"name": rule.choice, **rule.options(search)}, reason
+    plain = {"name": rule.choice, **rule.options(search)}
+    return _faster_form(str(rule.choice), search) or plain, reason
 
 
-def faster_form(name: str, search: Traits) -> Settings | None:
-    """Return the settings that need fewer rounds than an algorithm, if any suit the search."""
+def _faster_form(name: str, search: Traits) -> Settings | None:
+    """Return the settings that need fewer evaluations than an algorithm, if any suit the search."""
     rule = next((rule for rule in _rules_for(name) if rule.applies(search)), None)
     if rule is None or rule.choice is None:
         return None

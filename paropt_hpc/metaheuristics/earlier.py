@@ -48,7 +48,8 @@ def read_earlier(file: Path, columns: Columns) -> list[Record]:
     reader.require()
     reader.check_rest()
     rows = [row for row in reader.sheet.rows if not reader.is_remark(row)]
-    done = [row for row in rows if reader.has_result(row)]
+    # Up to 0.16.0, `minimize` has stored the value 0 for a point that it has skipped.
+    done = [row for row in rows if reader.has_result(row) and not reader.is_placeholder(row)]
     vectors = _vectors(reader, done)
     parts = zip(done, space.rows_of(vectors), space.contains(vectors), strict=True)
     records = [Record(row.line, x, _values(reader, row)) for row, x, inside in parts if all(inside)]
@@ -58,7 +59,9 @@ def read_earlier(file: Path, columns: Columns) -> list[Record]:
         len(records), file, len(done) - len(records), len(rows) - len(done),
     )  # fmt: skip
     names = (name for i, name in enumerate(reader.sheet.header) if i not in reader.places)
-    if unused := [name for name in names if name.strip() not in ("", "reports", "stage")]:
+    if unused := [
+        name for name in names if name.strip() not in ("", "reports", "stage", "violation")
+    ]:
         _log.warning("%s: no variables of this search, and not used: %s", file, ", ".join(unused))
     fixed = range(columns.point.stop, columns.values.start)
     if absent := [columns.header[i] for i in fixed if reader.places[i] is None]:

@@ -1,23 +1,30 @@
 """Runs a search from its settings, and writes the results to a folder."""
 
 import logging
-from collections.abc import Callable, Mapping
+import math
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
-from typing import Any
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.metaheuristics._doubts import (
-    warn_of_default_budget,
-    warn_of_lost_schedule,
-    warn_of_wide_bounds,
-)
-from paropt_hpc.metaheuristics._hints import warn_of_faster_form, warn_of_missed_target
 from paropt_hpc.metaheuristics._parallel import PER_VARIABLE, Sizes
-from paropt_hpc.metaheuristics._schedules import LENGTHS, cut_short, fitted_options, open_options
+from paropt_hpc.metaheuristics._running_points import report_running_points
+from paropt_hpc.metaheuristics._schedules import (
+    cut_short,
+    fitted_options,
+    length_option,
+    open_options,
+)
 from paropt_hpc.metaheuristics.algorithms._start_rule import KEEP_START
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm
+from paropt_hpc.metaheuristics.checks.search_checks import Checks
 from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.earlier import earlier_files, read_earlier
 from paropt_hpc.metaheuristics.folder import (
@@ -25,7 +32,6 @@ from paropt_hpc.metaheuristics.folder import (
     begun_algorithm,
     resumed_algorithm,
     sharing_lock,
-    warn_of_other_objective,
 )
 from paropt_hpc.metaheuristics.objectives._failure_log import (
     FAILURE_LOG,
@@ -46,6 +52,21 @@ from paropt_hpc.runs._file_waits import waiting_for_files
 from paropt_hpc.runs.pauses import outlasting_pauses
 
 __all__ = ["minimise", "sample", "search"]
+
+_REJECTIONS = 5  # points that linear constraints may reject for each call of the budget
+
+
+class Given(NamedTuple):
+    """What `minimize` passes as objects, since settings cannot hold it."""
+
+    objective: Objective
+    space: Space
+    guess: Rows | None
+    #: the user's functions and their data
+    sources: Sequence[Any] = ()
+    #: see `Columns.skips` and `Problem.rejects`
+    skips: bool = False
+    rejects: Callable[[Rows], NDArray[np.bool_]] | None = None
 
 
 def minimise(
@@ -110,7 +131,7 @@ def search(
     *,
     training: TrialObjective | None = None,
     facts: Mapping[str, Any] | None = None,
-    given: tuple[Objective, Space, Rows | None] | None = None,
+    given: Given | None = None,
     watch: Watch | None = None,
     objects: Mapping[str, Any] | None = None,
     log: FailureLog | None = None,
@@ -126,7 +147,7 @@ def search(
     resumed = config.folder if config.run.resume else None
     with waiting_for_files(comm, resumed), comm.raise_on_all_ranks():
         config = config.resolved()
-        objective, space, guess = given or (*config.objective_and_space(), None)
+        objective, space, guess = given[:3] if given else (*config.objective_and_space(), None)
         guess = config.guess(space) if guess is None else guess
         traits = config._paropt_traits(space, tolerance=getattr(watch, "has_tolerance", False))
     with waiting_for_files(comm, resumed), comm.raise_on_all_ranks():
@@ -139,70 +160,66 @@ def search(
         limit = method.limit if isinstance(method, Sampler) else None
         budget = config.limits(limit and limit + (guess is not None))
         columns = config.columns(space)
+        columns.skips = given is not None and given.skips
         files = earlier_files(config.run.earlier) if comm.rank == 0 else []
-        earlier = [record for file in files for record in read_earlier(file, columns)]
-        for file in files:
-            warn_of_other_objective(file, config)
+        tables = {file: read_earlier(file, columns) for file in files}
         measurements = getattr(getattr(objective, "function", None), "measurements", None)
         for text in measurements.guesses if measurements and comm.rank == 0 else ():
             logging.getLogger(__name__).warning("%s", text)  # before the budget is spent
-    start = _start(config, columns, guess, earlier)
-    doubts_bounds = False
-    if comm.rank == 0:
-        warn_of_faster_form(config._paropt_asked, traits)
-        doubts_bounds = warn_before_start(config, space, start)
-    earlier = broadcast_records(comm, earlier)
-    doubts_names = bool(measurements and not measurements.is_paired and not earlier)
-    # Whoever sets this limit has said how long to try.
-    doubts_names &= config.run.max_failures == type(config.run)().max_failures
-    problem = Problem(
-        columns, guess, earlier, config.avoids_repeats, given is not None, doubts_names,
-        max_known=max(MIN_KNOWN, _default_budget(config, space)),
-    )  # fmt: skip
     log = log or BriefFailureLog(f"run.max_failures = {config.run.max_failures}", comm.rank)
-    log.doubts_outputs &= not earlier
     with outlasting_pauses(config.folder, comm.timeout), ExitStack() as held:
         held.callback(FAILURE_LOG.reset, FAILURE_LOG.set(log))
         folder = None
         with waiting_for_files(comm, config.folder), comm.raise_on_all_ranks():
             if comm.rank == 0 and config.folder is not None:
                 folder = held.enter_context(closing(SearchFolder(config, facts or {})))
+                report_running_points(config.folder)  # before any evaluation replaces the notes
         if config.folder is not None:
             held.enter_context(sharing_lock(comm, config.folder))
-        run = Run(config, comm, problem, budget, folder, observer, watch)
+        checks = Checks(config, comm, columns, objective, given and given.sources)
+        checks.ranks(guess, has_dispatcher=isinstance(method, Sampler))
+        problem = _problem(config, comm, columns, guess, tables, checks, given)
+        # Whoever sets this limit has said how long to try.
+        if measurements and config.run.max_failures == type(config.run)().max_failures:
+            problem = replace(problem, doubts_names=not (measurements.is_paired or problem.earlier))
+        log.doubts_outputs &= not problem.earlier
+        run = Run(config, comm, problem, budget, folder, observer, checks, watch)
         ended = _schedule(run, method, objective, training)
+        outcome = checks.result(ended.outcome)
+        if given is None and traits.has_only_target:  # `minimize` polishes first
+            remedy = "check that it can be reached, or set budget.evaluations"
+            outcome = outcome.short_of(config.budget.target, columns.signs[0], remedy)
+        ended = ended._replace(outcome=outcome)
         summary = _summary(run, ended)
         with waiting_for_files(comm, config.folder), comm.raise_on_all_ranks():
             if folder is not None:
                 folder.write_history(ended.outcome.history)
                 folder.finish(summary)
-    if comm.rank == 0 and not doubts_bounds and ended.outcome.best_x is not None:
-        warn_of_wide_bounds(space, ended.outcome.best_x, is_start=False)
-    if comm.rank == 0 and given is None:  # `minimize` polishes first
-        warn_of_missed_target(config._paropt_asked, traits, ended.outcome)
-        if config.algorithm.is_least_squares and not config.budget.evaluations:
-            default = config.default_evaluations  # in a file, no other algorithm has one here
-            warn_of_default_budget(traits, ended.outcome, default, "budget.evaluations")
     return ended.outcome, summary
 
 
-def _start(
-    config: SearchConfig, columns: Columns, guess: Rows | None, earlier: list[Record]
-) -> Rows | None:
-    """Return the row at which a search begins, if the user has given one."""
-    if guess is not None:
-        return guess
-    if (config.algorithm.model_extra or {}).get("start") is not None:
-        with suppress(ConfigError):  # a user's algorithm may mean something else by this option
-            return config.first_row(columns.space)
-    best = columns.best(earlier) if columns.outputs == 1 else None
-    return None if best is None else best.row
-
-
-def warn_before_start(config: SearchConfig, space: Space, start: Rows | None) -> bool:
-    """Warn of bounds and algorithms that would spoil a search; return whether the bounds would."""
-    warn_of_lost_schedule(config.algorithm, space, config.limits, config.islands.count)
-    return start is not None and warn_of_wide_bounds(space, start, is_start=True)
+def _problem(
+    config: SearchConfig,
+    comm: Communicator,
+    columns: Columns,
+    guess: Rows | None,
+    tables: dict[Path, list[Record]],
+    checks: Checks,
+    given: Given | None,
+) -> Problem:
+    """Return what is known before the search, with those of the earlier results that hold."""
+    earlier, best = checks.earlier(tables)
+    space, rejects = columns.space, given and given.rejects
+    # Linear constraints cost nothing, but a model of the objective slows down with each point.
+    name = str(config.algorithm.name)
+    has_model = config.algorithm.is_sampler and not name.startswith("steady-")
+    least = 0 if has_model else PER_VARIABLE * space.dimension
+    return Problem(
+        columns, best if guess is None else guess, broadcast_records(comm, earlier),
+        config.avoids_repeats, given is not None,
+        max_known=max(MIN_KNOWN, _default_budget(config, space)), rejects=rejects,
+        max_rejected=max(least, _REJECTIONS * (config.budget.evaluations or math.inf)),
+    )  # fmt: skip
 
 
 def _default_budget(config: SearchConfig, space: Space) -> int:
@@ -226,7 +243,7 @@ def _warn_of_cut_schedule(run: Run, ended: Ended) -> None:
         fitting = outcome.evaluations - outcome.reused * is_call + run.config.repeats
         remedy = (
             f"set {'evaluations=' if is_call else 'budget.evaluations = '}{fitting}, which fits "
-            f"into this time, and leave the option {LENGTHS[name]} unset"
+            f"into this time, and leave the option {length_option(name)} unset"
         )
         logging.getLogger(__name__).warning(
             "%s ended %r before the end of its schedule, so the result may be poor; %s",

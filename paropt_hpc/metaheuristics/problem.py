@@ -1,11 +1,13 @@
 """What both schedulers need to know besides the objective and the algorithm."""
 
 import json
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 
 import numpy as np
+from numpy.typing import NDArray
 
 from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.comm import Communicator
@@ -38,6 +40,16 @@ class Problem:
     doubts_names: bool = False
     #: how many of the latest points are not evaluated again, if a variable is real
     max_known: int = MIN_KNOWN
+    #: returns which rows a linear constraint rejects; these do not spend an exact budget
+    rejects: Callable[[Rows], NDArray[np.bool_]] | None = None
+    #: how many rejected points end the search
+    max_rejected: float = math.inf
+
+    def count_rejected(self, records: Sequence[Record]) -> int:
+        """Return how many records have not spent the budget."""
+        if self.rejects is None or not records:
+            return 0
+        return int(self.rejects(rows_of(records, self.columns.space)).sum())
 
 
 def surplus(space: Space, count: int, bound: int) -> int:

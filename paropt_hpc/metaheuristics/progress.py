@@ -30,6 +30,7 @@ __all__ = [
 _PROGRESS = 0.1  # seconds between two reports
 #: values whose equality is suspicious
 MIN_EQUAL = 3
+CONSTANT = "all evaluations have the same value, so no point is better than another"
 
 
 class Moment(NamedTuple):
@@ -62,6 +63,8 @@ class Standing(NamedTuple):
     has_wrong_shapes: bool
     #: the values that show convergence, if not those of the members
     judged: Rows | None = None
+    #: by how much the best value has improved in the last generations
+    gain: float = 0.0
 
     @property
     def is_feasible(self) -> bool:
@@ -98,8 +101,8 @@ class Outcome:
     generations: int
     #: failed evaluations by cause
     failures: dict[str, int]
-    #: "evaluations", "generations", "target", "seconds", "convergence", "exhausted", or a `Watch`'s
-    #: reason; of a fit also "failures" and "no progress"
+    #: "evaluations", "generations", "target", "seconds", "convergence", "exhausted", "rejections",
+    #: or a `Watch`'s reason; of a fit also "failures" and "no progress"
     reason: str
     seconds: float
     history: list[Moment]
@@ -118,6 +121,8 @@ class Outcome:
     constant: bool = False
     #: of a search against measurements: residuals, standard errors and warnings, as plain values
     fit: dict[str, Any] | None = None
+    #: why the result cannot be trusted, although it has values
+    flaw: str | None = field(default=None, kw_only=True)
     #: for `minimize`: those of `evaluations` that have missed the constraints, without `reused`
     _paropt_infeasible: int = field(default=0, kw_only=True, repr=False, compare=False)
 
@@ -146,8 +151,15 @@ class Outcome:
                 "bounds, or start from a feasible point"
             )
         if self.constant:
-            return "all evaluations have the same value, so no point is better than another"
-        return None if self.fit is None else self.fit.get("fault")
+            return CONSTANT
+        return self.flaw or (None if self.fit is None else self.fit.get("fault"))
+
+    def short_of(self, target: float | None, sign: float, remedy: str) -> "Outcome":
+        """Return the outcome with a flaw if it has missed a target; `sign` is -1 for a maximum."""
+        if target is None or self.fault or self.front or sign * self.best_f <= sign * target:
+            return self
+        text = f"the search has ended at {self.best_f:.6g}, short of the target {target:.6g}"
+        return replace(self, flaw=f"{text}; {remedy}")
 
 
 def _is_feasible(found: Outcome | Standing) -> bool:

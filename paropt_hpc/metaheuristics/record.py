@@ -57,8 +57,8 @@ class Record:
 
     @property
     def failed(self) -> bool:
-        """Whether it has neither returned a value nor been pruned."""
-        return self.status not in (Status.OK, Status.PRUNED)
+        """Whether it has neither returned a value nor been pruned or left out."""
+        return self.status not in (Status.OK, Status.PRUNED, Status.INFEASIBLE)
 
 
 class Columns(Header):
@@ -149,11 +149,15 @@ class Columns(Header):
             line = [one.number, one.island, one.generation, *point, *fixed]
             for column, cells in self._choices.items():
                 line[self.point.start + column] = cells[int(vector[column])]
-            line += one.values or [""] * (self.values.stop - self.values.start)
+            status = Status(one.status)
+            if self.skips and any(violation := one.values[self.outputs :]):
+                line, status = [*line, *[""] * self.outputs, *violation], Status.INFEASIBLE
+            else:
+                line += one.values or [""] * (self.values.stop - self.values.start)
             if self._reports:
                 line.append(as_text(" ".join(f"{step}:{value!r}" for step, value in one.reports)))
             line += [one.stage] * self._noisy
-            yield [*line, Status(one.status).label, as_text(one.cause), _Seconds(one.seconds)]
+            yield [*line, status.label, as_text(one.cause), _Seconds(one.seconds)]
 
     def read(self, file: Path) -> list[Record]:
         """Return the records of a file; a line that a crash has truncated is skipped.

@@ -7,7 +7,7 @@ from pydantic import ConfigDict, Field
 
 from paropt_hpc._whole_numbers import as_int, takes_ints
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS
+from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, parameters_of
 from paropt_hpc.metaheuristics.algorithms.constraints import AdaptivePenalty
 from paropt_hpc.metaheuristics.objectives.config import idle_setting
 from paropt_hpc.metaheuristics.samplers.sampler import SAMPLERS
@@ -92,7 +92,7 @@ def _is_count(option: str) -> bool:
 def options_of(name: str) -> set[str]:
     """Return the options of an algorithm or a sampler; none for an unknown name."""
     kind = ALGORITHMS.get(name) or SAMPLERS.get(name)
-    return set() if kind is None else set(signature(kind).parameters)
+    return set() if kind is None else set(parameters_of(kind))
 
 
 class IslandsConfig(Section):

@@ -293,7 +293,7 @@ class Space:
         """Return the rows, within the bounds, of vectors without fixed variables; see `vectors`."""
         rows = np.array(vectors, np.float64)
         for name, variable in self._encoded.items():
-            if getattr(variable, "log", False):
+            if getattr(variable, "log", False) or getattr(variable, "asinh", False):
                 with np.errstate(divide="ignore", invalid="ignore"):
                     rows[..., self.columns[name]] = variable.encode(rows[..., self.columns[name]])
         return self.clip(rows)
@@ -338,7 +338,7 @@ class Space:
 
 
 def _is_plain(variable: Variable) -> bool:
-    return isinstance(variable, Real) and not (variable.log or variable.step)
+    return isinstance(variable, Real) and not (variable.log or variable.step or variable.asinh)
 
 
 def _repeated(value: Any, count: int) -> NDArray[Any]:

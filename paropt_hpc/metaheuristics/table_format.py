@@ -7,6 +7,7 @@ evaluation that a crash has cut off. Any other row is refused with its line.
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
@@ -41,6 +42,10 @@ _STAGES = ("search", "select", "estimate", "fit")
 
 class Header:
     """The names of the columns; see `Columns` for parameters and attributes."""
+
+    #: Whether the search evaluates no infeasible point. Its algorithm ranks such a point by the
+    #: violation, and gets 0 in place of a value; the table has no value and a status of its own.
+    skips = False
 
     def __init__(self, space: Space, outputs: int, constrained: bool, extra: list[str]) -> None:
         self.space, self.outputs, self.constrained = space, outputs, constrained
@@ -239,6 +244,15 @@ class Reader:
         cells = (_at(row, place) for place in self.places[self.columns.values])
         return _MISSING.isdisjoint(map(_simple, cells))
 
+    def is_placeholder(self, row: Row) -> bool:
+        """Return whether a success has values of 0 and a violation, in any search's table."""
+        names = [*map(_simple, self.sheet.header)]
+        if "violation" not in names or any(self.values(row)[: self.columns.outputs]):
+            return False
+        with suppress(ValueError):
+            return parse_number(_at(row, names.index("violation")), self._marks) > 0
+        return False
+
     def has_notes(self, row: Row) -> bool:
         """Return whether the user has added something to a row."""
         return any(cell for place, cell in enumerate(row.cells) if place not in self._ours)
@@ -279,6 +293,9 @@ class Reader:
             "cause": self.text(row, "cause").removeprefix("'").encode(errors="replace").decode(),
             "reports": [],
         }
+        if status == Status.INFEASIBLE and self.columns.skips:
+            violation = self.parse(row, own["violation"], parse_number)
+            fields |= {"status": Status.OK, "values": [0.0] * self.columns.outputs + [violation]}
         for name, parser in _OPTIONAL.items():
             if self.text(row, name).strip():
                 fields[name] = self.parse(row, own[name], parser)

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import Any, ClassVar, TypeAlias
 
@@ -24,6 +24,8 @@ __all__ = [
 ]
 
 Rows: TypeAlias = NDArray[np.float64]
+#: ratio of a range to its least size, from which on a linear scale keeps under four digits there
+_WIDE = 1e12
 
 
 @whole_numbers
@@ -41,6 +43,10 @@ class Real:
         Length of a vector; default: a single number.
     step : float, optional
         Take only low, low + step, low + 2 step and so on; not with `log`.
+    asinh : bool, optional
+        Search in asinh(x), which is linear from -1 to 1 and logarithmic beyond. By default
+        `minimize` does so if the bounds stand for infinity, such as ±1e20, unless the guess is
+        of their size.
     """
 
     kind: ClassVar[str] = "real"
@@ -49,15 +55,20 @@ class Real:
     log: bool = False
     size: int | None = None
     step: float | None = None
+    asinh: bool | None = field(default=None, kw_only=True, repr=False)
 
     def __post_init__(self) -> None:
         _check_range("real", self.low, self.high, self.log, self.size)
         _check_step(self)
+        if self.asinh and (self.log or self.step):
+            raise ConfigError("asinh excludes log and step; remove one")
 
     def bounds(self) -> tuple[float, float]:
         """Return the bounds of a column."""
         if self.step:
             return _step_bounds(self, self.step)
+        if self.asinh:
+            return math.asinh(self.low), math.asinh(self.high)
         return (math.log(self.low), math.log(self.high)) if self.log else (self.low, self.high)
 
     def decode(self, rows: Rows) -> NDArray[Any]:
@@ -65,12 +76,25 @@ class Real:
         if self.step:
             return _nearest_step(self, self.step, rows)
         values = _to_12_digits(np.exp(rows)) if self.log else rows
+        if self.asinh:
+            with np.errstate(divide="ignore"):
+                values = np.copysign(_to_12_digits(np.sinh(np.abs(rows))), rows)
         return np.clip(values, self.low, self.high)
 
     def encode(self, value: Any) -> Rows:
         """Return the columns of a value."""
         numbers = np.asarray(value, np.float64)
+        if self.asinh:
+            return np.arcsinh(numbers)
         return np.log(numbers) if self.log else numbers
+
+
+def needs_asinh(variable: object) -> bool:
+    """Return whether a variable has no scale yet, and a linear one would lose its small values."""
+    if not isinstance(variable, Real) or variable.asinh is not None:
+        return False
+    least = max(1, variable.low, -variable.high)
+    return not (variable.log or variable.step) and variable.high - variable.low > _WIDE * least
 
 
 def _to_12_digits(values: Rows) -> Rows:

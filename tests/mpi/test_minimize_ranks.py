@@ -12,7 +12,8 @@ from scipy.optimize import Bounds
 
 from paropt_hpc import minimize
 from paropt_hpc.errors import ConfigError, EvaluationError
-from paropt_hpc.metaheuristics.scipy_api import _same_function
+from paropt_hpc.metaheuristics.config import SearchConfig
+from paropt_hpc.metaheuristics.minimise import minimise
 
 pytestmark = pytest.mark.mpi(min_size=2)
 BOX = [(-1, 5)]
@@ -24,7 +25,6 @@ def misfit(x, data):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("method", ["auto", "random"])
 @pytest.mark.parametrize(
     ("f", "args"),
     [
@@ -38,12 +38,79 @@ def misfit(x, data):
     ],
     ids=["args", "partial", "global", "rank", "object", "code", "environment"],
 )
-def test_different_functions_are_no_success(comm, f, args, method, caplog, monkeypatch):
+def test_different_functions_stop_the_search(comm, f, args, monkeypatch):
     monkeypatch.setenv("SHARD", str(comm.rank))
-    result = minimize(f, BOX, None, 40, method, args=args, comm=comm)
-    assert not result.success
-    assert result.fun == comm.gather_scalars(f(result.x, *args))[0]
-    assert ("comm=MPI.COMM_SELF" in caplog.text) == (comm.rank == 0)
+    with pytest.raises(EvaluationError, match=r"different values.*comm=MPI\.COMM_SELF"):
+        minimize(f, BOX, None, 40, args=args, comm=comm)
+
+
+def test_a_slow_function_is_found_before_the_budget_is_spent(comm):
+    def f(x):
+        calls.append(time.sleep(0.02))
+        return misfit(x, OWN)
+
+    calls = []
+    with pytest.raises(EvaluationError, match="different values"):
+        minimize(f, BOX, None, 1000, comm=comm)
+    assert len(calls) == 5
+
+
+@pytest.mark.mpi(min_size=3)
+def test_the_workers_of_a_sampler_are_compared(comm):
+    with pytest.raises(EvaluationError, match=r"on rank [12], and"):
+        minimize(misfit, BOX, None, 40, "random", args=(OWN,), comm=comm)
+
+
+def of_own_data(point):
+    return misfit(point["x"], OWN)
+
+
+def test_the_function_of_a_settings_file_is_compared(comm):
+    config = SearchConfig(
+        objective={"function": f"{__name__}:of_own_data"},
+        space={"x": {"low": -1.0, "high": 5.0}},
+        budget={"generations": 3},
+    )
+    with pytest.raises(EvaluationError, match="different values"):
+        minimise(config, comm)
+
+
+def test_a_difference_that_a_penalty_hides_at_first_is_no_success(comm):
+    result = minimize(lambda x: 1e9 if x[0] > 3 else misfit(x, OWN), BOX, [3.1], 60, comm=comm)
+    assert (result.success, "different values" in result.message) == (False, True)
+
+
+def test_nodes_may_round_differently(comm):
+    assert minimize(lambda x: misfit(x, 2) * (1 + 2e-5 * OWN[0]), BOX, None, 40, comm=comm).success
+
+
+def test_equal_seeds_do_not_repeat_the_noise(comm):
+    def f(x, rng):
+        draws.extend([rng.normal(), np.random.normal()])  # noqa: NPY002
+        return misfit(x, 2) + sum(draws[-2:])
+
+    draws = []
+    np.random.seed(1)  # noqa: NPY002
+    minimize(f, BOX, None, 60, args=(np.random.default_rng(1),), noisy=True, comm=comm)
+    together = np.concatenate(MPI.COMM_WORLD.allgather(draws))
+    assert len({*together}) == len(together) == 120
+
+
+def test_a_changed_function_is_refused_on_all_ranks(comm, tmp_path):
+    folder = MPI.COMM_WORLD.bcast(tmp_path)
+    call = partial(minimize, bounds=BOX, evaluations=40, comm=comm)
+    for _ in range(2):
+        call(lambda x: misfit(x, 2), folder=folder, resume=True)
+    with pytest.raises(ConfigError, match="the objective has changed"):
+        call(lambda x: misfit(x, 3.3), folder=folder, resume=True)
+    result = call(lambda x: misfit(x, 3.3), earlier=folder)
+    assert result.fun == misfit(result.x, 3.3)
+
+
+def test_rejected_points_spend_no_budget_on_any_number_of_ranks(comm):
+    call = partial(minimize, np.sum, BOX * 2, None, 50, constraints=Bounds(1, 2))
+    result, alone = call(comm=comm), call(comm=MPI.COMM_SELF)
+    assert (result.nfev, result.fun) == (50, alone.fun)
 
 
 def test_functions_of_different_names_are_refused(comm):
@@ -57,26 +124,27 @@ def test_functions_of_different_names_are_refused(comm):
     "keys", [{"workers": 2}, {"vectorized": True}, {"constraints": Bounds(-1, 3)}]
 )
 def test_different_data_are_noticed_in_each_kind_of_call(comm, keys):
-    assert not minimize(lambda x: (x[0] - OWN[0]) ** 2, BOX, None, 40, comm=comm, **keys).success
+    with pytest.raises(EvaluationError, match="different values"):
+        minimize(lambda x: (x[0] - OWN[0]) ** 2, BOX, [2.2], 40, comm=comm, **keys)
 
 
-def test_a_front_of_different_functions_gets_the_values_of_rank_0(comm):
-    result = minimize(lambda x: (x[0] - OWN[0], -x[0]), BOX, None, 60, comm=comm)
-    assert not result.success
-    assert (result.fun == result.x * [1, -1]).all()
+def test_a_front_of_different_functions_is_stopped(comm):
+    with pytest.raises(EvaluationError, match="different values"):
+        minimize(lambda x: (x[0] - OWN[0], -x[0]), BOX, None, 60, comm=comm, outputs=2)
+    with pytest.raises(EvaluationError, match="different values"):
+        minimize(lambda x: (x[0] - OWN[0], -x[0]), BOX, None, 60, comm=comm)
 
 
 @pytest.mark.medium
 @pytest.mark.parametrize("sign", [1, -1])
 @pytest.mark.parametrize("width", [10, 1000])
-def test_a_sum_over_the_ranks_is_no_success(comm, width, sign, monkeypatch):
+def test_a_sum_over_the_ranks_stops_the_search(comm, width, sign):
     def f(x):
         return sign * MPI.COMM_WORLD.allreduce(misfit(x, 3 * MPI.COMM_WORLD.rank))
 
-    monkeypatch.setattr(_same_function, "_CHEAP", np.inf)  # ranks may share a core
     keys = {"options": {"population": 12}, "maximize": sign < 0, "comm": comm}
-    result = minimize(f, [(-width, width)] * 2, None, 48, **keys)
-    assert (result.success, result.fun) == (False, f(result.x))
+    with pytest.raises(EvaluationError, match="while the others evaluate another point"):
+        minimize(f, [(-width, width)] * 2, None, 48, **keys)
 
 
 @pytest.mark.parametrize("tolerance", [1e-2, 1e-4])
@@ -117,7 +185,9 @@ def test_ranks_may_differ_in_their_noise_and_folders(noise, caplog):
     assert caplog.messages == []
 
 
-def test_equal_functions_get_no_further_call(comm):
+def test_equal_functions_get_no_further_call(comm, monkeypatch):
+    monkeypatch.delenv("PAROPT_CHECK", raising=False)
+
     def f(x, about):
         calls.append(x)
         return misfit(x, about.OWN + about.rank)  # neither the global nor MPI's rank
@@ -127,14 +197,14 @@ def test_equal_functions_get_no_further_call(comm):
     assert comm.gather_scalars(len(calls)).sum() == result.nfev
 
 
-def test_an_expensive_function_gets_no_warning_and_no_further_call(comm, caplog):
+def test_an_expensive_function_gets_no_warning_and_one_further_call(comm, caplog):
     def f(x, folder=f"scratch-{OWN}"):
         calls.append(time.sleep(0.02))
         return misfit(x, 2)
 
     calls = []
     result = minimize(f, BOX, None, 16, comm=comm)
-    assert comm.gather_scalars(len(calls)).sum() == result.nfev
+    assert comm.gather_scalars(len(calls)).sum() == result.nfev + comm.size
     assert caplog.messages == []
 
 

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from paropt_hpc.errors import DataError, StoppedError
+from paropt_hpc.metaheuristics import evaluation_name
 from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.folder import read_evaluations
 from paropt_hpc.metaheuristics.islands.separate_checkpoints import SeparateCheckpoints
@@ -83,7 +84,8 @@ def test_a_search_repeats_no_evaluation(comm, world, folder, monkeypatch, settin
 
     def cost(point):
         time.sleep(0.002)
-        calls.append(tuple(point.values()))
+        if evaluation_name():  # the checks have none
+            calls.append(tuple(point.values()))
         if len(calls) in stop_at:
             signal.raise_signal(signal.SIGTERM)
         return sum(value**2 for value in point.values())
@@ -118,7 +120,7 @@ def test_results_that_rank_0_has_missed_are_kept(comm, world, folder, monkeypatc
 
     def cost(point):
         time.sleep(0.02)
-        calls.append(point["x"])
+        calls.extend([point["x"]] * bool(evaluation_name()))  # the checks have no name
         return point["x"]
 
     def add_three(table, record):

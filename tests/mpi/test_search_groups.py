@@ -124,7 +124,7 @@ def test_a_signal_to_one_rank_stops_all(world, group, folder, victim, saves):
     assert len(calls) == 10
     if saves:
         resumed = minimize(solver(f, group), group=group, folder=folder, resume=True)
-        assert world.allreduce(0 if group.rank else len(calls) - 10) == 30
+        assert world.allreduce(0 if group.rank else len(calls) - 10) == 1 + 30  # with the check
         np.testing.assert_equal(resumed, alone(bowl))
 
 
@@ -156,30 +156,20 @@ def test_a_group_in_another_order_than_a_reversed_communicator(world):
     np.testing.assert_equal(result, alone(bowl))
 
 
-@pytest.mark.parametrize("shift", [0, 0.1])
-def test_checking_compares_the_groups_and_keeps_the_result(world, shift, monkeypatch, caplog):
-    def f(x):
-        calls.append(x)
-        return bowl(x) + shift * world.rank
-
-    calls = []
-    plain = minimize(f, group=MPI.COMM_SELF)
-    assert (world.allreduce(len(calls)), caplog.text.count("groups differ")) == (40, 0)
-    monkeypatch.setenv("PAROPT_CHECK", "1")
-    np.testing.assert_equal(minimize(f, group=MPI.COMM_SELF), plain)
-    assert world.allreduce(len(calls)) == 80 + world.size
-    assert world.allreduce(caplog.text.count("groups differ")) == bool(shift)
+def test_groups_that_differ_are_stopped(world):
+    with pytest.raises(EvaluationError, match="the ranks compute different values"):
+        minimize(lambda x: bowl(x) + 0.1 * world.rank, group=MPI.COMM_SELF)
 
 
 @pytest.mark.ranks(2, 3)
-def test_checking_spares_the_group_that_hands_out_points(world, monkeypatch, caplog):
+def test_the_comparison_spares_the_group_that_hands_out_points(world):
     calls = []
-    monkeypatch.setenv("PAROPT_CHECK", "1")
-    minimize(
-        lambda x: calls.append(x) or bowl(x) + world.rank, group=MPI.COMM_SELF, asynchronous=True
+    result = minimize(
+        lambda x: calls.append(x) or bowl(x) + 0 * world.rank,
+        group=MPI.COMM_SELF,
+        asynchronous=True,
     )
-    assert world.allreduce(caplog.text.count("groups differ")) == (world.size > 2)
-    assert bool(calls) == bool(world.rank)
+    assert (result.success, bool(calls)) == (True, bool(world.rank))
 
 
 def test_a_resume_names_the_running_point_before_it_tries_it_again(world, folder, caplog):

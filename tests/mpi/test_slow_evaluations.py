@@ -5,7 +5,6 @@ import time
 
 import numpy as np
 import pytest
-from mpi4py import MPI
 from scipy.optimize import NonlinearConstraint
 
 from paropt_hpc import minimize
@@ -23,7 +22,7 @@ from paropt_hpc.metaheuristics import (
     make,
 )
 from paropt_hpc.metaheuristics.objectives._durations import allowed_seconds
-from paropt_hpc.metaheuristics.scipy_api import _same_function, polishing
+from paropt_hpc.metaheuristics.scipy_api import polishing
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, gate=(3,))]
 BOX = [(-1, 1)] * 2
@@ -121,40 +120,16 @@ def test_a_failing_rank_gets_no_more_rows(comm, kind, bad, caplog):
     assert (f"on rank {bad} while other ranks succeed; it now" in caplog.text) == (comm.rank == 0)
 
 
-@pytest.mark.parametrize("sums", [True, False])
-def test_a_slow_function_with_a_communicator_gets_one_round_if_asked(
-    world, sums, caplog, monkeypatch
-):
-    def f(x):
-        calls.append(x)
-        return world.allreduce(x @ x) if sums else x @ x
-
-    calls = []
-    monkeypatch.setattr(_same_function, "_CHEAP", 0)
-    monkeypatch.setenv("PAROPT_CHECK", "1")
-    assert minimize(f, BOX, None, 24, options={"population": 12}).success
-    assert len(calls) == 24 // world.size + 1
-    assert ("result is wrong" in caplog.text) == (sums and world.rank == 0)
-
-
-@pytest.mark.parametrize(
-    ("count", "keys"),
-    [(1, {}), (18, {}), (18, {"asynchronous": True}), (18, {"group": MPI.COMM_SELF})],
-)
-def test_otherwise_it_gets_one_early_warning(world, count, keys, caplog, monkeypatch):
+def test_a_slow_function_that_only_reaches_a_communicator_is_no_fault(world, caplog):
     def f(x):
         time.sleep(0.011)
-        warned.append("as group" in caplog.text)
+        calls.append(x)
         return x @ x + 0 * world.rank
 
-    warned = []
-    monkeypatch.delenv("PAROPT_CHECK", raising=False)
-    minimize(f, BOX, None, count, **keys)
-    assert world.allreduce(len(warned)) == count
-    assert world.allreduce(caplog.text.count("as group")) == ("group" not in keys)
-    assert "wrong" not in caplog.text
-    if world.rank == world.size - 1 and "group" not in keys:
-        assert all(warned[2:])
+    calls = []
+    assert minimize(f, BOX, None, 18).success
+    assert world.allreduce(len(calls)) == 18 + 2 * world.size * (world.size > 1)
+    assert caplog.messages == []
 
 
 @pytest.mark.parametrize("asynchronous", [False, True])

@@ -12,7 +12,6 @@ trap shows that they do, so later runs cross two parents, and evaluate all candi
 """
 
 import math
-from collections.abc import Mapping
 from typing import Any, ClassVar
 
 import numpy as np
@@ -24,7 +23,6 @@ from paropt_hpc.metaheuristics.algorithms._lattice import MAX_TRIED, Lattice
 from paropt_hpc.metaheuristics.algorithms.algorithm import (
     Array,
     PopulationAlgorithm,
-    State,
     register,
 )
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
@@ -233,17 +231,6 @@ class FreshGenetic(PopulationAlgorithm):
         super().learn_from(x, f, violation)
         x, f, _ = self._checked(x, f, None)
         self._remember(x[np.isfinite(f) & (self.space.clip(x) == x).all(axis=1)])
-
-    def state_dict(self, *, copy: bool = True) -> State:
-        """Return the state; see `Algorithm.state_dict`. Over many decades it has ``wide_codes``."""
-        mark = {"wide_codes": True} if self._lattice.is_wide.any() else {}
-        return super().state_dict(copy=copy) | mark
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore a state; see `Algorithm.load_state_dict`."""
-        super().load_state_dict(state)
-        # Codes cannot be converted, so a search keeps the kind that it began with.
-        self._lattice = Lattice(self.space, is_linear=not state.get("wide_codes"))
 
     def _replaced(self, places: Array) -> None:
         self._remember(self._x[places])

@@ -53,9 +53,7 @@ class DifferentialEvolution(PopulationAlgorithm):
     _state: ClassVar[dict[str, str]] = {
         **PopulationAlgorithm._state,
         "control": "_control",
-        "adapts": "_adapts",
     }
-    _added_state: ClassVar[dict[str, Any]] = {"adapts": True}
     _min_population = 4
 
     @whole_numbers
@@ -79,7 +77,6 @@ class DifferentialEvolution(PopulationAlgorithm):
             raise ConfigError(f"crossover must be in [0, 1], got {crossover}")
         self._mutation = MUTATIONS.index(mutation)
         self._given = weight, crossover
-        self._adapts = True  # whichever of them is not given
         self._control = self._first_control()  # F and CR of the members
         self._drawn = self._control.copy()  # F and CR of their trials
         self._trial = np.empty_like(self._x)
@@ -94,7 +91,7 @@ class DifferentialEvolution(PopulationAlgorithm):
     @property
     def _chances(self) -> tuple[float, ...]:
         """The probabilities that a trial draws a new F and a new CR."""
-        return tuple(0.1 if given is None and self._adapts else 0.0 for given in self._given)
+        return tuple(0.1 if given is None else 0.0 for given in self._given)
 
     def _draw_control(self, key: int) -> None:
         implementation().de_control(key, self._chances, self._control, self._drawn)

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from paropt_hpc.metaheuristics.calibration.residuals import Residuals, Spent
 from paropt_hpc.metaheuristics.space import Rows, Space
 
-__all__ = ["ROUGH", "Differences", "Jacobian", "is_logarithmic", "real_columns"]
+__all__ = ["ROUGH", "Differences", "Jacobian", "has_scale", "real_columns"]
 
 Mask = NDArray[np.bool_]
 _STEP = 1e-3  # of the size of a variable, while the noise is unknown
@@ -69,10 +69,11 @@ def real_columns(space: Space) -> NDArray[np.intp]:
     return np.flatnonzero(np.isinf(space.levels))
 
 
-def is_logarithmic(space: Space) -> Mask:
-    """Return for each column whether it holds a logarithm."""
+def has_scale(space: Space, scale: str) -> Mask:
+    """Return for each column whether it is on the scale ``log`` or ``asinh``."""
     variables = space.variables.values()
-    return np.array([getattr(one, "log", False) for one in variables for _ in range(one.size or 1)])
+    marks = [getattr(one, scale, False) for one in variables for _ in range(one.size or 1)]
+    return np.array(marks, bool)
 
 
 def _lengths(matrix: Rows) -> Rows:
@@ -87,7 +88,7 @@ class Differences:
         self._residuals, self._space, self.columns = residuals, space, real_columns(space)
         self._low, self._high = space.lower[self.columns], space.upper[self.columns]
         self._range = self._high - self._low
-        self._log = is_logarithmic(space)[self.columns]
+        self._log = has_scale(space, "log")[self.columns]
         self._least = np.zeros(len(self.columns))  # smaller steps have proved too small
         self._learned_at = np.zeros(len(self.columns))  # the size that the variable had then
         self._idle = np.zeros(len(self.columns), bool)  # no step has had an effect

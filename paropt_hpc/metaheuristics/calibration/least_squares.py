@@ -19,7 +19,7 @@ import numpy as np
 
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.calibration._descent import Descent, Minimum
-from paropt_hpc.metaheuristics.calibration.differences import Differences, is_logarithmic
+from paropt_hpc.metaheuristics.calibration.differences import Differences, has_scale
 from paropt_hpc.metaheuristics.calibration.residuals import Residuals, Spent
 from paropt_hpc.metaheuristics.space import Rows, Space
 
@@ -128,7 +128,7 @@ def _also_small(
     """
     largest = np.maximum(np.abs(space.lower), np.abs(space.upper))
     near_zero = np.abs(np.clip(0, space.lower, space.upper)) < 1e-3 * largest
-    wide = near_zero & np.isinf(space.levels) & ~is_logarithmic(space)
+    wide = near_zero & np.isinf(space.levels) & ~has_scale(space, "log")
     rng = philox(0, "small starts")
     for turn, row in enumerate(points):
         yield row

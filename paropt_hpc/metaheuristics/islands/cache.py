@@ -93,15 +93,10 @@ class Cache:
         """Whether it has all points of the space."""
         return len(self._known) >= self._space.count
 
-    def affordable(self, keys: list[bytes], calls: int) -> int:
-        """Return how many leading points take at most this number of evaluations."""
-        new = set()
-        for place, key in enumerate(keys if calls < len(keys) else ()):
-            if key not in self._known:
-                new.add(key)
-            if len(new) > calls:
-                return place
-        return len(keys)
+    def are_new(self, keys: list[bytes]) -> list[bool]:
+        """Return which points need an evaluation: the first of equal ones, unless it is known."""
+        first = {key: place for place, key in reversed([*enumerate(keys)])}
+        return [first[key] == place and key not in self._known for place, key in enumerate(keys)]
 
     def complete(
         self, keys: list[bytes], evaluate: Callable[[Sequence[int]], Results]

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import on_every_rank
@@ -35,6 +36,7 @@ from paropt_hpc.metaheuristics.problem import Problem, point_keys, rows_of
 
 __all__ = ["Budget", "Island", "Report"]
 
+Mask = NDArray[np.bool_]
 _SAMPLE = 512  # rows from which diversity is estimated
 _MAX_IDLE = 5000  # known points in a row, after which an exact budget is left unspent
 _REPEATS_PER_POINT = 9  # known points that a new one makes up for
@@ -114,6 +116,8 @@ class Island:
     _paropt_islands = 1  # of the search
     _paropt_infeasible = 0  # evaluations; counted only with an exact budget
     _paropt_successes = 0  # feasible ones, since the search has started or resumed
+    _rejected = 0  # evaluations that `Problem.rejects`
+    _problem: Problem | None = None
     _paropt_front: Front | None = None  # of all evaluations, with several objectives
 
     def __init__(self, number: int, algorithm: Algorithm, share: int | None, tally: Tally) -> None:
@@ -136,6 +140,7 @@ class Island:
     def prepare(self, problem: Problem, cache: Cache | None) -> None:
         """Take what is known before the first generation; only the first island tries the guess."""
         columns, self.cache, self._exact = problem.columns, cache, problem.exact_budget
+        self._problem = problem
         self._signs = columns.signs if (columns.signs < 0).any() else None
         self.algorithm._sign = float(columns.signs[0])
         if problem.guess is not None and self.number == 0:
@@ -151,7 +156,8 @@ class Island:
         algorithm = self.algorithm
         return (
             algorithm.done
-            or (self.share is not None and self._spent >= self.share)
+            or self.is_spent
+            or self.has_rejected_too_many
             or self._finds_nothing_new(budget)
             or (budget.generations is not None and algorithm.generation >= budget.generations)
             or (
@@ -163,7 +169,18 @@ class Island:
 
     @property
     def _spent(self) -> int:
-        return self.tally.evaluations if self._exact else self.algorithm.evaluations
+        calls = self.tally.evaluations - self._rejected
+        return calls if self._exact else self.algorithm.evaluations
+
+    @property
+    def is_spent(self) -> bool:
+        """Whether it has made its share of the evaluations."""
+        return self.share is not None and self._spent >= self.share
+
+    @property
+    def has_rejected_too_many(self) -> bool:
+        """Whether the points that cost no call have reached their own limit."""
+        return self._problem is not None and self._rejected >= self._problem.max_rejected
 
     def _finds_nothing_new(self, budget: Budget) -> bool:
         """Return whether only known points follow, and no limit that counts them would end that."""
@@ -174,12 +191,21 @@ class Island:
             return circles or self.cache.is_full or self.cache.idle >= _MAX_IDLE
         return self.share is None and budget.generations is None and self.cache.is_full
 
-    def _affordable(self, x: Rows, keys: list[bytes]) -> int:
+    def _affordable(self, keys: list[bytes], is_rejected: Mask) -> int:
         """Return how many rows of a generation the budget allows."""
         if not self._exact or self.share is None:
-            return len(x)
-        left = self.share - self._spent
-        return self.cache.affordable(keys, left) if self.cache and keys else min(left, len(x))
+            return len(is_rejected)
+        if (left := self.share - self._spent) >= len(is_rejected):
+            return len(is_rejected)
+        are_new = self.cache.are_new(keys) if self.cache and keys else True
+        return int(np.searchsorted(np.cumsum(~is_rejected & are_new), left, "right"))
+
+    def _are_rejected(self, x: Rows, comm: Communicator) -> Mask:
+        """Return `Problem.rejects` as rank 0 computes it, since nodes differ; collective."""
+        if self._problem is None or self._problem.rejects is None:
+            return np.zeros(len(x), bool)
+        own = self._problem.rejects(x) if comm.rank == 0 else np.empty(0, bool)
+        return np.concatenate(comm.allgather_bytes(own.view(np.uint8))).view(bool)
 
     def _keys(self, x: Rows) -> list[bytes]:
         """Return the keys of rows in the cache; none if it is not in use."""
@@ -204,7 +230,7 @@ class Island:
                 continue
             self._fit_to_budget(budget)
             replicates = getattr(evaluator, "_paropt_replicates", True)
-            x, results, fresh = self._generation(evaluator, agreement, should_stop)
+            x, results, fresh, rejected = self._generation(evaluator, agreement, should_stop)
             if algorithm.objectives is None:
                 self.__extend_front(x, results)
             skipped = bool((results.status == SKIPPED).any())
@@ -220,6 +246,7 @@ class Island:
             self._level.add(x, results)
             share_failures(evaluator.comm, fresh, are_replicated=replicates)
             self.tally.add(fresh)
+            self._rejected += rejected
             if self._exact and not evaluator.objective.repeatable:  # so no rank has replicated
                 self._paropt_infeasible += infeasible_rows(fresh, evaluator.comm)
             self._paropt_successes += int(np.count_nonzero(feasible_successes(fresh)))
@@ -251,12 +278,13 @@ class Island:
 
     def _generation(
         self, evaluator: Evaluator, agreement: Agreement, should_stop: Callable[[], bool]
-    ) -> tuple[Rows, Results, Results]:
-        """Return the next rows, the same on all ranks, and their `_results`; collective."""
+    ) -> tuple[Rows, Results, Results, int]:
+        """Return the next rows, their `_results`, and the count of rejected ones; collective."""
         comm = evaluator.comm
         x = self._ask(comm)
         x, keys = agreement.rows(comm, x, self._keys(x))
-        count = self._affordable(x, keys)
+        is_rejected = self._are_rejected(x, comm)
+        count = self._affordable(keys, is_rejected)
         if isinstance(evaluator, _Comparing):
             evaluator._paropt_differed = False
         results, fresh, places = self._results(x[:count], keys[:count], evaluator, should_stop())
@@ -267,7 +295,7 @@ class Island:
             x, others = agreement.rows(comm, x, self._keys(x))
             if self.cache is not None and others:
                 self.cache.rename(keys, others)
-        return x, results, fresh
+        return x, results, fresh, int(is_rejected[places].sum()) if is_rejected.any() else 0
 
     def _fit_to_budget(self, budget: Budget) -> None:
         """Tell an algorithm with a schedule its share, and how many more rows it can expect."""
@@ -355,7 +383,11 @@ class Island:
                 return evaluator.evaluate(x, stop)
         table.at(self.number, algorithm.generation + 1, algorithm.evaluations, self.tally, places)
         results = evaluator.evaluate(x, stop)
-        table.judge(evaluator.total, len(x))
+        # A point that `minimize` skips says nothing about the cost of its function.
+        skipped = 0
+        if results.violation is not None and self._problem and self._problem.columns.skips:
+            skipped = int(np.count_nonzero(results.violation > 0))
+        table.judge(evaluator.total, len(x) - skipped)
         return results._replace(stop=results.stop or bool((results.status == SKIPPED).any()))
 
     def _advance_natively(
@@ -423,6 +455,7 @@ class Island:
                 "level": self._level.value,
                 "repeats": self._repeats,
                 "infeasible": self._paropt_infeasible,
+                "rejected": self._rejected,
             },
         }
 
@@ -434,6 +467,7 @@ class Island:
         self.diversity = state["figures"]["diversity"]
         self._repeats = state["figures"].get("repeats", 0)
         self._paropt_infeasible = state["figures"].get("infeasible", 0)
+        self._rejected = state["figures"].get("rejected", 0)
         self._level.restore(state["figures"].get("level", np.inf))
         self._paropt_front = None
         if saved := state.get("front"):

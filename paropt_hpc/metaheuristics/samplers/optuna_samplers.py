@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc._cores import loading_openmp
+from paropt_hpc._pickles import added_attributes
 from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.kernels.rng import philox
@@ -48,8 +49,11 @@ def _optuna() -> ModuleType:
     return optuna
 
 
+@added_attributes(_raw=lambda _: [])
 class Distributions:
     """A space in Optuna's terms: a distribution for each column.
+
+    With `for_model` a variable on the scale asinh, which Optuna lacks, is given by its column.
 
     Raises
     ------
@@ -57,15 +61,21 @@ class Distributions:
         If there is a permutation, which Optuna does not support.
     """
 
-    def __init__(self, space: Space) -> None:
+    def __init__(self, space: Space, *, for_model: bool = False) -> None:
         self.space, self._columns = space, Columns(space)
+        self._raw: list[int] = []  # the columns that stand for themselves
         kinds = _optuna().distributions
         names, self.of = iter(self._columns.names), {}
         for name, variable in space.variables.items():
             if isinstance(variable, Permutation):
                 raise ConfigError(f"Optuna supports no permutations, {name or 'the space'} is one")
             for column in range(*space.columns[name].indices(space.dimension)):
-                self.of[next(names)] = _distribution(kinds, variable, space, column)
+                if for_model and getattr(variable, "asinh", False):
+                    self._raw.append(column)
+                    ends = float(space.lower[column]), float(space.upper[column])
+                    self.of[next(names)] = kinds.FloatDistribution(*ends)
+                else:
+                    self.of[next(names)] = _distribution(kinds, variable, space, column)
 
     def row(self, params: Mapping[str, Any]) -> Rows:
         """Return the row of Optuna's parameters."""
@@ -76,11 +86,15 @@ class Distributions:
             if isinstance(variable, Categorical):
                 own = [variable.choices[_labels(variable).index(own[0])]]
             values[name] = own[0] if variable.size is None else own
-        return self.space.encode(values if self.space.named else values[""])
+        row = self.space.encode(values if self.space.named else values[""])
+        row[self._raw] = [cells[column] for column in self._raw]
+        return row
 
     def params(self, row: Rows) -> dict[str, Any]:
         """Return a row as Optuna's parameters."""
-        (point,) = self._columns.points(row[None])
+        point = list(self._columns.points(row[None])[0])
+        for column in self._raw:
+            point[column] = float(self.space.clip(row)[column])
         return {
             name: value if isinstance(value, _PLAIN) else str(value)
             for name, value in zip(self._columns.names, point, strict=True)
@@ -97,7 +111,7 @@ def _distribution(kinds: Any, variable: Variable, space: Space, column: int) -> 
         last = variable.decode(space.upper[[column]]).item()
         return kind(variable.low, last, step=variable.step)
     if isinstance(variable, Real):
-        low, high = (variable.low, variable.high) if variable.log else (
+        low, high = (variable.low, variable.high) if variable.log or variable.asinh else (
             float(space.lower[column]), float(space.upper[column])
         )  # fmt: skip
         return kinds.FloatDistribution(low, high, log=variable.log)
@@ -128,7 +142,7 @@ class OptunaSampler(Sampler):
 
     def __post_init__(self) -> None:
         self._optuna = _optuna()
-        self._distributions = Distributions(self.space)
+        self._distributions = Distributions(self.space, for_model=True)
         self._study: Any = None
         self._model: list[Record] = []
         self._missing: list[Record] = []  # of the model, not yet in the study
@@ -367,6 +381,7 @@ def add_records(study: Any, records: Sequence[Record], columns: Columns) -> None
     optuna, distributions = _optuna(), Distributions(columns.space)
     states = optuna.trial.TrialState
     named = {Status.OK: states.COMPLETE, Status.PRUNED: states.PRUNED}
+    named[Status.INFEASIBLE] = states.PRUNED
     for record in records:
         done = record.status == Status.OK
         study.add_trial(

@@ -116,7 +116,8 @@ class Grid(_Sequence):
     points : int
         Number of values of a real or integer variable, equally spaced on its scale, with the
         bounds. Categorical and binary variables use all their values. At most 1,000,000, and
-        1,000,000,000 combinations to evaluate.
+        1,000,000,000 combinations to evaluate. If it is not given, `minimize` and
+        ``paropt optimize`` lower it until the grid fits into their budget.
     """
 
     points: int = 5
@@ -152,8 +153,7 @@ class Grid(_Sequence):
         if evaluations is None or evaluations >= self.limit:
             _LOG.info("the grid has %s points", f"{self.limit:,}")
             return
-        sizes = [len(axis) for axis in self._axes]
-        constant = sum(math.prod(sizes[i + 1 :]) >= evaluations for i in range(len(sizes)))
+        constant, sizes = self.unvaried(evaluations), self._axes
         _LOG.warning(
             "the grid has %s points, but budget.evaluations = %d covers only its first ones%s; "
             "lower algorithm.points, or use 'sobol'",
@@ -161,6 +161,15 @@ class Grid(_Sequence):
             evaluations,
             f", in which {constant} of {len(sizes)} variables never change" if constant else "",
         )
+
+    def fits(self, evaluations: int) -> bool:
+        """Return whether a budget covers the whole grid."""
+        return math.prod(map(len, self._axes)) <= evaluations
+
+    def unvaried(self, evaluations: int) -> int:
+        """Return how many variables never change within the first evaluations."""
+        sizes = [len(axis) for axis in self._axes if len(axis) > 1]
+        return sum(math.prod(sizes[i + 1 :]) >= evaluations for i in range(len(sizes)))
 
     def _draw(self, number: int, rng: np.random.Generator) -> Rows:
         return self.suggest(number)

@@ -24,6 +24,8 @@ class Notes(BaseModel):
     discarded_calls: NonNegativeInt = 0
     #: the components of each constraint
     constraint_sizes: list[NonNegativeInt] = []
+    #: whether an equality has held the discrete variables in place
+    is_stuck: bool = False
 
 
 def read_notes(folder: Path) -> Notes:

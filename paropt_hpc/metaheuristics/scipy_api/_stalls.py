@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import CollectiveTimeout
-from paropt_hpc.metaheuristics.scipy_api._same_function import may_communicate
+from paropt_hpc.metaheuristics.checks.ranks import may_communicate
 from paropt_hpc.metaheuristics.scipy_api._wording import ALONE, IN_GROUPS
 from paropt_hpc.metaheuristics.scipy_api.user_function import UserFunction
 
@@ -29,7 +29,11 @@ def explaining_stalls(
     """Name the remedy in a timeout, and before it in a warning unless the process `forks`."""
     ended = threading.Event()
     # One warning is enough, and the last rank gets a row of even the smallest generation.
-    if 0 < comm.rank == comm.size - 1 and not (forks or has_groups) and may_communicate(function):
+    if (
+        0 < comm.rank == comm.size - 1
+        and not (forks or has_groups)
+        and may_communicate(function.sources)
+    ):
         threading.Thread(target=_warn_of_stall, args=(function, ended), daemon=True).start()
     try:
         yield

@@ -17,6 +17,7 @@ _WORDS = (
         "is only for programs, in paropt optimize; remove it, and let f return the sum of squares",
     ),
     (r"settings, data and installation$", rf"\g<0>; {ALONE}"),
+    (r"with all of its data", rf"\g<0>, and call no collective, since {ALONE}; {IN_GROUPS}"),
     (r"least-squares, ", ""),
     (r"resume it with --resume, or replace them .*", "or resume it with resume=True"),
     (r"--resume|run\.resume = true", "resume=True"),

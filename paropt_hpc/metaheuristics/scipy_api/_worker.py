@@ -2,8 +2,6 @@
 
 import multiprocessing as mp
 import os
-import pickle
-import random
 import secrets
 import signal
 import sys
@@ -11,15 +9,12 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-import numpy as np
-
 from paropt_hpc._cores import usable_cores
+from paropt_hpc.metaheuristics.checks.generators import generators_of, reseed, state_of
 from paropt_hpc.metaheuristics.objectives.evaluation import Results
-from paropt_hpc.metaheuristics.scipy_api._reachable import reachable
 from paropt_hpc.metaheuristics.space import Rows
 from paropt_hpc.runs._workers import WORKERS
 
-_GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
 _inherited: list[Callable[[Rows], Results]] = []
 
 
@@ -30,11 +25,9 @@ def adopt(objective: Callable[[Rows], Results], users_data: Any, noisy: bool) ->
     os.sched_setaffinity(0, usable_cores())
     if not WORKERS.join():
         threading.Thread(target=_end_with_parent, daemon=True).start()
-    generators = [one for one in reachable(users_data) if type(one) in _GENERATORS]
-    generators.append(np.random)
+    generators = generators_of(users_data)
     if torch := sys.modules.get("torch"):
         torch.set_num_threads(1)  # it would wait forever for those of the parent
-        generators.append(torch.default_generator)
     for one in generators if noisy else ():
         _reseed(one)
     _inherited.append(objective if noisy else _Reseeding(objective, generators))
@@ -53,29 +46,20 @@ class _Reseeding:
     """
 
     def __init__(self, objective: Callable[[Rows], Results], generators: list[Any]) -> None:
-        self._objective, self._states = objective, [(one, _state(one)) for one in generators]
+        self._objective, self._states = objective, [(one, state_of(one)) for one in generators]
 
     def __call__(self, rows: Rows) -> Results:
         results = self._objective(rows)
         while self._states:
             generator, state = self._states.pop()
-            if _state(generator) != state:
+            if state_of(generator) != state:
                 _reseed(generator)
         return results
 
 
-def _state(generator: Any) -> bytes:
-    state = generator.get_state() if hasattr(generator, "get_state") else generator
-    return pickle.dumps(state.tolist() if hasattr(state, "tolist") else state)
-
-
 def _reseed(generator: Any) -> None:
     # No fixed seed could repeat a search: which worker gets a row depends on timing.
-    bits = getattr(generator, "_bit_generator", None)
-    if bits is None:
-        generator.seed()
-    else:
-        bits.state = type(bits)(secrets.randbits(128)).state
+    reseed(generator, secrets.randbits(64))
 
 
 def _end_with_parent() -> None:

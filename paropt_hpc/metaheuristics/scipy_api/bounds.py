@@ -10,10 +10,10 @@ import numpy as np
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.space import Categorical, Fixed, Integer, Real, Space, Variable
-from paropt_hpc.metaheuristics.variable_config import VariableConfig
+from paropt_hpc.metaheuristics.variable_config import VariableConfig, chosen_scales
 from paropt_hpc.settings import validate
 
-__all__ = ["space_of", "warn_of_other_readings"]
+__all__ = ["space_of", "warn_of_other_readings", "with_scales"]
 
 _log = logging.getLogger(__name__)
 
@@ -36,6 +36,20 @@ def space_of(bounds: Any, integrality: Any = None) -> tuple[Space, bool]:
             raise
         raise ConfigError(f"{error}; if bounds are (lower, upper), write {pairs}") from None
     return Space(_integral(variables, integrality)), True
+
+
+def with_scales(space: Space, x0: Any, stored: Mapping[str, VariableConfig] | None) -> Space:
+    """Return a space whose variables have their `chosen_scales`."""
+    if not (scales := chosen_scales(space, x0, stored)):
+        return space
+    variables: dict[str, Any] = {name: Fixed(one) for name, one in space.fixed.items()}
+    variables |= space.variables
+    variables |= {name: replace(variables[name], asinh=one) for name, one in scales.items()}
+    scaled = Space({one: variables[one] for one in space.names} if space.named else variables[""])
+    if not space.named:  # the columns of `Space.box` differ in their bounds
+        scale = math.asinh if scales[""] else float
+        scaled.lower[:], scaled.upper[:] = [*map(scale, space.lower)], [*map(scale, space.upper)]
+    return scaled
 
 
 def _listed(bounds: Any) -> dict[str, Variable | Fixed]:

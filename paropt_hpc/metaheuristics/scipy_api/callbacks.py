@@ -17,6 +17,7 @@ __all__ = ["Callbacks"]
 _TOL = 0.01  # SciPy's default
 _COLLAPSED = 1e-8  # share of the first spread; at a minimum of 0 no relative tolerance is met
 _MIN_MEMBERS = 4  # the values of fewer chains of annealing meet by chance, and one has no spread
+_CALM = 4  # times by which the recent gain of the best value must be below the tolerance
 _FLAT = 1e-3  # share of their distance to the best value by which penalties may differ
 
 
@@ -85,7 +86,8 @@ class Callbacks:
             print(f"minimize step {result.nit}: f(x)= {result.fun}")
         if self._asks_to_stop(result):
             return "callback"
-        has_converged = spread <= (self.atol or 0) + tol * size
+        # The values of CMA-ES lie close together even while it moves along a valley.
+        has_converged = max(spread, _CALM * standing.gain) <= (self.atol or 0) + tol * size
         is_first = self._first_spread == math.inf
         if is_first:
             self._first_spread = min(spread, _spread(standing._replace(judged=None), members)[0])

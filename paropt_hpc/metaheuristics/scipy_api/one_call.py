@@ -22,7 +22,7 @@ from paropt_hpc.metaheuristics.scipy_api._excesses import BestExcesses
 from paropt_hpc.metaheuristics.scipy_api._groups import members_of, search_in_groups
 from paropt_hpc.metaheuristics.scipy_api._stalls import explaining_stalls
 from paropt_hpc.metaheuristics.scipy_api._wording import as_arguments
-from paropt_hpc.metaheuristics.scipy_api.bounds import space_of, warn_of_other_readings
+from paropt_hpc.metaheuristics.scipy_api.bounds import space_of, warn_of_other_readings, with_scales
 from paropt_hpc.metaheuristics.scipy_api.call import Call, OptimizeResult, described, known_outputs
 from paropt_hpc.metaheuristics.scipy_api.callbacks import Callbacks
 from paropt_hpc.metaheuristics.scipy_api.scipy_arguments import readings_of, takes_scipys_order
@@ -264,7 +264,8 @@ def minimize(
                 raise ConfigError("resume needs the folder of the search")
             if updating not in ("immediate", "deferred"):
                 raise ConfigError(f"updating must be immediate or deferred, got {updating!r}")
-            sizing = _sizing(parallel, asynchronous, folder if resume else None)
+            stored = stored_search(Path(folder).expanduser()) if resume and folder else None
+            sizing = _sizing(parallel, asynchronous, stored)
             if sizing.asynchronous and (maxiter, tol, atol) != (None, None, None):
                 raise ConfigError(
                     "maxiter, tol and atol need generations, which an asynchronous search lacks; "
@@ -273,6 +274,7 @@ def minimize(
             if ranks.rank == 0:
                 warn_of_other_readings(bounds, integrality)
             space, takes_vectors = space_of(bounds, integrality)
+            space = with_scales(space, x0, stored and stored.space)
             objects = {key: one for key, one in dict(options or {}).items() if callable(one)}
             options = _plain(dict(options or {}) | {key: _name(objects[key]) for key in objects})
             args, *other_args = readings_of(f, args)
@@ -354,8 +356,7 @@ def minimize(
         def search(among: Communicator) -> tuple[Outcome, dict[str, Any]]:
             has_groups = bool(group_ranks)
             call = Call(
-                function, settings, guess, workers, watch, among, objects, has_groups,
-                has_default_budget,
+                function, settings, guess, workers, watch, among, objects, has_default_budget,
             )  # fmt: skip
             with explaining_stalls(function, among, forks=workers != 1, has_groups=has_groups):
                 return call.run(outputs or 1 + (method == "nsga2"), polish)
@@ -402,11 +403,10 @@ def _seed(seed: Any) -> Any:
     )
 
 
-def _sizing(parallel: Any, asynchronous: Any, resumed: PathLike | None) -> SearchRunConfig:
+def _sizing(parallel: Any, asynchronous: Any, stored: SearchConfig | None) -> SearchRunConfig:
     """Return these two settings, checked; those of a resumed search win."""
     run = {"parallel": _plain(parallel), "asynchronous": _plain(asynchronous)}
     given = validate(SearchConfig, {"run": run}, "minimize")
-    stored = None if resumed is None else stored_search(Path(resumed).expanduser())
     return (stored or given).run
 
 

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.space import Rows, Space
@@ -59,6 +60,16 @@ class SciPyConstraints:
         return any(np.equal(one.lb, one.ub).any() for one in self.each)
 
     @property
+    def linear(self) -> list[Any]:
+        """Those that need no call of the user's code."""
+        return [one for one in self.each if not hasattr(one, "fun")]
+
+    def rejects(self, vectors: Rows) -> NDArray[np.bool_]:
+        """Return which vectors, shape (m, n), violate a linear constraint."""
+        excesses = [_excess(one, _linear(one, vectors.T), vectors.T) for one in self.linear]
+        return np.asarray(np.hstack(excesses).any(axis=1))
+
+    @property
     def facts(self) -> list[Any]:
         """The numbers that define the constraints."""
         return [[np.asarray(one.lb), np.asarray(one.ub), getattr(one, "A", 0)] for one in self.each]
@@ -73,22 +84,25 @@ class SciPyConstraints:
         vector : ndarray, shape (n,), or (n, m) for m points at once
         """
         begun = time.perf_counter()
-        excesses = []
-        for index, one in enumerate(self.each):
-            g = (
-                call(index)
-                if hasattr(one, "fun")
-                else one.A @ vector
-                if hasattr(one, "A")
-                else vector
-            )
-            g = np.asarray(g, np.float64).reshape(-1, *vector.shape[1:]).T
-            lower, upper = (np.broadcast_to(end, g.shape[-1]) for end in (one.lb, one.ub))
-            slack = np.where(lower == upper, _EQUAL * np.maximum(1, np.abs(upper)), 0)
-            with np.errstate(invalid="ignore"):
-                excess = np.maximum(np.fmax(lower - g, g - upper), 0)
-            excesses.append(np.where(excess <= slack, 0, excess))
+        excesses = [
+            _excess(one, call(index) if hasattr(one, "fun") else _linear(one, vector), vector)
+            for index, one in enumerate(self.each)
+        ]
         self.sizes = [one.shape[-1] for one in excesses]
         self.seconds += time.perf_counter() - begun
         self.calls += 1
         return excesses
+
+
+def _linear(constraint: Any, vector: Rows) -> Any:
+    return constraint.A @ vector if hasattr(constraint, "A") else vector
+
+
+def _excess(constraint: Any, value: Any, vector: Rows) -> Rows:
+    """Return by how much the value of a constraint at one or several points is outside its ends."""
+    g = np.asarray(value, np.float64).reshape(-1, *vector.shape[1:]).T
+    lower, upper = (np.broadcast_to(end, g.shape[-1]) for end in (constraint.lb, constraint.ub))
+    slack = np.where(lower == upper, _EQUAL * np.maximum(1, np.abs(upper)), 0)
+    with np.errstate(invalid="ignore"):
+        excess = np.maximum(np.fmax(lower - g, g - upper), 0)
+    return np.where(excess <= slack, 0, excess)

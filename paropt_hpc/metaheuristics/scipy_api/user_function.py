@@ -7,11 +7,12 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
 import numpy as np
+from numpy.typing import NDArray
 
 from paropt_hpc._cores import cores_per_rank
 from paropt_hpc.errors import ConfigError, EvaluationError
@@ -30,7 +31,6 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
 from paropt_hpc.metaheuristics.scipy_api._equalities import FeasibleValues
 from paropt_hpc.metaheuristics.scipy_api._mapped import Mapped, fatal
 from paropt_hpc.metaheuristics.scipy_api._mapped_rows import MatchingMap
-from paropt_hpc.metaheuristics.scipy_api._slow_calls import SlowCalls
 from paropt_hpc.metaheuristics.scipy_api._stuck_workers import WatchedPool
 from paropt_hpc.metaheuristics.scipy_api._tasks import Answer, answer_to
 from paropt_hpc.metaheuristics.scipy_api._worker import adopt
@@ -68,9 +68,6 @@ class UserFunction:
     #: of the calls that have returned, for this rank
     seconds: float = 0.0
     calls: int = 0
-    #: the first rows of this rank that have values, each with these and its violation
-    sample: list[tuple[Rows, Rows]] = field(default_factory=list)
-    sample_size: int = 0
     retries: int = 0
     time_limit: float | None = None
     #: whether `outputs` is only a guess
@@ -79,12 +76,19 @@ class UserFunction:
     feasible: FeasibleValues | None = None
     #: on the leader of a group: runs `call_here` on all its ranks
     call_in_group: Callable[[int | None, Rows], Any] | None = None
-    #: on one rank, if `f` can reach a communicator
-    slow_calls: SlowCalls | None = None
 
     def __post_init__(self) -> None:
         if not callable(self.f):
             raise TypeError(f"f must be callable, got {type(self.f).__name__}")
+
+    @property
+    def sources(self) -> tuple[Any, ...]:
+        """The user's functions and their data."""
+        return self.f, self.args, self.constraints.each
+
+    def rejects(self, rows: Rows) -> NDArray[np.bool_]:
+        """Return which rows violate a linear constraint."""
+        return self.constraints.rejects(self.space.vectors(rows))
 
     def point(self, row: Rows) -> Any:
         """Return a row as the user sees it."""
@@ -157,7 +161,6 @@ class UserFunction:
 
         With `at_once`, that many threads may call it.
         """
-        self.sample.clear()
         # Not repeatable: no two ranks call it for the same point, however cheap it is.
         if workers == 1 and self.vectorized:
             yield _AllAtOnce(self, self._noted)
@@ -176,7 +179,7 @@ class UserFunction:
             raise ConfigError(f"workers must be at least 1, -1 or like map, got {workers!r}")
         count = max(1, cores_per_rank()) if workers == -1 else int(workers)
         # Forked processes need no importable function, and do not start MPI again.
-        inherited = answer, (self.f, self.args, self.constraints.each), noisy
+        inherited = answer, self.sources, noisy
         pool = ProcessPoolExecutor(count, mp.get_context("fork"), adopt, inherited)
 
         def kill() -> None:
@@ -205,20 +208,12 @@ class UserFunction:
         return not (self.skips and results.violation is not None and results.violation[0] > 0)
 
     def note(self, rows: Iterable[Rows], returned: Iterable[Any]) -> None:
-        """Add evaluations to `feasible`, and to `sample` until it is full."""
-        if self.slow_calls is not None:
-            self.slow_calls.update(self.calls, self.seconds + self.constraints.seconds)
-        feasible = []
-        for row, one in zip(rows, returned, strict=False):
-            has_room = len(self.sample) < self.sample_size
-            if not has_room and self.feasible is None:
-                return
-            values, status, _ = checked_value(one, self.outputs + bool(self.constraints))
-            if not status and has_room:
-                self.sample.append((row.copy(), np.array(values, ndmin=1)))
-            if not status and self.feasible is not None and values[-1] == 0:
-                feasible.append(row)
-        if feasible and self.feasible is not None:
+        """Add evaluations to `feasible`."""
+        if self.feasible is None:
+            return
+        checked = (checked_value(one, self.outputs + 1) for one in returned)
+        pairs = zip(rows, checked, strict=False)
+        if feasible := [row for row, (values, status, _) in pairs if not (status or values[-1])]:
             self.feasible.add(np.array(feasible))
 
     def _of_row(self, row: Rows) -> Any:

@@ -5,7 +5,6 @@ successive halving. The other half estimates the value of the winner: these draw
 in its selection, so their mean is unbiased.
 """
 
-import logging
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -17,12 +16,12 @@ from paropt_hpc.metaheuristics.front import pareto_front
 from paropt_hpc.metaheuristics.problem import point_keys, rows_of
 from paropt_hpc.metaheuristics.progress import Outcome, count_failures
 from paropt_hpc.metaheuristics.record import Columns, Record
+from paropt_hpc.metaheuristics.rounding import is_coarse
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
 from paropt_hpc.metaheuristics.space import Rows
 
 __all__ = ["Listed", "Repeats"]
 
-_log = logging.getLogger(__name__)
 _MAX_CANDIDATES = 16
 _MIN_DRAWS = 3  # of each point of a front
 
@@ -51,6 +50,8 @@ class Repeats:
         Repeats of the run that this one resumes; they are not made again.
     evaluate : callable
         Takes rows, their stage and their first number, and returns their records; collective.
+    ranks : int
+        How many evaluate, and so might draw the same noise.
     """
 
     def __init__(
@@ -58,8 +59,9 @@ class Repeats:
         columns: Columns,
         done: Sequence[Record],
         evaluate: Callable[[list[Rows], str, int], list[Record]],
+        ranks: int = 1,
     ) -> None:
-        self._columns, self._evaluate = columns, evaluate
+        self._columns, self._evaluate, self._ranks = columns, evaluate, ranks
         self._records = list(done)
         self._number = max((record.number + 1 for record in done), default=0)
 
@@ -96,12 +98,12 @@ class Repeats:
     def _settle_best(self, outcome: Outcome, row: Rows, count: int) -> Outcome:
         (draws,) = self._draw([row], "estimate", count)
         if not draws:
-            _log.warning("all repeats of the best point have failed; the result is a single value")
-            return outcome
+            flaw = "all repeats of the best point have failed, so its value may be mere luck"
+            return replace(outcome, flaw=flaw)
         value, *violation = _mean(draws).values
         return replace(
             outcome, best_x=row, best_f=value, best_violation=sum(violation, 0.0),
-            errors=_error(draws)[None, :1], repeats=len(draws),
+            errors=_error(draws, self._ranks)[None, :1], repeats=len(draws),
         )  # fmt: skip
 
     def _settle_front(self, outcome: Outcome, rows: Rows, count: int) -> Outcome:
@@ -113,7 +115,7 @@ class Repeats:
         chosen = [points[round(i)] for i in np.linspace(0, len(points) - 1, size)]
         groups = [group for group in self._draw(chosen, "estimate", count // size) if group]
         front = pareto_front([_mean(group) for group in groups], self._columns)
-        known = {group[0].row.tobytes(): _error(group) for group in groups}
+        known = {group[0].row.tobytes(): _error(group, self._ranks) for group in groups}
         errors = np.array([known[row.tobytes()][: self._columns.outputs] for row in front[0]])
         return replace(outcome, front=front, errors=errors, repeats=count // size)
 
@@ -151,10 +153,14 @@ def _mean(draws: list[Record]) -> Record:
     return replace(draws[0], values=np.mean([one.values for one in draws], axis=0).tolist())
 
 
-def _error(draws: list[Record]) -> Rows:
+def _error(draws: list[Record], ranks: int) -> Rows:
     """Return the standard error of each mean; NaN for a single draw."""
     values = np.array([one.values for one in draws])
     if len(draws) < 2:
         return np.full(values.shape[1], np.nan)
-    error: Rows = values.std(axis=0, ddof=1) / math.sqrt(len(draws))
+    count: float = len(draws)
+    # Ranks with one seed repeat each other's draws, if the generator is out of our reach.
+    if not all(map(is_coarse, (values - values[0]).ravel().tolist())):
+        count = max(len(np.unique(values, axis=0)), count / ranks)
+    error: Rows = values.std(axis=0, ddof=1) / math.sqrt(count)
     return error

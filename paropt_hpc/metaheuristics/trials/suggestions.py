@@ -66,7 +66,7 @@ class Suggestions:
     numbers : iterator of int
         Of the evaluations that are left, ascending and endless.
     evaluations : int or None
-        The budget: all numbers are below it.
+        The budget: all numbers are below it, but for the points that the problem rejects.
 
     Attributes
     ----------
@@ -82,7 +82,7 @@ class Suggestions:
         # A finite list, such as a grid, loses no point to the guess.
         self._offset = int(sampler.limit is not None and problem.guess is not None)
         own = math.inf if sampler.limit is None else sampler.limit + self._offset
-        self._limit = min(own, evaluations or math.inf)
+        self._limit, self._evaluations, self._rejected = own, evaluations or math.inf, 0
         self._seen: dict[bytes, None] = {}  # the oldest first
         self.exhausted = False
         has_start = problem.guess is not None or problem.earlier
@@ -96,10 +96,12 @@ class Suggestions:
     @property
     def spent(self) -> bool:
         """Whether there are no further points."""
-        return self.exhausted or self._next >= self._limit
+        limit = min(self._limit, self._evaluations + self._rejected)
+        return self.exhausted or self._next >= limit or self._rejected >= self._problem.max_rejected
 
     def tell(self, records: Sequence[Record], running: int = 0) -> None:
         """Pass on evaluations that have ended, while some others are running."""
+        self._rejected += self._problem.count_rejected(records)
         if self._problem.distinct:
             self._see(rows_of(records, self._space))
             if count := surplus(self._space, len(self._seen), self._problem.max_known):

@@ -55,7 +55,7 @@ def test_the_first_result_is_shown_and_equal_values_are_noticed(settings, capsys
     caplog.set_level("INFO", "paropt_hpc")
     search(settings())
     assert caplog.text.count("read 3.0 from 'done in 3 s' in standard output") == 1
-    assert "all evaluations have the same value" in capsys.readouterr().err
+    assert re.search(r"success +no", capsys.readouterr().out)
 
 
 def test_searches_are_compared(settings, capsys):

@@ -395,8 +395,7 @@ def test_bounds_that_are_far_too_wide(formula, model, true):
     assert not summary["fit"]["warnings"]
 
 
-@pytest.mark.parametrize(("evaluations", "warns"), [(None, True), (6, False)])
-def test_a_default_budget_that_misses_the_target_is_named(evaluations, warns, caplog, monkeypatch):
+def test_a_default_budget_that_misses_the_target_is_no_success(monkeypatch):
     monkeypatch.setattr("paropt_hpc.metaheuristics.config._LEAST_SQUARES", 2)
-    assert fit(budget={"evaluations": evaluations, "target": 1e-9})["evaluations"] <= 6
-    assert ("the default budget of 6 evaluations has ended" in caplog.text) == warns
+    summary = fit(budget={"evaluations": None, "target": 1e-9})
+    assert (summary["evaluations"] <= 6, summary["success"]) == (True, False)

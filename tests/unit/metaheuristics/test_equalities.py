@@ -1,10 +1,10 @@
-"""The warning that an equality holds discrete variables in place, and its remedy."""
+"""An equality that holds discrete variables in place, and the remedy."""
 
 from functools import partial
 
 import numpy as np
 import pytest
-from scipy.optimize import LinearConstraint
+from scipy.optimize import LinearConstraint, NonlinearConstraint
 
 import paropt_hpc
 from paropt_hpc.comm import SerialCommunicator
@@ -18,6 +18,7 @@ minimize = partial(
     comm=SerialCommunicator(),
 )
 REALS = [(-9, 9)] * 2
+FEW_TRIES = {"constraints": NonlinearConstraint(lambda x: x.sum(axis=0), 6, 6)}
 REMEDY = "method='box-cmaes' and options={'constraints': 'penalty'}"
 
 
@@ -26,16 +27,16 @@ REMEDY = "method='box-cmaes' and options={'constraints': 'penalty'}"
     [
         ([range(9), *REALS], {}, True),
         ([Binary(), *REALS], {}, True),
-        ([Real(0, 9, step=0.5), *REALS], {}, True),
-        ([range(9)] * 3, {"seed": 2, "method": "ipop-cmaes"}, True),  # only the guess is feasible
+        ([Real(0, 9, step=0.5), *REALS], FEW_TRIES, True),
+        ([range(9)] * 3, FEW_TRIES | {"seed": 2, "method": "ipop-cmaes"}, True),
         ([range(9)] * 3, {}, False),  # it finds the minimum
         ([(0, 9), *REALS], {}, False),
         ([range(9), *REALS], {"target": 99}, False),
         ([range(9), *REALS], {"constraints": LinearConstraint([1, 1, 1], 6, 7)}, False),
     ],
 )
-def test_a_discrete_variable_gets_a_warning(bounds, keys, is_told, caplog):
-    minimize(bounds, [0, 3, 3], 20, **keys)
+def test_a_discrete_variable_that_is_stuck_is_no_success(bounds, keys, is_told, caplog):
+    assert minimize(bounds, [0, 3, 3], 20, **keys).success != is_told
     assert caplog.text.count(REMEDY) == is_told
 
 

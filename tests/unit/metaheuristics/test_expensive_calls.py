@@ -85,13 +85,13 @@ def test_results_are_saved_while_an_earlier_row_runs(tmp_path):
 @pytest.mark.parametrize("workers", [1, 2])
 def test_constraints_run_once_for_each_point(workers, tmp_path):
     g, seen = Counted(np.sin), []
-    for _ in range(2):
+    for calls in 40, 41:  # a resumed search checks its best point
         result = minimize(
             sum, x0=[0, 0], constraints=NonlinearConstraint(g, -0.5, 1), workers=workers,
             callback=lambda intermediate_result: seen.append(intermediate_result.constr[0].shape),
             folder=tmp_path, resume=True,
         )  # fmt: skip
-        assert (g.calls.value, result.constr[0].tolist(), {*seen}) == (40, [0, 0], {(2,)})
+        assert (g.calls.value, result.constr[0].tolist(), {*seen}) == (calls, [0, 0], {(2,)})
 
 
 @pytest.mark.parametrize("retries", [0, 1])

@@ -81,16 +81,16 @@ def test_it_improves_a_start_whose_surroundings_fail_and_survives_a_restart(bits
         (MIXED, {}, "box-cmaes"),
         (MIXED | BITS, {}, "fresh-ga"),
         (BITS | {"p": Permutation(3)}, {}, "ga"),
-        (BITS, {"parallel": None}, "ga"),
+        (BITS, {"parallel": None}, "fresh-ga"),
         (BITS, {"noisy": True}, "ga"),
         (MIXED, {"atol": 1}, "ga"),
         (BITS, {"maxiter": 2}, "ga"),
-        (BITS, {"options": {"population": 4}}, "ga"),
+        (BITS, {"options": {"population": 4}}, "fresh-ga"),
+        (BITS, {"options": {"elite": 2}}, "ga"),
     ],
 )
-def test_the_default(variables, keys, name, caplog):
+def test_the_default(variables, keys, name):
     assert minimize(squares, variables, None, 8, **{"parallel": 4} | keys).method == name
-    assert ("to 'fresh-ga', or to 'ga'" in caplog.text) == ("options" in keys)
 
 
 @pytest.mark.medium

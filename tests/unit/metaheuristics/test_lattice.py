@@ -39,15 +39,10 @@ def test_mutations_of_a_small_value_are_small_too():
     assert ((moved > -450) & (moved < -350)).any()
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_pickles_and_states_keep_their_kind_of_codes(is_old):
+def test_pickles_and_states_keep_their_codes():
     space = rate_and_bits(1e-24, 1)
-    first = make("fresh-ga", space)
-    if is_old:
-        del first._lattice.is_wide
-    first = pickle.loads(pickle.dumps(first))
+    first = pickle.loads(pickle.dumps(make("fresh-ga", space)))
     first.tell(first.ask(), first.ask().sum(axis=1))
     resumed = make("fresh-ga", space)
     resumed.load_state_dict(first.state_dict())
-    assert ("wide_codes" not in resumed.state_dict()) == is_old
     np.testing.assert_array_equal(resumed.ask(), first.ask())

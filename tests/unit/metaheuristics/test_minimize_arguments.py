@@ -129,12 +129,12 @@ def test_noisy_without_noise():
 def test_earlier_results_with_reordered_columns(tmp_path):
     (path := tmp_path / "a b.csv").write_text("value,x1,x0\n-9.5,-0.25,-7\n")
     result = search(earlier=(str(path),))
-    assert (result.fun, result.x.tolist()) == (-9.5, [-7, -0.25])
+    assert [*result.tried[0]] == [-7, -0.25]
 
 
 def test_resume_in_a_new_folder_and_in_a_finished_one(tmp_path):
     first, again = (search(folder=tmp_path / "a [1]" / "é 5%", resume=True) for _ in range(2))
-    assert (len(first.tried), len(again.tried), again.fun) == (37, 0, first.fun)
+    assert (len(first.tried), len(again.tried), again.fun) == (37, 1, first.fun)
 
 
 def test_max_failures_of_one():

@@ -163,15 +163,15 @@ def test_more_trials_speed_up_a_chain_of_numbers():
         (300, {}, "box-cmaes"),
         (10, {"algorithm": {"start": {"x": [0.0] * 10}}}, "box-cmaes"),
         (10, {"run": {"parallel": 16, "asynchronous": True}}, "steady-box-cmaes"),
-        (10, {"run": {}}, "ipop-cmaes"),
-        (10, {"run": {"asynchronous": True}}, "steady-cmaes"),
-        (10, {"algorithm": {"sigma": 0.1}}, "ipop-cmaes"),
-        (10, {"algorithm": {"constraints": "penalty"}}, "ipop-cmaes"),
-        (300, {"algorithm": {"population": 20}}, "sep-cmaes"),
+        (10, {"run": {}}, "box-cmaes"),
+        (10, {"run": {"asynchronous": True}}, "steady-box-cmaes"),
+        (10, {"algorithm": {"sigma": 0.1}}, "box-cmaes"),
+        (10, {"algorithm": {"constraints": "penalty"}}, "box-cmaes"),
+        (300, {"algorithm": {"restarts": "ipop"}}, "sep-cmaes"),
         (300, {"budget": {"target": 0.0}}, "sep-cmaes"),
     ],
 )
-def test_the_default_changes_only_with_parallel_and_without_options(size, tables, name):
+def test_the_default_for_numbers(size, tables, name):
     space = {"x": {"low": -5.0, "high": 5.0, "size": size}}
     given = {"objective": {"function": "a:b"}, "space": space, "run": {"parallel": 16}} | tables
     assert validate(SearchConfig, given, "test").resolved().algorithm.name == name

@@ -85,7 +85,7 @@ def test_every_method_takes_a_guess_and_earlier_results(tmp_path, method):
     table = tmp_path / "lab.csv"
     table.write_text("Tuesday\nvalue;x1;x0\n0;0,3;0,3\n0,18;0;0\n-1;7;0\n;0,5;0,5\n")
     result = minimize(bowl, BOX, [0.7, 0.1], 14, method, earlier=table, args=(calls := [],))
-    assert calls[0] == (0.7, 0.1)
+    assert (calls.pop(0), calls[0]) == ((0.3, 0.3), (0.7, 0.1))  # after the check of the best
     assert not {(0.3, 0.3), (0, 0)} & {*calls}
     assert (result.fun, result.x.tolist(), result.nfev) == (0, [0.3, 0.3], len(calls))
 
@@ -95,7 +95,7 @@ def test_a_widened_bound_costs_only_the_new_points(tmp_path, method):
     run = partial(minimize, bowl, evaluations=300, method=method, args=(calls := [],))
     assert run([Integer(2, 5), Integer(0, 2)], folder=tmp_path).nfev == 12
     assert run([Integer(0, 5), Integer(0, 2)], earlier=tmp_path).x.tolist() == [0, 0]
-    assert len(calls) == len({*calls}) == 18
+    assert len(calls) - 1 == len({*calls}) == 18  # the best earlier point is checked
 
 
 @pytest.mark.medium
@@ -105,7 +105,7 @@ def test_no_point_is_evaluated_twice_across_a_resume(tmp_path, method):
     run = partial(minimize, lambda x: bowl(x, calls), [range(1, 21)] * 2, method=method)
     run(evaluations=48, folder=tmp_path)
     assert run(evaluations=120, folder=tmp_path, resume=True).nfev == 120
-    assert len(calls) == len({*calls}) == 120
+    assert len(calls) - 1 == len({*calls}) == 120  # but for the check of the best one
 
 
 def test_a_population_that_finds_nothing_new_ends():
@@ -126,9 +126,9 @@ def test_other_data_is_not_resumed(tmp_path):
 def test_earlier_results_of_another_function_are_pointed_out(tmp_path, caplog):
     minimize(bowl, BOX, None, 6, folder=tmp_path)
     minimize(bowl, BOX, None, 6, earlier=tmp_path)
-    assert "objective.function was" not in caplog.text
+    assert "are not those of this objective" not in caplog.text
     minimize(sum, BOX, None, 6, earlier=tmp_path)
-    assert "objective.function was" in caplog.text
+    assert "are not those of this objective" in caplog.text
 
 
 @BOTH

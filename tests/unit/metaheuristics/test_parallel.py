@@ -74,7 +74,7 @@ def test_islands_share_it_and_a_given_population_wins():
 def test_the_asynchronous_algorithm_suits_the_space():
     assert {resolved(8, True, x).algorithm.name for x in (ORDER, BITS)} == {"steady-ga"}
     assert resolved(8, True, evaluations=100).algorithm.name == "steady-box-cmaes"
-    assert resolved(None, True, REALS | {"size": 300}).algorithm.separable
+    assert resolved(None, True, REALS | {"size": 300}).algorithm.name == "steady-box-cmaes"
     assert resolved(8, True, algorithm={"name": "ga"}).algorithm.name == "steady-ga"
     result = minimize(lambda x: (x[0], -x[0]), BOX, None, 20, asynchronous=True)
     assert (result.method, result.fun.shape) == ("steady-ga", (19, 2))

@@ -7,7 +7,7 @@ import pytest
 
 from paropt_hpc import minimize
 from paropt_hpc.comm import SerialCommunicator
-from paropt_hpc.metaheuristics import Integer
+from paropt_hpc.metaheuristics import ALGORITHMS, Integer
 from paropt_hpc.metaheuristics.config import SearchConfig, load_saved
 from paropt_hpc.metaheuristics.minimise import minimise, with_schedule
 from paropt_hpc.settings import validate
@@ -156,3 +156,32 @@ def test_collapsed_members_that_may_not_restart_have_converged(tmp_path):
     result = raised("lshade", [(-5, 5)] * 3, tmp_path, 540, options={"restart": False})
     assert result.message == "the algorithm has converged"
     assert result.nit < 5400
+
+
+def registered(monkeypatch, base, **members):
+    kind = type("Mine", (type("Between", (ALGORITHMS[base],), {}),), {"name": "mine", **members})
+    monkeypatch.setitem(ALGORITHMS, "mine", kind)
+
+
+def options_for(name):
+    config = settings({"name": name}, {"evaluations": 900})
+    return with_schedule(config, config.objective_and_space()[1]).algorithm.model_extra
+
+
+@pytest.mark.parametrize("passes_on", [False, True])
+@pytest.mark.parametrize("base", ["sa", "lshade", "shared-sa"])
+def test_a_registered_subclass_inherits_its_schedule(base, passes_on, monkeypatch):
+    def init(self, space, *, own=1, **options):
+        ALGORITHMS[base].__init__(self, space, **options)
+
+    registered(monkeypatch, base, **({"__init__": init} if passes_on else {}))
+    assert options_for("mine") == options_for(base) != {}
+    assert run("mine", {"evaluations": 900})["best_f"] < 1e-3
+
+
+def test_a_subclass_keeps_a_length_of_its_own(monkeypatch):
+    def init(self, space, *, seed=0, steps=77):
+        ALGORITHMS["sa"].__init__(self, space, seed=seed, steps=steps)
+
+    registered(monkeypatch, "sa", __init__=init)
+    assert options_for("mine") == {}

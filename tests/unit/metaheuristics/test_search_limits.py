@@ -15,7 +15,6 @@ from paropt_hpc.errors import EvaluationError
 from paropt_hpc.metaheuristics import (
     Budget,
     Integer,
-    Permutation,
     Real,
     Search,
     Space,
@@ -204,20 +203,3 @@ def test_the_bound_of_the_cache_needs_no_covariance_matrix():
 def test_a_finished_schedule_is_not_reported(slow, caplog):
     minimize(slow, BOX, method="shared-sa", options={"cycle": 40}, seconds=100)
     assert not caplog.text
-
-
-@pytest.mark.parametrize(
-    ("keys", "warnings"),
-    [
-        ({"callback": lambda *_: None}, 1),
-        ({"maxiter": 2}, 1),
-        ({"options": {"population": 10}}, 1),
-        ({"callback": lambda *_: None, "method": "ga"}, 0),
-        ({"options": {"elite": 2}}, 0),
-        ({"noisy": True}, 0),
-        ({}, 0),
-    ],
-)
-def test_a_permutation_that_loses_its_default_gets_one_warning(keys, warnings, caplog):
-    minimize(lambda x: float(x @ np.arange(8)), Permutation(8), evaluations=40, **keys)
-    assert sum("shared-sa" in one.getMessage() for one in caplog.records) == warnings

@@ -120,7 +120,7 @@ def test_the_default_has_the_generations_of_ga(evaluations, generations):
     "given",
     [
         {"tol": 0.1}, {"atol": 0}, {"maxiter": 2}, {"popsize": 2}, {"noisy": True},
-        {"callback": lambda x, convergence: False}, {"options": {"population": 8}},
+        {"options": {"population": 8}},
         {"options": {"order_mutation": "swap"}},
     ],
 )  # fmt: skip
@@ -137,7 +137,7 @@ ORDER = {"kind": "permutation", "size": 9}
         ({}, "shared-sa"),
         ({"space": {"a": ORDER, "b": {"value": 1}}}, "shared-sa"),
         ({"space": {"a": ORDER, "b": ORDER}}, "ga"),
-        ({"space": {"a": {"kind": "binary", "size": 9}}}, "ga"),
+        ({"space": {"a": {"kind": "binary", "size": 9}}}, "fresh-ga"),
         ({"islands": {"count": 2}}, "ga"),
         ({"budget": {"evaluations": 300}}, "steady-ga"),
     ],

@@ -11,7 +11,7 @@ import pytest
 from paropt_hpc import minimize
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.metaheuristics import Record, Space, Status, make, make_sampler
-from paropt_hpc.metaheuristics.algorithms._start_rule import WIDE
+from paropt_hpc.metaheuristics.algorithms._start_rule import WIDE, StartRule
 from paropt_hpc.metaheuristics.config import load_saved, load_search
 from paropt_hpc.metaheuristics.minimise import minimise
 
@@ -110,11 +110,11 @@ def test_late_samples_do_not_lead_back_into_a_poor_minimum():
 @pytest.mark.parametrize(
     ("settings", "method"),
     [
-        ({}, "ipop-cmaes"),
+        ({}, "box-cmaes"),
         ({"parallel": 16}, "box-cmaes"),
-        ({"x0": [-4, 4, -4, 4]}, "ipop-cmaes"),
-        ({"x0": GUESS, "options": {"sigma": 0.2}}, "ipop-cmaes"),
-        ({"options": {"start": GUESS}}, "ipop-cmaes"),
+        ({"x0": [-4, 4, -4, 4]}, "box-cmaes"),
+        ({"x0": GUESS, "options": {"sigma": 0.2}}, "box-cmaes"),
+        ({"options": {"start": GUESS}}, "box-cmaes"),
     ],
     ids=["no start", "parallel", "a beaten guess", "options", "the option start"],
 )
@@ -144,7 +144,7 @@ def test_a_state_continues_bitwise_in_every_leg(name):
 @pytest.mark.parametrize("begun", ["auto", "named"])
 @pytest.mark.parametrize("resumed", ["auto", "named"])
 def test_a_resumed_search_keeps_its_rule(begun, resumed, asynchronous, tmp_path):
-    names = {"auto": "auto", "named": "steady-cmaes" if asynchronous else "ipop-cmaes"}
+    names = {"auto": "auto", "named": "steady-box-cmaes" if asynchronous else "box-cmaes"}
     call = {"x0": GUESS, "asynchronous": asynchronous}
     whole = search(method=names[begun], evaluations=240, **call)
     call |= {"folder": tmp_path, "resume": True}  # in an empty folder, this is a new search
@@ -231,3 +231,11 @@ def test_the_command_resumes_bitwise_in_a_new_process(tmp_path):
     )
     assert parts["best"] == whole["best"]
     assert whole["best_f"] < 1e-3
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_feasible_point_is_the_anchor_even_if_an_infeasible_one_has_a_smaller_value(order):
+    rule = StartRule.of(Space.box([0], [1]))
+    for x, f, violation in [(0.1, 0.0, 2.0), (0.9, 7.0, 0.0)][::order]:
+        rule.offer(np.array([x]), f, violation)
+    assert (rule.anchor.tolist(), rule.score.tolist()) == ([0.9], [0.0, 7.0])
