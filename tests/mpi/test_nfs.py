@@ -125,7 +125,7 @@ def test_a_checkpoint_that_only_the_first_node_has_is_not_called_damaged(comm, w
 @pytest.mark.usefixtures("on_each_node")
 def test_a_search_on_each_nodes_own_disk_keeps_all_evaluations(world):
     assert search(60).nfev == rows(world)
-    with pytest.raises(DataError, match=NOT_SHARED):
+    with pytest.raises(FileNotFoundError, match="the nodes do not share its folder"):
         search(90, resume=True)
 
 
