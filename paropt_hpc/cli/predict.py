@@ -14,10 +14,13 @@ from paropt_hpc.cli.options import Decimal, Sheet
 from paropt_hpc.comm.launcher import launched_rank
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.runs import replacing
+from paropt_hpc.runs._memory import holding
 from paropt_hpc.train import load_model
 from paropt_hpc.train.predictions import predict_file
 
 __all__ = ["predict_command"]
+
+_SPLIT = "split it into several files"
 
 
 def predict_command(
@@ -48,9 +51,10 @@ def predict_command(
     reading = {key: value for key, value in given.items() if value is not None}
     parts = predict_file(load_model(run), str(samples), reading, probabilities=probabilities)
     if output is None:
-        _print(parts)
+        with holding(samples, _SPLIT):
+            _print(parts)
         return
-    with replacing(output) as file:
+    with holding(samples, _SPLIT), replacing(output) as file:
         for part in parts:
             if not file.tell() and not part.isascii():
                 file.write(codecs.BOM_UTF8)  # without it, Excel assumes a Windows encoding

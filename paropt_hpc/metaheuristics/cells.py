@@ -1,5 +1,6 @@
 """The values of variables as cells of a table, and back."""
 
+import unicodedata
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
@@ -54,7 +55,7 @@ def _meaning(cell: str, marks: str) -> float | str:
     """Return what is left of a cell however a spreadsheet writes it."""
     with suppress(ValueError):
         return float(f"{parse_number(cell, marks):.9g}")
-    word = " ".join(cell.split()).lstrip("'").casefold()
+    word = " ".join(unicodedata.normalize("NFC", cell).split()).lstrip("'").casefold()
     return "true" if word in (*TRUE, "yes") else "false" if word in (*FALSE, "no") else word
 
 

@@ -5,13 +5,14 @@ import logging
 import math
 import os
 import resource
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from paropt_hpc import _cores, launchers
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.errors import ConfigError, DataError
 
-__all__ = ["check_memory", "memory_limit"]
+__all__ = ["check_memory", "holding", "memory_limit"]
 
 _log = logging.getLogger(__name__)
 
@@ -49,6 +50,18 @@ def check_memory_of_node(nbytes: float, what: str, remedy: str) -> None:
 @functools.cache  # a search reads its tour several times
 def _warn_once(text: str) -> None:
     _log.warning("%s", text)
+
+
+@contextmanager
+def holding(path: object, remedy: str) -> Iterator[None]:
+    """Turn a lack of memory into a DataError that names the file which the block reads."""
+    try:
+        yield
+    except MemoryError:
+        limit = process_limit() / 1e9
+        raise DataError(
+            f"{path} needs more memory than the limit here, {limit:,.1f} GB; {remedy}"
+        ) from None
 
 
 def memory_limit() -> int:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from paropt_hpc import _nfs
 from paropt_hpc._text import decode, encoding_of
 from paropt_hpc.errors import DataError
-from paropt_hpc.runs._memory import check_memory, process_limit
+from paropt_hpc.runs._memory import check_memory, holding
 from paropt_hpc.runs.text_layout import (
     MAX_TITLE,
     SPACES,
@@ -89,16 +89,11 @@ def whole_file(path: Path, remedy: str) -> Iterator[bytes]:
     """Yield the content of a table; name it in an error if its cells do not fit into memory."""
     _nfs.refresh(path)
     try:
-        with io.BufferedReader(io.FileIO(path), 1 << 16) as file:
+        with holding(path, remedy), io.BufferedReader(io.FileIO(path), 1 << 16) as file:
             check_memory(path.stat().st_size * _growth(file.peek()), str(path), remedy)
             yield file.read()
     except OSError as error:
         raise DataError(f"cannot read {path}: {error.strerror}") from None
-    except MemoryError:
-        limit = f"{process_limit() / 1e9:,.1f} GB"
-        raise DataError(
-            f"{path} needs more memory than the limit here, {limit}; {remedy}"
-        ) from None
 
 
 def refuse_workbook(content: bytes, source: object) -> None:

@@ -17,10 +17,21 @@ from typing import Any, BinaryIO
 from paropt_hpc import _nfs
 from paropt_hpc._cores import loading_openmp
 from paropt_hpc.errors import DataError, install_hint
+from paropt_hpc.runs._memory import holding
 
-__all__ = ["TABLES", "detect_format", "existing", "is_data_file", "is_packed", "opened", "require"]
+__all__ = [
+    "ON_DISK",
+    "TABLES",
+    "detect_format",
+    "existing",
+    "is_data_file",
+    "is_packed",
+    "opened",
+    "require",
+]
 
 TABLES = ("csv", "tsv", "parquet", "xlsx")
+ON_DISK = "use fewer rows, or save them as .npy or HDF5, which stay on disk"
 
 _PACKERS: dict[bytes, Any] = {rb"\x1f\x8b": gzip, rb"BZh[1-9]": bz2, rb"\xfd7zXZ": lzma}
 _MAGIC = {
@@ -74,7 +85,7 @@ def is_packed(path: str | Path) -> bool:
 def opened(path: str | Path) -> Iterator[BinaryIO]:
     """Open a file, decompressed if it is packed; damage raises DataError."""
     try:
-        with (_packer(path) or io).open(existing(path), "rb") as file:
+        with holding(path, ON_DISK), (_packer(path) or io).open(existing(path), "rb") as file:
             yield file
     except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
         raise DataError(f"{path} is truncated or damaged: {error}; fetch it again") from None

@@ -10,13 +10,13 @@ import numpy as np
 from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
-from paropt_hpc.runs._memory import check_memory
+from paropt_hpc.runs._memory import check_memory, holding
 from paropt_hpc.train.data import libsvm
 from paropt_hpc.train.data.arrays import prepare
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.dataset import Dataset
 from paropt_hpc.train.data.digits import read_digits
-from paropt_hpc.train.data.files import TABLES, existing, require
+from paropt_hpc.train.data.files import ON_DISK, TABLES, existing, require
 from paropt_hpc.train.data.hdf5 import open_hdf5
 from paropt_hpc.train.data.idx import read_idx
 from paropt_hpc.train.data.npy import read_npy
@@ -48,7 +48,8 @@ def load_dataset(config: DataConfig, seed: int, dtype: str) -> Dataset:
             return _from_table(config, seed, dtype, store)
     if config.format == "libsvm":
         return _from_libsvm(config, seed, dtype, [libsvm.parse(path) for path in config.files])
-    return prepare(config, seed, dtype, *_read(config))
+    with holding(" with ".join(config.files) or config.source, ON_DISK):
+        return prepare(config, seed, dtype, *_read(config))
 
 
 def load_together(comm: Communicator, config: DataConfig, seed: int, dtype: str) -> Dataset:
@@ -86,7 +87,8 @@ def _from_table(config: DataConfig, seed: int, dtype: str, store: Store) -> Data
     require("pyarrow", "pyarrow", "reading a table")
     from paropt_hpc.train.data.tables.training import load_table
 
-    return load_table(config, seed, dtype, store)
+    with holding(" with ".join(config.files), ON_DISK):
+        return load_table(config, seed, dtype, store)
 
 
 def _from_libsvm(config: DataConfig, seed: int, dtype: str, parsed: Sequence[Samples]) -> Dataset:

@@ -38,6 +38,17 @@ def settings(text, *assignments):
     return load_config(Path("s.toml"), assignments)
 
 
+@pytest.mark.parametrize(
+    ("name", "content", "reader"),
+    [("d.svm", "1 1:2", "libsvm._parse"), ("d.csv", "a,label\n1,2", "tables.training.scan")],
+)
+def test_a_file_beyond_the_memory_is_named(monkeypatch, name, content, reader):
+    Path(name).write_text(content)
+    monkeypatch.setattr(f"paropt_hpc.train.data.{reader}", lambda *_: bytes(1 << 60))
+    with pytest.raises(DataError, match=f"{name} needs more memory than the limit here"):
+        load(name)
+
+
 def test_labels_in_bytes_must_be_utf_8():
     names = np.array(["小", "成"])
     assert npz(x=X, y=np.char.encode(names, "utf-8")[Y]).labels.tolist() == [*names]

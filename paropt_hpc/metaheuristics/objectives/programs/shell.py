@@ -109,7 +109,7 @@ def _advance(contexts: list[_Context], script: str, at: int) -> int:
         stays = last.kind == '"' and following not in '$`"\\\n'
         words[-1] += ("\\" * stays + following.strip("\n")) * is_word
         return at + 2
-    kinds = () if last.kind in (*_LITERAL, "$'") else ("$((", "$(", "`")
+    kinds: tuple[str, ...] = () if last.kind in (*_LITERAL, "$'") else ("$((", "$(", "`")
     if last.kind in _OF_COMMANDS:
         kinds += ("$'", "'", '"', "(", *["#"] * (not at or script[at - 1] in " \t\n;&|("))
     if kind := next((one for one in kinds if script.startswith(one, at)), ""):
