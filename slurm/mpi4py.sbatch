@@ -1,8 +1,7 @@
 #!/usr/bin/env bash
 # An mpi4py script with ranks and OpenMP threads, on a range of nodes.
 #   sbatch slurm/mpi4py.sbatch train.py [ARGUMENT ...]
-# After a time limit or a failed node the same command starts again, so the script
-# needs a Checkpointer: see examples/mpi4py_training.py. Otherwise use once.sbatch.
+# A stopped job restarts, so the script needs a Checkpointer; else use once.sbatch.
 #
 # SITE: the size of the job. Each rank starts one thread for each of its CPUs.
 #SBATCH --nodes=2-4

@@ -108,8 +108,7 @@ def examples() -> dict[str, str]:
         _example(
             "mpi4py",
             "train.py [ARGUMENT ...]",
-            "After a time limit or a failed node the same command starts again, so the script",
-            "needs a Checkpointer: see examples/mpi4py_training.py. Otherwise use once.sbatch.",
+            "A stopped job restarts, so the script needs a Checkpointer; else use once.sbatch.",
             title="An mpi4py script with ranks and OpenMP threads, on a range of nodes",
             words=Words(
                 subject='python -m mpi4py "$@"',
