@@ -114,7 +114,7 @@ def test_a_loaded_state_keeps_the_models_as_they_are(comm):
 
 
 @pytest.mark.parametrize("kind", ["mpi4py", "torch"])
-@pytest.mark.parametrize("saves_averager", [True])
+@pytest.mark.parametrize("saves_averager", [False, True])
 def test_a_checkpointer_keeps_the_models_that_it_has_restored(kind, saves_averager, tmp_path):
     folder = WORLD.bcast(tmp_path)
 
