@@ -151,7 +151,7 @@ def test_other_values_are_still_refused(value):
 BY_THEMSELVES = {"few_bits", "index_codec", "message", "quantize", "topk.select", "device.empty"}
 BY_THEMSELVES |= {"Topology.__init__", "from_edges", "sparse_allreduce", "start_steps"}
 BY_THEMSELVES |= {"root", "dest", "source", "tag", "send_counts", "recv_counts", "local_device"}
-BY_THEMSELVES |= {"neighbors", "max_degree"}
+BY_THEMSELVES |= {"neighbors", "max_degree", "index_dtype"}
 # What a program counts or the package computes, and no file of settings holds.
 NO_SETTINGS = {"step", "samples", "nbytes", "updates", "stream"}
 NO_SETTINGS |= {"reshard", "make_compressor", "record", "take", "Model.init", "Stream.copy"}
