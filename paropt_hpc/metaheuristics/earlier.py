@@ -7,13 +7,16 @@ from pathlib import Path
 import numpy as np
 
 from paropt_hpc import _nfs
+from paropt_hpc._text import decode, encoding_of
 from paropt_hpc.errors import DataError
 from paropt_hpc.metaheuristics.cells import UnknownChoice
 from paropt_hpc.metaheuristics.record import Columns, Record, table_files
+from paropt_hpc.metaheuristics.sections import SearchRunConfig
 from paropt_hpc.metaheuristics.space import Rows
 from paropt_hpc.metaheuristics.spreadsheet import Row
-from paropt_hpc.metaheuristics.table_format import Reader, read_bytes
-from paropt_hpc.runs.file_errors import is_file
+from paropt_hpc.metaheuristics.table_format import Reader
+from paropt_hpc.runs.file_errors import exists, is_file
+from paropt_hpc.runs.text_tables import refuse_workbook, whole_file
 
 __all__ = ["earlier_files", "read_earlier"]
 
@@ -34,7 +37,7 @@ def earlier_files(names: str | Sequence[str]) -> list[Path]:
     return files
 
 
-def read_earlier(file: Path, columns: Columns) -> list[Record]:
+def read_earlier(file: Path, columns: Columns, run: SearchRunConfig | None = None) -> list[Record]:
     """Return the successful evaluations in a table whose points belong to the space.
 
     It needs a column for each variable and each value; all others may be missing.
@@ -44,7 +47,7 @@ def read_earlier(file: Path, columns: Columns) -> list[Record]:
     DataError
         If a column is missing or a cell is invalid; it names the line.
     """
-    reader, space = Reader.of(columns, read_bytes(file), file), columns.space
+    reader, space = _reader(file, columns, run or SearchRunConfig()), columns.space
     reader.require()
     reader.check_rest()
     rows = [row for row in reader.sheet.rows if not reader.is_remark(row)]
@@ -69,6 +72,21 @@ def read_earlier(file: Path, columns: Columns) -> list[Record]:
             "%s has no column for %s; the fixed values are assumed", file, ", ".join(absent)
         )
     return records
+
+
+def _reader(file: Path, columns: Columns, run: SearchRunConfig) -> Reader:
+    """Open a table; one of the user is Unicode, or in ``run.encoding``."""
+    with whole_file(file, "keep only its best rows") as content:
+        refuse_workbook(content, file)
+        if not (exists(file.with_name("config.toml")) and file in table_files(file.parent)):
+            named = run.encoding
+            if run.rules and not named:
+                from paropt_hpc._stored.encodings import GUESSED
+
+                named = GUESSED
+            text = decode(content, file, encoding_of(content, named), setting="run.encoding")
+            content = text.encode()
+        return Reader.of(columns, content, file)
 
 
 def _vectors(reader: Reader, rows: list[Row]) -> Rows:

@@ -162,10 +162,8 @@ def search(
         columns = config.columns(space)
         columns.skips = given is not None and given.skips
         files = earlier_files(config.run.earlier) if comm.rank == 0 else []
-        tables = {file: read_earlier(file, columns) for file in files}
+        tables = {file: read_earlier(file, columns, config.run) for file in files}
         measurements = getattr(getattr(objective, "function", None), "measurements", None)
-        for text in measurements.guesses if measurements and comm.rank == 0 else ():
-            logging.getLogger(__name__).warning("%s", text)  # before the budget is spent
     log = log or BriefFailureLog(f"run.max_failures = {config.run.max_failures}", comm.rank)
     with outlasting_pauses(config.folder, comm.timeout), ExitStack() as held:
         held.callback(FAILURE_LOG.reset, FAILURE_LOG.set(log))

@@ -131,6 +131,9 @@ class SearchRunConfig(Section):
     overwrite: bool = False  # replace the results in a run folder that has some
     resume: bool = False  # continue from the newest checkpoint, if there is one
     earlier: str | list[str] = Field(default=[])  # run folders or CSV files with results to reuse
+    encoding: str | None = None  # of the files of `earlier` that are not Unicode, such as `cp1252`
+    # set when a run of that or an earlier release is resumed, which keeps its encodings and columns
+    rules: Literal["0.16"] | None = None
     plots: bool = True  # plot the search if matplotlib is installed
     parts: Positive = 1  # for a sampler: searches that share the folder, as in a job array
     part: Annotated[int, Field(ge=0)] = 0  # number of this search among them, from 0

@@ -5,6 +5,7 @@ evaluation that a crash has cut off. Any other row is refused with its line.
 """
 
 import re
+import unicodedata
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -28,6 +29,7 @@ from paropt_hpc.metaheuristics.spreadsheet import (
     parse_number,
     parse_sheet,
 )
+from paropt_hpc.runs._memory import holding
 from paropt_hpc.runs.file_errors import retrying
 
 __all__ = ["Header", "Layout", "Reader", "read_bytes"]
@@ -125,7 +127,7 @@ def _names(name: str, size: int | None) -> list[str]:
 
 
 def _simple(name: str) -> str:
-    return name.strip().removeprefix("'").casefold()
+    return unicodedata.normalize("NFC", name).strip().removeprefix("'").casefold()
 
 
 @dataclass(frozen=True)
@@ -353,6 +355,7 @@ def read_bytes(path: Path, start: int = 0, count: int = -1) -> bytes:
             return file.read(count)
 
     try:
-        return retrying(read, path, "read the evaluations in")
+        with holding(path, "check that it is the table of this search"):
+            return retrying(read, path, "read the evaluations in")
     except OSError as error:
         raise DataError(f"cannot read the evaluations in {path}: {error.strerror}") from None

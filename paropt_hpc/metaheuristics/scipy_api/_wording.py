@@ -29,7 +29,7 @@ _WORDS = (
     (rf"{_KEY}objective\.repeats", "the repeats of the best points"),
     (rf"{_KEY}run\.dir\b", "folder"),
     (rf"{_KEY}budget\.generations\b", "maxiter"),
-    (rf"{_KEY}(?:run|budget)\.(seed|earlier|resume|evaluations|target|seconds)\b", r"\1"),
+    (rf"{_KEY}(?:run|budget)\.(seed|earlier|encoding|resume|evaluations|target|seconds)\b", r"\1"),
     (rf"{_KEY}run\.(parallel|asynchronous|max_failures)\b", r"\1"),
     (rf"{_KEY}objective\.(maximize|noisy|outputs|retries|time_limit)\b", r"\1"),
     (rf"{_KEY}objective\.function\b", "f"),
