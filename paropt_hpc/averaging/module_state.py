@@ -126,7 +126,7 @@ def _unequal(comm: Communicator, tensors: Sequence[Any]) -> list[Any]:
     own = np.array(list(map(_checksum, tensors)), np.int64)
     highest, negated_lowest = np.split(comm.allreduce(np.append(own, -own), "max"), 2)
     differs = (highest != -negated_lowest) & (negated_lowest <= 0)
-    return [tensors[position] for position in np.flatnonzero(differs)]
+    return [tensors[position] for position in np.flatnonzero(differs).tolist()]
 
 
 def _checksum(tensor: Any) -> int:

@@ -11,6 +11,7 @@ from paropt_hpc.torch.periodic_sync import flush as flushing
 from paropt_hpc.torch.periodic_sync.collective import Flag, Header, PendingCollective
 from paropt_hpc.torch.periodic_sync.edits import Edits
 from paropt_hpc.torch.periodic_sync.guards import finiteness
+from paropt_hpc.torch.periodic_sync.guards.master_weights import MasterWeights
 from paropt_hpc.torch.periodic_sync.guards.sketch import Sketch
 from paropt_hpc.torch.periodic_sync.meter import Meter
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
@@ -51,7 +52,10 @@ class Rounds:
     ) -> None:
         self.replica, self.outer, self.meter, self.scheme = replica, outer, meter, scheme
         self.edits, self.restarts = Edits(replica.model, replica.params), Restarts(outer)
-        self.sketch = Sketch(self.edits.sample, lag, replica, speaks=meter.link.rank == 0)
+        masters = MasterWeights(replica.optimizers, replica.params)
+        self.sketch = Sketch(
+            self.edits.sample, lag, masters, replica.remedies, speaks=meter.link.rank == 0
+        )
         self.progress = Progress()
         self.pending: PendingCollective | None = None
         self._request = self._heard = Flag.NONE  # of this rank, and of any peer

@@ -24,7 +24,7 @@ from torch.nn.functional import pad
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.torch.periodic_sync.device import bus
 from paropt_hpc.torch.periodic_sync.guards.master_weights import MasterWeights
-from paropt_hpc.torch.periodic_sync.replica import Replica
+from paropt_hpc.torch.periodic_sync.guards.remedies import Remedies
 
 _log = logging.getLogger(__name__)
 
@@ -53,13 +53,21 @@ class Sketch:
         Whether the peers' common parameters differed in the last collective.
     """
 
-    def __init__(self, sample: Tensor, lag: float, replica: Replica, *, speaks: bool) -> None:
+    def __init__(
+        self,
+        sample: Tensor,
+        lag: float,
+        masters: MasterWeights,
+        remedies: Remedies,
+        *,
+        speaks: bool,
+    ) -> None:
         self.distance, self.common_differs = 0.0, False
         self._first = self._sample = sample.float()
         bits = np.random.Generator(np.random.Philox(0)).integers(2, size=len(sample) + _SHIFTS)
         (self._signs,) = bus.moved([torch.from_numpy(2 * bits - 1).float()], sample.device)
-        self._lag, self._remedies, self._speaks = lag, replica.remedies, speaks
-        self._masters = MasterWeights(replica.optimizers, replica.params)
+        self._lag, self._remedies, self._speaks = lag, remedies, speaks
+        self._masters = masters
         self._arrival: Tensor | None = None  # its change of the sample
         self._left = self._sample  # the sample after the last step's exchange
         self._last_step = torch.zeros_like(self._sample)
