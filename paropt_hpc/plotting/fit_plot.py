@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.plotting.plot_text import literal
-from paropt_hpc.plotting.plots import _figure, _name, _saved_in_run, _scale
+from paropt_hpc.plotting.plots import _figure, _name, _saved, _scale
 
 __all__ = ["plot_fit"]
 
@@ -41,7 +41,7 @@ def plot_fit(folder: Path, fit: Mapping[str, Any]) -> Path | None:
         else:
             _curve(above, below, curves[i], quantities[curves[i]])
         above.legend()
-    return _saved_in_run(figure, folder, "fit")
+    return _saved(figure, folder / "fit.png")
 
 
 def _curve(above: Any, below: Any, name: str, curve: Mapping[str, Any]) -> None:

@@ -14,7 +14,7 @@ from paropt_hpc.plotting.plot_text import MISSING_GLYPH, add_fonts, legend, lite
 from paropt_hpc.runs import read_metrics
 from paropt_hpc.runs.file_errors import exists, is_file
 from paropt_hpc.runs.files import replace_file
-from paropt_hpc.runs.own_files import PLOT_MARK, head, is_ours, plot_names, refuse_foreign
+from paropt_hpc.runs.own_files import PLOT_MARK, PLOTS, head, is_ours, plot_names, refuse_foreign
 
 if TYPE_CHECKING:
     from paropt_hpc.metaheuristics import Columns, Record
@@ -54,7 +54,7 @@ def plot_training(folder: Path) -> Path | None:
     )
     below.set(xlabel="epoch", ylabel=label)
     below.xaxis.get_major_locator().set_params(integer=True)
-    return _saved_in_run(figure, folder, "loss")
+    return _saved(figure, folder / "loss.png")
 
 
 def plot_losses(runs: Mapping[str, list[dict[str, Any]]], path: Path) -> Path | None:
@@ -117,7 +117,7 @@ def plot_convergence(folder: Path) -> Path | None:
     above.legend()
     below.plot(evaluations, [moment["diversity"] for moment in moments], color="tab:green")
     below.set(xlabel="evaluations", ylabel="diversity (uniform = 1)", yscale="log")
-    return _saved_in_run(figure, folder, "convergence")
+    return _saved(figure, folder / "convergence.png")
 
 
 def plot_evaluations(
@@ -165,7 +165,7 @@ def plot_evaluations(
     first.set_yscale(_scale(values[:, :2][:, -1]))
     first.legend()
     _parallel(figure.add_subplot(2, 1, 2), columns, done, best)
-    return _saved_in_run(figure, folder, "evaluations")
+    return _saved(figure, folder / "evaluations.png")
 
 
 def _name(name: str) -> str:
@@ -203,19 +203,12 @@ def _figure(width: float, height: float) -> Any:
 
 
 def _saved(figure: Any, path: Path) -> Path:
+    """Save a figure; a plot of a run goes beside a user's file of its name."""
     content = _as_png(figure)
-    replace_file(path, lambda file: file.write(content))
-    return path
-
-
-def _saved_in_run(figure: Any, folder: Path, plot: str) -> Path:
-    """Save a plot under its usual name, or beside a user's file of that name."""
-    content = _as_png(figure)
-    usual, other = plot_names(plot)
-    path = folder / usual
-    if exists(path) and not (is_ours(path) or _is_unmarked_plot(path, content)):
-        path = folder / other
-        refuse_foreign(folder, [other])
+    is_taken = path.name in plot_names(*PLOTS) and exists(path)
+    if is_taken and not (is_ours(path) or _is_unmarked_plot(path, content)):
+        path = path.with_name(plot_names(path.stem)[1])
+        refuse_foreign(path.parent, [path.name])
     replace_file(path, lambda file: file.write(content))
     return path
 
