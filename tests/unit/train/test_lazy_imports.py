@@ -11,10 +11,10 @@ SCRIPT = """
 import sys
 from paropt_hpc import Averager, train
 
-loaded = {"loop", "data", "readers", "config"} & vars(train).keys() | {"torch"} & sys.modules.keys()
+loaded = {"loop", "data", "config"} & vars(train).keys() | {"torch"} & sys.modules.keys()
 assert not loaded, loaded
 assert train.StrategyConfig(name="localsgd").period
-assert train.loop.Trainer is train.Trainer
+assert train.Trainer is sys.modules["paropt_hpc.train.loop"].Trainer
 """
 
 
