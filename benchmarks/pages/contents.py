@@ -136,7 +136,7 @@ def extra_steps() -> str:
 def texts() -> dict[str, str]:
     """Return all texts."""
     timed = map(read, ("ring", "topk", "index_codec"))
-    peak = max(row["peak"] for row in read("method_memory")["rows"])
+    peak = max(max(row["peak"], row["jump"]) for row in read("method_memory")["rows"])
     return {
         "opening": opening(),
         "gains": gains("docs/choosing.md"),
@@ -149,6 +149,7 @@ def texts() -> dict[str, str]:
         "methods": extra_steps(),
         "memory": (
             "A compression method also needs extra memory on each node, up to "
-            f"[{peak:.1f} times](docs/reference/averager.md#memory) the size of the gradients."
+            f"[{peak:.0f} bytes per entry](docs/reference/averager.md#memory) in float32 or "
+            "bfloat16."
         ),
     }

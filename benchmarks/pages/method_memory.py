@@ -3,6 +3,7 @@
 from harness.layout import span, table, wrapped
 from harness.results import Result, read
 
+HEADS = "`method`", "what it keeps", "steady state", "peak", "peak of a jump"
 KEEPS = {
     None: "nothing",
     "quantized": "the messages, and the running RMS of the entries",
@@ -20,6 +21,7 @@ def line_of(method: str | None, rows: list[Result]) -> tuple[str, ...]:
         KEEPS[method],
         span(row["late"]["memory"] for row in rows),
         span(row["peak"] for row in rows),
+        span(row["jump"] for row in rows),
     )
 
 
@@ -32,8 +34,9 @@ def texts() -> dict[str, str]:
     return {
         "method memory": wrapped(
             "The table gives the resident memory that an `Averager` adds to a node of one rank, in "
-            "multiples of the size of the arrays. It averages uncorrelated gradients of "
-            f"{result['entries']:,} float32 entries in place, on {nodes} nodes."
+            f"bytes per entry. It averages {result['entries']:,} entries of float32 or bfloat16 in "
+            f"place, on {nodes} nodes. The last column is for parameters into which the ranks load "
+            "other weights, and the two before it for uncorrelated gradients."
         ),
-        "method memory table": table(("`method`", "what it keeps", "steady state", "peak"), lines),
+        "method memory table": table(HEADS, lines),
     }

@@ -26,12 +26,14 @@ inline std::size_t rows_in(const py::array& square) { return square.size() / kRo
 
 template <class T>
 Encoder<T> encoder_of(py::array copy, py::array error, py::array square, py::array out,
-                      py::array new_error) {
+                      py::array new_error, bool keeps_errors) {
   const std::size_t rows = rows_in(square);
-  return {entries<const T>(copy, rows * kRow), entries<const Half<T>>(error, rows * kRow),
+  return {entries<const T>(copy, rows * kRow),
+          entries<const Half<T>>(error, rows * kRow),
           entries<const std::uint16_t>(square, rows * kRow),
           entries<std::uint8_t>(out, rows * Format<T>::kBytes),
-          entries<Half<T>>(new_error, rows * kRow)};
+          entries<Half<T>>(new_error, rows * kRow),
+          keeps_errors};
 }
 
 template <class T>
@@ -58,10 +60,11 @@ inline std::size_t length_of(const array_list::Vector& vector, std::size_t first
 }
 
 inline void encode_arrays(py::handle source, py::array copy, py::array error, py::array square,
-                          py::array out, py::array new_error, std::size_t first) {
+                          py::array out, py::array new_error, std::size_t first,
+                          bool keeps_errors) {
   with_precision(copy, [&](auto zero) {
     using T = decltype(zero);
-    const auto encoder = encoder_of<T>(copy, error, square, out, new_error);
+    const auto encoder = encoder_of<T>(copy, error, square, out, new_error, keeps_errors);
     const array_list::Vector vector(source, false, sizeof(T));
     const std::size_t n = length_of(vector, first, square);
     unlocked([&] { encode(Segmented<const T>(vector->pieces).from(first), n, encoder); });
@@ -69,10 +72,11 @@ inline void encode_arrays(py::handle source, py::array copy, py::array error, py
 }
 
 inline void combine_arrays(const GivenSenders& from, py::array copy, py::array error,
-                           py::array square, py::array out, py::array new_error) {
+                           py::array square, py::array out, py::array new_error,
+                           bool keeps_errors) {
   with_precision(copy, [&](auto zero) {
     using T = decltype(zero);
-    const auto encoder = encoder_of<T>(copy, error, square, out, new_error);
+    const auto encoder = encoder_of<T>(copy, error, square, out, new_error, keeps_errors);
     const auto senders = senders_of<T>(from, rows_in(square));
     unlocked([&] { combine(senders, senders.rows, encoder); });
   });
@@ -121,8 +125,10 @@ inline py::array energies_of(const Array<double>& samples, const Array<std::int6
 inline void define(py::module_& m) {
   const py::arg given;
   const auto first = py::arg("first") = 0;
-  m.def("changes_encode", &encode_arrays, given, given, given, given, given, given, first);
-  m.def("changes_combine", &combine_arrays);
+  const auto keeps_errors = py::arg("keeps_errors") = false;
+  m.def("changes_encode", &encode_arrays, given, given, given, given, given, given, first,
+        keeps_errors);
+  m.def("changes_combine", &combine_arrays, given, given, given, given, given, given, keeps_errors);
   m.def("changes_decode", &decode_arrays, given, given, given, given, given, given, first);
   m.def("changes_energies", &energies_of);
   m.def("changes_apply", &apply_arrays);

@@ -143,7 +143,7 @@ void move_arrays(const std::vector<ArrayAddress>& arrays, char type, Address vec
 
 // The fields of changes::Senders and of changes::Encoder, and the two squares with their update.
 using GivenSenders = std::tuple<Address, std::size_t, Address, Address, std::size_t, std::size_t>;
-using GivenEncoder = std::tuple<Address, Address, Address, Address, Address>;
+using GivenEncoder = std::tuple<Address, Address, Address, Address, Address, bool>;
 using GivenSquares = std::tuple<Address, Address, float, float>;
 
 template <class T>
@@ -154,9 +154,9 @@ changes::Senders<T> senders_of(const GivenSenders& given) {
 
 template <class T>
 changes::Encoder<T> encoder_of(const GivenEncoder& given) {
-  const auto [copy, error, square, out, new_error] = given;
-  return {at<T>(copy), at<changes::Half<T>>(error), at<std::uint16_t>(square),
-          at<std::uint8_t>(out), at<changes::Half<T>>(new_error)};
+  const auto [copy, error, square, out, new_error, keeps_errors] = given;
+  return {at<T>(copy),           at<changes::Half<T>>(error),     at<std::uint16_t>(square),
+          at<std::uint8_t>(out), at<changes::Half<T>>(new_error), keeps_errors};
 }
 
 void changes_encode(char type, Address source, std::size_t n, const GivenEncoder& encoder,

@@ -88,7 +88,7 @@ WithCopies<T> with_copies(Share<T> share, Items state, bool is_late) {
   const auto own = sender_in<T>(state, all, all);
   const auto owner = sender_in<T>(state, all * layout.has_owners(), owned * layout.has_owners());
   T* const mirrors = state.entries<T>((layout.peers - 1) * owned);
-  return {share, square, spare, own, owner, mirrors, is_late};
+  return {share, square, spare, own, owner, mirrors, is_late, state.next().cast<bool>()};
 }
 
 }  // namespace paropt::quantized::bindings

@@ -108,13 +108,13 @@ struct Block {
   Half<T> error[kCount];
 
   // Replace the errors, write the levels that are not those of the code 0, and return the head.
-  __device__ __forceinline__ Half<T> encode(const float* size, unsigned* levels) {
+  __device__ __forceinline__ Half<T> encode(const float* size, unsigned* levels, bool keeps_all) {
     T added[kCount];
 #pragma unroll
     for (unsigned k = 0; k < kCount; ++k) added[k] = changes::widen<T>(error[k]);
     const std::int32_t given_key = largest_key(given);
-    const bool keeps_error = !changes::is_stale<T>(largest_key(added), given_key);
-    const bool is_spike = changes::is_spike<T>(largest_key(copy), given_key);
+    const bool keeps_error = !changes::is_stale<T>(largest_key(added), given_key) || keeps_all;
+    const bool is_spike = changes::is_spike<T>(largest_key(copy), given_key) && !keeps_all;
     T whole[kCount];
     T sent[kCount];
     std::int32_t negatives = 0;
@@ -180,7 +180,7 @@ __device__ __forceinline__ void encode_row(const T* given, const RelativeSizes& 
       block.error[k] = to.error[entry_of(row, first + k)];
       levels[first + k] = Codes::kZero;
     }
-    const Half<T> head = block.encode(sizes.of + first, levels + first);
+    const Half<T> head = block.encode(sizes.of + first, levels + first, to.keeps_errors);
     if (lane_number() == 0) Aligned::set(record, first / kCount, head);
 #pragma unroll
     for (unsigned k = 0; k < kCount; ++k) to.new_error[entry_of(row, first + k)] = block.error[k];

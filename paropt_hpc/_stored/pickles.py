@@ -91,6 +91,9 @@ CLASSES = {
     "train._averager.methods:ByGossip": "averaging.by_gossip:ByGossip",
     "train.strategies._exact_mixing:ExactMixing": "gossip.uncompressed:MomentumMixer",
     "train.strategies._exact_mixing:PlainMixing": "gossip.uncompressed:ListMixer",
+} | {
+    f"averaging.methods:_{name}": "_stored.averagers:make_mean"
+    for name in ("dense", "quantized", "changes", "unscaled_top_k", "scaled_top_k")
 }
 _FOLDERS = {path.rpartition(".")[0] for path in MODULES}
 

@@ -3,7 +3,6 @@
 `by_exchange.ByExchange` stacks those that a run needs, in the order of this file.
 """
 
-from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -17,7 +16,6 @@ from paropt_hpc.exchange._bad_steps import KEY, BadSteps
 from paropt_hpc.exchange._gaps import Gaps
 from paropt_hpc.exchange._mean import Around, Mean, State, Step
 from paropt_hpc.exchange._spread import Spread, places_in
-from paropt_hpc.exchange._starvation import Starvation
 from paropt_hpc.kernels._array_list import Vector
 from paropt_hpc.kernels._finite import FINITE, NAN, ResultCheck, magnitudes, worst_entry
 from paropt_hpc.kernels.arrays import Array
@@ -71,43 +69,16 @@ class Exactly(Around):
 class Watched(Around):
     """Shows a few steps to a watch, which warns of arrays that do not suit the compression."""
 
-    def __init__(self, inner: Mean, watch: CompressionWatch, mean: Mean, packing: Packing) -> None:
+    def __init__(self, inner: Mean, watch: CompressionWatch, packing: Packing) -> None:
         super().__init__(inner)
-        self._mean = mean
         self._watch = watch
         self._packing = packing
 
     def average_into(self, source: Vector, target: Vector) -> None:
         """See `Mean`."""
         if self._watch.is_due():
-            may_have_copies = self._mean.may_have_copies
-            self._watch.look(self._packing.parts_of(source), may_have_copies=may_have_copies)
+            self._watch.look(self._packing.parts_of(source))
         self.inner.average_into(source, target)
-
-
-class WatchedForStarvation(Around):
-    """Warns once of an array that hardly gets through the compression with these `options`."""
-
-    def __init__(
-        self, inner: Mean, starvation: Starvation, options: str, on_warning: Callable[[], None]
-    ) -> None:
-        super().__init__(inner)
-        self._starvation = starvation
-        self._options = options
-        self._on_warning = on_warning
-
-    def average_into(self, source: Vector, target: Vector) -> None:
-        """See `Mean`."""
-        starvation = self._starvation
-        starvation.wait -= 1
-        if starvation.wait:
-            self.inner.average_into(source, target)
-            return
-        starvation.look(source)
-        self.inner.average_into(source, target)
-        if starvation.judge(target, self._options):
-            starvation.wait = -1  # from which it never counts down to 0
-            self._on_warning()
 
 
 class WithGaps(Around):

@@ -25,7 +25,6 @@ _EXACT_SUMS = (
     "{} relies on exact gradients, and with compression may stop far from the minimum; give it an "
     "Averager without options"
 )
-_WITH_COPIES = 8  # steps between two looks at such an optimizer
 _SAMPLED = 512  # entries of an array
 _MIN_ENTRIES = 2048  # shorter arrays are looked at together
 
@@ -56,7 +55,7 @@ class CompressionWatch:
         self._steps += 1
         return self._steps == self._next
 
-    def look(self, arrays: Iterable[Any], *, may_have_copies: bool = False) -> None:
+    def look(self, arrays: Iterable[Any]) -> None:
         """Warn at most once. Arrays on a GPU are not read, since that would wait for it."""
         self._next *= 4
         if self.bits == 2:
@@ -65,12 +64,8 @@ class CompressionWatch:
             short = [one[np.arange(len(one))] for one in on_host if len(one) < _MIN_ENTRIES]
             if any(map(self._is_sparse, [*on_host, np.concatenate([*short, []])])):
                 self.warn(NO_ZERO)
-        if not (optimizer := self._exact_optimizer()):
-            return
-        if not may_have_copies:
+        if optimizer := self._exact_optimizer():
             self.warn(_EXACT_SUMS.format(optimizer))
-        elif self._next:  # a GPU may yet lack the room
-            self._next = self._steps + _WITH_COPIES
 
     def _exact_optimizer(self) -> str:
         """Return the name of a caller that relies on exact gradients, if any."""

@@ -23,12 +23,6 @@ def is_module(given: Any) -> bool:
     return not (isinstance(given, Iterable) and all(hasattr(one, "detach") for one in given))
 
 
-def are_parameters(given: Iterable[Any]) -> bool:
-    """Return whether all leaves but None are parameters of PyTorch."""
-    kind = getattr(sys.modules.get("torch.nn"), "Parameter", ())
-    return all(one is None or isinstance(one, kind) for one in given)
-
-
 def trained(module: Any) -> list[Any]:
     """Return the parameters that require a gradient."""
     return [one for one in module.parameters() if one.requires_grad]

@@ -1,7 +1,6 @@
 """The steps of ``Averager(comm, rtol=...)``, by the all-reduce with a tolerance."""
 
 import math
-from collections.abc import Callable
 from functools import partial
 from itertools import accumulate, pairwise
 from typing import Any
@@ -13,17 +12,17 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._tolerance import mean_on_host, mean_through_host
 from paropt_hpc.comm.allreduce import tolerance
 from paropt_hpc.exchange._dense_mean import DenseMean
-from paropt_hpc.exchange._mean import Mean, Sending, Settings
+from paropt_hpc.exchange._mean import Sending
 from paropt_hpc.kernels.backend import native_module
 
 _NO_MODULE = "rtol needs the native module"
 
 
 class WithinTolerance(ByExchange):
-    """The exact mean that the first two arguments describe, but its steps may round."""
+    """The exact mean with these `options`, but its steps may round."""
 
-    def __init__(self, make: Callable[[Settings], Mean], options: str, rtol: float) -> None:
-        super().__init__(make, options, {})
+    def __init__(self, comm: Communicator, options: str, rtol: float) -> None:
+        super().__init__(DenseMean(comm), options)
         self.options = f"rtol={rtol!r}"  # the ranks compare these, while states have the others
         self._rtol = rtol
 

@@ -14,9 +14,6 @@ from paropt_hpc.kernels.arrays import Array, copied, placed
 from paropt_hpc.kernels.memory import memory_of
 
 State = dict[str, Any]
-# What a release may tune and no argument sets, as values of JSON. A run keeps those that it began
-# with, and a missing key stands for what the earlier releases do.
-Settings = dict[str, Any]
 # The arrays of real numbers that make up a vector, by name and in its order.
 Shapes = Mapping[str, tuple[int, ...]]
 # From a source to a target, which may be the same vector; collective.
@@ -72,8 +69,8 @@ class Mean:
         The first steps, which send more than later ones.
     has_residual : bool
         Whether a part of a vector may arrive in later steps.
-    may_starve : bool
-        Whether the entries of one array compete with those of others, by their magnitude.
+    suits_steady_loops : bool
+        Whether arrays with little noise are sent as changes, or exactly.
     needs_state : bool
         Whether a lost state is an error, rather than something to estimate anew.
     is_one_node : bool
@@ -97,7 +94,7 @@ class Mean:
     warm_up = 0
     compresses = True
     has_residual = False
-    may_starve = False
+    suits_steady_loops = False
     needs_state = True
     is_one_node = False
     weight: float | None = None
@@ -139,11 +136,6 @@ class Mean:
     def ended_form(self) -> Sending | None:
         """The form of the last step, if the next one will have another."""
         return None
-
-    @property
-    def may_have_copies(self) -> bool:
-        """Whether arrays with little noise would be sent as changes; after `start`."""
-        return False
 
     def max_bytes(self, shapes: Shapes) -> int:
         """Return the most that a step sends, in the place of the bytes of the whole vector."""

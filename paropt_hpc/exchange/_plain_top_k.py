@@ -1,22 +1,25 @@
 """The mean of a density without `bits`: Top-k that sends whole values, by `Sparse`."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.compress import TopK
+from paropt_hpc.exchange import _boosts
 from paropt_hpc.exchange._mean import Shapes, State, entries_in
 from paropt_hpc.exchange._top_k_mean import TopKMean, drop_nonfinite
 from paropt_hpc.exchange.sparse import Sparse
-from paropt_hpc.kernels._array_list import Vector
+from paropt_hpc.kernels._array_list import Vector, on_vector
+from paropt_hpc.kernels.arrays import Array
 
 
 class PlainTopK(TopKMean):
-    """Averages by a `TopK` without quantized values."""
+    """Averages by a `TopK` without quantized values, after boosting small arrays."""
 
-    may_starve = True
+    _factors: _boosts.Boosts | None = None  # after `start`
 
     def __init__(self, comm: Communicator, top_k: TopK, hierarchical: bool | None) -> None:
         self.comm = comm
@@ -29,12 +32,29 @@ class PlainTopK(TopKMean):
         """See `Mean`."""
         self._sparse.start(entries_in(shapes), dtype, xp)
         self.why_exact = self._sparse.sent_whole
+        self._factors = _boosts.Boosts(self.comm, shapes, self._sparse.compressor.density, xp)
 
     def average_into(self, source: Vector, target: Vector) -> None:
         """See `Mean`."""
-        self._sparse.average_into(source, target)
+        if self._factors and not self.why_exact:
+            self._factors.observe(source, self._residual)
+        if self._factors and any(self._factors.exponents):
+            on_vector(partial(self._average_boosted, self._factors), source, target)
+        else:
+            self._sparse.average_into(source, target)
         if self._sparse.compressor.nonfinite:
             drop_nonfinite(self._sparse.compressor.residual)
+
+    def _residual(self) -> tuple[Array, int]:
+        """Return it without a copy, also one that has just been loaded, and its first entry."""
+        state = self._sparse.state_dict()
+        holder = state.get("share") or state["compressor"]
+        return holder.get("residual", np.empty(0)), int(holder.get("start", 0))
+
+    def _average_boosted(self, boosts: _boosts.Boosts, vector: Array) -> None:
+        boosts.apply(vector, 1)
+        self._sparse.average_into(vector, vector)
+        boosts.apply(vector, -1)
 
     def peak_finder(self) -> Callable[[], float] | None:
         """See `Mean`."""
@@ -51,8 +71,18 @@ class PlainTopK(TopKMean):
 
     def state_dict(self) -> State:
         """See `Mean`."""
-        return self._sparse.state_dict()
+        return self._sparse.state_dict() | (self._factors.state_dict() if self._factors else {})
 
     def load_state_dict(self, state: State) -> None:
         """See `Mean`."""
-        self._sparse.load_state_dict(state)
+        self._sparse.load_state_dict({key: state[key] for key in state if key != _boosts.KEY})
+        if self._factors:
+            self._factors.load_state_dict(state)
+
+    def widened(self, state: State, old: Shapes, new: Shapes) -> State:
+        """See `Mean`."""
+        return super().widened(state, old, new) | _boosts.widened_boosts(state, old, new)
+
+    def counters(self, state: State) -> State:
+        """See `Mean`."""
+        return super().counters(state) | {_boosts.KEY: state.get(_boosts.KEY, {})}

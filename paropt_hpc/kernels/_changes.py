@@ -8,6 +8,9 @@ For each block of 128 entries, with ``Q`` for the quantizer of `paropt_hpc.kerne
     error = x - copy               or 0 after a spike, a source that dwarfs the old copy
     copy = error = 0               where the source is zero
 
+With `keeps_errors`, neither a large error nor that of a spike is dropped. That is for parameters,
+which go on from the rounded mean, and would lack it for good.
+
 A block without a negative entry gets *floors* if the copy of a small entry would be off by a factor
 of two. Its codes that lead below zero then stand for fractions of a step, so positive entries stay
 positive. A block of zeros *rests*: it counts as zero, but keeps its copy and its error.
@@ -48,15 +51,17 @@ def encode(
     out: Array,
     new_error: Array,
     first: int = 0,
+    *,
+    keeps_errors: bool = False,
 ) -> None:
     """Write the message of a source from its entry `first` on, and what that misses."""
     if not square.size:
         return
     encoder = copy, error, square, out, new_error
     if _is_native(kernels := _kernels(square)):
-        kernels.changes_encode(source, *encoder, first)
+        kernels.changes_encode(source, *encoder, first, keeps_errors=keeps_errors)
     else:
-        kernels.changes_encode(_part_of(source, first, square), *encoder)
+        kernels.changes_encode(_part_of(source, first, square), *encoder, keeps_errors=keeps_errors)
 
 
 def combine(
@@ -66,10 +71,13 @@ def combine(
     square: Array,
     out: Array,
     new_error: Array,
+    *,
+    keeps_errors: bool = False,
 ) -> None:
     """Do the same for the mean of the senders' changed copies, as the owner of these rows."""
     if square.size:
-        _kernels(square).changes_combine(senders, copy, error, square, out, new_error)
+        encoder = copy, error, square, out, new_error
+        _kernels(square).changes_combine(senders, *encoder, keeps_errors=keeps_errors)
 
 
 def decode(

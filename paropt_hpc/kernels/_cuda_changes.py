@@ -8,19 +8,20 @@ from paropt_hpc.kernels.reference.changes import Senders
 from paropt_hpc.kernels.reference.few_bits import ROW
 
 
-def changes_encode(source: Any, *encoder: Any) -> None:
+def changes_encode(source: Any, *encoder: Any, keeps_errors: bool = False) -> None:
     """Write the message of a source; `encoder` has copy, error, square, out and new error."""
     given, views = view(source), list(map(view, encoder))
-    arguments = given.dtype.char, given.pointer, given.size, _pointers(views)
+    arguments = given.dtype.char, given.pointer, given.size, (*_pointers(views), keeps_errors)
     with device.ordered(given, *views) as stream:
         device.required().changes_encode(*arguments, stream)
 
 
-def changes_combine(senders: Senders, *encoder: Any) -> None:
+def changes_combine(senders: Senders, *encoder: Any, keeps_errors: bool = False) -> None:
     """Write the message of the mean of the senders' changed copies."""
     (fields, read), views = _described(senders), list(map(view, encoder))
+    arguments = views[0].dtype.char, fields, (*_pointers(views), keeps_errors)
     with device.ordered(*views, *read) as stream:
-        device.required().changes_combine(views[0].dtype.char, fields, _pointers(views), stream)
+        device.required().changes_combine(*arguments, stream)
 
 
 def changes_decode(

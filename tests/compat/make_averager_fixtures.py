@@ -4,7 +4,8 @@
 
 Five ranks make unequal nodes, and give Top-k its owners. The releases up to 14e6baa had four.
 In the archive, ``NAME/RANK.pickle`` has a state, and a digest of the release's next results.
-With only a commit, the script continues that release's states in the working folder.
+With only a commit, the script continues that release's states in the working folder. Where today's
+rule is another, it checks that they have loaded whole.
 """
 
 import hashlib
@@ -146,16 +147,62 @@ def shapes_of(state: Any) -> Any:
     return np.shape(state)
 
 
-def check(comm: Communicator, name: str) -> None:
+def has_other_rule(commit: str, name: str) -> bool:
+    """Return whether a state continues by another rule than its release had."""
+    options = ALL[name]
+    if "method" in options:
+        return commit == "f6d2c27" or (commit == "e37a52d" and options["method"] != "gossip")
+    return options.get("bits", 0) >= 2
+
+
+def flat(arrays: list[Any]) -> Any:
+    return np.concatenate(arrays[:2], axis=None)
+
+
+def owed_by(state: dict[str, Any], comm: Communicator) -> Any:
+    """Return what the residuals of Top-k on all ranks owe to the mean of the first two arrays."""
+    holder = state["state"].get("share") or state["state"]["compressor"]
+    n = flat(arrays_of(0, 0, "")).size
+    owed = np.zeros(2 * n)
+    owed[holder.get("start", 0) :][: len(holder["residual"])] = holder["residual"]
+    return comm.allreduce(owed, "mean")[:n]
+
+
+def check_residual(average: Averager, state: dict[str, Any], name: str) -> None:
+    """What Top-k owes must arrive, or stay owed."""
+    comm = average.comm
+    owed = before = owed_by(state, comm)
+    for step in AFTER:
+        arrays = arrays_of(step, comm.rank, name)
+        owed = owed + comm.allreduce(flat(arrays), "mean") - flat(average(arrays))
+    assert abs(owed - owed_by(average.state_dict(), comm)).max() < 1e-4 * abs(before).max(), name
+
+
+def check_results(average: Averager, fresh: Averager, name: str) -> None:
+    """The state must act, and the results must keep the mean."""
+    for step in AFTER:
+        arrays = arrays_of(step, average.comm.rank, name)
+        found, other = flat(average(arrays)), flat(fresh(arrays))
+        assert not np.array_equal(found, other), name
+        exact, mean = (average.comm.allreduce(x.copy(), "mean") for x in (flat(arrays), found))
+        limit = 1e-5 if "gossip" in name else 0.3
+        assert np.linalg.norm(mean - exact) < limit * np.linalg.norm(exact), name
+
+
+def check(comm: Communicator, commit: str, name: str) -> None:
     state, digest = pickle.loads(Path(name, f"{comm.rank}.pickle").read_bytes())
-    if "method" in ALL[name]:
-        average = make(comm, name, like=arrays_of(0, comm.rank, name))
-        assert shapes_of(average.state_dict()) == shapes_of(state), name
+    averagers = [make(comm, name)]
+    if "method" in ALL[name] or commit == "c2667dd":
+        averagers.append(make(comm, name, like=arrays_of(0, comm.rank, name)))
+        assert shapes_of(averagers[-1].state_dict()) == shapes_of(state), name
+    for average in averagers:
         average.load_state_dict(state)
-        assert digest_of_rest(average, name) == digest, name
-    average = make(comm, name)
-    average.load_state_dict(state)
-    assert digest_of_rest(average, name) == digest, name
+        if not has_other_rule(commit, name):
+            assert digest_of_rest(average, name) == digest, name
+        elif "top" in name:
+            check_residual(average, state, name)
+        else:
+            check_results(average, make(comm, name), name)
     assert (digest_of_rest(make(comm, name), name) == digest) == (name == "dense"), name
 
 
@@ -166,4 +213,4 @@ if __name__ == "__main__":
             REPLICA["write"](ranks, Path(sys.argv[1], "averager.tar.xz"), cases, stored)
         else:
             for case in cases:
-                check(ranks, case)
+                check(ranks, sys.argv[1], case)

@@ -20,8 +20,8 @@ def placed(argument):
 
 
 def on_gpu(function):
-    def call(*arguments):
-        function(*(copies := list(map(placed, arguments))))
+    def call(*arguments, **options):
+        function(*(copies := list(map(placed, arguments))), **options)
         for one, copy in zip(arguments, copies, strict=True):
             if isinstance(one, np.ndarray):
                 one[:] = as_host(copy)

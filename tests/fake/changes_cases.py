@@ -19,6 +19,7 @@ class Nodes:
 
     def __init__(self, n, dtype, count, kernels=_changes):
         self.kernels, self.count, self.steps = kernels, count, 0
+        self.keeps_errors = False
         shape = count + 1, few_bits.padded(n)  # the last line is the owner's
         self.copies = np.zeros(shape, dtype)
         self.errors = np.zeros(shape, half_of(dtype))
@@ -28,13 +29,13 @@ class Nodes:
     def step(self, sources):
         kernels, square, errors = self.kernels, self.square, np.zeros_like(self.errors)
         for i, source in enumerate(sources):
-            kernels.encode(source, self.copies[i], self.errors[i], square, self.sent[i], errors[i])
+            encoder = self.copies[i], self.errors[i], square, self.sent[i], errors[i]
+            kernels.encode(source, *encoder, keeps_errors=self.keeps_errors)
         others = np.delete(self.copies[:-1], 1, axis=0).ravel()
         senders = Senders(self.sent[:-1].ravel(), others, self.copies[1], 1)
         if self.count > 2:
-            kernels.combine(
-                senders, self.copies[-1], self.errors[-1], square, self.sent[-1], errors[-1]
-            )
+            encoder = self.copies[-1], self.errors[-1], square, self.sent[-1], errors[-1]
+            kernels.combine(senders, *encoder, keeps_errors=self.keeps_errors)
             senders = Senders(self.sent[-1], others[:0], self.copies[-1], 0)
         self.steps += 1
         mean, self.square = np.empty_like(sources[0]), np.empty_like(square)
@@ -74,7 +75,8 @@ def outcome(n, dtype, kernels=_changes):
     found = []
     for count in 2, 3:
         nodes = Nodes(n, dtype, count, kernels)
-        for step in range(5):
+        for step in range(7):
+            nodes.keeps_errors = step >= 5
             found.append(nodes.step(sources(n, count, dtype, step)).tobytes())
             found += nodes.state()
     return found

@@ -71,6 +71,7 @@ struct Encoder {
   const std::uint16_t* square;
   std::uint8_t* out;
   Half<T>* new_error;
+  bool keeps_errors = false;  // also stale ones, and those of spikes
 };
 
 // The running square before a step, and after it.

@@ -223,7 +223,8 @@ class Block {
  public:
   // Compute changes::Entry, and choose between the entries and their changes.
   PAROPT_TARGET PAROPT_ALWAYS_INLINE void subtract(const T* given, const T* copy,
-                                                   const Half<T>* error) {
+                                                   const Half<T>* error, bool keeps_errors) {
+    keeps_errors_ = keeps_errors;
     given_ = given;
     copy_ = copy;
     error_ = error;
@@ -354,8 +355,8 @@ class Block {
       error_keys = larger_errors(error_keys, vector_at<Words>(error_ + i));
     }
     const T largest_error = changes::widen<T>(fold<Half<T>, true>(&error_keys));
-    const bool is_stale =
-        changes::is_stale<T>(changes::peak_key(largest_error), key_of_peak(given_));
+    const bool is_stale = !keeps_errors_ && changes::is_stale<T>(changes::peak_key(largest_error),
+                                                                 key_of_peak(given_));
     const Half<T>* const error = is_stale ? reinterpret_cast<const Half<T>*>(kZeros) : error_;
     const T* const given = given_;
     const T* const copy = copy_;
@@ -392,7 +393,7 @@ class Block {
   }
 
   PAROPT_TARGET __attribute__((noinline)) bool is_spike() const {
-    return changes::is_spike<T>(key_of_peak(copy_), key_of_peak(given_));
+    return !keeps_errors_ && changes::is_spike<T>(key_of_peak(copy_), key_of_peak(given_));
   }
 
   PAROPT_TARGET __attribute__((noinline)) bool restarts() const {
@@ -530,6 +531,7 @@ class Block {
   T peak_;          // of what is sent
   float top_;       // of that in units of the sizes
   bool has_zeros_;  // or may have
+  bool keeps_errors_;
   bool is_spike_;
   bool has_negatives_;
 };
@@ -543,7 +545,8 @@ PAROPT_TARGET __attribute__((noinline)) void encode_sized(const T* given, const 
   const std::size_t at = row * kRow;
 #pragma GCC unroll 1
   for (std::size_t b = 0; b < kBlocks; ++b) {
-    blocks[b].subtract(given + b * kBlock, to.copy + at + b * kBlock, to.error + at + b * kBlock);
+    blocks[b].subtract(given + b * kBlock, to.copy + at + b * kBlock, to.error + at + b * kBlock,
+                       to.keeps_errors);
   }
 #pragma GCC unroll 1
   for (std::size_t b = 0; b < kBlocks; ++b) blocks[b].scale(sizes.relative + b * kBlockVectors);

@@ -235,8 +235,9 @@ void encode_part(const WithCopies<T>& step, const Delta<T>& place, bool has_kept
       {place.sent(), step.own.copy + at},
       {step.layout.has_owners() ? place.result() : nullptr, offset(step.owner.copy, at)}};
   const std::size_t count = !step.is_late ? 0 : has_kept || !step.layout.has_owners() ? 1 : 2;
-  const changes::Encoder<T> encoder = {step.own.copy + at, step.own.error + at, step.square + at,
-                                       place.sent(), step.own.new_error + at};
+  const changes::Encoder<T> encoder = {step.own.copy + at,      step.own.error + at,
+                                       step.square + at,        place.sent(),
+                                       step.own.new_error + at, step.keeps_errors};
   changes::encode(step.source.from(at), place.entries(), encoder,
                   {late, count, step.spare_square + at});
 }
@@ -249,9 +250,9 @@ void combine_part(const WithCopies<T>& step, const Delta<T>& place, bool has_kep
     late = kept_for_mirrors(step, place);
     late.push_back({place.result(), mean});
   }
-  const changes::Encoder<T> encoder = {mean, step.owner.error + place.in_range(),
-                                       step.square + place.at(), place.result(),
-                                       step.owner.new_error + place.in_range()};
+  const changes::Encoder<T> encoder = {
+      mean,           step.owner.error + place.in_range(),     step.square + place.at(),
+      place.result(), step.owner.new_error + place.in_range(), step.keeps_errors};
   changes::combine(senders_at(step, place), place.rows(), encoder, late_at(step, place, late));
 }
 

@@ -96,6 +96,7 @@ struct WithCopies : Share<T> {
   Sender<T> owner;  // its copy is the mean of all rows, but its errors are of the owned ones
   T* mirrors;       // of the other peers' copies of the owned rows, segment after segment
   bool is_late;     // whether the buffers have messages to apply, whose square is the spare one
+  bool keeps_errors = false;  // as in `changes::Encoder`
 
   std::size_t record_bytes() const { return changes::Format<T>::kBytes; }
 };

@@ -6,10 +6,10 @@ from typing import Any
 from paropt_hpc.averaging.report.advisor import written_time
 from paropt_hpc.averaging.report.recommendation import (
     Measured,
+    Recommendation,
     applied,
     dense_bytes,
     dense_seconds,
-    recommend,
     recommend_by_bytes,
     written_advice,
 )
@@ -21,11 +21,8 @@ NO_SAVING = Sending("dense", "the terms cancel, or their magnitudes differ too m
 _NEARLY_DENSE = 0.9
 
 
-def for_sgd(options: dict[str, Any], now: Measured, shape: Shape) -> str:
+def for_sgd(options: dict[str, Any], advice: Recommendation) -> str:
     """Return the advice in terms of a `method`."""
-    advice = recommend(options, now, shape, by_method=True)
-    if now.exact_sends_less and not advice.changed:
-        advice = recommend_by_bytes(options, now, shape)
     advised = applied(options, advice.changed) if advice.changed else None
     text = written_advice(advised, advice.predicted_seconds, advice.step_cost, advice.remark)
     return f"for SGD, {text}"

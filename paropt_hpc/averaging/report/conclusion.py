@@ -63,10 +63,11 @@ def conclude(
         asks_for_fewer_bytes = advice.changed and applied(options, advice.changed)
         is_slow = parts.diagnosis == "slow link" or asks_for_fewer_bytes
         if is_slow and not engine.method.gossips and not exact_suits_all_loops(now, comm.shape):
-            found["by_loop"] = _by_loop(engine, options, now)
+            found["by_loop"] = _by_loop(engine, options, now, advice)
         # Only the exact mean would keep the guarantee of a tolerance.
-        if options.get("rtol") and not now.exact_sends_less:
-            advice = Recommendation({}, step, 1.0)
+        if options.get("rtol"):
+            stay = Recommendation({}, step, 1.0)
+            advice = recommend_by_bytes(options, now, comm.shape) if now.exact_sends_less else stay
         for remark in _remarks(comm, now, parts, is_by_loop="by_loop" in found):
             advice = advice._replace(remark="; ".join(filter(None, [advice.remark, remark])))
             if "by_loop" in found:
@@ -99,14 +100,16 @@ def _remarks(
         yield f"other Averagers take {others / step:.0%} of a step, so see their reports too"
 
 
-def _by_loop(engine: Engine, options: dict[str, Any], now: Measured) -> list[str]:
+def _by_loop(
+    engine: Engine, options: dict[str, Any], now: Measured, advice: Recommendation
+) -> list[str]:
     """Return the recommendation for SGD, and that for other loops."""
     shape = engine.comm.shape
     reason = why_exact(engine.comm, engine.packing, by_loop.RTOL)
     if now.sending == by_loop.NO_SAVING and options["rtol"] >= by_loop.RTOL:
         reason = by_loop.NO_SAVING.reason
     return [
-        by_loop.for_sgd(options, now, shape),
+        by_loop.for_sgd(options, advice),
         by_loop.for_other_loops(options, now, shape, reason),
     ]
 

@@ -3,7 +3,6 @@
 from typing import Any
 
 from paropt_hpc.averaging.arrays import short_arrays
-from paropt_hpc.averaging.arrays.forms import real_shapes
 from paropt_hpc.averaging.by_exchange import ByExchange
 from paropt_hpc.averaging.engine import Engine
 from paropt_hpc.averaging.methods import METHODS
@@ -34,5 +33,5 @@ def share_of(engine: Engine, options: dict[str, Any]) -> float:
     if other.saves_nothing(forms, itemsize):
         return 1.0
     exact = sum(short_arrays.short_ones(forms, short_arrays.MAX_ENTRIES).values())
-    sent = other.mean.max_bytes(real_shapes(other.laid_out(forms)))
+    sent = other.mean.max_bytes(other.shapes_of(forms))
     return (sent + exact * short_arrays.DTYPE.itemsize) / (engine.packing.size * itemsize)

@@ -62,10 +62,8 @@ class Report:
         Its host.
     options : dict
         The recommended arguments, as in ``Averager(comm, **report.options)``. They need at most 5%
-        more steps than dense training, or no more than the present ones. They have ``method`` only
-        if the present ones do. A change to ``bits`` or ``density`` is for stochastic gradients. A
-        given ``rtol`` stays. But if the exact mean would send less than the present arguments, by
-        skipping the zeros of arrays on the host, they are empty.
+        more steps than dense training, or no more than the present ones. They are those that the
+        report prints. Of two recommendations they are that for SGD, unless you have given ``rtol``.
     changes : bool
         Whether the recommended options differ from the present ones.
     predicted_seconds : float

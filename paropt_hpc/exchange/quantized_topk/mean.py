@@ -78,7 +78,6 @@ class QuantizedTopK(TopKMean):
         self.hierarchical = hierarchical
         self.density = settings.density
         self.warm_up = int(settings.warmup_steps)
-        self.may_starve = not settings.has_scales
         self._clipped = ClippedSteps()
         self._whole = Whole(TopK(1.0))  # the residual of a loaded state, while steps are exact
 
@@ -100,7 +99,7 @@ class QuantizedTopK(TopKMean):
         self._plan = self._new_plan() if xp is np and _sparse_native.is_available(comm) else None
         has_group = comm._transport.group is not None
         self._sums_natively = bool(self._plan and self._shared) and has_group
-        if not self.settings.has_scales and needs_hint(comm, self.hierarchical):
+        if needs_hint(comm, self.hierarchical):
             hint_at_nodes(comm, self._n, dtype, self.settings.density, self.settings.bits)
 
     def _start_sender(self, nodes: Nodes, sizes: list[int], dtype: np.dtype[Any], xp: Any) -> None:

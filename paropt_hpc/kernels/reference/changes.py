@@ -68,15 +68,22 @@ def narrow(x: _Array) -> _Array:
 
 @np.errstate(all="ignore")
 def changes_encode(
-    source: _Array, copy: _Array, error: _Array, square: Halves, out: Bytes, new_error: _Array
+    source: _Array,
+    copy: _Array,
+    error: _Array,
+    square: Halves,
+    out: Bytes,
+    new_error: _Array,
+    *,
+    keeps_errors: bool = False,
 ) -> None:
     """Write the message that leads from the copy to source plus error, and what it misses."""
     given = np.zeros_like(copy)
     given[: source.size] = source
     given, old, errors = (one.reshape(-1, BLOCK) for one in (given, copy, error))
     is_zero = given == 0
-    is_stale = _peak(widen(errors)) > _peak(given) * STALE_ABOVE
-    is_spike = (_peak(old) > 0) & (_peak(given) > _peak(old) * SPIKE_ABOVE)
+    is_stale = (_peak(widen(errors)) > _peak(given) * STALE_ABOVE) & (not keeps_errors)
+    is_spike = (_peak(old) > 0) & (_peak(given) > _peak(old) * SPIKE_ABOVE) & (not keeps_errors)
     whole = np.where(is_zero, 0, given + np.where(is_stale, 0, widen(errors)))
     overflows = ~(_peak(whole) < largest_peak(copy.dtype))
     change = np.where(is_zero, 0, whole - old)
@@ -105,10 +112,18 @@ def changes_encode(
 
 
 def changes_combine(
-    senders: Senders, copy: _Array, error: _Array, square: Halves, out: Bytes, new_error: _Array
+    senders: Senders,
+    copy: _Array,
+    error: _Array,
+    square: Halves,
+    out: Bytes,
+    new_error: _Array,
+    *,
+    keeps_errors: bool = False,
 ) -> None:
     """Encode the mean of the senders' changed copies."""
-    changes_encode(_mean(senders, square), copy, error, square, out, new_error)
+    mean = _mean(senders, square)
+    changes_encode(mean, copy, error, square, out, new_error, keeps_errors=keeps_errors)
 
 
 @np.errstate(all="ignore")

@@ -69,25 +69,25 @@ def test_inputs_and_results_stay_and_out_gets_the_same(comm, options, shapes):
 
 @pytest.mark.mpi(min_size=2)
 def test_density_is_top_k_with_error_feedback(comm):
-    average, residuals = Averager(comm, density=0.01), np.zeros((comm.size, 4545), "f4")
+    average, residuals = Averager(comm, density=0.01), np.zeros((comm.size, 4544), "f4")
     for step in range(4):
-        total = np.zeros(4545, "f4")
+        total = np.zeros(4544, "f4")
         for rank, residual in enumerate(residuals):
-            residual += flat(drawn(rank, step))
+            residual += flat(drawn(rank, step)[:2])
             chosen = np.argsort(-abs(residual))[:46]
             total[chosen] += residual[chosen]
             residual[chosen] = 0
-        assert np.array_equal(flat(average(drawn(comm.rank, step))), total * (1 / comm.size))
+        assert np.array_equal(flat(average(drawn(comm.rank, step)[:2])), total * (1 / comm.size))
 
 
 @pytest.mark.parametrize("bits", [1, 4])
 def test_bits_are_those_of_few_bits(comm, bits):
     average, exchange = Averager(comm, bits=bits), FewBits(comm, bits)
-    exchange.shapes = [(70, 64), (64,), (1,)]
-    exchange.start(4545, np.dtype("f4"))
+    exchange.shapes = [(70, 64), (64,)]
+    exchange.start(4544, np.dtype("f4"))
     for step, factor in enumerate([1, 1, 1, 0.01, 1]):
-        exchange.finish(expected := flat(drawn(comm.rank, step)))
-        assert np.array_equal(flat(average(drawn(comm.rank, step))), expected)
+        exchange.finish(expected := flat(drawn(comm.rank, step)[:2]))
+        assert np.array_equal(flat(average(drawn(comm.rank, step)[:2])), expected)
         exchange.note_clipping(factor), average.note_clipping(factor)
 
 
@@ -96,12 +96,6 @@ def test_nan_reaches_all_ranks_at_once_and_spares_the_next_step(comm, options):
     average, x = Averager(comm, **options), drawn(comm.rank, 0)[0]
     assert np.isnan(average(x if comm.rank else x * np.nan)).any()
     assert np.isfinite(average(x)).all()
-
-
-@pytest.mark.mpi(min_size=2)
-def test_warns_of_a_compressed_loss(comm, caplog):
-    Averager(comm, bits=4)((np.ones(5000), 0.25))
-    assert ("scalars are compressed" in caplog.text) == (comm.rank == 0)
 
 
 @pytest.mark.parametrize("options", GOSSIP, ids=str)
@@ -168,7 +162,7 @@ def test_refuses_a_state_that_it_cannot_continue(world, comm):
         (world.allgather(state)[comm.rank - 1], "save and load one on every rank"),
         (Averager(comm, bits=4).state_dict(), "saved with bits=4, but this Averager has density"),
         ({"model": state}, r"state_dict\(\) of an Averager, got the keys \['model'\]"),
-        (state | {"averager": 2}, "version 2, expected 1"),
+        (state | {"averager": 3}, "version 3, expected 2"),
     ]:
         with pytest.raises(ConfigError, match=text):
             average.load_state_dict(wrong)

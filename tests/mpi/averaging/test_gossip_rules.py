@@ -5,7 +5,6 @@ import pytest
 from mpi4py import MPI
 
 from paropt_hpc import Averager
-from paropt_hpc.averaging.state import replace_settings
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DivergenceError
 
@@ -54,14 +53,13 @@ def test_other_arguments_keep_the_rule_of_single_options(comm, given):
 
 
 @pytest.mark.parametrize("hierarchical", [True, False])
-@pytest.mark.parametrize("is_of_0_13", [False, True])
-def test_a_state_keeps_its_rule(comm, hierarchical, is_of_0_13):
+def test_overlap_resumes_bitwise(comm, hierarchical):
     options = OVERLAP | {"hierarchical": hierarchical}
-    first = Averager(comm, **options, mixing_momentum=0.8 if is_of_0_13 else None)
+    first = Averager(comm, **options)
     x = walk(first)
     state = first.state_dict()
     resumed = Averager(comm, **options, like=x)
-    resumed.load_state_dict(replace_settings(state, {"max_share": 0.9}) if is_of_0_13 else state)
+    resumed.load_state_dict(state)
     np.testing.assert_array_equal(walk(first, x), walk(resumed, x))
 
 

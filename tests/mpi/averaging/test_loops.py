@@ -161,7 +161,7 @@ def fork(new):
 LOOPS = {
     skipped_step: None,
     outlier: "drift",
-    unlike_scales: "starves",
+    unlike_scales: None,
     late_array: None,
     clipping: "clipping",
     two_models: None,
@@ -207,7 +207,6 @@ def test_it_ends_near_the_dense_run_or_warns(method, loop, caplog):
     said = "".join(WORLD.allreduce(caplog.messages))
     warned = {word for word in LOOPS.values() if word and word in said}
     assert warned <= {LOOPS[loop]}, said
-    assert "method" not in options or "starves" not in warned
     assert ratio < NEAR or warned
 
 

@@ -60,10 +60,3 @@ def test_looking_for_zeros_takes_a_matrix(comm):
     gradients = [np.asmatrix(np.ones((1, 9))), np.ones(8192)]
     strategy = AllReduce(comm, exchange=FewBits(comm, 2))
     assert Replica(strategy, [np.zeros(one.shape) for one in gradients]).step(gradients)
-
-
-@pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("shape", [(), (50,)])
-def test_only_a_scalar_beside_the_gradient_gets_a_warning(world, caplog, shape):
-    Averager(world, density=0.1)([np.ones(5000), np.ones(shape)])
-    assert world.bcast("scalars are compressed" in caplog.text) == (shape == ())

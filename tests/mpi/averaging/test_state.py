@@ -1,4 +1,4 @@
-"""The settings of a run and the levels of a rank, which travel in the options of a state."""
+"""What travels in the options of a state, and the states of version 1."""
 
 from contextlib import closing
 
@@ -24,20 +24,6 @@ def comm():
         yield made
 
 
-@every_method
-@pytest.mark.parametrize("calls", [0, 1])
-@pytest.mark.parametrize("settings", [{}, {"tuned": 0.1}], ids=str)
-def test_a_state_brings_its_settings(comm, method, calls, settings):
-    first = Averager(comm, method=method)
-    for _ in range(calls):
-        first(GRADIENT)
-    second = Averager(comm, method=method, like=GRADIENT)
-    second.load_state_dict(states.replace_settings(first.state_dict(), settings))
-    assert states.settings_of(second.state_dict()) == settings
-    second(GRADIENT)
-    assert states.settings_of(second.state_dict()) == settings
-
-
 def test_the_constants_of_top_k_are_not_compared_as_text():
     saved = "density=0.08 (method='topk': overshoots of 0.175 and 0.55)"
     assert states.fit(saved, "density=0.08 (method='topk')")
@@ -46,11 +32,10 @@ def test_the_constants_of_top_k_are_not_compared_as_text():
 
 
 @every_method
-def test_levels_stay_with_their_rank_and_settings_with_the_run(comm, method, tmp_path):
+def test_levels_stay_with_their_rank(comm, method, tmp_path):
     folder = WORLD.bcast(tmp_path)
     levels = [comm.rank, 1 / 3]
     first = Averager(comm, method=method)
-    first.load_state_dict(states.replace_settings(first.state_dict(), {"tuned": 0.1}))
     first(GRADIENT)
     own = first._method.state_dict() | {LEVELS: levels}
     first._method.state_dict = lambda: own
@@ -63,7 +48,6 @@ def test_levels_stay_with_their_rank_and_settings_with_the_run(comm, method, tmp
         second = Averager(ranks, method=method)
         with closing(Checkpointer(folder, second)) as checkpointer:
             checkpointer.restore(GRADIENT)
-        assert states.settings_of(second.state_dict()) == {"tuned": 0.1}
         return states.contents(second.state_dict())[0].get(LEVELS)
 
     assert restored_levels(comm) == levels

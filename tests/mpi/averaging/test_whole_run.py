@@ -152,8 +152,8 @@ def check_mean(found, calls, name):
 
 
 def check_means(steps, options):
-    """All ranks get the same bits. A method spares the loss and the bias, and `finish` all."""
-    spared = ("loss", "bias") if options.keys() & {"method", "rtol"} else ()
+    """All ranks get the same bits. Compression spares the loss and the bias, and `finish` all."""
+    spared = "loss", "bias"
     for calls in steps:
         first = calls[0]
         assert {call.checksum for call in calls} == {first.checksum}, first.stage

@@ -45,25 +45,17 @@ def test_every_array_is_mixed(comm, options, caplog):
 @every_option
 def test_a_state_has_no_gaps_and_resumes_bitwise(comm, options):
     def shapes(gossip):
-        return {k: np.shape(one) for k, one in states.flattened(gossip.state_dict()).items()}
+        return {
+            k: np.shape(one) for k, one in states.flattened(gossip.state_dict()["state"]).items()
+        }
 
     first, second, unpadded = (Averager(comm, method="gossip", **options) for _ in range(3))
-    unpadded.load_state_dict(states.replace_settings(unpadded.state_dict(), {}))
-    for one in first, unpadded:
-        one.finish([np.zeros(size) for size in SIZES])
-        fitted(one, 3)
+    first.finish([np.zeros(size) for size in SIZES])
+    fitted(first, 3)
+    unpadded(np.ones(sum(SIZES)))
     assert shapes(first) == shapes(unpadded)
     second.load_state_dict(first.state_dict())
     np.testing.assert_equal(fitted(second, 3), fitted(first, 3))
-
-
-@pytest.mark.parametrize("unit", [1, 1e-6])
-def test_a_state_without_settings_keeps_its_blocks_and_warns_if_that_matters(comm, unit, caplog):
-    old = Averager(comm, topology="mesh", bits=4, hierarchical=True, pairwise_weights=True)
-    new = Averager(comm, method="gossip")
-    new.load_state_dict(old.state_dict())
-    np.testing.assert_equal(*(fitted(one, 60, (5000, 12), (1, unit)) for one in (new, old)))
-    assert WORLD.allreduce(caplog.text.count("does not mix arrays[1]")) == (unit < 1)
 
 
 @pytest.mark.parametrize("unit", [1e-3, 1e-9])

@@ -12,7 +12,7 @@ from mpi4py import MPI
 from placed_ranks import placed
 
 from paropt_hpc import Averager
-from paropt_hpc.averaging.state import flattened, replace_settings, settings_of
+from paropt_hpc.averaging.state import flattened
 from paropt_hpc.comm import Communicator, topology
 from paropt_hpc.errors import CollectiveMismatch, DivergenceError, RankFailed
 from paropt_hpc.gossip.deviations import sampled_places
@@ -91,17 +91,8 @@ def test_only_the_powers_of_two_measure(comm, options):
     ],
     ids=str,
 )
-def test_other_arguments_do_not_measure_even_with_the_state_of_a_run_that_does(comm, options):
+def test_other_arguments_do_not_measure(comm, options):
     gossip = Averager(comm, **{"method": "gossip"} | options)
-    assert not measuring_steps(gossip, 4)
-    gossip = Averager(comm, **{"method": "gossip"} | options)
-    gossip.load_state_dict(replace_settings(gossip.state_dict(), {"measures": True}))
-    assert not measuring_steps(gossip, 4)
-
-
-def test_a_state_of_0_14_does_not_measure(comm):
-    gossip = gossip_on(comm)
-    gossip.load_state_dict(replace_settings(gossip.state_dict(), {"max_share": 0.9}))
     assert not measuring_steps(gossip, 4)
 
 
@@ -183,12 +174,8 @@ def test_overshoot_switches_after_step_4(comm, options, n, switches):
 
 def test_overlap_never_switches(comm):
     measuring, old = (gossip_on(comm, overlap=True) for _ in range(2))
-    old.load_state_dict(replace_settings(state := old.state_dict(), settings_before(state)))
+    old._method.measures = False
     np.testing.assert_array_equal(*(walk(one, overshooting, range(7)) for one in (measuring, old)))
-
-
-def settings_before(state):
-    return {name: one for name, one in settings_of(state).items() if name != "measures"}
 
 
 def test_the_default_rule_returns_when_the_overshoot_ends(comm):

@@ -86,11 +86,10 @@ def test_bits_bring_their_defaults_to_the_class_and_the_settings():
             TopK(0.04, bits=2, **other)
 
 
-def test_bits_added_to_written_settings_keep_the_warm_up_and_name_the_overshoot(caplog):
+def test_bits_added_to_written_settings_keep_the_warm_up():
     written = TopKConfig().model_dump(exclude_none=True)
     top_k = TopKConfig(**written, bits=2).build(Training(0, 0, 10))
     assert top_k.warmup_steps == 30
-    assert "compress.overshoot = 1 costs steps" in caplog.text
 
 
 def test_a_subclass_keeps_its_own_attribute_bits():

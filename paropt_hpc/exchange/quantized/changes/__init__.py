@@ -13,8 +13,9 @@ A step, for each rank's share of the vector::
         error = own + error - copy
 
 `copies` takes this step, by the kernels of `paropt_hpc.kernels._changes`. `noise` finds out whether
-the arrays are noise, which needs no copies, and `room` whether these fit. `owed` keeps the errors
-when the copies must start anew, and `weights` follows a changing `samples`. `jumps` notices that
-parameters have been replaced, `inheritance` tells them from gradients, and `correction` then takes
-their exact mean. `mean` joins them, with the constants of `rule`.
+the arrays are noise, which needs no copies, and `room` whether these fit. `exact_part` has the
+arrays that must not be rounded, by their noise and their `traits`. `owed` keeps the errors when the
+copies must start anew, and `weights` follows a changing `samples`. `jumps` notices that parameters
+have been replaced, `inheritance` tells them from gradients, and `correction` then takes their exact
+mean. `mean` joins them, with the constants of `rule`.
 """

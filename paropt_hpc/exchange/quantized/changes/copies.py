@@ -17,7 +17,8 @@ from paropt_hpc.exchange.quantized.share import QuantizedShare
 from paropt_hpc.exchange.quantized.values import SURGE, rate_of
 from paropt_hpc.kernels import _changes, backend
 from paropt_hpc.kernels._array_list import Vector, copy_vector
-from paropt_hpc.kernels.arrays import Array
+from paropt_hpc.kernels.arrays import Array, namespace
+from paropt_hpc.kernels.reference.changes import BLOCK
 
 _PRIMING_MESSAGES = 3  # each gains about 3.5 bits
 
@@ -45,6 +46,7 @@ class Copies:
         self._has_owners = peers.size > 2
         self._is_on_host = isinstance(quantizer.square, np.ndarray)
         self.is_late = False
+        self.keeps_errors = False  # in the next step; see `paropt_hpc.kernels._changes`
         self._lacks_mirrors = "copy" in saved
         ranges = quantizer.peer_ranges
         self._vectors = new_vectors(quantizer, dtype, room, saved)
@@ -61,9 +63,9 @@ class Copies:
         """See `native.NativeCopies`."""
         if len(self._segments) > 1 or self._lacks_mirrors:
             return None
-        return self._all_vectors()
+        return self._native_items()
 
-    def _all_vectors(self) -> tuple[Array, ...]:
+    def _native_items(self) -> tuple[Array, ...]:
         vectors = self._vectors
         own = vectors.own
         owner = vectors.owner
@@ -73,6 +75,7 @@ class Copies:
             *(own.copy, own.error, own.new_error),
             *(vectors.mean, owner.error, owner.new_error),
             vectors.mirrors,
+            self.keeps_errors,
         )
 
     def average_into(self, source: Vector, target: Vector | None) -> float:
@@ -88,7 +91,7 @@ class Copies:
         if not self._is_on_host or backend.name() != "native":
             return self._by_kernels(source, target, rate)
         is_late, self.is_late = self.is_late, False
-        state = self._cuts, self._all_vectors(), self._vectors.mean.itemsize
+        state = self._cuts, self._native_items(), self._vectors.mean.itemsize
         passes = backend.implementation().changes_passes(
             source, target, *state, is_late, rate, SURGE
         )
@@ -101,15 +104,18 @@ class Copies:
         peaks = [0.0]
 
         def encode(group: range) -> None:
-            segments[group.start].encode(source)
+            segments[group.start].encode(source, keeps_errors=self.keeps_errors)
             if len(segments) > 1:
                 segments[group.start].deliver_own_message()
+
+        def combine(group: range) -> None:
+            segments[group.start].combine(keeps_errors=self.keeps_errors)
 
         def decode(group: range) -> None:
             if target is not None:
                 peaks.append(segments[group.start].decode(target, rate))
 
-        self.pipeline.run(encode, lambda group: segments[group.start].combine(), decode)
+        self.pipeline.run(encode, combine, decode)
         return max(peaks)
 
     def prime(self, source: Vector) -> None:
@@ -152,6 +158,26 @@ class Copies:
         for copy, factor in pairs:
             if factor != 1 and copy.size:
                 scale(copy, factor)
+
+    def spare_share(self) -> Array:
+        """Return room for a share in whole rows, which the next call may overwrite."""
+        return np.empty_like(self._vectors.own.copy) if self._is_on_host else self._vectors.kept
+
+    def last_mean(self, at: slice) -> Array:
+        """Return a range of the mean before an open step, up to a factor if a peer has rested."""
+        vectors = self._vectors
+        if self._has_owners:
+            return vectors.mean[at]
+        return (vectors.own.copy[at] + vectors.mirrors[at]) / 2
+
+    def keep_old_errors(self, of_sender: Array, of_owner: Array) -> None:
+        """Let an open step leave only the old errors of the share's flagged blocks."""
+        own, owner = self._vectors.own, self._vectors.owner
+        first = self._quantizer.peer_ranges[self._peers.rank].start // BLOCK
+        for one, flags in (own, of_sender), (owner, of_owner[first:][: owner.error.size // BLOCK]):
+            if flags.size:
+                old, new = (errors.reshape(-1, BLOCK) for errors in (one.error, one.new_error))
+                namespace(old).multiply(old, flags[:, None], out=new)
 
     def commit(self) -> None:
         """Let the last step change the copies, the errors and the running square."""

@@ -14,6 +14,9 @@ from paropt_hpc.kernels.reference.changes import BLOCK, Senders, largest_peak, w
 _PARTS = 8  # of a share, so that the scratch memory is small beside it
 _MOST_OF_ENTRY = 1 - 2**-9  # that an error takes away from a positive one
 _MIN_PART = 1 << 16  # entries
+# A block goes on from the last mean if it has about the same direction, and has not shrunk.
+_MIN_COSINE = 0.9
+_MIN_NORM = 1 / 3
 
 
 def recovered_source(copies: Copies, square: Array) -> Array:
@@ -24,7 +27,7 @@ def recovered_source(copies: Copies, square: Array) -> Array:
     xp = namespace(square)
     copy = copies.state_dict()["copy"]
     step = copies.uncommitted()
-    source = xp.empty_like(copy)
+    source = copies.spare_share()
     senders = Senders(step["sent"], copy[:0], copy, 0)
     _changes.decode(senders, square, 0.0, SURGE, xp.empty_like(square), source)
     for part in _parts_of(source):
@@ -39,8 +42,34 @@ def recovered_source(copies: Copies, square: Array) -> Array:
     return source
 
 
+def repeat(copies: Copies, peers: Peers, share: Array, *, has_errors: bool) -> None:
+    """Replace the share of an open step by its exact mean; collective over the peers.
+
+    Parameters that go on from the last mean still lack that mean's error, which is large if the
+    jump was noticed late. So the step leaves that error, unless the share `has_errors` added.
+    """
+    xp = namespace(share)
+    lines = share.reshape(-1, BLOCK)
+    is_delivered = lines.any(axis=1) if has_errors else xp.zeros(len(lines), bool)
+    _average_in_place(peers, share)
+    goes_on = xp.concatenate([_goes_on(copies.last_mean(at), share[at]) for at in _parts_of(share)])
+    goes_on &= copies.keeps_errors
+    copies.keep_old_errors(goes_on & ~is_delivered, goes_on)
+
+
 @np.errstate(all="ignore")
-def average_in_place(peers: Peers, share: Array) -> None:
+def _goes_on(old: Array, new: Array) -> Array:
+    """Return a flag for each block."""
+
+    def dots(first: Array, second: Array) -> Array:
+        return (first * second).reshape(-1, BLOCK).sum(axis=1)
+
+    before, now = (namespace(one).sqrt(dots(one, one)) for one in (old, new))
+    return (dots(old, new) > _MIN_COSINE * before * now) & (now > _MIN_NORM * before)
+
+
+@np.errstate(all="ignore")
+def _average_in_place(peers: Peers, share: Array) -> None:
     """Replace whole rows by their mean, with the blocks of NaN that a step has; collective."""
     xp = namespace(share)
     for part in _parts_of(share):

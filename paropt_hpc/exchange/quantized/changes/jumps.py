@@ -34,6 +34,7 @@ KEY = "jumps"  # in a state
 
 _REMEMBERED = 8  # steps before the last one
 _ALIKE_BELOW = 0.1  # the variance of the sources among the ranks, over the energy of their mean
+_SLOW_BELOW = 0.02  # the usual move of most groups; few stochastic gradients are so steady
 _SWING_BELOW = 4.0  # the energy of a change, over that of the one before
 _PAUSE = 64  # steps without a vote, after one has found that the arrays are no parameters
 
@@ -63,6 +64,15 @@ class JumpWatch:
         self._weight = 1.0
         self.suspects_source = False
         self.load_state_dict({})
+
+    @property
+    def may_be_parameters(self) -> bool:
+        """Whether the means move slowly, and this rank's sources have not been far from them."""
+        if self._records[self._number % len(self._records), NEARNESS] < 0:
+            return False
+        last = Record(self._records, self._number)
+        known = np.count_nonzero(last.mean[:, 0])
+        return bool(2 * np.count_nonzero(last.usual < _SLOW_BELOW) > known > 0)
 
     def read_source(self, source: Vector, weight: float) -> None:
         """Sample a source, which has been multiplied by this weight."""

@@ -38,9 +38,20 @@ class Sampler:
         self.places = xp.asarray(places)
         self.counts = np.bincount(self.arrays, minlength=len(sizes))
         self._sizes = sizes
-        _, self._starts, self._lengths = np.unique(
+        self._borders = list(accumulate(sizes, initial=0))
+        self._filled, self._starts, self._lengths = np.unique(
             self.arrays, return_index=True, return_counts=True
         )
+
+    def by_array(self, reduction: np.ufunc, rows: Rows) -> Rows:
+        """Reduce the columns of each array to one, which is zero if the array is empty."""
+        found = np.zeros((len(rows), len(self._sizes)))
+        found[:, self._filled] = reduction.reduceat(rows, self._starts, axis=1)
+        return found
+
+    def range_of(self, array: int) -> slice:
+        """Return where the array with this number lies in the vector."""
+        return slice(self._borders[array], self._borders[array + 1])
 
     @np.errstate(all="ignore")
     def with_folds(self, source: Vector) -> Array:
@@ -57,7 +68,7 @@ class Sampler:
 
     def _folds(self) -> list[Fold]:
         counts = self.counts.tolist()
-        firsts = accumulate(self._sizes, initial=0)
+        firsts = self._borders
         places = accumulate(counts, initial=0)
         return [
             Fold(first, size, _chunk_length(size, count), place, count)

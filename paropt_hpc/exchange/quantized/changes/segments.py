@@ -45,21 +45,21 @@ class Segment(Layout):
         """Return the piece of each peer."""
         return [vector[piece] for piece in self.pieces]
 
-    def encode(self, source: Vector) -> None:
+    def encode(self, source: Vector, *, keeps_errors: bool) -> None:
         """Write this rank's message."""
         vectors = self._vectors
         own = vectors.own
         for run, sent, _ in self.runs:
             encoder = own.copy[run], own.error[run], vectors.square[run], sent, own.new_error[run]
-            _changes.encode(source, *encoder, run.start)
+            _changes.encode(source, *encoder, run.start, keeps_errors=keeps_errors)
 
-    def combine(self) -> None:
+    def combine(self, *, keeps_errors: bool) -> None:
         """Write the message of the mean, as the owner of a piece."""
         owner = self._vectors.owner
         at = self.in_range
         square = self._vectors.square[self.owned]
         encoder = owner.copy[at], owner.error[at], square, self.combined, owner.new_error[at]
-        _changes.combine(self.senders, *encoder)
+        _changes.combine(self.senders, *encoder, keeps_errors=keeps_errors)
 
     def decode(self, target: Vector, rate: float) -> float:
         """Write the mean and the next square; return what `_changes.decode` does."""

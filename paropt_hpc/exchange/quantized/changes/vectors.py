@@ -38,7 +38,7 @@ class Sender:
 
 @dataclass
 class Vectors:
-    """What all segments share. The last three are empty without owners."""
+    """What all segments share. `owner`, `mean` and `result` are empty without owners."""
 
     square: Array
     spare_square: Array  # that of the last messages until a step writes the next one to it
@@ -49,6 +49,7 @@ class Vectors:
     owner: Sender
     mean: Array  # the copy of all owners
     result: Array  # their messages
+    kept: Array  # on a GPU, room for the source of a jump; CuPy's pool would hold on to it
 
 
 def sizes_of(quantizer: QuantizedShare, dtype: np.dtype[Any]) -> Sizes:
@@ -72,6 +73,7 @@ def sizes_of(quantizer: QuantizedShare, dtype: np.dtype[Any]) -> Sizes:
         "result": (_changes.nbytes(n * has_owners, dtype), byte),
         "arrived": (peers * _changes.nbytes(owned, dtype), byte),
         "mirrors": ((peers - 1) * owned, dtype),
+        "kept": (0 if isinstance(quantizer.square, np.ndarray) else n, dtype),
     }
 
 
@@ -95,6 +97,7 @@ def new_vectors(
         owner=Sender(made["mean"][owned], made["mean error"], made["new mean error"]),
         mean=made["mean"],
         result=made["result"],
+        kept=made["kept"],
     )
 
 

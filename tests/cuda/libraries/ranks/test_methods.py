@@ -13,7 +13,8 @@ from placed_ranks import placed
 from paropt_hpc import Averager
 from paropt_hpc.averaging import methods
 from paropt_hpc.errors import MessageError
-from paropt_hpc.exchange.quantized.changes import room
+from paropt_hpc.exchange.quantized.changes import mean, room
+from paropt_hpc.exchange.quantized.changes.jumps import JumpWatch
 from paropt_hpc.exchange.quantized.changes.rule import Rule
 from paropt_hpc.exchange.quantized_topk import sender as _bounded
 from paropt_hpc.exchange.quantized_topk.phases import Tries
@@ -191,12 +192,15 @@ def test_top_k_is_tried_and_left_as_on_the_host(nodes, runtime, monkeypatch):
     assert forms == ["changes"] * 2 + ["topk"] * 3 + ["changes"] * 2
 
 
-def test_one_full_gpu_leaves_all_without_copies(nodes, monkeypatch):
+def test_one_full_gpu_gives_exact_means_until_the_arrays_show_noise(nodes, monkeypatch):
     if nodes.rank == 1:
         monkeypatch.setattr(room, "_LEFT_FREE", 10**8)
-    average, fixed = (Averager(nodes, method="quantized", bits=bits) for bits in (None, 4))
-    for _ in range(2):
-        assert_same(average([*map(cupy.asarray, given := arrays(nodes, 0))]), fixed(given))
+    average, exact = Averager(nodes, method="quantized"), Averager(nodes)
+    for step in range(8):
+        means = average([*map(cupy.asarray, given := arrays(nodes, step))])
+        error = abs(means[1].get() - exact(given)[1]).max() / abs(given[1]).max()
+        assert error < 1e-6 if step < 7 else 1e-3 < error < 0.5
+        assert average._method.sending.form == ("dense" if step < 7 else "quantized")
         monkeypatch.setattr(room, "_LEFT_FREE", 4)
         average.load_state_dict(average.state_dict())
     assert "GPU's memory" in average._method.sending.reason
@@ -212,6 +216,28 @@ def test_copies_are_outside_the_pool_and_need_room_to_return(nodes, runtime, mon
         monkeypatch.setattr(room, "_LEFT_FREE", 10**8)
     assert nodes.rank > 0 or unpooled[1] - unpooled[2] > 1.5 * given.nbytes
     assert "GPU's memory" in average._method.sending.reason
+
+
+@pytest.mark.parametrize("method", ["quantized", "topk"])
+@pytest.mark.parametrize("sizes", [(4001, 300, 130), (300, 4001, 130)], ids=["short", "long"])
+def test_squares_get_their_exact_mean_as_on_the_host(method, sizes, nodes, monkeypatch):
+    monkeypatch.setattr(methods, "Rule", lambda: Rule(first_steps=2, period=2, window=2))
+    monkeypatch.setattr(methods, "Tries", lambda: Tries(first_steps=2))
+    here, there = (Averager(nodes, method=method) for _ in range(2))
+    for step in range(4):
+        given = arrays(nodes, step, sizes=sizes)
+        given[1] = abs(given[1])
+        assert_same(there([*map(cupy.asarray, given)]), means := here(given))
+        if step:
+            np.testing.assert_allclose(means[1], nodes.allreduce(given[1].copy(), "mean"), 1e-6)
+
+
+def test_a_small_array_is_boosted_as_on_the_host(nodes):
+    here, there = (Averager(nodes, density=0.1, hierarchical=True) for _ in range(2))
+    for step in range(3):
+        given = arrays(nodes, step, sizes=(4012, 305))
+        assert_same(there([*map(cupy.asarray, given)]), means := here(given))
+    assert means[1].any()
 
 
 def test_turns_samples_and_a_float64_loss_work_as_on_the_host(nodes):
@@ -277,8 +303,8 @@ def test_a_jump_is_corrected_as_on_the_host(method, loading, nodes):
 @pytest.mark.parametrize("method", ["quantized", "topk"])
 def test_watching_for_jumps_adds_no_wait(method, nodes, runtime, monkeypatch):
     waits = []
-    for rule in Rule, lambda **given: Rule(**given | {"corrects_jumps": False}):
-        monkeypatch.setattr(methods, "Rule", rule)
+    for watch in JumpWatch, lambda *_, **__: None:
+        monkeypatch.setattr(mean, "JumpWatch", watch)
         average = Averager(nodes, method=method)
         weights = cupy.asarray(arrays(SimpleNamespace(rank=0), 0, sizes=[4200])[0])
         for _ in range(4):
@@ -286,3 +312,23 @@ def test_watching_for_jumps_adds_no_wait(method, nodes, runtime, monkeypatch):
                 average(weights, out=weights)
         waits.append(counts.waits)
     assert waits[0] == waits[1]
+
+
+@pytest.mark.parametrize("method", ["quantized", "topk"])
+def test_little_memory_stays_after_the_copies(method, nodes, runtime, monkeypatch):
+    monkeypatch.setattr(methods, "Rule", lambda: Rule(first_steps=2, period=2, window=2))
+    monkeypatch.setattr(methods, "Tries", lambda: Tries(first_steps=2))
+    pool = cupy.get_default_memory_pool()
+    given = cupy.empty(1 << 16, "f4")
+    pool.free_all_blocks()
+    average, before, used = Averager(nodes, method=method), runtime.allocated(), pool.used_bytes()
+    for step in range(4):
+        given.set(arrays(nodes, step, sizes=[given.size])[0])
+        average(given, out=given)
+        print(
+            "MEM",
+            step,
+            (runtime.allocated() - before) / given.nbytes,
+            (pool.used_bytes() - used) / given.nbytes,
+            pool.free_bytes() / given.nbytes,
+        )

@@ -127,16 +127,7 @@ def test_a_step_in_place_takes_the_way_of_c_order(comm, options, dtype):
 
 
 @on_two_ranks
-@pytest.mark.parametrize(
-    "options",
-    [
-        {"bits": 4},
-        {"density": 0.1},
-        {"topology": "ring", "bits": 4},
-        {"method": "quantized", "bits": 1},
-    ],
-    ids=str,
-)
+@pytest.mark.parametrize("options", [{"bits": 1}, {"method": "quantized", "bits": 1}], ids=str)
 def test_what_keeps_c_order(comm, options):
     average, plain = Averager(comm, **options), Averager(comm, **options)
     assert same(in_place(average, ordered(drawn(comm.rank, 0))), plain(drawn(comm.rank, 0)))

@@ -8,7 +8,6 @@ import pytest
 from mpi4py import MPI
 
 from paropt_hpc import Averager
-from paropt_hpc.averaging import state as states
 from paropt_hpc.averaging.arrays import packing
 from paropt_hpc.comm import Communicator
 from paropt_hpc.kernels import backend
@@ -70,14 +69,6 @@ def test_a_count_keeps_its_digits_without_a_warning(comm, method, kind, caplog):
         assert mean["count"] == 2**40 + comm.size - 1
     assert mean["late"] == 0.5
     assert not caplog.text
-
-
-def test_a_state_without_settings_still_compresses_them_and_warns(comm, method, caplog):
-    given = [gradient(0), np.float32([0.7, 1000]), 0.5]
-    average = Averager(comm, method=method, like=given)
-    average.load_state_dict(states.replace_settings(average.state_dict(), {}))
-    assert average(given)[1][0] != given[1][0]
-    assert caplog.text.count("scalars are compressed") == (comm.rank == 0)
 
 
 def test_a_step_is_dropped_if_only_a_short_array_overflows(comm, method):

@@ -79,7 +79,7 @@ def agreed(report):
     return report
 
 
-@pytest.mark.parametrize(("slowest", "options"), [(0.2, {"bits": 4}), (3, {})])
+@pytest.mark.parametrize(("slowest", "options"), [(0.2, {"method": "quantized"}), (3, {})])
 def test_the_slowest_rank_decides_whether_a_fast_link_gains(stepped, kernels, slowest, options):
     average = stepped()
     kernels(slowest if IS_LAST else 0.1)

@@ -142,7 +142,7 @@ def test_a_loop_keeps_the_copies_that_it_needs(link, monkeypatch, needs_copies):
     monkeypatch.setattr(ByExchange, "sending", sending)
     found = link.report(method="quantized")
     assert "because it is planted" in str(found)
-    assert ("a trade is" in found.remark) == (not needs_copies)
+    assert ("a trade-off is" in found.remark) == (not needs_copies)
     assert ("a trade-off is" in str(found)) == (not needs_copies)
     assert found.options == {"method": "quantized"}
 

@@ -1,6 +1,5 @@
 """``method="topk"`` begins as the quantized method, and takes Top-k's steps only while they pay."""
 
-import json
 import pickle
 from contextlib import closing
 from functools import cache
@@ -182,15 +181,14 @@ def test_a_bad_last_step_of_top_k_leaves_no_trace(comm, levels):
         assert error.std() < 0.3 * exact(noise, step).std()
 
 
-def test_a_state_without_tries_keeps_the_closed_loop_alone(comm):
-    state = Averager(comm, method="topk").state_dict()
-    options, notes = state["options"].split("\n")
-    kept = {
-        key: json.loads(notes)["settings"][key] for key in ("exact_up_to", "max_share", "top_k")
-    }
+def test_the_state_of_a_fixed_density_continues_as_a_try(comm):
+    fixed = Averager(comm, method="topk", density=0.08, warmup_steps=30)
+    owed = sum(exact(noise, step) - mean_by(fixed, noise(step)) for step in range(40))
     average = Averager(comm, method="topk")
-    average.load_state_dict(state | {"options": f"{options}\n{json.dumps({'settings': kept})}"})
-    assert forms_in(average, map(steady, range(40))) == [("topk", 40)]
+    average.load_state_dict(fixed.state_dict())
+    left = owed + sum(exact(steady, step) - mean_by(average, steady(step)) for step in range(24))
+    assert form_of(average) == "changes"
+    assert np.linalg.norm(left) < 0.02 * np.linalg.norm(owed)
 
 
 @pytest.mark.parametrize("steps", [5, FIRST + 20])

@@ -18,6 +18,16 @@ def test_keys_are_sorted_and_containers_keep_their_types_and_orders():
     assert repr(rebuilt) == "{'w': ['c', 'd'], 'b': Pair(first='a', second='b')}"
 
 
+def test_a_cyclic_or_very_deep_container_is_refused():
+    cyclic, deep = {"w": [1]}, 1
+    cyclic["w"] += [cyclic, cyclic]
+    for _ in range(5000):
+        deep = [deep]
+    for tree in cyclic, deep:
+        with pytest.raises(ConfigError, match=r"^arrays\[.{60,70} nested more than 64 .* itself"):
+            structure_of(tree)
+
+
 def test_another_tree_is_refused_by_its_path():
     with pytest.raises(ConfigError, match=r"out\['w'\] is a sequence of length 1, expected .* 2"):
         structure_of({"w": [1, 2]}).leaves({"w": [1]}, "out")

@@ -151,9 +151,9 @@ def test_overlap_absorbs_short_stalls_but_not_those_inside_a_node():
     ("options", "transfer", "link_bytes", "changed", "seconds"),
     [
         ({}, 0.02, 6e6, {}, 0.12),
-        ({}, 0.15, 6e6, {"bits": 4}, 0.122),
-        ({}, 5.0, 6e6, {"bits": 4}, 0.1 + 5.0 * 4.125 / 32),
-        ({"density": 0.1}, 0.15, 1.5e6, {"density": None, "bits": 0.5}, 0.117),
+        ({}, 0.15, 6e6, {"method": "quantized"}, 0.122),
+        ({}, 5.0, 6e6, {"method": "quantized"}, 0.1 + 5.0 * 4.125 / 32),
+        ({"density": 0.1}, 0.15, 1.5e6, {"density": None, "method": "topk"}, 0.19),
         ({"topology": "ring"}, 0.15, 8e6, {"bits": 4}, 0.122),
         ({"topology": "ring", "bits": 4}, 0.1, 1e6, {}, 0.2),
         ({"topology": "ring", "overlap": True}, 0.1, 8e6, {"bits": 4}, 0.102),
@@ -167,25 +167,25 @@ def test_the_recommendation_on_a_link(options, transfer, link_bytes, changed, se
 
 
 @pytest.mark.parametrize(
-    ("shape", "trade"), [((1000, 1000), "bits=0.5"), ((1000,), "density=0.04, bits=2")]
+    ("shape", "trade"), [((1000, 1000), "method='quantized', bits=0.5"), ((1000,), "method='topk'")]
 )
 def test_small_arrays_take_more_than_a_bit(shape, trade):
     shapes = (shape,) * (10**6 // np.prod(shape))
     found = recommend({}, Measured(0.1, 0, 5.0, 6e6, 1e-5, 10**6, 4, shapes=shapes), HOSTS)
-    assert found.remark.split("a trade is ")[-1].startswith(f"Averager(comm, {trade})")
+    assert found.remark.split("a trade-off is ")[-1].startswith(f"Averager(comm, {trade})")
 
 
 @pytest.mark.parametrize(
     ("options", "advised", "named"),
     [
-        ({}, {"bits": 4}, ["method='quantized'", "a trade is Averager(comm, method='topk')"]),
+        ({}, {"method": "quantized"}, ["a trade-off is Averager(comm, method='topk')"]),
         ({"method": "quantized", "bits": 8}, {"method": "quantized"}, ["method='topk'"]),
         ({"method": "topk", "density": 0.9}, {"method": "topk"}, []),
         ({"method": "gossip", "bits": 8}, {"method": "gossip", "bits": 4}, []),
         ({"topology": "ring"}, {"topology": "ring", "bits": 4}, ["method='gossip'"]),
     ],
 )
-def test_the_advice_names_methods_but_passes_them_only_if_the_user_has(options, advised, named):
+def test_the_advice_names_methods(options, advised, named):
     found = recommend(options, Measured(0.1, 0, 2.0, 6e6, 1e-5, 10**6, 4), HOSTS)
     assert applied(options, found.changed) == advised
     assert [text for text in named if text not in found.remark] == []
@@ -197,12 +197,12 @@ def test_the_advice_names_methods_but_passes_them_only_if_the_user_has(options, 
     [{}, {"bits": 8}, {"bits": 4}, {"bits": 1}, {"density": 0.1}, {"topology": "ring"}],
     ids=str,
 )
-def test_advice_is_safe_and_names_its_condition(options, shape):
+def test_advice_is_safe(options, shape):
     for transfer in 0.01, 0.1, 1, 100:
         found = recommend(options, Measured(0.1, 0, transfer, 6e6, 1e-5, 10**6, 4), shape)
         advised = applied(options, found.changed)
         assert steps_of(advised, shape) <= max(1.05, steps_of(options, shape))
-        assert ("stochastic" in found.remark) == (transfer > 0.01)
+        assert options or advised in ({}, {"method": "quantized"})
 
 
 @pytest.mark.parametrize("options", [{"bits": 4}, {"density": 0.04, "bits": 2}], ids=str)

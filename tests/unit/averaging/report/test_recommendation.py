@@ -112,7 +112,7 @@ def test_each_loop_gets_the_exact_mean_if_that_sends_least(
     options, form, sent, exact, for_sgd, for_others
 ):
     now = measured(form, link_bytes=sent)._replace(exact_bytes=exact)
-    assert for_sgd in by_loop.for_sgd(options, now, HOSTS)
+    assert for_sgd in by_loop.for_sgd(options, recommend(options, now, HOSTS))
     assert for_others in by_loop.for_other_loops(options, now, HOSTS, "")
     advised = applied(options, recommend_by_bytes(options, now, HOSTS).changed)
     assert advised == ({} if exact < sent else options)
@@ -124,7 +124,7 @@ def test_every_prediction_follows_the_speed_of_the_kernels():
         now = measured("dense", 0.05, 6e6, encoding=0)._replace(rest=0.0, coding=speed)
         mean = recommend({}, now, HOSTS)
         gossip = recommend({"topology": "ring", "mixing_momentum": 0.5}, now, HOSTS)
-        assert mean.changed == gossip.changed == {"bits": 4}
+        assert (mean.changed, gossip.changed) == ({"method": "quantized"}, {"bits": 4})
         return mean.predicted_seconds, gossip.predicted_seconds
 
     assert predictions(5) == pytest.approx([one + 0.004 for one in predictions(1)])
@@ -175,7 +175,8 @@ def test_quantization_takes_its_work_its_bytes_and_two_latencies(options, encodi
     found = recommend(options, NOW._replace(encoding=encoding), CLUSTER)
     # A barrier of 8 nodes has three rounds.
     seconds = 2 + work + 2 * 0.3 / 3 + 5 * SHARE + 0.7
-    assert found[:3] == ({"bits": 4}, pytest.approx(seconds, abs=1e-3), 1.02)
+    assert applied(options, found.changed) == {"method": "quantized"}
+    assert found[1:3] == (pytest.approx(seconds, abs=1e-3), 1.02)
 
 
 def test_top_k_ranges_from_its_lowest_density_to_more_than_quantization():

@@ -10,8 +10,7 @@ from mpi4py import MPI
 from placed_ranks import placed
 
 from paropt_hpc import Averager, Checkpointer
-from paropt_hpc.averaging import methods
-from paropt_hpc.averaging.state import replace_settings, settings_of
+from paropt_hpc.exchange.quantized.changes.mean import Changes
 from paropt_hpc.exchange.quantized.changes.rule import Rule
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, gate=(3, 4))]
@@ -126,6 +125,51 @@ def test_a_layer_of_a_flat_array(comm, n):
     np.testing.assert_allclose(weights, exact, atol=1e-4)
 
 
+@each_method
+@pytest.mark.parametrize("first", [100_000, 200_300])
+@pytest.mark.parametrize("factor", [1, 100, 0.01])
+@pytest.mark.parametrize("samples", [None, 10 + 80 * WORLD.rank], ids=["equal", "unequal"])
+def test_a_layer_between_the_samples_arrives(comm, method, first, factor, samples):
+    """The watch misses such a jump, or notices it a call late."""
+    rng, layer = np.random.default_rng(0), slice(first, first + 200)
+    weights = rng.standard_normal(400_000, np.float32)
+    noise = min(factor, 1) / 500 * np.random.default_rng([1, WORLD.rank]).normal(size=weights.size)
+    pairs = [(Averager(comm, method=one), weights.copy()) for one in (method, None)]
+    loaded = factor * rng.standard_normal(200)
+    for step in range(20):
+        for average, own in pairs:
+            own[layer] = loaded if step == 12 else own[layer]
+            own += np.roll(noise, 977 * step)
+            average(own, out=own, samples=samples)
+            if step == 13 and first == 100_000:
+                average.load_state_dict(average.state_dict())
+    (_, found), (_, exact) = pairs
+    for at in layer, slice(first - 128, first), slice(layer.stop, layer.stop + 128):
+        assert np.linalg.norm(found[at] - exact[at]) < 0.01 * np.linalg.norm(exact[at])
+
+
+@pytest.mark.parametrize("rounds", [1, 2, 3])
+def test_an_early_load_with_unequal_samples_gets_its_mean(comm, rounds):
+    """Weights that began at zero are not steady yet, so only the ranks' agreement tells."""
+    loop = Loop(comm).load(factor=0)
+    for step in range(rounds + 1):
+        (loop.load() if step == rounds else loop).train()
+        given = flat(loop.weights)
+        loop.average(loop.weights, out=loop.weights, samples=(samples := 10 + 80 * WORLD.rank))
+    exact = WORLD.allreduce(samples * given) / WORLD.allreduce(samples)
+    assert np.linalg.norm(flat(loop.weights) - exact) < 1e-3 * np.linalg.norm(exact)
+
+
+@each_method
+def test_a_state_of_version_1_without_a_watch_gets_one(comm, unwatched, method):
+    old, exact = Loop(comm), Loop(comm, None).run(12)
+    old.average = unwatched(method)
+    state = old.run(12).average.state_dict() | {"averager": 1}
+    old.average = Averager(comm, method=method)
+    old.average.load_state_dict(state)
+    assert error_of(*(one.run(5).load().run(1) for one in (old, exact))) < 2e-3
+
+
 def test_changing_samples_and_an_idle_rank(comm):
     loops = [Loop(comm, method) for method in ("quantized", None)]
     for step in range(14):
@@ -211,41 +255,40 @@ def traffic_of(comm, work):
 
 
 @pytest.fixture
-def earlier(comm):
-    """Return an `Averager` that continues a run which an earlier release has begun."""
+def unwatched(comm, monkeypatch):
+    """Return an `Averager` that does not watch for jumps."""
+    start, rule = Changes.start, Rule()
+
+    def start_without_watch(mean, *arguments):
+        start(mean, *arguments)
+        if mean.rule is rule:
+            mean._jumps = None
 
     def make(method="quantized"):
-        average = Averager(comm, method=method)
-        settings = settings_of(state := average.state_dict())
-        del settings["changes"]["corrects_jumps"]
-        average.load_state_dict(replace_settings(state, settings))
-        return average
+        with monkeypatch.context() as patch:
+            patch.setattr("paropt_hpc.averaging.methods.Rule", lambda: rule)
+            return Averager(comm, method=method)
 
+    monkeypatch.setattr(Changes, "start", start_without_watch)
     return make
 
 
 @each_method
-def test_ordinary_rounds_keep_their_bits_and_messages(comm, earlier, method):
+def test_ordinary_rounds_keep_their_bits_and_messages(comm, unwatched, method):
     new, old = Loop(comm, method, rate=0.05).run(1), Loop(comm, method, rate=0.05)
-    old.average = earlier(method)
+    old.average = unwatched(method)
     old.run(1)
     np.testing.assert_equal(
         *(traffic_of(comm, lambda one=one: flat(one.run(40).weights)) for one in (new, old))
     )
 
 
-def test_an_earlier_run_keeps_its_rule(comm, earlier):
-    old = Loop(comm)
-    old.average = earlier()
-    assert error_of(*(one.run(30).load().run(1) for one in (old, Loop(comm, None)))) > 0.05
-
-
-def test_spikes_of_unequal_gradients_keep_their_bits_for_one_vote(comm, earlier):
+def test_spikes_of_unequal_gradients_keep_their_bits_for_one_vote(comm, unwatched):
     def run(average):
         factors = [100 if step % 10 == 9 else 1 for step in range(40)]
         return [flat(average([k * one for one in drawn(3, WORLD.rank)])) for k in factors]
 
-    averagers = Averager(comm, method="quantized"), earlier()
+    averagers = Averager(comm, method="quantized"), unwatched()
     for average in averagers:
         average(drawn(3, WORLD.rank))
     new, old = (traffic_of(comm, lambda one=one: run(one)) for one in averagers)
@@ -268,8 +311,8 @@ def early_swings(average):
 
 
 @pytest.mark.parametrize(("loop", "votes"), [(hopping_source, 2), (early_swings, 0)])
-def test_gradients_that_agree_keep_their_bits(comm, earlier, loop, votes):
-    averagers = Averager(comm, method="quantized"), earlier()
+def test_gradients_that_agree_keep_their_bits(comm, unwatched, loop, votes):
+    averagers = Averager(comm, method="quantized"), unwatched()
     new, old = (traffic_of(comm, lambda one=one: loop(one)) for one in averagers)
     np.testing.assert_array_equal(new[0], old[0])
     assert new[1][1:] == [old[1][1] + votes, old[1][2]]
@@ -290,24 +333,3 @@ def test_parameters_without_noise_load_again_and_again(comm, rate, frozen, outer
         weights = (1 - outer_rate) * weights + outer_rate * mean
         if step % 12 == 11:
             np.testing.assert_allclose(mean, WORLD.allreduce(own) / WORLD.size, atol=1e-3)
-
-
-@each_method
-def test_parameters_without_copies_are_warned_in_call_8(comm, method, caplog, monkeypatch):
-    monkeypatch.setattr(methods, "Rule", lambda **own: Rule(**own | {"max_share": 1000}))
-    loop = Loop(comm, method).run(7)
-    assert not caplog.messages
-    for rounds in 1, 70:
-        loop.run(rounds)
-        assert len(caplog.messages) == (WORLD.rank == 0)
-    assert all(word in caplog.text for word in ("updates", "rtol", "bits=8")) == (WORLD.rank == 0)
-
-
-def test_gradients_whose_signal_fades_are_not_warned(comm, caplog, monkeypatch):
-    monkeypatch.setattr(methods, "Rule", lambda **own: Rule(**own | {"max_share": 1000}))
-    average = Averager(comm, method="quantized")
-    signal, noise = flat(drawn(0)), flat(drawn(2, WORLD.rank))
-    for step in range(72):
-        gradient = 0.95**step * signal + 0.15 * np.roll(noise, 37 * step)
-        average(gradient, out=gradient)
-    assert not caplog.messages

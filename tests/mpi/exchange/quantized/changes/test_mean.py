@@ -12,7 +12,7 @@ from placed_ranks import placed
 
 from paropt_hpc import Averager, Checkpointer
 from paropt_hpc.averaging import methods
-from paropt_hpc.averaging.state import flattened, settings_of
+from paropt_hpc.averaging.state import flattened
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.quantized.changes.rule import Rule
 
@@ -120,12 +120,12 @@ def test_without_copies_it_has_the_bits_of_the_fixed_rule(comm, rule, dtype):
     np.testing.assert_array_equal(*(run(one, range(9, 20), 30, dtype) for one in (average, fixed)))
 
 
-def test_a_state_of_the_fixed_rule_keeps_it(comm):
+def test_a_state_of_the_fixed_rule_gets_copies(comm):
     fixed, average = quantized(comm, bits=4), quantized(comm)
     run(fixed, range(3))
-    assert "changes" not in settings_of(fixed.state_dict())
     average.load_state_dict(fixed.state_dict())
-    np.testing.assert_array_equal(run(average, range(3)), run(fixed, range(3)))
+    assert abs(np.array(run(average, range(3))) - exact(0)).max() < 1e-12
+    assert form_of(average) == "changes"
 
 
 def test_a_short_steady_array_keeps_the_copies_beside_noise(comm, rule):
@@ -288,18 +288,8 @@ def test_what_is_owed_arrives_on_other_ranks(folder, grows):
     assert WORLD.rank > 0 or abs(total).max() < 1e-5
 
 
-@pytest.mark.parametrize("noise", [0, 30])
-def test_a_long_share_gets_no_copies_and_without_noise_one_warning(comm, rule, caplog, noise):
-    rule(max_share=1000, first_steps=16)
-    with caplog.at_level(logging.WARNING):
-        means = run(average := quantized(comm), range(25), noise)
-    np.testing.assert_array_equal(means, run(quantized(comm, bits=4), range(25), noise))
-    assert caplog.text.count("bits=8") == (WORLD.rank == 0 and not noise)
-    assert form_of(average) == "quantized"
-
-
 @pytest.mark.parametrize("max_share", [1000, 2**25])
-def test_only_lbfgs_without_copies_is_warned(comm, rule, caplog, max_share):
+def test_lbfgs_is_not_warned(comm, rule, caplog, max_share):
     minimize = pytest.importorskip("scipy.optimize").minimize
     rule(max_share=max_share)
     average, optimum = quantized(comm), vector(0, 0)
@@ -312,7 +302,7 @@ def test_only_lbfgs_without_copies_is_warned(comm, rule, caplog, max_share):
         minimize(
             objective, np.zeros(optimum.size), jac=True, method="L-BFGS-B", options={"maxfun": 5}
         )
-    assert caplog.text.count("relies on exact gradients") == (WORLD.rank == 0 and max_share == 1000)
+    assert not caplog.text
 
 
 @pytest.mark.medium
@@ -444,22 +434,6 @@ def test_a_report_covers_only_the_last_form(comm, rule):
         run(average, steps, noise=30)
         reports.append(((report := average.report()).form, report.steps))
     assert reports == [("changes", 15), ("quantized", 1), ("quantized", 5)]
-
-
-def test_a_long_share_with_some_noise_is_not_warned(comm, rule, caplog):
-    rule(max_share=1000, first_steps=16)
-    run(average := quantized(comm), range(17), noise=0.5)
-    assert average._method.sending.needs_copies
-    assert "bits=8" not in caplog.text
-
-
-def test_lbfgs_is_not_warned_while_copies_can_return(comm, rule, caplog):
-    rule(first_steps=8)
-    average = quantized(comm)
-    caller = {"__name__": "torch.optim.lbfgs", "loop": lambda: run(average, range(20), 30)}
-    exec("loop()", caller)
-    assert form_of(average) == "quantized"
-    assert "relies on exact gradients" not in caplog.text
 
 
 @pytest.mark.medium
