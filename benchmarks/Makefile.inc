@@ -125,6 +125,7 @@ bench-search: build $(VENV)/.search-baselines  ## compare what our metaheuristic
 	@$(BIN)/python benchmarks/search/bench_methods.py --baselines $(SEARCH) --json benchmarks/results/search_methods.json --again
 	@$(BIN)/python benchmarks/search/bench_genetic.py --baselines $(SEARCH) --json benchmarks/results/genetic.json --again
 	@$(BIN)/python benchmarks/search/bench_guesses.py --baselines $(SEARCH) --json benchmarks/results/guesses.json --again
+	@$(BIN)/python benchmarks/search/bench_defaults.py --baselines $(SEARCH)
 	@$(BIN)/python benchmarks/search/bench_classics.py --baselines $(SEARCH) --json benchmarks/results/classics.json
 	@$(BIN)/python benchmarks/report.py
 

@@ -43,7 +43,7 @@ def texts() -> dict[str, str]:
     heads = (
         "durations",
         "ranks",
-        "default",
+        "`ipop-cmaes`",
         "`parallel`",
         "and `asynchronous`",
         "best speedup (range)",

@@ -13,6 +13,7 @@ _STARTS = {
     "noisy": "1% off, with noise",
     "infeasible": "1% off, infeasible",
 }
+_FROM_A_START = "`keep_start`", "`ipop-cmaes`"
 _PEERS = ("pycma", "BiteOpt", "pygmo")
 
 
@@ -48,7 +49,7 @@ def texts() -> dict[str, str]:
         cells = (_cell(**case, solver=one) for one in ("auto", *_PEERS))
         peers.append((run["problem"], str(run["ranks"]), f"{run['rounds']:,}", *cells))
     return {
-        "search good guesses": table(("problem", "default", "`ipop-cmaes`", "Nelder-Mead"), good),
-        "search other starts": table(("start", "problem", "default", "`ipop-cmaes`"), others),
-        "search real problems": table(("problem", "ranks", "rounds", "default", *_PEERS), peers),
+        "search good guesses": table(("problem", *_FROM_A_START, "Nelder-Mead"), good),
+        "search other starts": table(("start", "problem", *_FROM_A_START), others),
+        "search real problems": table(("problem", "ranks", "rounds", "ours", *_PEERS), peers),
     }

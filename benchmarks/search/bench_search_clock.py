@@ -98,7 +98,9 @@ def of_table(instance: int) -> Iterator[Case]:
         courses = [clock.asynchronous(task, COMPARED) for task in tasks]
         yield "asynchronous", durations, COMPARED, courses
     tasks = tasks_of(instance, clock.LOG_NORMAL)
-    yield from timed("default", partial(clock.generations, parallel=None), tasks, RANKS)
+    yield from timed(
+        "default", partial(clock.generations, parallel=None, name="ipop-cmaes"), tasks, RANKS
+    )
     for ranks in RANKS[1:]:
         yield from timed("parallel", partial(clock.generations, parallel=ranks), tasks, (ranks,))
     courses = [clock.asynchronous(task, COMPARED) for task in tasks]

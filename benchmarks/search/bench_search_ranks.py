@@ -48,6 +48,7 @@ def real(comm: Communicator, task: clock.Task, solver: str, mean_s: float) -> fl
     began = time.perf_counter()
     minimize(
         f, [(-clock.BOUND, clock.BOUND)] * clock.VARIABLES, seed=task.seed, target=TARGET,
+        method="ipop-cmaes" if solver == "default" else "auto",
         parallel=None if solver == "default" else comm.size,
         asynchronous=solver == "asynchronous", comm=comm,
     )  # fmt: skip
@@ -59,7 +60,8 @@ def simulated(task: clock.Task, solver: str, ranks: int) -> float | None:
     if solver == "asynchronous":
         course = clock.asynchronous(task, ranks)
     else:
-        search = clock.generations(task, None if solver == "default" else ranks)
+        sizing = (None, "ipop-cmaes") if solver == "default" else (ranks, "auto")
+        search = clock.generations(task, *sizing)
         course = clock.waiting(task, search, ranks)
     return clock.time_to([course], [TARGET], 1, math.inf)
 
