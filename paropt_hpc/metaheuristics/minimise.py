@@ -175,6 +175,7 @@ def search(
         if config.folder is not None:
             held.enter_context(sharing_lock(comm, config.folder))
         checks = Checks(config, comm, columns, objective, given and given.sources)
+        held.enter_context(checks.independent_noise())
         checks.ranks(guess, has_dispatcher=isinstance(method, Sampler))
         problem = _problem(config, comm, columns, guess, tables, checks, given)
         # Whoever sets this limit has said how long to try.
@@ -273,6 +274,8 @@ def with_schedule(
     """Return settings whose algorithm fits the budget, or is that of the resumed run; local."""
     name, given = config.algorithm.name, config.algorithm.model_extra or {}
     if not (unset := open_options([name] if isinstance(name, str) else name, given)):
+        return config
+    if "points" in unset and not config.budget.evaluations:  # a grid needs no budget
         return config
     saved = resumed_algorithm(config)
     if saved is not None and saved.get("name", name) == name:

@@ -218,7 +218,7 @@ def _torn_end(reader: Reader, found: Collection[int]) -> bytes:
 
 def has_values(folder: Path) -> bool:
     """Return whether a folder has a table with more than failures, or one that a user has made."""
-    failures = {one.label for one in Status} - {Status.OK.label, Status.PRUNED.label}
+    failures = {one.label for one in {*Status} - {Status.OK, Status.PRUNED, Status.INFEASIBLE}}
     for path in table_files(folder):
         content = read_bytes(path)
         head = content.partition(b"\n")[0]

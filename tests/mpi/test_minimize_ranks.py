@@ -96,6 +96,14 @@ def test_equal_seeds_do_not_repeat_the_noise(comm):
     assert len({*together}) == len(together) == 120
 
 
+def test_a_generator_that_the_noise_does_not_use_stays_equal_on_all_ranks(comm):
+    np.random.seed(1)  # noqa: NPY002
+    spare, rng = np.random.default_rng(2), np.random.default_rng(1)
+    minimize(lambda x, _: x[0] + rng.normal(), BOX, None, 20, args=(spare,), noisy=True, comm=comm)
+    drawn = spare.normal(), np.random.normal()  # noqa: NPY002
+    assert len({*MPI.COMM_WORLD.allgather(drawn)}) == 1
+
+
 def test_a_changed_function_is_refused_on_all_ranks(comm, tmp_path):
     folder = MPI.COMM_WORLD.bcast(tmp_path)
     call = partial(minimize, bounds=BOX, evaluations=40, comm=comm)

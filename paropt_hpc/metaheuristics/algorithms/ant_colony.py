@@ -6,7 +6,7 @@ T. Stuetzle and H. H. Hoos, "MAX-MIN ant system", Future Generation Computer Sys
 import math
 from collections.abc import Callable
 from functools import cached_property
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -65,9 +65,7 @@ class AntColony(Algorithm):
         "pheromones": "_trail",
         "population": "_x",
         "values": "_f",
-        "all_near": "_all_near",
     }
-    _added_state: ClassVar[dict[str, Any]] = {"all_near": False}
     _all_near = False  # whether no city is nearer than another
     _divide: _Divide | None = None  # see `Island`
     _ends_on_repeats = True  # a known tour takes as long to build as a new one

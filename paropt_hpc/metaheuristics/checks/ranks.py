@@ -34,12 +34,12 @@ def may_communicate(sources: Sequence[Any]) -> bool:
 
 
 def may_differ(sources: Sequence[Any], comm: Communicator) -> bool:
-    """Return whether ranks differ in code or data, or the user asks to compare; collective."""
+    """Return whether ranks differ in code or data, or groups are to be compared; collective."""
     if comm.size == 1:
         return False
     found = reachable(*sources, str(Path.cwd()))
     own = checksum(comm.rank if communicates(one) else one for one in found)
-    is_asked = os.environ.get("PAROPT_CHECK", "0") not in ("", "0")
+    is_asked = bool(GROUPS.get()) and os.environ.get("PAROPT_CHECK", "0") not in ("", "0")
     checksums, asked = comm.gather_vectors([own, is_asked]).T
     return len({*checksums}) > 1 or bool(asked.any())
 

@@ -24,8 +24,10 @@ from paropt_hpc.runs.formats import Format
 _FORMAT = Format("job-checks.json")
 _MAX_NAMES = 2000  # of a script or a function; more are data, which name no files
 _MAX_FILES = 2000
+_MAX_SCRIPTS = 16  # each word of theirs costs a call to the file server
 _MAX_READ = 64 << 20  # bytes; a larger file is known by its size and its time
 _MAX_SCRIPT = 256 << 10
+_IMPORT = re.compile(rb"(?m)^\s*(?:from|import) +(\w[\w.]*)")
 _WORD = re.compile(rb"[\w./~+@-]+")
 
 
@@ -79,29 +81,39 @@ class JobChecks:
 
 def _inputs(names: Iterable[str], scripts: Iterable[str], run_folder: Path) -> Iterator[Path]:
     """Yield the files that texts name, alone or within a named folder."""
-    words = [word for text in scripts for word in _words(os.fsencode(text))]
-    programs = [Path(found) for word in words if (found := shutil.which(word))]
-    scanned = dict.fromkeys([*programs, *_named(words, [], run_folder)])
-    queue = [*scanned]
+    commands = [word for text in scripts for word in _words(os.fsencode(text))]
+    programs = [Path(found) for word in commands if (found := shutil.which(word))]
+    names = [*dict.fromkeys(names)][:_MAX_NAMES]
+    names += _paths(" ".join(one for one in names if " " in one).encode(errors="replace"))
+    queue = [*programs, *islice(_named([*commands, *names], [], run_folder), _MAX_FILES + 1)]
+    seen, scanned = {*queue}, 0
     for file in queue:
         yield file
-        for other in _named(_words_in(file), [file.parent], run_folder):
-            if other not in scanned:
-                scanned[other] = None
-                queue.append(other)
-    yield from _named([*dict.fromkeys(names)][:_MAX_NAMES], [], run_folder)
+        if scanned < _MAX_SCRIPTS and (content := _script(file)):
+            scanned += 1
+            found = _named(_paths(content), [file.parent], run_folder)
+            new = [one for one in dict.fromkeys(islice(found, _MAX_FILES + 1)) if one not in seen]
+            seen.update(new)
+            queue += new
 
 
 def _words(content: bytes) -> list[str]:
-    words = [*map(os.fsdecode, dict.fromkeys(_WORD.findall(content)))][:_MAX_NAMES]
-    return [*words, *(f"{word}.py" for word in words if word.isidentifier())]
+    return [*map(os.fsdecode, dict.fromkeys(_WORD.findall(content)))]
 
 
-def _words_in(file: Path) -> list[str]:
+def _paths(content: bytes) -> list[str]:
+    """Return the words that may name a file, and the files of imported Python modules."""
+    modules = [f"{name.decode().replace('.', '/')}.py" for name in _IMPORT.findall(content)]
+    words = [word for word in _words(content) if any(map(str.isalpha, word))]
+    return [*modules, *words][:_MAX_NAMES]
+
+
+def _script(file: Path) -> bytes:
+    """Return the content of a short text, which may be a script; nothing for other files."""
     with suppress(OSError):
         if file.stat().st_size <= _MAX_SCRIPT and b"\0" not in (content := file.read_bytes()):
-            return _words(content)
-    return []
+            return content
+    return b""
 
 
 def _named(names: list[str], homes: list[Path], run_folder: Path) -> Iterator[Path]:

@@ -4,7 +4,7 @@ import json
 import os
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -59,11 +59,8 @@ class Checks:
         self._job: JobChecks | None = None  # on rank 0
         #: by table of earlier results: number, row and new values of its best point
         self._outdated: dict[str, Any] = {}
-        if config.objective.noisy:
-            # The ranks of a group may depend on equal random numbers.
-            if comm.size > 1 and not GROUPS.get():
-                separate_noise(self._sources, comm)
-        elif objective is not None and config.objective.benchmark is None:
+        about = config.objective
+        if objective is not None and not about.noisy and about.benchmark is None:
             if (passed := self._passed()) is None:
                 self._probe = Probe(comm, objective, config.folder)
             self._outdated = passed or {}
@@ -81,6 +78,12 @@ class Checks:
                 passed = self._job.passed() if config.run.resume else None
         found: dict[str, Any] | None = json.loads(comm.gather_texts(json.dumps(passed))[0])
         return found
+
+    def independent_noise(self) -> AbstractContextManager[None]:
+        """Return a context in which the ranks of a noisy search draw different numbers."""
+        # The ranks of a group may depend on equal ones.
+        is_needed = self._config.objective.noisy and self._comm.size > 1 and not GROUPS.get()
+        return separate_noise(self._sources, self._comm) if is_needed else nullcontext()
 
     def ranks(self, guess: Rows | None, *, has_dispatcher: bool) -> None:
         """Raise EvaluationError if the ranks compute different values at the guess, or anywhere."""

@@ -105,9 +105,9 @@ def _best_of_each_objective(columns: Columns, done: list[Record]) -> list[Record
 
 
 def _scales(columns: Columns, done: list[Record], best: Record) -> tuple[Record, Record]:
-    """Return the slack of the best values, which may be about 0, and a distant point's distances."""
+    """Return the slack of the best values, and a distant point with the range of the values."""
     distances = abs(np.array([one.values for one in done]) - best.values)
-    # The lower quartile, since most points may have a penalty.
+    # The best value may be about 0. The lower quartile, since most points may have a penalty.
     first = [column[column > 0] for column in distances[:_FIRST].T]
     spread = np.array([np.quantile(one, 0.25) if one.size else 1.0 for one in first])
     # Wide bounds inflate the spread, so the nearest points have to confirm a large one.

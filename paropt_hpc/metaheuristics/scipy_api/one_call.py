@@ -105,12 +105,13 @@ def minimize(
     bounds : sequence, scipy.optimize.Bounds, mapping or Space
         For each variable ``(low, high)``, a variable such as ``Real(1e-6, 1, log=True)``, a range,
         texts to choose from, or a fixed value. x is a vector, or a dict if they have names.
+        Bounds such as ±1e20 can stand for infinity.
     x0 : array_like or mapping, optional
         A starting guess, which is evaluated first. Without `method` and `options`, a CMA-ES stays
         at it and shortens its steps while its samples are worse.
     evaluations : int, optional
         The most calls of `f`; default: 1,000 for each variable, more with `parallel`, and no limit
-        with `seconds`.
+        with `seconds`. A few more calls check stored values, and ranks that may differ.
     method : str
         ``"box-cmaes"`` for numbers, ``"fresh-ga"`` for bits and choices, ``"shared-sa"`` for a
         permutation, the swarm ``"eigen-pso"``, ``"nsga2"`` for several objectives, ``"tpe-cmaes"``
@@ -124,8 +125,8 @@ def minimize(
     options : mapping, optional
         The arguments of the method's class, such as ``{"population": 50}``.
     target : float, optional
-        End at this value or a better one. The budget still applies, and missing the target does not
-        change `success`; if the default budget was the cause, there is a warning.
+        End at this value or a better one. The budget still applies; if it is the default one,
+        `success` says whether the target was reached.
     seconds : float, optional
         Start no further generation, or evaluation of a sampler, after this time. The first one
         always runs, and so do the repeats of `noisy`. Several ranks that keep no table of
@@ -134,8 +135,7 @@ def minimize(
         The number of evaluations at a time, usually that of all ranks or workers. It sizes the
         population, and the default of `evaluations`; the result is still the same on any number of
         ranks. If a given budget leaves too few generations, the population stays smaller, and a
-        warning says how many ranks it can use. A resumed search keeps its stored value. Without
-        `options`, it makes ``box-cmaes`` or ``fresh-ga`` the default.
+        warning says how many ranks it can use. A resumed search keeps its stored value.
     asynchronous : bool
         Give each rank or worker a new point as soon as it is free; the result then depends on
         timing. CMA-ES, ``eigen-pso`` and genetic algorithms become their ``steady-`` samplers.
@@ -143,16 +143,19 @@ def minimize(
     maximize : bool or sequence of bool
         Search for the largest value, of all objectives or of each.
     noisy : bool
-        Whether `f` is random. Then the best points are repeated, and the result is a mean.
+        Whether `f` is random. Then the best points are repeated, and the result is a mean. Ranks
+        whose random generators have the same state are reseeded.
     earlier : path or sequence of paths
         Run folders or CSV files with results to start from. Without names the columns are ``x0``,
-        ``x1`` and so on, and ``value``.
+        ``x1`` and so on, and ``value``. If `f` has another value at the best point, that is only
+        a guess.
     folder : path, optional
         A run folder for the table of evaluations and checkpoints; default: nothing is written.
         All nodes should share it.
     resume : bool
         Continue the search in `folder`. If its budget has cut a generation short, it then takes
-        another way than a single longer search.
+        another way than a single longer search. It is refused if `f` has another value at the best
+        point.
     comm : Communicator or mpi4py.MPI.Intracomm, optional
         The ranks that search together, with the same function and data; ``MPI.COMM_SELF`` for a
         search on each rank. Default: all, but only this one in a pool of ``mpi4py.futures``.
@@ -179,9 +182,9 @@ def minimize(
         Python code, but neither compiled code nor other programs; see :class:`.Isolated`. It needs
         the main thread of a process. Not with `vectorized`.
     constraints : LinearConstraint, NonlinearConstraint, Bounds, or a sequence of them
-        `f` is not called where one is violated; such a point uses the budget, and has the value 0
-        in the table. An equality holds within 1e-6. Only `polish` may call `f` at infeasible
-        points.
+        `f` is not called where one is violated; such a point has no value in the table. It uses
+        the budget, unless a linear constraint rejects it; such points have a limit of their own.
+        An equality holds within 1e-6. Only `polish` may call `f` at infeasible points.
     integrality : bool or sequence of bool, optional
         Which variables take only the integers within their bounds.
     callback : callable, optional
@@ -209,7 +212,8 @@ def minimize(
         is `maxiter` + 1 times the members, by default 15 for each variable.
     tol, atol : float, optional
         End when the values of a generation have a standard deviation of at most
-        ``atol + tol * abs(mean)``. If the budget ends first, `success` is false. Default: spend
+        ``atol + tol * abs(mean)``, and, except in ``classic-de``, the best value has lately gained
+        at most a quarter of that. If the budget ends first, `success` is false. Default: spend
         the budget; with `maxiter`, `success` then says whether SciPy's 0.01 was reached.
     disp : bool
         Print the best value of each generation.
@@ -222,8 +226,8 @@ def minimize(
     ConfigError, DataError, StoppedError
         On every rank.
     EvaluationError
-        On every rank, if no call has returned a value, after `max_failures`, or if a worker has
-        died.
+        On every rank, if no call has returned a value, after `max_failures`, if a worker has died,
+        or if the ranks compute different values.
 
     Notes
     -----
@@ -247,14 +251,12 @@ def minimize(
     - Each worker reseeds the global generators of NumPy and PyTorch, and those of NumPy and
       ``random`` that `f` holds; without `noisy` the latter only after its first call has used them.
     - Ranks share one search, so they compare a checksum of the code and data that the function can
-      reach, apart from files and compiled code. If it differs and a call takes under 10 ms, all
-      ranks evaluate the best point, outside the budget and ``nfev``; 16 more calls tell noise from
-      a difference. If that is clear, there is a warning, `success` is false, and ``fun`` is the
-      value on rank 0. A slower function that can reach a communicator gets a warning instead. Only
-      with ``PAROPT_CHECK=1`` does it get one such call, and so does each `group` that has
-      evaluated, unless `f` is `noisy`; a difference then only warns.
+      reach, apart from files and compiled code. If it differs, they compare their values at a
+      point, outside the budget and ``nfev``, unless `f` is `noisy`.
     - The result has no ``population`` and no ``jac``. The result that the callback gets has the
-      population; if ``auto`` has taken a faster form of ``ga``, a fixed number of its best members.
+      population, whose first member need not be the best; if ``auto`` searches choices or bits, a
+      fixed number of its best members.
+    - Bounds that fix every variable are refused.
     - Bounds that look like the two corners of ``curve_fit`` get a warning.
     """
     with _ranks(comm) as ranks, as_arguments(), outlasting_pauses(folder, ranks.timeout):

@@ -124,3 +124,18 @@ def error_of_parallel_inside_a_penalty(seed):
 def error_of_asynchronous_with_noise(seed):
     rng, keys = np.random.default_rng(seed), {"parallel": 8, "asynchronous": True, "noisy": True}
     return bowl(minimize(lambda x: bowl(x) + rng.normal(), BOX, None, 500, seed=seed, **keys).x)
+
+
+def error_after_resumes_with_undeclared_noise(seed):
+    rng = np.random.default_rng(seed)
+    for budget in 120, 240, 600:
+        found = minimize(
+            lambda x: bowl(x) + 1e-3 * rng.integers(2), BOX, evaluations=budget, seed=seed,
+            folder="run", resume=True,
+        )  # fmt: skip
+    return bowl(found.x)
+
+
+def error_after_a_warm_start_with_wider_bounds(seed):
+    minimize(bowl, [(-4, 1)] * 3, evaluations=120, seed=seed, folder="run")
+    return minimize(bowl, BOX, evaluations=400, seed=seed, earlier="run").fun

@@ -1,6 +1,8 @@
 """What a search and its check print and draw."""
 
+import importlib
 import re
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -14,6 +16,7 @@ from paropt_hpc.errors import EvaluationError
 from paropt_hpc.experiments import optimise
 from paropt_hpc.metaheuristics.config import load_search
 
+commands = importlib.import_module("paropt_hpc.cli.search")
 SEARCH = """
 objective = { command = "cat deck", templates = ["deck"] }
 space."a_$_b_$" = { low = 0, high = 1 }
@@ -82,3 +85,10 @@ def test_text_stays_text(text, capsys):
 def test_text_does_not_control_the_terminal(capsys):
     console.line("a\x1b[2J\udcff")
     assert capsys.readouterr().out == "a\\x1b[2J\\udcff\n"
+
+
+def test_a_search_that_is_no_success_ends_the_command_with_an_error(settings, monkeypatch):
+    monkeypatch.setattr(commands, "world", lambda: nullcontext(SerialCommunicator()))
+    with pytest.raises(EvaluationError, match=r"have the same value.*--check"):
+        commands.search_and_show(Path("search.toml"), settings)
+    assert Path("run/summary.json").exists()

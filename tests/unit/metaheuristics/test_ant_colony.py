@@ -118,16 +118,14 @@ def test_the_way_back_is_rewarded_only_if_it_is_as_long(is_symmetric):
     assert gain == pytest.approx(0 if is_symmetric else 1)
 
 
-def test_without_distances_no_city_is_near_except_in_an_old_state():
+def test_without_distances_no_city_is_near_even_after_an_old_state():
     def share_in_order():
         return (np.diff(colony.ask()) == 1).mean()
 
     colony = make("mmas", Space(Permutation(80)))
     assert share_in_order() < 0.03
-    state = colony.state_dict()
-    del state["all_near"]
-    colony.load_state_dict(state)
-    assert share_in_order() > 0.7
+    colony.load_state_dict(colony.state_dict() | {"all_near": False})
+    assert share_in_order() < 0.03
 
 
 def test_a_range_of_ants_builds_the_same_tours(path):

@@ -125,7 +125,7 @@ def test_an_earlier_point_that_fails_now_is_no_result():
     assert result.fun == misfit(result.x)
 
 
-@pytest.mark.parametrize("is_old", [False])
+@pytest.mark.parametrize("is_old", [False, True])
 def test_a_skipped_point_has_no_value(is_old):
     def cost(x):
         return 5 + misfit(x)

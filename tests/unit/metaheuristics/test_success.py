@@ -8,8 +8,9 @@ from scipy.optimize import LinearConstraint, NonlinearConstraint, rosen
 
 import paropt_hpc
 from paropt_hpc.comm import SerialCommunicator
-from paropt_hpc.metaheuristics import Integer, Status
+from paropt_hpc.metaheuristics import Columns, Integer, Outcome, Record, Space, Status
 from paropt_hpc.metaheuristics.folder import read_evaluations
+from paropt_hpc.metaheuristics.trials.repeats import Repeats
 
 minimize = partial(paropt_hpc.minimize, comm=SerialCommunicator())
 ASCENDING = LinearConstraint(np.diff(np.eye(8), axis=0), 0, np.inf)
@@ -112,3 +113,14 @@ def test_polishing_reaches_a_minimum_on_a_constraint_in_any_unit(size):
     )
     assert result.fun / size == pytest.approx(9, abs=1e-7)
     assert result.maxcv == 0
+
+
+@pytest.mark.parametrize(("ranks", "count"), [(1, 8), (4, 2)])
+def test_copies_of_a_draw_on_other_ranks_do_not_shrink_the_standard_error(ranks, count):
+    def evaluate(rows, stage, first):
+        return [Record(i, rows[0], [[np.e, np.pi][i % 2]], stage=stage) for i in range(len(rows))]
+
+    start = Outcome(np.zeros(1), 0.0, 0.0, 1, 0, {}, "evaluations", 0.0, [])
+    repeats = Repeats(Columns(Space.box([0], [1])), [], evaluate, ranks)
+    error = repeats.settle(start, [Record(0, np.zeros(1), [0.0])], 8).errors[0, 0]
+    assert error == pytest.approx(np.std([np.e, np.pi] * 4, ddof=1) / count**0.5)
