@@ -46,10 +46,8 @@ class MasterWeights:
         """Whether an optimizer holds the values of the largest parameter, right after its step."""
         param, values = self._param, local(self._param).detach()
         held = (one for one in _tensors(self._optimizers, _DEPTH) if one.shape == param.shape)
-        return bool(values.any()) and any(
-            address(one) != address(param) and torch.equal(local(one).to(values), values)
-            for one in held
-        )
+        copies = (local(one).to(values) for one in held if address(one) != address(param))
+        return any(torch.equal(one, values) and values.any() for one in copies)
 
 
 def _tensors(holder: object, depth: int) -> Iterator[Tensor]:
