@@ -58,7 +58,7 @@ def decode(
         before, after = content[: error.start], content[error.start :][:_SHOWN]
         line += before.count(b"\n")
         shown = before[-_SHOWN:].rpartition(b"\n")[2] + after.splitlines()[0]
-        remedy = f", or name its encoding by {setting}, such as cp1252 for Western Windows"
+        remedy = f", or set {setting} to its code page, such as cp1252 for Western Windows"
         raise DataError(
             f"{source}, line {line}: {repr(shown)[1:]} is not in the encoding {encoding.upper()}; "
             f"save the file as UTF-8{remedy if setting else ''}"

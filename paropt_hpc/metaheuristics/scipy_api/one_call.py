@@ -66,6 +66,7 @@ def minimize(
     maximize: bool | Sequence[bool] = False,
     noisy: bool = False,
     earlier: PathLike | Sequence[PathLike] = (),
+    encoding: str | None = None,
     folder: PathLike | None = None,
     resume: bool = False,
     comm: "Communicator | MPI.Intracomm | None" = None,
@@ -149,6 +150,8 @@ def minimize(
         Run folders or CSV files with results to start from. Without names the columns are ``x0``,
         ``x1`` and so on, and ``value``. If `f` has another value at the best point, that is only
         a guess.
+    encoding : str, optional
+        Of the files of `earlier` that are not Unicode, such as ``"cp1252"``.
     folder : path, optional
         A run folder for the table of evaluations and checkpoints; default: nothing is written.
         All nodes should share it.
@@ -323,7 +326,7 @@ def minimize(
                     "seed": _seed(seed if rng is None else rng),
                     "resume": resume, "max_failures": _plain(max_failures),
                     "parallel": sizing.parallel, "asynchronous": sizing.asynchronous,
-                    "earlier": [os.fspath(path) for path in paths],
+                    "earlier": [os.fspath(path) for path in paths], "encoding": encoding,
                 },
             }  # fmt: skip
             guess = None if x0 is None else guess_row(space, x0, "x0")
