@@ -38,6 +38,19 @@ batches = comm.gather(tuple(rows))
 if comm.rank == 0:
     print(f"{len(set(batches))} different batches on {comm.size} ranks, from {len(order)} samples")
 """
+FIELD = """
+import time
+import numpy as np
+from mpi4py import MPI
+from paropt_hpc import Checkpointer
+
+comm = MPI.COMM_WORLD
+checkpointer = Checkpointer("saved", minutes=0.01)
+u = checkpointer.restore(np.array_split(np.arange(60.0), comm.size)[comm.rank])
+for step in range(checkpointer.steps, 10_000):
+    checkpointer.step(u := 0.99 * u)
+    time.sleep(0.05)
+"""
 READER = """
 from paropt_hpc import Checkpointer
 w, _, _, losses = Checkpointer("saved").restore(None)
@@ -102,3 +115,15 @@ def test_ranks_keep_their_own_batches_after_a_lost_node(slurm, folder, request):
     assert (batches, samples) == (ranks, 1000 // ranks)
     read = subprocess.check_output([sys.executable, "-c", READER], text=True, timeout=60)
     assert read == "[0.0, 1.0, 2.0, 3.0, 4.0] 200\n"
+
+
+def test_a_field_ends_its_job_after_a_lost_node(slurm, folder, request):
+    request.addfinalizer(slurm.repair)
+    request.addfinalizer(slurm.cancel_all)
+    (folder / "field.py").write_text(FIELD)
+    job = Job(slurm, folder, ROOT / "slurm/mpi4py.sbatch", "field.py")
+    slurm.kill_node("n2", when=lambda: any(folder.glob("saved/step-*")))
+    assert job.end() == ("FAILED", 0), job.log()
+    assert re.search(
+        r"resuming on 2 node.*its own state, which.*redistribute", job.log(), re.DOTALL
+    )

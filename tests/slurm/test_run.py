@@ -334,15 +334,15 @@ def test_the_script_of_a_release_still_runs(slurm, folder, mpi, for_plain_srun, 
     assert json.loads((folder / "runs/run/summary.json").read_text())["ranks"] >= 2
 
 
-def test_two_elements_of_the_file_for_pytorch_in_one_folder_leave_a_checkpoint(slurm, folder):
+def test_two_elements_of_the_file_for_pytorch_in_one_folder_do_not_both_save(slurm, folder):
     pytest.importorskip("torch")
     (folder / "train.py").write_text(OVERLAPPING)
     files = ROOT / "slurm/pytorch.sbatch", "train.py"
     job = Job(slurm, folder, "--array=0-1", "--nodes=2", "--output=%A_%a.out", *files)
-    for element in "_0", "_1":
-        assert job.end(element) == ("COMPLETED", 0), job.log()
-    assert re.search(r"also saves in saved.*\$SLURM_ARRAY_TASK_ID", job.log()), job.log()
-    assert len([*folder.glob("saved/periodic-sync-*")]) == 1
+    ends = sorted(job.end(element) for element in ("_0", "_1"))
+    assert [state for state, _ in ends] == ["COMPLETED", "FAILED"], job.log()
+    assert re.search(r"saved is in use by Slurm job|another job has saved", job.log()), job.log()
+    assert len([*folder.glob("saved/torch-step-*")]) == 2
     reader = Job(slurm, folder, "--nodes=2", *files)
     assert reader.end() == ("COMPLETED", 0), reader.log()
     assert "has loaded step 40 and weight 40" in reader.log()

@@ -163,6 +163,44 @@ def test_what_cannot_be_saved_is_refused_at_the_start(checkpointer, value):
         checkpointer.restore({"x": value})
 
 
+@pytest.mark.parametrize("is_cyclic", [False, True])
+def test_a_state_without_a_bottom_is_refused(checkpointer, is_cyclic):
+    def nested(depth):
+        state = innermost = [1]
+        for _ in range(depth - 1):
+            state = {"a": state}
+        return state, innermost
+
+    state, innermost = nested(3 if is_cyclic else 5000)
+    innermost += [state] * is_cyclic
+    text = r"state\['a'\]\['a'\]\[1\] is a container around" if is_cyclic else "more than 100 cont"
+    for call in checkpointer.restore, checkpointer.save:
+        with pytest.raises(ConfigError, match=text):
+            call(state)
+    deep, shared = nested(99)[0], [2]
+    checkpointer.save([deep, shared, shared])
+    assert checkpointer.restore([deep, shared, shared]) == checkpointer.restore(None)
+
+
+@pytest.mark.parametrize("steps", [0, 2])
+def test_a_result_of_other_arguments_is_restored_but_not_saved_as_new(tmp_path, monkeypatch, steps):
+    def start(command, steps, change=0):
+        monkeypatch.setattr(sys, "argv", command.split())
+        with closing(Checkpointer(tmp_path, Averager(SerialCommunicator()))) as own:
+            x = own.restore(0)
+            for _ in range(own.steps, steps):
+                own.step(x := x + 1)
+            own.save(x + change)
+        return x
+
+    assert start("fit.py 1", steps) == start("fit.py 1", steps) == steps
+    with pytest.raises(ConfigError, match="with other arguments, and this run has taken no step"):
+        start("fit.py 9", steps, change=bool(steps))
+    assert not (tmp_path / "other-run").exists()
+    start("fit.py 9", 2 * steps, change=5)
+    assert start("export.py", 0) == 2 * steps + 5
+
+
 def test_damage_never_costs_a_whole_checkpoint(checkpointer, tmp_path):
     (tmp_path / "step-notes").mkdir()
     for checkpointer.steps in 1, 9:
