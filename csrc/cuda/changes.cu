@@ -107,8 +107,23 @@ struct Block {
   T copy[kCount];
   Half<T> error[kCount];
 
+  // Let the error take the place of an entry that the last step has rounded to zero.
+  __device__ __forceinline__ void restore_rounded_zeros() {
+    std::int32_t entries = 0;
+#pragma unroll
+    for (unsigned k = 0; k < kCount; ++k) entries += given[k] != 0;
+    const bool rests = warp_sum(entries) == 0;
+#pragma unroll
+    for (unsigned k = 0; k < kCount; ++k) {
+      const bool was_rounded = !rests && given[k] == 0 && copy[k] == 0;
+      given[k] = was_rounded ? changes::widen<T>(error[k]) : given[k];
+      error[k] = was_rounded ? 0 : error[k];
+    }
+  }
+
   // Replace the errors, write the levels that are not those of the code 0, and return the head.
   __device__ __forceinline__ Half<T> encode(const float* size, unsigned* levels, bool keeps_all) {
+    if (keeps_all) restore_rounded_zeros();
     T added[kCount];
 #pragma unroll
     for (unsigned k = 0; k < kCount; ++k) added[k] = changes::widen<T>(error[k]);

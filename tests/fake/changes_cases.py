@@ -77,6 +77,9 @@ def outcome(n, dtype, kernels=_changes):
         nodes = Nodes(n, dtype, count, kernels)
         for step in range(7):
             nodes.keeps_errors = step >= 5
-            found.append(nodes.step(sources(n, count, dtype, step)).tobytes())
+            given = sources(n, count, dtype, step)
+            for source, copy in zip(given, nodes.copies, strict=False) if step == 6 else ():
+                source[copy[:n] == 0] = 0  # as parameters that go on from the last mean
+            found.append(nodes.step(given).tobytes())
             found += nodes.state()
     return found

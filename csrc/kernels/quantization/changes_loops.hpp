@@ -228,7 +228,9 @@ class Block {
     given_ = given;
     copy_ = copy;
     error_ = error;
-    if (!try_ordinary()) subtract_any();
+    if (try_ordinary()) return;
+    if (keeps_errors) restore_rounded_zeros();
+    subtract_any();
   }
 
   // Divide what is sent by the sizes.
@@ -347,6 +349,20 @@ class Block {
     const Vec<T> lost = change_energy * 0.85f - whole_energy;
     head_.restarts = fold<T, false>(&saved) <= 0 && (fold<T, false>(&lost) > 0 || restarts());
     return true;
+  }
+
+  // Let the error take the place of an entry that the last step has rounded to zero.
+  PAROPT_TARGET __attribute__((noinline)) void restore_rounded_zeros() {
+    int entries = 0;
+    for (std::size_t i = 0; i < kBlock; ++i) {
+      const bool was_rounded = (given_[i] == 0) & (copy_[i] == 0);
+      entries += given_[i] != 0;
+      restored_[i] = was_rounded ? changes::widen<T>(error_[i]) : given_[i];
+      other_errors_[i] = was_rounded ? 0 : error_[i];
+    }
+    if (entries == 0) return;  // the block rests
+    given_ = restored_;
+    error_ = other_errors_;
   }
 
   PAROPT_TARGET __attribute__((noinline)) void subtract_any() {
@@ -523,6 +539,8 @@ class Block {
   Vec<T> whole_[kVectors];
   Vec<T> change_[kVectors];
   Floats codes_[kBlockVectors];  // before `quantize`, the values in units of the sizes
+  T restored_[kBlock];
+  Half<T> other_errors_[kBlock];
   const T* given_;
   const T* copy_;
   const Half<T>* error_;

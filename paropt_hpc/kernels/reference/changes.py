@@ -81,6 +81,10 @@ def changes_encode(
     given = np.zeros_like(copy)
     given[: source.size] = source
     given, old, errors = (one.reshape(-1, BLOCK) for one in (given, copy, error))
+    if keeps_errors:
+        was_rounded = (given == 0) & (old == 0) & (given != 0).any(axis=1, keepdims=True)
+        given = np.where(was_rounded, widen(errors), given)
+        errors = np.where(was_rounded, 0, errors)
     is_zero = given == 0
     is_stale = (_peak(widen(errors)) > _peak(given) * STALE_ABOVE) & (not keeps_errors)
     is_spike = (_peak(old) > 0) & (_peak(given) > _peak(old) * SPIKE_ABOVE) & (not keeps_errors)

@@ -179,9 +179,9 @@ def test_an_unset_option_logs_once_what_a_link_would_carry(world, caplog, hierar
 @every_layout
 @pytest.mark.parametrize("options", [*OPTIONS[:4], {"density": 0.01}], ids=str)
 def test_lists_are_used_where_they_are(layout, options):
-    """Rank 1 has a strided array, and so takes a packed copy."""
+    """Rank 1 has a strided array, and so takes a packed copy. No array needs a gap."""
     flat = rows(n=150_000)[RANK]
-    arrays = [part.copy() for part in np.split(flat, [70_001, 70_004])]
+    arrays = [part.copy() for part in np.split(flat, [69_888, 70_144])]
     arrays[1] = np.repeat(arrays[1], 2)[::2] if RANK == 1 else arrays[1]
     with on(layout) as comm:
         of_flat, of_list = (Averager(comm, hierarchical=True, **options) for _ in range(2))

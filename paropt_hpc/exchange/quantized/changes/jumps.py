@@ -34,7 +34,7 @@ KEY = "jumps"  # in a state
 
 _REMEMBERED = 8  # steps before the last one
 _ALIKE_BELOW = 0.1  # the variance of the sources among the ranks, over the energy of their mean
-_SLOW_BELOW = 0.02  # the usual move of most groups; few stochastic gradients are so steady
+_SLOW_BELOW = 0.01  # the usual move of most groups; few stochastic gradients are so steady
 _SWING_BELOW = 4.0  # the energy of a change, over that of the one before
 _PAUSE = 64  # steps without a vote, after one has found that the arrays are no parameters
 

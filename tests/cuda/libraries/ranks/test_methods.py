@@ -321,14 +321,10 @@ def test_little_memory_stays_after_the_copies(method, nodes, runtime, monkeypatc
     pool = cupy.get_default_memory_pool()
     given = cupy.empty(1 << 16, "f4")
     pool.free_all_blocks()
-    average, before, used = Averager(nodes, method=method), runtime.allocated(), pool.used_bytes()
+    average, before = Averager(nodes, method=method), runtime.allocated()
     for step in range(4):
         given.set(arrays(nodes, step, sizes=[given.size])[0])
         average(given, out=given)
-        print(
-            "MEM",
-            step,
-            (runtime.allocated() - before) / given.nbytes,
-            (pool.used_bytes() - used) / given.nbytes,
-            pool.free_bytes() / given.nbytes,
-        )
+    assert average._method.sending.form == method
+    assert pool.free_bytes() < {"quantized": 0.1, "topk": 0.7}[method] * given.nbytes
+    assert method == "topk" or runtime.allocated() - before < given.nbytes

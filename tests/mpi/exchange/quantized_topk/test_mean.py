@@ -209,14 +209,15 @@ def test_it_resumes_bitwise_also_in_the_warm_up(comm, scheme, bits, saved_after)
         assert_same_bits(second(gradient(step)), first(gradient(step)))
 
 
-def test_lists_in_place_and_out_give_the_bits_of_one_array(comm, scheme):
+def test_lists_in_place_and_out_give_the_bits_of_new_results(comm, scheme):
     three = [Averager(comm, density=0.04, bits=2, hierarchical=True) for _ in range(3)]
     for step in range(3):
         given, out = gradient(step), np.empty(N, np.float32)
-        pieces = [one.copy() for one in np.split(given, [7, 7, 30_000])]
-        expected = three[0](given)
+        views, targets = (np.split(one, [7, 7, 30_000]) for one in (given, out))
+        pieces = [one.copy() for one in views]
+        expected = np.concatenate(three[0](views))
         three[1](pieces, out=pieces)
-        three[2](given, out=out)
+        three[2](views, out=targets)
         assert_same_bits(np.concatenate(pieces), expected)
         assert_same_bits(out, expected)
         assert_same_bits(given, gradient(step))
@@ -234,10 +235,11 @@ def test_it_takes_the_dtypes_of_plain_top_k(comm, dtype, n):
 
 def test_a_message_has_a_hundredth_of_the_bytes():
     with Communicator(WORLD) as comm:
-        average = Averager(comm, density=0.04, bits=2, warmup_steps=0)
-        average(gradient(0))
+        exchange = Sparse(comm, TopK(0.04, bits=2, warmup_steps=0))
+        exchange.start(N, np.dtype(np.float32))
+        exchange.finish(gradient(0))
         before = comm.traffic.bytes_sent
-        average(gradient(1))
+        exchange.finish(gradient(1))
         bits = 8 * (comm.traffic.bytes_sent - before) / N
     assert bits == pytest.approx(_bounded.link_bits(0.04, 2, [1] * WORLD.size)[1], rel=0.06)
     assert bits < 0.0106 * 32 * (WORLD.size - 1)

@@ -148,6 +148,18 @@ def test_a_layer_between_the_samples_arrives(comm, method, first, factor, sample
         assert np.linalg.norm(found[at] - exact[at]) < 0.01 * np.linalg.norm(exact[at])
 
 
+@pytest.mark.parametrize("factor", [1, 0.03])
+def test_a_frozen_layer_between_the_samples_arrives(comm, factor):
+    """Entries that have been rounded to zero come back as zeros."""
+    rng, average = np.random.default_rng(0), Averager(comm, method="quantized")
+    weights, layer = rng.standard_normal(400_000, np.float32), slice(200_322, 200_522)
+    loaded = factor * rng.standard_normal(200)
+    for step in range(14):
+        weights[layer] = loaded if step == 5 else weights[layer]
+        average(weights, out=weights)
+    assert np.linalg.norm(weights[layer] - loaded) < 0.01 * np.linalg.norm(loaded)
+
+
 @pytest.mark.parametrize("rounds", [1, 2, 3])
 def test_an_early_load_with_unequal_samples_gets_its_mean(comm, rounds):
     """Weights that began at zero are not steady yet, so only the ranks' agreement tells."""

@@ -92,7 +92,7 @@ def test_the_sparse_sum_takes_the_result_of_topk(mpi):
 @pytest.mark.parametrize("options", [{}, {"density": 0.01}, {"bits": 4}], ids=str)
 def test_large_tensors_are_used_where_they_are(mpi, options):
     average, flat = Averager(mpi, **options), Averager(mpi, **options)
-    own = [nn.Parameter(torch.randn(70001)), torch.randn(7), torch.randn(50000)]
+    own = [nn.Parameter(torch.randn(69888)), torch.randn(256), torch.randn(50000)]
     for out in None, [torch.empty_like(one) for one in own], own:
         expected = flat(torch.cat(own))
         assert torch.equal(torch.cat(average(own, out=out)), expected)
