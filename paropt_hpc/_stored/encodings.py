@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.runs.file_errors import listing
 from paropt_hpc.runs.run_folder import has_earlier_rules
 from paropt_hpc.settings import _assign
 from paropt_hpc.toml_text import parse_toml
@@ -44,7 +45,7 @@ def decoded_labels(labels: NDArray[Any]) -> NDArray[Any]:
 
 
 def settings_of_stored_run(
-    content: bytes, path: Path, assignments: Iterable[str] | None
+    content: bytes, path: Path, assignments: Iterable[str] | None, is_stored: bool
 ) -> dict[str, Any] | None:
     """Return the values of a file that is not UTF-8, if it resumes a run that has accepted it.
 
@@ -56,8 +57,15 @@ def settings_of_stored_run(
         values = parse_toml(content, path)
         for assignment in assignments or ():
             _assign(values, assignment)
-        run = values.get("run", {})
+        run = values.get("tune") or values.get("run", {})
         folder = Path(str(run.get("dir", Path("runs", path.stem)))).expanduser()
-        if (assignments is None or run.get("resume")) and has_earlier_rules(folder):
+        is_resumed = assignments is None or run.get("resume")
+        if is_stored or (is_resumed and _has_accepted(folder, values)):
             return parse_toml(content, path)
     return None
+
+
+def _has_accepted(folder: Path, values: dict[str, Any]) -> bool:
+    """Return whether such a release has begun the run or its sweep, or a job was written for it."""
+    is_in_such_a_sweep = values.get("data", {}).get("rules") == "0.16"
+    return is_in_such_a_sweep or has_earlier_rules(folder) or bool(listing(folder, "job*.sbatch"))

@@ -13,7 +13,7 @@ from pydantic import Field, field_validator, model_validator
 
 from paropt_hpc.experiments import _generations
 from paropt_hpc.runs.file_errors import exists, listing
-from paropt_hpc.settings import Section, load, toml_value
+from paropt_hpc.settings import Section, read_toml, toml_value, validate
 from paropt_hpc.train.config import Config
 from paropt_hpc.train.evaluation import MINIMIZED, check_metric
 
@@ -148,9 +148,10 @@ def load_sweep(path: Path, folder: Path | None = None) -> Sweep:
     ConfigError
         Naming the key, what was expected, and what was found.
     """
-    sweep = load(Sweep, path)
+    folder = folder or Path("runs", path.stem)
+    sweep = validate(Sweep, read_toml(path, [], is_stored=_has_begun(folder)), str(path))
     for run in sweep.runs()[:: sweep.repeats]:
-        config_of(sweep, path, run, folder or Path("runs", path.stem))
+        config_of(sweep, path, run, folder)
     return sweep
 
 

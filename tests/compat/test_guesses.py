@@ -65,7 +65,13 @@ def test_a_model_needs_no_column_that_was_dropped():
     assert load_model("runs/beam").features == 3
 
 
+def add_a_windows_comment(*files):
+    for file in map(Path, files):
+        file.write_bytes("# Größe\n".encode("cp1252") + file.read_bytes())
+
+
 def test_a_tuning_goes_on_with_the_same_columns():
+    add_a_windows_comment("tuning.toml", "beam.toml")
     for trials in (3, 4):
         given = ["tune.dir=runs/tuning", "tune.resume=true", f"tune.trials={trials}"]
         optimise(load_tuning(Path("tuning.toml"), given), SerialCommunicator())
@@ -73,6 +79,7 @@ def test_a_tuning_goes_on_with_the_same_columns():
 
 
 def test_a_sweep_is_completed_with_the_same_classes():
+    add_a_windows_comment("sweep.toml", "fish.toml")
     shutil.rmtree(run := Path("runs/sweep/ranks-1-seed-1"))
     run_cells(load_sweep(path := Path("sweep.toml")), path, run.parent, lambda *_: None)
     assert len(load_model(run).labels) == 2
