@@ -16,6 +16,7 @@ from paropt_hpc.exchange._bad_steps import KEY, BadSteps
 from paropt_hpc.exchange._gaps import Gaps
 from paropt_hpc.exchange._mean import Around, Mean, State, Step
 from paropt_hpc.exchange._spread import Spread, places_in
+from paropt_hpc.exchange.quantized.changes.traits import LARGEST_ORDINARY
 from paropt_hpc.kernels._array_list import Vector
 from paropt_hpc.kernels._finite import FINITE, NAN, ResultCheck, magnitudes, worst_entry
 from paropt_hpc.kernels.arrays import Array
@@ -122,8 +123,8 @@ class WithoutBadSteps(Around):
             self._note_bad_mean()
         if self._spread is not None:
             self._check = self._checks[target.size]
-        worst = self._compare(source) if self._rule.alert else FINITE
-        if self._rule.alert and not self._admits(worst):
+        worst, peak = self._compare(source) if self._rule.alert else (FINITE, 0.0)
+        if self._rule.alert and not self._admits(worst, peak):
             with self.inner.rolled_back():
                 self.inner.average_into(source, target)
             return
@@ -154,19 +155,22 @@ class WithoutBadSteps(Around):
         self._rule.note_bad_mean()
         self.inner.note_bad_step(is_mask=True)
 
-    def _compare(self, source: Vector) -> int:
-        """Return how bad the worst gradient of any rank is; collective."""
+    def _compare(self, source: Vector) -> tuple[int, float]:
+        """Return how bad the worst gradient of any rank is, and a sample's peak; collective."""
         entries = self._spread.entries if self._spread else source.size
         places = np.arange(_SAMPLED) * 2654435761 % entries
         sample = magnitudes(source, places_in(source, places, self._spread))
         beside = FINITE if self._beside is None else worst_entry(self._beside)
         own = np.array([max(worst_entry(source), beside), sample.max()])
-        return self._rule.judge(*self.comm.allreduce(own, "max").tolist())
+        worst, peak = self.comm.allreduce(own, "max").tolist()
+        return self._rule.judge(worst, peak), peak
 
-    def _admits(self, worst: int) -> bool:
+    def _admits(self, worst: int, peak: float) -> bool:
         follows_bad = self._rule.has_admitted_bad
         is_admitted = self._rule.admits(worst)
-        if follows_bad and is_admitted and not self._rule.may_be_mask(worst):
+        # The mean itself may have overflowed. It must remember such steps to learn of that.
+        is_extreme = worst == FINITE and peak > LARGEST_ORDINARY
+        if follows_bad and is_admitted and not (self._rule.may_be_mask(worst) or is_extreme):
             self.inner.forget_last_step()
         if self._rule.has_cleared:
             self.inner.clear()

@@ -8,9 +8,9 @@ For each block of 128 entries, with ``Q`` for the quantizer of `paropt_hpc.kerne
     error = x - copy               or 0 after a spike, a source that dwarfs the old copy
     copy = error = 0               where the source is zero
 
-With `keeps_errors`, neither a large error nor that of a spike is dropped, nor that of an entry which
-has been rounded to zero. That is for parameters, which go on from the rounded mean, and would lack
-it for good.
+With `keeps_errors`, neither a large error nor that of a spike is dropped, nor that of an entry
+which has been rounded to zero. That is for parameters, which go on from the rounded mean, and would
+lack it for good.
 
 A block without a negative entry gets *floors* if the copy of a small entry would be off by a factor
 of two. Its codes that lead below zero then stand for fractions of a step, so positive entries stay

@@ -17,7 +17,8 @@ Sums = NDArray[np.float64]
 
 _MIN_UNSIGNED = 32  # samples of one sign, which are no chance
 _NEGLIGIBLE = 1e-6  # of an array's peak; a variance can be negative by a rounding error
-_LEAST, _MOST = 1e-28, 1e22  # peaks of a sample, with room for a drift until the next verdict
+# The peaks of a sample that are not extreme, with room for a drift until the next verdict.
+LEAST_ORDINARY, LARGEST_ORDINARY = 1e-28, 1e22
 _CHUNK = 1 << 20  # entries that a scan reads at a time
 _TINY_VOTE = 2.0**-40  # those of all ranks together stay below one ordinary vote
 
@@ -60,8 +61,8 @@ class Traits(NamedTuple):
                 high, low, counts[array] = _scanned(source, at)
                 highs[array], lows[array] = max(highs[array], high), max(lows[array], low)
         peaks = np.maximum(highs, lows)
-        votes = np.where(peaks < _LEAST, _TINY_VOTE * (peaks > 0), 1)
-        votes[peaks > _MOST] = np.inf
+        votes = np.where(peaks < LEAST_ORDINARY, _TINY_VOTE * (peaks > 0), 1)
+        votes[peaks > LARGEST_ORDINARY] = np.inf
         signs = counts * (np.array([highs, lows]) > _NEGLIGIBLE * peaks)
         return np.append(votes, signs[:, in_doubt])
 

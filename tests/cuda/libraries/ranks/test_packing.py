@@ -49,7 +49,9 @@ def test_many_arrays_cost_the_waits_of_one_and_two_kernels(comm, runtime, in_pla
 @pytest.mark.mpi(min_size=2)
 def test_a_top_k_mean_of_many_arrays_waits_six_times(comm, runtime):
     arrays = list(map(cupy.asarray, drawn(comm.rank, 148 * [(100, "f4")])))
-    (average := Averager(comm, density=0.01))(arrays)
+    average = Averager(comm, density=0.01)
+    for _ in range(2):  # these calls also compare the magnitudes of the arrays
+        average(arrays)
     with runtime.counted() as counts:
         average(arrays, out=arrays)
     assert counts.waits <= 6

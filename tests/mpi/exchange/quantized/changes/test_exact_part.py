@@ -147,6 +147,15 @@ def test_steady_squares_have_copies_until_noise_outvotes_them(comm):
         assert found == [False, step >= 64] or not step
 
 
+@each_method
+@pytest.mark.parametrize(("dtype", "size", "first"), [("f4", 1e37, 0), ("f8", 1e40, 66)])
+def test_an_overflow_of_the_quantizer_ends_with_the_next_verdict(comm, method, dtype, size, first):
+    average = Averager(comm, method=method)
+    for step in range(first + 10):
+        found = are_exact(average, [(noise(step) * (size if step >= first else 1)).astype(dtype)])
+    assert found == [True]
+
+
 def test_magnitudes_that_return_are_compressed_again(comm):
     average, forms = Averager(comm, method="quantized"), []
     for step in range(24):
