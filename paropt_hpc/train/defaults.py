@@ -39,7 +39,7 @@ from paropt_hpc.train.stored_run import is_finished
 from paropt_hpc.train.strategies._speculation import SPECULATE
 from paropt_hpc.train.strategies.gossip import GossipConfig
 
-__all__ = ["Defaults", "as_started", "with_fixed_defaults"]
+__all__ = ["Defaults", "as_started"]
 
 _log = logging.getLogger(__name__)
 
@@ -189,18 +189,6 @@ def as_started(config: Config) -> Config:
             f"{path.with_name('config.toml')}"
         ) from None
     return config
-
-
-def with_fixed_defaults(config: Config) -> Config:
-    """Return the settings as releases without these rules understood them."""
-    if config.data.scale == "auto":
-        config = _with(config, "data.scale", "max")
-    for key in ("group", "gamma", "mixing_momentum"):  # for others, see `with_defaults_of_then`
-        if key in dict(config.strategy):
-            config = _with(config, f"strategy.{key}", config.strategy.get(key))
-    tables = {name: getattr(config, name) for name in ("model", "train", "compress")}
-    all_set = {name: table.model_copy(update=dict(table)) for name, table in tables.items()}
-    return config.model_copy(update=all_set)
 
 
 def _is_set(config: Config, name: str) -> bool:

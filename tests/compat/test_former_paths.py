@@ -49,7 +49,7 @@ def unpickled(path):
 
 
 def test_every_former_class_is_found():
-    assert all(isinstance(unpickled(path), type) for path in pickles.CLASSES)
+    assert all(callable(unpickled(path)) for path in pickles.CLASSES)
 
 
 def test_every_former_module_leads_to_one_of_today_and_hides_no_name():

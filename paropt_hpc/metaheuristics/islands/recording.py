@@ -35,10 +35,10 @@ from paropt_hpc.metaheuristics.objectives.numbering import numbered
 from paropt_hpc.metaheuristics.problem import broadcast_records, gather_records
 from paropt_hpc.metaheuristics.record import Columns, Record, table_files
 from paropt_hpc.metaheuristics.space import Space
-from paropt_hpc.metaheuristics.table import Table, has_values, remove_tables
+from paropt_hpc.metaheuristics.table import Table
 from paropt_hpc.runs._sharing import blind_ranks
 
-__all__ = ["EvaluationTable", "has_values", "remove_tables"]
+__all__ = ["EvaluationTable"]
 
 _PAUSE = 0.5  # seconds between two writes of a rank
 _LONG = 0.01  # seconds; longer evaluations are written at once

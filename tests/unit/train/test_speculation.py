@@ -9,10 +9,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from paropt_hpc._stored.generations import with_fixed_defaults
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.train import SGD, AdamW, Batch, Config, Dataset, ParameterServer, Trainer
-from paropt_hpc.train.defaults import Defaults, with_fixed_defaults
+from paropt_hpc.train.defaults import Defaults
 from paropt_hpc.train.optimizers import LAMB, Optimizer
 from paropt_hpc.train.strategies._server_slice import ServerSlice
 from paropt_hpc.train.strategies._speculation import SpeculatingSequencer
