@@ -72,9 +72,12 @@ def frozen_base():
     adapter.grad = torch.ones(5000).to(DEVICE)
     optimizer = torch.optim.SGD([adapter], 0.1)
     model = nn.ParameterList([*base, adapter])
-    PeriodicSync(model, optimizer)  # the tables of the checksum cross once
+    (whole := PeriodicSync(model, optimizer)).save("whole")  # with the checksum's tables, once
     counts.clear()
-    sync = PeriodicSync(model, optimizer)
+    whole.save("whole")
+    assert counts["bytes"] < 25 * adapter.nbytes, counts
+    counts.clear()
+    sync = PeriodicSync(model, optimizer, save_frozen=False)
     optimizer.step(), sync.step(), sync.synchronize(), sync.save("base")
     sync.load("base"), sync.load_state_dict(sync.state_dict())
     assert counts["bytes"] < 25 * adapter.nbytes < base[0].nbytes / 3, counts
