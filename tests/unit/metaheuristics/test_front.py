@@ -8,7 +8,7 @@ from scipy.optimize import LinearConstraint
 
 import paropt_hpc
 from paropt_hpc.comm import SerialCommunicator
-from paropt_hpc.metaheuristics import Space, non_dominated_ranks
+from paropt_hpc.metaheuristics import Space, evaluation_name, non_dominated_ranks
 from paropt_hpc.metaheuristics.config import load_saved
 from paropt_hpc.metaheuristics.front import Front
 
@@ -40,8 +40,10 @@ def test_no_evaluation_beats_a_resumed_front(tmp_path, bounds):
     seen = []
 
     def gains(x):
-        seen.append(-((x - 3 * np.eye(3, 4)) ** 2).sum(axis=1))
-        return seen[-1]
+        values = -((x - 3 * np.eye(3, 4)) ** 2).sum(axis=1)
+        if evaluation_name():  # the check of the stored values has none
+            seen.append(values)
+        return values
 
     for budget in 400, 450:
         keys = {"parallel": 16, "maximize": [True] * 3, "folder": tmp_path, "resume": True}

@@ -12,7 +12,8 @@ from paropt_hpc import minimize
 from paropt_hpc.metaheuristics.scipy_api import _stalls
 
 _stalls._INTERVAL, _stalls._TIMES = 0.2, 0
-minimize(lambda x: MPI.COMM_WORLD.allreduce(x @ x), [(-5, 5)] * 2, options={"population": 9})
+keys = {"options": {"population": 9}, "noisy": True}  # or the comparison of the ranks would find it
+minimize(lambda x: MPI.COMM_WORLD.allreduce(x @ x), [(-5, 5)] * 2, **keys)
 """
 
 
