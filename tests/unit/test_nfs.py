@@ -198,8 +198,9 @@ def test_a_search_resumes_what_another_host_has_begun(client):
     assert not RUN.exists()
     with client.elsewhere():
         first = search(40)
-    assert search(80).nfev == len(calls) > first.nfev
-    assert len(read_evaluations(RUN)[1]) == len(calls)
+    new = search(80).nfev
+    assert new == len(calls) - 1 > first.nfev  # one call checks the stored best point
+    assert len(read_evaluations(RUN)[1]) == new
 
 
 def test_the_output_of_a_program_on_another_node_counts_as_new(client, tmp_path):
