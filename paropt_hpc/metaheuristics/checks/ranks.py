@@ -77,12 +77,17 @@ class Comparison:
             rounds.append(self._round(row, other))
             if not (differs := differs & _is_above_noise(gaps, rounds)).any():
                 return None
-        scale = np.nan_to_num(np.fmin.reduce(abs(self.probe(other, self.ranks) - self.values)))
-        differs &= gaps > np.minimum(_CLEAR * scale, np.maximum(_CLEAR * size, _NEGLIGIBLE * scale))
-        self.probe(self._far, self.ranks)  # the way back shows the memory of a solver as noise
+        scale = self._rise(other)
+        # The way back from afar shows the memory of a solver as noise.
+        clear = _CLEAR * np.maximum(scale, _STEP * self._rise(self._far))
+        differs &= gaps > np.minimum(clear, np.maximum(_CLEAR * size, _NEGLIGIBLE * scale))
         rounds.append(self._round(row + _JITTER * self._is_real * (other - row), other))
         differs &= _is_above_noise(gaps, rounds)
         return self._described(first[:, differs.argmax()]) if differs.any() else None
+
+    def _rise(self, row: Rows) -> Rows:
+        """Return how far the values at another point are from `values`; 0 if it fails."""
+        return np.nan_to_num(np.fmin.reduce(abs(self.probe(row, self.ranks) - self.values)))
 
     @property
     def _is_real(self) -> Any:
