@@ -1,5 +1,6 @@
 """The paragraphs, tables and outputs of the README that have measured figures."""
 
+import math
 import runpy
 from statistics import median
 
@@ -149,7 +150,7 @@ def texts() -> dict[str, str]:
         "methods": extra_steps(),
         "memory": (
             "A compression method also needs extra memory on each node, up to "
-            f"[{peak:.0f} bytes per entry](docs/reference/averager.md#memory) in float32 or "
+            f"[{math.ceil(peak)} bytes per entry](docs/reference/averager.md#memory) in float32 or "
             "bfloat16."
         ),
     }

@@ -27,6 +27,9 @@ _MAX_EXPONENT = 60  # so that a sudden gradient of an ordinary size does not ove
 class Boosts:
     """The exponents for arrays with these `shapes` in the module `xp`; equal on all ranks."""
 
+    exponents: list[int]
+    _steps: int
+
     def __init__(self, comm: Communicator, shapes: Shapes, density: float, xp: Any) -> None:
         self._comm = comm
         self._density = density
@@ -82,8 +85,8 @@ class Boosts:
     def load_state_dict(self, state: State) -> None:
         """Restore them; without any, no array has a factor yet."""
         saved = state.get(KEY, {})
-        self._steps: int = saved.get("steps", 0)
-        self.exponents: list[int] = saved.get("exponents", [0] * len(self._sizes))
+        self._steps = saved.get("steps", 0)
+        self.exponents = saved.get("exponents", [0] * len(self._sizes))
 
 
 def widened_boosts(state: State, old: Shapes, new: Shapes) -> State:
