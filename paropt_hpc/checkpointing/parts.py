@@ -127,13 +127,13 @@ class Parts:
         """Return a saved rank's leaves whose names begin so. Entries are read on demand."""
         path = self._path(rank)
 
-        def read() -> bytes:
+        def read_index() -> bytes:
             with self._open(rank) as raw, np.load(raw, allow_pickle=False) as file:
                 if "index" not in file:
                     raise DataError(f"no Checkpointer has written {path}; use another folder")
                 return bytes(file["index"].tobytes())
 
-        index = FORMAT.read(json.loads(self._reading(path, read)), path)
+        index = FORMAT.read(json.loads(self._reading(path, read_index)), path)
         found = {}
         for name, (owner, *row) in index.items():
             if name.startswith(prefix):
