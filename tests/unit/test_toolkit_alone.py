@@ -49,7 +49,7 @@ for expected in 0, own:  # a start, and a resume
 assert minimize(lambda x: x[0] ** 2, [(-1, 1)], evaluations=100, seed=1).fun < 0.01
 """
 SEARCH = """
-objective.function = "builtins:len"
+objective = { function = "builtins:sum", rows = true }
 space.x = { low = 0.0, high = 1.0 }
 budget.generations = 1
 run.plots = false
