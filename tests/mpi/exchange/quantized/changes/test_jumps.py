@@ -145,7 +145,9 @@ def test_a_layer_between_the_samples_arrives(comm, method, first, factor, sample
                 average.load_state_dict(average.state_dict())
     (_, found), (_, exact) = pairs
     for at in layer, slice(first - 128, first), slice(layer.stop, layer.stop + 128):
-        assert np.linalg.norm(found[at] - exact[at]) < 0.01 * np.linalg.norm(exact[at])
+        # Neighbors share a block with the layer, and an error is stored with three digits.
+        limit = max(0.01 * np.linalg.norm(exact[at]), 5e-4 * np.linalg.norm(exact[layer]))
+        assert np.linalg.norm(found[at] - exact[at]) < limit
 
 
 @pytest.mark.parametrize("factor", [1, 0.03])
