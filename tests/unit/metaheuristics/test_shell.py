@@ -31,6 +31,13 @@ SCRIPTS = [
     "true; sh -ec 'show \"{v}\"'",
     "ssh -p 22 node 'show {v}'",
     "sh -c 'show \"$1\"' - {v}",
+    'show "${UNSET:-{v}}"',
+    'x=${UNSET:-"{v}"}; show "$x"',
+    ': "${HOME}" ${#HOME}; show {v}',
+    'show "$(case a in a) printf %s {v};; esac)"',
+    'SHELL=sh; "${SHELL}" -c "show {v}"',
+    "sh <<EOF\nshow {v}\nEOF",
+    "ssh -p 22 node sh -s <<'EOF'\nshow \"{v}\"\nEOF",
 ]
 
 
@@ -70,11 +77,14 @@ def test_values_stay_text_in_a_script(script):
         "bash -c \"show $'{v}'\"",
         "bash -c 'show \"$(cat <<< {v})\"'",
         "ssh -p 22 node show {v}",
+        "nice -n 1 ssh -p 22 node show {v}",
+        "bash --rcfile /dev/null -c 'show {v}'",
+        "flock lock -c 'show {v}'",
     ],
 )
 def test_values_stay_text_in_a_command(command):
-    if "bash" in command and not shutil.which("bash"):
-        pytest.skip("needs bash")
+    if not shutil.which(program := command.split()[0]):
+        pytest.skip(f"needs {program}")
     assert seen(command, "a';$(b) c") == "[a';$(b) c]"
 
 

@@ -8,15 +8,19 @@ from pathlib import PurePath
 
 __all__ = ["as_argument", "precede_script"]
 
-_SHELLS = ("sh", "ash", "bash", "dash", "ksh", "zsh", "csh", "tcsh")
-_OPTIONS = re.compile(r"(?>\0(?:[-+]\w*[oO]\0\w+|[-+][-\w]*))*+")
+_SHELLS = ("sh", "ash", "bash", "dash", "ksh", "zsh", "csh", "tcsh", "$SHELL", "${SHELL}", "$BASH")
+_WITH_SCRIPT = ("flock", "script", "sg", "su")  # they pass the word after -c to a shell
+_OPTIONS = re.compile(r"(?>\0(?:(?:[-+]\w*[oO]|--rcfile|--init-file)\0[^\0]+|[-+][-\w]*))*+")
 _SSH = re.compile(
-    r"(?:(?:\w+=[^\0]*|exec|env|time|then|else|do|timeout\0[^\0]+)\0)*(?:[^\0]*/)?ssh\0"
+    r"(?:(?:\w+=[^\0]*|if|then|else|while|until|do|[{!])\0)*"
+    r"(?:(?:[^\0]*/)?(?:command|env|exec|nice|nohup|setsid|srun|sshpass|stdbuf|time|timeout)\0"
+    r"(?:[^\0]*\0)*?)?(?:[^\0]*/)?ssh\0"
     r"(?>(?:-\w*[BbcDEeFIiJLlmOoPpQRSWw]\0[^\0]*|-[^\0]*)\0)*+[^\0]+\0"
 )
 _HERE = re.compile(r"""<<-?[ \t]*((?>'[^']*'|"[^"]*"|\\.|[^\s;&|<>()])++)""")
 # What ends each kind of context; "" is a script itself.
 _ENDS = {"'": "'", "$'": "'", '"': '"', "`": "`", "$(": ")", "(": ")", "$((": "))", "#": "\n"}
+_ENDS["${"] = "}"
 _OF_COMMANDS = ("", "`", "$(", "(")
 _LITERAL = ("'", "#", "<<'")
 
@@ -27,7 +31,7 @@ def precede_script(words: Sequence[str]) -> bool:
         options = "".join(f"\0{one}" for one in words[i + 1 :])
         if PurePath(word).name in _SHELLS and _OPTIONS.fullmatch(options):
             return re.search(r"\0-[a-zA-Z]*c", options) is not None
-    return False
+    return [*words[-1:]] == ["-c"] and any(PurePath(one).name in _WITH_SCRIPT for one in words)
 
 
 def as_argument(text: str, words: Sequence[str], start: str) -> str:
@@ -57,6 +61,10 @@ class _Context:
     kind: str
     #: of a here-document, the line that ends it
     end: str = ""
+    #: the place in the script where its contents begin
+    start: int = 0
+    #: of a here-document, whether a shell runs it
+    is_script: bool = False
     #: of commands: the words of the last one so far, without their quotation marks
     words: list[str] = field(default_factory=lambda: [""])
     #: of commands: the here-documents that begin in the next line
@@ -69,10 +77,16 @@ def _in_script(text: str, script: str) -> str:
     while at < len(script):
         at = _advance(contexts, script, at)
     kind = contexts[-1].kind
+    if contexts[-1].is_script:
+        text = _in_script(text, script[contexts[-1].start :])
     if kind in ("#", "<<'"):
         text = text.replace("\n", " ") if kind == "#" else text
     elif kind in ("<<", "$(("):
         text = _escaped(text)
+    elif kind == "${" or (kind == '"' and contexts[-2].kind == "${"):
+        # Single quotation marks are letters there, if double ones surround it.
+        mark = '"' * (kind == "${")
+        text = mark + _escaped(text).replace('"', '\\"') + mark
     else:
         *words, start = _commands(contexts).words
         text = as_argument(text, words, start)  # the script may start a further shell
@@ -100,8 +114,8 @@ def _advance(contexts: list[_Context], script: str, at: int) -> int:
     if last.end and (end := re.compile(rf"(?m)^\t*{re.escape(last.end)}\n").match(script, at)):
         contexts.pop()
         return end.end()
-    if script.startswith(_ENDS.get(last.kind, "\0"), at):
-        contexts.pop()
+    if script.startswith(_ENDS.get(last.kind, "\0"), at) and not _in_case(last, script, at):
+        words[-1] += "}" * (contexts.pop().kind == "${")
         return at + len(_ENDS[last.kind]) * (last.kind != "#")
     is_word = last.kind not in ("#", "<<", "<<'")
     if script[at] == "\\" and last.kind not in _LITERAL:
@@ -109,16 +123,33 @@ def _advance(contexts: list[_Context], script: str, at: int) -> int:
         stays = last.kind == '"' and following not in '$`"\\\n'
         words[-1] += ("\\" * stays + following.strip("\n")) * is_word
         return at + 2
-    kinds: tuple[str, ...] = () if last.kind in (*_LITERAL, "$'") else ("$((", "$(", "`")
+    kinds: tuple[str, ...] = () if last.kind in (*_LITERAL, "$'") else ("$((", "$(", "`", "${")
+    kinds += ('"',) * (last.kind == "${")
     if last.kind in _OF_COMMANDS:
         kinds += ("$'", "'", '"', "(", *["#"] * (not at or script[at - 1] in " \t\n;&|("))
     if kind := next((one for one in kinds if script.startswith(one, at)), ""):
-        contexts.append(_Context(kind))
+        words[-1] += kind * (kind == "${")
+        contexts.append(_Context(kind, start=at + len(kind)))
         return at + len(kind)
     if last.kind in _OF_COMMANDS:
         return _advance_command(contexts, script, at)
     words[-1] += script[at] * is_word
     return at + 1
+
+
+def _in_case(context: _Context, script: str, at: int) -> bool:
+    """Return whether a parenthesis ends a pattern of ``case``, and not the context."""
+    inside = script[context.start : at] * (context.kind in ("$(", "("))
+    return len(re.findall(r"\bcase\s+\S+\s+in\s", inside)) > len(re.findall(r"\besac\b", inside))
+
+
+def _runs_its_input(words: Sequence[str]) -> bool:
+    """Return whether a command takes its standard input for a script, as ``ssh host`` does."""
+    words = [word for word in words if word]
+    if remote := _SSH.match(joined := "".join(f"{word}\0" for word in words)):
+        words = (joined[remote.end() :] or "sh").split("\0")
+    names = [PurePath(word).name for word in words if word and not word.startswith("-")]
+    return bool(names) and (names[-1] in _SHELLS or names[0] == "sbatch")
 
 
 def _advance_command(contexts: list[_Context], script: str, at: int) -> int:
@@ -128,7 +159,8 @@ def _advance_command(contexts: list[_Context], script: str, at: int) -> int:
         return at + 3
     if here := _HERE.match(script, at):
         end = re.sub(r"""['"\\]""", "", here[1])
-        last.documents.append(_Context("<<" if end == here[1] else "<<'", end))
+        kind = "<<" if end == here[1] else "<<'"
+        last.documents.append(_Context(kind, end, is_script=_runs_its_input(last.words)))
         return here.end()
     if character in ";&|\n":
         last.words = [""]
@@ -138,4 +170,5 @@ def _advance_command(contexts: list[_Context], script: str, at: int) -> int:
         last.words.append("")
     while character == "\n" and last.documents:
         contexts.append(last.documents.pop())
+        contexts[-1].start = at + 1
     return at + 1
