@@ -2,7 +2,7 @@
 
 import re
 
-__all__ = ["names_a_counter", "names_an_axis"]
+__all__ = ["may_name_a_counter", "names_a_counter", "names_an_axis"]
 
 _COUNTER = re.compile(
     r"(?i)(#|id|index|idx|key|rows?|record|entry|line|serial|sample|specimen|obs|observation|case"
@@ -18,6 +18,11 @@ _AXIS = re.compile(
 def names_a_counter(name: str) -> bool:
     """Return whether such a column numbers the rows, as ``sample`` or ``Test no.`` does."""
     return _COUNTER.fullmatch(name) is not None
+
+
+def may_name_a_counter(name: str) -> bool:
+    """Return whether only the other columns tell a quantity from a counter, as for ``i``."""
+    return re.fullmatch("[ijknN]|(?i:steps?)", name) is not None
 
 
 def names_an_axis(name: str) -> bool:
