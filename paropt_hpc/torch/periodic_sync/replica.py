@@ -37,6 +37,12 @@ def _unwrapped(model: nn.Module) -> tuple[dist.ProcessGroup | None, nn.Module]:
     return None, model
 
 
+def innermost(optimizer: Optimizer) -> Optimizer:
+    """Return the optimizer inside the wrappers of frameworks."""
+    inner = getattr(optimizer, "optimizer", None)
+    return innermost(inner) if isinstance(inner, Optimizer) else optimizer
+
+
 class Replica:
     """A model and its optimizers, without the wrappers of DDP and ``torch.compile``.
 

@@ -15,7 +15,7 @@ from paropt_hpc.torch.periodic_sync.guards.master_weights import MasterWeights
 from paropt_hpc.torch.periodic_sync.guards.sketch import Sketch
 from paropt_hpc.torch.periodic_sync.meter import Meter
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
-from paropt_hpc.torch.periodic_sync.replica import Replica
+from paropt_hpc.torch.periodic_sync.replica import Replica, innermost
 from paropt_hpc.torch.periodic_sync.restarts import Restarts
 from paropt_hpc.torch.periodic_sync.scheme import Scheme
 from paropt_hpc.torch.periodic_sync.tensors import digest, equalize, gathered
@@ -52,7 +52,9 @@ class Rounds:
     ) -> None:
         self.replica, self.outer, self.meter, self.scheme = replica, outer, meter, scheme
         self.edits, self.restarts = Edits(replica.model, replica.params), Restarts(outer)
-        masters = MasterWeights(replica.optimizers, replica.params)
+        masters = MasterWeights(
+            list(map(innermost, replica.optimizers)), replica.params, self.edits
+        )
         self.sketch = Sketch(
             self.edits.sample, lag, masters, replica.remedies, speaks=meter.link.rank == 0
         )
@@ -66,7 +68,7 @@ class Rounds:
     def step(self, local_steps: int) -> None:
         """Apply the collective that the last step has started, and start the next if it is due."""
         self._notice_edits()
-        self.sketch.begin_step(self.edits.sample, local_steps)
+        self.sketch.begin_step(self.edits.sample)
         self._own = None
         self.progress.steps += 1
         self.progress.resting, applied = False, self.progress.collectives

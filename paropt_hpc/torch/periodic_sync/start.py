@@ -15,13 +15,12 @@ from paropt_hpc.torch.periodic_sync.averaging import Averaging
 from paropt_hpc.torch.periodic_sync.device.bus import HOST
 from paropt_hpc.torch.periodic_sync.meter import Meter
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
-from paropt_hpc.torch.periodic_sync.replica import Replica
+from paropt_hpc.torch.periodic_sync.replica import Replica, innermost
 from paropt_hpc.torch.periodic_sync.replica_group import ReplicaGroup
 from paropt_hpc.torch.periodic_sync.report import first_line
 from paropt_hpc.torch.periodic_sync.rounds import Rounds
 from paropt_hpc.torch.periodic_sync.scheme import Scheme
 from paropt_hpc.torch.periodic_sync.settings import Arguments
-from paropt_hpc.torch.periodic_sync.steps import innermost
 from paropt_hpc.torch.periodic_sync.streaming import Streaming
 from paropt_hpc.torch.periodic_sync.tensors import digest, equalize, local
 from paropt_hpc.torch.periodic_sync.trees import leaves

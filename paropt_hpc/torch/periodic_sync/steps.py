@@ -13,6 +13,7 @@ from torch.utils.hooks import RemovableHandle
 from paropt_hpc.torch import _private
 from paropt_hpc.torch.periodic_sync.edits import UnpicklesAsNothing
 from paropt_hpc.torch.periodic_sync.guards.watchdog import Watchdog
+from paropt_hpc.torch.periodic_sync.replica import innermost
 from paropt_hpc.torch.periodic_sync.rounds import Rounds
 from paropt_hpc.torch.periodic_sync.tensors import is_capturing
 
@@ -72,12 +73,6 @@ class Steps:
             if self.rounds:
                 self.rounds.edits.after_optimizer(set(params))
             self.watchdog.after_step(optimizer)
-
-
-def innermost(optimizer: Optimizer) -> Optimizer:
-    """Return the optimizer inside the wrappers of frameworks."""
-    inner = getattr(optimizer, "optimizer", None)
-    return innermost(inner) if isinstance(inner, Optimizer) else optimizer
 
 
 def _report(optimizer: Optimizer, *_: object, before: bool) -> None:

@@ -91,6 +91,48 @@ def test_master_weights_that_follow_the_model_are_welcome(caplog, options):
 
 
 @pytest.mark.medium
+@pytest.mark.parametrize("phase", [0, 1])
+def test_steps_between_pauses_are_not_taken_for_master_weights(rank, phase):
+    run = Run(model := small(), exchange=Dense, local_steps=2)
+    for step in range(60):
+        for param in model.parameters() if step % 2 == phase else ():
+            param.data += 1e-3 * (2 * rank + 1 - dist.get_world_size())  # opposed gradients
+        run.sync.step()
+    assert equal_on_all_ranks(run.result())
+
+
+class Copying(torch.optim.SGD):
+    """Lets its base class update a copy of the weights, which it first reads if it `follows`."""
+
+    def __init__(self, params, rate, momentum, follows):
+        super().__init__(params, rate, momentum)
+        self.follows, self.copies = follows, {}
+
+    def step(self, closure):
+        closure()
+        params = self.param_groups[0]["params"]
+        if not self.follows:
+            for param, copy in self.copies.items():
+                param.data.copy_(copy)
+        super().step()
+        self.copies = {param: param.detach().clone() for param in params}
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("local_steps", [1, 2])
+@pytest.mark.parametrize(("rate", "momentum"), [(0.005, 0.95), (0.1, 0)])
+def test_a_copy_is_refused_only_if_it_is_written_over_the_weights(local_steps, rate, momentum):
+    def result(kind, *more):
+        optimizer = kind((model := small()).parameters(), rate, momentum, *more)
+        return Run(model, optimizer, exchange=Dense, local_steps=local_steps).train(40).result()
+
+    expected = result(torch.optim.SGD)
+    assert (result(Copying, True) - expected).norm() < 0.01 * expected.norm()
+    with pytest.raises(ConfigError, match="master weights"):
+        result(Copying, False)
+
+
+@pytest.mark.medium
 @pytest.mark.parametrize("options", [{"local_steps": 1}, {"exchange": Dense, "local_steps": 1}])
 @pytest.mark.parametrize(("rate", "momentum"), [(0.005, 0.95), (0.1, 0)])
 def test_momentum_and_oscillations_are_not_taken_for_master_weights(options, rate, momentum):

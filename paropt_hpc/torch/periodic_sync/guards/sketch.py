@@ -23,7 +23,7 @@ from torch.nn.functional import pad
 
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.torch.periodic_sync.device import bus
-from paropt_hpc.torch.periodic_sync.guards.master_weights import MasterWeights
+from paropt_hpc.torch.periodic_sync.guards.master_weights import PROVEN, MasterWeights
 from paropt_hpc.torch.periodic_sync.guards.remedies import Remedies
 
 _log = logging.getLogger(__name__)
@@ -82,14 +82,15 @@ class Sketch:
         """Return whether the collective with this number carries a sketch while ranks train."""
         return number < _FIRST or number % _EVERY == 0
 
-    def begin_step(self, sample: Tensor, local_steps: int) -> None:
+    def begin_step(self, sample: Tensor) -> None:
         """Note the parameters as the optimizers have left them, and what they have undone."""
         self._steps += 1
         if self._fits(sample):
             self._sample = sample.float()
         step = self._sample - self._left
+        self._masters.after_step()
         if (change := self._arrival) is not None:
-            self._undone = self._masters.share_undone(change, step, self._last_step, local_steps)
+            self._undone = self._masters.share_undone(change, step, self._last_step)
         self._last_step, self._arrival = step, None
 
     def end_step(self, sample: Tensor, *, measures: bool) -> None:
@@ -139,7 +140,8 @@ class Sketch:
         # If all steps are noise, the ranks differ by `lag` of them, and share their mean.
         by_noise = 2 * peers * self._lag / max(1, steps)
         few_bits = f"or use {self._remedies.few_bits}, which keeps the ranks equal"
-        if len(self._shares) == _MEMORY and statistics.median(self._shares) > _MAX_UNDONE:
+        is_lasting = len(self._shares) == _MEMORY and statistics.median(self._shares) > _MAX_UNDONE
+        if is_lasting or PROVEN in self._shares:
             error = ConfigError(
                 "each step undoes what has arrived from the other ranks, so they train apart. An "
                 "optimizer with its own copy of the weights, such as float32 master weights, does "
