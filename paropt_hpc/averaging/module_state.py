@@ -58,10 +58,21 @@ def _common_buffers(comm: Communicator, module: Any) -> list[Any]:
 
 def average_module(comm: Communicator, module: Any, weight: float) -> None:
     """Do what `average` does, for all parameters and buffers; collective."""
-    for kind, own in ("parameters", module.parameters()), ("buffers", module.buffers()):
+    for kind, own in ("parameters", module.parameters()), ("buffers", _buffers(comm, module)):
         tensors = paired(comm, module, own)
         check_forms(comm, module, tensors, kind)
         average(comm, tensors, weight)
+
+
+def _buffers(comm: Communicator, module: Any) -> list[Any]:
+    """Return all but the caches of a rank's own shape, which no `state_dict` holds."""
+    caches = {
+        id(getattr(part, name))
+        for part in module.modules()
+        for name in part._non_persistent_buffers_set
+    }
+    caches -= set(map(id, _common_buffers(comm, module)))
+    return [one for one in module.buffers() if id(one) not in caches]
 
 
 def check_forms(comm: Communicator, module: Any, tensors: Sequence[Any], kind: str) -> None:
@@ -148,4 +159,6 @@ def _bytes_of(values: Any) -> Any:
 
 
 def _store(values: Any, tensor: Any) -> None:
-    tensor.data.copy_(values.view(tensor.shape))  # a retained graph would refuse a new version
+    # An expanded tensor refuses writes to its repetitions, and a retained graph a new version.
+    once = tuple(slice(None if step else 1) for step in tensor.stride())
+    tensor.data[once].copy_(values.view(tensor.shape)[once])

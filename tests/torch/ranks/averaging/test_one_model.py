@@ -99,6 +99,16 @@ def test_a_new_run_starts_from_the_model_of_rank_0(comm, options, caplog):
     assert not caplog.messages
 
 
+@pytest.mark.parametrize("finishes", [False, True])
+def test_expanded_buffers_become_equal_and_caches_stay(comm, finishes):
+    model, average = with_gradients(new_model()), Averager(comm)
+    model.register_buffer("rows", torch.full((4,), float(comm.rank)).expand(3, 4))
+    model.register_buffer("cache", torch.ones(1 + comm.rank), persistent=False)
+    average.finish(model, out=model) if finishes else average.gradients(model)
+    assert (model.rows == finishes * (comm.size - 1) / 2).all()
+    assert model.cache.tolist() == [1] * (1 + comm.rank)
+
+
 def test_gossip_does_not_broadcast(comm):
     model = nn.Linear(1, 1, bias=False)
     nn.init.constant_(model.weight, comm.rank)
