@@ -15,7 +15,7 @@ ALLOWED = {"_transport"}  # the one exception of ours
 ALLOWED |= {"_replace", "_asdict", "_fields", "_make", "_getframe"}  # documented by Python
 # PyTorch has no public names for these.
 ALLOWED |= {"_modules", "_parameters", "_C", "_dynamo", "_FrameAction", "_FrameExecStrategy"}
-ALLOWED |= {"_is_profiler_enabled"}
+ALLOWED |= {"_is_profiler_enabled", "_buffers", "_non_persistent_buffers_set"}
 FIRST_CALLS = """
 import sys
 import numpy as np
