@@ -87,7 +87,9 @@ class Comparison:
 
     def _rise(self, row: Rows) -> Rows:
         """Return how far the values at another point are from `values`; 0 if it fails."""
-        return np.nan_to_num(np.fmin.reduce(abs(self.probe(row, self.ranks) - self.values)))
+        assert self.values is not None
+        rise: Rows = np.fmin.reduce(abs(self.probe(row, self.ranks) - self.values))
+        return np.nan_to_num(rise)
 
     @property
     def _is_real(self) -> Any:

@@ -82,7 +82,7 @@ class JobChecks:
 def _inputs(names: Iterable[str], scripts: Iterable[str], run_folder: Path) -> Iterator[Path]:
     """Yield the files that texts name, alone or within a named folder."""
     commands = [word for text in scripts for word in _words(os.fsencode(text))]
-    programs = [Path(found) for word in commands if (found := shutil.which(word))]
+    programs = [*map(Path, filter(None, map(shutil.which, commands)))]
     names = [*dict.fromkeys(names)][:_MAX_NAMES]
     names += _paths(" ".join(one for one in names if " " in one).encode(errors="replace"))
     queue = [*programs, *islice(_named([*commands, *names], [], run_folder), _MAX_FILES + 1)]

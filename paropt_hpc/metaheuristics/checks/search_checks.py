@@ -91,7 +91,7 @@ class Checks:
         ranks = range(has_dispatcher, comm.size)
         if self._probe is None or len(ranks) < 2 or not may_differ(self._sources, comm):
             return
-        may_couple = not GROUPS.get() and comm.gather_scalars(may_communicate(self._sources)).any()
+        may_couple = not GROUPS.get() and any(comm.gather_scalars(may_communicate(self._sources)))
         comparison, begun = Comparison(self._probe, space, ranks, may_couple), time.perf_counter()
         row = space.sample(1, philox(0, "first point"))[0] if guess is None else guess
         if difference := comparison.difference(np.array(comm.gather_vectors(row.tolist())[0])):

@@ -279,7 +279,7 @@ def minimize(
             if ranks.rank == 0:
                 warn_of_other_readings(bounds, integrality)
             space, takes_vectors = space_of(bounds, integrality)
-            space = with_scales(space, x0, stored and stored.space)
+            space = with_scales(space, x0, stored.space if stored else None)
             objects = {key: one for key, one in dict(options or {}).items() if callable(one)}
             options = _plain(dict(options or {}) | {key: _name(objects[key]) for key in objects})
             args, *other_args = readings_of(f, args)
