@@ -3,6 +3,7 @@
 import os
 import time
 from functools import cache, partial
+from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -42,6 +43,36 @@ def test_different_functions_stop_the_search(comm, f, args, monkeypatch):
     monkeypatch.setenv("SHARD", str(comm.rank))
     with pytest.raises(EvaluationError, match=r"different values.*comm=MPI\.COMM_SELF"):
         minimize(f, BOX, None, 40, args=args, comm=comm)
+
+
+def test_a_rank_that_the_function_imports_by_itself_is_seen(comm):
+    def f(x):
+        from mpi4py import MPI
+
+        return misfit(x, MPI.COMM_WORLD.rank)
+
+    with pytest.raises(EvaluationError, match="different values"):
+        minimize(f, BOX, None, 40, comm=comm)
+
+
+def test_files_of_one_name_may_differ_among_the_nodes(comm, tmp_path):
+    def f(x):
+        calls.append(x)
+        return misfit(x, float(Path("/proc/self/fd/201").read_text()))
+
+    calls, data = [], tmp_path / f"data-{comm.rank}"
+    data.write_text("2")
+    with data.open() as own:
+        os.dup2(own.fileno(), 201)  # one name for another file in each process
+    try:
+        result = minimize(f, BOX, None, 40, comm=comm)
+        assert comm.gather_scalars(len(calls)).sum() == result.nfev
+        calls.clear()
+        data.write_text(str(comm.rank))
+        with pytest.raises(EvaluationError, match="different values"):
+            minimize(f, BOX, None, 40, comm=comm)
+    finally:
+        os.close(201)
 
 
 def test_a_slow_function_is_found_before_the_budget_is_spent(comm):

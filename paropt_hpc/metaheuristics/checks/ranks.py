@@ -17,6 +17,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.network.layout import ranks_text
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics._failing_ranks import GROUPS
+from paropt_hpc.metaheuristics.checks.files import signatures
 from paropt_hpc.metaheuristics.checks.probe import ABOVE_NOISE, ROUNDING, Probe, repeats_for
 from paropt_hpc.metaheuristics.checks.reachable import checksum, communicates, reachable
 from paropt_hpc.metaheuristics.space import Rows, Space
@@ -33,11 +34,13 @@ def may_communicate(sources: Sequence[Any]) -> bool:
     return any(map(communicates, reachable(*sources)))
 
 
-def may_differ(sources: Sequence[Any], comm: Communicator) -> bool:
-    """Return whether ranks differ in code or data, or groups are to be compared; collective."""
+def may_differ(sources: Sequence[Any], comm: Communicator, run_folder: Path | None) -> bool:
+    """Return whether ranks differ in code, data or files, or groups are compared; collective."""
     if comm.size == 1:
         return False
-    found = reachable(*sources, str(Path.cwd()))
+    found = [*reachable(*sources)]
+    files = signatures((one for one in found if isinstance(one, str)), run_folder)
+    found += [str(Path.cwd()), str(files)]
     own = checksum(comm.rank if communicates(one) else one for one in found)
     is_asked = bool(GROUPS.get()) and os.environ.get("PAROPT_CHECK", "0") not in ("", "0")
     checksums, asked = comm.gather_vectors([own, is_asked]).T

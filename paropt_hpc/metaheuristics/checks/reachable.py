@@ -90,8 +90,9 @@ def _is_own(module: ModuleType) -> bool:
 
 
 def _code_parts(code: CodeType, scope: dict[str, Any], is_whole: bool) -> list[Any]:
-    loads = (one for one in dis.get_instructions(code) if one.opname == "LOAD_GLOBAL")
-    named = [scope.get(one.argval) for one in loads]
+    scopes: dict[str, dict[str, Any]] = {"LOAD_GLOBAL": scope, "IMPORT_NAME": sys.modules}
+    loads = (one for one in dis.get_instructions(code) if one.opname in scopes)
+    named = [scopes[one.opname].get(one.argval) for one in loads]
     for module in [one for one in named if isinstance(one, ModuleType)]:
         members = map(vars(module).get, code.co_names)
         named += [one for one in members if _is_own(module) or isinstance(one, ModuleType)]

@@ -89,7 +89,9 @@ class Checks:
         """Raise EvaluationError if the ranks compute different values at the guess, or anywhere."""
         comm, space = self._comm, self._columns.space
         ranks = range(has_dispatcher, comm.size)
-        if self._probe is None or len(ranks) < 2 or not may_differ(self._sources, comm):
+        if self._probe is None or len(ranks) < 2:
+            return
+        if not may_differ(self._sources, comm, self._config.folder):
             return
         may_couple = not GROUPS.get() and any(comm.gather_scalars(may_communicate(self._sources)))
         comparison, begun = Comparison(self._probe, space, ranks, may_couple), time.perf_counter()

@@ -254,8 +254,8 @@ def minimize(
     - Each worker reseeds the global generators of NumPy and PyTorch, and those of NumPy and
       ``random`` that `f` holds; without `noisy` the latter only after its first call has used them.
     - Ranks share one search, so they compare a checksum of the code and data that the function can
-      reach, apart from files and compiled code. If it differs, they compare their values at a
-      point, outside the budget and ``nfev``, unless `f` is `noisy`.
+      reach, apart from compiled code, and of files that these name. If it differs, they compare
+      their values at a point, outside the budget and ``nfev``, unless `f` is `noisy`.
     - The result has no ``population`` and no ``jac``. The result that the callback gets has the
       population, whose first member need not be the best; if ``auto`` searches choices or bits, a
       fixed number of its best members.
