@@ -26,6 +26,8 @@ __all__ = [
 Rows: TypeAlias = NDArray[np.float64]
 #: ratio of a range to its least size, from which on a linear scale keeps under four digits there
 _WIDE = 1e12
+#: asinh of a bound, divided by the degree of the root that the scale asinh takes of large values
+_REACH = 5
 
 
 @whole_numbers
@@ -44,9 +46,9 @@ class Real:
     step : float, optional
         Take only low, low + step, low + 2 step and so on; not with `log`.
     asinh : bool, optional
-        Search in asinh(x), which is linear from -1 to 1 and logarithmic beyond. By default
-        `minimize` does so if the bounds stand for infinity, such as ±1e20, unless the guess is
-        of their size.
+        Search in p sinh(asinh(x) / p), which is linear from -1 to 1 and a p-th root beyond; p
+        grows with the bounds, to 9 for ±1e20. By default `minimize` does so if the bounds stand
+        for infinity, unless the guess is of their size.
     """
 
     kind: ClassVar[str] = "real"
@@ -68,7 +70,7 @@ class Real:
         if self.step:
             return _step_bounds(self, self.step)
         if self.asinh:
-            return math.asinh(self.low), math.asinh(self.high)
+            return float(self.encode(self.low)), float(self.encode(self.high))
         return (math.log(self.low), math.log(self.high)) if self.log else (self.low, self.high)
 
     def decode(self, rows: Rows) -> NDArray[Any]:
@@ -77,16 +79,31 @@ class Real:
             return _nearest_step(self, self.step, rows)
         values = _to_12_digits(np.exp(rows)) if self.log else rows
         if self.asinh:
+            sizes = np.sinh(self._root * np.arcsinh(np.abs(rows) / self._root))
             with np.errstate(divide="ignore"):
-                values = np.copysign(_to_12_digits(np.sinh(np.abs(rows))), rows)
+                values = np.copysign(_to_12_digits(sizes), rows)
         return np.clip(values, self.low, self.high)
 
     def encode(self, value: Any) -> Rows:
         """Return the columns of a value."""
         numbers = np.asarray(value, np.float64)
         if self.asinh:
-            return np.arcsinh(numbers)
+            return self._root * np.sinh(np.arcsinh(numbers) / self._root)
         return np.log(numbers) if self.log else numbers
+
+    @property
+    def _root(self) -> float:
+        # On a logarithmic scale, all decades below a large optimum would be one wide plateau.
+        return max(1.0, math.asinh(max(-self.low, self.high)) / _REACH)
+
+
+def slope(variable: object, values: Rows) -> Rows:
+    """Return the derivative of the values of a real variable by their columns."""
+    if not isinstance(variable, Real) or not (variable.log or variable.asinh):
+        return np.ones_like(values)
+    if variable.log:
+        return values
+    return np.hypot(1, values) / np.cosh(np.arcsinh(values) / variable._root)
 
 
 def needs_asinh(variable: object) -> bool:

@@ -47,8 +47,7 @@ def with_scales(space: Space, x0: Any, stored: Mapping[str, VariableConfig] | No
     variables |= {name: replace(variables[name], asinh=one) for name, one in scales.items()}
     scaled = Space({one: variables[one] for one in space.names} if space.named else variables[""])
     if not space.named:  # the columns of `Space.box` differ in their bounds
-        scale = math.asinh if scales[""] else float
-        scaled.lower[:], scaled.upper[:] = [*map(scale, space.lower)], [*map(scale, space.upper)]
+        scaled.lower[:], scaled.upper[:] = variables[""].encode([space.lower, space.upper])
     return scaled
 
 

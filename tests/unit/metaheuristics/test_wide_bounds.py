@@ -12,6 +12,7 @@ from paropt_hpc.metaheuristics.config import SearchConfig, load_saved
 from paropt_hpc.metaheuristics.folder import read_evaluations
 from paropt_hpc.metaheuristics.minimise import minimise
 from paropt_hpc.metaheuristics.variable_config import guess_row
+from paropt_hpc.metaheuristics.variables import slope
 
 minimize = partial(paropt_hpc.minimize, comm=SerialCommunicator())
 BEST = np.array([3.3, -2.2])
@@ -34,6 +35,29 @@ def bowl(x):
 )
 def test_the_minimum_is_found(bounds, x0):
     np.testing.assert_allclose(minimize(bowl, bounds, x0, 1000).x, BEST, atol=1e-6)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(
+    ("bounds", "best"),
+    [((-1e20, 1e20), [1e18, -2e18, 3e18, -4e18]), ((0, 1e19), [1e17, 2e17, 3e17, 4e17, 5e17])],
+)
+def test_a_large_minimum_is_found_too(bounds, best, seed):
+    result = minimize(lambda x: ((x / best - 1) ** 2).sum(), [bounds] * len(best), seed=seed)
+    np.testing.assert_allclose(result.x, best, rtol=1e-6)
+
+
+@pytest.mark.parametrize("high", [10, 1e20, 1e300])
+def test_the_scale_keeps_values_and_knows_its_slope(high):
+    variable, values = Real(-high, high, asinh=True), np.array([-high, -2.5, 1e-9, high / 4])
+    rows = variable.encode(values)
+    np.testing.assert_allclose(variable.decode(rows), values, rtol=1e-11)
+    assert variable.decode(variable.encode(variable.decode(rows))).tolist() == [
+        *variable.decode(rows)
+    ]
+    steps = variable.encode(values * (1 + 1e-6)) - rows
+    np.testing.assert_allclose(slope(variable, values) * steps, values * 1e-6, rtol=1e-4)
 
 
 @pytest.mark.parametrize(
