@@ -3,6 +3,7 @@
 import os
 import re
 import shutil
+import tempfile
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -23,9 +24,10 @@ _FEW_NAMES, _FEW_FILES = 100, 16
 def signatures(names: Iterable[str], run_folder: Path | None) -> list[list[int] | None]:
     """Return the `signature` of the first files that texts name, also in the temporary folder."""
     few = [*islice(dict.fromkeys(names), _FEW_NAMES)]
-    homes = [Path(os.environ.get("TMPDIR") or "/tmp")]
-    files = _named(few, homes, run_folder or Path(os.devnull))
-    return [*map(signature, dict.fromkeys(islice(files, _FEW_FILES)))]
+    with suppress(OSError):  # a folder that cannot be listed; the other ranks are waiting
+        files = _named(few, [Path(tempfile.gettempdir())], run_folder or Path(os.devnull))
+        return [*map(signature, dict.fromkeys(islice(files, _FEW_FILES)))]
+    return []
 
 
 def inputs(names: Iterable[str], scripts: Iterable[str], run_folder: Path) -> Iterator[Path]:
@@ -67,7 +69,7 @@ def _script(file: Path) -> bytes:
 
 def _named(names: list[str], homes: list[Path], run_folder: Path) -> Iterator[Path]:
     run_folder, here = run_folder.resolve(), Path.cwd()
-    names = [one.replace("~", str(Path.home()), one.startswith("~/")) for one in names]
+    names = [os.path.expanduser(one) if one.startswith("~/") else one for one in names]  # noqa: PTH111
     names = [one for one in names if one.strip("./")]
     folders = [one.resolve() for one in _existing(map(Path, names), Path.is_dir)]
     homes = [*dict.fromkeys([here, *homes, *folders])]
