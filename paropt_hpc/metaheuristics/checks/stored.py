@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 
 import numpy as np
@@ -35,16 +36,28 @@ def check_resumed(
     has_others = bool(exact) and not any([*one.values] == [*old.values] for one in exact)
     if probe.comm.gather_scalars(has_others)[0] and not _change(probe, columns, exact):
         return
-    if new.values:
-        raise on_every_rank(
-            ConfigError(
-                f"cannot resume: the objective has changed; {_described(old, new)} in "
-                f"{probe.folder}; restore its code and data, or name another run.dir and pass "
-                "this one as run.earlier"
-            )
+    if not new.values:
+        if not _works_elsewhere(probe, columns, table, old):
+            if probe.comm.rank == 0:
+                _log.warning("the objective fails at stored points, whose values stay unchecked")
+            return
+        if (change := _change(probe, columns, [*table, *exact])) is None:  # it fails at random
+            return
+    raise on_every_rank(
+        ConfigError(
+            f"cannot resume: the objective has changed; {_described(*change)} in "
+            f"{probe.folder}; restore its code and data, or name another run.dir and pass "
+            "this one as run.earlier"
         )
-    if probe.comm.rank == 0:
-        _log.warning("the objective fails at the best stored point, whose value stays unchecked")
+    )
+
+
+def _works_elsewhere(probe: Probe, columns: Columns, table: Sequence[Record], best: Record) -> bool:
+    """Return whether another feasible point has a value; none has while a license is missing."""
+    feasible = (one for one in table if one.values and not any(one.values[columns.outputs :]))
+    others = (one for one in feasible if not np.array_equal(one.row, best.row))
+    first = broadcast_records(probe.comm, [*islice(others, 1)])
+    return any(not np.isnan(probe(one.row, [probe.comm.size - 1])).any() for one in first)
 
 
 def check_earlier(

@@ -201,3 +201,26 @@ def test_a_program_is_checked_unless_its_job_is_requeued_unchanged(measured, mon
     start_job(monkeypatch, 8, 1)
     with pytest.raises(ConfigError, match="the objective has changed"):
         minimise(config, SerialCommunicator())
+
+
+@pytest.mark.parametrize("failing", ["near the best", "everywhere", "twice"])
+def test_a_best_point_that_fails_now_ends_a_resume_if_it_alone_keeps_failing(failing, tmp_path):
+    def f(x):
+        if is_resumed:
+            calls.append(x)
+            fails = {"near the best": abs(x[0] - 3) < 0.1, "twice": len(calls) <= 2}
+            if fails.get(failing, True):
+                return np.nan
+        return (x[0] - 3) ** 2
+
+    def run():
+        keys = {"folder": tmp_path, "resume": True, "comm": SerialCommunicator()}
+        return paropt_hpc.minimize(f, [(-5, 5)], [0], 60, **keys)
+
+    calls, is_resumed = [], False
+    first, is_resumed = run(), True
+    if failing == "near the best":
+        with pytest.raises(ConfigError, match=r"has changed.*no value now"):
+            run()
+    else:
+        assert run().fun == first.fun
