@@ -40,20 +40,49 @@ def other_leaves(n):
     return {"arrays": arrays, 3: (n + WORLD.rank, n / 3, n * 1j, np.float32(n), str(n), None)}
 
 
+class Record:
+    """What a loop has loaded, and by how much its results have lagged behind the exact means."""
+
+    def __init__(self, average, **arrays):
+        self.average, self.lag = average, np.zeros(ENTRIES)
+        self.loaded = flat(arrays | {"averager 0": {"state": self.state()}})
+
+    def state(self):
+        return self.average.state_dict()["state"]
+
+    def note(self, given, result):
+        self.lag += WORLD.allreduce(np.float64(given)) / WORLD.size - np.asarray(result)
+
+
+def flat(value, path=""):
+    """Return copies of the arrays in nested dicts, by their paths."""
+    if isinstance(value, dict):
+        parts = [flat(one, f"{path}/{key}".lstrip("/")) for key, one in value.items()]
+        return {key: one for part in parts for key, one in part.items()}
+    return {path: np.asarray(value).copy()} if getattr(value, "ndim", 0) else {}
+
+
 def numpy_loop(method, comm, folder):
-    """Return the first step, and the bytes of the result."""
+    """Return the first step, the bytes of the result, and a `Record`."""
     average, rng = Averager(comm, method=method), np.random.default_rng(comm.rank)
     with closing(Checkpointer(folder, average)) as checkpointer:
         w, rng, others = checkpointer.restore((np.zeros(ENTRIES, "f4"), rng, other_leaves(0)))
+        record = Record(average, w=w)
         for step in range(first := checkpointer.steps, STEPS):
             change = (target(rng) - w) / 4
-            w = average(w + change) if method == "gossip" else w + average(change)
+            if method == "gossip":
+                w = average(w + change)
+            else:
+                record.note(change, mean := average(change))
+                w = w + mean
             others = other_leaves(2) if step == 0 else others
             checkpointer.step((w, rng, others))
             if checkpointer.steps == SAVED:
                 checkpointer.save()
     assert repr(others) == repr(other_leaves(2))
-    return first, average.finish(w).tobytes()
+    unbroken = np.random.default_rng(comm.rank)
+    assert np.array_equal(target(rng), [target(unbroken) for _ in range(STEPS + 1)][-1])
+    return first, average.finish(w).tobytes(), record
 
 
 def torch_loop(comm, folder):
@@ -67,16 +96,20 @@ def torch_loop(comm, folder):
     average = Averager(comm, method="topk")
     objects = {"model": model, "optimizer": optimizer, "average": average}
     with closing(paropt_hpc.torch.Checkpointer(folder, **objects)) as checkpointer:
-        for step in range(first := checkpointer.load(), STEPS):
+        first = checkpointer.load()
+        record = Record(average, w=model[0].detach(), optimizer=optimizer.state_dict()["state"])
+        for step in range(first, STEPS):
             rng = np.random.default_rng([comm.rank, step])
             model[0].grad = model[0].detach() - torch.from_numpy(target(rng))
+            given = model[0].grad.numpy().copy()
             average.gradients(model)
+            record.note(given, model[0].grad)
             optimizer.step()
             checkpointer.step()
             if step + 1 == SAVED:
                 checkpointer.save()
     torch.distributed.destroy_process_group()
-    return first, model[0].numpy(force=True).tobytes()
+    return first, model[0].numpy(force=True).tobytes(), record
 
 
 LOOPS = {
@@ -87,21 +120,49 @@ LOOPS = {
 
 def outcome(name, loop):
     with Communicator(WORLD, node_size=1) as comm:
-        first, result = loop(comm, name)
+        first, result, record = loop(comm, name)
+        state = record.state()
     digests = " ".join(WORLD.allgather(hashlib.sha256(result).hexdigest()))
-    return first, digests, np.frombuffer(result, "f4")
+    return first, digests, record, state
+
+
+def stored_arrays(name):
+    """Read this rank's arrays of 0.10.0 or 0.11.0 without the package, named as in a `Record`."""
+    if name == "torch":
+        import torch
+
+        saved = torch.load(next(Path(name).glob(f"*/rank{WORLD.rank}.pt")))["others"]
+        own = {"w": saved["model"]["0"], "optimizer": saved["optimizer"]["state"]}
+        return flat(own | {"averager 0": {"state": saved["average"]["state"]}})
+    arrays = {}
+    for rank in 0, WORLD.rank:  # the first file has what the ranks have in common
+        with np.load(f"{name}/step-{SAVED:08}/rank-{rank:05}.npz") as file:
+            arrays |= {key: file[key] for key in file if key.startswith("averager")}
+            arrays |= {"w": file["state[0]"]} if "state[0]" in file else {}
+    return arrays
+
+
+def check_whole(name, loop):
+    """Every stored array must load, and the method must go on from its own."""
+    stored = stored_arrays(name)
+    first, _, record, state = outcome(name, loop)
+    assert first == SAVED, name
+    np.testing.assert_equal(record.loaded, stored, name)
+    if name == "quantized":
+        assert state["few_bits"]["steps"] == STEPS  # the weight of its running square
+        assert abs(record.lag).max() < 0.2 * abs(stored["w"]).max()
+    else:  # what Top-k owed has arrived, or is still owed
+        before = stored["averager 0/state/compressor/residual"]
+        arrived = WORLD.allreduce(before - np.asarray(state["compressor"]["residual"])) / WORLD.size
+        assert abs(arrived + record.lag).max() < 1e-4 * abs(before).max(), name
 
 
 def check(name, loop):
-    """The methods of these two releases had no delta encoding, and continue by today's rule."""
-    first, digests, result = outcome(name, loop)
-    assert first == SAVED, name
-    if name == "gossip" or Path.cwd().name not in ("f6d2c27", "e37a52d"):
-        assert digests == Path(f"{name}.digests").read_text(), name
+    # The methods of these two releases had no delta encoding, and continue by today's rule.
+    if name != "gossip" and Path.cwd().name in ("f6d2c27", "e37a52d"):
+        check_whole(name, loop)
     else:
-        new = outcome(f"new-{name}", loop)[2]
-        error = np.linalg.norm(result - new) / np.linalg.norm(new)
-        assert error < 0.4, (name, error)  # the stored steps had the errors of that release
+        assert outcome(name, loop)[:2] == (SAVED, Path(f"{name}.digests").read_text()), name
 
 
 def write(path):
