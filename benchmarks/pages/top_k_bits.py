@@ -24,7 +24,7 @@ def steps_of(runs: list[Result]) -> float:
 
 
 def texts() -> dict[str, str]:
-    """Return the sentence on the cost of Top-k without a method."""
+    """Return the sentence on the cost of Top-k without scales."""
 
     def both(density: float, bits: int) -> str:
         case = {"density": density, "bits": bits, "ranks": 4, "steps": 600}
@@ -33,7 +33,7 @@ def texts() -> dict[str, str]:
 
     return {
         "plain top-k cost": wrapped(
-            f"Without `method`, on the text and the images, `density=0.01` needs {both(*PLAIN)} "
-            f"times the steps, and `density=0.04, bits=2` needs {both(*QUANTIZED)}."
+            f"Without scales, on the text and the images, `TopK(0.01)` needs {both(*PLAIN)} "
+            f"times the steps, and `TopK(0.04, bits=2)` needs {both(*QUANTIZED)}."
         ),
     }

@@ -74,7 +74,7 @@ def step() -> str:
     return wrapped(
         f"On 10⁷ entries and {hardware(result)}, a step of Top-k in place takes "
         f"{times['method'] / times['copy']:.1f} times as long as copying the gradient, or "
-        f"{times['options'] / times['copy']:.1f} times with only `density=0.04, bits=2`."
+        f"{times['options'] / times['copy']:.1f} times at a fixed density of 4%."
     )
 
 

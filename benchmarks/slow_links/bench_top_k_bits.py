@@ -3,7 +3,7 @@
     python benchmarks/slow_links/bench_top_k_bits.py --data FOLDER --json FILE [--tasks text ...]
 
 FOLDER has MNIST's two files t10k-*-ubyte.gz, and text/tinyshakespeare.txt.gz. One process computes
-the gradients of all ranks, and averages them by the reference of `Averager`'s native step. Dense
+the gradients of all ranks, and averages them by the reference of `Sparse`'s native step. Dense
 runs of several lengths, each with a whole schedule, turn a loss into steps; those of the GPT are in
 tuned_ddp.json. Dense and compressed runs have the same rate. The defaults of Top-k were chosen on
 smaller perceptrons and other seeds. The next call skips the stored runs.
