@@ -38,8 +38,13 @@ class ExactPart(NamedTuple):
 NOTHING = ExactPart()
 
 
-def exact_part(watch: NoiseWatch, *, has_copies: bool, why_no_room: str = "") -> ExactPart:
-    """Return what the last verdict of the watch leaves uncompressed; local."""
+def exact_part(
+    watch: NoiseWatch, *, has_copies: bool, in_float64: bool = False, why_no_room: str = ""
+) -> ExactPart:
+    """Return what the last verdict of the watch leaves uncompressed; local.
+
+    Only copies `in_float64` have the range for extreme magnitudes.
+    """
     if why_no_room and not watch.has_shown_noise:
         return ExactPart((), True, f"the arrays have shown too little noise, and {why_no_room}")
     if not (watch.has_delicate or why_no_room):
@@ -47,7 +52,7 @@ def exact_part(watch: NoiseWatch, *, has_copies: bool, why_no_room: str = "") ->
     reasons = {}
     traits = zip(watch.ratios, watch.traits.unsigned, watch.traits.extreme, strict=True)
     for array, (ratio, is_unsigned, is_extreme) in enumerate(traits):
-        if has_copies and 0 <= ratio < _COPIES_SUFFICE_BELOW:
+        if has_copies and 0 <= ratio < _COPIES_SUFFICE_BELOW and (in_float64 or not is_extreme):
             continue
         if is_extreme:
             reasons[array] = "an array has magnitudes too extreme for 4 bits"

@@ -4,7 +4,7 @@ Four bits round small entries to zero or across it. That ruins a second moment, 
 divides. And without copies they compute in float32, which loses very small and very large numbers.
 """
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -43,6 +43,11 @@ class Traits(NamedTuple):
     def in_doubt(self) -> list[int]:
         """The numbers of the arrays that have not shown both signs."""
         return [array for array, count in enumerate(self.signs) if count is not None]
+
+    def beyond_copies(self, dtype: np.dtype[Any]) -> "Traits":
+        """Return those that copies in this dtype cannot serve. They do keep positive entries so."""
+        extreme = [one and dtype != np.float64 for one in self.extreme]
+        return Traits([min(count or 0, 0) for count in self.signs], extreme)
 
     def evidence(self, sampler: Sampler, rows: Rows, source: Vector | None) -> Sums:
         """Return this rank's terms of the sums for `updated`.

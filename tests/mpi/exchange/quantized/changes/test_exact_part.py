@@ -122,6 +122,30 @@ def test_delicate_noise_is_exact_from_call_8_on(comm, method, kind, n):
     assert ("extreme" if kind in ("tiny", "huge", "beyond any square") else "sign") in report.reason
 
 
+@each_method
+def test_negative_noise_keeps_its_sign_from_call_1_on(comm, method):
+    average = Averager(comm, method=method)
+    for step in range(10):
+        assert are_exact(average, [noise(step), -(noise(step, 200) ** 2)]) == [False, True], step
+        if step == 3:
+            average.load_state_dict(average.state_dict())
+
+
+def test_a_gradient_that_is_negative_only_at_first_is_compressed_from_call_8_on(comm):
+    average = Averager(comm, method="quantized")
+    for step in range(10):
+        assert are_exact(average, [noise(step) - 10 * (step == 0)]) == [step < 7], step
+
+
+@pytest.mark.parametrize("size", [1e-38, 1e37])
+@pytest.mark.parametrize("is_steady", [False, True])
+def test_extreme_float32_is_exact_from_call_1_on(comm, size, is_steady):
+    average = Averager(comm, method="quantized")
+    for step in range(18):
+        given = size * noise(0 if is_steady else step)
+        assert are_exact(average, [given.astype("f4")]) == [True], step
+
+
 def test_sparse_squares_that_the_sample_misses_are_exact(comm):
     average = Averager(comm, method="quantized")
     for step in range(10):
