@@ -116,3 +116,21 @@ def test_the_residual_of_a_state_without_gaps_arrives(comm, folder, ranks):
             checkpointer.restore([0])
         first = np.hstack(average([0 * one for one in gradients(0)]))
         assert np.linalg.norm(first - owed) < 0.4 * np.linalg.norm(owed)
+
+
+@pytest.mark.parametrize("small", [0, 1])
+def test_a_small_array_learns_after_a_state_without_gaps(comm, small):
+    def arrays(step):
+        rng = np.random.default_rng([step, WORLD.rank])
+        return [rng.normal(0, 1e-6 if i == small else 1, n) for i, n in enumerate((4900, 4900))]
+
+    old, average = Averager(comm, bits=4), Averager(comm, bits=4)
+    old._method.mean = Quantized(comm, 4, None, aligns=False)
+    for step in range(5):
+        old(arrays(step))
+    average.load_state_dict(old.state_dict() | {"averager": 1})
+    for step in range(5, 20):
+        mean = WORLD.allreduce(arrays(step)[small]) / WORLD.size
+        error = average(arrays(step))[small] - mean
+    for at in slice(256), slice(-256, None):
+        assert np.linalg.norm(error[at]) < 0.4 * np.linalg.norm(mean[at])

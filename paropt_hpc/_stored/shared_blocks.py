@@ -1,0 +1,25 @@
+"""The running square of `bits` without a method up to 0.16.0, where arrays shared blocks."""
+
+import math
+from itertools import accumulate
+
+from paropt_hpc.exchange._mean import Shapes
+from paropt_hpc.kernels.arrays import Array
+from paropt_hpc.kernels.few_bits import ROW
+
+
+def clear(square: Array, old: Shapes, new: Shapes) -> None:
+    """Let the rows of the `new` arrays start afresh that have entries of a shared `old` row.
+
+    There, the square of a small array is that of its large neighbor, and would keep the array from
+    learning for thousands of steps.
+    """
+    places = dict(zip(new, accumulate(map(math.prod, new.values()), initial=0), strict=False))
+    borders = list(accumulate(map(math.prod, old.values()), initial=0))
+    for name, start, stop in zip(old, borders, borders[1:], strict=False):
+        size = stop - start
+        head = min(-start % ROW, size)
+        tail = min(stop % ROW, size) if stop < borders[-1] else 0
+        for first, count in (places[name], head), (places[name] + size - tail, tail):
+            if count:
+                square[first // ROW * ROW : -(-(first + count) // ROW) * ROW] = 0
