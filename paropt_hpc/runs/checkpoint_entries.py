@@ -46,8 +46,9 @@ def entries(folder: Path, prefix: str = "") -> list[Entry]:
 
 def manifest_of(checkpoint: Path) -> dict[str, Any] | None:
     """Return the manifest as it is stored; None if it is missing, damaged or not ours."""
+    content = read_if_exists(checkpoint / MANIFEST) or b""  # its error is a ValueError too
     try:
-        stored = json.loads(read_if_exists(checkpoint / MANIFEST) or b"")
+        stored = json.loads(content)
     except (ValueError, RecursionError):
         return None
     match stored:

@@ -186,6 +186,17 @@ def test_a_kept_checkpoint_has_its_frozen_weights(folder, monkeypatch):
     assert torch.equal(vector(run.model), vector(network(0, width=100)))
 
 
+def test_a_script_may_move_its_folder_aside_before_each_save(folder, rank):
+    run, _ = tuning("sync", last := Path(folder, "last"), 0)
+    run.sync.save(last)
+    if rank == 0:
+        last.rename(Path(folder, "before"))
+    run.sync.save(last)
+    for name in "before", "last":
+        (again := tuning("sync", last, 1)[0]).sync.load(Path(folder, name))
+        assert torch.equal(vector(again.model), vector(run.model))
+
+
 def test_a_folder_for_each_step_shares_the_frozen_file_and_is_released(folder, rank):
     (model := network(width=100))[2].requires_grad_(False)
     sync = Run(model).sync

@@ -1,17 +1,22 @@
 """An error or a kill at any file call costs neither a finished checkpoint nor a user's file."""
 
+import errno
 import os
 import shutil
 import sys
+from contextlib import closing
 from itertools import count
 
 import numpy as np
 import pytest
+from failing_files import FailingFiles
 from faulty_calls import FAULTS, PASSING, contents, fault_at, write_users_files
 from lone_checkpoints import alone
 
 from paropt_hpc import Checkpointer
+from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import DataError
+from paropt_hpc.runs import checkpoint_entries
 
 # In a checkpoint that is removed, and under the names of later ones.
 USERS = "notes.txt", "step-00000001/notes.txt", "step-00000003/model.pt", "step-00000009/rank.npz"
@@ -83,3 +88,42 @@ def test_the_last_save_is_the_newest_also_if_its_step_is_lower(tmp_path):
     job(tmp_path, -8, 3)
     assert job(tmp_path, 0, 3) == 3
     assert Checkpointer.read_ranks(tmp_path / "other-run").steps == 10
+
+
+@pytest.mark.parametrize("has_saved", [False, True])
+def test_a_later_step_of_a_second_checkpointer_is_kept(tmp_path, has_saved):
+    job(tmp_path, 5, 1)
+    with alone(tmp_path) as first:
+        first.restore(np.zeros(3))
+        if has_saved:
+            first.save()
+        job(tmp_path, 5, 2)
+        first.save()
+    assert Checkpointer.read_ranks(tmp_path / "other-run").steps == 10
+
+
+def test_a_damaged_later_step_does_not_replace_the_other_run(tmp_path):
+    job(tmp_path, 5, 1)
+    job(tmp_path, 5, 2)
+    (tmp_path / "step-00000010/rank-00000.npz").write_text("damaged")
+    with pytest.warns(UserWarning, match="is damaged"):
+        assert job(tmp_path, 1, 3) == 1
+    assert not (tmp_path / "other-run").exists()
+
+
+def test_files_that_were_copied_since_restore_are_no_save_of_another_job(tmp_path, monkeypatch):
+    monkeypatch.setattr("paropt_hpc.checkpointing.checkpointer._all_ranks", SerialCommunicator)
+    job(folder := tmp_path / "saved", 5, 1)
+    with closing(Checkpointer(folder)) as checkpointer:
+        checkpointer.restore(np.zeros(3))
+        shutil.copytree(folder.rename(tmp_path / "old"), folder, copy_function=shutil.copy)
+        checkpointer.step(np.full(3, 2))
+        checkpointer.save()
+    assert Checkpointer.read_ranks(folder).steps == 6
+
+
+def test_an_unreadable_manifest_is_not_taken_for_a_damaged_one(tmp_path, monkeypatch):
+    job(tmp_path, 1, 1)
+    FailingFiles(monkeypatch, tmp_path).fail(errno.EACCES, name="manifest")
+    with pytest.raises(DataError, match="Permission denied"):
+        checkpoint_entries.manifest_of(tmp_path / "step-00000001")
