@@ -31,11 +31,13 @@ def blind_ranks(comm: Communicator, folder: Path, patience: float = 0) -> list[i
     with comm.raise_on_all_ranks():
         if comm.rank == 0:
             with writing_into(folder):
-                path.touch()
-    seen = comm.gather_scalars(float(_appears(path, patience)))
-    if comm.rank == 0:
-        path.unlink()
-    return np.flatnonzero(seen == 0).tolist()
+                retrying(path.touch, folder, "write into")
+    with comm.raise_on_all_ranks():
+        is_seen = _appears(path, patience)
+    with comm.raise_on_all_ranks():
+        if comm.rank == 0:
+            remove(path)
+    return np.flatnonzero(comm.gather_scalars(is_seen) == 0).tolist()
 
 
 def keeper_of(comm: Communicator, folder: Path) -> int:

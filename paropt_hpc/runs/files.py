@@ -9,7 +9,7 @@ from typing import BinaryIO
 from uuid import uuid4
 
 from paropt_hpc.errors import ConfigError, FileSystemError
-from paropt_hpc.runs.file_errors import retrying
+from paropt_hpc.runs.file_errors import is_dir, retrying
 
 __all__ = ["append", "remove", "replace_file", "replacing", "write_atomically"]
 
@@ -81,7 +81,8 @@ def remove(path: Path) -> None:
 def writing_into(folder: Path) -> Iterator[None]:
     """Create a folder; raise `ConfigError` if that fails, or a write in the block."""
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        if not is_dir(folder):  # which waits for a file system that answers with errors
+            folder.mkdir(parents=True, exist_ok=True)
         yield
     except OSError as error:
         raise ConfigError(

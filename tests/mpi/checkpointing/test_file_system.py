@@ -1,11 +1,13 @@
 """Saves and restores outlast a pause of the file system, and make few requests to it."""
 
+import errno
 import warnings
 from contextlib import closing
 from pathlib import Path
 
 import numpy as np
 import pytest
+from failing_files import FailingFiles
 from file_requests import impatient, names, requests
 
 from paropt_hpc import Averager, Checkpointer
@@ -128,3 +130,14 @@ def test_the_rank_that_sees_another_folder_is_named(comm, folder):
     assert blind_ranks(comm, own) == [1]
     assert why_unseen(comm, own, own.exists).startswith(f"{folder}/local is not the same folder")
     assert why_unseen(comm, own, lambda: comm.rank == 1) == ""
+
+
+def test_an_error_does_not_make_a_folder_seem_unshared(comm, folder, monkeypatch):
+    files = FailingFiles(monkeypatch, folder)
+    for after in range(6):
+        files.fail(after=after, times=2)
+        assert blind_ranks(comm, folder) == []
+    files.fail(errno.EACCES, times=99 * (comm.rank == 1))
+    with pytest.raises(ParoptError, match="Permission denied"):
+        blind_ranks(comm, folder)
+    files.heal()
