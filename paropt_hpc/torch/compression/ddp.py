@@ -70,9 +70,7 @@ def few_bits_hook(reducer: "Reducer", bucket: GradBucket) -> Future[Tensor]:
     return reducer.reduce(bucket)
 
 
-def _unpadded_chunks(
-    ddp: DistributedDataParallel, dense: list[Tensor], given: Plan, is_default: bool
-) -> list[Chunk]:
+def _unpadded_chunks(ddp: Any, dense: list[Tensor], given: Plan, is_default: bool) -> list[Chunk]:
     from paropt_hpc._stored.chunks import unpadded_chunks
 
     return unpadded_chunks(ddp, dense, given, is_default=is_default)
