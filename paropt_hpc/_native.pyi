@@ -352,6 +352,7 @@ def changes_encode(
     new_error: NDArray[np.uint16 | np.uint32],
     /,
     first: int = 0,
+    keeps_errors: bool = False,
 ) -> None: ...
 def changes_combine(
     senders: tuple[_Bytes, _T, _T, int],
@@ -361,6 +362,7 @@ def changes_combine(
     out: _Bytes,
     new_error: NDArray[np.uint16 | np.uint32],
     /,
+    keeps_errors: bool = False,
 ) -> None: ...
 def changes_decode(
     senders: tuple[_Bytes, _T, _T, int],
