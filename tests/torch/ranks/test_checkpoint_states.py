@@ -276,8 +276,9 @@ def saver_and_loader(way, model, folder):
 def test_nothing_damaged_is_loaded(folder, way, rank):
     saver_and_loader(way, linear(3), folder)[0]()
     if rank == 0:
-        file = max([*Path(folder).glob("*/*.pt"), *Path(folder).glob("*.distcp")])
+        files = [*Path(folder).glob("*/*.pt"), *Path(folder).glob("*.distcp")]
         weights = linear(3).weight[0].numpy(force=True).tobytes()
+        file = max(one for one in files if weights in one.read_bytes())
         file.write_bytes(file.read_bytes().replace(weights, bytes(len(weights)), 1))
     WORLD.Barrier()
     with pytest.raises(DataError, match=r"Bad CRC|checksum of rank"):
