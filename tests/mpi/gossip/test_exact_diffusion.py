@@ -83,7 +83,7 @@ def test_resuming_lists_and_the_reference_give_the_same_bits(options):
 
     def in_place(gossip, x):
         for _ in range(3):
-            arrays = [part.copy() for part in np.split(x - 0.1 * gradient(x), [1000])]
+            arrays = [part.copy() for part in np.split(x - 0.1 * gradient(x), [1024])]
             x = np.concatenate(gossip(arrays, out=arrays))
         return x
 
@@ -92,7 +92,7 @@ def test_resuming_lists_and_the_reference_give_the_same_bits(options):
         expected = descend(gossip, 6, gossip(np.zeros(N)))  # the backends round a first mean apart
     with Communicator(WORLD) as comm:
         first = made(comm)
-        x = in_place(first, np.concatenate(first([np.zeros(1000), np.zeros(N - 1000)])))
+        x = in_place(first, np.concatenate(first([np.zeros(1024), np.zeros(N - 1024)])))
         (second := made(comm)).load_state_dict(pickle.loads(pickle.dumps(first.state_dict())))
         assert in_place(second, x).tobytes() == expected.tobytes()
 
