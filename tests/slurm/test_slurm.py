@@ -72,7 +72,7 @@ time.sleep(0.5)
 gpu = os.environ["SLURMD_NODENAME"] + ":" + os.environ["SLURM_STEP_GPUS"]
 with open(sys.argv[2], "a") as file:
     file.write(f"{begun} {time.time()} {gpu}\\n")
-print(1.0)
+print(begun % 1)
 """
 PROGRAMS = """
 [objective]

@@ -44,7 +44,8 @@ class JobChecks:
         arguments = [word for word in sys.argv[1:] if word != "--resume"]
         found = [*reachable(*sources, arguments, is_whole=True)]
         self._job = {"job": os.environ["SLURM_JOB_ID"], "code": checksum(found)}
-        self._restart = int(os.environ.get("SLURM_RESTART_COUNT") or 0)
+        # After the loss of a node, `paropt run` starts the program again without a requeue.
+        self._start = [os.environ.get(f"SLURM_{one}") for one in ("RESTART_COUNT", "JOB_NODELIST")]
         names = [one for one in found if isinstance(one, str)]
         files = [*islice(inputs(names, scripts, folder), MAX_FILES + 1)]
         self._is_complete = len(files) <= MAX_FILES
@@ -55,7 +56,7 @@ class JobChecks:
         """Return what `save` has got before a requeue; None if anything has changed."""
         with suppress(OSError, ValueError, LookupError, TypeError):
             stored = _FORMAT.read(json.loads(self._path.read_bytes()), self._path)
-            is_requeued = self._job.items() <= stored.items() and stored["restart"] < self._restart
+            is_requeued = self._job.items() <= stored.items() and stored["start"] != self._start
             files = dict(stored["files"]).items()
             if is_requeued and all(signature(Path(name)) == mark for name, mark in files):
                 return dict(stored["results"])
@@ -66,5 +67,5 @@ class JobChecks:
         if not self._is_complete:
             self._path.unlink(missing_ok=True)
             return
-        content = self._job | {"restart": self._restart, "files": self._files, "results": results}
+        content = self._job | {"start": self._start, "files": self._files, "results": results}
         write_atomically(self._path, json.dumps(_FORMAT.stamped(content), indent=1) + "\n")

@@ -148,6 +148,14 @@ def start_job(monkeypatch, job, restarts):
     monkeypatch.setenv("SLURM_RESTART_COUNT", str(restarts))
 
 
+def test_a_job_that_goes_on_with_fewer_nodes_evaluates_nothing_again(monkeypatch, center):
+    start_job(monkeypatch, 7, 0)
+    for nodes, count in ("n[1-3]", 45), ("n1,n3", 0):
+        monkeypatch.setenv("SLURM_JOB_NODELIST", nodes)
+        resume(misfit, BOX, None, 45)
+        assert calls() == count
+
+
 def test_a_requeued_job_evaluates_nothing_again_unless_something_has_changed(monkeypatch, center):
     for job, restarts, count in (7, 0, 45), (7, 1, 0), (7, 2, 0), (8, 0, 1), (8, 0, 1), (8, 1, 0):
         start_job(monkeypatch, job, restarts)
