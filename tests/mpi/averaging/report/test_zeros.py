@@ -7,6 +7,7 @@ import pytest
 
 from paropt_hpc import Averager
 from paropt_hpc.averaging import recorder, zero_samples
+from paropt_hpc.averaging.report import recommendation
 from paropt_hpc.comm import Communicator
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, gate=(3,))]
@@ -77,7 +78,9 @@ def test_short_arrays_beside_a_sparse_one_count_in_full(nodes):
     assert 1e3 * promised == pytest.approx(report_of(Averager(nodes)).link_bytes, rel=0.3)
 
 
-def test_the_bytes_are_exact_if_all_lines_are_alike(nodes):
+def test_the_bytes_are_exact_if_all_lines_are_alike(nodes, monkeypatch):
+    # On three ranks 4 bits send even less, and the times would decide which is recommended.
+    monkeypatch.setattr(recommendation, "exact_suits_all_loops", lambda *_: True)
     x = np.zeros((N // 16, 16), "f4")
     x[:, nodes.rank % 4] = 1
 
