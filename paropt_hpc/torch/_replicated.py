@@ -143,8 +143,8 @@ class Replicated:
         )
         return model.process_group.size() == self._ranks.comm.size and not has_own
 
-    def _agree(self, wish: Flag) -> Flag:
-        return Flag(int(self._everybody().gather_scalars(int(wish)).max()))
+    def _agree(self, request: Flag) -> Flag:
+        return Flag(int(self._everybody().gather_scalars(int(request)).max()))
 
     def _everybody(self) -> Communicator:
         self._ranks.sequence.run(lambda: None)

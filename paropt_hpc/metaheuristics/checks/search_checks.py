@@ -52,7 +52,9 @@ class Checks:
         objective: Objective | None,
         sources: Sequence[Any] | None,
     ) -> None:
-        self._config, self._comm, self._columns = config, comm, columns
+        self._config = config
+        self._comm = comm
+        self._columns = columns
         self._sources = _sources_of(config) if sources is None else sources
         self._probe: Probe | None = None
         self._comparison: Comparison | None = None  # if the result has to be compared too

@@ -121,7 +121,8 @@ class EvaluationTable:
                 if len(table_files(self._table.path.parent)) > 1:
                     self._table.merge()
         blind = blind_ranks(self._comm, self._table.path.parent) if self._comm.size > 1 else []
-        self._is_shared, self._is_blind = not blind, self._comm.rank in blind
+        self._is_shared = not blind
+        self._is_blind = self._comm.rank in blind
         with self._comm.raise_on_all_ranks():
             if leads and not self._is_blind:
                 _nfs.refresh(self._table.path)  # rank 0 may have merged and removed it

@@ -46,7 +46,8 @@ class _Reseeding:
     """
 
     def __init__(self, objective: Callable[[Rows], Results], generators: list[Any]) -> None:
-        self._objective, self._states = objective, [(one, state_of(one)) for one in generators]
+        self._objective = objective
+        self._states = [(one, state_of(one)) for one in generators]
 
     def __call__(self, rows: Rows) -> Results:
         results = self._objective(rows)

@@ -61,7 +61,9 @@ class Repeats:
         evaluate: Callable[[list[Rows], str, int], list[Record]],
         ranks: int = 1,
     ) -> None:
-        self._columns, self._evaluate, self._ranks = columns, evaluate, ranks
+        self._columns = columns
+        self._evaluate = evaluate
+        self._ranks = ranks
         self._records = list(done)
         self._number = max((record.number + 1 for record in done), default=0)
 

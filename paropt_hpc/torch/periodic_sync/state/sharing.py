@@ -126,11 +126,11 @@ class FrozenFiles:
         self, comm: Communicator, keeper: int, new: dict[str, Tensor]
     ) -> tuple[str, Facts]:
         """Let the first rank of a disk write what several have, and return that file."""
-        wish = f"{keeper} {hashlib.sha256(' '.join(new).encode()).hexdigest()}" if new else ""
-        wishes = comm.gather_texts(wish)
-        if not any(wishes):
+        request = f"{keeper} {hashlib.sha256(' '.join(new).encode()).hexdigest()}" if new else ""
+        requests = comm.gather_texts(request)
+        if not any(requests):
             return "", {}
-        writer, written = wishes.index(wish), None
+        writer, written = requests.index(request), None
         with comm.raise_on_all_ranks():
             if new and writer == comm.rank:
                 path = self._folder / f"frozen-{uuid4().hex}-{comm.rank:05d}.pt"
