@@ -16,6 +16,7 @@ QUANTIZE_WORKSPACE: int
 PIECE_WORKSPACE: int  # for each array
 FOLD_WORKSPACE: int  # for each array
 NEIGHBOR_WORKSPACE: int  # for each neighbor
+MEMBER_WORKSPACE: int  # for each of them, and for this rank
 # Where in the workspace a function with ``begin_`` before its name leaves 64 bits of its result.
 TOPK_NONFINITE_AT: int
 TOPK_FOUND_AT: int
@@ -66,6 +67,19 @@ def gossip_pull(
     stream: int,
     /,
 ) -> None: ...
+def gossip_track(
+    type: str,
+    vectors: list[int],
+    n: int,
+    bits: int,
+    members: list[tuple[int, int, int, float]],
+    factors: tuple[float, ...],
+    sends: bool,
+    workspace: int,
+    stream: int,
+    /,
+) -> None: ...
+def gossip_settle(vectors: _Vectors, inverse: float, stream: int, /) -> None: ...
 def weighted_sum(
     vectors: _Vectors, own_weight: float, neighbors: _Neighbors, workspace: int, stream: int, /
 ) -> None: ...

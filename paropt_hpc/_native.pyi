@@ -89,6 +89,10 @@ def gossip_pull(
     retention: float,
     /,
 ) -> None: ...
+def gossip_track(
+    state: object, factors: object, gradient: object, result: object, sends: bool, /
+) -> None: ...
+def gossip_settle(params: object, at: _T, update: _T, inverse: float, /) -> None: ...
 def try_adam_step(
     params: _T,
     gradient: _T,

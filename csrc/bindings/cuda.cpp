@@ -246,6 +246,34 @@ void gossip_pull(const GossipVectors& vectors, int bits, const GossipNeighbors& 
   });
 }
 
+// `vectors` are the seven of gossip::Tracking, and `factors` its numbers.
+void gossip_track(char type, const std::array<Address, 7>& vectors, std::size_t n, int bits,
+                  const std::vector<std::tuple<Address, Address, Address, double>>& given,
+                  const std::array<double, 8>& factors, bool sends, Address workspace,
+                  Address stream) {
+  if (n == 0) return;
+  std::vector<gossip::Member> members;
+  for (const auto& [copy, square, message, weight] : given) {
+    members.push_back(
+        {at<void>(copy), at<std::uint16_t>(square), at<std::uint8_t>(message), weight});
+  }
+  with_value(type, [&](auto* t) {
+    using T = Pointee<decltype(t)>;
+    const auto v = [&](int i) { return at<T>(vectors[i]); };
+    const auto& f = factors;
+    const OnDevice device(vectors[0]);
+    gossip::track<T>({v(0), v(1), v(2), v(3), v(4), v(5), v(6), n, f[0], f[1], f[2], f[3], f[4],
+                      f[5], f[6], f[7], sends},
+                     bits, members, at<void>(workspace), at<CUstream_st>(stream));
+  });
+}
+
+void gossip_settle(const GossipVectors& vectors, double inverse, Address stream) {
+  with_vectors(vectors, [&](auto v, auto zero) {
+    gossip::settle<decltype(zero)>(v, inverse, at<CUstream_st>(stream));
+  });
+}
+
 void weighted_sum(const GossipVectors& vectors, double own_weight, const GossipNeighbors& neighbors,
                   Address workspace, Address stream) {
   with_vectors(vectors, [&](auto v, auto zero) {
@@ -660,6 +688,9 @@ PYBIND11_MODULE(_cuda, m, py::mod_gil_not_used()) {
   m.def("gossip_extrapolate", &gossip_extrapolate);
   m.def("gossip_publish", &gossip_publish);
   m.def("gossip_pull", &gossip_pull);
+  m.attr("MEMBER_WORKSPACE") = sizeof(gossip::Member);
+  m.def("gossip_track", &gossip_track);
+  m.def("gossip_settle", &gossip_settle);
   m.def("weighted_sum", &weighted_sum);
   m.def("keep_finite", &keep_finite);
   m.def("low_rank_launch", &low_rank_launch, unlocked);

@@ -6,6 +6,7 @@
 #include "array_list.hpp"
 #include "kernels/gossip/gossip.hpp"
 #include "kernels/quantization/few_bits.hpp"
+#include "tracking_state.hpp"
 
 namespace py = pybind11;
 namespace few_bits = paropt::few_bits;
@@ -131,6 +132,34 @@ void gossip_pull(py::array_t<T> params, py::array own, int bits,
   paropt::gossip::pull(to, known, n, bits, neighbors, moves, retention);
 }
 
+void gossip_track(py::handle state, py::handle factors, py::handle gradient, py::handle result,
+                  bool sends) {
+  const paropt::gossip::Tracking tracking = paropt::bindings::tracking_of(state);
+  std::optional<paropt::array_list::Vector> vectors[2];
+  const auto pieces_of = [&](py::handle given, bool writable) -> const paropt::Pieces* {
+    if (given.is_none()) return nullptr;
+    const auto& vector = vectors[writable].emplace(given, writable, tracking.item);
+    require(vector->size() == tracking.n, "the vector must fit the state");
+    return &vector->pieces;
+  };
+  const paropt::gossip::TrackingPass pass{tracking,
+                                          paropt::bindings::factors_of(factors),
+                                          pieces_of(gradient, false),
+                                          pieces_of(result, true),
+                                          sends,
+                                          0,
+                                          tracking.n};
+  unlocked([&] { paropt::gossip::track(pass); });
+}
+
+void gossip_settle(py::handle params, py::array at, py::array update, double inverse) {
+  const paropt::array_list::Vector vector(params, true, at.itemsize());
+  require(vector->pieces.is_plain(), "the parameters must be plain");
+  const void* const before = paropt::bindings::memory_of(at, vector->pieces.bytes());
+  void* const pending = paropt::bindings::memory_of(update, vector->pieces.bytes());
+  unlocked([&] { paropt::gossip::settle(vector->pieces, vector->item, before, pending, inverse); });
+}
+
 template <class T>
 void define_gossip(py::module_& m) {
   m.def("gossip_extrapolate", &gossip_extrapolate<T>, py::arg().noconvert(), py::arg(), py::arg());
@@ -146,6 +175,8 @@ void define_few_bits(py::module_& m) {
   m.def("few_bits_decode", &decode);
   define_gossip<float>(m);
   define_gossip<double>(m);
+  m.def("gossip_track", &gossip_track);
+  m.def("gossip_settle", &gossip_settle);
   m.def("gossip_kernels",
         [] { return py::capsule(&paropt::gossip::kernels(), paropt::gossip::kKernelsName); });
 }

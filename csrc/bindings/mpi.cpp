@@ -155,6 +155,7 @@ void bind_neighborhood(py::module_& m) {
   };
   py::class_<paropt::Neighborhood>(m, "Neighborhood").def(py::init(make));
   m.def("gossip_plan", &gossip_plan);
+  m.def("tracked_plan", &tracked_plan);
 }
 
 void lend_threads(const py::capsule& team) {
@@ -237,6 +238,7 @@ PyMethodDef entry_table[] = {
     entry<&QuantizedCall::with_copies, 8>(
         "changes", "(source, target, plan, sum, state, is_late, rate, surge)"),
     entry<&GossipCall::step, 5>("gossip", "(plan, params, velocity, step, pending)"),
+    entry<&GossipCall::track, 4>("track", "(plan, factors, gradient, result)"),
     entry<&MessageCall::send, 3>("send", "(buffer, dest, tag)"),
     entry<&MessageCall::recv, 3>("recv", "(buffer, source, tag)"),
     entry<&MessageCall::isend, 3>("isend", "(buffer, dest, tag)"),

@@ -2,7 +2,9 @@
 #pragma once
 
 #include "bindings/mpi_call.hpp"
+#include "bindings/tracking_state.hpp"
 #include "collectives/gossip/gossip_step.hpp"
+#include "collectives/gossip/tracked_step.hpp"
 
 namespace paropt::bindings {
 namespace {
@@ -14,6 +16,19 @@ struct GossipPlan : gossip::Plan {
 };
 
 constexpr char kGossipPlanName[] = "paropt_hpc._mpi.gossip_plan";
+
+struct TrackedPlan : gossip::TrackedPlan {
+  py::object owner;  // of the arrays
+};
+
+constexpr char kTrackedPlanName[] = "paropt_hpc._mpi.tracked_plan";
+
+template <class T>
+T* content_of(PyObject* capsule, const char* name) {
+  auto* const content = static_cast<T*>(PyCapsule_GetPointer(capsule, name));
+  if (content == nullptr) throw py::error_already_set();
+  return content;
+}
 
 std::vector<char*> buffers_of(py::handle arrays, std::size_t bytes) {
   std::vector<char*> found;
@@ -30,9 +45,7 @@ py::capsule gossip_plan(const py::object& kernels, std::vector<Neighborhood> ste
                         const py::object& layout, int tag) {
   auto plan = std::make_unique<GossipPlan>();
   const auto count = [&](const char* name) { return layout.attr(name).cast<std::size_t>(); };
-  plan->kernels =
-      static_cast<gossip::Kernels*>(PyCapsule_GetPointer(kernels.ptr(), gossip::kKernelsName));
-  if (plan->kernels == nullptr) throw py::error_already_set();
+  plan->kernels = content_of<gossip::Kernels>(kernels.ptr(), gossip::kKernelsName);
   plan->layout = layout, plan->steps = std::move(steps), plan->tag = tag;
   plan->n = count("size"), plan->bits = count("bits"), plan->calls = count("calls");
   plan->item = layout.attr("dtype").attr("itemsize").cast<std::size_t>();
@@ -49,6 +62,21 @@ py::capsule gossip_plan(const py::object& kernels, std::vector<Neighborhood> ste
   });
 }
 
+// `state` is a paropt_hpc.kernels._tracking.State.
+py::capsule tracked_plan(const py::object& kernels, Neighborhood neighborhood,
+                         const py::object& state) {
+  auto plan = std::make_unique<TrackedPlan>();
+  plan->kernels = content_of<gossip::Kernels>(kernels.ptr(), gossip::kKernelsName);
+  plan->neighborhood = std::move(neighborhood), plan->owner = state;
+  plan->state = tracking_of(state, gossip::kTrailerBytes);
+  if (plan->state.members.size() != 1 + plan->neighborhood.sources.size()) {
+    throw py::value_error("the state must have each source");
+  }
+  return py::capsule(plan.release(), kTrackedPlanName, [](PyObject* self) {
+    delete static_cast<TrackedPlan*>(PyCapsule_GetPointer(self, kTrackedPlanName));
+  });
+}
+
 // Only neighbors take part, so the call is not announced to the node as a collective.
 class GossipCall : public Call {
  public:
@@ -56,23 +84,29 @@ class GossipCall : public Call {
 
   // Returns the two lists of an Outcome, or True for a plan without copies.
   Result step() {
-    auto* const plan =
-        static_cast<GossipPlan*>(PyCapsule_GetPointer(arguments_[0], kGossipPlanName));
-    if (plan == nullptr) throw py::error_already_set();
+    auto* const plan = content_of<GossipPlan>(arguments_[0], kGossipPlanName);
     const auto given = read_arguments(*plan);
     if (!given) return {};
-    const double waited = lane_.waiting().seconds;
-    const auto start = Clock::now();
-    const gossip::Outcome outcome = take(*plan, *given);
-    if (entries_.counts) {
-      const Neighborhood& now = plan->steps[given->step];
-      const std::size_t bytes = plan->message_bytes(plan->n);
-      Traffic& traffic = endpoint_.traffic_of(Operation::neighbor_exchange);
-      traffic.add({now.targets.size() * bytes, now.sources.size() * bytes});
-      traffic.calls += plan->calls, traffic.seconds += seconds_since(start);
-      traffic.waited += lane_.waiting().seconds - waited;
-    }
+    gossip::Outcome outcome;
+    take(plan->steps[given->step], plan->message_bytes(plan->n), plan->calls,
+         [&] { outcome = gossip::take_step(lane_, *endpoint_.board, *plan, *given); });
     return plan->copies.empty() ? py::bool_(true) : listed(outcome);
+  }
+
+  Result track() {
+    auto* const plan = content_of<TrackedPlan>(arguments_[0], kTrackedPlanName);
+    const gossip::Factors factors = factors_of(arguments_[1]);
+    const bool has_gradient = arguments_[2] != Py_None;
+    const Vector gradient(arguments_[has_gradient ? 2 : 3], false), result(arguments_[3], true);
+    const std::size_t n = plan->state.n, item = plan->state.item;
+    for (const Vector* one : {&gradient, &result}) {
+      if (one->floats() != dtype_with('f', item) || one->bytes() != n * item) return {};
+    }
+    take(plan->neighborhood, plan->message_bytes(n), 1, [&] {
+      gossip::take_tracked_step(lane_, *endpoint_.board, *plan, factors,
+                                has_gradient ? &gradient.pieces() : nullptr, result.pieces());
+    });
+    return py::bool_(true);
   }
 
  private:
@@ -97,7 +131,21 @@ class GossipCall : public Call {
     return given;
   }
 
-  gossip::Outcome take(GossipPlan& plan, const gossip::Arguments& given) {
+  // Count a step as so many calls, in which each message has so many bytes.
+  template <class Work>
+  void take(const Neighborhood& now, std::size_t bytes, std::size_t calls, const Work& work) {
+    const double waited = lane_.waiting().seconds;
+    const auto start = Clock::now();
+    run(work);
+    if (!entries_.counts) return;
+    Traffic& traffic = endpoint_.traffic_of(Operation::neighbor_exchange);
+    traffic.add({now.targets.size() * bytes, now.sources.size() * bytes});
+    traffic.calls += calls, traffic.seconds += seconds_since(start);
+    traffic.waited += lane_.waiting().seconds - waited;
+  }
+
+  template <class Work>
+  void run(const Work& work) {
     const std::function<void()> look = [this] { endpoint_.look(gossip::silent_neighbor(lane_)); };
     const struct Looking {
       Waiting& waiting;
@@ -105,9 +153,7 @@ class GossipCall : public Call {
       ~Looking() { waiting.look = usual; }
     } looking{lane_.waiting(), std::exchange(lane_.waiting().look, &look)};
     const WithoutGil release;
-    gossip::Outcome outcome;
-    lane_.guarded([&] { outcome = gossip::take_step(lane_, *endpoint_.board, plan, given); });
-    return outcome;
+    lane_.guarded(work);
   }
 
   Result listed(const gossip::Outcome& outcome) {

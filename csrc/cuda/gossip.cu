@@ -166,6 +166,139 @@ __global__ void __launch_bounds__(kThreads) keep_finite_kernel(T* values, std::s
   for (std::size_t i = grid_thread(); i < n; i += grid_threads()) values[i] = or_zero(values[i]);
 }
 
+// ---- tracking ----------------------------------------------------------------------------------
+
+template <class T>
+__device__ __forceinline__ T normal_or_zero(T x) {
+  constexpr auto kMinNormal = static_cast<T>(sizeof(T) == 4 ? FLT_MIN : DBL_MIN);
+  return key_of(x) < key_of(kMinNormal) ? 0 : or_zero(x);
+}
+
+// The record of a row's change, or with `second` that of its shifted gradient.
+template <int kBits>
+__device__ __forceinline__ std::uint8_t* record_of(Member of, std::size_t row, bool second) {
+  return of.message + (2 * row + second) * Layout<kBits>::kBytes;
+}
+
+// With 0 bits, the same as a vector that is indexed like the state. The last row is not filled up.
+template <class T>
+__device__ __forceinline__ T* values_of(Member of, std::size_t row, bool second, std::size_t n) {
+  const std::size_t left = n - row * kRow;
+  return reinterpret_cast<T*>(of.message) + row * kRow + (second ? left < kRow ? left : kRow : 0);
+}
+
+template <int kBits, class T>
+__device__ __forceinline__ Row<T> read_record(const Tracking<T>& v, Member from, std::size_t row,
+                                              bool second) {
+  if constexpr (kBits == 0) {
+    return Row<T>(values_of<T>(from, row, second, v.n), row, v.n);
+  } else {
+    Row<T> values(v.at, row, 0);
+    float x[kEach];
+    mean_of_rows<kBits, Aligned>(1, x,
+                                 [&](std::size_t) { return record_of<kBits>(from, row, second); });
+    if (!second) {
+      for (unsigned k = 0; k < kEach; ++k) values.at[k] = or_zero(x[k]);
+      return values;
+    }
+    const Sizes sizes(from.square, row);
+    for (unsigned k = 0; k < kEach; ++k) values.at[k] = x[k] * sizes.of[k];
+    const few_bits::Update update{static_cast<float>(v.rate), static_cast<float>(v.surge)};
+    move_squares(x, sizes, update, row, from.square);
+    return values;
+  }
+}
+
+// Take in the messages of a row, and add to `params` what the mixing will.
+template <int kBits, class T>
+__device__ __forceinline__ void receive_row(const Tracking<T>& v, const Member* members,
+                                            std::size_t count, std::size_t row,
+                                            const Row<T>& gradient, Row<T>& params) {
+  const std::size_t end = (row + 1) * kRow;
+  const Row<T> own(static_cast<T*>(members[0].copy), row, end);
+  const Row<T> ours = read_record<kBits>(v, members[0], row, true);
+  Row<T> pulls(v.at, row, 0), moves(v.at, row, 0);
+#pragma unroll 1
+  for (std::size_t j = 1; j < count; ++j) {
+    const Member other = members[j];
+    const auto weight = static_cast<T>(other.weight);
+    const Row<T> change = read_record<kBits>(v, other, row, false);
+    const Row<T> theirs = read_record<kBits>(v, other, row, true);
+    Row<T> copy(static_cast<T*>(other.copy), row, end);
+#pragma unroll
+    for (unsigned k = 0; k < kEach; ++k) {
+      pulls.at[k] += weight * ((copy.at[k] += change.at[k]) - own.at[k]);
+      moves.at[k] += or_zero(weight * (theirs.at[k] - ours.at[k]));
+    }
+    copy.store(static_cast<T*>(other.copy), row, end);
+  }
+  const T gain = v.gain, pull = v.pull, momentum = v.momentum, leak = v.leak;
+  const T kept = v.smoothing, taken = 1 - v.smoothing, inverse = v.inverse;
+#pragma unroll
+  for (unsigned k = 0; k < kEach; ++k) {
+    const std::size_t i = entry_of(row, k);
+    const T moved = v.offset[i] + gain * moves.at[k], toward = or_zero(pull * pulls.at[k]);
+    v.smooth[i] = normal_or_zero(kept * v.smooth[i] + taken * (gradient.at[k] + moved));
+    v.offset[i] = normal_or_zero(leak * moved);
+    const T drift = toward + (v.velocity[i] = normal_or_zero(momentum * (v.velocity[i] + toward)));
+    v.update[i] = drift - inverse * v.update[i];
+    params.at[k] += drift;
+    if (i < v.n) v.result[i] = v.smooth[i];
+  }
+}
+
+template <int kBits, class T>
+__device__ __forceinline__ void send_row(const Tracking<T>& v, Member own, std::size_t row,
+                                         Row<T> shifted, Row<T> change) {
+  const std::size_t end = (row + 1) * kRow;
+  Row<T> copy(static_cast<T*>(own.copy), row, end);
+#pragma unroll
+  for (unsigned k = 0; k < kEach; ++k) {
+    shifted.at[k] += v.offset[entry_of(row, k)];
+    change.at[k] -= copy.at[k];
+  }
+  if constexpr (kBits == 0) {
+    for (unsigned k = 0; k < kEach; ++k) copy.at[k] += change.at[k] = or_zero(change.at[k]);
+    change.store(values_of<T>(own, row, false, v.n), row, v.n);
+    shifted.store(values_of<T>(own, row, true, v.n), row, v.n);
+  } else {
+    float x[kEach];
+    for (unsigned k = 0; k < kEach; ++k) x[k] = or_zero(static_cast<float>(change.at[k])) + 0.0f;
+    write_row<kBits, Aligned>(
+        x, false, record_of<kBits>(own, row, false),
+        [&](unsigned k, float code, float scale) { copy.at[k] += or_zero(code * scale); });
+    const Sizes sizes(own.square, row);
+    for (unsigned k = 0; k < kEach; ++k) x[k] = static_cast<float>(shifted.at[k]) / sizes.of[k];
+    write_row<kBits, Aligned>(x, true, record_of<kBits>(own, row, true),
+                              [](unsigned, float, float) {});
+  }
+  copy.store(static_cast<T*>(own.copy), row, end);
+}
+
+template <int kBits, class T>
+__global__ void __launch_bounds__(kThreads)
+    track_kernel(Tracking<T> v, const Member* members, std::size_t count) {
+  for (std::size_t row = first_row(); row * kRow < v.n; row += row_step()) {
+    Row<T> gradient(v.gradient ? v.gradient : v.smooth, row, v.n);
+    if (v.gradient == nullptr) {
+      const Row<T> offset(v.offset, row, v.n);
+      for (unsigned k = 0; k < kEach; ++k) gradient.at[k] -= offset.at[k];
+    }
+    Row<T> params(v.at, row, v.n);
+    if (v.result) receive_row<kBits>(v, members, count, row, gradient, params);
+    if (v.sends) send_row<kBits>(v, members[0], row, gradient, params);
+  }
+}
+
+template <class T>
+__global__ void __launch_bounds__(kThreads) settle_kernel(Vectors<T> v, T inverse) {
+  for (std::size_t i = grid_thread(); i < v.n; i += grid_threads()) {
+    const T step = or_zero(v.params[i] - v.own[i]);
+    v.params[i] += inverse * step + v.velocity[i];
+    v.velocity[i] = step;
+  }
+}
+
 // ---- launchers ---------------------------------------------------------------------------------
 
 unsigned grid_of(std::size_t n) { return grid_for(ceil_div(n, kRow * kWarps)); }
@@ -202,6 +335,20 @@ void pull(Vectors<T> vectors, int bits, const std::vector<Neighbor>& neighbors, 
 }
 
 template <class T>
+void track(Tracking<T> pass, int bits, const std::vector<Member>& members, void* workspace,
+           cudaStream_t stream) {
+  with_bits_or_zero(bits, [&](auto constant) {
+    launch(track_kernel<decltype(constant)::value, T>, grid_of(pass.n), stream, pass,
+           upload(members, workspace, stream), members.size());
+  });
+}
+
+template <class T>
+void settle(Vectors<T> vectors, T inverse, cudaStream_t stream) {
+  launch(settle_kernel<T>, grid_of(vectors.n), stream, vectors, inverse);
+}
+
+template <class T>
 void weighted_sum(Vectors<T> vectors, T own_weight, const std::vector<Neighbor>& neighbors,
                   void* workspace, cudaStream_t stream) {
   launch(weighted_sum_kernel<T>, grid_of(vectors.n), stream, vectors, own_weight,
@@ -217,6 +364,8 @@ void keep_finite(T* values, std::size_t n, cudaStream_t stream) {
   template void extrapolate(Vectors<T>, T, cudaStream_t);                                       \
   template void publish(Vectors<T>, T, T, int, std::uint8_t*, void*, cudaStream_t);             \
   template void pull(Vectors<T>, int, const std::vector<Neighbor>&, T, void*, cudaStream_t);    \
+  template void track(Tracking<T>, int, const std::vector<Member>&, void*, cudaStream_t);       \
+  template void settle(Vectors<T>, T, cudaStream_t);                                            \
   template void weighted_sum(Vectors<T>, T, const std::vector<Neighbor>&, void*, cudaStream_t); \
   template void keep_finite(T*, std::size_t, cudaStream_t);
 PAROPT_CUDA_GOSSIP(float)

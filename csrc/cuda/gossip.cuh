@@ -37,6 +37,32 @@ template <class T>
 void pull(Vectors<T> vectors, int bits, const std::vector<Neighbor>& neighbors, T retention,
           void* workspace, cudaStream_t stream);
 
+// The arguments of kernels/gossip/tracking.hpp. A workspace has room for a copy of the members.
+struct Member {
+  void* copy;
+  std::uint16_t* square;
+  std::uint8_t* message;
+  double weight;
+};
+
+template <class T>
+struct Tracking {
+  T *at, *offset, *smooth, *update, *velocity;
+  const T* gradient;
+  T* result;
+  std::size_t n;
+  double gain, pull, momentum, leak, smoothing, inverse, rate, surge;
+  bool sends;
+};
+
+template <class T>
+void track(Tracking<T> pass, int bits, const std::vector<Member>& members, void* workspace,
+           cudaStream_t stream);
+
+// `own` is where the gradient was computed, and `velocity` the update.
+template <class T>
+void settle(Vectors<T> vectors, T inverse, cudaStream_t stream);
+
 // params = own_weight * own + the weighted copies of the neighbors, added in their order.
 template <class T>
 void weighted_sum(Vectors<T> vectors, T own_weight, const std::vector<Neighbor>& neighbors,

@@ -93,6 +93,25 @@ def gossip_pull(
         device.required().gossip_pull(vectors, bits, table, retention, workspace, stream)
 
 
+def gossip_track(state: Any, factors: Any, gradient: Any, result: Any, sends: bool) -> None:
+    """Take in the messages if there is a `result`, and then write this rank's if it `sends`."""
+    cuda, members = device.required(), state.members
+    vectors = state.at, state.offset, state.smooth, state.update, state.velocity, gradient, result
+    table = [(*map(_address, one[:3]), one.weight) for one in members]
+    arrays = result, gradient, *vectors[:5], *(array for one in members for array in one[:3])
+    near, *views = (view(one) for one in arrays if one is not None)
+    with device.joined(near, *views) as stream:
+        workspace = device.workspace(len(table) * cuda.MEMBER_WORKSPACE, near, stream)
+        head = near.dtype.char, list(map(_address, vectors)), state.n, state.bits
+        cuda.gossip_track(*head, table, factors, sends, workspace, stream)
+
+
+def gossip_settle(params: Any, at: Any, update: Any, inverse: float) -> None:
+    """Add the mixing, and take back the delay of the smoothing."""
+    with _launch(params, at, update) as (vectors, stream):
+        device.required().gossip_settle(vectors, inverse, stream)
+
+
 @contextmanager
 def _launch(params: Any, own: Any, velocity: Any, *others: Any) -> Iterator[tuple[Any, int]]:
     """Yield the vectors as the bindings take them, and the stream."""

@@ -16,6 +16,9 @@
 #undef PAROPT_LOOPS
 #define PAROPT_LOOPS "kernels/gossip/gossip_loops.hpp"
 #include "base/foreach_isa.hpp"
+#undef PAROPT_LOOPS
+#define PAROPT_LOOPS "kernels/gossip/tracking_loops.hpp"
+#include "base/foreach_isa.hpp"
 
 namespace paropt::gossip {
 namespace {
@@ -49,14 +52,43 @@ Nonfinite run_range(const Pass<T>& pass, std::size_t at, std::size_t end) {
 
 std::size_t threads(std::size_t n) { return threads_for(kWorkPerEntry * n); }
 
+// Call body(first, end) for parts of [first, end) that begin rows, on all threads.
+template <class Body>
+void share_entries(std::size_t first, std::size_t end, const Body& body) {
+  const std::size_t rows = ceil_div(end - first, kRow);
+  parallel_balanced(rows / kGrain, threads(end - first), [&](std::size_t part, std::size_t parts) {
+    body(first + rows * part / parts * kRow,
+         std::min(end, first + rows * (part + 1) / parts * kRow));
+  });
+}
+
+template <class T>
+void track_as(const TrackingPass& pass) {
+  const auto of = [](auto kBits) { return PAROPT_DISPATCH(track_rows<kBits(), T>); };
+  const int bits = pass.state.bits;
+  const auto run_rows = bits ? few_bits::with_bits(bits, of) : of(std::integral_constant<int, 0>());
+  share_entries(pass.first, pass.end,
+                [&](std::size_t first, std::size_t end) { run_rows(pass, first, end); });
+}
+
+template <class T>
+void settle_as(const Pieces& params, const T* at, T* update, T inverse) {
+  const auto run_contiguous = PAROPT_DISPATCH(settle_all<T>);
+  share_entries(0, params.bytes() / sizeof(T), [&](std::size_t first, std::size_t end) {
+    const auto visit = [&](char* data, std::size_t offset, std::size_t bytes) {
+      const std::size_t i = first + offset / sizeof(T);
+      run_contiguous(reinterpret_cast<T*>(data), at + i, update + i, inverse, bytes / sizeof(T));
+    };
+    params.for_each(first * sizeof(T), (end - first) * sizeof(T), visit);
+  });
+}
+
 template <class T>
 Nonfinite run(const Pass<T>& pass) {
   const StandardArithmetic standard;
   std::atomic<std::int64_t> all{0}, nans{0};
-  const std::size_t rows = ceil_div(pass.n, kRow);
-  parallel_balanced(rows / kGrain, threads(pass.n), [&](std::size_t part, std::size_t parts) {
-    const std::size_t end = std::min(pass.n, rows * (part + 1) / parts * kRow);
-    const Nonfinite found = run_range(pass, rows * part / parts * kRow, end);
+  share_entries(0, pass.n, [&](std::size_t first, std::size_t end) {
+    const Nonfinite found = run_range(pass, first, end);
     if (found.all) all += found.all, nans += found.nans;
   });
   return {all, nans};
@@ -64,8 +96,22 @@ Nonfinite run(const Pass<T>& pass) {
 
 }  // namespace
 
+void track(const TrackingPass& pass) {
+  const StandardArithmetic standard;
+  pass.state.item == sizeof(float) ? track_as<float>(pass) : track_as<double>(pass);
+}
+
+void settle(const Pieces& params, std::size_t item, const void* at, void* update, double inverse) {
+  const StandardArithmetic standard;
+  const auto as = [&](auto zero) {
+    using T = decltype(zero);
+    settle_as<T>(params, static_cast<const T*>(at), static_cast<T*>(update), inverse);
+  };
+  item == sizeof(float) ? as(float{}) : as(double{});
+}
+
 const Kernels& kernels() {
-  static const Kernels table{{run<float>, run<double>}, threads};
+  static const Kernels table{{run<float>, run<double>}, threads, track};
   return table;
 }
 

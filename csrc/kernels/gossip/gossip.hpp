@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "base/pieces.hpp"
+#include "tracking.hpp"
 
 namespace paropt::gossip {
 
@@ -67,6 +68,7 @@ using RunPass = Nonfinite (*)(const Pass<T>&);
 struct Kernels {
   std::tuple<RunPass<float>, RunPass<double>> run;
   std::size_t (*threads)(std::size_t n);  // of a pass over so many parameters
+  void (*track)(const TrackingPass&);
 };
 
 constexpr char kKernelsName[] = "paropt_hpc._native.gossip_kernels";  // of the capsule

@@ -32,6 +32,7 @@ class Entries:
     few_bits: Entry = _decline
     changes: Entry = _decline
     gossip: Entry = _decline
+    track: Entry = _decline
     send: Entry = _decline
     recv: Entry = _decline
     isend: Entry = _decline

@@ -33,6 +33,7 @@ from paropt_hpc.kernels.reference.population import (
     take_better,
 )
 from paropt_hpc.kernels.reference.tour import ant_tours, improve_tours
+from paropt_hpc.kernels.reference.tracking import gossip_settle, gossip_track
 from paropt_hpc.kernels.reference.vectors import keep_finite, pack, scale, unpack, weighted_sum
 
 __all__ = [
@@ -62,6 +63,8 @@ __all__ = [
     "gossip_extrapolate",
     "gossip_publish",
     "gossip_pull",
+    "gossip_settle",
+    "gossip_track",
     "improve_tours",
     "jump_of_mean",
     "jump_of_source",

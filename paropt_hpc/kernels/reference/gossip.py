@@ -34,10 +34,10 @@ def gossip_publish(
     """Return how many parameters are not finite; `counts` gets that, and the number of NaNs."""
     if velocity is not None:
         gossip_extrapolate(params, velocity, momentum)
-    change = _or_zero((share * (params - copy)).astype(np.float32 if bits else copy.dtype))
+    change = or_zero((share * (params - copy)).astype(np.float32 if bits else copy.dtype))
     if bits and copy.size:
         few_bits_encode([change], _zeros(copy), _zeros(copy), bits, message)
-        _add(message, bits, copy)
+        add_change(message, bits, copy)
     else:
         copy += change
     nonfinite = int(np.count_nonzero(~np.isfinite(params)))
@@ -59,22 +59,24 @@ def gossip_pull(
     total = params if velocity is None else np.zeros_like(params)
     for copy, message, weight in neighbors:
         if message is not None and copy.size:
-            _add(message, bits, copy)
+            add_change(message, bits, copy)
         move = params.dtype.type(weight) * (copy - own)
         spreads = velocity is not None and retention == 1
-        total += np.where(copy == own, 0, move) if spreads else _or_zero(move)
+        total += np.where(copy == own, 0, move) if spreads else or_zero(move)
     if velocity is not None:
         params += total
-        velocity[:] = _or_zero(velocity + retention * total)
+        velocity[:] = or_zero(velocity + retention * total)
 
 
-def _add(message: _Array, bits: int, copy: _Array) -> None:
+def add_change(message: _Array, bits: int, copy: _Array) -> None:
+    """Add the decoded values of a message to a copy."""
     change = np.empty(copy.size, np.float32)
     few_bits_decode(message, _zeros(copy), bits, 0.0, [change])
-    copy += _or_zero(change)
+    copy += or_zero(change)
 
 
-def _or_zero(values: _Array) -> _Array:
+def or_zero(values: _Array) -> _Array:
+    """Return the values with 0 for those that are not finite."""
     return np.nan_to_num(values, posinf=0, neginf=0)
 
 
