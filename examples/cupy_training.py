@@ -62,7 +62,9 @@ def train(xp, average, gossips):
         hidden = xp.tanh(x @ w1)
         error = (softmax(hidden @ w2) - y) * (1 / BATCH)
         gradients = [x.T @ (error @ w2.T * (1 - hidden * hidden)), hidden.T @ error]
-        if not gossips:
+        if gossips:
+            average.gradients(gradients, at=weights, out=gradients)
+        else:
             average(gradients, out=gradients)
         for weight, gradient in zip(weights, gradients, strict=True):
             weight -= gradient * RATE

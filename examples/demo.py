@@ -90,7 +90,9 @@ def train(comm, method, data, target):
     for step in range(1, 2 * STEPS + 1):
         began, batch = time.perf_counter(), order[64 * (step - 1) : 64 * step][comm.rank :: 2]
         gradients = gradients_of(weights, x[batch], y[batch])
-        if method != "gossip":
+        if method == "gossip":
+            average.gradients(gradients, at=weights, out=gradients)
+        else:
             average(gradients, out=gradients)
         for weight, velocity, gradient in zip(weights, velocities, gradients, strict=True):
             velocity *= 0.9

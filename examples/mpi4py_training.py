@@ -42,7 +42,9 @@ for step in range(first, args.steps):
     odds = np.exp(hidden @ w2)
     error = (odds / odds.sum(1, keepdims=True) - np.eye(10)[labels[batch]]) / len(batch)
     gradients = [x[batch].T @ (error @ w2.T * (hidden > 0)), hidden.T @ error]
-    if args.method != "gossip":
+    if args.method == "gossip":
+        gradients = average.gradients(gradients, at=weights)  # new
+    else:
         gradients = average(gradients)  # new, in place of Allreduce and the division by comm.size
     for weight, gradient in zip(weights, gradients, strict=True):
         weight -= rate * gradient

@@ -21,11 +21,11 @@ with world() as comm:
     model = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 10))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.03, momentum=0.9)
     # On a cluster the mesh joins nodes, whose ranks are averaged exactly.
-    # `exact` removes the bias that the unequal data would cause.
-    gossip = Averager(comm, method="gossip", exact=True, hierarchical=comm.shape.nodes > 1)
+    gossip = Averager(comm, method="gossip", hierarchical=comm.shape.nodes > 1)
     for batch in own[torch.randint(len(own), (800, 32))]:
         optimizer.zero_grad()
         nn.functional.cross_entropy(model(x[batch]), y[batch]).backward()
+        gossip.gradients(model)  # exchanges one message with each neighbor
         optimizer.step()
         gossip(model, out=model)  # mixes the parameters with those of the neighbors
     gossip.finish(model, out=model)  # their mean, on all ranks

@@ -61,7 +61,8 @@ def run(comm: Communicator, folder: Path, method: str, entries: int) -> dict:
         peak, read = tracemalloc.get_traced_memory()[1], bytes_read() - before
         tracemalloc.stop()
         for _ in range(3):
-            w = average(w + rng.standard_normal(entries, np.float32))
+            noise = rng.standard_normal(entries, np.float32)
+            w = average(w + (average.gradients(noise, at=w) if method == "gossip" else noise))
             saver.step(w)
         if saver.steps == 3:
             saver.save()

@@ -32,7 +32,7 @@ METHODS = {
     "dense": {},
     "quantized": {"method": "quantized", "bits": 4},  # as on noise, once its copies have gone
     "Top-k": TOP_K,
-    "gossip": {"method": "gossip"},
+    "gossip": {"topology": "mesh", "bits": 4, "hierarchical": True},
 }
 FORMS = "`channels_last`", "Fortran order", "`samples=`"
 

@@ -20,6 +20,7 @@ import numpy as np
 from harness.launching import launch
 from harness.memory import forget_peak, resident
 from harness.results import Result, options_parser, write
+from harness.timing_loops import tracks
 
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator
@@ -30,6 +31,13 @@ DTYPES = {"float32": np.float32, "bfloat16": ml_dtypes.bfloat16}
 ENTRIES = 10_000_000  # the allocator returns arrays of this size to the system
 STEPS = {"early": 10, "late": 56}
 ROUNDS = 4, 2  # before the jump, and from it on
+
+
+def step(average: Averager, x: np.ndarray) -> None:
+    """Take a step in place. To gossip, the vector is both the gradient and the parameters."""
+    if tracks(average):
+        average.gradients(x, at=x, out=x)
+    average(x, out=x)
 
 
 def growth(method: str | None, dtype: str) -> Result:
@@ -52,7 +60,7 @@ def growth(method: str | None, dtype: str) -> Result:
         for phase, steps in STEPS.items():
             for _ in range(steps if method in ("quantized", "topk") else 3):
                 x[:] = noise[rng.integers(ENTRIES) :][:ENTRIES]
-                average(x, out=x)
+                step(average, x)
             found["peak"] = max(found["peak"], grown("VmHWM"))
             found[phase] = {"memory": grown("VmRSS"), "form": average.report().form}
             forget_peak()
@@ -63,7 +71,7 @@ def growth(method: str | None, dtype: str) -> Result:
         for weights, rounds in zip(np.split(noise, 2), ROUNDS, strict=True):
             x[:] = weights
             for _ in range(rounds):
-                average(x, out=x)
+                step(average, x)
         return found | {"jump": grown("VmHWM")}
 
 

@@ -26,7 +26,7 @@ from collectives.bench_averager import dense_mean
 from collectives.bench_layouts import timed, world
 from harness.launching import launch
 from harness.results import Result, options_parser, write
-from harness.timing_loops import allow_timing_loops
+from harness.timing_loops import allow_timing_loops, step_in_place
 from harness.turns import both_sides, turns
 
 from paropt_hpc import Averager, _native
@@ -60,8 +60,8 @@ class Steps:
     def warmed_up(self, comm: Communicator, name: str) -> Callable[[], object]:
         """Return the step of a method."""
         allow_timing_loops()
-        call = partial(Averager(comm, **METHODS[name]), self.vector, out=self.vector)
-        self.seconds(call, 3 if name == "gossip" else WARM_UP)
+        call = step_in_place(Averager(comm, **METHODS[name]), self.vector)
+        self.seconds(call, 5 if name == "gossip" else WARM_UP)
         return call
 
 

@@ -10,7 +10,6 @@ another version on one host, where each rank is a node.
 
 import sys
 from collections.abc import Callable
-from functools import partial
 from itertools import product
 from pathlib import Path
 from statistics import mean, median
@@ -22,7 +21,7 @@ import numpy as np
 from collectives.bench_layouts import timed, world
 from harness.launching import launch
 from harness.results import Result, options_parser, write
-from harness.timing_loops import allow_timing_loops
+from harness.timing_loops import allow_timing_loops, step_in_place
 from harness.turns import both_sides, turns
 
 from paropt_hpc import Averager
@@ -95,7 +94,7 @@ class Field:
     def warmed_up(self, comm: Communicator, step: str) -> Callable[[], object]:
         """Return a step in place."""
         allow_timing_loops()
-        call = partial(Averager(comm, method=METHODS[step]), self.array, out=self.array)
+        call = step_in_place(Averager(comm, method=METHODS[step]), self.array)
         self.seconds(call, WARM_UP.get(step, 3))
         return call
 

@@ -1,11 +1,29 @@
-"""For loops that only time an `Averager`: they may drop its results, or give noise to gossip."""
+"""For loops that only time an `Averager`, and so have no model; they work with any release."""
 
 import logging
+from collections.abc import Callable
+from functools import partial
+from typing import Any
 
-__all__ = ["allow_timing_loops"]
+import numpy as np
+
+__all__ = ["allow_timing_loops", "step_in_place", "tracks"]
 
 
 def allow_timing_loops() -> None:
-    """Turn off the warnings of these two mistakes in this process, with any release."""
+    """Turn off the warnings of dropped results, and of noise given to gossip, in this process."""
     for name in "discarded_results", "gossiped_gradients":
         logging.getLogger(f"paropt_hpc.averaging.{name}").setLevel(logging.ERROR)
+
+
+def tracks(average: Any) -> bool:
+    """Return whether a step of this `Averager` has two calls."""
+    return getattr(average._method, "tracks", False)
+
+
+def step_in_place(average: Any, arrays: Any) -> Callable[[], object]:
+    """Return a step on an array or a list; to gossip they are gradients of fixed parameters."""
+    if not tracks(average):
+        return partial(average, arrays, out=arrays)
+    params = list(map(np.ones_like, arrays)) if isinstance(arrays, list) else np.ones_like(arrays)
+    return lambda: (average.gradients(arrays, at=params, out=arrays), average(params, out=params))

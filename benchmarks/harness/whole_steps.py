@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from harness.timing_loops import allow_timing_loops
+from harness.timing_loops import allow_timing_loops, tracks
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator
 
@@ -31,8 +31,8 @@ KINDS = {
     "delta": Kind({"method": "quantized"}, 24, "changes", noise=0.01),
     "rtol": Kind({"rtol": 1e-4}, 3, "rounded"),
     "topk": Kind({"method": "topk"}, 72, "topk"),
-    "gossip": Kind({"method": "gossip"}, 5, noise=0.01),
-    "gossip without out": Kind({"method": "gossip"}, 5, noise=0.01, is_in_place=False),
+    "gossip": Kind({"method": "gossip"}, 5),
+    "gossip without out": Kind({"method": "gossip"}, 5, is_in_place=False),
 }
 
 
@@ -54,6 +54,7 @@ class AveragerStep:
         self._noise = rng.standard_normal(n + _SHIFT * _SHIFTS, np.float32) * self._kind.noise
         self._constant = np.random.default_rng(99).standard_normal(n, np.float32)
         self._vector = self.result = self._constant.copy()
+        self._params = self._constant.copy() if tracks(self._average) else None
         self._steps = 0
         for _ in range(self._kind.warm_up):
             self.refill()
@@ -69,15 +70,18 @@ class AveragerStep:
         if self._kind.noise == 1:
             self._vector[:] = fresh
         else:
-            is_gossip = self._kind.options["method"] == "gossip"
-            np.add(self.result if is_gossip else self._constant, fresh, out=self._vector)
+            np.add(self._constant, fresh, out=self._vector)
         self.result = self._vector
 
     def __call__(self) -> None:
         """Take the step."""
-        self.result = self._average(
-            self._vector, out=self._vector if self._kind.is_in_place else None
-        )
+        average, is_in_place = self._average, self._kind.is_in_place
+        out = self._vector if is_in_place else None
+        if self._params is None:
+            self.result = average(self._vector, out=out)
+        else:
+            self.result = average.gradients(self._vector, at=self._params, out=out)
+            self._params = average(self._params, out=self._params if is_in_place else None)
 
 
 class ResNetExchange:

@@ -6,7 +6,15 @@ from statistics import median
 
 from harness.layout import hardware, rate, span, table, wrapped
 from harness.results import ROOT, Result, read
-from pages import kernels, loops, performance, step_threads, top_k_method, whole_runs
+from pages import (
+    gossip_tracking,
+    kernels,
+    loops,
+    performance,
+    step_threads,
+    top_k_method,
+    whole_runs,
+)
 
 from paropt_hpc.kernels.few_bits import ROW, nbytes
 
@@ -15,7 +23,10 @@ TRAINING = "docs/benchmarks/training.md"
 METHODS = {
     "quantized": ("gradients", "the bandwidth limits you"),
     "topk": ("gradients", "4 bits are too many, and you train on minibatches"),
-    "gossip": ("parameters, after each step", "the latency rivals a step; add `overlap=True`"),
+    "gossip": (
+        "gradients, and then the parameters",
+        "the latency rivals a step; add `overlap=True`",
+    ),
 }
 
 
@@ -115,21 +126,21 @@ def of_methods() -> str:
     sent["topk"] = (
         f"{bytes_of('topk', best)} with SGD on two nodes, otherwise {bytes_of('topk', others)}"
     )
+    sent["gossip"] = f"{bytes_of('gossip', gossip_tracking.bytes_by_shards())} on a mesh of 8 nodes"
     rows = [(f'`"{name}"`', *cells, sent[name]) for name, cells in METHODS.items()]
     return table(("`method`", "pass it the", "use it if", "bytes, relative to dense float32"), rows)
 
 
 def extra_steps() -> str:
     """Return what the methods cost in steps."""
-    usual = max(median(loops.steps_of(name)) for name in loops.METHODS)
+    usual = max(median(loops.steps_of(name)) for name in ("quantized", "topk"))
     worst = max(max(loops.steps_of(name)) for name in ("quantized", "topk"))
     networks = max(top_k_method.steps_of(*case) for case in top_k_method.SGD + top_k_method.ADAM)
-    assert loops.fails_to_learn("gossip")
     problems = f"{len(read('loops')['runs'])} small trainings"
     return wrapped(
         f"Compression can cost steps. On half of [{problems}]({TRAINING}#convergence-on-small-"
-        f"problems), each method needs at most {usual - 1:.1%} more steps than dense training. On "
-        f'the worst one, `"quantized"` and `"topk"` need {worst - 1:.0%} more, and gossip fails. '
+        f'problems), `"quantized"` and `"topk"` need at most {usual - 1:.1%} more steps than dense '
+        f"training, and on the worst one {worst - 1:.0%} more. "
         f'On [larger models]({TRAINING}#top-k), `"topk"` needs up to {networks - 1:.0%} more.'
     )
 

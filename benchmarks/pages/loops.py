@@ -40,11 +40,6 @@ def steps_of(method: str) -> list[float]:
     return [counted(run[method])["steps"] for run in read("loops")["runs"]]
 
 
-def fails_to_learn(method: str) -> bool:
-    """Return whether a method never learns in some loop."""
-    return any(counted(run[method]).get("never_learns") for run in read("loops")["runs"])
-
-
 def settled_bytes(run: Result) -> str:
     """Return Top-k's bytes in the later steps over those of quantization, if they are known."""
     # The stored figure is the size of one message, without the headers that Top-k would have. On

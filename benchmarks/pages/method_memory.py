@@ -8,7 +8,7 @@ KEEPS = {
     None: "nothing",
     "quantized": "the messages, and the running RMS of the entries",
     "topk": "the messages, and the residual",
-    "gossip": "its own and its neighbors' reference vectors, the momentum, and the messages",
+    "gossip": "reference vectors for itself and each neighbor, five more, and the messages",
 }
 
 

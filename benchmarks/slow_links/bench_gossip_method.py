@@ -2,8 +2,8 @@
 
     python benchmarks/slow_links/bench_gossip_method.py --json FILE [--parts times]
 
-Four ranks train the small GPT with each `Averager`. Quantization has the rate and the warm-up of
-bench_tuned_ddp.py, and runs at two lengths. Gossip has the settings that the guide gives for Adam.
+Four ranks train the small GPT with each `Averager`. All have the rate and the warm-up of
+bench_tuned_ddp.py, and quantization runs at two lengths.
 The steps are timed apart from that, as in bench_gossip.py, since four ranks share the cores.
 """
 
@@ -44,16 +44,18 @@ def train(options: Result, seed: int, steps: int) -> Result:
 
     torch.set_flush_denormal(True)
     gossips = options != QUANTIZED
-    case = CASES["gpt-ring-4"]
-    if not gossips:
-        tuned = tuned_settings()
-        case = case._replace(lr=tuned["lr"], warmup=tuned["warmup"] * steps // SIZES["steps"])
+    tuned = tuned_settings()
+    case = CASES["gpt-ring-4"]._replace(
+        lr=tuned["lr"], warmup=tuned["warmup"] * steps // SIZES["steps"]
+    )
     model, optimizer = model_and_optimizer(case, seed, steps)
     with Communicator(MPI.COMM_WORLD, node_size=1) as comm:
         average = Averager(comm, **options)
         for step in range(steps):
             gradient = model.gradient(step, comm.rank, comm.size)
-            if not gossips:
+            if gossips:
+                average.gradients(gradient, at=model.params, out=gradient)
+            else:
                 average(gradient, out=gradient)
             clip(gradient, CLIP_NORM)
             optimizer.update(model.params, gradient)
@@ -61,7 +63,8 @@ def train(options: Result, seed: int, steps: int) -> Result:
                 average(model.params, out=model.params)
         if gossips:
             average.finish(model.params, out=model.params)
-    return {"loss": loss_on(model.module, model.text.report), "lr": case.lr}
+        reason = average.report().reason
+    return {"loss": loss_on(model.module, model.text.report), "lr": case.lr, "reason": reason}
 
 
 def time_steps() -> Result:

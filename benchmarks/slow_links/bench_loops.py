@@ -3,9 +3,8 @@
     python benchmarks/slow_links/bench_loops.py --data FOLDER --json FILE [--loops regression ...]
 
 FOLDER has MNIST's two files t10k-*-ubyte.gz, and text/tinyshakespeare.txt.gz. The ranks are real,
-and each counts as a node. All runs have the constant rate of the dense one, except that gossip
-with Adam has the root of the nodes times that, as the guide advises. The constants of Top-k were
-chosen on seeds below 100. The next call skips the stored runs.
+and each counts as a node. All runs have the constant rate of the dense one. The constants of Top-k
+were chosen on seeds below 100. The next call skips the stored runs.
 
 The control is dense training from the same start with other batches. Where its steps are off by
 more than 5%, the loss is too flat to count them, and all runs are repeated with a decaying rate.
@@ -89,15 +88,15 @@ def train(
     rng = np.random.default_rng([seed, comm.rank + comm.size * (name == CONTROL)])
     average = Averager(comm, method=name if name in METHODS else None)
     gossips = name == "gossip"
-    factor = math.sqrt(comm.size) if gossips and loop.epsilon else 1
-    optimizer = Optimizer(params, factor * rate, loop.epsilon)
+    optimizer = Optimizer(params, rate, loop.epsilon)
     steps = loop.steps
     losses = [log_loss(comm, loop, params)]
     sent = [bytes_of_all(comm)]
     for step in range(1, steps + 1):
         gradients = [one.astype(np.float32) for one in loop.gradient(params, rng)]
         scheduled = decay(step, steps) if decays else 1
-        optimizer.update(gradients if gossips else average(gradients), step, scheduled)
+        mean = average.gradients(gradients, at=params) if gossips else average(gradients)
+        optimizer.update(mean, step, scheduled)
         if gossips:
             average(params, out=params)
         loop.project(params)
@@ -106,6 +105,8 @@ def train(
         if step in (SETTLED, steps):
             sent.append(bytes_of_all(comm))
     found = {"losses": losses, "bytes": sent[-1] - sent[0]}
+    if gossips:
+        found["fallback"] = average._method.gossip.fallback.step
     if steps > SETTLED:
         n = sum(one.size for one in params)
         found["bits"] = message_bits(sent[-1] - sent[1], steps - SETTLED, n, comm.size)
@@ -129,6 +130,8 @@ def compare(comm: Communicator, loop: Loop, rate: float) -> Result:
         runs = trained(name)
         found[name] = scores(dense, curves_of(runs))
         found[name]["bytes"] = np.mean([run["bytes"] for run in runs])
+        if name == "gossip":
+            found[name]["fallbacks"] = [run["fallback"] for run in runs]
         if name == "topk" and loop.steps > SETTLED:
             found[name]["bits"] = np.mean([run["bits"] for run in runs])
     if is_off(found[CONTROL]):

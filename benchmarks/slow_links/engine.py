@@ -49,7 +49,7 @@ def strategy_of(method: str, comm: Communicator, optimizer: Optimizer, steps: in
         workers = comm.size - 1
         bound = default_bound(steps, workers, workers)
         return ParameterServer(comm, optimizer, bound, policy="wait", group=workers)
-    gossip = Gossip(comm, optimizer, topology.make(GRAPHS[method], comm.size))
+    gossip = Gossip(comm, optimizer, topology.make(GRAPHS[method], comm.size), plain=True)
     gossip.clip_norm = 1.0
     return gossip
 

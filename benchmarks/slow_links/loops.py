@@ -16,6 +16,7 @@ from paropt_hpc.train.step import LOSS_SYNC_INTERVAL
 GRADIENT_S, RATE = 0.06, 1e-3
 HIDDEN, PARAMETERS = 3368, 252_610  # of a perceptron for the digits, as large as the small GPT
 BATCH, STEPS = 32, 45  # of an epoch
+SETTLING = 48  # further steps of an `Averager`, after which no method changes its form
 TIMED = 4 * LOSS_SYNC_INTERVAL  # the steps before them fill the link
 
 
@@ -23,13 +24,13 @@ class SleepingGradient:
     """Takes the place of a model's ``loss_and_grad``, and notes when each step begins."""
 
     def __init__(self, rank: int) -> None:
-        self._noise = np.random.default_rng(rank).standard_normal(PARAMETERS, np.float32)
+        self._noise = np.random.default_rng(rank).standard_normal(2 * PARAMETERS, np.float32)
         self._begun: list[float] = []
 
     def __call__(self, *_: Any, out: np.ndarray, **__: Any) -> tuple[float, np.ndarray]:
         """Return a loss, and noise as the gradient."""
         self._begun.append(time.perf_counter())
-        out[:] = self._noise
+        out[:] = self._noise[37 * len(self._begun) :][:PARAMETERS]  # unrelated to the last one
         sleep_until(self._begun[-1] + GRADIENT_S)
         return 1.0, out
 
@@ -49,13 +50,15 @@ def in_engine(comm: Communicator, **sections: dict[str, Any]) -> float:
 
 
 def in_own_loop(comm: Communicator, **options: Any) -> float:
-    """Time as many steps of an `Averager`, which takes the parameters unless it is "quantized"."""
+    """Time as many steps of an `Averager` that gossips, or is "quantized"."""
     average, optimizer, compute = Averager(comm, **options), SGD(RATE), SleepingGradient(comm.rank)
-    params, gradient = np.zeros((2, PARAMETERS), np.float32)
+    params, gradient = np.ones((2, PARAMETERS), np.float32)
     gossips = options.get("method") != "quantized"
-    for _ in range(STEPS):
+    for _ in range(SETTLING + STEPS):
         compute(out=gradient)
-        if not gossips:
+        if options.get("method") == "gossip":
+            average.gradients(gradient, at=params, out=gradient)
+        elif not gossips:
             average(gradient, out=gradient)
         optimizer.update(params, gradient)
         if gossips:

@@ -1,25 +1,18 @@
-"""Hierarchical gossip of all nodes in one process, by the package's weights and kernels."""
+"""Plain hierarchical gossip of all nodes in one process, by the package's weights and kernels."""
 
-from collections import deque
 from collections.abc import Sequence
 
 import numpy as np
 
 from paropt_hpc.comm import topology
-from paropt_hpc.gossip import deviations
 from paropt_hpc.gossip.by_nodes import ShareGraph
-from paropt_hpc.gossip.mixer import Rule
 from paropt_hpc.gossip.options import Options
-from paropt_hpc.gossip.weights import default_momentum, stronger_rule
+from paropt_hpc.gossip.weights import default_momentum
 from paropt_hpc.kernels import _gossip, few_bits
 
 
 class SimulatedGossip:
-    """Mixes a row for each node, as an `Averager` with these options mixes the nodes' means.
-
-    A `rule` replaces the one that the options stand for. With a list of `findings`, it measures and
-    switches as ``method="gossip"`` does without overlap, and appends those of each measurement.
-    """
+    """Mixes a row for each node, as an `Averager` with these options mixes the nodes' means."""
 
     def __init__(
         self,
@@ -32,8 +25,6 @@ class SimulatedGossip:
         mixing_momentum: float | None = None,
         exact: bool = False,
         pairwise_weights: bool = False,
-        rule: Rule | None = None,
-        findings: list[deviations.Findings] | None = None,
     ) -> None:
         of_nodes = topology.make(graph, len(sizes))
         if mixing_momentum is None:
@@ -43,41 +34,14 @@ class SimulatedGossip:
         of_ranks = ShareGraph(of_nodes, nodes, options.is_pairwise)
         self._sources = [of_nodes.neighbors(node).sources for node in range(len(sizes))]
         self._weights = [of_ranks.neighbors(ranks[0]).weights for ranks in nodes]
-        self._rule = rule or options.checked(0).rule(sizes)
+        self._rule = options.checked(0).rule(sizes)
         self._bits, self._overlap = bits, overlap
         self._copies = np.tile(start, (len(sizes), 1))
         self._velocities = np.zeros_like(self._copies)
         self._message = np.empty(few_bits.nbytes(start.size, bits), np.uint8)
-        self._findings = findings
-        if findings is not None:
-            self._rules = self._rule, stronger_rule(of_nodes, bits, mixing_momentum)
-            self._ranks = np.array(sizes, float)[:, None]
-            self._places = deviations.sampled_places(start.size)
-            self._result = np.zeros((len(sizes), len(self._places)))
-            self._updates: deque[np.ndarray] = deque(maxlen=2)
-            self._steps = 0
 
     def __call__(self, rows: np.ndarray) -> None:
         """Take a step, in place."""
-        if self._findings is None:
-            self._mix(rows)
-            return
-        inputs = rows[:, self._places].astype(float)
-        precision = np.finfo(rows.dtype).eps / 2
-        self._updates.append(deviations.updates_of(inputs, self._result, precision))
-        self._mix(rows)
-        self._result = rows[:, self._places].astype(float)
-        self._steps += 1
-        if self._steps == deviations.next_measurement(self._steps - 1):
-            self._measure(self._findings)
-
-    def _measure(self, findings: list[deviations.Findings]) -> None:
-        before = findings[-1] if findings else deviations.Findings()
-        updates = np.array(self._updates)
-        findings.append(deviations.measured(before, self._steps, updates, self._ranks, np.copy))
-        self._rule = self._rules[findings[-1].overshoots]
-
-    def _mix(self, rows: np.ndarray) -> None:
         phases = self._publish, self._pull
         for phase in reversed(phases) if self._overlap else phases:
             for node, row in enumerate(rows):

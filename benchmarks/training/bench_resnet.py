@@ -41,7 +41,7 @@ def training(method: str, losses: list[float]) -> Callable[[], None]:
     def step() -> None:
         optimizer.zero_grad()
         (loss := forward(images, labels=labels).loss).backward()
-        if average and method != "gossip":
+        if average:
             average.gradients(model)
         optimizer.step()
         if average and method == "gossip":

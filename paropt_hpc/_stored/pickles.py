@@ -46,6 +46,7 @@ MODULES = {
     "_compat.averagers": "_stored.averagers",
     "_compat.strategies": "train.strategies.outer_step",
     "_compat.sweeps": "experiments.sweep",
+    "averaging.gossiped_gradients": "averaging.by_gossip",
     "exchange._bounded": "exchange.quantized_topk.sender",
     "exchange._by_nodes": "exchange.nodes.shares",
     "exchange._levels": "exchange.quantized_topk.levels",
@@ -74,6 +75,7 @@ CLASSES = {
     "_compat.settings:OldLocalSGDConfig": "train.strategies.local_sgd:LocalSGDConfig",
     "_compat.strategies:_HeavyBall": "train.strategies.outer_step:OuterStep",
     "_compat.sweeps:Matrix": "experiments.sweep:Sweep",
+    "averaging.gossiped_gradients:GradientWatch": "_stored.pickles:Dropped",
     "comm.neighbor_exchange:_Workspace": "_stored.pickles:Dropped",
     "comm.point_to_point:_UnderWay": "_stored.pickles:Dropped",
     "exchange._by_nodes:ByNodes": "exchange.few_bits:FewBits",
@@ -87,6 +89,7 @@ CLASSES = {
     "exchange.top_k.exchange:DirectionsAndTopK": "exchange.few_bits:FewBits",
     "exchange.top_k.exchange:TopKShare": "exchange.low_rank.exchange:LowRankShare",
     "exchange.top_k.mean:TopKMean": "exchange.low_rank.mean:LowRankMean",
+    "gossip.weights:OverlapTuning": "_stored.pickles:DroppedTuple",
     "runs.run_folder:_Summary": "_stored.pickles:Summary",
     "train._averager.methods:ByGossip": "averaging.by_gossip:ByGossip",
     "train.strategies._exact_mixing:ExactMixing": "gossip.uncompressed:MomentumMixer",
@@ -99,6 +102,13 @@ _FOLDERS = {path.rpartition(".")[0] for path in MODULES}
 
 Dropped = SimpleNamespace  # a serial communicator builds its internals anew
 Summary = dict  # what `read_summary` returns
+
+
+class DroppedTuple:
+    """Stands for a named tuple that nothing reads any more."""
+
+    def __init__(self, *_: Any) -> None:
+        pass
 
 
 def find(module: str, name: str) -> Any:

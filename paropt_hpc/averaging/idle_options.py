@@ -1,7 +1,8 @@
 """Says that an option which the user has passed has no effect, and what would give it one."""
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.compress import MIN_ENTRIES
@@ -15,6 +16,17 @@ _REMEDIES = {
 }
 _FOR_FEW_ENTRIES = f"try it on at least {MIN_ENTRIES:,} entries, or leave it out"
 _said: set[tuple[str, str]] = set()  # options and remedies; a reason may name a number of entries
+
+
+@contextmanager
+def silenced() -> Iterator[None]:
+    """Keep these lines from a benchmark, whose options the user has not passed."""
+    log = logging.getLogger(LOGGER)
+    was_disabled, log.disabled = log.disabled, True
+    try:
+        yield
+    finally:
+        log.disabled = was_disabled
 
 
 def note_idle(comm: Communicator, options: Iterable[str], reason: str) -> None:

@@ -66,6 +66,7 @@ class Recorder:
         self.varies = False
         self._first_of_form = 0  # the call with which the method has last changed its form
         self._rare = -1  # the calls before the last step that was unlike the others
+        self._is_second_call = False
         self.trace: Any = None
         self._comm, self._all = comm, comm._transport.cached(_Inside)
         self._own = 0.0  # those seconds, less what others have added since the last step
@@ -97,6 +98,10 @@ class Recorder:
         """Keep the present call out of the samples, which stand for all other steps."""
         self._rare = self.calls
 
+    def note_second_call(self) -> None:
+        """Count the present call as a part of the last step."""
+        self._is_second_call = True
+
     def begin(self) -> None:
         """Note that the user's computation has ended."""
         if _PROFILER in _modules and getattr(_modules[_PROFILER], "_is_profiler_enabled", False):
@@ -123,6 +128,10 @@ class Recorder:
             self.calls, self.left, self._own = calls, now, self._all.seconds
         elif self.left:  # neither computation nor a step: a report, for one
             self.left += inside
+            if self._is_second_call and self.steps:
+                before, first, aside, ended = self.steps[-1]
+                self.steps[-1] = before, first + inside, aside, ended + inside
+        self._is_second_call = False
 
     def leave_out(self, work: Callable[[], None]) -> None:
         """Do rare work inside a call without recording it; it would look like an unsteady link."""

@@ -16,7 +16,7 @@ import numpy as np
 
 from paropt_hpc._cores import cores_per_rank, requested_threads
 from paropt_hpc.averaging.averager import Averager
-from paropt_hpc.averaging.gossiped_gradients import gossiping_noise
+from paropt_hpc.averaging.idle_options import silenced
 from paropt_hpc.averaging.report.forms import sending_of
 from paropt_hpc.bench._comparisons import Method, Vector
 from paropt_hpc.bench.cases import Placement, rank_threads
@@ -34,6 +34,7 @@ _COUNTED_STEPS = 4  # for the bytes
 _CHECKED_ENTRIES = 1 << 14
 # The least cosine between a result and the exact mean; Top-k delays most entries.
 _MIN_COSINES = {"dense": 0.9999, "changes": 0.9, "quantized": 0.9, "topk": 0.1}
+_MIN_TRACKED = 0.2  # the same for the mean of gossip's estimates, which lag
 _MIN_MIXING = 0.02  # the share of its way to the mean that a step of gossip takes
 
 
@@ -78,16 +79,15 @@ class CheckedMethods(Placement):
         call()
         result = to_host(sample.copy()).astype(np.float64)
         mean, mean_of_results = self._comm.allreduce(np.array([given, result]), "mean")
-        if mixes and form() != "dense":  # gossip keeps the mean, and moves the ranks toward it
+        if mixes and form() != "dense":  # the ranks' estimates follow the mean, and move toward it
             way = mean - given
             own = [((result - given) * way).sum(), np.square(way).sum()]
             moved, whole = self._comm.gather_vectors(own).sum(axis=0)
-            is_kept = abs(mean_of_results - mean).max() <= 1e-3
+            is_kept = _cosine(mean_of_results, mean) > _MIN_TRACKED
             self._expect(case, bool(is_kept and moved > _MIN_MIXING * whole))
             return
         checksums = self._comm.gather_scalars(zlib.crc32(result.tobytes()))
-        norms = np.sqrt(np.square(result).sum() * np.square(mean).sum())
-        is_near = (result * mean).sum() > _MIN_COSINES[form()] * norms
+        is_near = _cosine(result, mean) > _MIN_COSINES[form()]
         self._expect(case, bool(is_near and len(set(checksums)) == 1))
 
 
@@ -127,7 +127,7 @@ class Methods(CheckedMethods):
             notes.append(f"The methods left cores idle; try OMP_NUM_THREADS={cores}.")
         return notes
 
-    @gossiping_noise()
+    @silenced()
     def measure(self, n: int) -> None:
         """Time each method on n entries; collective."""
         self._timer.budget_s /= len(self._chosen)
@@ -145,7 +145,7 @@ class Methods(CheckedMethods):
         noise = Noise(max(n, MIN_ENTRIES), self._rng, is_correlated=method.is_correlated)
         x = noise.x
         averagers = {EXACT: Averager(self._comm), OURS: Averager(self._comm, method=method.name)}
-        calls = {name: partial(average, x, out=x) for name, average in averagers.items()}
+        calls = {name: step_of(average, x) for name, average in averagers.items()}
         form = partial(last_form, averagers[OURS])
         settle(calls[OURS], noise, form, method.form)
         self._check(case, calls[OURS], noise, form, mixes=method.name == "gossip")
@@ -177,6 +177,26 @@ class Methods(CheckedMethods):
             call()
             sent.append(self._comm.traffic.bytes_sent - before)
         return float(self._comm.gather_scalars(float(np.median(sent))).max())
+
+
+def _cosine(first: Any, second: Any) -> float:
+    norms = np.sqrt(np.square(first).sum() * np.square(second).sum())
+    return float((first * second).sum() / norms) if norms else 0.0
+
+
+def step_of(average: Averager, gradients: Any) -> Call:
+    """Return a step in place. That of gossip also mixes parameters, which no optimizer changes."""
+    if not average._method.tracks:
+        return partial(average, gradients, out=gradients)
+    params = [one.copy() for one in gradients] if isinstance(gradients, list) else gradients.copy()
+    for one in params if isinstance(params, list) else [params]:
+        one.fill(1)
+
+    def step() -> None:
+        average.gradients(gradients, at=params, out=gradients)
+        average(params, out=params)
+
+    return step
 
 
 def last_form(average: Averager) -> str:

@@ -13,9 +13,9 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.averaging.averager import Averager
-from paropt_hpc.averaging.gossiped_gradients import gossiping_noise
+from paropt_hpc.averaging.idle_options import silenced
 from paropt_hpc.bench._comparisons import Method
-from paropt_hpc.bench.methods import CheckedMethods, Noise, last_form, settle
+from paropt_hpc.bench.methods import CheckedMethods, Noise, last_form, settle, step_of
 from paropt_hpc.bench.timing import Call, Timer
 from paropt_hpc.comm import Communicator
 from paropt_hpc.compress import MIN_ENTRIES
@@ -65,7 +65,7 @@ class MethodsOnGpus(CheckedMethods):
         self._baseline = baseline
         self.settling_s = 0.0
 
-    @gossiping_noise()
+    @silenced()
     def measure(self, n: int) -> None:
         """Time each method on n entries; collective."""
         self._timer.budget_s /= len(self._chosen)
@@ -91,7 +91,7 @@ class MethodsOnGpus(CheckedMethods):
             noise.rewrite()
             device.synchronize(device.view(noise.x))
 
-        calls = {name: partial(one, arrays, out=arrays) for name, one in averagers.items()}
+        calls = {name: step_of(one, arrays) for name, one in averagers.items()}
         library = self._baseline(noise.x, np.zeros(n, np.float32))
         rows = self._timer.case(case, calls, library, moved=noise.x.nbytes, before=before)
         for name, row in rows.items():
@@ -108,13 +108,11 @@ class MethodsOnGpus(CheckedMethods):
             name: Averager(comm, method=method.name) for name, comm in self._routes.items()
         }
         *others, fastest = averagers.values()
-        settle(
-            partial(fastest, arrays, out=arrays), noise, partial(last_form, fastest), method.form
-        )
+        settle(step_of(fastest, arrays), noise, partial(last_form, fastest), method.form)
         for average in others:
             average.load_state_dict(fastest.state_dict())
         for average in averagers.values():
-            call = partial(average, arrays, out=arrays)
+            call = step_of(average, arrays)
             form = partial(last_form, average)
             self._check(case, call, noise, form, mixes=method.name == "gossip")
         return averagers

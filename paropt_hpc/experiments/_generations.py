@@ -5,6 +5,7 @@
 3. Since release 0.7.0, gossip mixes with momentum, and a parameter server speculates.
 4. Since release 0.12.0, ``scaled-topk`` adapts its density. That release still records 3, so
    only the runs tell its folders from earlier ones.
+5. After release 0.16.0, gossip tracks the gradients.
 
 A release whose rules choose another key raises `CURRENT`, and adds the key to `_CHOSEN_SINCE`.
 """
@@ -29,7 +30,7 @@ from paropt_hpc.train.config import (
 )
 from paropt_hpc.train.defaults import _is_set, _with
 
-FIXED, CURRENT = 1, 4
+FIXED, CURRENT = 1, 5
 RECORD = "generation of defaults"
 FITTED = "defaults follow the data"  # a fact of every tuning after the first generation
 
@@ -49,6 +50,7 @@ _CHOSEN_SINCE = {
     "strategy.mixing_momentum": 3,
     "strategy.staleness_policy": 3,
     ADAPTIVE: 4,
+    "strategy.plain": 5,
 }
 # For folders without a record: by strategy, a key that came with the third generation.
 NEW_KEYS = {"gossip": "mixing_momentum", "parameter-server": "synchronous_steps"}

@@ -37,8 +37,8 @@ def rounds_of(index: int, count: int) -> Iterator[tuple[list[int], list[int], bo
 
 
 def leader_sum(
-    comm: Communicator, leaders: Sequence[int], values: NDArray[np.float64]
-) -> NDArray[np.float64]:
+    comm: Communicator, leaders: Sequence[int], values: NDArray[np.float32]
+) -> NDArray[np.float32]:
     """Return the sum over these ranks, bitwise identical on all of them; only they call it."""
     transport = comm._transport
     began = transport.begin()

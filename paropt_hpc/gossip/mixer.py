@@ -41,10 +41,6 @@ class Mixer:
     def follow(self, topology: Graph) -> None:
         """Use this topology from now on, if the mixer keeps nothing for the earlier one; local."""
 
-    def use(self, rule: Rule) -> None:
-        """Use other weights from the next step on; local, and for copies without overlap."""
-        raise NotImplementedError
-
     def check_mean(self, params: Array, mean: Array) -> None:
         """Raise on all ranks if `mean` must not replace the parameters; collective."""
 
@@ -97,10 +93,6 @@ class Around(Mixer):
     def follow(self, topology: Graph) -> None:
         """See `Mixer`."""
         self.inner.follow(topology)
-
-    def use(self, rule: Rule) -> None:
-        """See `Mixer`."""
-        self.inner.use(rule)
 
     def check_mean(self, params: Array, mean: Array) -> None:
         """See `Mixer`."""

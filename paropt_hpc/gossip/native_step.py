@@ -1,8 +1,9 @@
 """A step of gossip as one native call; see ``csrc/collectives/gossip``."""
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -15,6 +16,7 @@ from paropt_hpc.comm.topology import Neighbors
 from paropt_hpc.gossip.mixer import Graph, Params
 from paropt_hpc.kernels import backend, few_bits
 from paropt_hpc.kernels._array_list import copy_vector, is_list
+from paropt_hpc.kernels._tracking import Factors, State, message_bytes
 from paropt_hpc.kernels.arrays import Array, copy_to_device, to_host
 
 MAX_WORKSPACE_BYTES = 32 * 1024 * 1024
@@ -70,7 +72,6 @@ class NativeStep:
         self, comm: Communicator, topology: Graph, steps: Sequence[Neighbors], layout: Layout
     ) -> None:
         self._comm, self._steps, self._layout = comm, steps, layout
-        self._traffic = comm.traffic
         module: Any = comm._transport.module
         segment_bytes = layout.workspace_bytes // (2 * max_degree(topology))
         shared = is_periodic(topology)
@@ -103,24 +104,61 @@ class NativeStep:
     def _counted(
         self, params: Params, velocity: Array | None, step: int, pending: Sequence[Any]
     ) -> Any:
-        """Take the step, and record its traffic in Python, so that a listener is called."""
-        transport, layout, neighbors = self._comm._transport, self._layout, self._steps[step]
-        began, waited = transport.begin(), transport.endpoint.usage()[2]
-        outcome = transport.entries.gossip(self._plan, params, velocity, step, pending)
-        seconds, waited = time.perf_counter() - began, transport.endpoint.usage()[2] - waited
+        layout, entry = self._layout, self._comm._transport.entries.gossip
         nbytes = layout.size * layout.dtype.itemsize
         if layout.bits:
             nbytes = few_bits.nbytes(layout.size, layout.bits)
-        volume = nbytes * len(neighbors.targets), nbytes * len(neighbors.sources)
-        self._traffic.record(_OPERATION, *volume, seconds, waited, layout.calls, began)
-        return outcome
+        take = partial(entry, self._plan, params, velocity, step, pending)
+        return _recorded(self._comm, take, self._steps[step], nbytes, layout.calls)
+
+
+class NativeTracking:
+    """Takes the exchange of a `Tracker` by one native call; its creation is local."""
+
+    def __init__(self, comm: Communicator, topology: Graph, state: State) -> None:
+        self._comm, self._neighbors = comm, topology.neighbors(comm.rank, 0)
+        self._nbytes = message_bytes(state.n, state.bits, state.at.itemsize)
+        module: Any = comm._transport.module
+        segment_bytes = MAX_WORKSPACE_BYTES // (2 * max_degree(topology))
+        neighborhood = module.Neighborhood(*self._neighbors, segment_bytes, is_periodic(topology))
+        kernels = backend.implementation().gossip_kernels()
+        self._plan = module.tracked_plan(kernels, neighborhood, state)
+
+    def take(self, factors: Factors, gradient: Params | None, result: Params) -> None:
+        """Send, receive and write the result."""
+        transport, arguments = self._comm._transport, (self._plan, factors, gradient, result)
+        if not transport.shortcuts.track(*arguments):
+            take = partial(transport.entries.track, *arguments)
+            if not _recorded(self._comm, take, self._neighbors, self._nbytes, 1):
+                raise ValueError("the gradient must have the size and the dtype of the start")
+
+
+def _recorded(
+    comm: Communicator, take: Callable[[], Any], neighbors: Neighbors, nbytes: int, calls: int
+) -> Any:
+    """Take a step, and record its traffic in Python, so that a listener is called."""
+    transport = comm._transport
+    began, waited = transport.begin(), transport.endpoint.usage()[2]
+    outcome = take()
+    seconds, waited = time.perf_counter() - began, transport.endpoint.usage()[2] - waited
+    volume = nbytes * len(neighbors.targets), nbytes * len(neighbors.sources)
+    comm.traffic.record(_OPERATION, *volume, seconds, waited, calls, began)
+    return outcome
 
 
 def native_step(
     comm: Communicator, topology: Graph, steps: Sequence[Neighbors], layout: Layout
 ) -> NativeStep | None:
     """Return None where Python must take the steps, which is so on all ranks or on none."""
+    is_native = _has_native_steps(comm) and layout.dtype in FLOATS
+    return NativeStep(comm, topology, steps, layout) if is_native else None
+
+
+def native_tracking(comm: Communicator, topology: Graph, state: State) -> NativeTracking | None:
+    """Do the same for a state on the host."""
+    return NativeTracking(comm, topology, state) if _has_native_steps(comm) else None
+
+
+def _has_native_steps(comm: Communicator) -> bool:
     transport = comm._transport
-    if transport.lane is None or transport.options.link or backend.name() != "native":
-        return None
-    return NativeStep(comm, topology, steps, layout) if layout.dtype in FLOATS else None
+    return transport.lane is not None and not transport.options.link and backend.name() == "native"

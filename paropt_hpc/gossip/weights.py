@@ -1,10 +1,11 @@
 """The weights with which gossip keeps the mean and is stable; no MPI."""
 
 from collections.abc import Sequence
-from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
+from paropt_hpc._pickles import former_classes
 from paropt_hpc.comm import Topology
 from paropt_hpc.comm.gossip.neighbor_exchange import is_periodic
 from paropt_hpc.comm.topology import Neighbors
@@ -22,29 +23,14 @@ _MAX_LATE_EIGENVALUE = 0.9
 _LATE_GAIN = 2
 # Momentum repeats a rounding error too. These factors on the weights keep the energy that returns
 # at what `_MAX_EIGENVALUE` admits without momentum.
-_MOMENTUM_DAMPING = {2: 0.38, 3: 0.75}
+MOMENTUM_DAMPING = {2: 0.38, 3: 0.75}
 # Exact diffusion is stable while a (2 + retention) is below 4 for every eigenvalue a of I - W. The
 # rest of that range damps rounding errors.
 _MAX_EXACT_EIGENVALUE, _MAX_EXACT_PRODUCT = 1.55, 3.8
 _MAX_RETENTION = 0.95  # below 1, the kernels keep a NaN out of the velocities
-_WEAK_RETENTION = 0.2  # leaves the velocity little noise, and some hold on unequal data
 _MAX_SOLVED_RANKS = 512  # above, eigenvalues take too long and a bound serves
 
-
-class OverlapTuning(NamedTuple):
-    """The constants of `overlap_rule`, which a run of ``method="gossip"`` saves in its state."""
-
-    share: float = 0.7
-    momentum: float = 0.87
-    retention: float = 0.5
-    # The second eigenvalue of I - W over the last. On a ring of 16, which has 0.04, the slowest
-    # differences would oscillate for longer than with `mixing_rule`. A ring of 8 has 0.15.
-    min_gap: float = 0.125
-
-    def suits(self, topology: Graph) -> bool:
-        """Return whether a graph with fixed, symmetric weights is connected well enough."""
-        slowest, largest = _extreme_eigenvalues(topology)
-        return slowest >= self.min_gap * largest
+__getattr__ = former_classes(__name__, "OverlapTuning")
 
 
 def _rows(topology: Graph, step: int = 0) -> list[Neighbors]:
@@ -111,36 +97,12 @@ def mixing_rule(topology: Graph, bits: int, overlap: bool, momentum: float) -> R
     """
     if not momentum:
         return Rule(*stable_factors(topology, bits, overlap), 0.0)
-    gain, share = _MOMENTUM_DAMPING.get(bits, 1.0) / max(1.0, _largest_eigenvalue(topology)), 1.0
+    gain, share = MOMENTUM_DAMPING.get(bits, 1.0) / max(1.0, _largest_eigenvalue(topology)), 1.0
     if overlap and bits != 2:  # whose weights are weak enough, and whose copies lag anyway
         # A copy must follow faster than the momentum decays, or their two delays oscillate.
         share = max(0.5, 1 - 1.5 * (1 - momentum))
         gain *= _MAX_LATE_EIGENVALUE * (2 - share) / share * (1 + momentum) / (1 + 2 * momentum)
     return Rule(gain, share, momentum)
-
-
-def stronger_rule(topology: Graph, bits: int, momentum: float) -> Rule:
-    """Return constants that average more noise than those of `mixing_rule`, for 4 or 8 bits.
-
-    The weights are not scaled, unless an oscillation from step to step would exceed the bound for
-    rounding errors; see `overlap_rule`. They have negative eigenvalues, so this is for plain SGD.
-    """
-    oscillation = 1 + _WEAK_RETENTION * momentum / (1 + momentum)
-    gain = min(1.0, _MAX_EIGENVALUE[bits] / (oscillation * _largest_eigenvalue(topology)))
-    return Rule(gain, 1.0, momentum, _WEAK_RETENTION)
-
-
-def overlap_rule(topology: Graph, bits: int, tuning: OverlapTuning) -> Rule:
-    """Return constants for overlap that amplify less noise than those of `mixing_rule`.
-
-    The velocity takes in only the retention r of each late move, and keeps it longer, so that it
-    offsets unequal data as strongly. A momentum m then scales an oscillation from step to step by
-    1 + r m / (1 + m), and the gain gives that the same bound. It is not for 2 bits.
-    """
-    share, momentum, retention, _ = tuning
-    gain = _MOMENTUM_DAMPING.get(bits, 1.0) / max(1.0, _largest_eigenvalue(topology))
-    oscillation = share / (2 - share) * (1 + retention * momentum / (1 + momentum))
-    return Rule(gain * _MAX_LATE_EIGENVALUE / oscillation, share, momentum, retention)
 
 
 def exact_rule(topology: Graph, bits: int, overlap: bool, sizes: Sequence[int] = ()) -> Rule:
@@ -169,10 +131,16 @@ def _largest_eigenvalue(topology: Graph) -> float:
 
 def _extreme_eigenvalues(topology: Graph, sizes: Sequence[int] = ()) -> tuple[float, float]:
     """Return the second and the last eigenvalue of I - W, rounded so that all processors agree."""
+    if topology.size > _MAX_SOLVED_RANKS:  # by Gershgorin's theorem
+        return 0.0, 2 * max(1 - row.own_weight for row in _rows(topology))
+    found = eigenvalues(topology, sizes)
+    return round(float(found[:2][-1]), 7), round(float(found[-1]), 7)
+
+
+def eigenvalues(topology: Graph, sizes: Sequence[int] = ()) -> NDArray[np.float64]:
+    """Return those of I - W in rising order, with pairwise weights for nodes of these sizes."""
     rows = _rows(topology)
     diagonal = np.array([1 - row.own_weight for row in rows])
-    if topology.size > _MAX_SOLVED_RANKS:
-        return 0.0, float(2 * diagonal.max())  # by Gershgorin's theorem
     negated = np.diag(-diagonal)
     for rank, row in enumerate(rows):
         negated[rank, list(row.sources)] = row.weights
@@ -180,8 +148,7 @@ def _extreme_eigenvalues(topology: Graph, sizes: Sequence[int] = ()) -> tuple[fl
         negated *= np.minimum.outer(sizes, sizes)
         negated -= np.diag(negated.sum(axis=1))
         negated /= np.sqrt(np.outer(sizes, sizes))
-    found = np.linalg.eigvalsh(negated)
-    return round(-float(found[-2:][0]), 7), round(-float(found[0]), 7)
+    return -np.linalg.eigvalsh(negated)[::-1].astype(np.float64)
 
 
 def stable_factors(topology: Graph, bits: int, overlap: bool) -> tuple[float, float]:
@@ -200,3 +167,15 @@ def stable_factors(topology: Graph, bits: int, overlap: bool) -> tuple[float, fl
         share = 2 * _MAX_LATE_EIGENVALUE / (_LATE_GAIN * largest + _MAX_LATE_EIGENVALUE)
         return _LATE_GAIN, min(1.0, share)
     return min(1.0, _MAX_LATE_EIGENVALUE / largest), 1.0
+
+
+def distances(graph: Graph, origin: int) -> dict[int, int]:
+    """Return the hops to each node that `origin` can reach."""
+    found, queue = {origin: 0}, [origin]
+    for node in queue:
+        _, sources, _, weights = graph.neighbors(node, 0)
+        for other, weight in zip(sources, weights, strict=True):
+            if weight and other not in found:
+                found[other] = found[node] + 1
+                queue.append(other)
+    return found

@@ -12,7 +12,7 @@ them elsewhere. They never change a key that the user has set, nor a run that ha
 - With SGD, the density rises until the average entry is sent 20 times, or 50 with ``randomk``.
   ``topk`` and ``threshold`` get Nesterov momentum; ``randomk`` and signs get little or none.
 - In an all-reduce, ``scaled-topk`` sets its own density and bits.
-- Gossip mixes with momentum where that is stable.
+- Gossip tracks the gradients where it can, and mixes with momentum where that is stable.
 """
 
 import json
@@ -37,7 +37,7 @@ from paropt_hpc.train.delay import ample_density, stable_gamma, stable_rate
 from paropt_hpc.train.evaluation import batches, spread_rows
 from paropt_hpc.train.stored_run import is_finished
 from paropt_hpc.train.strategies._speculation import SPECULATE
-from paropt_hpc.train.strategies.gossip import GossipConfig
+from paropt_hpc.train.strategies.gossip import GossipConfig, check_overlap
 
 __all__ = ["Defaults", "as_started"]
 
@@ -63,6 +63,8 @@ class Defaults:
         folder = config.run.dir if config.run.resume else None
         self._begun = folder is not None and _has_begun(Path(folder))
         self._earlier = folder is not None and predates_defaults(Path(folder))
+        if not self._begun:
+            check_overlap(config.strategy)
         self._given = config
         self.config = as_started(config) if self._begun else config
         self.chosen: dict[str, Any] = {}
@@ -107,6 +109,7 @@ class Defaults:
         """Choose density, momentum and the like, for a run of so many steps."""
         train, compress = self.config.train, self.config.compress
         if isinstance(self.config.strategy, GossipConfig):
+            self._choose("strategy.plain", not self.config.strategy._can_track())
             self._choose("strategy.mixing_momentum", self.config.strategy._stable_momentum())
         if compress.method == "none" or why_whole(parameters, ranks):
             return self.config

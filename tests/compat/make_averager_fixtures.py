@@ -96,13 +96,16 @@ STORED = {
     "ee2937e": FROM_EE2937E,
     "c2667dd": FROM_C2667DD,
 }
+PLAIN = BY_NODES | {"method": None, "topology": "mesh", "bits": 4, "pairwise_weights": True}
 ALL = {name: options for cases in STORED.values() for name, options in cases.items()}
 
 
-def make(comm: Communicator, name: str, **more: Any) -> Averager:
+def make(comm: Communicator, name: str, *, tracks: bool = False, **more: Any) -> Averager:
+    """Unless it `tracks`, gossip is plain mixing, as its method was in the stored releases."""
     if "nodes" in name:
         comm = Communicator(MPI.COMM_WORLD, node_size=2 if "by-nodes" in name else 1)
-    return Averager(comm, **ALL[name], **more)
+    is_plain = "gossip-method" in name and not tracks
+    return Averager(comm, **ALL[name] | (PLAIN if is_plain else {}), **more)
 
 
 def arrays_of(step: int, rank: int, name: str) -> list[Any]:
@@ -150,6 +153,8 @@ def shapes_of(state: Any) -> Any:
 def has_other_rule(commit: str, name: str) -> bool:
     """Return whether a state continues by another rule than its release had."""
     options = ALL[name]
+    if "gossip-method" in name and (options.get("overlap") or commit == "c2667dd"):
+        return True  # it had a rule for overlap, and a stronger one that it has switched to here
     if "method" in options:
         return commit == "f6d2c27" or (commit == "e37a52d" and options["method"] != "gossip")
     return options.get("bits", 0) >= 2
@@ -189,9 +194,22 @@ def check_results(average: Averager, fresh: Averager, name: str) -> None:
         assert np.linalg.norm(mean - exact) < limit * np.linalg.norm(exact), name
 
 
+def check_tracking(comm: Communicator, state: dict[str, Any], name: str) -> None:
+    """The method of gossip must go on from its old state, to the common optimum."""
+    gossip = make(comm, name, tracks=True)
+    gossip.load_state_dict(state)
+    params = arrays_of(0, comm.rank, name)
+    for _ in range(30):
+        tracked = gossip.gradients([one - comm.rank for one in params], at=params)
+        params = gossip([x - g / 4 for x, g in zip(params, tracked, strict=True)])
+    assert abs(flat(params) - (comm.size - 1) / 2).max() < 0.1, name
+
+
 def check(comm: Communicator, commit: str, name: str) -> None:
     state, digest = pickle.loads(Path(name, f"{comm.rank}.pickle").read_bytes())
     averagers = [make(comm, name)]
+    if "gossip-method" in name:
+        check_tracking(comm, state, name)
     if "method" in ALL[name] or commit == "c2667dd":
         averagers.append(make(comm, name, like=arrays_of(0, comm.rank, name)))
         assert shapes_of(averagers[-1].state_dict()) == shapes_of(state), name

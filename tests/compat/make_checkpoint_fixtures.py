@@ -8,6 +8,7 @@ have ended. With ``check`` or ``check-torch``, the script continues the loops in
 
 import hashlib
 import runpy
+import shutil
 import sys
 import tarfile
 import tempfile
@@ -26,6 +27,8 @@ HERE = Path(__file__).resolve()
 WORLD = MPI.COMM_WORLD
 SAVED, STEPS = 3, 6
 ENTRIES = 4608  # just enough to be compressed
+# What method="gossip" was in the stored releases.
+PLAIN = {"topology": "mesh", "bits": 4, "hierarchical": True, "pairwise_weights": True}
 
 
 def target(rng):
@@ -62,15 +65,18 @@ def flat(value, path=""):
     return {path: np.asarray(value).copy()} if getattr(value, "ndim", 0) else {}
 
 
-def numpy_loop(method, comm, folder):
+def numpy_loop(method, comm, folder, *, tracks=False):
     """Return the first step, the bytes of the result, and a `Record`."""
-    average, rng = Averager(comm, method=method), np.random.default_rng(comm.rank)
+    options = PLAIN if method == "gossip" and not tracks else {"method": method}
+    average, rng = Averager(comm, **options), np.random.default_rng(comm.rank)
     with closing(Checkpointer(folder, average)) as checkpointer:
         w, rng, others = checkpointer.restore((np.zeros(ENTRIES, "f4"), rng, other_leaves(0)))
         record = Record(average, w=w)
         for step in range(first := checkpointer.steps, STEPS):
             change = (target(rng) - w) / 4
-            if method == "gossip":
+            if tracks:
+                w = average(w - average.gradients(-change, at=w))
+            elif method == "gossip":
                 w = average(w + change)
             else:
                 record.note(change, mean := average(change))
@@ -157,7 +163,24 @@ def check_whole(name, loop):
         assert abs(arrived + record.lag).max() < 1e-4 * abs(before).max(), name
 
 
+def check_gossip(loop):
+    """Either rule must go on, and with this loop both keep the mean of an unbroken run."""
+    with Communicator(WORLD, node_size=1) as comm:
+        expected = np.frombuffer(loop(comm, "unbroken")[1], "f4")
+        for tracks in False, True:
+            if WORLD.rank == 0:
+                shutil.copytree("gossip", f"gossip-{tracks}")
+            WORLD.Barrier()
+            first, result, _ = loop(comm, f"gossip-{tracks}", tracks=tracks)
+            assert first == SAVED
+            np.testing.assert_allclose(np.frombuffer(result, "f4"), expected, atol=1e-4)
+
+
 def check(name, loop):
+    if name == "gossip":
+        check_gossip(loop)
+        if Path.cwd().name in ("ee2937e", "c2667dd"):  # these switched to another rule
+            return
     # The methods of these two releases had no delta encoding, and continue by today's rule.
     if name != "gossip" and Path.cwd().name in ("f6d2c27", "e37a52d"):
         check_whole(name, loop)

@@ -84,17 +84,24 @@ def long_arrays():
     return [np.arange(4096, dtype="f4") % 7, np.ones(3, "f4")]
 
 
+def averaged(average, arrays):
+    """Take a step. The gossip of a pickle up to 0.16.0 stays plain mixing."""
+    if getattr(average._method, "tracks", False):
+        average.gradients(arrays, at=arrays)
+    return average(arrays)
+
+
 def averager_at(stage, options):
     """No release up to 0.11.0 can pickle an `Averager` after a call, but one with its state."""
     average = averager(options)
     if stage == "resumed":
-        (earlier := averager(options))(long_arrays())
+        averaged(earlier := averager(options), long_arrays())
         average.load_state_dict(earlier.state_dict())
     return average
 
 
 def call_a_copy(average):
-    results = (copy := deepcopy(average))(long_arrays())
+    results = averaged(copy := deepcopy(average), long_arrays())
     return np.concatenate([*results, [copy.state_dict()["calls"]]])
 
 
@@ -145,7 +152,7 @@ def cases():
         *METHODS.items(),
     ):
         # 0.9.0 cannot pickle every `Averager` after a call, so a copy takes the call.
-        yield name, partial(averager, options), lambda one: deepcopy(one)(np.ones(N))
+        yield name, partial(averager, options), lambda one: averaged(deepcopy(one), np.ones(N))
     for stage in STAGES:
         for name, options in (METHODS | COMPRESSED).items():
             yield f"{stage} averager, {name}", partial(averager_at, stage, options), call_a_copy

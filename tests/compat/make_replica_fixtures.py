@@ -39,7 +39,7 @@ STRATEGIES = {
     "gossip": lambda comm: Gossip(comm, Adam(0.1), topology.one_peer_exponential(4)),
     "gossip-tracking": lambda comm: Gossip(comm, SGD(0.1), RING, tracking=True),
     "gossip-overlap": lambda comm: Gossip(comm, None, RING, overlap=True),
-    "gossip-2-bits": lambda comm: Gossip(comm, SGD(0.1), RING, bits=2),
+    "gossip-2-bits": lambda comm: Gossip(comm, SGD(0.1), RING, bits=2, plain=True),
     "gossip-4-bits-overlap": lambda comm: Gossip(comm, None, RING, bits=4, overlap=True),
     "push-sum": lambda comm: PushSum(comm, None, topology.star(4)),
     "choco": lambda comm: ChocoGossip(comm, None, RING, TopK(0.25)),
@@ -52,8 +52,10 @@ STRATEGIES = {
     "2-bits": lambda comm: AllReduce(comm, SGD(0.1), exchange=FewBits(comm, 2)),
 }
 FROM_4CA5463 = {
-    "momentum": lambda comm: Gossip(comm, SGD(0.1), RING, mixing_momentum=0.6),
-    "momentum-4-bits": lambda comm: Gossip(comm, SGD(0.1), RING, bits=4, mixing_momentum=0.6),
+    "momentum": lambda comm: Gossip(comm, SGD(0.1), RING, mixing_momentum=0.6, plain=True),
+    "momentum-4-bits": lambda comm: Gossip(
+        comm, SGD(0.1), RING, bits=4, mixing_momentum=0.6, plain=True
+    ),
     "momentum-overlap": lambda comm: Gossip(comm, None, RING, overlap=True, mixing_momentum=0.6),
     "momentum-4-bits-overlap": lambda comm: Gossip(
         comm, None, RING, bits=4, overlap=True, mixing_momentum=0.6
@@ -132,7 +134,19 @@ def deviation(comm, name, *, with_state):
     return comm.gather_scalars(np.abs(end - then["end"]).max()).max()
 
 
+def check_tracking(comm):
+    """Gossip that tracks the gradients goes on from a state of plain mixing."""
+    then = pickle.loads(Path("gossip-2-bits", f"{comm.rank}.pickle").read_bytes())
+    params = then["params"]
+    replica = Replica(Gossip(comm, SGD(0.1), RING, bits=2), params)
+    replica.load_state_dict(then["state"])
+    for _ in range(100):
+        replica.step([one - comm.rank for one in params])
+    assert all(np.abs(one - (comm.size - 1) / 2).max() < 0.02 for one in params)
+
+
 def check(comm, commit):
+    check_tracking(comm)
     for name in STRATEGIES | ({} if commit == "c152d2b" else FROM_4CA5463):
         # That release took sums in another order, and servers take them as gradients arrive.
         limit = 1e-5 if commit == "c152d2b" or "server" in name else 0

@@ -79,7 +79,7 @@ def test_a_sweep_keeps_its_generation_without_its_oldest_run(is_old, momentum):
 @pytest.mark.parametrize(
     ("name", "key", "old", "new"),
     [
-        ("gossip", "mixing_momentum", 0, 0.9),
+        ("gossip", "mixing_momentum", 0, 0.7),
         ("parameter-server", "staleness_policy", "drop", "speculate"),
     ],
 )

@@ -5,6 +5,7 @@ import zlib
 import ml_dtypes
 import numpy as np
 import pytest
+import tracking_cases
 
 from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels import cuda, few_bits, message, quantize, reference
@@ -109,3 +110,12 @@ def test_a_fault_in_one_of_several_messages_is_named(at, fault):
     headers = list(map(reference.read_header, messages))
     with pytest.raises(MessageError, match=fault):
         cuda.add_messages(list(map(as_device, messages)), headers, dense, 1.0)
+
+
+@pytest.mark.parametrize("dtype", FLOATS)
+@pytest.mark.parametrize("bits", [0, 2, 3, 4, 8])
+@pytest.mark.parametrize("n", [5, 256, 1301])
+def test_tracked_gossip_has_the_bits_of_the_host(dtype, bits, n):
+    found = [as_host(one) for one in tracking_cases.results(n, bits, dtype, as_device)]
+    for own, expected in zip(found, tracking_cases.results(n, bits, dtype), strict=True):
+        np.testing.assert_array_equal(own, expected)

@@ -95,6 +95,7 @@ class Loop:
         self.calls = calls
         self.average = Averager(comm, **case.options)
         self.gossips = gossips(case.options)
+        self.tracks = case.options.get("method") == "gossip"
         self.stage = stage
         self.params = {
             name: np.zeros(one.shape, case.dtype, one.order) for name, one in MODEL.items()
@@ -139,17 +140,31 @@ class Loop:
         return result
 
     def step(self, gradients=None, samples=None, kind="step"):
-        """Skip a gradient that is not finite. Gossip does so on each rank, and has no weights."""
+        """Skip a gradient that is not finite. Gossip has no weights."""
         gradients = gradients or self.gradients()
-        if not self.gossips:
+        if self.tracks:
+            del gradients["loss"]
+            at = self.in_use(self.params)
+            alone = self.after_own_step(gradients)
+            gradients = self.average.gradients(gradients, at=at)
+        elif not self.gossips:
             gradients = self.call(kind, gradients, samples)
-        if kind == "step" or is_finite(gradients):
+        if (kind == "step" and not self.tracks) or is_finite(gradients):
             for name, form in MODEL.items():
                 if gradients[name] is not None:
                     self.params[name] -= RATE / form.unit * gradients[name]
         if self.gossips:
             self.mix("step")
+        if self.tracks:
+            self.calls[-1] = self.calls[-1]._replace(given=alone)
         self.steps += 1
+
+    def after_own_step(self, gradients):
+        """Return what tracked gossip keeps the mean of, until a restart or a bad step comes."""
+        if self.stage not in ("start", "samples"):
+            return {}
+        used = (name for name, one in gradients.items() if one is not None)
+        return excerpt({x: self.params[x] - RATE / MODEL[x].unit * gradients[x] for x in used})
 
     def mix(self, kind):
         mixed = self.call(kind, self.in_use(self.params))
@@ -184,8 +199,10 @@ def with_late_array(loop):
 
 
 def with_finish(loop):
-    """Gossip then also gets the equal parameters, which must stay at rest."""
-    if loop.gossips:
+    """Plain mixing then also gets the equal parameters, which must stay at rest."""
+    if loop.tracks:
+        loop.mix("finish")
+    elif loop.gossips:
         loop.mix("finish")
         loop.mix("at rest")
     else:

@@ -77,14 +77,15 @@ def test_every_call_gets_new_values(is_correlated):
 @pytest.mark.parametrize("name", METHODS)
 @pytest.mark.parametrize("factor", [1, 0, np.nan])
 def test_a_wrong_result_is_not_timed(monkeypatch, name, factor):
-    real = Averager.__call__
+    call = "gradients" if name == "method_gossip" else "__call__"
+    real = getattr(Averager, call)
 
-    def spoil(average, x, out):
-        real(average, x.copy(), out=np.empty_like(x))
+    def spoil(average, x, out, **at):
+        real(average, x.copy(), out=np.empty_like(x), **at)
         x *= factor
 
     monkeypatch.setattr(methods, "_MAX_STEPS", 2)
-    monkeypatch.setattr(Averager, "__call__", spoil)
+    monkeypatch.setattr(Averager, call, spoil)
     with pytest.raises(ParoptError, match="the result is wrong"):
         bench([name])
 

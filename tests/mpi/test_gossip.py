@@ -7,7 +7,17 @@ from mpi4py import MPI
 from paropt_hpc.comm import Communicator, PushTopology, topology
 from paropt_hpc.compress import TopK
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.train import SGD, AllReduce, ChocoGossip, Config, Gossip, PushSum, train
+from paropt_hpc.train import (
+    SGD,
+    Adam,
+    AllReduce,
+    ChocoGossip,
+    Config,
+    Gossip,
+    LocalSGD,
+    PushSum,
+    train,
+)
 from paropt_hpc.train.build import build_strategy
 
 pytestmark = pytest.mark.mpi
@@ -80,7 +90,7 @@ def test_gossip_follows_its_formula(comm, order):
                 return mixing[step] @ (x - change)
             return mixing[step] @ x - change
 
-        params = run(Gossip(comm, SGD(LR), graph, order), comm)
+        params = run(Gossip(comm, SGD(LR), graph, order, plain=True), comm)
         assert close(params, simulated(comm.size, one_step)[comm.rank]), graph
 
 
@@ -151,7 +161,7 @@ def test_few_parameters_are_mixed_uncompressed(comm, monkeypatch):
     monkeypatch.setitem(globals(), "N", 30)
     graph = topology.ring(comm.size)
     choco = ChocoGossip(comm, SGD(LR), graph, TopK(0.1))
-    assert np.array_equal(run(choco, comm), run(Gossip(comm, SGD(LR), graph), comm))
+    assert np.array_equal(run(choco, comm), run(Gossip(comm, SGD(LR), graph, plain=True), comm))
     assert choco.sent_whole
 
 
@@ -170,14 +180,14 @@ def test_compressed_gossip_resumes_from_the_state_of_one_rank(comm):
 
 def test_gossip_on_a_complete_graph_is_all_reduce(comm):
     graph = topology.complete(comm.size)
-    params = run(Gossip(comm, SGD(LR), graph), comm)
+    params = run(Gossip(comm, SGD(LR), graph, plain=True), comm)
     # All-reduce, too, applies the mean of gradients at equal parameters.
     assert np.allclose(params, run(AllReduce(comm, SGD(LR)), comm), rtol=1e-10)
 
 
 def test_the_consensus_distance_falls_at_the_rate_of_the_spectral_gap(comm):
     for graph in graphs(comm.size):
-        strategy = Gossip(comm, SGD(0.1), graph)
+        strategy = Gossip(comm, SGD(0.1), graph, plain=True)
         strategy.start(np.zeros(N))
         params = start_of(comm.rank)
         before = strategy.metrics(params)["consensus_distance"]
@@ -203,12 +213,14 @@ def test_tracking_finds_the_common_optimum_and_plain_gossip_does_not(comm):
 
     graph = topology.star(comm.size)
     assert distance(Gossip(comm, SGD(0.2), graph, tracking=True)) < 1e-6
+    assert distance(Gossip(comm, SGD(0.2), graph)) < 1e-6
     if comm.size > 2:
-        assert distance(Gossip(comm, SGD(0.2), graph)) > 1e-2
+        assert distance(Gossip(comm, SGD(0.2), graph, plain=True)) > 1e-2
 
 
 VARIANTS = {
-    "plain": lambda comm: Gossip(comm, SGD(LR, 0.9), topology.ring(comm.size)),
+    "default": lambda comm: Gossip(comm, SGD(LR), topology.ring(comm.size), bits=4),
+    "plain": lambda comm: Gossip(comm, SGD(LR, 0.9), topology.ring(comm.size), plain=True),
     "combine first": lambda comm: Gossip(
         comm, SGD(LR), topology.one_peer_exponential(comm.size), "combine-then-adapt"
     ),
@@ -260,6 +272,47 @@ def test_resumes_exactly_from_a_saved_state(comm, name):
         whole.step(params, gradient_of(comm.rank, params, step))
         resumed.step(copy, gradient_of(comm.rank, copy, step))
     assert np.array_equal(params, copy)
+
+
+def test_gossip_is_plain_only_where_it_cannot_track(comm):
+    ring = topology.ring(comm.size)
+    assert not Gossip(comm, SGD(LR), ring).plain
+    for optimizer, options in (None, {}), (SGD(LR), {"order": "combine-then-adapt"}):
+        assert Gossip(comm, optimizer, ring, **options).plain
+        with pytest.raises(ConfigError, match="leave out plain=False"):
+            Gossip(comm, optimizer, ring, **options, plain=False)
+
+
+@pytest.mark.mpi(min_size=2)
+def test_only_plain_gossip_takes_another_topology(comm):
+    params = run(strategy := VARIANTS["default"](comm), comm, 1)
+    strategy.topology = topology.star(comm.size)
+    with pytest.raises(ConfigError, match="pass plain=True"):
+        strategy.step(params, np.zeros(N))
+
+
+def test_overlap_with_tracking_is_refused(comm, folder):
+    sections = {"strategy": {"name": "gossip", "overlap": True, "tracking": True}}
+    with pytest.raises(ConfigError, match=r"strategy\.tracking .* overlap"):
+        train(Config.model_validate(sections | {"run": {"dir": str(folder / "run")}}), comm)
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("kind", ["gossip", "local"])
+def test_adam_finds_the_common_optimum_of_unequally_curved_losses(comm, kind):
+    curvatures, optima = 1 + 3 * np.arange(comm.size), np.arange(comm.size)
+    adam, params = Adam(0.02), np.zeros(N)
+    if kind == "local":
+        strategy = LocalSGD(comm, adam, period=4)
+    else:
+        strategy = Gossip(comm, adam, topology.ring(comm.size), bits=4)
+    strategy.start(params)
+    rng = np.random.default_rng(comm.rank)
+    for _ in range(400):
+        gradient = curvatures[comm.rank] * (params - optima[comm.rank])
+        strategy.step(params, gradient + rng.normal(size=N))
+    strategy.finish(params)
+    assert params.mean() == pytest.approx(np.average(optima, weights=curvatures), abs=0.03)
 
 
 def test_errors(comm):

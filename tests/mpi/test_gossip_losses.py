@@ -13,12 +13,12 @@ from paropt_hpc.train.loop import Trainer
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.medium]
 
 
-def trainer_of(comm, *, overlap=True, run=None, **hooks):
+def trainer_of(comm, *, overlap=True, plain=False, run=None, **hooks):
     """One epoch of 30 steps."""
     sections = {
         "train": {"epochs": 1, "batch": 48, "lr": 0.05},
         "model": {"hidden": [64]},
-        "strategy": {"name": "gossip", "bits": 4, "overlap": overlap},
+        "strategy": {"name": "gossip", "bits": 4, "overlap": overlap, "plain": plain},
         "run": run or {},
     }
     return Trainer(Config.model_validate(sections), comm, **hooks)
@@ -59,8 +59,9 @@ def test_a_signal_stops_all_ranks_in_one_step_and_loses_nothing(comm, folder, se
 
 
 @pytest.mark.parametrize("overlap", [False, True])
-def test_all_ranks_report_a_nan_before_its_neighbors_give_up(comm, overlap):
-    trainer = trainer_of(comm, overlap=overlap)
+@pytest.mark.parametrize("plain", [False, True])
+def test_all_ranks_report_a_nan_before_its_neighbors_give_up(comm, overlap, plain):
+    trainer = trainer_of(comm, overlap=overlap, plain=plain)
     real = trainer.strategy.step
 
     def step(params, gradient, samples):
@@ -69,6 +70,7 @@ def test_all_ranks_report_a_nan_before_its_neighbors_give_up(comm, overlap):
         real(params, gradient, samples)
 
     trainer.strategy.step = step
-    with pytest.raises(DivergenceError, match="the loss is nan on rank 1 at step 9 "):
+    where = "rank 1 at step 9 " if plain else ""  # tracking passes it on to all ranks
+    with pytest.raises(DivergenceError, match=f"the loss is nan on {where}"):
         trainer.run()
     assert trainer.meter.steps + 1 == 24

@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from whole_step import step_of
 
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator, topology
@@ -62,5 +63,5 @@ def test_bits_of_an_averager(world, n, method):
     with Communicator(world, node_size=1) as comm:
         found, expected = (Averager(comm, method=method, bits=bits) for bits in (n(4), 4))
         for _ in range(3):
-            np.testing.assert_array_equal(found(values), expected(values))
+            np.testing.assert_array_equal(step_of(found, values), step_of(expected, values))
         np.testing.assert_equal(found.state_dict(), expected.state_dict())

@@ -32,6 +32,7 @@ def test_the_seconds_of_a_training_leave_out_only_the_evaluation(demo, monkeypat
     def averager(comm, method):
         average = clock.slowed(lambda *_, out: None, {None: 0.8, "gossip": 0.05}[method])
         average.finish = clock.slowed(lambda *_, out: None, 0.5)
+        average.gradients = lambda *_, at, out: None
         average.comm = SerialCommunicator()
         return average
 

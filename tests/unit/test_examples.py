@@ -44,27 +44,6 @@ def test_the_inversion_has_the_exact_misfit_for_about_a_third_of_the_bytes():
     assert rounded < 0.4 * exact
 
 
-def gradient_tracking(ranks, *arguments):
-    launcher = [os.environ.get("PAROPT_MPIEXEC", "mpiexec"), "-n", str(ranks), sys.executable]
-    command = [*launcher, "-m", "mpi4py", EXAMPLES / "gradient_tracking.py", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
-
-
-@pytest.mark.medium
-def test_gradient_tracking_learns_without_a_warning():
-    done = gradient_tracking(2)
-    assert "paropt:" not in done.stderr
-    assert float(done.stdout.partition("%")[0]) > 95
-
-
-@pytest.mark.slow
-def test_gradient_tracking_resumes(tmp_path):
-    gradient_tracking(3, "--overlap", "--checkpoint", tmp_path, "--steps=63")
-    resumed = gradient_tracking(3, "--overlap", "--checkpoint", tmp_path)
-    assert "at step 63" in resumed.stderr
-    assert resumed.stdout == gradient_tracking(3, "--overlap").stdout
-
-
 @pytest.mark.medium
 def test_a_custom_model_trains(tmp_path, monkeypatch):
     monkeypatch.chdir(EXAMPLES)
@@ -109,7 +88,7 @@ def test_the_demo_runs_on_a_fast_link(tmp_path, monkeypatch):
     for run, method in zip(others, ("quantized", "topk", "gossip"), strict=True):
         assert f'method="{method}"' in done.stdout
         assert f"{run['bytes'] / 1e6:.1f} MB" in done.stdout
-        assert 0 < 6 * run["bytes"] < dense["bytes"]
+        assert 0 < (3 if method == "gossip" else 6) * run["bytes"] < dense["bytes"]
         assert run["loss"] < dense["loss"]
         assert run["steps"] <= 1.15 * dense["steps"]
         assert min(dense["accuracy"], run["accuracy"]) > 0.95

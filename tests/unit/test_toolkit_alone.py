@@ -33,12 +33,16 @@ assert [*index_codec.decode(index_codec.encode(indices, 100, rice), 100, 2, rice
 assert isinstance(comm, Intracomm) and (comm.allreduce(own) == 4).all()
 
 nodes = Communicator(comm, node_size=1)  # within a node, no method compresses
-for method, share in (None, 1), ("quantized", 1 / 8), ("topk", 1 / 8), ("gossip", 1 / 8):
+for method, share in (None, 1), ("quantized", 1 / 8), ("topk", 1 / 8):
     average = Averager(nodes, method=method)
     for _ in range(2):  # the first call sends more
         before = nodes.traffic.bytes_sent
         assert abs(average(own).mean() - 2) < 0.9, method
     assert abs((nodes.traffic.bytes_sent - before) / own.nbytes - share) < 0.01, method
+average, w = Averager(nodes, method="gossip"), np.zeros_like(own)
+for _ in range(20):
+    w = average(w - average.gradients(w - own, at=w) / 2)
+assert abs(w - 2).max() < 0.1
 for expected in 0, own:  # a start, and a resume
     checkpointer = Checkpointer("saved", average)
     assert (checkpointer.restore(np.zeros_like(own)) == expected).all()

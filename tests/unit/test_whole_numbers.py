@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from pydantic import BaseModel, ValidationError
+from whole_step import step_of
 
 from paropt_hpc import Averager, train
 from paropt_hpc._whole_numbers import as_int, takes_ints, whole_numbers
@@ -68,7 +69,7 @@ def values_of(n):
 
 def averaged(**options):
     average = Averager(SerialCommunicator(), **options)
-    return average(X), average.state_dict()
+    return step_of(average, X), average.state_dict()
 
 
 def neighbors(graph):

@@ -392,17 +392,19 @@ def test_a_count_travels_beside_traced_arrays():
     assert count == 5 + (comm.size - 1) / 2
 
 
-def test_gossip_measures_and_switches_inside_jit():
-    draws = np.random.default_rng(RANK).standard_normal((10, 5000), "f4")
-    updates = draws[1:] - draws[:-1] / 3  # which look like overshoot
+@pytest.mark.parametrize("spread", [0, 5])
+def test_gossip_tracks_and_falls_back_inside_jit(spread):
+    rng = np.random.default_rng(RANK)
+    optima = rng.standard_normal((10, 5000), "f4") + spread * (2 * RANK + 1 - SIZE)
 
-    def walk(gossip):
-        x = np.zeros(5000, "f4")
-        for update in updates:
-            x = np.asarray(gossip(x + update))
-        return x.tobytes()
+    def walk(compiled):
+        gossip, x = Averager(comm, method="gossip"), jnp.zeros(5000)
+        step = compiled(lambda x, best: gossip(x - gossip.gradients(x - best, at=x) / 4))
+        for optimum in optima:
+            x = step(x, optimum)
+        return np.asarray(x).tobytes(), "fell back" in gossip.report().reason
 
     with Communicator(WORLD, node_size=1) as comm:
-        compiled = walk(jax.jit(Averager(comm, method="gossip").__call__))
-        assert compiled == walk(Averager(comm, method="gossip"))
-        assert compiled != walk(Averager(comm, method="gossip", mixing_momentum=0.9))
+        found = walk(jax.jit)
+        assert found == walk(lambda step: step)
+    assert found[1] == bool(spread)

@@ -170,7 +170,8 @@ def _measured(
 def _graph(engine: Engine, steps: int) -> diagnosis.Graph | None:
     """Return who has waited for whom in the last steps; None if all have for all."""
     method: Any = engine.method
-    if not method.gossips:
+    tracked = method.gossip if method.tracks else None
+    if not method.gossips or (tracked and tracked.fallback.step):
         return None
     topology, ranks = method.given.topology, range(engine.comm.size)
     nodes = [[rank] for rank in ranks] if topology.size == len(ranks) else nodes_of(engine.comm)
@@ -179,7 +180,8 @@ def _graph(engine: Engine, steps: int) -> diagnosis.Graph | None:
         [list(topology.neighbors(node, max(0, step)).sources) for node in range(len(nodes))]
         for step in range(first, first + min(steps, topology.period))
     ]
-    return diagnosis.Graph(sources, nodes, bool(method.given.overlap))
+    overlaps = method.given.overlap and not (tracked and tracked.end_of_overlap.step)
+    return diagnosis.Graph(sources, nodes, bool(overlaps))
 
 
 def _busiest(comm: Communicator, link_bytes: Any) -> Any:

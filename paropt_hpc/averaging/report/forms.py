@@ -4,10 +4,12 @@ from typing import Any
 
 from paropt_hpc.averaging.arrays import short_arrays
 from paropt_hpc.averaging.by_exchange import ByExchange
+from paropt_hpc.averaging.by_tracking import ByTracking
 from paropt_hpc.averaging.engine import Engine
 from paropt_hpc.averaging.methods import METHODS
 from paropt_hpc.compress import why_whole
 from paropt_hpc.exchange._mean import Sending
+from paropt_hpc.gossip.tracked.steps import TrackedGossip
 
 
 def sending_of(engine: Engine) -> Sending:
@@ -17,11 +19,23 @@ def sending_of(engine: Engine) -> Sending:
     given = engine.method.given
     if given.hierarchical and engine.comm.shape.nodes == 1:
         return Sending("dense", "a single node gets the exact mean")
+    if isinstance(engine.method, ByTracking) and engine.method.gossip:
+        return _of_tracking(engine.method, engine.method.gossip)
     if not given.bits:
         return Sending("dense", "this gossip has no bits")
     if reason := why_whole(engine.packing.size, engine.comm.size):
         return Sending("dense", reason)
     return Sending("changes", f"this gossip has {given.bits:g} bits")
+
+
+def _of_tracking(method: ByTracking, gossip: TrackedGossip) -> Sending:
+    if gossip.fallback.step:
+        form = "dense" if method.why_exact else "quantized"
+        return Sending(form, f"gossip fell back to all-reduce {gossip.fallback}")
+    reason = method.why_exact or f"this gossip has {method.given.bits:g} bits"
+    if gossip.end_of_overlap.step:
+        reason += f"; the overlap ended {gossip.end_of_overlap}"
+    return Sending("dense" if method.why_exact else "changes", reason)
 
 
 def share_of(engine: Engine, options: dict[str, Any]) -> float:

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 from streams import STREAMS, deviations, stream
+from whole_step import PLAIN
 
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator
@@ -44,7 +45,7 @@ def nodes(world):
 
 def results(world, nodes, method, name):
     given = stream(name, STEPS, world.rank)
-    average = Averager(nodes, method=method)
+    average = Averager(nodes, **(PLAIN if method == "gossip" else {"method": method}))
     return np.array([average(one).copy() for one in given]), world.allreduce(given) / world.size
 
 

@@ -37,6 +37,8 @@ def warnings(caplog):
 def test_a_call_as_a_statement_warns_once(comm, caplog, kind, method):
     average = Averager(comm, method=method)
     for _ in range(CALLS):
+        if method == "gossip":
+            _ = average.gradients(ARRAYS[kind], at=ARRAYS[kind])
         average(ARRAYS[kind])
     assert warnings(caplog) == 1
 

@@ -5,6 +5,7 @@ import pickle
 import ml_dtypes
 import numpy as np
 import pytest
+from whole_step import step_of
 
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator, SerialCommunicator
@@ -189,7 +190,7 @@ def test_refuses_samples(comm):
     with pytest.raises(ConfigError, match="samples=2 and topology"):
         Averager(comm, topology="ring")(np.ones(3), samples=2)
     with pytest.raises(ConfigError, match="samples=2 and method='gossip'"):
-        Averager(comm, method="gossip")(np.ones(3), samples=2)
+        step_of(Averager(comm, method="gossip"), np.ones(3), samples=2)
 
 
 @pytest.mark.medium

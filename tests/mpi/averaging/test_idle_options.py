@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 from mpi4py import MPI
+from whole_step import step_of
 
 from paropt_hpc import Averager, Replica
 from paropt_hpc.averaging import idle_options
@@ -57,7 +58,7 @@ def said(caplog, monkeypatch):
 )
 def test_an_averager_on_one_machine(said, options, n, expected):
     for more in range(2):
-        Averager(WORLD, **options)(np.ones(n + more))
+        step_of(Averager(WORLD, **options), np.ones(n + more))
     said(expected)
 
 
@@ -84,7 +85,7 @@ def test_no_later_array_helps_on_one_node(said):
 
 
 def test_one_rank_says_nothing(said):
-    Averager(MPI.COMM_SELF, method="gossip", topology="ring", bits=8)(np.ones(SHORT))
+    step_of(Averager(MPI.COMM_SELF, method="gossip", topology="ring", bits=8), np.ones(SHORT))
     Replica(AllReduce(MPI.COMM_SELF, None, TopK(0.1)), [np.ones(SHORT)])
     said([])
 

@@ -16,6 +16,7 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 from placed_ranks import placed
+from whole_step import step_of
 
 from paropt_hpc import Averager
 
@@ -59,6 +60,7 @@ class Fit:
 
     def __init__(self, comm, options, steps, seed=99, unit=1.0):
         self.options, self.gossips = options, "topology" in options or "gossip" in options.values()
+        self.tracks = "gossip" in options.values()
         self.average, self.steps = Averager(comm, **options), steps
         self.optimum = np.random.default_rng(seed).standard_normal(SHAPE, np.float32)
         self.x, self.units = 0 * self.optimum, np.float32([1, unit])[:, None, None]
@@ -68,7 +70,9 @@ class Fit:
 
     def update(self, step, gradient, limit=None):
         """Skip a gradient that is not finite, and clip to `limit`. Gossip does so on each rank."""
-        if not self.gossips:
+        if self.tracks:
+            gradient = np.array(self.average.gradients(list(gradient), at=list(self.x)))
+        elif not self.gossips:
             gradient = np.array(self.average(list(gradient)))
         if limit:
             self.average.note_clipping(factor := min(1, limit / np.linalg.norm(gradient)))
@@ -98,9 +102,9 @@ def skipped_step(new):
 
 
 def outlier(new):
-    """Gossip gets one so large that its rounding counts, and a higher rate to recover."""
+    """Plain mixing gets one so large that its rounding counts, and a higher rate to recover."""
     fit = new().run(0, EVENT)
-    size, haste = (1e8, 20) if fit.gossips else (1000, 1)
+    size, haste = (1e8, 20) if fit.gossips and not fit.tracks else (1000, 1)
     fit.run(EVENT, EVENT + 1, size if WORLD.rank == 1 else 1).run(EVENT + 1, EVENT + 70, haste)
     return fit.run(EVENT + 70).errors()
 
@@ -149,7 +153,8 @@ def fork(new):
         stack.enter_context(mock.patch.dict(os.environ, PAROPT_FORCE_THREADS="1"))  # on any cores
         stack.callback(openmp.omp_set_num_threads, openmp.omp_get_max_threads())
         openmp.omp_set_num_threads(2)
-        Averager(stack.enter_context(unequal_nodes()), **fit.options)(np.tile(noise(0), 60))
+        average = Averager(stack.enter_context(unequal_nodes()), **fit.options)
+        step_of(average, np.tile(noise(0), 60))
         worker.start()
         stack.callback(worker.kill)
         worker.join(20)

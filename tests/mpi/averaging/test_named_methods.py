@@ -3,8 +3,10 @@
 import numpy as np
 import pytest
 from mpi4py import MPI
+from whole_step import step_of
 
 from paropt_hpc import Averager
+from paropt_hpc.averaging.by_tracking import TRACKED
 from paropt_hpc.averaging.state import options_of
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
@@ -13,7 +15,7 @@ from paropt_hpc.exchange.quantized_topk import sender as _bounded
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3)]
 
 WORLD, SIZES = MPI.COMM_WORLD, (5000, 40, 0, 1, 3003)
-MESH = {"topology": "mesh", "bits": 4, "hierarchical": True, "pairwise_weights": True}
+MESH = {"topology": "mesh", "bits": 4, "hierarchical": True, "mixing_momentum": 0.7}
 
 
 @pytest.fixture(scope="module")
@@ -32,29 +34,23 @@ def assert_same(found, expected):
 
 
 @pytest.mark.parametrize(
-    ("given", "dropped"),
-    [
-        ({}, []),
-        ({"topology": "ring", "bits": 8, "overlap": True, "mixing_momentum": 0.8}, []),
-        ({"exact": True}, []),
-        ({"pairwise_weights": False}, []),
-        ({"hierarchical": False}, ["pairwise_weights"]),
-        ({"topology": "exponential"}, ["pairwise_weights"]),
-        ({"topology": "one-peer-exponential"}, ["pairwise_weights", "bits"]),
-    ],
+    "given",
+    [{}, {"topology": "ring", "bits": 8, "overlap": True}, {"hierarchical": False}],
 )
-def test_given_arguments_override_and_drop_the_settings_of_gossip(comm, given, dropped):
-    settings = {name: one for name, one in MESH.items() if name not in dropped} | given
+def test_given_arguments_override_the_settings_of_gossip(comm, given):
+    settings = MESH | given
     named, spelled = Averager(comm, method="gossip", **given), Averager(comm, **settings)
-    assert options_of(named.state_dict()) == options_of(spelled.state_dict())
+    assert options_of(named.state_dict()) == options_of(spelled.state_dict()) + TRACKED
     assert named.report().options == {"method": "gossip"} | given
-    assert_same(*([one([np.hstack(arrays(s))]) for s in range(2)][-1] for one in (named, spelled)))
 
 
 def test_a_matrix_of_ranks_gossips_by_ranks(comm):
     matrix = np.full((comm.size, comm.size), 1 / comm.size)
     gossip = Averager(comm, method="gossip", topology=matrix, mixing_momentum=0)
-    assert gossip(np.full(3, 2.0 * comm.rank)) == pytest.approx([comm.size - 1] * 3, abs=0.1)
+    x = np.zeros(3)
+    for _ in range(30):
+        x = gossip(x - gossip.gradients(x - 2.0 * comm.rank, at=x) / 4)
+    assert x == pytest.approx([comm.size - 1] * 3, abs=0.1)
 
 
 @pytest.mark.parametrize(
@@ -67,7 +63,7 @@ def test_a_matrix_of_ranks_gossips_by_ranks(comm):
         ({"method": "quantized", "density": 0.1}, "takes no density; .* method='topk'"),
         ({"method": "quantized", "exact": True}, "takes no exact"),
         ({"method": "gossip", "warmup_steps": 0}, "takes no warmup_steps"),
-        ({"method": "gossip", "topology": "exponential", "exact": True}, "exact needs fixed"),
+        ({"topology": "exponential", "exact": True}, "exact needs fixed"),
         ({"method": "quantized" if WORLD.rank else "topk"}, "same options"),
     ],
 )
@@ -78,7 +74,7 @@ def test_bad_arguments_are_refused(comm, options, text):
 
 @pytest.mark.parametrize("method", ["topk", "quantized", "gossip"])
 def test_a_single_node_gets_the_exact_mean(method):
-    assert_same(Averager(WORLD, method=method)(arrays(0)), Averager(WORLD)(arrays(0)))
+    assert_same(step_of(Averager(WORLD, method=method), arrays(0)), Averager(WORLD)(arrays(0)))
 
 
 @pytest.mark.parametrize(

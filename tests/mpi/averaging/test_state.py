@@ -5,6 +5,7 @@ from contextlib import closing
 import numpy as np
 import pytest
 from mpi4py import MPI
+from whole_step import step_of
 
 from paropt_hpc import Averager, Checkpointer
 from paropt_hpc.averaging import state as states
@@ -36,7 +37,7 @@ def test_levels_stay_with_their_rank(comm, method, tmp_path):
     folder = WORLD.bcast(tmp_path)
     levels = [comm.rank, 1 / 3]
     first = Averager(comm, method=method)
-    first(GRADIENT)
+    step_of(first, GRADIENT)
     own = first._method.state_dict() | {LEVELS: levels}
     first._method.state_dict = lambda: own
     assert LEVELS not in first.state_dict()["state"]

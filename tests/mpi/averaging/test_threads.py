@@ -35,7 +35,7 @@ STEPS = {
     "delta": {"method": "quantized"},
     "rtol": {"rtol": 1e-4},
     "topk": {"method": "topk"},
-    "gossip": {"method": "gossip"},
+    "gossip": {"topology": "mesh", "bits": 4, "hierarchical": True},
 }
 
 
@@ -149,6 +149,25 @@ def test_long_steps_have_the_same_bits_on_unequal_threads(name):
 @pytest.mark.parametrize("name", STEPS)
 def test_so_have_those_of_unequal_nodes(name):
     assert outcome(name, THREADS, node_size=2)[0] == outcome(name, 1, node_size=2)[0]
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_so_has_gradient_tracking(overlap):
+    def ending(threads):
+        with threads_on_short_loops(threads, GRAIN), Communicator(WORLD, node_size=1) as comm:
+            gossip, given = Averager(comm, method="gossip", overlap=overlap), noise(LONG + 7)
+            w = np.zeros(LONG, "f4")
+            for step in range(7):
+                gradient = given[step : step + LONG] + w
+                loops = loops_of(gossip.gradients, gradient, at=w, out=gradient)
+                w -= gradient / 8
+                loops += loops_of(gossip, w, out=w)
+            return w.tobytes(), loops
+
+    threads = (2, 1, THREADS)[WORLD.rank % 3]
+    (expected, _), (found, loops) = ending(1), ending(threads)
+    assert found == expected
+    assert threads == 1 or (loops.count(threads) >= 3 and len(loops) < 30)
 
 
 def test_gossip_copies_to_another_array_with_its_threads():

@@ -70,6 +70,7 @@ IN_THE_GATE = (
 FIRST_STEPS = {
     "quantized on 1+1+1": 100,
     "quantized on 2+1+1+1+1": 60,
+    "gossip on 2+1+1+1+1": 40,
     "topk on 1+1+1": 100,
     "topk on 2+1+1+1+1": 40,
     "topk on 1+2+3": 28,
@@ -172,7 +173,7 @@ def check_delivery(steps):
 
 
 def check_gossip(steps, options):
-    """Every call conserves the mean. `finish` returns it, and equal parameters stay as they are."""
+    """Every step conserves the mean. `finish` returns it, and equal parameters stay as they are."""
     # Exact diffusion goes on to subtract what it expects each rank's own gradient to add.
     agreeing = ("finish",) if options.get("exact") else ("finish", "at rest")
     for calls in steps:

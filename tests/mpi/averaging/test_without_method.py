@@ -59,12 +59,11 @@ def test_a_small_array_learns_and_a_loss_is_exact(comm, options, caplog):
         ("quantized", {"bits": 4}),
         ("quantized", {"bits": 2}),
         ("topk", MEANS[-1]),
-        ("gossip", {"topology": "ring", "bits": 4, "mixing_momentum": 0.5}),
     ],
     ids=str,
 )
 def test_they_give_the_results_of_the_method_with_these_options(comm, method, options):
-    options = options | {"hierarchical": True, "pairwise_weights": method == "gossip"}
+    options = options | {"hierarchical": True}
     bare, named = Averager(comm, **options), Averager(comm, method=method, **options)
     for step in range(4):
         np.testing.assert_equal(bare(gradients(step)), named(gradients(step)))

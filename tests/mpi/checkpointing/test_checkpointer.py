@@ -42,6 +42,8 @@ def train(comm, folder, options, steps=45, signal_at=None, minutes=5):
         w, rng = checkpointer.restore((np.zeros(SHAPES[0], "f4"), rng))
         for step in range(first := checkpointer.steps, steps):
             gradient = w - rng.random(w.shape, "f4")
+            if options == GOSSIP:
+                gradient = average.gradients(gradient, at=w)
             w = average(w - 0.1 * gradient) if gossips else w - 0.1 * average(gradient)
             if step == signal_at and comm.rank == 1:
                 signal.raise_signal(signal.SIGTERM)

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from checkpoint_states import first_ranks, sizes
+from whole_step import step_of
 
 from paropt_hpc import Averager, Checkpointer
 from paropt_hpc.checkpointing import checkpointer as module
@@ -31,7 +32,7 @@ def job(world, size, folder, start, end=None, redistribute=None, **options):
             with closing(Checkpointer(folder, average := Averager(comm, **options))) as own:
                 found = own.restore(start(comm.rank), redistribute=redistribute)
                 if end:
-                    average(np.ones(7))
+                    step_of(average, np.ones(7))
                     own.step(end(comm.rank))
                     own.save()
     return world.allgather(found)[:size]

@@ -8,6 +8,7 @@ import checkpoint_states as table
 import numpy as np
 import pytest
 from checkpoint_states import STEPS, TABLE, first_ranks, sizes
+from whole_step import step_of
 
 from paropt_hpc import Averager, Checkpointer
 from paropt_hpc.errors import ConfigError
@@ -24,7 +25,7 @@ def save(world, size, folder, state_of, **options):
                 Checkpointer(folder, average := Averager(comm, **options))
             ) as checkpointer:
                 checkpointer.restore(state_of(comm.rank, size, 0))
-                average(np.ones(4))  # as local SGD would the table's walkers
+                step_of(average, np.ones(4))  # as local SGD would the table's walkers
                 checkpointer.save(state_of(comm.rank, size, STEPS))
 
 

@@ -1,8 +1,9 @@
-"""``method="gossip"`` on arrays in unlike units."""
+"""Plain mixing with 4 bits on arrays in unlike units."""
 
 import numpy as np
 import pytest
 from mpi4py import MPI
+from whole_step import PLAIN
 
 from paropt_hpc import Averager
 from paropt_hpc.averaging import state as states
@@ -13,7 +14,8 @@ pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, gate=(4,))]
 WORLD = MPI.COMM_WORLD
 SIZES = 1, 2500, 0, 12, 2001, 300
 UNITS = 1e-6, 1e3, 1, 1e-2, 1e4, 1e-9
-OPTIONS = [{}, {"bits": 2}, {"overlap": True}, {"exact": True}, {"hierarchical": False}]
+BY_RANKS = {"hierarchical": False, "pairwise_weights": False}
+OPTIONS = [{}, {"bits": 2}, {"overlap": True}, {"exact": True}, BY_RANKS]
 every_option = pytest.mark.parametrize("options", OPTIONS, ids=str)
 
 
@@ -38,7 +40,7 @@ def fitted(gossip, steps, sizes=SIZES, units=UNITS):
 
 @every_option
 def test_every_array_is_mixed(comm, options, caplog):
-    assert abs(fitted(Averager(comm, method="gossip", **options), 80) - 1).max() < 0.2
+    assert abs(fitted(Averager(comm, **PLAIN | options), 80) - 1).max() < 0.2
     assert not caplog.text
 
 
@@ -49,7 +51,7 @@ def test_a_state_has_no_gaps_and_resumes_bitwise(comm, options):
             k: np.shape(one) for k, one in states.flattened(gossip.state_dict()["state"]).items()
         }
 
-    first, second, unpadded = (Averager(comm, method="gossip", **options) for _ in range(3))
+    first, second, unpadded = (Averager(comm, **PLAIN | options) for _ in range(3))
     first.finish([np.zeros(size) for size in SIZES])
     fitted(first, 3)
     unpadded(np.ones(sum(SIZES)))
@@ -65,5 +67,5 @@ def test_short_arrays_share_blocks_if_gaps_would_outweigh_an_all_reduce(comm, un
         fitted(average, 20, [2500] + [3] * 600, [1e3] + [1e-3] * 599 + [unit])
         return WORLD.allreduce(comm.traffic.bytes_sent - before)
 
-    assert sent(Averager(comm, method="gossip")) < sent(Averager(comm)) / 2
+    assert sent(Averager(comm, **PLAIN)) < sent(Averager(comm)) / 2
     assert WORLD.allreduce(caplog.text.count("join short arrays")) == (unit < 1e-3)

@@ -126,7 +126,9 @@ def test_resuming_is_bitwise_or_keeps_the_mean(options, later):
 
 
 def strategy(comm, optimizer, **options):
-    made = Gossip(comm, optimizer, topology.ring(comm.shape.nodes), hierarchical=True, **options)
+    made = Gossip(
+        comm, optimizer, topology.ring(comm.shape.nodes), hierarchical=True, plain=True, **options
+    )
     made.start(np.zeros(N))
     return made
 

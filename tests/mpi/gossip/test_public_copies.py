@@ -15,7 +15,9 @@ N = 1500
 
 
 def trained(comm, graph, dtype, **options):
-    gossip = Gossip(comm, SGD(0.1), topology.make(graph, comm.size), overlap=True, **options)
+    gossip = Gossip(
+        comm, SGD(0.1), topology.make(graph, comm.size), overlap=True, plain=True, **options
+    )
     params, draws = np.zeros(N, dtype), np.random.default_rng(comm.rank)
     gossip.start(params)
     comm.traffic.reset()
@@ -53,7 +55,7 @@ def test_infinities_of_both_halves_are_reported(monkeypatch, request, caplog, en
     monkeypatch.setenv("PAROPT_BACKEND", kernels)
     comm = request.getfixturevalue("comm")
     monkeypatch.setattr(public_copies, "_MIN_HALF_BYTES", 0)
-    gossip = Gossip(comm, SGD(0.1), topology.ring(comm.size), overlap=True, bits=4)
+    gossip = Gossip(comm, SGD(0.1), topology.ring(comm.size), overlap=True, bits=4, plain=True)
     gossip.start(params := np.zeros(N))
     params[entries] = math.inf if comm.rank == 0 else 0
     for _ in range(2):

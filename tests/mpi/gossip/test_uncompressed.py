@@ -56,8 +56,9 @@ def test_what_is_not_stable_is_refused(comm):
 @pytest.mark.parametrize(
     ("given", "expected"),
     [
-        ({"topology": "mesh"}, 0.9),
-        ({"overlap": True}, 0.8),
+        ({"topology": "mesh"}, 0.7),
+        ({"topology": "mesh", "plain": True}, 0.9),
+        ({"overlap": True, "plain": True}, 0.8),
         ({"mixing_momentum": 0}, 0),
         ({"tracking": True}, 0),
         ({"tracking": True, "mixing_momentum": 0.9}, 0),
@@ -71,9 +72,13 @@ def test_a_new_run_takes_it_where_it_is_stable(comm, given, expected):
     assert Trainer(config, comm).strategy.mixing_momentum == expected
 
 
-@pytest.mark.parametrize(("given", "expected"), [({}, 0.9), ({"mixing_momentum": 0}, 0)])
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [({}, 0.7), ({"plain": True}, 0.9), ({"plain": True, "mixing_momentum": 0}, 0)],
+)
 def test_a_stored_run_keeps_its_rule(comm, folder, given, expected):
     run, strategy = {"dir": str(folder / "run")}, {"name": "gossip"}
     train(Config(strategy=strategy | given, train={"epochs": 1}, run=run), comm)
     resumed = Trainer(Config(strategy=strategy, run=run | {"resume": True}), comm)
     assert resumed.strategy.mixing_momentum == expected
+    assert resumed.strategy.plain == bool(given)

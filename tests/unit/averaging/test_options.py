@@ -5,6 +5,7 @@ from copy import deepcopy
 
 import numpy as np
 import pytest
+from whole_step import step_of
 
 from paropt_hpc import Averager
 from paropt_hpc.comm import SerialCommunicator
@@ -26,5 +27,5 @@ def test_a_tracer_may_read_the_local_variables():
 @pytest.mark.parametrize("method", ["quantized", "topk", "gossip"])
 def test_an_averager_of_one_rank_can_be_copied_after_a_call(method):
     arrays = [np.ones(3001, "f4"), np.ones(2001, "f4")]
-    (average := Averager(SerialCommunicator(), method=method))(arrays)
-    np.testing.assert_equal(deepcopy(average)(arrays), arrays)
+    step_of(average := Averager(SerialCommunicator(), method=method), arrays)
+    np.testing.assert_equal(step_of(deepcopy(average), arrays), arrays)

@@ -325,9 +325,9 @@ SYNCHRONOUS = {
 DRIFTING = {
     "local SGD, 8 steps": DENSE / 8,
     "gossip, one peer": on_link(1, 3 * 40e6),
-    "gossip, ring": 2 * on_link(1, 40e6),
-    "gossip, ring of nodes": 2 * IN_NODE + 2 * on_link(1, 40e6),
-    "gossip, mesh of nodes": 2 * IN_NODE + 3 * on_link(1, 40e6),
+    "gossip, ring": 2 * on_link(1, 80e6),
+    "gossip, ring of nodes": 2 * IN_NODE + 2 * on_link(1, 80e6),
+    "gossip, mesh of nodes": 2 * IN_NODE + 3 * on_link(1, 80e6),
 }
 
 
@@ -362,7 +362,7 @@ def test_the_remarks_belong_to_their_ways():
         "method='quantized'": "4 bits",
         "method='gossip'": "gossip, mesh of nodes",
         "like a mesh of 6": "gossip, mesh of nodes",
-        "with tuned Adam": "gossip, ring",
+        "tracks the gradients": "gossip, ring",
     }.items():
         assert [one for one in remarks if words in remarks[one]] == [name]
 
@@ -462,9 +462,11 @@ def test_the_answers_at_their_limits():
         ({"method": "topk"}, 4, 1.1),
         ({"method": "topk", "density": 0.08}, 4, 1.15),
         ({"method": "topk", "density": 0.07}, 4, 1.4),
-        ({"method": "gossip"}, 8, 1.02),
-        ({"method": "gossip"}, 9, 1.11),
-        ({"method": "gossip"}, 11, 1.45),
+        ({"method": "gossip"}, 11, 1.04),
+        ({"method": "gossip", "overlap": True}, 8, 1.04 * 1.2),
+        ({"topology": "mesh", "hierarchical": True}, 8, 1.02),
+        ({"topology": "mesh", "hierarchical": True}, 9, 1.11),
+        ({"topology": "mesh", "hierarchical": True}, 11, 1.45),
         ({"topology": "ring", "hierarchical": True}, 8, 1.02),
         ({"topology": "ring"}, 3, 1.45),
         ({"topology": "mesh", "overlap": True}, 4, 1.11 * 1.2),

@@ -7,15 +7,11 @@ from hypothesis import strategies as st
 
 from paropt_hpc.comm import topology
 from paropt_hpc.gossip.by_nodes import ShareGraph
-from paropt_hpc.gossip.options import Options
 from paropt_hpc.gossip.weights import (
-    OverlapTuning,
     default_momentum,
     exact_rule,
     mixing_rule,
-    overlap_rule,
     stable_factors,
-    stronger_rule,
 )
 from paropt_hpc.kernels import _gossip, few_bits
 
@@ -71,36 +67,6 @@ def test_overlap_is_stable_up_to_the_usual_rate(graph, bits, mixing, momentum, r
     assert growth(graph, mixing_rule(graph, bits, True, mixing), True, rate, momentum) < 1
 
 
-@given(
-    graphs(), st.sampled_from([0, 3, 4, 8]), st.floats(0, 0.99), st.floats(1e-3, 1), st.booleans()
-)
-def test_the_methods_overlap_has_the_same_bound(graph, bits, momentum, part, nesterov):
-    rate = part * 1.099 * (1 + momentum) / (1 + 2 * momentum * nesterov)
-    for rule in overlap_rule(graph, bits, OverlapTuning()), mixing_rule(graph, bits, True, 0.8):
-        assert growth(graph, rule, True, rate, momentum, nesterov) < 1
-
-
-@pytest.mark.parametrize(
-    ("name", "size", "is_tuned"),
-    [("mesh", 16, True), ("ring", 8, True), ("ring", 9, False), ("exponential", 8, False)],
-)
-def test_long_rings_and_directed_graphs_keep_their_rule_with_overlap(name, size, is_tuned):
-    graph = topology.make(name, size)
-    options = Options(graph, 4, True, default_momentum(graph, 4, True))
-    assert (options._replace(tuning=OverlapTuning()).rule() != options.rule()) == is_tuned
-
-
-@pytest.mark.parametrize("bits", [3, 4, 8])
-def test_the_methods_overlap_damps_rounding_errors_at_an_eigenvalue_near_2(bits):
-    graph = topology.from_edges(24, [(i, j) for i in range(12) for j in range(12, 24)])
-    state = np.zeros((3, graph.size, 256))
-    state[0] = values = np.random.default_rng(0).standard_t(3, state[0].shape)
-    rule = overlap_rule(graph, bits, OverlapTuning())
-    for _ in range(80):
-        mix(state, graph, rule, True, bits)
-    assert abs(state[0] - values.mean(0)).max() < 1e-4
-
-
 @pytest.mark.parametrize(("name", "limit"), [("ring", 0.4), ("mesh", 0.267)])
 def test_plain_gossip_has_the_documented_limit(name, limit):
     rule = mixing_rule(graph := topology.make(name, 16), 0, False, 0)
@@ -142,25 +108,6 @@ def test_exact_diffusion_in_4_bits_reaches_the_optimum_of_unequal_data(name):
 def test_exact_diffusion_has_the_documented_limit(momentum, part):
     rule = exact_rule(graph := topology.make("mesh", 16), 0, False)
     assert growth(graph, rule, False, part * 2 * (1 + momentum), momentum) < 1 + 1e-6
-
-
-@pytest.mark.parametrize("name", ["ring", "mesh", "hypercube", "star", "complete"])
-@pytest.mark.parametrize("size", [2, 16, 64])
-@pytest.mark.parametrize("bits", [4, 8])
-def test_the_stronger_rule_is_stable_for_plain_sgd(name, size, bits):
-    rule = stronger_rule(graph := topology.make(name, size), bits, 0.9)
-    assert max(growth(graph, rule, False, rate, 0) for rate in (0.01, 1, 1.99)) < 1 + 1e-6
-
-
-@pytest.mark.parametrize("bits", [4, 8])
-def test_the_stronger_rule_is_scaled_where_full_weights_would_diverge(bits):
-    graph = topology.from_edges(40, [(i, 20 + j) for i in range(20) for j in range(20)])
-    rule = stronger_rule(graph, bits, 0.9)
-    assert (
-        growth(graph, rule, False, 0.001, 0)
-        < 1
-        < growth(graph, rule._replace(gain=1), False, 0.001, 0)
-    )
 
 
 def test_exact_diffusion_on_a_complete_graph_is_the_mean():

@@ -13,6 +13,7 @@ import changes_cases
 import few_bits_cases
 import numpy as np
 import pytest
+import tracking_cases
 from ml_dtypes import bfloat16
 
 from paropt_hpc import _native, compress
@@ -262,6 +263,12 @@ def gossip():
         _gossip.publish(params, own, 0.7, bits, sent, velocity=velocity, momentum=0.8)
         _gossip.pull(params, own, bits, [(other, sent if bits else None, 1 / 3)] * 2, velocity)
         yield from (sent, arrays)
+
+
+@compares("gossip_track gossip_settle")
+def tracked_gossip():
+    for bits, dtype in (4, "f4"), (4, "f8"), (0, "f4"), (2, "f4"), (3, "f8"), (8, "f4"):
+        yield from map(np.copy, tracking_cases.results(N, bits, dtype))
 
 
 @compares("block_select block_apply block_add block_pack block_unpack")

@@ -59,7 +59,10 @@ def method(name):
     average, w = Averager(WORLD, method=name), np.ones(ENTRIES // 8, np.float32)
     for step in range(40):
         gradient = w + noise(step)[: w.size]
-        w = average(w - gradient / 8) if name == "gossip" else w - average(gradient) / 8
+        if name == "gossip":
+            w = average(w - average.gradients(gradient, at=w) / 8)
+        else:
+            w = w - average(gradient) / 8
     return w
 
 

@@ -7,6 +7,7 @@ import cupy
 import numpy as np
 import pytest
 from placed_ranks import placed
+from whole_step import step_of
 
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator, _gpu_context, topology
@@ -56,7 +57,7 @@ def test_arrays_of_a_pool_get_the_results_of_others(nodes, options):
         average, found = Averager(nodes, **options), []
         for step in range(2):
             array = cupy.asarray(values(nodes.rank + step))
-            found.append(average(array, out=array).get())
+            found.append(step_of(average, array, out=array).get())
         return found
 
     expected = results()

@@ -119,25 +119,41 @@ def test_only_messages_reach_the_host(world, runtime, route, options, per_node):
 
 
 @pytest.mark.usefixtures("route")
-def test_a_measurement_copies_only_its_sample_and_switches_as_on_the_host(world, runtime):
-    draws = np.random.default_rng(world.rank).standard_normal((7, 2, 3 * N), "f4")
-    updates = [0 * draws[0], *(draws[1:] - draws[:-1] / 3)]
+@pytest.mark.parametrize(("spread", "overlap"), [(0, False), (0, True), (5, False)])
+def test_tracking_has_the_bits_of_the_host_and_falls_back_alike(world, spread, overlap):
+    rng = np.random.default_rng(world.rank)
+    own = spread * (2 * world.rank + 1 - world.size)  # the mean is 0, where the nodes pull apart
+    optima = own + rng.standard_normal((36 if overlap else 10, 2, N), "f4")
+    optima[6, 0, 0] = np.inf if world.rank == 1 else 0
 
-    def run(put, **options):
-        gossip, x, copied = Averager(comm, method="gossip", **options), 0, []
-        for update in updates:
-            arrays = list(map(put, x + update))
-            with runtime.counted() as counts:
-                gossip(arrays, out=arrays)
-            copied.append(counts.to_host)
+    def run(put):
+        gossip, x = Averager(comm, method="gossip", overlap=overlap), np.zeros((2, N), "f4")
+        for optimum in optima:
+            tracked = gossip.gradients(list(map(put, x - optimum)), at=list(map(put, x)))
+            x -= np.nan_to_num(np.array(list(map(to_host, tracked)))) / 4
+            gossip(arrays := list(map(put, x)), out=arrays)
             x = np.array(list(map(to_host, arrays)))
-        return x.tobytes(), np.array(copied[1:])
+        gossip.finish(arrays)
+        return x.tobytes(), gossip._method.gossip.fallback.step
 
     with placed(world, min(world.rank, 1)) as comm:
-        found, copied = run(cupy.asarray)
-        unswitched, ordinary = run(cupy.asarray, mixing_momentum=0.9)
-        assert found == run(np.array)[0] != unswitched
-    assert list((copied - ordinary) / 4096) == [1, 2, 1, 0, 1, 2]
+        found = run(cupy.asarray)
+        assert found == run(np.array)
+    assert bool(found[1]) == bool(spread)
+
+
+@pytest.mark.usefixtures("route")
+def test_of_tracking_only_messages_reach_the_host(world, runtime, route):
+    rng, params = np.random.default_rng(world.rank), cupy.zeros(8192, "f4")
+    with placed(world, world.rank) as comm:
+        gossip = Averager(comm, method="gossip")
+        for _ in range(10):  # the last step has no part in a measurement
+            gradient = cupy.asarray(rng.standard_normal(8192, "f4"))
+            with runtime.counted() as counts:
+                gossip.gradients(gradient, at=params, out=gradient)
+                gossip(params, out=params)
+    assert counts.allocations == 0
+    assert counts.to_host <= (1.2 * 8192 if route == "pinned" else 64)
 
 
 @pytest.mark.parametrize("vectors", [0.5, 3])

@@ -4,6 +4,7 @@ import cupy
 import numpy as np
 import pytest
 from placed_ranks import placed
+from whole_step import step_of
 
 from paropt_hpc import Averager
 from paropt_hpc.errors import ConfigError
@@ -16,8 +17,8 @@ pytestmark = pytest.mark.mpi(min_size=2)
 def test_a_report_says_that_it_cannot_tell(options, world):
     with placed(world, world.rank) as comm:
         average = Averager(comm, **options)
-        for _ in range(3):
-            average(cupy.ones(64, "f4"))
+        for _ in range(7):
+            step_of(average, cupy.ones(64, "f4"))
         report = average.report()
     assert not report.changes
     assert "change nothing" not in str(report)

@@ -1,11 +1,15 @@
 """Gossip and the first phase of Top-k get their gaps from the copy that packs a list."""
 
+from contextlib import nullcontext
+
 import cupy
 import numpy as np
 import pytest
 from placed_ranks import placed
+from whole_step import PLAIN, step_of
 
 from paropt_hpc import Averager
+from paropt_hpc.errors import DivergenceError
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("a_gpu_for_each_rank")]
 pytestmark += [pytest.mark.ranks(2, gate=(3, 4))]
@@ -35,22 +39,23 @@ def started(comm, steps, forms, **options):
     """Return two Averagers with the state of so many steps on the host."""
     on_gpu, on_host = Averager(comm, **options), Averager(comm, **options)
     for step in range(steps):
-        on_host(arrays := noise(comm, step, forms), out=arrays)
+        step_of(on_host, arrays := noise(comm, step, forms), out=arrays)
     on_gpu.load_state_dict(on_host.state_dict())
     return on_gpu, on_host
 
 
 @pytest.mark.parametrize("forms", [FORMS, SHARING, WIDE], ids=["float32", "sharing", "float64"])
 @pytest.mark.parametrize("options", [{}, {"bits": 2}, {"overlap": True}], ids=str)
-def test_gossip_has_the_bits_of_the_host(options, forms, world):
+@pytest.mark.parametrize("way", [{"method": "gossip"}, PLAIN], ids=["tracked", "plain"])
+def test_gossip_has_the_bits_of_the_host(way, options, forms, world):
     with placed(world, world.rank * 2 // world.size) as comm:
-        on_gpu, on_host = started(comm, 1, forms, method="gossip", **options)
-        for step in range(1, 5):  # the last one measures
+        on_gpu, on_host = started(comm, 1, forms, **way | options)
+        for step in range(1, 6):
             arrays = noise(comm, step, forms)
             given = list(map(cupy.asarray, arrays))
             if step == 2 and comm.rank == 1:  # this rank packs on the host
                 given[0] = arrays[0]
-            assert_same(on_gpu(given), on_host(arrays))
+            assert_same(step_of(on_gpu, given), step_of(on_host, arrays))
         found, expected = (one.state_dict() for one in (on_gpu, on_host))
         np.testing.assert_equal(found | {"options": ""}, expected | {"options": ""})
         for found, expected in zip(on_gpu.finish(given), on_host.finish(arrays), strict=True):
@@ -75,17 +80,12 @@ def test_top_k_has_the_bits_of_the_host_before_and_in_its_try(bad, world):
         assert on_gpu.report().form == "topk"
 
 
-@pytest.mark.parametrize(("array", "warnings"), [(-2, 0), (-1, 1)], ids=["metric", "parameter"])
-def test_gossip_scans_the_parameters_in_one_copy(array, warnings, world, runtime, caplog):
+@pytest.mark.parametrize("array", [-2, -1], ids=["metric", "parameter"])
+def test_gossip_tells_an_overflow_from_a_metric(array, world):
     forms = [(9001, "f4"), *[(17, "f4")] * 20, (16, "f4"), (4100, "f4")]
     with placed(world, world.rank * 2 // world.size) as comm:
-        on_gpu, _ = started(comm, 7, forms, method="gossip")
-        on_gpu(list(map(cupy.asarray, noise(comm, 7, forms))))
-        assert on_gpu._engine.method._mixer.spread is not None
-        arrays = noise(comm, 8, forms)
+        gossip = Averager(comm, method="gossip")
+        step_of(gossip, list(map(cupy.asarray, arrays := noise(comm, 0, forms))))
         arrays[array][-1] = np.nan
-        given = list(map(cupy.asarray, arrays))
-        with runtime.counted() as counts:
-            on_gpu(given, out=given)
-    assert world.allreduce(caplog.text.count("gossip diverges")) == warnings
-    assert world.allreduce(counts.waits, max) <= 5
+        with pytest.raises(DivergenceError) if array == -1 else nullcontext():
+            gossip.finish(list(map(cupy.asarray, arrays)))

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from numba import cuda
 from placed_ranks import placed
+from whole_step import PLAIN, step_of
 
 from paropt_hpc import Averager
 from paropt_hpc.averaging import methods
@@ -23,7 +24,8 @@ from paropt_hpc.kernels import _cuda_ranges, device
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("a_gpu_for_each_rank")]
 
 SIZES = 3, 4001, 0, 700, 130
-METHODS = {"topk": {"warmup_steps": 1}, "quantized": {}, "gossip": {}}
+METHODS = {name: {"method": name} for name in ("topk", "quantized", "gossip")} | {"plain": PLAIN}
+EARLY = METHODS | {"topk": METHODS["topk"] | {"warmup_steps": 1}}
 
 
 @pytest.fixture
@@ -78,23 +80,26 @@ def test_the_bits_of_the_host_without_crossing_it(
     if route == "aware":
         request.getfixturevalue("aware_mpi")
         monkeypatch.setenv("PAROPT_NCCL", "0")
-    here, there = (Averager(nodes, method=method, **METHODS[method]) for _ in range(2))
-    for step in range(5 if method == "gossip" else 3):  # its steps 2 to 4 copy a sample
+    here, there = (Averager(nodes, **EARLY[method]) for _ in range(2))
+    for step in range(5 if method == "gossip" else 3):  # its first four steps are exact
         moved = [*map(put, given := arrays(nodes, step))]
         with runtime.counted() as counts:
-            there(moved, out=moved)
-        assert_same(moved, here(given))
-    assert max(counts.to_host, counts.to_device) < 1024
-    assert (method, route) != ("gossip", "nccl") or counts.waits <= 3
+            step_of(there, moved, out=moved)
+        assert_same(moved, step_of(here, given))
+    # This step of gossip copies 512 gradients and parameters, for its measurement.
+    assert counts.to_host < 1024 + 4096 * (method == "gossip")
+    assert counts.to_device < 1024 + 33_792 * (method == "gossip")  # their addresses
+    assert (method, route) != ("plain", "nccl") or counts.waits <= 3
 
 
 @pytest.mark.usefixtures("without_cupy")
 @pytest.mark.parametrize("method", METHODS)
 def test_numba_alone(method, nodes, monkeypatch):
     monkeypatch.setenv("PAROPT_NCCL", "0")
-    here, there = (Averager(nodes, method=method) for _ in range(2))
+    here, there = (Averager(nodes, **METHODS[method]) for _ in range(2))
     for step in range(2):
-        assert_same(there([*map(cuda.to_device, given := arrays(nodes, step))]), here(given))
+        moved = [*map(cuda.to_device, given := arrays(nodes, step))]
+        assert_same(step_of(there, moved), step_of(here, given))
 
 
 @pytest.mark.parametrize(
@@ -109,9 +114,9 @@ def test_numba_alone(method, nodes, monkeypatch):
 def test_a_state_moves_between_host_and_gpu(method, gathering, dtype, nodes, monkeypatch):
     monkeypatch.setattr(_bounded, "MAX_GATHERING_NODES", gathering)
     monkeypatch.setattr(_bounded, "_MIN_SELECTED", 100)  # so that all ranks of a node send
-    here, saved = Averager(nodes, method=method, **METHODS[method]), None
+    here, saved = Averager(nodes, **EARLY[method]), None
     for turn, put in enumerate([cupy.asarray, np.array, cupy.asarray]):
-        average = Averager(nodes, method=method, **METHODS[method])
+        average = Averager(nodes, **EARLY[method])
         if saved:
             average.load_state_dict(pickle.loads(saved))
         for step in 2 * turn, 2 * turn + 1:
@@ -119,7 +124,7 @@ def test_a_state_moves_between_host_and_gpu(method, gathering, dtype, nodes, mon
             if (method, step, nodes.rank) == ("topk", 4, 1):
                 given[1][7] = np.inf
             with cupy.cuda.Stream(non_blocking=True):
-                assert_same(average([*map(put, given)]), here(given))
+                assert_same(step_of(average, [*map(put, given)]), step_of(here, given))
         saved = pickle.dumps(average.state_dict())
     np.testing.assert_equal(pickle.loads(saved), here.state_dict())
 
@@ -142,11 +147,11 @@ def test_a_state_in_fortran_order_moves_to_a_gpu(method, nodes, caplog):
 @pytest.mark.parametrize("method", METHODS)
 def test_more_arrays_add_no_launch_or_copy(method, nodes, runtime):
     def items(sizes):
-        average = Averager(nodes, method=method)
+        average = Averager(nodes, **METHODS[method])
         moved = [*map(cupy.asarray, arrays(nodes, 0, sizes=sizes))]
         for _ in range(3):
             with runtime.counted() as counts:
-                average(moved)
+                step_of(average, moved)
         return counts.launches + counts.copies
 
     assert items([60] * 80) <= items([2388, 2412])

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from cupy.cuda import nccl
 from placed_ranks import placed
+from whole_step import PLAIN
 
 from paropt_hpc import Averager
 from paropt_hpc.comm.gpu import _nccl, _nccl_peers, _sums
@@ -22,7 +23,7 @@ BY_NODES = [
     {"method": "quantized", "bits": 4},
     {"method": "quantized"},
     {"method": "topk", "warmup_steps": 0},
-    {"method": "gossip"},
+    PLAIN,
     {"density": 0.1, "hierarchical": True},
 ]
 
@@ -69,7 +70,7 @@ def test_only_messages_travel_on_the_communicator_of_all(options, world, seen):
         for seed in range(3):
             seen.sent.clear()
             found, expected = step(on_gpu, cupy, seed), step(on_host, np, seed)
-            np.testing.assert_allclose(found, expected, atol=1e-5 * ("gossip" in options.values()))
+            np.testing.assert_allclose(found, expected, atol=1e-5 * (options is PLAIN))
         has_neighbor = len(comm.node_ranks) > 1
     assert seen.made == [world.size] + [2] * has_neighbor
     assert seen.sent[world.size] < 0.35 * 4 * N

@@ -4,6 +4,7 @@ import cupy
 import numpy as np
 import pytest
 from placed_ranks import placed
+from whole_step import PLAIN
 
 from paropt_hpc import Averager
 from paropt_hpc.averaging.report.forms import sending_of
@@ -19,7 +20,7 @@ STEPS = {
     "delta encoding": ({"method": "quantized"}, 8, "changes"),
     "Top-k": ({"method": "topk"}, 72, "topk"),
     "Top-k at first": ({"method": "topk"}, 8, "changes"),
-    "gossip": ({"method": "gossip"}, 18, "changes"),
+    "gossip": (PLAIN, 17, "changes"),
 }
 # The most launches and waits of any rank: on two nodes of one GPU, and on two nodes of two.
 COUNTS = {
@@ -69,14 +70,13 @@ def test_launches_waits_and_copies_of_a_list(name, world, runtime, monkeypatch):
 
 
 @pytest.mark.ranks(2, only=True)
-def test_a_sample_of_gossip_adds_one_wait(world, runtime, monkeypatch):
+def test_a_look_for_overflow_adds_one_wait(world, runtime, monkeypatch):
     monkeypatch.setenv("PAROPT_NCCL", "allreduce")
-    arrays, waits = [cupy.ones(n, "f4") for n in SIZES], set()
+    arrays, waits = [cupy.ones(n, "f4") for n in SIZES], []
     with placed(world, world.rank) as comm:
-        gossip = Averager(comm, method="gossip")
-        for step in range(29):  # from step 17 on, no step measures or scans
+        gossip = Averager(comm, **PLAIN)
+        for _ in range(23):
             with runtime.counted() as counts:
                 gossip(arrays, out=arrays)
-            if step >= 17:
-                waits.add(counts.waits)
-    assert world.allgather(waits) == [{3, 4}, {3}]  # only rank 0 looks for divergence
+            waits.append(counts.waits)
+    assert waits[18:] == [3, 3, 4, 3, 3]

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from checkpoint_states import first_ranks
 from placed_ranks import placed
+from whole_step import PLAIN
 
 from paropt_hpc import Averager, Checkpointer
 from paropt_hpc.averaging import state as states
@@ -22,7 +23,7 @@ pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3), pytest.mark.
 SHAPES = {"field": (23, 19, 17), "waves": (31, 1, 14), "tensor": (3, 4), "weights": (6, 9, 5, 3)}
 ORDERS = {"field": (2, 1, 0), "waves": (2, 1, 0), "tensor": (1, 0), "weights": (0, 2, 3, 1)}
 AS_SAVED = {f"[{name!r}]": order for name, order in ORDERS.items()} | {"['waves']": (2, 1, 0, 3)}
-METHODS = [{}, *({"method": name} for name in ("quantized", "topk", "gossip"))]
+METHODS = [{}, *({"method": name} for name in ("quantized", "topk")), PLAIN]
 each_method = pytest.mark.parametrize("options", METHODS, ids=str)
 on_two_ranks = pytest.mark.ranks(2)
 on_five_nodes_too = pytest.mark.ranks(2, 3, 6)

@@ -5,6 +5,7 @@ import pickle
 import numpy as np
 import pytest
 from mpi4py import MPI
+from whole_step import PLAIN, step_of
 
 from paropt_hpc import Averager
 from paropt_hpc.averaging import recorder
@@ -50,7 +51,7 @@ class Link:
             self.now += 1
             values = self._random.standard_normal(sum(sizes), np.float32)
             values[int(share * values.size) :] = 0
-            average(arrays := np.split(values, np.cumsum(sizes)[:-1]), out=arrays)
+            step_of(average, arrays := np.split(values, np.cumsum(sizes)[:-1]), out=arrays)
 
         average._engine.run = timed
         return step, average.report
@@ -116,7 +117,7 @@ def test_a_slower_form_counts_as_encoding(link):
         (TOP_K, 5000, "topk", "by Top-k"),
         ({"topology": "ring"}, 5000, "dense", "uncompressed"),
         ({"method": "gossip"}, 300, "dense", "uncompressed"),
-        ({"method": "gossip"}, 5000, "changes", "delta-encoded"),
+        (PLAIN, 5000, "changes", "delta-encoded"),
     ],
     ids=str,
 )

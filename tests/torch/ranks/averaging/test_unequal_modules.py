@@ -4,6 +4,7 @@ import pytest
 import torch
 from mpi4py import MPI
 from torch import nn
+from whole_step import PLAIN
 
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator
@@ -21,7 +22,8 @@ def comm():
 
 @pytest.mark.parametrize("start", ["equal", "zero", "unequal", "unequal and frozen"])
 @pytest.mark.parametrize(("kind", "rate"), [(torch.optim.SGD, 1), (torch.optim.Adam, 0.1)])
-def test_gossip_tells_an_unequal_start_from_a_first_update(comm, start, kind, rate, caplog):
+@pytest.mark.parametrize("tracks", [False, True])
+def test_gossip_tells_an_unequal_start_from_a_first_update(comm, start, kind, rate, tracks, caplog):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(50, 80), nn.LayerNorm(80), nn.Linear(80, 20))
     torch.manual_seed(1 + comm.rank)
@@ -31,9 +33,11 @@ def test_gossip_tells_an_unequal_start_from_a_first_update(comm, start, kind, ra
         model[2].reset_parameters()
     model[2].requires_grad_("frozen" not in start)
     optimizer = kind(model.parameters(), rate / 10 if start == "unequal" else rate)
-    gossip = Averager(comm, method="gossip", like=model)
+    gossip = Averager(comm, **{"method": "gossip"} if tracks else PLAIN, like=model)
     for _ in range(2):
         (model(torch.randn(8, 50)) - torch.randn(8, 20)).square().mean().backward()
+        if tracks:
+            gossip.gradients(model)
         optimizer.step()
         gossip(model, out=model)
     assert WORLD.allreduce(len(caplog.messages)) == ("unequal" in start)
@@ -57,7 +61,7 @@ def test_it_tells_them_apart_after_zero_grad(comm, start, set_to_none, kind, rat
     nn.functional.cross_entropy(model(x), x[:, :10].argmax(1)).backward()
     optimizer.step()
     optimizer.zero_grad(set_to_none)
-    Averager(comm, method="gossip")(model, out=model)
+    Averager(comm, **PLAIN)(model, out=model)
     assert WORLD.allreduce(caplog.text.count("different parameters")) == (start != "zero")
 
 
@@ -73,7 +77,7 @@ def test_what_may_be_steps_from_zero_gets_a_conditional_warning(comm, is_zero, s
         nn.functional.cross_entropy(model(x), x[:, :10].argmax(1)).backward()
         optimizer.step()
         optimizer.zero_grad()
-    Averager(comm, method="gossip")(model, out=model)
+    Averager(comm, **PLAIN)(model, out=model)
     assert WORLD.allreduce(len(caplog.messages)) == (not is_zero or steps > 1)
     assert not is_zero or all("harmless if it began at zero" in one for one in caplog.messages)
 

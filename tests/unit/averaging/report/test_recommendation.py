@@ -89,8 +89,11 @@ def test_the_gaps_of_short_arrays_count_in_a_prediction():
 
 
 @pytest.mark.parametrize("advise", [recommend, recommend_by_bytes])
-def test_gossip_names_its_limit(advise):
-    assert "sparse gradients" in advise({"method": "gossip"}, measured("changes"), HOSTS).remark
+def test_plain_mixing_names_its_limit(advise):
+    assert (
+        "method='gossip' does not" in advise({"topology": "mesh"}, measured("dense"), HOSTS).remark
+    )
+    assert "Adam" not in advise({"method": "gossip"}, measured("changes"), HOSTS).remark
 
 
 def test_a_change_to_top_k_prints_a_bound():
@@ -208,26 +211,24 @@ def test_the_prediction_for_gossip(given, measured_too, changed, seconds):
 
 
 def test_overlap_is_a_trade_that_hides_the_shorter_part():
-    found = recommend({"method": "gossip"}, NOW._replace(encoding=0.4, transfer=3.0), CLUSTER)
+    found = recommend(
+        {"topology": "mesh", "bits": 4, "hierarchical": True},
+        NOW._replace(encoding=0.4, transfer=3.0),
+        CLUSTER,
+    )
     assert not found.changed
     assert "overlap=True), for 3.7 s per step and about 22% more steps" in found.remark
     assert "SGD at a high learning rate" in found.remark
 
 
 @pytest.mark.parametrize(
-    ("topology", "nodes", "is_prime", "rate"),
-    [
-        ("mesh", 3, False, 2.4),
-        ("mesh", 5, True, 3.2),
-        ("mesh", 18, False, 6),
-        ("ring", 11, False, 3.1),
-    ],
+    ("topology", "nodes", "is_prime"),
+    [("mesh", 3, False), ("mesh", 5, True), ("mesh", 18, False), ("ring", 11, False)],
 )
-def test_gossip_names_its_learning_rate_and_a_mesh_that_is_a_ring(topology, nodes, is_prime, rate):
+def test_gossip_names_a_mesh_that_is_a_ring(topology, nodes, is_prime):
     shape = Shape(2 * nodes, nodes, 2, 1, shares_memory=True)
     remark = recommend_by_bytes({"topology": topology, "hierarchical": True}, NOW, shape).remark
     assert remark.startswith(f"{nodes} is a prime number") == is_prime
-    assert f"about {rate:.1f} times the dense learning rate" in remark
 
 
 @pytest.mark.parametrize(

@@ -44,7 +44,7 @@ def engine_of(form="quantized", topology=None, rank=0, algorithm="ring", **recor
     return Stub(
         comm=comm,
         recorder=Stub(**usual | recorded),
-        method=Stub(gossips=topology is not None, sending=Sending(form), given=given),
+        method=Stub(gossips=topology is not None, tracks=False, sending=Sending(form), given=given),
         packing=Stub(size=1500, dtype=np.dtype("f4")),
         is_on_gpu=False,
     )

@@ -1,4 +1,4 @@
-"""Which mixing rule ``method="gossip"`` takes, and the learning rates that it tolerates."""
+"""Plain mixing with overlap and 4 bits: its states, and NaN."""
 
 import numpy as np
 import pytest
@@ -10,8 +10,7 @@ from paropt_hpc.errors import DivergenceError
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3)]
 
-OVERLAP = {"method": "gossip", "overlap": True}
-SPELLED = {"topology": "mesh", "bits": 4, "hierarchical": True, "pairwise_weights": True}
+OVERLAP = {"topology": "mesh", "bits": 4, "hierarchical": True, "overlap": True}
 
 
 @pytest.fixture
@@ -25,31 +24,6 @@ def walk(gossip, x=0):
     for update in np.random.default_rng(gossip.comm.rank).normal(size=(5, 4096)):
         x = gossip(x + update)
     return x
-
-
-def regression_loss(gossip, rate, steps):
-    rng = np.random.default_rng(gossip.comm.rank)
-    errors = np.eye(200, 24, dtype="f4")
-    for _ in range(steps):
-        x = rng.standard_normal((32, 200), "f4")
-        errors = gossip(errors - rate * x.T @ (x @ errors) / 32)
-    return np.square(gossip.finish(errors)).sum()
-
-
-def test_overlap_needs_fewer_steps_than_with_plain_momentum(comm):
-    plain = regression_loss(Averager(comm, **OVERLAP, mixing_momentum=0.8), 0.25, 60)
-    assert regression_loss(Averager(comm, **OVERLAP), 0.25, 50) < plain < 1
-
-
-@pytest.mark.parametrize(
-    "given",
-    [{"overlap": False}, {"mixing_momentum": 0.8}, {"bits": 2}, {"exact": True}],
-    ids=str,
-)
-def test_other_arguments_keep_the_rule_of_single_options(comm, given):
-    named = Averager(comm, **OVERLAP | given)
-    spelled = Averager(comm, **SPELLED | {"overlap": True} | given)
-    np.testing.assert_array_equal(walk(named), walk(spelled))
 
 
 @pytest.mark.parametrize("hierarchical", [True, False])

@@ -1,0 +1,108 @@
+"""`Averager.gradients` for ``method="gossip"``, on a user's arrays or on a PyTorch module."""
+
+import sys
+from functools import partial
+from typing import Any
+
+from paropt_hpc.averaging.arrays.structure import Structure, structure_of
+from paropt_hpc.averaging.by_tracking import ByTracking
+from paropt_hpc.averaging.engine import Engine, Leaves
+from paropt_hpc.averaging.jax import traced
+from paropt_hpc.comm._refusal import refuse
+from paropt_hpc.errors import ConfigError
+
+
+class TrackedGradients:
+    """Shows an engine the parameters, and then passes their gradients through it."""
+
+    def __init__(self, engine: Engine, method: ByTracking) -> None:
+        self._engine, self._method = engine, method
+        self._sparse: dict[str, int] = {}  # by path, the sparse axes that a gradient has had
+
+    def of_arrays(self, gradients: Any, at: Any, out: Any) -> Any:
+        """Return the tracked gradients, in `out` or in new arrays; collective."""
+        engine = self._engine
+        try:
+            structure = engine.slots.structure if engine.started else structure_of(at)
+            params, given = structure.leaves(at, "at"), structure.leaves(gradients, "gradients")
+            targets = None
+            if out is not None:
+                targets = given if out is gradients else structure.leaves(out, "out")
+            if traced.is_traced(given + params):
+                if out is not None:
+                    raise ConfigError("out= cannot be written inside jax.jit; use the result")
+                return structure.rebuilt(gradients, iter(self._later(structure, given, params)))
+        except Exception as error:
+            refuse(engine.comm, error)
+            raise
+        if "jax" in sys.modules:
+            traced.check_not_tracing(engine)
+            traced.await_values(engine, given)
+        results = self._track(structure, given, params, targets)
+        if results is targets:
+            return out
+        if out is None:
+            return structure.rebuilt(gradients, iter(results))
+        return structure.rebuilt(out, iter(results), in_place=True)
+
+    def of_parameters(self, tree: Any) -> None:
+        """Replace the ``grad`` of these parameters of PyTorch, in their layouts; collective."""
+        engine, torch = self._engine, sys.modules["torch"]
+        try:
+            structure = engine.slots.structure if engine.started else structure_of(tree)
+            params = structure.leaves(tree, "parameters")
+        except Exception as error:
+            refuse(engine.comm, error)
+            raise
+        dense = [None if one is None else _dense_gradient(one) for one in params]
+        self._track(structure, dense, params, dense)
+        for path, param, result in zip(structure.paths, params, dense, strict=True):
+            if result is None or result is param.grad or not param.requires_grad:
+                continue
+            if param.grad is not None and param.grad.layout is torch.sparse_coo:
+                self._sparse[path] = param.grad.sparse_dim()
+            # A parameter that no rank has used lately is left to the optimizer as it is.
+            if param.grad is not None or result.any():
+                param.grad = self._like_gradient(path, param, result)
+
+    def note_tables(self, model: Any) -> None:
+        """Note which layers have sparse gradients, for the steps before this rank uses them."""
+        for name, layer in model.named_modules():
+            if hasattr(layer, "num_embeddings") and getattr(layer, "sparse", False):
+                self._sparse[f"[{f'{name}.weight'.removeprefix('.')!r}]"] = 1
+
+    def _like_gradient(self, path: str, param: Any, result: Any) -> Any:
+        if path not in self._sparse:
+            return result.to(getattr(param, "grad_dtype", None) or result.dtype)
+        return result.to_sparse(self._sparse[path])
+
+    def _later(self, structure: Structure, given: Leaves, params: Leaves) -> Leaves:
+        zeros_like = sys.modules["jax"].numpy.zeros_like
+        pairs = zip(given, params, strict=True)
+        given = [zeros_like(at) if one is None and at is not None else one for one, at in pairs]
+        self._method.is_compiled = True
+        track = partial(self._track, structure)
+        return traced.average_later(self._engine, track, structure.paths, given, params)
+
+    def _track(
+        self, structure: Structure, given: Leaves, params: Leaves, out: Leaves | None
+    ) -> Leaves:
+        engine, method = self._engine, self._method
+        engine.show(method.keep, structure, params, out or ())
+        if not engine.started:
+            return given if out is None else out
+        results = engine.transfer(method.track, given, out, engine.equal_shards)
+        engine.calls += 1
+        if method.gossip and method.gossip.is_bad:
+            engine.show(method.remember, structure, params, ())
+        return results
+
+
+def _dense_gradient(param: Any) -> Any:
+    """Return a parameter's gradient if that can take the result, and else a new tensor."""
+    torch, grad = sys.modules["torch"], param.grad
+    if grad is None or not param.requires_grad:
+        return torch.zeros_like(param, requires_grad=False)
+    if grad.layout is torch.strided and grad.dtype == param.dtype:
+        return grad
+    return torch.zeros_like(param, requires_grad=False).add_(grad.detach().to(param.dtype))

@@ -1,0 +1,13 @@
+"""Gossip that tracks the mean gradient, so that any optimizer ends where it would by all-reduce.
+
+No mixing of parameters can do that. Adam's update does not change if one node's loss is multiplied
+by 100, but the common optimum does.
+
+==========  ==========================================================================
+`steps`     the two calls of a step, on the whole vectors of all ranks
+`tracker`   the rule, on a rank's share of them, and its messages
+`weights`   the constants for a graph
+`monitor`   samples the run; `trouble` judges the samples
+`fallback`  the all-reduce by which the run goes on after trouble
+==========  ==========================================================================
+"""

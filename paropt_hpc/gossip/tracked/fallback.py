@@ -1,0 +1,110 @@
+"""The all-reduce of the gradients by which a run goes on once its gossip has met trouble."""
+
+import json
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.exchange._dense_mean import DenseMean
+from paropt_hpc.exchange._mean import Entries, Mean
+from paropt_hpc.exchange._transient import BULKY
+from paropt_hpc.exchange.placement import needs_host
+from paropt_hpc.exchange.quantized.changes.mean import Changes
+from paropt_hpc.exchange.quantized.changes.rule import Rule
+from paropt_hpc.exchange.quantized.mean import Quantized
+from paropt_hpc.gossip.native_step import as_vector
+from paropt_hpc.kernels import device
+from paropt_hpc.kernels._array_list import Vector
+from paropt_hpc.kernels.arrays import Array, placed, to_host
+from paropt_hpc.kernels.reference.changes import BITS
+
+_OUTLINE = "outline"  # in a state: the bytes of JSON, with numbered places for the vectors
+_PLACE = "vector and shape"
+
+
+class Fallback:
+    """The mean of ``method="quantized"``, or with 0 `bits` the exact one; collective.
+
+    Parameters
+    ----------
+    comm, hierarchical, bits
+    arrays : sequence of Entries
+    sizes : sequence of int
+        Of the arrays with their gaps.
+    near : array
+        In the memory and the dtype of the vectors.
+    saved : dict
+        A `state_dict`, or empty.
+    """
+
+    def __init__(
+        self,
+        comm: Communicator,
+        hierarchical: bool,
+        bits: int,
+        arrays: Sequence[Entries],
+        sizes: Sequence[int],
+        near: Array,
+        saved: dict[str, Any],
+    ) -> None:
+        self._mean: Mean = DenseMean(comm)
+        self._cupy = _cupy(comm) if bits and device.is_device(near) else None
+        if bits == BITS:
+            self._mean = Changes(comm, hierarchical, Rule())
+        elif bits:
+            self._mean = Quantized(comm, bits, hierarchical, aligns=True)
+        self._mean.arrays, xp = arrays, self._cupy or np
+        self._mean.start({str(i): (size,) for i, size in enumerate(sizes)}, near.dtype, xp)
+        if saved:
+            state = json.loads(bytes(saved[_OUTLINE]), object_hook=partial(_filled, saved))
+            rest = {name: one for name, one in state.items() if name not in BULKY}
+            self._mean.load_state_dict(state | placed(rest, xp.asarray))
+
+    def average(self, source: Vector, target: Vector) -> None:
+        """Write the mean of finite vectors, which on a GPU must be the same; collective."""
+        mean = self._mean
+        if not (mean.compresses and device.is_device(target)):
+            mean.average_into(source, target)
+        elif self._cupy is None:
+            with as_vector(target) as host:
+                mean.average_into(host, host)
+        else:
+            device.synchronize(device.view(target))
+            lent = self._cupy.asarray(device.vector(target, 0))
+            mean.average_into(lent, lent)
+            device.synchronize(device.view(lent))
+            if mean.awaits_gpu and mean.amend(lent):
+                device.synchronize(device.view(lent))
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the mean's state as nothing but vectors, which any checkpoint can store."""
+        vectors: dict[str, Any] = {}
+
+        def described(one: Any) -> Any:
+            if not one.ndim:
+                return one.item()
+            vectors[name := str(len(vectors))] = to_host(one).ravel()
+            return {_PLACE: [name, one.shape]}
+
+        outline = json.dumps(self._mean.state_dict(), default=described)
+        return vectors | {_OUTLINE: np.frombuffer(outline.encode(), np.uint8)}
+
+
+def _filled(vectors: dict[str, Any], table: dict[str, Any]) -> Any:
+    if _PLACE not in table:
+        return table
+    name, shape = table[_PLACE]
+    return np.array(vectors[name]).reshape(shape)
+
+
+def _cupy(comm: Communicator) -> Any:
+    """Return CuPy if all ranks have it, and else None; collective."""
+    try:
+        module, reason = device.cupy(), ""
+    except ConfigError as error:
+        module, reason = None, str(error)
+    return None if needs_host(comm, reason) else module

@@ -1,0 +1,120 @@
+"""Takes the samples for `trouble` in a run, and sums them over the nodes."""
+
+import math
+from collections.abc import Sequence
+from contextlib import nullcontext
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paropt_hpc.exchange.nodes.node_sum import NodeSum
+from paropt_hpc.gossip.leader_sum import leader_sum
+from paropt_hpc.gossip.overflow import without_metrics
+from paropt_hpc.gossip.tracked import trouble
+from paropt_hpc.gossip.tracked.trouble import PERIOD, WINDOW, Limits, Trouble, Values
+from paropt_hpc.kernels import _cuda_vectors, device
+from paropt_hpc.kernels._array_list import Vector
+
+_EARLY_STEPS = 4, 8, 16
+_FIRST_WITH_OVERLAP = PERIOD + 8, PERIOD + 16
+
+
+class Monitor:
+    """Measures in the steps 4, 8, 16 and every 32nd, and twice more as an overlap begins.
+
+    Parameters
+    ----------
+    node : NodeSum
+    ranges : sequence of range
+        Of the arrays in the vector.
+    gap : float
+        The second eigenvalue of the graph.
+    overlaps : bool
+    """
+
+    _lowest: float
+    _room: device.DeviceArray | None = None  # for samples; freeing it would wait for the whole GPU
+
+    def __init__(self, node: NodeSum, ranges: Sequence[range], gap: float, overlaps: bool) -> None:
+        self._node, self._gap = node, gap
+        self._further = _EARLY_STEPS + _FIRST_WITH_OVERLAP * overlaps
+        counted = without_metrics(ranges)
+        ends = np.cumsum([len(one) for one in counted])
+        places = trouble.sampled_places(int(ends[-1]))
+        gaps = np.array([one.stop for one in counted]) - ends
+        self._places = places + gaps[ends.searchsorted(places, "right")]
+        self.load_state_dict({})
+
+    def begin(self, mean: Vector) -> None:
+        """Note the mean of the first parameters."""
+        self._origin = self._sample(mean)
+
+    def note_params(self, params: Vector, step: int) -> None:
+        """Keep a sample if a measurement will need it; steps count from 1."""
+        if self.is_due(step + -step % WINDOW):
+            self._samples[1, (step - 1) % WINDOW] = self._sample(params)
+
+    def note_gradient(self, gradient: Vector | None, step: int) -> None:
+        """Do the same; None counts as zeros."""
+        if self.is_due(step + -step % WINDOW):
+            self._samples[0, (step - 1) % WINDOW] = (
+                0 if gradient is None else self._sample(gradient)
+            )
+
+    def is_due(self, step: int) -> bool:
+        """Return whether this step measures."""
+        return not step % PERIOD or step in self._further
+
+    def measure(self, step: int, *limits: Limits) -> list[Trouble]:
+        """Return the trouble by each of the limits, the same on all ranks; collective."""
+        node, nodes, samples = self._node, self._node.nodes, self._samples.copy()
+        with node:
+            if nodes.local_size > 1:
+                shares = nodes.shares_of(samples.size, sender=0)
+                node.reduce(samples.reshape(-1), shares, nodes.local_size)
+                node.gather(samples.reshape(-1), shares)
+            weight = nodes.local_size / nodes.size
+            gradients, params = samples
+            signs, self._origin = trouble.measured(
+                gradients, params, self._origin, weight, self._total
+            )
+        found = [signs.trouble(one, step, self._gap, self._lowest) for one in limits]
+        self._lowest = signs.lowest_after(self._lowest)
+        return found
+
+    def _total(self, values: NDArray[np.float32]) -> NDArray[np.float32]:
+        """Return the sum over the nodes of what all ranks of a node have alike."""
+        node, nodes = self._node, self._node.nodes
+        if nodes.local_rank == 0:
+            with node.outlasting(stages=1) if nodes.count < nodes.size else nullcontext():
+                values = leader_sum(node.comm, sorted(set(nodes.leaders)), values)
+        if nodes.local_size > 1:
+            node.gather(values, nodes.shares_of(values.size, sender=0))
+        return values
+
+    def _sample(self, vector: Vector) -> Values:
+        """Return the entries on the host, with 0 for those of a mask."""
+        if device.is_device(vector):
+            view = device.view(vector)
+            addresses = (view.pointer + view.dtype.itemsize * self._places).tolist()
+            if self._room is None:
+                self._room = device.DeviceArray(len(addresses), view.dtype, device.number_of(view))
+            there = device.vector(self._room, view.stream)
+            pieces = [(view.dtype.char, address, 1) for address in addresses]
+            _cuda_vectors.move(device.required().pack, pieces, there)
+            values = device.as_host(there)
+        else:
+            values = vector.take(self._places)
+        return np.where(np.isfinite(values), values, 0).astype(np.float64)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the open samples, without copies."""
+        return {"samples": self._samples.ravel(), "origin": self._origin, "lowest": self._lowest}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore a state, or without one begin anew."""
+        shape = 2, WINDOW, self._places.size
+        self._samples = np.array(state["samples"]).reshape(shape) if state else np.zeros(shape)
+        self._origin = np.array(state["origin"]) if state else np.zeros(self._places.size)
+        self._lowest = float(state.get("lowest", math.inf))

@@ -1,0 +1,370 @@
+"""The calls of a step of tracked gossip, on whole vectors.
+
+The ranks of a node average their gradients exactly, and each tracks one share of the vector.
+
+A gradient that is not finite stays out of the state, and its node goes on with the last one. But a
+loop must learn of it, and on all ranks in the same step: a `GradScaler` that lowered its scale on
+one node alone would give that node less weight. So the messages pass on a step by which all nodes
+will have heard of it, and in that step all results are NaN. A loop that has seen its own gradient
+first, and has left the parameters alone, needs no such news.
+"""
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from copy import deepcopy
+from functools import partial
+from itertools import accumulate
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._node import gather_in_node, nodes_of
+from paropt_hpc.exchange._direct import exact_mean
+from paropt_hpc.exchange._mean import Entries
+from paropt_hpc.exchange.nodes.layout import Nodes, leaders_of
+from paropt_hpc.exchange.nodes.node_sum import NodeSum
+from paropt_hpc.exchange.placement import on_gpu, stays_on_gpu, write
+from paropt_hpc.gossip.by_nodes import ShareGraph
+from paropt_hpc.gossip.native_step import as_vector, max_degree
+from paropt_hpc.gossip.options import Options
+from paropt_hpc.gossip.overflow import Finiteness
+from paropt_hpc.gossip.tracked.fallback import Fallback
+from paropt_hpc.gossip.tracked.monitor import Monitor
+from paropt_hpc.gossip.tracked.tracker import Tracker, state_bytes
+from paropt_hpc.gossip.tracked.trouble import FOR_GOSSIP, FOR_OVERLAP, PERIOD, REASONS, Trouble
+from paropt_hpc.gossip.tracked.weights import LATE_SHARE, Weights, weights_of
+from paropt_hpc.kernels import device
+from paropt_hpc.kernels._array_list import Vector, copy_vector, is_list, on_plain
+from paropt_hpc.kernels._tracking import Factors
+from paropt_hpc.kernels.arrays import Array, copied, to_host
+
+KEY = "tracking"  # of its part of a state
+EXACT_STEPS = 4  # they give the first measurement equal parameters, and the offsets a start
+_RAMP = 30  # steps in which the smoothing rises; its inverse would enlarge Adam's first steps
+_LEAK = 0.999  # lets the rounding errors of the offsets fade
+_MIN_RATE, _SURGE = 0.02, 1.5  # of the quantizer's squares
+
+
+class Event(NamedTuple):
+    """The step from which a run has given something up, or 0."""
+
+    step: int = 0
+    trouble: Trouble = Trouble.NONE
+
+    def __str__(self) -> str:
+        return f"in step {self.step}, since {REASONS[self.trouble]}"
+
+
+class TrackedGossip:
+    """Gossip between several nodes, in which a step calls `keep`, `track` and `settle` in turn.
+
+    All these are collective, and so is the construction. A source and a target are vectors of
+    `paropt_hpc.kernels._array_list`, or one and the same array on a GPU.
+
+    Parameters
+    ----------
+    comm : Communicator
+    options : Options
+        Checked, and with the bits that are really sent.
+    near : array
+        Has the dtype of the vectors, and is where they will be.
+    arrays : sequence of Entries
+        Those that make up a vector.
+    sizes : sequence of int
+        Their entries with the gaps after them.
+
+    Attributes
+    ----------
+    topology : Topology
+    fallback, end_of_overlap : Event
+    is_bad : bool
+        Whether this rank's gradient of the open step is not finite.
+    on_rare_step : callable or None
+        Called in a step that sends more than the others.
+    """
+
+    on_rare_step: Callable[[], None] | None = None
+    _before: Array | None
+    _saved_mean: dict[str, Any]
+
+    def __init__(
+        self,
+        comm: Communicator,
+        options: Options,
+        near: Array,
+        arrays: Sequence[Entries],
+        sizes: Sequence[int],
+    ) -> None:
+        self._comm, self._options, graph = comm, options, options.topology
+        self.topology = graph
+        self._size, bits = sum(sizes), int(options.bits or 0)
+        members = nodes_of(comm) if graph.size < comm.size else []
+        self._nodes = Nodes(leaders_of(comm) if members else range(comm.size), comm.rank)
+        self._node = NodeSum(comm, self._nodes)
+        self._shares = self._nodes.shares_of(self._size)
+        self._share = self._shares[self._nodes.local_rank]
+        n = self._share.stop - self._share.start
+        needed = state_bytes(n, bits, near.dtype.itemsize, max_degree(graph))
+        there = near if device.gpu_of(near) is not None else None
+        self._gpu = device.gpu_of(near) if stays_on_gpu(comm, there, needed, "gossip") else None
+        self._near: Array = np.empty(1, near.dtype)
+        if self._gpu is not None:
+            self._near = device.DeviceArray(1, near.dtype, self._gpu)
+
+        numbers = np.empty(len(Weights._fields))
+        if comm.rank == 0:  # the nodes' libraries may differ
+            numbers[:] = weights_of(graph, bits, [len(one) for one in members])
+        comm.broadcast(numbers)
+        self._weights = Weights(*numbers.tolist())
+        starts = accumulate(sizes, initial=0)
+        ranges = [range(at, at + one.size) for at, one in zip(starts, arrays, strict=False)]
+        self._monitor = Monitor(self._node, ranges, self._weights.gap, options.overlap)
+        self._finiteness = Finiteness()
+        own: Any = ShareGraph(graph, members, pairwise=True) if members else graph
+        self._new_tracker = partial(Tracker, comm, own, self._near, n, bits) if n else None
+        self._new_fallback = partial(
+            Fallback, comm, bool(options.hierarchical), bits, arrays, sizes, self._near
+        )
+        self._tracker: Tracker | None = None  # None without a share, and after a fallback
+        self._mean: Fallback | None = None
+        self.load_state_dict({})
+
+    def keep(self, params: Vector) -> None:
+        """Note the parameters at which the next gradient has been computed."""
+        if self.fallback.step:
+            return
+        with self._readable(params) as params:
+            if not self._steps:
+                mean = self._comm.allreduce(self._copy_of(params), "mean")
+                self._monitor.begin(mean)
+                if self._tracker:
+                    self._tracker.begin(mean[self._share])
+            self._monitor.note_params(params, self._steps + 1)
+            if self._tracker:
+                self._tracker.keep(params, self._share)
+
+    def track(self, source: Vector, target: Vector) -> None:
+        """Write an estimate of the mean gradient."""
+        with self._placed(source, target) as (source, target):
+            self.is_bad, self._before = not self._finiteness.holds_for(source), None
+            if self._steps < EXACT_STEPS:
+                self._start(source, target)
+            elif not self.fallback.step and self._admits(source):
+                self._gossip(source, target)
+            else:
+                self._all_reduce(source, target)
+            self._calls_for_skip = False
+
+    def remember(self, params: Vector) -> None:
+        """Note the parameters after a gradient that `is_bad`, to see if the loop skips; local."""
+        self._before = _on_host(params).copy()
+
+    def settle(self, source: Vector, target: Vector) -> None:
+        """Write the parameters for the next step, given those after the optimizer's."""
+        if self.is_bad:
+            before, self._before, self.is_bad = self._before, None, False
+            has_skipped = before is not None and np.array_equal(before, _on_host(source), True)
+            self._calls_for_skip = not has_skipped
+        with self._placed(source, target) as (source, target):
+            if self.fallback.step:
+                self._rejoin(source, target)
+            elif self._nodes.local_size == 1:
+                on_plain(self._settle_share, source, target)
+            else:
+                with self._node:
+                    own = self._mean_of_node(source, target)
+                    self._settle_share(own)
+                    self._node.gather(target, self._shares, own)
+
+    def wait(self) -> None:
+        """Complete the open messages; local."""
+        if self._tracker:
+            self._tracker.wait()
+
+    def _admits(self, gradient: Vector) -> bool:
+        """Measure if that is due, and return whether this step may still gossip."""
+        step = self._steps + 1
+        self._monitor.note_gradient(None if self.is_bad else gradient, step)
+        if not self._monitor.is_due(step):
+            return True
+        self._note_rare_step()
+        trouble, with_overlap = self._monitor.measure(step, FOR_GOSSIP, FOR_OVERLAP)
+        if trouble:
+            self.wait()
+            self.fallback, self._tracker = Event(step, trouble), None
+        elif with_overlap and self._overlaps_in(step + 1):
+            self.end_of_overlap = Event(step, with_overlap)
+        return not trouble
+
+    def _overlaps_in(self, step: int) -> bool:
+        """Return False for the first steps, whose offsets are far from their values."""
+        return self._options.overlap and step > PERIOD and not self.end_of_overlap.step
+
+    def _start(self, source: Vector, target: Vector) -> None:
+        """Write the exact mean, while the offsets learn."""
+        self._note_rare_step()
+        self._comm.allreduce(counts := self._flags())
+        if self._all_skip(counts):
+            _spoil(target)
+        elif not self._admits(source):
+            self._all_reduce(source, target)
+        else:
+            mean = self._copy_of(source)
+            if self.is_bad:
+                write(None, mean)
+            self._comm.allreduce(mean, "mean")
+            self._gossip(source, target)
+            if self._tracker:
+                self._tracker.overrule(mean[self._share])
+            _copy(mean, target)
+
+    def _gossip(self, source: Vector, target: Vector) -> None:
+        self._steps += 1
+        if (ranks := self._nodes.local_size) == 1:
+            self._track_share(source, target, self.is_bad, self._calls_for_skip)
+            return
+        flags = np.tile(self._flags(), ranks)
+        with self._node:
+            gather_in_node(self._comm, flags, [slice(2 * i, 2 * i + 2) for i in range(ranks)])
+            own = self._mean_of_node(source, target)
+            with self._node.outlasting(stages=1):
+                self._track_share(own, own, bool(flags[::2].any()), bool(flags[1::2].any()))
+            self._node.gather(target, self._shares, own)
+
+    def _track_share(self, own: Vector, result: Vector, is_bad: bool, calls_for_skip: bool) -> None:
+        if (tracker := self._tracker) is None:
+            return
+        step, is_late = self._steps, self._overlaps_in(self._steps)
+        if calls_for_skip and not tracker.due:
+            tracker.due = step + int(self._weights.diameter) - (not self._options.overlap)
+        exchange = tracker.overlap if is_late else tracker.exchange
+        exchange(step, self._factors(step, is_late), None if is_bad else own, result)
+        if tracker.due == step:
+            tracker.due = 0
+            _spoil(result)
+
+    def _factors(self, step: int, is_late: bool) -> Factors:
+        gain, pull, smoothing, late_smoothing, _, _ = self._weights
+        if is_late:
+            gain, smoothing = LATE_SHARE * gain, late_smoothing
+        smoothing *= min(1, (step - 1) / _RAMP) if step > EXACT_STEPS else 0
+        inverse, rate = smoothing / (1 - smoothing), max(_MIN_RATE, 1 / step)
+        return Factors(gain, pull, self._options.momentum, _LEAK, smoothing, inverse, rate, _SURGE)
+
+    def _settle_share(self, own: Vector) -> None:
+        if self._tracker:
+            self._tracker.settle(own)
+
+    def _all_reduce(self, source: Vector, target: Vector) -> None:
+        if self._mean is None:
+            self._mean, self._saved_mean = self._new_fallback(self._saved_mean), {}
+        self._steps += 1
+        request = self._comm.iallreduce(counts := self._flags())
+        if self.is_bad:
+            _copy(np.zeros(self._size, self._near.dtype), source := target)
+        self._mean.average(source, target)
+        request.wait()
+        if self._all_skip(counts):
+            _spoil(target)
+
+    def _rejoin(self, source: Vector, target: Vector) -> None:
+        """Average the parameters now and then: the optimizers' states still differ a little."""
+        since = self._steps - self.fallback.step + 1
+        if since.bit_count() == 1 or not since % PERIOD:
+            exact_mean(self._comm, source, target)
+        else:
+            copy_vector(source, target)
+
+    def _flags(self) -> Array:
+        return np.array([self.is_bad, self._calls_for_skip], np.float32)
+
+    def _all_skip(self, counts: Array) -> bool:
+        """Judge the sum of all ranks' flags. A bad gradient of this step is then dealt with."""
+        skips = bool(counts[0] == self._comm.size or counts[1])
+        self.is_bad &= not skips
+        return skips
+
+    def _mean_of_node(self, source: Vector, target: Vector) -> Array:
+        ranks = self._nodes.local_size
+        return self._node.reduce(source, self._shares, ranks, in_place=source is target)
+
+    def _copy_of(self, vector: Vector) -> Array:
+        return _on_host(vector) if is_list(vector) else copied(vector)
+
+    def _note_rare_step(self) -> None:
+        if self.on_rare_step is not None:
+            self.on_rare_step()
+
+    def _readable(self, vector: Vector) -> AbstractContextManager[Vector]:
+        """Return a context with the vector where the state is. It may be read-only."""
+        if self._gpu is not None:
+            return on_gpu(vector if device.is_device(vector) else vector.copy(), self._gpu)
+        if is_list(vector):
+            return nullcontext(vector)
+        return nullcontext(np.require(to_host(vector), requirements=("C", "A")))
+
+    def _placed(
+        self, source: Vector, target: Vector
+    ) -> AbstractContextManager[tuple[Vector, Vector]]:
+        """Return a context with both where the state is, which writes a copy back."""
+        if self._gpu is not None:
+            return _twice(on_gpu(target, self._gpu))
+        is_usable = source is not target or is_list(target)
+        if is_usable or (type(target) is np.ndarray and target.flags.carray):
+            return nullcontext((source, target))
+        return _twice(as_vector(target))
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return numbers and vectors of NumPy, which may be the live ones; local."""
+        state: dict[str, Any] = {"layout": self._nodes.checksum, "steps": self._steps}
+        state |= {"is bad": self.is_bad, "calls for skip": self._calls_for_skip}
+        for name, event in ("fallback", self.fallback), ("end of overlap", self.end_of_overlap):
+            state[name] = {"step": event.step, "trouble": int(event.trouble)}
+        if self.fallback.step:
+            return state | {"mean": self._mean.state_dict() if self._mean else self._saved_mean}
+        state["monitor"] = self._monitor.state_dict()
+        return state | ({"tracker": self._tracker.state_dict()} if self._tracker else {})
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore a state; local, but all ranks must load one. On other nodes it begins anew."""
+        if state.get("layout") != self._nodes.checksum:
+            state = {}
+        self.wait()
+        self._steps = int(state.get("steps", 0))
+        self.is_bad = bool(state.get("is bad"))
+        self._calls_for_skip = bool(state.get("calls for skip"))
+        self._before = None
+        self.fallback, self.end_of_overlap = (
+            Event(int(one["step"]), Trouble(one["trouble"])) if one else Event()
+            for one in map(state.get, ("fallback", "end of overlap"))
+        )
+        self._mean, self._saved_mean = None, deepcopy(state.get("mean", {}))
+        self._monitor.load_state_dict(state.get("monitor", {}))
+        if self.fallback.step or self._new_tracker is None:
+            self._tracker = None
+        else:
+            self._tracker = self._tracker or self._new_tracker()
+            self._tracker.load_state_dict(state.get("tracker", {}))
+
+
+@contextmanager
+def _twice(context: AbstractContextManager[Vector]) -> Iterator[tuple[Vector, Vector]]:
+    with context as vector:
+        yield vector, vector
+
+
+def _on_host(vector: Vector) -> Array:
+    """Return a vector of NumPy, which for a list is a new one."""
+    if is_list(vector):
+        return copy_vector(vector, np.empty(vector.size, vector.dtype))
+    return to_host(vector)
+
+
+def _copy(source: Array, target: Vector) -> None:
+    (write if device.is_device(target) else copy_vector)(source, target)
+
+
+def _spoil(target: Vector) -> None:
+    _copy(np.full(target.size, math.nan, target.dtype), target)

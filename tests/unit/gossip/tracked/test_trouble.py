@@ -1,0 +1,71 @@
+"""What a sample of the nodes' steps says about a run."""
+
+import math
+
+import numpy as np
+import pytest
+
+from paropt_hpc.comm import topology
+from paropt_hpc.gossip.tracked.trouble import FOR_GOSSIP, FOR_OVERLAP, Trouble, measured
+from paropt_hpc.gossip.tracked.weights import weights_of
+
+NODES = 8
+SHAPE = NODES, 4, 512
+
+
+def noise(seed, shape=SHAPE):
+    return np.random.default_rng(seed).standard_normal(shape)
+
+
+def signs_of(gradients, params, origin=0.0):
+    parts, origin = [], np.broadcast_to(origin, SHAPE[-1])
+    for g, x in zip(gradients, params, strict=True):
+        measured(g, x, origin, 1 / NODES, lambda own: parts.append(own) or own)
+    return measured(gradients[0], params[0], origin, 1 / NODES, lambda _: sum(parts))[0]
+
+
+@pytest.mark.parametrize(
+    ("gradients", "params", "expected"),
+    [
+        (noise(0), 1 + 0.01 * noise(1), Trouble.NONE),
+        (0.1 * noise(0) + (x := noise(2, (NODES, 1, 512))) - x.mean(0), 1 + 0 * x, Trouble.PULL),
+        (noise(0), 1 + 0.01 * (noise(0) + noise(1)), Trouble.OVERSHOOT),
+        (noise(0), 1 + noise(1), Trouble.APART),
+        (10 * noise(0), 1 + 0.01 * noise(1), Trouble.GROWTH),
+        (1e30 * noise(0), 1 + 0.01 * noise(1), Trouble.GROWTH),
+        (np.zeros(SHAPE), np.zeros(SHAPE), Trouble.NONE),
+        (np.broadcast_to(noise(0)[0], SHAPE), np.broadcast_to(noise(0)[0], SHAPE), Trouble.NONE),
+    ],
+)
+def test_each_kind_of_trouble_is_told_from_the_others(gradients, params, expected):
+    signs = signs_of(gradients, np.broadcast_to(params, SHAPE))
+    assert signs.trouble(FOR_GOSSIP, 32, 0.5, 1.0) is expected
+
+
+def test_a_small_distance_between_large_parameters_is_resolved():
+    signs = signs_of(noise(0), 100 + 1e-4 * (noise(0) + noise(1)), origin=100.0)
+    assert signs.overshoot == pytest.approx(math.sqrt(0.5), abs=0.02)
+
+
+def test_overlap_ends_before_gossip_does():
+    signs = signs_of(noise(0), 1 + 0.2 * noise(1))
+    assert signs.trouble(FOR_GOSSIP, 32, 0.5, 1.0) is Trouble.NONE
+    assert signs.trouble(FOR_OVERLAP, 32, 0.5, 1.0) is Trouble.APART
+
+
+def test_a_loss_scale_that_doubles_now_and_then_is_no_growth():
+    signs, lowest = signs_of(noise(0), np.ones(SHAPE)), math.inf
+    for step in range(32, 20_000, 32):
+        scaled = signs._replace(energy=4.0 ** (step // 2000))
+        assert scaled.trouble(FOR_GOSSIP, step, 0.5, lowest) is Trouble.NONE
+        lowest = scaled.lowest_after(lowest)
+
+
+@pytest.mark.parametrize(
+    ("name", "size", "smoothing", "diameter"),
+    [("ring", 2, 0, 1), ("ring", 4, 0.209, 2), ("ring", 16, 0.647, 8), ("mesh", 16, 0.521, 4)],
+)
+def test_the_constants_of_a_graph(name, size, smoothing, diameter):
+    weights = weights_of(topology.make(name, size), 4)
+    assert weights.smoothing == pytest.approx(smoothing, abs=0.002)
+    assert weights.diameter == diameter
