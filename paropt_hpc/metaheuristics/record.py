@@ -14,6 +14,7 @@ from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.errors import DataError
 from paropt_hpc.metaheuristics.cells import Choices
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
+from paropt_hpc.metaheuristics.objectives.extras import Extras
 from paropt_hpc.metaheuristics.space import Categorical, Space
 from paropt_hpc.metaheuristics.spreadsheet import Dialect, Row, Sheet, as_text
 from paropt_hpc.metaheuristics.table_format import Header, Reader, read_bytes
@@ -49,6 +50,8 @@ class Record:
     #: "search"; repeats of a noisy objective "select" the best point and "estimate" its value;
     #: those of least squares "fit" measurements
     stage: str = "search"
+    #: the entries beside "value", if the objective has returned a dict
+    extras: Extras | None = None
 
     @property
     def key(self) -> Key:

@@ -26,6 +26,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics._decoder import Decoder
 from paropt_hpc.metaheuristics.rounding import Rounding
 from paropt_hpc.metaheuristics.variables import (
     Binary,
@@ -35,6 +36,7 @@ from paropt_hpc.metaheuristics.variables import (
     Permutation,
     Real,
     Variable,
+    clipped,
     count_values,
 )
 from paropt_hpc.runs._memory import check_memory
@@ -114,6 +116,13 @@ class Space:
         self.is_plain = not (self._encoded or self.fixed)
         self._roundings: dict[int, Rounding] = {}  # by column
 
+    @cached_property
+    def _decoder(self) -> Decoder:
+        return Decoder(self.names, self.variables, self.columns, self.fixed, self._encoded)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name != "_decoder"}
+
     @classmethod
     def box(cls, lower: ArrayLike, upper: ArrayLike) -> "Space":
         """Return a space of real vectors between two corners.
@@ -147,11 +156,11 @@ class Space:
         self.is_plain &= not self._roundings
         vars(self).pop("count", None)
 
-    def _round(self, values: Rows, first: int = 0) -> None:
-        """Round the values of the columns from `first` on, in place."""
-        for i in range(values.shape[1]) if self._roundings else ():
-            if (rounding := self._roundings.get(first + i)) is not None:
-                values[:, i] = [*map(rounding, values[:, i].tolist())]
+    def _round(self, values: Rows) -> Rows:
+        """Round vectors in place, and return them."""
+        for i, rounding in self._roundings.items():
+            values[:, i] = [*map(rounding, values[:, i].tolist())]
+        return values
 
     @cached_property
     def levels(self) -> Rows:
@@ -184,15 +193,12 @@ class Space:
         rows = rng.random((count, self.dimension))
         rows *= self.upper - self.lower
         rows += self.lower
-        for name, variable in self.variables.items():
-            if isinstance(variable, Permutation):
-                columns = rows[:, self.columns[name]]
-                columns[:] = variable.decode(columns)
+        self._decoder.rank_keys(rows)
         return rows
 
     def clip(self, rows: Rows) -> Rows:
         """Return rows moved to the nearest point within the bounds; NaN becomes the lower bound."""
-        return np.clip(np.where(np.isnan(rows), self.lower, rows), self.lower, self.upper)
+        return np.minimum(np.fmax(rows, self.lower), self.upper)
 
     def decode(self, row: Rows) -> Any:
         """Return the value of one row.
@@ -206,12 +212,17 @@ class Space:
         dict, ndarray, or scalar
             A dict for named variables; for a single one its value, an array if it has a size.
         """
-        values = {name: column[0] for name, column in self._columns(row[None, :]).items()}
-        plain = {
-            name: value.item() if isinstance(value, np.generic) else value
-            for name, value in values.items()
-        }
-        return plain if self.named else plain[""]
+        return self.decode_each(row[None, :])[0]
+
+    def decode_each(self, rows: Rows) -> list[Any]:
+        """Return what `decode` returns for each row, in far less time.
+
+        Parameters
+        ----------
+        rows : ndarray, shape (m, dimension), float64
+        """
+        vectors, decoder = self._within_bounds(rows), self._decoder
+        return decoder.dicts(vectors) if self.named else decoder.values(vectors)
 
     def decode_batch(self, rows: Rows) -> Any:
         """Return the values of many rows at once, for objectives that take them all.
@@ -225,26 +236,15 @@ class Space:
         dict of str to ndarray, or ndarray
             Arrays of shape (m,) or (m, size); a bare array for a single variable.
         """
-        values = self._columns(rows)
+        values = self._decoder.arrays(self._within_bounds(rows))
         return values if self.named else values[""]
 
-    def _columns(self, rows: Rows) -> dict[str, NDArray[Any]]:
+    def _within_bounds(self, rows: Rows) -> Rows:
+        """Return the vectors of rows that may lie outside the bounds."""
         self._check_rows(rows)
-        values = {}
-        for name, variable in self.variables.items():
-            columns = self.columns[name]
-            if name not in self._encoded:  # the bounds of `box` differ
-                value: NDArray[Any] = np.clip(
-                    rows[:, columns], self.lower[columns], self.upper[columns]
-                )
-            else:
-                value = variable.decode(rows[:, columns])
-            self._round(value, columns.start)
-            values[name] = value[:, 0] if variable.size is None else value
-        if not self.fixed:
-            return values
-        values |= {name: _repeated(value, len(rows)) for name, value in self.fixed.items()}
-        return {name: values[name] for name in self.names}
+        vectors = clipped(rows, self.lower, self.upper)
+        self._decoder.decode(rows, vectors)
+        return self._round(vectors)
 
     def vectors(self, rows: Rows, *, fixed: bool = True) -> Rows:
         """Return points as numbers in the user's units, for objectives that take a vector.
@@ -257,21 +257,16 @@ class Space:
         fixed : bool
             Include the fixed variables, each at its place.
         """
-        vectors = self._exact_vectors(rows)
-        self._round(vectors)
+        vectors = self._round(self._exact_vectors(rows))
         if fixed and self.fixed:
             places, numbers = self._fixed_numbers
             vectors = np.insert(vectors, places, numbers, axis=1)
-        return vectors if np.ndim(rows) == 2 else vectors[0]
+        return vectors if np.asarray(rows).ndim == 2 else vectors[0]
 
     def _exact_vectors(self, rows: Rows) -> Rows:
         vectors = np.array(rows, np.float64, ndmin=2)
-        for name, variable in self._encoded.items():
-            columns = vectors[:, self.columns[name]]
-            if isinstance(variable, Categorical):
-                columns[:] = np.clip(np.rint(columns), 0, len(variable.choices) - 1)
-            else:
-                columns[:] = variable.decode(columns)
+        if self._encoded:
+            self._decoder.decode(vectors, vectors)
         return vectors
 
     @cached_property
@@ -292,10 +287,8 @@ class Space:
     def rows_of(self, vectors: ArrayLike) -> Rows:
         """Return the rows, within the bounds, of vectors without fixed variables; see `vectors`."""
         rows = np.array(vectors, np.float64)
-        for name, variable in self._encoded.items():
-            if getattr(variable, "log", False) or getattr(variable, "asinh", False):
-                with np.errstate(divide="ignore", invalid="ignore"):
-                    rows[..., self.columns[name]] = variable.encode(rows[..., self.columns[name]])
+        if self._encoded:
+            self._decoder.encode(rows)
         return self.clip(rows)
 
     def snapped(self, rows: Rows) -> Rows:
@@ -339,12 +332,3 @@ class Space:
 
 def _is_plain(variable: Variable) -> bool:
     return isinstance(variable, Real) and not (variable.log or variable.step or variable.asinh)
-
-
-def _repeated(value: Any, count: int) -> NDArray[Any]:
-    """Return a fixed value for each of `count` points."""
-    if isinstance(value, int | float | np.generic | np.ndarray):
-        return np.repeat(np.asarray(value)[None], count, axis=0)
-    values = np.empty(count, object)
-    values.fill(value)
-    return values

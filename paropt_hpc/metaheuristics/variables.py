@@ -1,10 +1,10 @@
 """The kinds of variables: the bounds of their columns, and the values that these stand for."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from decimal import Decimal
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, ClassVar, NamedTuple, TypeAlias
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -75,21 +75,12 @@ class Real:
 
     def decode(self, rows: Rows) -> NDArray[Any]:
         """Return the values of columns, one row for each point."""
-        if self.step:
-            return _nearest_step(self, self.step, rows)
-        values = _to_12_digits(np.exp(rows)) if self.log else rows
-        if self.asinh:
-            sizes = np.sinh(self._root * np.arcsinh(np.abs(rows) / self._root))
-            with np.errstate(divide="ignore"):
-                values = np.copysign(_to_12_digits(sizes), rows)
-        return np.clip(values, self.low, self.high)
+        return decoding_of(self)(rows)
 
     def encode(self, value: Any) -> Rows:
         """Return the columns of a value."""
         numbers = np.asarray(value, np.float64)
-        if self.asinh:
-            return self._root * np.sinh(np.arcsinh(numbers) / self._root)
-        return np.log(numbers) if self.log else numbers
+        return encoding(numbers) if (encoding := encoding_of(self)) else numbers
 
     @property
     def _root(self) -> float:
@@ -164,10 +155,7 @@ class Integer:
 
     def decode(self, rows: Rows) -> NDArray[Any]:
         """Return the values of columns, one row for each point."""
-        if self.step:
-            return _nearest_step(self, self.step, rows).astype(np.int64)
-        values = np.rint(np.exp(rows) if self.log else rows)
-        return np.clip(values, self.low, self.high).astype(np.int64)
+        return decoding_of(self)(rows).astype(np.int64)
 
     def encode(self, value: Any) -> Rows:
         """Return the columns of a value."""
@@ -202,11 +190,7 @@ class Categorical:
 
     def decode(self, rows: Rows) -> NDArray[Any]:
         """Return the values of columns, one row for each point."""
-        places = np.clip(np.rint(rows), 0, len(self.choices) - 1).astype(np.int64)
-        values = np.empty(places.shape, object)
-        for at, place in np.ndenumerate(places):
-            values[at] = self.choices[int(place)]
-        return values
+        return as_objects(self.choices)[decoding_of(self)(rows).astype(np.intp)]
 
     def encode(self, value: Any) -> Rows:
         """Return the columns of a value."""
@@ -239,7 +223,7 @@ class Binary:
 
     def decode(self, rows: Rows) -> NDArray[Any]:
         """Return the values of columns, one row for each point."""
-        return rows >= 0.5
+        return decoding_of(self)(rows)
 
     def encode(self, value: Any) -> Rows:
         """Return the columns of a value."""
@@ -269,10 +253,7 @@ class Permutation:
 
     def decode(self, rows: Rows) -> NDArray[Any]:
         """Return the rank of each key; equal keys keep their order."""
-        ranks = np.empty(rows.shape, np.int64)
-        order = np.argsort(rows, axis=1, kind="stable")
-        np.put_along_axis(ranks, order, np.arange(self.size)[None, :], axis=1)
-        return ranks
+        return decoding_of(self)(rows)
 
     def encode(self, value: Any) -> Rows:
         """Return the columns of a value."""
@@ -322,12 +303,90 @@ def _step_bounds(variable: Real | Integer, step: float) -> tuple[float, float]:
     return variable.low - step / 2, variable.low + (_steps(variable, step) + 0.5) * step
 
 
-def _nearest_step(variable: Real | Integer, step: float, rows: Rows) -> Rows:
+class Formula(NamedTuple):
+    """Converts columns; with a vector for each parameter, those of many variables at once."""
+
+    function: Callable[..., NDArray[Any]]
+    #: numbers, or vectors with an entry for each column
+    parameters: tuple[Any, ...] = ()
+    #: further arguments, which must be the same for all columns
+    constants: tuple[int, ...] = ()
+
+    def __call__(self, columns: Rows) -> NDArray[Any]:
+        """Return the converted columns."""
+        return self.function(columns, *self.parameters, *self.constants)
+
+
+def decoding_of(variable: Variable) -> Formula:
+    """Return what turns the columns of a variable into its numbers; a choice is its index."""
+    if isinstance(variable, Permutation):
+        return Formula(_ranks, constants=(variable.size,))
+    if isinstance(variable, Categorical):
+        return Formula(_nearest_integer, (0, len(variable.choices) - 1))
+    if isinstance(variable, Binary):
+        return Formula(np.greater_equal, (0.5,))
+    ends = variable.low, variable.high
+    if step := variable.step:
+        digits = max(-int(Decimal(str(one)).as_tuple().exponent) for one in (variable.low, step))
+        return Formula(_nearest_step, (*ends, step, _steps(variable, step)), (min(digits, 300),))
+    if isinstance(variable, Integer):
+        return Formula(_integer_from_log if variable.log else _nearest_integer, ends)
+    if variable.asinh:
+        return Formula(_from_asinh, (*ends, variable._root))
+    return Formula(_from_log if variable.log else clipped, ends)
+
+
+def encoding_of(variable: Variable) -> Formula | None:
+    """Return what turns the numbers of a variable into its columns; None if they are the same."""
+    if isinstance(variable, Real) and variable.asinh:
+        return Formula(_to_asinh, (variable._root,))
+    return Formula(np.log) if getattr(variable, "log", False) else None
+
+
+def as_objects(values: Sequence[Any]) -> NDArray[np.object_]:
+    """Return a vector of values, even if these are sequences themselves."""
+    return np.fromiter(values, object, len(values))
+
+
+def clipped(values: Rows, low: ArrayLike, high: ArrayLike) -> Rows:
+    """Return `numpy.clip`, which takes three times as long for a few values."""
+    above: Rows = np.maximum(values, low)
+    return np.minimum(above, high, out=above)
+
+
+def _from_log(rows: Rows, low: Rows, high: Rows) -> Rows:
+    return clipped(_to_12_digits(np.exp(rows)), low, high)
+
+
+def _from_asinh(rows: Rows, low: Rows, high: Rows, root: Rows) -> Rows:
+    sizes = np.sinh(root * np.arcsinh(np.abs(rows) / root))
+    with np.errstate(divide="ignore"):
+        return clipped(np.copysign(_to_12_digits(sizes), rows), low, high)
+
+
+def _to_asinh(numbers: Rows, root: Rows) -> Rows:
+    return root * np.sinh(np.arcsinh(numbers) / root)
+
+
+def _nearest_integer(rows: Rows, low: Rows, high: Rows) -> Rows:
+    return clipped(np.rint(rows), low, high) + 0.0  # never -0.0
+
+
+def _integer_from_log(rows: Rows, low: Rows, high: Rows) -> Rows:
+    return _nearest_integer(np.exp(rows), low, high)
+
+
+def _nearest_step(rows: Rows, low: Rows, high: Rows, step: Rows, last: Rows, digits: int) -> Rows:
     """Return the nearest values as one would type them: 0.3, not 0.30000000000000004."""
-    steps = np.clip(np.rint((rows - variable.low) / step), 0, _steps(variable, step))
-    digits = max(-int(Decimal(str(one)).as_tuple().exponent) for one in (variable.low, step))
-    values = np.round(variable.low + steps * step, min(digits, 300)) + 0.0  # never -0.0
-    return np.clip(values, variable.low, variable.high)
+    steps = clipped(np.rint((rows - low) / step), 0, last)
+    return clipped(np.round(low + steps * step, digits) + 0.0, low, high)  # never -0.0
+
+
+def _ranks(rows: Rows, size: int) -> NDArray[np.int64]:
+    keys = rows.reshape(-1, size)
+    ranks = np.empty(keys.shape, np.int64)
+    np.put_along_axis(ranks, np.argsort(keys, axis=1, kind="stable"), np.arange(size)[None], axis=1)
+    return ranks.reshape(rows.shape)
 
 
 def _check_step(variable: Real | Integer) -> None:

@@ -9,6 +9,8 @@ from numpy.typing import NDArray
 from paropt_hpc.metaheuristics.objectives.evaluation import Results
 
 SLOW_CALL = 0.01  # seconds; such a call is too expensive to repeat, and worth writing a file
+#: seconds of an evaluation that is saved at once, and between two writes of quicker ones
+WRITE_AT_ONCE = 1.0
 
 
 def allowed_seconds(objective: Any) -> float:

@@ -1,0 +1,75 @@
+"""The entries beside ``"value"`` of an objective that returns a dict."""
+
+from collections.abc import Mapping, Sequence
+from numbers import Integral, Real
+from typing import Any, TypeAlias
+
+import numpy as np
+
+from paropt_hpc.metaheuristics.objectives._failure_log import Cause
+
+__all__ = ["Extras", "mean_extras", "split_batch", "split_result"]
+
+Extras: TypeAlias = dict[str, bool | int | float | str]
+
+_MAX_TEXT = 32_000  # characters; a cell of a spreadsheet holds little more
+_NUMBERS = (float, int, bool)
+
+
+def split_result(returned: Any) -> tuple[Any, Extras | None]:
+    """Return the value in what an objective has returned, and the other entries if there are any.
+
+    If a dict has no value, a `Cause` takes its place. An entry that is None counts as missing.
+    """
+    if not isinstance(returned, Mapping):
+        return returned, None
+    extras = {
+        str(key): one if type(one) in _NUMBERS else _cell(one)
+        for key, one in returned.items()
+        if one is not None and key != "value"
+    }
+    if "value" in returned:
+        return returned["value"], extras or None
+    keys = str([*returned])[:200]
+    return Cause(f"returned a dict with the keys {keys}, expected the key 'value'"), extras or None
+
+
+def split_batch(returned: Any, count: int) -> tuple[Any, dict[int, Extras] | None]:
+    """Return `split_result` for `count` rows; an entry without that length belongs to each."""
+    if not isinstance(returned, Mapping):
+        return returned, None
+    columns = [_column(one, count) for one in returned.values()]
+    rows = (dict(zip(returned, line, strict=True)) for line in zip(*columns, strict=True))
+    extras = {i: one for i, row in enumerate(rows) if (one := split_result(row)[1])}
+    value = returned["value"] if "value" in returned else split_result(returned)[0]
+    return value, extras or None
+
+
+def mean_extras(draws: Sequence[Extras | None]) -> Extras | None:
+    """Return the mean of each number in the repeats of a point; of other entries, the first."""
+    entries: dict[str, list[Any]] = {}
+    for draw in filter(None, draws):
+        for key, one in draw.items():
+            entries.setdefault(key, []).append(one)
+    return {key: _mean(values) for key, values in entries.items()} or None
+
+
+def _mean(values: list[Any]) -> Any:
+    vary = len({*values}) > 1 and all(type(one) in (int, float) for one in values)
+    return sum(values) / len(values) if vary else values[0]
+
+
+def _column(entry: Any, count: int) -> Sequence[Any]:
+    values = entry.tolist() if hasattr(entry, "tolist") else entry
+    return values if isinstance(values, list | tuple) and len(values) == count else [values] * count
+
+
+def _cell(entry: Any) -> bool | int | float | str:
+    """Return a number of any library as one of Python, and all else as text."""
+    if getattr(entry, "shape", None) is not None and hasattr(entry, "tolist"):
+        entry = entry.item() if np.prod(entry.shape) == 1 else entry.tolist()
+    if isinstance(entry, bool):
+        return entry
+    if isinstance(entry, Real):
+        return int(entry) if isinstance(entry, Integral) else float(entry)
+    return str(entry)[:_MAX_TEXT]
