@@ -97,6 +97,13 @@ void normals(std::uint64_t key, Doubles& out) {
   unlocked([=] { paropt::normals(key, m, d, o); });
 }
 
+void orthogonalize(Doubles& z) {
+  const std::size_t m = rows(z), d = columns(z);
+  require_sizes(m, d, 0);
+  double* o = output(z, m, d);
+  unlocked([=] { paropt::orthogonalize(o, m, d); });
+}
+
 void take_better(Doubles& x, Doubles& f, const Doubles& other, const Doubles& other_f,
                  bool strict) {
   const std::size_t n = rows(x), d = columns(x);
@@ -362,6 +369,7 @@ void define_population(py::module_& m) {
         py::arg("key"), py::arg("tags").noconvert(), py::arg("trials").noconvert(),
         py::arg("moves").noconvert());
   m.def("normals", &normals, py::arg("key"), py::arg("out").noconvert());
+  m.def("orthogonalize", &orthogonalize, py::arg("z").noconvert());
   m.def("take_better", &take_better, py::arg("x").noconvert(), py::arg("f").noconvert(),
         py::arg("other").noconvert(), py::arg("other_f").noconvert(), py::arg("strict"));
   m.def("de_trials", &de_trials, py::arg("lower").noconvert(), py::arg("upper").noconvert(),

@@ -5,7 +5,9 @@
 #include <cmath>
 #include <cstring>
 #include <limits>
+#include <numeric>
 #include <utility>
+#include <vector>
 
 #include "base/parallel.hpp"
 #include "random.hpp"
@@ -230,6 +232,29 @@ void normals(std::uint64_t key, std::size_t m, std::size_t d, double* out) {
   for_rows(m, d, [=](std::size_t first, std::size_t last) {
     PAROPT_DISPATCH(normal_rows(key, d, out, first, last));
   });
+}
+
+void orthogonalize(double* z, std::size_t m, std::size_t d) {
+  const auto dot = [d](const double* a, const double* b) {
+    return std::inner_product(a + 1, a + d, b + 1, a[0] * b[0]);
+  };
+  std::vector<double> before(std::min(m, d));  // squared lengths
+  for (std::size_t first = 0; first < m; first += d) {
+    double* const group = z + first * d;
+    const std::size_t count = std::min(d, m - first);
+    for (std::size_t k = 0; k < count; ++k) before[k] = dot(group + k * d, group + k * d);
+    for (std::size_t k = 0; k < count; ++k) {
+      double* const row = group + k * d;
+      const double square = dot(row, row);
+      if (!(square > 0)) continue;
+      for (double* other = row + d; other < group + count * d; other += d) {
+        const double share = dot(other, row) / square;
+        for (std::size_t j = 0; j < d; ++j) other[j] -= share * row[j];
+      }
+      const double stretch = std::sqrt(before[k] / square);
+      for (std::size_t j = 0; j < d; ++j) row[j] *= stretch;
+    }
+  }
 }
 
 void take_better(double* x, double* f, const double* other, const double* other_f, std::size_t n,

@@ -38,6 +38,10 @@ bool evaluate(const Objective& objective, const double* x, std::size_t m, std::s
 // Independent standard normal numbers: each row of out (m x d) has a separate stream.
 void normals(std::uint64_t key, std::size_t m, std::size_t d, double* out);
 
+// Modified Gram-Schmidt within each group of d consecutive rows of z (m x d), and within the rest.
+// Each row keeps its length, unless it depends on the rows before it.
+void orthogonalize(double* z, std::size_t m, std::size_t d);
+
 // Where other_f[i] <= f[i] (or <, if strict): f[i] = other_f[i], row i of x = row i of other.
 void take_better(double* x, double* f, const double* other, const double* other_f, std::size_t n,
                  std::size_t d, bool strict);

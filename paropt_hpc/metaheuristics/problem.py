@@ -4,13 +4,14 @@ import json
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from hashlib import blake2b
+from functools import lru_cache
 
 import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.comm import Communicator
+from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.record import Columns, Record
 from paropt_hpc.metaheuristics.space import Rows, Space
 
@@ -60,8 +61,16 @@ def surplus(space: Space, count: int, bound: int) -> int:
 
 def point_keys(space: Space, rows: Rows) -> list[bytes]:
     """Return for each row a short key, which is the same if the objective gets the same values."""
-    vectors = space.vectors(rows, fixed=False) + 0.0  # without -0.0
-    return [blake2b(vector.tobytes(), digest_size=16).digest() for vector in vectors]
+    vectors = np.add(space.vectors(rows, fixed=False), 0.0, order="C")  # without -0.0
+    # Multilinear hashing: two points share a key with a probability below 2**-66.
+    sums = vectors.view(np.uint32) @ _multipliers(space.dimension)
+    keys: list[bytes] = sums.view("V16").ravel().tolist()
+    return keys
+
+
+@lru_cache(4)
+def _multipliers(dimension: int) -> NDArray[np.uint64]:
+    return philox(0, "point keys").integers(2**64, size=(2 * dimension, 2), dtype=np.uint64)
 
 
 def rows_of(records: Sequence[Record], space: Space) -> Rows:

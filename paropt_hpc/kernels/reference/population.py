@@ -23,6 +23,7 @@ __all__ = [
     "ga_survive",
     "generation_key",
     "normals",
+    "orthogonalize",
     "swarm_move",
     "swarm_run",
     "take_better",
@@ -225,6 +226,24 @@ def _note_best(best: _Best, x: _Array, f: _Array) -> bool:
     if f[i] < value[0]:
         row[:], value[0] = x[i], f[i]
     return bool(value[0] <= target)
+
+
+def orthogonalize(z: _Array) -> None:
+    """Make each group of d consecutive rows orthogonal, and the rest; rows keep their length."""
+
+    def dot(a: _Array, b: _Array) -> _Array:
+        return np.cumsum(a * b, axis=2)[..., -1:]  # in the order of the columns
+
+    m, d = z.shape
+    whole = m // d * d
+    for groups in z[:whole].reshape(-1, d, d), z[None, whole:]:
+        before = dot(groups, groups)
+        for k in range(groups.shape[1]):
+            row, others = groups[:, k : k + 1], groups[:, k + 1 :]
+            square = dot(row, row)
+            with np.errstate(divide="ignore", invalid="ignore"):
+                np.subtract(others, dot(others, row) / square * row, out=others, where=square > 0)
+                np.multiply(row, np.sqrt(before[:, k : k + 1] / square), out=row, where=square > 0)
 
 
 def take_better(x: _Array, f: _Array, other: _Array, other_f: _Array, strict: bool) -> None:

@@ -22,16 +22,18 @@ steps of the less important variables before they have arrived. They then do not
 
 import math
 from dataclasses import replace
+from functools import cached_property
 from typing import ClassVar
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.metaheuristics.algorithms._choices import CHOICES, Choices
 from paropt_hpc.metaheuristics.algorithms._rivals import Rivals, Scored
 from paropt_hpc.metaheuristics.algorithms._switches import Switches
-from paropt_hpc.metaheuristics.algorithms.algorithm import Rows, blocks, register
+from paropt_hpc.metaheuristics.algorithms.algorithm import Rows, blocks, greatest, least, register
 from paropt_hpc.metaheuristics.algorithms.cma_es import IpopCMAES, _Rates
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.algorithms.plateaus import CONTRACTION
@@ -46,6 +48,7 @@ _FASTER = 1.5  # factor on the learning rates of the covariance matrix, with few
 # Standard deviations, relative to the range, at which a variable becomes narrow, and wide again.
 # With one limit for both, a distribution on its way to a bound would stall there.
 _NARROW, _WIDE = 0.05, 0.2
+_LIMITS = np.array([_WIDE, _NARROW])  # by whether a variable is wide
 _MIN_DEVIATION = 0.2  # of an integer, in steps
 # With a diagonal matrix: the factor on the damping of the step size, and the rate that limits it
 _DAMPING, _MAX_RATE = 0.15, 0.35
@@ -162,13 +165,9 @@ class BoxCMAES(IpopCMAES):
         z = super()._paropt_normals()
         if self._separable:  # with many variables on a bound, pairs make the step size collapse
             return z
-        pairs, n = len(z) // 2, self._paropt_box.dimension
-        whole = (len(z) - pairs) // n * n
-        for groups in z[:whole].reshape(-1, n, n), z[None, whole:-pairs]:
-            if self._has_few and groups.size:  # each sample keeps its length
-                q, r = np.linalg.qr(groups.swapaxes(1, 2))
-                lengths = np.copysign(np.linalg.norm(groups, axis=2), np.diagonal(r, 0, 1, 2))
-                groups[:] = q.swapaxes(1, 2) * lengths[..., None]
+        pairs = len(z) // 2
+        if self._has_few:
+            implementation().orthogonalize(z[:-pairs])
         np.negative(z[:pairs], out=z[-pairs:])
         return z
 
@@ -194,16 +193,7 @@ class BoxCMAES(IpopCMAES):
 
     def __samples(self) -> Rows:
         x = super()._ask()
-        assert self._z is not None
-        is_wide = self._is_wide & (self._rates.mu_eff > _SMALL or not self._separable)
-        self._is_reflected = np.zeros(len(x), bool)
-        parts = zip(blocks(x), blocks(self._z), blocks(self._is_reflected), strict=True)
-        for rows, z, is_reflected in parts if is_wide.any() else ():
-            drawn = self._mean + self._sigma * self._colour(z)
-            is_outside = is_wide & ((drawn < 0) | (drawn > 1))
-            is_reflected[:] = is_outside.any(axis=1)
-            learned = np.where(is_outside, rows, self._paropt_box.lower + drawn * self._range)
-            z[is_reflected] = self._whiten(self._steps_of(learned[is_reflected]))
+        self._is_reflected = self.__learn_reflected(x) if self._has_reflected else None
         if self.__choices:
             x = self.__choices.completed(x, self._paropt_table, self._rng("choices"))
         if self.__switches:
@@ -212,6 +202,20 @@ class BoxCMAES(IpopCMAES):
             guests = self._guests[: len(x) // 2]
             x[len(x) - len(guests) :] = guests
         return x
+
+    def __learn_reflected(self, x: Rows) -> NDArray[np.bool_] | None:
+        """Replace the normal vectors of samples that are outside in a wide column; return which."""
+        assert self._z is not None
+        if not self._is_wide.any() or (self._separable and self._rates.mu_eff <= _SMALL):
+            return None
+        found = np.zeros(len(x), bool)
+        for rows, z, is_reflected in zip(blocks(x), blocks(self._z), blocks(found), strict=True):
+            drawn = self._mean + self._sigma * self._colour(z)
+            is_outside = self._is_wide & ((drawn < 0) | (drawn > 1))
+            is_reflected[:] = is_outside.any(axis=1)
+            learned = np.where(is_outside, rows, self._paropt_box.lower + drawn * self._range)
+            z[is_reflected] = self._normals_of(learned[is_reflected])
+        return found
 
     def _tell(self, x: Rows, f: Rows, violation: Rows | None) -> None:
         if not (self.__switches and self.__rivals):
@@ -265,17 +269,18 @@ class BoxCMAES(IpopCMAES):
             self._rates = replace(rates, weights=np.where(is_spared, 0, rates.weights))
         super()._update(order, succeeded)
         self._rates = rates
-        if not self._is_real.all():
-            with np.errstate(invalid="ignore"):  # a negative variance ends the run
-                scale = np.fmax(
-                    scale, self._least_deviation() / (self._sigma * self._paropt_spread())
-                )
-        self._rescale(scale)
-        self._return_to_box()
-        with np.errstate(invalid="ignore"):
-            self._is_wide = self._sigma * self._paropt_spread() > np.where(
-                self._is_wide, _NARROW, _WIDE
-            )
+        with np.errstate(invalid="ignore"):  # a negative variance ends the run
+            if self._has_steps:
+                deviation = self._sigma * self._paropt_spread()
+                scale = np.fmax(scale, self._least_deviation() / deviation)
+            self._rescale(scale)
+            self._return_to_box()
+            limits = _LIMITS.take(self._is_wide)
+            self._is_wide = self._sigma * self._paropt_spread() > limits
+
+    @cached_property
+    def _has_steps(self) -> bool:
+        return not self._is_real.all()
 
     @property
     def _diagonal_rate(self) -> float:
@@ -287,11 +292,15 @@ class BoxCMAES(IpopCMAES):
         if self._separable or succeeded < self._rates.mu:
             return np.ones(self._paropt_box.dimension)
         weights = self._rates.weights[:succeeded]
-        weights = np.where(weights < 0, weights / -(weights[weights < 0].sum() or 1), weights)
-        excess = weights @ self._z[order[:succeeded]] ** 2 - weights.sum()
+        positive = np.maximum(weights, 0.0)
+        negative = weights - positive
+        weights = positive + negative / -(float(np.add.reduce(negative)) or 1)
+        z = self._z.take(order[:succeeded], axis=0)
+        z *= z
+        z -= 1.0
         # This ratio is 1 without correlations.
-        damping = max(1, 2 * (self._paropt_spread() / np.diag(self._root())).max() ** 2 - 1.5)
-        factors: Rows = np.exp(self._diagonal_rate * excess / (2 * damping))
+        damping = max(1, 2 * greatest(self._paropt_spread() / self._root().diagonal()) ** 2 - 1.5)
+        factors: Rows = np.exp(weights.dot(z) * (self._diagonal_rate / (2 * damping)))
         return factors
 
     def _least_deviation(self) -> Rows:
@@ -303,13 +312,13 @@ class BoxCMAES(IpopCMAES):
         return min(_MIN_DEVIATION, self._rates.mu_eff / self._paropt_box.dimension) * step
 
     def _rescale(self, scale: Rows) -> None:
-        self._c = self._c * (scale**2 if self._separable else np.outer(scale, scale))
+        self._c = self._c * (scale**2 if self._separable else scale[:, None].dot(scale[None]))
         self._factor = None
 
     def _return_to_box(self) -> None:
         """Replace a distribution outside the box by its mirror image, which has the same rows."""
-        folded = self._mean - 2 * np.rint(self._mean / 2)
-        if self._mean.min() < 0 or self._mean.max() > 1:
+        if least(self._mean) < 0 or greatest(self._mean) > 1:
+            folded = self._mean - 2 * np.rint(self._mean / 2)
             signs = np.where(folded < 0, -1.0, 1.0)
             self._mean = signs * folded
             self._path, self._path_sigma = signs * self._path, signs * self._path_sigma
@@ -318,5 +327,6 @@ class BoxCMAES(IpopCMAES):
     def _paropt_extent(self, spread: Rows, edges: Rows) -> tuple[float, Rows]:
         # Integers never converge, and unequal variances alone do no harm to the Cholesky factor.
         steps = np.maximum(spread, np.abs(self._path))
-        size = (steps[self._is_real] if self._is_real.any() else steps).max()
-        return self._sigma * float(size), edges / spread
+        if self._has_steps and self._is_real.any():
+            steps = steps[self._is_real]
+        return self._sigma * greatest(steps), edges / spread

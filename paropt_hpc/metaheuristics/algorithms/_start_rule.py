@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from paropt_hpc.metaheuristics.algorithms.algorithm import median
 from paropt_hpc.metaheuristics.space import Rows, Space
 
 __all__ = ["FIRST", "KEEP_START", "NARROW", "WIDE", "Samples", "StartRule"]
@@ -186,8 +187,11 @@ def _creeps(recent: Rows, needed: float) -> bool:
     """Return whether the later half of some generations neither gains enough nor converges."""
     if not np.isfinite(recent).all():
         return False
-    halves = np.array_split(np.array([recent[0], recent[1] - recent[0]]), 2, axis=1)
-    (level, spread), (later_level, later_spread) = (np.median(one, axis=1) for one in halves)
+    course, half = np.array([recent[0], recent[1] - recent[0]]), (recent.shape[1] + 1) // 2
+    (level, spread), (later_level, later_spread) = (
+        median(course[:, :half]),
+        median(course[:, half:]),
+    )
     return bool(level - later_level <= needed and later_spread >= _CONVERGING * spread)
 
 

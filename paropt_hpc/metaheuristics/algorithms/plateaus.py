@@ -26,12 +26,13 @@ def on_plateau(
     failed = ~np.isfinite(f)
     if best_f == math.inf:
         return np.zeros(len(f), bool)
-    if violation is not None and (violation[~failed] > 0).any():
+    if violation is not None and np.count_nonzero(violation[~failed] > 0):
         f, best_f = violation, best_violation
-    worst = f[~failed].max(initial=-math.inf)
-    with np.errstate(invalid="ignore", over="ignore"):
-        tied = ~failed & (f >= worst - _FLAT * (worst - best_f)) & (worst > best_f)
-    return failed | tied if tied.sum() > 1 else failed
+    worst = float(f[~failed].max(initial=-math.inf))
+    if not worst > best_f:
+        return failed
+    tied = ~failed & (f >= worst - _FLAT * (worst - float(best_f)))
+    return failed | tied if np.count_nonzero(tied) > 1 else failed
 
 
 def penalty_level(f: Rows) -> float:
@@ -44,7 +45,7 @@ def penalty_level(f: Rows) -> float:
 
 def is_lost(plateau: NDArray[np.bool_]) -> bool:
     """Return whether too few points are off the plateau to learn from."""
-    return 4 * int(plateau.sum()) > 3 * len(plateau)
+    return 4 * int(np.count_nonzero(plateau)) > 3 * len(plateau)
 
 
 def contracted(space: Space, rows: Rows, best: Rows, factor: float) -> Rows:

@@ -6,7 +6,7 @@ The algorithm gets the same values as without the cache, so it takes the same wa
 import json
 from collections import deque
 from collections.abc import Callable, Sequence
-from itertools import islice
+from itertools import compress, islice
 
 import numpy as np
 
@@ -65,7 +65,7 @@ class Cache:
         self._space, self._objective = space, objective
         self.cost = Cost()
         self.cost.is_cheap = generation > _MAX_GENERATION
-        self._known: dict[bytes, list[float]] = {}
+        self._known: dict[bytes, Sequence[float]] = {}  # tuples, which the collector skips
         self._new: deque[bytes] = deque(maxlen=self._bound)  # since the last exchange
         self._exchanges = True
         self.idle = 0  # rows since the last generation with a new point
@@ -74,7 +74,7 @@ class Cache:
         """Keep successes of the past. A failure is tried again, since its cause may be gone."""
         done = [record for record in records if record.values]
         keys = point_keys(self._space, rows_of(done, self._space))
-        self._known.update((key, [0, *one.values]) for key, one in zip(keys, done, strict=True))
+        self._known.update((key, (0, *one.values)) for key, one in zip(keys, done, strict=True))
         self._forget()
 
     def _forget(self) -> None:
@@ -100,27 +100,32 @@ class Cache:
 
     def complete(
         self, keys: list[bytes], evaluate: Callable[[Sequence[int]], Results]
-    ) -> tuple[Results, Results, list[int]]:
+    ) -> tuple[Results, Results, Sequence[int]]:
         """Return the results of all keys, those of the new ones, and the indices of these."""
         self._forget()
-        places: dict[bytes, int] = {}
-        for place, key in enumerate(keys):
-            if key not in self._known:
-                places.setdefault(key, place)
-        fresh = evaluate(new := list(places.values()))
-        self.idle = 0 if places else self.idle + len(keys)
-        lines = np.column_stack([fresh.status, fresh.columns()]).tolist()
-        found = dict(zip(places, lines, strict=True))
+        new: Sequence[int] = range(len(keys))
+        new_keys = keys
+        if len({*keys}) < len(keys) or not self._known.keys().isdisjoint(keys):
+            new = [*compress(new, self.are_new(keys))]
+            new_keys = [keys[place] for place in new]
+        fresh = evaluate(new)
+        self.idle = 0 if new else self.idle + len(keys)
+        status = fresh.status.tolist()
+        found = dict(
+            zip(new_keys, zip(status, *fresh.columns().T.tolist(), strict=True), strict=True)
+        )
         # An objective that always fails must be called until `max_failures` ends the search.
-        if self._known or not fresh.status.all():
-            ended = {key: line for key, line in found.items() if line[0] != SKIPPED}
+        if self._known or not all(status):
+            ended = found
+            if SKIPPED in status:
+                ended = {key: line for key, line in found.items() if line[0] != SKIPPED}
             self._known |= ended
             self._new += ended
-        if len(places) == len(keys):
+        if len(new) == len(keys):
             return fresh, fresh, new
         whole = np.array([found.get(key) or self._known[key] for key in keys], np.float64)
-        status = whole[:, 0].astype(np.uint8)
-        results = from_columns(whole[:, 1:], status, {}, fresh.seconds, self._objective)
+        codes = whole[:, 0].astype(np.uint8)
+        results = from_columns(whole[:, 1:], codes, {}, fresh.seconds, self._objective)
         return results._replace(stop=fresh.stop), fresh, new
 
     def exchange(self, comm: Communicator, *, sends: bool) -> None:

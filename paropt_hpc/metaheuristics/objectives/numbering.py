@@ -32,7 +32,7 @@ def numbered(numbers: Sequence[int], island: int = 0) -> Iterator[None]:
 def numbered_from(first: int) -> AbstractContextManager[None]:
     """Narrow the numbers, if there are any, to the rows from an index on."""
     rows = ROWS.get()
-    return nullcontext() if rows is None else numbered(rows[0][first:], rows[1])
+    return nullcontext() if rows is None or not first else numbered(rows[0][first:], rows[1])
 
 
 def number_of(index: int) -> Number:

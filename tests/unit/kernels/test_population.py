@@ -95,6 +95,17 @@ def test_normals_are_normal_and_independent(path):
     assert abs(np.corrcoef(z[:-1].ravel(), z[1:].ravel())[0, 1]) < 0.015
 
 
+@pytest.mark.parametrize(("n", "d"), [(0, 3), (4, 1), (2, 7), (25, 10), (64, 32)])
+def test_orthogonal_groups_keep_their_lengths(n, d):
+    x = population(n, d)[0]
+    x[1:2] = 0
+    (z,) = check_reference("orthogonalize", (), [x])
+    for first in range(0, n, d):
+        before, after = x[first : first + d], z[first : first + d]
+        np.testing.assert_allclose(after @ after.T, np.diag((before**2).sum(axis=1)), atol=1e-9)
+        np.testing.assert_array_equal(after[0], before[0])
+
+
 def test_uniform_numbers_are_uniform():
     streams = reference_of("streams")(99, np.arange(1000))
     u = reference_of("_uniforms")(streams, 64)

@@ -312,6 +312,13 @@ def objectives():
     yield from (x, f, other)
 
 
+@compares("orthogonalize", is_serial=True)
+def orthogonal_groups():
+    z = population()[0][:150]
+    backend.implementation().orthogonalize(z)
+    yield z
+
+
 def run_of(kernel, *arguments):
     """Return the generations, the best point and its value."""
     best = np.zeros(DIMENSION), np.array([np.inf])

@@ -69,6 +69,26 @@ def test_batch_equals_rows_one_by_one():
             np.testing.assert_array_equal(batch[name][at], value)
 
 
+def test_variables_that_are_decoded_together_keep_their_own_bounds_and_types():
+    others = {
+        "wide": Real(-1e20, 1e20, asinh=True), "wider": Real(-1e90, 1, asinh=True),
+        "tenths": Real(0, 1, step=0.1), "fifths": Real(1, 2, step=0.2),
+        "fives": Integer(0, 20, step=5, size=2), "pair": Categorical([(1, 2), (3, 4)]),
+        "tour": Permutation(5), "decay": Real(2, 9, log=True),
+    }  # fmt: skip
+    space = Space(MIXED | others)
+    rng = np.random.default_rng(0)
+    rows = space.sample(20, rng) + rng.normal(size=(20, space.dimension))
+    points = space.decode_each(rows)
+    assert [*points[0]] == [*MIXED, *others]
+    for name, variable in space.variables.items():
+        for point, row in zip(points, rows[:, space.columns[name]], strict=True):
+            np.testing.assert_array_equal(
+                point[name], variable.decode(row[None])[0].squeeze().tolist()
+            )
+            assert type(point[name]) is type(Space(variable).decode(row))
+
+
 def test_samples_are_uniform_over_the_values():
     space = Space(
         {"integer": Integer(0, 2), "choice": Categorical("ab"), "rate": Real(1, 100, True)}
