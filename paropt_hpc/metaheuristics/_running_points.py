@@ -1,10 +1,14 @@
 """The point that each group is evaluating, in a hidden file of the run folder.
 
 Nothing can isolate a solver that uses MPI. If it aborts at a point, only this file names it.
+
+The file stays open, and each note overwrites the last one in the page cache. So the file server
+hears of it only when the kernel writes back, or when the process has ended.
 """
 
 import json
 import logging
+import os
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
@@ -55,6 +59,8 @@ class NotedCalls:
         self._describe = describe
         self._ranks = sorted(ranks)
         self._path = folder.absolute() / _NAME.format(min(ranks))  # a solver may change directory
+        self._file: int | None = None
+        self._length = 0  # of the longest note
         self._calls: Counter[int | None] = Counter()
         self._seconds: dict[int | None, float] = defaultdict(float)
         self._noted_until: dict[int | None, int] = defaultdict(lambda: _MIN_CALLS)
@@ -63,13 +69,26 @@ class NotedCalls:
         calls = self._calls[constraint]
         if calls >= self._noted_until[constraint] and self._seconds[constraint] < calls * SLOW_CALL:
             return self._timed(constraint, rows)
-        # Only rank 0 has to reach the folder. No fsync: the node outlives its solver.
-        with suppress(OSError):
-            note = json.dumps({"ranks": self._ranks, "x": self._describe(rows)})
-            self._path.write_text(note, "utf-8")
+        self._write(json.dumps({"ranks": self._ranks, "x": self._describe(rows)}))
         try:
             return self._timed(constraint, rows)
         finally:
+            self._write("null")
+
+    def _write(self, note: str) -> None:
+        self._length = max(self._length, len(note))
+        # Only rank 0 has to reach the folder. No fsync: the node outlives its solver.
+        with suppress(OSError):
+            if self._file is None:
+                self._file = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666)
+            os.pwrite(self._file, note.ljust(self._length).encode(), 0)
+
+    def close(self) -> None:
+        """Remove the file; the next note creates another."""
+        if (file := self._file) is not None:
+            self._file = None
+            with suppress(OSError):
+                os.close(file)
             with suppress(OSError):
                 self._path.unlink()
 
@@ -90,7 +109,8 @@ def report_running_points(folder: Path) -> None:
     for path in listing(folder, _NAME.format("[0-9]*")):
         content = read_if_exists(path) or b""
         try:
-            notes.append(_Note.model_validate(json.loads(content)))
+            if (note := json.loads(content)) is not None:  # or the group was between two calls
+                notes.append(_Note.model_validate(note))
         except ValueError:  # the crash may have cut it short
             _log.warning("%s is damaged, so the point that its group was running is unknown", path)
         with suppress(OSError):

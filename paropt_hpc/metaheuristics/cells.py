@@ -1,5 +1,6 @@
-"""The values of variables as cells of a table, and back."""
+"""The values of variables and extras as cells of a table, and back."""
 
+import re
 import unicodedata
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -8,7 +9,15 @@ from typing import Any
 from paropt_hpc.metaheuristics.space import Binary, Categorical, Variable
 from paropt_hpc.metaheuristics.spreadsheet import FALSE, TRUE, as_text, parse_number
 
-__all__ = ["Choices", "Parser", "UnknownChoice", "parse_whole", "parser_of"]
+__all__ = [
+    "Choices",
+    "Parser",
+    "UnknownChoice",
+    "extra_cell",
+    "parse_extra",
+    "parse_whole",
+    "parser_of",
+]
 
 #: Takes a cell and the decimal marks of its file; raises ValueError.
 Parser = Callable[[str, str], float]
@@ -79,3 +88,22 @@ def parse_whole(cell: str, marks: str) -> int:
     if number < 0 or not number.is_integer():
         raise ValueError(f"must be a whole number, got {cell!r}")
     return int(number)
+
+
+def extra_cell(extra: bool | int | float | str) -> bool | int | float | str:
+    """Return the cell of an extra; text that could pass for anything else gets an apostrophe."""
+    if not isinstance(extra, str):
+        return extra
+    return as_text(extra) if extra and parse_extra(extra, ".") == extra else "'" + extra
+
+
+def parse_extra(cell: str, marks: str) -> bool | int | float | str:
+    """Undo `extra_cell`, also after a spreadsheet has saved the cell."""
+    if not cell.startswith("'"):
+        if cell.casefold() in (*TRUE, *FALSE):
+            return cell.casefold() in TRUE
+        if cell in ("nan", "inf", "-inf"):
+            return float(cell)
+        with suppress(ValueError):
+            return int(cell) if re.fullmatch(r"-?[0-9]+", cell) else parse_number(cell, marks)
+    return cell.removeprefix("'")

@@ -55,13 +55,18 @@ def read_earlier(file: Path, columns: Columns, run: SearchRunConfig | None = Non
     done = [row for row in rows if reader.has_result(row) and not reader.is_placeholder(row)]
     vectors = _vectors(reader, done)
     parts = zip(done, space.rows_of(vectors), space.contains(vectors), strict=True)
-    records = [Record(row.line, x, _values(reader, row)) for row, x, inside in parts if all(inside)]
+    records = [
+        Record(row.line, x, _values(reader, row), extras=reader.extras_in(row))
+        for row, x, inside in parts
+        if all(inside)
+    ]
     _log.log(
         logging.INFO if records else logging.WARNING,
         "%d earlier results from %s; left out: %d outside the space, %d without a value",
         len(records), file, len(done) - len(records), len(rows) - len(done),
     )  # fmt: skip
-    names = (name for i, name in enumerate(reader.sheet.header) if i not in reader.places)
+    used = {*reader.places, *reader.extras.values()}
+    names = (name for i, name in enumerate(reader.sheet.header) if i not in used)
     if unused := [
         name for name in names if name.strip() not in ("", "reports", "stage", "violation")
     ]:

@@ -315,6 +315,7 @@ def _schedule(
         else:
             assert objective is not None
             ended = run.islands(objective, method)
+        ended = run.with_extras(ended)
         if ended.outcome.reason == "seconds" and run.comm.rank == 0:
             _warn_of_cut_schedule(run, ended)
         if run.config.objective.noisy:

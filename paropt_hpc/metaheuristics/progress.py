@@ -12,6 +12,7 @@ import numpy as np
 
 from paropt_hpc.metaheuristics.algorithms.algorithm import Rows
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
+from paropt_hpc.metaheuristics.objectives.extras import Extras
 from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.space import Space
 
@@ -123,6 +124,8 @@ class Outcome:
     fit: dict[str, Any] | None = None
     #: why the result cannot be trusted, although it has values
     flaw: str | None = field(default=None, kw_only=True)
+    #: if the objective returns a dict: its other entries at the best point, or at each of `front`
+    extras: Sequence[Extras] = field(default=(), kw_only=True)
     #: for `minimize`: those of `evaluations` that have missed the constraints, without `reused`
     _paropt_infeasible: int = field(default=0, kw_only=True, repr=False, compare=False)
 
@@ -153,6 +156,12 @@ class Outcome:
         if self.constant:
             return CONSTANT
         return self.flaw or (None if self.fit is None else self.fit.get("fault"))
+
+    def _points(self, dimension: int) -> Rows:
+        """Return the rows to which `extras` belong."""
+        if self.front is not None:
+            return self.front[0]
+        return np.empty((0, dimension)) if self.best_x is None else self.best_x[None]
 
     def short_of(self, target: float | None, sign: float, remedy: str) -> "Outcome":
         """Return the outcome with a flaw if it has missed a target; `sign` is -1 for a maximum."""
@@ -247,6 +256,10 @@ def summary_of(outcome: Outcome, space: Space, ranks: int, before: int = 0) -> d
     })  # fmt: skip
     if outcome.fit is not None:
         summary["fit"] = outcome.fit
+    if outcome.extras and front is None:
+        summary["best_extras"] = plain(outcome.extras[0])
+    for point, extras in zip(summary["front"] or (), outcome.extras, strict=False):
+        point["extras"] = plain(extras)
     if outcome.errors is not None:
         errors = plain(outcome.errors.tolist())
         summary["best_repeats"] = outcome.repeats

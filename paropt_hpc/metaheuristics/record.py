@@ -27,10 +27,11 @@ Line = list[str]
 Key = tuple[str, int, int]
 
 _HEADLESS = re.compile(rb"\n?\d+,\d+,\d+,")
+_LABELS = [status.label for status in Status]
 _NAME = re.compile(r"evaluations(-\d+)?\.csv")
 
 
-@dataclass(frozen=True, eq=False)
+@dataclass(eq=False)  # a frozen one takes six times as long to create
 class Record:
     """An evaluation that has ended."""
 
@@ -137,30 +138,34 @@ class Columns(Header):
 
     def points(self, rows: Rows) -> list[tuple[Any, ...]]:
         """Return the values of rows, shape (m, dimension), in the order of `names`."""
+        if self.space.is_plain:
+            return [*map(tuple, self.space.clip(rows).tolist())]
         decoded = self.space.decode_batch(rows)
         columns = []
         for values in map(decoded.get, self.space.variables) if self.space.named else [decoded]:
-            columns += [values] if values.ndim == 1 else list(values.T)
-        return list(zip(*(column.tolist() for column in columns), strict=True))
+            columns += [values.tolist()] if values.ndim == 1 else values.T.tolist()
+        return list(zip(*columns, strict=True))
 
     def lines(self, records: Sequence[Record]) -> Iterator[list[Any]]:
-        """Yield the cells of each record."""
+        """Yield the cells of each record, without its extras."""
         rows = np.array([record.row for record in records]).reshape(-1, self.space.dimension)
-        vectors = self.space.vectors(rows, fixed=False)
+        chosen = self.space.vectors(rows, fixed=False)[:, [*self._choices]].astype(int).tolist()
         fixed = [one.cells[0] for one in self.fixed]
-        for one, point, vector in zip(records, self.points(rows), vectors, strict=True):
+        for one, point, indices in zip(records, self.points(rows), chosen, strict=True):
             line = [one.number, one.island, one.generation, *point, *fixed]
-            for column, cells in self._choices.items():
-                line[self.point.start + column] = cells[int(vector[column])]
-            status = Status(one.status)
+            for (column, cells), index in zip(self._choices.items(), indices, strict=True):
+                line[self.point.start + column] = cells[index]
+            status = one.status
             if self.skips and any(violation := one.values[self.outputs :]):
                 line, status = [*line, *[""] * self.outputs, *violation], Status.INFEASIBLE
             else:
                 line += one.values or [""] * (self.values.stop - self.values.start)
             if self._reports:
-                line.append(as_text(" ".join(f"{step}:{value!r}" for step, value in one.reports)))
+                pairs = (f"{step}:{value!r}" for step, value in one.reports)
+                line.append(as_text(" ".join(pairs)) if one.reports else "")
             line += [one.stage] * self._noisy
-            yield [*line, status.label, as_text(one.cause), _Seconds(one.seconds)]
+            line += _LABELS[status], one.cause and as_text(one.cause), _Seconds(one.seconds)
+            yield line
 
     def read(self, file: Path) -> list[Record]:
         """Return the records of a file; a line that a crash has truncated is skipped.

@@ -11,7 +11,7 @@ corrected values take effect only through ``run.earlier``.
 import csv
 import io
 import re
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -33,6 +33,7 @@ __all__ = [
     "decimal_marks",
     "parse_number",
     "parse_sheet",
+    "with_columns",
 ]
 
 _MAX_TITLE = 50  # lines above the header
@@ -64,18 +65,22 @@ class Dialect:
     newline: str = "\n"
     decimal: str = "."
 
-    def line(self, cells: Iterable[Any]) -> str:
+    def line(self, cells: Sequence[Any]) -> str:
         """Return a row as text."""
         return self.lines([cells])
 
-    def lines(self, rows: Iterable[Iterable[Any]]) -> str:
-        """Return new rows as text, with an escape for a character that the encoding lacks."""
-        text = csv_text(([*map(self._cell, row)] for row in rows), self.separator, self.newline)
+    def lines(self, rows: Iterable[Sequence[Any]]) -> str:
+        """Return new rows as `encodable` text."""
+        if self.decimal != ".":
+            rows = ([*map(self._cell, row)] for row in rows)
+        return self.encodable(csv_text(rows, self.separator, self.newline))
+
+    def encodable(self, text: str) -> str:
+        """Return text with an escape for each character that the encoding lacks."""
         return text.encode(self.encoding, "backslashreplace").decode(self.encoding)
 
     def _cell(self, cell: Any) -> Any:
-        is_changed = self.decimal != "." and isinstance(cell, float)
-        return str(cell).replace(".", self.decimal) if is_changed else cell
+        return str(cell).replace(".", self.decimal) if isinstance(cell, float) else cell
 
     def encode(self, text: str) -> bytes:
         """Return text as bytes; those that could not be decoded are as they were."""
@@ -101,6 +106,8 @@ class Sheet(NamedTuple):
     rows: list[Row]
     #: a last row whose quotation is not closed
     rest: Row | None
+    #: the part of `head` above the header
+    title: str = ""
 
 
 def parse_sheet(
@@ -134,14 +141,34 @@ def parse_sheet(
     rows, rest = _rows(lines, first, separator, source)
     header = rows.pop(0) if rows else Row(1, [], "")
     newline = header.text[len(header.text.rstrip("\r\n")) :] or "\n"
-    head = _BOM * text.startswith(_BOM) + "".join(lines[:first]) + header.text
+    title = _BOM * text.startswith(_BOM) + "".join(lines[:first])
+    head = title + header.text
     while layout.hits and layout.units and rows and rows[0].line <= layout.body:
         head += rows.pop(0).text
     names = layout.header[layout.row_names :] if separator == SPACES else header.cells
     # R quotes the names of rows. Otherwise the further cell is a note at the end of each.
     if layout.hits and layout.row_names and rows and rows[0].text.startswith(('"', separator)):
         names = ["", *names]
-    return Sheet(Dialect(encoding, separator, newline), head, names, rows, rest)
+    return Sheet(Dialect(encoding, separator, newline), head, names, rows, rest, title)
+
+
+def with_columns(sheet: Sheet, place: int, names: list[str]) -> str:
+    """Return the text of a sheet with further, empty columns before the one at `place`."""
+    separator = sheet.dialect.separator
+
+    def widened(row: Row, at: int, cells: list[str]) -> str:
+        if not names or len(row.cells) <= at:
+            return row.text
+        end = row.text[len(row.text.rstrip("\r\n")) :]
+        return csv_text([[*row.cells[:at], *cells, *row.cells[at:]]], separator, end)
+
+    lines = io.StringIO(sheet.head.removeprefix(sheet.title), newline="").readlines()
+    header, *units = _rows(lines, 0, separator, "the header")[0]
+    # The header may lack the column of row names, or begin with the sign of a comment.
+    parts = [sheet.title, widened(header, place + len(header.cells) - len(sheet.header), names)]
+    for row in (*units, *sheet.rows):
+        parts.append(widened(row, place, names if row.cells == sheet.header else [""] * len(names)))
+    return "".join(parts) + (sheet.rest.text if sheet.rest else "")
 
 
 def _spelling_of(words: Collection[str], content: bytes) -> str:

@@ -6,11 +6,13 @@ own, such as ``evaluations-8.csv``.
 """
 
 import errno
+import fcntl
 import logging
 import os
 import time
 from collections import deque
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from io import FileIO
 from pathlib import Path
 
@@ -19,8 +21,8 @@ from paropt_hpc.errors import DataError
 from paropt_hpc.metaheuristics.last_results import LastResults
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.record import Columns, Record, latest, table_files
-from paropt_hpc.metaheuristics.spreadsheet import Dialect, parse_sheet
-from paropt_hpc.metaheuristics.table_format import Layout, Reader, read_bytes
+from paropt_hpc.metaheuristics.spreadsheet import Dialect, Sheet, parse_sheet, with_columns
+from paropt_hpc.metaheuristics.table_format import Layout, Reader, extras_file, read_bytes
 from paropt_hpc.runs.file_errors import retrying, status
 from paropt_hpc.runs.files import remove, replace_file
 from paropt_hpc.runs.folder_lock import check_held
@@ -30,6 +32,8 @@ __all__ = ["SIMULATED", "Table", "has_values", "remove_tables"]
 
 _log = logging.getLogger(__name__)
 _RECENT = 4_000_000  # numbers that the newest records may take in memory
+_MAX_EXTRAS = 1000  # columns; each new one rewrites the file
+_LOCK_WAIT, _LOCK_POLL = 30.0, 0.002  # seconds
 _ENDS = ("\n", "\r")
 #: the file beside the table in which a calibration keeps the simulated values of its evaluations
 SIMULATED = "simulated.jsonl"
@@ -43,10 +47,14 @@ class Table:
     columns : Columns
     path : Path
         The file for new records, see `table_files`.
+    is_shared : bool
+        Whether other processes of this machine append to that file too.
     """
 
-    def __init__(self, columns: Columns, path: Path) -> None:
-        self.columns, self.path = columns, path
+    _locks = _is_full = False
+
+    def __init__(self, columns: Columns, path: Path, *, is_shared: bool = False) -> None:
+        self.columns, self.path, self._locks = columns, path, is_shared
         self._own = Layout(Dialect().line(columns.header))
         self._layout = self._own
         self._recent: deque[Record] = deque(maxlen=_RECENT // (columns.space.dimension + 50))
@@ -71,7 +79,8 @@ class Table:
         """Append records by a single write, so that the lines of several processes stay whole.
 
         With `sync` they also survive a failure of the machine. Recent records are written again if
-        they are gone: a spreadsheet saves the file as it was when it was opened.
+        they are gone: a spreadsheet saves the file as it was when it was opened. An extra without a
+        column gets one, for which the file is replaced.
         """
         self._write(records, drop=0, sync=sync)
 
@@ -81,11 +90,13 @@ class Table:
             if sync:  # a user on another host may have replaced the file
                 _nfs.refresh(self.path)
             self.path.parent.mkdir(parents=True, exist_ok=True)
-            with self.path.open("a+b", buffering=0) as file:
-                if drop:
-                    file.truncate(file.tell() - drop)
-                    drop = 0
-                self._add_lines(file, records)
+            with ExitStack() as held:
+                with self._locked():
+                    file = held.enter_context(self.path.open("a+b", buffering=0))
+                    if drop:
+                        file.truncate(file.tell() - drop)
+                        drop = 0
+                    self._add_lines(file, records)
                 if sync:
                     os.fsync(file.fileno())
 
@@ -97,18 +108,67 @@ class Table:
                 f"cannot write the evaluations to {self.path}: {error.strerror}"
             ) from None
 
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        """Keep the other writers from appending to a file that this one may replace.
+
+        The lock is that of the folder, which outlasts the file. Without it, `_lost` has to do.
+        """
+        with ExitStack() as held:
+            if self._locks:
+                folder = os.open(self.path.parent, os.O_RDONLY)
+                held.callback(os.close, folder)
+                self._locks = _lock(folder)
+            yield
+
     def _add_lines(self, file: FileIO, records: Sequence[Record]) -> None:
         before = self._before_next_row(file.fileno())
-        lines = self.columns.lines([*self._lost(file.fileno()), *records])
-        content = before + self._layout.dialect.encode(self._layout.text(lines))
-        written = os.write(file.fileno(), content)
-        if written < len(content):
-            if file.tell() == os.fstat(file.fileno()).st_size:  # no other rank has written
-                file.truncate(file.tell() - written)
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        pending = [*self._lost(file.fileno()), *records]
+        if self._new_keys(self._layout, pending):
+            reader = Reader.of(self.columns, read_bytes(self.path) + before, self.path)
+            content = self._replace(reader, reader.sheet, pending)
+            size = len(content)
+        else:
+            content = before + self._encoded(self._layout, pending)
+            written = os.write(file.fileno(), content)
+            if written < len(content):
+                if file.tell() == os.fstat(file.fileno()).st_size:  # no other rank has written
+                    file.truncate(file.tell() - written)
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            size = file.tell()
         self._recent += records
         if end := content[-256:]:
-            self._last = file.tell() - len(end), end
+            self._last = size - len(end), end
+
+    def _encoded(self, layout: Layout, records: Sequence[Record]) -> bytes:
+        extras = (one.extras for one in records)
+        return layout.dialect.encode(layout.text(self.columns.lines(records), extras))
+
+    def _new_keys(self, layout: Layout, records: Sequence[Record]) -> list[str]:
+        """Return the keys of extras that need a column, as far as there is room."""
+        keys = {key: None for one in records if one.extras for key in one.extras}
+        new = [key for key in keys if key not in layout.extras]
+        room = max(0, _MAX_EXTRAS - len(layout.extras))
+        if len(new) > room and not self._is_full:
+            self._is_full = True
+            _log.warning(
+                "%s has room for %d extra entries, and leaves out %r and later ones; let the "
+                "objective return the same keys each time", self.path, _MAX_EXTRAS, new[room],
+            )  # fmt: skip
+        return new[:room]
+
+    def _replace(self, reader: Reader, sheet: Sheet, records: Sequence[Record]) -> bytes:
+        """Write the file anew, with a reader's sheet and further records; return its content."""
+        keys, place = self._new_keys(reader.layout, records), reader.places[-3]
+        assert place is not None  # of the status, which shows that a row is whole up to there
+        check_held(self.path.parent)
+        text = with_columns(sheet, place, reader.name_extras(keys) if keys else [])
+        content = sheet.dialect.encode(text + sheet.dialect.newline * (not text.endswith(_ENDS)))
+        layout = (Reader.of(self.columns, content, self.path) if keys else reader).layout
+        content += self._encoded(layout, records)
+        replace_file(self.path, lambda file: file.write(content))
+        self._layout = layout
+        return content
 
     def _lost(self, file: int) -> list[Record]:
         """Return the recent records that the file lacks, if somebody else has rewritten it."""
@@ -180,19 +240,30 @@ class Table:
                     emptied.append(file)
         valid = set(latest([*own.values(), *moved]))
         obsolete = {line for line, one in own.items() if one not in valid and one.failed}
-        sheet, layout = reader.sheet, reader.layout
-        kept = [row.text for row in sheet.rows if row.line not in obsolete or reader.has_notes(row)]
-        text = sheet.head + "".join(kept)
-        text += "" if text.endswith(_ENDS) else sheet.dialect.newline
-        text += layout.text(
-            self.columns.lines([one for one in moved if one in valid or not one.failed])
-        )
-        check_held(self.path.parent)
-        replace_file(self.path, lambda merged: merged.write(sheet.dialect.encode(text)))
+        rows = reader.sheet.rows
+        kept = [row for row in rows if row.line not in obsolete or reader.has_notes(row)]
+        added = [one for one in moved if one in valid or not one.failed]
+        self._replace(reader, reader.sheet._replace(rows=kept, rest=None), added)
         self._last = 0, b""
         for file in emptied:
             remove(file)
+            remove(extras_file(file))
         return sum(one.stage == "search" for one in valid)
+
+
+def _lock(descriptor: int) -> bool:
+    """Return whether a lock could be taken; the user's own script may hold it for good."""
+    deadline = time.monotonic() + _LOCK_WAIT
+    while time.monotonic() < deadline:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            time.sleep(_LOCK_POLL)
+        except OSError:
+            break
+        else:
+            return True
+    return False
 
 
 def _size(path: Path) -> int:
@@ -238,4 +309,5 @@ def remove_tables(folder: Path, spared: Collection[str] = ()) -> None:
     names = {"evaluations.csv", *(path.name for path in table_files(folder))} - {*spared}
     for name in names:
         LastResults(folder / name).remove()
+        remove(extras_file(folder / name))
     remove_own(folder, [*names, SIMULATED])

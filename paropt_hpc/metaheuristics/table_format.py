@@ -2,12 +2,16 @@
 
 Columns are found by name. A row is an evaluation, a remark of the user, or the beginning of an
 evaluation that a crash has cut off. Any other row is refused with its line.
+
+The extras of an objective get their columns as they appear. A hidden file beside the table lists
+these, which tells them from the columns that a user has added.
 """
 
+import json
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -16,9 +20,18 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from paropt_hpc import _nfs
 from paropt_hpc.errors import DataError
-from paropt_hpc.metaheuristics.cells import Choices, Parser, parse_whole, parser_of
+from paropt_hpc.metaheuristics.cells import (
+    Choices,
+    Parser,
+    extra_cell,
+    parse_extra,
+    parse_whole,
+    parser_of,
+)
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
+from paropt_hpc.metaheuristics.objectives.extras import Extras
 from paropt_hpc.metaheuristics.space import Rows, Space
 from paropt_hpc.metaheuristics.spreadsheet import (
     Dialect,
@@ -30,9 +43,11 @@ from paropt_hpc.metaheuristics.spreadsheet import (
     parse_sheet,
 )
 from paropt_hpc.runs._memory import holding
-from paropt_hpc.runs.file_errors import retrying
+from paropt_hpc.runs.file_errors import read_if_exists, retrying
+from paropt_hpc.runs.files import write_atomically
+from paropt_hpc.runs.formats import Format
 
-__all__ = ["Header", "Layout", "Reader", "read_bytes"]
+__all__ = ["Header", "Layout", "Reader", "extras_file", "read_bytes"]
 
 _T = TypeVar("_T")
 _FIRST = ["number", "island", "generation"]
@@ -40,6 +55,9 @@ _LAST = ["status", "cause", "seconds"]
 _STATUS = {status.label.casefold(): status for status in Status}
 _MISSING = {"", "-", "nan", "na", "n/a", "#n/a", "none", "null", "inf", "-inf"}
 _STAGES = ("search", "select", "estimate", "fit")
+_RESERVED = "value", "violation", "reports", "stage"  # another search may read this table
+_MAX_NAME = 200  # characters in the name of an extra's column
+_EXTRAS = Format("list of extra columns")
 
 
 class Header:
@@ -139,12 +157,20 @@ class Layout:
     dialect: Dialect = field(default_factory=Dialect)
     #: for each column of the file its index in `Header.header`, None for one of the user
     order: Sequence[int | None] | None = None
+    #: the column of the file for each key of the extras
+    extras: Mapping[str, int] = field(default_factory=dict)
 
-    def text(self, lines: Iterable[Sequence[Any]]) -> str:
-        """Return lines, whose cells are in the order of `Header.header`, as text of this file."""
+    def text(self, lines: Iterable[list[Any]], extras: Iterable[Extras | None]) -> str:
+        """Return lines in the order of `Header.header`, with their extras, as text of this file."""
         if (order := self.order) is not None:
             lines = (["" if i is None else line[i] for i in order] for line in lines)
-        return self.dialect.lines(lines)
+        return self.dialect.lines(map(self._filled, lines, extras) if self.extras else lines)
+
+    def _filled(self, line: list[Any], extras: Extras | None) -> list[Any]:
+        for key, extra in (extras or {}).items():
+            if key in self.extras:
+                line[self.extras[key]] = extra_cell(extra)
+        return line
 
 
 class Reader:
@@ -156,6 +182,11 @@ class Reader:
     sheet : Sheet
     source : str
         Name of the file, for messages.
+
+    Attributes
+    ----------
+    extras : dict of str to int
+        The column of each key of the extras.
     """
 
     def __init__(self, columns: Header, sheet: Sheet, source: str) -> None:
@@ -165,6 +196,7 @@ class Reader:
         except ValueError as error:
             raise self.fault(Row(len(sheet.head.splitlines()), [], ""), str(error)) from None
         self._ours = {place: i for i, place in enumerate(self.places) if place is not None}
+        self.extras: dict[str, int] = {}
         point = zip(self.places[columns.point], columns.space.kinds, strict=True)
         numeric = [place for place, kind in point if kind == "real"]
         numeric += [*self.places[columns.values], self.places[-1]]
@@ -174,14 +206,42 @@ class Reader:
     def of(cls, columns: Header, content: bytes, source: Path) -> "Reader":
         """Return the reader of the content of a file."""
         sheet = parse_sheet(content, str(source), columns.count_known, columns.words)
-        return cls(columns, sheet, str(source))
+        reader = cls(columns, sheet, str(source))
+        if len(reader._ours) == len(sheet.header) or not (names := _extra_names(source)):
+            return reader
+        if not all(map(str.isascii, names.values())):  # they may show the code page
+            words = columns.words.union(names.values())
+            sheet = parse_sheet(content, str(source), columns.count_known, words)
+            reader = cls(columns, sheet, str(source))
+        others = [pair for pair in enumerate(sheet.header) if pair[0] not in reader._ours]
+        places = {_simple(cell): place for place, cell in reversed(others)}
+        found = ((key, places.get(_simple(name))) for key, name in names.items())
+        reader.extras = {key: place for key, place in found if place is not None}
+        return reader
 
     @property
     def layout(self) -> Layout:
         """How to write further rows."""
         order = [self._ours.get(place) for place in range(len(self.sheet.header))]
+        is_ours = order == [*range(len(self.places))]
         dialect = replace(self.sheet.dialect, decimal="," if self._marks == "," else ".")
-        return Layout(self.sheet.head, dialect, order)
+        return Layout(self.sheet.head, dialect, None if is_ours else order, self.extras)
+
+    def name_extras(self, keys: Iterable[str]) -> list[str]:
+        """Return names for further columns of extras, and list them beside the file."""
+        header = self.sheet.header
+        taken = {*map(_simple, ("", *_RESERVED, *self.columns.header, *header))}
+        names = {}
+        for key in keys:
+            name = self.sheet.dialect.encodable(" ".join(key.split())[:_MAX_NAME])
+            while _simple(as_text(name)) in taken:
+                name = f"extra.{name}"
+            names[key] = as_text(name)
+            taken.add(_simple(names[key]))
+        listed = {key: header[place] for key, place in self.extras.items()} | names
+        text = json.dumps(_EXTRAS.stamped({"columns": listed}))
+        write_atomically(extras_file(Path(self.source)), text + "\n")
+        return [*names.values()]
 
     def require(self, *names: str) -> None:
         """Raise unless the file has the columns of point and values, and those of `names`."""
@@ -232,7 +292,10 @@ class Reader:
         whole = len(row.cells) == len(self.sheet.header) and row.text.endswith(("\n", "\r"))
         if place is None or whole or len(row.cells) > place + 1:
             return False
-        return _STATUS.keys().isdisjoint(re.split(r"\s*[,;|\t]\s*", row.text.strip().casefold()))
+        # The text of an extra may look like a status.
+        extras = self.extras.values()
+        cells = (cell for at, cell in enumerate(row.cells) if at not in extras)
+        return not any(map(_has_status, cells))
 
     def has_result(self, row: Row) -> bool:
         """Return whether a row is a success; without a status, whether it has values."""
@@ -257,7 +320,8 @@ class Reader:
 
     def has_notes(self, row: Row) -> bool:
         """Return whether the user has added something to a row."""
-        return any(cell for place, cell in enumerate(row.cells) if place not in self._ours)
+        ours = {*self._ours, *self.extras.values()} if self.extras else self._ours
+        return any(cell for place, cell in enumerate(row.cells) if place not in ours)
 
     def check_rest(self) -> None:
         """Raise if an open quotation is more than the end of a row that a crash has cut off."""
@@ -268,6 +332,8 @@ class Reader:
         texts = [as_text(str(text)) for one in variables for text in getattr(one, "choices", ())]
         last = rest.cells[-1]
         single = "\n" not in last and "\r" not in last
+        if len(rest.cells) - 1 in self.extras.values() and (single or not _has_status(last)):
+            return
         if not index or not (single or any(text.startswith(last) for text in texts)):
             raise self.fault(rest, "a quotation mark is not closed")
 
@@ -281,6 +347,11 @@ class Reader:
         indices = range(len(self.places))[self.columns.values]
         return [self.parse(row, index, parse_number) for index in indices]
 
+    def extras_in(self, row: Row) -> Extras | None:
+        """Return the extras of a row."""
+        cells = ((key, _unicode(_at(row, place))) for key, place in self.extras.items())
+        return {key: parse_extra(cell, self._marks) for key, cell in cells if cell} or None
+
     def status(self, row: Row) -> Status:
         """Return how the evaluation has ended."""
         return self.parse(row, self.columns.own["status"], _parse_status)
@@ -292,8 +363,9 @@ class Reader:
             "number": self.parse(row, own["number"], parse_whole),
             "status": status,
             "values": [] if status else self.values(row),
-            "cause": self.text(row, "cause").removeprefix("'").encode(errors="replace").decode(),
+            "cause": _unicode(self.text(row, "cause").removeprefix("'")),
             "reports": [],
+            "extras": self.extras_in(row),
         }
         if status == Status.INFEASIBLE and self.columns.skips:
             violation = self.parse(row, own["violation"], parse_number)
@@ -315,6 +387,15 @@ class Reader:
 
 def _at(row: Row, place: int | None) -> str:
     return "" if place is None or place >= len(row.cells) else row.cells[place]
+
+
+def _unicode(text: str) -> str:
+    """Return text with a question mark for each byte that could not be decoded."""
+    return text.encode(errors="replace").decode()
+
+
+def _has_status(text: str) -> bool:
+    return not _STATUS.keys().isdisjoint(re.split(r"\s*[,;|\t]\s*", text.strip().casefold()))
 
 
 def _parse_status(cell: str, marks: str) -> Status:
@@ -344,6 +425,26 @@ _OPTIONAL: dict[str, Callable[[str, str], Any]] = {
     "reports": _parse_reports,
     "stage": _parse_stage,
 }
+
+
+def extras_file(table: Path) -> Path:
+    """Return the file that lists the columns of extras in a table."""
+    return table.with_name(f".{table.name}.json")
+
+
+def _extra_names(table: Path) -> dict[str, str]:
+    """Return the name of the column for each key."""
+    _nfs.refresh(path := extras_file(table))
+    if (content := read_if_exists(path)) is None:
+        return {}
+    try:
+        stored = dict(json.loads(content))
+    except (ValueError, TypeError):
+        stored = {}
+    names = _EXTRAS.read(stored, path).get("columns")
+    if not (isinstance(names, dict) and all(isinstance(one, str) for one in names.values())):
+        raise DataError(f"{path} is damaged; restore it, or remove it to keep its columns as notes")
+    return names
 
 
 def read_bytes(path: Path, start: int = 0, count: int = -1) -> bytes:

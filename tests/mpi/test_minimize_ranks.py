@@ -1,5 +1,6 @@
 """`minimize` on ranks whose functions or data differ."""
 
+import csv
 import os
 import time
 from functools import cache, partial
@@ -13,7 +14,9 @@ from scipy.optimize import Bounds
 
 from paropt_hpc import minimize
 from paropt_hpc.errors import ConfigError, EvaluationError
+from paropt_hpc.metaheuristics import known_extras
 from paropt_hpc.metaheuristics.config import SearchConfig
+from paropt_hpc.metaheuristics.islands import manager
 from paropt_hpc.metaheuristics.minimise import minimise
 
 pytestmark = pytest.mark.mpi(min_size=2)
@@ -253,3 +256,54 @@ def test_an_expensive_function_gets_no_warning_and_one_further_call(comm, caplog
 def test_a_dead_worker_ends_all_ranks(comm, method):
     with pytest.raises(EvaluationError, match="a worker process has died"):
         minimize(lambda x: os._exit(1) if OWN else x[0], BOX, method=method, workers=2, comm=comm)
+
+
+def described(x):
+    """Return entries whose keys differ between points, and so between ranks."""
+    return {"value": (x[0] - 2) ** 2, "twice": 2 * x[0], f"below {int(x[0]) + 1}": "yes"}
+
+
+def of_names(values):
+    return described([values["x"]]) | {"value": int(abs(values["x"] - 2) * 4)}  # with ties
+
+
+def without_value(returned):
+    return {key: one for key, one in returned.items() if key != "value"}
+
+
+@pytest.mark.parametrize("keys", [{}, {"polish": True}], ids=str)
+def test_all_ranks_get_the_extras_of_the_best_point(comm, folder, keys):
+    for evaluations in 40, 60:
+        found = minimize(
+            described, BOX, None, evaluations, comm=comm, folder=folder, resume=True, **keys
+        )
+        assert found.extras == without_value(described(found.x))
+    if comm.rank == 0:
+        with (folder / "evaluations.csv").open() as file:
+            rows = [*csv.DictReader(file)]
+        assert len(rows) == (54 if "polish" in keys else 60)
+        for row in rows:
+            expected = without_value(described([float(row["x0"])]))
+            assert {key: row[key] for key in expected} == {k: str(v) for k, v in expected.items()}
+
+
+@pytest.mark.parametrize(
+    "tables",
+    [
+        {"run": {"evaluator": "manager"}},
+        {"islands": {"count": 3, "interval": 1}},
+        {"islands": {"count": 3, "interval": 1, "asynchronous": True}},
+    ],
+    ids=["manager", "islands", "asynchronous islands"],
+)
+def test_checkpoints_keep_the_extras_of_every_rank(comm, folder, tables, monkeypatch):
+    monkeypatch.setattr(known_extras, "_MIN_KEPT", 1)
+    monkeypatch.setattr(manager, "_CHEAP", 0)
+    run = tables.get("run", {}) | {"dir": str(folder), "resume": True, "evaluations": False}
+    settings = tables | {
+        "objective": {"function": f"{__name__}:of_names"}, "space": {"x": {"low": -1, "high": 5}},
+        "algorithm": {"name": "de", "population": 6}, "budget": {"generations": 8}, "run": run,
+    }  # fmt: skip
+    for _ in range(2):
+        summary = minimise(SearchConfig.model_validate(settings), comm)
+        assert summary["best_extras"] == without_value(of_names(summary["best"]))

@@ -277,6 +277,7 @@ class AsyncMigration:
         number, a = island.number, island.algorithm
         rng = philox(a.seed, "emigrants", number, round_)
         leaving = emigrants(a, self.migration, rng)
+        island.extras.pin(leaving.x)
         if self.group.rank > 0 or len(leaving.x) == 0:
             return
         for target in self.topology.neighbors(number, round_ - 1).targets:

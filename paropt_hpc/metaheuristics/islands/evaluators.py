@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, Literal, Protocol
 
 import numpy as np
+from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator, SerialCommunicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
@@ -96,9 +97,10 @@ class Local:
 
     def evaluate_all_here(self, x: Rows, stop: bool) -> Results:
         """Evaluate a population on its only rank."""
-        results = self.evaluate_here(x)._replace(stop=stop or self.is_late())
+        results = self.evaluate_here(x)
         self.total = results.seconds
-        return results
+        stop = stop or self.is_late()
+        return results if stop == results.stop else results._replace(stop=stop)
 
 
 class Serial(Local):
@@ -201,13 +203,13 @@ class RowSplit(Local):
         start = time.perf_counter()
         m, rank = len(x), self.comm.rank
         counts = self.__counts(m)
-        begin = sum(counts[:rank])
-        end = begin + counts[rank]
+        begin = int(counts[:rank].sum())
+        end = begin + int(counts[rank])
         self.__own = slice(begin, end)
         whole = self._replicating
         own = self.objective(x) if whole else self.evaluate_here(x[begin:end], begin)
         part = slice(begin, end) if whole else slice(None)
-        width = max(counts)
+        width = int(counts.max())
         columns = own.columns()
         packet = np.zeros(_HEAD + width * (self._width + 1))
         success = full_seconds(own)
@@ -224,28 +226,31 @@ class RowSplit(Local):
         self._patience.learn(float(packets[:, 5].max()))
         self._check(packets)
         self._decide(packets, whole)
-        joined = self._joined(packets, own, 0 if whole else begin, m, width)
+        joined = self._joined(packets, own, 0 if whole else begin, counts)
         if self._paropt_failing is not None:
-            self._paropt_failing.add_rows(range(len(counts)), counts, joined)
+            self._paropt_failing.add_rows(np.arange(len(counts)), counts, joined)
         self._collective = time.perf_counter() - start - own.seconds
         return joined
 
-    def __counts(self, m: int) -> list[int]:
+    def __counts(self, m: int) -> NDArray[np.int64]:
         """Return how many of m rows each rank evaluates."""
-        size = self.comm.size - len(self._paropt_excluded)
-        counts = [m * (r + 1) // size - m * r // size for r in range(size)]
-        for rank in sorted(self._paropt_excluded):
-            counts.insert(rank, 0)
+        works = np.ones(self.comm.size, np.int64)
+        works[[*self._paropt_excluded]] = 0
+        ends = m * np.cumsum(works) // int(works.sum())
+        counts: NDArray[np.int64] = ends - np.append(0, ends[:-1])
         return counts
 
-    def _joined(self, packets: Rows, own: Results, first: int, m: int, width: int) -> Results:
+    def _joined(
+        self, packets: Rows, own: Results, first: int, counts: NDArray[np.int64]
+    ) -> Results:
         """Combine the results of all ranks."""
-        at, k = _HEAD + width, self._width
-        parts = list(zip(packets, self.__counts(m), strict=True))
-        status = np.concatenate([row[_HEAD : _HEAD + n] for row, n in parts]).astype(np.uint8)
-        columns = np.concatenate([row[at : at + n * k] for row, n in parts]).reshape(m, k)
+        width = int(counts.max())
+        is_used = np.arange(width) < counts[:, None]
+        status = packets[:, _HEAD : _HEAD + width][is_used].astype(np.uint8)
+        columns = packets[:, _HEAD + width :].reshape(len(counts), width, self._width)[is_used]
         texts = {first + row: text for row, text in own.texts.items()}
-        joined = from_columns(columns, status, texts, own.seconds, self.objective)
+        extras = own.extras and {first + row: one for row, one in own.extras.items()}
+        joined = from_columns(columns, status, texts, own.seconds, self.objective, extras)
         return joined._replace(stop=bool(packets[:, 2].any()))
 
     def _check(self, packets: Rows) -> None:

@@ -1,9 +1,11 @@
 """An island: an algorithm with its counters, and its report to all ranks."""
 
+import json
+import math
 import sys
 from collections.abc import Callable, Sequence
 from copy import copy
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -12,7 +14,7 @@ from numpy.typing import NDArray
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import on_every_rank
 from paropt_hpc.metaheuristics._infeasible import infeasible_rows
-from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows, own_state
+from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows, median, own_state
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.front import Front
 from paropt_hpc.metaheuristics.islands._agreement import Agreement
@@ -22,6 +24,7 @@ from paropt_hpc.metaheuristics.islands.evaluators import Evaluator, RowSplit
 from paropt_hpc.metaheuristics.islands.level import Level
 from paropt_hpc.metaheuristics.islands.manager import ManagerWorker
 from paropt_hpc.metaheuristics.islands.migration import fit_members
+from paropt_hpc.metaheuristics.known_extras import KnownExtras
 from paropt_hpc.metaheuristics.objectives._durations import feasible_successes
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
@@ -63,12 +66,6 @@ class Report(NamedTuple):
     counts: Rows
     #: whether a checkpoint is due by the clock of rank 0
     due: bool = False
-
-
-def _median(values: Rows) -> float:
-    """Return the median; `numpy.median` takes ten times as long for a few values."""
-    middle = [(len(values) - 1) // 2, len(values) // 2]
-    return float(np.partition(values, middle)[middle].mean())
 
 
 _FIGURES = len(Report._fields) - 1 + len(Status)
@@ -136,6 +133,22 @@ class Island:
         self._level = Level(algorithm.space)
         columns = algorithm.space.upper - algorithm.space.lower
         self._uniform = columns / np.sqrt(12)
+
+    @cached_property
+    def extras(self) -> KnownExtras:
+        """Those of the points that this rank has evaluated."""
+        return KnownExtras(self.algorithm.space, 1.0 if self._signs is None else self._signs)
+
+    def candidates(self) -> Rows:
+        """Return the points that may become the result, here or on another island."""
+        algorithm = self.algorithm
+        found = [np.empty((0, algorithm.space.dimension))]
+        found += [] if algorithm.best_x is None else [algorithm.best_x[None]]
+        found += [] if self._paropt_front is None else [self._paropt_front.x]
+        if algorithm.objectives is None or self._paropt_islands > 1:
+            x, f = algorithm.population()
+            found.append(x if f.ndim > 1 else x[f == algorithm.best_f])
+        return np.vstack(found)
 
     def prepare(self, problem: Problem, cache: Cache | None) -> None:
         """Take what is known before the first generation; only the first island tries the guess."""
@@ -233,7 +246,7 @@ class Island:
             x, results, fresh, rejected = self._generation(evaluator, agreement, should_stop)
             if algorithm.objectives is None:
                 self.__extend_front(x, results)
-            skipped = bool((results.status == SKIPPED).any())
+            skipped = SKIPPED in results.status.tobytes()
             if skipped and not self.tally.is_exhausted_by(fresh.status):
                 self.stopped = True  # a resumed run evaluates the rest
                 self._leave(x, results)
@@ -295,7 +308,21 @@ class Island:
             x, others = agreement.rows(comm, x, self._keys(x))
             if self.cache is not None and others:
                 self.cache.rename(keys, others)
-        return x, results, fresh, int(is_rejected[places].sum()) if is_rejected.any() else 0
+        if fresh.extras:
+            self.__keep_extras(x[places], fresh)
+        return (
+            x,
+            results,
+            fresh,
+            int(is_rejected[places].sum()) if np.count_nonzero(is_rejected) else 0,
+        )
+
+    def __keep_extras(self, x: Rows, results: Results) -> None:
+        # In a finite space, a point that a front has dropped may well return from the cache.
+        returns = self.cache is not None and self.algorithm.space.count < math.inf
+        if self.extras.is_due and not (returns and self.algorithm.objectives is None):
+            self.extras.forget(spared=self.candidates())
+        self.extras.add(x, results)
 
     def _fit_to_budget(self, budget: Budget) -> None:
         """Tell an algorithm with a schedule its share, and how many more rows it can expect."""
@@ -360,7 +387,8 @@ class Island:
             results = fresh = self._evaluated(x, evaluator, stop)
         else:
             results, fresh, places = self.cache.complete(
-                keys, lambda new: self._evaluated(x[new], evaluator, stop, new)
+                keys,
+                lambda new: self._evaluated(x, evaluator, stop, new if len(new) < len(x) else None),
             )
             if len(fresh.status) and not self._exact:  # or its result would depend on the clock
                 self.cache.cost.add(evaluator.total, len(fresh.status))
@@ -372,6 +400,7 @@ class Island:
         self, x: Rows, evaluator: Evaluator, stop: bool, places: Sequence[int] | None = None
     ) -> Results:
         """Evaluate a generation, or its rows at `places`; if rows were skipped, the run stops."""
+        x = x if places is None else x[places]
         if not len(x):
             stop = bool(evaluator.comm.gather_scalars(stop).any())
             return Results(np.empty(0), np.empty(0, np.uint8), {}, 0.0, stop)
@@ -388,7 +417,7 @@ class Island:
         if results.violation is not None and self._problem and self._problem.columns.skips:
             skipped = int(np.count_nonzero(results.violation > 0))
         table.judge(evaluator.total, len(x) - skipped)
-        return results._replace(stop=results.stop or bool((results.status == SKIPPED).any()))
+        return results._replace(stop=results.stop or SKIPPED in results.status.tobytes())
 
     def _advance_natively(
         self, evaluator: Evaluator, until: int, budget: Budget, should_stop: Callable[[], bool]
@@ -418,10 +447,13 @@ class Island:
     def _update_statistics(self, x: Rows, f: Rows) -> None:
         """Update median and diversity from a generation."""
         good = f[np.isfinite(f)] if f.ndim == 1 else f[np.isfinite(f).all(axis=1), 0]
-        self.median_f = _median(good) if good.size else np.nan
-        some = x[:: max(1, len(x) // _SAMPLE)]
-        deviation = np.sqrt(((some - some.mean(axis=0)) ** 2).mean(axis=0)) if len(x) else 0.0
-        self.diversity = float((deviation / self._uniform).mean())
+        self.median_f = float(median(good)) if good.size else np.nan
+        some = x[:: max(1, len(x) // _SAMPLE)].T.copy()  # NumPy is slow along the first axis
+        count = max(1, some.shape[1])
+        some -= np.add.reduce(some, axis=1, keepdims=True) / count
+        some *= some
+        deviations = np.sqrt(np.add.reduce(some, axis=1)) / self._uniform
+        self.diversity = float(np.add.reduce(deviations)) / math.sqrt(count) / len(some)
 
     def _give_up(self, comm: Communicator) -> None:
         gathered = comm.gather_texts(next(iter(self.tally.examples.values()), ""))
@@ -469,6 +501,7 @@ class Island:
         self._paropt_infeasible = state["figures"].get("infeasible", 0)
         self._rejected = state["figures"].get("rejected", 0)
         self._level.restore(state["figures"].get("level", np.inf))
+        self.extras.load(json.loads(state.get("extras", "[]")))
         self._paropt_front = None
         if saved := state.get("front"):
             x, f = saved["x"], saved["f"]

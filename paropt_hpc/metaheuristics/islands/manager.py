@@ -30,6 +30,7 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
     as_objective,
     from_columns,
 )
+from paropt_hpc.metaheuristics.objectives.extras import Extras
 
 __all__ = ["Finished", "ManagerWorker"]
 
@@ -75,6 +76,7 @@ class ManagerWorker(Local):
 
     __was_split = False  # the last population
     __rows = 0  # of the running generation; 0 in a stream
+    __extras: dict[int, Extras]  # of the rows of that generation that this rank has evaluated
 
     @whole_numbers
     def __init__(
@@ -132,7 +134,7 @@ class ManagerWorker(Local):
         feed = _Feed([x], m)
         texts: dict[int, str] = {}
         seconds = longest = 0.0
-        self.__rows = m
+        self.__rows, self.__extras = m, {}
         for done in self._run(feed):
             rows = slice(done.first, done.first + len(done.x))
             values[rows, 0] = done.results.status
@@ -152,8 +154,17 @@ class ManagerWorker(Local):
         self._stop, self.total = bool(values[m, 0]), float(values[m, 1])
         self._cheap = self.total < _CHEAP
         status = values[:m, 0].astype(np.uint8)
-        results = from_columns(values[:m, 1:], status, texts, seconds, self.objective)
+        results = from_columns(
+            values[:m, 1:], status, texts, seconds, self.objective, self.__extras
+        )
         return results._replace(stop=self._stop)
+
+    def evaluate_here(self, x: Rows, first: int = 0) -> Results:
+        """Evaluate rows, and keep their extras on this rank; local."""
+        results = super().evaluate_here(x, first)
+        if results.extras and self.__rows:
+            self.__extras.update((first + row, one) for row, one in results.extras.items())
+        return results
 
     def __of_manager(self, values: Rows, x: Rows) -> Rows:
         """Return the values of rank 0, and compare the ranks' rows by the same collective."""

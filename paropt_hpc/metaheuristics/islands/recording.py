@@ -1,5 +1,7 @@
 """How islands fill the table of evaluations: each rank saves a point soon after its evaluation.
 
+It writes an evaluation of a second or more at once, and quicker ones about once a second.
+
 The ranks of a machine append to one file. Each append is a single write of whole lines, so that
 lines stay intact. The machine of rank 0 writes ``evaluations.csv``. Other machines write files such
 as ``evaluations-8.csv`` if rank 8 is their first; these are merged when the run ends or resumes.
@@ -22,6 +24,7 @@ from paropt_hpc import _nfs
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.metaheuristics.islands.cache import Cost
+from paropt_hpc.metaheuristics.objectives._durations import WRITE_AT_ONCE
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
     Objective,
@@ -31,6 +34,7 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
     Tally,
     from_columns,
 )
+from paropt_hpc.metaheuristics.objectives.extras import Extras
 from paropt_hpc.metaheuristics.objectives.numbering import numbered
 from paropt_hpc.metaheuristics.problem import broadcast_records, gather_records
 from paropt_hpc.metaheuristics.record import Columns, Record, table_files
@@ -40,9 +44,8 @@ from paropt_hpc.runs._sharing import blind_ranks
 
 __all__ = ["EvaluationTable"]
 
-_PAUSE = 0.5  # seconds between two writes of a rank
-_LONG = 0.01  # seconds; longer evaluations are written at once
-_SYNC = 1.0  # seconds; longer evaluations are worth waiting for the disk
+_PAUSE = WRITE_AT_ONCE  # seconds between two writes of a rank
+_LONG = WRITE_AT_ONCE  # seconds of an evaluation that is worth waiting for the disk
 _ROUNDING = 1e-8  # share by which a spreadsheet may have changed a point
 
 
@@ -94,7 +97,9 @@ class EvaluationTable:
         machines = comm.gather_texts(_machine())
         first = machines.index(machines[comm.rank])
         name = f"evaluations-{first}.csv" if first else "evaluations.csv"
-        self._table = Table(self._columns, folder / name)
+        self._table = Table(
+            self._columns, folder / name, is_shared=machines.count(machines[first]) > 1
+        )
         self._island, self._generation, self.tally = 0, 0, Tally()
         self._numbers: Sequence[int] = range(1, sys.maxsize)  # of the rows of a generation
         self._new: list[Record] = []  # not on the disk yet
@@ -157,11 +162,13 @@ class EvaluationTable:
         for i, record in known.items():
             columns[i] = record.values
         texts, seconds = {}, sum(record.seconds for record in known.values())
+        extras = {i: record.extras for i, record in known.items() if record.extras}
         if rest := [i for i in range(len(x)) if i not in known]:
             new = self._evaluated(objective, x[rest], [first + i for i in rest])
             columns[rest], status[rest] = new.columns(), new.status
             texts, seconds = {rest[i]: text for i, text in new.texts.items()}, seconds + new.seconds
-        return from_columns(columns, status, texts, seconds, objective)
+            extras |= {rest[i]: one for i, one in (new.extras or {}).items()}
+        return from_columns(columns, status, texts, seconds, objective, extras)
 
     def judge(self, seconds: float, count: int) -> None:
         """Stop saving evaluations if they are too short.
@@ -176,7 +183,7 @@ class EvaluationTable:
         self._cost.add(seconds, count)
         self.keeps = self._always or not self._cost.is_cheap
 
-    def flush(self) -> None:
+    def flush(self, *, sync: bool = False) -> None:
         """Write the evaluations that are not on the disk yet; local.
 
         Raises
@@ -187,7 +194,7 @@ class EvaluationTable:
         self._written = time.perf_counter()
         if not self._new or self._is_blind:
             return
-        self._table.append(self._new, sync=self._new[-1].seconds > _SYNC)
+        self._table.append(self._new, sync=sync)
         self._kept += len(self._new)
         self._new.clear()
 
@@ -237,16 +244,26 @@ class EvaluationTable:
             return from_columns(self._nothing(len(x)), skipped, {}, 0.0, objective)
         if not _has_observer(objective):
             results = objective(x)
+            seconds, extras = results.seconds / len(x), results.extras or {}
             for i, values in enumerate(results.columns()):
                 outcome = values, int(results.status[i]), results.texts.get(i, "")
                 if results.status[i] != SKIPPED:
-                    self._keep(x[i], places[i], *outcome, results.seconds / len(x))
+                    self._keep(x[i], places[i], *outcome, seconds, extras.get(i))
+            self._flush_if_due(results.seconds)
             return results
 
         known = np.full(places[-1] + 1, SKIPPED, np.uint8)
 
-        def keep(i: int, values: Any, status: int, cause: str, seconds: float) -> bool:
-            self._keep(x[i], places[i], values, status, cause, seconds)
+        def keep(
+            i: int,
+            values: Any,
+            status: int,
+            cause: str,
+            seconds: float,
+            extras: Extras | None = None,
+        ) -> bool:
+            self._keep(x[i], places[i], values, status, cause, seconds, extras)
+            self._flush_if_due(seconds)
             known[places[i]] = status
             return not (self.stops() or (status and self.tally.is_exhausted_by(known)))
 
@@ -258,19 +275,27 @@ class EvaluationTable:
             objective.observer = None
 
     def _keep(
-        self, row: Rows, place: int, values: Any, status: int, cause: str, seconds: float
+        self,
+        row: Rows,
+        place: int,
+        values: Any,
+        status: int,
+        cause: str,
+        seconds: float,
+        extras: Extras | None,
     ) -> None:
-        island, generation = self._island, self._generation
         values = values.tolist()
         values = [] if status else values if isinstance(values, list) else [values]
-        number = self._numbers[place]
-        self._new.append(
-            Record(number, row.copy(), values, status, cause, seconds, (), island, generation)
-        )
-        if seconds > _LONG or time.perf_counter() - self._written > _PAUSE:
+        found = self._numbers[place], row.copy(), values, status, cause, seconds
+        self._new.append(Record(*found, (), self._island, self._generation, extras=extras))
+
+    def _flush_if_due(self, seconds: float) -> None:
+        """Write after a call that has taken so long, or if the last write is long ago."""
+        is_long = seconds >= _LONG
+        if is_long or time.perf_counter() - self._written >= _PAUSE:
             # All ranks raise the error together, at the next checkpoint or at the end.
             with suppress(DataError, ConfigError):
-                self.flush()
+                self.flush(sync=is_long)
 
     def _nothing(self, rows: int) -> Rows:
         """Return NaN as the values of rows without a result."""

@@ -4,8 +4,9 @@ An island saves after it has admitted immigrants. The round that follows depends
 a resumed island asks for the same points, and finds their values in the table of evaluations.
 """
 
+import json
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -15,12 +16,23 @@ from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
 from paropt_hpc.runs import Checkpoint, Checkpoints, SavePolicy
 from paropt_hpc.runs._file_waits import waiting_for_files
 
-__all__ = ["SeparateCheckpoints", "part_of"]
+__all__ = ["SeparateCheckpoints", "part_of", "parts_of"]
 
 
 def part_of(island: Island) -> str:
     """Return the name of an island in a checkpoint."""
     return f"island-{island.number:05d}"
+
+
+def parts_of(islands: Iterable[Island], group: Communicator) -> dict[str, dict[str, Any]]:
+    """Return the parts of a checkpoint on the first rank of the islands' group; collective."""
+    parts = {}
+    for island in islands:
+        extras = island.extras.saved(island.candidates, group)
+        if group.rank == 0:
+            more = {"extras": json.dumps(extras)} if extras else {}
+            parts[part_of(island)] = island.state_dict() | more
+    return parts
 
 
 class SeparateCheckpoints:
@@ -38,14 +50,14 @@ class SeparateCheckpoints:
 
     def save(self, island: Island, table: EvaluationTable | None, *, last: bool = False) -> None:
         """Save an island; only now and then if its evaluations are too cheap for the table."""
-        policy, leads = self._policies[island.number], self._group.rank == 0
+        policy = self._policies[island.number]
         if not (last or (table and table.keeps) or self._group.gather_scalars(policy.due)[0]):
             return
         with policy.saving():
             with waiting_for_files(self._group, self.folder), self._group.raise_on_all_ranks():
                 if table is not None:
                     table.flush()
-            parts = {part_of(island): island.state_dict()} if leads else {}
+            parts = parts_of([island], self._group)
             self._of(island).save(island.algorithm.generation, {"search": self._identity}, parts)
 
     def _of(self, island: Island) -> Checkpoints:

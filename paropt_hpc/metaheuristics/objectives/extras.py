@@ -1,19 +1,27 @@
 """The entries beside ``"value"`` of an objective that returns a dict."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from numbers import Integral, Real
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 
 from paropt_hpc.metaheuristics.objectives._failure_log import Cause
 
-__all__ = ["Extras", "mean_extras", "split_batch", "split_result"]
+__all__ = ["Batch", "Extras", "joined_result", "mean_extras", "split_batch", "split_result"]
 
 Extras: TypeAlias = dict[str, bool | int | float | str]
 
 _MAX_TEXT = 32_000  # characters; a cell of a spreadsheet holds little more
 _NUMBERS = (float, int, bool)
+
+
+class Batch(NamedTuple):
+    """What a function of several rows has returned."""
+
+    values: Any
+    #: by row
+    extras: dict[int, Extras] | None
 
 
 def split_result(returned: Any) -> tuple[Any, Extras | None]:
@@ -23,26 +31,36 @@ def split_result(returned: Any) -> tuple[Any, Extras | None]:
     """
     if not isinstance(returned, Mapping):
         return returned, None
-    extras = {
+    return _value(returned), _extras(returned.items()) or None
+
+
+def _value(returned: Mapping[Any, Any]) -> Any:
+    if "value" in returned:
+        return returned["value"]
+    return Cause(f"returned a dict without the key 'value'; it has {str([*returned])[:200]}")
+
+
+def _extras(entries: Iterable[tuple[Any, Any]]) -> Extras:
+    return {
         str(key): one if type(one) in _NUMBERS else _cell(one)
-        for key, one in returned.items()
+        for key, one in entries
         if one is not None and key != "value"
     }
-    if "value" in returned:
-        return returned["value"], extras or None
-    keys = str([*returned])[:200]
-    return Cause(f"returned a dict with the keys {keys}, expected the key 'value'"), extras or None
 
 
-def split_batch(returned: Any, count: int) -> tuple[Any, dict[int, Extras] | None]:
+def joined_result(value: Any, extras: Extras | None) -> Any:
+    """Undo `split_result`."""
+    return {"value": value, **extras} if extras else value
+
+
+def split_batch(returned: Any, count: int) -> Batch:
     """Return `split_result` for `count` rows; an entry without that length belongs to each."""
     if not isinstance(returned, Mapping):
-        return returned, None
-    columns = [_column(one, count) for one in returned.values()]
-    rows = (dict(zip(returned, line, strict=True)) for line in zip(*columns, strict=True))
-    extras = {i: one for i, row in enumerate(rows) if (one := split_result(row)[1])}
-    value = returned["value"] if "value" in returned else split_result(returned)[0]
-    return value, extras or None
+        return returned if isinstance(returned, Batch) else Batch(returned, None)
+    columns = {key: _column(one, count) for key, one in returned.items() if key != "value"}
+    lines = (zip(columns, line, strict=True) for line in zip(*columns.values(), strict=True))
+    extras = {i: one for i, line in enumerate(lines) if (one := _extras(line))}
+    return Batch(_value(returned), extras or None)
 
 
 def mean_extras(draws: Sequence[Extras | None]) -> Extras | None:
@@ -72,4 +90,4 @@ def _cell(entry: Any) -> bool | int | float | str:
         return entry
     if isinstance(entry, Real):
         return int(entry) if isinstance(entry, Integral) else float(entry)
-    return str(entry)[:_MAX_TEXT]
+    return str(entry).replace("\0", "\\x00")[:_MAX_TEXT]  # with NUL, a file passes for UTF-16

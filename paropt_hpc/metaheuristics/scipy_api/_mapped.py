@@ -4,7 +4,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import BrokenExecutor
-from typing import Any
 
 import numpy as np
 
@@ -50,7 +49,7 @@ class Mapped:
 
     repeatable = False
     #: see `Scalar.observer`
-    observer: Callable[[int, Any, int, str, float], bool] | None = None
+    observer: Callable[..., bool] | None = None
     _paropt_has_observer = True
 
     def __init__(
@@ -73,7 +72,7 @@ class Mapped:
     def __call__(self, x: Rows) -> Results:
         columns = np.full((len(x), self.outputs + self.constrained), np.nan)
         status = np.full(len(x), SKIPPED, np.uint8)
-        texts, seconds, goes_on = {}, 0.0, True
+        texts, extras, seconds, goes_on = {}, {}, 0.0, True
 
         def may_start() -> bool:
             return goes_on and not stop_signal()
@@ -86,11 +85,13 @@ class Mapped:
             if code:
                 texts[i] = text
                 note_failure(code, text)
+            if own := [*(one.extras or {}).values()]:
+                extras[i] = own[0]
             with self._counting:
                 self._count(x[i : i + 1], one)
             if self.observer is not None:
-                goes_on &= self.observer(i, columns[i], code, text, one.seconds)
-        return from_columns(columns, status, dict(sorted(texts.items())), seconds, self)
+                goes_on &= self.observer(i, columns[i], code, text, one.seconds, *own)
+        return from_columns(columns, status, dict(sorted(texts.items())), seconds, self, extras)
 
     def _arriving(self, x: Rows, may_start: Callable[[], bool]) -> Iterator[tuple[int, Results]]:
         """Yield results, also for the rows of a dead worker; raising would strand other ranks."""

@@ -103,6 +103,8 @@ def minimize(
     f : callable
         ``f(x, *args)`` returns a number, or one for each objective. A call that raises or returns
         NaN fails, and ranks behind all others. The first failure of each kind is logged at once.
+        It may also return a dict, such as ``{"value": 3.1, "mass": 12.0}``. The other entries
+        become columns of the table of evaluations, and ``extras`` of the result.
     bounds : sequence, scipy.optimize.Bounds, mapping or Space
         For each variable ``(low, high)``, a variable such as ``Real(1e-6, 1, log=True)``, a range,
         texts to choose from, or a fixed value. x is a vector, or a dict if they have names.

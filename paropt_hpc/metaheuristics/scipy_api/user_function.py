@@ -18,7 +18,9 @@ from paropt_hpc._cores import cores_per_rank
 from paropt_hpc.errors import ConfigError, EvaluationError
 from paropt_hpc.metaheuristics._infeasible import NOT_FINITE
 from paropt_hpc.metaheuristics.objectives._durations import allowed_seconds
+from paropt_hpc.metaheuristics.objectives._failure_log import Cause
 from paropt_hpc.metaheuristics.objectives.evaluation import (
+    Attempt,
     NotFinite,
     Objective,
     Results,
@@ -27,6 +29,12 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
     Vectorised,
     checked_value,
     wrong_result,
+)
+from paropt_hpc.metaheuristics.objectives.extras import (
+    Batch,
+    joined_result,
+    split_batch,
+    split_result,
 )
 from paropt_hpc.metaheuristics.scipy_api._equalities import FeasibleValues
 from paropt_hpc.metaheuristics.scipy_api._mapped import Mapped, fatal
@@ -94,6 +102,10 @@ class UserFunction:
         """Return a row as the user sees it."""
         return self.space.vectors(row) if self.takes_vectors else self.space.decode(row)
 
+    def points(self, rows: Rows) -> Iterable[Any]:
+        """Return `point` of each row."""
+        return self.space.vectors(rows) if self.takes_vectors else self.space.decode_each(rows)
+
     def point_text(self, rows: Rows) -> str:
         """Return the points of one or more rows with all their digits, to reproduce an error."""
         return ", ".join(str(_listed(self.point(row))) for row in np.atleast_2d(rows))
@@ -114,6 +126,9 @@ class UserFunction:
         x = self._points(rows) if self.vectorized else self.point(rows)
         if constraint is not None:
             return self.constraints.each[constraint].fun(x)
+        return self._at(x)
+
+    def _at(self, x: Any) -> Any:
         begun = time.perf_counter()
         try:
             value = self.f(x, *self.args)
@@ -166,7 +181,8 @@ class UserFunction:
             yield _AllAtOnce(self, self._noted)
             return
         if workers == 1:
-            yield _RowByRow(self, self._counted)
+            is_direct = not (self.constraints or self.call_in_group)
+            yield _PointByPoint(self, self._direct) if is_direct else _RowByRow(self, self._counted)
             return
         single = self.single()
         single._paropt_traces_all = True
@@ -211,7 +227,7 @@ class UserFunction:
         """Add evaluations to `feasible`."""
         if self.feasible is None:
             return
-        checked = (checked_value(one, self.outputs + 1) for one in returned)
+        checked = (checked_value(split_result(one)[0], self.outputs + 1) for one in returned)
         pairs = zip(rows, checked, strict=False)
         if feasible := [row for row, (values, status, _) in pairs if not (status or values[-1])]:
             self.feasible.add(np.array(feasible))
@@ -222,8 +238,11 @@ class UserFunction:
         violation = sum(excess.sum() for excess in self.excesses(row))
         if self.skips and not math.isfinite(violation):
             return [NotFinite(violation, NOT_FINITE)] * (self.outputs + 1)
-        value = np.zeros(self.outputs) if self.skips and violation != 0 else self.value(row)
-        return None if value is None else self._with_violation(value, violation)
+        is_skipped = self.skips and violation != 0
+        value, extras = split_result(np.zeros(self.outputs) if is_skipped else self.value(row))
+        return joined_result(
+            value if value is None else self._with_violation(value, violation), extras
+        )
 
     def _with_violation(self, value: Any, violation: float) -> Any:
         """Return both in an array, or else what is wrong with the value alone."""
@@ -243,26 +262,38 @@ class UserFunction:
         self.note([row], [values])
         return values
 
-    def _noted(self, rows: Rows) -> Rows:
-        values = self._of_rows(rows)
-        self.note(rows, np.atleast_1d(values))
-        return values
-
-    def _of_rows(self, rows: Rows) -> Rows:
+    def _direct(self, x: Any) -> Any:
         try:
-            if not self.constraints:
-                return np.transpose(self._call(rows))
-            violation = np.asarray(sum(excess.sum(axis=-1) for excess in self._excesses(rows)))
-            called = (violation == 0) | (not self.skips)
-            found = np.zeros((self.outputs, 0))
-            if called.any():
-                found = np.atleast_2d(self._call(rows[called]))
+            return self._at(x)
         except Exception as error:
             self.first_error = self.first_error or error
             raise
+
+    def _noted(self, rows: Rows) -> Batch:
+        try:
+            batch = self._of_rows(rows)
+        except Exception as error:
+            self.first_error = self.first_error or error
+            raise
+        self.note(rows, np.atleast_1d(batch.values))
+        return batch
+
+    def _of_rows(self, rows: Rows) -> Batch:
+        if not self.constraints:
+            found, extras = split_batch(self._call(rows), len(rows))
+            return Batch(found if isinstance(found, Cause) else np.transpose(found), extras)
+        violation = np.asarray(sum(excess.sum(axis=-1) for excess in self._excesses(rows)))
+        called = np.flatnonzero(np.broadcast_to((violation == 0) | (not self.skips), len(rows)))
+        found, extras = np.zeros((self.outputs, 0)), None
+        if called.size:
+            found, extras = split_batch(self._call(rows[called]), called.size)
+        extras = extras and {int(called[i]): one for i, one in extras.items()}
+        if isinstance(found, Cause):
+            return Batch(found, extras)
+        found = np.atleast_2d(found)
         values = np.zeros((len(rows), len(found)))
         values[called] = found.T
-        return np.column_stack([values, violation])
+        return Batch(np.column_stack([values, violation]), extras)
 
 
 def _listed(point: Any) -> Any:
@@ -274,7 +305,7 @@ def _listed(point: Any) -> Any:
 class _AllAtOnce(Vectorised):
     """An objective that reports failures as the user's functions have caused them."""
 
-    def __init__(self, user: UserFunction, call: Callable[[Rows], Rows]) -> None:
+    def __init__(self, user: UserFunction, call: Callable[[Rows], Batch]) -> None:
         super().__init__(
             self._values, outputs=user.outputs, constrained=bool(user.constraints), repeatable=False
         )
@@ -289,14 +320,14 @@ class _AllAtOnce(Vectorised):
                 results.texts[i] = NOT_FINITE
         return results
 
-    def _values(self, rows: Rows) -> Rows:
-        values = self._call(rows)
-        if self.constrained:
+    def _values(self, rows: Rows) -> Batch:
+        batch = self._call(rows)
+        if self.constrained and not isinstance(values := batch.values, Cause):
             self._not_finite.update(row.tobytes() for row in rows[~np.isfinite(values[:, -1])])
-        return values
+        return batch
 
-    def _one(self, row: Rows) -> Any:
-        values = super()._one(row)
+    def _only(self, values: NDArray[Any]) -> Any:
+        values = super()._only(values)
         if np.size(values) == self._width:
             return values
         with suppress(TypeError, ValueError):  # as a result of the right shape would be converted
@@ -314,13 +345,20 @@ class _RowByRow(Scalar):
         )  # fmt: skip
         self._user = user
 
-    def _again(self, row: Rows, value: Any, code: int, text: str) -> tuple[Any, int, str]:
-        if code == Status.SHAPE and self._user.doubts_outputs:
-            return value, code, text
-        return super()._again(row, value, code, text)
+    def _again(self, row: Rows, attempt: Attempt) -> Attempt:
+        if attempt[1] == Status.SHAPE and self._user.doubts_outputs:
+            return attempt
+        return super()._again(row, attempt)
 
     @property
     def _paropt_allowed_seconds(self) -> float:
         user = self._user
         parts = user.f, *(getattr(one, "fun", None) for one in user.constraints.each)
         return (user.time_limit or sum(map(allowed_seconds, parts))) * (1 + self.retries)
+
+
+class _PointByPoint(_RowByRow):
+    """Calls a function with points, which it decodes for all rows at once."""
+
+    def _inputs(self, x: Rows) -> Iterable[Any]:
+        return self._user.points(x)

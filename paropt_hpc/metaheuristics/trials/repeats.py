@@ -13,6 +13,7 @@ import numpy as np
 
 from paropt_hpc.metaheuristics._infeasible import infeasible_records
 from paropt_hpc.metaheuristics.front import pareto_front
+from paropt_hpc.metaheuristics.objectives.extras import mean_extras
 from paropt_hpc.metaheuristics.problem import point_keys, rows_of
 from paropt_hpc.metaheuristics.progress import Outcome, count_failures
 from paropt_hpc.metaheuristics.record import Columns, Record
@@ -102,10 +103,12 @@ class Repeats:
         if not draws:
             flaw = "all repeats of the best point have failed, so its value may be mere luck"
             return replace(outcome, flaw=flaw)
-        value, *violation = _mean(draws).values
+        mean = _mean(draws)
+        value, *violation = mean.values
         return replace(
             outcome, best_x=row, best_f=value, best_violation=sum(violation, 0.0),
             errors=_error(draws, self._ranks)[None, :1], repeats=len(draws),
+            extras=[mean.extras] if mean.extras else (),
         )  # fmt: skip
 
     def _settle_front(self, outcome: Outcome, rows: Rows, count: int) -> Outcome:
@@ -116,9 +119,12 @@ class Repeats:
         size = min(len(points), max(1, count // _MIN_DRAWS))
         chosen = [points[round(i)] for i in np.linspace(0, len(points) - 1, size)]
         groups = [group for group in self._draw(chosen, "estimate", count // size) if group]
-        front = pareto_front([_mean(group) for group in groups], self._columns)
+        means = {group[0].row.tobytes(): _mean(group) for group in groups}
+        front = pareto_front([*means.values()], self._columns)
         known = {group[0].row.tobytes(): _error(group, self._ranks) for group in groups}
         errors = np.array([known[row.tobytes()][: self._columns.outputs] for row in front[0]])
+        extras = [means[row.tobytes()].extras or {} for row in front[0]]
+        outcome = replace(outcome, extras=extras if any(extras) else ())
         return replace(outcome, front=front, errors=errors, repeats=count // size)
 
     def _draw(self, rows: list[Rows], stage: str, count: int) -> list[list[Record]]:
@@ -152,7 +158,8 @@ class Repeats:
 
 
 def _mean(draws: list[Record]) -> Record:
-    return replace(draws[0], values=np.mean([one.values for one in draws], axis=0).tolist())
+    values = np.mean([one.values for one in draws], axis=0).tolist()
+    return replace(draws[0], values=values, extras=mean_extras([one.extras for one in draws]))
 
 
 def _error(draws: list[Record], ranks: int) -> Rows:

@@ -52,6 +52,16 @@ def shown(paropt, capsys):
     return lambda: lines_of(capsys.readouterr().out)
 
 
+@pytest.mark.parametrize("name", ["cmaes"])
+def test_optimize_shows_and_saves_the_extras_of_the_best_point(paropt, name):
+    sys.modules["parabola"].f = lambda point: {"value": -point["x"], "mass": 2 * point["x"]}
+    Path("s.toml").write_text(SEARCH.replace('"grid", points = 5', f'"{name}"'))
+    out = paropt("optimize s.toml --set budget.evaluations=20").out
+    summary = json.loads(Path("runs/s/summary.json").read_text())
+    assert summary["best_extras"] == {"mass": -2 * summary["best_f"]}
+    assert out[2] == f"its mass {-2 * summary['best_f']:.6g}"
+
+
 def test_optimize_lists_the_three_best_points(paropt):
     out = paropt("optimize s.toml").out
     assert out[1:3] == ["best value 0.0625", "evaluations 5"]

@@ -4,14 +4,17 @@ import csv
 import os
 import signal
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from paropt_hpc import minimize
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, DataError, EvaluationError, StoppedError
 from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.islands import cache, recording
 from paropt_hpc.metaheuristics.minimise import minimise
+from paropt_hpc.metaheuristics.objectives import evaluation
 from paropt_hpc.metaheuristics.table import Table
 from paropt_hpc.settings import validate
 
@@ -133,6 +136,29 @@ def test_an_evaluation_is_on_disk_before_the_next_begins(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     search("run", "reading", generations=2)
     assert called == list(range(20))
+
+
+@pytest.mark.parametrize(
+    ("seconds", "vectorized", "sizes"),
+    [(1 / 4, False, [4] * 5), (1, False, [1] * 20), (1, True, [10] * 2)],
+)
+def test_only_a_call_of_a_second_is_written_at_once(
+    seconds, vectorized, sizes, tmp_path, monkeypatch
+):
+    def f(x):
+        clock.now += seconds
+        return x[0]
+
+    def append(table, records, sync=False):
+        written.extend([(len(records), sync)] * bool(records))
+
+    written, clock = [], SimpleNamespace(now=0, perf_counter=lambda: clock.now)
+    monkeypatch.setattr(recording, "time", clock)
+    monkeypatch.setattr(evaluation, "time", clock)
+    monkeypatch.setattr(Table, "append", append)
+    options = {"options": {"population": 10}, "vectorized": vectorized, "folder": tmp_path}
+    minimize(f, [(0, 1)], evaluations=20, comm=SerialCommunicator(), **options)
+    assert written == [(size, seconds == 1) for size in sizes]
 
 
 def test_a_killed_run_repeats_only_running_and_failed_evaluations(tmp_path):

@@ -141,7 +141,7 @@ def test_by_default_they_let_a_search_go_on():
     [
         ((1.0, {}), "tuple of float and dict"),
         ((1.0, np.ones(2)), "tuple of float and ndarray"),
-        ({"loss": 1.0}, "dict"),
+        ({"value": {"loss": 1.0}}, "dict"),
         ("1", "str"),
     ],
 )

@@ -11,7 +11,7 @@ from paropt_hpc.metaheuristics._running_points import NotedCalls, report_running
 def test_only_a_function_that_has_proved_quick_gets_no_notes(tmp_path, monkeypatch):
     def has_note(constraint, seconds):
         clock.now += seconds
-        return any(tmp_path.iterdir())
+        return "ranks" in (tmp_path / ".running-0.json").read_text()
 
     clock = SimpleNamespace(now=0, perf_counter=lambda: clock.now)
     monkeypatch.setattr(_running_points, "time", clock)
@@ -20,7 +20,18 @@ def test_only_a_function_that_has_proved_quick_gets_no_notes(tmp_path, monkeypat
     assert [call(None, 0.011) for _ in range(9)] == [True] * 9
     assert [call(0, 1), call(0, 1)] == [False, True]
     assert [call(1, seconds) for seconds in [0] * 50 + [0.03, 0, 0.03]][-3:] == [False, True, True]
+    call.close()
     assert not any(tmp_path.iterdir())
+
+
+def test_notes_share_one_file_that_names_no_finished_point(tmp_path, caplog):
+    def inode(*_):
+        return (tmp_path / ".running-0.json").stat().st_ino
+
+    call = NotedCalls(inode, str, tmp_path, [0])
+    assert call(None, [0.123456789]) == inode() == call(None, [1])
+    report_running_points(tmp_path)
+    assert not caplog.messages
 
 
 def test_a_group_need_not_reach_the_folder(tmp_path):
