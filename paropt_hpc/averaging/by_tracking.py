@@ -53,6 +53,7 @@ class ByTracking(ByGossip):
     why_exact = ""
     gossip: TrackedGossip | None = None
     on_rare_step: Callable[[], None] | None = None
+    on_new_form: Callable[[], None] | None = None
     on_second_call: Callable[[], None] | None = None
     _gaps: Gaps | None = None
 
@@ -85,6 +86,7 @@ class ByTracking(ByGossip):
         entries = [Entries(n, dtype) for n, (_, dtype) in zip(sizes, packing.forms, strict=True)]
         self.gossip = TrackedGossip(comm, options, near, entries, padded)
         self.gossip.on_rare_step = self.on_rare_step
+        self.gossip.on_new_form = self.on_new_form
 
     def stop(self) -> None:
         """Prepare another `start`."""

@@ -9,7 +9,10 @@ from paropt_hpc.averaging.engine import Engine
 from paropt_hpc.averaging.methods import METHODS
 from paropt_hpc.compress import why_whole
 from paropt_hpc.exchange._mean import Sending
-from paropt_hpc.gossip.tracked.steps import TrackedGossip
+from paropt_hpc.gossip.tracked.steps import Event, TrackedGossip
+from paropt_hpc.gossip.tracked.trouble import Trouble
+
+_FELL_BACK = "gossip fell back to all-reduce"
 
 
 def sending_of(engine: Engine) -> Sending:
@@ -29,13 +32,18 @@ def sending_of(engine: Engine) -> Sending:
 
 
 def _of_tracking(method: ByTracking, gossip: TrackedGossip) -> Sending:
+    reasons = []
+    if not gossip.fallback.step:
+        reasons.append(method.why_exact or f"this gossip has {method.given.bits:g} bits")
+    if pause := gossip.pause:
+        began = Event(pause.start, Trouble.FAST)
+        reasons.append(f"{_FELL_BACK} {began}, and began again in step {pause.stop}")
     if gossip.fallback.step:
-        form = "dense" if method.why_exact else "quantized"
-        return Sending(form, f"gossip fell back to all-reduce {gossip.fallback}")
-    reason = method.why_exact or f"this gossip has {method.given.bits:g} bits"
-    if gossip.end_of_overlap.step:
-        reason += f"; the overlap ended {gossip.end_of_overlap}"
-    return Sending("dense" if method.why_exact else "changes", reason)
+        reasons.append(f"{_FELL_BACK} {gossip.fallback}")
+    elif gossip.end_of_overlap.step:
+        reasons.append(f"the overlap ended {gossip.end_of_overlap}")
+    form = "quantized" if gossip.fallback.step else "changes"
+    return Sending("dense" if method.why_exact else form, "; ".join(reasons))
 
 
 def share_of(engine: Engine, options: dict[str, Any]) -> float:

@@ -1,6 +1,5 @@
 """Takes the samples for `trouble` in a run, and sums them over the nodes."""
 
-import math
 from collections.abc import Sequence
 from contextlib import nullcontext
 from typing import Any
@@ -12,7 +11,7 @@ from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.gossip.leader_sum import leader_sum
 from paropt_hpc.gossip.overflow import without_metrics
 from paropt_hpc.gossip.tracked import trouble
-from paropt_hpc.gossip.tracked.trouble import PERIOD, WINDOW, Limits, Trouble, Values
+from paropt_hpc.gossip.tracked.trouble import PERIOD, WINDOW, Limits, Past, Signs, Trouble, Values
 from paropt_hpc.kernels import _cuda_vectors, device
 from paropt_hpc.kernels._array_list import Vector
 
@@ -33,7 +32,7 @@ class Monitor:
     overlaps : bool
     """
 
-    _lowest: float
+    _past: Past
     _room: device.DeviceArray | None = None  # for samples; freeing it would wait for the whole GPU
 
     def __init__(self, node: NodeSum, ranges: Sequence[range], gap: float, overlaps: bool) -> None:
@@ -68,6 +67,17 @@ class Monitor:
 
     def measure(self, step: int, *limits: Limits) -> list[Trouble]:
         """Return the trouble by each of the limits, the same on all ranks; collective."""
+        signs, past = self._signs(step)
+        return [signs.trouble(one, step, self._gap, past) for one in limits]
+
+    def has_slowed(self, step: int) -> bool:
+        """Return whether `Trouble.FAST` has passed, if this step can tell; collective."""
+        if not self.is_due(step) or step == self._past.step:
+            return False
+        signs, past = self._signs(step)
+        return signs.has_slowed(step, past)
+
+    def _signs(self, step: int) -> tuple[Signs, Past]:
         node, nodes, samples = self._node, self._node.nodes, self._samples.copy()
         with node:
             if nodes.local_size > 1:
@@ -79,9 +89,8 @@ class Monitor:
             signs, self._origin = trouble.measured(
                 gradients, params, self._origin, weight, self._total
             )
-        found = [signs.trouble(one, step, self._gap, self._lowest) for one in limits]
-        self._lowest = signs.lowest_after(self._lowest)
-        return found
+        past, self._past = self._past, signs.added_to(self._past, step)
+        return signs, past
 
     def _total(self, values: NDArray[np.float32]) -> NDArray[np.float32]:
         """Return the sum over the nodes of what all ranks of a node have alike."""
@@ -110,11 +119,13 @@ class Monitor:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the open samples, without copies."""
-        return {"samples": self._samples.ravel(), "origin": self._origin, "lowest": self._lowest}
+        return {"samples": self._samples.ravel(), "origin": self._origin} | self._past._asdict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a state, or without one begin anew."""
         shape = 2, WINDOW, self._places.size
         self._samples = np.array(state["samples"]).reshape(shape) if state else np.zeros(shape)
         self._origin = np.array(state["origin"]) if state else np.zeros(self._places.size)
-        self._lowest = float(state.get("lowest", math.inf))
+        self._past = Past()
+        if state:
+            self._past = Past(int(state["step"]), float(state["deviation"]), float(state["lowest"]))

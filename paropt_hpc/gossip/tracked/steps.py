@@ -79,13 +79,16 @@ class TrackedGossip:
     ----------
     topology : Topology
     fallback, end_of_overlap : Event
+    pause : range
+        The steps of the last fallback that has ended.
     is_bad : bool
         Whether this rank's gradient of the open step is not finite.
-    on_rare_step : callable or None
-        Called in a step that sends more than the others.
+    on_rare_step, on_new_form : callable or None
+        Called in a step that sends more than the others, and when a fallback begins or ends.
     """
 
     on_rare_step: Callable[[], None] | None = None
+    on_new_form: Callable[[], None] | None = None
     _before: Array | None
     _saved_mean: dict[str, Any]
 
@@ -133,6 +136,8 @@ class TrackedGossip:
 
     def keep(self, params: Vector) -> None:
         """Note the parameters at which the next gradient has been computed."""
+        if self.fallback.trouble is Trouble.FAST and self._monitor.has_slowed(self._steps):
+            self._resume()
         if self.fallback.step:
             return
         with self._readable(params) as params:
@@ -183,19 +188,30 @@ class TrackedGossip:
         if self._tracker:
             self._tracker.wait()
 
+    def _resume(self) -> None:
+        """End a fallback, and begin again with the first step."""
+        pause = {"start": self.fallback.step, "stop": self._total_steps + 1}
+        self.load_state_dict(self._common_state() | {"steps": 0, "pause": pause})
+        _call(self.on_new_form)
+
+    @property
+    def _total_steps(self) -> int:
+        return self._steps + max(0, self.pause.stop - 1)
+
     def _admits(self, gradient: Vector) -> bool:
         """Measure if that is due, and return whether this step may still gossip."""
         step = self._steps + 1
         self._monitor.note_gradient(None if self.is_bad else gradient, step)
         if not self._monitor.is_due(step):
             return True
-        self._note_rare_step()
+        _call(self.on_rare_step)
         trouble, with_overlap = self._monitor.measure(step, FOR_GOSSIP, FOR_OVERLAP)
         if trouble:
             self.wait()
-            self.fallback, self._tracker = Event(step, trouble), None
+            self.fallback, self._tracker = Event(self._total_steps + 1, trouble), None
+            _call(self.on_new_form)
         elif with_overlap and self._overlaps_in(step + 1):
-            self.end_of_overlap = Event(step, with_overlap)
+            self.end_of_overlap = Event(self._total_steps + 1, with_overlap)
         return not trouble
 
     def _overlaps_in(self, step: int) -> bool:
@@ -204,7 +220,7 @@ class TrackedGossip:
 
     def _start(self, source: Vector, target: Vector) -> None:
         """Write the exact mean, while the offsets learn."""
-        self._note_rare_step()
+        _call(self.on_rare_step)
         self._comm.allreduce(counts := self._flags())
         if self._all_skip(counts):
             _spoil(target)
@@ -261,6 +277,8 @@ class TrackedGossip:
         if self._mean is None:
             self._mean, self._saved_mean = self._new_fallback(self._saved_mean), {}
         self._steps += 1
+        if self.fallback.trouble is Trouble.FAST:
+            self._monitor.note_gradient(None if self.is_bad else source, self._steps)
         request = self._comm.iallreduce(counts := self._flags())
         if self.is_bad:
             _copy(np.zeros(self._size, self._near.dtype), source := target)
@@ -271,7 +289,7 @@ class TrackedGossip:
 
     def _rejoin(self, source: Vector, target: Vector) -> None:
         """Average the parameters now and then: the optimizers' states still differ a little."""
-        since = self._steps - self.fallback.step + 1
+        since = self._total_steps - self.fallback.step + 1
         if since.bit_count() == 1 or not since % PERIOD:
             exact_mean(self._comm, source, target)
         else:
@@ -292,10 +310,6 @@ class TrackedGossip:
 
     def _copy_of(self, vector: Vector) -> Array:
         return _on_host(vector) if is_list(vector) else copied(vector)
-
-    def _note_rare_step(self) -> None:
-        if self.on_rare_step is not None:
-            self.on_rare_step()
 
     def _readable(self, vector: Vector) -> AbstractContextManager[Vector]:
         """Return a context with the vector where the state is. It may be read-only."""
@@ -318,21 +332,25 @@ class TrackedGossip:
 
     def state_dict(self) -> dict[str, Any]:
         """Return numbers and vectors of NumPy, which may be the live ones; local."""
-        state: dict[str, Any] = {"layout": self._nodes.checksum, "steps": self._steps}
-        state |= {"is bad": self.is_bad, "calls for skip": self._calls_for_skip}
+        state = self._common_state() | {"monitor": self._monitor.state_dict()}
+        state["pause"] = {"start": self.pause.start, "stop": self.pause.stop}
         for name, event in ("fallback", self.fallback), ("end of overlap", self.end_of_overlap):
             state[name] = {"step": event.step, "trouble": int(event.trouble)}
         if self.fallback.step:
             return state | {"mean": self._mean.state_dict() if self._mean else self._saved_mean}
-        state["monitor"] = self._monitor.state_dict()
         return state | ({"tracker": self._tracker.state_dict()} if self._tracker else {})
+
+    def _common_state(self) -> dict[str, Any]:
+        flags = {"is bad": self.is_bad, "calls for skip": self._calls_for_skip}
+        return {"layout": self._nodes.checksum, "steps": self._steps} | flags
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a state; local, but all ranks must load one. On other nodes it begins anew."""
         if state.get("layout") != self._nodes.checksum:
             state = {}
         self.wait()
-        self._steps = int(state.get("steps", 0))
+        self._steps = int(state.get("steps", 0))  # since the last pause
+        self.pause = range(*(int(state.get("pause", {}).get(end, 0)) for end in ("start", "stop")))
         self.is_bad = bool(state.get("is bad"))
         self._calls_for_skip = bool(state.get("calls for skip"))
         self._before = None
@@ -353,6 +371,11 @@ class TrackedGossip:
 def _twice(context: AbstractContextManager[Vector]) -> Iterator[tuple[Vector, Vector]]:
     with context as vector:
         yield vector, vector
+
+
+def _call(callback: Callable[[], None] | None) -> None:
+    if callback is not None:
+        callback()
 
 
 def _on_host(vector: Vector) -> Array:

@@ -20,6 +20,8 @@ _SAMPLED = 512  # entries
 _RESOLUTION = 1e-5  # of a difference of sums in float32
 _GROWTH = 30  # of the gradients' energy, over its lowest value
 _FORGETTING = 1.25  # raises that value in each measurement, since a loss scale may grow slowly
+_MIN_DECAY = 0.05  # of the deviations' energy in a step, from which convergence counts as fast
+_CHANCE = 1.4  # by which that energy may differ between two samples of a steady run
 
 
 class Trouble(IntEnum):
@@ -30,6 +32,7 @@ class Trouble(IntEnum):
     OVERSHOOT = 2
     APART = 3
     GROWTH = 4
+    FAST = 5  # the only one that can pass
 
 
 REASONS = {
@@ -37,6 +40,7 @@ REASONS = {
     Trouble.OVERSHOOT: "the nodes' steps overshoot",
     Trouble.APART: "the nodes' parameters are far apart",
     Trouble.GROWTH: "the gradients grow",
+    Trouble.FAST: "the training converges faster than the nodes mix",
 }
 
 
@@ -52,6 +56,14 @@ FOR_GOSSIP = Limits(10, 0.3, 0.25)
 FOR_OVERLAP = Limits(1.5, 0.18, 0.15)  # whose offsets and parameters follow more slowly
 
 
+class Past(NamedTuple):
+    """What the earlier measurements leave to the next one."""
+
+    step: int = 0  # of the last one
+    deviation: float = 0.0  # its `Signs.deviation`
+    lowest: float = math.inf  # of the gradients' energy
+
+
 class Signs(NamedTuple):
     """What a sample shows. What it cannot tell is 0."""
 
@@ -59,9 +71,12 @@ class Signs(NamedTuple):
     overshoot: float  # the correlation of deviation and distance
     apart: float  # the distance over the size of the parameters
     energy: float  # of the gradients
+    deviation: float  # the energy of the deviations
+    decay: float  # that energy in the first step of the sample, over the one in the last
+    steadiness: float  # the correlation of successive mean gradients
 
-    def trouble(self, limits: Limits, step: int, gap: float, lowest: float) -> Trouble:
-        """Judge them, given the graph's second eigenvalue and the lowest earlier energy."""
+    def trouble(self, limits: Limits, step: int, gap: float, past: Past) -> Trouble:
+        """Judge them, given the graph's second eigenvalue."""
         if self.pull > limits.pull * math.sqrt(gap):
             return Trouble.PULL
         # The first steps are exact, and parameters that begin at zero are small for a while.
@@ -69,11 +84,30 @@ class Signs(NamedTuple):
             return Trouble.OVERSHOOT
         if step >= PERIOD and self.apart > limits.apart:
             return Trouble.APART
-        return Trouble.GROWTH if self.energy > _GROWTH * lowest else Trouble.NONE
+        if self.energy > _GROWTH * past.lowest:
+            return Trouble.GROWTH
+        return Trouble.FAST if self._decay_over(1, step, past) > _CHANCE else Trouble.NONE
 
-    def lowest_after(self, lowest: float) -> float:
-        """Return the lowest energy for the next measurement."""
-        return min(_FORGETTING * lowest, self.energy) if self.energy > 0 else lowest
+    def has_slowed(self, step: int, past: Past) -> bool:
+        """Return whether the convergence is well below the rate of `Trouble.FAST`."""
+        return self._decay_over(0.5, step, past) < 1
+
+    def _decay_over(self, share: float, step: int, past: Past) -> float:
+        """Return the deviations' decay since the last measurement, over a share of its limit.
+
+        Noise that shrinks with the error, as in a regression that can fit its data, grows with the
+        nodes' distance too. That slows the run once its steps are so long that the noise turns the
+        mean gradient as much as the error shrinks.
+        """
+        decay, steps = self.decay, WINDOW - 1
+        if past.step:
+            decay, steps = self.deviation and past.deviation / self.deviation, step - past.step
+        return decay / math.prod([1 + share * max(_MIN_DECAY, self.steadiness)] * steps)
+
+    def added_to(self, past: Past, step: int) -> Past:
+        """Return what the next measurement needs."""
+        lowest = min(_FORGETTING * past.lowest, self.energy) if self.energy > 0 else past.lowest
+        return Past(step, self.deviation, lowest)
 
 
 def sampled_places(size: int) -> NDArray[np.int64]:
@@ -109,22 +143,26 @@ def measured(
     both = np.array([gradients, params - origin])
     own = np.r_[_products(*both), _mean(params * params), both.ravel()]
     sums = total((weight * own).astype(np.float32)).astype(np.float64)
-    products, size, means = sums[:4], sums[4], sums[5:].reshape(both.shape)
+    products, size, means = sums[:6], sums[6], sums[7:].reshape(both.shape)
     of_means = _products(*means)
-    lasting, along, deviation, distance = products - of_means
-    deviates, are_apart = (products - of_means)[2:] > _RESOLUTION * products[2:]
+    lasting, along, deviation, distance, first, last = products - of_means
+    deviates, are_apart, _, still_deviates = (products - of_means)[2:] > _RESOLUTION * products[2:]
     signs = Signs(
         lasting / of_means[2] if deviates else 0.0,
         along / np.sqrt(deviation) / np.sqrt(distance) if deviates and are_apart else 0.0,
         np.sqrt(distance / size) if are_apart else 0.0,
         products[2],
+        deviation if deviates else 0.0,
+        first / last if still_deviates else 0.0,
+        of_means[0] / of_means[2] if of_means[2] else 0.0,
     )
     return Signs(*map(float, signs)), origin + np.nan_to_num(means[1, -1], posinf=0, neginf=0)
 
 
 def _products(gradients: Values, params: Values) -> Values:
-    pairs = (gradients[1:], gradients[:-1]), (gradients, params), (gradients,) * 2, (params,) * 2
-    return np.array([_mean(first * second) for first, second in pairs])
+    squared = gradients, params, gradients[0], gradients[-1]
+    products = gradients[1:] * gradients[:-1], gradients * params, *(one * one for one in squared)
+    return np.array([_mean(one) for one in products])
 
 
 def _mean(values: Values) -> float:

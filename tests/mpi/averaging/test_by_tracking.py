@@ -1,6 +1,7 @@
 """`method="gossip"`: it ends where all-reduce does, on any nodes, and resumes bitwise."""
 
 import pickle
+import re
 
 import numpy as np
 import pytest
@@ -250,14 +251,53 @@ def test_after_trouble_the_run_goes_on_by_all_reduce_and_reports_that(layout, ov
         assert "fell back to all-reduce in step 4, since the nodes' data differ" in str(report)
 
 
+def regression(comm, rate, steps, *, noise=0.0, resumes=False, **options):
+    """Return the squared error of SGD over the first one, and the Averager."""
+    average, rng = Averager(comm, **options), np.random.default_rng(RANK)
+    w, truth = np.zeros((200, 25), "f4"), np.eye(200, 25, dtype="f4")
+    for _ in range(steps):
+        x = rng.standard_normal((32, 200), "f4")
+        g = x.T @ (x @ (w - truth) + noise * rng.standard_normal((32, 25), "f4")) / 32
+        if options["method"] == "gossip":
+            w = average(w - rate * average.gradients(g, at=w))
+        else:
+            w = w - rate * average(g)
+        if resumes:
+            state, average = average.state_dict(), Averager(comm, **options)
+            average.load_state_dict(state)
+    return np.square(average.finish(w) - truth).sum() / 25, average
+
+
+BEST_RATE = 1 / (1 + 200 / 32 / SIZE)  # of that regression
+
+
 def test_a_rate_at_which_the_nodes_overshoot_converges():
     with on() as comm:
-        gossip, rng = Averager(comm, method="gossip"), np.random.default_rng(RANK)
-        w, truth = np.zeros((200, 25), "f4"), np.eye(200, 25, dtype="f4")
-        for _ in range(100):
-            x = rng.standard_normal((32, 200), "f4")
-            w = gossip(w - 0.15 * SIZE * gossip.gradients(x.T @ (x @ (w - truth)) / 32, at=w))
-        assert np.square(gossip.finish(w) - truth).sum() < 25e-3
+        assert regression(comm, 0.15 * SIZE, 100, method="gossip")[0] < 1e-3
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_a_run_that_converges_faster_than_the_nodes_mix_loses_nothing(overlap):
+    with on() as comm:
+        error, gossip = regression(comm, BEST_RATE, 40, method="gossip", overlap=overlap)
+        assert error < 1.2 * regression(comm, BEST_RATE, 40, method="quantized")[0]
+        assert "in step 4, since the training converges faster" in gossip.report().reason
+
+
+def test_the_same_run_at_a_low_rate_gossips():
+    with on() as comm:
+        _, gossip = regression(comm, BEST_RATE / 8, 100, method="gossip")
+        assert "fell back" not in gossip.report().reason
+
+
+@pytest.mark.parametrize("layout", ["ranks", "unequal"])
+def test_gossip_begins_again_once_only_noise_is_left(layout):
+    with on(layout) as comm:
+        error, gossip = regression(comm, 0.8 * BEST_RATE, 70, noise=0.1, method="gossip")
+        reason = gossip.report().reason
+        assert re.search(r"in step \d+, since the training .*began again in step \d+", reason)
+        resumed = regression(comm, 0.8 * BEST_RATE, 70, noise=0.1, resumes=True, method="gossip")
+        assert resumed[0] == error
 
 
 def test_unequal_data_end_the_overlap_but_not_the_gossip():

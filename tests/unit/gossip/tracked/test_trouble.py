@@ -6,11 +6,12 @@ import numpy as np
 import pytest
 
 from paropt_hpc.comm import topology
-from paropt_hpc.gossip.tracked.trouble import FOR_GOSSIP, FOR_OVERLAP, Trouble, measured
+from paropt_hpc.gossip.tracked.trouble import FOR_GOSSIP, FOR_OVERLAP, Past, Trouble, measured
 from paropt_hpc.gossip.tracked.weights import weights_of
 
 NODES = 8
 SHAPE = NODES, 4, 512
+STEADY = Past(step=16, deviation=1.0, lowest=1.0)
 
 
 def noise(seed, shape=SHAPE):
@@ -33,13 +34,14 @@ def signs_of(gradients, params, origin=0.0):
         (noise(0), 1 + noise(1), Trouble.APART),
         (10 * noise(0), 1 + 0.01 * noise(1), Trouble.GROWTH),
         (1e30 * noise(0), 1 + 0.01 * noise(1), Trouble.GROWTH),
+        (0.3 * noise(0), 1 + 0.01 * noise(1), Trouble.FAST),
         (np.zeros(SHAPE), np.zeros(SHAPE), Trouble.NONE),
         (np.broadcast_to(noise(0)[0], SHAPE), np.broadcast_to(noise(0)[0], SHAPE), Trouble.NONE),
     ],
 )
 def test_each_kind_of_trouble_is_told_from_the_others(gradients, params, expected):
     signs = signs_of(gradients, np.broadcast_to(params, SHAPE))
-    assert signs.trouble(FOR_GOSSIP, 32, 0.5, 1.0) is expected
+    assert signs.trouble(FOR_GOSSIP, 32, 0.5, STEADY) is expected
 
 
 def test_a_small_distance_between_large_parameters_is_resolved():
@@ -49,16 +51,32 @@ def test_a_small_distance_between_large_parameters_is_resolved():
 
 def test_overlap_ends_before_gossip_does():
     signs = signs_of(noise(0), 1 + 0.2 * noise(1))
-    assert signs.trouble(FOR_GOSSIP, 32, 0.5, 1.0) is Trouble.NONE
-    assert signs.trouble(FOR_OVERLAP, 32, 0.5, 1.0) is Trouble.APART
+    assert signs.trouble(FOR_GOSSIP, 32, 0.5, STEADY) is Trouble.NONE
+    assert signs.trouble(FOR_OVERLAP, 32, 0.5, STEADY) is Trouble.APART
+
+
+@pytest.mark.parametrize(
+    ("factor", "lasting_mean", "expected"),
+    [(0.85, 0, Trouble.FAST), (0.97, 0, Trouble.NONE), (0.85, 1, Trouble.NONE)],
+)
+def test_the_first_sample_tells_fast_convergence_by_itself(factor, lasting_mean, expected):
+    gradients = (noise(0) + lasting_mean) * factor ** np.arange(4)[:, None]
+    assert signs_of(gradients, np.ones(SHAPE)).trouble(FOR_GOSSIP, 4, 0.5, Past()) is expected
+
+
+@pytest.mark.parametrize(("scale", "has_slowed"), [(0.75, False), (0.95, True), (0, True)])
+def test_fast_convergence_ends_well_below_the_rate_at_which_it_begins(scale, has_slowed):
+    signs = signs_of(scale * noise(0), np.ones(SHAPE))
+    assert signs.trouble(FOR_GOSSIP, 32, 0.5, STEADY) is Trouble.NONE
+    assert signs.has_slowed(32, STEADY) is has_slowed
 
 
 def test_a_loss_scale_that_doubles_now_and_then_is_no_growth():
-    signs, lowest = signs_of(noise(0), np.ones(SHAPE)), math.inf
+    signs, past = signs_of(noise(0), np.ones(SHAPE)), Past()
     for step in range(32, 20_000, 32):
         scaled = signs._replace(energy=4.0 ** (step // 2000))
-        assert scaled.trouble(FOR_GOSSIP, step, 0.5, lowest) is Trouble.NONE
-        lowest = scaled.lowest_after(lowest)
+        assert scaled.trouble(FOR_GOSSIP, step, 0.5, past) is Trouble.NONE
+        past = scaled.added_to(past, step)
 
 
 @pytest.mark.parametrize(
