@@ -87,7 +87,7 @@ class Monitor:
             weight = nodes.local_size / nodes.size
             gradients, params = samples
             signs, self._origin = trouble.measured(
-                gradients, params, self._origin, weight, self._total
+                gradients, params, self._origin, weight, nodes.count, self._total
             )
         past, self._past = self._past, signs.added_to(self._past, step)
         return signs, past

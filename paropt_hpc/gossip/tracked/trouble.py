@@ -20,8 +20,10 @@ _SAMPLED = 512  # entries
 _RESOLUTION = 1e-5  # of a difference of sums in float32
 _GROWTH = 30  # of the gradients' energy, over its lowest value
 _FORGETTING = 1.25  # raises that value in each measurement, since a loss scale may grow slowly
-_MIN_DECAY = 0.05  # of the deviations' energy in a step, from which convergence counts as fast
+_MIN_DECAY = 0.03  # of the deviations' energy in a step, from which convergence counts as fast
 _CHANCE = 1.4  # by which that energy may differ between two samples of a steady run
+_EVEN = 1.5  # its largest fall in a step over its smallest; a network's first steps are erratic
+_MIN_NOISE = 0.25  # of the mean gradient's energy, below which the nodes' distance does no harm
 
 
 class Trouble(IntEnum):
@@ -52,7 +54,7 @@ class Limits(NamedTuple):
     apart: float
 
 
-FOR_GOSSIP = Limits(10, 0.3, 0.25)
+FOR_GOSSIP = Limits(10, 0.27, 0.25)
 FOR_OVERLAP = Limits(1.5, 0.18, 0.15)  # whose offsets and parameters follow more slowly
 
 
@@ -72,7 +74,8 @@ class Signs(NamedTuple):
     apart: float  # the distance over the size of the parameters
     energy: float  # of the gradients
     deviation: float  # the energy of the deviations
-    decay: float  # that energy in the first step of the sample, over the one in the last
+    decay: float  # that energy in the sample's first step over its last, if it changes evenly
+    noise: float  # the share of the mean gradient's energy that independent deviations would add
     steadiness: float  # the correlation of successive mean gradients
 
     def trouble(self, limits: Limits, step: int, gap: float, past: Past) -> Trouble:
@@ -86,7 +89,9 @@ class Signs(NamedTuple):
             return Trouble.APART
         if self.energy > _GROWTH * past.lowest:
             return Trouble.GROWTH
-        return Trouble.FAST if self._decay_over(1, step, past) > _CHANCE else Trouble.NONE
+        can_tell = (step == WINDOW or step >= PERIOD) and self.noise > _MIN_NOISE
+        is_fast = can_tell and self._decay_over(1, step, past) > _CHANCE
+        return Trouble.FAST if is_fast else Trouble.NONE
 
     def has_slowed(self, step: int, past: Past) -> bool:
         """Return whether the convergence is well below the rate of `Trouble.FAST`."""
@@ -125,6 +130,7 @@ def measured(
     params: Values,
     origin: Values,
     weight: float,
+    nodes: int,
     total: Callable[[NDArray[np.float32]], NDArray[np.float32]],
 ) -> tuple[Signs, Values]:
     """Return the signs of all nodes, and their mean parameters in the last step.
@@ -137,30 +143,34 @@ def measured(
         Near the parameters, and equal on all nodes. It keeps their distances from cancelling.
     weight : float
         This node's share of all ranks.
+    nodes : int
     total : callable
         Returns the sum of a vector over the nodes. It is called once.
     """
     both = np.array([gradients, params - origin])
     own = np.r_[_products(*both), _mean(params * params), both.ravel()]
     sums = total((weight * own).astype(np.float32)).astype(np.float64)
-    products, size, means = sums[:6], sums[6], sums[7:].reshape(both.shape)
+    products, size, means = sums[: 4 + WINDOW], sums[4 + WINDOW], sums[5 + WINDOW :]
+    means = means.reshape(both.shape)
     of_means = _products(*means)
-    lasting, along, deviation, distance, first, last = products - of_means
-    deviates, are_apart, _, still_deviates = (products - of_means)[2:] > _RESOLUTION * products[2:]
+    lasting, along, deviation, distance, *by_step = products - of_means
+    deviates, are_apart = (products - of_means)[2:4] > _RESOLUTION * products[2:4]
+    falls = np.divide(by_step[:-1], by_step[1:])
     signs = Signs(
         lasting / of_means[2] if deviates else 0.0,
         along / np.sqrt(deviation) / np.sqrt(distance) if deviates and are_apart else 0.0,
         np.sqrt(distance / size) if are_apart else 0.0,
         products[2],
         deviation if deviates else 0.0,
-        first / last if still_deviates else 0.0,
+        by_step[0] / by_step[-1] if falls.max() < _EVEN * falls.min() else 0.0,
+        deviation / (nodes - 1) / of_means[2] if deviates else 0.0,
         of_means[0] / of_means[2] if of_means[2] else 0.0,
     )
     return Signs(*map(float, signs)), origin + np.nan_to_num(means[1, -1], posinf=0, neginf=0)
 
 
 def _products(gradients: Values, params: Values) -> Values:
-    squared = gradients, params, gradients[0], gradients[-1]
+    squared = gradients, params, *gradients
     products = gradients[1:] * gradients[:-1], gradients * params, *(one * one for one in squared)
     return np.array([_mean(one) for one in products])
 

@@ -21,8 +21,8 @@ def noise(seed, shape=SHAPE):
 def signs_of(gradients, params, origin=0.0):
     parts, origin = [], np.broadcast_to(origin, SHAPE[-1])
     for g, x in zip(gradients, params, strict=True):
-        measured(g, x, origin, 1 / NODES, lambda own: parts.append(own) or own)
-    return measured(gradients[0], params[0], origin, 1 / NODES, lambda _: sum(parts))[0]
+        measured(g, x, origin, 1 / NODES, NODES, lambda own: parts.append(own) or own)
+    return measured(gradients[0], params[0], origin, 1 / NODES, NODES, lambda _: sum(parts))[0]
 
 
 @pytest.mark.parametrize(
@@ -56,15 +56,22 @@ def test_overlap_ends_before_gossip_does():
 
 
 @pytest.mark.parametrize(
-    ("factor", "lasting_mean", "expected"),
-    [(0.85, 0, Trouble.FAST), (0.97, 0, Trouble.NONE), (0.85, 1, Trouble.NONE)],
+    ("scales", "mean", "expected"),
+    [
+        ([1, 0.85, 0.72, 0.61], 0, Trouble.FAST),
+        ([1, 0.97, 0.94, 0.91], 0, Trouble.NONE),
+        ([1, 0.5, 0.6, 0.5], 0, Trouble.NONE),
+        ([1, 0.85, 0.72, 0.61], 0.4, Trouble.NONE),
+        ([1, 0.85, 0.72, 0.61], noise(3)[0], Trouble.NONE),
+    ],
+    ids=["fast", "slow", "erratic", "steady direction", "little noise"],
 )
-def test_the_first_sample_tells_fast_convergence_by_itself(factor, lasting_mean, expected):
-    gradients = (noise(0) + lasting_mean) * factor ** np.arange(4)[:, None]
+def test_the_first_sample_tells_fast_convergence_by_itself(scales, mean, expected):
+    gradients = (noise(0) + mean) * np.array(scales)[:, None]
     assert signs_of(gradients, np.ones(SHAPE)).trouble(FOR_GOSSIP, 4, 0.5, Past()) is expected
 
 
-@pytest.mark.parametrize(("scale", "has_slowed"), [(0.75, False), (0.95, True), (0, True)])
+@pytest.mark.parametrize(("scale", "has_slowed"), [(0.8, False), (1, True), (0, True)])
 def test_fast_convergence_ends_well_below_the_rate_at_which_it_begins(scale, has_slowed):
     signs = signs_of(scale * noise(0), np.ones(SHAPE))
     assert signs.trouble(FOR_GOSSIP, 32, 0.5, STEADY) is Trouble.NONE
