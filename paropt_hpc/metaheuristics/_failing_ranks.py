@@ -8,6 +8,7 @@ import logging
 from collections.abc import Iterable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
+from itertools import filterfalse, repeat
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -65,6 +66,11 @@ class FailingRanks:
         self._turns: dict[int, int] = {}  # that count at which each failing rank gets a point
         self._promising: set[int] = set()  # running ranks whose last point has not failed
 
+    @property
+    def suspects(self) -> set[int]:
+        """The ranks that are excluded, or that may have to wait."""
+        return self._suspects | self.excluded
+
     def must_wait(self, rank: int) -> bool:
         """Return whether a rank should get no point now; never for all ranks if none is running."""
         if rank in self._turns:
@@ -73,17 +79,25 @@ class FailingRanks:
         is_exception = rank in self._suspects and len(self._promising) >= len(self._streaks)
         return is_exception and self._is_unlikely(self._streaks[rank], prior=1)
 
-    def note_start(self, rank: int) -> None:
-        """Count a point that an asynchronous search has handed out."""
-        if rank not in self._streaks:
-            self._promising.add(rank)
-        if rank in self._turns:
-            self._turns[rank] = self._finished + _TURN
+    def note_starts(self, ranks: Sequence[int]) -> None:
+        """Count the points that an asynchronous search has handed out to these ranks."""
+        self._promising.update(filterfalse(self._streaks.__contains__, ranks))
+        if self._turns:
+            self._turns |= dict.fromkeys(self._turns.keys() & ranks, self._finished + _TURN)
 
-    def note_end(self, rank: int) -> None:
-        """Count the end of such a point, whatever its result."""
-        self._promising.discard(rank)
-        self._finished += rank not in self._turns
+    def note_ends(self, ranks: Sequence[int]) -> None:
+        """Count the ends of such points, whatever their results."""
+        self._promising.difference_update(ranks)
+        self._finished += len(ranks)
+        if self._turns:
+            self._finished -= sum(map(self._turns.__contains__, ranks))
+
+    def add_successes(self, ranks: Sequence[int]) -> None:
+        """Count a success of each of some ranks."""
+        if self._streaks or self.excluded:
+            self.add(zip(ranks, repeat(True)))
+        else:
+            self._successes += len(ranks)
 
     def add_rows(self, ranks: ArrayLike, counts: ArrayLike, results: Results) -> None:
         """Count results, of which each of some ranks has evaluated so many consecutive rows."""

@@ -1,4 +1,4 @@
-"""The last result of each worker, in a hidden file beside the table.
+"""The last slow result of each worker, in a hidden file beside the table.
 
 Only rank 0 writes the table. When its node fails, the others work on until the scheduler notices;
 a resumed search finds here what they have finished meanwhile.
@@ -14,8 +14,6 @@ from paropt_hpc.runs.files import remove
 
 __all__ = ["LastResults"]
 
-_LONG = 0.01  # seconds; a shorter evaluation is not worth a file
-
 
 class LastResults:
     """The files that belong to one file of a table; local."""
@@ -28,26 +26,20 @@ class LastResults:
         """Where the files are."""
         return self._table.parent
 
-    @staticmethod
-    def is_worth_keeping(message: dict[str, Any]) -> bool:
-        """Return whether a result is a success that took long."""
-        return bool(message.get("values") and message["seconds"] > _LONG)
-
-    def write(self, rank: int, task: dict[str, Any], message: dict[str, Any]) -> None:
+    def write(self, rank: int, number: int, row: list[float], result: dict[str, Any]) -> None:
         """Keep a success, if this rank can reach the folder."""
-        if self.is_worth_keeping(message):
-            path = self._table.with_name(f".{self._table.name}-{rank}.json")
-            with suppress(OSError):
-                path.write_text(json.dumps([task["number"], task["row"], message]), "utf-8")
+        path = self._table.with_name(f".{self._table.name}-{rank}.json")
+        with suppress(OSError):
+            path.write_text(json.dumps([number, row, result]), "utf-8")
 
     def read(self) -> list[tuple[int, list[float], dict[str, Any]]]:
-        """Return number, row and message of each result that was written whole."""
+        """Return number, row and result of each evaluation that was written whole."""
         found = []
         for path in self._files():
             content = read_if_exists(path) or b""
             with suppress(ValueError, TypeError):
-                number, row, message = json.loads(content)
-                found.append((number, row, message))
+                number, row, result = json.loads(content)
+                found.append((number, row, result))
         return found
 
     def remove(self) -> None:

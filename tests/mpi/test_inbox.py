@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.inbox import Inbox
+from paropt_hpc.comm.inbox import BatchInbox, Inbox
 from paropt_hpc.errors import CollectiveTimeout
 
 
@@ -32,6 +32,21 @@ def test_every_rank_writes_to_every_rank(world, report_faults):
         if inbox.unsent:
             faults.append("unsent")
         report_faults(faults)
+
+
+@pytest.mark.mpi(min_size=2)
+def test_short_and_long_messages_of_a_batch_stay_in_order(comm):
+    inbox, found = BatchInbox(comm), []
+    sent = [bytes([i]) * size for i, size in enumerate([1, 4096, 4097, 7, 300_000, 2])]
+    inbox.post([(comm.rank + 1) % comm.size] * 606, sent + [b"short"] * 600)
+    while len(found) < 606:
+        found += (batch := inbox.take(100, 60))
+        assert 0 < len(batch) <= 100
+    inbox.flush()
+    with pytest.raises(CollectiveTimeout, match=r"no message within 0.01 s \(a reply\)"):
+        inbox.wait("a reply", 0.01)
+    inbox.close()
+    assert found == sent + [b"short"] * 600
 
 
 def test_waiting_has_a_deadline(world):

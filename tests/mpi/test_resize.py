@@ -15,7 +15,7 @@ from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.folder import read_evaluations
 from paropt_hpc.metaheuristics.islands.separate_checkpoints import SeparateCheckpoints
 from paropt_hpc.metaheuristics.minimise import minimise
-from paropt_hpc.metaheuristics.trials.recording import TrialTable
+from paropt_hpc.metaheuristics.trials import recording, scheduler
 from paropt_hpc.train import Config, Trainer
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.medium]
@@ -116,17 +116,21 @@ def test_a_search_repeats_no_evaluation(comm, world, folder, monkeypatch, settin
 
 @pytest.mark.parametrize("again", ["resume", "overwrite"])
 def test_results_that_rank_0_has_missed_are_kept(comm, world, folder, monkeypatch, again):
-    calls, add = [], TrialTable.add
+    calls, add, saved = [], recording.Saver.add, []
+    for module in recording, scheduler:
+        monkeypatch.setattr(module, "WRITE_AT_ONCE", 0.01)
 
     def cost(point):
         time.sleep(0.02)
         calls.extend([point["x"]] * bool(evaluation_name()))  # the checks have no name
         return point["x"]
 
-    def add_three(table, record):
-        if len(table.records) == 3:
+    def add_three(saver, records):
+        if len(saved) >= 3:
+            add(saver, records if comm.size == 1 else [])  # it has no worker that could save them
             raise DataError("rank 0 is lost")
-        add(table, record)
+        saved.extend(records)
+        add(saver, records)
 
     monkeypatch.setitem(sys.modules, "resized", SimpleNamespace(cost=cost))
     config = SearchConfig(
@@ -136,10 +140,10 @@ def test_results_that_rank_0_has_missed_are_kept(comm, world, folder, monkeypatc
         budget={"evaluations": 10},
         run={"dir": str(folder), again: True},
     )
-    monkeypatch.setattr(TrialTable, "add", add_three)
+    monkeypatch.setattr(recording.Saver, "add", add_three)
     with pytest.raises(DataError, match="is lost"):
         minimise(config, comm)
-    monkeypatch.setattr(TrialTable, "add", add)
+    monkeypatch.setattr(recording.Saver, "add", add)
     if again == "overwrite":
         calls.clear()
     minimise(config, comm)

@@ -15,7 +15,7 @@ from paropt_hpc.metaheuristics.minimise import minimise
 from paropt_hpc.metaheuristics.objectives.programs.program import Program
 from paropt_hpc.metaheuristics.record import Columns
 from paropt_hpc.metaheuristics.table import Table
-from paropt_hpc.metaheuristics.trials import scheduler
+from paropt_hpc.metaheuristics.trials import dispatcher, recording, scheduler
 from paropt_hpc.metaheuristics.trials.recording import TrialTable
 from paropt_hpc.metaheuristics.trials.scheduler import run_trials
 from paropt_hpc.runs import _file_waits, pauses
@@ -62,6 +62,8 @@ def test_trials_outlast_a_pause_amid_a_save(world, folder, owner, name, together
         return 1.0
 
     monkeypatch.setattr(owner, name, paused)
+    for module in recording, scheduler:
+        monkeypatch.setattr(module, "WRITE_AT_ONCE", 0.01)
     sampler = Random(Space.box([0], [1]))
     path = None if world.rank else folder / "evaluations.csv"
     table = TrialTable(Columns(sampler.space, 1), path)
@@ -70,6 +72,20 @@ def test_trials_outlast_a_pause_amid_a_save(world, folder, owner, name, together
         budget = Budget(evaluations=4)
         records = run_trials(comm, objective, sampler, budget, table=table, ranks_per_trial=ranks)
     assert [record.failed for record in records] == 4 * [False]
+
+
+def test_a_worker_leaves_the_files_alone_after_quick_evaluations(comm, folder):
+    def objective(trial):
+        time.sleep(0.012)
+        counts.append(len(found))
+        return 1.0
+
+    sampler, counts = Random(Space.box([0], [1])), []
+    table = TrialTable(Columns(sampler.space), None if comm.rank else folder / "evaluations.csv")
+    with requests(folder, comm) as found:
+        run_trials(comm, objective, sampler, Budget(evaluations=12), table=table)
+    assert not any(counts)
+    assert comm.rank or len(table.columns.read(table.path)) == 12
 
 
 def test_the_end_of_the_wait_names_the_folder(folder, monkeypatch):
@@ -108,7 +124,7 @@ def test_a_search_of_a_program_outlasts_a_pause(
 
     if world.rank == (owner is Program):
         monkeypatch.setattr(owner, name, paused)
-    for module in pauses, scheduler:
+    for module in pauses, dispatcher:
         monkeypatch.setattr(module, "touch", blocked)
     settings = {"objective": {"command": "echo {x}"}, "space": {"x": {"low": 0.0, "high": 1.0}}}
     settings |= {"algorithm": algorithm, "budget": {"evaluations": 8}}

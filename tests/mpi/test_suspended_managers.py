@@ -11,7 +11,7 @@ from mpi4py import MPI
 from paropt_hpc.comm import Communicator, topology
 from paropt_hpc.errors import CollectiveTimeout
 from paropt_hpc.metaheuristics import Budget, Real, Space, make_sampler
-from paropt_hpc.metaheuristics.trials import scheduler
+from paropt_hpc.metaheuristics.trials import dispatcher, scheduler
 from paropt_hpc.train import SGD, AsyncGossip, ParameterServer
 
 pytestmark = pytest.mark.mpi(min_size=2)
@@ -47,7 +47,7 @@ def test_a_search_keeps_its_trials(world: MPI.Intracomm, monkeypatch: pytest.Mon
         return 1.0
 
     sampler = make_sampler("random", Space({"x": Real(0, 1)}))
-    suspend_before(monkeypatch, scheduler.Manager, "_listen")
+    suspend_before(monkeypatch, dispatcher.Dispatcher, "_listen")
     with Communicator(world, timeout=30) as comm:
         (record,) = scheduler.run_trials(comm, objective, sampler, Budget(evaluations=1))
     assert record.values[0] == 1

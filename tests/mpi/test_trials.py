@@ -78,6 +78,46 @@ def test_a_trial_has_its_own_communicator(comm, report_faults, ranks):
     assert len(records) == 6
 
 
+@pytest.mark.parametrize("end", ["raise", "prune", "free"])
+def test_a_group_keeps_its_communicator_until_an_evaluation_fails(comm, end):
+    def objective(trial):
+        is_fresh = trial.comm.traffic.calls == 0 and trial.comm.timeout == comm.timeout
+        seen.append((trial.comm, is_fresh))
+        trial.comm.barrier()
+        trial.comm.timeout = 77
+        if trial.number == 2 and end == "free":
+            trial.comm.free()
+        elif trial.number == 2 and end == "prune":
+            raise TrialPruned
+        elif trial.number == 2 and trial.comm.rank == trial.comm.size - 1:
+            raise OSError("no licence")
+        return 1.0
+
+    seen = []
+    records = tune(comm, objective, Random(SPACE), 5, ranks_per_trial=max(1, comm.size - 1))
+    assert [one.number for one in records if not one.values] == [2] * (end != "free")
+    if comm.rank or comm.size == 1:
+        comms, are_fresh = zip(*seen, strict=True)
+        assert [*map(comms.index, comms)] == [0, 0, 0, 3, 3]
+        assert all(are_fresh)
+
+
+@pytest.mark.parametrize("together", [False, True])
+@pytest.mark.parametrize("size", [2, 3000])
+def test_rows_and_extras_of_any_length_arrive(comm, together, size):
+    def objective(trial):
+        value = math.nan if trial.number == 1 else trial.params.sum()
+        return {"value": value, "last": trial.params[-1], "text": "é" * size * trial.number}
+
+    ranks = max(1, comm.size - 1) if together else 1
+    sampler = Random(Space.box([0] * size, 1))
+    records = tune(comm, objective, sampler, 4, ranks_per_trial=ranks, threads=1 + together)
+    assert len(records) == 4
+    for one in records:
+        assert one.values == ([] if one.number == 1 else [one.row.sum()])
+        assert one.extras == {"last": one.row[-1], "text": "é" * size * one.number}
+
+
 @pytest.mark.medium
 def test_asha_ends_bad_trials_early(comm, report_faults):
     def objective(trial):

@@ -13,7 +13,7 @@ import numpy as np
 
 from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.kernels.rng import philox
+from paropt_hpc.kernels.rng import shared_philox
 from paropt_hpc.metaheuristics.algorithms._eigen_swarm import EigenSwarm
 from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler, register_sampler
@@ -85,6 +85,7 @@ class SteadySwarm(Sampler):
     """
 
     follows_start = True
+    max_batch = 16
     population: int = 30
 
     def __post_init__(self) -> None:
@@ -99,7 +100,7 @@ class SteadySwarm(Sampler):
         """Move the particle that has waited longest."""
         is_free = bool(self._free)
         particle = self._free.popleft() if is_free else number % self.population
-        place, velocity = self._swarm.flight(particle, philox(self.seed, "trial", number))
+        place, velocity = self._swarm.flight(particle, shared_philox(self.seed, "trial", number))
         self._swarm.has_started[particle] = True
         self._running[number] = particle, place, velocity, self._swarm.run, is_free
         return place.copy()

@@ -7,6 +7,7 @@ point as soon as a rank is free, and takes into account the points that are stil
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 from typing import Any, ClassVar, TypeVar
 
 import numpy as np
@@ -23,6 +24,8 @@ __all__ = ["SAMPLERS", "Sampler", "make_sampler", "register_sampler"]
 
 Rows = NDArray[np.float64]
 _MAX_POPULATION = 1_000_000
+#: the `Sampler.max_batch` of those that take microseconds for a point
+MAX_BATCH = 256
 
 
 @whole_numbers
@@ -48,11 +51,20 @@ class Sampler(ABC):
     name: ClassVar[str] = ""
     #: whether its points may be moved towards a good start amid failures and penalties
     follows_start: ClassVar[bool] = False
+    #: how many points a search asks for at a time; the first one waits for the last
+    max_batch: ClassVar[int] = 1
     space: Space = field(kw_only=False)
     seed: int = 0
     outputs: int = 1
     constrained: bool = False
     limit: int | None = field(default=None, init=False)
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        """Let the batches of a subclass go through the `suggest` and `tell` that it defines."""
+        super().__init_subclass__(**options)
+        for name in "suggest", "tell":
+            if name in vars(cls) and f"{name}_batch" not in vars(cls):
+                setattr(cls, f"{name}_batch", getattr(Sampler, f"{name}_batch"))
 
     @abstractmethod
     def suggest(self, number: int) -> Rows | None:
@@ -70,6 +82,23 @@ class Sampler(ABC):
 
         Its row may differ from the suggestion for its number.
         """
+
+    def suggest_batch(self, numbers: Sequence[int]) -> tuple[Rows, Rows]:
+        """Return rows for the first of some ascending numbers; none if it must wait.
+
+        Returns
+        -------
+        rows, snapped : ndarray, shape (m, dimension), float64
+            The suggestions, and `Space.snapped` of them. The caller changes neither.
+        """
+        found = takewhile(lambda row: row is not None, map(self.suggest, numbers))
+        rows = np.array([*found], np.float64).reshape(-1, self.space.dimension)
+        return rows, self.space.snapped(rows)
+
+    def tell_batch(self, records: Sequence[Record]) -> None:
+        """Learn from evaluations in the order in which they have ended; see `tell`."""
+        for record in records:
+            self.tell(record)
 
     def suggest_again(self, number: int, attempt: int) -> Rows:
         """Return another row for a number whose suggestion has been evaluated already.
@@ -107,6 +136,12 @@ class Sampler(ABC):
                 f"algorithm.population must be at least {minimum} and at most "
                 f"{_MAX_POPULATION:,} for {self.name!r}, got {size}"
             )
+
+
+def as_bytes(rows: Rows) -> list[bytes]:
+    """Return the bytes of each row."""
+    content, size = rows.tobytes(), 8 * rows.shape[1]
+    return [content[at : at + size] for at in range(0, len(content), size)]
 
 
 SAMPLERS: dict[str, type[Sampler]] = {}

@@ -17,9 +17,9 @@ from numpy.typing import NDArray
 
 from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.errors import ConfigError, install_hint
-from paropt_hpc.kernels.rng import philox
+from paropt_hpc.kernels.rng import shared_philox
 from paropt_hpc.metaheuristics.record import Record
-from paropt_hpc.metaheuristics.samplers.sampler import Sampler, register_sampler
+from paropt_hpc.metaheuristics.samplers.sampler import MAX_BATCH, Sampler, register_sampler
 from paropt_hpc.metaheuristics.space import Binary, Categorical, Permutation, Variable
 
 __all__ = ["Grid", "Halton", "Random", "Sobol"]
@@ -31,6 +31,8 @@ _MAX_AXIS, _MAX_GRID = 10**6, 10**9  # values of a variable, points of a grid
 
 class _Sequence(Sampler):
     """Suggests the same points on any number of ranks, whatever their values."""
+
+    max_batch = MAX_BATCH
 
     def tell(self, record: Record) -> None:
         """Do nothing: the points are fixed."""
@@ -45,7 +47,7 @@ class Random(_Sequence):
 
     def suggest(self, number: int) -> Rows:
         """Return the row of this number."""
-        return self._draw(number, philox(self.seed, "trial", number))
+        return self._draw(number, shared_philox(self.seed, "trial", number))
 
 
 @register_sampler("sobol")
@@ -88,19 +90,24 @@ class Halton(_Sequence):
 
     def suggest(self, number: int) -> Rows:
         """Return the row of this number."""
-        shift = philox(self.seed, "Halton shift").random(self.space.dimension)
-        unit = (shift + [_radical_inverse(number + 1, base) for base in self._bases]) % 1.0
-        return self.space.lower + unit * (self.space.upper - self.space.lower)
+        return np.array(Halton.suggest_batch(self, [number])[0][0])
+
+    def suggest_batch(self, numbers: Sequence[int]) -> tuple[Rows, Rows]:
+        """Return the rows of these numbers."""
+        shift = shared_philox(self.seed, "Halton shift").random(self.space.dimension)
+        unit = (shift + _radical_inverses(np.add(numbers, 1), np.array(self._bases))) % 1.0
+        rows = self.space.lower + unit * (self.space.upper - self.space.lower)
+        return rows, self.space.snapped(rows)
 
 
-def _radical_inverse(number: int, base: int) -> float:
-    """Return the digits of a number, mirrored at the radix point."""
-    inverse, digit = 0.0, 1.0 / base
-    while number:
-        number, rest = divmod(number, base)
-        inverse += rest * digit
-        digit /= base
-    return inverse
+def _radical_inverses(numbers: NDArray[np.int64], bases: NDArray[np.int64]) -> Rows:
+    """Return the digits of each number in each base, mirrored at the radix point."""
+    inverses, digit, left = np.zeros((len(numbers), len(bases))), 1.0 / bases, numbers[:, None]
+    while left.any():
+        left, rest = np.divmod(left, bases)
+        inverses += rest * digit
+        digit /= bases
+    return inverses
 
 
 @register_sampler("grid")
@@ -176,8 +183,19 @@ class Grid(_Sequence):
 
     def suggest(self, number: int) -> Rows:
         """Return the row of this number; the last column changes fastest."""
-        places = np.unravel_index(number, [len(axis) for axis in self._axes])
-        return np.array([axis[place] for axis, place in zip(self._axes, places, strict=True)])
+        return np.array(Grid.suggest_batch(self, [number])[0][0])
+
+    def suggest_batch(self, numbers: Sequence[int]) -> tuple[Rows, Rows]:
+        """Return the rows of these numbers."""
+        values, starts, sizes = self._joined_axes
+        rows = values[starts + np.column_stack(np.unravel_index(numbers, sizes))]
+        return rows, self.space.snapped(rows)
+
+    @cached_property
+    def _joined_axes(self) -> tuple[Rows, NDArray[np.intp], list[int]]:
+        """The values of all columns, where those of each begin, and how many it has."""
+        sizes = [*map(len, self._axes)]
+        return np.concatenate(self._axes), np.cumsum([0, *sizes[:-1]]), sizes
 
 
 def _axis(variable: Variable, spaced: Rows) -> Rows:

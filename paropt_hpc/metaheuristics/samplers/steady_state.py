@@ -8,6 +8,7 @@ objectives the hypervolume replaces the crowding distance: N. Beume, B. Naujoks 
 """
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -15,11 +16,16 @@ from numpy.typing import NDArray
 
 from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.kernels.backend import implementation
-from paropt_hpc.kernels.rng import philox
+from paropt_hpc.kernels.rng import philox, shared_philox
 from paropt_hpc.metaheuristics.algorithms.genetic import Genetic
 from paropt_hpc.metaheuristics.algorithms.nsga2 import best_first, non_dominated_ranks
 from paropt_hpc.metaheuristics.record import Record
-from paropt_hpc.metaheuristics.samplers.sampler import Sampler, register_sampler
+from paropt_hpc.metaheuristics.samplers.sampler import (
+    MAX_BATCH,
+    Sampler,
+    as_bytes,
+    register_sampler,
+)
 
 __all__ = ["SteadyState"]
 
@@ -50,6 +56,7 @@ class SteadyState(Sampler):
     """
 
     follows_start = True
+    max_batch = MAX_BATCH
     population: int = 32
     crossover_rate: float = 0.9
     mutation_rate: float | None = None
@@ -66,32 +73,46 @@ class SteadyState(Sampler):
 
     def suggest(self, number: int) -> Rows:
         """Return a child of two parents, each selected by a tournament."""
-        return self._child(philox(self.seed, "trial", number), _ATTEMPTS * number)
+        return np.array(SteadyState.suggest_batch(self, [number])[0][0])
+
+    def suggest_batch(self, numbers: Sequence[int]) -> tuple[Rows, Rows]:
+        """Return children of the present members."""
+        rng = shared_philox(self.seed, "trial", numbers[0])
+        rows = self._children(len(numbers), rng, _ATTEMPTS * numbers[0])
+        return rows, self.space.snapped(rows)
 
     def _draw(self, number: int, rng: np.random.Generator) -> Rows:
-        return self._child(rng, int(rng.integers(2**62)))
+        return np.array(self._children(1, rng, int(rng.integers(2**62)))[0])
 
-    def _child(self, rng: np.random.Generator, stream: int) -> Rows:
+    def _children(self, count: int, rng: np.random.Generator, stream: int) -> Rows:
         if len(self._x) < self.population:  # too few parents yet
-            return self.space.sample(1, rng)[0]
-        rivals = rng.integers(len(self._x), size=(2, _TOURNAMENT))
-        parents = rivals.min(axis=1).astype(np.uint32)
-        children = np.empty((2, self.space.dimension))
+            return self.space.sample(count, rng)
+        rivals = rng.integers(len(self._x), size=(count, 2, _TOURNAMENT))
+        parents = rivals.min(axis=2).astype(np.uint32)
+        children, left = np.empty((count, self.space.dimension)), np.arange(count)
+        members = {*as_bytes(self._x)}
         for attempt in range(_ATTEMPTS):
             key = implementation().generation_key(self._key, stream + attempt)
-            self._operators.breed(self._x, parents, key, children)
-            child = self.space.encode(self.space.decode(children[0]))
-            if not (self._x == child).all(axis=1).any():
+            pairs = np.empty((2 * len(left), self.space.dimension))
+            self._operators.breed(self._x, parents[left].ravel(), key, pairs)
+            children[left] = bred = self.space.snapped(pairs[::2])
+            if not len(left := left[[*map(members.__contains__, as_bytes(bred))]]):
                 break
-        return child
+        return children
 
     def tell(self, record: Record) -> None:
         """Add the point, and remove the worst member."""
-        if not record.values or math.inf in record.values:
-            return
-        x, f = np.vstack([self._x, record.row]), np.vstack([self._f, record.values])
-        order = _order(f[:, : self.outputs], f[:, -1] if self.constrained else None)
-        self._x, self._f = x[order[: self.population]], f[order[: self.population]]
+        SteadyState.tell_batch(self, [record])
+
+    def tell_batch(self, records: Sequence[Record]) -> None:
+        """Add the points, and remove as many of the worst members."""
+        done = [one for one in records if one.values and math.inf not in one.values]
+        # With several objectives, the removal of a member changes the worth of its neighbors.
+        for part in ([one] for one in done) if self.outputs > 1 else filter(None, [done]):
+            x = np.concatenate([self._x, [one.row for one in part]])
+            f = np.concatenate([self._f, [one.values for one in part]])
+            order = _order(f[:, : self.outputs], f[:, -1] if self.constrained else None)
+            self._x, self._f = x[order[: self.population]], f[order[: self.population]]
 
 
 def _order(f: Rows, violation: Rows | None) -> NDArray[np.intp]:

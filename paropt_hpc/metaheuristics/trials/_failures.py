@@ -4,11 +4,15 @@ A failure is often quicker than a success, so many may arrive in a row although 
 They count only once no evaluation is left that could still succeed.
 """
 
+from operator import attrgetter
+
 import numpy as np
 
 from paropt_hpc.metaheuristics.objectives._failure_log import FAILURE_LOG
 from paropt_hpc.metaheuristics.objectives.evaluation import Results, Status, Tally
 from paropt_hpc.metaheuristics.record import Record
+
+_STATUS = attrgetter("status")
 
 
 class Failures:
@@ -25,14 +29,29 @@ class Failures:
         self._tally, self._tolerated = tally, min(first, tally.limit)
         self._in_a_row = 0
         self._held: list[Results] = []
+        #: whether the tally is exhausted
+        self.are_too_many = False
 
     @property
     def pauses(self) -> bool:
         """Whether no evaluation should start before a running one has succeeded, or all failed."""
         return bool(self._held)
 
-    def add(self, record: Record, running: int) -> None:
-        """Count an evaluation, beside which some others are still running."""
+    def add(self, records: list[Record], running: int) -> None:
+        """Count evaluations, beside which some others are still running."""
+        log = FAILURE_LOG.get()
+        if any(map(_STATUS, records)) or (log and (log.ignores_infeasible or log.doubts_outputs)):
+            for later, record in enumerate(records, 1 - len(records)):
+                self._add_one(record, running - later)
+            self.are_too_many = self._tally.exhausted
+        else:
+            self._add_successes(len(records))
+
+    def _add_successes(self, count: int) -> None:
+        self._tally.add_successes(count)
+        self._in_a_row, self._tolerated, self._held = 0, self._tally.limit, []
+
+    def _add_one(self, record: Record, running: int) -> None:
         log = FAILURE_LOG.get()
         if record.failed:
             self._in_a_row += 1
@@ -44,8 +63,7 @@ class Failures:
         else:
             if log and not (log.is_constrained and any(record.values[-1:])):
                 log.doubts_outputs = False  # the point is feasible
-            self._tally.add_successes(1)
-            self._in_a_row, self._tolerated, self._held = 0, self._tally.limit, []
+            self._add_successes(1)
         if log:  # also from a failure that is held back
             log.outputs = log.outputs or getattr(record.cause, "numbers", 0)
         if not running or self._in_a_row < self._tolerated or record.status == Status.FATAL:

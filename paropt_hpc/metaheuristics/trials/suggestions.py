@@ -1,16 +1,18 @@
-"""The next point to evaluate: the starting guess, then what the sampler suggests if it is new."""
+"""The next points to evaluate: the starting guess, then what the sampler suggests if it is new."""
 
 import math
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from itertools import islice
+from typing import NamedTuple
 
 import numpy as np
 
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.algorithms.plateaus import contracted, on_plateau
-from paropt_hpc.metaheuristics.problem import Problem, point_keys, rows_of, surplus
-from paropt_hpc.metaheuristics.record import Record
-from paropt_hpc.metaheuristics.samplers.sampler import Sampler
+from paropt_hpc.metaheuristics.problem import Problem, rows_of, surplus
+from paropt_hpc.metaheuristics.record import Record, best_of
+from paropt_hpc.metaheuristics.samplers.sampler import Sampler, as_bytes
 from paropt_hpc.metaheuristics.space import Rows
 
 __all__ = ["Suggestions"]
@@ -20,28 +22,50 @@ _DRAWS = 64  # random points at a time
 _MAX_DRAWS = 5_000_000  # without a new point, after which the space counts as exhausted
 _NEARER, _FARTHER = 0.8, 1.5  # after a point on a plateau and off it: a third is off it in the end
 _NEAR = 0.5  # so that a few failures change nothing
+_AHEAD = 1024  # numbers of evaluations that are listed at a time
 _FEW = 4  # running evaluations, beyond which each moves the leash less: its effect shows later
+
+
+class Points(NamedTuple):
+    """Evaluations to start."""
+
+    numbers: list[int]
+    #: the bytes of each row, as it was suggested
+    rows: list[bytes]
+    #: shape (len(numbers), dimension): the rows as the table has them
+    snapped: Rows
+
+
+def _keys(snapped: Rows) -> list[int]:
+    """Return a hash of each point, which holds in this process only."""
+    return [*map(hash, as_bytes(snapped + 0.0))]  # without -0.0
 
 
 class _Leash:
     """Keeps the points near the best one while most of them fail or return the same penalty."""
 
     def __init__(self, problem: Problem) -> None:
-        self._columns, self._length = problem.columns, 1.0
-        self._best = problem.columns.best(problem.earlier)
+        self._space, self._length = problem.columns.space, 1.0
+        self._is_needed = problem.columns.outputs == 1  # several objectives have no best point
+        self._best = best_of([*map(problem.columns.minimized, problem.earlier)])
         self._worst = [-math.inf, 0.0]  # value and violation
 
-    def tell(self, record: Record, running: int) -> None:
-        """Shorten or lengthen the leash."""
-        self._best = self._columns.best([record, *filter(None, [self._best])])
-        if self._best is None or not (record.failed or record.values):
-            return
-        best, own = ([*self._columns.minimized(one).values, 0.0] for one in (self._best, record))
-        lost = record.failed or self._is_penalty(own[:2], best[:2])
-        factor = (_NEARER if lost else _FARTHER) ** (_FEW / max(_FEW, running))
-        self._length = min(1.0, self._length * factor)
-        if record.values and own[1::-1] > self._worst[::-1]:
-            self._worst = own[:2]
+    def tell(self, records: Sequence[Record], running: int) -> None:
+        """Shorten or lengthen the leash by minimized records."""
+        power = _FEW / max(_FEW, running)
+        nearer, farther = _NEARER**power, _FARTHER**power
+        best = self._best and [*self._best.values, 0.0][:2]
+        for record in records if self._is_needed else ():
+            if record.status:
+                self._length *= nearer if best and record.failed else 1.0
+                continue
+            own = [*record.values, 0.0][:2]
+            if not best or own[::-1] <= best[::-1]:
+                self._best, best = best_of([record, self._best or record]), own
+            factor = nearer if self._is_penalty(own, best) else farther
+            self._length = min(1.0, self._length * factor)
+            if own[::-1] > self._worst[::-1]:
+                self._worst = own
 
     def _is_penalty(self, own: list[float], best: list[float]) -> bool:
         if not (own[1] or self._worst[1]) and own[0] - best[0] < self._worst[0] - own[0]:
@@ -49,11 +73,11 @@ class _Leash:
         f, violation = np.array([self._worst, own]).T
         return bool(on_plateau(f, violation, best[0], best[1])[1])
 
-    def pulled(self, row: Rows) -> Rows:
-        """Return a suggestion within the leash."""
+    def pulled(self, rows: Rows) -> Rows:
+        """Return suggestions within the leash."""
         if self._best is None or self._length >= _NEAR:
-            return row
-        return contracted(self._columns.space, row, self._best.row, self._length)
+            return rows
+        return contracted(self._space, rows, self._best.row, self._length)
 
 
 class Suggestions:
@@ -78,16 +102,18 @@ class Suggestions:
         self, sampler: Sampler, problem: Problem, numbers: Iterator[int], evaluations: int | None
     ) -> None:
         self._sampler, self._problem, self._space = sampler, problem, sampler.space
-        self._numbers, self._next = numbers, next(numbers)
+        self._later, self._numbers = numbers, [*islice(numbers, _AHEAD)]
         # A finite list, such as a grid, loses no point to the guess.
         self._offset = int(sampler.limit is not None and problem.guess is not None)
         own = math.inf if sampler.limit is None else sampler.limit + self._offset
         self._limit, self._evaluations, self._rejected = own, evaluations or math.inf, 0
-        self._seen: dict[bytes, None] = {}  # the oldest first
+        self._end = min(own, self._evaluations)  # of the numbers
+        self._seen: dict[int, None] = {}  # the oldest first
         self.exhausted = False
+        self._is_maximized = bool((problem.columns.signs < 0).any())
         has_start = problem.guess is not None or problem.earlier
         self._leash = _Leash(problem) if has_start and sampler.follows_start else None
-        self._see(rows_of(problem.earlier, self._space))
+        self.exclude(problem.earlier)
         if problem.guess is not None:
             sampler.start_from(problem.guess)
         if problem.earlier:
@@ -96,52 +122,82 @@ class Suggestions:
     @property
     def spent(self) -> bool:
         """Whether there are no further points."""
-        limit = min(self._limit, self._evaluations + self._rejected)
-        return self.exhausted or self._next >= limit or self._rejected >= self._problem.max_rejected
+        is_over = self.exhausted or self._rejected >= self._problem.max_rejected
+        return is_over or self._numbers[0] >= self._end
+
+    def exclude(self, records: Sequence[Record]) -> None:
+        """Note evaluations that `take` has not handed out, so that they are not repeated."""
+        if self._problem.distinct and records:
+            self._see(_keys(self._space.snapped(rows_of(records, self._space))))
 
     def tell(self, records: Sequence[Record], running: int = 0) -> None:
         """Pass on evaluations that have ended, while some others are running."""
-        self._rejected += self._problem.count_rejected(records)
-        if self._problem.distinct:
-            self._see(rows_of(records, self._space))
-            if count := surplus(self._space, len(self._seen), self._problem.max_known):
-                self._seen = dict.fromkeys(islice(self._seen, count, None))
-        for record in records:
-            self._sampler.tell(self._problem.columns.minimized(record))
-            if self._leash is not None:
-                self._leash.tell(record, running)
+        problem = self._problem
+        if rejected := problem.count_rejected(records):
+            self._rejected += rejected
+            self._end = min(self._limit, self._evaluations + self._rejected)
+        if count := surplus(self._space, len(self._seen), problem.max_known):
+            self._seen = dict.fromkeys(islice(self._seen, count, None))
+        if self._is_maximized:
+            records = [*map(problem.columns.minimized, records)]
+        self._sampler.tell_batch(records)
+        if self._leash is not None:
+            self._leash.tell(records, running)
 
-    def take(self) -> tuple[int, Rows] | None:
-        """Return a number and its row; None if `spent`, or if the sampler waits for results."""
+    def take(self, count: int) -> Points:
+        """Return up to `count` points; none if `spent`, or if the sampler waits for results."""
         while not self.spent:
-            number, row = self._next, self._problem.guess
-            if number or row is None or not (self._offset or self._is_new(row)):
-                row = self._sampler.suggest(number - self._offset)
-            if row is None:
+            numbers = self._numbers
+            if len(numbers) <= count:
+                numbers += islice(self._later, count + _AHEAD)
+            rows, snapped = self._suggested(numbers[: bisect_left(numbers, self._end, 0, count)])
+            if not (contents := as_bytes(rows)):
                 break
-            if self._leash is not None and row is not self._problem.guess:
-                row = self._leash.pulled(row)
-            self._next = next(self._numbers)
-            if self._claim(row):
-                return number, row
-            if self._sampler.limit is None and (row := self._instead_of(number, row)) is not None:
-                self._see(row[None])
-                return number, row
-        return None
+            points = Points(numbers[: len(contents)], contents, snapped)
+            del numbers[: len(contents)]
+            if not self._problem.distinct:
+                return points
+            keys = [*map(hash, contents)] if snapped is rows else _keys(snapped)
+            if self._seen.keys().isdisjoint(keys) and len({*keys}) == len(keys):
+                self._see(keys)
+                return points
+            if (points := self._new_among(points.numbers, rows, keys)).numbers:
+                return points
+        return Points([], [], np.empty((0, self._space.dimension)))
 
-    def _see(self, rows: Rows) -> None:
-        if self._problem.distinct and len(rows):
-            self._seen.update(dict.fromkeys(point_keys(self._space, rows)))
-            self.exhausted |= len(self._seen) >= self._space.count
+    def _suggested(self, numbers: list[int]) -> tuple[Rows, Rows]:
+        """Return rows for the first of some numbers, as `Sampler.suggest_batch` does."""
+        guess = self._problem.guess
+        if not numbers[0] and guess is not None and (self._offset or self._is_new(guess)):
+            rows = np.array([guess], np.float64)
+            return rows, self._space.snapped(rows)
+        if self._offset:
+            numbers = [number - self._offset for number in numbers]
+        rows, snapped = self._sampler.suggest_batch(numbers)
+        if self._leash is None or (pulled := self._leash.pulled(rows)) is rows:
+            return rows, snapped
+        return pulled, self._space.snapped(pulled)
 
-    def _claim(self, row: Rows) -> bool:
-        """Mark a point as handed out; return whether it may be evaluated."""
-        known = len(self._seen)
-        self._see(row[None])
-        return len(self._seen) > known or not self._problem.distinct
+    def _new_among(self, numbers: list[int], rows: Rows, keys: list[int]) -> Points:
+        """Mark points as handed out; replace those that are known, or leave them out."""
+        found: dict[int, Rows] = {}
+        for number, row, key in zip(numbers, rows, keys, strict=True):
+            if key not in self._seen:
+                found[number] = row
+                self._see([key])
+            elif self._sampler.limit is None and not self.exhausted:
+                if (other := self._instead_of(number, row)) is not None:
+                    found[number] = other
+                    self._see(_keys(self._space.snapped(other[None])))
+        kept = np.array([*found.values()], np.float64).reshape(-1, self._space.dimension)
+        return Points([*found], as_bytes(kept), self._space.snapped(kept))
+
+    def _see(self, keys: list[int]) -> None:
+        self._seen.update(dict.fromkeys(keys))
+        self.exhausted |= len(self._seen) >= self._space.count
 
     def _is_new(self, row: Rows) -> bool:
-        return not self._seen or point_keys(self._space, row[None])[0] not in self._seen
+        return not self._seen or _keys(self._space.snapped(row[None]))[0] not in self._seen
 
     def _instead_of(self, number: int, known: Rows) -> Rows | None:
         """Return another suggestion, or a new point near a known one."""
@@ -153,7 +209,7 @@ class Suggestions:
             rows = space.sample(_DRAWS, rng)
             if not drawn:  # first the neighbours, from near to far
                 rows = known + (rows - known) * np.geomspace(0.02, 1, _DRAWS)[:, None]
-            for row, key in zip(rows, point_keys(space, rows), strict=True):
+            for row, key in zip(rows, _keys(space.snapped(rows)), strict=True):
                 if key not in self._seen:
                     return row
         self.exhausted = True

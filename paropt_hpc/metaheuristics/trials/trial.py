@@ -14,7 +14,6 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.errors import CollectiveTimeout, RankFailed, StoppedError, is_on_every_rank
 from paropt_hpc.metaheuristics.objectives._durations import allowed_seconds
-from paropt_hpc.metaheuristics.objectives._failure_log import details_of
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
     Objective,
@@ -22,9 +21,12 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
     cause_of,
     checked_value,
 )
+from paropt_hpc.metaheuristics.objectives.extras import split_result
 from paropt_hpc.metaheuristics.objectives.numbering import numbered
+from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
-from paropt_hpc.metaheuristics.space import Rows, Space
+from paropt_hpc.metaheuristics.space import Rows
+from paropt_hpc.metaheuristics.trials.messages import fields_of, record_of
 from paropt_hpc.runs import stopped
 from paropt_hpc.runs.signals import stop_signal
 
@@ -49,7 +51,7 @@ class Trial:
     params : dict, ndarray, or scalar
         The values of the point, as `Space.decode` returns them.
     comm : Communicator
-        The ranks of this evaluation; freed after it.
+        The ranks of this evaluation. Their next one gets it too, unless this one has no value.
     reports : list of (int, float)
         The reported steps and values.
     """
@@ -121,86 +123,161 @@ def longest_silence(deadline: float) -> float:
     return 1.5 * deadline + 2
 
 
-def try_out(
-    objective: TrialObjective,
-    sampler: Sampler,
-    group: Communicator,
-    task: dict[str, Any],
-    ask: Callable[[int, float], int],
-    show_life: Callable[[], int],
-) -> dict[str, Any]:
-    """Evaluate a trial and return its result as a message; collective over its ranks."""
-    start = time.perf_counter()
-    comm = group.split(0)  # for this trial alone, so that no fault affects the next one
-    row = np.array(task["row"])
-    trial = Trial(task["number"], row, sampler.space.decode(row), comm, ask, show_life)
-    own = _outcome(objective, trial, sampler.outputs + sampler.constrained)
-    with group.patience(longest_silence(group.timeout)):
-        ranks = [json.loads(text) for text in group.gather_texts(json.dumps(own))]
+class TrialRunner:
+    """Runs the trials of a group of ranks, one after the other; all methods are collective.
+
+    Parameters
+    ----------
+    objective : callable
+    sampler : Sampler
+    group : Communicator
+    ask, show_life : callable
+        Serve `Trial.report` and `Trial.show_life`.
+    """
+
+    def __init__(
+        self,
+        objective: TrialObjective,
+        sampler: Sampler,
+        group: Communicator,
+        ask: Callable[[int, float], int] = lambda *_: CONTINUE,
+        show_life: Callable[[], int] = lambda: 0,
+    ) -> None:
+        self._objective, self._space = objective, sampler.space
+        self._width = sampler.outputs + sampler.constrained
+        self._group, self._is_alone = group, group.size == 1
+        self._ask, self._show_life = ask, show_life
+        self._comm: Communicator | None = None  # the objective's
+
+    def run(self, number: int, row: Rows) -> Record | int:
+        """Return the record of a trial, or the number of the signal that has stopped it."""
+        start = time.perf_counter()
+        try:
+            if isinstance(self._objective, _OfRows):  # it needs no `Trial`
+                record = self._objective.record(number, row)
+            else:
+                record = self._call(number, row)
+            signal = 0
+        except StoppedError as error:
+            record, signal = Record(number, row, []), error.signal
+        record.seconds = time.perf_counter() - start
+        if not self._is_alone:
+            record, signal = self._agreed(record, signal)
+        elif self._comm is not None and self._is_spoiled(record):
+            self.close()
+        return signal or record
+
+    def close(self) -> None:
+        """Free the objective's communicator."""
+        if self._comm is not None:
+            with suppress(RankFailed):
+                self._comm.free()
+            self._comm = None
+
+    def _call(self, number: int, row: Rows) -> Record:
+        """Return the result of a trial on this rank; errors of its code do not end the search."""
+        comm = self._communicator()
+        trial = Trial(number, row, self._space.decode(row), comm, self._ask, self._show_life)
+        record = Record(number, row.copy(), [], Status.PRUNED, reports=trial.reports)
+        try:
+            value, record.extras = split_result(self._objective(trial))
+            values, record.status, record.cause = checked_value(value, self._width)
+            record.values = [] if values is None else np.ravel(values).tolist()
+        except TrialPruned:
+            pass
+        except (StoppedError, CollectiveTimeout):
+            raise  # a signal has come or a rank hangs, so the search must end
+        except _Failed as error:
+            (failed,) = error.args
+            record.status, record.cause, record.extras = failed.status, failed.cause, failed.extras
+        except (Exception, SystemExit) as error:
+            record.status, record.cause = Status.RAISED, cause_of(error)
+            if not is_on_every_rank(error):
+                comm.interrupt(record.cause)  # others may wait for this rank
+        return record
+
+    def _communicator(self) -> Communicator:
+        """Return the objective's communicator, without the settings of the last trial."""
+        if (comm := self._comm) is None:
+            comm = self._comm = self._group.split(0)
+        if comm.timeout != self._group.timeout:
+            comm.timeout = self._group.timeout
+        if (traffic := comm.traffic).listener is not None:
+            comm.listen(None)
+        traffic.reset()
+        return comm
+
+    def _is_spoiled(self, record: Record) -> bool:
+        """Return whether the next trial needs a new communicator: messages may be left in this."""
+        transport = self._comm and self._comm._transport
+        return not record.values or bool(transport and (transport.failed or transport.freed))
+
+    def _agreed(self, record: Record, signal: int) -> tuple[Record, int]:
+        """Return the result of the whole group: that of its first rank, or the first fault."""
+        group = self._group
+        own = signal, record.seconds, self._is_spoiled(record)
+        with group.patience(longest_silence(group.timeout)):
+            signal, seconds, is_spoiled = group.gather_vectors(own).max(axis=0).tolist()
+        if is_spoiled:
+            ranks = [*map(json.loads, group.gather_texts(json.dumps(fields_of(record))))]
+            self.close()
+            fields = _first_fault(ranks) | {"reports": record.reports}
+            record = record_of(record.number, record.row, fields)
+        record.seconds = seconds
+        return record, int(signal)
+
+
+def _first_fault(ranks: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return the result of the first rank that has failed by itself, or else of the first rank."""
     faults = [one["cause"].partition(":")[0] for one in ranks]
-    with suppress(RankFailed):
-        comm.free()
     worst = min(
         range(len(ranks)), key=lambda r: (not faults[r], faults[r] == RankFailed.__name__, r)
     )
-    message: dict[str, Any] = ranks[worst]
-    if len({*faults}) > 1:
-        message["cause"] = f"rank {worst} of the evaluation: {message['cause']}"
-    message |= {"reports": trial.reports, "seconds": time.perf_counter() - start}
-    if not sampler.space.is_plain:  # rank 0 has no time for it
-        message["row"] = as_in_table(sampler.space, row).tolist()
-    return message
-
-
-def as_in_table(space: Space, row: Rows) -> Rows:
-    """Return a row as a resumed run reads it from the table."""
-    if space.is_plain:
-        return np.clip(row, space.lower, space.upper)
-    return space.encode(space.decode(row))
-
-
-def _outcome(objective: TrialObjective, trial: Trial, width: int) -> dict[str, Any]:
-    """Return the result of a trial on this rank; errors of its code do not end the search."""
-    values, status, cause = None, int(Status.PRUNED), ""
-    try:
-        values, status, cause = checked_value(objective(trial), width)
-    except TrialPruned:
-        pass
-    except StoppedError as error:
-        return {"signal": error.signal, "cause": ""}
-    except CollectiveTimeout:
-        raise  # a rank hangs, so the search must end
-    except _Failed as error:
-        status, cause = error.status, error.args[0]
-    except (Exception, SystemExit) as error:
-        status, cause = Status.RAISED, cause_of(error)
-        if not is_on_every_rank(error):
-            trial.comm.interrupt(cause)  # others may wait for this rank
-    found = [] if values is None else np.atleast_1d(values).tolist()
-    details = {"details": details_of(cause)} if cause else {}
-    return {"values": found, "status": int(status), "cause": cause, **details}
+    prefix = f"rank {worst} of the evaluation: " * (len({*faults}) > 1)
+    return ranks[worst] | {"cause": prefix + ranks[worst]["cause"]}
 
 
 class _Failed(Exception):
-    """An objective of rows has returned a failure."""
+    """An objective of rows has returned a failure, whose record is the argument."""
 
-    def __init__(self, status: int, cause: str) -> None:
-        super().__init__(cause)
-        self.status = status
+    def __str__(self) -> str:
+        return str(self.args[0].cause)
+
+
+class _OfRows:
+    """An objective of rows as one of trials."""
+
+    def __init__(self, objective: Objective) -> None:
+        self._objective = objective
+        self._paropt_allowed_seconds = allowed_seconds(objective)
+
+    def __call__(self, trial: Trial) -> Any:
+        record = self.record(trial.number, trial.row)
+        if record.status:
+            raise _Failed(record)
+        value = np.array(record.values) if len(record.values) > 1 else record.values[0]
+        return {"value": value, **record.extras} if record.extras else value
+
+    def record(self, number: int, row: Rows) -> Record:
+        """Evaluate a row; raise StoppedError if a signal prevents that."""
+        try:
+            with numbered((number,)):
+                results = self._objective(row[None])
+        except (StoppedError, CollectiveTimeout):
+            raise
+        except (Exception, SystemExit) as error:  # of a user's own class
+            return Record(number, row, [], Status.RAISED, cause_of(error))
+        extras = results.extras.get(0) if results.extras else None
+        if (status := results.status.item(0)) == SKIPPED:
+            raise stopped(stop_signal(), "in an evaluation", None)
+        if status:
+            return Record(number, row, [], status, results.texts.get(0, ""), extras=extras)
+        values = results.f.ravel().tolist()
+        if results.violation is not None:
+            values.append(results.violation.item(0))
+        return Record(number, row, values, extras=extras)
 
 
 def trial_objective(objective: Objective) -> TrialObjective:
     """Return an objective of rows as an objective for `run_trials`."""
-
-    def evaluate(trial: Trial) -> Any:
-        with numbered([trial.number]):
-            results = objective(trial.row[None])
-        if results.status[0] == SKIPPED:
-            raise stopped(stop_signal(), "in an evaluation", None)
-        if results.status[0]:
-            raise _Failed(int(results.status[0]), results.texts.get(0, ""))
-        (values,) = results.columns()
-        return values if len(values) > 1 else values[0]
-
-    vars(evaluate)["_paropt_allowed_seconds"] = allowed_seconds(objective)
-    return evaluate
+    return _OfRows(objective)

@@ -14,6 +14,12 @@ def test_same_name_same_stream():
     assert draw(1, "shuffle", 0, 3) == draw(np.int64(1), "shuffle", 0, 3)
 
 
+def test_the_shared_generator_begins_each_stream_anew():
+    for name in (1, "a"), (2**70, "b", 3), (1, "a"):
+        shared, own = rng.shared_philox(*name), rng.philox(*name)
+        assert shared.random(3, np.float32).tolist() == own.random(3, np.float32).tolist()
+
+
 def test_other_name_other_stream():
     names = [
         (1, "shuffle"),

@@ -24,7 +24,7 @@ from paropt_hpc.metaheuristics import (
 )
 from paropt_hpc.metaheuristics.islands.cache import Cache
 from paropt_hpc.metaheuristics.problem import point_keys
-from paropt_hpc.metaheuristics.trials.scheduler import Manager
+from paropt_hpc.metaheuristics.trials.dispatcher import Dispatcher
 
 minimize = partial(paropt_hpc.minimize, comm=SerialCommunicator())
 minimise = importlib.import_module("paropt_hpc.metaheuristics.minimise")  # also a function
@@ -114,13 +114,13 @@ def test_a_sampler_forgets_its_oldest_evaluations_but_not_its_result(f, monkeypa
         ), **keys)  # fmt: skip
         return str(result), seen
 
-    whole, sizes, record = search(), [], Manager._record
+    whole, sizes, record = search(), [], Dispatcher._record
 
-    def spy(manager, ended):
-        record(manager, ended)
+    def spy(manager, *ended, **running):
+        record(manager, *ended, **running)
         sizes.append(max(len(manager.table.records), len(manager._suggestions._seen)))
 
-    monkeypatch.setattr(Manager, "_record", spy)
+    monkeypatch.setattr(Dispatcher, "_record", spy)
     monkeypatch.setattr(minimise, "MIN_KNOWN", 32)
     monkeypatch.setattr(minimise, "PER_VARIABLE", 1)
     assert search() == whole

@@ -1,6 +1,5 @@
 """The seconds in the messages of a search that stands still, after calls of known times."""
 
-import json
 from contextlib import nullcontext
 from types import SimpleNamespace
 
@@ -10,14 +9,21 @@ from fake_clock import known_times
 
 from paropt_hpc import _stopwatch
 from paropt_hpc.comm.communicator import DEFAULT_TIMEOUT
-from paropt_hpc.comm.inbox import Received
 from paropt_hpc.comm.patience import Patience
 from paropt_hpc.errors import CollectiveTimeout
-from paropt_hpc.metaheuristics import Budget, Real, Space, make_sampler
-from paropt_hpc.metaheuristics.objectives.evaluation import Status
+from paropt_hpc.metaheuristics import (
+    Budget,
+    Columns,
+    Problem,
+    Real,
+    Record,
+    Space,
+    TrialTable,
+    make_sampler,
+)
 from paropt_hpc.metaheuristics.scipy_api import _group_calls, _stalls, user_function
 from paropt_hpc.metaheuristics.scipy_api.scipy_constraints import SciPyConstraints
-from paropt_hpc.metaheuristics.trials import scheduler
+from paropt_hpc.metaheuristics.trials import dispatcher, messages
 from paropt_hpc.runs import StopRequest
 
 SPACE = Space({"x": Real(0, 1)})
@@ -26,13 +32,13 @@ ROW = np.zeros(1)
 
 @pytest.fixture
 def clock(monkeypatch):
-    return known_times(monkeypatch, _group_calls, _stopwatch, scheduler, user_function)
+    return known_times(monkeypatch, _group_calls, _stopwatch, dispatcher, user_function)
 
 
 class Worker:
     """The channel to rank 1, whose evaluations take these whole seconds; the next never ends."""
 
-    size = 2
+    ranks, size = (1,), 2
 
     def __init__(self, clock, seconds):
         self._clock = clock
@@ -40,18 +46,17 @@ class Worker:
         self._due = np.inf
         self.began = None
 
-    def post(self, rank, payload):
-        if "number" in json.loads(payload.tobytes()):
+    def post(self, workers, tasks):
+        if tasks and tasks[0][0] == messages.TASK:
             self.began = self._clock.now
             self._due = self.began + next(self._seconds, np.inf)
 
     def take(self, timeout):
         self._clock.sleep(timeout)
         if self._clock.now < self._due:
-            return None
+            return []
         self._due = np.inf
-        result = {"status": Status.OK, "values": [0.0], "cause": "", "reports": [], "seconds": 0}
-        return Received(1, np.frombuffer(json.dumps(result).encode(), np.uint8))
+        return [messages.result_message(0, Record(0, ROW, [0.0]))]
 
 
 @pytest.mark.parametrize(
@@ -60,13 +65,12 @@ class Worker:
     [(40, 63), (DEFAULT_TIMEOUT, 753)],
 )
 def test_the_scheduler_counts_from_the_start_of_the_silent_evaluation(clock, timeout, silent):
-    problem = scheduler.Problem(scheduler.Columns(SPACE, 1))
-    search = make_sampler("random", SPACE), Budget(evaluations=9), None
-    table = scheduler.TrialTable(problem.columns)
-    manager = scheduler.Manager(*search, table, (0, 1), 20, None, StopRequest(), problem)
+    problem = Problem(Columns(SPACE, 1))
+    search = make_sampler("random", SPACE), Budget(evaluations=9), problem
+    made = dispatcher.Dispatcher(*search, TrialTable(problem.columns), StopRequest())
     worker = Worker(clock, [3, 25, 8])
     with pytest.raises(CollectiveTimeout) as raised:
-        manager.serve(worker, [1], Patience(SimpleNamespace(timeout=timeout)), heartbeat=30)
+        made.serve(worker, Patience(SimpleNamespace(timeout=timeout)), heartbeat=30)
     assert str(raised.value).startswith(f"evaluation 3 on rank 1 has not responded for {silent} s;")
     assert clock.now - worker.began == silent
 

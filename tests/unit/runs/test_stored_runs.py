@@ -147,7 +147,7 @@ def test_a_run_whose_checkpoints_are_all_damaged_is_refused(kind):
 def test_last_results_are_not_dropped_after_an_error(monkeypatch):
     RUN.mkdir()
     last = LastResults(RUN / "evaluations.csv")
-    last.write(1, {"number": 7, "row": [0.5]}, {"values": [1.0], "seconds": 9})
+    last.write(1, 7, [0.5], {"values": [1.0], "seconds": 9})
     FailingFiles(monkeypatch, RUN).fail(name="json", times=4)
     assert [number for number, *_ in last.read()] == [7]
 
