@@ -41,7 +41,7 @@ def row(runs: list[Result], shards: str, method: str) -> tuple[str, ...]:
     cell = f"below {1 / LENGTHS[-1]:.2f}" if steps < 1.001 / LENGTHS[-1] else cell
     (dense,) = (run for run in runs if (run["part"], run["shards"]) == ("dense", shards))
     loss = math.exp(mean(run["log_loss"] for run in own) - dense["log_losses"][LENGTHS.index(1)])
-    events = steps_with(own, "fallback"), steps_with(own, "overlap ended")
+    events = steps_with(own, "fallback"), steps_with(own, "ended")
     return shards, method, f"{loss:.2f}", cell, f"{sent:.1f}", *events
 
 

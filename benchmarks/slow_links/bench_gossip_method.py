@@ -79,10 +79,12 @@ def main() -> None:
     """Measure what is not stored yet."""
     parser = runs_parser(__doc__)
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
+    parser.add_argument("--only-gossip", action="store_true", help="keep the quantized runs")
     given = parser.parse_args()
     runs = Runs(given.json, again=given.again)
     if "steps" in given.parts:
         trainings = [*product(OPTIONS, [SIZES["steps"]]), (QUANTIZED, SHORT_RUN)]
+        trainings = [one for one in trainings if not (given.only_gossip and one[0] == QUANTIZED)]
         for seed, (options, steps) in product(SEEDS, trainings):
             case = {"options": options, "seed": seed, "steps": steps}
             runs.get({"part": "steps"} | case, RANKS, partial(launch, train, RANKS, **case))

@@ -5,7 +5,7 @@
 FOLDER has MNIST's two files t10k-*-ubyte.gz. An MLP trains with Adam, on shuffled shards and on
 shards that are sorted by class. The rate is the best power of two of dense training, on a seed of
 its own, and falls to zero in the second half of a run. Steps are the length of a run over that of a
-dense run with the same final loss. The ranks are real, and each counts as a node.
+dense run with the same final training loss. The ranks are real, and each counts as a node.
 
 The times are those of whole runs on an emulated link, in which a gradient is made to take as long
 as the latency. They include any fallback.
@@ -23,7 +23,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 import numpy as np
 from harness.launching import launch, slowest
 from harness.results import Result, Runs, runs_parser
-from slow_links.bench_loops import Optimizer
+from slow_links.bench_loops import Optimizer, events_of
 from slow_links.loss_curves import decay
 from slow_links.message_bits import bytes_of_all
 from slow_links.perceptron_loops import SplitDigits
@@ -34,7 +34,7 @@ from paropt_hpc.comm.network.emulated_link import sleep_until
 
 NODES, STEPS, GRADIENT_S = 8, 300, 0.02
 LINK = 1e9, GRADIENT_S
-SEEDS = 400, 401, 402
+SEEDS = 410, 411, 412
 LENGTHS = 0.5, 0.71, 1, 1.41  # of the dense runs
 SHARDS = "shuffled", "by class"
 METHODS = {
@@ -54,6 +54,12 @@ def problem(folder: str, shards: str, node: int) -> SplitDigits:
     return loop
 
 
+def log_loss(loop: SplitDigits, params: list[np.ndarray]) -> float:
+    """Return that on all training images: the held-out loss is too flat to count steps."""
+    logs, wanted, _ = loop.errors(params, np.arange(8000))
+    return math.log(-(logs * wanted).sum() / len(logs))
+
+
 def dense_loss(loops: list[SplitDigits], rate: float, seed: int, steps: int) -> float:
     """Return the logarithm of the final loss; one process stands for all nodes."""
     params = loops[0].start(np.random.default_rng(seed))
@@ -63,7 +69,7 @@ def dense_loss(loops: list[SplitDigits], rate: float, seed: int, steps: int) -> 
         each = [loop.gradient(params, rng) for loop, rng in zip(loops, rngs, strict=True)]
         mean = [sum(one) / NODES for one in zip(*each, strict=True)]
         optimizer.update(mean, step, decay(step, steps))
-    return math.log(loops[0].loss(params))
+    return log_loss(loops[0], params)
 
 
 def baseline(folder: str, shards: str) -> Result:
@@ -96,9 +102,9 @@ def train(loop: SplitDigits, method: str, rate: float, seed: int, gradient_s: fl
             if method != "quantized":
                 average(params, out=params)
         seconds, sent = slowest(time.perf_counter() - began), bytes_of_all(comm)
-        found = {"log_loss": math.log(loop.loss(average.finish(params))), "bytes": sent}
-        if gossip := getattr(average._method, "gossip", None):
-            found |= {"fallback": gossip.fallback.step, "overlap ended": gossip.end_of_overlap.step}
+        found = {"log_loss": log_loss(loop, average.finish(params)), "bytes": sent}
+        if options.get("method") == "gossip":
+            found |= events_of(average)
     return found | ({"seconds": seconds} if gradient_s else {})
 
 

@@ -41,7 +41,8 @@ LOOPS = {
     "evolution strategy": (field_loops.EvolutionStrategy, [(0.01, 2), (0.01, 8)]),
     "physics-informed network": (perceptron_loops.PhysicsInformed, [(0.002, 2), (0.002, 4)]),
 }
-METHODS = "quantized", "topk", "gossip"
+METHODS = {name: {"method": name} for name in ("quantized", "topk", "gossip")}
+METHODS["overlap"] = {"method": "gossip", "overlap": True}
 SEEDS = 100, 101, 102
 DENSE = "dense"
 CONTROL = "control"
@@ -79,6 +80,13 @@ def log_loss(comm: Communicator, loop: Loop, params: Arrays) -> float:
     return mpi.bcast(found)
 
 
+def events_of(average: Averager) -> Result:
+    """Return the steps in which gossip has first fallen back, begun again and ended its overlap."""
+    gossip = average._method.gossip
+    fallback = gossip.pause.start or gossip.fallback.step
+    return {"fallback": fallback, "again": gossip.pause.stop, "ended": gossip.end_of_overlap.step}
+
+
 @np.errstate(all="ignore")
 def train(
     comm: Communicator, loop: Loop, rate: float, name: str, seed: int, *, decays: bool
@@ -86,8 +94,8 @@ def train(
     """Return the logarithms of the losses, the bytes, and Top-k's later bits."""
     params = loop.start(np.random.default_rng(seed))
     rng = np.random.default_rng([seed, comm.rank + comm.size * (name == CONTROL)])
-    average = Averager(comm, method=name if name in METHODS else None)
-    gossips = name == "gossip"
+    average = Averager(comm, **METHODS.get(name, {}))
+    gossips = name in ("gossip", "overlap")
     optimizer = Optimizer(params, rate, loop.epsilon)
     steps = loop.steps
     losses = [log_loss(comm, loop, params)]
@@ -106,7 +114,7 @@ def train(
             sent.append(bytes_of_all(comm))
     found = {"losses": losses, "bytes": sent[-1] - sent[0]}
     if gossips:
-        found["fallback"] = average._method.gossip.fallback.step
+        found["events"] = events_of(average)
     if steps > SETTLED:
         n = sum(one.size for one in params)
         found["bits"] = message_bits(sent[-1] - sent[1], steps - SETTLED, n, comm.size)
@@ -130,8 +138,8 @@ def compare(comm: Communicator, loop: Loop, rate: float) -> Result:
         runs = trained(name)
         found[name] = scores(dense, curves_of(runs))
         found[name]["bytes"] = np.mean([run["bytes"] for run in runs])
-        if name == "gossip":
-            found[name]["fallbacks"] = [run["fallback"] for run in runs]
+        if "events" in runs[0]:
+            found[name]["events"] = [run["events"] for run in runs]
         if name == "topk" and loop.steps > SETTLED:
             found[name]["bits"] = np.mean([run["bits"] for run in runs])
     if is_off(found[CONTROL]):

@@ -206,6 +206,8 @@ class TrackedGossip:
             return True
         _call(self.on_rare_step)
         trouble, with_overlap = self._monitor.measure(step, FOR_GOSSIP, FOR_OVERLAP)
+        if self._overlaps_in(step) and trouble in (Trouble.OVERSHOOT, Trouble.APART):
+            trouble = Trouble.NONE  # late messages cause both, so ending the overlap may suffice
         if trouble:
             self.wait()
             self.fallback, self._tracker = Event(self._total_steps + 1, trouble), None

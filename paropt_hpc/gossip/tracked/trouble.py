@@ -89,7 +89,7 @@ class Signs(NamedTuple):
             return Trouble.APART
         if self.energy > _GROWTH * past.lowest:
             return Trouble.GROWTH
-        can_tell = (step == WINDOW or step >= PERIOD) and self.noise > _MIN_NOISE
+        can_tell = (step == WINDOW or not step % PERIOD) and self.noise > _MIN_NOISE
         is_fast = can_tell and self._decay_over(1, step, past) > _CHANCE
         return Trouble.FAST if is_fast else Trouble.NONE
 
