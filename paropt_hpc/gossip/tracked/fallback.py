@@ -65,7 +65,7 @@ class Fallback:
             self._mean.load_state_dict(state | placed(rest, xp.asarray))
 
     def average(self, source: Vector, target: Vector) -> None:
-        """Write the mean of finite vectors, which on a GPU must be the same; collective."""
+        """Write the mean of vectors that are finite or all NaN, in place on a GPU; collective."""
         mean = self._mean
         if not (mean.compresses and device.is_device(target)):
             mean.average_into(source, target)

@@ -210,6 +210,7 @@ class TrackedGossip:
             trouble = Trouble.NONE  # late messages cause both, so ending the overlap may suffice
         if trouble:
             self.wait()
+            self._calls_for_skip |= bool(self._tracker and self._tracker.due)
             self.fallback, self._tracker = Event(self._total_steps + 1, trouble), None
             _call(self.on_new_form)
         elif with_overlap and self._overlaps_in(step + 1):
@@ -223,20 +224,32 @@ class TrackedGossip:
     def _start(self, source: Vector, target: Vector) -> None:
         """Write the exact mean, while the offsets learn."""
         _call(self.on_rare_step)
-        self._comm.allreduce(counts := self._flags())
-        if self._all_skip(counts):
+        if (mean := self._exact_mean(source)) is None:
             _spoil(target)
-        elif not self._admits(source):
-            self._all_reduce(source, target)
-        else:
-            mean = self._copy_of(source)
-            if self.is_bad:
-                write(None, mean)
-            self._comm.allreduce(mean, "mean")
+            return
+        if self._admits(source):
             self._gossip(source, target)
-            if self._tracker:
-                self._tracker.overrule(mean[self._share])
-            _copy(mean, target)
+        else:
+            self._steps += 1
+        if self._tracker:
+            self._tracker.overrule(mean[self._share])
+        _copy(mean, target)
+
+    def _exact_mean(self, gradient: Vector) -> Array | None:
+        """Return that of the finite gradients, or None if all ranks must skip the step."""
+        mean = self._copy_of(gradient)
+        if self._calls_for_skip:
+            _spoil(mean)
+        if self._finiteness.holds_for(self._comm.allreduce(mean, "mean")):
+            return mean
+        bad, calling = self._comm.allreduce(self._flags())
+        if bad == self._comm.size or calling:
+            self.is_bad = False  # that is dealt with
+            return None
+        mean = self._copy_of(gradient)
+        if self.is_bad:
+            write(None, mean)
+        return self._comm.allreduce(mean, "mean")
 
     def _gossip(self, source: Vector, target: Vector) -> None:
         self._steps += 1
@@ -281,13 +294,11 @@ class TrackedGossip:
         self._steps += 1
         if self.fallback.trouble is Trouble.FAST:
             self._monitor.note_gradient(None if self.is_bad else source, self._steps)
-        request = self._comm.iallreduce(counts := self._flags())
-        if self.is_bad:
+        if self._calls_for_skip:  # the mean passes that on, which spares the ranks a vote
+            _spoil(source := target)
+        elif self.is_bad:
             _copy(np.zeros(self._size, self._near.dtype), source := target)
         self._mean.average(source, target)
-        request.wait()
-        if self._all_skip(counts):
-            _spoil(target)
 
     def _rejoin(self, source: Vector, target: Vector) -> None:
         """Average the parameters now and then: the optimizers' states still differ a little."""
@@ -299,12 +310,6 @@ class TrackedGossip:
 
     def _flags(self) -> Array:
         return np.array([self.is_bad, self._calls_for_skip], np.float32)
-
-    def _all_skip(self, counts: Array) -> bool:
-        """Judge the sum of all ranks' flags. A bad gradient of this step is then dealt with."""
-        skips = bool(counts[0] == self._comm.size or counts[1])
-        self.is_bad &= not skips
-        return skips
 
     def _mean_of_node(self, source: Vector, target: Vector) -> Array:
         ranks = self._nodes.local_size

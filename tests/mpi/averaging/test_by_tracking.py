@@ -311,7 +311,7 @@ def test_unequal_data_end_the_overlap_but_not_the_gossip():
 @every_layout
 @pytest.mark.parametrize("overlap", [False, True])
 @pytest.mark.parametrize("spread", [0, 5])
-@pytest.mark.parametrize("bad_step", [1, 3, 20, 31, 40])
+@pytest.mark.parametrize("bad_step", [1, 3, 4, 20, 31, 40])
 def test_all_ranks_skip_one_step_after_a_bad_gradient(layout, overlap, spread, bad_step):
     with on(layout) as comm:
         loop = Loop(Averager(comm, method="gossip", overlap=overlap), spread=spread, scale=1)
@@ -332,14 +332,31 @@ def test_all_ranks_skip_one_step_after_a_bad_gradient(layout, overlap, spread, b
 
 
 @pytest.mark.parametrize("layout", ["ranks", "unequal"])
-def test_a_loop_that_skips_by_its_own_gradient_gets_no_nan(layout):
+@pytest.mark.parametrize("spread", [0, 100], ids=["gossip", "fallback"])
+def test_a_loop_that_skips_by_its_own_gradient_gets_no_nan(layout, spread):
     with on(layout) as comm:
         gossip, w = Averager(comm, method="gossip"), np.zeros(5000)
+        optimum = 1 + spread * (RANK - (SIZE - 1) / 2)
         for step in range(20):
-            is_bad = RANK == SIZE - 1 and step in (1, 10)
-            g = gossip.gradients(w - (np.nan if is_bad else 1), at=w)
+            is_bad = RANK == SIZE - 1 and step in (5 if spread else 1, 10)
+            g = gossip.gradients(w - (np.nan if is_bad else optimum), at=w)
             assert np.isfinite(g).all()
             w = gossip(w if is_bad else w - 0.1 * g)
+        assert not spread or fallback_of(gossip).step == 4
+
+
+def test_a_step_after_a_fallback_has_the_collectives_of_quantization():
+    def calls(method):
+        with on() as comm:
+            loop = Loop(Averager(comm, method=method), spread=50)
+            loop.weights[0][:] = np.average([one[0] for one in loop._optima], 0, loop._scales)
+            loop.run(200)
+            assert method == "quantized" or fallback_of(loop.average).step == 4
+            before = comm.traffic.calls
+            loop.run(16)
+            return comm.traffic.calls - before
+
+    assert calls("gossip") <= calls("quantized")
 
 
 @pytest.mark.parametrize("layout", ["ranks", "unequal", "one node"])
