@@ -1,5 +1,7 @@
 """Gossip strategies against a simulation of all ranks in one process."""
 
+from copy import deepcopy
+
 import numpy as np
 import pytest
 from mpi4py import MPI
@@ -297,22 +299,95 @@ def test_overlap_with_tracking_is_refused(comm, folder):
         train(Config.model_validate(sections | {"run": {"dir": str(folder / "run")}}), comm)
 
 
+WITH_OFFSETS = {
+    "local": lambda comm: LocalSGD(comm, Adam(0.02), period=4),
+    "push": lambda comm: PushSum(comm, Adam(0.02), directed(comm.size)),
+    "choco": lambda comm: ChocoGossip(comm, Adam(0.02), topology.ring(comm.size), TopK(0.2)),
+}
+WITH_ADAM = WITH_OFFSETS | {
+    "gossip": lambda comm: Gossip(comm, Adam(0.02), topology.ring(comm.size), bits=4)
+}
+
+
+def descend(strategy, params, steps, source):
+    """Take steps on a noisy parabola, whose curvature and optimum grow with `source`."""
+    for step in steps:
+        noise = np.random.default_rng([strategy.comm.rank, step]).normal(size=N)
+        strategy.step(params, (1 + 3 * source) * (params - source) + noise)
+
+
 @pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("kind", ["gossip", "local"])
-def test_adam_finds_the_common_optimum_of_unequally_curved_losses(comm, kind):
-    curvatures, optima = 1 + 3 * np.arange(comm.size), np.arange(comm.size)
-    adam, params = Adam(0.02), np.zeros(N)
-    if kind == "local":
-        strategy = LocalSGD(comm, adam, period=4)
-    else:
-        strategy = Gossip(comm, adam, topology.ring(comm.size), bits=4)
+@pytest.mark.parametrize("name", WITH_ADAM)
+def test_adam_finds_the_common_optimum_of_unequally_curved_losses(comm, name):
+    strategy, params, optima = WITH_ADAM[name](comm), np.zeros(N), np.arange(comm.size)
     strategy.start(params)
-    rng = np.random.default_rng(comm.rank)
-    for _ in range(400):
-        gradient = curvatures[comm.rank] * (params - optima[comm.rank])
-        strategy.step(params, gradient + rng.normal(size=N))
+    descend(strategy, params, range(400), comm.rank)
     strategy.finish(params)
-    assert params.mean() == pytest.approx(np.average(optima, weights=curvatures), abs=0.03)
+    assert params.mean() == pytest.approx(np.average(optima, weights=1 + 3 * optima), abs=0.03)
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("name", WITH_OFFSETS)
+def test_equal_shards_get_no_offsets_and_few_exact_means(comm, name):
+    strategy, params = WITH_OFFSETS[name](comm), np.zeros(N)
+    strategy.start(params)
+    descend(strategy, params, range(130), 0)
+    offsets = strategy.state_dict()["offsets"]
+    assert not offsets["is used"]
+    assert offsets["window"] >= 64
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("name", WITH_OFFSETS)
+def test_offsets_resume_exactly_and_begin_anew_from_a_state_without_them(comm, name):
+    whole, params = WITH_OFFSETS[name](comm), np.zeros(N)
+    whole.start(params)
+    descend(whole, params, range(14), comm.rank)
+    saved, first = deepcopy(whole.state_dict()), params.copy()
+    descend(whole, params, range(14, 30), comm.rank)
+
+    def continued(state):
+        strategy, own = WITH_OFFSETS[name](comm), np.zeros(N)
+        strategy.start(own)
+        strategy.load_state_dict(state)
+        own[:] = first
+        descend(strategy, own, range(14, 30), comm.rank)
+        assert strategy.state_dict()["offsets"]["is used"]
+        return own
+
+    assert np.array_equal(continued(saved), params)
+    of_other_ranks = saved.pop("offsets") | {"ranks": comm.size + 1}
+    assert np.array_equal(continued(saved | {"offsets": of_other_ranks}), continued(saved))
+
+
+@pytest.mark.parametrize("name", ["localsgd", "push-sum"])
+def test_the_engine_shuffles_and_so_keeps_no_offsets(comm, name):
+    sections = {"strategy": {"name": name}, "train": {"optimizer": "adam", "lr": 0.1}}
+    strategy = build_strategy(Config.model_validate(sections), comm, [slice(0, N)], 10)
+    strategy.start(np.zeros(N))
+    assert "offsets" not in strategy.state_dict()
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [({"bits": 4}, {}), ({"bits": 4, "overlap": True}, {"bits": 8}), ({"tracking": True}, {})],
+)
+def test_gossip_continues_the_state_of_other_options(comm, before, after):
+    old, new = (Gossip(comm, SGD(0.1), topology.ring(comm.size), **one) for one in (before, after))
+    old.start(params := np.zeros(N))
+    descend(old, params, range(35), 1)
+    old.finish(params)
+    new.start(params)
+    new.load_state_dict(old.state_dict())
+    descend(new, params, range(35, 45), 1)
+    assert params.mean() == pytest.approx(1, abs=0.02)
+    assert "last" not in new.state_dict()
+
+
+def test_a_mixing_momentum_of_zero_is_kept(comm):
+    ring = topology.ring(comm.size)
+    options = {}, {"mixing_momentum": 0}, {"plain": True}
+    assert [Gossip(comm, SGD(LR), ring, **one).mixing_momentum for one in options] == [0.7, 0, 0]
 
 
 def test_errors(comm):

@@ -207,6 +207,7 @@ class Tracker:
         state, own = self._state, self._state.members[0]
         found: dict[str, Any] = {name: to_host(getattr(state, name)) for name in _SAVED}
         found |= {"copy": to_host(own.copy), "square": to_host(own.square), "due": self.due}
+        found["bits"] = state.bits
         if self._inverse is not None:
             found |= {"at": to_host(state.at), "inverse": self._inverse}
         if self._has_news:  # the copy has its changes already
@@ -219,6 +220,8 @@ class Tracker:
         """Restore a state, or without one begin anew; local, but all ranks must do so."""
         self.wait()
         state, own = self._state, self._state.members[0]
+        if saved.get("bits", state.bits) != state.bits:
+            saved = {name: one for name, one in saved.items() if name not in ("square", "message")}
         for name in *_SAVED, "at":
             write(saved.get(name), getattr(state, name))
         for member in state.members:

@@ -57,7 +57,8 @@ class PeriodicSync:
 
     A message travels while the next step computes and is applied at its end, so results never
     depend on timing. At the start all ranks copy from rank 0 what differs. The state of the
-    optimizer stays local. A single rank trains as without this class.
+    optimizer stays local, so with Adam the data must be shuffled across the ranks. A single rank
+    trains as without this class.
 
     Parameters
     ----------

@@ -74,6 +74,7 @@ class AsyncGossip(Mixing, Asynchronous):
     """Asynchronous decentralised SGD with pairwise averaging [1]_.
 
     Each rank allocates two vectors as long as the parameters, and one more for every neighbor.
+    With an adaptive optimizer, such as `Adam`, the data must be shuffled across the ranks.
 
     Parameters
     ----------
