@@ -33,6 +33,7 @@ KINDS = {
     "topk": Kind({"method": "topk"}, 72, "topk"),
     "gossip": Kind({"method": "gossip"}, 5),
     "gossip without out": Kind({"method": "gossip"}, 5, is_in_place=False),
+    "plain mixing": Kind({"topology": "mesh", "bits": 4, "hierarchical": True}, 5, noise=0.01),
 }
 
 

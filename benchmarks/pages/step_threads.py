@@ -24,6 +24,7 @@ STEPS = {
     "topk": Step('`"topk"`', 28, overlaps=False),
     "gossip": Step('`"gossip"`'),
     "gossip without out": Step('`"gossip"` without `out=`'),
+    "plain mixing": Step("plain mixing in 4 bits"),
     "compress_gradients": Step("`compress_gradients`, ResNet-18"),
 }
 

@@ -9,7 +9,6 @@ namespace {
 
 using few_bits::kRow;
 constexpr std::size_t kEntriesPerPoll = 256 * kRow;
-constexpr std::size_t kEntriesPerThread = 2048 * kRow;  // of a group of segments
 
 template <class T>
 class Step {
@@ -27,14 +26,10 @@ class Step {
   }
 
  private:
-  struct Entries {
-    std::size_t first, n;
-  };
-
   void plain() {
     const auto consume = [this](std::size_t t, const Arrivals& arrivals) {
       if (now_.sources.empty() && now_.targets.empty()) return;
-      const Range range{segment(t).first * sizeof(T), segment(t).n * sizeof(T)};
+      const Range range{parts_.segment(t).first * sizeof(T), parts_.segment(t).n * sizeof(T)};
       threads_.divide(touched_by_mix(now_, range.bytes), [&](Division& work) {
         const auto mix_part = [&](char* data, std::size_t at, std::size_t bytes) {
           const auto of_source = [&arrivals, at](std::size_t j) { return typed(arrivals[j] + at); };
@@ -48,7 +43,7 @@ class Step {
 
   void exact() {
     const auto consume = [this](std::size_t t, const Arrivals& arrivals) {
-      const std::size_t bytes = segment(t).n * sizeof(T);
+      const std::size_t bytes = parts_.segment(t).n * sizeof(T);
       const auto pull = [&](Range part) {
         std::vector<Neighbor<T>> of_part;
         auto& neighbors = part.begin == 0 ? neighbors_ : of_part;  // one thread allocates nothing
@@ -57,7 +52,7 @@ class Step {
           neighbors.push_back(
               {typed(arrivals[j] + part.begin), nullptr, static_cast<T>(now_.weights[j])});
         }
-        pass({segment(t).first + part.begin / sizeof(T), part.bytes / sizeof(T)}, &neighbors,
+        pass({parts_.segment(t).first + part.begin / sizeof(T), part.bytes / sizeof(T)}, &neighbors,
              false);
       };
       threads_.divide(touched_by_mix(now_, bytes), [&](Division& work) { work.add(bytes, pull); });
@@ -67,20 +62,20 @@ class Step {
 
   void quantized() {
     const auto consume = [this](std::size_t t, const Arrivals& arrivals) {
-      const std::size_t at = t * stride(), bytes = plan_.message_bytes(segment(t).n);
+      const std::size_t at = t * stride(), bytes = plan_.message_bytes(parts_.segment(t).n);
       if (t + 1 == count_) note_counts(arrivals.data(), arrivals.size(), bytes);
-      find_copies(now_, segment(t).first, true);
+      find_copies(now_, parts_.segment(t).first, true);
       for (std::size_t j = 0; j < arrivals.size(); ++j) {
         neighbors_[j].message = reinterpret_cast<const std::uint8_t*>(arrivals[j]);
         if (threaded_) copy_own(plan_.messages[1 + j] + at, arrivals[j], bytes);
       }
-      if (!threaded_) return run(segment(t), true, false);
-      if (t + 1 < start_of(group_of(t) + 1)) return;
-      find_copies(now_, group(t).first, true);
-      run(group(t), true, false);
+      if (!threaded_) return run(parts_.segment(t), true, false);
+      if (!parts_.ends_group(t)) return;
+      find_copies(now_, parts_.group(t).first, true);
+      run(parts_.group(t), true, false);
     };
     const Pieces message(plan_.messages[0], counts_at_ + sizeof(Nonfinite));
-    const std::size_t ahead = 1 + ceil_div(count_, groups_);  // a group travels during each pass
+    const std::size_t ahead = parts_.ahead();
     exchange({message, stride(), count_, plan_.messages.data() + 1, producer(), consume, ahead});
   }
 
@@ -107,7 +102,7 @@ class Step {
 
   auto producer() {
     return [this](std::size_t t) {
-      if (t == start_of(group_of(t))) run(group(t), false, true);
+      if (parts_.begins_group(t)) run(parts_.group(t), false, true);
       if (plan_.bits && t + 1 == count_) write_counts();
     };
   }
@@ -167,23 +162,7 @@ class Step {
   std::uint8_t* records(std::size_t whose, std::size_t first) const {
     return reinterpret_cast<std::uint8_t*>(plan_.messages[whose] + plan_.message_bytes(first));
   }
-  Entries segment(std::size_t t) const {
-    return {t * length_, std::min(length_, plan_.n - t * length_)};
-  }
-  // A segment is too short for a team of threads, which therefore takes a group of them at once.
-  // The whole vector would leave the caches between the two passes.
-  std::size_t count_groups() const {
-    if (!threaded_) return std::max<std::size_t>(1, count_);
-    const std::size_t entries = plan_.kernels->threads(plan_.n) * kEntriesPerThread;
-    return std::clamp<std::size_t>(plan_.n / entries, 1, count_);
-  }
-  std::size_t start_of(std::size_t group) const { return ceil_div(group * count_, groups_); }
-  std::size_t group_of(std::size_t t) const { return t * groups_ / count_; }
-  Entries group(std::size_t t) const {
-    const std::size_t first = start_of(group_of(t)) * length_;
-    return {first, std::min(plan_.n, start_of(group_of(t) + 1) * length_) - first};
-  }
-  std::size_t stride() const { return plan_.message_bytes(length_); }
+  std::size_t stride() const { return plan_.message_bytes(parts_.length()); }
 
   Lane& lane_;
   const Board& board_;
@@ -191,12 +170,13 @@ class Step {
   const Arguments& given_;
   const ThreadLimits threads_ = lane_.threads();
   const Neighborhood& now_ = plan_.steps[given_.step];
-  const std::size_t length_ =
-      std::max(kRow, segment_limit(lane_, now_, plan_.n * sizeof(T)) / sizeof(T) / kRow * kRow);
-  const std::size_t count_ = ceil_div(plan_.n, length_);  // of the segments
+  const Partition parts_{
+      plan_.n,
+      std::max(kRow, segment_limit(lane_, now_, plan_.n * sizeof(T)) / sizeof(T) / kRow * kRow),
+      plan_.kernels->threads(plan_.n)};
+  const std::size_t count_ = parts_.count();
   const std::size_t counts_at_ = plan_.message_bytes(plan_.n);
   const bool threaded_ = plan_.kernels->threads(plan_.n) > 1;
-  const std::size_t groups_ = count_groups();
   std::vector<Neighbor<T>> neighbors_;
   Nonfinite found_;
   Outcome outcome_;

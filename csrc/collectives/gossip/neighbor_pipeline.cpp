@@ -14,6 +14,8 @@ constexpr std::size_t kLine = 64;
 // A message, or a turn on a shared core, costs more than the misses of the L2 cache.
 constexpr std::size_t kCachedSegment = 64 * 1024, kLongSegment = 480 * 1024;
 constexpr std::size_t kMaxSlots = 4, kMaxInFlight = 32 * 1024 * 1024;
+// Of a group. Longer ones leave the caches, and the threads then wait for the memory.
+constexpr std::size_t kEntriesPerThread = 64 * 1024;
 constexpr double kLate = 4e-3;  // seconds
 static_assert(kLine + 2 * (kLongSegment + kLine) <= SharedGroup::kScratch);
 
@@ -198,6 +200,12 @@ class ByMessages : Route {
 };
 
 }  // namespace
+
+Partition::Partition(std::size_t n, std::size_t length, std::size_t threads)
+    : n_(n), length_(length), count_(ceil_div(n, length)) {
+  const std::size_t wanted = threads > 1 ? n / (threads * kEntriesPerThread) : count_;
+  groups_ = std::max<std::size_t>(1, std::min(wanted, count_));
+}
 
 std::size_t segment_limit(const Lane& lane, const Neighborhood& neighborhood, std::size_t bytes) {
   std::size_t limit = kLongSegment;

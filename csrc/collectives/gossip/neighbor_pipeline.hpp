@@ -29,6 +29,37 @@ struct Segments {
   std::size_t ahead = 2;  // segments that are sent before the first of them is awaited
 };
 
+struct Entries {
+  std::size_t first, n;
+};
+
+// Cuts `n` entries into segments of `length`, and joins these into the groups that the kernels take
+// at once. A segment is too short for a team of threads, and the whole vector would leave the
+// caches between the pass that writes a message and the one that reads the neighbors'.
+class Partition {
+ public:
+  Partition(std::size_t n, std::size_t length, std::size_t threads);
+
+  std::size_t length() const { return length_; }
+  std::size_t count() const { return count_; }                         // of the segments
+  std::size_t ahead() const { return 1 + ceil_div(count_, groups_); }  // a group travels in a pass
+  bool begins_group(std::size_t t) const { return t == start_of(group_of(t)); }
+  bool ends_group(std::size_t t) const { return t + 1 == start_of(group_of(t) + 1); }
+  Entries segment(std::size_t t) const { return between(t, t + 1); }
+  Entries group(std::size_t t) const {
+    return between(start_of(group_of(t)), start_of(group_of(t) + 1));
+  }
+
+ private:
+  std::size_t start_of(std::size_t group) const { return ceil_div(group * count_, groups_); }
+  std::size_t group_of(std::size_t t) const { return t * groups_ / count_; }
+  Entries between(std::size_t first, std::size_t end) const {
+    return {first * length_, std::min(n_, end * length_) - first * length_};
+  }
+
+  std::size_t n_, length_, count_, groups_;
+};
+
 // How many of the `bytes` of a vector a segment should stand for at most; the same for neighbors.
 std::size_t segment_limit(const Lane& lane, const Neighborhood& neighborhood, std::size_t bytes);
 

@@ -18,32 +18,29 @@ void take_tracked_step(Lane& lane, const Board& board, TrackedPlan& plan, Factor
   const std::size_t limit = segment_limit(lane, plan.neighborhood, state.n * state.item);
   const std::size_t entry_bytes = state.bits ? state.item : 2 * state.item;
   const std::size_t length = std::max(kRow, limit / entry_bytes / kRow * kRow);
-  const std::size_t count = ceil_div(state.n, length), stride = plan.message_bytes(length);
+  const Partition parts(state.n, length, plan.kernels->threads(state.n));
+  const std::size_t count = parts.count(), stride = plan.message_bytes(length);
   const std::size_t total = plan.message_bytes(state.n) + kTrailerBytes;
-  // A segment is too short for a team of threads, which therefore takes the whole vector at once.
-  const bool is_whole = plan.kernels->threads(state.n) > 1;
   const auto run = [&](std::size_t t, const Pieces* received) {
-    const std::size_t first = is_whole ? 0 : t * length;
-    const std::size_t end = is_whole ? state.n : std::min(state.n, first + length);
-    plan.kernels->track({state, factors, gradient, received, received == nullptr, first, end});
+    const auto [first, n] = parts.group(t);
+    plan.kernels->track({state, factors, gradient, received, !received, first, first + n});
   };
   std::vector<char*> incoming;
   for (std::size_t j = 1; j < state.members.size(); ++j) {
     incoming.push_back(reinterpret_cast<char*>(state.members[j].message));
   }
   const auto produce = [&](std::size_t t) {
-    if (!is_whole || t == 0) run(t, nullptr);
+    if (parts.begins_group(t)) run(t, nullptr);
   };
   const auto consume = [&](std::size_t t, const Arrivals& arrivals) {
     const std::size_t at = t * stride, bytes = t + 1 < count ? stride : total - at;
     for (std::size_t j = 0; j < arrivals.size(); ++j) {
       if (arrivals[j] != incoming[j] + at) std::memcpy(incoming[j] + at, arrivals[j], bytes);
     }
-    if (!is_whole || t + 1 == count) run(t, &result);
+    if (parts.ends_group(t)) run(t, &result);
   };
   const Pieces message(state.members[0].message, total);
-  const Segments segments{
-      message, stride, count, incoming.data(), produce, consume, is_whole ? count : 2};
+  const Segments segments{message, stride, count, incoming.data(), produce, consume, parts.ahead()};
   run_pipeline(lane, board, plan.neighborhood, segments, plan.workspace);
 }
 

@@ -3,6 +3,7 @@
 #include <atomic>
 #include <cmath>
 #include <limits>
+#include <stdexcept>
 
 #include "base/balanced.hpp"
 #include "base/parallel.hpp"
@@ -25,6 +26,7 @@ namespace {
 
 using few_bits::kRow;
 constexpr std::size_t kWorkPerEntry = 8;
+constexpr std::size_t kAwakeFactor = 4;
 constexpr std::size_t kGrain = 64;  // rows that a thread takes at least
 
 // Only a quantized row that lies in several arrays is copied.
@@ -52,11 +54,13 @@ Nonfinite run_range(const Pass<T>& pass, std::size_t at, std::size_t end) {
 
 std::size_t threads(std::size_t n) { return threads_for(kWorkPerEntry * n); }
 
-// Call body(first, end) for parts of [first, end) that begin rows, on all threads.
+// Call body(first, end) for parts of [first, end) that begin rows, on all threads. A range of
+// a longer vector, of `n` entries, may be shorter than is worth waking them: the last one has.
 template <class Body>
-void share_entries(std::size_t first, std::size_t end, const Body& body) {
+void share_entries(std::size_t first, std::size_t end, std::size_t n, const Body& body) {
   const std::size_t rows = ceil_div(end - first, kRow);
-  parallel_balanced(rows / kGrain, threads(end - first), [&](std::size_t part, std::size_t parts) {
+  const std::size_t team = threads(std::min(n, kAwakeFactor * (end - first)));
+  parallel_balanced(rows / kGrain, team, [&](std::size_t part, std::size_t parts) {
     body(first + rows * part / parts * kRow,
          std::min(end, first + rows * (part + 1) / parts * kRow));
   });
@@ -67,14 +71,15 @@ void track_as(const TrackingPass& pass) {
   const auto of = [](auto kBits) { return PAROPT_DISPATCH(track_rows<kBits(), T>); };
   const int bits = pass.state.bits;
   const auto run_rows = bits ? few_bits::with_bits(bits, of) : of(std::integral_constant<int, 0>());
-  share_entries(pass.first, pass.end,
+  share_entries(pass.first, pass.end, pass.state.n,
                 [&](std::size_t first, std::size_t end) { run_rows(pass, first, end); });
 }
 
 template <class T>
 void settle_as(const Pieces& params, const T* at, T* update, T inverse) {
   const auto run_contiguous = PAROPT_DISPATCH(settle_all<T>);
-  share_entries(0, params.bytes() / sizeof(T), [&](std::size_t first, std::size_t end) {
+  const std::size_t n = params.bytes() / sizeof(T);
+  share_entries(0, n, n, [&](std::size_t first, std::size_t end) {
     const auto visit = [&](char* data, std::size_t offset, std::size_t bytes) {
       const std::size_t i = first + offset / sizeof(T);
       run_contiguous(reinterpret_cast<T*>(data), at + i, update + i, inverse, bytes / sizeof(T));
@@ -87,16 +92,20 @@ template <class T>
 Nonfinite run(const Pass<T>& pass) {
   const StandardArithmetic standard;
   std::atomic<std::int64_t> all{0}, nans{0};
-  share_entries(0, pass.n, [&](std::size_t first, std::size_t end) {
-    const Nonfinite found = run_range(pass, first, end);
-    if (found.all) all += found.all, nans += found.nans;
-  });
+  share_entries(0, pass.n, pass.params.bytes() / sizeof(T),
+                [&](std::size_t first, std::size_t end) {
+                  const Nonfinite found = run_range(pass, first, end);
+                  if (found.all) all += found.all, nans += found.nans;
+                });
   return {all, nans};
 }
 
 }  // namespace
 
 void track(const TrackingPass& pass) {
+  if (pass.result && pass.state.members.size() < 2) {
+    throw std::invalid_argument("the state must have a neighbor");
+  }
   const StandardArithmetic standard;
   pass.state.item == sizeof(float) ? track_as<float>(pass) : track_as<double>(pass);
 }

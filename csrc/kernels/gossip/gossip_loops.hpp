@@ -15,7 +15,8 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE T zero_unless(bool keep, T x) {
 
 template <class T>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE T or_zero(T x) {
-  return zero_unless(key_of(x) < FloatBits<T>::kInfinity, x);
+  using Signed = std::make_signed_t<KeyOf<T>>;  // AVX2 compares no unsigned numbers
+  return zero_unless(Signed(key_of(x)) < Signed(FloatBits<T>::kInfinity), x);
 }
 
 template <class T>

@@ -24,7 +24,7 @@ struct Tracking {
   std::size_t n, item;
   int bits;
   void *at, *offset, *smooth, *update, *velocity;
-  std::vector<Member> members;  // this rank's comes first
+  std::vector<Member> members;  // this rank's comes first; a pass that receives needs another
 };
 
 struct Factors {

@@ -3,8 +3,11 @@
 // Subnormal numbers are slow, and one that is not finite would stay in the state for ever.
 template <class T>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE T normal_or_zero(T x) {
-  const auto least = key_of(std::numeric_limits<T>::min());
-  return zero_unless(key_of(x) - least < FloatBits<T>::kInfinity - least, x);
+  // One more than their exponents is 1 or, with a carry, 0.
+  const auto one = key_of(std::numeric_limits<T>::min());
+  KeyOf<T> bits;
+  std::memcpy(&bits, &x, sizeof x);
+  return zero_unless(((bits + one) & (FloatBits<T>::kInfinity - one)) != 0, x);
 }
 
 // The two records of a row in a message: the change of the copy, and the shifted gradient.
@@ -59,63 +62,89 @@ struct RowRecords<0, T> {
   }
 };
 
-// Write the weighted sums over the neighbors of how their copies and gradients differ from ours.
-template <int kBits, class T>
-PAROPT_TARGET void sum_differences(const gossip::TrackingPass& pass, std::size_t at,
-                                   std::size_t count, T* __restrict toward, T* __restrict move) {
+// Prefetches are spread over the loops in steps of so many entries, since a burst would stall them.
+template <class T>
+constexpr std::size_t kSpread = 128 / sizeof(T);
+
+// Both ends leave out an edge that is not finite, so that the moves still sum to 0.
+template <class T>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE T edge(T weight, T theirs, T ours) {
+  return or_zero(weight * (theirs - ours));
+}
+
+// Take in the gradients of a row, and write the tracked one to `result`, which may be `gradient`.
+template <int kBits, bool kSums, class T>
+PAROPT_TARGET void receive_gradients(const gossip::TrackingPass& pass, std::size_t at,
+                                     std::size_t count, const T* gradient, T* result) {
   using R = RowRecords<kBits, T>;
   const auto& members = pass.state.members;
-  const few_bits::Update update{static_cast<float>(pass.factors.rate),
-                                static_cast<float>(pass.factors.surge)};
-  alignas(64) typename R::Value ours[kRow], theirs[kRow], change[kRow];
-  const T* const own = static_cast<const T*>(members[0].copy) + at;
+  const gossip::Factors& f = pass.factors;
+  const few_bits::Update update{static_cast<float>(f.rate), static_cast<float>(f.surge)};
+  alignas(64) typename R::Value ours[kRow], theirs[kRow];
+  alignas(64) T moves[kRow];
   R::read_shifted(members[0], at, count, update, ours);
-  std::fill_n(toward, kRow, T{0});
-  std::fill_n(move, kRow, T{0});
+  if constexpr (kSums) std::fill_n(moves, kRow, T{0});
+  T weight = 0;
   for (std::size_t j = 1; j < members.size(); ++j) {
-    T* const copy = static_cast<T*>(members[j].copy) + at;
-    const auto weight = static_cast<T>(members[j].weight);
-    fetch_later(copy, kRow);
-    R::read_change(members[j], at, count, change);
     R::read_shifted(members[j], at, count, update, theirs);
+    weight = members[j].weight;
+    if (!kSums || j + 1 == members.size()) break;
+    for (std::size_t i = 0; i < kRow; ++i) moves[i] += edge<T>(weight, theirs[i], ours[i]);
+  }
+  T* const offset = static_cast<T*>(pass.state.offset) + at;
+  T* const smooth = static_cast<T*>(pass.state.smooth) + at;
+  const T gain = f.gain, leak = f.leak, kept = f.smoothing, taken = 1 - f.smoothing;
+  for (std::size_t first = 0; first < kRow; first += kSpread<T>) {
+    fetch_later(smooth + first, kSpread<T>);
 #pragma GCC ivdep
-    for (std::size_t i = 0; i < kRow; ++i) {
-      toward[i] += weight * ((copy[i] += change[i]) - own[i]);
-      // Both ends leave out an edge that is not finite, so that the moves still sum to 0.
-      move[i] += or_zero(weight * (static_cast<T>(theirs[i]) - static_cast<T>(ours[i])));
+    for (std::size_t k = 0; k < kSpread<T>; ++k) {
+      const std::size_t i = first + k;
+      const T last = edge<T>(weight, theirs[i], ours[i]);
+      const T moved = offset[i] + gain * (kSums ? moves[i] + last : last);
+      result[i] = smooth[i] = normal_or_zero(kept * smooth[i] + taken * (gradient[i] + moved));
+      offset[i] = normal_or_zero(leak * moved);
     }
   }
 }
 
-// Take in the messages of a row. `drift` gets what the mixing will add to the parameters.
-template <int kBits, class T>
-PAROPT_TARGET void receive_row(const gossip::TrackingPass& pass, std::size_t at, std::size_t count,
-                               const T* gradient, T* drift) {
-  const gossip::Tracking& state = pass.state;
-  const gossip::Factors& f = pass.factors;
-  T *const offset = static_cast<T*>(state.offset) + at,
-           *smooth = static_cast<T*>(state.smooth) + at;
-  T* const update = static_cast<T*>(state.update) + at;
-  T* const velocity = static_cast<T*>(state.velocity) + at;
-  const T gain = f.gain, pull = f.pull, momentum = f.momentum, leak = f.leak;
-  const T kept = f.smoothing, taken = 1 - f.smoothing, inverse = f.inverse;
-  alignas(64) T move[kRow];
-  sum_differences<kBits>(pass, at, count, drift, move);
-  fetch_later(smooth, kRow);
-  fetch_later(offset, kRow);
+// Take in the changes of a row's copies. `drift` gets what the mixing will add to the parameters.
+template <int kBits, bool kSums, class T>
+PAROPT_TARGET void receive_changes(const gossip::TrackingPass& pass, std::size_t at,
+                                   std::size_t count, T* drift) {
+  using R = RowRecords<kBits, T>;
+  const auto& members = pass.state.members;
+  const T* const own = static_cast<const T*>(members[0].copy) + at;
+  alignas(64) typename R::Value change[kRow];
+  if constexpr (kSums) std::fill_n(drift, kRow, T{0});
+  T* copy = nullptr;
+  T weight = 0;
+  for (std::size_t j = 1; j < members.size(); ++j) {
+    R::read_change(members[j], at, count, change);
+    copy = static_cast<T*>(members[j].copy) + at, weight = members[j].weight;
+    if (!kSums || j + 1 == members.size()) break;
+    for (std::size_t first = 0; first < kRow; first += kSpread<T>) {
+      fetch_later(copy + first, kSpread<T>);
 #pragma GCC ivdep
-  for (std::size_t i = 0; i < kRow; ++i) {
-    const T moved = offset[i] + gain * move[i];
-    smooth[i] = normal_or_zero(kept * smooth[i] + taken * (gradient[i] + moved));
-    offset[i] = normal_or_zero(leak * moved);
+      for (std::size_t k = 0; k < kSpread<T>; ++k) {
+        const std::size_t i = first + k;
+        drift[i] += weight * ((copy[i] += change[i]) - own[i]);
+      }
+    }
   }
-  fetch_later(velocity, kRow);
-  fetch_later(update, kRow);
+  T* const update = static_cast<T*>(pass.state.update) + at;
+  T* const velocity = static_cast<T*>(pass.state.velocity) + at;
+  const T pull = pass.factors.pull, momentum = pass.factors.momentum;
+  const T inverse = pass.factors.inverse;
+  for (std::size_t first = 0; first < kRow; first += kSpread<T>) {
+    for (const T* one : {copy, velocity, update}) fetch_later(one + first, kSpread<T>);
 #pragma GCC ivdep
-  for (std::size_t i = 0; i < kRow; ++i) {
-    const T toward = or_zero(pull * drift[i]);
-    drift[i] = toward + (velocity[i] = normal_or_zero(momentum * (velocity[i] + toward)));
-    update[i] = drift[i] - inverse * update[i];
+    for (std::size_t k = 0; k < kSpread<T>; ++k) {
+      const std::size_t i = first + k;
+      const T last = weight * ((copy[i] += change[i]) - own[i]);
+      const T toward = or_zero(pull * (kSums ? drift[i] + last : last));
+      drift[i] = toward + (velocity[i] = normal_or_zero(momentum * (velocity[i] + toward)));
+      update[i] = drift[i] - inverse * update[i];
+    }
   }
 }
 
@@ -129,38 +158,52 @@ PAROPT_TARGET const T* gradient_row(const gossip::TrackingPass& pass, std::size_
     for (std::size_t i = 0; i < count; ++i) room[i] = smooth[i] - offset[i];
   } else {
     const char* const there = pass.gradient->contiguous(at * sizeof(T), count * sizeof(T));
-    if (there && count == kRow) {
-      fetch_later(reinterpret_cast<const T*>(there), kRow);
-      return reinterpret_cast<const T*>(there);
-    }
+    if (there && count == kRow) return reinterpret_cast<const T*>(there);
     pass.gradient->read(at * sizeof(T), count * sizeof(T), room);
   }
   std::fill(room + count, room + kRow, T{0});
   return room;
 }
 
+// Write the records of a row; a `drift` is added to the parameters, in its own memory.
+template <int kBits, class T>
+PAROPT_TARGET void send_row(const gossip::Tracking& state, std::size_t at, std::size_t count,
+                            const T* gradient, T* drift) {
+  T* const params = static_cast<T*>(state.at) + at;
+  const T* const offset = static_cast<const T*>(state.offset) + at;
+  alignas(64) T shifted[kRow];
+  for (std::size_t first = 0; first < kRow; first += kSpread<T>) {
+    for (const T* one : {gradient, offset}) fetch_later(one + first, kSpread<T>);
+    for (std::size_t k = 0; k < kSpread<T>; ++k) {
+      shifted[first + k] = gradient[first + k] + offset[first + k];
+    }
+  }
+  if (drift) {
+    for (std::size_t i = 0; i < kRow; ++i) drift[i] += params[i];
+  }
+  RowRecords<kBits, T>::write(state.members[0], at, count, drift ? drift : params, shifted);
+}
+
 template <int kBits, class T>
 PAROPT_TARGET void track_rows(const gossip::TrackingPass& pass, std::size_t at, std::size_t end) {
-  const gossip::Tracking& state = pass.state;
-  alignas(64) T room[kRow], ahead[kRow], shifted[kRow];
+  const bool sums = pass.state.members.size() > 2;
+  const auto gradients =
+      sums ? receive_gradients<kBits, true, T> : receive_gradients<kBits, false, T>;
+  const auto changes = sums ? receive_changes<kBits, true, T> : receive_changes<kBits, false, T>;
+  alignas(64) T room[kRow], drift[kRow], tracked[kRow];
   for (; at < end; at += kRow) {
     const std::size_t count = std::min(kRow, end - at);
     const T* const gradient = gradient_row(pass, at, count, room);
-    T* params = static_cast<T*>(state.at) + at;
-    if (pass.result) receive_row<kBits>(pass, at, count, gradient, ahead);
-    if (pass.sends) {
-      if (pass.result) {
-        for (std::size_t i = 0; i < kRow; ++i) ahead[i] += params[i];
-        params = ahead;
-      }
-      const T* const offset = static_cast<const T*>(state.offset) + at;
-      fetch_later(offset, kRow);
-      for (std::size_t i = 0; i < kRow; ++i) shifted[i] = gradient[i] + offset[i];
-      RowRecords<kBits, T>::write(state.members[0], at, count, params, shifted);
+    if (pass.result == nullptr) {
+      if (pass.sends) send_row<kBits, T>(pass.state, at, count, gradient, nullptr);
+      continue;
     }
-    if (pass.result) {
-      pass.result->write(at * sizeof(T), count * sizeof(T), static_cast<T*>(state.smooth) + at);
-    }
+    char* const there = pass.result->contiguous(at * sizeof(T), count * sizeof(T));
+    T* const result = there && count == kRow && !pass.sends ? reinterpret_cast<T*>(there) : tracked;
+    gradients(pass, at, count, gradient, result);
+    changes(pass, at, count, drift);
+    if (pass.sends) send_row<kBits>(pass.state, at, count, gradient, drift);
+    if (result == tracked) pass.result->write(at * sizeof(T), count * sizeof(T), tracked);
   }
 }
 
