@@ -168,8 +168,10 @@ class Recorder:
             self.trace.end(self.left, self.entered, now, is_step=is_step)
         if is_step and self.left:
             self._sample(now)
-        else:
+        elif not self._is_second_call:
             self._blocked_before = None
+        elif self._blocked_before is not None:  # its collectives are not the user's
+            self._blocked_before += self._counters()[2] - self._before[2]
 
     def _sample(self, now: float) -> None:
         (waited, sent, blocked, calls), before = self._counters(), self._before

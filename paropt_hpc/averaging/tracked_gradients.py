@@ -10,6 +10,7 @@ from paropt_hpc.averaging.engine import Engine, Leaves
 from paropt_hpc.averaging.jax import traced
 from paropt_hpc.comm._refusal import refuse
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.kernels._array_list import copy_vector
 
 
 class TrackedGradients:
@@ -22,6 +23,8 @@ class TrackedGradients:
     def of_arrays(self, gradients: Any, at: Any, out: Any) -> Any:
         """Return the tracked gradients, in `out` or in new arrays; collective."""
         engine = self._engine
+        if (result := self._of_usual(gradients, at, out)) is not None:
+            return result
         try:
             structure = engine.slots.structure if engine.started else structure_of(at)
             params, given = structure.leaves(at, "at"), structure.leaves(gradients, "gradients")
@@ -44,6 +47,25 @@ class TrackedGradients:
         if out is None:
             return structure.rebuilt(gradients, iter(results))
         return structure.rebuilt(out, iter(results), in_place=True)
+
+    def _of_usual(self, gradients: Any, at: Any, out: Any) -> Any:
+        """Do the same for an array or a flat list that the kernels can use; else return None."""
+        engine, method = self._engine, self._method
+        shown = engine.describe(at, at, 1.0, False)
+        # The gradients may pass through the packing's one spare vector, so the parameters must not.
+        if not shown or shown[2] or not (found := engine.describe(gradients, out, 1.0, False)):
+            return None
+        params, (source, target, pending, result) = shown[0], found
+        engine.run(method.keep, params, params)
+        engine.run(method.track, source, target)
+        if pending:
+            copy_vector(target, pending)
+        engine.calls += 1
+        if method.gossip and method.gossip.is_bad:
+            engine.run(method.remember, params, params)
+        if "jax" in sys.modules:
+            traced.check_not_tracing(engine)
+        return result
 
     def of_parameters(self, tree: Any) -> None:
         """Replace the ``grad`` of these parameters of PyTorch, in their layouts; collective."""

@@ -322,7 +322,7 @@ class TrackedGossip:
         """Return a context with the vector where the state is. It may be read-only."""
         if self._gpu is not None:
             return on_gpu(vector if device.is_device(vector) else vector.copy(), self._gpu)
-        if is_list(vector):
+        if _is_usable(vector):
             return nullcontext(vector)
         return nullcontext(np.require(to_host(vector), requirements=("C", "A")))
 
@@ -332,8 +332,7 @@ class TrackedGossip:
         """Return a context with both where the state is, which writes a copy back."""
         if self._gpu is not None:
             return _twice(on_gpu(target, self._gpu))
-        is_usable = source is not target or is_list(target)
-        if is_usable or (type(target) is np.ndarray and target.flags.carray):
+        if source is not target or _is_usable(target):
             return nullcontext((source, target))
         return _twice(as_vector(target))
 
@@ -383,6 +382,11 @@ def _twice(context: AbstractContextManager[Vector]) -> Iterator[tuple[Vector, Ve
 def _call(callback: Callable[[], None] | None) -> None:
     if callback is not None:
         callback()
+
+
+def _is_usable(vector: Vector) -> bool:
+    """Return whether the kernels of the host can read and write it where it is."""
+    return vector.flags.carray if type(vector) is np.ndarray else is_list(vector)
 
 
 def _on_host(vector: Vector) -> Array:

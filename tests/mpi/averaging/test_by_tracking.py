@@ -433,3 +433,37 @@ def test_a_graph_of_the_ranks_needs_no_nodes():
         dense = Loop(Averager(comm)).run(100, decays=True).error()
         assert Loop(gossip).run(100, decays=True).error() < 1.2 * dense
         assert gossip.report().form == "changes"
+
+
+@pytest.mark.parametrize(
+    "layout", [np.asarray, np.asfortranarray, lambda one: one.repeat(2, 0)[::2]]
+)
+@pytest.mark.parametrize("in_place", [False, True])
+def test_a_flat_list_has_the_bits_of_a_dict_and_of_read_only_parameters(layout, in_place):
+    def ending(kind):
+        gossip, rng = Averager(comm, method="gossip"), np.random.default_rng(RANK)
+        pack = (lambda arrays: dict(enumerate(arrays))) if kind == "dict" else list
+        weights = [np.ones(shape, "f4") for shape in ((90, 70), (3, 5))]
+        for step in range(8):
+            arrange = layout if step else np.asarray  # the first call fixes the vector's order
+            given = [arrange(rng.normal(size=one.shape).astype("f4")) for one in weights]
+            at = [arrange(one.copy()) for one in weights]
+            for one in at:
+                one.flags.writeable = kind != "read-only"
+            given = pack(given)
+            tracked = gossip.gradients(given, at=pack(at), out=given if in_place else None)
+            mixed = gossip(pack([one - 0.1 * tracked[i] for i, one in enumerate(weights)]))
+            weights = [mixed[0], mixed[1]]
+        return [one.tobytes() for one in weights]
+
+    with on() as comm:
+        assert ending("list") == ending("dict") == ending("read-only")
+
+
+def test_the_second_call_does_not_make_every_step_read_the_traffic():
+    with on() as comm:
+        gossip = Averager(comm, method="gossip")
+        Loop(gossip, scale=1, spread=0).run(60)
+        recorder = gossip._engine.recorder
+        assert len(recorder.samples) < 25
+        assert recorder.blocked
