@@ -63,14 +63,14 @@ def point_keys(space: Space, rows: Rows) -> list[bytes]:
     """Return for each row a short key, which is the same if the objective gets the same values."""
     vectors = np.add(space.vectors(rows, fixed=False), 0.0, order="C")  # without -0.0
     # Multilinear hashing: two points share a key with a probability below 2**-66.
-    sums = vectors.view(np.uint32) @ _multipliers(space.dimension)
+    sums = vectors.view(np.uint32).dot(_multipliers(space.dimension).T)
     keys: list[bytes] = sums.view("V16").ravel().tolist()
     return keys
 
 
 @lru_cache(4)
 def _multipliers(dimension: int) -> NDArray[np.uint64]:
-    return philox(0, "point keys").integers(2**64, size=(2 * dimension, 2), dtype=np.uint64)
+    return philox(0, "point keys").integers(2**64, size=(2, 2 * dimension), dtype=np.uint64)
 
 
 def rows_of(records: Sequence[Record], space: Space) -> Rows:

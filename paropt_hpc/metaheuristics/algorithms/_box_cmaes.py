@@ -23,13 +23,13 @@ steps of the less important variables before they have arrived. They then do not
 import math
 from dataclasses import replace
 from functools import cached_property
+from types import ModuleType
 from typing import ClassVar
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from paropt_hpc._whole_numbers import whole_numbers
-from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.metaheuristics.algorithms._choices import CHOICES, Choices
 from paropt_hpc.metaheuristics.algorithms._rivals import Rivals, Scored
 from paropt_hpc.metaheuristics.algorithms._switches import Switches
@@ -161,15 +161,14 @@ class BoxCMAES(IpopCMAES):
         share = 1 - (rates.mu_eff - 1) / (samples - 1)
         return replace(rates, length=rates.length * math.sqrt(share))
 
-    def _paropt_normals(self) -> Rows:
-        z = super()._paropt_normals()
-        if self._separable:  # with many variables on a bound, pairs make the step size collapse
-            return z
-        pairs = len(z) // 2
+    def _draw_normals(self, z: Rows, kernel: ModuleType) -> None:
+        # With many variables on a bound, pairs make the step size collapse.
+        pairs = 0 if self._separable else len(z) // 2
+        drawn = z[: len(z) - pairs]
+        super()._draw_normals(drawn, kernel)
         if self._has_few:
-            implementation().orthogonalize(z[:-pairs])
-        np.negative(z[:pairs], out=z[-pairs:])
-        return z
+            kernel.orthogonalize(drawn)
+        np.negative(z[:pairs], out=z[len(drawn) :])
 
     def _ask(self) -> Rows:
         if not (self.__switches and self.__rivals):
@@ -291,10 +290,7 @@ class BoxCMAES(IpopCMAES):
         assert self._z is not None
         if self._separable or succeeded < self._rates.mu:
             return np.ones(self._paropt_box.dimension)
-        weights = self._rates.weights[:succeeded]
-        positive = np.maximum(weights, 0.0)
-        negative = weights - positive
-        weights = positive + negative / -(float(np.add.reduce(negative)) or 1)
+        weights = self._rates.of_first(succeeded).balanced[:succeeded]
         z = self._z.take(order[:succeeded], axis=0)
         z *= z
         z -= 1.0

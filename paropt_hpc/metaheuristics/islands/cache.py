@@ -9,17 +9,19 @@ from collections.abc import Callable, Sequence
 from itertools import compress, islice
 
 import numpy as np
+from numpy.typing import ArrayLike
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
     Objective,
     Results,
+    Status,
     from_columns,
 )
 from paropt_hpc.metaheuristics.problem import MIN_KNOWN, point_keys, rows_of, surplus
 from paropt_hpc.metaheuristics.record import Record
-from paropt_hpc.metaheuristics.space import Space
+from paropt_hpc.metaheuristics.space import Rows, Space
 
 __all__ = ["Cache", "Cost"]
 
@@ -65,7 +67,7 @@ class Cache:
         self._space, self._objective = space, objective
         self.cost = Cost()
         self.cost.is_cheap = generation > _MAX_GENERATION
-        self._known: dict[bytes, Sequence[float]] = {}  # tuples, which the collector skips
+        self._known: dict[bytes, bytes] = {}  # see `_packed`
         self._new: deque[bytes] = deque(maxlen=self._bound)  # since the last exchange
         self._exchanges = True
         self.idle = 0  # rows since the last generation with a new point
@@ -74,7 +76,9 @@ class Cache:
         """Keep successes of the past. A failure is tried again, since its cause may be gone."""
         done = [record for record in records if record.values]
         keys = point_keys(self._space, rows_of(done, self._space))
-        self._known.update((key, (0, *one.values)) for key, one in zip(keys, done, strict=True))
+        if done:
+            lines = _packed(np.zeros(len(done)), np.array([one.values for one in done]))
+            self._known.update(zip(keys, lines, strict=True))
         self._forget()
 
     def _forget(self) -> None:
@@ -105,25 +109,25 @@ class Cache:
         self._forget()
         new: Sequence[int] = range(len(keys))
         new_keys = keys
-        if len({*keys}) < len(keys) or not self._known.keys().isdisjoint(keys):
+        if not self._known.keys().isdisjoint(keys) or len({*keys}) < len(keys):
             new = [*compress(new, self.are_new(keys))]
             new_keys = [keys[place] for place in new]
         fresh = evaluate(new)
         self.idle = 0 if new else self.idle + len(keys)
-        status = fresh.status.tolist()
-        found = dict(
-            zip(new_keys, zip(status, *fresh.columns().T.tolist(), strict=True), strict=True)
-        )
+        lines, status = _packed(fresh.status, fresh.columns()), fresh.status.tobytes()
         # An objective that always fails must be called until `max_failures` ends the search.
-        if self._known or not all(status):
-            ended = found
+        if self._known or Status.OK in status:
+            ended, its_lines = new_keys, lines
             if SKIPPED in status:
-                ended = {key: line for key, line in found.items() if line[0] != SKIPPED}
-            self._known |= ended
+                has_ended = (fresh.status != SKIPPED).tolist()
+                ended, its_lines = [*compress(new_keys, has_ended)], [*compress(lines, has_ended)]
+            self._known.update(zip(ended, its_lines, strict=True))
             self._new += ended
         if len(new) == len(keys):
             return fresh, fresh, new
-        whole = np.array([found.get(key) or self._known[key] for key in keys], np.float64)
+        found = dict(zip(new_keys, lines, strict=True))
+        joined = bytearray().join(found.get(key) or self._known[key] for key in keys)
+        whole = np.frombuffer(joined).reshape(len(keys), -1)
         codes = whole[:, 0].astype(np.uint8)
         results = from_columns(whole[:, 1:], codes, {}, fresh.seconds, self._objective)
         return results._replace(stop=fresh.stop), fresh, new
@@ -134,9 +138,17 @@ class Cache:
             return
         own = None
         if sends and not self.cost.is_cheap:
-            own = {key.hex(): self._known[key] for key in self._new if key in self._known}
+            own = {key.hex(): self._known[key].hex() for key in self._new if key in self._known}
         self._new.clear()
         parts = [json.loads(text) for text in comm.gather_texts(json.dumps(own))]
         self._exchanges = any(part is not None for part in parts)
         for part in filter(None, parts):
-            self._known.update((bytes.fromhex(key), line) for key, line in part.items())
+            self._known.update((bytes.fromhex(k), bytes.fromhex(v)) for k, v in part.items())
+
+
+def _packed(status: ArrayLike, values: Rows) -> list[bytes]:
+    """Return status and values of each row as bytes, which are smaller and quicker than lists."""
+    lines = np.empty((len(values), 1 + values.shape[1]))
+    lines[:, 0], lines[:, 1:] = status, values
+    packed: list[bytes] = lines.view(f"V{8 * lines.shape[1]}").ravel().tolist()
+    return packed

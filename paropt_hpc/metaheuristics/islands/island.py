@@ -40,7 +40,7 @@ from paropt_hpc.metaheuristics.problem import Problem, point_keys, rows_of
 __all__ = ["Budget", "Island", "Report"]
 
 Mask = NDArray[np.bool_]
-_SAMPLE = 512  # rows from which diversity is estimated
+_SAMPLE = 256  # rows from which diversity is estimated
 _MAX_IDLE = 5000  # known points in a row, after which an exact budget is left unspent
 _REPEATS_PER_POINT = 9  # known points that a new one makes up for
 _MIN_REPEATS = 2000  # beyond those, before an algorithm counts as converged
@@ -310,12 +310,8 @@ class Island:
                 self.cache.rename(keys, others)
         if fresh.extras:
             self.__keep_extras(x[places], fresh)
-        return (
-            x,
-            results,
-            fresh,
-            int(is_rejected[places].sum()) if np.count_nonzero(is_rejected) else 0,
-        )
+        rejected = int(is_rejected[places].sum()) if np.count_nonzero(is_rejected) else 0
+        return x, results, fresh, rejected
 
     def __keep_extras(self, x: Rows, results: Results) -> None:
         # In a finite space, a point that a front has dropped may well return from the cache.

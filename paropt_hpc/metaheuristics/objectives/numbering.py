@@ -4,8 +4,8 @@ Objectives take only rows, and may be wrapped by others. So the numbers travel i
 call, of which each thread has its own.
 """
 
-from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 
 __all__ = ["ROWS", "RUNNING", "evaluation_name", "numbered", "numbered_from"]
@@ -18,15 +18,23 @@ RUNNING: ContextVar[int] = ContextVar("running", default=0)
 Number = tuple[tuple[int, ...], int]
 
 
-@contextmanager
-def numbered(numbers: Sequence[int], island: int = 0) -> Iterator[None]:
+class _Numbered:
+    """A class, since a generator takes twice as long."""
+
+    def __init__(self, rows: tuple[Sequence[int], int]) -> None:
+        self._rows = rows
+
+    def __enter__(self) -> None:
+        self._tokens = ROWS.set(self._rows), RUNNING.set(0)
+
+    def __exit__(self, *_: object) -> None:
+        ROWS.reset(self._tokens[0])
+        RUNNING.reset(self._tokens[1])
+
+
+def numbered(numbers: Sequence[int], island: int = 0) -> AbstractContextManager[None]:
     """Tell an objective that is called in the block which numbers its rows have in the table."""
-    rows, running = ROWS.set((numbers, island)), RUNNING.set(0)
-    try:
-        yield
-    finally:
-        ROWS.reset(rows)
-        RUNNING.reset(running)
+    return _Numbered((numbers, island))
 
 
 def numbered_from(first: int) -> AbstractContextManager[None]:

@@ -11,7 +11,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import numpy as np
@@ -36,19 +36,24 @@ class _Abandonable:
 
     def __init__(self, objective: Objective) -> None:
         self._objective, self._is_running, self._is_abandoned = objective, False, False
+        self.outputs, self.constrained = objective.outputs, objective.constrained
+        self._main = threading.main_thread().ident
+        self.repeatable = objective.repeatable
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._objective, name)
 
     def __call__(self, x: Rows) -> Results:
-        with suppress(_Terminated):
+        try:
             try:
                 # A signal handler can interrupt only the main thread.
-                self._is_running = threading.current_thread() is threading.main_thread()
+                self._is_running = threading.get_ident() == self._main
                 if not self._is_abandoned:
                     return self._objective(x)
             finally:
                 self._is_running = False
+        except _Terminated:
+            self._is_running = False
         columns = np.full((len(x), self.outputs + self.constrained), np.nan)
         return from_columns(columns, np.full(len(x), SKIPPED, np.uint8), {}, 0.0, self._objective)
 

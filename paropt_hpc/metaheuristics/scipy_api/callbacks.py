@@ -78,13 +78,7 @@ class Callbacks:
         members = 2 if self.has_tolerance else _MIN_MEMBERS
         spread, size = _spread(standing, members)
         tol = _TOL if self.tol is None else self.tol
-        result, eps = self.describe(standing), float(np.finfo(float).eps)
-        result["convergence"] = tol / (spread / (size + eps) + eps)
-        if self._takes_result:
-            result |= constraint_fields(self.excesses(standing))
-        if self.disp:
-            print(f"minimize step {result.nit}: f(x)= {result.fun}")
-        if self._asks_to_stop(result):
+        if (self.callback is not None or self.disp) and self._reports(standing, tol, spread, size):
             return "callback"
         # The values of CMA-ES lie close together even while it moves along a valley.
         has_converged = max(spread, _CALM * standing.gain) <= (self.atol or 0) + tol * size
@@ -98,6 +92,16 @@ class Callbacks:
         is_zero = not self.atol and abs(standing.best_f) <= _COLLAPSED * min(1, self._first_spread)
         self.is_unconverged &= not (has_converged or (has_collapsed and is_zero))
         return "convergence" if has_converged else ""
+
+    def _reports(self, standing: Standing, tol: float, spread: float, size: float) -> bool:
+        """Show the intermediate result to the user; return whether the callback asks to stop."""
+        result, eps = self.describe(standing), float(np.finfo(float).eps)
+        result["convergence"] = tol / (spread / (size + eps) + eps)
+        if self._takes_result:
+            result |= constraint_fields(self.excesses(standing))
+        if self.disp:
+            print(f"minimize step {result.nit}: f(x)= {result.fun}")
+        return self._asks_to_stop(result)
 
     def _asks_to_stop(self, result: Any) -> bool:
         if self.callback is None:
@@ -118,7 +122,8 @@ def _spread(standing: Standing, members: int) -> tuple[float, float]:
     values = values if standing.judged is None else standing.judged
     if values.ndim != 1 or len(values) < members or not np.isfinite(values).all():
         return math.inf, 0.0
-    spread, mean = float(values.std()), float(values.mean())
+    mean = float(np.add.reduce(values)) / len(values)
+    spread = math.sqrt(np.add.reduce((values - mean) ** 2) / len(values))
     distance = abs(mean - standing.best_f)
     are_penalties = spread < _FLAT * distance and not math.isclose(mean, standing.best_f)
     return (math.inf, 0.0) if are_penalties else (spread, abs(mean))

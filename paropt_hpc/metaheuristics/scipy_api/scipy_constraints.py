@@ -35,6 +35,7 @@ class SciPyConstraints:
         self.sizes: list[int] = []
         self.seconds = 0.0
         self.calls = 0
+        self._ends: dict[tuple[int, int], tuple[Rows, Rows, Rows]] = {}  # by index and components
         single = hasattr(given, "lb") or isinstance(given, dict) or not np.iterable(given)
         self.each = [] if given is None else [given] if single else list(given)
         for one in self.each:
@@ -66,7 +67,8 @@ class SciPyConstraints:
 
     def rejects(self, vectors: Rows) -> NDArray[np.bool_]:
         """Return which vectors, shape (m, n), violate a linear constraint."""
-        excesses = [_excess(one, _linear(one, vectors.T), vectors.T) for one in self.linear]
+        linear = ((i, one) for i, one in enumerate(self.each) if not hasattr(one, "fun"))
+        excesses = [self._excess(i, _linear(one, vectors.T), vectors.T) for i, one in linear]
         return np.asarray(np.hstack(excesses).any(axis=1))
 
     @property
@@ -85,7 +87,9 @@ class SciPyConstraints:
         """
         begun = time.perf_counter()
         excesses = [
-            _excess(one, call(index) if hasattr(one, "fun") else _linear(one, vector), vector)
+            self._excess(
+                index, call(index) if hasattr(one, "fun") else _linear(one, vector), vector
+            )
             for index, one in enumerate(self.each)
         ]
         self.sizes = [one.shape[-1] for one in excesses]
@@ -93,16 +97,20 @@ class SciPyConstraints:
         self.calls += 1
         return excesses
 
+    def _excess(self, index: int, value: Any, vector: Rows) -> Rows:
+        """Return by how much a constraint's value at one or several points is outside its ends."""
+        g = np.asarray(value, np.float64).reshape(-1, *vector.shape[1:]).T
+        if (key := (index, g.shape[-1])) not in self._ends:
+            one = self.each[index]
+            lower, upper = (np.broadcast_to(end, g.shape[-1]) for end in (one.lb, one.ub))
+            slack = np.where(lower == upper, _EQUAL * np.maximum(1, np.abs(upper)), 0)
+            self._ends[key] = lower, upper, slack
+        lower, upper, slack = self._ends[key]
+        with np.errstate(invalid="ignore"):
+            excess: Rows = np.fmax(lower - g, g - upper)
+        excess[excess <= slack] = 0
+        return excess
+
 
 def _linear(constraint: Any, vector: Rows) -> Any:
     return constraint.A @ vector if hasattr(constraint, "A") else vector
-
-
-def _excess(constraint: Any, value: Any, vector: Rows) -> Rows:
-    """Return by how much the value of a constraint at one or several points is outside its ends."""
-    g = np.asarray(value, np.float64).reshape(-1, *vector.shape[1:]).T
-    lower, upper = (np.broadcast_to(end, g.shape[-1]) for end in (constraint.lb, constraint.ub))
-    slack = np.where(lower == upper, _EQUAL * np.maximum(1, np.abs(upper)), 0)
-    with np.errstate(invalid="ignore"):
-        excess = np.maximum(np.fmax(lower - g, g - upper), 0)
-    return np.where(excess <= slack, 0, excess)

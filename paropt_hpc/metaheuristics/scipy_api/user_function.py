@@ -102,7 +102,7 @@ class UserFunction:
         """Return a row as the user sees it."""
         return self.space.vectors(row) if self.takes_vectors else self.space.decode(row)
 
-    def points(self, rows: Rows) -> Iterable[Any]:
+    def points(self, rows: Rows) -> Rows | list[Any]:
         """Return `point` of each row."""
         return self.space.vectors(rows) if self.takes_vectors else self.space.decode_each(rows)
 
@@ -246,6 +246,8 @@ class UserFunction:
 
     def _with_violation(self, value: Any, violation: float) -> Any:
         """Return both in an array, or else what is wrong with the value alone."""
+        if isinstance(value, float) and self.outputs == 1:
+            return np.array([value, violation])
         with suppress(ValueError):  # its parts differ in shape
             if (values := np.append(value, violation)).dtype.kind in "fiub":
                 if len(values) == self.outputs + 1:
