@@ -271,7 +271,7 @@ def without_value(returned):
     return {key: one for key, one in returned.items() if key != "value"}
 
 
-@pytest.mark.parametrize("keys", [{}, {"polish": True}], ids=str)
+@pytest.mark.parametrize("keys", [{}, {"polish": True}, {"asynchronous": True}], ids=str)
 def test_all_ranks_get_the_extras_of_the_best_point(comm, folder, keys):
     for evaluations in 40, 60:
         found = minimize(

@@ -52,7 +52,7 @@ def shown(paropt, capsys):
     return lambda: lines_of(capsys.readouterr().out)
 
 
-@pytest.mark.parametrize("name", ["cmaes"])
+@pytest.mark.parametrize("name", ["grid", "cmaes"])
 def test_optimize_shows_and_saves_the_extras_of_the_best_point(paropt, name):
     sys.modules["parabola"].f = lambda point: {"value": -point["x"], "mass": 2 * point["x"]}
     Path("s.toml").write_text(SEARCH.replace('"grid", points = 5', f'"{name}"'))

@@ -65,7 +65,9 @@ def stored(path):
         {"vectorized": True},
         {"vectorized": True, "constraints": NonlinearConstraint(lambda x: x[:1], 0.5, 9)},
         {"workers": map},
+        {"method": "random"},
         pytest.param({"workers": 2}, marks=pytest.mark.medium),
+        pytest.param({"workers": 2, "method": "random", "parallel": 2}, marks=pytest.mark.medium),
     ],
     ids=lambda options: " ".join(options),
 )
@@ -82,7 +84,7 @@ def test_entries_become_columns_and_leave_the_search_as_it_is(options, tmp_path)
         assert found == ((*map(str, expected.values()),) if row["status"] == "ok" else ("", ""))
 
 
-@pytest.mark.parametrize("method", ["auto"])
+@pytest.mark.parametrize("method", ["auto", "random"])
 def test_a_resumed_or_later_search_has_the_extras_of_an_old_best_point(method, tmp_path):
     options = {"x0": [0.3, 0], "method": method, "folder": tmp_path / "a", "resume": True}
     for evaluations in 30, 60, 60:
@@ -114,7 +116,7 @@ def test_an_interrupted_generation_takes_its_extras_from_the_table(tmp_path):
     assert minimize(interrupted, BOX, **options).extras["mass"] == 0.3
 
 
-@pytest.mark.parametrize("method", ["auto"])
+@pytest.mark.parametrize("method", ["auto", "random"])
 def test_each_point_of_a_front_has_its_extras(method, monkeypatch):
     monkeypatch.setattr(known_extras, "_MIN_KEPT", 10)
     result = minimize(two_described, BOX, evaluations=400, method=method)
@@ -125,6 +127,16 @@ def test_each_point_of_a_front_has_its_extras(method, monkeypatch):
 def test_forgetting_spares_the_best_point(monkeypatch):
     monkeypatch.setattr(known_extras, "_MIN_KEPT", 10)
     assert minimize(described, BOX, x0=[0.3, 0], evaluations=200).extras["mass"] == 0.3
+
+
+def test_numbers_of_a_noisy_objective_are_means_like_its_value():
+    def noisy(x):
+        value = plain(x) + rng.normal()
+        return {"value": value, "twice": 2 * value, "cells": 7, "solver": "cg"}
+
+    rng = np.random.default_rng(0)
+    result = minimize(noisy, BOX, evaluations=100, noisy=True)
+    assert result.extras == {"twice": pytest.approx(2 * result.fun), "cells": 7, "solver": "cg"}
 
 
 def test_a_failure_keeps_its_entries(tmp_path):
