@@ -34,7 +34,7 @@ _COUNTED_STEPS = 4  # for the bytes
 _CHECKED_ENTRIES = 1 << 14
 # The least cosine between a result and the exact mean; Top-k delays most entries.
 _MIN_COSINES = {"dense": 0.9999, "changes": 0.9, "quantized": 0.9, "topk": 0.1}
-_MIN_TRACKED = 0.2  # the same for the mean of gossip's estimates, which lag
+_MAX_SMOOTHING = 0.99  # the weight of the last step in gossip's running mean
 _MIN_MIXING = 0.02  # the share of its way to the mean that a step of gossip takes
 
 
@@ -74,16 +74,20 @@ class CheckedMethods(Placement):
     ) -> None:
         """Take a step, and raise unless a sample of its result is right."""
         sample = noise.x[:: max(1, noise.x.size // _CHECKED_ENTRIES)]
+        if mixes:  # its result depends on the last one
+            noise.rewrite()
+            call()
+        last = to_host(sample.copy()).astype(np.float64)
         noise.rewrite()
         given = to_host(sample.copy()).astype(np.float64)
         call()
         result = to_host(sample.copy()).astype(np.float64)
-        mean, mean_of_results = self._comm.allreduce(np.array([given, result]), "mean")
-        if mixes and form() != "dense":  # the ranks' estimates follow the mean, and move toward it
+        mean, *of_results = self._comm.allreduce(np.array([given, last, result]), "mean")
+        if mixes and form() == "changes":  # gossip tracks the mean, and moves the ranks toward it
             way = mean - given
             own = [((result - given) * way).sum(), np.square(way).sum()]
             moved, whole = self._comm.gather_vectors(own).sum(axis=0)
-            is_kept = _cosine(mean_of_results, mean) > _MIN_TRACKED
+            is_kept = _is_running_mean(*of_results, mean)
             self._expect(case, bool(is_kept and moved > _MIN_MIXING * whole))
             return
         checksums = self._comm.gather_scalars(zlib.crc32(result.tobytes()))
@@ -177,6 +181,13 @@ class Methods(CheckedMethods):
             call()
             sent.append(self._comm.traffic.bytes_sent - before)
         return float(self._comm.gather_scalars(float(np.median(sent))).max())
+
+
+def _is_running_mean(last: Any, now: Any, mean: Any) -> bool:
+    """Return whether `now` lies on the way from `last` to `mean`, and has left `last`."""
+    lag, way = now - mean, last - mean
+    weight = (lag * way).sum() / np.square(way).sum()
+    return bool(-1e-3 <= weight < _MAX_SMOOTHING and abs(lag - weight * way).max() <= 1e-3)
 
 
 def _cosine(first: Any, second: Any) -> float:
