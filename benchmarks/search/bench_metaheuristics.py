@@ -2,30 +2,39 @@
 
     python benchmarks/search/bench_metaheuristics.py --baselines PYTHON --json FILE
     python benchmarks/search/bench_metaheuristics.py --baselines PYTHON --quality 15 --json FILE
+    python benchmarks/search/bench_metaheuristics.py --minimize --repeats 5 --json FILE
 
 PYTHON is the interpreter of an environment that has the baselines (`make bench-search`). Every
 candidate runs 500 generations of 100 points in 30 dimensions, 50,000 evaluations, on one core.
 *Native* objectives are compiled on both sides, *batch* ones are NumPy functions of all points.
 `--quality SEEDS` compares best values instead of times, as medians over so many seeds.
+`--minimize` times that whole call on a cheap Python function beside SciPy's differential evolution,
+and a generation for 1,024 ranks, which each of them computes.
 """
 
 import json
+import logging
 import statistics
 import subprocess
 import sys
+import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 
+import numpy as np
 from harness.results import write
-from harness.timing import Bench, Row, arguments
+from harness.timing import Bench, Row, Seconds, arguments
 from harness.worker import Worker
 from rich.console import Console
 from rich.table import Table
 from search.search_worker import BATCH, GENERATIONS, SIZE, D
 
+from paropt_hpc import minimize
+from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.metaheuristics import function, make
 
 # The kind of objective, our algorithms, and their baselines.
@@ -58,6 +67,8 @@ SET = {
     "paropt ipop-cmaes": ("ipop-cmaes", {}),
     "paropt sa": ("sa", {"population": 10, "steps": SIZE * GENERATIONS // 10}),
 }
+# Variables and evaluations of `--minimize`.
+CALLS = [(2, 2_000), (5, 10_000), (10, 3_000), (30, 10_000), (200, 6_000)]
 
 
 def timed(name: str, options: dict[str, object], on: str, kind: str) -> Callable[[], object]:
@@ -138,16 +149,56 @@ def compare_quality(seeds: int, functions: list[str], python: str, out: Path | N
     write(out, result, adds=True)
 
 
+def per_call(search: Callable[..., object], d: int, **options: object) -> Seconds:
+    """Return the time of a search for each call of its function, which may take all points."""
+    calls = 0
+
+    def f(x: np.ndarray) -> np.ndarray:
+        nonlocal calls
+        calls += 1
+        return (x @ x if x.ndim == 1 else (x * x).sum(axis=0)) + 0.1 * np.sin(1e3 * x[0])
+
+    begun = time.perf_counter()
+    search(f, [(-5, 5)] * d, **options)
+    return Seconds((time.perf_counter() - begun) / calls)
+
+
+def overhead(bench: Bench) -> None:
+    """Time `minimize` on one rank."""
+    from scipy.optimize import differential_evolution
+
+    logging.disable(logging.WARNING)  # that the budget cannot occupy all ranks
+
+    ours = partial(per_call, partial(minimize, comm=SerialCommunicator()))
+    theirs = partial(per_call, differential_evolution, polish=False, tol=0)
+    for d, count in CALLS:
+        bench.case(
+            f"an evaluation, {d} variables, {count:,} in all",
+            {"minimize": partial(ours, d, evaluations=count)},
+            {"SciPy": partial(theirs, d, maxiter=count // (15 * d) - 1)},
+            moved=8 * d,
+        )
+    generation = partial(ours, 10, evaluations=120_000, parallel=1024, vectorized=True)
+    bench.extra["generation_s"] = statistics.median(bench.measure({"": generation})[""])
+    print(
+        f"a generation in 10 variables, parallel=1024: {1e3 * bench.extra['generation_s']:.2f} ms"
+    )
+
+
 def main() -> None:
     """Compare times, or best values with ``--quality``."""
     parser = arguments(__doc__.splitlines()[0])
-    parser.add_argument(
-        "--baselines", required=True, help="interpreter of the environment with baselines"
-    )
+    task = parser.add_mutually_exclusive_group(required=True)
+    task.add_argument("--baselines", help="interpreter of the environment with baselines")
+    task.add_argument("--minimize", action="store_true", help="time minimize beside SciPy")
     parser.add_argument("--quality", type=int, metavar="SEEDS", help="compare best values")
     parser.add_argument("--families", nargs="+", choices=[*FAMILIES], default=[*FAMILIES])
     parser.add_argument("--functions", nargs="+", choices=[*BATCH], default=[*BATCH])
     options = parser.parse_args()
+    if options.minimize:
+        overhead(bench := Bench("minimize", repeats=options.repeats))
+        bench.finish(options)
+        return
     if options.quality:
         compare_quality(options.quality, options.functions, options.baselines, options.json)
         return

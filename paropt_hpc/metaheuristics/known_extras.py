@@ -4,6 +4,7 @@ They stay on the rank that has evaluated a point, and travel only for a checkpoi
 """
 
 import json
+import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
@@ -34,11 +35,11 @@ class KnownExtras:
         self._pinned: set[bytes] = set()
         self._limit = _MIN_KEPT
 
-    def add(self, x: Rows, results: Results) -> None:
-        """Keep the extras in the results of rows."""
-        if extras := results.extras:
-            good = [i for i in extras if not results.status[i]]
-            scores = results.f.reshape(len(x), -1) * self._signs
+    def add(self, x: Rows, results: Results, at_most: float = math.inf) -> None:
+        """Keep the extras in the results of rows, unless their first minimized value is larger."""
+        extras, scores = results.extras or {}, results.f.reshape(len(x), -1) * self._signs
+        # That of a failure is NaN.
+        if good := [i for i in (scores[:, 0] <= at_most).nonzero()[0].tolist() if i in extras]:
             if results.violation is not None:
                 scores = np.column_stack([results.violation, scores])
             self._add(scores[good].tolist(), x[good], [extras[i] for i in good])

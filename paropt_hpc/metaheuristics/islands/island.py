@@ -318,7 +318,9 @@ class Island:
         returns = self.cache is not None and self.algorithm.space.count < math.inf
         if self.extras.is_due and not (returns and self.algorithm.objectives is None):
             self.extras.forget(spared=self.candidates())
-        self.extras.add(x, results)
+        algorithm = self.algorithm
+        is_ranked = algorithm.objectives is not None and algorithm.best_violation == 0
+        self.extras.add(x, results, at_most=algorithm.best_f if is_ranked else math.inf)
 
     def _fit_to_budget(self, budget: Budget) -> None:
         """Tell an algorithm with a schedule its share, and how many more rows it can expect."""

@@ -1,10 +1,9 @@
 """The entries beside ``"value"`` of an objective that returns a dict."""
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from numbers import Integral, Real
 from typing import Any, NamedTuple, TypeAlias
-
-import numpy as np
 
 from paropt_hpc.metaheuristics.objectives._failure_log import Cause
 
@@ -29,7 +28,7 @@ def split_result(returned: Any) -> tuple[Any, Extras | None]:
 
     If a dict has no value, a `Cause` takes its place. An entry that is None counts as missing.
     """
-    if not isinstance(returned, Mapping):
+    if type(returned) is not dict and not isinstance(returned, Mapping):
         return returned, None
     return _value(returned), _extras(returned.items()) or None
 
@@ -85,9 +84,9 @@ def _column(entry: Any, count: int) -> Sequence[Any]:
 def _cell(entry: Any) -> bool | int | float | str:
     """Return a number of any library as one of Python, and all else as text."""
     if getattr(entry, "shape", None) is not None and hasattr(entry, "tolist"):
-        entry = entry.item() if np.prod(entry.shape) == 1 else entry.tolist()
-    if isinstance(entry, bool):
+        entry = entry.item() if math.prod(entry.shape) == 1 else entry.tolist()
+    if type(entry) in _NUMBERS:
         return entry
-    if isinstance(entry, Real):
+    if not isinstance(entry, str) and isinstance(entry, Real):
         return int(entry) if isinstance(entry, Integral) else float(entry)
     return str(entry).replace("\0", "\\x00")[:_MAX_TEXT]  # with NUL, a file passes for UTF-16
