@@ -16,8 +16,8 @@ void take_tracked_step(Lane& lane, const Board& board, TrackedPlan& plan, Factor
                        const Pieces* gradient, const Pieces& result) {
   const Tracking& state = plan.state;
   const std::size_t limit = segment_limit(lane, plan.neighborhood, state.n * state.item);
-  const std::size_t entry_bytes = state.bits ? state.item : 2 * state.item;
-  const std::size_t length = std::max(kRow, limit / entry_bytes / kRow * kRow);
+  // A message stands for two vectors, and more of them must stay in the cache.
+  const std::size_t length = std::max(kRow, limit / (2 * state.item) / kRow * kRow);
   const Partition parts(state.n, length, plan.kernels->threads(state.n));
   const std::size_t count = parts.count(), stride = plan.message_bytes(length);
   const std::size_t total = plan.message_bytes(state.n) + kTrailerBytes;
