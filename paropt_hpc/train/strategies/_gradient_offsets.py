@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import Array, like, namespace, norm, to_host
 from paropt_hpc.train.optimizers import SGD, NoOptimizer, Optimizer
 
@@ -60,7 +61,7 @@ class GradientOffsets:
         comm, offset, own = self._comm, self._offset, self._total
         own /= max(1, self._count)
         # The last offsets sum to 0, so the mean drops out of their product with the new ones.
-        before = bool(self._count), -float(own @ offset), norm(offset) ** 2
+        before = bool(self._count), -float(namespace(own).dot(own, offset)), norm(offset) ** 2
         ranks, product, old = comm.gather_vectors(before).sum(axis=0).tolist()
         offset[:] = own
         comm.allreduce(offset)
@@ -80,8 +81,9 @@ class GradientOffsets:
         """Restore a state. Without one, or with that of other ranks, begin anew."""
         if state.get("ranks") != self._comm.size:
             state = {}
-        for name, vector in ("offset", self._offset), ("total", self._total):
-            vector[:] = like(to_host(state[name]), vector) if state else 0
+        with device.on(device.gpu_of(self._offset)):
+            for name, vector in ("offset", self._offset), ("total", self._total):
+                vector[:] = like(to_host(state[name]), vector) if state else 0
         self._count, self._steps = int(state.get("count", 0)), int(state.get("steps", 0))
         self._window = int(state.get("window", _FIRST_WINDOW))
         self._is_used = bool(state.get("is used"))
