@@ -8,6 +8,7 @@ import ctypes
 import math
 import os
 import re
+import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -16,8 +17,19 @@ from paropt_hpc import CORES, launchers
 
 _BINDING = {"OMP_PROC_BIND", "OMP_PLACES", "GOMP_CPU_AFFINITY", "KMP_AFFINITY"}
 _PROC, _CGROUPS = Path("/proc"), Path("/sys/fs/cgroup")
+_CPUS = Path("/sys/devices/system/cpu")
 # The processes that start the ranks of a node, for MPICH, Intel MPI and Open MPI.
 _DAEMONS = ("hydra_pmi_proxy", "pmi_proxy", "mpiexec", "mpirun", "orte", "prte")
+_BLAS = re.compile(r"(?m)/.*/lib\w*(?:blas|mkl_rt|blis)[^/\s]*$")
+# The wheels of NumPy and SciPy give OpenBLAS's names a prefix, a suffix or both.
+_BLAS_GETTERS = [
+    *(f"{a}openblas_get_num_threads{b}" for a in ("", "scipy_") for b in ("", "64_")),
+    "MKL_Get_Max_Threads",
+    "bli_thread_get_num_threads",
+]
+
+#: Lets OpenBLAS's workers sleep 2**18 cycles after a call. By default they spin for about 100 ms.
+BLAS_TIMEOUT = "OPENBLAS_THREAD_TIMEOUT", "18"
 
 #: The ranks that communicators have found on this node; not every launcher reports them.
 local_sizes = {1}
@@ -27,7 +39,7 @@ def cores_per_rank(local_ranks: int = 1, environ: Mapping[str, str] = os.environ
     """Return how many cores this rank can use without taking those of another; local.
 
     An affinity mask need not be private: Open MPI binds several ranks to one socket, and unbound
-    ranks share the cpuset of their job.
+    ranks share the cpuset of their job. They also share the CPU quota of their container.
 
     Parameters
     ----------
@@ -47,9 +59,79 @@ def cores_per_rank(local_ranks: int = 1, environ: Mapping[str, str] = os.environ
         own = min(len(mask), cpus, (os.cpu_count() or 1) // ranks)
     else:
         own = _share(len(mask), _cores_of_job(mask, environ), ranks) if ranks > 1 else len(mask)
+    own = min(own, quota_cores() // ranks)
     if "TORCHELASTIC_RUN_ID" in environ:  # the workers of torchrun divide the cores of one task
         own //= launchers.number(environ, ["LOCAL_WORLD_SIZE"]) or 1
     return own
+
+
+def binding_advice(local_ranks: int = 1, environ: Mapping[str, str] = os.environ) -> str:
+    """Return how to free a rank that its launcher has bound to half its cores or less; local."""
+    mask = usable_cores()
+    ranks = max(local_ranks, launchers.local_size(environ) or 1)
+    is_step = "SLURM_STEP_NUM_TASKS" in launchers.own(environ)  # also that of a single task
+    if not (launcher := launchers.find(environ) or (launchers.SRUN if is_step else None)):
+        return ""
+    cpus = launchers.number(environ, ["SLURM_CPUS_PER_TASK"])
+    cores = _cores_of_job(mask, environ) // ranks
+    # MPICH's mpiexec starts its daemons by srun, whose binding all ranks of the node inherit.
+    is_by_slurm = launcher == launchers.SRUN or (bool(cpus) and _mask_of_launcher() == mask)
+    if is_by_slurm and cpus:  # the cpuset of the step may be as narrow as the mask
+        of_nodes = launchers.per_node(environ.get("SLURM_JOB_CPUS_PER_NODE", ""))
+        cores = min(cpus, min(of_nodes, default=cpus * ranks) // ranks)
+    cores = min(cores, quota_cores() // ranks)
+    if cores < 2 * len(mask):
+        return ""
+    whole_cores = max(1, cores // _hyperthreads(min(mask)))
+    if is_by_slurm:
+        remedy = f"srun --cpus-per-task={cores}"
+    elif launcher.rank.startswith("OMPI"):
+        remedy = f"mpirun --map-by slot:PE={whole_cores}"
+    elif "MPI_LOCALRANKID" in environ:
+        remedy = f"mpiexec -bind-to core:{whole_cores}"
+    else:
+        remedy = f"the launcher's option for {cores} CPUs per rank"
+    return (
+        f"the launcher has bound a rank to {len(mask)} of the {cores} CPUs that it could have; to "
+        f"use them all, start it with {remedy}"
+    )
+
+
+def quota_cores() -> int:
+    """Return the whole cores that the CPU quotas of a container allow, and at least 1."""
+    cores = sys.maxsize
+    for folder in cgroups("cpu"):
+        for names in ["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]:
+            with suppress(OSError, ValueError):  # "max" is no limit, and in version 1 neither is -1
+                text = " ".join((folder / name).read_text() for name in names)
+                quota, period = map(int, text.split())
+                cores = min(cores, max(1, quota // period)) if quota > 0 else cores
+    return cores
+
+
+def cgroups(controller: str) -> Iterator[Path]:
+    """Yield the folders of this process's control groups and of their ancestors."""
+    with suppress(OSError):
+        for line in os.fsdecode((_PROC / "self/cgroup").read_bytes()).splitlines():
+            _, controllers, group = line.split(":", 2)
+            if controllers and controller not in controllers.split(","):
+                continue
+            root = _CGROUPS / controller if controllers else _CGROUPS  # versions 1 and 2
+            names = Path(group).parts[1:]
+            while names and not root.joinpath(*names).exists():  # a container sees only its own
+                names = names[1:]
+            yield from (root.joinpath(*names[:depth]) for depth in range(len(names) + 1))
+
+
+def blas_threads() -> int:
+    """Return the most threads that a loaded BLAS uses; 1 if none tells."""
+    counts = [1]
+    maps = Path("/proc/self/maps")
+    for path in set(_BLAS.findall(os.fsdecode(maps.read_bytes()))) if maps.exists() else ():
+        with suppress(OSError):
+            library = ctypes.CDLL(path, os.RTLD_NOLOAD)
+            counts += [getattr(library, name)() for name in _BLAS_GETTERS if hasattr(library, name)]
+    return max(counts)
 
 
 def usable_cores() -> set[int]:
@@ -80,13 +162,13 @@ def loading_openmp() -> Iterator[None]:
     thread. What it does later, in a team and at a fork, is handled in ``csrc/base/threads.cpp``.
     """
     with _on_cores_of_process():
-        if sleeps := "OMP_WAIT_POLICY" not in os.environ and _shares_cores():
-            os.environ["OMP_WAIT_POLICY"] = "passive"
+        added = {name: value for name, value in _openmp_defaults() if name not in os.environ}
+        os.environ.update(added)
         try:
             yield
         finally:
-            if sleeps:
-                os.environ.pop("OMP_WAIT_POLICY", None)
+            for name in added:
+                os.environ.pop(name, None)
 
 
 @contextmanager
@@ -106,10 +188,13 @@ def _on_cores_of_process() -> Iterator[None]:
             os.sched_setaffinity(0, own)
 
 
-def _shares_cores() -> bool:
-    """Return whether a spinning thread of this rank would take a core from another rank."""
-    cores = len(usable_cores())
-    return cores_per_rank(max(local_sizes)) < min(cores, requested_threads() or cores)
+def _openmp_defaults() -> Iterator[tuple[str, str]]:
+    """Yield the settings that keep a team off the cores of other ranks, and within a quota."""
+    own, cores = cores_per_rank(max(local_sizes)), len(usable_cores())
+    if own < cores:
+        yield "OMP_NUM_THREADS", str(max(1, own))
+    if own < min(cores, requested_threads() or cores):
+        yield "OMP_WAIT_POLICY", "passive"
 
 
 def requested_threads() -> int:
@@ -148,6 +233,13 @@ def _cores_of_job(mask: set[int], environ: Mapping[str, str]) -> int:
     return max(len(mask), min(cores, allocated))
 
 
+def _hyperthreads(cpu: int) -> int:
+    """Return how many CPUs the core of this one has."""
+    with suppress(OSError):
+        return len(_listed(_CPUS / f"cpu{cpu}/topology/thread_siblings_list"))
+    return 1
+
+
 def _mask_of_launcher() -> set[int] | None:
     """Return the affinity mask of the mpiexec above this process and its wrappers, if any."""
     pid = os.getppid()
@@ -166,6 +258,11 @@ def _cpuset() -> set[int]:
     for file in ".{}/cpuset.cpus.effective", "cpuset{}/cpuset.cpus", "cpuset/cpuset.cpus":
         with suppress(OSError):
             group = os.fsdecode((_PROC / "self/cpuset").read_bytes().strip())
-            spans = re.findall(r"(\d+)-?(\d*)", (_CGROUPS / file.format(group)).read_text())
-            return {core for low, high in spans for core in range(int(low), int(high or low) + 1)}
+            return _listed(_CGROUPS / file.format(group))
     return set()
+
+
+def _listed(path: Path) -> set[int]:
+    """Read a list of CPUs, such as ``0-3,8``."""
+    spans = re.findall(r"(\d+)-?(\d*)", path.read_text())
+    return {core for low, high in spans for core in range(int(low), int(high or low) + 1)}

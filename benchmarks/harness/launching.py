@@ -38,11 +38,13 @@ def run_ranks(
     emulated: bool = False,
     package: Path | None = None,
     network: SlowNetwork | None = None,
+    environment: dict[str, str] | None = None,
 ) -> None:
     """Run a command as ranks of one thread; an `emulated` link is that of PAROPT_LINK.
 
     `package` is a folder with another installed version, which the ranks then import.
     `network` has the hosts of several jobs, and takes the place of `link`.
+    `environment` has further variables, which may ask for more threads.
     """
     folders = [
         str(Path(__file__).parents[1]),
@@ -50,7 +52,7 @@ def run_ranks(
         os.environ.get("PYTHONPATH"),
     ]
     variables = {"PYTHONPATH": os.pathsep.join(filter(None, folders)), "PYTHONSAFEPATH": "1"}
-    variables |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+    variables |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"} | (environment or {})
     if network:
         variables |= _YIELDING if ranks > len(os.sched_getaffinity(0)) else {}
         network.mpiexec(mpiexec(), per_host, command, variables)
@@ -82,6 +84,7 @@ def launch(
     per_host: int = 1,
     package: Path | None = None,
     network: SlowNetwork | None = None,
+    environment: dict[str, str] | None = None,
     with_torch: bool = True,
     **arguments: Any,
 ) -> Any:
@@ -93,7 +96,7 @@ def launch(
         call.write_text(json.dumps([module, function.__name__, arguments, with_torch]))
         command = [sys.executable, __file__, str(call)]
         hosts = {"per_host": per_host, "emulated": emulated, "network": network}
-        run_ranks(command, ranks, link, package=package, **hosts)
+        run_ranks(command, ranks, link, package=package, environment=environment, **hosts)
         return json.loads(call.with_name("result.json").read_text())
 
 

@@ -1,13 +1,18 @@
 #include "threads.hpp"
 
+#include <unistd.h>
+
 #include <algorithm>
 #include <atomic>
 #include <cfenv>
+#include <chrono>
+#include <cstdint>
 #include <cstdio>
-#include <cstring>
 #include <exception>
 #include <mutex>
 #include <utility>
+
+#include "crowding.hpp"
 
 #ifdef _OPENMP
 #include <dlfcn.h>
@@ -26,14 +31,8 @@ thread_local bool has_team = false;  // whether this thread has run our region s
 // have started them, and this module may be loaded only in the child, so Linux is asked too.
 bool was_forked() {
   constexpr unsigned kForkedWithoutExec = 0x40;  // PF_FORKNOEXEC, in the ninth field
-  char line[256] = {};
-  if (std::FILE* file = std::fopen("/proc/self/stat", "re")) {
-    line[std::fread(line, 1, sizeof line - 1, file)] = 0;
-    std::fclose(file);
-  }
-  const char* name_end = std::strrchr(line, ')');
   unsigned flags = 0;
-  if (name_end != nullptr) std::sscanf(name_end, ") %*c %*d %*d %*d %*d %*d %u", &flags);
+  std::sscanf(stat_fields("/proc/self/stat").c_str(), " %*c %*d %*d %*d %*d %*d %u", &flags);
   return (flags & kForkedWithoutExec) != 0;
 }
 
@@ -157,6 +156,88 @@ void run_nested(Loop& loop, std::size_t workers) {
   }
 }
 
+using Clock = std::chrono::steady_clock;
+
+std::atomic<std::size_t> watched_cores{0}, crowded_count{0};
+
+// Whether other threads of the process occupy the cores of the main thread's team. OpenBLAS's
+// workers spin for 100 ms after each call. A team that shares their cores waits a time slice for
+// its last thread in every loop, and then spins on these cores during the next call of BLAS.
+class Crowding {
+ public:
+  bool operator()() {
+    if (Clock::now() < valid_until_) return is_crowded_;
+    const auto team = static_cast<std::size_t>(openmp_max_threads());
+    const std::vector<long> threads = thread_ids();
+    is_crowded_ = has_rivals(threads, team);
+    if (is_crowded_ && threads != threads_) {  // the team may have new members, which spin too
+      find_members(team);
+      is_crowded_ = has_rivals(threads_, team);
+    }
+    const std::chrono::microseconds valid = kValidPerThread * threads.size();
+    valid_until_ = Clock::now() + (is_crowded_ ? std::max(valid, kValidIfCrowded) : valid);
+    return is_crowded_;
+  }
+
+ private:
+  // Linux needs about 10 microseconds to describe a thread, so asking takes 2 % of the time.
+  static constexpr std::chrono::microseconds kValidPerThread{500};
+  static constexpr std::chrono::microseconds kValidIfCrowded{20'000};
+
+  // A few rivals cost a large team less than it gains.
+  bool has_rivals(const std::vector<long>& threads, std::size_t team) const {
+    const std::size_t cores = watched_cores, spare = cores - std::min(cores, team);
+    std::size_t missing = std::max(spare + 1, team / 2);
+    for (const long id : threads) {
+      const bool is_ours = id == getpid() || std::count(members_.begin(), members_.end(), id) > 0;
+      if (!is_ours && is_running(id) && --missing == 0) return true;
+    }
+    return false;
+  }
+
+  void find_members(std::size_t team) {
+    members_.assign(team, 0);
+    const auto note = [](const void* ids, std::size_t i) {
+      static_cast<long*>(const_cast<void*>(ids))[i] = own_thread_id();
+    };
+    Loop loop(team, Schedule::fixed, {members_.data(), note});
+    run_region(loop, team);
+    threads_ = thread_ids();
+  }
+
+  std::vector<long> members_, threads_;  // of the team, and of the process at that time
+  Clock::time_point valid_until_;
+  bool is_crowded_ = false;
+};
+
+bool is_crowded() {
+  thread_local const bool is_main = own_thread_id() == getpid();
+  static Crowding crowding;
+  return watched_cores > 0 && is_main && crowding();
+}
+
+void run_loop(std::size_t count, Schedule schedule, TaskRef task) {
+  Loop loop(count, schedule, task);
+  team_size > 0 ? run_nested(loop, std::min(count, team_size)) : run_region(loop, count);
+  loop.finish();
+}
+
+// Run the tasks on this thread, unless the first shows that the others outlast a few time slices.
+void run_beside_rivals(std::size_t count, Schedule schedule, TaskRef task) {
+  constexpr std::chrono::milliseconds kLongLoop{20};
+  const Clock::time_point began = Clock::now();
+  task.call(task.closure, 0);
+  if (count > 2 && (Clock::now() - began) * (count - 1) > kLongLoop) {
+    const auto next = [](const void* closure, std::size_t i) {
+      const auto* const all = static_cast<const TaskRef*>(closure);
+      all->call(all->closure, i + 1);
+    };
+    return run_loop(count - 1, schedule, {&task, next});
+  }
+  ++crowded_count;
+  for (std::size_t i = 1; i < count; ++i) task.call(task.closure, i);
+}
+
 }  // namespace
 
 #ifdef _OPENMP
@@ -186,10 +267,23 @@ std::size_t threads_for_nested(std::size_t work) {
 }
 
 void run_on_team(std::size_t count, Schedule schedule, TaskRef task) {
-  Loop loop(count, schedule, task);
-  team_size > 0 ? run_nested(loop, std::min(count, team_size)) : run_region(loop, count);
-  loop.finish();
+  const bool yields = team_size == 0 && count > 0 && is_crowded();
+  (yields ? run_beside_rivals : run_loop)(count, schedule, task);
 }
+
+std::size_t threads_to_lend() {
+  constexpr int kRememberedCalls = 16;
+  thread_local int serial_calls = 0;  // that are still to come
+  const std::size_t threads = threads_for(SIZE_MAX);
+  if (threads == 1) return 1;
+  const bool yields = serial_calls > 0;
+  serial_calls = is_crowded() ? kRememberedCalls : serial_calls - yields;
+  if (yields) ++crowded_count;
+  return yields ? 1 : threads;
+}
+
+void watch_cores(std::size_t cores) { watched_cores = cores; }
+std::size_t crowded_loops() { return crowded_count; }
 
 void start_loop_trace() { trace.enabled = true; }
 

@@ -15,6 +15,7 @@
 #include "array_list.hpp"
 #include "arrays.hpp"
 #include "base/common.hpp"
+#include "base/crowding.hpp"
 #include "base/float_mode.hpp"
 #include "base/thread_team.hpp"
 #include "base/threads.hpp"
@@ -23,6 +24,7 @@
 #include "few_bits.hpp"
 #include "jumps.hpp"
 #include "kernels/exported/sparse_kernels.hpp"
+#include "kernels/hashing/nh_hash.hpp"
 #include "kernels/index_encoding/index_codec.hpp"
 #include "kernels/optimizers/adam.hpp"
 #include "kernels/optimizers/sgd.hpp"
@@ -513,10 +515,18 @@ std::size_t decode_merge_messages(const std::vector<Bytes>& messages, std::uint6
   });
 }
 
-std::uint32_t crc32(const Bytes& data) {
+py::bytes nh_hash(const Bytes& data, const Bytes& key) {
+  if (length(key) != paropt::kNhKeyBytes) throw py::value_error("the key must have 8192 bytes");
+  const std::uint8_t *d = input(data), *k = input(key);
+  std::vector<std::uint64_t> sums(2 * (length(data) / paropt::kNhChunkBytes));
+  unlocked([&] { paropt::nh_hash(d, sums.size() / 2, k, sums.data()); });
+  return {reinterpret_cast<const char*>(sums.data()), 8 * sums.size()};
+}
+
+std::uint32_t crc32(const Bytes& data, std::uint32_t before) {
   const std::uint8_t* d = input(data);
   const std::size_t size = length(data);
-  return unlocked([=] { return paropt::crc32(d, size); });
+  return unlocked([=] { return paropt::crc32(d, size, before); });
 }
 
 void set_isa(const std::string& name) {
@@ -594,14 +604,15 @@ PYBIND11_MODULE(_native, m, py::mod_gil_not_used()) {
   m.def("set_openmp_threads", &set_openmp_threads, py::arg("threads"),
         "Set the threads of kernels that this thread calls.");
   m.def("thread_team", [] {
-    static const paropt::ThreadTeam team{[] { return paropt::threads_for(SIZE_MAX); },
-                                         &paropt::run_on_team};
+    static const paropt::ThreadTeam team{&paropt::threads_to_lend, &paropt::run_on_team};
     return py::capsule(&team, paropt::kThreadTeamName);
   });
   m.def("float_mode", &paropt::float_mode, "How this thread rounds, and whether it flushes.");
   m.def("set_float_mode", &paropt::set_float_mode, py::arg("mode"));
   m.def("entries_per_thread", &paropt::entries_per_thread);
   m.def("set_entries_per_thread", &paropt::set_entries_per_thread, py::arg("entries"));
+  m.def("watch_cores", &paropt::watch_cores, py::arg("cores"));
+  m.def("crowded_loops", &paropt::crowded_loops);
   m.def("start_loop_trace", &paropt::start_loop_trace);
   m.def("stop_loop_trace", &paropt::stop_loop_trace,
         "Return how many threads each parallel loop since the start had tasks for.");
@@ -643,5 +654,6 @@ PYBIND11_MODULE(_native, m, py::mod_gil_not_used()) {
   paropt::zeros::bindings::define(m);
   define_low_rank(m);
   define_population(m);
-  m.def("crc32", &crc32, py::arg("data").noconvert());
+  m.def("nh_hash", &nh_hash, py::arg("data").noconvert(), py::arg("key").noconvert());
+  m.def("crc32", &crc32, py::arg("data").noconvert(), py::arg("before") = 0);
 }

@@ -3,7 +3,7 @@
 import os
 from collections.abc import MutableMapping
 
-from paropt_hpc._cores import cores_per_rank
+from paropt_hpc._cores import BLAS_TIMEOUT, cores_per_rank
 
 __all__ = ["share_cores"]
 
@@ -24,3 +24,4 @@ def share_cores(environ: MutableMapping[str, str]) -> None:
         for variable, value in _YIELD.items():
             environ.setdefault(variable, value)
     environ.setdefault("OMP_NUM_THREADS", str(max(1, cores)))
+    environ.setdefault(*BLAS_TIMEOUT)

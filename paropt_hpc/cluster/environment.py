@@ -7,7 +7,7 @@ from importlib.metadata import PackageNotFoundError, version
 from types import ModuleType
 from typing import NamedTuple
 
-from paropt_hpc._cores import cores_per_rank
+from paropt_hpc._cores import binding_advice, cores_per_rank
 from paropt_hpc._mpi_import import BrokenLibraryError
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.core import native
@@ -92,8 +92,8 @@ def _cores(comm: Communicator) -> Fact:
     cores = cores_per_rank(comm.node_size)
     threads = os.environ.get("OMP_NUM_THREADS", "not set")
     asked = int(threads) if threads.isdecimal() else 1
-    remedy = ""
-    if asked > cores:
+    remedy = binding_advice(comm.node_size)
+    if asked > cores and not remedy:
         remedy = "more ranks times threads than cores: start fewer, or lower OMP_NUM_THREADS"
     own = cores or "less than 1"
     return Fact("cores", f"{own} for this rank, OMP_NUM_THREADS {threads}", not remedy, remedy)

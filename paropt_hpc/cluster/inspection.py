@@ -12,6 +12,7 @@ import numpy as np
 
 from paropt_hpc import CORES, __version__, launchers
 from paropt_hpc._commit import commit
+from paropt_hpc._cores import binding_advice
 from paropt_hpc.cluster.environment import Fact
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
@@ -66,6 +67,7 @@ def inspect(comm: AnyCommunicator, folder: Path | None = None) -> list[Fact]:
         "commit": commit(),
         "threads": _threads(os.environ),
         "cores": sorted(CORES),
+        "binding": binding_advice(comm.node_size),
         "device": devices[local_device(comm, len(devices))] if devices else None,
     }
     ranks = [json.loads(text) for text in comm.gather_texts(json.dumps(own))]
@@ -120,7 +122,8 @@ def _cores_suffice(ranks: list[dict[str, Any]]) -> Fact:
         cores = len(set().union(*(rank["cores"] for rank in here)))
         if threads > cores and len(here) > 1 and max(rank["threads"] for rank in here) > 1:
             value = f"{len(here)} ranks on {host} start {threads} threads on {cores} cores"
-            return Fact("threads", value, False, "lower OMP_NUM_THREADS, or ask for more cores")
+            remedy = here[0]["binding"] or "lower OMP_NUM_THREADS, or ask for more cores"
+            return Fact("threads", value, False, remedy)
     return Fact("threads", f"{ranks[0]['threads']} per rank")
 
 

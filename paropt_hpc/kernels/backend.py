@@ -25,10 +25,15 @@ from types import ModuleType
 
 from numpy import dtype, ndarray
 
-from paropt_hpc._cores import loading_openmp
+from paropt_hpc._cores import (
+    BLAS_TIMEOUT,
+    blas_threads,
+    cores_per_rank,
+    loading_openmp,
+    local_sizes,
+)
 from paropt_hpc._installed import why_unused
 from paropt_hpc.errors import ConfigError, install_hint
-from paropt_hpc.kernels import reference
 
 __all__ = [
     "BACKENDS",
@@ -43,6 +48,7 @@ __all__ = [
 BACKENDS = ("native", "reference", "cuda")
 ISAS = ("baseline", "avx2", "avx512")
 
+_NATIVE = "paropt_hpc._native"
 _LONG_VECTOR = 1 << 18  # entries; no kernel divides fewer
 _WIDE_FLOATS = dtype("f4"), dtype("f8")
 _BUNDLED_OPENMP = Path("_openmp", "libgomp.so.1")  # beside the modules of a manylinux wheel
@@ -68,16 +74,14 @@ def implementation(*, for_arrays: bool = False) -> ModuleType:
         raise ConfigError(
             "PAROPT_BACKEND is cuda, but the arrays are not on a GPU; unset it, or copy them there"
         )
-    if forced == "reference":
-        return reference
-    native = native_module()
+    native = None if forced == "reference" else native_module()
     if native is None and forced == "native":
         cause = why_unused() or (
             "the native kernels were not built; "
             f"unset it, or install a C++17 compiler and run {install_hint()}"
         )
         raise ConfigError(f"PAROPT_BACKEND is native, but {cause}")
-    return native or reference
+    return native or importlib.import_module("paropt_hpc.kernels.reference")
 
 
 def fast_path(array: object, out: object) -> ModuleType | None:
@@ -87,7 +91,7 @@ def fast_path(array: object, out: object) -> ModuleType | None:
     """
     if type(array) is type(out) is ndarray:
         module = implementation(for_arrays=True)
-        return None if module is reference else module
+        return module if module.__name__ == _NATIVE else None
     return None
 
 
@@ -99,7 +103,7 @@ def for_long_vectors(*vectors: object) -> ModuleType | None:
     first = vectors[0]
     if type(first) is not ndarray or first.size < _LONG_VECTOR or first.dtype not in _WIDE_FLOATS:
         return None
-    if "paropt_hpc._native" not in sys.modules or (module := implementation()) is reference:
+    if _NATIVE not in sys.modules or (module := implementation()).__name__ != _NATIVE:
         return None
     are_plain = all(
         type(one) is ndarray
@@ -114,14 +118,15 @@ def for_long_vectors(*vectors: object) -> ModuleType | None:
 
 def name() -> str:
     """Return ``native`` or ``reference``: the implementation in use."""
-    return "reference" if implementation() is reference else "native"
+    return "native" if implementation().__name__ == _NATIVE else "reference"
 
 
 def import_extension(module: str) -> ModuleType:
     """Import ``paropt_hpc.<module>``. The calling thread keeps its cores, also if OpenMP loads.
 
     Other packages may share that runtime, so its threads wait as they do by default. Only if ranks
-    share cores, and ``OMP_WAIT_POLICY`` is unset, do they sleep at once.
+    share cores or a quota limits them, and unless variables say otherwise, does a team have just
+    the rank's share of threads, which sleep at once.
     """
     path = f"paropt_hpc.{module}"
     if module != "_native" or path in sys.modules:
@@ -150,6 +155,9 @@ def native_module() -> ModuleType | None:
         _native = import_extension("_native")
     except ImportError:
         return None
+    # BLAS reads its variable when NumPy is imported, so it is too late to set it.
+    if BLAS_TIMEOUT[0] not in os.environ and blas_threads() > 1:
+        _native.watch_cores(max(1, cores_per_rank(max(local_sizes))))
     return with_isa(_native)
 
 

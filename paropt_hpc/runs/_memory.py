@@ -7,7 +7,6 @@ import os
 import resource
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from pathlib import Path
 
 from paropt_hpc import _cores, launchers
 from paropt_hpc.errors import ConfigError, DataError
@@ -77,13 +76,9 @@ def process_limit(ranks: int = 1) -> float:
 
 def _cgroup_limit() -> float:
     """Return the lowest limit of the control groups of this process, as Slurm and Docker set it."""
-    files = {"": "/sys/fs/cgroup{}/memory.max"}
-    files["memory"] = "/sys/fs/cgroup/memory{}/memory.limit_in_bytes"  # version 1
     limit = math.inf
-    with suppress(OSError):
-        for line in Path("/proc/self/cgroup").read_text().splitlines():
-            _, controller, group = line.split(":", 2)
-            for folder in (group, *Path(group).parents):
-                with suppress(KeyError, OSError, ValueError):  # "max" is no limit
-                    limit = min(limit, int(Path(files[controller].format(folder)).read_text()))
+    for folder in _cores.cgroups("memory"):
+        for name in "memory.max", "memory.limit_in_bytes":
+            with suppress(OSError, ValueError):  # "max" is no limit
+                limit = min(limit, int((folder / name).read_text()))
     return limit

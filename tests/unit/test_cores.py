@@ -1,14 +1,17 @@
 """The cores of a rank, on an imitated node with two sockets of 64."""
 
 import os
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from paropt_hpc import _cores
+from paropt_hpc.bench import run
 from paropt_hpc.cli.threads import share_cores
 from paropt_hpc.cluster import environment
+from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.exchange import dense
 
 VERSION_2 = "job/cpuset.cpus.effective"
@@ -28,6 +31,12 @@ def torchrun(workers):
     return {"TORCHELASTIC_RUN_ID": "none", "LOCAL_WORLD_SIZE": str(workers)}
 
 
+def write(folder, files):
+    for name, text in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+
+
 @pytest.fixture
 def node(monkeypatch, tmp_path):
     """Return a function that sets the sizes of the masks, and the cpuset."""
@@ -35,9 +44,7 @@ def node(monkeypatch, tmp_path):
     def imitate(mask, cpuset="0-127", launcher=128, file=VERSION_2):
         files = {"self/cpuset": "/job\n", file: f"{cpuset}\n"}
         files |= {"9/stat": "9 (a (b) c.sh) S 8 9", "8/stat": "8 (hydra_pmi_proxy) S 0 8"}
-        for name, text in files.items():
-            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-            (tmp_path / name).write_text(text)
+        write(tmp_path, files)
         sizes = {0: mask, 9: mask, 8: launcher}
         monkeypatch.setattr(os, "sched_getaffinity", lambda pid: set(range(sizes[pid])))
 
@@ -45,6 +52,7 @@ def node(monkeypatch, tmp_path):
     monkeypatch.setattr(os, "getppid", lambda: 9)
     monkeypatch.setattr(_cores, "_PROC", tmp_path)
     monkeypatch.setattr(_cores, "_CGROUPS", tmp_path)
+    monkeypatch.setattr(_cores, "_CPUS", tmp_path)
     return imitate
 
 
@@ -99,3 +107,78 @@ def test_overlap_and_paropt_info_count_alike(node, monkeypatch, ranks, has_two):
     comm = SimpleNamespace(node_size=ranks, gather_scalars=np.atleast_1d)
     assert dense._has_spare_core(comm) == has_two
     assert bool(environment._cores(comm).remedy) != has_two
+
+
+def version_1(folder, quota):
+    return {f"cpu/{folder}/cpu.cfs_quota_us": quota, f"cpu/{folder}/cpu.cfs_period_us": "50000\n"}
+
+
+QUOTAS = {
+    "none": ("0::/a", {"a/cpu.max": "max 100000\n"}, 128),
+    "a container": ("0::/", {"cpu.max": "850000 100000\n"}, 8),
+    "less than a core": ("0::/", {"cpu.max": "20000 100000\n"}, 1),
+    "more than the cores": ("0::/", {"cpu.max": "999 1\n"}, 128),
+    "of a parent": ("0::/a/b", {"a/cpu.max": "4 1", "a/b/cpu.max": "6 1", "c/cpu.max": "1 1"}, 4),
+    "of the child": ("0::/a/b", {"a/cpu.max": "max 1", "a/b/cpu.max": "6 1"}, 6),
+    "none in version 1": ("2:cpu,cpuacct:/a", version_1("a", "-1\n"), 128),
+    "version 1": (
+        "3:cpuset:/b\n2:cpuacct,cpu:/a",
+        version_1("a", "200000") | version_1("b", "1"),
+        4,
+    ),
+    "version 1 in a container": ("2:cpu:/docker/1\n0::/", version_1("", "300000"), 6),
+    "nested in it": ("2:cpu:/docker/1/a", version_1("", "300000") | version_1("a", "100000"), 2),
+}
+
+
+@pytest.mark.parametrize(("groups", "files", "cores"), QUOTAS.values(), ids=QUOTAS)
+def test_ranks_divide_a_cpu_quota(node, tmp_path, monkeypatch, groups, files, cores):
+    node(128)
+    write(tmp_path, files | {"self/cgroup": f"{groups}\n"})
+    assert _cores.cores_per_rank(environ={}) == cores
+    assert _cores.cores_per_rank(environ=mpiexec(2)) == cores // 2
+    monkeypatch.setattr(os, "environ", {})
+    monkeypatch.setattr(_cores, "cores_per_rank", partial(_cores.cores_per_rank, environ={}))
+    monkeypatch.setattr(_cores, "local_sizes", {1})
+    assert dict(_cores._openmp_defaults()).get("OMP_NUM_THREADS", "128") == str(cores)
+
+
+HYDRA = {"PMI_RANK": "0", "PMI_SIZE": "2", "MPI_LOCALRANKID": "0", "MPI_LOCALNRANKS": "2"}
+SOCKETS = {"SLURM_CPUS_PER_TASK": "64", "SLURM_JOB_CPUS_PER_NODE": "128(x2)"}
+BINDINGS = {
+    "srun 22.05": ((1, "0-1"), srun(2) | SOCKETS, "srun --cpus-per-task=64"),
+    "its only task": ((1, "0"), srun(1) | SOCKETS, "srun --cpus-per-task=64"),
+    "MPICH by that srun": ((1, "0", 1), HYDRA | SOCKETS, "srun --cpus-per-task=64"),
+    "MPICH": ((1,), HYDRA, "mpiexec -bind-to core:64"),
+    "Open MPI": ((1,), mpiexec(4), "mpirun --map-by slot:PE=32"),
+    "Open MPI in a job": ((1,), mpiexec(2) | SOCKETS, "mpirun --map-by slot:PE=64"),
+    "a socket each": ((64,), srun(2) | SOCKETS, ""),
+    "a core each": ((1,), mpiexec(128), ""),
+    "one CPU was asked for": ((1,), srun(2, 1), ""),
+    "unbound": ((128,), mpiexec(3), ""),
+    "taskset mpiexec": ((2, "0-127", 2), HYDRA, ""),
+    "no launcher": ((1,), {}, ""),
+}
+
+
+@pytest.mark.parametrize(("layout", "environ", "flag"), BINDINGS.values(), ids=BINDINGS)
+def test_a_narrow_binding_gets_the_flag_of_its_launcher(node, layout, environ, flag):
+    node(*layout)
+    advice = _cores.binding_advice(environ=environ)
+    assert advice.endswith(f"start it with {flag}") if flag else not advice
+
+
+def test_the_flag_of_mpirun_counts_whole_cores(node, tmp_path):
+    node(2)
+    write(tmp_path, {"cpu0/topology/thread_siblings_list": "0-1\n"})
+    assert _cores.binding_advice(environ=mpiexec(2)).endswith("PE=32")
+
+
+def test_the_commands_name_a_binding_and_not_fewer_threads(node, monkeypatch):
+    node(1)
+    for name, value in (mpiexec(2) | {"OMP_NUM_THREADS": "64"}).items():
+        monkeypatch.setenv(name, value)
+    advice = _cores.binding_advice()
+    assert "bound a rank to 1 of the 64 CPUs" in advice
+    assert environment._cores(SerialCommunicator()).remedy == advice
+    assert f"Cores are idle: {advice}." in run._notes(SerialCommunicator(), advice, kernels=False)

@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc._cores import cores_per_rank, requested_threads
+from paropt_hpc._cores import binding_advice, cores_per_rank, requested_threads
 from paropt_hpc.averaging.engine import Engine
 from paropt_hpc.comm import Communicator
-from paropt_hpc.compress import why_whole
+from paropt_hpc.compress.whole import why_whole
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.quantized.values import RATE, SURGE
 from paropt_hpc.kernels import backend, few_bits
@@ -40,7 +40,7 @@ class Coding(NamedTuple):
     selecting: float = ONE_CORE_SECONDS / 2  # by Top-k
     rounding: float = ONE_CORE_SECONDS / 2  # within a tolerance
     threads: int = 0  # with which it was timed; 0 if it was not
-    cores: int = 0  # of that rank
+    cores: int = 0  # of that rank; 0 if another binding would give it more
 
     @classmethod
     def of_slowest(cls, rows: NDArray[np.float64]) -> "Coding":
@@ -86,7 +86,8 @@ def own_coding(engine: Engine) -> Coding:
     serial = threaded if threads == 1 else max(threaded, ONE_CORE_SECONDS / 2)
     selecting = threaded if share >= 2 * native.entries_per_thread() else serial
     rounding = threaded if requested_threads() > 1 and threads <= cores else serial
-    return Coding(known[key], selecting, rounding, threads, cores)
+    is_bound = bool(binding_advice(comm.node_size))
+    return Coding(known[key], selecting, rounding, threads, 0 if is_bound else cores)
 
 
 def may_compress(comm: Communicator, entries: int) -> bool:

@@ -7,7 +7,7 @@ from paropt_hpc.averaging.by_exchange import ByExchange
 from paropt_hpc.averaging.by_tracking import ByTracking
 from paropt_hpc.averaging.engine import Engine
 from paropt_hpc.averaging.methods import METHODS
-from paropt_hpc.compress import why_whole
+from paropt_hpc.compress.whole import why_whole
 from paropt_hpc.exchange._mean import Sending
 from paropt_hpc.gossip.tracked.steps import Event, TrackedGossip
 from paropt_hpc.gossip.tracked.trouble import Trouble

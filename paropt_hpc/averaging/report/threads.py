@@ -1,41 +1,36 @@
-"""Whether the threads of BLAS compete for the cores of a node, which looks like computation."""
+"""What keeps threads from their cores, which looks like computation."""
 
-import ctypes
-import os
-import re
-from contextlib import suppress
-from pathlib import Path
+import sys
 
-from paropt_hpc._cores import cores_per_rank
+from paropt_hpc._cores import (
+    BLAS_TIMEOUT,
+    binding_advice,
+    blas_threads,
+    cores_per_rank,
+    requested_threads,
+)
 from paropt_hpc.comm import Communicator
-
-_LIBRARIES = re.compile(r"(?m)/.*/lib\w*(?:blas|mkl_rt|blis)[^/\s]*$")
-# The wheels of NumPy and SciPy give OpenBLAS's names a prefix, a suffix or both.
-_GETTERS = [
-    *(f"{a}openblas_get_num_threads{b}" for a in ("", "scipy_") for b in ("", "64_")),
-    "MKL_Get_Max_Threads",
-    "bli_thread_get_num_threads",
-]
-
-
-def blas_threads() -> int:
-    """Return the most threads that a loaded BLAS uses; 1 if none tells."""
-    counts = [1]
-    maps = Path("/proc/self/maps")
-    for path in set(_LIBRARIES.findall(os.fsdecode(maps.read_bytes()))) if maps.exists() else ():
-        with suppress(OSError):
-            library = ctypes.CDLL(path, os.RTLD_NOLOAD)
-            counts += [getattr(library, name)() for name in _GETTERS if hasattr(library, name)]
-    return max(counts)
 
 
 def crowding(comm: Communicator) -> str:
-    """Return a remark on the first rank with more such threads than cores, if any; collective."""
-    own = [blas_threads(), max(1, cores_per_rank(comm.node_size))]
-    for rank, (threads, cores) in enumerate(comm.gather_vectors(own).astype(int).tolist()):
-        if threads > cores:
-            return (
-                f"too many BLAS threads can slow the steps: rank {rank} has {threads}, but cores "
-                f"for {cores}, so set OMP_NUM_THREADS={cores} and unset your BLAS's own variable"
-            )
+    """Return the remark of the first rank that has one; collective."""
+    return next(filter(None, comm.gather_texts(_own_remark(comm))), "")
+
+
+def _own_remark(comm: Communicator) -> str:
+    threads, cores = blas_threads(), cores_per_rank(comm.node_size)
+    is_as_requested = 0 < requested_threads() <= cores and threads <= cores
+    if not is_as_requested and (advice := binding_advice(comm.node_size)):
+        return advice
+    if threads > (cores := max(1, cores)):
+        return (
+            f"too many BLAS threads can slow the steps: rank {comm.rank} has {threads}, but cores "
+            f"for {cores}, so set OMP_NUM_THREADS={cores} and unset your BLAS's own variable"
+        )
+    native = sys.modules.get("paropt_hpc._native")
+    if native and native.crowded_loops():
+        return (
+            f"the kernels of rank {comm.rank} kept to one thread while others held their cores; if "
+            f"those are OpenBLAS's, start the job with {'='.join(BLAS_TIMEOUT)} or by paropt run"
+        )
     return ""

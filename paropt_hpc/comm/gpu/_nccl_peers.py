@@ -5,7 +5,9 @@ NCCL gives every pair of ranks the channels of the communicator's slowest pair (
 are two, also over NVLink. So the GPUs of a node sum and gather on a communicator of their own.
 """
 
+import ctypes
 import logging
+import os
 import pickle
 import platform
 from collections.abc import Sequence
@@ -22,8 +24,10 @@ from paropt_hpc.errors import ConfigError, install_hint, on_every_rank
 from paropt_hpc.kernels import device
 
 # NCCL allocates most of its buffers at the first send, where a failure would end the job. So a node
-# needs room for 32 channels of 12 MiB to each peer (``src/transport/p2p.cc``), and some to spare.
-_BYTES_PER_PEER = 384 << 20
+# needs room for 32 channels to each peer (``src/transport/p2p.cc``), and some to spare.
+_CHANNELS = 32
+_BUFFER_BYTES = 4 << 20  # the default of NCCL_BUFFSIZE
+_OTHER_BYTES = 8 << 20  # of a channel: the buffers of the other protocols, and its flags
 _SPARE_BYTES = 256 << 20
 _NOTE_BYTES = 1024  # enough for NCCL's identifier, which CuPy 13 gives as a tuple of 128 numbers
 
@@ -125,7 +129,15 @@ def _has_room(transport: Transport, number: int) -> bool:
     peers = len(transport.node_ranks) - 1
     with device.on(number):
         free, _ = device.cupy().cuda.runtime.memGetInfo()
-    return not peers or bool(free >= _SPARE_BYTES + peers * _BYTES_PER_PEER)
+    return not peers or bool(free >= _SPARE_BYTES + peers * _bytes_per_peer())
+
+
+def _bytes_per_peer() -> int:
+    """Read the variable as NCCL does, by ``strtoll``: any base, and other text is ignored."""
+    strtoll = ctypes.CDLL(None).strtoll
+    strtoll.restype = ctypes.c_longlong
+    given: int = strtoll(os.environb.get(b"NCCL_BUFFSIZE", b""), None, 0)
+    return _CHANNELS * (_OTHER_BYTES + (given if given > 0 else _BUFFER_BYTES))
 
 
 def _gather_in_node(transport: Transport, note: object) -> list[Any]:

@@ -73,6 +73,7 @@ __all__ = [
     "keys",
     "max_chosen_bytes",
     "max_encoded_bytes",
+    "nh_hash",
     "normals",
     "orthogonalize",
     "pack",
@@ -601,9 +602,17 @@ def _validate_values(data: _Bytes, value_type: int, count: int) -> None:
 # ---- messages --------------------------------------------------------------------------------
 
 
-def crc32(data: _Bytes) -> int:
-    """Return zlib's CRC-32."""
-    return zlib.crc32(data.data)
+def nh_hash(data: _Bytes, key: _Bytes) -> bytes:
+    """Return two sums for each whole chunk of 4096 bytes; see ``csrc/kernels/hashing``."""
+    chunks = data[: data.size // 4096 * 4096].view(np.uint32).reshape(-1, 1, 2, 512)
+    keyed = chunks + key.view(np.uint32).reshape(2, 2, 512)
+    products = np.multiply(keyed[:, :, 0], keyed[:, :, 1], dtype=np.uint64)
+    return products.sum(axis=2).tobytes()
+
+
+def crc32(data: _Bytes, before: int = 0) -> int:
+    """Return zlib's CRC-32, continued from that of the bytes `before`."""
+    return zlib.crc32(data.data, before)
 
 
 def encode_message(

@@ -169,7 +169,7 @@ def test_timings_are_disturbed_if_over_a_tenth_are_over_twice_their_minima():
 def test_a_crowded_node_gets_a_warning(monkeypatch, cores, load, said):
     monkeypatch.setattr(run, "cores_per_rank", lambda ranks: cores)
     monkeypatch.setattr(run, "os", Mock(cpu_count=lambda: 4, getloadavg=lambda: (load, 99, 0)))
-    assert run._crowding(SerialCommunicator()).partition(",")[0] == said
+    assert run._crowding(SerialCommunicator(), "").partition(",")[0] == said
 
 
 @pytest.mark.parametrize(("text", "seconds"), [(b"7000000000 2500000000 31", 2.5), (b"", 0)])
@@ -198,10 +198,10 @@ def test_a_length_is_timed_if_preparing_and_five_turns_fit(monkeypatch, seconds,
 
 def test_the_notes_name_only_what_applies(monkeypatch):
     monkeypatch.setattr(run.backend, "name", lambda: "native")
-    plain = run._notes(SerialCommunicator(), kernels=False)
+    plain = run._notes(SerialCommunicator(), "", kernels=False)
     assert plain[3:] == [run.ONE_RANK]
     monkeypatch.setattr(run.backend, "name", lambda: "reference")
-    notes = run._notes(SerialCommunicator(), kernels=True)
+    notes = run._notes(SerialCommunicator(), "", kernels=True)
     assert notes[3].startswith("A kernel's GB/s")
     assert notes[-1].startswith("These are the slow reference kernels")
 

@@ -51,4 +51,4 @@ def test_the_users_setting_for_spinning_is_kept(eight_cores):
 def test_threads_are_not_pinned(eight_cores, monkeypatch):
     monkeypatch.setattr(os, "sched_getaffinity", lambda process: {0, 1})
     share_cores(environ := {"SLURM_PROCID": "1"})
-    assert environ == {"SLURM_PROCID": "1", "OMP_NUM_THREADS": "2"}
+    assert environ == {"SLURM_PROCID": "1", "OMP_NUM_THREADS": "2", "OPENBLAS_THREAD_TIMEOUT": "18"}

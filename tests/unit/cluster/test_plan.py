@@ -142,6 +142,12 @@ def test_the_tasks_are_one_job_for_pytorch():
     assert plan().variables["PAROPT_TORCH_ENV"] == "1"
 
 
+@pytest.mark.parametrize("given", ["", "24"])
+def test_the_threads_of_openblas_do_not_spin(given):
+    variables = plan(environ={"OPENBLAS_THREAD_TIMEOUT": given}).variables
+    assert variables["OPENBLAS_THREAD_TIMEOUT"] == (given or "18")
+
+
 def test_other_settings_of_the_user_stay():
     own = {"PAROPT_TORCH_ENV": "0", "PYTHONUNBUFFERED": "0", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT": "9"}
     assert own.items() <= plan(environ=own).variables.items()

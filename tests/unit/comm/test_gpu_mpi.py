@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from paropt_hpc.comm.core import native
-from paropt_hpc.comm.gpu import gpu_mpi
+from paropt_hpc.comm.gpu import _nccl_peers, gpu_mpi
 from paropt_hpc.comm.gpu.gpu_mpi import Awareness, through_mpi
 from paropt_hpc.comm.launcher import local_device
 from paropt_hpc.errors import ConfigError
@@ -123,3 +123,11 @@ def test_mvapich_plus(library, switch, answer, aware, monkeypatch, uncached_awar
     monkeypatch.setattr(gpu_mpi, "_variable", lambda path, name, size: b"")
     monkeypatch.setattr(gpu_mpi, "_query", lambda path: answer)
     assert gpu_mpi.awareness().aware == aware
+
+
+@pytest.mark.parametrize(
+    ("size", "mebibytes"), [("", 384), ("8388608", 512), ("0x800000", 512), ("-2", 384), ("x", 384)]
+)
+def test_the_memory_for_nccl_follows_its_buffer_size(monkeypatch, size, mebibytes):
+    monkeypatch.setenv("NCCL_BUFFSIZE", size)
+    assert _nccl_peers._bytes_per_peer() == mebibytes << 20

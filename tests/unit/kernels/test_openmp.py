@@ -36,7 +36,9 @@ needs_two_cores = pytest.mark.skipif(
 
 
 def run(program, **variables):
-    kept = {name: one for name, one in os.environ.items() if "OMP_" not in name}
+    kept = {
+        name: one for name, one in os.environ.items() if not re.search("OMP_|BLAS_THREAD_", name)
+    }
     done = subprocess.run(
         [sys.executable, "-c", PRELUDE + program],
         env=kept | {"OMP_NUM_THREADS": "2"} | variables,
@@ -138,3 +140,40 @@ def test_waiting_threads_sleep_only_if_ranks_share_cores(ranks, variables, sleep
     program = "before = dict(os.environ); kernel(); assert os.environ == before"
     shown = run(program, OMP_DISPLAY_ENV="verbose", MPI_LOCALNRANKS=str(ranks), **variables)
     assert (re.findall(r"GOMP_SPINCOUNT = '(\d+)'", shown)[-1] == "0") == sleeps
+
+
+@needs_two_cores
+@pytest.mark.parametrize(
+    "timeout", [{}, pytest.param({"OPENBLAS_THREAD_TIMEOUT": "18"}, marks=pytest.mark.medium)]
+)
+def test_short_loops_keep_to_one_thread_while_another_holds_the_cores(timeout):
+    program = f"""
+import hashlib, threading, time
+from paropt_hpc.kernels import backend
+
+os.sched_setaffinity(0, sorted(given)[:2])
+native = backend.native_module()
+
+def crowded_loops():
+    time.sleep(0.03)  # until the last look has expired
+    before = native.crowded_loops()
+    kernel()
+    return native.crowded_loops() - before
+
+while any(crowded_loops() for _ in range(3)):  # BLAS spins after its start too
+    pass
+rival = threading.Thread(target=hashlib.pbkdf2_hmac, args=("sha1", b"", b"", 1 << 30), daemon=True)
+rival.start()
+assert any(crowded_loops() for _ in range(3)) == {not timeout}
+os._exit(0)
+"""
+    run(program, OPENBLAS_NUM_THREADS="2", **timeout)
+
+
+@pytest.mark.medium
+def test_a_team_has_the_share_of_its_rank():
+    program = """
+del os.environ["OMP_NUM_THREADS"]
+assert cores_of_new_team() == [] and "OMP_NUM_THREADS" not in os.environ
+"""
+    run(program, MPI_LOCALNRANKS="9999")

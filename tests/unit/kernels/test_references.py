@@ -47,7 +47,7 @@ NO_KERNELS = [
     *("isa", "isas", "set_isa", "float_mode", "set_float_mode", "read_all"),
     *("openmp_threads", "set_openmp_threads", "entries_per_thread", "set_entries_per_thread"),
     *("thread_team", "start_loop_trace", "stop_loop_trace", "gossip_kernels", "sparse_kernels"),
-    *("quantized_kernels", "tolerance_kernels"),
+    *("quantized_kernels", "tolerance_kernels", "watch_cores", "crowded_loops"),
 ]
 # tests/unit/averaging compares these, also with threads, and tests/mpi/gossip the gaps.
 OF_ARRAY_LISTS = ["copy_vector", "worst_entry", "with_gaps"]
@@ -212,6 +212,14 @@ def messages():
     message.decode_sum(encoded, total, 0.3)
     yield from (added, total)
     yield from message.decode_merge(encoded[:3], n, sparse(n, n), sparse(n, n))
+
+
+@compares("nh_hash", is_serial=True)
+def hashes():
+    data = drawn(6000).view(np.uint8)
+    for size in 0, 4095, 4096, 9000:
+        sums = backend.implementation().nh_hash(data[1 : 1 + size], data[-8192:])
+        yield np.frombuffer(sums, np.uint8)
 
 
 @compares("few_bits_encode few_bits_combine few_bits_decode")

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc._cores import usable_cores
+from paropt_hpc._cores import quota_cores, usable_cores
 from paropt_hpc.errors import DataError
 from paropt_hpc.kernels import rng
 from paropt_hpc.runs._memory import check_memory
@@ -73,7 +73,7 @@ def open_table(
 def in_threads(work: Callable[[_T], _R], items: Iterable[_T]) -> Iterator[_R]:
     """Yield the results in order; unlike `Executor.map`, it holds few items at a time."""
     # The other ranks of the node are waiting, so their cores are free.
-    threads = min(16, len(cores := usable_cores()))
+    threads = min(16, quota_cores(), len(cores := usable_cores()))
     pending: deque[Future[_R]] = deque()
     with ThreadPoolExecutor(threads, initializer=os.sched_setaffinity, initargs=(0, cores)) as pool:
         for item in items:

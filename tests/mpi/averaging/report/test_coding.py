@@ -106,6 +106,9 @@ def test_work_without_threads_keeps_the_speed_of_one_core(stepped, kernels, monk
         assert coding.own_coding(average._engine) == pytest.approx((4e-10, 1e-9, 1e-9, 4, 4))
         monkeypatch.setenv("OMP_NUM_THREADS", "4")
         assert coding.own_coding(average._engine) == pytest.approx((4e-10, 1e-9, 2e-10, 4, 4))
+        monkeypatch.setattr(coding, "cores_per_rank", lambda _: 1)
+        monkeypatch.setattr(coding, "binding_advice", lambda _: "another binding")
+        assert "OMP_NUM_THREADS" not in coding.own_coding(average._engine).remark
 
 
 def test_it_times_once_for_a_number_of_threads_and_changes_no_state(stepped, kernels):

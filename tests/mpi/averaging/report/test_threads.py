@@ -28,3 +28,12 @@ def test_the_first_crowded_rank_is_named_with_its_cores(comm, monkeypatch):
         f"rank {first} has {cores + 5}, but cores for {cores}, so set OMP_NUM_THREADS={cores} "
     )
     assert expected in threads.crowding(comm)
+
+
+@pytest.mark.parametrize(("requested", "is_named"), [(0, True), (1, False), (8, True)])
+def test_a_binding_is_named_in_place_of_fewer_threads(comm, monkeypatch, requested, is_named):
+    monkeypatch.setattr(threads, "binding_advice", lambda _: "bound" * (comm.rank == comm.size - 1))
+    monkeypatch.setattr(threads, "cores_per_rank", lambda _: 1)
+    monkeypatch.setattr(threads, "requested_threads", lambda: requested)
+    monkeypatch.setattr(threads, "blas_threads", lambda: 1)
+    assert threads.crowding(comm) == "bound" * is_named
