@@ -5,6 +5,7 @@ NumPy's own ``descr`` loses the alignment and bfloat16, and refuses fields that 
 
 import json
 from collections.abc import Iterator
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -14,7 +15,12 @@ from paropt_hpc.kernels.arrays import Array
 
 def to_text(dtype: np.dtype[Any]) -> str:
     """Return the name of a plain dtype, and JSON for a structured one."""
-    return str(dtype) if dtype.names is None else json.dumps(_description(dtype))
+    return _name(dtype) if dtype.names is None else json.dumps(_description(dtype))
+
+
+@lru_cache  # NumPy takes longer for a name than the disk for a small array
+def _name(dtype: np.dtype[Any]) -> str:
+    return str(dtype)
 
 
 def from_text(text: str) -> np.dtype[Any]:
@@ -22,6 +28,7 @@ def from_text(text: str) -> np.dtype[Any]:
     return _built(json.loads(text) if text.startswith("{") else text)
 
 
+@lru_cache
 def is_floating(dtype: np.dtype[Any]) -> bool:
     """Return whether it is a real or complex float, including those of ml_dtypes."""
     return "float" in dtype.name or "complex" in dtype.name

@@ -1,13 +1,17 @@
 """The order of an array's axes in memory, as `paropt_hpc.averaging.arrays.orders` writes it."""
 
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 from typing import Any
+
+import numpy as np
 
 from paropt_hpc.averaging.arrays.leaves import is_tensor
 from paropt_hpc.averaging.arrays.orders import C_ORDER, Order
 from paropt_hpc.kernels.arrays import Array
 
 BLOCK = 1 << 16  # entries
+_MAX_ROWS = 32  # of a tile with long rows
 
 
 def fortran_order(axes: int) -> Order:
@@ -24,7 +28,11 @@ def order_of(array: Any) -> Order:
     strides = _strides(array)
     if len(strides) < 2 or 0 in array.shape:
         return C_ORDER
-    shape = array.shape
+    return _order(tuple(array.shape), tuple(strides))
+
+
+@lru_cache(1024)  # the arrays of a state have few layouts
+def _order(shape: tuple[int, ...], strides: tuple[float, ...]) -> Order:
     axes = tuple(range(len(shape)))
     long = [axis for axis in axes if shape[axis] > 1]
     if not all(strides[axis] for axis in long):  # broadcast
@@ -48,16 +56,18 @@ def is_c_contiguous(array: Any) -> bool:
     return _is_packed(array.shape, strides, long)
 
 
-def c_ordered_blocks(array: Array) -> Iterator[Array]:
-    """Yield the entries of a NumPy array in C order, as short contiguous vectors."""
+def tiles(array: Array) -> Iterator[Array]:
+    """Yield all entries of a NumPy array as short contiguous vectors, which only its shape decides.
+
+    A tile keeps some rows together, so that it uses whole cache lines in Fortran order too.
+    """
     if array.size <= BLOCK:
         yield array.ravel()
-    elif rows := BLOCK // (array.size // len(array)):
-        for first in range(0, len(array), rows):
-            yield array[first : first + rows].ravel()
-    else:
-        for row in array:
-            yield from c_ordered_blocks(row)
+        return
+    later = (axis for axis in range(1, array.ndim) if array.shape[axis] > 1)
+    axis = 0 if len(array) > _MAX_ROWS else next(later)
+    for half in np.array_split(array, 2, axis):
+        yield from tiles(half)
 
 
 def _strides(array: Any) -> Sequence[float]:

@@ -13,12 +13,14 @@ import numpy as np
 from paropt_hpc.averaging.arrays.leaves import is_jax, is_tensor, viewed
 from paropt_hpc.averaging.arrays.orders import C_ORDER, Order, as_array, as_in_vector
 from paropt_hpc.checkpointing import dtypes
-from paropt_hpc.checkpointing.layouts import BLOCK, c_ordered_blocks, order_of
+from paropt_hpc.checkpointing.layouts import BLOCK, order_of, tiles
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.kernels import device
+from paropt_hpc.kernels import backend, device
 from paropt_hpc.kernels.arrays import Array, to_host
 
 GENERATORS = np.random.Generator, np.random.RandomState, np.random.BitGenerator
+_CHUNK = 4096  # bytes, of `nh_hash`
+_KEY = np.frombuffer(hashlib.shake_128(b"paropt-hpc").digest(2 * _CHUNK), np.uint8)
 
 
 class Leaf(NamedTuple):
@@ -143,7 +145,9 @@ def described(given: Any, name: str) -> Leaf:
     array = on_host(given, name)
     order = order_of(given)
     digest, nans = _hash_and_nans(array)
-    flat = cache(as_in_vector(array, order).ravel)  # a view with gaps is copied only to be read
+    stored = as_in_vector(array, order)
+    # A view with gaps is copied only to be read.
+    flat = stored.ravel if stored.flags.c_contiguous else cache(stored.ravel)
     return Leaf(
         kind,
         digest,
@@ -159,15 +163,29 @@ def described(given: Any, name: str) -> Leaf:
 
 
 def _hash_and_nans(array: Array) -> tuple[str, int]:
-    """Hash the values alone, whatever their order in memory and the padding of their fields."""
+    """Hash the values alone, whatever their order in memory and the padding of their fields.
+
+    SHA-256 is slower than a disk, so it gets only the sums of a universal hash, and what that
+    leaves over. Earlier releases gave it all bytes: compare only hashes of one writer.
+    """
     digest = hashlib.sha256()
     nans = 0
     for field in dtypes.plain_fields(array):
         is_floating = dtypes.is_floating(field.dtype)
-        for block in c_ordered_blocks(field):
-            digest.update(block.view(np.uint8))
-            nans += int(np.count_nonzero(np.isnan(block))) if is_floating else 0
+        for block in tiles(field):
+            data = block.view(np.uint8)
+            if whole := data.size // _CHUNK * _CHUNK:
+                digest.update(backend.implementation().nh_hash(data, _KEY))
+            digest.update(data[whole:])
+            nans += _count_nans(block) if is_floating else 0
     return digest.hexdigest()[:32], nans
+
+
+def _count_nans(block: Array) -> int:
+    if block.itemsize == 2 and block.dtype.isnative:  # `isnan` converts these one by one
+        infinity = np.array(np.inf, block.dtype).view(np.uint16)
+        return int(np.count_nonzero(block.view(np.uint16) & 0x7FFF > infinity))
+    return int(np.count_nonzero(np.isnan(block)))
 
 
 def is_key(given: Any) -> bool:

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.averaging.state import outline
-from paropt_hpc.checkpointing.leaves import Leaf, Leaves, below
+from paropt_hpc.checkpointing.leaves import Leaf, Leaves, below, described
 from paropt_hpc.checkpointing.merging import Merger, union
 from paropt_hpc.checkpointing.names import listed, parent_of
 from paropt_hpc.checkpointing.ownership import is_generator_state
@@ -124,14 +124,21 @@ class Losses:
     def has_common_model(self) -> bool:
         """Return whether the ranks have changed a floating-point array in the same way."""
         merger = self._merger
-        starts = self._first_starts or starts_of(self._new)
         unlike = merger.differing | merger.ragged
-        common = (
-            starts.get(name) != _digest(leaf)
-            for name, leaf in merger.leaves.items()
-            if leaf.is_floating and name not in unlike
-        )
-        return bool(self._comm.gather_scalars(any(common))[0])
+        with self._comm.raise_on_all_ranks():
+            is_changed = self._comm.rank == 0 and any(
+                self._has_left_start(name, leaf)
+                for name, leaf in merger.leaves.items()
+                if leaf.is_floating and name not in unlike
+            )
+        return bool(self._comm.gather_scalars(is_changed)[0])
+
+    def _has_left_start(self, name: str, leaf: Leaf) -> bool:
+        """Take the new values for a start that is unknown. The writer may have hashed otherwise."""
+        if self._first_starts:
+            return self._first_starts.get(name) != _digest(leaf)
+        new = self._new.get(name)
+        return new is None or _digest(new) != _digest(described(leaf.load(), name))
 
     def are_replicas(self, names: Iterable[str]) -> bool:
         """Return whether one of these arrays has stayed together on the ranks, as in local SGD."""

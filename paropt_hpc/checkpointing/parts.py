@@ -27,9 +27,9 @@ from paropt_hpc.errors import DataError
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.runs import rank_part
 from paropt_hpc.runs._hidden_errors import revealing
-from paropt_hpc.runs.checkpoint import FortranArray
 from paropt_hpc.runs.file_errors import retrying
 from paropt_hpc.runs.formats import Format
+from paropt_hpc.runs.npz import FortranArray
 
 T = TypeVar("T")
 

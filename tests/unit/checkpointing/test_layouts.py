@@ -1,6 +1,5 @@
 """Arrays keep their order in memory."""
 
-import hashlib
 import json
 from itertools import permutations
 
@@ -47,19 +46,37 @@ def test_a_view_returns_without_gaps_and_numpy_reads_fortran_order(tmp_path):
 @pytest.mark.parametrize("order", [C, FORTRAN, MIXED])
 def test_the_hash_is_that_of_c_order(order):
     array = laid_out(order, (2, 300, 301))
-    assert described(array, "").value == hashlib.sha256(array.tobytes()).hexdigest()[:32]
+    assert described(array, "").value == described(array.copy("C"), "").value
+
+
+@pytest.mark.parametrize("size", [1, 512, 513, layouts.BLOCK + 600])
+def test_the_hash_notices_any_entry_and_the_length(size):
+    versions = [np.zeros(size), np.zeros(size + 1), np.zeros(size + 512)]
+    for places in {(0,), (size // 2,), (size - 1,), tuple({0, size // 2})}:
+        for value in -0.0, 5e-324, 1.0:
+            versions.append(np.zeros(size))
+            versions[-1][list(places)] = value
+    assert len({described(one, "").value for one in versions}) == len(versions)
+
+
+@pytest.mark.parametrize("dtype", ["<f2", ">f2", "bfloat16", "f4", "c16"])
+def test_only_nans_are_counted(dtype):
+    array = np.array([np.nan, -np.nan, np.inf, -np.inf, -6e4, 0]).astype(dtype)
+    assert described(array, "").nans == 2
 
 
 @pytest.mark.parametrize(
     ("shape", "lengths"),
-    [((3, 4), [12]), ((7, 3), [12, 9]), ((2, 3, 5), [10, 5, 10, 5]), ((2, 13), [12, 1, 12, 1])],
+    [((3, 4), [12]), ((7, 3), [12, 9]), ((2, 1, 13), [8, 6, 12]), ((25,), [7, 6, 12])],
 )
-def test_a_block_has_as_many_whole_rows_as_fit(monkeypatch, shape, lengths):
+def test_short_tiles_cover_an_array_alike_in_any_order(monkeypatch, shape, lengths):
     monkeypatch.setattr(layouts, "BLOCK", 12)
+    monkeypatch.setattr(layouts, "_MAX_ROWS", 2)
     array = laid_out(range(len(shape))[::-1], shape)
-    blocks = list(layouts.c_ordered_blocks(array))
-    assert [len(one) for one in blocks] == lengths
-    assert np.concatenate(blocks).tolist() == [*range(array.size)]
+    tiles = list(layouts.tiles(array))
+    assert [len(one) for one in tiles] == lengths
+    assert sorted(np.concatenate(tiles)) == [*range(array.size)]
+    np.testing.assert_equal(tiles, list(layouts.tiles(array.copy("C"))))
 
 
 @pytest.mark.parametrize("dtype", ["i1", "f8"])

@@ -5,7 +5,6 @@ import os
 import resource
 import subprocess
 import sys
-import zipfile
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -16,7 +15,7 @@ from lone_checkpoints import mappings_of, restored, save_as_ranks
 
 from paropt_hpc import Checkpointer
 from paropt_hpc.checkpointing import mapped_parts
-from paropt_hpc.runs import checkpoint
+from paropt_hpc.runs import npz
 
 FIELD = np.arange(24_000.0).reshape(20, 30, 40)
 
@@ -94,7 +93,7 @@ def test_what_cannot_be_mapped_is_read(tmp_path, monkeypatch, obstacle):
         return saved[1], mappings_of(tmp_path)
 
     if obstacle == "alignment":
-        monkeypatch.setattr(checkpoint, "_aligned_member", lambda name, _: zipfile.ZipInfo(name))
+        monkeypatch.setattr(npz, "_LOCAL_BYTES", npz._LOCAL_BYTES + 1)
     else:
         monkeypatch.setattr(mmap, "mmap", refuse)
     save_as_ranks(tmp_path, [FIELD] * 2)

@@ -260,7 +260,7 @@ def test_incomplete_checkpoints_are_removed(checkpoints, monkeypatch):
         path.write_bytes(b"half")
         raise DataError("no space")
 
-    monkeypatch.setattr(checkpoint, "_write_arrays", full)
+    monkeypatch.setattr(checkpoint, "write_npz", full)
     with pytest.raises(DataError, match="no space"):
         checkpoints.save(9, {}, {"rank-00000": state_of(9)})
     assert [path.name for path in checkpoints.folder.iterdir()] == ["step-00000007"]
