@@ -7,15 +7,18 @@ shapes that they have stored. So whatever lies beyond these travels with the bul
 import numpy as np
 
 from paropt_hpc.exchange._mean import Mean, Shapes, State
-from paropt_hpc.exchange.nodes.shares import on_host
-from paropt_hpc.exchange.quantized.mean import Quantized, quantizer_in
-from paropt_hpc.exchange.quantized.values import VECTORS
 
 KEY = "beyond"
 
 
 def cut(state: State, mean: Mean, shapes: Shapes) -> State:
     """Change a new state of a mean into one for these `shapes`, which have no gaps; local."""
+    if not mean.compresses:
+        return state
+    from paropt_hpc.exchange.nodes.shares import on_host
+    from paropt_hpc.exchange.quantized.mean import Quantized, quantizer_in
+    from paropt_hpc.exchange.quantized.values import VECTORS
+
     beyond = {"scales": state.pop("scales")} if "scales" in state else {}
     if isinstance(mean, Quantized) and (own := quantizer_in(state)):
         bare = Quantized(mean.comm, mean.bits, None, aligns=False)
@@ -30,7 +33,13 @@ def cut(state: State, mean: Mean, shapes: Shapes) -> State:
 
 def restored(state: State) -> State:
     """Undo `cut` in any new state."""
-    for name, saved in state.pop(KEY, {}).items():
+    if KEY not in state:
+        return state
+    from paropt_hpc.exchange.nodes.shares import on_host
+    from paropt_hpc.exchange.quantized.mean import quantizer_in
+    from paropt_hpc.exchange.quantized.values import VECTORS
+
+    for name, saved in state.pop(KEY).items():
         if name in VECTORS:
             own = quantizer_in(state)
             own[name] = np.append(own[name], on_host(saved["rest"]))[: saved["length"]]

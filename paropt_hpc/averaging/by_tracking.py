@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from paropt_hpc.averaging.arrays.alignment import aligned
 from paropt_hpc.averaging.arrays.forms import Forms, entries_of
@@ -11,16 +11,17 @@ from paropt_hpc.averaging.by_exchange import MAX_SHARE
 from paropt_hpc.averaging.by_gossip import ByGossip, ranges_in
 from paropt_hpc.averaging.idle_options import SAVES_NOTHING
 from paropt_hpc.comm import Communicator
-from paropt_hpc.compress import why_whole
+from paropt_hpc.compress.whole import why_whole
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange._direct import exact_mean
 from paropt_hpc.exchange._gaps import Gaps
 from paropt_hpc.exchange._mean import Entries, Step
-from paropt_hpc.gossip.options import Options
-from paropt_hpc.gossip.tracked.steps import EXACT_STEPS, KEY, TrackedGossip
+from paropt_hpc.exchange._transient import TRACKING as KEY
 from paropt_hpc.kernels._array_list import Vector
-from paropt_hpc.kernels.few_bits import nbytes
-from paropt_hpc.kernels.reference.few_bits import block_of
+
+if TYPE_CHECKING:
+    from paropt_hpc.gossip.options import Options
+    from paropt_hpc.gossip.tracked.steps import TrackedGossip
 
 TRACKED = ", with tracked gradients"  # ends the description of the options
 NEEDS_GRADIENTS = (
@@ -49,22 +50,26 @@ class ByTracking(ByGossip):
 
     tracks = True
     wants_gaps = is_open = is_compiled = False
-    warm_up = EXACT_STEPS
     why_exact = ""
-    gossip: TrackedGossip | None = None
+    gossip: "TrackedGossip | None" = None
     on_rare_step: Callable[[], None] | None = None
     on_new_form: Callable[[], None] | None = None
     on_second_call: Callable[[], None] | None = None
     _gaps: Gaps | None = None
 
-    def __init__(self, comm: Communicator, given: Options) -> None:
+    def __init__(self, comm: Communicator, given: "Options") -> None:
         super().__init__(comm, given)
         self.options += TRACKED
         self.saved_options += TRACKED
 
     def start(self, packing: Packing, arrays: Any, forms: Forms) -> None:
         """Allocate the state and the vector of `packing`; collective."""
+        from paropt_hpc.gossip.tracked.steps import EXACT_STEPS, TrackedGossip
+        from paropt_hpc.kernels.few_bits import nbytes
+        from paropt_hpc.kernels.reference.few_bits import block_of
+
         comm, options = self._comm, self._options
+        self.warm_up = EXACT_STEPS
         self._steps.start(comm, options.topology, options.text)
         bits, sizes = int(options.bits or 0), [one.entries for one in forms.values()]
         padded = [one.entries for one in aligned(forms, block_of(bits)).values()]

@@ -16,7 +16,7 @@ from paropt_hpc.exchange._bad_steps import KEY, BadSteps
 from paropt_hpc.exchange._gaps import Gaps
 from paropt_hpc.exchange._mean import Around, Mean, State, Step
 from paropt_hpc.exchange._spread import Spread, places_in
-from paropt_hpc.exchange.quantized.changes.traits import LARGEST_ORDINARY
+from paropt_hpc.exchange.quantized.changes.rule import LARGEST_ORDINARY
 from paropt_hpc.kernels._array_list import Vector
 from paropt_hpc.kernels._finite import FINITE, NAN, ResultCheck, magnitudes, worst_entry
 from paropt_hpc.kernels.arrays import Array

@@ -5,8 +5,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.compress import MIN_ENTRIES
-from paropt_hpc.exchange.nodes.layout import ONE_NODE
+from paropt_hpc.compress.whole import MIN_ENTRIES
+from paropt_hpc.exchange._mean import ONE_NODE
 
 LOGGER = __name__
 SAVES_NOTHING = "the arrays are so short that compression would save nothing"

@@ -12,7 +12,7 @@ import numpy as np
 
 from paropt_hpc.averaging.arrays.packing import Packing
 from paropt_hpc.comm import Communicator
-from paropt_hpc.compress import MIN_ENTRIES
+from paropt_hpc.compress.whole import MIN_ENTRIES
 from paropt_hpc.kernels._array_list import ListPart
 
 _log = logging.getLogger(__name__)

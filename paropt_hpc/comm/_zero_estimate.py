@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.comm._node import nodes_of
 from paropt_hpc.comm.communicator import Communicator
 from paropt_hpc.comm.core._skipping import Skipping
 from paropt_hpc.comm.network.cost_model import _range_of
@@ -93,6 +92,8 @@ def _joined(comm: Communicator, samples: Sequence[Sample], counts: list[int]) ->
 
     The strata take turns in the node at which their partial sums begin.
     """
+    from paropt_hpc.comm._node import nodes_of
+
     node = next(i for i, ranks in enumerate(nodes_of(comm)) if comm.rank in ranks)
     distances = (node - np.arange(_STRATA)) % comm.shape.nodes
     is_term = distances < np.array(counts)[:, None]

@@ -23,7 +23,6 @@ from paropt_hpc.comm.core.buffers import DTYPES
 from paropt_hpc.comm.core.request import Request
 from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.gossip import neighbor_exchange
-from paropt_hpc.comm.gpu import gpu_collectives
 from paropt_hpc.comm.messages import Messages
 from paropt_hpc.comm.network.cost_model import Choice, Shape
 from paropt_hpc.comm.topology import PushTopology, Topology
@@ -158,6 +157,8 @@ class Collectives(Messages):
         self, buffer: Any, name: str, algorithm: str, out: Any, rtol: float = 0.0
     ) -> None:
         if device.is_device(buffer):
+            from paropt_hpc.comm.gpu import gpu_collectives
+
             on_host = partial(self._dense.run, op=name, algorithm=algorithm, rtol=rtol)
             gpu_collectives.allreduce(self._transport, buffer, name, algorithm, out, on_host)
         else:
@@ -432,6 +433,8 @@ class Collectives(Messages):
         if self._fast.broadcast(buffer, root):
             return
         if device.is_device(buffer):
+            from paropt_hpc.comm.gpu import gpu_collectives
+
             on_host = partial(data_movement.broadcast, self._transport, root=root)
             gpu_collectives.broadcast(self._transport, buffer, root, on_host)
         else:
@@ -501,6 +504,8 @@ class Collectives(Messages):
                 return result
         step = as_int(step)
         if device.is_device(buffer):
+            from paropt_hpc.comm.gpu import gpu_collectives
+
             neighbor_exchange._checked_neighbors(self._transport, topology, step)
             on_host = partial(neighbor_exchange.mix, self._transport, topology=topology, step=step)
             gpu_collectives.neighbor_exchange(self._transport, buffer, out, topology, step, on_host)

@@ -19,7 +19,6 @@ from paropt_hpc.comm.core.request import ReceiveRequest, Request
 from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.gossip import neighbor_exchange
 from paropt_hpc.comm.gossip.neighbor_exchange import NeighborMessage, as_message
-from paropt_hpc.comm.gpu import gpu_collectives
 from paropt_hpc.comm.topology import PushTopology, Topology
 from paropt_hpc.comm.transfers import point_to_point
 from paropt_hpc.errors import on_every_rank
@@ -123,6 +122,8 @@ class Messages:
         operation: str,
         idle: Callable[[], bool] | None,
     ) -> None:
+        from paropt_hpc.comm.gpu import gpu_collectives
+
         gpu_collectives.swap(self._transport, outgoing, incoming, operation, idle)
 
     def _swap_with_others(
@@ -345,6 +346,8 @@ class Messages:
         step = as_int(step)
         on_host = partial(neighbor_exchange.swap, self._transport, topology=topology, step=step)
         if device.is_device(payload):
+            from paropt_hpc.comm.gpu import gpu_collectives
+
             return gpu_collectives.neighbor_exchange_bytes(
                 self._transport,
                 payload,

@@ -5,10 +5,9 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
+from paropt_hpc.compress import DENSITY
 from paropt_hpc.compress.compressor import CompressConfig, Training
 from paropt_hpc.compress.topk import Density, TopK
-
-DENSITY = 0.08  # about the lowest with which SGD on four nodes needs at most 5% more steps
 
 
 class ScaledTopK(TopK):

@@ -4,14 +4,16 @@ The rule depends on sizes alone, not on measurements. So every run with the same
 one too, compresses in the same way.
 """
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.compress._arithmetic import add, scale
-from paropt_hpc.compress.compressor import Compressor
+
+if TYPE_CHECKING:
+    from paropt_hpc.compress.compressor import Compressor
 
 __all__ = ["MIN_ENTRIES", "Whole", "why_whole"]
 
@@ -62,7 +64,7 @@ class Whole:
 
     summable = True
 
-    def __init__(self, compressor: Compressor) -> None:
+    def __init__(self, compressor: "Compressor") -> None:
         self._compressor = compressor
         self._momentum = float(getattr(compressor, "momentum", 0.0))
         self._velocity: NDArray[Any] | None = None

@@ -16,9 +16,10 @@ while, the ranks then compare their gradients before each step:
 
 from typing import Any
 
+from paropt_hpc.exchange import _transient
 from paropt_hpc.kernels._finite import FINITE, INFINITE, NAN
 
-KEY = "bad steps"  # in a state
+KEY = _transient.BAD_STEPS  # in a state
 
 _UNKNOWN = -1  # not finite; a quantizer turns an infinity into NaN
 _OUTLIER = INFINITE + 1  # not finite, and the other entries are far too large as well

@@ -11,13 +11,14 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.exchange import _transient
 from paropt_hpc.exchange._mean import Shapes, State
 from paropt_hpc.exchange.nodes.shares import on_host
 from paropt_hpc.exchange.quantized.changes.samples import Sampler
 from paropt_hpc.kernels._array_list import Vector
 from paropt_hpc.kernels.arrays import Array, namespace
 
-KEY = "boosts"  # in a state
+KEY = _transient.BOOSTS  # in a state
 
 _PERIOD = 32  # steps, at most, from one sample to the next
 _MIN_CHANGE = 3  # of an exponent; arrays of similar sizes keep the selection by magnitude alone

@@ -1,5 +1,6 @@
 """The interface of the means that an `Averager` takes: dense, quantized, or by Top-k."""
 
+import logging
 import math
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -12,6 +13,14 @@ from paropt_hpc.exchange._spread import Spread
 from paropt_hpc.kernels._array_list import Vector
 from paropt_hpc.kernels.arrays import Array, copied, placed
 from paropt_hpc.kernels.memory import memory_of
+
+ONE_NODE = "the ranks of one node are averaged exactly"  # why a method by nodes compresses nothing
+_CLIPPING_STEPS = 50
+_CLIPS_BURSTS = (
+    "paropt: clipping has shortened %d of the last %d compressed means, which can lower the "
+    "learning rate: late entries make such a mean longer than the dense one; raise the limit, or "
+    "clip each rank's gradient before the mean (for Top-k in paropt train, by exchange.clip_norm)"
+)
 
 State = dict[str, Any]
 # The arrays of real numbers that make up a vector, by name and in its order.
@@ -292,3 +301,24 @@ def widened_vector(vector: Array, old: Shapes, new: Shapes) -> Array:
         read += count
         written += math.prod(shape)
     return wide
+
+
+class ClippedSteps:
+    """Warns once if a loop clips most of its coarsely compressed means."""
+
+    _noted = 0
+    _clipped = 0
+
+    def note(self, factor: float) -> None:
+        """Count a step whose mean has been multiplied by this factor."""
+        if self._noted == _CLIPPING_STEPS:
+            return
+        self._noted += 1
+        self._clipped += bool(0 < factor < 1)
+        if self._noted < _CLIPPING_STEPS:
+            return
+        if 2 * self._clipped > _CLIPPING_STEPS:
+            logging.getLogger(__name__).warning(_CLIPS_BURSTS, self._clipped, _CLIPPING_STEPS)
+        else:
+            self._noted = 0
+            self._clipped = 0

@@ -1,19 +1,28 @@
 """The parts of a mean's state that come and go during a run, or are no arrays.
 
-An `Averager` stores them apart, so that the keys and shapes of its state never change.
+An `Averager` stores them apart, so that the keys and shapes of its state never change. Their keys
+stand here, so that it can do so without loading every method.
 """
 
-from paropt_hpc.exchange import _boosts
-from paropt_hpc.exchange._bad_steps import KEY as BAD_STEPS
-from paropt_hpc.exchange.quantized.changes import jumps, mean, noise, owed
-from paropt_hpc.exchange.quantized_topk import phases
-from paropt_hpc.exchange.quantized_topk.sender import LEVELS
-
+BAD_STEPS = "bad steps"
+LEVELS = "levels"  # of Top-k: lists of numbers that belong to this rank alone
+CHANGES = "changes"
+NOISE = "noise"
+PHASES = "phases"
+BOOSTS = "boosts"
 #: The keys, at the top of a state, whose values JSON can store.
-COUNTERS = BAD_STEPS, LEVELS, mean.COUNTERS, noise.COUNTERS, phases.COURSE, _boosts.KEY
+COUNTERS = BAD_STEPS, LEVELS, CHANGES, NOISE, PHASES, BOOSTS
 
+COPIES = "copies"
+OWED = "owed"
+NOISE_SAMPLES = "noise samples"
+JUMPS = "jumps"
+QUANTIZED = "quantized"
 #: The keys, at the top of a state, of dicts with vectors that come and go, and may be long.
-BULKY = owed.COPIES, owed.OWED, noise.SAMPLES, jumps.KEY, phases.QUANTIZED
+BULKY = COPIES, OWED, NOISE_SAMPLES, JUMPS, QUANTIZED
+
+TRACKING = "tracking"  # gossip's dict of that kind
+GAPS_OF = "gaps of "  # in gossip, before the key of a vector; 2 bits have no code for zero
 
 # The last keys of what a mean has only after clipping, or while it delivers an old residual.
 _TRANSIENT = {("top_k", "factors"), ("top_k", "noted"), ("nodes", "unsent"), ("nodes", "steps")}

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from paropt_hpc.exchange import _transient
 from paropt_hpc.exchange._spread import Spread
 from paropt_hpc.gossip.mixer import Around, Graph, Mixer, Params
 from paropt_hpc.gossip.native_step import as_vector, max_degree
@@ -20,7 +21,7 @@ from paropt_hpc.kernels.arrays import Array, to_host
 from paropt_hpc.kernels.few_bits import ROW, nbytes
 from paropt_hpc.kernels.reference.few_bits import block_of
 
-GAPS_OF = "gaps of "  # before the key of a vector in a state; 2 bits have no code for zero
+GAPS_OF = _transient.GAPS_OF
 
 
 class Arrays(NamedTuple):

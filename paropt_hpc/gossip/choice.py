@@ -8,7 +8,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._node import nodes_of
 from paropt_hpc.comm.gossip.neighbor_exchange import is_periodic
 from paropt_hpc.comm.gpu import _sums
-from paropt_hpc.compress import why_whole
+from paropt_hpc.compress.whole import why_whole
 from paropt_hpc.exchange.nodes.link_hint import log_hint, needs_hint
 from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.exchange.placement import stays_on_gpu

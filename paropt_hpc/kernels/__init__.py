@@ -15,17 +15,9 @@ the kernels have used. That needs the runtime of GCC 9 or newer, and resets the 
 variables of the team's workers. `paropt_hpc.comm.Communicator` says when collectives use threads.
 """
 
-from paropt_hpc.kernels import (
-    backend,
-    few_bits,
-    index_codec,
-    message,
-    quantize,
-    reduce,
-    rng,
-    sgd,
-    topk,
-)
+from typing import TYPE_CHECKING
+
+from paropt_hpc._lazy import exports
 
 __all__ = [
     "backend",
@@ -38,3 +30,18 @@ __all__ = [
     "sgd",
     "topk",
 ]
+
+if TYPE_CHECKING:
+    from paropt_hpc.kernels import (
+        backend,
+        few_bits,
+        index_codec,
+        message,
+        quantize,
+        reduce,
+        rng,
+        sgd,
+        topk,
+    )
+else:
+    __getattr__, __dir__ = exports(__name__, *__all__, "device", "memory")

@@ -5,17 +5,14 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from paropt_hpc.averaging.arrays import leaves
-from paropt_hpc.averaging.arrays.device_layout import DeviceLayout
 from paropt_hpc.averaging.arrays.packing import Packed, Packing
 from paropt_hpc.averaging.arrays.short_arrays import ShortArrays
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.gpu._device_transport import connect
-from paropt_hpc.comm.gpu.gpu_collectives import planned_mean
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange._spread import Spread, places_in
 from paropt_hpc.exchange.placement import needs_host, on_any_rank, stays_on_gpu
@@ -23,6 +20,9 @@ from paropt_hpc.kernels import _cuda_vectors, device
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.device import DeviceArray, View
 from paropt_hpc.kernels.memory import memory_of
+
+if TYPE_CHECKING:
+    from paropt_hpc.averaging.arrays.device_layout import DeviceLayout
 
 _COMPRESSION_VECTORS = 4  # about: the packed one, the residual, messages and scratch memory
 
@@ -69,8 +69,8 @@ class DevicePacking(Packing):
     """
 
     is_on_host = False
-    _layout: DeviceLayout | None = None  # of the next call, if its vector has gaps
-    _offered: DeviceLayout | None = None
+    _layout: "DeviceLayout | None" = None  # of the next call, if its vector has gaps
+    _offered: "DeviceLayout | None" = None
     _short_on_gpu: _ShortOnGpu | None = None
 
     def __init__(
@@ -83,6 +83,8 @@ class DevicePacking(Packing):
         via_host: bool,
         is_dense: bool,
     ) -> None:
+        from paropt_hpc.comm.gpu._device_transport import connect
+
         super().__init__(given, host.paths, host.dtype)
         near = first_on_gpu(given)
         self.xp, self._gpu, self._kernels = xp, device.gpu_of(near), memory_of(near).kernels()
@@ -114,7 +116,9 @@ class DevicePacking(Packing):
         if self._offered is not None:
             self._layout = self._offered if is_wanted else None
 
-    def _layout_for(self, spread: Spread) -> DeviceLayout:
+    def _layout_for(self, spread: Spread) -> "DeviceLayout":
+        from paropt_hpc.averaging.arrays.device_layout import DeviceLayout
+
         vars(self).pop("_memory", None)  # which `joined` may have allocated
         self._capacity = spread.size
         dtypes = [dtype for _, dtype in self.forms]
@@ -211,6 +215,8 @@ class DevicePacking(Packing):
 
     def planned_mean(self) -> Callable[[Any, Any], None] | None:
         """Return the exact mean of the results of `pack`, unless it passes through the host."""
+        from paropt_hpc.comm.gpu.gpu_collectives import planned_mean
+
         if self._route.is_staged or self._host is not None:
             return None
         if self._keeps_dtypes:
@@ -220,6 +226,8 @@ class DevicePacking(Packing):
 
     def _mean_by_dtype(self) -> Callable[[Any, Any], None]:
         """Return NCCL's own mean, which gets one vector for each dtype of the arrays."""
+        from paropt_hpc.comm.gpu.gpu_collectives import planned_mean
+
         cuda, groups = device.required(), []
         for dtype in dict.fromkeys(dtype for _, dtype in self.forms):
             members = [i for i, form in enumerate(self.forms) if form[1] == dtype]

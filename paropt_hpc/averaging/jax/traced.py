@@ -14,7 +14,6 @@ import numpy as np
 from paropt_hpc.averaging.arrays.forms import form_of
 from paropt_hpc.averaging.arrays.leaves import is_plain_number
 from paropt_hpc.averaging.engine import Engine, Leaves
-from paropt_hpc.averaging.jax import jax_callback
 from paropt_hpc.comm._refusal import refuse
 from paropt_hpc.errors import ConfigError
 
@@ -62,6 +61,8 @@ def check_not_tracing(engine: Engine) -> None:
 
 def call_later(function: Callable[..., Any], shapes: Any, *arguments: Any) -> Any:
     """Let the compiled function call this one, which fills results of these shapes."""
+    from paropt_hpc.averaging.jax import jax_callback
+
     global has_callbacks
     has_callbacks = True
     return jax_callback.call(function, shapes, *arguments)

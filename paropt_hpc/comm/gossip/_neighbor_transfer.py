@@ -11,7 +11,6 @@ from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core.buffers import as_bytes
 from paropt_hpc.comm.core.polling import Background
 from paropt_hpc.comm.core.transport import Transport
-from paropt_hpc.comm.gpu._device_transport import connect
 from paropt_hpc.comm.network.pacing import _Thread
 from paropt_hpc.comm.transfers.point_to_point import Message, post
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
@@ -96,6 +95,8 @@ class NeighborTransfer(OpenTransfer):
     ) -> None:
         began = transport.begin()
         if device.is_device(payload):
+            from paropt_hpc.comm.gpu._device_transport import connect
+
             sends = [(rank, payload) for rank in targets]
             with transport.guard:
                 batch = connect(transport, payload).post(Tag.GOSSIP, sends, [*incoming.items()])

@@ -19,8 +19,6 @@ from paropt_hpc.kernels.few_bits import ROW
 InNode = Callable[[Array, Sequence[slice]], object]
 """A collective of one node, in place on a vector of which each local rank has a share."""
 
-ONE_NODE = "the ranks of one node are averaged exactly"  # why a method by nodes compresses nothing
-
 
 def leaders_of(comm: Communicator) -> list[int]:
     """Return the first rank of each rank's node; on a single node, every rank counts as one."""

@@ -16,11 +16,11 @@ from paropt_hpc.comm.core.transport import before_sending
 from paropt_hpc.compress import TopK, Whole, why_whole
 from paropt_hpc.errors import MessageError, on_every_rank
 from paropt_hpc.exchange import _sparse_native
-from paropt_hpc.exchange._mean import Shapes, State, entries_in, filled
+from paropt_hpc.exchange._mean import ONE_NODE, ClippedSteps, Shapes, State, entries_in, filled
 from paropt_hpc.exchange._sparse_device import MessageStep
 from paropt_hpc.exchange._top_k_mean import TopKMean, drop_nonfinite
-from paropt_hpc.exchange.exchange import ClippedSteps, Span, unmeasured
-from paropt_hpc.exchange.nodes.layout import ONE_NODE, Nodes, leaders_of
+from paropt_hpc.exchange.exchange import Span, unmeasured
+from paropt_hpc.exchange.nodes.layout import Nodes, leaders_of
 from paropt_hpc.exchange.nodes.link_hint import log_hint, needs_hint
 from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.exchange.nodes.sparse import link_bytes

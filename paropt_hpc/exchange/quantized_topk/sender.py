@@ -21,6 +21,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.compress.topk import warmup_density
+from paropt_hpc.exchange import _transient
 from paropt_hpc.exchange.owners import ranges_of
 from paropt_hpc.exchange.quantized_topk.levels import ArrayLags, ArrayTuning, levels_for
 from paropt_hpc.exchange.quantized_topk.log import SendLog
@@ -33,7 +34,7 @@ from paropt_hpc.kernels.memory import memory_of
 MAX_GATHERING_NODES = 4
 OWNERS_FACTOR = 3  # on the density
 TO_OWNERS, TO_ALL = range(2)  # the stages of a step; only one with owners has the first
-LEVELS = "levels"  # in a state: lists of numbers that belong to this rank alone
+LEVELS = _transient.LEVELS
 
 _MIN_SELECTED = 1024  # entries of a message, beside which its header costs little
 _STRIDE = 0x9E3779B1  # between the seeds of different steps and ranks

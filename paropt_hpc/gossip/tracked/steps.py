@@ -21,6 +21,7 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._node import gather_in_node, nodes_of
+from paropt_hpc.exchange import _transient
 from paropt_hpc.exchange._direct import exact_mean
 from paropt_hpc.exchange._mean import Entries
 from paropt_hpc.exchange.nodes.layout import Nodes, leaders_of
@@ -40,7 +41,7 @@ from paropt_hpc.kernels._array_list import Vector, copy_vector, is_list, on_plai
 from paropt_hpc.kernels._tracking import Factors
 from paropt_hpc.kernels.arrays import Array, copied, to_host
 
-KEY = "tracking"  # of its part of a state
+KEY = _transient.TRACKING  # of its part of a state
 EXACT_STEPS = 4  # they give the first measurement equal parameters, and the offsets a start
 _RAMP = 30  # steps in which the smoothing rises; its inverse would enlarge Adam's first steps
 _LEAK = 0.999  # lets the rounding errors of the offsets fade

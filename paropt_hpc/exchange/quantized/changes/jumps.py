@@ -8,6 +8,7 @@ mean, so they agree without a message. `paropt_hpc.kernels.reference.jumps` has 
 import numpy as np
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.exchange import _transient
 from paropt_hpc.exchange._mean import State
 from paropt_hpc.exchange.quantized.changes import inheritance
 from paropt_hpc.exchange.quantized.changes.groups import Groups
@@ -30,7 +31,7 @@ from paropt_hpc.kernels.reference.jumps import (
     record_length,
 )
 
-KEY = "jumps"  # in a state
+KEY = _transient.JUMPS  # in a state
 
 _REMEMBERED = 8  # steps before the last one
 _ALIKE_BELOW = 0.1  # the variance of the sources among the ranks, over the energy of their mean

@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.compress._arithmetic import add
+from paropt_hpc.exchange import _transient
 from paropt_hpc.exchange._mean import Shapes, State, entries_in
 from paropt_hpc.exchange.nodes.layout import Nodes
 from paropt_hpc.exchange.nodes.shares import on_host
@@ -21,8 +22,8 @@ from paropt_hpc.kernels.arrays import Array, namespace
 from paropt_hpc.kernels.few_bits import ROW, padded
 from paropt_hpc.kernels.reference.changes import BLOCK, widen
 
-COPIES = "copies"  # keys of a state
-OWED = "owed"
+COPIES = _transient.COPIES  # keys of a state
+OWED = _transient.OWED
 
 
 class Piece(NamedTuple):

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc.exchange.quantized.changes.rule import LARGEST_ORDINARY, LEAST_ORDINARY
 from paropt_hpc.exchange.quantized.changes.samples import Rows, Sampler
 from paropt_hpc.kernels._array_list import Vector, read_range
 from paropt_hpc.kernels.arrays import namespace
@@ -17,8 +18,6 @@ Sums = NDArray[np.float64]
 
 _MIN_UNSIGNED = 32  # samples of one sign, which are no chance
 _NEGLIGIBLE = 1e-6  # of an array's peak; a variance can be negative by a rounding error
-# The peaks of a sample that are not extreme, with room for a drift until the next verdict.
-LEAST_ORDINARY, LARGEST_ORDINARY = 1e-28, 1e22
 _CHUNK = 1 << 20  # entries that a scan reads at a time
 _TINY_VOTE = 2.0**-40  # those of all ranks together stay below one ordinary vote
 

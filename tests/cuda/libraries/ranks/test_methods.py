@@ -17,6 +17,7 @@ from paropt_hpc.errors import MessageError
 from paropt_hpc.exchange.quantized.changes import mean, room
 from paropt_hpc.exchange.quantized.changes.jumps import JumpWatch
 from paropt_hpc.exchange.quantized.changes.rule import Rule
+from paropt_hpc.exchange.quantized_topk import phases
 from paropt_hpc.exchange.quantized_topk import sender as _bounded
 from paropt_hpc.exchange.quantized_topk.phases import Tries
 from paropt_hpc.kernels import _cuda_ranges, device
@@ -182,7 +183,7 @@ def test_copies_go_and_return_as_on_the_host(nodes, monkeypatch):
 def test_top_k_is_tried_and_left_as_on_the_host(nodes, runtime, monkeypatch):
     short = {"period": 2, "window": 2, "steady_below": 1.2}
     monkeypatch.setattr(methods, "Rule", lambda **given: Rule(**short | given))
-    monkeypatch.setattr(methods, "Tries", lambda **given: Tries(**{"first_steps": 2} | given))
+    monkeypatch.setattr(phases, "Tries", lambda **given: Tries(**{"first_steps": 2} | given))
     here, there = (Averager(nodes, method="topk") for _ in range(2))
     forms = []
     for step in range(7):
@@ -227,7 +228,7 @@ def test_copies_are_outside_the_pool_and_need_room_to_return(nodes, runtime, mon
 @pytest.mark.parametrize("sizes", [(4001, 300, 130), (300, 4001, 130)], ids=["short", "long"])
 def test_squares_get_their_exact_mean_as_on_the_host(method, sizes, nodes, monkeypatch):
     monkeypatch.setattr(methods, "Rule", lambda: Rule(first_steps=2, period=2, window=2))
-    monkeypatch.setattr(methods, "Tries", lambda: Tries(first_steps=2))
+    monkeypatch.setattr(phases, "Tries", lambda: Tries(first_steps=2))
     here, there = (Averager(nodes, method=method) for _ in range(2))
     for step in range(4):
         given = arrays(nodes, step, sizes=sizes)
@@ -322,7 +323,7 @@ def test_watching_for_jumps_adds_no_wait(method, nodes, runtime, monkeypatch):
 @pytest.mark.parametrize("method", ["quantized", "topk"])
 def test_little_memory_stays_after_the_copies(method, nodes, runtime, monkeypatch):
     monkeypatch.setattr(methods, "Rule", lambda: Rule(first_steps=2, period=2, window=2))
-    monkeypatch.setattr(methods, "Tries", lambda: Tries(first_steps=2))
+    monkeypatch.setattr(phases, "Tries", lambda: Tries(first_steps=2))
     pool = cupy.get_default_memory_pool()
     given = cupy.empty(1 << 16, "f4")
     pool.free_all_blocks()

@@ -11,7 +11,6 @@ from mpi4py import MPI
 from placed_ranks import placed
 
 from paropt_hpc import Averager, Checkpointer
-from paropt_hpc.averaging import methods
 from paropt_hpc.averaging.state import flattened
 from paropt_hpc.exchange.quantized_topk import sender
 from paropt_hpc.exchange.quantized_topk.levels import Tuning
@@ -37,7 +36,7 @@ def levels(monkeypatch):
     def replace(*level):
         both = [level, level, level, level, (1.0, 8, 0.0)]
         tuning = {"gathering": both, "with_owners": both, "target": 1e9}
-        monkeypatch.setattr(methods, "Tuning", lambda **own: Tuning(**own or tuning))
+        monkeypatch.setattr(f"{Tuning.__module__}.Tuning", lambda **own: Tuning(**own or tuning))
 
     return replace
 
