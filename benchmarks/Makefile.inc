@@ -32,7 +32,7 @@ measure.race-steps   = $(call measure,slow_links/bench_race_losses,race_losses) 
 measure.gossip-steps = $(call measure,slow_links/bench_gossip_steps,gossip_steps) --again
 
 MANUAL_PARTS := tolerance tolerance-codec collectives gossip server race checkpointer simulation-arrays topk-step sparse sizes search \
-                quantize threads hybrid torch 4-bits 1-bit periodic-sync search-ranks advice report link hosts nodes
+                quantize threads hybrid torch 4-bits 1-bit periodic-sync search-ranks dispatcher advice report link hosts nodes
 measure.simulation-arrays = $(call measure,collectives/bench_simulation_arrays,simulation_arrays)
 measure.tolerance     = $(call measure,collectives/bench_tolerance,tolerance) --again && \
                         $(subst $(VENV),.venv-openmpi,$(call measure,collectives/bench_tolerance,tolerance)) --again --hosts 2
@@ -56,6 +56,7 @@ measure.4-bits        = $(call measure,slow_links/bench_few_bits,few_bits) --aga
 measure.1-bit         = $(call measure,slow_links/bench_below_2_bits,below_2_bits) --again
 measure.periodic-sync = $(call measure,slow_links/bench_block_sync,block_sync) --repeats 5
 measure.search-ranks  = $(call measure,search/bench_search_ranks,search_ranks)
+measure.dispatcher    = $(BIN)/python -m pip --quiet install libensemble==1.6.1 && $(call measure,search/bench_dispatcher,dispatcher)
 measure.advice        = $(call measure,cluster/bench_advice,advice)
 measure.checkpointer  = $(call measure,cluster/bench_checkpointer,checkpointer)
 measure.report        = $(call measure,cluster/bench_report,report)

@@ -16,7 +16,7 @@ import os
 import sys
 import tempfile
 import time
-from collections import deque
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from contextlib import chdir
 from functools import partial
@@ -39,7 +39,7 @@ from paropt_hpc.metaheuristics import Record, Sampler, Space, make_sampler
 from paropt_hpc.metaheuristics.trials import messages, scheduler
 
 SAMPLER, BOUND = "steady-box-cmaes", 5.0
-EVALUATION_S = 0.01
+EVALUATION_S, SPREAD = 0.01, 0.5  # durations are uniform within this share of their mean
 REPLAYED_VARIABLES, REPLAYED_WORKERS = 30, 1000
 
 
@@ -136,7 +136,8 @@ class Replay:
 
     def __init__(self, workers: int, seconds: float) -> None:
         self.ranks, self.size, self._seconds = [1] * workers, 2, seconds
-        self._due: deque[float] = deque()
+        self._due: list[float] = []  # ascending
+        self._rng = np.random.default_rng(0)
         self._skipped = 0.0  # by which this clock is ahead of the real one
         self.waiting_cpu_s = 0.0
         self.began = self.ended = 0.0
@@ -151,16 +152,17 @@ class Replay:
         """Send messages, and note when their results are due."""
         self._real.post(workers, tasks)
         if tasks and tasks[0][0] == messages.TASK:
-            self._due += [time.perf_counter() + self._skipped + self._seconds] * len(tasks)
+            seconds = self._seconds * self._rng.uniform(1 - SPREAD, 1 + SPREAD, len(tasks))
+            self._due += np.sort(seconds + time.perf_counter() + self._skipped).tolist()
+            self._due.sort()
 
     def take(self, _: float) -> list[bytearray]:
         """Return the results that are due, or the next one."""
-        due, count, now = self._due, 0, time.perf_counter() + self._skipped
+        due, now = self._due, time.perf_counter() + self._skipped
         self.ended = max(now, due[0])
         self._skipped += self.ended - now
-        while due and due[0] <= self.ended and count < messages.BATCH:
-            due.popleft()
-            count += 1
+        count = min(bisect_right(due, self.ended), messages.BATCH)
+        del due[:count]
         found = self._inbox.take(count)
         while len(found) < count:  # rank 1 is behind
             clock, cpu = time.perf_counter(), time.process_time()
@@ -239,7 +241,12 @@ def main() -> None:
     about = {"count": options.evaluations, "replayed_count": options.replayed}
     result = launch(measure, 2, with_torch=False, repeats=options.repeats, **about)
     print(*result["one_worker"], *result["replayed"], sep="\n")
-    about |= {"sampler": SAMPLER, "evaluation_s": EVALUATION_S, "repeats": options.repeats}
+    about |= {
+        "sampler": SAMPLER,
+        "evaluation_s": EVALUATION_S,
+        "spread": SPREAD,
+        "repeats": options.repeats,
+    }
     about |= {"replayed_variables": REPLAYED_VARIABLES, "replayed_workers": REPLAYED_WORKERS}
     versions = {name: version(name) for name in ("mpi4py", "libensemble")}
     write(options.json, about | result | {"versions": versions}, 2)

@@ -335,7 +335,7 @@ def _summary(run: Run, ended: Ended) -> dict[str, Any]:
     summary = summary_of(ended.outcome, columns.space, run.comm.size, ended.before)
     summary |= {"maximize": (columns.signs < 0).tolist(), "earlier": len(run.problem.earlier)}
     if run.config.algorithm.is_sampler:
-        pruned = sum(record.status == Status.PRUNED for record in ended.found)
+        pruned = [record.status for record in ended.found].count(Status.PRUNED)
         pruned += run._forgotten[Status.PRUNED]
         summary["pruned"] = int(run.comm.gather_scalars(pruned)[0])
     if run.config.algorithm.is_sampler or run.config.folder is not None:

@@ -6,6 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import chain, islice
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
@@ -179,13 +180,14 @@ def _is_feasible(found: Outcome | Standing) -> bool:
 
 def is_constant(records: Sequence[Record], outputs: int = 1) -> bool:
     """Return whether there are several feasible records, and all have the same values."""
-    values = [tuple(one.values) for one in records if one.values and not any(one.values[outputs:])]
-    return len(values) >= MIN_EQUAL and len({*values}) == 1
+    values = (tuple(one.values) for one in records if one.values and not any(one.values[outputs:]))
+    first = [*islice(values, MIN_EQUAL)]
+    return len(first) == MIN_EQUAL and all(one == first[0] for one in chain(first, values))
 
 
 def count_failures(outcome: Outcome, records: Sequence[Record]) -> Outcome:
     """Return an outcome that also has the failures among some records."""
-    failed = [(Status(one.status).label, one.cause) for one in records if one.failed]
+    failed = [(Status(one.status).label, one.cause) for one in records if one.status and one.failed]
     failures = Counter(outcome.failures) + Counter(label for label, _ in failed)
     causes = {label: cause for label, cause in reversed(failed) if cause}
     return replace(outcome, failures=dict(failures), causes=causes | outcome.causes)

@@ -3,7 +3,9 @@
 import csv
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from itertools import compress, repeat
+from operator import eq
 from pathlib import Path
 from typing import Any
 
@@ -119,7 +121,7 @@ class Columns(Header):
         if not record.values or -1 not in (signs := self.signs.tolist()):
             return record
         signed = [sign * value for sign, value in zip(signs, record.values, strict=False)]
-        return replace(record, values=[*signed, *record.values[self.outputs :]])
+        return Record(**vars(record) | {"values": [*signed, *record.values[self.outputs :]]})
 
     def rank(self, record: Record) -> tuple[float, ...]:
         """Return the sort key of a success with one objective: violation, value, number."""
@@ -127,7 +129,11 @@ class Columns(Header):
 
     def best(self, records: Iterable[Record]) -> Record | None:
         """Return the best record; None if all have failed, or if there are several objectives."""
-        done = (one for one in records if one.status == Status.OK and self.outputs == 1)
+        done = [one for one in records if not one.status] if self.outputs == 1 else []
+        if len(done) > 2 and not self.constrained:  # far quicker than a key for each
+            values = [one.values[0] for one in done]
+            best = min(values) if self.signs[0] > 0 else max(values)
+            done = [*compress(done, map(eq, values, repeat(best)))]
         return min(done, key=self.rank, default=None)
 
     def reaches(self, record: Record | None, target: float | None) -> bool:

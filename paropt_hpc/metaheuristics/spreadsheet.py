@@ -16,9 +16,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from pydantic_core import to_json
+
 from paropt_hpc._text import decode, encoding_of
 from paropt_hpc.errors import DataError
-from paropt_hpc.runs.csv_text import csv_text
+from paropt_hpc.runs.csv_text import csv_lines, csv_text
 from paropt_hpc.runs.text_layout import SPACES, find_layout, first_lines, split_lines
 from paropt_hpc.runs.text_numbers import decimal_marks, parse_number
 from paropt_hpc.runs.text_tables import refuse_workbook
@@ -69,8 +71,14 @@ class Dialect:
         """Return a row as text."""
         return self.lines([cells])
 
-    def lines(self, rows: Iterable[Sequence[Any]]) -> str:
-        """Return new rows as `encodable` text."""
+    def lines(self, rows: Iterable[Sequence[Any]], numbers: int = 0) -> str:
+        """Return new rows as `encodable` text; the first `numbers` cells are finite numbers."""
+        if numbers and (self.separator, self.decimal) == (",", "."):
+            # JSON has the same shortest digits as `repr`, in a tenth of the time.
+            rows = [*rows]
+            heads = (to_json(row[:numbers], fallback=int)[1:-1].decode() for row in rows)
+            tails = csv_lines((row[numbers:] for row in rows), ",", self.newline)
+            return self.encodable("".join(map("{},{}".format, heads, tails)))
         if self.decimal != ".":
             rows = ([*map(self._cell, row)] for row in rows)
         return self.encodable(csv_text(rows, self.separator, self.newline))

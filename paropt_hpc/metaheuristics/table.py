@@ -52,6 +52,8 @@ class Table:
     """
 
     _locks = _is_full = False
+    #: a layout, some records, and their rows in it
+    _prepared: tuple[Layout, list[Record], list[bytes]] | None = None
 
     def __init__(self, columns: Columns, path: Path, *, is_shared: bool = False) -> None:
         self.columns, self.path, self._locks = columns, path, is_shared
@@ -83,6 +85,14 @@ class Table:
         column gets one, for which the file is replaced.
         """
         self._write(records, drop=0, sync=sync)
+        self._prepared = None
+
+    def prepare(self, records: Sequence[Record]) -> None:
+        """Format the next records of the coming `append` now, so that it takes less time."""
+        layout, known, contents = self._prepared or (self._layout, [], [])
+        contents.append(self._encoded(layout, records))
+        known += records
+        self._prepared = layout, known, contents
 
     def _write(self, records: Sequence[Record], drop: int, sync: bool) -> None:
         def attempt() -> None:
@@ -129,7 +139,11 @@ class Table:
             content = self._replace(reader, reader.sheet, pending)
             size = len(content)
         else:
-            content = before + self._encoded(self._layout, pending)
+            layout, known, contents = self._prepared or (None, [], [])
+            if layout is not self._layout or pending[: len(known)] != known:
+                known, contents = [], []
+            rest = self._encoded(self._layout, pending[len(known) :])
+            content = b"".join([before, *contents, rest])
             written = os.write(file.fileno(), content)
             if written < len(content):
                 if file.tell() == os.fstat(file.fileno()).st_size:  # no other rank has written
@@ -142,7 +156,9 @@ class Table:
 
     def _encoded(self, layout: Layout, records: Sequence[Record]) -> bytes:
         extras = (one.extras for one in records)
-        return layout.dialect.encode(layout.text(self.columns.lines(records), extras))
+        columns = self.columns
+        numbers = columns.point.stop if {*columns.space.kinds} <= {"real", "integer"} else 0
+        return layout.dialect.encode(layout.text(columns.lines(records), extras, numbers))
 
     def _new_keys(self, layout: Layout, records: Sequence[Record]) -> list[str]:
         """Return the keys of extras that need a column, as far as there is room."""
@@ -295,7 +311,7 @@ def has_values(folder: Path) -> bool:
         head = content.partition(b"\n")[0]
         if content and not (head.startswith(b"number,") and head.endswith(b",cause,seconds")):
             return True
-        if b",ok," in content:
+        if b",ok," in content or LastResults(path).read():  # rank 0 may have died before its write
             return True
         sheet = parse_sheet(content, str(path), lambda cells: "number" in cells)
         for row in sheet.rows:

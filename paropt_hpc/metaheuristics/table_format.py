@@ -160,11 +160,21 @@ class Layout:
     #: the column of the file for each key of the extras
     extras: Mapping[str, int] = field(default_factory=dict)
 
-    def text(self, lines: Iterable[list[Any]], extras: Iterable[Extras | None]) -> str:
-        """Return lines in the order of `Header.header`, with their extras, as text of this file."""
+    def text(
+        self, lines: Iterable[list[Any]], extras: Iterable[Extras | None], numbers: int = 0
+    ) -> str:
+        """Return lines in the order of `Header.header`, with their extras, as text of this file.
+
+        Each begins with so many finite `numbers`.
+        """
         if (order := self.order) is not None:
-            lines = (["" if i is None else line[i] for i in order] for line in lines)
-        return self.dialect.lines(map(self._filled, lines, extras) if self.extras else lines)
+            numbers *= [*order[:numbers]] == [*range(numbers)]
+            ends = order[numbers:]
+            lines = (
+                line[:numbers] + ["" if i is None else line[i] for i in ends] for line in lines
+            )
+        lines = map(self._filled, lines, extras) if self.extras else lines
+        return self.dialect.lines(lines, numbers)
 
     def _filled(self, line: list[Any], extras: Extras | None) -> list[Any]:
         for key, extra in (extras or {}).items():

@@ -1,17 +1,22 @@
 """Rows as lines of CSV."""
 
 import csv
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from types import SimpleNamespace
 from typing import Any
 
 from paropt_hpc.runs.text_layout import SPACES
 
-__all__ = ["csv_text"]
+__all__ = ["csv_lines", "csv_text"]
 
 
 def csv_text(rows: Iterable[Sequence[Any]], separator: str = ",", newline: str = "\n") -> str:
     """Return rows as text; cells are quoted only where a reader needs it."""
+    return "".join(csv_lines(rows, separator, newline))
+
+
+def csv_lines(rows: Iterable[Sequence[Any]], separator: str, newline: str) -> Iterator[str]:
+    """Yield the text of each row of `csv_text`."""
     spaced = separator == SPACES
     # The library quotes the cells that have a character of its line end.
     end = "\r\n" + "\t" * spaced
@@ -21,4 +26,4 @@ def csv_text(rows: Iterable[Sequence[Any]], separator: str = ",", newline: str =
     )
     # Between spaces, an empty cell would vanish.
     lines = ((quoting if spaced and "" in row else minimal).writerow(row) for row in rows)
-    return "".join(line.removesuffix(end) + newline for line in lines)
+    return (line.removesuffix(end) + newline for line in lines)

@@ -123,7 +123,7 @@ def test_results_that_rank_0_has_missed_are_kept(comm, world, folder, monkeypatc
     def cost(point):
         time.sleep(0.02)
         calls.extend([point["x"]] * bool(evaluation_name()))  # the checks have no name
-        return point["x"]
+        return {"value": point["x"], "twice": 2 * point["x"]}
 
     def add_three(saver, records):
         if len(saved) >= 3:
@@ -147,5 +147,6 @@ def test_results_that_rank_0_has_missed_are_kept(comm, world, folder, monkeypatc
     if again == "overwrite":
         calls.clear()
     minimise(config, comm)
-    assert world.allreduce(len(calls)) == len(read_evaluations(folder)[1]) == 10
+    assert world.allreduce(len(calls)) == len(records := read_evaluations(folder)[1]) == 10
+    assert [one.extras for one in records] == [{"twice": 2 * one.values[0]} for one in records]
     assert not [*folder.glob(".*.json")]

@@ -1,6 +1,8 @@
 import numpy as np
 import pytest
 
+from paropt_hpc import minimize
+from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import DataError
 from paropt_hpc.metaheuristics import (
     Binary,
@@ -15,7 +17,9 @@ from paropt_hpc.metaheuristics import (
     TrialTable,
     importance,
 )
+from paropt_hpc.metaheuristics.last_results import LastResults
 from paropt_hpc.metaheuristics.record import best_of
+from paropt_hpc.metaheuristics.table import Table
 
 SPACE = Space({"x": Real(1e-30, 1.0, log=True), "y": Real(0, 1, size=2)})
 COLUMNS = Columns(SPACE, reports=True)
@@ -148,3 +152,38 @@ def test_an_incomplete_line_of_another_search_is_ignored(tmp_path):
         file.write('1,0,0,0.5,"')
     mine = TrialTable(COLUMNS, tmp_path / "evaluations-1.csv", resume=True)
     assert plain(mine.records) == plain(RECORDS[:1])
+
+
+@pytest.mark.parametrize("is_saved_meanwhile", [False, True])
+def test_rows_that_are_formatted_early_keep_every_bit(tmp_path, is_saved_meanwhile):
+    columns, rng = Columns(Space.box([-1e300] * 4, 1e300)), np.random.default_rng(0)
+    rows = rng.standard_normal((60, 4)) * 10.0 ** rng.integers(-320, 299, (60, 4))
+    rows[0] = 0, 1e-5, 1e16, 5e-324
+    records = [Record(np.int64(i), row, [1.5], cause='a, "b"') for i, row in enumerate(rows)]
+    table = Table(columns, path := tmp_path / "evaluations.csv")
+    table.append(records[:10])
+    table.prepare(records[10:30])
+    table.prepare(records[30:50])
+    if is_saved_meanwhile:
+        path.write_text(";".join(reversed(columns.header)) + "\n")
+    table.append(records[10:])
+    assert plain(columns.read(path)) == plain(records)
+
+
+def test_a_result_that_only_its_worker_has_saved_is_resumed(tmp_path):
+    def f(x):
+        if is_first:
+            raise KeyboardInterrupt
+        return x[0]
+
+    path, is_first = tmp_path / "evaluations.csv", True
+    options = {"evaluations": 5, "asynchronous": True, "folder": tmp_path, "resume": True}
+    options["comm"] = SerialCommunicator()
+    with pytest.raises(KeyboardInterrupt):
+        minimize(f, [(0, 1)], **options)
+    # As release 0.16.0 has written it.
+    result = {"values": [0.0], "status": 0, "cause": "", "reports": [], "seconds": 9.0}
+    LastResults(path).write(1, 3, [0.0], result)
+    is_first = False
+    assert minimize(f, [(0, 1)], **options).nfev == 5
+    assert "\n3,0,0,0.0,0.0,,ok,,9.000000\n" in path.read_text()
