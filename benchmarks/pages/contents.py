@@ -126,20 +126,21 @@ def of_methods() -> str:
     sent["topk"] = (
         f"{bytes_of('topk', best)} with SGD on two nodes, otherwise {bytes_of('topk', others)}"
     )
-    sent["gossip"] = f"{bytes_of('gossip', gossip_tracking.bytes_by_shards())} on a mesh of 8 nodes"
+    tracked = gossip_tracking.bytes_without_fallback()
+    sent["gossip"] = f"{bytes_of('gossip', [tracked])} on a mesh of 8 nodes"
     rows = [(f'`"{name}"`', *cells, sent[name]) for name, cells in METHODS.items()]
     return table(("`method`", "pass it the", "use it if", "bytes, relative to dense float32"), rows)
 
 
 def extra_steps() -> str:
     """Return what the methods cost in steps."""
-    usual = max(median(loops.steps_of(name)) for name in ("quantized", "topk"))
-    worst = max(max(loops.steps_of(name)) for name in ("quantized", "topk"))
+    usual = max(median(loops.steps_of(name)) for name in METHODS)
+    worst = max(max(loops.steps_of(name)) for name in METHODS)
     networks = max(top_k_method.steps_of(*case) for case in top_k_method.SGD + top_k_method.ADAM)
     problems = f"{len(read('loops')['runs'])} small trainings"
     return wrapped(
         f"Compression can cost steps. On half of [{problems}]({TRAINING}#convergence-on-small-"
-        f'problems), `"quantized"` and `"topk"` need at most {usual - 1:.1%} more steps than dense '
+        f"problems), each method needs at most {usual - 1:.1%} more steps than dense "
         f"training, and on the worst one {worst - 1:.0%} more. "
         f'On [larger models]({TRAINING}#top-k), `"topk"` needs up to {networks - 1:.0%} more.'
     )

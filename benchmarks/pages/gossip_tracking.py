@@ -1,61 +1,69 @@
-"""The steps, the bytes and the fallbacks of gossip on 8 nodes."""
+"""The steps, the bytes, the fallbacks and the speed of gossip on 8 nodes."""
 
 import math
 from functools import partial
 from statistics import mean
 
-from harness.layout import table
+from harness.layout import hardware, table, wrapped
 from harness.results import Result, read
-from slow_links.bench_gossip_tracking import LENGTHS, METHODS, SHARDS, steps_over_dense
+from pages.loops import fallbacks_of
+from slow_links.bench_gossip_tracking import (
+    GRADIENT_S,
+    LENGTHS,
+    METHODS,
+    SHARDS,
+    speedup,
+    steps_over_dense,
+)
 
 
-def steps_with(runs: list[Result], key: str) -> str:
-    """Return the steps in which the seeds have given something up."""
-    return ", ".join(str(run[key]) for run in runs if run.get(key))
-
-
-def runs_of(runs: list[Result], shards: str, method: str) -> list[Result]:
+def runs_of(shards: str, method: str, part: str = "steps") -> list[Result]:
     """Return those of a case's seeds."""
-    case = {"part": "steps", "shards": shards, "method": method}
-    return [run for run in runs if case.items() <= run.items()]
+    case = {"part": part, "shards": shards, "method": method}
+    return [run for run in read("gossip_tracking")["runs"] if case.items() <= run.items()]
 
 
-def bytes_by_shards() -> list[Result]:
-    """Return the mean bytes of each method, for each kind of shards."""
-    runs = read("gossip_tracking")["runs"]
-    return [
-        {
-            name: {"bytes": mean(run["bytes"] for run in runs_of(runs, shards, name))}
-            for name in METHODS
-        }
-        for shards in SHARDS
-    ]
+def bytes_without_fallback() -> Result:
+    """Return the mean bytes of each method on shuffled shards."""
+    sent = {name: [run["bytes"] for run in runs_of("shuffled", name)] for name in METHODS}
+    return {name: {"bytes": mean(each)} for name, each in sent.items()}
 
 
 def row(runs: list[Result], shards: str, method: str) -> tuple[str, ...]:
     """Return the figures of a case."""
-    of = partial(runs_of, runs, shards)
+    of = partial(runs_of, shards)
     steps, own = steps_over_dense(runs, shards, method), of(method)
     sent = mean(run["bytes"] for run in own) / mean(run["bytes"] for run in of("quantized"))
     cell = f"over {1 / LENGTHS[0]:g}" if steps > 0.999 / LENGTHS[0] else f"{steps:.2f}"
     cell = f"below {1 / LENGTHS[-1]:.2f}" if steps < 1.001 / LENGTHS[-1] else cell
     (dense,) = (run for run in runs if (run["part"], run["shards"]) == ("dense", shards))
     loss = math.exp(mean(run["log_loss"] for run in own) - dense["log_losses"][LENGTHS.index(1)])
-    events = steps_with(own, "fallback"), steps_with(own, "ended")
-    return shards, method, f"{loss:.2f}", cell, f"{sent:.1f}", *events
+    gain = f"{speedup(runs, shards, method):.2f}" if of(method, "times") else ""
+    events = fallbacks_of([run for run in own if "fallback" in run])
+    return shards, method, f"{loss:.2f}", cell, f"{sent:.1f}", events, gain
 
 
 def texts() -> dict[str, str]:
-    """Return the table."""
+    """Return the table, its caption, and the guide's sentence."""
     runs = read("gossip_tracking")["runs"]
-    heads = (
-        "shards",
-        "method",
-        "loss",
-        "steps",
-        "bytes",
-        "steps of fallbacks",
-        "ends of the overlap",
-    )
+    heads = "shards", "method", "loss", "steps", "bytes", "fallbacks", "speedup"
     rows = (row(runs, shards, method) for shards in SHARDS for method in METHODS)
-    return {"gossip tracking table": table(heads, rows)}
+    gain, overlapped = (speedup(runs, "shuffled", one) for one in ("gossip", "gossip, overlap"))
+    (timed,) = runs_of("shuffled", "gossip", "times")
+    return {
+        "gossip tracking": wrapped(
+            "On a mesh of 8 nodes, an MLP with 17,000 parameters trains for 300 steps on MNIST "
+            "with Adam, at the best learning rate of dense training. The training loss and the "
+            "steps are relative to dense training, for three seeds. The bytes and the speedup to "
+            'the same loss are relative to `"quantized"`. One whole run is timed, on '
+            f"{hardware(timed)}, with an emulated link of 1 Gbit/s whose latency is the time of a "
+            f"gradient, {1e3 * GRADIENT_S:.0f} ms."
+        ),
+        "gossip tracking table": table(heads, rows),
+        "gossip pays": wrapped(
+            "On [8 nodes whose latency equals a step](../benchmarks/training.md#gossip-on-a-slow-"
+            f'link), gossip reaches the same loss {gain:.1f} times as fast as `"quantized"`, and '
+            f"{overlapped:.1f} times with `overlap`. After an early fallback, it has "
+            f"{speedup(runs, 'by class', 'gossip'):.2f} times that method's speed."
+        ),
+    }

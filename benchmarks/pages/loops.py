@@ -9,6 +9,7 @@ from paropt_hpc.exchange.quantized_topk.sender import MAX_GATHERING_NODES
 from paropt_hpc.kernels.few_bits import ROW, nbytes
 
 METHODS = "quantized", "topk", "gossip"
+COLUMNS = {name: f'`"{name}"`' for name in METHODS} | {"overlap": "with `overlap`"}
 NEVER_LEARNS = "never learns"
 
 
@@ -50,18 +51,31 @@ def settled_bytes(run: Result) -> str:
     return f"{run['nodes'] / 2 * run['topk']['bits'] / (8 * nbytes(ROW, 4) / ROW):.2f}"
 
 
+def fallbacks_of(events: list[Result]) -> str:
+    """Return the steps in which some runs of gossip have fallen back, or ended their overlap."""
+    texts = [
+        f"{one['fallback']}" + f" to {one['again']}" * bool(one["again"])
+        if one["fallback"]
+        else f"({one['ended']})"
+        for one in events
+        if one["fallback"] or one["ended"]
+    ]
+    return ", ".join(texts)
+
+
 def steps_row(run: Result) -> tuple[str, ...]:
     """Return the steps and the bytes of a case."""
     schedule = ", decaying" if "decaying" in run["control"] else ""
     case = run["loop"], f"{run['optimizer']} at {run['rate']:g}{schedule}", str(run["nodes"])
-    steps = (cell(counted(run[name])) for name in METHODS)
+    steps = (cell(counted(run[name])) for name in COLUMNS)
     sent = run["topk"]["bytes"] / run["quantized"]["bytes"]
-    return *case, control_cell(counted(run["control"])), *steps, f"{sent:.2f}", settled_bytes(run)
+    control, events = control_cell(counted(run["control"])), fallbacks_of(run["overlap"]["events"])
+    return *case, control, *steps, events, f"{sent:.2f}", settled_bytes(run)
 
 
 def excess_row(run: Result) -> tuple[str, ...]:
     """Return the excess losses of a case at its constant rate."""
-    losses = (run[name]["excess_loss"] for name in ("control", *METHODS))
+    losses = (run[name]["excess_loss"] for name in ("control", *COLUMNS))
     cells = (format(one, "z.2%" if abs(one) < 0.1 else ",.0%") for one in losses)
     return run["loop"], str(run["nodes"]), *cells, control_cell(run["control"])
 
@@ -74,8 +88,8 @@ def place_of(run: Result) -> tuple[bool, str, float, int]:
 def texts() -> dict[str, str]:
     """Return the tables."""
     runs = sorted(read("loops")["runs"], key=place_of)
-    columns = "nodes", "control", *(f'`"{name}"`' for name in METHODS)
-    heads = "problem", "optimizer", *columns, "bytes of Top-k", "from step 200"
+    columns = "nodes", "control", *COLUMNS.values()
+    heads = "problem", "optimizer", *columns, "fallbacks", "bytes of Top-k", "from step 200"
     excess = [excess_row(run) for run in runs if "decaying" in run["control"]]
     return {
         "loops table": table(heads, map(steps_row, runs)),

@@ -134,8 +134,18 @@ def steps_over_dense(runs: list[Result], shards: str, method: str) -> float:
     return float(np.exp(-np.interp(-np.mean(own), -curve, np.log(LENGTHS))))
 
 
+def speedup(runs: list[Result], shards: str, method: str) -> float:
+    """Return that to the same loss over quantization; fewer steps than dense count as chance."""
+    timed = {(run["shards"], run["method"]): run["seconds"] for run in runs if "seconds" in run}
+    base, own = (
+        timed[shards, one] * max(1, steps_over_dense(runs, shards, one))
+        for one in ("quantized", method)
+    )
+    return base / own
+
+
 def main() -> None:
-    """Measure what is not stored yet, and print the speedups."""
+    """Measure what is not stored yet."""
     parser = runs_parser(__doc__)
     parser.add_argument("--data", required=True, help="the folder of MNIST")
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
@@ -155,14 +165,6 @@ def main() -> None:
             results = launch(run_cases, NODES, with_torch=False, **link, **arguments)
             for case, result in zip(cases, results, strict=True):
                 runs.get(case, NODES, result.copy)
-        found += [runs.find(case) for case in wanted]
-    if set(given.parts) == set(PARTS):
-        timed = {(run["shards"], run["method"]): run for run in found if "seconds" in run}
-        to_loss = {
-            key: run["seconds"] * steps_over_dense(found, *key) for key, run in timed.items()
-        }
-        for (shards, method), seconds in to_loss.items():
-            print(f"{shards}, {method}: speedup {to_loss[shards, 'quantized'] / seconds:.2f}")
 
 
 if __name__ == "__main__":
