@@ -27,8 +27,9 @@ TRACKED = ", with tracked gradients"  # ends the description of the options
 NEEDS_GRADIENTS = (
     "method='gossip' needs the gradients too, or Adam and similar optimizers would end at a wrong "
     "optimum. Before the optimizer's step, add `g = gossip.gradients(g, at=w)`, or with PyTorch "
-    "`gossip.gradients(model)`, and use the learning rate of all-reduce. To mix only the "
-    'parameters, as in D-PSGD, pass topology="mesh", bits=4, hierarchical=True without method'
+    "`gossip.gradients(model)` for the same model or list of parameters as in this call, and use "
+    "the learning rate of all-reduce. To mix only the parameters, as in D-PSGD, pass "
+    'topology="mesh", bits=4, hierarchical=True without method'
 )
 
 

@@ -10,8 +10,9 @@ CHANGES = "changes"
 NOISE = "noise"
 PHASES = "phases"
 BOOSTS = "boosts"
+MASKED = "masked"  # of gossip
 #: The keys, at the top of a state, whose values JSON can store.
-COUNTERS = BAD_STEPS, LEVELS, CHANGES, NOISE, PHASES, BOOSTS
+COUNTERS = BAD_STEPS, LEVELS, CHANGES, NOISE, PHASES, BOOSTS, MASKED
 
 COPIES = "copies"
 OWED = "owed"

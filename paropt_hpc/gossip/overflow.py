@@ -59,9 +59,15 @@ class _Count(NamedTuple):
 
 
 class OverflowWatch:
-    """Looks at the parameters in every `PAUSE`-th step, and at the mean that ends a run."""
+    """Looks at the parameters in every `PAUSE`-th step, and at the mean that ends a run.
 
-    _masked: int | None = None  # of the first parameters
+    Attributes
+    ----------
+    masked : int or None
+        The entries of the first parameters that were not finite. A resumed run must be given it.
+    """
+
+    masked: int | None = None
 
     def __init__(self, comm: Communicator) -> None:
         self._comm, self._finiteness = comm, Finiteness()
@@ -75,19 +81,19 @@ class OverflowWatch:
     def look(self, params: Vector, ranges: Sequence[range]) -> None:
         """Raise DivergenceError and end the other ranks if these arrays overflowed; local."""
         self._wait, count = PAUSE - 1, self._count(params, ranges)
-        if self._masked is None:
-            self._masked = 0 if count.is_all else count.nonfinite
-        had_found, self._has_found = self._has_found, _overflowed(count, self._masked) > 0
+        if self.masked is None:
+            self.masked = 0 if count.is_all else count.nonfinite
+        had_found, self._has_found = self._has_found, _overflowed(count, self.masked) > 0
         if had_found and self._has_found:
-            reason = _OVERFLOW.format(f"rank {self._comm.rank} has", count.nonfinite - self._masked)
+            reason = _OVERFLOW.format(f"rank {self._comm.rank} has", count.nonfinite - self.masked)
             if self._comm.size > 1:
                 self._comm.interrupt(reason)
             raise DivergenceError(reason)
 
     def check_mean(self, mean: Vector, ranges: Sequence[range]) -> None:
         """Raise on all ranks if the mean of their parameters has overflowed; collective."""
-        if self._masked is not None and (count := self._count(mean, ranges)).is_suspect:
-            masked = int(self._comm.gather_scalars(self._masked).sum())
+        if self.masked is not None and (count := self._count(mean, ranges)).is_suspect:
+            masked = int(self._comm.gather_scalars(self.masked).sum())
             if extra := _overflowed(count, 0 if count.is_all else masked):
                 raise on_every_rank(DivergenceError(_OVERFLOW.format("the mean has", extra)))
 

@@ -1,4 +1,4 @@
-"""The passes of gossip that tracks the gradients; `paropt_hpc.gossip.tracker` has the rule.
+"""The passes of gossip that tracks the gradients; `paropt_hpc.gossip.tracked` has the rule.
 
 A message has two records of `paropt_hpc.kernels.few_bits` for each row: the change of the sender's
 copy, as in `paropt_hpc.kernels._gossip`, and its gradient plus offset, without a residual. With 0

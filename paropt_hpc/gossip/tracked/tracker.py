@@ -106,7 +106,7 @@ class Tracker:
         self, step: int, factors: Factors, gradient: Vector | None, result: Vector
     ) -> None:
         """Write the tracked gradient, from the messages of this step; collective."""
-        self._open(factors)
+        factors = self._open(factors)
         if self._has_news:  # an overlap has ended, and the copies need its last messages
             self.wait()
             self._discard(factors)
@@ -124,7 +124,7 @@ class Tracker:
     def overlap(self, step: int, factors: Factors, gradient: Vector | None, result: Vector) -> None:
         """Do the same from the messages of the last step, and begin to send the next ones."""
         state = self._state
-        self._open(factors)
+        factors = self._open(factors)
         self.wait()
         if self._has_news:
             self._read_due(step)
@@ -156,12 +156,16 @@ class Tracker:
         if transfer is not None:
             transfer.wait()
 
-    def _open(self, factors: Factors) -> None:
+    def _open(self, factors: Factors) -> Factors:
+        """Begin a step, and return the factors that suit the loop."""
         if self._is_restored:
             self._send_state()
-        if self._inverse is not None:  # the loop has left out the last step's second call
-            write(None, self._state.update)
+        if self._inverse is not None:
+            # The loop accumulates gradients, or has left out `settle`. The inverse assumes one
+            # gradient for each update, and a pull that is never applied would pile up.
+            factors = factors._replace(pull=0, momentum=1, inverse=0)
         self._inverse = factors.inverse
+        return factors
 
     def _discard(self, factors: Factors) -> None:
         """Take the messages into the copies and the squares alone."""

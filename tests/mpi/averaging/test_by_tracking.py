@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 from placed_ranks import placed
-from whole_step import PLAIN
+from whole_step import PLAIN, step_of
 
 from paropt_hpc import Averager
 from paropt_hpc.comm import topology
@@ -410,6 +410,31 @@ def test_parameters_that_overflow_raise(options, layout, steps):
                 w = gossip(w - np.float32(1e10) * w)
             gossip.finish(w)
         assert any(WORLD.allgather(raised.type is DivergenceError))
+
+
+@pytest.mark.parametrize("options", [{"method": "gossip"}, PLAIN], ids=str)
+def test_an_overflow_before_a_resume_is_no_mask(options):
+    with on() as comm:
+        gossip, w = Averager(comm, **options), np.ones(5000, "f4")
+        step_of(gossip, w)
+        resumed = Averager(comm, **options)
+        resumed.load_state_dict(gossip.state_dict())
+        w[:4000] = np.nan
+        with pytest.raises(DivergenceError, match="NaN or infinity in 4000 parameters"):
+            resumed.finish(w)
+
+
+@pytest.mark.parametrize("calls", [1, 2, 8])
+def test_several_gradients_in_a_step_keep_the_learning_rate(calls):
+    with on() as comm:
+        gossip, rng = Averager(comm, method="gossip", topology="star"), np.random.default_rng(RANK)
+        w = np.full(5000, 10.0)
+        for _ in range(50):
+            each = [gossip.gradients(rng.normal(1, 0.1, w.size), at=w) for _ in range(calls)]
+            w = gossip(w - 0.1 * np.mean(each, axis=0))
+        assert not fallback_of(gossip).step
+        assert w.mean() == pytest.approx(5, abs=0.05)
+        assert abs(w - gossip.finish(w)).max() < 0.1
 
 
 @pytest.mark.parametrize("options", [{"method": "gossip"}, PLAIN], ids=str)
