@@ -107,7 +107,7 @@ def test_it_prints_settled_times_and_settling_counts_toward_the_limit(monkeypatc
     monkeypatch.setattr(MPI, "COMM_WORLD", Library(WORLD))
     monkeypatch.setattr(run, "METHOD_SWEEP", (4096, 8192, 16_384))
     monkeypatch.setattr(run, "_MAX_REPEATS", 3)
-    monkeypatch.setattr(run, "_crowding", lambda comm: "")
+    monkeypatch.setattr(run, "_crowding", lambda *_: "")
     monkeypatch.setattr(run, "_queued_seconds", lambda: 0.0)
     with using_threads(1):
         text = " ".join(screen.summary_of(bench(["method_quantized"], (), seconds=5)).split())

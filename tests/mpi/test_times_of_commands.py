@@ -67,7 +67,7 @@ def bench(comm, world, clock, monkeypatch):
     clock.slow_down(comm, "allgather", lambda part, x: cost(10, x) + cost(90, x[:0]))
     clock.slow_down(comm, "broadcast", lambda x, root: cost(150, x))
     monkeypatch.setattr(run, "_MAX_REPEATS", 3)
-    monkeypatch.setattr(run, "_crowding", lambda comm: "")
+    monkeypatch.setattr(run, "_crowding", lambda *_: "")
     monkeypatch.setattr(run, "_queued_seconds", lambda: 0.0)
     monkeypatch.setattr(run.device, "count", lambda: 0)
     return lambda *names: run.run_bench(comm, 100, names, (1024, 16_384), kernels=False)
