@@ -128,6 +128,8 @@ def below(leaves: Leaves, name: str) -> Iterator[str]:
 
 def described(given: Any, name: str) -> Leaf:
     """Return the leaf for a value; it refers to the entries of an array on the host."""
+    if type(given) is float and math.isfinite(given):  # a history of losses has thousands
+        return Leaf("json", repr(given))
     origin = "jax" if is_jax(given) else ""
     if origin and not given.shape and getattr(given, "weak_type", False):
         given = given.item()  # from which JAX makes a weakly typed array again

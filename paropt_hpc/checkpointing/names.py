@@ -14,6 +14,7 @@ _QUOTED = r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\""""
 _STEP = re.compile(rf"""(?:\[(?:{_QUOTED}|[^]'"])*\]|\.?\w+)(?:#\d+)?|.+""", re.DOTALL)
 # NumPy's scalars print with their type, and JAX has its own words for a position.
 _WRAPPED = re.compile(rf"({_QUOTED})|np\.\w+\(({_QUOTED}|[^()]*)\)|<flat index (\d+)>")
+_POSITION = re.compile(r"\[(0|[1-9][0-9]{0,17})\]")
 _NUMBER = re.compile(r"\b\d+\b")
 _MAX_LISTED = 8
 _MAX_SPELLED_OUT = 100
@@ -25,6 +26,8 @@ class PrintedKey(str):
 
 def key_of(child: str, parent: str) -> Any:
     """Return the key, position or attribute under which a container holds this child."""
+    if position := _POSITION.fullmatch(child.removeprefix(parent)):  # without Python's parser
+        return int(position[1])
     step = child.removeprefix(re.sub(r"#\d+$", "", parent))
     if not step.startswith("["):
         return step.removeprefix(".")

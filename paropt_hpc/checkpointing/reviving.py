@@ -30,6 +30,8 @@ def revived(leaf: Leaf, like: Any) -> Any:
     array has the saved dtype, since a loop may have promoted that of its start.
     """
     value = leaf.load()
+    if leaf.kind == "json" and like is None and not leaf.origin:
+        return value
     if leaf.kind == "generator":
         return _generator(leaf, value, like)
     if is_jax(like):

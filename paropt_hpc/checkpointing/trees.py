@@ -16,6 +16,7 @@ from paropt_hpc.checkpointing.leaves import Leaf, Leaves, described
 from paropt_hpc.errors import ConfigError
 
 _PLAIN = list, tuple, dict
+_NUMBERS = float, int
 MAX_DEPTH = 100  # of containers, so that functions may recurse over a state
 
 
@@ -48,9 +49,11 @@ class Node:
 
     def walk(self) -> Iterator["Node"]:
         """Yield this node and all below it."""
-        yield self
-        for child in self.children.values():
-            yield from child.walk()
+        pending = [self]
+        while pending:
+            yield (node := pending.pop())
+            if node.children:
+                pending += reversed(node.children.values())
 
     def leaves(self) -> list["Node"]:
         """Return the nodes that are no containers."""
@@ -81,6 +84,9 @@ def tree_of(state: Any, root: str = "state") -> Node:
     around: list[int] = []
 
     def visit(value: Any, path: str, by_jax: bool) -> Node:
+        if type(value) in _NUMBERS and not seen[path] and len(around) <= MAX_DEPTH:
+            seen[path] = 1
+            return Node(path, value)
         if id(value) in around:
             raise ConfigError(f"{path} is a container around itself; a state must have no cycle")
         if len(around) > MAX_DEPTH:
@@ -110,7 +116,8 @@ def tree_of(state: Any, root: str = "state") -> Node:
         tree = visit(state, root, False)
     except RecursionError:  # JAX takes its own classes apart at once
         raise too_deep(root) from None
-    _note_loose_functions(tree)
+    if "jax" in sys.modules:
+        _note_loose_functions(tree)
     return tree
 
 
