@@ -18,7 +18,6 @@ from paropt_hpc.kernels.memory import (
     memory_of,
     prefix,
 )
-from paropt_hpc.kernels.reference import keys
 from paropt_hpc.kernels.rng import philox
 
 __all__ = ["Hint", "Selection", "random", "select", "threshold"]
@@ -155,6 +154,8 @@ def threshold(
         memory.check_array("residual", residual, (dtype,), writable=True, length=n)
         memory.check_separate("residual", residual, "gradient", gradient)
     with np.errstate(over="ignore"):
+        from paropt_hpc.kernels.reference import keys
+
         key = int(keys(np.array([threshold], dtype))[0])
     return Selection(*memory.kernels().reach(gradient, residual, key))
 
