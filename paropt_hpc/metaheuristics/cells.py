@@ -99,11 +99,12 @@ def extra_cell(extra: bool | int | float | str) -> bool | int | float | str:
 
 def parse_extra(cell: str, marks: str) -> bool | int | float | str:
     """Undo `extra_cell`, also after a spreadsheet has saved the cell."""
-    if not cell.startswith("'"):
-        if cell.casefold() in (*TRUE, *FALSE):
-            return cell.casefold() in TRUE
-        if cell in ("nan", "inf", "-inf"):
-            return float(cell)
-        with suppress(ValueError):
-            return int(cell) if re.fullmatch(r"-?[0-9]+", cell) else parse_number(cell, marks)
-    return cell.removeprefix("'")
+    if (word := cell.strip()).startswith("'"):
+        return cell.partition("'")[2]
+    if word.casefold() in (*TRUE, *FALSE):
+        return word.casefold() in TRUE
+    if word in ("nan", "inf", "-inf"):
+        return float(word)
+    with suppress(ValueError):
+        return int(word) if re.fullmatch(r"-?[0-9]+", word) else parse_number(word, marks)
+    return cell

@@ -172,6 +172,12 @@ def test_text_stays_text_and_numbers_stay_numbers(tmp_path):
     assert {"'12", "'=1+1", "'2024-01-02", "Größe"} < {row["a"] for row in rows_in(tmp_path)}
 
 
+def test_a_space_after_each_separator_changes_no_extra(tmp_path):
+    Table(COLUMNS, path := tmp_path / "evaluations.csv").append([record(1, a="007", b=1, c=" 'x")])
+    path.write_text(path.read_text().replace(",", ", "))
+    assert repr(stored(path)) == repr({1: {"a": "007", "b": 1, "c": " 'x"}})
+
+
 def test_a_key_that_clashes_gets_another_column(tmp_path):
     extras = dict.fromkeys(["x", "extra.x", "Status", "violation", "m", "M", "", "=a\nb"], 5)
     path = tmp_path / "evaluations.csv"
