@@ -90,6 +90,7 @@ class TrackedGossip:
 
     on_rare_step: Callable[[], None] | None = None
     on_new_form: Callable[[], None] | None = None
+    fallback: Event
     _before: Array | None
     _saved_mean: dict[str, Any]
 

@@ -32,6 +32,9 @@ def needs_offsets(optimizer: Optimizer) -> bool:
 class GradientOffsets:
     """The offset of this rank, and the sum of its gradients in the open window."""
 
+    _count: int  # of the gradients in that sum
+    _steps: int  # of the open window
+
     def __init__(self, comm: Communicator, params: Array) -> None:
         self._comm = comm
         self._offset, self._total = namespace(params).zeros((2, params.size), params.dtype)
