@@ -210,12 +210,13 @@ class TrackedGossip:
         trouble, with_overlap = self._monitor.measure(step, FOR_GOSSIP, FOR_OVERLAP)
         if self._overlaps_in(step) and trouble in (Trouble.OVERSHOOT, Trouble.APART):
             trouble = Trouble.NONE  # late messages cause both, so ending the overlap may suffice
+        is_unequal = with_overlap is Trouble.PULL  # the first steps can show that best
         if trouble:
             self.wait()
             self._calls_for_skip |= bool(self._tracker and self._tracker.due)
             self.fallback, self._tracker = Event(self._total_steps + 1, trouble), None
             _call(self.on_new_form)
-        elif with_overlap and self._overlaps_in(step + 1):
+        elif with_overlap and self._overlaps_in(PERIOD + 1 if is_unequal else step + 1):
             self.end_of_overlap = Event(self._total_steps + 1, with_overlap)
         return not trouble
 
