@@ -121,7 +121,9 @@ class Columns(Header):
         if not record.values or -1 not in (signs := self.signs.tolist()):
             return record
         signed = [sign * value for sign, value in zip(signs, record.values, strict=False)]
-        return Record(**vars(record) | {"values": [*signed, *record.values[self.outputs :]]})
+        copy = Record(**vars(record))  # far quicker than `replace`
+        copy.values = [*signed, *record.values[self.outputs :]]
+        return copy
 
     def rank(self, record: Record) -> tuple[float, ...]:
         """Return the sort key of a success with one objective: violation, value, number."""

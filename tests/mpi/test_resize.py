@@ -149,4 +149,4 @@ def test_results_that_rank_0_has_missed_are_kept(comm, world, folder, monkeypatc
     minimise(config, comm)
     assert world.allreduce(len(calls)) == len(records := read_evaluations(folder)[1]) == 10
     assert [one.extras for one in records] == [{"twice": 2 * one.values[0]} for one in records]
-    assert not [*folder.glob(".*.json")]
+    assert not [*folder.glob(".evaluations.csv-*")]

@@ -5,6 +5,7 @@ import os
 import signal
 import sys
 import time
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -254,6 +255,22 @@ def test_a_manager_that_fails_ends_the_trials_that_are_running(comm):
 
     with pytest.raises(OSError, match="the disk is full"):
         tune(comm, objective, Random(SPACE), trials=50, observer=full)
+
+
+@pytest.mark.mpi(min_size=3)
+def test_a_pruner_that_fails_leaves_no_report_without_an_answer(comm):
+    def prunes(number, step, value):
+        time.sleep(0.05)  # so that the next reports arrive together
+        if step == 3:
+            raise OSError("the study is gone")
+
+    def objective(trial):
+        for step in range(1, 9):
+            trial.report(step, 0.0)
+
+    pruner = SimpleNamespace(prunes=prunes, tell=id)
+    with pytest.raises(OSError, match="the study is gone"):
+        tune(comm, objective, Random(SPACE), trials=50, pruner=pruner)
 
 
 def test_pruning_by_hand_and_bad_settings(comm):

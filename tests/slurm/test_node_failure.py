@@ -106,9 +106,8 @@ def test_a_signal_requeues_but_an_error_is_not_retried(slurm, folder):
 @pytest.mark.parametrize(("node", "ranks"), [("n2", 1), ("n1", 3)])
 def test_job_steps_on_a_lost_node_are_no_failed_evaluations(node, ranks, slurm, folder):
     calls = folder / "calls"
-    (folder / "simulate.sh").write_text(
-        f"sleep {1 / ranks}; ((SLURM_PROCID)) || echo $1 | tee -a {calls}"
-    )
+    # Only an evaluation of a second is saved at once.
+    (folder / "simulate.sh").write_text(f"sleep 1; ((SLURM_PROCID)) || echo $1 | tee -a {calls}")
     shares = f"ranks = {ranks}" + '\nlauncher = "srun"' * (ranks > 1)
     (folder / "run.toml").write_text(
         PROGRAMS.replace("FOLDER", str(folder)).replace("cores = 1", shares)

@@ -9,7 +9,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from functools import partial
 from pathlib import Path
 from struct import Struct
@@ -98,6 +98,7 @@ class Workers:
         self._timeout, self._longest = patience.seconds, 0.0  # workers wait as long for this rank
         self._stopwatch = Stopwatch(max_interval=1.25)  # `listen` waits for a second
         self._heard: dict[int, float] = {}  # its reading at each busy worker's last message
+        self._questions: deque[Message] = deque()
         self._touched = -math.inf
         # Heartbeats follow the clock, since the stopwatch also leaves out a slow sampler.
         self._looked = self._greeted = time.monotonic()
@@ -142,7 +143,7 @@ class Workers:
 
         `answer` gets the reports and heartbeats of running evaluations, each after its worker.
         """
-        running, unpack, ended, questions = self.running, self._unpack, [], []
+        running, unpack, ended = self.running, self._unpack, []
         are_successes = not self._is_constrained
         for message in self._channel.take(1.0):
             if message[0] == VALUES:
@@ -155,10 +156,11 @@ class Workers:
                 ended.append(worker)
                 are_successes &= not records[-1].status
             elif self._note(message):
-                questions.append(message)
+                self._questions.append(message)
         if ended:
             self._free(ended, None if are_successes else records)
-        for message in questions:
+        while self._questions:  # those after an error are answered by the next call
+            message = self._questions.popleft()
             answer(HEADER.unpack(message)[1], message)
 
     def _note(self, message: Message) -> bool:
@@ -287,7 +289,7 @@ class Dispatcher:
             return request.number or self._decide(number, step, value)
 
         runner = TrialRunner(objective, self._sampler, comm, ask, lambda: request.number)
-        with self._saver:
+        with closing(runner), self._saver:
             while not self._is_over(running=0):
                 self._refresh()
                 numbers, rows, snapped = self._suggestions.take(1)
@@ -300,7 +302,6 @@ class Dispatcher:
                     break
                 result.row = snapped[0]
                 self._record([result], running=0)
-        runner.close()
         self._check()
 
     def serve(self, channel: Channel, patience: Patience, heartbeat: float) -> None:
@@ -418,9 +419,9 @@ class Dispatcher:
         self._suggestions.tell(records, running)
         if self._target is not None:
             self._has_reached = self._has_reached or self._reaches(records)
-        for record in records if self._pruner is not None else ():
-            assert self._pruner is not None
-            self._pruner.tell(record)
+        if self._pruner is not None:
+            for record in records:
+                self._pruner.tell(record)
 
     def _learn_from_others(self, records: list[Record]) -> None:
         """Learn from the trials of a resumed run, or of other searches."""
