@@ -82,12 +82,13 @@ class CheckedMethods(Placement):
         given = to_host(sample.copy()).astype(np.float64)
         call()
         result = to_host(sample.copy()).astype(np.float64)
-        mean, *of_results = self._comm.allreduce(np.array([given, last, result]), "mean")
+        means = self._comm.allreduce(np.array([given, last, result]), "mean")
+        mean = means[0]
         if mixes and form() == "changes":  # gossip tracks the mean, and moves the ranks toward it
             way = mean - given
             own = [((result - given) * way).sum(), np.square(way).sum()]
             moved, whole = self._comm.gather_vectors(own).sum(axis=0)
-            is_kept = _is_running_mean(*of_results, mean)
+            is_kept = _is_running_mean(means[1], means[2], mean)
             self._expect(case, bool(is_kept and moved > _MIN_MIXING * whole))
             return
         checksums = self._comm.gather_scalars(zlib.crc32(result.tobytes()))

@@ -149,7 +149,7 @@ class Columns(Header):
         if self.space.is_plain:
             return [*map(tuple, self.space.clip(rows).tolist())]
         decoded = self.space.decode_batch(rows)
-        columns = []
+        columns: list[Any] = []
         for values in map(decoded.get, self.space.variables) if self.space.named else [decoded]:
             columns += [values.tolist()] if values.ndim == 1 else values.T.tolist()
         return list(zip(*columns, strict=True))

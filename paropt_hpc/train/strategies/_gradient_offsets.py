@@ -34,6 +34,7 @@ class GradientOffsets:
 
     _count: int  # of the gradients in that sum
     _steps: int  # of the open window
+    _window: int
 
     def __init__(self, comm: Communicator, params: Array) -> None:
         self._comm = comm
