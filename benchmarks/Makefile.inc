@@ -31,7 +31,7 @@ measure.race         = $(call measure,slow_links/bench_race_times,race_times) --
 measure.race-steps   = $(call measure,slow_links/bench_race_losses,race_losses) --again
 measure.gossip-steps = $(call measure,slow_links/bench_gossip_steps,gossip_steps) --again
 
-MANUAL_PARTS := tolerance tolerance-codec collectives gossip server race checkpointer simulation-arrays topk-step sparse sizes search \
+MANUAL_PARTS := tolerance tolerance-codec collectives gossip server race checkpointer simulation-arrays topk-step sparse sizes search minimize \
                 quantize threads hybrid torch 4-bits 1-bit periodic-sync search-ranks dispatcher advice report link hosts nodes
 measure.simulation-arrays = $(call measure,collectives/bench_simulation_arrays,simulation_arrays)
 measure.tolerance     = $(call measure,collectives/bench_tolerance,tolerance) --again && \
@@ -43,6 +43,7 @@ measure.sizes         = $(ON_TWO) $(call measure,collectives/bench_message_sizes
 measure.topk          = $(call measure,kernels/bench_topk,topk) --repeats 11
 measure.codecs        = $(call measure,kernels/bench_index_codec,index_codec) $(RIVALS)
 measure.search        = $(call measure,search/bench_metaheuristics,metaheuristics) $(RIVALS) --repeats 5 --families pso de ga cma-es
+measure.minimize      = $(call measure,search/bench_metaheuristics,minimize) --minimize --repeats 5
 measure.quantize      = $(call measure,kernels/bench_quantize,quantize)
 measure.threads       = $(call measure,kernels/bench_threads,threads)
 measure.accel         = $(call measure,collectives/bench_accel,accel) --ml-dtypes $(ML_DTYPES)

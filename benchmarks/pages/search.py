@@ -1,13 +1,28 @@
-"""What searches find."""
+"""What searches find, and what `minimize` adds to an evaluation."""
 
 from statistics import mean
 
-from harness.layout import table
+from harness.layout import hardware, table
 from harness.results import read
 
 
+def overhead() -> dict[str, str]:
+    """Return the time of an evaluation beside SciPy's, and that of a large generation."""
+    result, rows = read("minimize"), []
+    seconds = {(row["case"], row["candidate"]): row["median_s"] for row in result["rows"]}
+    for case in dict.fromkeys(case for case, _ in seconds):
+        ours, theirs = seconds[case, "minimize"], seconds[case, "SciPy"]
+        rows.append(
+            (case, f"{1e6 * ours:.0f} µs", f"{1e6 * theirs:.0f} µs", f"{ours / theirs:.2f}")
+        )
+    generation = f"{1e3 * result['generation_s']:.1f} ms"
+    rows.append(("a generation for 1,024 ranks, 10 variables", generation, "", ""))
+    heads = f"on {hardware(result)}", "`minimize`", "SciPy", "ratio"
+    return {"minimize overhead": table(heads, rows)}
+
+
 def texts() -> dict[str, str]:
-    """Return a table of ours and the best baseline."""
+    """Return a table of ours and the best baseline, and that of the overhead."""
     bbob, rows = read("bbob"), []
     for dimension in ("5", "20"):
         shares = [part[dimension] for part in bbob["shares"].values()]
@@ -16,4 +31,4 @@ def texts() -> dict[str, str]:
         best = (max(side, key=means.__getitem__) for side in sides)
         cells = (f"{means[name]:.1%}, {name.removeprefix('paropt ')}" for name in best)
         rows.append((dimension, *cells))
-    return {"search quality": table(("variables", "ours", "best baseline"), rows)}
+    return {"search quality": table(("variables", "ours", "best baseline"), rows)} | overhead()
