@@ -38,8 +38,6 @@ CHANGES = {
 # Calls of user code that a kill may cost a rank, the interrupted one included: the steps since the
 # last checkpoint, a whole trial, or the evaluations that are not in the table yet.
 MAX_REPEATED = {"train": 8, "optimize": 4, "tune": 20}
-# Unless it can stop in order, a search may also lose two seconds of its calls, which take 10 ms.
-UNSAVED = {"train": 0, "optimize": 200, "tune": 200}
 
 Lost = tuple[int, int]
 
@@ -73,20 +71,14 @@ class Undisturbed:
             job.expect(not differs, f"the fault has changed the result: {differs[:4]}")
 
     def resume(
-        self,
-        run: str = "run",
-        root: Path | None = None,
-        *,
-        saved: bool = True,
-        is_killed: bool = True,
-        **place: Any,
+        self, run: str = "run", root: Path | None = None, *, saved: bool = True, **place: Any
     ) -> Lost:
         """Resume a run, compare its result, return the lost work: little if it was saved."""
         start = partial(self.lab.start, self.command, self.ranks, *self.options)
         with start(run=run, resume=True, **place) as job:
             self.compare(job, run if root is None else root / run)
             lost = max(0, self.lab.calls() - self.calls)
-            most = (MAX_REPEATED[self.command] + UNSAVED[self.command] * is_killed) * self.ranks
+            most = MAX_REPEATED[self.command] * self.ranks
             little = lost <= most or not saved or self.options in NONDETERMINISTIC
             job.expect(little, f"{lost} calls were repeated, expected at most {most}")
         return lost, self.calls
@@ -119,7 +111,7 @@ def interrupted(lab: Lab, command: str, number: int | None = None) -> Lost:
         job.expect(job.wait() != 0, "status 0 though the run was stopped")
         job.expect("--resume" in job.output, "the command that resumes is not named")
         job.expect(command == "train" or "best" in job.output, "the best point is not named")
-    return undisturbed.resume(is_killed=False)
+    return undisturbed.resume()
 
 
 def fail_user_code(lab: Lab, command: str, how: str, ranks_per_trial: int = 1) -> None:

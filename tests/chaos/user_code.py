@@ -12,6 +12,10 @@ import time
 from itertools import pairwise
 from pathlib import Path
 
+from paropt_hpc.metaheuristics.islands import recording as islands
+from paropt_hpc.metaheuristics.trials import recording as trials
+from paropt_hpc.metaheuristics.trials import scheduler
+
 MESSAGE = "the licence has expired"
 
 
@@ -31,6 +35,10 @@ FAILURES = {
     "stop": lambda: os.kill(os.getpid(), signal.SIGSTOP),
 }
 _calls = 0
+
+# These calls stand for long ones, which a search saves at once.
+islands._LONG = islands._PAUSE = 0.01
+trials.WRITE_AT_ONCE = scheduler.WRITE_AT_ONCE = 0.01
 
 
 def _called():
