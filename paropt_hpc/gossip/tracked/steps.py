@@ -43,7 +43,7 @@ from paropt_hpc.kernels.arrays import Array, copied, to_host
 
 KEY = _transient.TRACKING  # of its part of a state
 EXACT_STEPS = 4  # they give the first measurement equal parameters, and the offsets a start
-_RAMP = 30  # steps in which the smoothing rises; its inverse would enlarge Adam's first steps
+_RAMP = 0.03  # by which the smoothing rises in a step; its inverse would enlarge Adam's first steps
 _LEAK = 0.999  # lets the rounding errors of the offsets fade
 _MIN_RATE, _SURGE = 0.02, 1.5  # of the quantizer's squares
 
@@ -283,7 +283,7 @@ class TrackedGossip:
         gain, pull, smoothing, late_smoothing, _, _ = self._weights
         if is_late:
             gain, smoothing = LATE_SHARE * gain, late_smoothing
-        smoothing *= min(1, (step - 1) / _RAMP) if step > EXACT_STEPS else 0
+        smoothing = min(smoothing, _RAMP * (step - 1)) if step > EXACT_STEPS else 0
         inverse, rate = smoothing / (1 - smoothing), max(_MIN_RATE, 1 / step)
         return Factors(gain, pull, self._options.momentum, _LEAK, smoothing, inverse, rate, _SURGE)
 

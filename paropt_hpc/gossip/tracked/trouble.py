@@ -18,6 +18,7 @@ WINDOW = 4  # steps of a sample
 PERIOD = 32  # steps between two measurements, after those of the start
 _SAMPLED = 512  # entries
 _RESOLUTION = 1e-5  # of a difference of sums in float32
+_AT_FIRST = 0.6  # of the limit on the pull, which the large first mean gradients hide
 _GROWTH = 30  # of the gradients' energy, over its lowest value
 _FORGETTING = 1.25  # raises that value in each measurement, since a loss scale may grow slowly
 _MIN_DECAY = 0.03  # of the deviations' energy in a step, from which convergence counts as fast
@@ -80,7 +81,7 @@ class Signs(NamedTuple):
 
     def trouble(self, limits: Limits, step: int, gap: float, past: Past) -> Trouble:
         """Judge them, given the graph's second eigenvalue."""
-        if self.pull > limits.pull * math.sqrt(gap):
+        if self.pull > limits.pull * math.sqrt(gap) * (_AT_FIRST if step == WINDOW else 1):
             return Trouble.PULL
         # The first steps are exact, and parameters that begin at zero are small for a while.
         if step > WINDOW and self.overshoot > limits.overshoot:

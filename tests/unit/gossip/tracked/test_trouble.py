@@ -49,6 +49,12 @@ def test_a_small_distance_between_large_parameters_is_resolved():
     assert signs.overshoot == pytest.approx(math.sqrt(0.5), abs=0.02)
 
 
+def test_the_first_measurement_is_stricter_about_unequal_data():
+    signs = signs_of(noise(0), np.ones(SHAPE))._replace(pull=8.0)
+    assert signs.trouble(FOR_GOSSIP, 4, 1.0, Past()) is Trouble.PULL
+    assert signs.trouble(FOR_GOSSIP, 8, 1.0, Past()) is Trouble.NONE
+
+
 def test_overlap_ends_before_gossip_does():
     signs = signs_of(noise(0), 1 + 0.2 * noise(1))
     assert signs.trouble(FOR_GOSSIP, 32, 0.5, STEADY) is Trouble.NONE
