@@ -36,9 +36,9 @@ FAILURES = {
 }
 _calls = 0
 
-# These calls stand for long ones, which a search saves at once.
-islands._LONG = islands._PAUSE = 0.01
-trials.WRITE_AT_ONCE = scheduler.WRITE_AT_ONCE = 0.01
+if "CHAOS_FOLDER" in os.environ:  # a job's calls stand for long ones, which a search saves at once
+    islands._LONG = islands._PAUSE = 0.01
+    trials.WRITE_AT_ONCE = scheduler.WRITE_AT_ONCE = 0.01
 
 
 def _called():
