@@ -76,7 +76,7 @@ BEFORE_SENDING = {
         comm, trap(Quantize, "next_seed" if comm.size > 2 else "compress", "sign")
     ),
     "optimizer": lambda comm, trap: stepping(
-        Gossip(comm, trap(SGD, "update", 0.1), topology.ring(comm.size))
+        Gossip(comm, trap(SGD, "update", 0.1), topology.ring(comm.size), plain=True)
     ),
     "neighbors": lambda comm, trap: stepping(
         Gossip(comm, SGD(0.1), trap.ring(comm.size), "combine-then-adapt")
@@ -99,6 +99,9 @@ ON_ALL_RANKS = {
     ),
     "local": lambda comm, trap: stepping(
         LocalSGD(comm, SGD(0.1), Sparse(comm, trap(TopK, "compress", 0.1)), period=1)
+    ),
+    "tracked": lambda comm, trap: stepping(
+        Gossip(comm, trap(SGD, "update", 0.1), topology.ring(comm.size))
     ),
     "push-sum": lambda comm, trap: stepping(PushSum(comm, SGD(0.1), trap.ring(comm.size))),
 }

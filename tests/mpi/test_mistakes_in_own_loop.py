@@ -15,7 +15,7 @@ from paropt_hpc.comm.gossip._neighbor_transfer import polling_thread
 from paropt_hpc.compress import Quantize, TopK
 from paropt_hpc.errors import ConfigError, DivergenceError, RankFailed
 from paropt_hpc.exchange import Dense, Exchange, FewBits, Sparse
-from paropt_hpc.train import SGD, AllReduce, ChocoGossip, Gossip, LocalSGD, PushSum, Replica
+from paropt_hpc.train import SGD, Adam, AllReduce, ChocoGossip, Gossip, LocalSGD, PushSum, Replica
 
 pytestmark = pytest.mark.mpi(min_size=2)
 
@@ -127,13 +127,21 @@ def test_a_step_that_raised_before_it_sent_may_be_repeated(comm, way):
         strategy.start(w := np.zeros(N, "f4"))
         for step in range(4):
             if fails and step == 2:
-                with pytest.raises(TypeError):
-                    strategy.step(w, np.ones(N))
+                with pytest.raises(ValueError, match=str(N + 1)):
+                    strategy.step(w, np.ones(N + 1, "f4"))
             strategy.step(w, w - comm.rank)
         strategy.finish(w)
         return w
 
     np.testing.assert_allclose(train(comm.rank == 1), train(False), rtol=1e-5)
+
+
+def test_gossip_with_adam_takes_a_wider_gradient(comm):
+    strategy = Gossip(comm, Adam(0.1), topology.ring(comm.size))
+    strategy.start(w := np.zeros(N, "f4"))
+    for _ in range(10):
+        strategy.step(w, np.ones(N))
+    np.testing.assert_allclose(w, -1, rtol=0.01)
 
 
 def ring_and_pair(size):
