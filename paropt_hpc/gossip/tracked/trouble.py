@@ -76,7 +76,7 @@ class Signs(NamedTuple):
     energy: float  # of the gradients
     deviation: float  # the energy of the deviations
     decay: float  # that energy in the sample's first step over its last, if it changes evenly
-    noise: float  # the share of the mean gradient's energy that independent deviations would add
+    noise: float  # the share of the mean gradient's energy that deviations add, unless they last
     steadiness: float  # the correlation of successive mean gradients
 
     def trouble(self, limits: Limits, step: int, gap: float, past: Past) -> Trouble:
@@ -164,7 +164,7 @@ def measured(
         products[2],
         deviation if deviates else 0.0,
         by_step[0] / by_step[-1] if falls.max() < _EVEN * falls.min() else 0.0,
-        deviation / (nodes - 1) / of_means[2] if deviates else 0.0,
+        deviation / (nodes - 1) / of_means[2] if deviates and 2 * lasting < deviation else 0.0,
         of_means[0] / of_means[2] if of_means[2] else 0.0,
     )
     return Signs(*map(float, signs)), origin + np.nan_to_num(means[1, -1], posinf=0, neginf=0)

@@ -69,12 +69,17 @@ def test_overlap_ends_before_gossip_does():
         ([1, 0.5, 0.6, 0.5], 0, Trouble.NONE),
         ([1, 0.85, 0.72, 0.61], 0.4, Trouble.NONE),
         ([1, 0.85, 0.72, 0.61], noise(3)[0], Trouble.NONE),
+        (
+            [1, 0.85, 0.72, 0.61],
+            1.12 * ((x := noise(2, (NODES, 1, 512))) - x.mean(0)),
+            Trouble.NONE,
+        ),
     ],
-    ids=["fast", "slow", "erratic", "steady direction", "little noise"],
+    ids=["fast", "slow", "erratic", "steady direction", "little noise", "unequal data"],
 )
 def test_the_first_sample_tells_fast_convergence_by_itself(scales, mean, expected):
     gradients = (noise(0) + mean) * np.array(scales)[:, None]
-    assert signs_of(gradients, np.ones(SHAPE)).trouble(FOR_GOSSIP, 4, 0.5, Past()) is expected
+    assert signs_of(gradients, np.ones(SHAPE)).trouble(FOR_GOSSIP, 4, 4.0, Past()) is expected
 
 
 @pytest.mark.parametrize(("scale", "has_slowed"), [(0.8, False), (1, True), (0, True)])
