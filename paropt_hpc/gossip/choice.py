@@ -36,6 +36,13 @@ from paropt_hpc.kernels.memory import FLOATS
 from paropt_hpc.kernels.reference.few_bits import block_of
 
 
+def hint_at_nodes(comm: Communicator, options: Options, size: int) -> None:
+    """Say once what `hierarchical` would save, given the bytes of a message; local."""
+    if needs_hint(comm, options.hierarchical) and is_periodic(options.topology):
+        by_ranks, by_nodes = messages_per_link(options.topology, nodes_of(comm))
+        log_hint(comm, "gossip", "strategy", by_ranks * size, by_nodes * size)
+
+
 def choose(
     comm: Communicator,
     options: Options,
@@ -53,10 +60,7 @@ def choose(
     """
     topology, overlap, hierarchical = options.topology, options.overlap, options.hierarchical
     bits = 0 if why_whole(params.size, comm.size) else int(options.bits or 0)
-    if needs_hint(comm, hierarchical) and is_periodic(topology):
-        size = nbytes(params.size, bits) if bits else params.nbytes * vectors
-        by_ranks, by_nodes = messages_per_link(topology, nodes_of(comm))
-        log_hint(comm, "gossip", "strategy", by_ranks * size, by_nodes * size)
+    hint_at_nodes(comm, options, nbytes(params.size, bits) if bits else params.nbytes * vectors)
     nodes = nodes_for_gossip(comm) if hierarchical and comm.size > topology.size else None
     graph: Any = ShareGraph(topology, nodes_of(comm), options.is_pairwise) if nodes else topology
     if nodes and not options.is_pairwise:
