@@ -80,7 +80,8 @@ def binding_advice(local_ranks: int = 1, environ: Mapping[str, str] = os.environ
         of_nodes = launchers.per_node(environ.get("SLURM_JOB_CPUS_PER_NODE", ""))
         cores = min(cpus, min(of_nodes, default=cpus * ranks) // ranks)
     cores = min(cores, quota_cores() // ranks)
-    if cores < 2 * len(mask):
+    # The hyperthreads of a rank's own cores are no idle cores.
+    if cores < 2 * len(mask) or (cores <= _hyperthreads(min(mask)) and not (is_by_slurm and cpus)):
         return ""
     whole_cores = max(1, cores // _hyperthreads(min(mask)))
     if is_by_slurm:

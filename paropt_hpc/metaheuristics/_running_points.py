@@ -59,6 +59,9 @@ class NotedCalls:
         self._describe = describe
         self._ranks = sorted(ranks)
         self._path = folder.absolute() / _NAME.format(min(ranks))  # a solver may change directory
+        self._notes_all = False
+        with suppress(OSError):
+            self._notes_all = self._path.exists()  # the last job has ended amid its search
         self._file: int | None = None
         self._length = 0  # of the longest note
         self._calls: Counter[int | None] = Counter()
@@ -67,7 +70,8 @@ class NotedCalls:
 
     def __call__(self, constraint: int | None, rows: Rows) -> Any:
         calls = self._calls[constraint]
-        if calls >= self._noted_until[constraint] and self._seconds[constraint] < calls * SLOW_CALL:
+        is_quick = self._seconds[constraint] < calls * SLOW_CALL
+        if is_quick and calls >= self._noted_until[constraint] and not self._notes_all:
             return self._timed(constraint, rows)
         self._write(json.dumps({"ranks": self._ranks, "x": self._describe(rows)}))
         try:

@@ -56,7 +56,8 @@ class Table:
     _prepared: tuple[Layout, list[Record], list[bytes]] | None = None
 
     def __init__(self, columns: Columns, path: Path, *, is_shared: bool = False) -> None:
-        self.columns, self.path, self._locks = columns, path, is_shared
+        self.columns, self._locks = columns, is_shared
+        self.path = path.absolute()  # a thread may write while an objective has changed directory
         self._own = Layout(Dialect().line(columns.header))
         self._layout = self._own
         self._recent: deque[Record] = deque(maxlen=_RECENT // (columns.space.dimension + 50))
@@ -311,7 +312,8 @@ def has_values(folder: Path) -> bool:
         head = content.partition(b"\n")[0]
         if content and not (head.startswith(b"number,") and head.endswith(b",cause,seconds")):
             return True
-        if b",ok," in content or LastResults(path).read():  # rank 0 may have died before its write
+        has_ok = b",ok," in content and not extras_file(path).exists()  # an extra may say so too
+        if has_ok or LastResults(path).read():  # rank 0 may have died before its write
             return True
         sheet = parse_sheet(content, str(path), lambda cells: "number" in cells)
         for row in sheet.rows:

@@ -72,6 +72,9 @@ class _Archive:
         self._write_entries(content)
 
     def finish(self) -> None:
+        if not self._directory:  # NumPy knows an empty archive only in this form
+            self._write(b"PK\5\6" + bytes(18))
+            return
         first, count = self.size, len(self._directory)
         self._write(b"".join(self._directory))
         directory = count, count, self.size - first, first

@@ -174,6 +174,12 @@ def test_the_flag_of_mpirun_counts_whole_cores(node, tmp_path):
     assert _cores.binding_advice(environ=mpiexec(2)).endswith("PE=32")
 
 
+def test_a_rank_for_each_core_is_not_sent_after_its_hyperthread(node, tmp_path):
+    node(1)
+    write(tmp_path, {"cpu0/topology/thread_siblings_list": "0,64\n"})
+    assert not _cores.binding_advice(environ=mpiexec(64))
+
+
 def test_the_commands_name_a_binding_and_not_fewer_threads(node, monkeypatch):
     node(1)
     for name, value in (mpiexec(2) | {"OMP_NUM_THREADS": "64"}).items():

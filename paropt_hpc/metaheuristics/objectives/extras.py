@@ -5,6 +5,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from numbers import Integral, Real
 from typing import Any, NamedTuple, TypeAlias
 
+import numpy as np
+
 from paropt_hpc.metaheuristics.objectives._failure_log import Cause
 
 __all__ = ["Batch", "Extras", "joined_result", "mean_extras", "split_batch", "split_result"]
@@ -84,6 +86,8 @@ def _column(entry: Any, count: int) -> Sequence[Any]:
 def _cell(entry: Any) -> bool | int | float | str:
     """Return a number of any library as one of Python, and all else as text."""
     if getattr(entry, "shape", None) is not None and hasattr(entry, "tolist"):
+        if hasattr(entry, "mask") and np.ma.is_masked(entry) and entry.size == 1:
+            return math.nan
         entry = entry.item() if math.prod(entry.shape) == 1 else entry.tolist()
     if type(entry) in _NUMBERS:
         return entry

@@ -257,3 +257,15 @@ def test_a_damaged_list_of_columns_is_named(damage, tmp_path):
     (tmp_path / ".evaluations.csv.json").write_bytes(damage)
     with pytest.raises(DataError, match=r"\.evaluations\.csv\.json is damaged"):
         stored(path)
+
+
+def test_a_masked_entry_is_no_zero():
+    result = minimize(lambda x: {"value": plain(x), "mean": np.ma.masked}, BOX, evaluations=20)
+    assert math.isnan(result.extras["mean"])
+
+
+def test_an_entry_that_reads_ok_is_no_value(tmp_path):
+    with pytest.raises(EvaluationError):
+        minimize(lambda _: {"value": math.nan, "mesh": "ok"}, BOX, evaluations=20, folder=tmp_path)
+    assert b",ok," in (tmp_path / "evaluations.csv").read_bytes()
+    assert not table.has_values(tmp_path)

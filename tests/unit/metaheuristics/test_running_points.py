@@ -45,3 +45,9 @@ def test_a_damaged_note_hides_no_other(tmp_path, damage, caplog):
     assert "running-0.json is damaged" in caplog.messages[0]
     assert caplog.messages[1].splitlines()[1:] == ["  rank 2-4: x = [0.1]"]
     assert not any(tmp_path.iterdir())
+
+
+def test_after_a_crash_quick_calls_get_notes_too(tmp_path):
+    (note := tmp_path / ".running-0.json").write_text("null")
+    call = NotedCalls(lambda *_: "ranks" in note.read_text(), str, tmp_path, [0])
+    assert all(call(None, [0.1]) for _ in range(20))

@@ -39,3 +39,10 @@ def test_any_number_of_members(tmp_path, count):
     write_npz(tmp_path / "part.npz", ((str(number), number) for number in range(count)))
     with zipfile.ZipFile(tmp_path / "part.npz") as archive:
         assert len(archive.namelist()) == count
+
+
+def test_numpy_reads_an_archive_without_members(tmp_path):
+    path = tmp_path / "part.npz"
+    assert write_npz(path, ()) == facts_of(path)
+    with np.load(path) as file:
+        assert not file.files
