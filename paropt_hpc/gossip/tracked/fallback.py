@@ -31,7 +31,9 @@ class Fallback:
 
     Parameters
     ----------
-    comm, hierarchical, bits
+    comm, hierarchical
+    bits : int
+        Those of the gossip, of which the mean takes at least 4.
     arrays : sequence of Entries
     sizes : sequence of int
         Of the arrays with their gaps.
@@ -53,7 +55,7 @@ class Fallback:
     ) -> None:
         self._mean: Mean = DenseMean(comm)
         self._cupy = _cupy(comm) if bits and device.is_device(near) else None
-        if bits == BITS:
+        if 0 < bits <= BITS:  # fewer would leave a deterministic loop far from its optimum
             self._mean = Changes(comm, hierarchical, Rule())
         elif bits:
             self._mean = Quantized(comm, bits, hierarchical, aligns=True)

@@ -251,6 +251,18 @@ def test_after_trouble_the_run_goes_on_by_all_reduce_and_reports_that(layout, ov
         assert "fell back to all-reduce in step 4, since the nodes' data differ" in str(report)
 
 
+@pytest.mark.parametrize("bits", [2, 3, 4, 8])
+def test_a_deterministic_loop_converges_after_a_fallback(bits):
+    with on() as comm:
+        gossip, rng = Averager(comm, method="gossip", bits=bits), np.random.default_rng(0)
+        w = [rng.normal(0, 0.3, size) for size in (4331, 300)]
+        for _ in range(100):
+            g = gossip.gradients([one - RANK for one in w], at=w)
+            w = gossip([one - 0.1 * step for one, step in zip(w, g, strict=True)])
+        assert fallback_of(gossip).step
+        np.testing.assert_allclose(np.concatenate(w), (SIZE - 1) / 2, atol=0.01)
+
+
 def regression(comm, rate, steps, *, noise=0.0, resumes=False, **options):
     """Return the squared error of SGD over the first one, and the Averager."""
     average, rng = Averager(comm, **options), np.random.default_rng(RANK)
