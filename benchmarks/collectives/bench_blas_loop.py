@@ -21,11 +21,12 @@ from collectives.bench_layouts import world
 from collectives.bench_step_threads import asleep_until_all_arrive, preloaded
 from harness.launching import launch
 from harness.results import Result, options_parser, write
-from harness.whole_steps import KINDS, AveragerStep
+from harness.whole_steps import AveragerStep
 
 from paropt_hpc._cores import BLAS_TIMEOUT
 from paropt_hpc.kernels import backend
 
+KINDS = ["quantized", "rtol"]  # the state of Top-k would part from that of its repetition
 STEPS = 6  # of one timed loop
 TWO_THREADS = {"OMP_NUM_THREADS": "2", "OPENBLAS_NUM_THREADS": "2"}
 LAUNCHERS = {"mpirun": TWO_THREADS, "paropt run": TWO_THREADS | dict([BLAS_TIMEOUT])}
@@ -84,7 +85,7 @@ def loops(kinds: list[str], n: int, sides: list[int], turns: int) -> list[Result
 def main() -> None:
     """Measure and print."""
     parser = options_parser(__doc__)
-    parser.add_argument("--kinds", nargs="+", choices=KINDS, default=["quantized", "rtol", "topk"])
+    parser.add_argument("--kinds", nargs="+", choices=KINDS, default=KINDS)
     parser.add_argument("--size", type=float, default=4e6, help="entries of a step")
     parser.add_argument("--sides", type=int, nargs="+", default=[300, 700], help="of the matrix")
     parser.add_argument("--turns", type=int, default=9)
