@@ -26,7 +26,7 @@ from harness.whole_steps import AveragerStep
 from paropt_hpc._cores import BLAS_TIMEOUT
 from paropt_hpc.kernels import backend
 
-KINDS = ["quantized", "rtol"]  # the state of Top-k would part from that of its repetition
+KINDS = ["quantized", "rtol"]
 STEPS = 6  # of one timed loop
 TWO_THREADS = {"OMP_NUM_THREADS": "2", "OPENBLAS_NUM_THREADS": "2"}
 LAUNCHERS = {"mpirun": TWO_THREADS, "paropt run": TWO_THREADS | dict([BLAS_TIMEOUT])}
@@ -48,8 +48,6 @@ def loop_seconds(
             step()
 
     kernels.set_openmp_threads(threads if is_timed else 1)
-    for step in live, again:  # after which both cut their messages alike
-        loop(step, 1)
     if is_timed:
         library.playback_record()
     loop(live, STEPS)

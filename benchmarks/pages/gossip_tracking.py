@@ -6,6 +6,7 @@ from statistics import mean
 
 from harness.layout import hardware, table, wrapped
 from harness.results import Result, read
+from pages import gossip_method
 from pages.loops import fallbacks_of
 from slow_links.bench_gossip_tracking import (
     GRADIENT_S,
@@ -57,13 +58,15 @@ def texts() -> dict[str, str]:
             "steps are relative to dense training, for three seeds. The bytes and the speedup to "
             'the same loss are relative to `"quantized"`. One whole run is timed, on '
             f"{hardware(timed)}, with an emulated link of 1 Gbit/s whose latency is the time of a "
-            f"gradient, {1e3 * GRADIENT_S:.0f} ms."
+            f"gradient, {1e3 * GRADIENT_S:.0f} ms. The MLP has an array of 10 entries, whose exact "
+            'mean costs `"quantized"` further latencies in each step.'
         ),
         "gossip tracking table": table(heads, rows),
         "gossip pays": wrapped(
             "On [8 nodes whose latency equals a step](../benchmarks/training.md#gossip-on-a-slow-"
             f'link), gossip reaches the same loss {gain:.1f} times as fast as `"quantized"`, and '
-            f"{overlapped:.1f} times with `overlap`. After an early fallback, it has "
-            f"{speedup(runs, 'by class', 'gossip'):.2f} times that method's speed."
+            f"{overlapped:.1f} times with `overlap`. For a larger model on a slower link, it "
+            f"is {gossip_method.speedup({'method': 'gossip'}):.1f} and "
+            f"{gossip_method.speedup(gossip_method.OVERLAPPED):.1f} times."
         ),
     }
