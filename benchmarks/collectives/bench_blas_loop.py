@@ -11,6 +11,7 @@ import ctypes
 import os
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from statistics import median
 
@@ -33,7 +34,7 @@ LAUNCHERS = {"mpirun": TWO_THREADS, "paropt run": TWO_THREADS | dict([BLAS_TIMEO
 
 
 def loop_seconds(
-    live: AveragerStep, again: AveragerStep, matrix: np.ndarray, threads: int
+    live: AveragerStep, again: AveragerStep, matrix: np.ndarray, threads: int, is_rounded: bool
 ) -> float:
     """Record some steps; return the time of a product and a step, which only rank 0 repeats."""
     library, kernels = ctypes.CDLL(None), backend.native_module()
@@ -48,6 +49,9 @@ def loop_seconds(
             step()
 
     kernels.set_openmp_threads(threads if is_timed else 1)
+    if is_rounded:  # these calls keep no state, but cut their messages by the last call's threads
+        for step in live, again:
+            loop(step, 1)
     if is_timed:
         library.playback_record()
     loop(live, STEPS)
@@ -74,7 +78,8 @@ def loops(kinds: list[str], n: int, sides: list[int], turns: int) -> list[Result
         live, again = (AveragerStep(world(), kind, n) for _ in range(2))
         for side in sides:
             matrix = np.ones((side, side), np.float32)
-            pairs = [[loop_seconds(live, again, matrix, t) for t in (1, 2)] for _ in range(turns)]
+            timed = partial(loop_seconds, live, again, matrix, is_rounded=kind == "rtol")
+            pairs = [[timed(threads) for threads in (1, 2)] for _ in range(turns)]
             one, two = map(median, zip(*pairs, strict=True))
             rows.append({"step": kind, "entries": n, "side": side, "one_s": one, "two_s": two})
     return rows
