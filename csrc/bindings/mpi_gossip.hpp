@@ -140,7 +140,8 @@ class GossipCall : public Call {
     if (!entries_.counts) return;
     Traffic& traffic = endpoint_.traffic_of(Operation::neighbor_exchange);
     traffic.add({now.targets.size() * bytes, now.sources.size() * bytes});
-    traffic.calls += calls, traffic.seconds += seconds_since(start);
+    traffic.calls += calls;
+    traffic.seconds += seconds_since(start);
     traffic.waited += lane_.waiting().seconds - waited;
   }
 

@@ -17,7 +17,8 @@ class TrackedGradients:
     """Shows an engine the parameters, and then passes their gradients through it."""
 
     def __init__(self, engine: Engine, method: ByTracking) -> None:
-        self._engine, self._method = engine, method
+        self._engine = engine
+        self._method = method
         self._sparse: dict[str, int] = {}  # by path, the sparse axes that a gradient has had
 
     def of_arrays(self, gradients: Any, at: Any, out: Any) -> Any:

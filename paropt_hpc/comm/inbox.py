@@ -62,7 +62,8 @@ class Inbox:
     """
 
     def __init__(self, comm: Communicator) -> None:
-        self.rank, self.size = comm.rank, comm.size
+        self.rank = comm.rank
+        self.size = comm.size
         self._mailbox = Mailbox(comm) if comm.size > 1 else None
         self._tag = _new_tag(comm)
         self._own: list[Received] = []
@@ -129,9 +130,12 @@ class BatchInbox:
     def __init__(self, comm: Communicator) -> None:
         from mpi4py import MPI
 
-        self.rank, self.size = comm.rank, comm.size
-        self._mailbox, self._tag = Mailbox(comm), _new_tag(comm)
-        self._buffer, self._status = bytearray(_SHORT), MPI.Status()
+        self.rank = comm.rank
+        self.size = comm.size
+        self._mailbox = Mailbox(comm)
+        self._tag = _new_tag(comm)
+        self._buffer = bytearray(_SHORT)
+        self._status = MPI.Status()
         self._receive = comm._transport.mpi.Recv_init(self._buffer, MPI.ANY_SOURCE, self._tag)
         self._receive.Start()
 

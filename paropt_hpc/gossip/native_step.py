@@ -116,7 +116,8 @@ class NativeTracking:
     """Takes the exchange of a `Tracker` by one native call; its creation is local."""
 
     def __init__(self, comm: Communicator, topology: Graph, state: State) -> None:
-        self._comm, self._neighbors = comm, topology.neighbors(comm.rank, 0)
+        self._comm = comm
+        self._neighbors = topology.neighbors(comm.rank, 0)
         self._nbytes = message_bytes(state.n, state.bits, state.at.itemsize)
         module: Any = comm._transport.module
         segment_bytes = MAX_WORKSPACE_BYTES // (2 * max_degree(topology))

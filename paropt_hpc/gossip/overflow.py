@@ -70,8 +70,10 @@ class OverflowWatch:
     masked: int | None = None
 
     def __init__(self, comm: Communicator) -> None:
-        self._comm, self._finiteness = comm, Finiteness()
-        self._wait, self._has_found = 0, False
+        self._comm = comm
+        self._finiteness = Finiteness()
+        self._wait = 0
+        self._has_found = False
 
     def is_due(self) -> bool:
         """Count a step, and return whether to `look` at it."""

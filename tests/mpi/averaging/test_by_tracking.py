@@ -414,13 +414,17 @@ def test_either_rule_continues_the_state_of_the_other(layout, ways):
 @np.errstate(all="ignore")
 def test_parameters_that_overflow_raise(options, layout, steps):
     with on(layout) as comm:
-        gossip, w = Averager(comm, **options), np.ones(5000, "f4")
-        with pytest.raises(Exception, match="NaN or infinity") as raised:  # noqa: PT012
+
+        def diverge():
+            gossip, w = Averager(comm, **options), np.ones(5000, "f4")
             for _ in range(steps):
                 if "method" in options:
                     gossip.gradients(np.ones_like(w), at=w)
                 w = gossip(w - np.float32(1e10) * w)
             gossip.finish(w)
+
+        with pytest.raises(Exception, match="NaN or infinity") as raised:
+            diverge()
         assert any(WORLD.allgather(raised.type is DivergenceError))
 
 
