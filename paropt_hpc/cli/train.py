@@ -1,6 +1,5 @@
 """``paropt train``: train a model on a table, or as a file of settings says."""
 
-import json
 from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated
@@ -56,7 +55,7 @@ def train_command(
         data = {"label": label, "task": task, "ignore": ignore, "sheet": sheet, "decimal": decimal}
         assignments += [f"data.{key}={toml_value(value)}" for key, value in data.items() if value]
         if trace is not None:
-            assignments.append(f"run.trace={json.dumps(str(trace))}")
+            assignments.append(f"run.trace={toml_value(str(trace))}")
         config = _shared_config(comm, config_file, assignments)
         if in_job():
             preflight(comm, Path(config.run.dir or "."))

@@ -24,7 +24,7 @@ class Anything(Section):
 @pytest.mark.medium
 @settings(derandomize=True, deadline=None, max_examples=60)
 @given(st.dictionaries(st.text(), VALUES | st.none(), max_size=3))
-@example({"höhe": "\x7f", "🙂": [{"🙂": float("-inf")}], "a\nb": None, "": 'C:\\n"\r\n'})
+@example({"höhe": "\x7f\x1b", "🙂": [{"🙂": float("-inf")}], "a\nb": None, "": 'C:\\n"\r\n'})
 def test_any_text_comes_back(table):
     written = to_toml(Anything(table=table))
     assert tomllib.loads(written) == {"table": {k: v for k, v in table.items() if v is not None}}
