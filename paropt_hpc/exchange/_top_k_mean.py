@@ -15,9 +15,8 @@ from paropt_hpc.exchange._mean import (
     entries_in,
     widened_vector,
 )
-from paropt_hpc.exchange.nodes.top_k import without_shares
 from paropt_hpc.exchange.owners import ranges_of
-from paropt_hpc.kernels.arrays import Array, namespace
+from paropt_hpc.kernels.arrays import Array, like, namespace, to_host
 
 
 class TopKMean(Mean):
@@ -74,6 +73,34 @@ def _with_residual(total: Array, n: int, state: State) -> Array:
         total = total if total.size else np.zeros(n, residual.dtype)
         total[holder.get("start", 0) :][: residual.size] += residual
     return total
+
+
+def without_shares(state: State) -> State:
+    """Return the state of a sparse exchange with whole vectors, which are 0 outside the share.
+
+    Scales are left out, since the next gradient gives new ones.
+    """
+    if "share" not in state:
+        return {name: one for name, one in state.items() if name != "scales"}
+    share, compressor = state["share"], dict(state["compressor"])
+    for name in share.keys() & {"residual", "velocity"}:
+        own = to_host(share[name])
+        whole = np.zeros(int(share["entries"]), own.dtype)
+        whole[int(share["start"]) :][: own.size] = own
+        compressor[name] = like(whole, share[name])
+    return {"compressor": compressor}
+
+
+def for_resharding(states: list[State]) -> list[State]:
+    """Return the arguments of `Strategy.reshard` with vectors that can be added up."""
+
+    def widened(state: State) -> State:
+        strategy = state.get("strategy", {})  # a checkpoint leaves out what is empty
+        if "exchange" not in strategy:
+            return state
+        return state | {"strategy": strategy | {"exchange": without_shares(strategy["exchange"])}}
+
+    return list(map(widened, states))
 
 
 def drop_nonfinite(residual: Array) -> None:

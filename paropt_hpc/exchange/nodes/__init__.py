@@ -5,7 +5,6 @@ All use `node_sum.NodeSum`, and differ in which local rank gets which share of t
 =========== ============================  ========================================================
 few bits    `exchange.quantized`          each rank compresses a share, and sends it to its peers
 Top-k       `exchange.quantized_topk`     each rank selects from a share, and sends its messages
-plain Top-k `sparse`, `top_k`             the ranks select together, and the node's `leaders` send
 gossip      `paropt_hpc.gossip.by_nodes`  each rank mixes a share with its peers
 =========== ============================  ========================================================
 """

@@ -19,14 +19,38 @@ from paropt_hpc.kernels.arrays import Array
 
 def is_bounded(compressor: Compressor, scheme: str) -> bool:
     """Return whether a sparse exchange takes this scheme; raise ConfigError if it cannot."""
-    # A subclass may have replaced the selection, which the native step would ignore.
-    fits = type(compressor) in (TopK, ScaledTopK) and not vars(compressor)["momentum"]
+    fits = _is_plain(compressor)
     if scheme == "bounded" and not (fits and value_encoder(compressor).type):
         raise ConfigError(
             "the scheme 'bounded' needs a TopK with bits or values, and without momentum; pass "
             "TopK(0.04, bits=2), or leave the scheme out"
         )
     return scheme == "bounded" or (scheme == "auto" and fits and bool(vars(compressor).get("bits")))
+
+
+def _is_plain(compressor: Compressor) -> bool:
+    # A subclass may have replaced the selection, which the native step would ignore.
+    return type(compressor) in (TopK, ScaledTopK) and not vars(compressor)["momentum"]
+
+
+def fits_nodes(compressor: Compressor, scheme: str) -> bool:
+    """Return whether a sparse exchange with these arguments can be hierarchical."""
+    return _is_plain(compressor) and scheme in ("auto", "bounded")
+
+
+def check_by_nodes(compressor: Compressor, scheme: str) -> None:
+    """Raise ConfigError if it cannot."""
+    if type(compressor) not in (TopK, ScaledTopK):
+        raise ConfigError(
+            f"hierarchical needs a TopK, got {type(compressor).__name__}; to quantize the sum of "
+            "each node, use FewBits"
+        )
+    if not fits_nodes(compressor, scheme):
+        momentum = vars(compressor)["momentum"]
+        other = f"momentum={momentum}" if momentum else f"scheme={scheme!r}"
+        raise ConfigError(
+            f"hierarchical takes the scheme 'bounded', which excludes {other}; leave one out"
+        )
 
 
 class OfCompressor(QuantizedTopK):

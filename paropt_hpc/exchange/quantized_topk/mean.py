@@ -18,17 +18,16 @@ from paropt_hpc.errors import MessageError, on_every_rank
 from paropt_hpc.exchange import _sparse_native
 from paropt_hpc.exchange._mean import ONE_NODE, ClippedSteps, Shapes, State, entries_in, filled
 from paropt_hpc.exchange._sparse_device import MessageStep
-from paropt_hpc.exchange._top_k_mean import TopKMean, drop_nonfinite
+from paropt_hpc.exchange._top_k_mean import TopKMean, drop_nonfinite, without_shares
 from paropt_hpc.exchange.exchange import Span, unmeasured
 from paropt_hpc.exchange.nodes.layout import Nodes, leaders_of
 from paropt_hpc.exchange.nodes.link_hint import log_hint, needs_hint
 from paropt_hpc.exchange.nodes.node_sum import NodeSum
-from paropt_hpc.exchange.nodes.sparse import link_bytes
-from paropt_hpc.exchange.nodes.top_k import NodeState, without_shares
 from paropt_hpc.exchange.owners import ranges_of
 from paropt_hpc.exchange.placement import common_module
 from paropt_hpc.exchange.quantized_topk.device import Tables
 from paropt_hpc.exchange.quantized_topk.log import Sent
+from paropt_hpc.exchange.quantized_topk.node_state import NodeState
 from paropt_hpc.exchange.quantized_topk.sender import (
     Scales,
     Sender,
@@ -44,6 +43,7 @@ from paropt_hpc.kernels._array_list import Vector, copy_vector, is_list, on_vect
 from paropt_hpc.kernels.arrays import Array, like, namespace, on_gpu_of, to_host
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.memory import FLOATS, memory_of
+from paropt_hpc.kernels.message import max_bytes
 
 _NOTHING = np.empty(0, np.uint8)
 
@@ -322,9 +322,10 @@ def hint_at_nodes(
     comm: Communicator, n: int, dtype: np.dtype[Any], density: float, bits: int | None
 ) -> None:
     """Log what `hierarchical` would save a Top-k of `n` entries, with or without bits; local."""
-    if bits:
-        both = link_bits(density, bits, list(map(len, nodes_of(comm))))
-        by_ranks, by_nodes = (int(one * n / 8) for one in both)
-    else:
-        by_ranks, by_nodes = link_bytes(comm, n, dtype, density)
+    sizes = list(map(len, nodes_of(comm)))
+    by_ranks, by_nodes = (int(one * n / 8) for one in link_bits(density, bits or 16, sizes))
+    if not bits:  # every message reaches every other node, unless a dense all-reduce sends less
+        dense = 2 * n * np.dtype(dtype).itemsize // len(sizes)
+        gathered = max(sizes) * max_bytes(n, min(n, math.ceil(density * n)), np.dtype(dtype))
+        by_ranks = (len(sizes) - 1) * min(dense, gathered)
     log_hint(comm, "Top-k", "exchange", by_ranks, by_nodes)

@@ -29,11 +29,10 @@ class TopKSettings(NamedTuple):
     def of(cls, top_k: TopK) -> "TopKSettings":
         """Return those of a compressor, which has checked them and filled in the defaults."""
         values = value_encoder(top_k)
-        assert values.type is not None
         constants = top_k.constants if isinstance(top_k, ScaledTopK) else None
         return cls(
             density=top_k.density,
-            values=values.type,
+            values=ValueType.BFLOAT16 if values.type is None else values.type,  # only by nodes
             bits=top_k.bits,
             warmup_steps=top_k.warmup_steps,
             overshoot=top_k.overshoot,

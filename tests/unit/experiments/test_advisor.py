@@ -46,16 +46,20 @@ def test_few_bits_take_the_time_of_one_message_per_node(name):
 
 
 @pytest.mark.parametrize(
-    ("name", "by_nodes", "gain"),
-    [("Top-k 1%", "Top-k 1% by nodes", 8), ("gossip, ring", "gossip, ring of nodes", 1)],
+    ("name", "by_nodes"),
+    [("Top-k 4%, 2 bits", "Top-k 4%, 2 bits by nodes"), ("gossip, ring", "gossip, ring of nodes")],
 )
-def test_by_nodes_a_link_carries_the_messages_of_one_rank(name, by_nodes, gain):
+def test_by_nodes_a_link_carries_the_messages_of_one_rank(name, by_nodes):
     single, full = (ways(WORK, machine(1e5).of(4, each)) for each in (1, 8))
-    seconds = named(full, by_nodes).seconds
-    assert seconds == pytest.approx(named(single, name).seconds, rel=0.05)
-    assert named(full, name).seconds == pytest.approx(gain * seconds, rel=0.05)
+    assert named(full, by_nodes).seconds == pytest.approx(named(single, name).seconds, rel=0.05)
     assert "hierarchical = true" in named(full, by_nodes).settings
     assert not any("hierarchical" in way.settings for way in single)
+
+
+@pytest.mark.parametrize(("name", "gain"), [("Top-k 1%", 8), ("gossip, ring", 1)])
+def test_by_ranks_it_carries_those_of_all_that_send_to_other_nodes(name, gain):
+    single, full = (named(ways(WORK, machine(1e5).of(4, each)), name) for each in (1, 8))
+    assert full.seconds == pytest.approx(gain * single.seconds, rel=0.05)
 
 
 def test_the_advice_says_what_a_link_carries():
@@ -165,12 +169,12 @@ def test_the_measured_work_below_2_bits_counts():
     assert best_of_few_bits(top_k_seconds=1.0).name == "4 bits"
 
 
-def test_top_k_in_2_bits_is_advised_where_low_rank_takes_too_long():
+def test_top_k_bounded_is_advised_where_low_rank_takes_too_long():
     chosen = advise(replace(WORK, top_k_seconds=1.0), machine(12.5e6)).chosen
     assert chosen.settings == 'compress.method = "topk"\ncompress.density = 0.04\ncompress.bits = 2'
 
 
-def test_the_traffic_of_top_k_in_2_bits_stops_growing():
+def test_the_traffic_of_top_k_bounded_stops_growing():
     five, many = (named(ways(WORK, machine(1e5, n)), "Top-k 4%, 2 bits") for n in (5, 64))
     assert many.seconds < 1.25 * five.seconds
 
@@ -307,8 +311,8 @@ def in_bits(bits):
     return on_link(2, 2 * 5 / 6 * 1e7 * bits / 8)
 
 
-def in_2_bits(density, sizes):
-    return on_link(1 + (sum(sizes) > 4), link_bits(density, 2, sizes)[0] * 1e7 / 8)
+def bounded(density, sizes, bits=2):
+    return on_link(1 + (sum(sizes) > 4), link_bits(density, bits, sizes)[0] * 1e7 / 8)
 
 
 # The work beside the computing, the communication, further gradients in memory, and the steps.
@@ -317,10 +321,10 @@ SYNCHRONOUS = {
     "4 bits": (0.008 / 3, IN_NODE + in_bits(4.125), 1, 1.02),
     "0.25 bits": (4 * 0.008 / 3, IN_NODE + in_bits(0.25), 1, 1.48),
     "Top-k 1%": (0.004, on_link(6, 5 * 3 * TOP_K), 1, 4.3),
-    "Top-k 4%, 2 bits": (3 * 0.004, in_2_bits(0.04, [3] * 6), 1, 1.4),
-    "Top-k with scales": (1.3 * 0.004, IN_NODE + in_2_bits(0.1, [1] * 6), 1 / 3, 1.15),
-    "Top-k 1% by nodes": (0.004 / 3, IN_NODE + on_link(6, 5 * TOP_K), 1 / 3, 4.3),
-    "Top-k 4%, 2 bits by nodes": (0.004, IN_NODE + in_2_bits(0.04, [1] * 6), 1 / 3, 1.4),
+    "Top-k 4%, 2 bits": (3 * 0.004, bounded(0.04, [3] * 6), 1, 1.4),
+    "Top-k with scales": (1.3 * 0.004, IN_NODE + bounded(0.1, [1] * 6), 1 / 3, 1.15),
+    "Top-k 1% by nodes": (0.004, IN_NODE + bounded(0.01, [1] * 6, 16), 1 / 3, 4.3),
+    "Top-k 4%, 2 bits by nodes": (0.004, IN_NODE + bounded(0.04, [1] * 6), 1 / 3, 1.4),
 }
 DRIFTING = {
     "local SGD, 8 steps": DENSE / 8,
@@ -384,14 +388,14 @@ def test_a_warm_up_counts_by_its_share_of_the_run(updates, bits_start, top_k_sta
     talk = LOSSES + IN_NODE + usual + bits_start * (in_bits(2.25) - usual / 2)
     # Only two ranks of a node have a layer to work on.
     assert figures(fewest)[:2] == pytest.approx((COMPUTE + 4 * 0.008 / 2, talk))
-    streaming = (in_2_bits(0.04, [3] * 6) - 2e-3) * (1 + 3 * top_k_start)
+    streaming = (bounded(0.04, [3] * 6) - 2e-3) * (1 + 3 * top_k_start)
     assert figures(named(found, "Top-k 4%, 2 bits"))[1] == pytest.approx(LOSSES + 2e-3 + streaming)
 
 
 def test_top_k_needs_one_round_on_up_to_four_nodes():
     four = CLUSTER.of(4, 1)
     way = named(ways(MODEL, four), "Top-k with scales")
-    talk = four.allreduce(64) + in_2_bits(0.08, [1] * 4)
+    talk = four.allreduce(64) + bounded(0.08, [1] * 4)
     assert figures(way)[:2] == pytest.approx((0.003 + 90 * 0.0005 + 1.5 * 1.3 * 0.004, talk))
 
 

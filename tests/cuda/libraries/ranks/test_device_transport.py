@@ -26,8 +26,8 @@ N = 4500
 LAYOUTS = {"one": [0, 0, 0, 0], "pairs": [0, 0, 1, 1], "unequal": [0, 1, 0, 0]}
 
 
-def by_nodes(comm, scheme="allgather", **options):
-    return SparseConfig(hierarchical=True, scheme=scheme).build(comm, TopK(0.02, **options))
+def by_nodes(comm, **options):
+    return SparseConfig(hierarchical=True).build(comm, TopK(0.02, **options))
 
 
 EXCHANGES = {
@@ -36,7 +36,9 @@ EXCHANGES = {
     "int8": lambda comm: Sparse(comm, Quantize("int8")),
     "top-k": lambda comm: Sparse(comm, TopK(0.02, momentum=0.5, overshoot=1.5), "allgather"),
     "by nodes": by_nodes,
-    "reselect": lambda comm: by_nodes(comm, "reselect", values="int8", momentum=0.5, overshoot=1.5),
+    "reselect": lambda comm: Sparse(
+        comm, TopK(0.02, values="int8", momentum=0.5, overshoot=1.5), "reselect"
+    ),
 }
 
 

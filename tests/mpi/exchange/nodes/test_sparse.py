@@ -1,17 +1,16 @@
 """Hierarchical Top-k."""
 
 from copy import deepcopy
-from functools import reduce
 
 import numpy as np
 import placed_ranks
 import pytest
 from mpi4py import MPI
 
-from paropt_hpc.comm import Communicator
 from paropt_hpc.compress import TopK
-from paropt_hpc.errors import CollectiveTimeout, RankFailed
-from paropt_hpc.exchange.nodes.sparse import link_bytes
+from paropt_hpc.errors import CollectiveTimeout, ConfigError, RankFailed
+from paropt_hpc.exchange.owners import ranges_of
+from paropt_hpc.exchange.quantized_topk.sender import link_bits
 from paropt_hpc.exchange.sparse import SparseConfig
 from paropt_hpc.train import AllReduce, Averager, Config, LocalSGD, train
 
@@ -47,16 +46,6 @@ def nodes(request, comms):
     return comms[request.param]
 
 
-@pytest.fixture(scope="module")
-def peers(nodes):
-    """On the leaders, a communicator with one rank per node."""
-    part = MPI.COMM_WORLD.Split(nodes.node_rank)
-    backend = "reference" if nodes._transport.module is None else None
-    with Communicator(part, node_size=1, check=False, backend=backend) as comm:
-        yield comm
-    part.Free()
-
-
 def started(comm, state=None, *, by_nodes=True, scheme="auto", dtype="f4", n=N, **options):
     config = SparseConfig(scheme=scheme, hierarchical=by_nodes)
     exchange = config.build(comm, TopK(**{"density": 0.05} | options))
@@ -89,31 +78,19 @@ def total(size, steps):
 
 @pytest.mark.parametrize(
     "options",
-    [
-        {},
-        {"density": 1e-9},
-        {"density": 1, "scheme": "dense"},
-        {"dtype": "f8", "scheme": "split"},
-        {"momentum": 0.9, "warmup_steps": 4, "overshoot": 1.5},
-        {"values": "qsgd4", "scheme": "reselect", "overshoot": 1.5},
-    ],
+    [{}, {"dtype": "f8", "warmup_steps": 4, "overshoot": 1.5}, {"values": "int8"}],
     ids=str,
 )
-def test_means_and_bytes_are_those_of_one_rank_per_node(world, nodes, peers, options):
-    ours, theirs = started(nodes, **options), started(peers, by_nodes=False, **options)
-    dtype, leads = options.get("dtype", "f4"), nodes.node_rank == 0
-    nodes.traffic.reset(), peers.traffic.reset()
-    states, found = [], []
-    for step in range(6):
-        states.append(deepcopy(ours.state_dict()))
-        found.extend(means(ours, [step], dtype))
-        node_sum = reduce(np.add, (gradient_of(rank, step, dtype) for rank in nodes.node_ranks))
-        expected = world.bcast(mean_of(theirs, node_sum) * (peers.size / nodes.size))
-        np.testing.assert_allclose(found[-1], expected, rtol=4 * np.finfo(dtype).eps)
-    assert nodes.traffic.bytes_sent == leads * peers.traffic.bytes_sent
-    assert world.allreduce(states[-1]["share"]["residual"].size) == nodes.shape.nodes * N
-    resumed = means(started(nodes, states[3], **options), [3, 4, 5], dtype)
-    assert resumed.tobytes() == world.bcast(np.array(found[3:]).tobytes())
+def test_it_is_the_bounded_scheme_and_resumes(world, nodes, options):
+    dtype, named = options.get("dtype", "f4"), {"values": "bfloat16"} | options
+    ours = started(nodes, **options)
+    first = means(ours, range(3), dtype)
+    state = deepcopy(ours.state_dict())
+    later = means(ours, range(3, 6), dtype)
+    expected = means(started(nodes, scheme="bounded", **named), range(6), dtype)
+    assert np.vstack([first, later]).tobytes() == world.bcast(expected.tobytes())
+    assert world.allreduce(state["share"]["residual"].size) == nodes.shape.nodes * N
+    assert means(started(nodes, state, **options), range(3, 6), dtype).tobytes() == later.tobytes()
 
 
 @pytest.mark.parametrize(("layout", "n"), [("single", N), ("pairs", 100)])
@@ -123,21 +100,45 @@ def test_one_node_and_a_short_vector_give_the_exact_mean(comms, layout, n):
     np.testing.assert_allclose(found, total(comm.size, [2])[:n], atol=1e-14)
 
 
+def delivered(exchange, steps=4):
+    """Return the sum of the means of zeros; each step leaves only its rounding errors."""
+    return sum(mean_of(exchange, np.zeros(N)) for _ in range(steps))
+
+
 @pytest.mark.medium
 @pytest.mark.parametrize("after", LAYOUTS)
-@pytest.mark.parametrize("before", ["pairs", "unequal", "single", "apart"])
-def test_another_layout_loses_neither_residual_nor_velocity(world, comms, before, after):
-    first = started(comms[before], dtype="f8", momentum=0.5, scheme="reselect")
-    means(first, [2, 3], "f8")
+@pytest.mark.parametrize("before", ["pairs", "unequal", "apart"])
+def test_another_layout_loses_no_residual(world, comms, before, after):
+    first = started(comms[before], dtype="f8")
+    owed = total(world.size, [2, 3]) - means(first, [2, 3], "f8").sum(0)
     state = first.state_dict()
-    saved, owed = state.get("share", state["compressor"]), np.zeros(N)
-    own = saved.get("residual", 0) + 0.5 * saved["velocity"]
-    owed[saved.get("start", 0) :][: own.size] = own
     for _ in range(2):  # also if it is saved again before a step
-        moved = started(comms[after], state, dtype="f8", momentum=0.5, density=1)
+        moved = started(comms[after], state, dtype="f8", density=1)
         state = moved.state_dict()
-    expected = world.allreduce(owed) / world.size
-    np.testing.assert_allclose(mean_of(moved, np.zeros(N)), expected, atol=1e-12)
+    np.testing.assert_allclose(delivered(moved), owed, atol=1e-7)
+
+
+def state_of_0_16(comm, **vectors):
+    """Return this rank's part of a node's vectors, as the plain Top-k by nodes has stored it."""
+    own = ranges_of(N, len(comm.node_ranks))[comm.node_rank]
+    share = {name: one[own] for name, one in vectors.items()}
+    share |= {"start": own.start, "entries": N, "layout": 7, "bounds": np.array([0, 9, N])}
+    return {"compressor": {"draws": 0, "steps": 5}, "share": share}
+
+
+def test_it_delivers_the_residual_of_the_former_scheme(nodes):
+    residual = gradient_of(0, 2, "f8")
+    exchange = started(nodes, state_of_0_16(nodes, residual=residual), dtype="f8", density=1)
+    expected = residual * nodes.shape.nodes / nodes.size
+    np.testing.assert_allclose(delivered(exchange), expected, atol=1e-7)
+
+
+def test_the_velocity_of_the_former_scheme_goes_on_by_ranks(nodes):
+    residual, velocity = gradient_of(0, 2, "f8"), gradient_of(1, 2, "f8")
+    state = state_of_0_16(nodes, residual=residual, velocity=velocity)
+    exchange = started(nodes, state, by_nodes=False, dtype="f8", density=1, momentum=0.5)
+    expected = (residual + 0.5 * velocity) * nodes.shape.nodes / nodes.size
+    np.testing.assert_allclose(delivered(exchange, 1), expected, atol=1e-12)
 
 
 @pytest.mark.parametrize("kind", [AllReduce, LocalSGD])
@@ -192,26 +193,16 @@ def test_a_nan_reaches_all_ranks_or_skips_the_step(nodes):
     assert np.isnan(mean_of(exchange, gradient)[-1])
 
 
-def test_the_estimate_is_near_the_bytes_sent(world, nodes):
-    exchange = started(nodes, scheme="allgather")
-    nodes.traffic.reset()
-    means(exchange, [2])
-    sent = world.bcast(nodes.traffic.bytes_sent)
-    assert link_bytes(nodes, N, "f4", 0.05)[1] == pytest.approx(sent, rel=0.1)
-
-
-def test_the_leaders_end_with_the_communicator():
-    with on_nodes("pairs") as comm:
-        means(exchange := started(comm), [2])
-    assert all(one._transport.freed for one in exchange._paropt_mean._leaders._among)
-    with pytest.raises(ValueError, match="freed"):
-        means(exchange, [3])
-
-
 def test_other_compressors_are_refused():
     values = {"compress": {"method": "randomk"}, "exchange": {"hierarchical": True}}
     with pytest.raises(ValueError, match="hierarchical needs"):
         Config.model_validate(values)
+
+
+@pytest.mark.parametrize("options", [{"momentum": 0.9}, {"scheme": "reselect"}], ids=str)
+def test_momentum_and_other_schemes_are_refused(nodes, options):
+    with pytest.raises(ConfigError, match=f"'bounded', which excludes {next(iter(options))}="):
+        started(nodes, **options)
 
 
 @pytest.mark.medium
@@ -243,8 +234,8 @@ def test_a_training_reports_the_bytes_of_the_links_and_resumes_anywhere(comms, f
             "model": {"hidden": [256]},
             "train": steps | {"lr": 0.05, "schedule": "constant"},
             "strategy": {"name": strategy} | ({} if in_step else {"period": 2}),
-            "compress": {"method": "topk", "density": 0.1, "momentum_correction": in_step},
-            "exchange": {"hierarchical": hierarchical, "clip_norm": 5.0, "scheme": "allgather"},
+            "compress": {"method": "topk", "density": 0.1},
+            "exchange": {"hierarchical": hierarchical, "clip_norm": 5.0},
             "run": {"dir": str(folder / name), "resume": name == "resumed" and epochs > 1},
         }
         return train(Config.model_validate(values), ranks)
@@ -252,7 +243,8 @@ def test_a_training_reports_the_bytes_of_the_links_and_resumes_anywhere(comms, f
     nodes = comms["pairs"]
     whole, _ = run(nodes, 2, "whole"), run(nodes, 1)
     assert run(nodes, 2).final_loss == whole.final_loss
-    sent = whole.steps / 2 * nodes.shape.nodes * link_bytes(nodes, whole.parameters, "f4", 0.1)[1]
+    per_node = whole.parameters * link_bits(0.1, 16, [2] * nodes.shape.nodes)[1] / 8
+    sent = whole.steps / 2 * nodes.shape.nodes * per_node
     assert whole.bytes_sent_per_rank * nodes.size == pytest.approx(sent, rel=0.15)
     assert run(comms["single"], 3).final_loss < whole.final_loss
     run(nodes, 4, hierarchical=None)

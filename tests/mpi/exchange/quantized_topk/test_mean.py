@@ -175,7 +175,7 @@ def test_entries_without_a_gradient_stay_zero(comm, scheme):
 
 @pytest.mark.parametrize("other", ["allgather", "split", "reselect"])
 def test_they_stay_zero_with_the_other_schemes_too(comm, other):
-    exchange = SparseConfig(hierarchical=True, scheme=other).build(comm, TopK(0.04, bits=2))
+    exchange = SparseConfig(scheme=other).build(comm, TopK(0.04, bits=2))
     exchange.start(n := 5000, np.dtype(np.float32))
     used = np.arange(n) % (100 + comm.rank) == 0
     anywhere = comm.allreduce(used.astype(np.float32)) > 0
