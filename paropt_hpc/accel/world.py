@@ -46,7 +46,7 @@ class _Finder:
 
 
 def _replace(sites: RoundedSites | None, profile: Profile | None, mpi: Any) -> None:
-    from paropt_hpc.accel.communicators import SUBCLASSES, Intracomm
+    from paropt_hpc.accel.communicators import SUBCLASSES, Intracomm, make_constant
 
     def handle_of(comm: Any) -> Any:
         return mpi.buffer.fromaddress(mpi._addressof(comm), mpi._sizeof(comm))
@@ -59,14 +59,11 @@ def _replace(sites: RoundedSites | None, profile: Profile | None, mpi: Any) -> N
     original, world = mpi.COMM_WORLD, Intracomm()
     # The constructor would call MPI, which the program may start only later.
     handle_of(world)[:] = handle_of(original)
-    if sites is not None:
-        world._paropt_rtol, world._paropt_sites = sites.rtol, sites
+    make_constant(world, sites, profile)
     if profile is not None:
         from paropt_hpc.accel.observing import Observer
 
-        Intracomm._paropt_profile = profile
         Observer(profile).install(SUBCLASSES.values())
-    world._paropt_is_constant = True
     # mpi4py pickles other objects with the world's handle through the original constant.
     copyreg.pickle(mpi.Intracomm, reduce_plain)
     mpi.COMM_WORLD = world

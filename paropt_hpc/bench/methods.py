@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc._cores import cores_per_rank, requested_threads
-from paropt_hpc.averaging.averager import Averager
+from paropt_hpc.averaging.averager import Averager, engine_of
 from paropt_hpc.averaging.idle_options import silenced
 from paropt_hpc.averaging.report.forms import sending_of
 from paropt_hpc.bench._comparisons import Method, Vector
@@ -198,7 +198,7 @@ def _cosine(first: Any, second: Any) -> float:
 
 def step_of(average: Averager, gradients: Any) -> Call:
     """Return a step in place. That of gossip also mixes parameters, which no optimizer changes."""
-    if not average._method.tracks:
+    if not engine_of(average).method.tracks:
         return partial(average, gradients, out=gradients)
     params = [one.copy() for one in gradients] if isinstance(gradients, list) else gradients.copy()
     for one in params if isinstance(params, list) else [params]:
@@ -213,7 +213,7 @@ def step_of(average: Averager, gradients: Any) -> Call:
 
 def last_form(average: Averager) -> str:
     """Return that of the last step, which is the same on all ranks."""
-    return sending_of(average._engine).form
+    return sending_of(engine_of(average)).form
 
 
 def settle(call: Call, noise: Noise, form: Callable[[], str], expected: str) -> None:

@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Mapping
-from functools import cached_property, partial
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +26,7 @@ from paropt_hpc.torch.periodic_sync.state import resuming
 from paropt_hpc.torch.periodic_sync.state.fitness import NOT_SAVED
 from paropt_hpc.torch.periodic_sync.state.folder import Folders
 from paropt_hpc.torch.periodic_sync.state.saved import Saved
+from paropt_hpc.torch.periodic_sync.sync import CheckpointHooks
 
 _log = logging.getLogger(__name__)
 
@@ -33,7 +34,7 @@ _log = logging.getLogger(__name__)
 class Replicated:
     """Stands in for `PeriodicSync` where ranks take each step together on whole models."""
 
-    _paropt_account: resuming.Account | None = None
+    _account: resuming.Account | None = None
     _restored = ""  # the fingerprint of another run's checkpoint of step 0
 
     def __init__(self, others: Mapping[str, Stateful], ranks: Connection) -> None:
@@ -49,10 +50,13 @@ class Replicated:
         self._finiteness = finiteness.Finiteness(together, params)
         self._device = params[0].device if params else torch.device("cpu")
         self._watched = params
+        self._folders = Folders()
 
-    @cached_property
-    def _folders(self) -> Folders:
-        return Folders()
+    def hooks(self) -> CheckpointHooks:
+        """Return what a `Checkpointer` needs beside the other members."""
+        folder_at = partial(self._folders.at, self._ranks.comm)
+        set_account = partial(setattr, self, "_account")
+        return CheckpointHooks(self._everybody, self._agree, folder_at, set_account)
 
     def replicas(self, others: Mapping[str, Stateful]) -> set[str]:
         """Return the objects that DDP keeps equal, but for buffers, and ZeRO's optimizers."""
@@ -121,7 +125,7 @@ class Replicated:
             if missing := others.keys() - own["others"].keys():
                 raise DataError(f"{path} has no {min(missing)}; name the objects that were saved")
         plain = {k: one for k, one in others.items() if not isinstance(one, GradientCompression)}
-        account = self._paropt_account or resuming.Account()
+        account = self._account or resuming.Account()
         account.saved = saved
         objects = Objects(comm, ranks, saved.read_distinct, plain, account.fates)
         own["others"] |= objects.merged(own["others"])

@@ -15,6 +15,7 @@ from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.train._batches import Batches, check_source, loses_features
 from paropt_hpc.train.samplers import _place
 from paropt_hpc.train.strategies._server_warnings import Finding
+from paropt_hpc.train.strategies._torch_optimizer import TorchOptimizer
 from paropt_hpc.train.strategies.parameter_server import ParameterServer
 
 _Loop = Generator[Any, None, None]
@@ -89,7 +90,7 @@ class Dealer:
         """See `Replica.batches`; a batch gets fewer parts rather than too small ones."""
         check_source(source)
         if loses_features(source):
-            self._server._watch.found |= Finding.LOADER
+            self._server.note_finding(Finding.LOADER)
         return Epochs(partial(self._begin, self._over_batches, source, min_samples), source)
 
     def take_step(self) -> tuple[int, int] | None:
@@ -127,7 +128,7 @@ class Dealer:
     def _over_batches(self, source: Any, min_samples: int) -> _Loop:
         workers, batches = self._server.workers, Batches(self._server.comm, source)
         if batches.differs:
-            self._server._watch.found |= Finding.OTHER_DATA
+            self._server.note_finding(Finding.OTHER_DATA)
         parts = [min(workers, size, max(1, size // min_samples)) for size in batches.sizes]
 
         def load(number: int, part: int) -> tuple[Any, tuple[int, int] | None]:
@@ -142,28 +143,31 @@ class Dealer:
     def _deal(self, tasks: int, load: Callable[[int, int], tuple[Any, Any]]) -> _Loop:
         """Run a phase; `load` returns the item and the samples of a task, or None for no work."""
         server = self._server
-        if server._torch is not None and server.sequencer.group != server.workers:
-            server._watch.found |= Finding.GROUP
+        if (
+            isinstance(server.optimizer, TorchOptimizer)
+            and server.sequencer.group != server.workers
+        ):
+            server.note_finding(Finding.GROUP)
         with self._flat() as params:
-            server._begin_phase(params, range(tasks), last=True)
+            server.begin_phase(params, range(tasks), last=True)
         _dealing[id(server)] = server
         try:
-            while (task := server._task) is not None:
+            while (task := server.task) is not None:
                 item, self._owed = load(*divmod(task, server.workers))
                 if self._owed is not None:
                     yield item
                     if self._owed is None:
                         continue
-                    server._watch.found |= Finding.SKIPPED
+                    server.note_finding(Finding.SKIPPED)
                 with self._flat() as params:
-                    server._skip(params)
+                    server.skip_task(params)
         except GeneratorExit:  # by `break`, or by an exception in the user's loop
             transport = server.comm._transport
-            if sys.is_finalizing() or transport.failed or transport.freed or server._waiting:
+            if sys.is_finalizing() or transport.failed or transport.freed or server.awaits_answer:
                 return
         finally:
             del _dealing[id(server)]
             self._owed = self._loop = None
         with self._flat() as params:
-            server._end_phase(params)
+            server.end_phase(params)
         self._after_epoch()

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Any
 
+from paropt_hpc._pickles import renamed_attributes
 from paropt_hpc.averaging.report.advisor import written_size, written_time
 from paropt_hpc.averaging.report.recommendation import written_advice
 
@@ -29,6 +30,7 @@ _FINDINGS = {
 }
 
 
+@renamed_attributes(_paropt_sent="_sent", _paropt_by_loop="_by_loop")
 @dataclass(frozen=True)
 class Report:
     """Where the time of a step goes, and what to do; the same on all ranks. Print it.
@@ -98,8 +100,8 @@ class Report:
     form: str | None = None
     reason: str = ""
 
-    _paropt_sent = ""  # what Top-k has sent; only printed, so it is no field
-    _paropt_by_loop = ()  # likewise: the recommendations for SGD and for other loops
+    _sent = ""  # what Top-k has sent; only printed, so it is no field
+    _by_loop = ()  # likewise: the recommendations for SGD and for other loops
 
     @property
     def shares(self) -> dict[str, float]:
@@ -129,11 +131,17 @@ class Report:
             link += f"; the transfer varies by {self.variation:.0%}"
         if self.form is not None:
             link += f"; the last steps were sent {_FORMS[self.form]}, because {self.reason}"
-        if self._paropt_sent:
-            link += f"; Top-k sent {self._paropt_sent}"
+        if self._sent:
+            link += f"; Top-k sent {self._sent}"
         return link
 
     def __advice(self, seconds: float) -> str:
         options = self.options if self.changes else None
         single = written_advice(options, seconds, self.step_cost, self.remark)
-        return "\n".join(f"recommendation: {one}" for one in self._paropt_by_loop or [single])
+        return "\n".join(f"recommendation: {one}" for one in self._by_loop or [single])
+
+
+def with_details(report: Report, by_loop: object, sent: str) -> Report:
+    """Give a new report the parts that are only printed, and return it."""
+    vars(report).update(_by_loop=by_loop, _sent=sent)
+    return report

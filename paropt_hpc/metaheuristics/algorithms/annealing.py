@@ -277,7 +277,7 @@ class SimulatedAnnealing(_Chains):
         self._size = len(self._x)
 
     @property
-    def _ends_on_repeats(self) -> bool:
+    def _paropt_ends_on_repeats(self) -> bool:
         return bool(self._starts or self._steering)
 
     @property
@@ -360,7 +360,7 @@ class SimulatedAnnealing(_Chains):
         if self.best_x is not None and not self.best_violation and self.best_f not in feasible:
             self.inject(self.best_x[None], [self.best_f], [self._keys().argmax()])
 
-    def _fit_to_budget(self, evaluations: int, rows: int) -> None:
+    def _paropt_fit_to_budget(self, evaluations: int, rows: int) -> None:
         """Begin another schedule after the end of one, with as many chains as the rest allows."""
         if self._steering is None or not (moves := self._steering.next_length(rows)):
             return

@@ -67,8 +67,8 @@ class AntColony(Algorithm):
         "values": "_f",
     }
     _all_near = False  # whether no city is nearer than another
-    _divide: _Divide | None = None  # see `Island`
-    _ends_on_repeats = True  # a known tour takes as long to build as a new one
+    _divide: _Divide | None = None  # see `_paropt_ask_together`
+    _paropt_ends_on_repeats = True  # a known tour takes as long to build as a new one
 
     @whole_numbers
     def __init__(

@@ -163,7 +163,6 @@ class NSGA2(Genetic):
     """
 
     objectives: ClassVar[int | None] = None
-    _paropt_front_size: int | None = None
 
     @whole_numbers
     def __init__(

@@ -102,12 +102,12 @@ class LSHADE(PopulationAlgorithm):
         return super()._names() | {name: f"_{name}" for name in schedule}
 
     @property
-    def _ends_on_repeats(self) -> bool:
+    def _paropt_ends_on_repeats(self) -> bool:
         return self._budget is not None and self.evaluations >= self._begun + self._budget
 
-    def _fit_to_budget(self, evaluations: int, rows: int) -> None:
+    def _paropt_fit_to_budget(self, evaluations: int, rows: int) -> None:
         """Restart after the end of the schedule, if the budget has grown enough for that."""
-        if not (self._restarts and self._ends_on_repeats):
+        if not (self._restarts and self._paropt_ends_on_repeats):
             return
         added = evaluations - self._planned
         size = min(self._full_size, added // _EVALUATIONS_PER_MEMBER)

@@ -93,19 +93,11 @@ def unpacked_reports(numbers: Rows) -> list[Report]:
 
 def front_size(algorithm: Algorithm) -> int:
     """Return how many points an island adds to the length of the returned front."""
-    return getattr(algorithm, "_paropt_front_size", None) or algorithm.population_size
+    return algorithm._paropt_front_size or algorithm.population_size
 
 
 class Island:
-    """An algorithm with its counters.
-
-    An algorithm asks for more by having one of these members:
-
-    - `_divide` is set to `divided_rows` of the island's ranks during `ask`, and else None.
-    - `_fit_to_budget` is called before each generation.
-    - `_ends_on_repeats`, while true, bounds the known points, which an exact budget does not count.
-    - `_paropt_forget` gets the rows beyond an exact budget, which a resumed run may still try.
-    """
+    """An algorithm with its counters."""
 
     _repeats = 0  # known points that no later new ones have made up for
     _agreement: Agreement | None = None
@@ -155,7 +147,7 @@ class Island:
         columns, self.cache, self._exact = problem.columns, cache, problem.exact_budget
         self._problem = problem
         self._signs = columns.signs if (columns.signs < 0).any() else None
-        self.algorithm._sign = float(columns.signs[0])
+        self.algorithm._paropt_sign = float(columns.signs[0])
         if problem.guess is not None and self.number == 0:
             self.algorithm.start_from(problem.guess)
         if problem.earlier:
@@ -263,7 +255,7 @@ class Island:
             if self._exact and not evaluator.objective.repeatable:  # so no rank has replicated
                 self._paropt_infeasible += infeasible_rows(fresh, evaluator.comm)
             self._paropt_successes += int(np.count_nonzero(feasible_successes(fresh)))
-            if getattr(algorithm, "_ends_on_repeats", False):
+            if algorithm._paropt_ends_on_repeats:
                 excess = len(results.status) - (1 + _REPEATS_PER_POINT) * len(fresh.status)
                 self._repeats = max(0, self._repeats + excess)
             if self.tally.exhausted:
@@ -325,25 +317,19 @@ class Island:
     def _fit_to_budget(self, budget: Budget) -> None:
         """Tell an algorithm with a schedule its share, and how many more rows it can expect."""
         algorithm = self.algorithm
-        if self.share is None or not self._spent or not hasattr(algorithm, "_fit_to_budget"):
+        if self.share is None or not self._spent:
             return
         rows = (self.share - self._spent) * algorithm.evaluations // self._spent
         if budget.generations is not None:
             generations = budget.generations - algorithm.generation
             rows = min(rows, generations * algorithm.population_size)
-        algorithm._fit_to_budget(self.share, rows)
+        algorithm._paropt_fit_to_budget(self.share, rows)
 
     def _ask(self, comm: Communicator) -> Rows:
         """Return the next generation; collective."""
-        algorithm = self.algorithm
-        if comm.size == 1 or not hasattr(algorithm, "_divide"):
-            return algorithm.ask()
-        # A rank that has asked before must take part too.
-        algorithm._divide, algorithm._asked = partial(divided_rows, comm), None
-        try:
-            return algorithm.ask()
-        finally:
-            algorithm._divide = None
+        if comm.size == 1:
+            return self.algorithm.ask()
+        return self.algorithm._paropt_ask_together(partial(divided_rows, comm))
 
     def _leave(self, x: Rows, results: Results) -> None:
         """Record the best point of an interrupted generation, for the message to the user."""
@@ -373,7 +359,7 @@ class Island:
         self.algorithm.tell(x, f, violation)
         self.algorithm.evaluations -= beyond
         self.algorithm.failures -= beyond
-        if beyond and hasattr(self.algorithm, "_paropt_forget"):
+        if beyond:
             self.algorithm._paropt_forget(x[-beyond:])
 
     def _results(

@@ -440,7 +440,7 @@ class Dispatcher:
 
     def _best(self, earlier: Sequence[Record] = ()) -> Record | None:
         table = self.table
-        return self._problem.columns.best([*earlier, *table._paropt_notable, *table.records])
+        return self._problem.columns.best([*earlier, *table.notable, *table.records])
 
     def _recover(self, last: LastResults) -> None:
         """Add the results that have not reached rank 0 of a killed search."""

@@ -5,7 +5,8 @@ import math
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property, partial
-from typing import Any
+from pathlib import Path
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -37,7 +38,7 @@ from paropt_hpc.torch.periodic_sync.settings import DENSITY, VALUES, Arguments
 from paropt_hpc.torch.periodic_sync.start import ddp_bytes, start
 from paropt_hpc.torch.periodic_sync.state import resuming
 from paropt_hpc.torch.periodic_sync.state.fitness import Fitness
-from paropt_hpc.torch.periodic_sync.state.folder import Folders
+from paropt_hpc.torch.periodic_sync.state.folder import Folders, RecordFolder
 from paropt_hpc.torch.periodic_sync.state.layout import Layout, record_of
 from paropt_hpc.torch.periodic_sync.state.record import Records
 from paropt_hpc.torch.periodic_sync.steps import Steps
@@ -143,7 +144,7 @@ class PeriodicSync:
 
     _remedies = Remedies()
 
-    _paropt_account: resuming.Account | None = None  # set while a Checkpointer loads
+    _account: resuming.Account | None = None  # set while a Checkpointer loads
 
     @whole_numbers
     def __init__(
@@ -330,7 +331,7 @@ class PeriodicSync:
                 self._fitness.expect_saves()
                 resuming.check_stateful(others)
             load = partial(resuming.load, comm, self._records, folder, others)
-            steps = self._folders.at(comm, folder).read(partial(load, account=self._paropt_account))
+            steps = self._folders.at(comm, folder).read(partial(load, account=self._account))
         if steps is not None:
             self.steps = steps
         elif not missing_ok:
@@ -425,3 +426,27 @@ class PeriodicSync:
         """Look for divergence where no exchange does."""
         if self._group.count == 1 and (name := self._replica.finiteness.bad_parameter()):
             raise on_every_rank(finiteness.divergence([name]))
+
+
+class CheckpointHooks(NamedTuple):
+    """What a `Checkpointer` needs of a training, beside its ``steps``, ``save`` and ``load``."""
+
+    everybody: Callable[[], Communicator]  # once the user's collectives on it have ended
+    agree: Callable[[Flag], Flag]
+    folder_at: Callable[[Path], RecordFolder]
+    set_account: Callable[[resuming.Account | None], None]  # in which loads note what they do
+    frozen: Callable[[], dict[str, torch.Tensor]] = dict
+    expect_stop: Callable[[], object] = bool
+
+
+def checkpoint_hooks(sync: PeriodicSync) -> CheckpointHooks:
+    """Tell it that saves will follow, and return its hooks."""
+    sync._fitness.expect_saves()
+    return CheckpointHooks(
+        sync._everybody,
+        sync._agree,
+        partial(sync._folders.at, sync._ranks.comm),
+        partial(setattr, sync, "_account"),
+        partial(resuming.frozen_in, sync._records),
+        sync._watchdog.expect_unequal_end if sync._watchdog else bool,
+    )

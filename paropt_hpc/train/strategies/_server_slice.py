@@ -3,10 +3,8 @@
 It sends nothing. A sequencer decides what happens when.
 """
 
-import copy
 import math
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -149,7 +147,7 @@ class ServerSlice:
         """Advance a copy of the final parameters; False if a user's optimizer does not move it."""
         trusted = type(self._optimizer).__module__ == Optimizer.__module__
         before = None if trusted else checksum(vector)
-        optimizer = _disposable(self._optimizer, self._spare_state)
+        optimizer = self._optimizer._paropt_disposable(self._spare_state)
         for group in groups:
             self._apply(optimizer, vector, group)
         if trusted or checksum(vector) != before:
@@ -188,24 +186,3 @@ class ServerSlice:
         if "group" in state and self._averages:
             self._groups[0].sum[:] = state["group"]["sum"]
             self._groups[0].samples = int(state["group"]["samples"])
-
-
-def _disposable(optimizer: Optimizer, spare: dict[str, NDArray[Any]]) -> Optimizer:
-    """Return a copy of an optimizer, whose buffers reuse the memory in `spare`.
-
-    The copy is deep, since a user's optimizer may keep state outside its buffers.
-    """
-    if isinstance(optimizer, TorchOptimizer):
-        return optimizer.disposable()
-    other = copy.copy(optimizer)
-    copies: dict[int, Any] = {id(one): one for one in (optimizer._rate, optimizer._scratch)}
-    copies[id(optimizer)] = other
-    for name, vector in optimizer._state.items():
-        if name not in spare:
-            spare[name] = np.empty_like(vector)
-        np.copyto(spare[name], vector)
-        copies[id(vector)] = spare[name]
-    for name, value in vars(optimizer).items():
-        with suppress(TypeError):  # a module, a lock or an open file is shared
-            vars(other)[name] = copy.deepcopy(value, copies)
-    return other

@@ -166,7 +166,7 @@ class TorchOptimizer(Optimizer):
         elif self.scheduler is not None:
             self.scheduler.step()
 
-    def disposable(self) -> "TorchOptimizer":
+    def _paropt_disposable(self, spare: dict[str, Any]) -> "TorchOptimizer":
         """Return a copy for a prediction, with a state of its own and without the user's hooks."""
         other, copies = copy.copy(self), {id(one): one for one in self._parameters()}
         other.inner, other.scheduler = _copied((self.inner, self.scheduler), copies)

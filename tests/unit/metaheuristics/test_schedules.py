@@ -77,7 +77,7 @@ def test_a_resumed_search_keeps_its_schedule_or_its_lack_of_one(name, first, tmp
     resumed = run(name, {"evaluations": 120}, run=folder)
     _, (whole,) = settings(saved.model_dump(), first).build()
     while whole.evaluations < 120:
-        whole._fit_to_budget(120, 120 - whole.evaluations)
+        whole._paropt_fit_to_budget(120, 120 - whole.evaluations)
         whole.tell(x := whole.ask(), (x**2).sum(axis=1))
     assert resumed["best_row"] == whole.best_x.tolist()
 

@@ -110,7 +110,7 @@ def test_a_new_object_continues_from_any_generation(cooling):
         state, resumed = resumed.state_dict(), new()
         resumed.load_state_dict(state)
         for one in (whole, resumed):
-            one._fit_to_budget(3000, 3000)
+            one._paropt_fit_to_budget(3000, 3000)
             x = one.ask()
             one.tell(x, x @ np.arange(space.dimension), 0.2 - x[:, 0])
         np.testing.assert_equal(resumed.state_dict(), whole.state_dict())
