@@ -1,4 +1,4 @@
-"""The borders of `averaging`, `gossip` and `exchange`, beyond the layers that the linter checks."""
+"""The borders between classes, beyond the layers that the linter checks."""
 
 import ast
 import re
@@ -11,11 +11,11 @@ import pytest
 import paropt_hpc
 
 PACKAGE = Path(paropt_hpc.__file__).parent
-ALLOWED = {"_transport"}  # the one exception of ours
-ALLOWED |= {"_replace", "_asdict", "_fields", "_make", "_getframe"}  # documented by Python
-# PyTorch has no public names for these.
-ALLOWED |= {"_modules", "_parameters", "_C", "_dynamo", "_FrameAction", "_FrameExecStrategy"}
-ALLOWED |= {"_is_profiler_enabled", "_buffers", "_non_persistent_buffers_set"}
+ALLOWED = {"_replace", "_asdict", "_fields", "_make", "_getframe"}  # documented by Python
+# Users get the native requests, whose other methods must stay out of their sight.
+ALLOWED |= {"_wait_in_background", "_has_succeeded", "_advance", "_advance_until", "_volume"}
+# The manual tells users to subclass these, so our own members need a prefix.
+BASE_CLASSES = {"Algorithm", "Exchange", "Optimizer", "Strategy"}
 FIRST_CALLS = """
 import sys
 import numpy as np
@@ -38,34 +38,66 @@ def as_attribute(node):
     return node
 
 
-def foreign_private_members(source):
-    """Return the private attributes that are not those of `self`, or of an `old` pickle."""
+def members_of(tree):
+    """Return the names that the classes of a module define, or set on `self`."""
+    found = set()
+    for kind in filter(lambda node: isinstance(node, ast.ClassDef), ast.walk(tree)):
+        for node in ast.walk(kind):
+            match node:
+                case ast.FunctionDef(name) | ast.Name(name, ast.Store()):
+                    found.add(name)
+                case ast.Attribute(ast.Name("self"), name, ast.Store()):
+                    found.add(name)
+    return found
+
+
+def foreign_private_members(tree, ours):
+    """Return the uses of private members of `ours` that another module has defined.
+
+    A class may read those of its bases, and a migration those of an `old` pickle.
+    """
+    classes = [node for node in ast.walk(tree) if isinstance(node, ast.ClassDef)]
+    owners = {"self", "cls", "super()", "old"}
+    owners |= {ast.unparse(base) for kind in classes for base in kind.bases}
+    foreign = ours - members_of(tree) - ALLOWED
     return [
         ast.unparse(node)
-        for node in map(as_attribute, ast.walk(ast.parse(source)))
+        for node in map(as_attribute, ast.walk(tree))
         if isinstance(node, ast.Attribute)
-        and node.attr.startswith("_")
-        and not (node.attr.endswith("__") or node.attr in ALLOWED)
-        and ast.unparse(node.value) not in ("self", "cls", "super()", "old")
+        and node.attr in foreign
+        and re.fullmatch("_(?!paropt_).*(?<!__)", node.attr)
+        and ast.unparse(node.value) not in owners
     ]
 
 
+@pytest.fixture(scope="module")
+def trees():
+    files = PACKAGE.rglob("*.py")
+    return {str(file.relative_to(PACKAGE)): ast.parse(file.read_bytes()) for file in files}
+
+
 def test_the_check_sees_a_private_member():
-    source = "self._own.size, self.part._share, comm._transport._traffic, super()._mix"
-    assert foreign_private_members(source) == ["self.part._share", "comm._transport._traffic"]
-    assert foreign_private_members("getattr(graph, '_sources', ())") == ["graph._sources"]
+    source = "self._own.size, self.part._share, super()._mix, getattr(graph, '_sources', ()), x._C"
+    found = foreign_private_members(ast.parse(source), {"_own", "_share", "_mix", "_sources"})
+    assert sorted(found) == ["graph._sources", "self.part._share"]
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize(
-    "pattern", ["averaging/**/*.py", "gossip/**/*.py", "exchange/**/*.py", "*/strategies/gossip.py"]
-)
-def test_no_class_uses_a_private_member_of_another(pattern):
-    found = {
-        str(file): foreign_private_members(file.read_bytes()) for file in PACKAGE.glob(pattern)
-    }
-    assert found
+def test_no_module_uses_a_private_member_of_another(trees):
+    ours = set().union(*map(members_of, trees.values()))
+    found = {name: foreign_private_members(tree, ours) for name, tree in trees.items()}
     assert {name: members for name, members in found.items() if members} == {}
+
+
+@pytest.mark.medium
+def test_only_members_of_the_users_base_classes_have_the_prefix(trees):
+    nodes = [node for tree in trees.values() for node in ast.walk(tree)]
+    bases = [node for node in nodes if isinstance(node, ast.ClassDef) and node.name in BASE_CLASSES]
+    members = set().union(*map(members_of, trees.values()))
+    members |= {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+    prefixed = {name for name in members if name.startswith("_paropt_")}
+    assert prefixed
+    assert prefixed <= set().union(*map(members_of, bases))
 
 
 @pytest.mark.medium

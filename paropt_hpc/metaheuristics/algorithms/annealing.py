@@ -281,6 +281,10 @@ class SimulatedAnnealing(_Chains):
         return bool(self._starts or self._steering)
 
     @property
+    def _paropt_lasting_size(self) -> int:
+        return self._chains if self._starts else self.population_size
+
+    @property
     def _is_racing(self) -> bool:
         return self._starts is not None and self._size > self._chains
 

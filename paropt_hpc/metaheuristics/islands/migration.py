@@ -219,7 +219,7 @@ def fit_members(algorithm: Algorithm) -> Places:
     """Return the indices of the members that are evaluated and feasible."""
     _, f = algorithm.population()
     fit = np.isfinite(f.reshape(len(f), -1)).all(axis=1)
-    violation = getattr(algorithm, "_violation", None)
+    violation = algorithm._paropt_violation
     if violation is not None:
         fit &= violation == 0
     return np.flatnonzero(fit)
