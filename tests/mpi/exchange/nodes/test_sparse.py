@@ -172,7 +172,7 @@ def test_an_averager_delivers_the_residual_of_any_state(world, comms, before, af
     found = np.hstack(first(np.array_split(gradient_of(world.rank, 2, "f8"), 2)))
     second = Averager(comms[after], density=0.25, hierarchical=True)
     second.load_state_dict(first.state_dict())
-    for _ in range(4):
+    for _ in range(32):  # each pass over the entries delivers 8 more bits
         found += np.hstack(second(np.array_split(np.zeros(N), 2)))
     np.testing.assert_allclose(found, total(world.size, [2]), atol=1e-14)
 
