@@ -5,24 +5,25 @@ from functools import partial
 
 import numpy as np
 
+from paropt_hpc.comm.allreduce.tolerance import BLOCK
 from paropt_hpc.kernels import backend
-from paropt_hpc.kernels.reference.tolerance import BLOCK, Hop, record_bytes
 
 __all__ = ["BLOCK", "passes"]
 
 RTOL = 1e-4
 WIDTH = 16  # what the collective chooses for normally distributed entries
+RECORD_BYTES = 4 + BLOCK // 8 * WIDTH
 
 
 def passes(x: np.ndarray) -> dict[str, Callable[[], object]]:
     """Return the three passes over whole blocks, after a check of their result."""
     native = backend.native_module()
-    arrived, summed = np.zeros((2, x.size // BLOCK * record_bytes(WIDTH)), np.uint8)
+    arrived, summed = np.zeros((2, x.size // BLOCK * RECORD_BYTES), np.uint8)
     out = np.empty_like(x)
     encode = partial(native.tolerance_encode, x)
-    calls = {
-        "encode": partial(encode, None, Hop(WIDTH, WIDTH), arrived),
-        "add and encode": partial(encode, arrived, Hop(WIDTH, WIDTH, RTOL), summed),
+    calls = {  # a hop has the width that arrives, its own, the tolerance and the divisor
+        "encode": partial(encode, None, (WIDTH, WIDTH, 0.0, 1), arrived),
+        "add and encode": partial(encode, arrived, (WIDTH, WIDTH, RTOL, 1), summed),
         "decode": partial(native.tolerance_decode, summed, WIDTH, out),
     }
     for call in calls.values():

@@ -6,9 +6,9 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from generators.slurm_templates import examples
 
 from paropt_hpc.cluster.directives import directives
-from paropt_hpc.cluster.examples import examples
 
 ROOT = Path(__file__).parents[3]
 

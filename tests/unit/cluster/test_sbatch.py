@@ -8,11 +8,11 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from generators.slurm_templates import examples
 
 from paropt_hpc.cli.machine import show_facts
 from paropt_hpc.cluster import environment, sbatch
 from paropt_hpc.cluster.directives import directives
-from paropt_hpc.cluster.examples import examples
 from paropt_hpc.cluster.sbatch import (
     Array,
     Job,
@@ -60,7 +60,7 @@ def test_a_template_gives_the_recorded_text(template):
 
 
 def test_the_files_of_the_folder_are_those_of_the_same_writer():
-    """After a change: python -m paropt_hpc.cluster.examples slurm"""
+    """After a change: python docs/generators/slurm_templates.py slurm"""
     files = {path.name: path.read_text() for path in (ROOT / "slurm").glob("*.sbatch")}
     assert files == examples()
     for name, text in files.items():

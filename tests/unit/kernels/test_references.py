@@ -13,6 +13,8 @@ import changes_cases
 import few_bits_cases
 import numpy as np
 import pytest
+import reference_tolerance as tolerance
+import reference_zero_codec as zero_codec
 import tracking_cases
 from ml_dtypes import bfloat16
 
@@ -32,7 +34,7 @@ from paropt_hpc.kernels import (
     subspace,
     topk,
 )
-from paropt_hpc.kernels.reference import jumps, tolerance, vectors, zero_codec
+from paropt_hpc.kernels.reference import jumps, vectors
 from paropt_hpc.kernels.reference.moves import ORDER_MOVES
 from paropt_hpc.train import AdamW
 

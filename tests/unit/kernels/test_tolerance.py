@@ -2,15 +2,15 @@
 
 import numpy as np
 import pytest
+import reference_tolerance as reference
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
+from reference_tolerance import Hop, record_bytes
 from tolerance_cases import BLOCK, KINDS, broken_rules, rows_of
 
 from paropt_hpc import _native
 from paropt_hpc.errors import MessageError
-from paropt_hpc.kernels.reference import tolerance as reference
-from paropt_hpc.kernels.reference.tolerance import Hop, record_bytes
 
 pytestmark = pytest.mark.sanitized
 

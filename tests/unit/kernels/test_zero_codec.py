@@ -2,12 +2,12 @@
 
 import numpy as np
 import pytest
+import reference_zero_codec as reference
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paropt_hpc import _native
 from paropt_hpc.errors import MessageError
-from paropt_hpc.kernels.reference import zero_codec as reference
 
 pytestmark = pytest.mark.sanitized
 SIZES = st.sampled_from([0, 1, 63, 64, 65, 4095, 4096, 4097, 12288]) | st.integers(0, 20_000)

@@ -1,4 +1,7 @@
-"""The batch scripts of ``slurm/``; ``python -m paropt_hpc.cluster.examples slurm`` writes them."""
+"""The batch scripts of ``slurm/``.
+
+``python docs/generators/slurm_templates.py slurm`` writes them.
+"""
 
 import sys
 from dataclasses import replace
@@ -8,8 +11,6 @@ from typing import Any
 from paropt_hpc.cluster.job import MAX_RESTARTS, Array, Job
 from paropt_hpc.cluster.script import KINDS, Words, compose
 from paropt_hpc.runs import write_atomically
-
-__all__ = ["examples"]
 
 # The sizes are small, so that any cluster runs the files as they are.
 _JOB = Job(Path(), Path(), nodes=2, mpi="", site={"hint": "nomultithread"})
