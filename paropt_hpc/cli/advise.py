@@ -12,6 +12,7 @@ from paropt_hpc.bench.cases import rank_threads
 from paropt_hpc.cli import console
 from paropt_hpc.comm import world
 from paropt_hpc.comm.network.cost_model import Shape
+from paropt_hpc.comm.network.emulated_link import parse_bandwidth
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.experiments import calibration
 from paropt_hpc.train import load_config
@@ -70,7 +71,7 @@ def advise_command(
                     "(mpiexec -n 4 paropt advise ...) or describe it: --network 25Gbit --nodes 4"
                 )
             bytes_each = math.inf if memory is None else calibration.parse_memory(memory)
-            bandwidth = math.inf if network is None else calibration.parse_bandwidth(network)
+            bandwidth = math.inf if network is None else parse_bandwidth(network)
             _check_given(network, nodes, ntasks_per_node, latency)
             work = calibration.measure_workload(config)
         shape, costs = calibration.measure_link(comm, work.gradient_bytes)

@@ -10,8 +10,7 @@ from typing import NamedTuple
 
 from paropt_hpc import _nfs
 from paropt_hpc.cluster import clients, site_options
-from paropt_hpc.cluster.durations import parse_duration, signal_seconds, slurm_duration
-from paropt_hpc.cluster.following import follow, follow_arrays
+from paropt_hpc.cluster.durations import parse_duration, slurm_duration
 from paropt_hpc.cluster.plugin import plugin_of_library
 from paropt_hpc.cluster.sbatch import Job, render, script_of
 from paropt_hpc.errors import ConfigError
@@ -25,12 +24,9 @@ __all__ = [
     "check",
     "check_folder",
     "cluster_of",
-    "follow",
-    "follow_arrays",
     "located",
     "mpi_plugin",
     "partitions",
-    "signal_seconds",
     "submit",
     "write",
 ]

@@ -14,7 +14,6 @@ from paropt_hpc.averaging.report.advisor import DENSITY, Workload
 from paropt_hpc.comm import Communicator, SerialCommunicator
 from paropt_hpc.comm.core import native
 from paropt_hpc.comm.network.cost_model import CostModel, Shape, stored_table
-from paropt_hpc.comm.network.emulated_link import parse_bandwidth
 from paropt_hpc.compress import TopK
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import Sparse
@@ -30,7 +29,6 @@ __all__ = [
     "measure_link",
     "measure_sparse",
     "measure_workload",
-    "parse_bandwidth",
     "parse_memory",
 ]
 

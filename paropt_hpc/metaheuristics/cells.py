@@ -7,7 +7,8 @@ from contextlib import suppress
 from typing import Any
 
 from paropt_hpc.metaheuristics.space import Binary, Categorical, Variable
-from paropt_hpc.metaheuristics.spreadsheet import FALSE, TRUE, as_text, parse_number
+from paropt_hpc.metaheuristics.spreadsheet import FALSE, TRUE, as_text
+from paropt_hpc.runs.text_numbers import parse_number
 
 __all__ = [
     "Choices",

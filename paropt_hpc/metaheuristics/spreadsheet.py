@@ -22,7 +22,6 @@ from paropt_hpc._text import decode, encoding_of
 from paropt_hpc.errors import DataError
 from paropt_hpc.runs.csv_text import csv_lines, csv_text
 from paropt_hpc.runs.text_layout import SPACES, find_layout, first_lines, split_lines
-from paropt_hpc.runs.text_numbers import decimal_marks, parse_number
 from paropt_hpc.runs.text_tables import refuse_workbook
 
 __all__ = [
@@ -32,8 +31,6 @@ __all__ = [
     "Row",
     "Sheet",
     "as_text",
-    "decimal_marks",
-    "parse_number",
     "parse_sheet",
     "with_columns",
 ]

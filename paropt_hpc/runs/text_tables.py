@@ -30,12 +30,11 @@ from paropt_hpc.runs.text_layout import (
     split_lines,
     within_limits,
 )
-from paropt_hpc.runs.text_numbers import decimal_marks, parse_number
+from paropt_hpc.runs.text_numbers import decimal_marks
 
 __all__ = [
     "TextRow",
     "TextTable",
-    "parse_number",
     "parse_table",
     "read_table",
     "refuse_workbook",

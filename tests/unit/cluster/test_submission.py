@@ -246,7 +246,7 @@ def test_following_shows_states_and_the_log_once(answers, tmp_path, monkeypatch)
 
     texts = iter(["first\nhalf", "first\nhalf", "first\nhalf line\n"])
     monkeypatch.setattr(following.time, "sleep", write_log)
-    ended = submission.follow(job(folder=tmp_path), "9", shown.append)
+    ended = following.follow(job(folder=tmp_path), "9", shown.append)
     assert ended == ("COMPLETED", "0:0")
     assert shown == [
         "job 9: PENDING (Priority)",
@@ -264,7 +264,7 @@ def test_following_an_array_counts_its_elements(answers):
         in_states(COMPLETED=[0, 1], FAILED=[2]),
     )
     shown = []
-    ended = submission.follow_arrays({"9": Array((0, 1, 2))}, shown.append, pause=0)
+    ended = following.follow_arrays({"9": Array((0, 1, 2))}, shown.append, pause=0)
     assert ended == {"COMPLETED": 2, "FAILED": 1}
     assert shown == ["3 PENDING", "2 PENDING, 1 RUNNING", "2 COMPLETED, 1 FAILED"]
 
@@ -323,7 +323,7 @@ def test_following_outlasts_a_silent_controller(answers, monkeypatch):
     answers(in_state("RUNNING"), *[SILENT] * 11, FORGOTTEN | in_state("COMPLETED"))
     shown, slept = [], []
     monkeypatch.setattr(following.time, "sleep", slept.append)
-    assert submission.follow(job(), "9", shown.append) == ("COMPLETED", "0:0")
+    assert following.follow(job(), "9", shown.append) == ("COMPLETED", "0:0")
     assert shown[1:-1] == [
         f"Slurm does not answer (slurm_load_jobs error: {TIMED_OUT}); trying again"
     ]
@@ -332,16 +332,16 @@ def test_following_outlasts_a_silent_controller(answers, monkeypatch):
 
 def test_following_ends_with_a_preempted_job(answers):
     answers(in_state("PREEMPTED", ExitCode="0:15"))
-    assert submission.follow(job(), "9", print, pause=0) == ("PREEMPTED", "0:15")
+    assert following.follow(job(), "9", print, pause=0) == ("PREEMPTED", "0:15")
 
 
 @pytest.mark.parametrize("cluster", ["", "far"])
 def test_following_asks_the_accounts_for_a_forgotten_job(answers, cluster):
     gone = FORGOTTEN | {"cluster": cluster}
     answers(gone | in_state("CANCELLED", ExitCode="0:15"))
-    assert submission.follow(job(), "9", print, 0, cluster) == ("CANCELLED", "0:15")
+    assert following.follow(job(), "9", print, 0, cluster) == ("CANCELLED", "0:15")
     answers(gone | in_states(OUT_OF_MEMORY=[0], COMPLETED=[1, 2]))
-    ended = submission.follow_arrays({"9": Array((0, 1, 2))}, print, 0, cluster)
+    ended = following.follow_arrays({"9": Array((0, 1, 2))}, print, 0, cluster)
     assert ended == {"OUT_OF_MEMORY": 1, "COMPLETED": 2}
 
 
@@ -349,7 +349,7 @@ def test_following_asks_the_accounts_for_a_forgotten_job(answers, cluster):
 def test_following_reads_long_array_lists(answers, slurm, elements):
     states = [in_state(state, elements=elements, throttle=4) for state in ("PENDING", "CANCELLED")]
     answers(states[0], SILENT, states[1])
-    ended = submission.follow_arrays({"9": Array(tuple(elements))}, print, pause=0)
+    ended = following.follow_arrays({"9": Array(tuple(elements))}, print, pause=0)
     assert (ended, slurm.calls("sacct")) == ({"CANCELLED": len(elements)}, [])
 
 

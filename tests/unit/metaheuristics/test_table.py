@@ -21,8 +21,9 @@ from paropt_hpc.metaheuristics import (
     Space,
     Status,
 )
-from paropt_hpc.metaheuristics.spreadsheet import Dialect, parse_number
+from paropt_hpc.metaheuristics.spreadsheet import Dialect
 from paropt_hpc.metaheuristics.table import Table
+from paropt_hpc.runs.text_numbers import parse_number
 
 SPACE = Space(
     {

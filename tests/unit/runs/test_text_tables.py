@@ -6,7 +6,8 @@ from hypothesis import strategies as st
 
 from paropt_hpc.errors import DataError
 from paropt_hpc.runs import text_layout
-from paropt_hpc.runs.text_tables import parse_number, parse_table, read_table
+from paropt_hpc.runs.text_numbers import parse_number
+from paropt_hpc.runs.text_tables import parse_table, read_table
 
 VALUES = [[0.5, 20.25], [1.5, 21.5], [2.5, 23.0], [3.5, -4.0]]
 
