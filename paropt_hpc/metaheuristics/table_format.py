@@ -38,14 +38,13 @@ from paropt_hpc.metaheuristics.spreadsheet import (
     Row,
     Sheet,
     as_text,
-    decimal_marks,
-    parse_number,
     parse_sheet,
 )
 from paropt_hpc.runs._memory import holding
 from paropt_hpc.runs.file_errors import read_if_exists, retrying
 from paropt_hpc.runs.files import write_atomically
 from paropt_hpc.runs.formats import Format
+from paropt_hpc.runs.text_numbers import decimal_marks, parse_number
 
 __all__ = ["Header", "Layout", "Reader", "extras_file", "read_bytes"]
 
