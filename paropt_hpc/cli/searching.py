@@ -17,6 +17,6 @@ def run_search(
     """Run a search, and return its summary; collective."""
     if config.objective.train is None:
         return minimise(config, comm, observer)
-    from paropt_hpc.experiments import optimise
+    from paropt_hpc.experiments.optimise import optimise
 
     return optimise(config, comm, observer)

@@ -2,7 +2,7 @@
 
 from paropt_hpc.cli.options import Assignments, ConfigFile, Resume
 from paropt_hpc.cli.search import search_and_show
-from paropt_hpc.experiments import load_tuning
+from paropt_hpc.experiments.optimise import load_tuning
 
 
 def tune(config_file: ConfigFile, assignments: Assignments = None, resume: Resume = False) -> None:

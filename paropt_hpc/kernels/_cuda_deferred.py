@@ -86,12 +86,6 @@ class Deferred:
         v = view(array)
         return self._read(v.pointer, v.size * v.dtype.itemsize).view(v.dtype).reshape(v.shape)
 
-    def to_host(self, array: Any) -> NDArray[Any]:
-        """Wait, and return a copy of a short array."""
-        answer = self.read(array)
-        self.wait()
-        return answer.copy()
-
     def _read(self, address: int, size: int) -> NDArray[np.uint8]:
         start = self._used
         self._used += size + -size % 8
@@ -121,13 +115,6 @@ class Deferred:
         outputs = view(indices).pointer, view(values).pointer
         cuda.begin_topk(*kinds, *inputs, k, *outputs, workspace, self._stream)
         return indices, values, self._count(workspace + cuda.TOPK_NONFINITE_AT)
-
-    def scatter_add(self, dense: Any, indices: Any, values: Any, scale: float) -> None:
-        """Add at indices that strictly ascend; others are ignored."""
-        d, i, workspace = view(dense), view(indices), self._workspace(self._cuda.SCATTER_WORKSPACE)
-        arrays = d.pointer, d.size, i.pointer, view(values).pointer, i.size
-        kinds = d.dtype.char, i.dtype.itemsize == 8
-        self._cuda.begin_scatter_add(*kinds, *arrays, scale, workspace, self._stream)
 
     def encode(self, indices: Any, values: Any, value_type: int, n: int) -> Message:
         """Return the message that `message.encode` would, from ascending indices; waits once."""

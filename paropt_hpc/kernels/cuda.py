@@ -65,7 +65,6 @@ __all__ = [
     "read_header",
     "scale",
     "scatter_add",
-    "scatter_sum",
     "topk",
     "unpack",
     "validate_indices",
@@ -165,19 +164,6 @@ def scatter_add(dense: Any, indices: Any, values: Any, scale: float) -> None:
         workspace = device.workspace(cuda.SCATTER_WORKSPACE, d, stream)
         args = (d.pointer, d.size, i.pointer, v.pointer, i.size)
         cuda.scatter_add(d.dtype.char, _wide(i), *args, scale, workspace, stream)
-
-
-def scatter_sum(dense: Any, vectors: list[tuple[Any, Any]], scale: float) -> None:
-    """Overwrite `dense` with the sum of sparse vectors whose indices strictly ascend."""
-    d = view(dense)
-    with device.ordered(d):
-        # The sum is made aside, so that a refused vector leaves `dense` unchanged.
-        total = device.vector(device.empty(d.size, d.dtype, device.vector(dense)), d.stream)
-        device.clear(total)
-        for indices, values in vectors:
-            scatter_add(total, indices, values, scale)
-        device.required().copy(d.pointer, total.pointer, _size(d), d.stream)
-    device.synchronize(d)
 
 
 # ---- indices ---------------------------------------------------------------------------------

@@ -1,6 +1,5 @@
 """The record of an evaluation, and its row in a table."""
 
-import csv
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -13,7 +12,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc._whole_numbers import whole_numbers
-from paropt_hpc.errors import DataError
 from paropt_hpc.metaheuristics.cells import Choices
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.objectives.extras import Extras
@@ -22,7 +20,7 @@ from paropt_hpc.metaheuristics.spreadsheet import Dialect, Row, Sheet, as_text
 from paropt_hpc.metaheuristics.table_format import Header, Reader, read_bytes
 from paropt_hpc.runs.file_errors import listing
 
-__all__ = ["Columns", "Key", "Record", "best_of", "latest", "lines_of", "table_files"]
+__all__ = ["Columns", "Key", "Record", "best_of", "latest", "table_files"]
 
 Rows = NDArray[np.float64]
 Line = list[str]
@@ -251,20 +249,3 @@ def table_files(folder: Path) -> list[Path]:
     """Return the files of all writers, ``evaluations.csv`` first."""
     named = [path for path in listing(folder, "evaluations*.csv") if _NAME.fullmatch(path.name)]
     return sorted(named, key=lambda path: (len(path.name), path.name))
-
-
-def lines_of(path: Path, width: int | None = None) -> Iterator[Line]:
-    """Yield the lines of a file, except for its header and a line that a crash has truncated.
-
-    Raises
-    ------
-    DataError
-        If the file cannot be read.
-    """
-    try:
-        with path.open(newline="", encoding="utf-8") as file:
-            for line in csv.reader(file):
-                if line and len(line) == (width or len(line)) and line[0].isdecimal():
-                    yield line
-    except (OSError, UnicodeDecodeError, csv.Error) as error:
-        raise DataError(f"cannot read the evaluations in {path}: {error}") from None

@@ -23,7 +23,6 @@ from paropt_hpc.runs import _file_waits
 __all__ = [
     "MISSING",
     "exists",
-    "is_damage",
     "is_dir",
     "is_file",
     "is_passing",
@@ -50,13 +49,6 @@ _SHARE = 0.95  # of the time for which the other ranks wait, so that they learn 
 def is_passing(error: BaseException) -> bool:
     """Return whether an error may go away once a file server is back."""
     return isinstance(error, OSError) and errno.errorcode.get(error.errno or 0) in _PASSING
-
-
-def is_damage(error: BaseException) -> bool:
-    """Return whether a reader's error shows a missing file or wrong content."""
-    return isinstance(error, MISSING) or not isinstance(
-        error, OSError | FileSystemError | MemoryError
-    )
 
 
 def retrying(work: Callable[[], _T], path: Path, action: str = "read") -> _T:

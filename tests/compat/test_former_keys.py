@@ -7,8 +7,10 @@ import pytest
 
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.experiments import load_sweep, load_tuning, optimise, run_cells
 from paropt_hpc.experiments._generations import record_sweep
+from paropt_hpc.experiments.optimise import load_tuning, optimise
+from paropt_hpc.experiments.runner import run_cells
+from paropt_hpc.experiments.sweep import load_sweep
 from paropt_hpc.train import load_config, train
 from paropt_hpc.train.config import stored_config
 

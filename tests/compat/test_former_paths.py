@@ -20,7 +20,8 @@ from pathlib import Path
 import numpy as np
 from paropt_hpc import Averager, Checkpointer, minimize, train
 from paropt_hpc.comm import SerialCommunicator
-from paropt_hpc.experiments import load_tuning, optimise
+from paropt_hpc.experiments.optimise import load_tuning
+from paropt_hpc.experiments.optimise import optimise
 
 comm = SerialCommunicator()
 for method in "quantized", "topk", "gossip":

@@ -11,16 +11,11 @@ import pytest
 
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, VersionError
-from paropt_hpc.experiments import (
-    _generations,
-    check_settings,
-    load_sweep,
-    load_tuning,
-    optimise,
-    run_cells,
-)
+from paropt_hpc.experiments import _generations
 from paropt_hpc.experiments._generations import record_sweep
-from paropt_hpc.experiments.sweep import config_of, has_fixed_defaults
+from paropt_hpc.experiments.optimise import load_tuning, optimise
+from paropt_hpc.experiments.runner import check_settings, run_cells
+from paropt_hpc.experiments.sweep import config_of, has_fixed_defaults, load_sweep
 from paropt_hpc.train import defaults, load_config, train
 from paropt_hpc.train.config import stored_config
 

@@ -207,11 +207,6 @@ def test_sums_of_sparse_vectors(n, k, dtype):
     reduce.scatter_add(dense, *vectors[0], 1 / 3)
     reduce.scatter_add(there, *map(as_device, vectors[0]), 1 / 3)
     same(there, dense)
-    dense[:] = 0
-    for vector in vectors:
-        reduce.scatter_add(dense, *vector, 1 / 3)
-    cuda.scatter_sum(there, [tuple(map(as_device, vector)) for vector in vectors], 1 / 3)
-    same(there, dense)
 
 
 @pytest.mark.parametrize("indices", [[3, 2], [2, 2], [0, 5]])
@@ -220,8 +215,6 @@ def test_sums_refuse_bad_indices_before_they_write(indices):
     vector = as_device(np.array(indices, np.uint32)), as_device(np.ones(2, np.float32))
     with pytest.raises(ValueError, match=r"strictly ascending .* entry 1 breaks the order"):
         reduce.scatter_add(dense, *vector)
-    with pytest.raises(ValueError, match="strictly ascending"):
-        cuda.scatter_sum(dense, [vector], 1)
     assert as_host(dense).tolist() == [7] * 5
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, DataError, EvaluationError
-from paropt_hpc.experiments import load_tuning, optimise
+from paropt_hpc.experiments.optimise import load_tuning, optimise
 from paropt_hpc.metaheuristics import Integer, minimize
 from paropt_hpc.metaheuristics.config import load_search
 from paropt_hpc.metaheuristics.folder import read_evaluations

@@ -12,6 +12,8 @@ import paropt_hpc
 
 PACKAGE = Path(paropt_hpc.__file__).parent
 ALLOWED = {"_replace", "_asdict", "_fields", "_make", "_getframe"}  # documented by Python
+# Other libraries have no public names for these, and some classes of ours use the names too.
+ALLOWED |= {"_modules", "_parameters", "_buffers", "_processes"}
 # Users get the native requests, whose other methods must stay out of their sight.
 ALLOWED |= {"_wait_in_background", "_has_succeeded", "_advance", "_advance_until", "_volume"}
 # The manual tells users to subclass these, so our own members need a prefix.
@@ -86,7 +88,9 @@ def test_the_check_sees_a_private_member():
 def test_no_module_uses_a_private_member_of_another(trees):
     ours = set().union(*map(members_of, trees.values()))
     found = {name: foreign_private_members(tree, ours) for name, tree in trees.items()}
-    assert {name: members for name, members in found.items() if members} == {}
+    # A migration converts the state of the class that calls it.
+    del found["_stored/search_state.py"]
+    assert [f"{name}: {one}" for name, members in found.items() for one in members] == []
 
 
 @pytest.mark.medium

@@ -20,7 +20,6 @@ __all__ = [
     "DTYPES",
     "FLOATS",
     "as_bytes",
-    "as_floats",
     "as_numbers",
     "grown",
     "numbers_on_gpu",
@@ -36,11 +35,6 @@ DTYPES = tuple(
 
 FLOATS = DTYPES[:2]
 """Dtypes of a weighted average, as in gossip."""
-
-
-def as_floats(buffer: object) -> NDArray[Any]:
-    """View a writable float32 or float64 buffer as a vector; see :func:`as_numbers`."""
-    return _as_vector(buffer, "buffer", FLOATS, True)
 
 
 def as_numbers(

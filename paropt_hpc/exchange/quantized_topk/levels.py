@@ -9,7 +9,6 @@ would hide the lag of the others. `ArrayLags` therefore measures that of each ar
 The arithmetic has no functions such as ``exp``, whose last bit would depend on the machine.
 """
 
-import json
 import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -56,10 +55,6 @@ class Tuning(NamedTuple):
     # The lag of n entries of noise varies as 1 / sqrt(n). So that this does not raise the level,
     # the factor is also at most sqrt(n) over this margin.
     margin: float = 8
-
-    def as_json(self) -> dict[str, Any]:
-        """Return the constants as they come back from a stored state."""
-        return dict(json.loads(json.dumps(self._asdict())))
 
 
 class ArrayTuning(NamedTuple):

@@ -15,7 +15,7 @@ from paropt_hpc.train.data.files import existing
 from paropt_hpc.train.data.samples import Samples, flat
 from paropt_hpc.train.ragged import Ragged
 
-__all__ = ["read_npz", "read_npz_parts", "read_npz_samples"]
+__all__ = ["read_npz_parts", "read_npz_samples"]
 
 # In lower case and without underscores, the preferred one first.
 _NAMES = {
@@ -24,17 +24,12 @@ _NAMES = {
 }
 
 
-def read_npz(path: str | Path) -> Samples:
-    """Return the arrays ``x`` (samples, features) and ``y`` (samples,) of an .npz file.
+def read_npz_parts(path: str | Path) -> tuple[Samples, Samples | None]:
+    """Return the training part, and the test part of a file with ``x_train`` and ``x_test``.
 
     Instead of ``x`` it may have ``values`` (tokens,) and ``offsets`` (samples + 1,): then the
     samples are sequences of tokens, a `Ragged`.
     """
-    return read_npz_parts(path)[0]
-
-
-def read_npz_parts(path: str | Path) -> tuple[Samples, Samples | None]:
-    """Return the training part, and the test part of a file with ``x_train`` and ``x_test``."""
     with _opened(path) as file:
         parts = ("", "train", "test")
         first = _samples(path, file, parts), _array(path, file, "y", parts)

@@ -73,7 +73,7 @@ def test_a_run_needs_its_number_of_ranks(folder):
 def here(folder, monkeypatch, capsys):
     """Return a function that runs the command in this process."""
     written = MagicMock(side_effect=lambda analysis, place: [place / "a.md", place / "a.html"])
-    monkeypatch.setattr(experiment.experiments, "write_report", written)
+    monkeypatch.setattr(experiment, "write_report", written)
     return command_line(experiment, folder, monkeypatch, capsys)
 
 

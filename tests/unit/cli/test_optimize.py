@@ -15,11 +15,12 @@ import pytest
 from paropt_hpc.cli import search_output
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, EvaluationError
-from paropt_hpc.experiments import load_tuning, optimise, plot_convergence
+from paropt_hpc.experiments.optimise import load_tuning, optimise
 from paropt_hpc.metaheuristics import Columns, Real, Record, Space, Status
 from paropt_hpc.metaheuristics.config import load_search
 from paropt_hpc.metaheuristics.folder import read_evaluations
 from paropt_hpc.metaheuristics.minimise import minimise
+from paropt_hpc.plotting.plots import plot_convergence
 
 pytestmark = pytest.mark.timeout(240)
 

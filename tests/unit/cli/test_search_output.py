@@ -13,7 +13,7 @@ from paropt_hpc.cli.compare import compare
 from paropt_hpc.cli.search_results import show_results
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import EvaluationError
-from paropt_hpc.experiments import optimise
+from paropt_hpc.experiments.optimise import optimise
 from paropt_hpc.metaheuristics.config import load_search
 
 commands = importlib.import_module("paropt_hpc.cli.search")

@@ -1,16 +1,16 @@
 import numpy as np
 import pytest
 
-from paropt_hpc.comm.core.buffers import as_bytes, as_floats, grown
+from paropt_hpc.comm.core.buffers import as_bytes, as_numbers, grown
 
 pytestmark = pytest.mark.launching
 
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 @pytest.mark.parametrize("shape", [(), (0,), (7,), (2, 3)])
-def test_as_floats_is_a_view(shape, dtype):
+def test_as_numbers_is_a_view(shape, dtype):
     buffer = np.zeros(shape, dtype=dtype)
-    flat = as_floats(buffer)
+    flat = as_numbers(buffer)
     flat += 1
     assert flat.shape == (buffer.size,)
     assert (buffer == 1).all()
@@ -30,7 +30,7 @@ def test_read_only_buffers_can_only_be_sent():
     buffer = np.zeros(3)
     buffer.flags.writeable = False
     assert as_bytes(buffer, writable=False).size == 24
-    for view in (as_bytes, as_floats):
+    for view in (as_bytes, as_numbers):
         with pytest.raises(ValueError, match="read-only"):
             view(buffer)
 

@@ -10,9 +10,11 @@ from dataclasses import replace
 import pytest
 from markdown_it import MarkdownIt
 
-from paropt_hpc.experiments import analyse, charts, load_sweep, pages, verdicts, write_report
-from paropt_hpc.experiments.pages import HEADER, markdown, overview, table
-from paropt_hpc.experiments.sweep import Target
+from paropt_hpc.experiments import charts, pages
+from paropt_hpc.experiments.analysis import analyse
+from paropt_hpc.experiments.pages import HEADER, markdown, overview, table, write_report
+from paropt_hpc.experiments.sweep import Target, load_sweep
+from paropt_hpc.experiments.verdicts import verdicts
 
 SWEEP = """
 base = "base.toml"

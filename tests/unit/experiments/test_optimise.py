@@ -7,8 +7,7 @@ import pytest
 
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.experiments import load_tuning, optimise
-from paropt_hpc.experiments.optimise import _test_error
+from paropt_hpc.experiments.optimise import _test_error, load_tuning, optimise
 from paropt_hpc.train import load_config, train
 
 FILES = {

@@ -1,8 +1,8 @@
 import pytest
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.experiments import check_settings, load_sweep
-from paropt_hpc.experiments.sweep import Target, config_of
+from paropt_hpc.experiments.runner import check_settings
+from paropt_hpc.experiments.sweep import Target, config_of, load_sweep
 from paropt_hpc.settings import to_toml
 
 SWEEP = """

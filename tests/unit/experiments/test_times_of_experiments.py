@@ -3,8 +3,9 @@
 import itertools
 import json
 
-from paropt_hpc.experiments import analyse, load_sweep
+from paropt_hpc.experiments.analysis import analyse
 from paropt_hpc.experiments.pages import HEADER, table
+from paropt_hpc.experiments.sweep import load_sweep
 
 SWEEP = 'base = "base.toml"\nrepeats = 3\ntarget.value = 0.9\naxes.ranks = [1, 4]\n'
 SECONDS = [3, 1, 2, 10]  # of the epochs; the third one reaches the target

@@ -8,7 +8,7 @@ import pytest
 from scipy.optimize import curve_fit
 
 from paropt_hpc.comm import SerialCommunicator
-from paropt_hpc.experiments import optimise
+from paropt_hpc.experiments.optimise import optimise
 from paropt_hpc.metaheuristics.config import load_search
 
 EXAMPLES = Path(__file__).parents[3] / "examples"

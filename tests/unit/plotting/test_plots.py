@@ -6,9 +6,9 @@ import math
 import numpy as np
 import pytest
 
-from paropt_hpc.experiments import plot_convergence, plot_evaluations
 from paropt_hpc.metaheuristics import Columns, Real, Record, Space, Status
 from paropt_hpc.plotting import plots
+from paropt_hpc.plotting.plots import plot_convergence, plot_evaluations
 
 pytest.importorskip("matplotlib")
 PNG = b"\x89PNG"

@@ -3,7 +3,7 @@ import errno
 import pytest
 from failing_files import FailingFiles
 
-from paropt_hpc.errors import CollectiveTimeout, FileSystemError
+from paropt_hpc.errors import FileSystemError
 from paropt_hpc.runs import file_errors, write_atomically
 from paropt_hpc.runs._file_waits import MAX_PAUSE
 from paropt_hpc.runs.files import append
@@ -66,9 +66,3 @@ def test_writes_are_repeated(path, files):
     files.fail(times=5)
     append(path, "more\n")
     assert path.read_text() == "new\nmore\n"
-
-
-def test_only_missing_files_and_wrong_content_are_damage():
-    assert all(map(file_errors.is_damage, [FileNotFoundError(), ValueError(), KeyError()]))
-    others = [PermissionError(), OSError(errno.EIO, ""), FileSystemError(), CollectiveTimeout()]
-    assert not any(map(file_errors.is_damage, others))

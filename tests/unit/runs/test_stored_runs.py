@@ -14,9 +14,9 @@ from failing_files import FailingFiles
 from paropt_hpc import minimize
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, DataError, ParoptError, UsedFolderError
-from paropt_hpc.experiments import check_settings, load_sweep, run_cells
 from paropt_hpc.experiments.optimise import load_tuning, optimise
-from paropt_hpc.experiments.sweep import config_of
+from paropt_hpc.experiments.runner import check_settings, run_cells
+from paropt_hpc.experiments.sweep import config_of, load_sweep
 from paropt_hpc.metaheuristics.last_results import LastResults
 from paropt_hpc.plotting.plots import plot_training
 from paropt_hpc.runs import RunFolder, read_metrics, read_summary

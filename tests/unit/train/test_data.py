@@ -8,7 +8,8 @@ from sklearn.datasets import load_digits
 from paropt_hpc.errors import DataError
 from paropt_hpc.train import load_dataset, read_libsvm
 from paropt_hpc.train.config import DataConfig
-from paropt_hpc.train.data import read_digits, read_idx, read_npz
+from paropt_hpc.train.data import read_digits, read_idx
+from paropt_hpc.train.data.npz import read_npz_parts
 
 LIBSVM = "1 1:0.5 3:2\n0 2:-1e3  # a comment\n\n1\n0 4:1\n"
 
@@ -97,10 +98,10 @@ def test_npz(tmp_path):
     assert load_dataset(config, 0, "float32").train.x.shape == (16, 3)
     np.savez(tmp_path / "other.npz", x=np.ones((2, 2)))
     with pytest.raises(DataError, match="has no array 'y'"):
-        read_npz(tmp_path / "other.npz")
+        read_npz_parts(tmp_path / "other.npz")
     (tmp_path / "short.npz").write_bytes((tmp_path / "data.npz").read_bytes()[:-50])
     with pytest.raises(DataError, match="not a complete"):
-        read_npz(tmp_path / "short.npz")
+        read_npz_parts(tmp_path / "short.npz")
 
 
 def test_a_missing_file():

@@ -51,7 +51,7 @@ def gradient(step, dtype=np.float32, n=N, rank=WORLD.rank):
 def closed_loop(**options):
     """Return a compressor whose level changes in nearly every step."""
     top_k = ScaledTopK(**options)
-    top_k.constants = Tuning(pace=1.5, max_move=2.0).as_json()
+    top_k.constants = Tuning(pace=1.5, max_move=2.0)._asdict()
     return top_k
 
 
