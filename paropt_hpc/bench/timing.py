@@ -130,7 +130,7 @@ def compared(rows: list[Row]) -> list[tuple[Row, Row, float]]:
 
 @dataclass
 class Timer:
-    """Time the cases of one subject, and collect their rows and ratios.
+    """Time the cases of one subject, and collect their rows.
 
     Parameters
     ----------
@@ -152,7 +152,6 @@ class Timer:
     slowest: Callable[[float], float] = lambda seconds: seconds
     budget_s: float = math.inf
     rows: list[Row] = field(default_factory=list)
-    ratios: list[dict[str, object]] = field(default_factory=list)
 
     def case(
         self,
@@ -172,8 +171,7 @@ class Timer:
         Parameters
         ----------
         ours, baselines : mapping of str to callable
-            The candidates. The ratio compares the best of each side, by median. A candidate that
-            returns `Seconds` has timed itself, perhaps in another process.
+            The candidates. One that returns `Seconds` has timed itself, perhaps in another process.
         moved : int
             Bytes that the task must move.
         limit_s : float, optional
@@ -209,8 +207,6 @@ class Timer:
                 threaded_s=with_threads.get(f"threaded {candidate}"),
             )
         self.rows += rows.values()
-        if ours and baselines:
-            self._compare(name, rows, ours, baselines)
         return rows
 
     def measure(
@@ -232,24 +228,3 @@ class Timer:
                 if turn:  # the first turn warms up
                     seconds[name].append(taken)
         return seconds
-
-    def _compare(
-        self,
-        name: str,
-        rows: Mapping[str, Row],
-        ours: Mapping[str, Call],
-        baselines: Mapping[str, Call],
-    ) -> None:
-        own = min((rows[c] for c in ours), key=lambda row: row.median_s)
-        self.add_ratio(name, own, min((rows[c] for c in baselines), key=lambda row: row.median_s))
-
-    def add_ratio(self, name: str, own: Row, baseline: Row) -> None:
-        """Add the ratio to a baseline, which need not be the best one of the case."""
-        self.ratios.append(
-            {
-                "case": name,
-                "ours": own.candidate,
-                "best_baseline": baseline.candidate,
-                "ratio": baseline.median_s / own.median_s,
-            }
-        )

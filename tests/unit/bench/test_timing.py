@@ -60,6 +60,6 @@ def test_the_file_has_the_times_in_the_cache_and_with_threads(clock, tmp_path, m
     stored = json.loads((tmp_path / "bench.json").read_text())
     times = [(row["median_s"], row["min_s"], row["threaded_s"]) for row in stored["rows"]]
     assert times == [(2, 1, 0.5), (6, 6, None)]
-    assert [one["ratio"] for one in stored["ratios"] + timer.ratios] == [3, 3]
+    assert [one["ratio"] for one in stored["ratios"]] == [3]
     figures = ["8000", "4.00", "16.0", "32.0", "theirs", "3.00"]
     assert last_row((tmp_path / "bench.md").read_text())[1:] == figures
