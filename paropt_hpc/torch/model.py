@@ -19,7 +19,6 @@ from paropt_hpc.exchange.exchange import Span
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.torch.backend.arrays import as_array, as_bytes, in_place
 from paropt_hpc.torch.draws import drawing
-from paropt_hpc.torch.normalisation import SyncBatchNorm
 from paropt_hpc.train import Batch, Config, Model
 from paropt_hpc.train.losses import one_output
 
@@ -84,7 +83,7 @@ class TorchModel(Model):
         named = dict(module.named_parameters(remove_duplicate=False))
         self._trained = {name for name, param in named.items() if param.requires_grad}
         self.shared = tuple(f"module/{name}" for name in named if name not in self._trained)
-        self.collective = any(isinstance(layer, SyncBatchNorm) for layer in module.modules())
+        self.collective = any(map(_sums_over_ranks, module.modules()))
         self._comm: Communicator = SerialCommunicator()
         self._first_draw = self._steps = 0
         self._viewed: dict[str, _Vector | None] = {}
@@ -170,8 +169,8 @@ class TorchModel(Model):
                 comm.allreduce(as_array(sums))
 
         for layer in self.module.modules():
-            if isinstance(layer, SyncBatchNorm):
-                layer.reduce = reduce  # type: ignore[method-assign]
+            if _sums_over_ranks(layer):
+                vars(layer)["reduce"] = reduce
         self._comm = comm
         self._first_draw = int(philox(self._seed, "draws", comm.rank).integers(2**62))
         self._take_over(self._kept().values())
@@ -282,3 +281,8 @@ def _correct(output: Any, labels: Tensor) -> float:
     axis = -1 if output.shape[:-1] == labels.shape else 1
     right = output.argmax(axis) == labels
     return float(right.reshape(len(labels), -1).double().mean(dim=1).sum())
+
+
+def _sums_over_ranks(layer: nn.Module) -> bool:
+    """Return whether a layer, such as our SyncBatchNorm, needs a communicator in its `reduce`."""
+    return bool(getattr(layer, "sums_over_ranks", False))

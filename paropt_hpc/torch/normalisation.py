@@ -64,6 +64,7 @@ class SyncBatchNorm(BatchNorm):
     """
 
     _check_input_dim = _check
+    sums_over_ranks = True
 
     @whole_numbers
     def __init__(

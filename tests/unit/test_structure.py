@@ -12,10 +12,14 @@ import paropt_hpc
 
 PACKAGE = Path(paropt_hpc.__file__).parent
 ALLOWED = {"_replace", "_asdict", "_fields", "_make", "_getframe"}  # documented by Python
-# Other libraries have no public names for these, and some classes of ours use the names too.
-ALLOWED |= {"_modules", "_parameters", "_buffers", "_processes"}
 # Users get the native requests, whose other methods must stay out of their sight.
 ALLOWED |= {"_wait_in_background", "_has_succeeded", "_advance", "_advance_until", "_volume"}
+# Other libraries have no public names for these, and classes of ours have members of those names.
+THEIRS = (
+    r"(module|part|layer)\._(modules|parameters|buffers)|.*pool\._processes|accelerator\..*"
+    r"|tensor\._version|buffer\._values|.*c10d\._world|.*options\._timeout"
+)
+MIGRATED = {"algorithm._names", "algorithm._first_control"}  # to convert the algorithm's own state
 # The manual tells users to subclass these, so our own members need a prefix.
 BASE_CLASSES = {"Algorithm", "Exchange", "Optimizer", "Strategy"}
 FIRST_CALLS = """
@@ -88,9 +92,8 @@ def test_the_check_sees_a_private_member():
 def test_no_module_uses_a_private_member_of_another(trees):
     ours = set().union(*map(members_of, trees.values()))
     found = {name: foreign_private_members(tree, ours) for name, tree in trees.items()}
-    # A migration converts the state of the class that calls it.
-    del found["_stored/search_state.py"]
-    assert [f"{name}: {one}" for name, members in found.items() for one in members] == []
+    uses = [(name, one) for name, members in found.items() for one in set(members) - MIGRATED]
+    assert [(name, one) for name, one in uses if not re.fullmatch(THEIRS, one)] == []
 
 
 @pytest.mark.medium
