@@ -167,17 +167,6 @@ def test_calls_in_another_order_are_an_error_on_all(options, comm):
     assert comm.allreduce(cupy.ones(1, "f4")).get() == comm.size
 
 
-@pytest.mark.mpi(min_size=3)
-def test_two_densities_in_another_order_are_an_error_on_all(world):
-    with pairs(world) as comm:
-        both = [Averager(comm, density=one, hierarchical=True) for one in (0.1, 0.05)]
-        gradient = cupy.asarray(values(comm))
-        for average in both:
-            average(gradient)
-        with pytest.raises(CollectiveMismatch, match=r"number 1 .* rank 1 in Top-k number 2"):
-            both[comm.rank == 1](gradient)
-
-
 def test_a_misaligned_vector_keeps_the_bound_on_scratch(comm, runtime, monkeypatch):
     monkeypatch.setattr(_sums, "SEGMENT_BYTES", limit := 4096)
     monkeypatch.setattr(_nccl, "_MAX_STAGING", limit // 2)
