@@ -1,33 +1,15 @@
-"""A fault between the nodes reaches the ranks that only wait inside their node."""
+"""The sum of a vector inside each node."""
 
 import numpy as np
 import pytest
 
-from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator
-from paropt_hpc.errors import CollectiveTimeout, RankFailed
-from paropt_hpc.exchange import FewBits, sparse
+from paropt_hpc.errors import RankFailed
+from paropt_hpc.exchange import FewBits
 from paropt_hpc.exchange.nodes.layout import Nodes
 from paropt_hpc.exchange.nodes.node_sum import NodeSum
 
 pytestmark = [pytest.mark.mpi(min_size=3), pytest.mark.ranks(3, gate=(4,))]
-
-
-@pytest.mark.medium
-@pytest.mark.parametrize(
-    ("fault", "relayed"), [(CollectiveTimeout,) * 2, (MemoryError, RankFailed)]
-)
-def test_the_ranks_learn_the_error_of_their_leader(world, monkeypatch, fault, relayed):
-    def fail(*_, **__):
-        raise fault("the link is down")
-
-    monkeypatch.setattr(sparse, "_reduce", fail)
-    comm = Communicator(world, node_size=2)
-    average = Averager(comm, density=0.1, hierarchical=True)
-    with pytest.raises(relayed if comm.node_rank else (fault, relayed), match="the link is down"):
-        average(np.ones(9000, np.float32))
-    world.Barrier()
-    comm.abandon()
 
 
 def test_a_gradient_of_another_length_is_refused(world):

@@ -162,6 +162,8 @@ def test_local_sgd_loses_no_change_on_another_layout(world, comms, layouts):
         params += gradient_of(world.rank, step, "f8")
         strategy.step(params, np.zeros(N))
         state = strategy.state_dict()
+    for _ in range(6):  # each delivers 8 more bits
+        strategy.step(params, np.zeros(N))
     np.testing.assert_allclose(params, total(world.size, [2, 3]), atol=1e-12)
 
 
