@@ -435,7 +435,7 @@ class CheckpointHooks(NamedTuple):
     agree: Callable[[Flag], Flag]
     folder_at: Callable[[Path], RecordFolder]
     set_account: Callable[[resuming.Account | None], None]  # in which loads note what they do
-    frozen: Callable[[], dict[str, torch.Tensor]] = dict
+    frozen: Callable[[], dict[Any, torch.Tensor]] = dict
     expect_stop: Callable[[], object] = bool
 
 
