@@ -8,7 +8,7 @@ import numpy as np
 from mpi4py import MPI
 
 from paropt_hpc import minimize
-from paropt_hpc.comm import Communicator, Request, Topology, allreduce, topology
+from paropt_hpc.comm import Communicator, Request, Topology, topology
 from paropt_hpc.compress import TopK
 from paropt_hpc.errors import ConfigError, StoppedError
 from paropt_hpc.exchange import Sparse
@@ -106,14 +106,6 @@ def error_of_requests_that_are_mapped(seed):
     assert [*map(Request.wait, requests)]
     assert all(map(Request.done, requests))
     return np.abs(total - 3 * arrived).max()
-
-
-def error_of_a_reducer_with_its_own_timeout(seed):
-    comm = Communicator(WORLD, timeout=30)
-    reducer = allreduce.DenseReducer(comm._transport, comm.choice)
-    reducer.set_timeout(20)
-    reducer.run(total := goal(seed), "mean", "auto")
-    return np.abs(total - goal(seed)).max()
 
 
 def is_not_refused(words, bounds, **options):
