@@ -13,8 +13,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-__all__ = ["has_inherited_step", "hosts_in", "inherited_names", "is_slurms_pals"]
-
 
 class _Plugin(NamedTuple):
     """A plugin of ``srun --mpi``."""

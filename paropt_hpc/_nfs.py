@@ -10,8 +10,6 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-__all__ = ["exists", "refresh"]
-
 
 def exists(path: Path) -> bool:
     """Return whether a path exists, and look again if it seems missing.

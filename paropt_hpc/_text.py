@@ -4,8 +4,6 @@ import json
 
 from paropt_hpc.errors import DataError
 
-__all__ = ["decode", "encoding_of"]
-
 _SHOWN = 20  # bytes on each side of one that cannot be decoded
 
 

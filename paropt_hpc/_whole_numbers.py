@@ -79,5 +79,5 @@ def whole_numbers(target: _T) -> _T:
             kwargs[name] = as_int(kwargs[name])
         return function(*given, **kwargs)
 
-    vars(call)["_paropt_whole_numbers"] = names
+    vars(call)["integer_names"] = names
     return cast(_T, call)

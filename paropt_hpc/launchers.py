@@ -10,21 +10,6 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-__all__ = [
-    "LAUNCHERS",
-    "SRUN",
-    "Launcher",
-    "find",
-    "is_srun",
-    "least_size",
-    "local_rank",
-    "local_size",
-    "number",
-    "own",
-    "per_node",
-    "rank",
-]
-
 
 class Launcher(NamedTuple):
     """The names of a launcher's variables; empty for what it does not tell."""

@@ -10,8 +10,6 @@ from typing import Any
 from paropt_hpc._text import decode
 from paropt_hpc.errors import ConfigError
 
-__all__ = ["MAX_DEPTH", "line_of", "loads", "parse_toml"]
-
 MAX_DEPTH = 100  # of lists and tables
 _MAX_DIGITS = 300  # of an integer, which a float must be able to hold
 _TOO_DEEP = f"lists and tables may be nested {MAX_DEPTH} deep; check its brackets and dotted keys"

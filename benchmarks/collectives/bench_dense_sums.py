@@ -45,7 +45,7 @@ def candidates(world: Any, *, tries_long: bool) -> dict[str, Any]:
         os.environ["PAROPT_SKIP_ZEROS"] = "0"
         found["unsampled_s"] = Communicator(world)
         found["whole_s"] = Communicator(world)
-        found["whole_s"]._transport.lane.native.cut_segments(0)
+        found["whole_s"].transport.lane.native.cut_segments(0)
     return found
 
 

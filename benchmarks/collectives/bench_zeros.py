@@ -96,7 +96,7 @@ def worker(file: Path) -> None:
     ours = Communicator(world)
     os.environ["PAROPT_SKIP_ZEROS"] = "0"
     whole = Communicator(world)
-    whole._transport.lane.native.cut_segments(0)
+    whole.transport.lane.native.cut_segments(0)
     calls = {"baseline_s": partial(world.Allreduce, MPI.IN_PLACE), "seconds": ours.allreduce}
     for nonzero, mb in product(SPARSE, sizes):
         given = term(nonzero, (mb << 20) // dtype.itemsize, world).astype(dtype)

@@ -98,7 +98,7 @@ class ResNetExchange:
 
         model = torch.nn.parallel.DistributedDataParallel(_resnet_parameters())
         self._state = compress_gradients(model, bits=4)
-        self._lanes = self._state._averager.lanes
+        self._lanes = self._state.averager.lanes
         self._when_done = when_done
         for _ in range(3):
             model().backward()

@@ -186,7 +186,7 @@ def pycma(space: Space, objective: Objective, seed: int) -> None:
 def ours(space: Space, objective: Objective, seed: int) -> None:
     """Run the default algorithm of `paropt optimize`."""
     config = SearchConfig(budget={"evaluations": BUDGET})
-    options, _ = default_algorithm(config._paropt_traits(space))
+    options, _ = default_algorithm(config.traits(space))
     sampler = make_sampler(options.pop("name"), space, seed=seed, **options)
     for number in range(BUDGET):
         row = sampler.suggest(number)

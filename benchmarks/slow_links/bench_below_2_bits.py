@@ -49,7 +49,7 @@ def cost(bits: float, repeats: int) -> Result:
     for _ in range(2):
         ddp(noise).backward()
     before = resident("VmRSS")
-    settle = compress_gradients(ddp, bits, start_steps=1)._averager.settle
+    settle = compress_gradients(ddp, bits, start_steps=1).averager.settle
     for _ in range(3):
         ddp(noise).backward()
     settle()

@@ -71,7 +71,7 @@ class Optimizer:
 
 def log_loss(comm: Communicator, loop: Loop, params: Arrays) -> float:
     """Return that of the ranks' mean; collective, and not counted as traffic."""
-    mpi = comm._transport.mpi
+    mpi = comm.transport.mpi
     found = None
     if of_ranks := mpi.gather(params):
         arrays = zip(*of_ranks, strict=True)

@@ -121,7 +121,7 @@ class Runner:
         self.training.step()  # wakes TCP, and leaves the messages that the next step must wait for
         taken = seconds(run, together=False)
         if self._sends_late:
-            self.training.forward.compression._averager.settle()  # or the single host would pay
+            self.training.forward.compression.averager.settle()  # or the single host would pay
         time.sleep(DRAIN_S)
         return taken / self._steps
 

@@ -130,7 +130,7 @@ def run(comm: Communicator, loop: Any, name: str, offsets: bool, seed: int) -> R
     parts = np.split(flat, np.cumsum([one.size for one in first[:-1]], dtype=int))
     params = [part.reshape(one.shape) for part, one in zip(parts, first, strict=True)]
     strategy = STRATEGIES[name](comm, train.Adam(lambda step: loop.rate * decay(step + 1, STEPS)))
-    strategy._shards_may_differ = offsets
+    strategy._paropt_shards_may_differ = offsets
     strategy.start(flat)
     added = GradientOffsets(comm, flat) if offsets and name in _WITHOUT_OFFSETS else None
     before = bytes_of_all(comm)

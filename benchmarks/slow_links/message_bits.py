@@ -12,7 +12,7 @@ FRAME_BYTES = 24  # and one to all
 
 def bytes_of_all(comm: Communicator) -> int:
     """Return what all ranks have sent so far; collective, and not counted itself."""
-    return int(comm._transport.mpi.allreduce(comm.traffic.bytes_sent))
+    return int(comm.transport.mpi.allreduce(comm.traffic.bytes_sent))
 
 
 def message_bits(sent: float, steps: int, entries: int, nodes: int) -> float:

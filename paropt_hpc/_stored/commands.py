@@ -4,8 +4,6 @@ import shlex
 
 from paropt_hpc.metaheuristics.objectives.programs.command import _RAW_WORD
 
-__all__ = ["with_quoted_redirections"]
-
 
 def with_quoted_redirections(command: str) -> str:
     """Return a command whose program still gets a word such as ``2>&1`` as an argument."""

@@ -26,8 +26,6 @@ from paropt_hpc.train.data.tables.identifiers import CODE_NAMES
 from paropt_hpc.train.data.tables.scan import Scan
 from paropt_hpc.train.data.tables.selection import IDENTIFIER, MAX_CATEGORIES
 
-__all__ = ["EarlySelection"]
-
 
 class EarlySelection(DroppingSelection):
     """Decides by spelling and by the majority of cells."""

@@ -15,8 +15,6 @@ from paropt_hpc.runs.run_folder import has_earlier_rules
 from paropt_hpc.settings import _assign
 from paropt_hpc.toml_text import parse_toml
 
-__all__ = ["GUESSED", "decoded_labels", "settings_of_stored_run"]
-
 #: A codec that only decodes: each line as UTF-8 if it can be, and else as Windows-1252.
 GUESSED = "utf_8_or_cp1252"
 

@@ -18,8 +18,6 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.arrays import Array, like, namespace, to_host
 from paropt_hpc.train.layers import Layer, Reduce, sum_rows
 
-__all__ = ["BatchNorm", "VirtualBatchNorm"]
-
 _Vector = NDArray[np.float64]
 
 

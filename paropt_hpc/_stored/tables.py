@@ -14,8 +14,6 @@ from paropt_hpc.train.data.tables.delimited import Delimited
 from paropt_hpc.train.data.tables.identifiers import counts_up, is_serial
 from paropt_hpc.train.data.tables.selection import Selection
 
-__all__ = ["DroppingSelection", "GuessingDelimited"]
-
 _AXIS = re.compile(
     r"(?i)([a-z]\d*$|time|day|week|month|year|hour|min|sec|step|age|cycle"
     r"|level|dose|size|temp|depth|jahr|monat|woche|alter)"

@@ -63,7 +63,7 @@ def attach(comm: MPI.Intracomm, options: str) -> float:
             ours = Communicator(private, timeout=timeout)
         finally:
             private.Free()
-        ours._transport.defer_signals()
+        ours.transport.defer_signals()
         _attached.add(ours)
     if not _keys:  # threads that come here at once all use the first key
         _keys.append(MPI.Comm.Create_keyval(delete_fn=_release))

@@ -73,14 +73,14 @@ class Observer:
         if (type(result) is not MPI.Request and type(result) is not MPI.Prequest) or not result:
             return result
         request = self._requests[type(result)](result)  # the copy holds the buffers too
-        request._paropt_origin = route, nbytes
+        request.origin = route, nbytes
         return request
 
     def _request_class(self, base: Any) -> type:
         members = {
             "__module__": base.__module__,
             "__reduce__": lambda request: (base, (base(request),)),
-            "_paropt_origin": (Route("a copy"), None),
+            "origin": (Route("a copy"), None),
             "Wait": self._timed(base.Wait, partial(_of_wait, "Wait")),
             "wait": self._timed(base.wait, partial(_of_wait, "wait")),
         }
@@ -92,7 +92,7 @@ def _of_other_call(name: str, *call: Any) -> tuple[Route, None]:
 
 
 def _of_wait(name: str, request: Any, *call: Any) -> tuple[Route, int | None]:
-    origin, nbytes = request._paropt_origin
+    origin, nbytes = request.origin
     return Route(f"{name} ({origin.name})", origin.edit), nbytes
 
 

@@ -15,5 +15,5 @@ def _report_failure() -> None:
     """End the other ranks if an exception ends this one; they would wait until their timeout."""
     if (error := uncaught()) is not None:
         for comm in watched:
-            if not (comm._transport.failed or getattr(error, "on_every_rank", False)):
+            if not (comm.transport.failed or getattr(error, "on_every_rank", False)):
                 comm.interrupt(f"{type(error).__name__}: {error}"[:1000])

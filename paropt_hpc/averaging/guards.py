@@ -29,13 +29,13 @@ class Counted(Around):
 
     def __init__(self, inner: Mean) -> None:
         super().__init__(inner)
-        self._counts = self.comm._transport.cached(StepCounts)
+        self._counts = self.comm.transport.cached(StepCounts)
         self._index = -1
 
     def restart(self, inner: Mean) -> None:
         """Count the steps of another mean, from 0."""
         self.inner = inner
-        self._index = self._counts.add(self.comm._transport)
+        self._index = self._counts.add(self.comm.transport)
 
     def average_into(self, source: Vector, target: Vector) -> None:
         """See `Mean`."""

@@ -68,7 +68,7 @@ class Recorder:
         self._rare = -1  # the calls before the last step that was unlike the others
         self._is_second_call = False
         self.trace: Any = None
-        self._comm, self._all = comm, comm._transport.cached(_Inside)
+        self._comm, self._all = comm, comm.transport.cached(_Inside)
         self._own = 0.0  # those seconds, less what others have added since the last step
         self._all.averagers += 1
         self._is_observed = False
@@ -144,7 +144,7 @@ class Recorder:
 
     def _counters(self) -> tuple[float, int, float, int]:
         """Return the seconds waited for data, the bytes, the seconds blocked, and the calls."""
-        transport = self._comm._transport
+        transport = self._comm.transport
         if self.trace is not None:
             _ = transport.traffic  # which shows the native operations to the trace
         waiting, sent, blocked, calls = self._totals.of(transport)

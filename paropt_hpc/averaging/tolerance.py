@@ -34,11 +34,11 @@ class WithinTolerance(ByExchange):
         super().start(packing, arrays, forms)
         self.why_exact = reason
         if reason == _NO_MODULE:
-            tolerance.warn_of_missing_module(comm._transport)
+            tolerance.warn_of_missing_module(comm.transport)
         if reason:
             return
         runs = tolerance.runs_of(_places(packing), packing.dtype.itemsize)
-        rounding = tolerance.rounding_of(comm._transport, self._rtol, runs)
+        rounding = tolerance.rounding_of(comm.transport, self._rtol, runs)
         assert rounding is not None
         step = mean_on_host if packing.is_on_host else mean_through_host
         self._guarded.restart(DenseMean(comm, partial(step, comm, rounding)))
@@ -60,7 +60,7 @@ def why_exact(comm: Communicator, packing: Packing, rtol: float) -> str:
     count = sum(size for size in sizes if size * itemsize > tolerance.SHORT_TAIL)
     if reason := tolerance.why_exact(count, packing.dtype, comm.shape.nodes, rtol):
         return reason
-    return "" if comm._transport.lane and native_module() else _NO_MODULE
+    return "" if comm.transport.lane and native_module() else _NO_MODULE
 
 
 def _places(packing: Packing) -> list[tuple[int, int]]:

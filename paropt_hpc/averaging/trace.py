@@ -16,8 +16,6 @@ from paropt_hpc.comm.clocks import clock_offsets
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.runs import write_atomically
 
-__all__ = ["Trace"]
-
 LIMIT = 200_000  # spans that a rank keeps, about 30 MB
 Span = tuple[str, str, float, float]  # name, kind, begin, seconds
 

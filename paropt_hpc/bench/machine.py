@@ -9,8 +9,6 @@ import numpy as np
 
 from paropt_hpc import __version__
 
-__all__ = ["machine"]
-
 
 def machine() -> dict[str, object]:
     """Return processor, cores and load of this node, and the versions of the software."""

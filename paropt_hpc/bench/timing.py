@@ -12,8 +12,6 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
-__all__ = ["Call", "Row", "Seconds", "Timer", "hot"]
-
 Call = Callable[[], object]
 
 

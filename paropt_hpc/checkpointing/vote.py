@@ -44,7 +44,7 @@ class DelayedVote(Vote):
     must_be_completed = True  # for `OpenTransfer`
 
     def __init__(self, comm: Communicator) -> None:
-        self._transport, self._maxima = comm._transport, AsyncMaximum(comm)
+        self._transport, self._maxima = comm.transport, AsyncMaximum(comm)
         self._step = self._saved_at = self._sent_at = self._paced_at = 0
         self._stride, self._time = 1, time.monotonic()
         self._starts: dict[int, int] = {}  # by agreed deadline, the step of its last reduction

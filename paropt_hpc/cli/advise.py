@@ -17,8 +17,6 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.experiments import calibration
 from paropt_hpc.train import load_config
 
-__all__ = ["advise_command"]
-
 NODES = 4
 LATENCY = 20.0  # microseconds, of TCP
 

@@ -18,8 +18,6 @@ from paropt_hpc.runs._memory import holding
 from paropt_hpc.train import load_model
 from paropt_hpc.train.predictions import predict_file
 
-__all__ = ["predict_command"]
-
 _SPLIT = "split it into several files"
 
 

@@ -15,8 +15,6 @@ from paropt_hpc.metaheuristics.folder import read_evaluations
 from paropt_hpc.plotting.fit_plot import plot_fit
 from paropt_hpc.plotting.plots import plot_convergence, plot_evaluations
 
-__all__ = ["show_results"]
-
 _MAX_RANKED = 50  # variables; the importance of more takes seconds, and fits into no plot
 
 

@@ -5,8 +5,6 @@ from collections.abc import MutableMapping
 
 from paropt_hpc._cores import BLAS_TIMEOUT, cores_per_rank
 
-__all__ = ["share_cores"]
-
 # MPICH: a rank that waits yields its core instead of spinning.
 _YIELD = {"MPIR_CVAR_POLLS_BEFORE_YIELD": "1", "MPIR_CVAR_ENABLE_HEAVY_YIELD": "1"}
 

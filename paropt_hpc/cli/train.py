@@ -16,8 +16,6 @@ from paropt_hpc.settings import read_toml, toml_value
 from paropt_hpc.train import Config, Summary, load_config, train
 from paropt_hpc.train.data.files import is_data_file
 
-__all__ = ["train_command"]
-
 Trace = Annotated[
     Path | None,
     typer.Option(

@@ -8,8 +8,6 @@ from collections.abc import Mapping
 
 from paropt_hpc._waits import run_within
 
-__all__ = ["TIMED_OUT", "ask", "is_forgotten", "records", "run"]
-
 TIMED_OUT = 124
 _PATIENCE = 60  # seconds
 

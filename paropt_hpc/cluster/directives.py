@@ -3,8 +3,6 @@
 import shlex
 from collections.abc import Iterable
 
-__all__ = ["SHORT", "directives", "long_options"]
-
 SHORT = {
     "A": "account", "a": "array", "B": "extra-node-info", "b": "begin", "C": "constraint",
     "c": "cpus-per-task", "D": "chdir", "d": "dependency", "e": "error", "F": "nodefile",

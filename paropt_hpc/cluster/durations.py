@@ -4,8 +4,6 @@ import re
 
 from paropt_hpc.errors import ConfigError
 
-__all__ = ["SIGNAL_SECONDS", "parse_duration", "signal_seconds", "slurm_duration"]
-
 SIGNAL_SECONDS = 120  # for the last checkpoint before the time limit
 
 _UNITS = {"d": 86400, "h": 3600, "m": 60, "s": 1}

@@ -20,8 +20,6 @@ from paropt_hpc.kernels import backend, device
 from paropt_hpc.kernels.backend import import_extension
 from paropt_hpc.runs.versions import version_text
 
-__all__ = ["Fact", "describe"]
-
 REINSTALL = install_hint()  # rebuilds the extension modules
 
 # Optional packages: the name under which pip finds each, and its purpose.

@@ -10,8 +10,6 @@ from paropt_hpc import _nfs
 from paropt_hpc.cluster import clients
 from paropt_hpc.cluster.job import Array, Job
 
-__all__ = ["follow", "follow_arrays"]
-
 _MAX_PAUSES = 30  # between two queries; the controller serves all users of the cluster
 _ENDED = {
     "BOOT_FAIL",

@@ -10,8 +10,6 @@ from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.cluster.durations import SIGNAL_SECONDS
 from paropt_hpc.errors import ConfigError
 
-__all__ = ["MAX_RESTARTS", "Array", "Job"]
-
 MAX_RESTARTS = 50
 
 _PART = r"\d+(?:-\d+(?::[1-9]\d*)?)?"

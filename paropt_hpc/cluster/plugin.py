@@ -14,8 +14,6 @@ from paropt_hpc.comm.core._duplex import active_ports
 from paropt_hpc.comm.core._network import needs_verbs
 from paropt_hpc.comm.launcher import srun_plugin
 
-__all__ = ["default_plugin", "plugin_of_library", "pmi2_library", "pmi2_variables", "unused_ports"]
-
 _log = logging.getLogger(__name__)
 
 # The options and variables by which srun starts its tasks in a container.

@@ -10,8 +10,6 @@ from typing import NamedTuple
 from paropt_hpc.cluster.durations import signal_seconds, slurm_duration
 from paropt_hpc.cluster.job import MAX_RESTARTS, Job
 
-__all__ = ["KINDS", "Kind", "Words", "compose"]
-
 _MAX_LINES = 50
 _SETUP = Path(__file__).with_name("setup.bash")
 _EXIT_TRAP = re.compile(r"\btrap\s.*\s(EXIT|exit|0)\b", re.DOTALL)

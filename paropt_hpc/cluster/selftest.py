@@ -29,8 +29,6 @@ from paropt_hpc.exchange import sparse_allreduce
 from paropt_hpc.kernels import backend, cuda_driver, device, index_codec, message, reduce, rng, topk
 from paropt_hpc.kernels.arrays import to_host
 
-__all__ = ["Check", "run_selftest"]
-
 # Around the boundaries of vectors and blocks.
 SIZES = (0, 1, 7, 64, 1000, 4097, 300_001)
 DTYPES = ("float32", "float64")
@@ -348,7 +346,7 @@ def _check_gpu_messages(comm: Communicator) -> None:
         with comm.raise_on_all_ranks():
             sent = device.as_device(np.repeat(comm.rank * comm.size + ranks, n))
             arrived = device.as_device(np.full(sent.size, -1))
-        connect(comm._transport, sent)
+        connect(comm.transport, sent)
         ways: Any = ([way[at : at + n] for at in range(0, way.size, n)] for way in (sent, arrived))
         comm.swap(*ways)
         _same("a message", device.as_host(arrived), np.repeat(ranks * comm.size + comm.rank, n))

@@ -8,8 +8,6 @@ from paropt_hpc.cluster.directives import SHORT
 from paropt_hpc.cluster.job import Job
 from paropt_hpc.errors import ConfigError
 
-__all__ = ["environment", "parse_nodes", "parse_options"]
-
 # The script depends on these, so they are set by an option of `paropt submit`.
 _OWN = {name: name for name in ("array", "cpus-per-task", "nodes", "ntasks-per-node", "time")} | {
     "ntasks": "ntasks-per-node",

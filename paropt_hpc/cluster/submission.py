@@ -19,18 +19,6 @@ from paropt_hpc.runs.file_errors import exists, listing, read_if_exists
 from paropt_hpc.runs.files import writing_into
 from paropt_hpc.runs.own_files import is_ours, refuse_foreign
 
-__all__ = [
-    "Partition",
-    "check",
-    "check_folder",
-    "cluster_of",
-    "located",
-    "mpi_plugin",
-    "partitions",
-    "submit",
-    "write",
-]
-
 
 class Partition(NamedTuple):
     """A partition as ``sinfo`` lists it; `cpus` and `gpus` are those of its largest node."""

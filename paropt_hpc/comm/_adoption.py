@@ -24,14 +24,14 @@ def as_communicator(comm: AnyCommunicator) -> Communicator:
     The first call for one of mpi4py is collective. Ours is freed when the program frees its own.
     """
     theirs, ours = _last[0]
-    if comm is theirs and not (ours._transport.freed or ours._transport.failed):
+    if comm is theirs and not (ours.transport.freed or ours.transport.failed):
         return ours
     given: Any = comm
     mpi = sys.modules.get("mpi4py.MPI")
     if mpi is not None and isinstance(comm, mpi.Comm):
         check_communicator(given)
         ours = given.Get_attr(_key(mpi))
-        if ours is None or ours._transport.freed or ours._transport.failed:
+        if ours is None or ours.transport.freed or ours.transport.failed:
             given.Set_attr(_key(mpi), ours := Communicator(given))
         _last[0], given = (comm, ours), ours
     return cast("Communicator", given)

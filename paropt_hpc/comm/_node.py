@@ -23,7 +23,7 @@ _MAX_DIVISOR = 2**31 - 1
 
 def nodes_of(comm: Communicator) -> tuple[tuple[int, ...], ...]:
     """Return the ranks of every node; local."""
-    return comm._transport.nodes
+    return comm.transport.nodes
 
 
 def reduce_in_node(
@@ -36,7 +36,7 @@ def reduce_in_node(
         _on_device(comm, partial(_sums.reduce_in_node, divisor=at_once), vector, shares)
         if divisor != at_once:
             device.divide(own, divisor)
-    elif comm._transport.group is not None:
+    elif comm.transport.group is not None:
         reduce_arrays(comm, vector, shares, own, divisor)
     else:
         if len(shares) > 1:
@@ -51,7 +51,7 @@ def gather_in_node(comm: Communicator, vector: NDArray[Any], shares: Sequence[sl
     """Give every rank the shares of all."""
     if device.is_device(vector):
         _on_device(comm, _sums.gather_in_node, vector, shares)
-    elif comm._transport.group is not None:
+    elif comm.transport.group is not None:
         gather_arrays(comm, vector, shares, vector[shares[comm.node_ranks.index(comm.rank)]])
     elif len(shares) > 1:
         parts = [vector[share] for share in shares]
@@ -62,10 +62,10 @@ def _on_device(
     comm: Communicator, run: Callable[..., None], vector: Any, shares: Sequence[slice]
 ) -> None:
     if len(shares) > 1:
-        began = comm._transport.begin()
-        with comm._transport.announce("allreduce"):
-            run(comm._transport, vector, shares)
-        comm._transport.count_wait(_OPERATION, began)
+        began = comm.transport.begin()
+        with comm.transport.announce("allreduce"):
+            run(comm.transport, vector, shares)
+        comm.transport.count_wait(_OPERATION, began)
 
 
 def reduce_arrays(
@@ -99,7 +99,7 @@ def _divide(own: NDArray[Any], divisor: int) -> None:
 def _in_memory(
     comm: Communicator, arrays: Vector, shares: Sequence[slice], own: NDArray[Any], divisor: int
 ) -> None:
-    transport = comm._transport
+    transport = comm.transport
     began = transport.begin()
     with transport.announce("allreduce"):
         transport.entries.in_node(arrays, shares, own, divisor)

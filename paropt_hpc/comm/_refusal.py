@@ -39,7 +39,7 @@ def note_interruption(comm: Communicator, error: BaseException) -> None:
     """
     if not isinstance(comm, Communicator) or type(error) in (TypeError, ValueError):
         return
-    transport = comm._transport
+    transport = comm.transport
     if transport.failed or not transport.may_be_out_of_step(error):
         return
     can_ask = transport.has_mpi and not (isinstance(error, GIVEN_UP) or _is_from_signal(error))
@@ -76,7 +76,7 @@ def refuse(comm: Communicator, error: Exception) -> None:
     Usually all ranks make the same mistake, and the communicator then stays usable. Otherwise it
     is given up, and the other ranks raise `RankFailed` with the text of the error.
     """
-    transport = comm._transport
+    transport = comm.transport
     if comm.size == 1 or transport.failed or transport.freed:
         return
     if transport.has_mpi and _all_arrive(comm):
@@ -102,7 +102,7 @@ def first_difference(one: Sequence[str], other: Sequence[str]) -> tuple[str, str
 
 def _all_arrive(comm: Communicator) -> bool:
     """Run a dissemination barrier, whose messages no collective can mistake for its own."""
-    mpi = comm._transport.mpi
+    mpi = comm.transport.mpi
     for power in range((comm.size - 1).bit_length()):
         sent = mpi.Isend(b"", (comm.rank + 2**power) % comm.size, Tag.REFUSAL)
         arrived = mpi.Irecv(bytearray(), (comm.rank - 2**power) % comm.size, Tag.REFUSAL)

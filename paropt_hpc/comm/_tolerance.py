@@ -12,8 +12,8 @@ from paropt_hpc.kernels._array_list import Vector, on_vector
 
 def mean_on_host(comm: Communicator, rounding: Rounding, source: Vector, target: Vector) -> None:
     """Average the arrays where they are, unless Python must see the call."""
-    if not comm._transport.shortcuts.rounded_allreduce(source, "mean", target, rounding):
-        on_vector(partial(comm._dense.average_rounded, rounding), source, target)
+    if not comm.transport.shortcuts.rounded_allreduce(source, "mean", target, rounding):
+        on_vector(partial(comm.dense_reducer.average_rounded, rounding), source, target)
 
 
 def mean_through_host(
@@ -26,9 +26,9 @@ def mean_through_host(
         nonlocal done
         runs = _clipped(rounding.runs, done, done + segment.size)
         done += segment.size
-        comm._dense.average_rounded(rounding._replace(runs=runs) if runs else None, segment)
+        comm.dense_reducer.average_rounded(rounding._replace(runs=runs) if runs else None, segment)
 
-    gpu_collectives.allreduce(comm._transport, source, "mean", "auto", target, of_segment)
+    gpu_collectives.allreduce(comm.transport, source, "mean", "auto", target, of_segment)
 
 
 def _clipped(runs: Runs, start: int, stop: int) -> Runs:

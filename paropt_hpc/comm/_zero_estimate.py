@@ -42,7 +42,7 @@ class _Step(NamedTuple):
 
 def skips_zeros(comm: Communicator) -> bool:
     """Return whether this rank may send less than the dense bytes of a sum; local."""
-    lane = comm._transport.lane
+    lane = comm.transport.lane
     return comm.shape.nodes > 1 and lane is not None and lane.skipping is not Skipping.NEVER
 
 
@@ -105,7 +105,7 @@ def _joined(comm: Communicator, samples: Sequence[Sample], counts: list[int]) ->
 def _steps(comm: Communicator, sample: Sample) -> Iterator[_Step]:
     """Yield the messages between nodes; none if the library sums, which skips nothing."""
     nodes, nbytes, is_narrow = comm.shape.nodes, sample.nbytes, sample.itemsize == 2
-    options = comm._transport.options
+    options = comm.transport.options
     chosen = _range_of(comm.choice.plan, nbytes)
     name, teams = chosen.narrow if is_narrow else chosen.algorithm, 1
     if name == "hierarchical":
@@ -128,7 +128,7 @@ def _steps(comm: Communicator, sample: Sample) -> Iterator[_Step]:
 
 def _packed_share(comm: Communicator, masks: Masks, nbytes: int, segment: float) -> float:
     """Return the share of the bytes that this rank sends of such a vector, in such segments."""
-    lane = comm._transport.lane
+    lane = comm.transport.lane
     assert lane is not None
     if not lane.min_packed <= segment <= _MAX_PACKED:
         return 1.0

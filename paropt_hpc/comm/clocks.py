@@ -8,8 +8,6 @@ from numpy.typing import NDArray
 from paropt_hpc.comm.communicator import Communicator
 from paropt_hpc.comm.core._tags import Tag
 
-__all__ = ["clock_offsets"]
-
 
 def clock_offsets(comm: Communicator, rounds: int = 20) -> NDArray[np.float64]:
     """Measure the offset of each rank's ``time.perf_counter()`` from that of rank 0; collective.
@@ -40,7 +38,7 @@ def clock_offsets(comm: Communicator, rounds: int = 20) -> NDArray[np.float64]:
 def _ask(comm: Communicator, rank: int) -> tuple[float, float]:
     """Return the seconds of one round trip, and the offset measured by it."""
     theirs = np.empty(1)
-    transport = comm._transport
+    transport = comm.transport
     answer = transport.mpi.Irecv(theirs, rank, Tag.CLOCK)
     begun = time.perf_counter()
     question = transport.mpi.Isend(np.zeros(1), rank, Tag.CLOCK)
@@ -50,7 +48,7 @@ def _ask(comm: Communicator, rank: int) -> tuple[float, float]:
 
 
 def _answer(comm: Communicator) -> None:
-    transport = comm._transport
+    transport = comm.transport
     transport.complete([transport.mpi.Irecv(np.empty(1), 0, Tag.CLOCK)], "clock_offsets")
     now = np.array([time.perf_counter()])
     transport.complete([transport.mpi.Isend(now, 0, Tag.CLOCK)], "clock_offsets")

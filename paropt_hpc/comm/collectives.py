@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._pickles import renamed_attributes
 from paropt_hpc._whole_numbers import as_int, whole_numbers
 from paropt_hpc.comm.allreduce.dense_reducer import DenseReducer
 from paropt_hpc.comm.allreduce.tolerance import checked_rtol, rounding_for
@@ -32,9 +33,8 @@ from paropt_hpc.kernels import device, mapped
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-__all__ = ["Collectives"]
 
-
+@renamed_attributes(_dense="dense_reducer")
 class Collectives(Messages):
     """The collectives of a :class:`~paropt_hpc.comm.Communicator` on arrays.
 
@@ -59,7 +59,7 @@ class Collectives(Messages):
         self.node_ranks = transport.node_ranks
         self.shape = transport.shape
         self.choice = choice
-        self._dense = DenseReducer(transport, choice)
+        self.dense_reducer = DenseReducer(transport, choice)
 
     @spelled
     def allreduce(
@@ -159,10 +159,10 @@ class Collectives(Messages):
         if device.is_device(buffer):
             from paropt_hpc.comm.gpu import gpu_collectives
 
-            on_host = partial(self._dense.run, op=name, algorithm=algorithm, rtol=rtol)
-            gpu_collectives.allreduce(self._transport, buffer, name, algorithm, out, on_host)
+            on_host = partial(self.dense_reducer.run, op=name, algorithm=algorithm, rtol=rtol)
+            gpu_collectives.allreduce(self.transport, buffer, name, algorithm, out, on_host)
         else:
-            self._dense.run(buffer, name, algorithm, out, rtol)
+            self.dense_reducer.run(buffer, name, algorithm, out, rtol)
 
     def __enter(
         self, exact: Entry, rounded: Entry, buffer: Any, op: Any, out: Any, rtol: float
@@ -170,7 +170,7 @@ class Collectives(Messages):
         """Call the native entry for a tolerance; None for unusual arguments."""
         if type(buffer) is not np.ndarray:
             return None
-        if rounding := rounding_for(self._transport, buffer, op_name(op, buffer), rtol):
+        if rounding := rounding_for(self.transport, buffer, op_name(op, buffer), rtol):
             return rounded(buffer, op, buffer if out is None else out, rounding)
         return exact(buffer, op, "auto", out)
 
@@ -215,7 +215,7 @@ class Collectives(Messages):
         if device.is_device(buffer):
             self.allreduce(buffer, op, algorithm, out)
             return Request()
-        return self._dense.start(buffer, op_name(op, buffer), algorithm, out)
+        return self.dense_reducer.start(buffer, op_name(op, buffer), algorithm, out)
 
     def __iallreduce_within(self, rtol: float, buffer: Any, op: Any, out: Any) -> Request:
         entries = self._fast.iallreduce, self._fast.rounded_iallreduce
@@ -225,7 +225,7 @@ class Collectives(Messages):
         if device.is_device(buffer):
             self._allreduce(buffer, op_name(op, buffer), "auto", out, rtol)
             return Request()
-        return self._dense.start(buffer, op_name(op, buffer), "auto", out, rtol)
+        return self.dense_reducer.start(buffer, op_name(op, buffer), "auto", out, rtol)
 
     @spelled
     def reduce_scatter(
@@ -255,7 +255,7 @@ class Collectives(Messages):
             As :meth:`allreduce`.
         """
         if not self._fast.reduce_scatter(buffer, out, op):
-            self._dense.reduce_scatter(buffer, out, op_name(op, buffer))
+            self.dense_reducer.reduce_scatter(buffer, out, op_name(op, buffer))
 
     @whole_numbers
     def empty(self, n: int, dtype: Any = np.float32) -> NDArray[Any]:
@@ -275,7 +275,7 @@ class Collectives(Messages):
         -------
         ndarray, shape (n,)
         """
-        transport = self._transport
+        transport = self.transport
         transport.begin()
         kind = np.dtype(dtype)
         if kind not in DTYPES or n < 0:
@@ -309,7 +309,7 @@ class Collectives(Messages):
             A rank did not arrive.
         """
         if not self._fast.allgather(buffer, out, None):
-            data_movement.allgather(self._transport, buffer, out)
+            data_movement.allgather(self.transport, buffer, out)
 
     def gather_scalars(self, value: float) -> NDArray[np.float64]:
         """Gather one number from every rank on all ranks.
@@ -329,7 +329,7 @@ class Collectives(Messages):
         ndarray, shape (size, len(values)), float64
             A new array, in the order of the ranks.
         """
-        transport = self._transport
+        transport = self.transport
         start = transport.begin()
         mapped.await_gpu(values)
         own = np.array(values, dtype=np.float64)
@@ -357,7 +357,7 @@ class Collectives(Messages):
             As :meth:`allgather`.
         """
         if not self._fast.gather(buffer, out, root):
-            data_movement.gather(self._transport, buffer, out, root)
+            data_movement.gather(self.transport, buffer, out, root)
 
     @spelled
     def scatter(self, buffer: NDArray[Any] | None, out: NDArray[Any], root: int = 0) -> None:
@@ -380,7 +380,7 @@ class Collectives(Messages):
             As :meth:`allgather`.
         """
         if not self._fast.scatter(buffer, out, root):
-            data_movement.scatter(self._transport, buffer, out, root)
+            data_movement.scatter(self.transport, buffer, out, root)
 
     @spelled
     def alltoall(
@@ -413,7 +413,7 @@ class Collectives(Messages):
             A rank did not arrive.
         """
         if not self._fast.alltoall(buffer, out, send_counts, recv_counts):
-            data_movement.alltoall(self._transport, buffer, out, send_counts, recv_counts)
+            data_movement.alltoall(self.transport, buffer, out, send_counts, recv_counts)
 
     def broadcast(self, buffer: NDArray[Any], root: int = 0) -> None:
         """Overwrite a buffer on every rank with that of `root`, in place.
@@ -435,16 +435,16 @@ class Collectives(Messages):
         if device.is_device(buffer):
             from paropt_hpc.comm.gpu import gpu_collectives
 
-            on_host = partial(data_movement.broadcast, self._transport, root=root)
-            gpu_collectives.broadcast(self._transport, buffer, root, on_host)
+            on_host = partial(data_movement.broadcast, self.transport, root=root)
+            gpu_collectives.broadcast(self.transport, buffer, root, on_host)
         else:
-            data_movement.broadcast(self._transport, buffer, root)
+            data_movement.broadcast(self.transport, buffer, root)
 
     def barrier(self) -> None:
         """Wait until every rank has called this method."""
         if self._fast.barrier():
             return
-        transport = self._transport
+        transport = self.transport
         start = transport.begin()
         with transport.collective("barrier"):
             transport.entries.barrier()
@@ -497,7 +497,7 @@ class Collectives(Messages):
         algorithms?", NeurIPS 2017.
         """
         result = buffer if out is None else out
-        self._transport.exchanges += 1
+        self.transport.exchanges += 1
         if step >= 0 and neighbor_exchange.is_periodic(topology):
             known = self._neighborhoods.get((topology, step % topology.period))
             if known is not None and self._fast.neighbor_exchange(buffer, result, known):
@@ -506,8 +506,8 @@ class Collectives(Messages):
         if device.is_device(buffer):
             from paropt_hpc.comm.gpu import gpu_collectives
 
-            neighbor_exchange._checked_neighbors(self._transport, topology, step)
-            on_host = partial(neighbor_exchange.mix, self._transport, topology=topology, step=step)
-            gpu_collectives.neighbor_exchange(self._transport, buffer, out, topology, step, on_host)
+            neighbor_exchange.checked_neighbors(self.transport, topology, step)
+            on_host = partial(neighbor_exchange.mix, self.transport, topology=topology, step=step)
+            gpu_collectives.neighbor_exchange(self.transport, buffer, out, topology, step, on_host)
             return result
-        return neighbor_exchange.mix(self._transport, buffer, topology, step, out)
+        return neighbor_exchange.mix(self.transport, buffer, topology, step, out)

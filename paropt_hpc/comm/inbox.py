@@ -17,8 +17,6 @@ from paropt_hpc.comm.core.polling import poll
 from paropt_hpc.comm.mailbox import Mailbox
 from paropt_hpc.errors import CollectiveTimeout
 
-__all__ = ["BatchInbox", "Inbox", "Received"]
-
 _SHORT = 4096  # bytes of a message for which a receive is always posted
 _SPINS = 500  # tests before a wait yields the core: about as long as a quick answer takes
 
@@ -37,7 +35,7 @@ class _Opened:
 
 
 def _new_tag(comm: Communicator) -> int:
-    opened = comm._transport.cached(_Opened)
+    opened = comm.transport.cached(_Opened)
     opened.count += 1
     return Tag.FIRST_INBOX + (opened.count - 1) % (Tag.FIRST_USER - Tag.FIRST_INBOX)
 
@@ -136,7 +134,7 @@ class BatchInbox:
         self._tag = _new_tag(comm)
         self._buffer = bytearray(_SHORT)
         self._status = MPI.Status()
-        self._receive = comm._transport.mpi.Recv_init(self._buffer, MPI.ANY_SOURCE, self._tag)
+        self._receive = comm.transport.mpi.Recv_init(self._buffer, MPI.ANY_SOURCE, self._tag)
         self._receive.Start()
 
     def post(self, ranks: Sequence[int], messages: Sequence[bytes]) -> None:

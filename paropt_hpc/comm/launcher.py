@@ -26,8 +26,6 @@ from paropt_hpc.errors import (
     on_every_rank,
 )
 
-__all__ = ["launched_rank", "launched_size", "local_device", "mpiexec", "srun_plugin", "world"]
-
 
 def world() -> Communicator:
     """Return a new communicator of all ranks; starts MPI.
@@ -66,7 +64,7 @@ def world() -> Communicator:
 
 def warn_if_alone(comm: Communicator) -> None:
     """Warn once where `world` would raise, since independent tasks may be what the user wants."""
-    is_suspect = comm._transport.has_mpi and not comm._transport.is_self
+    is_suspect = comm.transport.has_mpi and not comm.transport.is_self
     if is_suspect and (text := _mismatch(sys.modules["mpi4py.MPI"].COMM_WORLD.Get_size())):
         _warn_once(f"nothing is averaged: {text}; MPI.COMM_SELF also silences this warning")
 

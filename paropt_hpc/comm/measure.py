@@ -11,8 +11,6 @@ from numpy.typing import NDArray
 from paropt_hpc.comm.communicator import Communicator
 from paropt_hpc.comm.network.cost_model import CostModel, Link, Shape, Table, shape_key
 
-__all__ = ["measure"]
-
 DEFAULT_SIZES = tuple([4**power for power in range(1, 14)])
 """Default sizes of `measure` in bytes: 4 B to 64 MiB."""
 

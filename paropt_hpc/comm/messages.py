@@ -10,6 +10,7 @@ from typing import Any, NoReturn
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._pickles import renamed_attributes
 from paropt_hpc._whole_numbers import as_int
 from paropt_hpc.comm.core import agreement
 from paropt_hpc.comm.core._entries import NO_ENTRIES, Entries
@@ -24,9 +25,8 @@ from paropt_hpc.comm.transfers import point_to_point
 from paropt_hpc.errors import on_every_rank
 from paropt_hpc.kernels import device
 
-__all__ = ["Messages"]
 
-
+@renamed_attributes(_transport="transport")
 class Messages:
     """The messages of a :class:`~paropt_hpc.comm.Communicator`.
 
@@ -35,13 +35,13 @@ class Messages:
 
     def __init__(self, transport: Transport) -> None:
         self.rank, self.size = transport.rank, transport.size
-        self._transport = transport
+        self.transport = transport
         self._fast = transport.shortcuts = self._fast_entries()
         self._neighborhoods = transport.cached(neighbor_exchange.Neighborhoods)
 
     def _fast_entries(self) -> Entries:
         """Return the native entries, unless checking mode or an emulated link needs Python."""
-        transport = self._transport
+        transport = self.transport
         return NO_ENTRIES if transport.checks or transport.options.link else transport.fast
 
     def isend(self, buffer: NDArray[Any], dest: int, tag: int = 0) -> Request:
@@ -69,7 +69,7 @@ class Messages:
             An argument is invalid.
         """
         request = self._fast.isend(buffer, dest, tag)
-        return request or point_to_point.isend(self._transport, buffer, dest, tag)
+        return request or point_to_point.isend(self.transport, buffer, dest, tag)
 
     def swap(
         self,
@@ -124,7 +124,7 @@ class Messages:
     ) -> None:
         from paropt_hpc.comm.gpu import gpu_collectives
 
-        gpu_collectives.swap(self._transport, outgoing, incoming, operation, idle)
+        gpu_collectives.swap(self.transport, outgoing, incoming, operation, idle)
 
     def _swap_with_others(
         self,
@@ -134,7 +134,7 @@ class Messages:
         idle: Callable[[], bool] | None,
     ) -> None:
         if self.size > 1:
-            point_to_point.swap(self._transport, outgoing, incoming, operation, idle)
+            point_to_point.swap(self.transport, outgoing, incoming, operation, idle)
 
     @spelled
     def irecv(
@@ -162,7 +162,7 @@ class Messages:
             An argument is invalid.
         """
         request = self._fast.irecv(buffer, source, tag)
-        return request or point_to_point.irecv(self._transport, buffer, source, tag)
+        return request or point_to_point.irecv(self.transport, buffer, source, tag)
 
     def send(self, buffer: NDArray[Any], dest: int, tag: int = 0) -> None:
         """Send a buffer to one rank, as :meth:`isend`, and wait until it may be used again.
@@ -174,7 +174,7 @@ class Messages:
         """
         if self._fast.send(buffer, dest, tag) is None:
             request = self.isend(buffer, dest, tag)
-            with self._transport.guard:  # nothing else would tell when the buffer is free
+            with self.transport.guard:  # nothing else would tell when the buffer is free
                 request.wait()
 
     @spelled
@@ -188,7 +188,7 @@ class Messages:
         """
         sender: int | None = self._fast.recv(buffer, source, tag)
         if sender is None:
-            return point_to_point.recv(self._transport, buffer, source, tag)
+            return point_to_point.recv(self.transport, buffer, source, tag)
         return sender
 
     def allgather_bytes(
@@ -218,7 +218,7 @@ class Messages:
         views: list[NDArray[np.uint8]] = self._fast.allgather_bytes(payload, lengths)
         if views:
             return views
-        transport = self._transport
+        transport = self.transport
         start = transport.begin()
         own = as_message("payload", payload)
         if lengths is not None and (len(lengths) != self.size or lengths[self.rank] != own.size):
@@ -258,7 +258,7 @@ class Messages:
         return self._fast.alltoall_bytes(payloads) or self._alltoall_bytes(payloads)
 
     def _alltoall_bytes(self, payloads: Sequence[NDArray[np.uint8]]) -> list[NDArray[np.uint8]]:
-        transport = self._transport
+        transport = self.transport
         start = transport.begin()
         own = [as_message("payloads", payload) for payload in payloads]
         if len(own) != self.size:
@@ -292,7 +292,7 @@ class Messages:
             if it is a builtin or of this package, else it is the nearest such base class. A
             ``KeyboardInterrupt`` or ``SystemExit`` is raised at once on its own rank only.
         """
-        transport = self._transport
+        transport = self.transport
         transport.begin()
         error: Exception | None = None
         try:
@@ -336,7 +336,7 @@ class Messages:
         TypeError, ValueError
             An argument is invalid; nothing has been sent.
         """
-        self._transport.exchanges += 1
+        self.transport.exchanges += 1
         if step >= 0 and neighbor_exchange.is_periodic(topology):
             known = self._neighborhoods.get((topology, step % topology.period))
             arrived: list[NeighborMessage] | None
@@ -344,12 +344,12 @@ class Messages:
             if arrived is not None:
                 return arrived
         step = as_int(step)
-        on_host = partial(neighbor_exchange.swap, self._transport, topology=topology, step=step)
+        on_host = partial(neighbor_exchange.swap, self.transport, topology=topology, step=step)
         if device.is_device(payload):
             from paropt_hpc.comm.gpu import gpu_collectives
 
             return gpu_collectives.neighbor_exchange_bytes(
-                self._transport,
+                self.transport,
                 payload,
                 lambda: topology.neighbors(self.rank, step).targets,
                 on_host,
@@ -363,5 +363,5 @@ class Messages:
         described = None
         if error is not None and self.rank == lowest:
             described = agreement.describe(error, lowest)
-        kind, text = self._transport.mpi.bcast(described, root=lowest)
+        kind, text = self.transport.mpi.bcast(described, root=lowest)
         raise on_every_rank(agreement.rebuild(kind, text)) from error

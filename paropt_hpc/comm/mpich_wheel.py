@@ -13,8 +13,6 @@ from typing import Any
 
 from paropt_hpc._waits import run_within
 
-__all__ = ["MARK", "NETMOD", "WORKAROUND", "is_file", "is_used"]
-
 NETMOD = "MPIR_CVAR_CH4_NETMOD"
 #: Tells that ``paropt run`` has set `NETMOD`, and not the user.
 MARK = "PAROPT_SET_NETMOD"

@@ -9,8 +9,6 @@ from typing import TypeVar, cast
 from paropt_hpc.comm.communicator import DEFAULT_TIMEOUT, Communicator
 from paropt_hpc.errors import CollectiveTimeout
 
-__all__ = ["HOW_TO_WAIT", "Patience"]
-
 HOW_TO_WAIT = "if it is only slow, set PAROPT_TIMEOUT to the seconds to wait, 0 for no limit"
 _T = TypeVar("_T")
 _TIMES = 20  # timeout as a multiple of the longest piece of work so far

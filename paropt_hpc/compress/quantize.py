@@ -14,8 +14,6 @@ from paropt_hpc.compress.compressor import Compressor, LossyConfig, Training
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import message, quantize
 
-__all__ = ["Quantize", "QuantizeConfig"]
-
 
 class Quantize(Compressor):
     r"""Send every entry in fewer bits.

@@ -14,8 +14,6 @@ from paropt_hpc.kernels import topk
 from paropt_hpc.kernels.arrays import on_gpu_of
 from paropt_hpc.kernels.device import array_module
 
-__all__ = ["RandomK", "RandomKConfig"]
-
 
 class RandomK(Sparsifier):
     """Send random entries, a share ``density`` of all, at the same positions on all ranks.

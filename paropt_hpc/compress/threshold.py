@@ -12,8 +12,6 @@ from paropt_hpc.kernels import topk
 from paropt_hpc.kernels.topk import Selection
 from paropt_hpc.settings import NotNegative
 
-__all__ = ["Threshold", "ThresholdConfig"]
-
 
 class Threshold(Sparsifier):
     """Send all entries of residual + gradient whose magnitude reaches a threshold.

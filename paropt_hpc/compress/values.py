@@ -11,8 +11,6 @@ from paropt_hpc.kernels.device import array_module
 from paropt_hpc.kernels.quantize import Quantized, ValueType
 from paropt_hpc.kernels.rng import philox
 
-__all__ = ["QUANTISED", "ValueEncoder"]
-
 QUANTISED = tuple(kind.name.lower() for kind in ValueType if kind > ValueType.FLOAT64)
 
 

@@ -42,16 +42,16 @@ class MessageStep:
 
     def __init__(self, comm: Communicator, near: Any) -> None:
         self._comm, self._near = comm, device.vector(near)
-        self._route = connect(comm._transport, near)
+        self._route = connect(comm.transport, near)
         self.gpu = Deferred(near, partial(self._route.wait, self._near))
 
     @classmethod
     @contextmanager
     def of(cls, comm: Communicator, call: str, near: Any) -> Iterator["MessageStep"]:
         """Yield it inside a step, after all ranks have arrived in this `call`; collective."""
-        comm._transport.begin()
+        comm.transport.begin()
         self = cls(comm, near)
-        with planned_step(comm._transport, self._route, "sparse_allreduce", call, self._near):
+        with planned_step(comm.transport, self._route, "sparse_allreduce", call, self._near):
             yield self
 
     def swap(self, peers: Sequence[int], parts: Sequence[Message]) -> list[Message]:
@@ -64,21 +64,21 @@ class MessageStep:
         for peer, part, record in zip(peers, parts, records, strict=True):
             outgoing[peer], incoming[peer] = _record(part), record.view(np.uint8)
         comm.swap(outgoing, incoming)
-        began, sizes = comm._transport.begin(), records["size"][:, 0].tolist()
+        began, sizes = comm.transport.begin(), records["size"][:, 0].tolist()
         arrived = self._route.scratch("parts", sizes, self._near)
         ways = ([one.data for one in parts], arrived)
         sends, receives = (list(zip(peers, map(span_of, way), strict=True)) for way in ways)
         self._route.begin("alltoall_bytes", sends, receives, self._near)
         sent = sum(one.data.size for one in parts)
-        comm._transport.count_start("alltoall_bytes", began, sent, sum(sizes))
+        comm.transport.count_start("alltoall_bytes", began, sent, sum(sizes))
         return list(map(_message, arrived, records[:, 0]))
 
     def allgather(self, own: Message | None, peers: Sequence[int]) -> list[Message]:
         """Return the messages of all ranks. As traffic count those to and from the `peers`."""
-        transport = self._comm._transport
+        transport = self._comm.transport
         if own is None:  # it has not waited for its bytes, and may be far ahead of its GPU
             self.gpu.wait()
-        records = self._comm._transport.gather_rows(_record(own)).view(_RECORD)[:, 0]
+        records = self._comm.transport.gather_rows(_record(own)).view(_RECORD)[:, 0]
         sizes, others = records["size"].tolist(), set(peers) - {transport.rank}
         volume = len(others) * sizes[transport.rank], sum(sizes[other] for other in others)
         data = self._near[:0] if own is None else own.data
@@ -124,7 +124,7 @@ def choose_scheme(load: sparse_ranges.Load) -> str:
 
 def allgather(call: Sum, headers: NDArray[np.int64]) -> SparseResult:
     """Gather all messages on every rank, and sum them there; collective."""
-    route, near = connect(call.comm._transport, call.message), device.vector(call.message)
+    route, near = connect(call.comm.transport, call.message), device.vector(call.message)
     device.clear(dense := call.part())
     with route.step("allgather_bytes", near):  # the ranks have just agreed
         arrived = _gather(call, call.message, call.nbytes.tolist(), call.on_host)
@@ -141,7 +141,7 @@ def _gather(
     call: Sum, message: Any, lengths: list[int], on_host: NDArray[np.uint8] | None = None
 ) -> list[Any]:
     """Return the messages of all ranks, on the GPU. Over gloo they pass through the host."""
-    transport = call.comm._transport
+    transport = call.comm.transport
     if transport.has_mpi:
         return allgather_bytes(transport, message, lengths, on_host)
     own = device.as_host(message) if on_host is None else on_host
@@ -240,7 +240,7 @@ def _send_to_owners(call: Sum, parts: Sequence[Any]) -> tuple[list[Any], NDArray
     """Return the message of each rank for the range of this one, and their headers."""
     records = np.array([(len(part), *messages.header(part)) for part in parts], np.int64)
     call.comm.swap(list(records.copy()), list(records), "alltoall")  # gloo has only this form
-    route = connect(call.comm._transport, call.message)
+    route = connect(call.comm.transport, call.message)
     arrived: list[Any] = route.scratch("parts", records[:, 0].tolist(), call.message)
     arrived[call.comm.rank] = parts[call.comm.rank]
     call.comm.swap(parts, arrived, "alltoall_bytes")

@@ -46,12 +46,12 @@ class Outcome(NamedTuple):
 
 def is_available(comm: Communicator) -> bool:
     """Return whether the native code can run on this communicator."""
-    return comm._transport.lane is not None and _planner(comm.choice) is not None
+    return comm.transport.lane is not None and _planner(comm.choice) is not None
 
 
 def last_bound(comm: Communicator) -> Callable[[], float]:
     """Return a function that bounds the last sparse sum on the host, apart from rounding."""
-    return comm._transport.endpoint.sparse_bound if is_available(comm) else lambda: math.inf
+    return comm.transport.endpoint.sparse_bound if is_available(comm) else lambda: math.inf
 
 
 def mean_into(
@@ -70,7 +70,7 @@ def try_unchecked(
     if (plan_for := _planner(comm.choice)) is None:
         return None
     known = (None, None, plan_for) if memory is None else (memory.bounds, memory.union, plan_for)
-    done = comm._transport.shortcuts.sparse_allreduce(*(arguments + known))
+    done = comm.transport.shortcuts.sparse_allreduce(*(arguments + known))
     if done is None or type(done) is SparseResult:
         return done
     dense = arguments[1] if is_list(arguments[1]) else host_array(arguments[1], "dense_out")
@@ -84,7 +84,7 @@ def can_run(comm: Communicator, given: Arguments) -> bool:
 
 def run(comm: Communicator, given: Arguments, memory: SumMemory) -> SparseResult:
     """Carry out `sparse_allreduce`, also in checking mode and on an emulated link; collective."""
-    transport, plan_for = comm._transport, _planner(comm.choice)
+    transport, plan_for = comm.transport, _planner(comm.choice)
     start = transport.begin()
     entry = transport.entries.sparse_allreduce
     with transport.collective("sparse_allreduce"):

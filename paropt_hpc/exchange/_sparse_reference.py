@@ -46,7 +46,7 @@ def preview(comm: Communicator, given: Arguments) -> Preview:
     """Read the header; raise TypeError or ValueError unless it fits the dense vector; local."""
     message, dense, on_host = given.message, given.dense, None
     if device.is_device(message) and given.scheme in ("auto", "allgather"):
-        on_host = download_if_staged(comm._transport, message)
+        on_host = download_if_staged(comm.transport, message)
     try:
         head = checked_header(message if on_host is None else on_host, dense)
     except MessageError:  # the collective raises it on every rank

@@ -25,8 +25,6 @@ from paropt_hpc.exchange.rounding import Rounding
 from paropt_hpc.kernels.arrays import Array, all_finite, on_gpu_of
 from paropt_hpc.settings import PositiveFloat
 
-__all__ = ["BUCKET_BYTES", "Algorithm", "Dense", "DenseConfig"]
-
 Algorithm = Literal[
     "auto",
     "mpi",

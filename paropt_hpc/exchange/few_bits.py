@@ -16,8 +16,6 @@ from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.exchange.quantized.mean import Quantized, checked_bits
 from paropt_hpc.kernels.arrays import Array, all_finite, on_gpu_of
 
-__all__ = ["FewBits", "FewBitsConfig"]
-
 # The typing standard has no literal floats, but pydantic checks and lists them.
 _Bits = Literal[0.25, 0.5, 1, 2, 3, 4, 8]  # type: ignore[valid-type]
 

@@ -7,8 +7,6 @@ from typing import NamedTuple
 from paropt_hpc.exchange.low_rank.schedule import Schedule
 from paropt_hpc.kernels.few_bits import ROW, nbytes
 
-__all__ = ["MUON_STEPS", "STEPS", "WHOLE", "Costs"]
-
 WHOLE = 32
 """The bits that stand for gradients as they are, in their own dtype."""
 

@@ -6,8 +6,6 @@ from typing import Any
 from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.errors import ConfigError
 
-__all__ = ["LossScale"]
-
 
 class LossScale:
     """A factor for gradients in float16, halved on overflow and doubled after a period without.

@@ -16,8 +16,6 @@ from typing import Any, NamedTuple, Protocol
 
 from paropt_hpc.kernels.arrays import Array
 
-__all__ = ["Combined", "Peers", "cut", "ranges_of", "reduce_at_owners"]
-
 
 class Peers(Protocol):
     """Ranks that can swap bytes, such as a `Communicator`."""

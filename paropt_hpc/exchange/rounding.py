@@ -7,8 +7,6 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import device, quantize
 from paropt_hpc.kernels.arrays import Array, Scratch, blocks, namespace
 
-__all__ = ["Rounding"]
-
 _DTYPES = {"float16": np.dtype(np.float16), "bfloat16": np.dtype(ml_dtypes.bfloat16)}
 
 

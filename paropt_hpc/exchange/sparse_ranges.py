@@ -14,16 +14,6 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm.network.cost_model import Link
 
-__all__ = [
-    "Load",
-    "Work",
-    "choose_scheme",
-    "expected_union",
-    "range_bounds",
-    "sample_count",
-    "sample_positions",
-]
-
 _SAMPLES_PER_RANK = 24
 _MAX_SAMPLES = 1024
 _ENTRIES_PER_SAMPLE = 16  # the samples must be much shorter than the message

@@ -46,8 +46,6 @@ from paropt_hpc.kernels import message as messages
 from paropt_hpc.kernels.memory import index_dtype, memory_of
 from paropt_hpc.kernels.quantize import ValueType
 
-__all__ = ["SparseResult", "Sum", "SumMemory", "allgather", "dense", "exact", "split"]
-
 _MIN_SPARSITY = 8
 """Messages with more than 1/8 of the vector's entries in all are added one by one."""
 
@@ -193,7 +191,7 @@ def dense(call: Sum) -> SparseResult:
     with call.comm.raise_on_all_ranks():
         call.write_sum([call.message], call.head.k)
     algorithm = call.comm.choice.ours(call.head.n * call.head.dtype.itemsize)
-    if device.is_device(call.dense) and not connect(call.comm._transport, call.message).is_staged:
+    if device.is_device(call.dense) and not connect(call.comm.transport, call.message).is_staged:
         algorithm = "ring"  # the others would cross the host
     call.comm.allreduce(call.dense, "sum", algorithm)
     return exact(call, "dense")

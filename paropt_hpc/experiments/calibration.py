@@ -24,14 +24,6 @@ from paropt_hpc.train import Config, Trainer
 from paropt_hpc.train.build import shapes_of
 from paropt_hpc.train.samplers import Shard
 
-__all__ = [
-    "is_tuned",
-    "measure_link",
-    "measure_sparse",
-    "measure_workload",
-    "parse_memory",
-]
-
 _REPEATS = 7
 _ROW = 4
 _UNITS = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}

@@ -14,7 +14,6 @@ from paropt_hpc.plotting.plot_text import MISSING_GLYPH, legend, literal
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-__all__ = ["draw"]
 
 COLORS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#444444")
 MARKERS = "osD^vP*"

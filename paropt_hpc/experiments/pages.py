@@ -15,8 +15,6 @@ from paropt_hpc.runs.own_files import refuse_foreign
 from paropt_hpc.train.evaluation import MINIMIZED, quantity
 from paropt_hpc.train.report import data_size
 
-__all__ = ["HEADER", "markdown", "overview", "table", "write_report"]
-
 HEADER = (
     "run",
     "reached the target",

@@ -4,8 +4,6 @@ import math
 
 from paropt_hpc.experiments.analysis import Analysis, Point
 
-__all__ = ["verdicts"]
-
 # Thresholds as shares, in the order of the checks below.
 EXTRA_EPOCHS_FINE, EXTRA_EPOCHS_BAD = 0.02, 0.05
 COMMUNICATION_HIGH = 0.30

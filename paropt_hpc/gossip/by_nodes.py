@@ -215,11 +215,11 @@ class NodeGossip(Around):
         The node agrees here, and neighbors when they compare the sizes of their messages. An
         agreement of all ranks would let every node wait for the slowest.
         """
-        route = connect(self._comm._transport, vector)
+        route = connect(self._comm.transport, vector)
         if self._local_size == 1 or not isinstance(route, Nccl):
             yield
             return
-        self._comm._transport.begin()
+        self._comm.transport.begin()
         route.agree_in_node(f"gossip on {vector.size} {vector.dtype.name}")
         with route.step("neighbor_exchange", vector):
             yield

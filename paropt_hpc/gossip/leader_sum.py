@@ -40,7 +40,7 @@ def leader_sum(
     comm: Communicator, leaders: Sequence[int], values: NDArray[np.float32]
 ) -> NDArray[np.float32]:
     """Return the sum over these ranks, bitwise identical on all of them; only they call it."""
-    transport = comm._transport
+    transport = comm.transport
     began = transport.begin()
     sent = received = 0
     for targets, sources, adds in rounds_of(leaders.index(comm.rank), len(leaders)):

@@ -72,7 +72,7 @@ class NativeStep:
         self, comm: Communicator, topology: Graph, steps: Sequence[Neighbors], layout: Layout
     ) -> None:
         self._comm, self._steps, self._layout = comm, steps, layout
-        module: Any = comm._transport.module
+        module: Any = comm.transport.module
         segment_bytes = layout.workspace_bytes // (2 * max_degree(topology))
         shared = is_periodic(topology)
         neighborhoods = [module.Neighborhood(*step, segment_bytes, shared) for step in steps]
@@ -83,7 +83,7 @@ class NativeStep:
         self, params: Params, velocity: Array | None, step: int = 0, pending: Sequence[Any] = ()
     ) -> Any:
         """Take this step of the period; return the counts of NaNs and the open requests."""
-        if outcome := self._comm._transport.shortcuts.gossip(
+        if outcome := self._comm.transport.shortcuts.gossip(
             self._plan, params, velocity, step, pending
         ):
             return outcome
@@ -104,7 +104,7 @@ class NativeStep:
     def _counted(
         self, params: Params, velocity: Array | None, step: int, pending: Sequence[Any]
     ) -> Any:
-        layout, entry = self._layout, self._comm._transport.entries.gossip
+        layout, entry = self._layout, self._comm.transport.entries.gossip
         nbytes = layout.size * layout.dtype.itemsize
         if layout.bits:
             nbytes = few_bits.nbytes(layout.size, layout.bits)
@@ -119,7 +119,7 @@ class NativeTracking:
         self._comm = comm
         self._neighbors = topology.neighbors(comm.rank, 0)
         self._nbytes = message_bytes(state.n, state.bits, state.at.itemsize)
-        module: Any = comm._transport.module
+        module: Any = comm.transport.module
         segment_bytes = MAX_WORKSPACE_BYTES // (2 * max_degree(topology))
         neighborhood = module.Neighborhood(*self._neighbors, segment_bytes, is_periodic(topology))
         kernels = backend.implementation().gossip_kernels()
@@ -127,7 +127,7 @@ class NativeTracking:
 
     def take(self, factors: Factors, gradient: Params | None, result: Params) -> None:
         """Send, receive and write the result."""
-        transport, arguments = self._comm._transport, (self._plan, factors, gradient, result)
+        transport, arguments = self._comm.transport, (self._plan, factors, gradient, result)
         if not transport.shortcuts.track(*arguments):
             take = partial(transport.entries.track, *arguments)
             if not _recorded(self._comm, take, self._neighbors, self._nbytes, 1):
@@ -138,7 +138,7 @@ def _recorded(
     comm: Communicator, take: Callable[[], Any], neighbors: Neighbors, nbytes: int, calls: int
 ) -> Any:
     """Take a step, and record its traffic in Python, so that a listener is called."""
-    transport = comm._transport
+    transport = comm.transport
     began, waited = transport.begin(), transport.endpoint.usage()[2]
     outcome = take()
     seconds, waited = time.perf_counter() - began, transport.endpoint.usage()[2] - waited
@@ -161,5 +161,5 @@ def native_tracking(comm: Communicator, topology: Graph, state: State) -> Native
 
 
 def _has_native_steps(comm: Communicator) -> bool:
-    transport = comm._transport
+    transport = comm.transport
     return transport.lane is not None and not transport.options.link and backend.name() == "native"

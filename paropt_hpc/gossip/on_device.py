@@ -100,7 +100,7 @@ class DeviceCopies(Copies):
             if arrived:
                 self._check_sources(self._counts.tolist(), step - 1 if self._overlap else step)
 
-        connect(self._comm._transport, params).finish(params, check)
+        connect(self._comm.transport, params).finish(params, check)
 
     def _wait(self) -> None:
         transfer, self._transfer = self._transfer, None

@@ -25,7 +25,7 @@ class PlainMixer(Mixer):
         if is_list(params) or (not self._on_gpu and device.is_device(params)):
             with as_vector(params) as host:
                 return self.mix(host, step)
-        self._comm._transport.exchanges -= 1  # this one counts as a step
+        self._comm.transport.exchanges -= 1  # this one counts as a step
         self._comm.neighbor_exchange(params, self._topology, step)
         return None
 
@@ -36,4 +36,4 @@ class ShareMixer(PlainMixer):
     def mix(self, params: Array, step: int) -> None:
         """Replace the share by the weighted sum."""
         mix = gpu_collectives.mix_share if self._on_gpu else mix_share
-        mix(self._comm._transport, params, self._topology, step)
+        mix(self._comm.transport, params, self._topology, step)

@@ -31,8 +31,8 @@ class StepCounter:
             everyone = {*range(comm.size)} - {comm.rank}
             neighbors = self._neighbors_in(range(topology.period)) if is_known else everyone
         shares = self._shares_messages if changes else None
-        self._counts = comm._transport.cached(StepCounts)
-        self._index = self._counts.add(comm._transport, sorted(neighbors), shares)
+        self._counts = comm.transport.cached(StepCounts)
+        self._index = self._counts.add(comm.transport, sorted(neighbors), shares)
 
     def begin(self, topology: Graph, step: int) -> None:
         """Note that this rank needs the others to take a further step; may be repeated."""

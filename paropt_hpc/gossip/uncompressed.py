@@ -36,7 +36,7 @@ class _InSegments(WithMomentum):
     def __init__(self, comm: Communicator, topology: Graph, rule: Rule, params: Array) -> None:
         super().__init__(rule.momentum, params)
         self._retention = rule.retention
-        self._transport, self._segments = comm._transport, segments(params, topology)
+        self._transport, self._segments = comm.transport, segments(params, topology)
         period, calls = range(topology.period), len(self._segments)
         self._steps = [scaled(topology.neighbors(comm.rank, step), rule.gain) for step in period]
         layout = Layout(

@@ -16,23 +16,7 @@ from paropt_hpc.kernels import device
 from paropt_hpc.kernels.device import array_module as namespace
 from paropt_hpc.kernels.mapped import await_gpu
 
-__all__ = [
-    "BLOCK",
-    "Array",
-    "Scratch",
-    "add_scaled",
-    "all_finite",
-    "blocks",
-    "clip",
-    "copy_to_device",
-    "copy_to_host",
-    "like",
-    "namespace",
-    "norm",
-    "pinned_like",
-    "placed",
-    "to_host",
-]
+__all__ = ["namespace"]
 
 # NumPy and CuPy arrays share the operations used here, but no common type.
 Array = Any

@@ -347,13 +347,13 @@ class DeviceArray:
     """
 
     _shape: tuple[int, ...] | None = None
-    _paropt_may_borrow = True
+    _may_borrow = True
 
     @whole_numbers
     def __init__(self, size: int, dtype: Any, device: int | None = None) -> None:
         self.dtype = np.dtype(dtype)
         self.size = size
-        self._owner: Any = _Memory(size * self.dtype.itemsize, device, self._paropt_may_borrow)
+        self._owner: Any = _Memory(size * self.dtype.itemsize, device, self._may_borrow)
         self._pointer = self._owner.pointer
         self._number: int | None = self._owner.number
         self._stream = 0
@@ -431,7 +431,7 @@ class DeviceArray:
 class UnpooledArray(DeviceArray):
     """Takes nothing that a library has cached, and so tells how much memory is free."""
 
-    _paropt_may_borrow = False
+    _may_borrow = False
 
 
 def vector(array: Any, stream: int | None = None) -> DeviceArray:

@@ -7,8 +7,6 @@ import numpy as np
 from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.errors import ConfigError
 
-__all__ = ["Budget"]
-
 
 @whole_numbers
 @dataclass(frozen=True)

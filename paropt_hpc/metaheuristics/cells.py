@@ -10,16 +10,6 @@ from paropt_hpc.metaheuristics.space import Binary, Categorical, Variable
 from paropt_hpc.metaheuristics.spreadsheet import FALSE, TRUE, as_text
 from paropt_hpc.runs.text_numbers import parse_number
 
-__all__ = [
-    "Choices",
-    "Parser",
-    "UnknownChoice",
-    "extra_cell",
-    "parse_extra",
-    "parse_whole",
-    "parser_of",
-]
-
 #: Takes a cell and the decimal marks of its file; raises ValueError.
 Parser = Callable[[str, str], float]
 

@@ -18,8 +18,6 @@ from paropt_hpc.metaheuristics._traits import Traits
 from paropt_hpc.metaheuristics.algorithms._box_cmaes import MAX_FULL
 from paropt_hpc.metaheuristics.sections import LEAST_SQUARES, AlgorithmConfig, options_of
 
-__all__ = ["default_algorithm"]
-
 Settings = dict[str, Any]
 
 

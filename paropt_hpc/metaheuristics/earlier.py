@@ -18,8 +18,6 @@ from paropt_hpc.metaheuristics.table_format import Reader
 from paropt_hpc.runs.file_errors import exists, is_file
 from paropt_hpc.runs.text_tables import refuse_workbook, whole_file
 
-__all__ = ["earlier_files", "read_earlier"]
-
 _log = logging.getLogger(__name__)
 
 

@@ -10,8 +10,6 @@ from paropt_hpc.metaheuristics.problem import point_keys, rows_of
 from paropt_hpc.metaheuristics.record import Columns, Record
 from paropt_hpc.metaheuristics.space import Rows, Space
 
-__all__ = ["pareto_front"]
-
 _MAX_POINTS, _MAX_NUMBERS = 10_000, 2_000_000  # that all islands keep together
 _MAX_DISTANCES = 30_000_000  # that thinning may compute
 _FEW = 256  # new points, which are compared with all others sooner than sorted

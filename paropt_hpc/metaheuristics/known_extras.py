@@ -18,8 +18,6 @@ from paropt_hpc.metaheuristics.progress import Outcome
 from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.space import Rows, Space
 
-__all__ = ["KnownExtras", "with_extras"]
-
 _MIN_KEPT = 20_000  # points, before any is forgotten
 
 #: violation and minimized values, which decide among the evaluations of a point; row; extras
@@ -93,7 +91,7 @@ class KnownExtras:
 def with_extras(outcome: Outcome, sources: Sequence[KnownExtras], comm: Communicator) -> Outcome:
     """Return an outcome with the extras that it lacks, as far as any rank has them; collective."""
     space = sources[0]._space
-    x, known = outcome._points(space.dimension), KnownExtras(space)
+    x, known = outcome.result_rows(space.dimension), KnownExtras(space)
     own = [entry for one in sources for entry in one._among(x).values()]
     known.load(_gathered([(*entry, False) for entry in own], comm))
     if not known._entries:

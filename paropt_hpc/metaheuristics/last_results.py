@@ -12,8 +12,6 @@ from typing import Any
 from paropt_hpc.runs.file_errors import listing, read_if_exists
 from paropt_hpc.runs.files import remove
 
-__all__ = ["LastResults"]
-
 
 class LastResults:
     """The files that belong to one file of a table; local."""

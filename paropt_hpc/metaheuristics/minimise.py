@@ -149,7 +149,7 @@ def search(
         config = config.resolved()
         objective, space, guess = given[:3] if given else (*config.objective_and_space(), None)
         guess = config.guess(space) if guess is None else guess
-        traits = config._paropt_traits(space, tolerance=getattr(watch, "has_tolerance", False))
+        traits = config.traits(space, tolerance=getattr(watch, "has_tolerance", False))
     with waiting_for_files(comm, resumed), comm.raise_on_all_ranks():
         config = _with_start_rule(config, has_guess=guess is not None, is_call=given is not None)
         config = with_schedule(config, space, needs_spread=traits.has_tolerance)
@@ -259,9 +259,9 @@ def _with_start_rule(config: SearchConfig, *, has_guess: bool, is_call: bool) ->
     if (saved := begun_algorithm(config)) is not None:
         keeps = saved.get("name", name) == name and saved.get(KEEP_START)
     elif "start" in given:  # in a file it is the guess, in `minimize` one of the options
-        keeps = config._paropt_is_untuned and not is_call
+        keeps = config.is_untuned and not is_call
     else:
-        keeps = config._paropt_is_untuned and (has_guess or config.run.earlier)
+        keeps = config.is_untuned and (has_guess or config.run.earlier)
     if not keeps:
         return config
     algorithm = config.algorithm.model_copy(update={KEEP_START: True})
@@ -336,7 +336,7 @@ def _summary(run: Run, ended: Ended) -> dict[str, Any]:
     summary |= {"maximize": (columns.signs < 0).tolist(), "earlier": len(run.problem.earlier)}
     if run.config.algorithm.is_sampler:
         pruned = [record.status for record in ended.found].count(Status.PRUNED)
-        pruned += run._forgotten[Status.PRUNED]
+        pruned += run.forgotten[Status.PRUNED]
         summary["pruned"] = int(run.comm.gather_scalars(pruned)[0])
     if run.config.algorithm.is_sampler or run.config.folder is not None:
         summary["kept"] = ended.kept

@@ -15,8 +15,6 @@ from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.record import Columns, Record
 from paropt_hpc.metaheuristics.space import Rows, Space
 
-__all__ = ["Problem", "broadcast_records", "point_keys", "rows_of"]
-
 #: points that a search remembers, at least
 MIN_KNOWN = 1_000_000
 _SLACK = 1 / 16  # share by which it exceeds its bound, so that it seldom has to forget

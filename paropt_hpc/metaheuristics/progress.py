@@ -11,23 +11,12 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
+from paropt_hpc._pickles import renamed_attributes
 from paropt_hpc.metaheuristics.algorithms.algorithm import Rows
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.objectives.extras import Extras
 from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.space import Space
-
-__all__ = [
-    "Clock",
-    "Moment",
-    "Outcome",
-    "Standing",
-    "Watch",
-    "count_failures",
-    "is_constant",
-    "plain",
-    "summary_of",
-]
 
 _PROGRESS = 0.1  # seconds between two reports
 #: values whose equality is suspicious
@@ -87,6 +76,7 @@ class Watch(Protocol):
         ...
 
 
+@renamed_attributes(_paropt_infeasible="infeasible_count")
 @dataclass(frozen=True)
 class Outcome:
     """Result of a search; the same on every rank, except for `seconds`.
@@ -128,7 +118,7 @@ class Outcome:
     #: if the objective returns a dict: its other entries at the best point, or at each of `front`
     extras: Sequence[Extras] = field(default=(), kw_only=True)
     #: for `minimize`: those of `evaluations` that have missed the constraints, without `reused`
-    _paropt_infeasible: int = field(default=0, kw_only=True, repr=False, compare=False)
+    infeasible_count: int = field(default=0, kw_only=True, repr=False, compare=False)
 
     @property
     def has_values(self) -> bool:
@@ -158,7 +148,7 @@ class Outcome:
             return CONSTANT
         return self.flaw or (None if self.fit is None else self.fit.get("fault"))
 
-    def _points(self, dimension: int) -> Rows:
+    def result_rows(self, dimension: int) -> Rows:
         """Return the rows to which `extras` belong."""
         if self.front is not None:
             return self.front[0]

@@ -20,8 +20,6 @@ from paropt_hpc.metaheuristics.spreadsheet import Dialect, Row, Sheet, as_text
 from paropt_hpc.metaheuristics.table_format import Header, Reader, read_bytes
 from paropt_hpc.runs.file_errors import listing
 
-__all__ = ["Columns", "Key", "Record", "best_of", "latest", "table_files"]
-
 Rows = NDArray[np.float64]
 Line = list[str]
 Key = tuple[str, int, int]

@@ -7,8 +7,6 @@ from typing import Any
 
 from paropt_hpc.errors import ConfigError
 
-__all__ = ["check_unchanged"]
-
 
 def check_unchanged(
     before: Mapping[str, Any], now: Mapping[str, Any], defaults: Mapping[str, Any], place: Path

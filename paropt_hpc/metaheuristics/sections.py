@@ -13,15 +13,6 @@ from paropt_hpc.metaheuristics.objectives.config import idle_setting
 from paropt_hpc.metaheuristics.samplers.sampler import SAMPLERS
 from paropt_hpc.settings import Positive, PositiveFloat, Section
 
-__all__ = [
-    "LEAST_SQUARES",
-    "AlgorithmConfig",
-    "BudgetConfig",
-    "IslandsConfig",
-    "SearchRunConfig",
-    "options_of",
-]
-
 _MAX_ISLANDS, _MAX_PARALLEL = 10_000, 1_000_000
 LEAST_SQUARES = "least-squares"
 

@@ -41,7 +41,7 @@ from paropt_hpc.metaheuristics.variables import (
 )
 from paropt_hpc.runs._memory import check_memory
 
-__all__ = ["Binary", "Categorical", "Fixed", "Integer", "Permutation", "Real", "Space", "Variable"]
+__all__ = ["Binary", "Categorical", "Fixed", "Integer", "Permutation", "Real", "Variable"]
 
 Rows: TypeAlias = NDArray[np.float64]
 _ROUNDING = 1e-8  # relative; spreadsheets save about ten digits
@@ -259,7 +259,7 @@ class Space:
         """
         vectors = self._round(self._exact_vectors(rows))
         if fixed and self.fixed:
-            places, numbers = self._fixed_numbers
+            places, numbers = self.fixed_numbers
             vectors = np.insert(vectors, places, numbers, axis=1)
         return vectors if np.asarray(rows).ndim == 2 else vectors[0]
 
@@ -270,7 +270,7 @@ class Space:
         return vectors
 
     @cached_property
-    def _fixed_numbers(self) -> tuple[list[int], list[float]]:
+    def fixed_numbers(self) -> tuple[list[int], list[float]]:
         """The columns before which a vector has fixed numbers, and these numbers."""
         numbers: list[float] = []
         places, column = [], 0

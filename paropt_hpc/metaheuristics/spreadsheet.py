@@ -24,17 +24,6 @@ from paropt_hpc.runs.csv_text import csv_lines, csv_text
 from paropt_hpc.runs.text_layout import SPACES, find_layout, first_lines, split_lines
 from paropt_hpc.runs.text_tables import refuse_workbook
 
-__all__ = [
-    "FALSE",
-    "TRUE",
-    "Dialect",
-    "Row",
-    "Sheet",
-    "as_text",
-    "parse_sheet",
-    "with_columns",
-]
-
 _MAX_TITLE = 50  # lines above the header
 _BOM = "\ufeff"
 # In which Excel saves CSV, by the language of the system.

@@ -28,8 +28,6 @@ from paropt_hpc.runs.files import remove, replace_file
 from paropt_hpc.runs.folder_lock import check_held
 from paropt_hpc.runs.own_files import remove_own
 
-__all__ = ["SIMULATED", "Table", "has_values", "remove_tables"]
-
 _log = logging.getLogger(__name__)
 _RECENT = 4_000_000  # numbers that the newest records may take in memory
 _MAX_EXTRAS = 1000  # columns; each new one rewrites the file

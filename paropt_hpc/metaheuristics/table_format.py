@@ -46,8 +46,6 @@ from paropt_hpc.runs.files import write_atomically
 from paropt_hpc.runs.formats import Format
 from paropt_hpc.runs.text_numbers import decimal_marks, parse_number
 
-__all__ = ["Header", "Layout", "Reader", "extras_file", "read_bytes"]
-
 _T = TypeVar("_T")
 _FIRST = ["number", "island", "generation"]
 _LAST = ["status", "cause", "seconds"]

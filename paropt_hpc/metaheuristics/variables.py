@@ -12,17 +12,6 @@ from numpy.typing import ArrayLike, NDArray
 from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.errors import ConfigError
 
-__all__ = [
-    "Binary",
-    "Categorical",
-    "Fixed",
-    "Integer",
-    "Permutation",
-    "Real",
-    "Variable",
-    "count_values",
-]
-
 Rows: TypeAlias = NDArray[np.float64]
 #: ratio of a range to its least size, from which on a linear scale keeps under four digits there
 _WIDE = 1e12

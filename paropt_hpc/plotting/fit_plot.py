@@ -9,8 +9,6 @@ import numpy as np
 from paropt_hpc.plotting.plot_text import literal
 from paropt_hpc.plotting.plots import _figure, _name, _saved, _scale
 
-__all__ = ["plot_fit"]
-
 _MAX_CURVES, _SIDE_BY_SIDE = 11, 3
 
 

@@ -4,8 +4,6 @@ import logging
 import re
 from typing import Any
 
-__all__ = ["MISSING_GLYPH", "add_fonts", "legend", "literal"]
-
 #: matplotlib's warnings, one for each character
 MISSING_GLYPH = "Glyph .* missing|Matplotlib currently does not support"
 

@@ -19,8 +19,6 @@ from paropt_hpc.runs.own_files import PLOT_MARK, PLOTS, head, is_ours, plot_name
 if TYPE_CHECKING:
     from paropt_hpc.metaheuristics import Columns, Record
 
-__all__ = ["plot_convergence", "plot_evaluations", "plot_losses", "plot_training"]
-
 
 _LINES = 1000  # maximum in a plot: nobody could distinguish more
 

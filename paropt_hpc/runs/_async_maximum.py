@@ -30,7 +30,7 @@ class AsyncMaximum(AsyncResults):
         """Begin the reduction of the next numbers."""
         request, own, largest = None, np.array(numbers, np.int64), np.array(numbers, np.int64)
         if self._comm.size > 1:
-            request = self._comm._transport.mpi.Iallreduce(own, largest, self._max)
+            request = self._comm.transport.mpi.Iallreduce(own, largest, self._max)
         self._pending.append((request, own, largest))
 
     def take(self) -> list[int]:

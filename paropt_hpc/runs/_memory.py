@@ -11,8 +11,6 @@ from contextlib import contextmanager, suppress
 from paropt_hpc import _cores, launchers
 from paropt_hpc.errors import ConfigError, DataError
 
-__all__ = ["check_memory", "holding", "memory_limit"]
-
 _log = logging.getLogger(__name__)
 
 

@@ -14,8 +14,6 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.runs.file_errors import exists, listing, retrying
 from paropt_hpc.runs.files import remove, writing_into
 
-__all__ = ["REMEDY", "blind_ranks", "keeper_of", "not_shared", "remove_marks", "why_unseen"]
-
 REMEDY = "put it on a file system that all nodes share"
 _PAUSE = 0.2  # seconds
 

@@ -17,8 +17,6 @@ from multiprocessing import context, reduction, util
 from pathlib import Path
 from typing import Any
 
-__all__ = ["WORKERS"]
-
 _GUARD = "trap '' HUP INT TERM USR1 USR2; exec >&- 2>&-; read -r _; kill -s KILL 0"
 
 

@@ -13,8 +13,6 @@ from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.runs.checkpoint import flatten
 from paropt_hpc.runs.versions import COMMIT, commits_differ
 
-__all__ = ["check_agreement"]
-
 
 def check_agreement(comm: Communicator, facts: Mapping[str, Any]) -> None:
     """Raise unless the facts are the same on all ranks; collective.

@@ -7,8 +7,6 @@ from typing import Any
 
 from paropt_hpc.runs.text_layout import SPACES
 
-__all__ = ["csv_lines", "csv_text"]
-
 
 def csv_text(rows: Iterable[Sequence[Any]], separator: str = ",", newline: str = "\n") -> str:
     """Return rows as text; cells are quoted only where a reader needs it."""

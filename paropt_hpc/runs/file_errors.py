@@ -20,18 +20,6 @@ from paropt_hpc import _nfs
 from paropt_hpc.errors import FileSystemError
 from paropt_hpc.runs import _file_waits
 
-__all__ = [
-    "MISSING",
-    "exists",
-    "is_dir",
-    "is_file",
-    "is_passing",
-    "listing",
-    "read_if_exists",
-    "retrying",
-    "status",
-]
-
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 

@@ -11,8 +11,6 @@ from uuid import uuid4
 from paropt_hpc.errors import ConfigError, FileSystemError
 from paropt_hpc.runs.file_errors import is_dir, retrying
 
-__all__ = ["append", "remove", "replace_file", "replacing", "write_atomically"]
-
 
 @contextmanager
 def replacing(path: Path) -> Iterator[BinaryIO]:

@@ -22,8 +22,6 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.runs._lock_holder import Holder
 from paropt_hpc.runs.file_errors import MISSING, is_passing, read_if_exists, retrying, status
 
-__all__ = ["FolderLock"]
-
 _SAME_JOB_S = 120.0  # for which a program waits for another of its job, which may be about to end
 _MAX_BYTES = 1000  # of a lock's file
 SHARED_BY_GROUPS = (

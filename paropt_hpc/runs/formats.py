@@ -9,8 +9,6 @@ from typing import Any
 from paropt_hpc.errors import check_format_version
 from paropt_hpc.runs.file_errors import read_if_exists
 
-__all__ = ["Format"]
-
 Content = dict[str, Any]
 
 

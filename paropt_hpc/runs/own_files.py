@@ -14,17 +14,6 @@ from paropt_hpc.runs._hidden_errors import revealing
 from paropt_hpc.runs.file_errors import is_file, retrying, status
 from paropt_hpc.runs.files import remove
 
-__all__ = [
-    "PLOTS",
-    "PLOT_MARK",
-    "head",
-    "is_of_run",
-    "is_ours",
-    "plot_names",
-    "refuse_foreign",
-    "remove_own",
-]
-
 PLOTS = "loss", "convergence", "evaluations", "fit"
 #: the keyword and the text of the PNG chunk that marks our plots
 PLOT_MARK = "Source", "paropt-hpc"

@@ -21,8 +21,6 @@ from paropt_hpc.errors import CollectiveTimeout, FileSystemError
 from paropt_hpc.runs import _file_waits
 from paropt_hpc.runs.file_errors import MISSING, retrying
 
-__all__ = ["Heartbeats", "on_files", "outlasting_pauses", "touch", "watched_folder"]
-
 T = TypeVar("T")
 
 

@@ -12,8 +12,6 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.launcher import launched_size
 from paropt_hpc.errors import StoppedError, on_every_rank
 
-__all__ = ["how_to_resume", "stopped"]
-
 
 def how_to_resume() -> str:
     """Return how to resume this run, as text for a message.

@@ -4,8 +4,6 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-__all__ = ["SavePolicy"]
-
 
 class SavePolicy:
     """Spreads checkpoints so that they take a small share of the time; local.

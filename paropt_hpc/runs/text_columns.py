@@ -2,8 +2,6 @@
 
 import re
 
-__all__ = ["may_name_a_counter", "names_a_counter", "names_an_axis"]
-
 _COUNTER = re.compile(
     r"(?i)(#|id|index|idx|key|rows?|record|entry|line|serial|sample|specimen|obs|observation|case"
     r"|run|trial|test|experiment|measurement|point|subject|patient|num|number|nummer|probe|messung)"

@@ -10,27 +10,6 @@ from typing import Any, NamedTuple
 
 from paropt_hpc.errors import DataError
 
-__all__ = [
-    "MAX_COLUMNS",
-    "MAX_LINE",
-    "MAX_TITLE",
-    "SPACES",
-    "Known",
-    "Layout",
-    "check_length",
-    "check_width",
-    "count_names",
-    "find_header",
-    "find_layout",
-    "find_units",
-    "first_lines",
-    "is_comment",
-    "lacks_names",
-    "name_keys",
-    "split_lines",
-    "within_limits",
-]
-
 MAX_COLUMNS = 100_000
 MAX_LINE = 1 << 24  # characters
 MAX_TITLE = 200  # lines in which the header is looked for

@@ -7,8 +7,6 @@ import re
 from collections import Counter
 from collections.abc import Iterable
 
-__all__ = ["AMBIGUOUS", "GROUPING", "NUMBER", "count_marks", "decimal_marks", "parse_number"]
-
 _SPACES = " \xa0\u2000-\u200a\u202f\u205f\u3000'\u2019"
 
 

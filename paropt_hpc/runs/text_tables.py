@@ -32,15 +32,6 @@ from paropt_hpc.runs.text_layout import (
 )
 from paropt_hpc.runs.text_numbers import decimal_marks
 
-__all__ = [
-    "TextRow",
-    "TextTable",
-    "parse_table",
-    "read_table",
-    "refuse_workbook",
-    "whole_file",
-]
-
 _WORKBOOKS = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 
 

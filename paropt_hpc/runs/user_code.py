@@ -10,8 +10,6 @@ from typing import Any
 
 from paropt_hpc.errors import ConfigError
 
-__all__ = ["call", "import_callable", "import_module"]
-
 
 def import_module(key: str, name: str) -> ModuleType:
     """Import the module that a setting names; local.

@@ -8,8 +8,6 @@ import numpy as np
 from paropt_hpc import __version__
 from paropt_hpc._commit import commit, with_commit
 
-__all__ = ["COMMIT", "commits_differ", "installed_versions", "version_text"]
-
 COMMIT = "the commit of paropt-hpc"
 """The key of the commit among `installed_versions`, which also names it in messages."""
 

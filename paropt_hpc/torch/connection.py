@@ -20,8 +20,6 @@ from paropt_hpc.torch.backend.process_group import ParoptProcessGroup, paropt_gr
 from paropt_hpc.torch.backend.rendezvous import wait_for_all_ranks
 from paropt_hpc.torch.gloo import GlooCommunicator
 
-__all__ = ["Connection", "connect"]
-
 join_launcher()  # every part that exchanges between ranks imports this module
 
 

@@ -15,8 +15,6 @@ from paropt_hpc.torch.draws import drawing
 from paropt_hpc.train import Batch
 from paropt_hpc.train.config import DataConfig
 
-__all__ = ["Items", "adapt"]
-
 
 def adapt(found: Any, config: DataConfig, seed: int) -> train.Dataset:
     """Convert the result of ``data.factory``: a data set, or one for training and one for testing.

@@ -8,8 +8,6 @@ from contextlib import contextmanager
 import numpy as np
 import torch
 
-__all__ = ["drawing", "seed"]
-
 _lock = threading.Lock()
 
 

@@ -29,7 +29,7 @@ class Link:
         self, comm: Communicator, operation: str = "PeriodicSync", poll_seconds: float = 0.005
     ) -> None:
         self.comm, self.rank, self.size = comm, comm.rank, comm.size
-        self._operation, self._idle = operation, Background(poll_seconds, comm._transport.module)
+        self._operation, self._idle = operation, Background(poll_seconds, comm.transport.module)
         without_mpi = isinstance(comm, GlooCommunicator | SerialCommunicator)
         self._threaded = without_mpi or _mpi_allows_threads()
         self._sequence = work.Sequence(

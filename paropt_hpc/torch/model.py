@@ -22,8 +22,6 @@ from paropt_hpc.torch.draws import drawing
 from paropt_hpc.train import Batch, Config, Model
 from paropt_hpc.train.losses import one_output
 
-__all__ = ["Loss", "TorchModel", "adapt"]
-
 #: takes the module's output and the labels, returns the mean loss over the samples
 Loss = Callable[[Any, Tensor], Tensor]
 _Vector = NDArray[Any]

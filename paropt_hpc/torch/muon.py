@@ -11,8 +11,6 @@ from torch.optim.adamw import adamw as adamw_update
 
 from paropt_hpc.errors import ConfigError
 
-__all__ = ["Muon", "MuonAdamW", "muon_and_adamw"]
-
 _QUINTIC = (3.4445, -4.7750, 2.0315)
 _ITERATIONS = 5
 _EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)

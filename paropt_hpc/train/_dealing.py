@@ -38,7 +38,7 @@ def _have_same_ranks(one: ParameterServer, other: ParameterServer) -> bool:
         return False
     from mpi4py import MPI
 
-    return one.comm._transport.mpi.Compare(other.comm._transport.mpi) in (MPI.IDENT, MPI.CONGRUENT)
+    return one.comm.transport.mpi.Compare(other.comm.transport.mpi) in (MPI.IDENT, MPI.CONGRUENT)
 
 
 class Epochs:
@@ -162,7 +162,7 @@ class Dealer:
                 with self._flat() as params:
                     server.skip_task(params)
         except GeneratorExit:  # by `break`, or by an exception in the user's loop
-            transport = server.comm._transport
+            transport = server.comm.transport
             if sys.is_finalizing() or transport.failed or transport.freed or server.awaits_answer:
                 return
         finally:

@@ -17,8 +17,6 @@ from paropt_hpc.train.data.labels import listed
 from paropt_hpc.train.evaluation import batches, quantity
 from paropt_hpc.train.models import Batch
 
-__all__ = ["constant_guess", "never_predicted", "warn_if_useless"]
-
 _log = logging.getLogger(__name__)
 
 

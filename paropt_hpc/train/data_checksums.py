@@ -14,8 +14,6 @@ from paropt_hpc.runs.file_errors import retrying
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.files import existing
 
-__all__ = ["Checksums", "agreed_checksums", "check_unchanged", "checksum", "data_files"]
-
 #: By the name of the setting, such as ``data.train``.
 Checksums = dict[str, str]
 

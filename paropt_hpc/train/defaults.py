@@ -39,8 +39,6 @@ from paropt_hpc.train.stored_run import is_finished
 from paropt_hpc.train.strategies._speculation import SPECULATE
 from paropt_hpc.train.strategies.gossip import GossipConfig, check_overlap
 
-__all__ = ["Defaults", "as_started"]
-
 _log = logging.getLogger(__name__)
 
 _FORMAT = Format(DEFAULTS_FILE)
@@ -109,8 +107,8 @@ class Defaults:
         """Choose density, momentum and the like, for a run of so many steps."""
         train, compress = self.config.train, self.config.compress
         if isinstance(self.config.strategy, GossipConfig):
-            self._choose("strategy.plain", not self.config.strategy._can_track())
-            self._choose("strategy.mixing_momentum", self.config.strategy._stable_momentum())
+            self._choose("strategy.plain", not self.config.strategy.can_track())
+            self._choose("strategy.mixing_momentum", self.config.strategy.stable_momentum())
         if compress.method == "none" or why_whole(parameters, ranks):
             return self.config
         fixed = "compress.density", "compress.bits", "compress.warmup_steps"

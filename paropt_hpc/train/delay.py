@@ -16,15 +16,6 @@ from paropt_hpc.train.config import Config
 from paropt_hpc.train.strategies._speculation import SPECULATE
 from paropt_hpc.train.strategies.gossip import max_gamma
 
-__all__ = [
-    "ample_density",
-    "describe_compression",
-    "describe_waiting",
-    "least_density",
-    "stable_gamma",
-    "stable_rate",
-]
-
 _log = logging.getLogger(__name__)
 
 MAX_WAIT, MAX_WAIT_ADAPTIVE = 0.4, 0.05

@@ -5,8 +5,6 @@ from typing import Any
 
 from paropt_hpc.errors import ConfigError
 
-__all__ = ["EarlyStopping"]
-
 
 class EarlyStopping:
     """Watch a metric from epoch to epoch.

@@ -15,17 +15,6 @@ from paropt_hpc.train.losses import one_output
 from paropt_hpc.train.models import Batch, Model, Source
 from paropt_hpc.train.step import check_finite
 
-__all__ = [
-    "MINIMIZED",
-    "LossWatch",
-    "batches",
-    "check_metric",
-    "describe_figures",
-    "quantity",
-    "regression_figures",
-    "spread_rows",
-]
-
 _log = logging.getLogger(__name__)
 
 MINIMIZED = ("loss", "test_rmse")

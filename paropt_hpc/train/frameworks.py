@@ -10,8 +10,6 @@ from typing import Any
 
 from paropt_hpc.runs.user_code import call, import_callable
 
-__all__ = ["adapter", "make"]
-
 _HOMES = {"torch": "paropt_hpc.torch"}
 
 

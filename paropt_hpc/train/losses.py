@@ -3,8 +3,6 @@
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.arrays import Array, namespace
 
-__all__ = ["cross_entropy", "one_output", "squared_error"]
-
 
 def cross_entropy(logits: Array, y: Array) -> tuple[Array, Array]:
     """Return the softmax cross-entropies, shape (batch,); `logits` become the derivative."""

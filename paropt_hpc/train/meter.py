@@ -11,7 +11,7 @@ from paropt_hpc.averaging.report.diagnosis import Straggler, find_straggler
 from paropt_hpc.comm import Communicator
 from paropt_hpc.train.step import Spans
 
-__all__ = ["KINDS", "Meter", "Observer", "Straggler", "find_straggler"]
+__all__ = ["Straggler", "find_straggler"]
 
 KINDS = ("compute", "compress", "communicate", "wait", "update")
 

@@ -7,8 +7,6 @@ from paropt_hpc.settings import NotNegative, Positive, PositiveFloat
 from paropt_hpc.train.optimizers import Optimizer, OptimizerConfig
 from paropt_hpc.train.schedules import LinearScaling, ScheduleConfig
 
-__all__ = ["TrainConfig"]
-
 
 class TrainConfig(OptimizerConfig, ScheduleConfig):
     """The optimization; the keys of the optimizer and of the schedule are in the same table."""

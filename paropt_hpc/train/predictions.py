@@ -23,8 +23,6 @@ from paropt_hpc.train.data.rows import SparseMatrix
 from paropt_hpc.train.data.samples import check_numbers
 from paropt_hpc.train.trained import TrainedModel
 
-__all__ = ["predict_file"]
-
 _log = logging.getLogger(__name__)
 _READERS: dict[str, Callable[[str], Any]] = {
     "npz": read_npz_samples,

@@ -8,8 +8,6 @@ from typing import Generic, Self, TypeVar
 
 from paropt_hpc._whole_numbers import whole_numbers
 
-__all__ = ["Prefetch"]
-
 T = TypeVar("T")
 
 

@@ -17,8 +17,6 @@ from paropt_hpc.errors import DataError
 from paropt_hpc.kernels import rng
 from paropt_hpc.train.samplers import ShardedSampler
 
-__all__ = ["BucketSampler", "Ragged", "bucket_edges"]
-
 
 class Ragged:
     """Samples that are sequences of tokens; indexing returns padded rows.

@@ -6,8 +6,6 @@ from typing import Any
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.train.evaluation import quantity
 
-__all__ = ["comparison", "data_size", "figures"]
-
 
 def figures(summary: Mapping[str, Any]) -> dict[str, str]:
     """Return label and text of every figure of a run's summary.

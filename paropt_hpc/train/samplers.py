@@ -15,8 +15,6 @@ from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import rng
 
-__all__ = ["Shard", "ShardedSampler"]
-
 
 class Shard(NamedTuple):
     """One rank's part of one global batch."""

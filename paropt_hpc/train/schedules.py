@@ -13,16 +13,6 @@ from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.settings import Choice, NotNegative, PositiveFloat
 
-__all__ = [
-    "Cosine",
-    "Exponential",
-    "LinearScaling",
-    "Polynomial",
-    "ScheduleConfig",
-    "StepDecay",
-    "WarmRestarts",
-]
-
 
 class ScheduleConfig(Choice):
     """Settings of the rate, in the table ``[train]``: constant, unless they name a schedule."""

@@ -14,15 +14,6 @@ from paropt_hpc.runs.checkpoint import saved_steps
 from paropt_hpc.runs.file_errors import read_if_exists, retrying
 from paropt_hpc.runs.own_files import is_ours
 
-__all__ = [
-    "MODEL_FILE",
-    "finished_epochs",
-    "is_finished",
-    "positions",
-    "refuse_other_kind",
-    "stored_checksums",
-]
-
 #: name in the run folder
 MODEL_FILE = "model.npz"
 

@@ -334,7 +334,7 @@ def other_cases():
     yield exchange.SumMemory, fields
     yield Alone, communicate
     yield of_mpi, communicate
-    yield lambda: comm.Collectives((one := Alone())._transport, one.choice), name_of
+    yield lambda: comm.Collectives((one := Alone()).transport, one.choice), name_of
     yield comm.Request, lambda one: (one.wait(), one.done())
     yield received, lambda one: one.source
     yield comm.Traffic, recorded
@@ -404,7 +404,7 @@ def accelerated_cases():
 
         return Intracomm(MPI.COMM_WORLD, rtol=1e-3)
 
-    yield make, lambda one: (one.allreduce(X), one._paropt_rtol)
+    yield make, lambda one: (one.allreduce(X), one._sum_rtol)
 
 
 def cases():

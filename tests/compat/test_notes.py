@@ -21,7 +21,7 @@ for protocol in 2, 5:
     found = pickle.loads(Path(f"accel-{protocol}.pickle").read_bytes())
     assert found["world"] is MPI.COMM_WORLD
     assert (type(found["rounding"]), found["rounding"]) == (kind, MPI.COMM_SELF)
-    assert found["rounding"]._paropt_rtol == 1e-3
+    assert found["rounding"]._sum_rtol == 1e-3
 """
 
 

@@ -24,7 +24,7 @@ def placed(world, node, **options):
 def force(comm, algorithm, between="ring", stripes=1):
     """Make this the choice of "auto" for all sizes."""
     narrow = "hierarchical_narrow" if algorithm == "hierarchical" else algorithm
-    comm._transport.lane.native.set_plan([SizeRange(0, algorithm, narrow, between, stripes)])
+    comm.transport.lane.native.set_plan([SizeRange(0, algorithm, narrow, between, stripes)])
 
 
 def counted(call):

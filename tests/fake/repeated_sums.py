@@ -54,8 +54,8 @@ def repeat(comm, count=COUNT, density=1):
         error = np.abs(result - exact).max() / exact.max()
         calls.append(Call(float(error), sent / (2 * exact.nbytes), bool(sent and not spy.called)))
     if isinstance(ours := attached(comm), Communicator):
-        assert (ours.shape.nodes, ours._transport.options.link) == (2, None)
-        assert ours._transport.shortcuts is ours._transport.fast
+        assert (ours.shape.nodes, ours.transport.options.link) == (2, None)
+        assert ours.transport.shortcuts is ours.transport.fast
     return calls
 
 

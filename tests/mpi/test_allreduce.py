@@ -111,7 +111,7 @@ def test_many_rounds(world, report_faults, way, n):
 def test_around_the_longest_one_shot_vector(world, report_faults, algorithm, dtype):
     faults = []
     with Communicator(world, check=False) as comm:
-        most = comm._transport.lane.native.one_shot_bytes() // dtype.itemsize
+        most = comm.transport.lane.native.one_shot_bytes() // dtype.itemsize
         # Both algorithms use the same memory: their slots must not overlap when they alternate.
         for n in (most, most + 1, most, 3 * most, 5, most - 1, most + 1):
             parts = [part(rank, n, dtype) for rank in range(comm.size)]
@@ -126,7 +126,7 @@ def test_ranks_on_one_core_reduce_256_kib_in_one_shot(world, report_faults):
     os.sched_setaffinity(0, {min(before)})
     try:
         with Communicator(world, check=False) as comm:
-            most = comm._transport.lane.native.one_shot_bytes()  # the capacity of a record
+            most = comm.transport.lane.native.one_shot_bytes()  # the capacity of a record
     finally:
         os.sched_setaffinity(0, before)
     report_faults([] if most == 256 * 1024 else [f"{most} bytes at most are reduced in one shot"])
@@ -516,7 +516,7 @@ def test_the_call_counter_may_exceed_32_bits(world, report_faults):
     before, result = np.full(n, 5, np.float32), np.empty(n, np.float32)
     with Communicator(world, check=False) as comm:
         for multiple in range(1, 11):
-            comm._transport.group.calls = multiple * 2**32 - 2
+            comm.transport.group.calls = multiple * 2**32 - 2
             comm.allreduce(before, "max", "shared")
             # A rank that does not wait for the new values of another one reads the previous ones.
             slow = np.zeros(n, np.float32) if comm.rank == 1 else np.full(n, -1, np.float32)

@@ -218,9 +218,9 @@ def test_works_on_a_part_of_the_ranks(world, report_faults):
 def test_the_backend_is_chosen_at_construction(world, monkeypatch):
     monkeypatch.setenv("PAROPT_BACKEND", "reference")
     with Communicator(world) as comm:
-        assert comm._transport.module is None
+        assert comm.transport.module is None
     with Communicator(world, backend="native") as comm:
-        assert comm._transport.module is not None
+        assert comm.transport.module is not None
     monkeypatch.setenv("PAROPT_BACKEND", "fortran")
     with pytest.raises(ConfigError, match=r"PAROPT_BACKEND must be one of .*, got 'fortran'"):
         Communicator(world)

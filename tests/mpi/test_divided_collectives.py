@@ -189,7 +189,7 @@ def test_a_collective_that_moves_to_the_progress_thread_starts_no_team(world):
     """PyTorch's requests run in the rounds of blocking collectives."""
     with threads(3) as touched, placed(world, 0) as comm:
         assert touched(lambda: allreduce(comm, SHORT)).all()
-        start, vector = comm._transport.deferred.allreduce, np.zeros(LONG, np.float32)
+        start, vector = comm.transport.deferred.allreduce, np.zeros(LONG, np.float32)
         start(vector, "sum", "auto", None).wait()
         before = tasks()
         for polls in range(1, 30, 4):

@@ -104,7 +104,7 @@ def test_a_refused_notice_does_not_stop_the_others(world):
     if world.rank == 0:
         comm.interrupt("no such luck")
     elif world.rank == 1:
-        comm._transport.fail()  # as if it were dead
+        comm.transport.fail()  # as if it were dead
     else:
         with pytest.raises(RankFailed, match=r"rank 0 .* no such luck"):
             comm.barrier()

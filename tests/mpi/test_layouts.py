@@ -135,7 +135,7 @@ def test_only_tcp_has_a_duplex_limit(world, monkeypatch, tmp_path, state, transp
     monkeypatch.setattr(_duplex.native, "is_open_mpi", lambda: True)
     monkeypatch.setenv("OMPI_MCA_btl", transports)
     with placed(fresh := world.Dup(), world.rank) as comm:
-        assert comm._transport.options.duplex_bytes == limit
+        assert comm.transport.options.duplex_bytes == limit
     fresh.Free()
 
 

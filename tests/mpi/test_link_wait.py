@@ -15,7 +15,7 @@ pytestmark = pytest.mark.mpi(min_size=2)
 @pytest.mark.medium
 @pytest.mark.parametrize("mode", ["foreground", "background", "hurried"])
 def test_python_hardly_polls(comm, monkeypatch, mode):
-    module, polls, test = comm._transport.module, [], point_to_point.Message.Test
+    module, polls, test = comm.transport.module, [], point_to_point.Message.Test
     monkeypatch.setattr(point_to_point.Message, "Test", lambda self: polls.append(1) or test(self))
     # Only the bell can end an interval of an hour.
     idle = None if mode == "foreground" else Background(3600 if mode == "hurried" else 1e-3, module)

@@ -139,7 +139,7 @@ CALLS = {
     "allreduce": lambda a, comm: comm.allreduce(a(), "mean", out=a()),
     "allreduce, transposed": lambda a, comm: comm.allreduce(a().reshape(8, -1).T),
     "iallreduce": lambda a, comm: comm.iallreduce(a()).wait(),
-    "ring_allreduce": lambda a, comm: ring_allreduce(comm._transport.mpi, a()),
+    "ring_allreduce": lambda a, comm: ring_allreduce(comm.transport.mpi, a()),
     "reduce_scatter": lambda a, comm: comm.reduce_scatter(a(8 * comm.size), a(8)),
     "broadcast": lambda a, comm: comm.broadcast(a()),
     "allgather": lambda a, comm: comm.allgather(a(8), a(8 * comm.size)),

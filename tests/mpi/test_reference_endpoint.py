@@ -42,13 +42,13 @@ def test_an_interrupt_that_loses_a_message_ends_the_communicator(world, monkeypa
 
     comm = Communicator(world, backend="reference")
     comm.send(np.ones(1), (comm.rank + 1) % comm.size)
-    comm._transport.mpi.Probe()
+    comm.transport.mpi.Probe()
     world.Barrier()
     with monkeypatch.context() as patch:
         patch.setattr(_reference._Messages, "wait", interrupt)
         with pytest.raises(KeyboardInterrupt):
             comm.recv(np.empty(1))
-    assert comm._transport.failed
+    assert comm.transport.failed
     world.Barrier()
     comm.abandon()
 
@@ -65,7 +65,7 @@ def test_gossip_of_complex_numbers_on_ever_new_graphs(plain, monkeypatch):
         matrix = own * np.eye(plain.size) + (1 - own) / plain.size
         mixed = plain.neighbor_exchange(values[[plain.rank]], topology.from_matrices(matrix))
         assert mixed == pytest.approx(matrix[plain.rank] @ values)
-    assert len(plain._transport.cached(neighbor_exchange.Neighborhoods)) == 1
+    assert len(plain.transport.cached(neighbor_exchange.Neighborhoods)) == 1
 
 
 def test_sparse_sums_with_different_arguments_raise_on_all_ranks(plain):

@@ -32,8 +32,8 @@ class Endpoint:
         if not native.is_available(comm, None):
             pytest.skip("needs the native modules")
         self.waited = 70.0
-        self._real = comm._transport.endpoint
-        monkeypatch.setattr(comm._transport, "endpoint", self)
+        self._real = comm.transport.endpoint
+        monkeypatch.setattr(comm.transport, "endpoint", self)
 
     def __getattr__(self, name):
         return getattr(self._real, name)
@@ -64,14 +64,14 @@ def test_a_sum_of_leaders_waits_in_all_its_rounds(comm, clock):
 def test_a_native_step_of_gossip_has_its_seconds_and_its_own_wait(comm, clock, monkeypatch):
     average, values, heard = Averager(comm, topology="ring"), np.ones(5000, "f"), []
     average(values, out=values)
-    endpoint, entries, waits = Endpoint(comm, monkeypatch), comm._transport.entries, [0.5, 3]
+    endpoint, entries, waits = Endpoint(comm, monkeypatch), comm.transport.entries, [0.5, 3]
 
     def gossip(*arguments):
         endpoint.waited += waits.pop(0)
         return entries.gossip(*arguments)
 
     slow = replace(entries, gossip=clock.slowed(gossip, [2, 7]))
-    monkeypatch.setattr(comm._transport, "entries", slow)
+    monkeypatch.setattr(comm.transport, "entries", slow)
     comm.traffic.reset()
     comm.listen(lambda *call: heard.append(call))  # without a listener the native clock measures
     for _ in range(2):

@@ -44,10 +44,10 @@ def comm(world, clock, monkeypatch):
 
 def communicate(comm, clock, busy, waiting):
     """Take the time of a collective."""
-    began = comm._transport.begin()
+    began = comm.transport.begin()
     clock.sleep(busy)
-    comm._transport.wait_until(clock.slowed(lambda: True, waiting))
-    comm._transport.finish("allreduce", began, 0, 0)
+    comm.transport.wait_until(clock.slowed(lambda: True, waiting))
+    comm.transport.finish("allreduce", began, 0, 0)
 
 
 def before(owner, name, work, monkeypatch):
@@ -186,7 +186,7 @@ def test_the_offset_of_a_clock_is_from_the_middle_of_the_shortest_round_trip(com
     if comm.rank == 0:
         clock.slow_down(clocks, "_ask", 1)
         trips = itertools.chain([4, 0.5, 2], itertools.repeat(0))
-        clock.slow_down(comm._transport, "complete", trips)
+        clock.slow_down(comm.transport, "complete", trips)
     else:
         clock.slow_down(clocks, "_answer", 100)
     # The second round lasts from 6 to 6.5 s here, and is answered at 200 s there.

@@ -84,7 +84,7 @@ def test_nodes_of_several_ranks(report_faults, layout):
         report_faults(faults_of(comm, rows, op="mean"))
         sent = WORLD.allgather(counted(lambda: comm.allreduce(noise(), rtol=1e-4))["sent"])
         assert sum(sent) < 0.35 * 2 * (comm.shape.nodes - 1) * 8 * N
-        smallest = min(map(len, comm._transport.nodes))
+        smallest = min(map(len, comm.transport.nodes))
         assert np.count_nonzero(sent) == smallest * comm.shape.nodes  # they share the work
 
 

@@ -79,7 +79,7 @@ def test_gossip_and_a_mean_may_run_at_once():
 
 def test_a_thread_that_has_just_entered_a_native_call_is_told_of_dup_too():
     """The second thread may give the communicator up before the first has sent anything."""
-    transport = (comm := Communicator(WORLD, backend="native"))._transport
+    transport = (comm := Communicator(WORLD, backend="native")).transport
     entered = transport.entries.barrier
     WORLD.Barrier()
     for call in transport.refuse_thread, entered:

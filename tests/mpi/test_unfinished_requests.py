@@ -21,7 +21,7 @@ def test_a_timeout_on_the_thread_of_an_emulated_link_ends_the_communicator(world
     request = comm.iallreduce(np.ones(3))
     with pytest.raises(CollectiveTimeout, match="rank 9"):
         request.wait()
-    assert comm._transport.failed
+    assert comm.transport.failed
     world.Barrier()
     comm.abandon()
 
@@ -42,4 +42,4 @@ def test_a_release_does_not_wait_for_a_message_that_never_comes(world):
     assert not request.done()
     world.Barrier()
     comm.release()
-    assert comm._transport.failed
+    assert comm.transport.failed

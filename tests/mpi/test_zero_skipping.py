@@ -79,7 +79,7 @@ def test_the_bytes_follow_the_nonzero_entries(world):
     with placed(world, world.rank) as comm:
         force(comm, "ring")
         assert share(world, comm, sparse(world, 1)) == 1
-        assert not comm._transport.lane.native.has_skipped()
+        assert not comm.transport.lane.native.has_skipped()
         assert share(world, comm, own_part) < 0.51
         assert share(world, comm, sparse(world)) < 0.012 * world.size
         assert share(world, comm, sparse(world, row=1000), rtol=1e-4) < 0.1
@@ -109,7 +109,7 @@ def test_always_packs_as_for_tcp_and_changes_nothing_else(world, monkeypatch):
     monkeypatch.setenv("PAROPT_SKIP_ZEROS", "always")
     with placed(fresh := world.Dup(), world.rank) as comm:
         assert share(world, comm, sparse(world, 0.1), algorithm="ring") < 0.4
-        assert comm._transport.options.duplex_bytes == _duplex.UNLIMITED
+        assert comm.transport.options.duplex_bytes == _duplex.UNLIMITED
     assert _fragments.fragment_bytes(fresh) == 0
     fresh.Free()
 
@@ -188,7 +188,7 @@ def test_an_emulated_link_charges_what_was_sent(world, monkeypatch, call):
     monkeypatch.setenv("PAROPT_LINK", "10Gbit")
     seconds, sent = [], []
     with Communicator(world) as comm, monkeypatch.context() as patch:
-        link = comm._transport.options.link
+        link = comm.transport.options.link
         patch.setattr(link.outgoing, "occupy", lambda busy, since: seconds.append(busy) or since)
         for x in sparse(world, 1), sparse(world):
             comm.traffic.reset()

@@ -33,7 +33,7 @@ def train(device, bits, tensors, steps=4):
     """Return the means of some steps, and the counts of the last one."""
     params = {torch.empty(20, 600 // tensors): str(number) for number in range(tensors)}
     state = GradientCompression(dist.group.WORLD, device, bits, start_steps=1)
-    averager, named = state._averager, {name: one for one, name in params.items() if bits < 2}
+    averager, named = state.averager, {name: one for one, name in params.items() if bits < 2}
     assert averager.open(Advisor(averager.ranks, lambda: list(params), ""), named)
     averager.chunks = cut([{name: param.numel() for param, name in params.items()}])
     reducer, means = ddp.Reducer(state, params), []
@@ -52,7 +52,7 @@ def after_a_clipped_spike():
     """Return how the norm has grown three steps later, and the waits since the spike."""
     param = torch.zeros(20, 600).to(DEVICE)
     state = GradientCompression(dist.group.WORLD, DEVICE, 1, start_steps=1)
-    averager, optimizer = state._averager, torch.optim.SGD([param], foreach=False)
+    averager, optimizer = state.averager, torch.optim.SGD([param], foreach=False)
     assert averager.open(Advisor(averager.ranks, lambda: [param], ""), {"0": param})
     averager.chunks = cut([{"0": param.numel()}])
     reducer, norms = ddp.Reducer(state, {param: "0"}), []

@@ -78,9 +78,9 @@ def results(origin="compiled by NVRTC 13"):
         found, state = gradients(make, bits)
         said("our CUDA kernels encode", origin, "PAROPT_CUDA_KERNELS=0")
         assert torch.equal(found, gradients(make, bits, on_host=True)[0]), (bits, dtype)
-        assert min(part.entries for part in state._averager.chunks) == 256
+        assert min(part.entries for part in state.averager.chunks) == 256
         if "NVRTC" in origin:
-            stream = state._averager.lanes[0]._stream
+            stream = state.averager.lanes[0]._stream
             assert (driver["stream"].value, stream.priority) == (stream.cuda_stream, -1)
     with pytest.MonkeyPatch.context() as patch, streams:
         patch.setattr(gpu.TorchOperations, "fingerprint", lambda *_: rank)  # unlike GPUs
@@ -94,7 +94,7 @@ def results(origin="compiled by NVRTC 13"):
     make = functools.partial(sharded, dist.get_world_size())
     found, state = gradients(make, 4)
     assert torch.equal(found, gradients(make, 4, on_host=True)[0])
-    assert max(part.entries for part in state._averager.chunks) <= 5000 + 256
+    assert max(part.entries for part in state.averager.chunks) <= 5000 + 256
     lines.clear()
 
 
@@ -158,8 +158,8 @@ def faults():
         gpu.checked_kernels.cache_clear()
         found, state = gradients(in_ddp, 4)
         said("plain PyTorch encodes", *words)
-        assert not isinstance(*state._averager.quantizer.codecs.values(), gpu.KernelPasses)
-        assert not isinstance(state._averager.top_k.ops, gpu.KernelOperations)
+        assert not isinstance(*state.averager.quantizer.codecs.values(), gpu.KernelPasses)
+        assert not isinstance(state.averager.top_k.ops, gpu.KernelOperations)
         assert torch.equal(found, expected)
 
     for fault, words in enumerate(("cuModuleLoadData", "cuLaunchKernel"), 1):

@@ -44,7 +44,7 @@ def train() -> list[float]:
 if __name__ == "__main__":
     start(sys.argv[1])
     try:
-        report = {"sums": train(), "address": connect().comm._transport.address}
+        report = {"sums": train(), "address": connect().comm.transport.address}
     except RankFailed as error:
         report = {"error": str(error)}
     print(json.dumps(report))

@@ -177,7 +177,7 @@ def public_functions(prefix):
 def unconverted(function):
     """Return the arguments that take ints, and that nothing is known to convert."""
     module, name = function.__module__.rpartition(".")[2], function.__qualname__
-    known = BY_THEMSELVES | NO_SETTINGS | getattr(function, "_paropt_whole_numbers", set())
+    known = BY_THEMSELVES | NO_SETTINGS | getattr(function, "integer_names", set())
     places = {name, function.__name__, f"{module}.{name}"}
     places |= {module} if ".kernels." in function.__module__ else set()
     if places & (BY_THEMSELVES | NO_SETTINGS) or not function.__module__.startswith("paropt_hpc"):

@@ -90,7 +90,7 @@ class DevicePacking(Packing):
         self.xp, self._gpu, self._kernels = xp, device.gpu_of(near), memory_of(near).kernels()
         self._near = device.empty(1, self.dtype, near)  # keeps no array of the user alive
         self._host = device.pinned(self.size, self.dtype) if via_host else None
-        self._transport, self._route = comm._transport, connect(comm._transport, near)
+        self._transport, self._route = comm.transport, connect(comm.transport, near)
         self.crosses_host = self._route.is_staged
         self._keeps_dtypes = is_dense and self._route.reduces and not self.is_uniform
         self._types = [dtype.char for _, dtype in self.forms]

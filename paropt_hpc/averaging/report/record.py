@@ -112,7 +112,7 @@ def _per_call(engine: Engine, options: dict[str, Any], count: int) -> NDArray[np
 
 def _skipped_share(engine: Engine, sent: float) -> float:
     """Return the share of this rank's bytes of an exact sum that have not traveled."""
-    lane = engine.comm._transport.lane
+    lane = engine.comm.transport.lane
     if engine.method.gossips or lane is None or not lane.native.has_skipped():
         return 0.0
     return max(0.0, 1 - sent * len(engine.comm.node_ranks) / max(1.0, _dense_bytes(engine)))

@@ -9,8 +9,6 @@ import shutil
 import sys
 from pathlib import Path
 
-__all__ = ["with_recorded_status"]
-
 _ABORTING = re.compile(r"mpi4py(\.run)?|paropt_hpc\.accel")
 _SWITCH = re.compile(r"-[bBEIOPqsu]+")
 # It does not import this package, which the program may not use. A forked child is no rank.

@@ -8,8 +8,6 @@ from paropt_hpc.cluster.supervisor.decisions import JobState
 from paropt_hpc.cluster.supervisor.plan import _THREADS, Request
 from paropt_hpc.launchers import number
 
-__all__ = ["idle_cpus", "missing_lines", "shares_cores"]
-
 
 def missing_lines(
     request: Request,

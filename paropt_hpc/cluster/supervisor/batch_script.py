@@ -6,8 +6,6 @@ from typing import NamedTuple
 
 from paropt_hpc.cluster.directives import directives
 
-__all__ = ["BatchScript", "SignalLine", "read_script"]
-
 _CALL = r"\bparopt(?:_hpc)? +run\b"
 _TEXT = r"""(?<=\s)#.*|('[^']*'|"[^"]*")"""  # a comment, or a quotation
 _STATUS = r"\$(\?|\{PIPESTATUS)"

@@ -16,8 +16,6 @@ from paropt_hpc.cluster.supervisor.lookout import Lookout
 from paropt_hpc.cluster.supervisor.plan import Plan
 from paropt_hpc.cluster.supervisor.schedule import make_schedule
 
-__all__ = ["Countdown"]
-
 _log = logging.getLogger(__name__)
 
 _LOOK_AHEAD = 30  # seconds by which the lookout precedes a signal, so that it does not delay it

@@ -6,28 +6,6 @@ from typing import NamedTuple
 
 from paropt_hpc.errors import StoppedError
 
-__all__ = [
-    "EARLY",
-    "LAST_MOMENT",
-    "Action",
-    "Ending",
-    "JobState",
-    "Verdict",
-    "ZeroExit",
-    "earlier_lead",
-    "ends_by_itself",
-    "latest_signal",
-    "next_action",
-    "next_lead",
-    "scheduled_lead",
-    "slurm_has_signalled",
-    "sort_exit",
-    "standby_place",
-    "trial_lead",
-    "verdict",
-    "why_not_requeue",
-]
-
 LAST_MOMENT = 5  # seconds before the time limit, after which Slurm soon kills the supervisor too
 EARLY = 65  # seconds by which the signal of `#SBATCH --signal` may precede its time
 _NOISE = 2  # seconds by which the measured time of a signal or an end may be off

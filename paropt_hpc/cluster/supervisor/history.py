@@ -6,8 +6,6 @@ from paropt_hpc.cluster.supervisor import decisions
 from paropt_hpc.cluster.supervisor.decisions import LAST_MOMENT, ZeroExit
 from paropt_hpc.cluster.supervisor.notes import Notes
 
-__all__ = ["History"]
-
 _log = logging.getLogger(__name__)
 _SAME_END = (
     "three starts have ended with status 0 at the same point, whenever their signal came; if that "

@@ -10,8 +10,6 @@ from paropt_hpc import launchers
 from paropt_hpc._inherited import has_inherited_step
 from paropt_hpc.cluster.plugin import default_plugin
 
-__all__ = ["job_variables"]
-
 _PLUGIN = "SLURM_MPI_TYPE"
 _MEMORY = {"SLURM_MEM_PER_NODE": "MinMemoryNode", "SLURM_MEM_PER_CPU": "MinMemoryCPU"}
 _GPUS = re.compile(r"SLURM_(GPUS.*|(NTASKS|CPUS|MEM)_PER_GPU)")

@@ -16,8 +16,6 @@ from paropt_hpc._stopwatch import Stopwatch
 from paropt_hpc.cluster.supervisor import _handlers, steps
 from paropt_hpc.cluster.supervisor.controller import LOOKOUT, Controller
 
-__all__ = ["Lookout"]
-
 # All in seconds.
 _PATIENCE = 5  # for the first reports, and for a new step to show its processes
 _MAX_AGE = 10  # of a node's report

@@ -12,8 +12,6 @@ from paropt_hpc.cluster.supervisor.decisions import ZeroExit
 from paropt_hpc.errors import DataError
 from paropt_hpc.runs import replacing
 
-__all__ = ["Notes", "notes_path"]
-
 _log = logging.getLogger(__name__)
 
 

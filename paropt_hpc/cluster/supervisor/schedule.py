@@ -12,8 +12,6 @@ from paropt_hpc.cluster.supervisor import decisions
 from paropt_hpc.cluster.supervisor.decisions import LAST_MOMENT, ZeroExit
 from paropt_hpc.cluster.supervisor.plan import Plan
 
-__all__ = ["Schedule", "make_schedule"]
-
 # Slurm's signal comes at varying times. Ours must precede it by more than any save can take.
 _WARNING_SHIFT = 4
 

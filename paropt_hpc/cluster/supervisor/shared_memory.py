@@ -12,8 +12,6 @@ from collections.abc import Iterable
 from paropt_hpc.cluster.supervisor.controller import Controller
 from paropt_hpc.cluster.supervisor.decisions import JobState
 
-__all__ = ["own_segments", "remove_leftovers"]
-
 _SEGMENT = re.compile(r"/dev/shm/mpich_(?:shm|vci)_([0-9a-f]{1,8})_[0-9]+")
 _MAX_STEPS = 40_000  # Slurm's default for MaxStepCount
 

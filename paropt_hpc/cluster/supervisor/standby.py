@@ -26,8 +26,6 @@ from paropt_hpc.cluster.supervisor.plan import Plan, Request
 from paropt_hpc.cluster.supervisor.supervision import POLL, Supervision
 from paropt_hpc.runs import StopRequest
 
-__all__ = ["stand_by", "standing_by"]
-
 _log = logging.getLogger(__name__)
 
 # The orders hold Slurm's variables, a token among them. Every user can read a command line.
@@ -44,7 +42,7 @@ def standing_by(
     environ = controller.environ
     orders = {
         "plan": plan,
-        "slurm": {name: environ[name] for name in filter(steps._OF_SLURM.fullmatch, environ)},
+        "slurm": {name: environ[name] for name in filter(steps.OF_SLURM.fullmatch, environ)},
         "batch_node": environ.get("SLURMD_NODENAME", hosts[0]),
         "notes": str(notes.path),
         "log": str(log or os.devnull),

@@ -33,8 +33,6 @@ from paropt_hpc.errors import ConfigError, StoppedError, on_every_rank
 from paropt_hpc.runs import StopRequest
 from paropt_hpc.runs.signals import handling
 
-__all__ = ["supervise"]
-
 _log = logging.getLogger(__name__)
 
 _PATIENCE = 300  # seconds for the controller's first answer
@@ -72,7 +70,7 @@ def supervise(request: Request) -> int:
         _explain(plan, script, controller, job, lead)
         # `#SBATCH --signal=B:...` may name any signal.
         if plan.warning in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP, signal.SIGINT}:
-            context.enter_context(handling(plan.warning, stop._note))
+            context.enter_context(handling(plan.warning, stop.note))
         if job.restarts:
             shared_memory.remove_leftovers(controller, job)
         if plan.stands_by:
@@ -138,7 +136,7 @@ def _planned(
     plan = make_plan(request._replace(mpi=mpi), script, environ, job)
     if mpi == "pmi2":
         plan.variables.update(pmi2_variables(request.command, environ, request.srun_options))
-    if steps._starts_directly(plan, environ):
+    if steps.starts_directly(plan, environ):
         return plan
     command = with_recorded_status(tuple(request.command))
     return plan._replace(request=plan.request._replace(command=command))
@@ -168,7 +166,7 @@ def _explain(
         )
     if "SLURM_STEPMGR" in environ and plan.stands_by:
         _log.info("with Slurm's step manager the job is requeued if it loses a node")
-    if steps._starts_directly(plan, environ):
+    if steps.starts_directly(plan, environ):
         _log.info("srun starts this command directly: it must be the process that saves (use exec)")
     signals = lead and math.isfinite(job.limit)
     stops = f"; SIGTERM {lead} s before the time limit" if signals else ""

@@ -11,21 +11,10 @@ from paropt_hpc.cluster.supervisor import _task
 from paropt_hpc.cluster.supervisor.plan import Plan
 from paropt_hpc.launchers import number, own
 
-__all__ = [
-    "commands",
-    "has_records",
-    "has_shrunk",
-    "helper",
-    "helper_environment",
-    "job_environment",
-    "on_each_node",
-    "program_environment",
-]
-
 # They would send queries to another cluster, filter them, or set the number of CPUs twice.
 _FOREIGN = re.compile(r"SLURM_CLUSTERS|SRUN_CPUS_PER_TASK|(SQUEUE|SCANCEL|SCONTROL)_.*")
 # Inputs of srun and its plugins. They are meant for the ranks, and may keep a helper from starting.
-_OF_SLURM = re.compile(r"(_?SLURM|SRUN|PYXIS)_.*")
+OF_SLURM = re.compile(r"(_?SLURM|SRUN|PYXIS)_.*")
 # Those among them by which srun finds the controller and the job.
 _OF_JOB = re.compile(
     r"SLURM_(CONF.*|JWT|SACK_.*|CLUSTER_NAME|WORKING_CLUSTER|STEPMGR|EXPORT_ENV"
@@ -82,7 +71,7 @@ def program_environment(
     return variables
 
 
-def _starts_directly(plan: Plan, environ: Mapping[str, str]) -> bool:
+def starts_directly(plan: Plan, environ: Mapping[str, str]) -> bool:
     """Return whether srun must start the command itself, without `_task`."""
     by_option = any(map(_ELSEWHERE.fullmatch, long_options(plan.request.srun_options)))
     by_variable = any(map(_ELSEWHERE_VARIABLES.fullmatch, environ))
@@ -91,7 +80,7 @@ def _starts_directly(plan: Plan, environ: Mapping[str, str]) -> bool:
 
 def has_records(plan: Plan, environ: Mapping[str, str], records: str) -> bool:
     """Return whether the ranks note in the folder `records` that a signal has reached them."""
-    return records != os.devnull and not _starts_directly(plan, environ)
+    return records != os.devnull and not starts_directly(plan, environ)
 
 
 def _needs_one_parent(plan: Plan, environ: Mapping[str, str]) -> bool:
@@ -109,7 +98,7 @@ def commands(plan: Plan, environ: Mapping[str, str], records: str = os.devnull) 
     request = plan.request
     stops = ",".join(f"{one:d}" for one in plan.stop_signals)
     task = [sys.executable, "-I", "-S", _task.__file__, records, stops]
-    if _starts_directly(plan, environ):
+    if starts_directly(plan, environ):
         task = []
     if not request.srun:
         return [[*task, *request.command]]
@@ -154,5 +143,5 @@ def helper_environment(environ: Mapping[str, str], hosts: Sequence[str]) -> dict
     return {
         name: value
         for name, value in named.items()
-        if _OF_JOB.fullmatch(name) or not _OF_SLURM.fullmatch(name)
+        if _OF_JOB.fullmatch(name) or not OF_SLURM.fullmatch(name)
     }

@@ -24,8 +24,6 @@ from paropt_hpc.errors import FileSystemError, StoppedError
 from paropt_hpc.runs import StopRequest
 from paropt_hpc.runs.file_errors import retrying
 
-__all__ = ["POLL", "Supervision"]
-
 _log = logging.getLogger(__name__)
 
 # Seconds between two queries; the controller serves all users of the cluster.

@@ -19,8 +19,6 @@ from collections.abc import Sequence
 from paropt_hpc.cluster.supervisor import steps
 from paropt_hpc.cluster.supervisor.controller import WITNESS, Controller
 
-__all__ = ["Witness"]
-
 _log = logging.getLogger(__name__)
 
 _PATIENCE = 10  # seconds for the step to start, and to end

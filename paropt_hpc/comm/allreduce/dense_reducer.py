@@ -27,8 +27,6 @@ from paropt_hpc.comm.network.emulated_link import sleep_until
 from paropt_hpc.comm.network.pacing import _Thread
 from paropt_hpc.comm.transfers.data_movement import check_parts
 
-__all__ = ["DenseReducer"]
-
 
 class _Reduction(NamedTuple):
     """The checked arguments of one reduction."""
@@ -210,7 +208,7 @@ class DenseReducer:
     def _chosen(self, algorithm: str, op: str, source: NDArray[Any]) -> str:
         """Return the algorithm for `source`: ``"mpi"`` if there is no kernel of ours."""
         chosen = self._choice.choose(algorithm, source.nbytes, narrow=_is_narrow(source))
-        if self._choice._native or self._transport.size == 1 or has_kernel(op, source.dtype):
+        if self._choice.is_native or self._transport.size == 1 or has_kernel(op, source.dtype):
             return chosen
         if algorithm not in ("auto", "mpi"):
             reason = f"algorithm {algorithm!r} has no {op!r} of {source.dtype}"

@@ -12,8 +12,6 @@ from paropt_hpc.comm.core._watchdog import blocking
 from paropt_hpc.comm.core.buffers import DTYPES, grown
 from paropt_hpc.comm.core.transport import Transport
 
-__all__ = ["ALL_DTYPES", "ALL_OPS", "LibraryReducer", "check_reduction", "has_kernel"]
-
 ALL_OPS = (*OPS, "prod", "and", "or", "xor")
 """All reductions; the last three are bitwise, or logical for bool."""
 

@@ -34,7 +34,6 @@ from paropt_hpc.comm.core.buffers import DTYPES, as_numbers, for_kernel
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-__all__ = ["DEFAULT_SEGMENT_BYTES", "MAX_COUNT", "OPS", "ring_allreduce", "ring_volume"]
 
 OPS = ("sum", "mean", "min", "max")
 

@@ -21,9 +21,9 @@ class Totals:
 
     def of(self, transport: Any) -> Sums:
         """Return those of a `Transport`, which must be the same in all calls."""
-        traffic = transport._traffic
-        if traffic._paropt_changes != self._changes:
-            self._changes = traffic._paropt_changes
+        traffic = transport.recorded
+        if traffic.revision != self._changes:
+            self._changes = traffic.revision
             self._sums = self._summed(traffic)
         waiting, sent, seconds, calls = transport.endpoint.untaken_traffic(self._mask)
         sums = self._sums

@@ -9,8 +9,6 @@ import hashlib
 
 from paropt_hpc import errors
 
-__all__ = ["describe", "differences", "fingerprint", "rebuild"]
-
 
 def fingerprint(error: Exception | None) -> int:
     """Hash type and text of an exception to 62 bits; 0 for None."""

@@ -16,16 +16,6 @@ from paropt_hpc.comm.core._spelling import is_in_place, no_array
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.mapped import await_gpu
 
-__all__ = [
-    "DTYPES",
-    "FLOATS",
-    "as_bytes",
-    "as_numbers",
-    "grown",
-    "numbers_on_gpu",
-    "pair_on_gpu",
-]
-
 _BYTE = np.dtype(np.uint8)
 DTYPES = tuple(
     np.dtype(dtype)

@@ -9,8 +9,6 @@ from typing import Any
 
 from paropt_hpc.comm.core.lanes import drain
 
-__all__ = ["abort", "finish"]
-
 # Seconds for the launcher to read the output of the ranks, which it may lose after an abort.
 _OUTPUT_DELAY = 0.2
 

@@ -14,8 +14,6 @@ from paropt_hpc.errors import RankFailed
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-__all__ = ["Failures"]
-
 
 class Failures:
     """Sends and detects the failure messages of one communicator.

@@ -33,7 +33,6 @@ from paropt_hpc.kernels import device
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-__all__ = ["OPERATIONS", "Lane", "LaneOptions", "abandoned", "drain", "warn_of_private_memory"]
 
 # Requests, buffers and lanes of failed collectives. They are kept, because MPI may still read and
 # write them, even after the communicator is freed.

@@ -24,8 +24,6 @@ from paropt_hpc.errors import ConfigError, MPIMismatchError, install_hint
 from paropt_hpc.kernels.backend import import_extension, with_isa
 from paropt_hpc.launchers import library_name
 
-__all__ = ["is_open_mpi", "library", "load", "select"]
-
 _MODULE = "paropt_hpc._mpi"
 _ABIS = "paropt_hpc._abi"
 _BACKENDS = ("auto", "native", "reference")

@@ -21,8 +21,6 @@ from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core.long_waits import ON_LOOK
 from paropt_hpc.errors import CollectiveTimeout
 
-__all__ = ["Testable", "poll", "wait_until"]
-
 _T = TypeVar("_T")
 _EAGER = 100  # polls before the first look at the clock
 _AWAKE, _LOOK_SECONDS = 6e-3, 2e-3

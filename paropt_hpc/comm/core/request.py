@@ -6,8 +6,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-__all__ = ["ReceiveRequest", "Request"]
-
 
 class Request:
     """An unfinished collective or message, as returned by :meth:`.Communicator.iallreduce`.

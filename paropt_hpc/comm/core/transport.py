@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._pickles import renamed_attributes
 from paropt_hpc.comm._gpu_context import in_gpu_context
 from paropt_hpc.comm.core import agreement
 from paropt_hpc.comm.core._entries import Entries
@@ -43,7 +44,6 @@ from paropt_hpc.errors import (
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-__all__ = ["GIVEN_UP", "Transport"]
 
 GIVEN_UP = (CollectiveTimeout, RankFailed, KeyboardInterrupt, SystemExit)
 """Exceptions that end a wait for other ranks early; signals raise the last two."""
@@ -104,6 +104,7 @@ class _Guard(NamedTuple):
             error.args = (self.operation + verb + rest,) if verb else error.args
 
 
+@renamed_attributes(_traffic="recorded")
 class Transport:
     """The part of a communicator that its collectives use.
 
@@ -178,7 +179,7 @@ class Transport:
         self.waited = 0.0
         self._freed = False
         self._comm: MPI.Intracomm | None = None
-        self._traffic = Traffic()
+        self.recorded = Traffic()
         self._calls = 0
         self._kept: dict[type[Any], Any] = {}
         self._failures: Failures | None = None
@@ -264,7 +265,7 @@ class Transport:
         self.endpoint.beat()
         if self._has_two_threads:
             raise RankFailed(_TWO_THREADS)
-        self._look_for_failures()
+        self.look_for_failures()
         for watch in filter(None, (self.watch, self._also_watch)):
             watch()
         if on_look := ON_LOOK.get():
@@ -283,7 +284,8 @@ class Transport:
         finally:
             self._also_watch = None
 
-    def _look_for_failures(self) -> None:
+    def look_for_failures(self) -> None:
+        """Raise if another rank has failed."""
         assert self._failures is not None
         try:
             self._failures.look()
@@ -306,8 +308,8 @@ class Transport:
     def traffic(self) -> Traffic:
         """Bytes sent and received by this rank, and its waiting time, by operation."""
         for code, *counted in self.endpoint.take_traffic() or ():
-            self._traffic.record(OPERATIONS[code], *counted)
-        return self._traffic
+            self.recorded.record(OPERATIONS[code], *counted)
+        return self.recorded
 
     def cached(self, kind: type[_Kept]) -> _Kept:
         """Return this communicator's object of type `kind`, which the first call creates."""
@@ -333,7 +335,7 @@ class Transport:
         self.endpoint.stop(self.failed)
         self.endpoint.has_open_messages()  # releases the buffers of those that have ended
         self.endpoint.fail()
-        self._traffic = self.traffic  # read the endpoint's counters before it is freed
+        self.recorded = self.traffic  # read the endpoint's counters before it is freed
         self._freed = True
         if self.lane is not None:
             self.lane.free(failed=self.failed)
@@ -440,21 +442,21 @@ class Transport:
         seconds, now = time.perf_counter() - start, self.endpoint.usage()
         sent, received = max(sent, now[0] - _before.sent), max(received, now[1] - _before.received)
         waiting = min(seconds, self.waited + now[2] - _before.waited)
-        self._traffic.record(operation, sent, received, seconds, waiting, begun=start)
+        self.recorded.record(operation, sent, received, seconds, waiting, begun=start)
 
     def count_start(self, operation: str, began: float, sent: int = 0, received: int = 0) -> None:
         """Count a call that has started a request."""
-        self._traffic.record(operation, sent, received, time.perf_counter() - began, begun=began)
+        self.recorded.record(operation, sent, received, time.perf_counter() - began, begun=began)
 
     def count_wait(self, operation: str, began: float, sent: int = 0, received: int = 0) -> None:
         """Count the wait for a request."""
         seconds = time.perf_counter() - began
-        self._traffic.record(operation, sent, received, seconds, seconds, calls=0, begun=began)
+        self.recorded.record(operation, sent, received, seconds, seconds, calls=0, begun=began)
 
     def _pace(self, begun: float, seconds: float) -> None:
         """Wait until an emulated link has transferred the data of a collective."""
         assert self.options.link is not None
-        sleep_until(self.options.link.outgoing.occupy(seconds, begun), self._look_for_failures)
+        sleep_until(self.options.link.outgoing.occupy(seconds, begun), self.look_for_failures)
 
     def _transfer(self, operation: str, nbytes: int, rounds: int) -> tuple[float, float]:
         """Return start and duration of a collective's transfer over an emulated link."""

@@ -99,7 +99,7 @@ class Nccl(Route):
 
     def allow_node_communicator(self) -> None:
         """Let the first batch `in_node` create one, if all ranks have the memory; collective."""
-        self._may_join_node = may_join_node(self._transport, self._number)
+        self._may_join_node = may_join_node(self.transport, self._number)
 
     @contextmanager
     def in_node(self, *, may_connect: bool = True) -> Iterator[None]:
@@ -109,7 +109,7 @@ class Nccl(Route):
             is_behind_group = self._deadline is not None
             self._end_deadline()  # the wait for the node has a timeout that names the missing rank
             with self._aborting():
-                self._node = join_node(self._transport, self._number)
+                self._node = join_node(self.transport, self._number)
             if is_behind_group:
                 self._begin_deadline()
         self._peers = self._node or self._all
@@ -124,7 +124,7 @@ class Nccl(Route):
 
     def _post(self, tag: int, sends: Addressed, receives: Addressed) -> Message:
         self._check_gpu((sends or receives)[0][1].number)
-        batch, own = _Batch(self, tag, sends, receives), self._transport.rank
+        batch, own = _Batch(self, tag, sends, receives), self.transport.rank
         pairs = {(own, rank) for rank, _ in sends} | {(rank, own) for rank, _ in receives}
         with self._aborting():
             # NCCL would block until new peers arrive, and a swap is awaited at once anyway.
@@ -155,7 +155,7 @@ class Nccl(Route):
         for view in one_per_stream(data for _, data in (*sends, *receives)):
             device.order(view, stream, view.stream)
         spans = ([(rank, span_of(data)) for rank, data in way] for way in (sends, receives))
-        with connecting(self._transport):
+        with connecting(self.transport):
             self._enqueue(self._group(*spans))
         event = self._cupy.Event(disable_timing=True)
         self._cupy.runtime.eventRecord(event.ptr, stream)
@@ -229,7 +229,7 @@ class Nccl(Route):
                 for call in self._afterwards:
                     call()
         except BaseException as error:
-            if self._deadline is not None or self._transport.may_be_out_of_step(error):
+            if self._deadline is not None or self.transport.may_be_out_of_step(error):
                 self._abort(error)
             raise
         finally:
@@ -245,7 +245,7 @@ class Nccl(Route):
 
     def agree_in_node(self, call: str) -> None:
         """As `agree`, but the other nodes learn of a difference only when they next wait."""
-        transport, own = self._transport, described(call)
+        transport, own = self.transport, described(call)
         rows = {rank: own.copy() for rank in transport.node_ranks}
         others = [(rank, row) for rank, row in rows.items() if rank != transport.rank]
         with self._aborting(), transport.announce("allreduce"):
@@ -288,12 +288,12 @@ class Nccl(Route):
         for one in vectors:
             if op == "mean" and one.dtype != np.float16:
                 entries = one.dtype.char, one.pointer, one.size
-                self._cuda.sum_rows(*entries, 0, _ONE_TERM, self._transport.size, stream)
+                self._cuda.sum_rows(*entries, 0, _ONE_TERM, self.transport.size, stream)
         self._cuda.order(near.stream, stream)
 
     def _meet(self, sends: Spans, receives: Spans) -> None:
         """Compare the sizes with new peers, for which NCCL would block without a timeout."""
-        own, known = self._transport.rank, self._peers.connected
+        own, known = self.transport.rank, self._peers.connected
         sends = [(rank, span) for rank, span in sends if (own, rank) not in known]
         receives = [(rank, span) for rank, span in receives if (rank, own) not in known]
         if sends or receives:
@@ -308,7 +308,7 @@ class Nccl(Route):
     def _begin_deadline(self) -> None:
         """Behind a group, even an allocation may block if another rank has failed."""
         if self._deadline is None:
-            self._deadline = connecting(self._transport)
+            self._deadline = connecting(self.transport)
             self._deadline.__enter__()
 
     def _end_deadline(self) -> None:
@@ -318,7 +318,7 @@ class Nccl(Route):
 
     def wait(self, near: DeviceArray) -> None:
         """Poll, with the timeout. Other ranks may need this one to call MPI meanwhile."""
-        began, transport = time.perf_counter(), self._transport
+        began, transport = time.perf_counter(), self.transport
         self._end_deadline()
         with self._aborting():
             self._cupy.runtime.eventRecord(self._event.ptr, near.stream)
@@ -329,7 +329,7 @@ class Nccl(Route):
 
     def _await(self, event: Any, operation: str) -> None:
         done = partial(self._has_reached, event)
-        self._transport.wait_until(done, f"{operation} by NCCL", alert_seconds=_ALERT_SECONDS)
+        self.transport.wait_until(done, f"{operation} by NCCL", alert_seconds=_ALERT_SECONDS)
 
     def _has_reached(self, event: Any) -> bool:
         done = bool(event.done)
@@ -379,7 +379,7 @@ class Nccl(Route):
     @without_garbage_collection()
     def _abort(self, error: BaseException) -> None:
         """End NCCL's kernels after an error: they would spin for ever."""
-        self._transport.give_up(error)
+        self.transport.give_up(error)
         self.close()
 
     @without_garbage_collection()
@@ -388,13 +388,13 @@ class Nccl(Route):
         if self not in _open:
             return
         _open.remove(self)
-        is_sound = not (self._transport.failed or self._pending)
+        is_sound = not (self.transport.failed or self._pending)
         if is_sound and collective:
-            with device.on(self._number), connecting(self._transport):
+            with device.on(self._number), connecting(self.transport):
                 for comm in self._comms:
                     comm.destroy()
             return
-        if is_sound and self._transport.shape.nodes > 1:
+        if is_sound and self.transport.shape.nodes > 1:
             time.sleep(max(0.0, self._ended + _LINGER_SECONDS - time.monotonic()))
         # An abort ends its kernels at once. It then frees pinned memory, which waits for those of
         # other communicators, perhaps for ever. So neither abort may wait for the other.
@@ -406,7 +406,7 @@ class Nccl(Route):
                 thread.start()
                 threads.append(thread)
         except RuntimeError:  # Python starts no thread while it exits
-            with connecting(self._transport):
+            with connecting(self.transport):
                 self._free_together(self._comms[len(threads) :])
         _aborts.extend(threads)
         end = time.monotonic() + _ABORT_SECONDS
@@ -453,14 +453,14 @@ class _Batch(Message):
     must_be_completed = True  # or NCCL would be aborted at the end
 
     def __init__(self, route: Nccl, tag: int, sends: Addressed, receives: Addressed) -> None:
-        self._route, transport = route, route._transport
+        self._route, transport = route, route.transport
         self._sends, self._receives = (
             [_Transfer(rank, data, np.array([len(data), -1], np.int64)) for rank, data in way]
             for way in (sends, receives)
         )
         offers = _post_sizes(transport, tag, self._sends, self._receives)
         answers = _post_sizes(transport, Tag.NCCL_READY, self._receives, self._sends)
-        super().__init__(transport, *offers._parts, *answers._parts)
+        super().__init__(transport, *offers.parts, *answers.parts)
 
     def matching(self) -> list[Addressed]:
         """Wait for the peers; return the sends and the receives whose sizes they share."""
@@ -493,9 +493,9 @@ def _close_all() -> None:
     """Complete what neighbors may still need, unless an exception ends the program."""
     for route in _open.copy():
         if hasattr(sys, "last_value"):
-            route._transport.fail()
+            route.transport.fail()
         with suppress(ParoptError, RuntimeError):
-            for batch in () if route._transport.failed else list(route._pending):
+            for batch in () if route.transport.failed else list(route._pending):
                 batch.complete("neighbor_exchange")
         route.close()
     for thread in _aborts:

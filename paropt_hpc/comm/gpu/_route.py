@@ -49,7 +49,7 @@ class Route(ABC):
     pinned_bytes = 0
 
     def __init__(self, transport: Transport) -> None:
-        self._transport = transport
+        self.transport = transport
         self._scratch: dict[str, DeviceArray] = {}
 
     def post(self, tag: int, sends: Addressed, receives: Addressed) -> Message:
@@ -64,7 +64,7 @@ class Route(ABC):
             for way in (sends, receives)
         )
         if not (sends or receives):
-            return Message(self._transport)
+            return Message(self.transport)
         with device.selected(device.view((sends or receives)[0][1])):
             return self._post(tag, sends, receives)
 
@@ -74,13 +74,13 @@ class Route(ABC):
 
     def exchange(self, operation: str, sends: Addressed, receives: Addressed) -> None:
         """Post a batch and wait for it, inside a collective that counts its own time."""
-        with self._transport.guard:
+        with self.transport.guard:
             self.post(Tag.SWAP, sends, receives).complete(operation)
 
     def agree(self, call: str) -> None:
         """Raise on all ranks unless they have arrived in the same call, by a checksum of it."""
-        own, gather = zlib.crc32(call.encode()).to_bytes(4, "little"), self._transport.gather_rows
-        if gather(np.frombuffer(own, np.uint8)).tobytes() != own * self._transport.size:
+        own, gather = zlib.crc32(call.encode()).to_bytes(4, "little"), self.transport.gather_rows
+        if gather(np.frombuffer(own, np.uint8)).tobytes() != own * self.transport.size:
             raise on_every_rank(mismatch(dict(enumerate(gather(described(call))))))
 
     def step(
@@ -91,7 +91,7 @@ class Route(ABC):
         Inside it, only `wait` may wait for the stream of `near`: nothing else has a timeout. With
         `counts`, the time of these waits is added to the traffic.
         """
-        return self._transport.guard
+        return self.transport.guard
 
     def in_node(self, *, may_connect: bool = True) -> AbstractContextManager[None]:
         """Return a block whose batches stay in the node; collective over its ranks.
@@ -126,7 +126,7 @@ class Route(ABC):
         One rank of each other node gets a message and passes it on, so a link carries it once.
         `on_host` is a copy of `own`, made after its work.
         """
-        transport, rank = self._transport, self._transport.rank
+        transport, rank = self.transport, self.transport.rank
         node = transport.node_ranks
         relayed: dict[int, list[int]] = {relay: [] for relay in node}
         for ranks in transport.nodes:
@@ -194,7 +194,7 @@ class _OnMpi(Route):
         _download(downloads)
         _synchronize(data for _, data in (*sends, *receives))  # MPI knows no streams
         messages = post(
-            self._transport, tag, _for_mpi(sends, downloads), _for_mpi(receives, uploads)
+            self.transport, tag, _for_mpi(sends, downloads), _for_mpi(receives, uploads)
         )
         if not staged:
             return messages
@@ -256,7 +256,7 @@ class AwareMpi(_OnMpi):
 
     def _post(self, tag: int, sends: Addressed, receives: Addressed) -> Message:
         number = (sends or receives)[0][1].number
-        select = partial(lend, self._transport.module, number)
+        select = partial(lend, self.transport.module, number)
         select()
         return _DirectBatch(super()._post(tag, sends, receives), select)
 
@@ -264,7 +264,7 @@ class AwareMpi(_OnMpi):
     def shared(self, vector: DeviceArray) -> Iterator[NDArray[Any]]:
         """Yield a vector of the current GPU for a blocking call of MPI, which may change it."""
         data = bytes_of(vector)
-        lend(self._transport.module, data.number)
+        lend(self.transport.module, data.number)
         block, staged = self._buffers([] if self._is_direct(data) else [data])
         _download(staged)
         _synchronize([data])
@@ -292,7 +292,7 @@ class _DirectBatch(Message):
     """Polls in the context of its own GPU, even if a later batch was on another."""
 
     def __init__(self, messages: Message, select: Callable[[], None]) -> None:
-        super().__init__(messages._transport, *messages._parts)
+        super().__init__(messages.transport, *messages.parts)
         self._messages = messages
         self._select = select
 
@@ -321,7 +321,7 @@ class Pinned(_OnMpi):
         on_host: NDArray[np.uint8] | None,
     ) -> list[DeviceArray]:
         """Gather by the collective of the host, in which a link carries each message once."""
-        transport, others = self._transport, self.scratch("gathered", lengths, own)
+        transport, others = self.transport, self.scratch("gathered", lengths, own)
         del others[transport.rank]
         with device.selected(device.view(own)):
             block, ((_, sent), *arriving) = self._buffers([own, *others])
@@ -339,7 +339,7 @@ class _StagedBatch(Message):
     """Messages in a block of ours, whose first `wait` copies what has arrived to the arrays."""
 
     def __init__(self, messages: Message, upload: Callable[[], None]) -> None:
-        super().__init__(messages._transport, *messages._parts)
+        super().__init__(messages.transport, *messages.parts)
         self._upload: Callable[[], None] | None = upload
 
     def complete(self, operation: str, *, background: bool = False) -> None:

@@ -26,7 +26,6 @@ from paropt_hpc.kernels import device
 if TYPE_CHECKING:
     from paropt_hpc.comm.core.transport import Transport
 
-__all__ = ["STAGE_BYTES", "Gpu", "Staging"]
 
 STAGE_BYTES = 4 << 20
 """Size of a segment: large enough for the bandwidth of the bus, small enough to overlap copies."""

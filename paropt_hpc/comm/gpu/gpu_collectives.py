@@ -31,8 +31,6 @@ from paropt_hpc.comm.gpu.gpu_allreduce import STAGE_BYTES, Gpu
 from paropt_hpc.comm.transfers.data_movement import check_root
 from paropt_hpc.kernels import device
 
-__all__ = ["allreduce", "broadcast", "neighbor_exchange", "neighbor_exchange_bytes"]
-
 OnHost = Callable[[NDArray[Any]], object]
 """A collective on a segment in memory of the host, in place."""
 

@@ -16,8 +16,6 @@ from typing import NamedTuple
 from paropt_hpc.comm.core import native
 from paropt_hpc.errors import ConfigError
 
-__all__ = ["VARIABLE", "Awareness", "awareness", "through_mpi"]
-
 VARIABLE = "PAROPT_GPU_MPI"
 
 # Libraries that are GPU-aware only if an environment variable is set, by a word of their name.

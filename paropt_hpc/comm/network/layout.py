@@ -8,8 +8,6 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-__all__ = ["Layout", "lay_out", "ranks_text"]
-
 
 @dataclass(frozen=True)
 class Layout:

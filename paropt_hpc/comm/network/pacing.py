@@ -17,8 +17,6 @@ from paropt_hpc.comm.network.emulated_link import EmulatedLink, sleep_until
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-__all__ = ["DelayedSend", "send_in_this_thread", "send_over"]
-
 
 class _Thread:
     """A daemon thread that runs calls one after the other."""

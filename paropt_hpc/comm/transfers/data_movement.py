@@ -19,8 +19,6 @@ from paropt_hpc.comm.core.buffers import as_bytes, host_array
 from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.errors import CollectiveMismatch, on_every_rank
 
-__all__ = ["allgather", "alltoall", "broadcast", "check_parts", "check_root", "gather", "scatter"]
-
 Bytes = NDArray[np.uint8]
 
 

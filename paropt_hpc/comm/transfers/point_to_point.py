@@ -21,7 +21,7 @@ from paropt_hpc.comm.core.request import ReceiveRequest, Request
 from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.network.pacing import DelayedSend, send_in_this_thread, send_over
 
-__all__ = ["Message", "ReceiveRequest", "irecv", "isend"]
+__all__ = ["ReceiveRequest"]
 
 Addressed = Sequence[tuple[int, NDArray[np.uint8]]]  # ranks and buffers
 
@@ -34,16 +34,16 @@ class Message:
     must_be_completed = False  # even if it has ended and nobody needs its data
 
     def __init__(self, transport: Transport, *parts: Any) -> None:
-        self._transport, self._parts = transport, parts
+        self.transport, self.parts = transport, parts
 
     @property
     def source(self) -> Any:
         """The sender of a single message that has arrived, else None."""
-        return self._parts[0].source
+        return self.parts[0].source
 
     def Test(self) -> bool:
         """Return whether all have ended; raise if one has failed."""
-        posted = [one.posted(0) if isinstance(one, DelayedSend) else one for one in self._parts]
+        posted = [one.posted(0) if isinstance(one, DelayedSend) else one for one in self.parts]
         return all(one is not None and one.done() for one in posted)
 
     def advance(self, idle: Callable[[], bool]) -> None:
@@ -60,16 +60,16 @@ class Message:
         """Wait for the end, with the communicator's timeout, and count the time."""
         began = time.perf_counter()
         self.complete(operation, background=background)
-        self._transport.count_wait(operation, began)
+        self.transport.count_wait(operation, began)
 
     def complete(self, operation: str, *, background: bool = False) -> None:
         """As `wait`, inside a collective that counts its own time."""
-        for part in self._posted(self._transport.look):
+        for part in self._posted(self.transport.look):
             part._wait_in_background() if background else part.wait()
 
     def _posted(self, look: Callable[[], None]) -> Iterator[Any]:
         """Yield the parts, each when it has passed an emulated link."""
-        for part in self._parts:
+        for part in self.parts:
             posted = part
             while isinstance(part, DelayedSend) and not (posted := part.posted(_LOOK_SECONDS)):
                 look()

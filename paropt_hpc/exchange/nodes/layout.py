@@ -23,7 +23,7 @@ InNode = Callable[[Array, Sequence[slice]], object]
 def leaders_of(comm: Communicator) -> list[int]:
     """Return the first rank of each rank's node; on a single node, every rank counts as one."""
     leaders = list(range(comm.size))
-    if 1 < comm.shape.nodes < comm.size and comm._transport.has_mpi:
+    if 1 < comm.shape.nodes < comm.size and comm.transport.has_mpi:
         for node in nodes_of(comm):
             for rank in node:
                 leaders[rank] = node[0]

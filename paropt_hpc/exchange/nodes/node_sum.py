@@ -54,7 +54,7 @@ class NodeSum:
         """Return this rank's share of the divided sum. A list is never changed."""
         share = shares[self.nodes.local_rank]
         if not in_place or is_list(source):
-            if are_even(shares) and self.comm._transport.group is not None:
+            if are_even(shares) and self.comm.transport.group is not None:
                 return self._reduce_apart(source, shares, divisor, source.dtype)
             source = copy_vector(source, self._room.take(source.size, source.dtype))
         if are_even(shares):
@@ -69,7 +69,7 @@ class NodeSum:
         self, source: Vector, shares: Sequence[slice], *, in_place: bool
     ) -> Array:
         """Do the same, but never in a copy of the whole vector if the node has shared memory."""
-        if self.comm._transport.group is None or device.is_device(source):
+        if self.comm.transport.group is None or device.is_device(source):
             return self.reduce(source, shares, in_place=in_place)
         if not in_place or is_list(source):
             return self._reduce_apart(source, shares, 1, source.dtype)
@@ -78,7 +78,7 @@ class NodeSum:
 
     def reduce_as_float32(self, source: Vector, shares: Sequence[slice]) -> Array:
         """Do what `reduce` does, on a source of float64 that is rounded to float32 first."""
-        if are_even(shares) and self.comm._transport.group is not None:
+        if are_even(shares) and self.comm.transport.group is not None:
             return self._reduce_apart(source, shares, 1, np.float32)
         with np.errstate(over="ignore"):
             vector = self.room(source.size, np.float32)
@@ -102,12 +102,12 @@ class NodeSum:
 
     def gather(self, target: Vector, shares: Sequence[slice], own: Any = None) -> None:
         """Fill the target with the shares of all ranks; this rank's is there, or in `own`."""
-        if self.comm._transport.failed and own is None:
+        if self.comm.transport.failed and own is None:
             return  # a further error would hide the one that is being raised
         with self.outlasting(stages=2):
             if own is None or device.is_device(own):
                 gather_in_node(self.comm, target, shares)
-            elif self.comm._transport.group is not None:
+            elif self.comm.transport.group is not None:
                 gather_arrays(self.comm, target, shares, own)
             else:
                 vector = target.room() if is_list(target) else target

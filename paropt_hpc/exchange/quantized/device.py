@@ -44,7 +44,7 @@ class Plan:
     def average(self, own: Array) -> int:
         """Enqueue a step on the array's stream, inside a `Route.step`; return the bytes sent."""
         gradient = device.vector(own)
-        transport = self._share.comm._transport
+        transport = self._share.comm.transport
         began, cuda, bits = transport.begin(), self._cuda, self.bits
         entries, stream = (gradient.dtype.char, gradient.pointer, gradient.size), gradient.stream
         ((_, sent, result),) = self._layout.runs

@@ -50,7 +50,7 @@ class NativeCopies(Protocol):
 
 def is_available(comm: Communicator, node: NodeSum | None) -> bool:
     """Return whether this rank has the native modules, and shared memory if a `node` needs it."""
-    transport = comm._transport
+    transport = comm.transport
     has_memory = node is None or transport.group is not None
     has_modules = transport.lane is not None and backend.name() == "native"
     return has_modules and has_memory
@@ -73,8 +73,8 @@ class NativeStep:
     ) -> None:
         shares = nodes.shares_of(n)
         peers: Peers = quantizer.peers
-        self._transport = comm._transport
-        self._link = comm._transport.options.link
+        self._transport = comm.transport
+        self._link = comm.transport.options.link
         self._node = node
         self._quantizer = quantizer
         self._share = shares[nodes.local_rank]

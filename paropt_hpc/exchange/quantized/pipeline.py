@@ -157,7 +157,7 @@ class Pipeline:
         self, comm: Communicator, peers: Peers, ranks: Sequence[int], segments: Sequence[Layout]
     ) -> None:
         self._peers = peers
-        self._transport = comm._transport
+        self._transport = comm.transport
         self._ranks = ranks
         self._swaps = [segment.swaps for segment in segments]
         self._others = *range(peers.rank + 1, peers.size), *range(peers.rank)

@@ -66,7 +66,7 @@ class QuantizedShare(Quantizer):
 
     def use_direct_steps(self) -> None:
         """Cut a long share into segments if it crosses a link. All peers must be on the host."""
-        transport = self.comm._transport
+        transport = self.comm.transport
         if transport.has_mpi and (self.comm.shape.nodes > 1 or transport.options.link):
             self.segment_count = segment_count(len(self.square), self._peers.size)
 

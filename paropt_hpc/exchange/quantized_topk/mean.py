@@ -93,11 +93,11 @@ class QuantizedTopK(TopKMean):
         nodes = Nodes(leaders_of(comm) if self.hierarchical else range(comm.size), comm.rank)
         xp = common_module(comm, xp) if nodes.count < comm.size else xp
         self._start_sender(nodes, list(map(math.prod, filled(shapes))), dtype, xp)
-        self._is_on_gpu = xp is not np and comm._transport.has_mpi
+        self._is_on_gpu = xp is not np and comm.transport.has_mpi
         if self._is_on_gpu:
             self._tables = Tables(self._sender, self._sent, self._members, self._local)
         self._plan = self._new_plan() if xp is np and _sparse_native.is_available(comm) else None
-        has_group = comm._transport.group is not None
+        has_group = comm.transport.group is not None
         self._sums_natively = bool(self._plan and self._shared) and has_group
         if needs_hint(comm, self.hierarchical):
             hint_at_nodes(comm, self._n, dtype, self.settings.density, self.settings.bits)
@@ -251,7 +251,7 @@ class QuantizedTopK(TopKMean):
         if self._plan:
             rules = sender.rules()
             arguments = own, target, sender.residual, rules, self._plan, self._sums_natively
-            done = self.comm._transport.shortcuts.top_k(*arguments)
+            done = self.comm.transport.shortcuts.top_k(*arguments)
         if done is None:
             length = self._n if self._sums_natively else len(sender.residual)
             self._check("gradient", own, length, writable=False)
@@ -266,7 +266,7 @@ class QuantizedTopK(TopKMean):
 
     def _counted_step(self, arguments: tuple[Any, ...]) -> Any:
         """Take the native step in checking mode, or on an emulated link."""
-        transport = self.comm._transport
+        transport = self.comm.transport
         start = transport.begin()
         with transport.collective("sparse_allreduce", f"bounded, {self._n} entries"):
             _, sent, received, rounds = done = transport.entries.top_k(*arguments)

@@ -196,7 +196,7 @@ class Tracker:
         incoming = dict(zip(sources, buffers[1:], strict=True))
         thread = polling_thread() if in_background else None
         return NeighborTransfer(
-            self._comm._transport, buffers[0], targets, incoming, counted=counted, background=thread
+            self._comm.transport, buffers[0], targets, incoming, counted=counted, background=thread
         )
 
     def _send_state(self) -> None:

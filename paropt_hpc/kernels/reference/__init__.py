@@ -102,7 +102,7 @@ _MOST_LOW_BITS = 40
 _HEADER = struct.Struct("<4sBBBBQQQII")
 _CHECKSUM_AT = 32
 _MAGIC, _VERSION = b"PRPT", 1
-_FLOAT32, _FLOAT64, _FLOAT16, _BFLOAT16, _INT8, _QSGD4, _SIGN, _TWO_BIT = range(1, 9)
+FLOAT32, _FLOAT64, _FLOAT16, _BFLOAT16, _INT8, _QSGD4, _SIGN, _TWO_BIT = range(1, 9)
 _CODE_BITS = (0, 32, 64, 16, 16, 8, 4, 1, 2)
 _GROUP = 256  # values that share one scale
 
@@ -473,7 +473,7 @@ def dequantize(data: _Bytes, value_type: int, out: _Array) -> None:
     if data.size != size:
         raise MessageError(f"{out.size} values must take {size} bytes, got {data.size}")
     _validate_values(data, value_type, out.size)
-    plain = {_FLOAT32: np.float32, _FLOAT16: np.float16, _BFLOAT16: ml_dtypes.bfloat16}
+    plain = {FLOAT32: np.float32, _FLOAT16: np.float16, _BFLOAT16: ml_dtypes.bfloat16}
     if value_type in plain:
         out[:] = np.frombuffer(data.tobytes(), plain[value_type])
         if value_type == _FLOAT16:
@@ -760,7 +760,7 @@ def _check_kind(data: _Bytes) -> None:
         raise MessageError(f"message version must be {_VERSION}, got {version}")
     if not _RICE <= codec <= _PACKED:
         raise MessageError(f"index codec must be from 1 to 6, got {codec}")
-    if not _FLOAT32 <= value_type <= _TWO_BIT:
+    if not FLOAT32 <= value_type <= _TWO_BIT:
         raise MessageError(f"value type must be from 1 to 8, got {value_type}")
     if flags or reserved:
         raise MessageError("reserved bytes of the header must be zero")

@@ -138,7 +138,7 @@ def _write(record: Record, positions: _Array, values: _Array, seed: int, out: _A
         bits[8 * record.low_bytes + (positions >> record.low_bits) + np.arange(record.k)] = 1
         out[: record.index_bytes] = np.packbits(bits, bitorder="little")
     errors, codes = np.zeros_like(values), out[record.index_bytes :]
-    if record.value_type == reference._FLOAT32:
+    if record.value_type == reference.FLOAT32:
         codes[:] = values.view(np.uint8)
     else:
         reference.quantize(values, errors, record.value_type, seed % 2**64, codes)

@@ -8,8 +8,6 @@ from numpy.typing import NDArray
 
 from paropt_hpc.kernels.reference.population import _mix, streams, words
 
-__all__ = ["BIT_MOVES", "ORDER_MOVES", "propose_moves"]
-
 _Indices: TypeAlias = NDArray[np.uint32]
 
 #: the numbers of the moves; the last of each kind changes many places

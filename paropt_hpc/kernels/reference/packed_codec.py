@@ -5,8 +5,6 @@ from numpy.typing import NDArray
 
 from paropt_hpc.errors import MessageError
 
-__all__ = ["decode", "encode", "max_bytes"]
-
 _BLOCK, _MAX_WIDTH = 128, 40
 
 

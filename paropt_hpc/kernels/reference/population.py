@@ -12,23 +12,6 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-__all__ = [
-    "de_control",
-    "de_run",
-    "de_trials",
-    "evaluate",
-    "ga_children",
-    "ga_parents",
-    "ga_run",
-    "ga_survive",
-    "generation_key",
-    "normals",
-    "orthogonalize",
-    "swarm_move",
-    "swarm_run",
-    "take_better",
-]
-
 _Array: TypeAlias = NDArray[Any]
 _Streams: TypeAlias = NDArray[np.uint64]
 _Operator: TypeAlias = tuple[int, float, float]

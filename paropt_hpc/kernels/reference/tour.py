@@ -8,8 +8,6 @@ from numpy.typing import NDArray
 
 from paropt_hpc.kernels.reference.population import below, streams, words
 
-__all__ = ["ant_tours", "improve_tours"]
-
 _Array: TypeAlias = NDArray[Any]
 
 

@@ -29,6 +29,7 @@ from typing import ClassVar
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from paropt_hpc._pickles import renamed_attributes
 from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.metaheuristics.algorithms._choices import CHOICES, Choices
 from paropt_hpc.metaheuristics.algorithms._rivals import Rivals, Scored
@@ -38,8 +39,6 @@ from paropt_hpc.metaheuristics.algorithms.cma_es import IpopCMAES, _Rates
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.algorithms.plateaus import CONTRACTION
 from paropt_hpc.metaheuristics.space import Space
-
-__all__ = ["BoxCMAES"]
 
 #: variables up to which the whole covariance matrix is learned by default
 MAX_FULL = 200
@@ -58,6 +57,13 @@ _RIVAL_SIGMA = 0.03  # of a run that starts at the child of a rival
 _UNTIED = -1  # the pause until a probe finds that the switches change the violation
 
 
+@renamed_attributes(
+    _paropt_holds="_holds",
+    _paropt_rivals="_rivals",
+    _paropt_pause="_pause",
+    _paropt_failed="_failed",
+    _paropt_table="_choice_table",
+)
 @register("box-cmaes")
 class BoxCMAES(IpopCMAES):
     """CMA-ES with restarts that needs few generations, for real and integer variables.
@@ -107,15 +113,15 @@ class BoxCMAES(IpopCMAES):
         whole = space
         if learn_choices and {*CHOICES} & {*space.kinds}:
             self.__choices = Choices(space)
-            space = self._paropt_box = self.__choices.numbers
-            self._paropt_columns = ~self.__choices.columns
+            space = self._box = self.__choices.numbers
+            self._box_columns = ~self.__choices.columns
         if switches:
             self.__switches = Switches(whole)
-            self._paropt_holds = self.__switches.unknown()
+            self._holds = self.__switches.unknown()
             self.__rivals = Rivals(whole, self.__switches)
-            self._paropt_rivals = self.__rivals.unknown()
-            self._paropt_pause = _UNTIED  # generations until the rivals have children
-            self._paropt_failed = 0  # children since the last that was the best point
+            self._rivals = self.__rivals.unknown()
+            self._pause = _UNTIED  # generations until the rivals have children
+            self._failed = 0  # children since the last that was the best point
         self._separable = space.dimension > MAX_FULL if separable is None else separable
         self._has_few = space.dimension <= _MAX_FEW and not self._separable
         if self._separable and population is None:  # restarts are rare, so that of `sep-cmaes`
@@ -132,24 +138,24 @@ class BoxCMAES(IpopCMAES):
 
     def _begin(self, samples: int, sigma: float, *, small: bool, budget: int) -> None:
         super()._begin(samples, sigma, small=small, budget=budget)
-        self._is_wide = np.full(self._paropt_box.dimension, sigma > _NARROW)
+        self._is_wide = np.full(self._box.dimension, sigma > _NARROW)
         if self.__choices:
-            self._paropt_table = self.__choices.uniform
+            self._choice_table = self.__choices.uniform
 
     def _center(self, row: Rows | None) -> None:
         super()._center(row)
         if self.__choices and row is not None:
-            self._paropt_table = self.__choices.moved(
-                self._paropt_table, row[None], np.array([0.5])
+            self._choice_table = self.__choices.moved(
+                self._choice_table, row[None], np.array([0.5])
             )
 
     def _names(self) -> dict[str, str]:
-        names = super()._names() | ({"probabilities": "_paropt_table"} if self.__choices else {})
+        names = super()._names() | ({"probabilities": "_choice_table"} if self.__choices else {})
         of_switches = ("holds", "rivals", "pause", "failed") if self.__switches else ()
-        return names | {name: f"_paropt_{name}" for name in of_switches}
+        return names | {name: f"_{name}" for name in of_switches}
 
-    def _paropt_rates_for(self, samples: int) -> _Rates:
-        n = self._paropt_box.dimension
+    def _rates_for(self, samples: int) -> _Rates:
+        n = self._box.dimension
         rates = _Rates.of(n, samples, self._separable, _FASTER if self._has_few else 1.0)
         if self._separable:
             factor = max(_DAMPING, (_SMALL / rates.mu_eff) ** 2)
@@ -180,23 +186,23 @@ class BoxCMAES(IpopCMAES):
         assert self.best_x is not None  # the probe had values
         leader = self._x[self._f.argmin()] if np.isfinite(self._f).any() else self.best_x
         rng = self._rng("rivals")
-        x = self.__rivals.children(self._paropt_rivals, self.best_x, leader, self._samples, rng)
-        return self.__switches.held(x, self._paropt_holds, rng)
+        x = self.__rivals.children(self._rivals, self.best_x, leader, self._samples, rng)
+        return self.__switches.held(x, self._holds, rng)
 
     def __is_probe(self, rivals: Rivals) -> bool:
-        return self._paropt_pause == _UNTIED and rivals.probes_in(self.generation)
+        return self._pause == _UNTIED and rivals.probes_in(self.generation)
 
     @property
     def __breeds(self) -> bool:
-        return self._paropt_pause == 0 and not len(self._guests)
+        return self._pause == 0 and not len(self._guests)
 
     def __samples(self) -> Rows:
         x = super()._ask()
         self._is_reflected = self.__learn_reflected(x) if self._has_reflected else None
         if self.__choices:
-            x = self.__choices.completed(x, self._paropt_table, self._rng("choices"))
+            x = self.__choices.completed(x, self._choice_table, self._rng("choices"))
         if self.__switches:
-            x = self.__switches.held(x, self._paropt_holds, self._rng("switches"))
+            x = self.__switches.held(x, self._holds, self._rng("switches"))
         if self.__choices or self.__switches:
             guests = self._guests[: len(x) // 2]
             x[len(x) - len(guests) :] = guests
@@ -212,7 +218,7 @@ class BoxCMAES(IpopCMAES):
             drawn = self._mean + self._sigma * self._colour(z)
             is_outside = self._is_wide & ((drawn < 0) | (drawn > 1))
             is_reflected[:] = is_outside.any(axis=1)
-            learned = np.where(is_outside, rows, self._paropt_box.lower + drawn * self._range)
+            learned = np.where(is_outside, rows, self._box.lower + drawn * self._range)
             z[is_reflected] = self._normals_of(learned[is_reflected])
         return found
 
@@ -223,30 +229,30 @@ class BoxCMAES(IpopCMAES):
         scored = Scored(x, np.zeros(len(x)) if violation is None else violation, f)
         table = scored.table()
         if self.__is_probe(self.__rivals):
-            self._paropt_pause = 1 if self.__rivals.are_tied(scored) else _UNTIED
+            self._pause = 1 if self.__rivals.are_tied(scored) else _UNTIED
         elif self.__breeds:
             self.__tell_children(table)
-            self._paropt_pause = self.__rivals.pause(self._paropt_failed)
+            self._pause = self.__rivals.pause(self._failed)
         else:
             self.__tell_samples(x, f, violation)
-            self._paropt_pause -= self._paropt_pause > 0
-        self._paropt_rivals = self.__rivals.learned(self._paropt_rivals, table)
+            self._pause -= self._pause > 0
+        self._rivals = self.__rivals.learned(self._rivals, table)
         if violation is not None:
             feasible = x[np.isfinite(f) & (violation == 0)]
-            self._paropt_holds = self.__switches.learned(self._paropt_holds, feasible)
+            self._holds = self.__switches.learned(self._holds, feasible)
 
     def __tell_children(self, table: Rows) -> None:
         """Start a run at the best child, if it is better than all points before."""
         score, child = table[0, :2].tolist(), table[0, 2:]
         is_best = score == [self.best_violation, self.best_f]
-        if not (is_best and score < min(self._paropt_rivals[:, :2].tolist())):
-            self._paropt_failed += len(table)
+        if not (is_best and score < min(self._rivals[:, :2].tolist())):
+            self._failed += len(table)
             return
-        self._paropt_failed = 0
+        self._failed = 0
         self._begin(self._samples, _RIVAL_SIGMA, small=False, budget=0)
         self._center(child)
         if self.__choices:
-            self._paropt_table = self.__choices.moved(self._paropt_table, child[None], np.ones(1))
+            self._choice_table = self.__choices.moved(self._choice_table, child[None], np.ones(1))
 
     def __tell_samples(self, x: Rows, f: Rows, violation: Rows | None) -> None:
         super()._tell(x, f, violation)
@@ -260,7 +266,7 @@ class BoxCMAES(IpopCMAES):
             weights = rates.weights[: min(rates.mu, succeeded)]
             weights = weights * min(0.5, _CHOICE_RATE * math.sqrt(rates.mu_eff))
             best = self._x[order[: len(weights)]]
-            self._paropt_table = self.__choices.moved(self._paropt_table, best, weights)
+            self._choice_table = self.__choices.moved(self._choice_table, best, weights)
         if self._is_reflected is not None:
             # Reflected steps stand out where the distribution is thin. Negative weights for them
             # would make it thinner still, until the step size explodes.
@@ -270,12 +276,12 @@ class BoxCMAES(IpopCMAES):
         self._rates = rates
         with np.errstate(invalid="ignore"):  # a negative variance ends the run
             if self._has_steps:
-                deviation = self._sigma * self._paropt_spread()
+                deviation = self._sigma * self._spread()
                 scale = np.fmax(scale, self._least_deviation() / deviation)
             self._rescale(scale)
             self._return_to_box()
             limits = _LIMITS.take(self._is_wide)
-            self._is_wide = self._sigma * self._paropt_spread() > limits
+            self._is_wide = self._sigma * self._spread() > limits
 
     @cached_property
     def _has_steps(self) -> bool:
@@ -283,29 +289,29 @@ class BoxCMAES(IpopCMAES):
 
     @property
     def _diagonal_rate(self) -> float:
-        return min(0.5, self._rates.c_mu * (self._paropt_box.dimension + 2) / 3)
+        return min(0.5, self._rates.c_mu * (self._box.dimension + 2) / 3)
 
     def _diagonal_step(self, order: NDArray[np.intp], succeeded: int) -> Rows:
         """Return the factors on the standard deviations, from how far the best samples went."""
         assert self._z is not None
         if self._separable or succeeded < self._rates.mu:
-            return np.ones(self._paropt_box.dimension)
+            return np.ones(self._box.dimension)
         weights = self._rates.of_first(succeeded).balanced[:succeeded]
         z = self._z.take(order[:succeeded], axis=0)
         z *= z
         z -= 1.0
         # This ratio is 1 without correlations.
-        damping = max(1, 2 * greatest(self._paropt_spread() / self._root().diagonal()) ** 2 - 1.5)
+        damping = max(1, 2 * greatest(self._spread() / self._root().diagonal()) ** 2 - 1.5)
         factors: Rows = np.exp(weights.dot(z) * (self._diagonal_rate / (2 * damping)))
         return factors
 
     def _least_deviation(self) -> Rows:
         """Return the least standard deviation of each column in the unit cube; 0 if it is real."""
-        step = 1 / self._paropt_box.levels
+        step = 1 / self._box.levels
         if (is_log := self._is_logarithm).any():
-            value = np.exp((self._paropt_box.lower + self._mean.clip(0, 1) * self._range)[is_log])
+            value = np.exp((self._box.lower + self._mean.clip(0, 1) * self._range)[is_log])
             step[is_log] = np.log1p(1 / value) / self._range[is_log]
-        return min(_MIN_DEVIATION, self._rates.mu_eff / self._paropt_box.dimension) * step
+        return min(_MIN_DEVIATION, self._rates.mu_eff / self._box.dimension) * step
 
     def _rescale(self, scale: Rows) -> None:
         self._c = self._c * (scale**2 if self._separable else scale[:, None].dot(scale[None]))
@@ -320,7 +326,7 @@ class BoxCMAES(IpopCMAES):
             self._path, self._path_sigma = signs * self._path, signs * self._path_sigma
             self._rescale(signs)
 
-    def _paropt_extent(self, spread: Rows, edges: Rows) -> tuple[float, Rows]:
+    def _extent(self, spread: Rows, edges: Rows) -> tuple[float, Rows]:
         # Integers never converge, and unequal variances alone do no harm to the Cholesky factor.
         steps = np.maximum(spread, np.abs(self._path))
         if self._has_steps and self._is_real.any():

@@ -22,8 +22,6 @@ from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.algorithms.particle_swarm import _Swarm
 from paropt_hpc.metaheuristics.space import Space
 
-__all__ = ["EigenSwarm"]
-
 _INERTIA, _SOCIAL = 0.2, 1.6
 _CROWDED, _SPARSE = (0.8, 0.6), (1.6, 0.2)  # pull to the own best position; weight of a difference
 _DIFFERENCE_LIMITS = 0.1, 1.5

@@ -28,8 +28,6 @@ from paropt_hpc.metaheuristics.algorithms.algorithm import (
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.space import Rows, Space
 
-__all__ = ["FreshGenetic"]
-
 _PARENTS = 5.0  # of the first run, times the root of the children
 _MIN_PARENTS = 12  # and the least number of random points with which a run begins
 _GROWTH, _MAX_GROWTH = 3, 27  # factors on the parents: at a restart, and in all

@@ -23,8 +23,6 @@ import numpy as np
 from paropt_hpc.metaheuristics.algorithms.algorithm import median
 from paropt_hpc.metaheuristics.space import Rows, Space
 
-__all__ = ["FIRST", "KEEP_START", "NARROW", "WIDE", "Samples", "StartRule"]
-
 KEEP_START = "keep_start"
 FIRST, NARROW, WIDE = range(3)  # the first samples decide whether there is a narrow leg
 _LUCKY = 0.1  # share of the samples that may beat even a good start by chance

@@ -34,8 +34,6 @@ from paropt_hpc.metaheuristics.algorithms.permutations import ORDER_MUTATIONS
 from paropt_hpc.metaheuristics.algorithms.plateaus import CONTRACTION, contracted, penalty_level
 from paropt_hpc.metaheuristics.space import Permutation, Space
 
-__all__ = ["COOLINGS", "ParallelTempering", "SimulatedAnnealing", "exchange"]
-
 COOLINGS = ("geometric", "lundy-mees", "adaptive", "steered")
 _ACCEPTED = 0.44  # target acceptance rate, optimal in one dimension (G. O. Roberts et al. 1997)
 _RACE = 0.35  # share of a schedule in which the starts are thinned out

@@ -20,8 +20,6 @@ from paropt_hpc.metaheuristics.objectives.evaluation import read_only
 from paropt_hpc.metaheuristics.space import Space
 from paropt_hpc.runs._memory import check_memory
 
-__all__ = ["AntColony"]
-
 _BEST_EVERY = 5  # generations between updates by the best tour so far, not the generation's best
 _P_BEST = 0.05  # probability that an ant of a converged colony builds the best tour
 _STREAM_STRIDE = 0x9E3779B97F4A7C15  # between the keys of two ants; see csrc/search/random.hpp

@@ -23,8 +23,6 @@ from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.space import Space
 from paropt_hpc.metaheuristics.variables import Permutation
 
-__all__ = ["ClassicDE"]
-
 # The mutants of the members x, from the best one, five different others r and the weight f.
 _MUTANTS: dict[str, Callable[[Rows, Rows, Rows, float], Rows]] = {
     "best1": lambda x, best, r, f: best + f * (r[0] - r[1]),

@@ -13,14 +13,6 @@ from numpy.typing import NDArray
 from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.errors import ConfigError
 
-__all__ = [
-    "AdaptivePenalty",
-    "Constraints",
-    "FeasibilityRules",
-    "total_violation",
-    "worth_migrating",
-]
-
 Rows = NDArray[np.float64]
 _INFEASIBLE = 1e300  # above all values of objectives
 

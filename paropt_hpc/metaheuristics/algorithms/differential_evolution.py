@@ -15,8 +15,6 @@ from paropt_hpc.metaheuristics.algorithms.algorithm import PopulationAlgorithm, 
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.space import Space
 
-__all__ = ["MUTATIONS", "DifferentialEvolution", "SelfAdaptiveDE"]
-
 MUTATIONS = ("rand/1", "best/1", "current-to-best/1")
 
 

@@ -28,8 +28,6 @@ from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.algorithms.permutations import ORDER_CROSSOVERS, ORDER_MUTATIONS
 from paropt_hpc.metaheuristics.space import Permutation, Space
 
-__all__ = ["CROSSOVERS", "MUTATION_STEPS", "SELECTIONS", "SURVIVALS", "Genetic"]
-
 SELECTIONS = ("tournament", "rank", "roulette")
 SURVIVALS = ("truncation", "generational")
 CROSSOVERS = ("sbx", "blend")

@@ -17,8 +17,6 @@ from paropt_hpc.metaheuristics.algorithms.algorithm import Array, Rows, blocks, 
 from paropt_hpc.metaheuristics.algorithms.genetic import Genetic
 from paropt_hpc.metaheuristics.space import Space
 
-__all__ = ["NSGA2", "crowding_distance", "non_dominated_ranks"]
-
 _PAIRS = 1 << 20  # compared at once if there are more than two objectives
 
 

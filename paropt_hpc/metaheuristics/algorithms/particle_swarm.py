@@ -23,8 +23,6 @@ from paropt_hpc.metaheuristics.algorithms.algorithm import (
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.space import Space
 
-__all__ = ["BOUNDS", "NEIGHBOURHOODS", "BinarySwarm", "ParticleSwarm", "constriction"]
-
 BOUNDS = ("reflect", "absorb", "periodic")
 NEIGHBOURHOODS = ("global", "ring", "von-neumann")
 

@@ -11,17 +11,6 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-__all__ = [
-    "ORDER_CROSSOVERS",
-    "ORDER_MUTATIONS",
-    "edge_recombination",
-    "insertion",
-    "inversion",
-    "order_crossover",
-    "partially_mapped_crossover",
-    "swap",
-]
-
 Order: TypeAlias = NDArray[Any]
 
 

@@ -12,8 +12,6 @@ from numpy.typing import NDArray
 
 from paropt_hpc.metaheuristics.space import Rows, Space
 
-__all__ = ["CONTRACTION", "contracted", "is_lost", "on_plateau", "penalty_level"]
-
 #: of the distance to the best point, after a generation that `is_lost`
 CONTRACTION = 0.5
 _FLAT = 1e-3  # share of their distance to the best value by which penalties may differ

@@ -21,8 +21,6 @@ from paropt_hpc.metaheuristics.algorithms.algorithm import (
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.space import Space
 
-__all__ = ["LSHADE"]
-
 _CURRENT_TO_BEST = 2
 _MEMORY = 6  # H of the paper
 _MANY = 100_000  # members, from which on the archive is smaller

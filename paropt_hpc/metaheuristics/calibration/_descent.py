@@ -19,8 +19,6 @@ from paropt_hpc.metaheuristics.calibration.differences import ROUGH, Differences
 from paropt_hpc.metaheuristics.calibration.residuals import Residuals, Spent
 from paropt_hpc.metaheuristics.space import Rows
 
-__all__ = ["Descent", "Minimum"]
-
 _GAIN = 1e-6  # share of the misfit below which a further step is not worth its evaluations ...
 _DIGITS = 1e-5  # ... unless it moves a variable by this share of its size
 _AROUND = 0.1  # share of each variable within which a stationary point has no way downhill

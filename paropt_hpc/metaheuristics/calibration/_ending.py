@@ -4,8 +4,6 @@ from typing import NamedTuple
 
 from paropt_hpc.metaheuristics.calibration._descent import Minimum
 
-__all__ = ["Ending", "ending_of"]
-
 
 class Ending(NamedTuple):
     """The entries ``reason`` and ``fault`` of a summary."""

@@ -7,8 +7,6 @@ import numpy as np
 
 from paropt_hpc.metaheuristics.space import Rows
 
-__all__ = ["LinearModel"]
-
 _BISECTIONS = 10  # of the logarithm of the damping
 _DECADES = 16  # below the largest damping, in which it is sought
 

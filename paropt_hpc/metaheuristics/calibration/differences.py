@@ -16,8 +16,6 @@ from numpy.typing import NDArray
 from paropt_hpc.metaheuristics.calibration.residuals import Residuals, Spent
 from paropt_hpc.metaheuristics.space import Rows, Space
 
-__all__ = ["ROUGH", "Differences", "Jacobian", "has_scale", "real_columns"]
-
 Mask = NDArray[np.bool_]
 _STEP = 1e-3  # of the size of a variable, while the noise is unknown
 _LONG = 4e-3  # of its size, from which on a step goes to both sides

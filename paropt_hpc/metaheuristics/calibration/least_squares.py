@@ -23,7 +23,7 @@ from paropt_hpc.metaheuristics.calibration.differences import Differences, has_s
 from paropt_hpc.metaheuristics.calibration.residuals import Residuals, Spent
 from paropt_hpc.metaheuristics.space import Rows, Space
 
-__all__ = ["Minimum", "refine", "refine_many"]
+__all__ = ["Minimum"]
 
 _SAME = 1e-3  # share of the misfit below which another minimum is no better
 _ENOUGH = 3  # confirmations, if the budget allows no more

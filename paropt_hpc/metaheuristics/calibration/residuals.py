@@ -4,8 +4,6 @@ from typing import Protocol
 
 from paropt_hpc.metaheuristics.space import Rows, Space
 
-__all__ = ["Residuals", "Spent"]
-
 
 class Spent(Exception):
     """The budget does not allow these evaluations."""

@@ -15,8 +15,6 @@ from numpy.typing import NDArray
 from paropt_hpc.metaheuristics.calibration.differences import Jacobian
 from paropt_hpc.metaheuristics.space import Rows
 
-__all__ = ["Errors", "standard_errors"]
-
 Mask = NDArray[np.bool_]
 _SHARE = 0.03  # of a parameter in a direction without effect, from which on it belongs to it
 _CORRELATED = 0.99

@@ -24,5 +24,5 @@ class Pace:
     def _counts(self) -> tuple[int, int]:
         return (
             sum(island.tally.evaluations for island in self._islands),
-            sum(island._paropt_successes for island in self._islands),
+            sum(island.successes for island in self._islands),
         )

@@ -40,8 +40,6 @@ from paropt_hpc.metaheuristics.objectives._durations import allowed_seconds
 from paropt_hpc.runs import write_atomically
 from paropt_hpc.runs.formats import Format
 
-__all__ = ["Arrival", "MigrationLog"]
-
 _MAX_UNSENT = 256  # messages in flight; emigrants beyond them are dropped
 _STOP = -1.0  # instead of a target island: the search has ended
 _FORMAT = Format("migration log")

@@ -23,8 +23,6 @@ from paropt_hpc.metaheuristics.problem import MIN_KNOWN, point_keys, rows_of, su
 from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.space import Rows, Space
 
-__all__ = ["Cache", "Cost"]
-
 _CHEAP = 1e-4  # seconds; keeping shorter evaluations takes more than a tenth of their time
 _FREE = 1000  # evaluations that are kept however short they are
 _MAX_GENERATION = 100_000  # rows; nobody has more with an expensive objective

@@ -11,6 +11,7 @@ from typing import Any, Literal, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._pickles import renamed_attributes
 from paropt_hpc.comm import Communicator, SerialCommunicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm.patience import Patience
@@ -27,8 +28,6 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
     from_columns,
 )
 from paropt_hpc.metaheuristics.objectives.numbering import numbered_from
-
-__all__ = ["Evaluator", "RowSplit", "Serial"]
 
 DIFFERENT_POPULATIONS = "the ranks have different populations; use the same seed on all ranks"
 
@@ -65,6 +64,7 @@ class Evaluator(Protocol):
         ...
 
 
+@renamed_attributes(_paropt_differed="rows_differed", _paropt_failing="failing_ranks")
 class Local:
     """The local part of all evaluators."""
 
@@ -74,14 +74,14 @@ class Local:
     #: whether a search's time is up; asked after the evaluations, and sent with their values
     is_late: Callable[[], bool] = bool
     #: None: the rows must be the same on all ranks. Otherwise whether the last ones differed.
-    _paropt_differed: bool | None = None
+    rows_differed: bool | None = None
     #: set by a search, which has a limit of failures
-    _paropt_failing: FailingRanks | None = None
+    failing_ranks: FailingRanks | None = None
 
     @property
-    def _paropt_excluded(self) -> set[int]:
+    def _excluded(self) -> set[int]:
         """The ranks that get no rows."""
-        return set() if self._paropt_failing is None else self._paropt_failing.excluded
+        return set() if self.failing_ranks is None else self.failing_ranks.excluded
 
     @property
     def keeps(self) -> bool:
@@ -189,12 +189,12 @@ class RowSplit(Local):
         self._until_check -= claimed
         return claimed
 
-    def _paropt_evaluated_rows(self, x: Rows) -> Rows:
+    def evaluated_rows(self, x: Rows) -> Rows:
         """Return each of the last rows as the rank had it that has evaluated it; collective."""
         return divided_rows(self.comm, lambda *_: x[self.__own], len(x))
 
     @property
-    def _paropt_replicates(self) -> bool:
+    def replicates(self) -> bool:
         """Whether every rank will evaluate all of the next rows."""
         return self._replicating
 
@@ -227,15 +227,15 @@ class RowSplit(Local):
         self._check(packets)
         self._decide(packets, whole)
         joined = self._joined(packets, own, 0 if whole else begin, counts)
-        if self._paropt_failing is not None:
-            self._paropt_failing.add_rows(np.arange(len(counts)), counts, joined)
+        if self.failing_ranks is not None:
+            self.failing_ranks.add_rows(np.arange(len(counts)), counts, joined)
         self._collective = time.perf_counter() - start - own.seconds
         return joined
 
     def __counts(self, m: int) -> NDArray[np.int64]:
         """Return how many of m rows each rank evaluates."""
         works = np.ones(self.comm.size, np.int64)
-        works[[*self._paropt_excluded]] = 0
+        works[[*self._excluded]] = 0
         ends = m * np.cumsum(works) // int(works.sum())
         counts: NDArray[np.int64] = ends - np.append(0, ends[:-1])
         return counts
@@ -255,8 +255,8 @@ class RowSplit(Local):
 
     def _check(self, packets: Rows) -> None:
         differ = bool((packets[:, 1] != packets[0, 1]).any())
-        if self._paropt_differed is not None:
-            self._paropt_differed = differ
+        if self.rows_differed is not None:
+            self.rows_differed = differ
         elif differ:
             remedy = ", and replicate='never' if the objective is random"
             raise on_every_rank(EvaluationError(DIFFERENT_POPULATIONS + remedy))

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._pickles import renamed_attributes
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import on_every_rank
 from paropt_hpc.metaheuristics._infeasible import infeasible_rows
@@ -37,7 +38,7 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
 from paropt_hpc.metaheuristics.objectives.numbering import numbered
 from paropt_hpc.metaheuristics.problem import Problem, point_keys, rows_of
 
-__all__ = ["Budget", "Island", "Report"]
+__all__ = ["Budget"]
 
 Mask = NDArray[np.bool_]
 _SAMPLE = 256  # rows from which diversity is estimated
@@ -96,18 +97,24 @@ def front_size(algorithm: Algorithm) -> int:
     return algorithm._paropt_front_size or algorithm.population_size
 
 
+@renamed_attributes(
+    _paropt_islands="island_count",
+    _paropt_infeasible="infeasible_count",
+    _paropt_successes="successes",
+    _paropt_front="_front",
+)
 class Island:
     """An algorithm with its counters."""
 
     _repeats = 0  # known points that no later new ones have made up for
     _agreement: Agreement | None = None
     has_run = False  # a generation since the clock has started
-    _paropt_islands = 1  # of the search
-    _paropt_infeasible = 0  # evaluations; counted only with an exact budget
-    _paropt_successes = 0  # feasible ones, since the search has started or resumed
+    island_count = 1  # of the search
+    infeasible_count = 0  # evaluations; counted only with an exact budget
+    successes = 0  # feasible ones, since the search has started or resumed
     _rejected = 0  # evaluations that `Problem.rejects`
     _problem: Problem | None = None
-    _paropt_front: Front | None = None  # of all evaluations, with several objectives
+    _front: Front | None = None  # of all evaluations, with several objectives
 
     def __init__(self, number: int, algorithm: Algorithm, share: int | None, tally: Tally) -> None:
         self.number = number
@@ -136,8 +143,8 @@ class Island:
         algorithm = self.algorithm
         found = [np.empty((0, algorithm.space.dimension))]
         found += [] if algorithm.best_x is None else [algorithm.best_x[None]]
-        found += [] if self._paropt_front is None else [self._paropt_front.x]
-        if algorithm.objectives is None or self._paropt_islands > 1:
+        found += [] if self._front is None else [self._front.x]
+        if algorithm.objectives is None or self.island_count > 1:
             x, f = algorithm.population()
             found.append(x if f.ndim > 1 else x[f == algorithm.best_f])
         return np.vstack(found)
@@ -234,7 +241,7 @@ class Island:
             if self._advance_natively(evaluator, until - 1, budget, should_stop):
                 continue
             self._fit_to_budget(budget)
-            replicates = getattr(evaluator, "_paropt_replicates", True)
+            replicates = getattr(evaluator, "replicates", True)
             x, results, fresh, rejected = self._generation(evaluator, agreement, should_stop)
             if algorithm.objectives is None:
                 self.__extend_front(x, results)
@@ -253,8 +260,8 @@ class Island:
             self.tally.add(fresh)
             self._rejected += rejected
             if self._exact and not evaluator.objective.repeatable:  # so no rank has replicated
-                self._paropt_infeasible += infeasible_rows(fresh, evaluator.comm)
-            self._paropt_successes += int(np.count_nonzero(feasible_successes(fresh)))
+                self.infeasible_count += infeasible_rows(fresh, evaluator.comm)
+            self.successes += int(np.count_nonzero(feasible_successes(fresh)))
             if algorithm._paropt_ends_on_repeats:
                 excess = len(results.status) - (1 + _REPEATS_PER_POINT) * len(fresh.status)
                 self._repeats = max(0, self._repeats + excess)
@@ -269,17 +276,17 @@ class Island:
     def front(self) -> Front:
         """Return a copy of the front of all evaluations and members, for several objectives."""
         fit, (x, f) = fit_members(self.algorithm), self.algorithm.population()
-        front = copy(self._paropt_front) or Front(self.algorithm.space, f.shape[1])
+        front = copy(self._front) or Front(self.algorithm.space, f.shape[1])
         front.add(x[fit], f[fit])
         return front
 
     def __extend_front(self, x: Rows, results: Results) -> None:
-        front = self._paropt_front = self._paropt_front or self.front()
+        front = self._front = self._front or self.front()
         is_feasible = results.violation is None or results.violation <= 0
         fit = np.flatnonzero((results.status == Status.OK) & is_feasible)
         if fit.size:
             front.add(x[fit], results.f[fit])
-            front.bound(self._paropt_islands, front_size(self.algorithm))
+            front.bound(self.island_count, front_size(self.algorithm))
 
     def _generation(
         self, evaluator: Evaluator, agreement: Agreement, should_stop: Callable[[], bool]
@@ -291,12 +298,12 @@ class Island:
         is_rejected = self._are_rejected(x, comm)
         count = self._affordable(keys, is_rejected)
         if isinstance(evaluator, _Comparing):
-            evaluator._paropt_differed = False
+            evaluator.rows_differed = False
         results, fresh, places = self._results(x[:count], keys[:count], evaluator, should_stop())
-        if isinstance(evaluator, _Comparing) and evaluator._paropt_differed:
+        if isinstance(evaluator, _Comparing) and evaluator.rows_differed:
             agreement.distrust()
             x = x.copy()
-            x[places] = evaluator._paropt_evaluated_rows(x[places])
+            x[places] = evaluator.evaluated_rows(x[places])
             x, others = agreement.rows(comm, x, self._keys(x))
             if self.cache is not None and others:
                 self.cache.rename(keys, others)
@@ -425,7 +432,7 @@ class Island:
         before = algorithm.evaluations
         done = algorithm.run_native(function, count, evaluations=self.share, target=budget.target)
         self.tally.add_successes(algorithm.evaluations - before)
-        self._paropt_successes += algorithm.evaluations - before
+        self.successes += algorithm.evaluations - before
         return done > 0
 
     def _update_statistics(self, x: Rows, f: Rows) -> None:
@@ -460,7 +467,7 @@ class Island:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a resumed run; its arrays are not copied."""
-        front = self._paropt_front
+        front = self._front
         return {
             **({"front": {"x": front.x, "f": front.f}} if front else {}),
             "algorithm": own_state(self.algorithm),
@@ -470,7 +477,7 @@ class Island:
                 "diversity": self.diversity,
                 "level": self._level.value,
                 "repeats": self._repeats,
-                "infeasible": self._paropt_infeasible,
+                "infeasible": self.infeasible_count,
                 "rejected": self._rejected,
             },
         }
@@ -482,11 +489,11 @@ class Island:
         self.median_f = state["figures"]["median_f"]
         self.diversity = state["figures"]["diversity"]
         self._repeats = state["figures"].get("repeats", 0)
-        self._paropt_infeasible = state["figures"].get("infeasible", 0)
+        self.infeasible_count = state["figures"].get("infeasible", 0)
         self._rejected = state["figures"].get("rejected", 0)
         self._level.restore(state["figures"].get("level", np.inf))
         self.extras.load(json.loads(state.get("extras", "[]")))
-        self._paropt_front = None
+        self._front = None
         if saved := state.get("front"):
             x, f = saved["x"], saved["f"]
-            self._paropt_front = Front(self.algorithm.space, f.shape[1], (x, f))
+            self._front = Front(self.algorithm.space, f.shape[1], (x, f))

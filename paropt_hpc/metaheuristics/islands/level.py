@@ -7,8 +7,6 @@ from paropt_hpc.metaheuristics.problem import point_keys
 from paropt_hpc.metaheuristics.progress import MIN_EQUAL
 from paropt_hpc.metaheuristics.space import Rows, Space
 
-__all__ = ["Level"]
-
 
 class Level:
     """Follows whether all feasible points have the same values."""

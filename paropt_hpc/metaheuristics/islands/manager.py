@@ -32,8 +32,6 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
 )
 from paropt_hpc.metaheuristics.objectives.extras import Extras
 
-__all__ = ["Finished", "ManagerWorker"]
-
 _HEAD = 5  # numbers at the start of a message
 _END = -1  # instead of the first row's index: no more rows
 _TEXTS = 8  # causes of failures sent with a chunk, at most
@@ -118,13 +116,13 @@ class ManagerWorker(Local):
         self.__was_split = self._cheap
         if self._cheap:
             split = self._split
-            split.table, split.is_late, split._paropt_differed = (
+            split.table, split.is_late, split.rows_differed = (
                 self.table,
                 self.is_late,
-                self._paropt_differed,
+                self.rows_differed,
             )
             results = split.evaluate(x, stop)
-            self.total, self._paropt_differed = split.total, split._paropt_differed
+            self.total, self.rows_differed = split.total, split.rows_differed
             self._cheap = self.total < _CHEAP
             return results
         m = len(x)
@@ -148,7 +146,7 @@ class ManagerWorker(Local):
         # Only now: the first answers may have been far quicker than the others.
         self._patience.learn(longest)
         # Only rank 0 knows of excluded ranks, so the rows must not be split.
-        total = max(self._mean * m, _CHEAP * bool(self._paropt_excluded))
+        total = max(self._mean * m, _CHEAP * bool(self._excluded))
         values[m, :2] = self._stop or self.is_late(), total
         values = self.__of_manager(values, x)
         self._stop, self.total = bool(values[m, 0]), float(values[m, 1])
@@ -171,18 +169,18 @@ class ManagerWorker(Local):
         digest = np.uint64(_digest(np.asarray(x, np.float64)))
         bits = np.append(values.view(np.uint64) * (self.comm.rank == 0), [digest, ~digest])
         self.comm.allreduce(bits, "or")
-        if self._paropt_differed is not None:  # is some bit set on one rank, and clear on another?
-            self._paropt_differed = bool(bits[-2] & bits[-1])
+        if self.rows_differed is not None:  # is some bit set on one rank, and clear on another?
+            self.rows_differed = bool(bits[-2] & bits[-1])
         return bits[:-2].view(np.float64).reshape(values.shape)
 
     @property
-    def _paropt_replicates(self) -> bool:
+    def replicates(self) -> bool:
         """Whether every rank will evaluate all of the next rows."""
-        return self._cheap and self._split._paropt_replicates
+        return self._cheap and self._split.replicates
 
-    def _paropt_evaluated_rows(self, x: Rows) -> Rows:
+    def evaluated_rows(self, x: Rows) -> Rows:
         """Return on rank 0 the last rows as they were evaluated; collective."""
-        return self._split._paropt_evaluated_rows(x) if self.__was_split else x
+        return self._split.evaluated_rows(x) if self.__was_split else x
 
     def alone(self, generations: int) -> int:
         """Reserve generations as `RowSplit` does, if populations are cheap enough to be split."""
@@ -226,7 +224,7 @@ class ManagerWorker(Local):
             while True:
                 self._fill(feed, queued, pending)
                 share = (feed.left + sum(map(len, pending.values()))) / self.comm.size
-                works = self._works and 0 not in self._paropt_excluded
+                works = self._works and 0 not in self._excluded
                 own = feed.take(self._size(share, _POLL)) if works else None
                 if own is not None:
                     yield self._evaluated(*own)
@@ -251,7 +249,7 @@ class ManagerWorker(Local):
     def _fill(self, feed: "_Feed", queued: _Queued, pending: dict[int, Rows]) -> None:
         """Fill the workers' queues with chunks, the shortest first."""
         out = sum(map(len, pending.values()))
-        excluded = self._paropt_excluded
+        excluded = self._excluded
         for level in range(self._ahead):
             for worker, chunks in queued.items():
                 # An equal part of the remaining rows, minus those in its queue.
@@ -279,8 +277,8 @@ class ManagerWorker(Local):
         return self._patience.seconds
 
     def __count(self, rank: int, results: Results) -> None:
-        if self._paropt_failing is not None:
-            self._paropt_failing.add_rows(rank, len(results.status), results)
+        if self.failing_ranks is not None:
+            self.failing_ranks.add_rows(rank, len(results.status), results)
 
     def _size(self, share: float, seconds: float) -> int:
         """Return the chunk size for a rank whose share of the remaining rows is `share`."""

@@ -31,8 +31,6 @@ from paropt_hpc.metaheuristics.algorithms.nsga2 import non_dominated_ranks
 from paropt_hpc.metaheuristics.space import Space
 from paropt_hpc.runs._memory import check_memory
 
-__all__ = ["Migrants", "Migration", "make_islands"]
-
 Places = NDArray[np.intp]
 _SELECTIONS = ("best", "random", "tournament")
 _REPLACEMENTS = ("worse", "worst", "random", "nearest")

@@ -42,8 +42,6 @@ from paropt_hpc.metaheuristics.space import Space
 from paropt_hpc.metaheuristics.table import Table
 from paropt_hpc.runs._sharing import blind_ranks
 
-__all__ = ["EvaluationTable"]
-
 _PAUSE = WRITE_AT_ONCE  # seconds between two writes of a rank
 _LONG = WRITE_AT_ONCE  # seconds of an evaluation that is worth waiting for the disk
 _ROUNDING = 1e-8  # share by which a spreadsheet may have changed a point
@@ -304,7 +302,7 @@ class EvaluationTable:
 
 def _has_observer(objective: Objective) -> TypeGuard[Scalar]:
     """Return whether an objective reports each row as a `Scalar` does."""
-    return isinstance(objective, Scalar) or hasattr(objective, "_paropt_has_observer")
+    return isinstance(objective, Scalar) or hasattr(objective, "has_observer")
 
 
 def _machine() -> str:

@@ -16,8 +16,6 @@ from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
 from paropt_hpc.runs import Checkpoint, Checkpoints, SavePolicy
 from paropt_hpc.runs._file_waits import waiting_for_files
 
-__all__ = ["SeparateCheckpoints", "part_of", "parts_of"]
-
 
 def part_of(island: Island) -> str:
     """Return the name of an island in a checkpoint."""

@@ -15,7 +15,7 @@ WRITE_AT_ONCE = 1.0
 
 def allowed_seconds(objective: Any) -> float:
     """Return the time limit of one point, with all its attempts; 0 if there is none."""
-    seconds = getattr(objective, "_paropt_allowed_seconds", 0.0)
+    seconds = getattr(objective, "seconds_allowed", 0.0)
     return float(seconds) if isinstance(seconds, Real) else 0.0  # a proxy has every attribute
 
 

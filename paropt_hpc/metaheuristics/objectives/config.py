@@ -8,8 +8,6 @@ from pydantic import Field, model_validator
 from paropt_hpc.metaheuristics.objectives.program_config import ProgramConfig
 from paropt_hpc.settings import Positive, Section
 
-__all__ = ["MAY_CHANGE", "ObjectiveConfig", "idle_setting"]
-
 # Settings that do not affect the values: a resumed run may change them.
 MAY_CHANGE = (
     "objective.keep", "objective.retries", "objective.time_limit", "objective.isolate",

@@ -3,8 +3,6 @@
 from paropt_hpc.comm import mpich_wheel
 from paropt_hpc.launchers import LAUNCHERS
 
-__all__ = ["without_launcher"]
-
 # Beginnings of the names that launchers set. With them, MPI would take a child for a rank.
 _OF_LAUNCHERS = (
     *("PMI_", "PMIX_", "PRTE_", "MPI_LOCAL", "HYDI_", "MPIR_CVAR_CH3_INTERFACE_HOSTNAME"),

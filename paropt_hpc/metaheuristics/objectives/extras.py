@@ -9,8 +9,6 @@ import numpy as np
 
 from paropt_hpc.metaheuristics.objectives._failure_log import Cause
 
-__all__ = ["Batch", "Extras", "joined_result", "mean_extras", "split_batch", "split_result"]
-
 Extras: TypeAlias = dict[str, bool | int | float | str]
 
 _MAX_TEXT = 32_000  # characters; a cell of a spreadsheet holds little more

@@ -15,8 +15,6 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.metaheuristics.space import Real, Space
 
-__all__ = ["FUNCTIONS", "Function", "function"]
-
 Rows = NDArray[np.float64]
 
 

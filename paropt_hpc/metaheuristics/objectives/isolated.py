@@ -17,7 +17,7 @@ from paropt_hpc.metaheuristics.objectives._failure_log import Cause, trace_of
 from paropt_hpc.metaheuristics.objectives.environment import without_launcher
 from paropt_hpc.metaheuristics.objectives.numbering import numbered, running_number
 
-__all__ = ["Isolated", "without_launcher"]
+__all__ = ["without_launcher"]
 
 _START = 60.0  # seconds for the start of the process and the import of the function
 
@@ -56,7 +56,8 @@ class Isolated:
         self.time_limit = time_limit
 
     @property
-    def _paropt_allowed_seconds(self) -> float:
+    def seconds_allowed(self) -> float:
+        """The time that an evaluation may take; 0 without a limit."""
         return self.time_limit or 0.0
 
     def __call__(self, row: NDArray[np.float64]) -> Any:

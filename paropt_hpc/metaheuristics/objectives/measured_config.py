@@ -20,8 +20,6 @@ from pydantic import model_validator
 
 from paropt_hpc.settings import Section
 
-__all__ = ["MeasuredConfig"]
-
 _PERCENT = re.compile(r"\s*(\d*\.?\d+(?:[eE][-+]?\d+)?)\s*%\s*")
 
 

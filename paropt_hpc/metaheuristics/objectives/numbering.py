@@ -8,8 +8,6 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 
-__all__ = ["ROWS", "RUNNING", "evaluation_name", "numbered", "numbered_from"]
-
 #: the numbers of the rows that an objective is called with, and their island
 ROWS: ContextVar[tuple[Sequence[int], int] | None] = ContextVar("rows", default=None)
 #: the index of the row among them that is being evaluated

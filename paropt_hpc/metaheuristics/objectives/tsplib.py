@@ -21,8 +21,6 @@ from paropt_hpc.errors import DataError
 from paropt_hpc.metaheuristics.space import Permutation, Space
 from paropt_hpc.runs._memory import check_memory, check_memory_of_node
 
-__all__ = ["Tour", "read_tsplib"]
-
 Rows = NDArray[np.float64]
 Lines = list[tuple[int, str]]  # number and text
 _KEYWORD = re.compile(r"([A-Za-z]\w*)\s*(:?)\s*(.*)")

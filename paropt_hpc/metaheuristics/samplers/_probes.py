@@ -11,8 +11,6 @@ import numpy as np
 from paropt_hpc.metaheuristics.record import Record, best_of
 from paropt_hpc.metaheuristics.space import Rows, Space
 
-__all__ = ["Probes"]
-
 _HALVINGS = 6  # if even these steps do not beat the start, it is a local minimum
 
 

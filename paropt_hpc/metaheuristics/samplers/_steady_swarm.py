@@ -19,8 +19,6 @@ from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler, register_sampler
 from paropt_hpc.metaheuristics.space import Rows, Space
 
-__all__ = ["SteadySwarm"]
-
 
 class _Particles(EigenSwarm):
     """A swarm whose particles move one at a time."""

@@ -20,8 +20,6 @@ from paropt_hpc.metaheuristics.samplers.sampler import Sampler, register_sampler
 from paropt_hpc.metaheuristics.space import Space
 from paropt_hpc.runs._memory import check_memory
 
-__all__ = ["CatCMA", "comparable"]
-
 Rows = NDArray[np.float64]
 _MAX_VALUES = 1000  # an integer with more values is searched as a real number
 

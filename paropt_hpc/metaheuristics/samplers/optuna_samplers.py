@@ -21,17 +21,6 @@ from paropt_hpc.metaheuristics.record import Columns, Record
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler, register_sampler
 from paropt_hpc.metaheuristics.space import Categorical, Integer, Permutation, Real, Space, Variable
 
-__all__ = [
-    "PRUNERS",
-    "GaussianProcess",
-    "OptunaSampler",
-    "Parzen",
-    "Pruner",
-    "add_records",
-    "importance",
-    "study_of",
-]
-
 Rows = NDArray[np.float64]
 PRUNERS = ("median", "asha", "hyperband")
 _PLAIN = (str, int, float, bool, type(None))  # types of choices that Optuna supports

@@ -20,8 +20,6 @@ from paropt_hpc.metaheuristics.algorithms.algorithm import checked_options
 from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.space import Space
 
-__all__ = ["SAMPLERS", "Sampler", "make_sampler", "register_sampler"]
-
 Rows = NDArray[np.float64]
 _MAX_POPULATION = 1_000_000
 #: the `Sampler.max_batch` of those that take microseconds for a point

@@ -22,8 +22,6 @@ from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.samplers.sampler import MAX_BATCH, Sampler, register_sampler
 from paropt_hpc.metaheuristics.space import Binary, Categorical, Permutation, Variable
 
-__all__ = ["Grid", "Halton", "Random", "Sobol"]
-
 Rows = NDArray[np.float64]
 _LOG = logging.getLogger(__name__)
 _MAX_AXIS, _MAX_GRID = 10**6, 10**9  # values of a variable, points of a grid

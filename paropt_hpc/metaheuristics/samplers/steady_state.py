@@ -27,8 +27,6 @@ from paropt_hpc.metaheuristics.samplers.sampler import (
     register_sampler,
 )
 
-__all__ = ["SteadyState"]
-
 Rows = NDArray[np.float64]
 _ATTEMPTS = 10  # to create a child that is not yet a member
 # Stronger selection than in `ga`, and children farther from their parents. With the settings of

@@ -50,7 +50,7 @@ class Mapped:
     repeatable = False
     #: see `Scalar.observer`
     observer: Callable[..., bool] | None = None
-    _paropt_has_observer = True
+    has_observer = True
 
     def __init__(
         self,
@@ -64,7 +64,7 @@ class Mapped:
         self.constrained = single.constrained
         self.workers = workers
         self.kill = kill
-        self._paropt_allowed_seconds = allowed_seconds(single)
+        self.seconds_allowed = allowed_seconds(single)
         self._map = map_rows
         self._count = count
         self._counting = threading.Lock()

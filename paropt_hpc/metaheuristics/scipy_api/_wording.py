@@ -6,8 +6,6 @@ from contextlib import contextmanager
 
 from paropt_hpc.errors import ParoptError
 
-__all__ = ["as_arguments"]
-
 ALONE = "all ranks share one search; for a search on each rank, pass comm=MPI.COMM_SELF"
 IN_GROUPS = "if several ranks compute f together, pass their communicator as group"
 _KEY = r"(?<![\w./'-])"  # not within a path or a quotation

@@ -13,8 +13,6 @@ from paropt_hpc.metaheuristics.space import Categorical, Fixed, Integer, Real, S
 from paropt_hpc.metaheuristics.variable_config import VariableConfig, chosen_scales
 from paropt_hpc.settings import validate
 
-__all__ = ["space_of", "warn_of_other_readings", "with_scales"]
-
 _log = logging.getLogger(__name__)
 
 

@@ -12,8 +12,6 @@ import numpy as np
 from paropt_hpc.metaheuristics.progress import Standing
 from paropt_hpc.metaheuristics.scipy_api._excesses import BestExcesses, constraint_fields
 
-__all__ = ["Callbacks"]
-
 _TOL = 0.01  # SciPy's default
 _COLLAPSED = 1e-8  # share of the first spread; at a minimum of 0 no relative tolerance is met
 _MIN_MEMBERS = 4  # the values of fewer chains of annealing meet by chance, and one has no spread

@@ -38,7 +38,7 @@ from paropt_hpc.settings import validate
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-__all__ = ["OptimizeResult", "minimize"]
+__all__ = ["OptimizeResult"]
 
 _MEMBERS = 15  # for each variable, in a generation of SciPy
 _MAXITER, _TOL = 1000, 0.01  # SciPy's defaults

@@ -17,8 +17,6 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.scipy_api.bounds import space_of
 from paropt_hpc.metaheuristics.variable_config import guess_row
 
-__all__ = ["readings_of", "takes_scipys_order"]
-
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 _ANY_NUMBER = 256  # of arguments, which only *args takes

@@ -10,8 +10,6 @@ from numpy.typing import NDArray
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.space import Rows, Space
 
-__all__ = ["SciPyConstraints"]
-
 _EQUAL = 1e-6  # no search hits an equality exactly; relative, for bounds above 1
 
 

@@ -46,8 +46,6 @@ from paropt_hpc.metaheuristics.scipy_api.scipy_constraints import SciPyConstrain
 from paropt_hpc.metaheuristics.space import Rows, Space
 from paropt_hpc.runs._workers import WORKERS
 
-__all__ = ["UserFunction"]
-
 _T = TypeVar("_T")
 _MISSING = (
     "the map in workers has not returned the result of a point; with a sampler or asynchronous it "
@@ -185,7 +183,7 @@ class UserFunction:
             yield _PointByPoint(self, self._direct) if is_direct else _RowByRow(self, self._counted)
             return
         single = self.single()
-        single._paropt_traces_all = True
+        single.traces_all = True
         answer = partial(answer_to, single, self.constraints)
         if callable(workers):
             matching = MatchingMap(workers, answer, fatal(single, _MISSING))
@@ -353,7 +351,8 @@ class _RowByRow(Scalar):
         return super()._again(row, attempt)
 
     @property
-    def _paropt_allowed_seconds(self) -> float:
+    def seconds_allowed(self) -> float:
+        """The time that an evaluation may take; 0 without a limit."""
         user = self._user
         parts = user.f, *(getattr(one, "fun", None) for one in user.constraints.each)
         return (user.time_limit or sum(map(allowed_seconds, parts))) * (1 + self.retries)

@@ -272,7 +272,7 @@ class Dispatcher:
         self._has_reached = self._reaches(problem.earlier)
         self._refresh_interval = _REFRESH if step == 1 else WRITE_AT_ONCE
         self._refreshed = -math.inf
-        self._saver = Saver(table._table, announces=not table.records)
+        self._saver = Saver(table.file_table, announces=not table.records)
         self._ends = False  # after an error: results of running trials are ignored
         if table.path is not None:
             self._recover(LastResults(table.path))
@@ -329,7 +329,7 @@ class Dispatcher:
 
     def so_far(self) -> str:
         """Return the state of the search in words."""
-        text = f"after {self.table._paropt_count} evaluations"
+        text = f"after {self.table.record_count} evaluations"
         if (best := self._best()) is not None:
             point = self._sampler.space.decode(best.row)
             text += f", the best value so far is {best.values[0]:.6g} at {point}"
@@ -406,14 +406,14 @@ class Dispatcher:
         if self._observer is not None:
             self._observer(self.table.records, len(records), running)
         self._learn(records, running + len(records) - 1)
-        self.table._paropt_forget()  # only now, so that the observer has seen those of a resume
+        self.table.forget_surplus()  # only now, so that the observer has seen those of a resume
 
     def _keep(self, records: list[Record]) -> None:
         for one in records if self._sampler.constrained else ():
             if one.values and one.values[-1] <= 0:  # a constraint that holds by far is no better
                 one.values = [*one.values[:-1], 0.0]
         self._saver.add(records)
-        self.table._extend(records)
+        self.table.extend(records)
 
     def _learn(self, records: list[Record], running: int) -> None:
         self._suggestions.tell(records, running)

@@ -21,8 +21,6 @@ from paropt_hpc.metaheuristics.rounding import is_coarse
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
 from paropt_hpc.metaheuristics.space import Rows
 
-__all__ = ["Listed", "Repeats"]
-
 _MAX_CANDIDATES = 16
 _MIN_DRAWS = 3  # of each point of a front
 
@@ -82,9 +80,9 @@ class Repeats:
             best, spent = self._select(ranked, count // 2)
             outcome = self._settle_best(outcome, best, count - spent)
         outcome = replace(outcome, evaluations=outcome.evaluations + len(self._records))
-        infeasible = outcome._paropt_infeasible
+        infeasible = outcome.infeasible_count
         infeasible += infeasible_records(self._records, self._columns.outputs)
-        return count_failures(replace(outcome, _paropt_infeasible=infeasible), self._records)
+        return count_failures(replace(outcome, infeasible_count=infeasible), self._records)
 
     def _select(self, ranked: list[Record], count: int) -> tuple[Rows, int]:
         """Return the winner among the first points, and how many of `count` repeats it took."""

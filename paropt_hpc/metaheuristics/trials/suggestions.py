@@ -15,8 +15,6 @@ from paropt_hpc.metaheuristics.record import Record, best_of
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler, as_bytes
 from paropt_hpc.metaheuristics.space import Rows
 
-__all__ = ["Suggestions"]
-
 _ATTEMPTS = 3  # further suggestions of the sampler, which may be slow, before random points
 _DRAWS = 64  # random points at a time
 _MAX_DRAWS = 5_000_000  # without a new point, after which the space counts as exhausted

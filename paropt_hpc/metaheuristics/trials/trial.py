@@ -30,8 +30,6 @@ from paropt_hpc.metaheuristics.trials.messages import fields_of, record_of
 from paropt_hpc.runs import stopped
 from paropt_hpc.runs.signals import stop_signal
 
-__all__ = ["CONTINUE", "PRUNE", "Trial", "TrialObjective", "TrialPruned", "trial_objective"]
-
 CONTINUE, PRUNE = 0, 1  # answers to a report; any other answer is the number of a signal
 
 
@@ -209,7 +207,7 @@ class TrialRunner:
 
     def _is_spoiled(self, record: Record) -> bool:
         """Return whether the next trial needs a new communicator: messages may be left in this."""
-        transport = self._comm and self._comm._transport
+        transport = self._comm and self._comm.transport
         return not record.values or bool(transport and (transport.failed or transport.freed))
 
     def _agreed(self, record: Record, signal: int) -> tuple[Record, int]:
@@ -249,7 +247,7 @@ class _OfRows:
 
     def __init__(self, objective: Objective) -> None:
         self._objective = objective
-        self._paropt_allowed_seconds = allowed_seconds(objective)
+        self.seconds_allowed = allowed_seconds(objective)
 
     def __call__(self, trial: Trial) -> Any:
         record = self.record(trial.number, trial.row)

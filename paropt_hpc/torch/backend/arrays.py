@@ -10,8 +10,6 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-__all__ = ["as_array", "as_bytes", "in_place"]
-
 
 def as_array(tensor: torch.Tensor) -> NDArray[Any]:
     """View a contiguous tensor as an array of the same dtype; no copy."""

@@ -23,8 +23,6 @@ from paropt_hpc.torch.backend.process_group import ParoptProcessGroup
 from paropt_hpc.torch.backend.rendezvous import job, wait_for_all_ranks
 from paropt_hpc.torch.backend.work import Sequence, Threads
 
-__all__ = ["create", "interrupt_at_exit"]
-
 _EXIT_WINDOW = 2.0  # seconds within which the scripts of all ranks usually end
 _groups: weakref.WeakSet[ParoptProcessGroup] = weakref.WeakSet()
 _outside: list[Communicator] = []

@@ -13,8 +13,6 @@ from types import CodeType, TracebackType
 
 from paropt_hpc.torch.backend import launcher
 
-__all__ = ["end_all_after_exceptions"]
-
 
 @functools.cache
 def end_all_after_exceptions() -> None:

@@ -12,8 +12,6 @@ from collections.abc import Mapping
 
 from paropt_hpc import launchers
 
-__all__ = ["address_from_slurm", "ranks"]
-
 _FIRST_PORT, _PORTS = 20000, 10000  # below those that Linux hands out by itself
 
 

@@ -26,8 +26,6 @@ from paropt_hpc.torch.backend import _requests, overloads, work
 from paropt_hpc.torch.backend.arrays import as_array, as_bytes, byte_counts, in_place
 from paropt_hpc.torch.backend.other_devices import OtherDevices
 
-__all__ = ["ParoptProcessGroup", "paropt_group"]
-
 _DONE = work.Done([])
 _beside: weakref.WeakKeyDictionary[dist.ProcessGroup, ParoptProcessGroup] = (
     weakref.WeakKeyDictionary()

@@ -21,8 +21,6 @@ from paropt_hpc.torch import _private
 from paropt_hpc.torch.backend import launcher, timeouts
 from paropt_hpc.torch.backend.ending import end_all_after_exceptions
 
-__all__ = ["LazyStore", "by_launcher", "job", "wait_for_all_ranks"]
-
 _NO_MPI = (MPINotFoundError, MPIMismatchError)
 
 

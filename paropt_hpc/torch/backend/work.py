@@ -33,7 +33,7 @@ from paropt_hpc.errors import CollectiveTimeout, RankFailed
 from paropt_hpc.kernels.backend import native_module
 from paropt_hpc.torch._private import MessageMethods, Work
 
-__all__ = ["Done", "Message", "Sequence", "Started", "Threads", "Work", "as_torch"]
+__all__ = ["Work"]
 
 _NO_LIMIT = timedelta(0)
 _YIELD = 0.1  # seconds for which `get_future` leaves a shared core to the collective
@@ -274,10 +274,10 @@ class Sequence:
         self, comm: Communicator, start: Callable[..., Any], arguments: Any, result: Any
     ) -> Work | None:
         """Start a native request, unless `start` declines or a job of the thread comes first."""
-        if self._begun != self._ended or comm._fast is NO_ENTRIES:
+        if self._begun != self._ended or comm.transport.shortcuts is NO_ENTRIES:
             return None
         if self._transport is None:
-            self._transport = comm._transport
+            self._transport = comm.transport
             atexit.register(self.stop)  # other ranks may wait for these collectives
         if (request := start(self._transport, *arguments)) is None:
             return None

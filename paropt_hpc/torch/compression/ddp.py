@@ -48,7 +48,7 @@ def attach(ddp: DistributedDataParallel, bits: Any, start_steps: int) -> Gradien
     dense = [one for one in _private_ddp.dense_parameters(ddp) if one.dtype in DTYPES]
     device = next(ddp.parameters()).device
     state = GradientCompression(ddp.process_group, device, bits, start_steps=start_steps)
-    averager, given = state._averager, Plan(ddp)
+    averager, given = state.averager, Plan(ddp)
     names = given.names
     buffers = _private_ddp.broadcast_buffers(ddp)
     advisor = Advisor(averager.ranks, lambda: dense, _NO_SYNC, *buffers, ddp.module)
@@ -142,8 +142,8 @@ class Reducer:
         check: Callable[[], None] = lambda: None,
     ) -> None:
         self._check = check  # before each step
-        self._counters, self._averager = state, state._averager
-        self._places = Places(names, self._averager.chunks)
+        self._counters, self.averager = state, state.averager
+        self._places = Places(names, self.averager.chunks)
         self._lock = threading.Lock()  # for what the lanes count
         self._unfinished, self._waiting_since = 0, 0.0
         self._averaged = threading.Event()  # set when all buckets of a step have their mean
@@ -155,7 +155,7 @@ class Reducer:
 
     def reduce(self, bucket: GradBucket) -> Future[Tensor]:
         """Take a bucket, and return the future of its mean; collective."""
-        averager = self._averager
+        averager = self.averager
         if bucket.index() == 0:
             self._forget_step()
             self._check()
@@ -193,12 +193,12 @@ class Reducer:
         self._afterwards: dict[Lane, list[Callable[[], None]]] = defaultdict(list)
 
     def _uncompressed(self, bucket: GradBucket) -> Future[Tensor]:
-        buffer, group = bucket.buffer(), self._averager.ranks.group
+        buffer, group = bucket.buffer(), self.averager.ranks.group
         size = (buffer._values() if buffer.is_sparse else buffer).nbytes
         self._begin()
         work = dist.all_reduce(buffer.div_(group.size()), group=group, async_op=True)
         # A thread of gloo frees the callback. If that freed the group too, it would join itself.
-        reducer, sent = weakref.proxy(self), self._averager.uncompressed_bytes(size)
+        reducer, sent = weakref.proxy(self), self.averager.uncompressed_bytes(size)
 
         def outcome(ended: Future[list[Tensor]]) -> Tensor:
             reducer._finish(sent)
@@ -208,7 +208,7 @@ class Reducer:
 
     def _compressed(self, given: GradBucket, contents: Contents) -> Future[Tensor]:
         """Prepare the jobs of the chunks that this bucket completes."""
-        averager, buffer = self._averager, given.buffer()
+        averager, buffer = self.averager, given.buffer()
         bucket = _Bucket(buffer, len(contents.pieces))
         self._buffers[given.index()] = buffer
         whiteners = averager.quantizer.whiteners(averager.bits)
@@ -267,7 +267,7 @@ class Reducer:
             if self._unfinished == 0 and self._waiting_since:
                 self._counters.seconds_waited += time.perf_counter() - self._waiting_since
                 self._waiting_since = 0.0
-                for lane in self._averager.lanes:
+                for lane in self.averager.lanes:
                     lane.hurry(False)
                 self._averaged.set()
 

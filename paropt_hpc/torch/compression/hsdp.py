@@ -49,7 +49,7 @@ def attach(model: nn.Module, sharded: dict[str, Any], bits: Any) -> GradientComp
     # With tensor parallelism, the mesh of a split parameter has a third dimension.
     whole_job = max(one.parameter.device_mesh.size() for one in shards) == dist.get_world_size()
     state = GradientCompression(group, first.device, bits, dist.group.WORLD if whole_job else None)
-    averager = state._averager
+    averager = state.averager
     advisor = Advisor(
         averager.ranks, lambda: [one.parameter for one in shards], _NO_SYNC, model=model
     )
@@ -120,13 +120,13 @@ class _Reducer:
     """Averages the shards of one model."""
 
     def __init__(self, state: GradientCompression, modules: list[_Module]) -> None:
-        self._counters, self._averager, self._modules = state, state._averager, modules
+        self._counters, self.averager, self._modules = state, state.averager, modules
         self._seen: set[str] = set()
         self._plan(modules)
 
     def reduce(self, module: _Module, vector: Tensor) -> None:
         """Replace this rank's shard of a module's gradients by the mean; collective."""
-        averager = self._averager
+        averager = self.averager
         is_next_step = module.name in self._seen or not self._seen or averager.resume is not None
         self._plan(self._modules if is_next_step else [module])
         if is_next_step:
@@ -151,8 +151,8 @@ class _Reducer:
 
     def _plan(self, modules: list[_Module]) -> None:
         if sum(module.plan() for module in modules):
-            self._averager.chunks = [chunk for module in self._modules for chunk in module.chunks]
-            self._averager.unpadded_chunks = lambda: [
+            self.averager.chunks = [chunk for module in self._modules for chunk in module.chunks]
+            self.averager.unpadded_chunks = lambda: [
                 one.unpadded_chunk() for one in self._modules if one.chunks
             ]
 
@@ -164,7 +164,7 @@ class _Reducer:
             gradients[name][start:stop] if name in gradients else like.new_zeros(stop - start)
             for name, start, stop in chunk.pieces
         ]
-        job = self._averager.job(chunk, pieces)
+        job = self.averager.job(chunk, pieces)
         job.lane.hurry(True)
         try:
             self._counters.bytes_sent += job.lane.average(job)

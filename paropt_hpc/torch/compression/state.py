@@ -87,17 +87,17 @@ class GradientCompression:
         ranks = Ranks(group, agreeing)
         agreed = {"the bits of compress_gradients": str(bits), "its start_steps": str(start_steps)}
         check_agreement(ranks.agreeing(), agreed)
-        self._averager, self._automatic = Averager(ranks, device, bits, start_steps), bits == "auto"
+        self.averager, self._automatic = Averager(ranks, device, bits, start_steps), bits == "auto"
         self.bytes_sent, self.seconds_waited = 0, 0.0
         self._key = f"rank{dist.get_rank()}"  # a script may save after destroying its group
         self._assigned = False  # whether the script has set the bits since the call
         self._loaded: dict[str, Any] = {}  # until the next step takes it over
-        self._averager.resume = self._take_over
+        self.averager.resume = self._take_over
 
     @property
     def bits(self) -> float:
         """In which gradients travel between nodes now."""
-        return self._averager.bits
+        return self.averager.bits
 
     @bits.setter
     def bits(self, bits: float) -> None:
@@ -106,8 +106,8 @@ class GradientCompression:
             raise ConfigError(
                 'expected a number of bits, got "auto"; pass that to compress_gradients'
             )
-        if self._averager.lanes:
-            self._averager.use(bits)
+        if self.averager.lanes:
+            self.averager.use(bits)
             self._assigned = True
             if self._loaded:
                 self._loaded |= {"bits": self.bits, "assigned": True}
@@ -123,7 +123,7 @@ class GradientCompression:
         key, known = self._key, keys_being_loaded()
         if known and not any(one.rpartition(".")[2] == key for one in known):
             return {}  # torch.distributed.checkpoint would demand a key that fewer ranks lack
-        averager = self._averager
+        averager = self.averager
         averager.settle()
         watch = averager.zero_watch
         record = self._loaded or {
@@ -144,13 +144,13 @@ class GradientCompression:
             raise DataError(
                 f"expected a state of compress_gradients, got the keys {list(state)[:5]}"
             )
-        self._averager.settle()
+        self.averager.settle()
         own = state.get(self._key)
         self._loaded = _FORMAT.read(own[0], "the loaded state") if own else {}
         self.bytes_sent, self.seconds_waited = self._loaded.get("counters", (0, 0.0))
-        self._averager.resume = self._take_over
-        if self._averager.lanes:
-            self._averager.bits = self._bits_of(self._loaded) or self.bits
+        self.averager.resume = self._take_over
+        if self.averager.lanes:
+            self.averager.bits = self._bits_of(self._loaded) or self.bits
 
     def _bits_of(self, record: dict[str, Any]) -> float:
         """Return the bits of a loaded state if they replace those of the call, else 0."""
@@ -158,7 +158,7 @@ class GradientCompression:
 
     def _take_over(self) -> None:
         """Continue from the loaded state if all ranks have theirs, else afresh; collective."""
-        averager, ranks = self._averager, self._averager.ranks
+        averager, ranks = self.averager, self.averager.ranks
         record, self._loaded = self._loaded, {}
         own = not self._fits(record), bool(record), self._bits_of(record), record.get("assigned", 0)
         lacks, any_loaded, bits, assigned = ranks.largest(own)
@@ -180,9 +180,9 @@ class GradientCompression:
     def __resume_watch(self, state: dict[str, Any] | None, *, fits: bool) -> None:
         """Keep looking at the zeros if the saved run did, also on added ranks; collective."""
         own = state["numbers"] if state else [0] * zero_watch.NUMBERS
-        lacks, *numbers = self._averager.ranks.largest([not state, *own])
+        lacks, *numbers = self.averager.ranks.largest([not state, *own])
         if any(numbers):
-            watch = self._averager.zero_watch = zero_watch.ZeroWatch.from_numbers(numbers)
+            watch = self.averager.zero_watch = zero_watch.ZeroWatch.from_numbers(numbers)
             if state and fits and not lacks:
                 watch.load_look(state)
             else:
@@ -193,7 +193,7 @@ class GradientCompression:
 
         Peers with unequal second moments would decode the same message to unequal gradients.
         """
-        ranks, nodes = self._averager.ranks, self._averager.ranks.nodes
+        ranks, nodes = self.averager.ranks, self.averager.ranks.nodes
         own = (
             quantizer.checksum(record) ^ top_k.checksum(record),
             zlib.crc32(repr(record.get("pieces")).encode()),
@@ -204,7 +204,7 @@ class GradientCompression:
 
     def _in_current_chunks(self, record: dict[str, Any]) -> dict[str, Any]:
         """Return the record for the chunks of this run; collective."""
-        averager, ranks, described = self._averager, self._averager.ranks, record["pieces"]
+        averager, ranks, described = self.averager, self.averager.ranks, record["pieces"]
         is_top_k = "top_k" in record and averager.bits < 2
         if is_top_k and _entries(_chunks(described)) == _entries(averager.chunks):
             # Its state belongs to whole chunks, and any chunks can be cut from DDP's buckets.

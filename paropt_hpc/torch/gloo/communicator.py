@@ -32,7 +32,7 @@ _log = logging.getLogger(__name__)
 class GlooCommunicator(Communicator):
     """The ranks that pass the same `store`; creation is collective over them only."""
 
-    _transport: GlooTransport
+    transport: GlooTransport
 
     def __init__(
         self, store: Store, rank: int, size: int, timeout: float, *, address: str | None = None
@@ -51,11 +51,11 @@ class GlooCommunicator(Communicator):
         self, outgoing: Sequence[Bytes], incoming: Sequence[Bytes], operation: str, idle: object
     ) -> None:
         """Swap without `idle`: gloo moves bytes on a thread of its own."""
-        began, own = self._transport.begin(), len(outgoing[self.rank])
-        with self._transport.guard:
-            self._transport.swap(outgoing, incoming, operation)
+        began, own = self.transport.begin(), len(outgoing[self.rank])
+        with self.transport.guard:
+            self.transport.swap(outgoing, incoming, operation)
         sent, received = (sum(map(len, buffers)) - own for buffers in (outgoing, incoming))
-        self._transport.finish(operation, began, sent, received)
+        self.transport.finish(operation, began, sent, received)
 
     def _swap_on_gpu(
         self, outgoing: Sequence[Any], incoming: Sequence[Any], operation: str, idle: object
@@ -69,7 +69,7 @@ class GlooCommunicator(Communicator):
     def allgather(self, buffer: NDArray[Any], out: NDArray[Any]) -> None:
         """Give every rank the buffers of all ranks."""
         own, result = as_bytes(buffer, writable=False), as_bytes(out, "out")
-        check_parts(self._transport, ("buffer", buffer), ("out", out))
+        check_parts(self.transport, ("buffer", buffer), ("out", out))
         self.swap([own] * self.size, np.split(result, self.size), "allgather")
 
     def _allreduce(
@@ -92,8 +92,8 @@ class GlooCommunicator(Communicator):
 
     def subgroup(self, ranks: Sequence[int]) -> Communicator:
         """Return a new communicator of some ranks; collective over these ranks only."""
-        store = PrefixStore(str(list(ranks)), self._transport.store)
-        rank, address = ranks.index(self.rank), self._transport.address
+        store = PrefixStore(str(list(ranks)), self.transport.store)
+        rank, address = ranks.index(self.rank), self.transport.address
         return GlooCommunicator(store, rank, len(ranks), self.timeout, address=address)
 
     def _raise_agreed(self, error: Exception | None, codes: NDArray[Any]) -> NoReturn:

@@ -95,7 +95,7 @@ class GlooTransport(Transport):
             raise RankFailed(f"rank {peer} has ended or given up before {operation}") from error
         self.waited += time.perf_counter() - began
 
-    def _look_for_failures(self) -> None:
+    def look_for_failures(self) -> None:
         """Do nothing: gloo itself notices that a rank has ended."""
 
     def interrupt(self, reason: str) -> None:

@@ -23,8 +23,6 @@ from paropt_hpc.train.data.scaling import UNSCALED, loses_digits, measure_precis
 from paropt_hpc.train.models import Batch
 from paropt_hpc.train.ragged import Ragged, bucket_edges
 
-__all__ = ["prepare"]
-
 
 def prepare(
     config: DataConfig, seed: int, dtype: str, train: Samples, test: Samples | None

@@ -8,8 +8,6 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.settings import Positive, Section
 from paropt_hpc.train.data.files import TABLES, detect_format
 
-__all__ = ["DataConfig"]
-
 # The keys that only some formats use.
 _FORMATS_OF: dict[str, tuple[str, ...]] = {
     **dict.fromkeys(("label", "ignore", "categorical", "numeric", "missing", "decimal"), TABLES),

@@ -11,8 +11,6 @@ from paropt_hpc.train.data.rows import Rows, SparseRows
 from paropt_hpc.train.models import Batch, Source
 from paropt_hpc.train.ragged import Ragged
 
-__all__ = ["Dataset"]
-
 
 class Dataset(NamedTuple):
     """Training and test data of a run."""

@@ -10,8 +10,6 @@ from numpy.typing import NDArray
 from paropt_hpc.errors import DataError, install_hint
 from paropt_hpc.train.data.samples import Samples
 
-__all__ = ["read_digits"]
-
 
 def read_digits() -> Samples:
     """Return scikit-learn's 1,797 digits of 8 x 8 pixels: x (1797, 64), y (1797,)."""

@@ -19,17 +19,6 @@ from paropt_hpc._cores import loading_openmp
 from paropt_hpc.errors import DataError, install_hint
 from paropt_hpc.runs._memory import holding
 
-__all__ = [
-    "ON_DISK",
-    "TABLES",
-    "detect_format",
-    "existing",
-    "is_data_file",
-    "is_packed",
-    "opened",
-    "require",
-]
-
 TABLES = ("csv", "tsv", "parquet", "xlsx")
 ON_DISK = "use fewer rows, or save them as .npy or HDF5, which stay on disk"
 

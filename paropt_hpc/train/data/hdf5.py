@@ -9,8 +9,6 @@ from numpy.typing import NDArray
 from paropt_hpc.errors import DataError
 from paropt_hpc.train.data.files import existing, require
 
-__all__ = ["open_hdf5", "open_hdf5_samples"]
-
 
 def open_hdf5(path: str | Path) -> tuple[Any, NDArray[Any]]:
     """Open the data sets ``x`` (samples, ...) and ``y`` (samples,) of an HDF5 file; local.

@@ -10,8 +10,6 @@ from paropt_hpc.errors import DataError
 from paropt_hpc.train.data.files import opened
 from paropt_hpc.train.data.samples import Samples, flat
 
-__all__ = ["read_idx", "read_idx_array"]
-
 # IDX type codes (third byte of the magic number), big-endian.
 IDX_TYPES = {0x08: "u1", 0x09: "i1", 0x0B: ">i2", 0x0C: ">i4", 0x0D: ">f4", 0x0E: ">f8"}
 

@@ -13,16 +13,6 @@ from paropt_hpc.kernels import rng
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.files import TABLES
 
-__all__ = [
-    "Labels",
-    "checked_labels",
-    "describe_task",
-    "encode_labels",
-    "is_regression",
-    "listed",
-    "split",
-]
-
 _log = logging.getLogger(__name__)
 
 # Larger labels are an error unless data.classes allows them.

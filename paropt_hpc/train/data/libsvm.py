@@ -18,15 +18,6 @@ from paropt_hpc.runs._memory import check_memory
 from paropt_hpc.train.data.files import is_packed, opened, require
 from paropt_hpc.train.data.rows import SparseMatrix
 
-__all__ = [
-    "counted_from",
-    "first_index",
-    "parse",
-    "parse_together",
-    "read_libsvm",
-    "read_libsvm_together",
-]
-
 _Parsed = tuple[SparseMatrix, NDArray[np.float64]]
 
 

@@ -25,8 +25,6 @@ from paropt_hpc.train.data.samples import Samples, flat
 from paropt_hpc.train.data.shared import Store, once_per_node
 from paropt_hpc.train.frameworks import adapter, make
 
-__all__ = ["load_dataset", "load_together"]
-
 _log = logging.getLogger(__name__)
 _SLOWEST_READER = 500_000  # bytes per second, of a workbook on a busy node
 

@@ -10,8 +10,6 @@ from paropt_hpc.errors import DataError
 from paropt_hpc.train.data.files import existing
 from paropt_hpc.train.data.samples import Samples
 
-__all__ = ["open_npy", "read_npy"]
-
 
 def open_npy(path: str | Path) -> NDArray[Any]:
     """Map the array of an .npy file into memory, which reads rows when they are used; local."""

@@ -15,8 +15,6 @@ from paropt_hpc.train.data.files import existing
 from paropt_hpc.train.data.samples import Samples, flat
 from paropt_hpc.train.ragged import Ragged
 
-__all__ = ["read_npz_parts", "read_npz_samples"]
-
 # In lower case and without underscores, the preferred one first.
 _NAMES = {
     "x": ("x", "data", "features", "images", "inputs", "arr0"),

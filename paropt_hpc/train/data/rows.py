@@ -8,8 +8,6 @@ from numpy.typing import NDArray
 
 from paropt_hpc._whole_numbers import whole_numbers
 
-__all__ = ["Rows", "SparseMatrix", "SparseRows", "is_precise"]
-
 
 def is_precise(factor: Any) -> bool:
     """Return whether samples are scaled in float64 before they are rounded: this factor says so."""

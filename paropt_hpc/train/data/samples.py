@@ -11,8 +11,6 @@ from paropt_hpc.errors import DataError
 from paropt_hpc.train.data.rows import SparseMatrix
 from paropt_hpc.train.ragged import Ragged
 
-__all__ = ["Samples", "check_numbers", "flat"]
-
 Samples = tuple[Any, NDArray[Any]]  # features, indexed like an array, and labels
 
 

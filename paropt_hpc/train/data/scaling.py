@@ -10,17 +10,6 @@ from numpy.typing import NDArray
 from paropt_hpc.runs._memory import check_memory
 from paropt_hpc.train.data.rows import Rows, SparseMatrix
 
-__all__ = [
-    "UNSCALED",
-    "Moments",
-    "fits_float32",
-    "is_slip",
-    "loses_digits",
-    "measure_precisely",
-    "measure_scale",
-    "origin_and_scale",
-]
-
 UNSCALED = (0, 1)
 _MAX_OFFSET = 32  # times the range of a column; it costs float32 five of its 24 bits
 _MAX_SIZE = 1e18  # and its inverse: float32 holds the square of such a number

@@ -19,8 +19,6 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
 
-__all__ = ["Store", "once_per_node"]
-
 _T = TypeVar("_T")
 
 

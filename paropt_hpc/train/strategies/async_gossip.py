@@ -49,7 +49,6 @@ from paropt_hpc.train.strategies.gossip import Mixing, MixingConfig
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-__all__ = ["AsyncGossip", "AsyncGossipConfig", "meet"]
 
 _QUESTION, _ANSWER = Tag.GOSSIP_QUESTION, Tag.GOSSIP_ANSWER
 
@@ -138,7 +137,7 @@ class AsyncGossip(Mixing, Asynchronous):
         self._post_receives()
         self._progress(params)
         if self._asked:  # no step waits, so none would notice a failed rank otherwise
-            self.comm._transport._look_for_failures()
+            self.comm.transport.look_for_failures()
         self._ask(params)
         nbytes, seconds = self._moved - moved, time.perf_counter() - begun
         self.comm.traffic.record("pair_exchange", nbytes, nbytes, seconds)

@@ -8,8 +8,6 @@ from typing import NamedTuple
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.train.strategies import Strategy
 
-__all__ = ["Asynchronous", "Outcome"]
-
 
 class Outcome(NamedTuple):
     """The result of a phase, the same on all ranks."""

@@ -9,8 +9,6 @@ from paropt_hpc.exchange import Exchange
 from paropt_hpc.kernels.arrays import Array, Scratch, add_scaled, namespace, on_gpu_of
 from paropt_hpc.train.strategies._ownership import Owner, uses_exchange
 
-__all__ = ["OuterStep"]
-
 
 class OuterStep(Owner):
     r"""Synchronise the parameters of ranks that have trained alone.

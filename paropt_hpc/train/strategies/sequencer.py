@@ -32,8 +32,6 @@ import numpy as np
 
 from paropt_hpc.errors import ConfigError
 
-__all__ = ["POLICIES", "Action", "Kind", "Sequencer"]
-
 POLICIES = ("drop", "wait", "sync")
 
 

@@ -276,7 +276,7 @@ def test_one_rank_and_none_need_nothing_of_ours(fast, taken):
 def test_copies_keep_the_tolerance(world):
     made = Intracomm(world, rtol=1e-3)
     for one in copy.copy(made), copy.deepcopy(made), pickle.loads(pickle.dumps(made)):
-        assert (type(one), one, one._paropt_rtol) == (Intracomm, world, 1e-3)
+        assert (type(one), one, one._sum_rtol) == (Intracomm, world, 1e-3)
 
 
 class Own(Intracomm, metaclass=type("Meta", (type,), {})):
@@ -288,7 +288,7 @@ def test_a_subclass_keeps_its_module_and_its_pickles(world, monkeypatch):
     assert Own.__module__ == __name__
     monkeypatch.setattr(Own, "__module__", "__main__")
     made = pickle.loads(pickle.dumps(Own(world, rtol=1e-3)))
-    assert (type(made), made, made._paropt_rtol) == (Own, world, 1e-3)
+    assert (type(made), made, made._sum_rtol) == (Own, world, 1e-3)
 
 
 def reduced(comm, spelling, x, op):

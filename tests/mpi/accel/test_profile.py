@@ -63,7 +63,7 @@ def known_costs(world, clock, vector, monkeypatch):
 def report(clock, monkeypatch):
     """Start a profile, and return a function that gives its lines on any rank."""
     printed = []
-    monkeypatch.setattr(Intracomm, "_paropt_profile", made := profile.Profile())
+    monkeypatch.setattr(Intracomm, "_call_profile", made := profile.Profile())
     monkeypatch.setattr(profile, "is_first_rank", lambda: True)
     monkeypatch.setattr(profile, "notify", printed.append)
 
@@ -86,7 +86,7 @@ def run_program(world, clock, vector, rtol):
 @pytest.mark.usefixtures("known_costs")
 def test_exact_sums_are_compared_with_the_library_and_a_tolerance(world, clock, vector, report):
     run_program(world, clock, vector, rtol=0)
-    (sums,) = Intracomm._paropt_profile.records.sums.values()
+    (sums,) = Intracomm._call_profile.records.sums.values()
     assert sums.trials == 2 * [pytest.approx((1.0, 0.4, 0.1))]
     title, _, row, _, *verdict = report()
     assert title == (
@@ -115,7 +115,7 @@ def test_the_calls_of_the_library_have_their_seconds_and_shares(world, clock, ve
         Barrier = clock.slowed(lambda comm: MPI.Intracomm.Barrier(comm), [0.1, 0.2, 0.9])
         Bcast = clock.slowed(lambda comm, x: MPI.Intracomm.Bcast(comm, x), [3.0, 1.0, 0.5])
 
-    observing.Observer(Intracomm._paropt_profile).install([Observed])
+    observing.Observer(Intracomm._call_profile).install([Observed])
     for _ in range(3):
         clock.sleep(2.1)
         Observed(world).Barrier()
@@ -129,6 +129,6 @@ def test_the_calls_of_the_library_have_their_seconds_and_shares(world, clock, ve
 
 @pytest.mark.parametrize(("seconds", "run"), [(3, "3.00 of 3.00"), (14, "14.00 of 10.00")])
 def test_the_trials_of_several_threads_leave_a_run_its_communication(clock, report, seconds, run):
-    Intracomm._paropt_profile.record(Route("Bcast"), 8, Totals(1, seconds, measuring=12))
+    Intracomm._call_profile.record(Route("Bcast"), 8, Totals(1, seconds, measuring=12))
     clock.sleep(10)
     assert report()[0] == f"the visible communication took {run} s on rank 0"

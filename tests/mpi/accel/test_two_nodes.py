@@ -112,7 +112,7 @@ def test_a_signal_handler_runs_after_the_sum(accelerated, world, monkeypatch, al
     comm, term, total, seen = accelerated(), np.ones(sums.COUNT), np.zeros(sums.COUNT), []
     comm.Allreduce(term, total)
     if algorithm == "mpi":  # as a table of paropt tune-comm may choose
-        dense = attached(comm)._dense
+        dense = attached(comm).dense_reducer
         monkeypatch.setattr(dense, "_chosen", lambda *_: "mpi")
         summing = partial(dense.run, term, "sum", "auto", total)
     else:

@@ -133,7 +133,7 @@ def test_a_listener_on_one_rank_changes_nothing(nodes, way):
 
 @pytest.mark.parametrize("way", [EXACT, QUANTIZED])
 def test_only_other_nodes_get_messages(nodes, way):
-    counts = nodes._transport.module.counts
+    counts = nodes.transport.module.counts
     before = counts()[2]
     mixed(nodes, topology.complete(nodes.size), way)
     assert counts()[2] - before == 3 * (nodes.size - len(nodes.node_ranks))
@@ -156,9 +156,9 @@ def test_strided_parameters_are_mixed_and_wrong_ones_refused(nodes):
 def test_a_timeout_names_the_neighbor(world, node_size, way):
     comm = Communicator(world, node_size=node_size, check=False)
     if comm.rank == 1:
-        comm._transport.set_timeout(0.05)
+        comm.transport.set_timeout(0.05)
         with pytest.raises(CollectiveTimeout, match=r"rank 0 did not .* rank 1 within 0.05 s"):
             mixed(comm, topology.star(comm.size), way)
-        assert comm._transport.failed
+        assert comm.transport.failed
     world.Barrier()
     comm.abandon()

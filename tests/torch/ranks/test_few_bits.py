@@ -162,7 +162,7 @@ def test_a_copy_of_the_model_is_a_plain_ddp():
 
 
 def test_two_models_keep_each_other_s_timeout_running():
-    (first, *_), (second, *_) = (compressed()[1]._averager.lanes for _ in range(2))
+    (first, *_), (second, *_) = (compressed()[1].averager.lanes for _ in range(2))
     for lane, awaited in (first, True), (second, True), (second, False):
         lane.hurry(awaited)
     assert not first.peers._idle()
@@ -395,7 +395,7 @@ def test_only_the_matrices_of_muon_are_whitened_also_if_one_rank_trains_them(ran
         for step in range(3):  # accumulated
             loss(model, step).backward()
         train(model, optimizer, range(5))
-        assert state._averager.quantizer.whiteners(4).keys() == expected
+        assert state.averager.quantizer.whiteners(4).keys() == expected
 
 
 @pytest.mark.medium

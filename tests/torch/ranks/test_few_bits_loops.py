@@ -171,7 +171,7 @@ def test_auto_keeps_the_zeros_of_a_pruned_layer_on_any_link(link):
     for step in range(12):
         gradient(model, step)
         assert not layers[2].weight.grad[~kept].any()
-    assert state._averager.trial is None
+    assert state.averager.trial is None
 
 
 @pytest.mark.medium
@@ -181,7 +181,7 @@ def test_auto_does_not_count_a_host_that_the_link_blocks_as_computing(passes, mo
     clock, seen = [0.0], []
     monkeypatch.setattr(trial.Clock, "mark", lambda _: clock[0])
     monkeypatch.setattr(trial, "explanation", lambda costs, *_, **__: seen.append(costs) or "")
-    for lane in state._averager.lanes:
+    for lane in state.averager.lanes:
 
         def blocking(job, start=lane.start):
             clock[0] += 3600
@@ -215,9 +215,9 @@ def test_a_state_carries_over_to_other_buckets(passes, nodes, said, bits, per_no
         gradient(model, step)
     resumed, loaded = compressed(bits, bucket_cap_mb=1)
     loaded.load_state_dict(state.state_dict())
-    assert loaded._averager.chunks != state._averager.chunks
+    assert loaded.averager.chunks != state.averager.chunks
     found, expected = gradient(resumed, 4), gradient(model, 4)
-    if bits == 4 or state._averager.ranks.nodes.count == 2:
+    if bits == 4 or state.averager.ranks.nodes.count == 2:
         assert torch.equal(found, expected)
     assert (found - expected).norm() < ERROR[bits] * expected.norm()
     assert not said("afresh")
@@ -247,7 +247,7 @@ def test_fsdp2_with_parameters_that_come_and_go(monkeypatch, size):
             model.used = used
             model.experts[0].requires_grad_(step > 2)
         assert 0 < error(*models, step) < ERROR[4]
-    assert max(part.entries for part in state._averager.chunks) <= 5000 + 256
+    assert max(part.entries for part in state.averager.chunks) <= 5000 + 256
 
 
 def test_fsdp2_resumes_to_the_bit_after_a_layer_was_trained_for_a_while(size):

@@ -193,7 +193,7 @@ def test_muon_that_begins_with_the_thaw_gets_whitening(group, said):
     run.until(9)
     run.optimizer = Muon([run.model.module.body[2].weight])
     assert run.until(18)[-1] == 4
-    assert run.state._averager.quantizer.whiteners(4).keys() == {"body.2.weight"}
+    assert run.state.averager.quantizer.whiteners(4).keys() == {"body.2.weight"}
     assert len(said("now sending 4 bits, for about 5% more steps")) == 1
 
 

@@ -39,8 +39,8 @@ def slow_down_probes(clock, lane, codec, share):
 
 def test_auto_prints_the_link_and_the_steps_of_the_slowest_rank(clock, rank, said, monkeypatch):
     model, state = compressed("auto")
-    lane, share = state._averager.lanes[0], (1 + rank) / 2
-    codec, found = state._averager.quantizer.codecs[lane], []
+    lane, share = state.averager.lanes[0], (1 + rank) / 2
+    codec, found = state.averager.quantizer.codecs[lane], []
     explain = trial.explanation
     monkeypatch.setattr(trial, "explanation", lambda *x, **k: found.extend(x) or explain(*x, **k))
     clock.slow_down(lane, "average", 7)
@@ -83,7 +83,7 @@ def test_auto_reads_the_milliseconds_of_a_gpu_as_seconds(monkeypatch):
 
 def test_ddp_counts_the_wait_from_the_last_gradient_to_the_mean(clock, monkeypatch):
     model, state = compressed(4)
-    lane, is_awaited, costs = state._averager.lanes[0], threading.Event(), []
+    lane, is_awaited, costs = state.averager.lanes[0], threading.Event(), []
     hurry = lane.hurry
 
     def cost(job):

@@ -80,7 +80,7 @@ def test_the_bytes_are_those_of_the_name_after_the_start(monkeypatch, said, size
         before = state.bytes_sent
         counted.clear()
         gradient(model, step)
-        state._averager.settle()
+        state.averager.settle()
         sent.append(state.bytes_sent - before)
     assert sum(counted) == sent[-1]
     each = of_all_ranks(torch.tensor(sent)).float().mean(0) * 8 / len(vector(model))
@@ -225,7 +225,7 @@ def test_the_bits_may_change_between_steps(passes, rank):
 def test_ranks_that_differ_are_told(passes, rank):
     model, state = compressed()
     gradient(model, 0)
-    for mean in state._averager.top_k._means.values() if rank == 1 else ():
+    for mean in state.averager.top_k._means.values() if rank == 1 else ():
         for name, array in mean.state().items():
             array *= 1.000001 if "basis" in name else 1
     with pytest.raises(RuntimeError, match="unequal mean gradients"):
@@ -237,7 +237,7 @@ def test_the_node_of_a_rank_that_is_told_does_not_wait(nodes, rank):
     nodes(lambda rank: min(rank // 2, 1))
     model, state = compressed(1, nn.Linear(WIDTH, 256), bucket_cap_mb=10)
     gradient(model, 0)
-    for mean in state._averager.top_k._means.values():
+    for mean in state.averager.top_k._means.values():
         mean.state()["0 rows basis"][:] += rank
     if rank in (0, 2):  # they send the only part
         with pytest.raises(RuntimeError, match="unequal mean gradients"):
@@ -307,11 +307,11 @@ def test_heterogeneous_hosts_get_bitwise_identical_gradients(request, rank, bits
         assert equal_on_all_ranks(gradient(model, step))
         if step == 0:
             optimizer.step()
-    assert bool(state._averager.quantizer.whiteners(bits)) == (bits == 4)
+    assert bool(state.averager.quantizer.whiteners(bits)) == (bits == 4)
 
 
 def test_a_lane_keeps_to_the_threads_of_the_training():
-    (lane, *_), native, seen = compressed()[1]._averager.lanes, native_module(), []
+    (lane, *_), native, seen = compressed()[1].averager.lanes, native_module(), []
     lane.start(lambda: native.set_openmp_threads(8))  # as a new thread has on 8 cores
     lane.start(lambda: seen.append(native.openmp_threads()))
     lane.wait()

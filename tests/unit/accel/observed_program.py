@@ -53,7 +53,7 @@ comm.allreduce(x.view(np.recarray))
 comm.Get_size()
 
 if comm.rank == 0:
-    rows = comm._paropt_profile.records.rows
+    rows = comm._call_profile.records.rows
     assert {(key.site[0], row.calls) for key, row in rows.items()} == {(__file__, 1)}
     found = [(*key.route, row.nbytes) for key, row in rows.items()]
     assert found == [

@@ -48,6 +48,6 @@ for _ in range(2):
         check(tensor, True)
     for tensor in LEFT:
         check(tensor, False)
-    Intracomm._paropt_profile = None  # without it, sums take a shorter way
+    Intracomm._call_profile = None  # without it, sums take a shorter way
 if comm.rank == 0:
     print("equal")

@@ -285,5 +285,5 @@ def test_the_class_and_an_object_are_unpickled_in_a_new_process(run):
     dump = f"{START}import pickle\nfor n, one in {things}: pickle.dump(one, open(str(n), 'wb'))"
     run(*ACCEL, "--profile", "-c", dump, ranks=0)
     for name, start in ("0", ()), ("1", ACCEL):
-        load = f"import pickle; print(pickle.load(open('{name}', 'rb'))._paropt_rtol)"
+        load = f"import pickle; print(pickle.load(open('{name}', 'rb'))._sum_rtol)"
         assert run(*start, "-c", load, ranks=0).stdout == "0.0\n"

@@ -188,7 +188,7 @@ def slow_sum(theirs, ours, _):
 
 op, total = MPI.Op.Create(slow_sum, commute=True), np.ones(2)
 with Communicator(world, check=False) as comm:
-    endpoint = comm._transport.endpoint
+    endpoint = comm.transport.endpoint
     if comm.rank == 0:
         pending = comm.iallreduce(np.ones(1))  # its thread calls MPI, and so runs the operation
         comm.isend(np.ones(1_000_000), 1)

@@ -50,7 +50,7 @@ class Copies:
         self._lacks_mirrors = "copy" in saved
         ranges = quantizer.peer_ranges
         self._vectors = new_vectors(quantizer, dtype, room, saved)
-        may_cut = self._is_on_host and quantizer.comm._transport.has_mpi
+        may_cut = self._is_on_host and quantizer.comm.transport.has_mpi
         count = segment_count(n, peers.size) if may_cut else 1
         self._segments = [
             Segment(self._vectors, ranges, peers.rank, number, count) for number in range(count)

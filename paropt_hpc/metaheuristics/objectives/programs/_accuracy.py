@@ -6,8 +6,6 @@ import numpy as np
 
 from paropt_hpc.metaheuristics.space import Rows
 
-__all__ = ["interpolation_error", "last_digit"]
-
 _SAMPLE = 30  # numbers that show the format of all
 
 

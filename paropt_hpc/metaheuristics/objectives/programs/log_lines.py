@@ -7,8 +7,6 @@ from typing import BinaryIO
 
 from paropt_hpc._text import decode, encoding_of
 
-__all__ = ["blocks_backwards", "excerpt", "lines_backwards", "lines_forwards"]
-
 _BLOCK = 1 << 18  # bytes; a longer line may be returned in pieces
 _SHOWN = 120  # characters of a line in a message
 # Colours and movements of the cursor, titles, character sets, the byte order mark.

@@ -6,8 +6,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import PurePath
 
-__all__ = ["as_argument", "precede_script"]
-
 _SHELLS = ("sh", "ash", "bash", "dash", "ksh", "zsh", "csh", "tcsh", "$SHELL", "${SHELL}", "$BASH")
 _WITH_SCRIPT = ("flock", "script", "sg", "su")  # they pass the word after -c to a shell
 _OPTIONS = re.compile(r"(?>\0(?:(?:[-+]\w*[oO]|--rcfile|--init-file)\0[^\0]+|[-+][-\w]*))*+")

@@ -10,8 +10,6 @@ import numpy as np
 from paropt_hpc.metaheuristics.objectives.programs.shell import as_argument
 from paropt_hpc.metaheuristics.rounding import short_text
 
-__all__ = ["Template", "placeholder_values"]
-
 # Not the ${name} of shells and OpenFOAM, nor the {name: 1} of YAML.
 _FORMAT = r"(?! \w*\}| [\d.]*\})(?:[^{}]?[<>=^])?[-+ ]?z?#?\d*[,_]?(?:\.\d+)?[a-zA-Z%]?"
 _BRACES = re.compile(r"(?<!\$)\{([^{}\n]++)\}")

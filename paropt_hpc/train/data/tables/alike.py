@@ -30,8 +30,6 @@ from paropt_hpc.train.data.tables.columns import ColumnReader
 from paropt_hpc.train.data.tables.stacked import survey
 from paropt_hpc.train.data.tables.table import Table
 
-__all__ = ["Together", "make_readers", "read_together"]
-
 _MANY = 20  # columns
 _NUMBER = re.compile(r"^[-+(]|[\d.,)\s]")
 

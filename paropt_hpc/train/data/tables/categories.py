@@ -11,8 +11,6 @@ from numpy.typing import NDArray
 from paropt_hpc.train.data.tables.cells import category_key, spelling, visible
 from paropt_hpc.train.data.tables.features import Column
 
-__all__ = ["Categories", "count_categories", "count_words", "is_frequent", "look_up"]
-
 
 class Categories(NamedTuple):
     """What the cells of a column fall into."""

@@ -14,37 +14,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.runs.text_numbers import AMBIGUOUS, GROUPING, NUMBER, count_marks
 
-__all__ = [
-    "AMBIGUOUS",
-    "ISO",
-    "NO_NUMBER",
-    "NO_TEXT",
-    "SHORT_YEAR",
-    "Cells",
-    "as_floats",
-    "as_text",
-    "as_words",
-    "category_key",
-    "common_unit",
-    "date_orders",
-    "decimal_mark",
-    "first_match",
-    "in_century",
-    "is_text",
-    "looks_empty",
-    "matches",
-    "may_be_quantities",
-    "middle_of_dates",
-    "negated",
-    "parse_amounts",
-    "parse_dates",
-    "parse_numbers",
-    "spelling",
-    "visible",
-    "without",
-    "without_zeros",
-    "zone_of",
-]
+__all__ = ["AMBIGUOUS"]
 
 Cells = Any  # a pyarrow.Array: some rows of one column
 

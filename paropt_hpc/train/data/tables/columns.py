@@ -40,8 +40,6 @@ from paropt_hpc.train.data.tables.notation import SignError, converted, usual_si
 from paropt_hpc.train.data.tables.pieces import map_pieces
 from paropt_hpc.train.data.tables.table import RowError, Table
 
-__all__ = ["FEW", "ColumnReader", "Converted", "Tally", "are_measured"]
-
 MAX_WORDS = 100_000  # a column with more different texts is no category
 FEW = 20  # different values
 

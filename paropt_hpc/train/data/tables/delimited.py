@@ -31,8 +31,6 @@ from paropt_hpc.train.data.files import existing, opened
 from paropt_hpc.train.data.tables.cells import NO_NUMBER, Cells
 from paropt_hpc.train.data.tables.table import RowError, Table
 
-__all__ = ["Delimited"]
-
 PIECE_BYTES = 1 << 21
 _SPACED_CELL = re.compile(rb'"(?:[^"]|"")*+"(?!\S)|\S+')
 

@@ -10,8 +10,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-__all__ = ["Column", "Features"]
-
 
 @dataclass(frozen=True)
 class Column:

@@ -9,8 +9,6 @@ from numpy.typing import NDArray
 from paropt_hpc.train.data.tables.cells import Cells, as_floats, is_text, matches, parse_numbers
 from paropt_hpc.train.data.tables.columns import FEW, ColumnReader
 
-__all__ = ["CODE_NAMES", "counts_up", "is_quantity", "is_serial", "is_sorted", "looks_like_codes"]
-
 # Names of columns whose whole numbers may be no quantities, and of those that may number the rows.
 CODE_NAMES = re.compile(
     r"(?i:(^|[\W_])(id|zip|zip.?code|post(al)?.?code|plz)$|^id[\W_])|[a-z]I[dD]$"

@@ -11,8 +11,6 @@ from paropt_hpc.train.data.labels import listed
 from paropt_hpc.train.data.tables.cells import Cells, is_text
 from paropt_hpc.train.data.tables.table import Table
 
-__all__ = ["InMemory"]
-
 
 class InMemory(Table):
     """Columns by name, as a dict or a data frame has them, or rows with the columns `names`."""

@@ -9,8 +9,6 @@ from numpy.typing import NDArray
 
 from paropt_hpc.train.data.tables.cells import Cells
 
-__all__ = ["SignError", "affixes", "converted", "same_sign", "usual_sign"]
-
 # What each symbol may stand for.
 _CODES = {
     "$": ("USD", "US$", "CAD", "C$", "AUD", "A$"),

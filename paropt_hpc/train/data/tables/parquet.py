@@ -12,8 +12,6 @@ from paropt_hpc.train.data.files import existing
 from paropt_hpc.train.data.tables.cells import Cells, is_text
 from paropt_hpc.train.data.tables.table import Table
 
-__all__ = ["Parquet"]
-
 
 class Parquet(Table):
     """A Parquet file; columns of lists, records or bytes count as empty."""

@@ -24,8 +24,6 @@ from paropt_hpc.train.data.tables.table import RowError, Table
 from paropt_hpc.train.data.tables.totals import data_rows
 from paropt_hpc.train.data.tables.workbook import Workbook
 
-__all__ = ["Piece", "in_threads", "map_pieces", "open_table", "sample"]
-
 _T = TypeVar("_T")
 _R = TypeVar("_R")
 _SAMPLE_ROWS = 1000

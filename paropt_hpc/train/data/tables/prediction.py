@@ -30,8 +30,6 @@ from paropt_hpc.train.data.tables.scan import blocks
 from paropt_hpc.train.data.tables.table import Table
 from paropt_hpc.train.data.tables.unusual import Unusual
 
-__all__ = ["NewTable", "by_position"]
-
 _log = logging.getLogger(__name__)
 
 

@@ -14,19 +14,6 @@ from paropt_hpc.train.data.tables.scan import Scan
 from paropt_hpc.train.data.tables.selection import IDENTIFIER, ROW_NUMBER, Selection
 from paropt_hpc.train.data.tables.table import Table
 
-__all__ = [
-    "about_rows",
-    "about_signs",
-    "about_units",
-    "counted",
-    "describe",
-    "left_out",
-    "read_as",
-    "shown",
-    "some_of",
-    "with_counts",
-]
-
 _MAX_ALIKE = 8  # remarks of one kind; a wide table may have thousands
 
 

@@ -18,8 +18,6 @@ from paropt_hpc.train.data.tables.pieces import Piece, map_pieces
 from paropt_hpc.train.data.tables.stacked import plain_numbers, rows_of
 from paropt_hpc.train.data.tables.table import RowError, Table
 
-__all__ = ["Block", "Extent", "Scan", "blocks", "numbers_of", "scan"]
-
 
 class Extent(NamedTuple):
     """Of each column of numbers or dates: its extremes as written, and how many cells are empty."""

@@ -44,8 +44,6 @@ from paropt_hpc.train.data.tables.pieces import in_threads, sample
 from paropt_hpc.train.data.tables.scan import Extent, Scan, numbers_of
 from paropt_hpc.train.data.tables.table import RowError, Table
 
-__all__ = ["IDENTIFIER", "MAX_CATEGORIES", "ROW_NUMBER", "Selection"]
-
 MAX_CATEGORIES = 1000  # of a column, by default; rarer ones count as unknown
 IDENTIFIER, ROW_NUMBER = "identifier or free text", "row number"
 

@@ -23,8 +23,6 @@ from paropt_hpc.train.data.tables.cells import (
     without_zeros,
 )
 
-__all__ = ["Survey", "as_rows", "filled", "plain_numbers", "rows_of", "survey"]
-
 _SURVEYED = 1 << 18  # cells
 _MIN_ROWS = 16
 _FEW_VERSIONS = 50

@@ -11,8 +11,6 @@ from paropt_hpc.runs.text_layout import check_width, lacks_names, name_keys
 from paropt_hpc.train.data.labels import listed
 from paropt_hpc.train.data.tables.cells import Cells, spelling
 
-__all__ = ["RowError", "Table", "name_key"]
-
 
 class RowError(Exception):
     """A fault in a piece: the row in that piece, and the cause."""

@@ -24,8 +24,6 @@ from paropt_hpc.train.data.tables.cells import (
 from paropt_hpc.train.data.tables.stacked import filled
 from paropt_hpc.train.data.tables.table import Table
 
-__all__ = ["data_rows"]
-
 _MAX_FOOTER = 12  # rows
 _MAX_SUMMED = 50  # columns in which sums are looked for
 _SUBTOTAL = "sub-?total|grand total|zwischensumme|gesamtergebnis"

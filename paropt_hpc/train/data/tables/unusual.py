@@ -21,8 +21,6 @@ from paropt_hpc.train.data.tables.report import (
     with_counts,
 )
 
-__all__ = ["Unusual"]
-
 _BLOCK = 1 << 20  # cells that are compared at once
 
 

@@ -17,8 +17,6 @@ from paropt_hpc.train.data.labels import listed
 from paropt_hpc.train.data.tables.cells import Cells
 from paropt_hpc.train.data.tables.table import Table, name_key
 
-__all__ = ["Workbook"]
-
 
 class Workbook(Table):
     """The sheet named `sheet`, or else the visible one that has the `wanted` columns."""

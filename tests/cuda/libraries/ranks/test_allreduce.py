@@ -223,9 +223,9 @@ def test_the_stream_is_awaited_on_the_gpu_of_the_array(algorithm, comm, aware_mp
 def test_the_library_gets_no_nonblocking_reduction(comm, aware_mpi, monkeypatch):
     """Open MPI has none for memory of a GPU."""
 
-    class Blocking(type(comm._transport.mpi)):
+    class Blocking(type(comm.transport.mpi)):
         Iallreduce = None
 
     with monkeypatch.context() as patch:
-        patch.setattr(comm._transport, "_comm", Blocking(comm._transport.mpi))
+        patch.setattr(comm.transport, "_comm", Blocking(comm.transport.mpi))
         assert not faults_of(comm, 9, np.float32, "sum", "mpi")

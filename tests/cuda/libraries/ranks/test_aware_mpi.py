@@ -86,7 +86,7 @@ def test_messages_of_a_pool_arrive(comm):
     incoming = [cupy.empty(40, "u1") for _ in ranks]
     comm.swap(outgoing, incoming)
     assert [one.get().tolist() for one in incoming] == [[10 * of + comm.rank] * 40 for of in ranks]
-    connect(comm._transport, outgoing[0])
+    connect(comm.transport, outgoing[0])
     for one in comm.neighbor_exchange_bytes(outgoing[0], topology.ring(comm.size)):
         assert device.as_host(one.payload).tolist() == [10 * one.rank] * 40
 
@@ -108,7 +108,7 @@ def lent_mpi_memory(comm):
     """Send memory of this rank's GPU, after which the runtime counts the polls."""
     array = cupy.empty(16, "u1")
     ways = [((comm.rank + 1) % comm.size, array[:8])], [((comm.rank - 1) % comm.size, array[8:])]
-    connect(comm._transport, array).post(Tag.GOSSIP, *ways).wait("swap")
+    connect(comm.transport, array).post(Tag.GOSSIP, *ways).wait("swap")
 
 
 def polls_in_the_background(runtime, world, comm):

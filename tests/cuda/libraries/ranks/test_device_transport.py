@@ -100,7 +100,7 @@ def test_open_batches_follow_their_streams(route, comm):
             sent[row] += 10 * (row + 1)
             arrived[row].fill(-1)
             ways = [(right, sent[row])], [(left, arrived[row])]
-            batches.append(connect(comm._transport, sent).post(Tag.GOSSIP, *ways))
+            batches.append(connect(comm.transport, sent).post(Tag.GOSSIP, *ways))
     comm.allreduce(cupy.ones(9, "f4"))
     for batch in reversed(batches):
         batch.wait("swap")
@@ -126,7 +126,7 @@ def test_the_ring_has_the_bits_of_the_host(route, dtype, comm, monkeypatch, repo
 def test_neighbors(route, name, comm, monkeypatch):
     monkeypatch.setattr(_sums, "SEGMENT_BYTES", 512)
     graph, here = topology.make(name, comm.size), values(comm.rank, 157)
-    connect(comm._transport, cupy.asarray(here))
+    connect(comm.transport, cupy.asarray(here))
     there = comm.neighbor_exchange(cupy.asarray(here), graph)
     comm.neighbor_exchange(here, graph)
     arrived = comm.neighbor_exchange_bytes(cupy.asarray(np.arange(comm.rank, dtype="u1")), graph)
@@ -273,11 +273,11 @@ def test_a_shard_for_all_ranks_is_staged_once(route, comm, runtime):
 @pytest.mark.parametrize("is_connected", [False, True])
 def test_a_missing_rank_is_a_timeout(route, is_connected, world):
     comm, array = on_nodes(world, "one"), cupy.ones(50, "f4")
-    comm.allreduce(array) if is_connected else connect(comm._transport, array)
+    comm.allreduce(array) if is_connected else connect(comm.transport, array)
     comm.timeout = 0.3
     if world.rank == 0:
         with pytest.raises(CollectiveTimeout, match="rank 1"):
-            connect(comm._transport, array).post(Tag.GOSSIP, [(1, array)], []).wait("swap")
+            connect(comm.transport, array).post(Tag.GOSSIP, [(1, array)], []).wait("swap")
         cupy.cuda.Device().synchronize()  # no kernel is left waiting
     world.Barrier()
     comm.abandon()

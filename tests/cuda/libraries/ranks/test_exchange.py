@@ -47,7 +47,7 @@ def test_neighbor_exchange_gives_the_bits_of_the_host(dtype, comm, monkeypatch, 
 @pytest.mark.mpi(min_size=2)
 def test_a_vector_goes_to_the_host_once_for_all_neighbors(comm, runtime):
     vector = cupy.asarray(values(comm.rank, 333))
-    connect(comm._transport, vector)
+    connect(comm.transport, vector)
     with runtime.counted() as counts:
         comm.neighbor_exchange(vector, topology.make("complete", comm.size))
     assert counts.to_host == vector.nbytes

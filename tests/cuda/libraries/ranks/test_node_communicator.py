@@ -119,14 +119,14 @@ def test_no_garbage_is_collected_during_an_abort(has_error, world, seen, monkeyp
 
     def give_up(error):
         may_collect.append(gc.isenabled())
-        comm._transport.fail()
+        comm.transport.fail()
 
     monkeypatch.setattr(_nccl.Nccl, "_free", watched)
     monkeypatch.setattr(_nccl, "_ABORT_SECONDS", 20)
     step(Averager(comm, **BY_NODES[0]))
     world.Barrier()
     if has_error:
-        monkeypatch.setattr(comm._transport, "give_up", give_up)
+        monkeypatch.setattr(comm.transport, "give_up", give_up)
         _nccl._open[-1]._abort(nccl.NcclError(5))
     comm.abandon()
     assert may_collect == [False] * (has_error + len(seen.made))

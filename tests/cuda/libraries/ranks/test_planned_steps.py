@@ -338,7 +338,7 @@ def test_gossip_by_nodes_waits_twice_and_asks_no_other_ranks(options, world, run
         gossip = Averager(comm, topology="mesh", hierarchical=True, **options)
         gossip(params := cupy.asarray(values(comm)))
         with monkeypatch.context() as patch, runtime.counted() as counts:
-            patch.delattr(type(comm._transport), "gather_rows")
+            patch.delattr(type(comm.transport), "gather_rows")
             gossip(params, out=params)
         assert counts.waits <= (2 if len(comm.node_ranks) > 1 else 3)
 

@@ -43,7 +43,7 @@ def test_a_single_rank_copies(alone):
         alone.neighbor_exchange(arrived, topology.ring(1), out=filled(4, 0, "f4")).tolist()
         == [7] * 4
     )
-    assert connect(alone._transport, arrived).is_staged
+    assert connect(alone.transport, arrived).is_staged
 
 
 def test_a_swap_advances_beside_the_training(comm):
@@ -102,7 +102,7 @@ def by_nccl(world, monkeypatch, a_gpu_for_each_rank):
     """A route, and a function that passes a buffer on around the ring."""
     monkeypatch.setenv(_nccl.VARIABLE, "1")
     comm = Communicator(world)
-    route = connect(comm._transport, filled(1, 0))
+    route = connect(comm.transport, filled(1, 0))
     after, before = (world.rank + 1) % world.size, (world.rank - 1) % world.size
 
     def post(sent, arrived):
@@ -135,4 +135,4 @@ def test_the_end_of_a_program_completes_its_transfers(by_nccl):
 def test_an_exception_ends_nccl_without_waiting(by_nccl, monkeypatch):
     monkeypatch.setattr(sys, "last_value", ValueError(), raising=False)
     _nccl._close_all()
-    assert by_nccl[0]._transport.failed
+    assert by_nccl[0].transport.failed

@@ -58,7 +58,7 @@ def test_results_and_states_are_those_of_a_packed_copy(comm, options, dtype):
         assert same(average(given, out=out), expected)
         assert step < 2 or same(given, drawn(comm.rank, step, dtype))
     assert pickle.dumps(average.state_dict()) == pickle.dumps(packed.state_dict())
-    assert not has_vector(average) or comm._transport.checks or comm.size == 1
+    assert not has_vector(average) or comm.transport.checks or comm.size == 1
     assert same(average.finish(given), packed.finish(unaligned(given)))
 
 

@@ -95,7 +95,7 @@ def test_a_short_step_is_one_native_call(comm, monkeypatch, options):
     def counting(name, entry):
         return lambda *arguments: calls.update([name]) or entry(*arguments)
 
-    transport = comm._transport
+    transport = comm.transport
     for kind in "shortcuts", "entries":
         entries = getattr(transport, kind)
         names = "few_bits", "changes", "in_node", "post"
@@ -117,7 +117,7 @@ def test_an_emulated_link_charges_the_native_step(monkeypatch, options):
     with Communicator(WORLD) as comm:
         average = Averager(comm, **options)
         average(given := np.ones(256 * 18))
-        link = comm._transport.options.link
+        link = comm.transport.options.link
         charged = []
         with monkeypatch.context() as patch:
             patch.setattr(link.outgoing, "occupy", lambda seconds, _: charged.append(seconds) or 0)
@@ -133,9 +133,9 @@ def test_the_architecture_page_has_the_files_of_a_step():
     with Communicator(WORLD, node_size=1, check=False) as comm:
         (average := Averager(comm, **WITH_COPIES))(given := np.ones(40_000))
         tracing = replace(
-            comm._transport.fast, changes=lambda *_: stack.extend(traceback.extract_stack())
+            comm.transport.fast, changes=lambda *_: stack.extend(traceback.extract_stack())
         )
-        comm._transport.shortcuts = tracing
+        comm.transport.shortcuts = tracing
         average(given, out=given)
     files = (one.filename.partition("/paropt_hpc/")[2] for one in stack)
     page = (Path(__file__).parents[4] / "docs/design/architecture.md").read_text(encoding="utf-8")

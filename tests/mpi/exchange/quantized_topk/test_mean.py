@@ -61,7 +61,7 @@ def started(comm, dtype=np.float32, n=N, *, native=True, kind=TopK, **options):
     exchange.shapes = [(1,), (7, 100), (33,), (n - 1734,), (1000,)]
     exchange.start(n, np.dtype(dtype))
     if not native:
-        exchange._paropt_mean._plan, exchange._paropt_mean._sums_natively = None, False
+        exchange._bounded_mean._plan, exchange._bounded_mean._sums_natively = None, False
     return exchange
 
 
@@ -97,7 +97,7 @@ def test_lists_and_masks_of_every_instruction_set_equal_the_reference(comm, dtyp
     def results(*, native):
         exchange = started(comm, dtype, n, native=native, **options)
         means = [mean_by(exchange, gradient(step, dtype, n)) for step in range(2)]
-        totals = exchange._paropt_mean._sender.totals  # with the bytes, and so the codec
+        totals = exchange._bounded_mean._sender.totals  # with the bytes, and so the codec
         return [one.tobytes() for one in (*means, exchange.compressor.residual, totals)]
 
     expected = results(native=False)
@@ -274,7 +274,7 @@ def is_waiting(frame):
 
 
 def test_a_step_takes_few_calls_of_python(comm):
-    if comm._transport.checks:
+    if comm.transport.checks:
         return
     average, given = Averager(comm, density=0.04, bits=2, hierarchical=True), gradient(0)
 
