@@ -201,13 +201,13 @@ def few_bits_combine(
     stream: int,
     /,
 ) -> None: ...
-def changes_encode(
+def delta_encode(
     type: str, source: int, n: int, encoder: tuple[int, ...], stream: int, /
 ) -> None: ...
-def changes_combine(
+def delta_combine(
     type: str, senders: tuple[int, ...], encoder: tuple[int, ...], stream: int, /
 ) -> None: ...
-def changes_decode(
+def delta_decode(
     type: str,
     senders: tuple[int, ...],
     squares: tuple[int, int, float, float],
@@ -216,7 +216,7 @@ def changes_decode(
     stream: int,
     /,
 ) -> None: ...
-def changes_apply(
+def delta_apply(
     type: str, message: int, square: int, rows: int, copy: int, stream: int, /
 ) -> None: ...
 def encode_ranges(

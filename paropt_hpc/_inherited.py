@@ -56,7 +56,7 @@ _CRAY = _Plugin(
     "PALS_(APID|APINFO|RANKID|NODEID|LOCAL_.*|SPOOL_DIR)"
     "|PMI_(RANK|SIZE|JOBID|LOCAL_.*|UNIVERSE_SIZE|CONTROL_PORT|SHARED_SECRET)",
 )
-_PLUGINS = _PMI2, _PMIX, _CRAY
+_MPI_PLUGINS = _PMI2, _PMIX, _CRAY
 _OPEN_MPI = "OMPI_COMM_WORLD_.*"
 # The variables of other launchers, by one that only a real launch sets.
 _OTHERS = {
@@ -115,7 +115,7 @@ def _matching(pattern: str, environ: Mapping[str, str]) -> set[str]:
 
 def _of_other_steps(environ: Mapping[str, str]) -> set[str]:
     names: set[str] = set()
-    for plugin in _PLUGINS:
+    for plugin in _MPI_PLUGINS:
         if plugin.is_stale(environ):
             names |= _matching(plugin.variables, environ)
             if plugin.is_named(environ):
@@ -176,7 +176,7 @@ def _contradicts_step(environ: Mapping[str, str]) -> bool:
     if has_neighbors and "SLURM_GTIDS" in environ and environ.get("SLURM_NODEID") == "0":
         return True
     # A step either runs the plugin that it names, or removes the name.
-    return any(plugin.is_named(environ) and plugin.is_stale(environ) for plugin in _PLUGINS)
+    return any(plugin.is_named(environ) and plugin.is_stale(environ) for plugin in _MPI_PLUGINS)
 
 
 def hosts_in(text: str) -> set[str]:

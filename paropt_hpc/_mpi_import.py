@@ -99,11 +99,11 @@ def _defect() -> str:
         return ""
     if _RETURNED in text or _BEGUN not in text:  # an embedding program is no Python
         return ""
-    said = _complaint(text.partition(_BEGUN)[2])
+    said = _first_error_line(text.partition(_BEGUN)[2])
     return f"MPI_Init ends the process with status {done.returncode}{said}"
 
 
-def _complaint(text: str) -> str:
+def _first_error_line(text: str) -> str:
     """Return the first line that the library has printed, without host and source file."""
     line = next((line for line in text.splitlines() if line.strip("-* ")), "")
     words = re.sub(r"^\[.*\] (\w+: )?| in file .*", "", line).strip()

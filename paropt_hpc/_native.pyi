@@ -135,7 +135,7 @@ class ArrayList:
     def take(self, places: NDArray[np.int64], /) -> _T: ...
     def read(self, first: int, count: int, /) -> _T: ...
 
-class ArrayForms:
+class ArraySpecList:
     def __init__(self, models: list[Any], item: int, room: object, viewed: object, /) -> None: ...
     def describe(
         self, single: bool, given: Any, out: Any, factor: float, copy: bool, /
@@ -148,10 +148,10 @@ class ArrayForms:
 def with_gaps(vector: _T | ArrayList, sizes: Any, gaps: Any, room: Any, /) -> ArrayList: ...
 def copy_vector(source: _T | ArrayList, target: _T | ArrayList, /) -> None: ...
 def worst_entry(vector: _T | ArrayList, limits: list[tuple[int, float]], stride: int, /) -> int: ...
-def jump_of_source(
+def check_source_for_reload(
     source: _T | ArrayList, places: Any, records: Any, number: int, weight: float, is_alone: bool, /
 ) -> bool: ...
-def jump_of_mean(
+def check_mean_for_reload(
     mean: _T | ArrayList, places: Any, records: Any, number: int, kinds: Any, /
 ) -> bool: ...
 def quantized_kernels() -> object: ...
@@ -351,7 +351,7 @@ def few_bits_decode(
     surge: float,
     /,
 ) -> float: ...
-def changes_encode(
+def delta_encode(
     source: _T | ArrayList,
     copy: _T,
     error: NDArray[np.uint16 | np.uint32],
@@ -362,7 +362,7 @@ def changes_encode(
     first: int = 0,
     keeps_errors: bool = False,
 ) -> None: ...
-def changes_combine(
+def delta_combine(
     senders: tuple[_Bytes, _T, _T, int],
     copy: _T,
     error: NDArray[np.uint16 | np.uint32],
@@ -372,7 +372,7 @@ def changes_combine(
     /,
     keeps_errors: bool = False,
 ) -> None: ...
-def changes_decode(
+def delta_decode(
     senders: tuple[_Bytes, _T, _T, int],
     square: NDArray[np.uint16],
     rate: float,
@@ -399,7 +399,7 @@ def few_bits_passes(
     surge: float,
     /,
 ) -> StepPasses: ...
-def changes_passes(
+def delta_passes(
     source: _T | ArrayList,
     target: _T | ArrayList | None,
     cuts: tuple[Any, ...],
@@ -410,10 +410,10 @@ def changes_passes(
     surge: float,
     /,
 ) -> StepPasses: ...
-def changes_energies(
+def delta_energies(
     samples: NDArray[np.float64], arrays: NDArray[np.int64], count: int, extra: float, /
 ) -> NDArray[np.float64]: ...
-def changes_apply(message: _Bytes, square: NDArray[np.uint16], copy: _T, /) -> None: ...
+def delta_apply(message: _Bytes, square: NDArray[np.uint16], copy: _T, /) -> None: ...
 def subspace_product(first: _T, second: _T, /) -> _T: ...
 def subspace_total(matrix: _T, /) -> _T: ...
 def subspace_orthonormalize(rows: _T, /) -> tuple[_T, _T]: ...

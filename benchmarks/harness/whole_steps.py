@@ -60,7 +60,7 @@ class AveragerStep:
         for _ in range(self._kind.warm_up):
             self.refill()
             self()
-        form = self._average._method.sending.form if self._kind.form else ""
+        form = self._average._method.sending.encoding if self._kind.form else ""
         if form != self._kind.form:
             raise RuntimeError(f"the step {kind!r} sends the form {form!r}")
 

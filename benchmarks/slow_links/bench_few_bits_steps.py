@@ -35,7 +35,7 @@ from torch.optim import Optimizer
 
 from paropt_hpc.exchange.low_rank import plan
 from paropt_hpc.exchange.low_rank._clipping import Clipping
-from paropt_hpc.exchange.low_rank.mean import LowRankMean
+from paropt_hpc.exchange.low_rank.mean import LowRankChunk
 from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS, Schedule
 from paropt_hpc.exchange.quantized.values import RATE, SURGE, WITH_FEEDBACK
@@ -229,7 +229,9 @@ class TopKRanks:
         layout = plan.layout_of(plan.consecutive([tuple(one.shape) for one in params]), bits)
         self.schedule, self.steps = Schedule([layout], bits, start, overlaps=True), 0
         board, barrier, ops = [[]] * ranks, threading.Barrier(ranks, timeout=600), Operations()
-        self.means = [LowRankMean(Thread(one, board, barrier), ops, layout) for one in range(ranks)]
+        self.means = [
+            LowRankChunk(Thread(one, board, barrier), ops, layout) for one in range(ranks)
+        ]
         self.threads, self.gradients = ThreadPoolExecutor(ranks), [[]] * ranks
         self.clipping, self.norm = Clipping(ops), 1.0
 
@@ -243,7 +245,7 @@ class TopKRanks:
         step = self.schedule.step(self.steps)._replace(retained=self.clipping.take())
         list(
             self.threads.map(
-                LowRankMean.average, self.means, self.gradients, itertools.repeat(step)
+                LowRankChunk.average, self.means, self.gradients, itertools.repeat(step)
             )
         )
         self.norm = np.linalg.norm(self.gradients[-1][0])

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from paropt_hpc.comm import topology
-from paropt_hpc.gossip.by_nodes import ShareGraph
+from paropt_hpc.gossip.by_nodes import ShardGraph
 from paropt_hpc.gossip.options import Options
 from paropt_hpc.gossip.weights import default_momentum
 from paropt_hpc.kernels import _gossip, few_bits
@@ -31,7 +31,7 @@ class SimulatedGossip:
             mixing_momentum = 0 if exact else default_momentum(of_nodes, bits, overlap)
         options = Options(of_nodes, bits, overlap, mixing_momentum, True, exact, pairwise_weights)
         nodes = [one.tolist() for one in np.split(np.arange(sum(sizes)), np.cumsum(sizes)[:-1])]
-        of_ranks = ShareGraph(of_nodes, nodes, options.is_pairwise)
+        of_ranks = ShardGraph(of_nodes, nodes, options.is_pairwise)
         self._sources = [of_nodes.neighbors(node).sources for node in range(len(sizes))]
         self._weights = [of_ranks.neighbors(ranks[0]).weights for ranks in nodes]
         self._rule = options.checked(0).rule(sizes)

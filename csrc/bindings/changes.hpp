@@ -8,7 +8,7 @@
 #include "array_list.hpp"
 #include "kernels/quantization/changes.hpp"
 
-namespace paropt::changes::bindings {
+namespace paropt::delta::bindings {
 
 namespace py = pybind11;
 
@@ -126,12 +126,12 @@ inline void define(py::module_& m) {
   const py::arg given;
   const auto first = py::arg("first") = 0;
   const auto keeps_errors = py::arg("keeps_errors") = false;
-  m.def("changes_encode", &encode_arrays, given, given, given, given, given, given, first,
+  m.def("delta_encode", &encode_arrays, given, given, given, given, given, given, first,
         keeps_errors);
-  m.def("changes_combine", &combine_arrays, given, given, given, given, given, given, keeps_errors);
-  m.def("changes_decode", &decode_arrays, given, given, given, given, given, given, first);
-  m.def("changes_energies", &energies_of);
-  m.def("changes_apply", &apply_arrays);
+  m.def("delta_combine", &combine_arrays, given, given, given, given, given, given, keeps_errors);
+  m.def("delta_decode", &decode_arrays, given, given, given, given, given, given, first);
+  m.def("delta_energies", &energies_of);
+  m.def("delta_apply", &apply_arrays);
 }
 
-}  // namespace paropt::changes::bindings
+}  // namespace paropt::delta::bindings

@@ -38,7 +38,7 @@ namespace {
 
 using Address = std::uintptr_t;
 using paropt::CurrentDevice;
-namespace changes = paropt::changes;
+namespace delta = paropt::delta;
 namespace gossip = paropt::cuda::gossip;
 namespace ranges = paropt::cuda::ranges;
 
@@ -141,62 +141,62 @@ void move_arrays(const std::vector<ArrayAddress>& arrays, char type, Address vec
   });
 }
 
-// The fields of changes::Senders and of changes::Encoder, and the two squares with their update.
+// The fields of delta::Senders and of delta::Encoder, and the two squares with their update.
 using GivenSenders = std::tuple<Address, std::size_t, Address, Address, std::size_t, std::size_t>;
 using GivenEncoder = std::tuple<Address, Address, Address, Address, Address, bool>;
 using GivenSquares = std::tuple<Address, Address, float, float>;
 
 template <class T>
-changes::Senders<T> senders_of(const GivenSenders& given) {
+delta::Senders<T> senders_of(const GivenSenders& given) {
   const auto [messages, count, others, own, position, rows] = given;
   return {at<std::uint8_t>(messages), count, at<T>(others), at<T>(own), position, rows};
 }
 
 template <class T>
-changes::Encoder<T> encoder_of(const GivenEncoder& given) {
+delta::Encoder<T> encoder_of(const GivenEncoder& given) {
   const auto [copy, error, square, out, new_error, keeps_errors] = given;
-  return {at<T>(copy),           at<changes::Half<T>>(error),     at<std::uint16_t>(square),
-          at<std::uint8_t>(out), at<changes::Half<T>>(new_error), keeps_errors};
+  return {at<T>(copy),           at<delta::Half<T>>(error),     at<std::uint16_t>(square),
+          at<std::uint8_t>(out), at<delta::Half<T>>(new_error), keeps_errors};
 }
 
-void changes_encode(char type, Address source, std::size_t n, const GivenEncoder& encoder,
-                    Address stream) {
+void delta_encode(char type, Address source, std::size_t n, const GivenEncoder& encoder,
+                  Address stream) {
   with_value(type, [&](auto* t) {
     using T = Pointee<decltype(t)>;
     const OnDevice device(source);
-    paropt::cuda::changes_encode(at<T>(source), n, encoder_of<T>(encoder), at<CUstream_st>(stream));
+    paropt::cuda::delta_encode(at<T>(source), n, encoder_of<T>(encoder), at<CUstream_st>(stream));
   });
 }
 
-void changes_combine(char type, const GivenSenders& senders, const GivenEncoder& encoder,
-                     Address stream) {
+void delta_combine(char type, const GivenSenders& senders, const GivenEncoder& encoder,
+                   Address stream) {
   with_value(type, [&](auto* t) {
     using T = Pointee<decltype(t)>;
     const OnDevice device(std::get<0>(encoder));
-    paropt::cuda::changes_combine(senders_of<T>(senders), encoder_of<T>(encoder),
-                                  at<CUstream_st>(stream));
+    paropt::cuda::delta_combine(senders_of<T>(senders), encoder_of<T>(encoder),
+                                at<CUstream_st>(stream));
   });
 }
 
-void changes_decode(char type, const GivenSenders& senders, const GivenSquares& given,
-                    Address target, std::size_t n, Address stream) {
+void delta_decode(char type, const GivenSenders& senders, const GivenSquares& given, Address target,
+                  std::size_t n, Address stream) {
   const auto [before, after, rate, surge] = given;
-  const changes::Squares squares = {
+  const delta::Squares squares = {
       at<std::uint16_t>(before), at<std::uint16_t>(after), {rate, surge}};
   with_value(type, [&](auto* t) {
     using T = Pointee<decltype(t)>;
     const OnDevice device(target);
-    paropt::cuda::changes_decode(senders_of<T>(senders), squares, at<T>(target), n,
-                                 at<CUstream_st>(stream));
+    paropt::cuda::delta_decode(senders_of<T>(senders), squares, at<T>(target), n,
+                               at<CUstream_st>(stream));
   });
 }
 
-void changes_apply(char type, Address message, Address square, std::size_t rows, Address copy,
-                   Address stream) {
+void delta_apply(char type, Address message, Address square, std::size_t rows, Address copy,
+                 Address stream) {
   with_value(type, [&](auto* t) {
     const OnDevice device(copy);
-    paropt::cuda::changes_apply(at<std::uint8_t>(message), at<std::uint16_t>(square), rows,
-                                at<Pointee<decltype(t)>>(copy), at<CUstream_st>(stream));
+    paropt::cuda::delta_apply(at<std::uint8_t>(message), at<std::uint16_t>(square), rows,
+                              at<Pointee<decltype(t)>>(copy), at<CUstream_st>(stream));
   });
 }
 
@@ -677,10 +677,10 @@ PYBIND11_MODULE(_cuda, m, py::mod_gil_not_used()) {
   m.def("few_bits_encode", &few_bits_encode);
   m.def("few_bits_combine", &few_bits_combine);
   m.def("few_bits_decode", &few_bits_decode);
-  m.def("changes_encode", &changes_encode);
-  m.def("changes_combine", &changes_combine);
-  m.def("changes_decode", &changes_decode);
-  m.def("changes_apply", &changes_apply);
+  m.def("delta_encode", &delta_encode);
+  m.def("delta_combine", &delta_combine);
+  m.def("delta_decode", &delta_decode);
+  m.def("delta_apply", &delta_apply);
   m.attr("PIECE_WORKSPACE") = sizeof(paropt::cuda::Piece);
   m.def("pack", &move_arrays<true>);
   m.def("unpack", &move_arrays<false>);

@@ -6,7 +6,7 @@
 #include "array_list.hpp"
 #include "kernels/quantization/jumps.hpp"
 
-namespace paropt::jumps::bindings {
+namespace paropt::reload_detection::bindings {
 
 namespace py = pybind11;
 
@@ -25,22 +25,24 @@ inline Step step_of(const array_list::Vector& vector, const py::array& places,
 }
 
 // These take microseconds, so they keep the GIL.
-inline bool jump_of_source(py::handle source, const py::array& places, const py::array& records,
-                           std::size_t number, double weight, bool is_alone) {
+inline bool check_source_for_reload(py::handle source, const py::array& places,
+                                    const py::array& records, std::size_t number, double weight,
+                                    bool is_alone) {
   const array_list::Vector vector(source, false);
   return read_source(step_of(vector, places, records, number), weight, is_alone);
 }
 
-inline bool jump_of_mean(py::handle mean, const py::array& places, const py::array& records,
-                         std::size_t number, const py::array& kinds) {
+inline bool check_mean_for_reload(py::handle mean, const py::array& places,
+                                  const py::array& records, std::size_t number,
+                                  const py::array& kinds) {
   const array_list::Vector vector(mean, false);
   const Step step = step_of(vector, places, records, number);
   return read_mean(step, entries<const std::uint8_t>(kinds, step.groups));
 }
 
 inline void define(py::module_& m) {
-  m.def("jump_of_source", &jump_of_source);
-  m.def("jump_of_mean", &jump_of_mean);
+  m.def("check_source_for_reload", &check_source_for_reload);
+  m.def("check_mean_for_reload", &check_mean_for_reload);
 }
 
-}  // namespace paropt::jumps::bindings
+}  // namespace paropt::reload_detection::bindings

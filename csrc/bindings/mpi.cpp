@@ -185,14 +185,14 @@ void bind_threads(py::module_& m) {
 }
 
 void bind_groups(py::module_& m) {
-  using paropt::Board;
   using paropt::SharedGroup;
+  using paropt::WaitTable;
   py::class_<SharedGroup, std::shared_ptr<SharedGroup>>(m, "SharedGroup")
       .def(py::init(&made_in_node<SharedGroup, std::vector<int>, bool, paropt::ThreadLimits>))
       .def("allocate", &group_allocate, py::arg("n"), py::arg("dtype"))
       .def_property("calls", &SharedGroup::calls, &SharedGroup::set_calls);
-  py::class_<Board, std::shared_ptr<Board>>(m, "Board")
-      .def(py::init(&made_in_node<Board, std::vector<int>, int, std::vector<std::string>>));
+  py::class_<WaitTable, std::shared_ptr<WaitTable>>(m, "WaitTable")
+      .def(py::init(&made_in_node<WaitTable, std::vector<int>, int, std::vector<std::string>>));
 }
 
 void bind_lanes(py::module_& m) {
@@ -233,10 +233,10 @@ PyMethodDef entry_table[] = {
     entry<&CollectiveCall::sparse_allreduce, 9>(
         "sparse_allreduce", "(message, out, scheme, op, keep, after, bounds, union, plan_for)"),
     entry<&TopKCall::step, 6>("top_k", "(gradient, mean, residual, rule, plan, sums)"),
-    entry<&QuantizedCall::without_copies, 8>(
+    entry<&QuantizedCall::without_references, 8>(
         "few_bits", "(source, target, plan, sum, state, bits, rate, surge)"),
-    entry<&QuantizedCall::with_copies, 8>(
-        "changes", "(source, target, plan, sum, state, is_late, rate, surge)"),
+    entry<&QuantizedCall::with_references, 8>(
+        "delta", "(source, target, plan, sum, state, is_late, rate, surge)"),
     entry<&GossipCall::step, 5>("gossip", "(plan, params, velocity, step, pending)"),
     entry<&GossipCall::track, 4>("track", "(plan, factors, gradient, result)"),
     entry<&MessageCall::send, 3>("send", "(buffer, dest, tag)"),
@@ -329,7 +329,7 @@ void stop(Endpoint& endpoint, bool cancel) {
 void bind_endpoints(py::module_& m) {
   using Lane = std::shared_ptr<paropt::Lane>;
   py::class_<Endpoint, std::shared_ptr<Endpoint>>(m, "Endpoint")
-      .def(py::init<Lane, Lane, std::shared_ptr<paropt::Board>, const py::object&>())
+      .def(py::init<Lane, Lane, std::shared_ptr<paropt::WaitTable>, const py::object&>())
       .def("entries", &entries_of, py::arg("counts"), py::arg("defers"))
       .def("take_traffic", &take_traffic)
       .def("untaken_traffic", &untaken_traffic)
@@ -341,7 +341,7 @@ void bind_endpoints(py::module_& m) {
       .def("defer_signals", [](Endpoint& self, int failure_tag) { self.failure_tag = failure_tag; })
       .def("enter", [](Endpoint& endpoint, int operation) { endpoint.board->enter(operation); })
       .def("leave", [](Endpoint& endpoint) { endpoint.board->leave(); })
-      .def("beat", [](Endpoint&) { paropt::Board::beat_everywhere(); })
+      .def("beat", [](Endpoint&) { paropt::WaitTable::beat_everywhere(); })
       .def("missing", &missing)
       .def("can_start", &can_start)
       .def("has_open_messages", [](Endpoint& one) { return one.requests.has_open_messages(); })

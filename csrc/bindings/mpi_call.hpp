@@ -98,7 +98,7 @@ class Call {
   // Run work(lane), which may still change the description.
   template <class Work>
   Result run(const Description& call, Work&& work) {
-    Board& board = *endpoint_.board;
+    WaitTable& board = *endpoint_.board;
     std::optional<Turn> turn;
     if (size_ > 1) turn.emplace(endpoint_);
     counted(call, lane_.waiting(), [&] {

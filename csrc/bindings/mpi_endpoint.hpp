@@ -179,8 +179,8 @@ bool is_main_thread() {
 // Blocking collectives use `lane`, and iallreduce the `background` one, so that they overtake it.
 // PyTorch lets a blocking call meet an asynchronous one, so those are queued on `lane`.
 struct Endpoint {
-  Endpoint(std::shared_ptr<Lane> first, std::shared_ptr<Lane> second, std::shared_ptr<Board> shown,
-           const py::object& given)
+  Endpoint(std::shared_ptr<Lane> first, std::shared_ptr<Lane> second,
+           std::shared_ptr<WaitTable> shown, const py::object& given)
       : lane(std::move(first)),
         background(std::move(second)),
         board(std::move(shown)),
@@ -191,11 +191,11 @@ struct Endpoint {
     for_requests = waiting;
     WithoutGil(), probed_by_polls();  // finds the main thread
   }
-  ~Endpoint() { static_cast<Manner&>(lane->waiting()) = {}; }
+  ~Endpoint() { static_cast<WaitPolicy&>(lane->waiting()) = {}; }
 
   // Without the GIL, from a long wait: let Python handle signals, and look for ranks that failed.
   void look(const std::string& fault) const {
-    if (failure_tag && !has_failure(*failure_tag)) return Board::beat_everywhere();
+    if (failure_tag && !has_failure(*failure_tag)) return WaitTable::beat_everywhere();
     const struct WithGil {
       PyGILState_STATE state = parked_at_exit(PyGILState_Ensure);
       ~WithGil() { PyGILState_Release(state); }
@@ -234,8 +234,8 @@ struct Endpoint {
     }
   }
 
-  Manner of_thread(bool in_background) const {
-    Manner manner{kSpinsSharedCores, kAwakeInBackground, MPI_COMM_NULL, hooks.unused_tag};
+  WaitPolicy of_thread(bool in_background) const {
+    WaitPolicy manner{kSpinsSharedCores, kAwakeInBackground, MPI_COMM_NULL, hooks.unused_tag};
     if (has_threads) manner.probed = lane->channel().comm;
     manner.heartbeat = board->heartbeat(in_background);
     return manner;
@@ -248,7 +248,7 @@ struct Endpoint {
   Traffic& traffic_of(Operation operation) { return traffic[static_cast<int>(operation)]; }
 
   std::shared_ptr<Lane> lane, background;
-  std::shared_ptr<Board> board;
+  std::shared_ptr<WaitTable> board;
   Hooks hooks;
   bool has_threads = allows_threads();
   // If set, a wait enters Python only after a failure, so no signal handler runs amid a collective.

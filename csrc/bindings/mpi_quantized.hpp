@@ -45,17 +45,17 @@ class QuantizedCall : public MessageCall {
   using MessageCall::MessageCall;
 
   // The option is the bits.
-  Result without_copies() {
+  Result without_references() {
     return for_share([this](auto share, Items state) {
       const int bits = py::handle(arguments_[5]).cast<int>();
-      return quantized::bindings::without_copies(share, state, bits);
+      return quantized::bindings::without_references(share, state, bits);
     });
   }
 
   // The option says whether the messages of the last step are still to be applied.
-  Result with_copies() {
+  Result with_references() {
     return for_share([this](auto share, Items state) {
-      return quantized::bindings::with_copies(share, state, arguments_[5] == Py_True);
+      return quantized::bindings::with_references(share, state, arguments_[5] == Py_True);
     });
   }
 
@@ -102,7 +102,7 @@ class QuantizedCall : public MessageCall {
   double take_step(const Step& step) {
     const auto& passes = std::get<quantized::Passes<Step>>(*plan_.kernels);
     Waiting waiting = endpoint_.for_requests;
-    const Grace grace(waiting, plan_.local_size > 0 ? 1 : 0);
+    const GracePeriod grace(waiting, plan_.local_size > 0 ? 1 : 0);
     Traffic swaps;
     const auto swap = [&](const auto& outgoing, const auto& incoming) {
       const Counts before = counts();
@@ -169,7 +169,8 @@ class QuantizedCall : public MessageCall {
           entries[i] *= weight;
         }
       };
-      lane_.threads().divide(2 * sum.bytes, [&](Division& work) { work.add(sum.bytes, of_part); });
+      lane_.threads().divide(2 * sum.bytes,
+                             [&](ThreadedWork& work) { work.add(sum.bytes, of_part); });
     };
     const Dtype dtype = sum.item == sizeof(float) ? Dtype::float32 : Dtype::float64;
     in_node([&](Lane& lane) {
@@ -181,7 +182,7 @@ class QuantizedCall : public MessageCall {
   }
 
   void gather_in_node(const Array& mean, const Pieces& target) {
-    const Grace grace(lane_.waiting(), 2);
+    const GracePeriod grace(lane_.waiting(), 2);
     in_node([&](Lane& lane) {
       shared_allgather(*lane.group(), shares_of(mean.item), mean.data, true, target,
                        target.bytes());

@@ -647,8 +647,8 @@ PYBIND11_MODULE(_native, m, py::mod_gil_not_used()) {
   m.def("read_header", &read_header, py::arg("data").noconvert());
   define_block_sync(m);
   define_few_bits(m);
-  paropt::changes::bindings::define(m);
-  paropt::jumps::bindings::define(m);
+  paropt::delta::bindings::define(m);
+  paropt::reload_detection::bindings::define(m);
   paropt::quantized::bindings::define(m);
   paropt::tolerance::bindings::define(m);
   paropt::zeros::bindings::define(m);

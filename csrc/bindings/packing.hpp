@@ -116,10 +116,10 @@ inline bool overlap(const std::vector<Strided>& sources, const std::vector<Strid
 }
 
 // The shapes and dtypes of the arrays of all calls, and the order in which the vector holds each.
-class ArrayForms {
+class ArraySpecList {
  public:
   // `viewed` is a type whose objects numpy.asarray views, such as JAX's arrays, or None.
-  ArrayForms(Arrays models, std::size_t item, py::object room, py::object viewed)
+  ArraySpecList(Arrays models, std::size_t item, py::object room, py::object viewed)
       : models_(std::move(models)),
         orders_(models_.size()),
         item_(item),
@@ -288,12 +288,12 @@ class ArrayForms {
 };
 
 inline void bind(py::module_& m) {
-  py::class_<ArrayForms>(m, "ArrayForms")
+  py::class_<ArraySpecList>(m, "ArraySpecList")
       .def(py::init<Arrays, std::size_t, py::object, py::object>())
-      .def("describe", &ArrayForms::describe)
-      .def("set_orders", &ArrayForms::set_orders)
-      .def("new_arrays", &ArrayForms::new_arrays)
-      .def_readonly("has_seen_strided_tensor", &ArrayForms::has_seen_strided_tensor);
+      .def("describe", &ArraySpecList::describe)
+      .def("set_orders", &ArraySpecList::set_orders)
+      .def("new_arrays", &ArraySpecList::new_arrays)
+      .def_readonly("has_seen_strided_tensor", &ArraySpecList::has_seen_strided_tensor);
 }
 
 }  // namespace paropt::packing

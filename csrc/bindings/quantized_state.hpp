@@ -56,9 +56,9 @@ inline Buffers buffers_in(Items& state, const Layout& layout, std::size_t record
   return {sent, arrived, state.entries<std::uint8_t>(whole * layout.has_owners())};
 }
 
-// The state is that of `QuantizedShare.native_state`.
+// The state is that of `QuantizedShard.native_state`.
 template <class T>
-WithoutCopies<T> without_copies(Share<T> share, Items state, int bits) {
+ValueStep<T> without_references(Share<T> share, Items state, int bits) {
   const Layout& layout = share.layout;
   const std::size_t all = layout.rows() * kRow;
   share.buffers = buffers_in(state, layout, few_bits::record_bytes(bits), layout.has_owners());
@@ -72,17 +72,17 @@ WithoutCopies<T> without_copies(Share<T> share, Items state, int bits) {
 template <class T>
 Sender<T> sender_in(Items& state, std::size_t copied, std::size_t sent) {
   T* const copy = state.entries<T>(copied);
-  const auto* const error = state.entries<changes::Half<T>>(sent);
-  return {copy, error, state.entries<changes::Half<T>>(sent)};
+  const auto* const error = state.entries<delta::Half<T>>(sent);
+  return {copy, error, state.entries<delta::Half<T>>(sent)};
 }
 
-// The state is that of `Copies.native_state`.
+// The state is that of `ReferenceVectors.native_state`.
 template <class T>
-WithCopies<T> with_copies(Share<T> share, Items state, bool is_late) {
+DeltaStep<T> with_references(Share<T> share, Items state, bool is_late) {
   const Layout& layout = share.layout;
   const std::size_t all = layout.rows() * kRow;
   const std::size_t owned = layout.range(layout.position).count * kRow;
-  share.buffers = buffers_in(state, layout, changes::Format<T>::kBytes, true);
+  share.buffers = buffers_in(state, layout, delta::Format<T>::kBytes, true);
   const auto* const square = state.entries<std::uint16_t>(all);
   auto* const spare = state.entries<std::uint16_t>(all);
   const auto own = sender_in<T>(state, all, all);

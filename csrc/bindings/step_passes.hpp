@@ -48,8 +48,8 @@ class StepPasses {
   }
 
  private:
-  using AnyStep = std::variant<WithoutCopies<float>, WithoutCopies<double>, WithCopies<float>,
-                               WithCopies<double>>;
+  using AnyStep =
+      std::variant<ValueStep<float>, ValueStep<double>, DeltaStep<float>, DeltaStep<double>>;
 
   template <class T>
   Share<T> share(few_bits::Update update) const {
@@ -83,14 +83,14 @@ class StepPasses {
 
 inline auto few_bits_passes(py::object source, py::object target, py::tuple cuts, py::tuple state,
                             int bits, float rate, float surge) {
-  const auto make = [&](auto share) { return without_copies(share, Items(state), bits); };
+  const auto make = [&](auto share) { return without_references(share, Items(state), bits); };
   return std::make_unique<StepPasses>(source, target, cuts, state, 0, few_bits::Update{rate, surge},
                                       make);
 }
 
-inline auto changes_passes(py::object source, py::object target, py::tuple cuts, py::tuple state,
-                           std::size_t item, bool is_late, float rate, float surge) {
-  const auto make = [&](auto share) { return with_copies(share, Items(state), is_late); };
+inline auto delta_passes(py::object source, py::object target, py::tuple cuts, py::tuple state,
+                         std::size_t item, bool is_late, float rate, float surge) {
+  const auto make = [&](auto share) { return with_references(share, Items(state), is_late); };
   return std::make_unique<StepPasses>(source, target, cuts, state, item,
                                       few_bits::Update{rate, surge}, make);
 }
@@ -102,7 +102,7 @@ inline void define(py::module_& m) {
       .def("decode", &StepPasses::decode)
       .def("room_bytes", &StepPasses::room_bytes);
   m.def("few_bits_passes", &few_bits_passes);
-  m.def("changes_passes", &changes_passes);
+  m.def("delta_passes", &delta_passes);
   m.def("quantized_kernels", [] { return py::capsule(&kernels(), kKernelsName); });
 }
 

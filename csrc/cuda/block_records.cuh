@@ -35,17 +35,17 @@ struct SharedBlock {
 };
 
 // All entries above a key are selected, and the first `ties` that have it.
-struct Cut {
+struct Cutoff {
   unsigned key, ties;
 };
 
 // Radix selection, byte by byte: T. Alabi et al., "Fast k-selection algorithms for graphics
 // processing units", ACM Journal of Experimental Algorithmics 17, 2012.
-__device__ __forceinline__ Cut find_cut(SharedBlock& x, Record record) {
+__device__ __forceinline__ Cutoff find_threshold(SharedBlock& x, Record record) {
   constexpr unsigned kBins = 256;
   __shared__ unsigned histogram[kBins];
-  __shared__ Cut narrowed;
-  Cut cut = {0, record.k};
+  __shared__ Cutoff narrowed;
+  Cutoff cut = {0, record.k};
 #pragma unroll 1
   for (int shift = 24; shift >= 0 && record.k < record.n; shift -= 8) {
     for (unsigned bin = threadIdx.x; bin < kBins; bin += kThreads) histogram[bin] = 0;
@@ -72,7 +72,7 @@ __device__ __forceinline__ Cut find_cut(SharedBlock& x, Record record) {
 // Write the ascending positions of the k largest magnitudes; ties go to the lowest positions.
 __device__ __forceinline__ void select_positions(SharedBlock& x, Record record) {
   constexpr unsigned kRun = kSyncBlock / kThreads, kTie = 1 << 16;  // one scan counts both kinds
-  const Cut cut = find_cut(x, record);
+  const Cutoff cut = find_threshold(x, record);
   const unsigned first = threadIdx.x * kRun, end = at_most(first + kRun, record.n);
   unsigned counts = 0, all;
   for (unsigned i = first; i < end; ++i) counts += x.key(i) == cut.key ? kTie : x.key(i) > cut.key;

@@ -5,14 +5,14 @@
 #include "cuda_common.cuh"
 
 namespace paropt::cuda {
-namespace changes_kernels {
+namespace delta_kernels {
 
-using changes::Codes;
-using changes::Format;
-using changes::Half;
-using changes::Head;
-using changes::kRow;
-using changes::only_if;
+using delta::Codes;
+using delta::Format;
+using delta::Half;
+using delta::Head;
+using delta::kRow;
+using delta::only_if;
 using few_bits_kernels::Aligned;
 using few_bits_kernels::entry_of;
 using few_bits_kernels::first_row;
@@ -22,14 +22,14 @@ using few_bits_kernels::Sizes;
 using few_bits_kernels::warp_largest;
 using Levels = few_bits_kernels::Plane<std::uint32_t, Codes::kWidth, Aligned>;
 
-constexpr unsigned kCount = changes::kBlock / kWarp;  // a lane's entries of a block
+constexpr unsigned kCount = delta::kBlock / kWarp;  // a lane's entries of a block
 
 template <unsigned kEntries = kCount, class T>
 __device__ __forceinline__ std::int32_t largest_key(const T* x) {
   unsigned key = 0;
 #pragma unroll
   for (unsigned k = 0; k < kEntries; ++k) {
-    const unsigned next = changes::peak_key(x[k]);
+    const unsigned next = delta::peak_key(x[k]);
     key = next > key ? next : key;
   }
   return static_cast<std::int32_t>(warp_largest(key));
@@ -40,20 +40,20 @@ struct RelativeSizes {
   float of[kEach];
 
   __device__ __forceinline__ explicit RelativeSizes(const Sizes& sizes) {
-    const float factor = changes::size_factor(largest_key<kEach>(sizes.of));
+    const float factor = delta::size_factor(largest_key<kEach>(sizes.of));
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) of[k] = sizes.of[k] * factor;
   }
 };
 
 template <class T>
-__device__ __forceinline__ bool restarts(const T* whole, const T* change, changes::Peaks<T> peaks) {
+__device__ __forceinline__ bool restarts(const T* whole, const T* change, delta::Peaks<T> peaks) {
   if (!peaks.compete()) return true;
   const T to_grid = peaks.to_grid();
   std::int32_t saved = 0;
 #pragma unroll
   for (unsigned k = 0; k < kCount; ++k) {
-    saved += changes::energy_of(whole[k], to_grid) - changes::energy_of(change[k], to_grid);
+    saved += delta::energy_of(whole[k], to_grid) - delta::energy_of(change[k], to_grid);
   }
   return warp_sum(saved) <= 0;
 }
@@ -67,7 +67,7 @@ __device__ __forceinline__ T quantize(const T* values, T peak, bool lifts, float
   float x[kCount];
 #pragma unroll
   for (unsigned k = 0; k < kCount; ++k) x[k] = static_cast<float>(values[k] * inverse) / size[k];
-  const float top = changes::peak_of<float>(largest_key(x));
+  const float top = delta::peak_of<float>(largest_key(x));
   const float to_grid = few_bits::kGrid / top;
   const float to_code = reach / top;
   float energy = 0;
@@ -82,7 +82,7 @@ __device__ __forceinline__ T quantize(const T* values, T peak, bool lifts, float
     dot += grid * code;
   }
   energy = warp_sum(energy);
-  return changes::widen<T>(changes::narrow<T>(energy / warp_sum(dot) / to_grid * peak));
+  return delta::widen<T>(delta::narrow<T>(energy / warp_sum(dot) / to_grid * peak));
 }
 
 // Replace the levels and the scale by such that do not rule out floors.
@@ -96,7 +96,7 @@ __device__ __forceinline__ void mark_floors(const T* values, T peak, const float
 #pragma unroll
     for (unsigned k = 0; k < kCount; ++k) levels[k] = levels[k] < kZero ? kZero : levels[k];
   } else {
-    head.scale = quantize(values, peak, false, changes::kReachWithFloors, size, levels);
+    head.scale = quantize(values, peak, false, delta::kReachWithFloors, size, levels);
   }
 }
 
@@ -116,7 +116,7 @@ struct Block {
 #pragma unroll
     for (unsigned k = 0; k < kCount; ++k) {
       const bool was_rounded = !rests && given[k] == 0 && copy[k] == 0;
-      given[k] = was_rounded ? changes::widen<T>(error[k]) : given[k];
+      given[k] = was_rounded ? delta::widen<T>(error[k]) : given[k];
       error[k] = was_rounded ? 0 : error[k];
     }
   }
@@ -126,22 +126,22 @@ struct Block {
     if (keeps_all) restore_rounded_zeros();
     T added[kCount];
 #pragma unroll
-    for (unsigned k = 0; k < kCount; ++k) added[k] = changes::widen<T>(error[k]);
+    for (unsigned k = 0; k < kCount; ++k) added[k] = delta::widen<T>(error[k]);
     const std::int32_t given_key = largest_key(given);
-    const bool keeps_error = !changes::is_stale<T>(largest_key(added), given_key) || keeps_all;
-    const bool is_spike = changes::is_spike<T>(largest_key(copy), given_key) && !keeps_all;
+    const bool keeps_error = !delta::is_stale<T>(largest_key(added), given_key) || keeps_all;
+    const bool is_spike = delta::is_spike<T>(largest_key(copy), given_key) && !keeps_all;
     T whole[kCount];
     T sent[kCount];
     std::int32_t negatives = 0;
 #pragma unroll
     for (unsigned k = 0; k < kCount; ++k) {
-      const changes::Entry<T> entry(given[k], only_if(keeps_error, added[k]), copy[k]);
+      const delta::Entry<T> entry(given[k], only_if(keeps_error, added[k]), copy[k]);
       whole[k] = entry.whole;
       sent[k] = entry.change;
       negatives += given[k] < 0;
     }
-    const changes::Peaks<T> peaks = {changes::peak_of<T>(largest_key(whole)),
-                                     changes::peak_of<T>(largest_key(sent))};
+    const delta::Peaks<T> peaks = {delta::peak_of<T>(largest_key(whole)),
+                                   delta::peak_of<T>(largest_key(sent))};
     if (peaks.overflows()) return Format<T>::kNan;
     Head<T> head;
     head.restarts = restarts(whole, sent, peaks);
@@ -155,19 +155,19 @@ struct Block {
 #pragma unroll
     for (unsigned k = 0; k < kCount; ++k) {
       const bool takes_floor = has_floors && !head.restarts && is_off(k, size, head, levels);
-      if (takes_floor) levels[k] = changes::floor_level(given[k], copy[k], size[k] * head.scale);
+      if (takes_floor) levels[k] = delta::floor_level(given[k], copy[k], size[k] * head.scale);
       const T moved = head.moved(copy[k], levels[k], size[k]);
       if (takes_floor) whole[k] = moved;  // its error could be as large as itself
       const bool stays = given[k] != 0;
-      if (!head.rests()) error[k] = changes::narrow(only_if(stays && !is_spike, whole[k] - moved));
-      levels[k] = stays ? levels[k] : changes::kSpareLevel;
+      if (!head.rests()) error[k] = delta::narrow(only_if(stays && !is_spike, whole[k] - moved));
+      levels[k] = stays ? levels[k] : delta::kSpareLevel;
     }
     return head.bits();
   }
 
   __device__ __forceinline__ bool is_off(unsigned k, const float* size, Head<T> head,
                                          const unsigned* levels) const {
-    return changes::is_off(given[k], head.moved(copy[k], levels[k], size[k]), size[k] * head.scale);
+    return delta::is_off(given[k], head.moved(copy[k], levels[k], size[k]), size[k] * head.scale);
   }
 
   // For the whole warp.
@@ -182,7 +182,7 @@ struct Block {
 
 template <class T>
 __device__ __forceinline__ void encode_row(const T* given, const RelativeSizes& sizes,
-                                           changes::Encoder<T> to, std::size_t row) {
+                                           delta::Encoder<T> to, std::size_t row) {
   std::uint8_t* record = to.out + row * Format<T>::kBytes;
   unsigned levels[kEach];
 #pragma unroll
@@ -215,7 +215,8 @@ __device__ __forceinline__ bool block_has_floors(const std::uint8_t* record, uns
   return warp_sum(against) == 0;
 }
 
-// What a record makes of a lane's k-th entry of a copy; `otherwise` if its block is not finite.
+// What a record makes of a lane's k-th entry of a reference vector; `otherwise` if its block is not
+// finite.
 template <class T>
 __device__ __forceinline__ T changed(const std::uint8_t* record, unsigned k, T copy, float size,
                                      bool has_floors, T otherwise) {
@@ -225,9 +226,9 @@ __device__ __forceinline__ T changed(const std::uint8_t* record, unsigned k, T c
 }
 
 template <class T>
-__device__ __forceinline__ void mean_of_copies(changes::Senders<T> senders, std::size_t row,
-                                               const RelativeSizes& sizes, T* mean) {
-  const T nan = changes::quiet_nan<T>();
+__device__ __forceinline__ void mean_of_references(delta::Senders<T> senders, std::size_t row,
+                                                   const RelativeSizes& sizes, T* mean) {
+  const T nan = delta::quiet_nan<T>();
 #pragma unroll
   for (unsigned k = 0; k < kEach; ++k) mean[k] = -0.0;  // adding to it changes no bit
 #pragma unroll 1
@@ -248,7 +249,7 @@ __device__ __forceinline__ void mean_of_copies(changes::Senders<T> senders, std:
 
 template <class T>
 __global__ void __launch_bounds__(kThreads, 2)
-    encode_changes_kernel(const T* source, std::size_t n, changes::Encoder<T> encoder) {
+    encode_delta_kernel(const T* source, std::size_t n, delta::Encoder<T> encoder) {
   for (std::size_t row = first_row(); row * kRow < n; row += row_step()) {
     T given[kEach];
 #pragma unroll
@@ -261,24 +262,24 @@ __global__ void __launch_bounds__(kThreads, 2)
 
 template <class T>
 __global__ void __launch_bounds__(kThreads, 2)
-    combine_changes_kernel(changes::Senders<T> senders, changes::Encoder<T> encoder) {
+    combine_delta_kernel(delta::Senders<T> senders, delta::Encoder<T> encoder) {
   for (std::size_t row = first_row(); row < senders.rows; row += row_step()) {
     const RelativeSizes sizes(Sizes(encoder.square, row));
     T mean[kEach];
-    mean_of_copies(senders, row, sizes, mean);
+    mean_of_references(senders, row, sizes, mean);
     encode_row(mean, sizes, encoder, row);
   }
 }
 
 template <class T>
 __global__ void __launch_bounds__(kThreads, 2)
-    decode_changes_kernel(changes::Senders<T> senders, changes::Squares squares, T* target,
-                          std::size_t n) {
+    decode_delta_kernel(delta::Senders<T> senders, delta::Squares squares, T* target,
+                        std::size_t n) {
   for (std::size_t row = first_row(); row < senders.rows; row += row_step()) {
     const Sizes sizes(squares.before, row);
     T mean[kEach];
     float scaled[kEach];
-    mean_of_copies(senders, row, RelativeSizes(sizes), mean);
+    mean_of_references(senders, row, RelativeSizes(sizes), mean);
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
       if (entry_of(row, k) < n) target[entry_of(row, k)] = mean[k];
@@ -290,8 +291,8 @@ __global__ void __launch_bounds__(kThreads, 2)
 
 template <class T>
 __global__ void __launch_bounds__(kThreads, 2)
-    apply_changes_kernel(const std::uint8_t* message, const std::uint16_t* square, std::size_t rows,
-                         T* copy) {
+    apply_delta_kernel(const std::uint8_t* message, const std::uint16_t* square, std::size_t rows,
+                       T* copy) {
   for (std::size_t row = first_row(); row < rows; row += row_step()) {
     const RelativeSizes sizes(Sizes(square, row));
     bool has_floors = false;
@@ -308,45 +309,42 @@ __global__ void __launch_bounds__(kThreads, 2)
 
 inline unsigned grid_of_rows(std::size_t rows) { return grid_for(ceil_div(rows, kWarps)); }
 
-}  // namespace changes_kernels
+}  // namespace delta_kernels
 
 template <class T>
-void changes_encode(const T* source, std::size_t n, changes::Encoder<T> encoder,
-                    cudaStream_t stream) {
-  using namespace changes_kernels;
-  const unsigned grid = grid_of_rows(ceil_div(n, changes::kRow));
-  launch(encode_changes_kernel<T>, grid, stream, source, n, encoder);
+void delta_encode(const T* source, std::size_t n, delta::Encoder<T> encoder, cudaStream_t stream) {
+  using namespace delta_kernels;
+  const unsigned grid = grid_of_rows(ceil_div(n, delta::kRow));
+  launch(encode_delta_kernel<T>, grid, stream, source, n, encoder);
 }
 
 template <class T>
-void changes_combine(changes::Senders<T> senders, changes::Encoder<T> encoder,
-                     cudaStream_t stream) {
-  using namespace changes_kernels;
-  launch(combine_changes_kernel<T>, grid_of_rows(senders.rows), stream, senders, encoder);
+void delta_combine(delta::Senders<T> senders, delta::Encoder<T> encoder, cudaStream_t stream) {
+  using namespace delta_kernels;
+  launch(combine_delta_kernel<T>, grid_of_rows(senders.rows), stream, senders, encoder);
 }
 
 template <class T>
-void changes_decode(changes::Senders<T> senders, changes::Squares squares, T* target, std::size_t n,
-                    cudaStream_t stream) {
-  using namespace changes_kernels;
-  launch(decode_changes_kernel<T>, grid_of_rows(senders.rows), stream, senders, squares, target, n);
+void delta_decode(delta::Senders<T> senders, delta::Squares squares, T* target, std::size_t n,
+                  cudaStream_t stream) {
+  using namespace delta_kernels;
+  launch(decode_delta_kernel<T>, grid_of_rows(senders.rows), stream, senders, squares, target, n);
 }
 
 template <class T>
-void changes_apply(const std::uint8_t* message, const std::uint16_t* square, std::size_t rows,
-                   T* copy, cudaStream_t stream) {
-  using namespace changes_kernels;
-  launch(apply_changes_kernel<T>, grid_of_rows(rows), stream, message, square, rows, copy);
+void delta_apply(const std::uint8_t* message, const std::uint16_t* square, std::size_t rows,
+                 T* copy, cudaStream_t stream) {
+  using namespace delta_kernels;
+  launch(apply_delta_kernel<T>, grid_of_rows(rows), stream, message, square, rows, copy);
 }
 
-#define PAROPT_CUDA_CHANGES(T)                                                            \
-  template void changes_encode(const T*, std::size_t, changes::Encoder<T>, cudaStream_t); \
-  template void changes_combine(changes::Senders<T>, changes::Encoder<T>, cudaStream_t);  \
-  template void changes_decode(changes::Senders<T>, changes::Squares, T*, std::size_t,    \
-                               cudaStream_t);                                             \
-  template void changes_apply(const std::uint8_t*, const std::uint16_t*, std::size_t, T*, \
-                              cudaStream_t);
-PAROPT_CUDA_CHANGES(float)
-PAROPT_CUDA_CHANGES(double)
+#define PAROPT_CUDA_DELTA(T)                                                                    \
+  template void delta_encode(const T*, std::size_t, delta::Encoder<T>, cudaStream_t);           \
+  template void delta_combine(delta::Senders<T>, delta::Encoder<T>, cudaStream_t);              \
+  template void delta_decode(delta::Senders<T>, delta::Squares, T*, std::size_t, cudaStream_t); \
+  template void delta_apply(const std::uint8_t*, const std::uint16_t*, std::size_t, T*,         \
+                            cudaStream_t);
+PAROPT_CUDA_DELTA(float)
+PAROPT_CUDA_DELTA(double)
 
 }  // namespace paropt::cuda

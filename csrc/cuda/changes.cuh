@@ -9,18 +9,17 @@
 namespace paropt::cuda {
 
 template <class T>
-void changes_encode(const T* source, std::size_t n, changes::Encoder<T> encoder,
-                    cudaStream_t stream);
+void delta_encode(const T* source, std::size_t n, delta::Encoder<T> encoder, cudaStream_t stream);
 
 template <class T>
-void changes_combine(changes::Senders<T> senders, changes::Encoder<T> encoder, cudaStream_t stream);
+void delta_combine(delta::Senders<T> senders, delta::Encoder<T> encoder, cudaStream_t stream);
 
 template <class T>
-void changes_decode(changes::Senders<T> senders, changes::Squares squares, T* target, std::size_t n,
-                    cudaStream_t stream);
+void delta_decode(delta::Senders<T> senders, delta::Squares squares, T* target, std::size_t n,
+                  cudaStream_t stream);
 
 template <class T>
-void changes_apply(const std::uint8_t* message, const std::uint16_t* square, std::size_t rows,
-                   T* copy, cudaStream_t stream);
+void delta_apply(const std::uint8_t* message, const std::uint16_t* square, std::size_t rows,
+                 T* copy, cudaStream_t stream);
 
 }  // namespace paropt::cuda

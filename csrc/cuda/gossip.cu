@@ -94,7 +94,7 @@ __global__ void __launch_bounds__(kThreads, 2)
 
 // ---- pull --------------------------------------------------------------------------------------
 
-// Returns a neighbor's copy, after adding its message to it.
+// Returns a neighbor's reference vector, after adding its message to it.
 template <int kBits, class T>
 __device__ __forceinline__ Row<T> update_copy(Neighbor neighbor, std::size_t row, std::size_t n) {
   Row<T> copy(static_cast<T*>(neighbor.copy), row, n);

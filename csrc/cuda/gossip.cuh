@@ -63,7 +63,8 @@ void track(Tracking<T> pass, int bits, const std::vector<Member>& members, void*
 template <class T>
 void settle(Vectors<T> vectors, T inverse, cudaStream_t stream);
 
-// params = own_weight * own + the weighted copies of the neighbors, added in their order.
+// params = own_weight * own + the weighted reference vectors of the neighbors, added in their
+// order.
 template <class T>
 void weighted_sum(Vectors<T> vectors, T own_weight, const std::vector<Neighbor>& neighbors,
                   void* workspace, cudaStream_t stream);

@@ -15,8 +15,8 @@ void carve(Arena& arena, Search<T, I>& search) {
   search.state = arena.take<State>(1);
   search.bins = arena.take<std::uint32_t>(kRounds<T> * kBins);
   search.runs = arena.take<Run>(search.tiles);
-  search.won_before = arena.take<Won>(search.tiles);
-  search.won = arena.take<Won>(grid_for(search.tiles));
+  search.won_before = arena.take<SelectedCounts>(search.tiles);
+  search.won = arena.take<SelectedCounts>(grid_for(search.tiles));
   search.positions = arena.take<I>(search.capacity);
   search.values = arena.take<T>(search.capacity);
 }
@@ -55,8 +55,8 @@ __global__ void set_kernel(State* state, Count bound, Count found) {
 }
 
 template <class T, class I>
-void take_winners(Search<T, I> search, I* indices, T* values, cudaStream_t stream) {
-  search.winners = indices;
+void take_selected(Search<T, I> search, I* indices, T* values, cudaStream_t stream) {
+  search.selected = indices;
   search.winning_values = values;
   const unsigned grid = grid_for(search.tiles);
   launch(count_kernel<T, I>, grid, stream, search);
@@ -96,7 +96,7 @@ void topk(const T* gradient, T* residual, std::size_t n, std::size_t k, I* indic
   for (unsigned round = 0; round < kRounds<T>; ++round) {
     launch(histogram_kernel<T, I>, grid, stream, search, round);
   }
-  take_winners(search, indices, values, stream);
+  take_selected(search, indices, values, stream);
 }
 
 std::size_t topk_nonfinite(const void* workspace, cudaStream_t stream) {
@@ -126,7 +126,7 @@ void take_at_least(const T* acc, T* residual, std::size_t n, std::uint64_t bound
   search.k = k;
   if (k == 0) return;
   launch(set_kernel, 1, stream, search.state, bound, Count{k});
-  take_winners(search, indices, values, stream);
+  take_selected(search, indices, values, stream);
 }
 
 #define PAROPT_CUDA_TOPK(T, I)                                                               \

@@ -32,7 +32,7 @@ struct RangeSearch : selection::Search<T, I> {
   __device__ T scaled(T x, std::size_t position) const {
     return scales.exist() ? x * (1 / scales.at<T>(position)) : x;
   }
-  __device__ void take(Count to, I position, T) const { this->winners[to] = position; }
+  __device__ void take(Count to, I position, T) const { this->selected[to] = position; }
 };
 
 // The argument of all kernels.
@@ -47,7 +47,7 @@ struct Job {
   PerRow<selection::State> state;
   PerRow<std::uint32_t> bins;
   PerRow<selection::Run> runs;
-  PerRow<selection::Won> won_before, won;
+  PerRow<selection::SelectedCounts> won_before, won;
   PerRow<I> positions, indices;
   PerRow<T> values;
   // Those of the index codec.
@@ -318,8 +318,8 @@ Job<T, I> carve(Arena& arena, Extent extent, Rule rule) {
   job.mean_square = arena.take<double>(rows, 1);
   job.dots = arena.take<DotProducts>(rows, scales);
   job.runs = arena.take<selection::Run>(rows, tiles);
-  job.won_before = arena.take<selection::Won>(rows, tiles);
-  job.won = arena.take<selection::Won>(rows, grid_for(tiles, rows).x);
+  job.won_before = arena.take<selection::SelectedCounts>(rows, tiles);
+  job.won = arena.take<selection::SelectedCounts>(rows, grid_for(tiles, rows).x);
   job.positions = arena.take<I>(rows, pool);
   job.values = arena.take<T>(rows, pool);
   job.indices = arena.take<I>(rows, k);

@@ -3,8 +3,8 @@
 // The vector is split into tiles. A sample gives a bound that slightly more than k entries probably
 // reach. One pass adds the gradient to the residual and copies the entries that reach the bound,
 // the candidates, to a pool: tiles in any order, entries in order within a tile. A radix selection
-// among the candidates finds the key of the k-th, the cut. Finally every tile counts its winners
-// and writes them after those of the tiles before it.
+// among the candidates finds the key of the k-th, the cut. Finally every tile counts its selected
+// entries and writes them after those of the tiles before it.
 //
 // If the bound was wrong, because fewer than k entries reach it or more than the pool can hold, the
 // kernels read the vector itself instead of the pool. That takes more passes over the vector, but
@@ -62,7 +62,7 @@ struct Run {  // the candidates of a tile
   std::uint32_t count;
 };
 
-struct Won {  // winners, and entries that tie for the last places
+struct SelectedCounts {  // selected entries, and entries that tie for the last places
   Count above, tied;
 };
 
@@ -73,13 +73,13 @@ struct Search {
   T* residual;
   std::size_t n, k, tiles, capacity;
   State* state;
-  std::uint32_t* bins;  // kBins for each round
-  Run* runs;            // by tile
-  Won* won_before;      // by tile: in the earlier tiles of its block
-  Won* won;             // by block
-  I* positions;         // the pool
+  std::uint32_t* bins;         // kBins for each round
+  Run* runs;                   // by tile
+  SelectedCounts* won_before;  // by tile: in the earlier tiles of its block
+  SelectedCounts* won;         // by block
+  I* positions;                // the pool
   T* values;
-  I* winners;  // the result
+  I* selected;  // the result
   T* winning_values;
 
   // The vector after the first pass.
@@ -92,7 +92,7 @@ struct Search {
   __device__ const Search& mine() const { return *this; }
   __device__ T scaled(T x, std::size_t /*position*/) const { return x; }  // what is compared
   __device__ void take(Count to, I position, T x) const {
-    winners[to] = position;
+    selected entries[to] = position;
     winning_values[to] = x;
     if (residual != nullptr) residual[position] = T{};
   }
@@ -354,9 +354,9 @@ __device__ Rank rank_before(const Search<T, I>& search, unsigned round) {
   return rank;
 }
 
-// The key of the last winner, and how many entries of this key win.
+// The key of the last selected entry, and how many entries of this key win.
 template <class T, class I>
-__device__ Rank find_cut(const Search<T, I>& search) {
+__device__ Rank find_threshold(const Search<T, I>& search) {
   const State& state = *search.state;
   if (cut_is_bound(search)) return {state.bound, search.k - state.above()};
   return rank_before(search, kRounds<T>);
@@ -386,7 +386,8 @@ __global__ void __launch_bounds__(kThreads) histogram_kernel(Table table, unsign
   }
 }
 
-// ---- the winners -------------------------------------------------------------------------------
+// ---- the selected entries
+// -------------------------------------------------------------------------------
 
 // The entries of a tile that may win.
 template <class T, class I>
@@ -425,7 +426,7 @@ __device__ inline std::size_t tiles_of_block(std::size_t tiles) {
 }
 
 template <class T, class I, class S>
-__device__ Won count_winners(const S& search, const Entries<T, I>& entries, Count cut) {
+__device__ SelectedCounts count_selected(const S& search, const Entries<T, I>& entries, Count cut) {
   unsigned above = 0, tied = 0;
   for (std::size_t i = lane_number(); i < entries.count; i += kWarp) {
     const Count key = key_of(entries.value(search, i));
@@ -439,19 +440,19 @@ template <class T, class I, class Table = Search<T, I>>
 __global__ void __launch_bounds__(kThreads) count_kernel(Table table) {
   const auto& search = table.mine();
   if (search.k == 0) return;
-  __shared__ Won of_warp[kWarps];
-  const Rank cut = find_cut(search);
+  __shared__ SelectedCounts of_warp[kWarps];
+  const Rank cut = find_threshold(search);
   if (blockIdx.x == 0 && threadIdx.x == 0) search.state->rounds[kRounds<T>] = cut;
   const std::size_t each = tiles_of_block(search.tiles), begin = blockIdx.x * each;
   const std::size_t end = begin + each < search.tiles ? begin + each : search.tiles;
-  Won before = {0, 0};
+  SelectedCounts before = {0, 0};
   for (std::size_t first = begin; first < end; first += kWarps) {
     const std::size_t tile = first + warp_number();
-    Won mine = {0, 0};
-    if (tile < end) mine = count_winners(search, Entries<T, I>(search, tile), cut.key);
+    SelectedCounts mine = {0, 0};
+    if (tile < end) mine = count_selected(search, Entries<T, I>(search, tile), cut.key);
     if (lane_number() == 0) of_warp[warp_number()] = mine;
     __syncthreads();
-    Won start = before;
+    SelectedCounts start = before;
     for (unsigned warp = 0; warp < kWarps; ++warp) {
       if (warp < warp_number()) {
         start = {start.above + of_warp[warp].above, start.tied + of_warp[warp].tied};
@@ -464,10 +465,11 @@ __global__ void __launch_bounds__(kThreads) count_kernel(Table table) {
   if (threadIdx.x == 0) search.won[blockIdx.x] = before;
 }
 
-// Write the winners of a tile, with `before` in the tiles before it. Ties win while places are
-// left.
+// Write the selected entries of a tile, with `before` in the tiles before it. Ties win while places
+// are left.
 template <class T, class I, class S>
-__device__ void write_winners(const S& search, const Entries<T, I>& entries, Won before, Rank cut) {
+__device__ void write_selected(const S& search, const Entries<T, I>& entries, SelectedCounts before,
+                               Rank cut) {
   for (std::size_t first = 0; first < entries.count; first += kWarp) {
     const std::size_t i = first + lane_number();
     const bool there = i < entries.count;
@@ -492,7 +494,7 @@ template <class T, class I, class Table = Search<T, I>>
 __global__ void __launch_bounds__(kThreads, 4) write_kernel(Table table) {
   const auto& search = table.mine();
   if (search.k == 0) return;
-  Won before = {0, 0};
+  SelectedCounts before = {0, 0};
   for (unsigned block = threadIdx.x; block < blockIdx.x; block += kThreads) {
     before = {before.above + search.won[block].above, before.tied + search.won[block].tied};
   }
@@ -502,9 +504,9 @@ __global__ void __launch_bounds__(kThreads, 4) write_kernel(Table table) {
   const std::size_t each = tiles_of_block(search.tiles), begin = blockIdx.x * each;
   const std::size_t end = begin + each < search.tiles ? begin + each : search.tiles;
   for (std::size_t tile = begin + warp_number(); tile < end; tile += kWarps) {
-    const Won inside = search.won_before[tile];
-    const Won start = {before.above + inside.above, before.tied + inside.tied};
-    write_winners(search, Entries<T, I>(search, tile), start, cut);
+    const SelectedCounts inside = search.won_before[tile];
+    const SelectedCounts start = {before.above + inside.above, before.tied + inside.tied};
+    write_selected(search, Entries<T, I>(search, tile), start, cut);
   }
 }
 

@@ -3,11 +3,11 @@
 Its "settings" named the rule of its release, and are ignored: every state follows today's.
 """
 
-from paropt_hpc.averaging.arrays.forms import Forms, real_shapes
-from paropt_hpc.averaging.by_exchange import ByExchange
+from paropt_hpc.averaging.arrays.forms import ArraySpecs, real_shapes
+from paropt_hpc.averaging.by_exchange import AllreduceStep
 from paropt_hpc.exchange._mean import Shapes
 
 
-def saved_shapes(forms: Forms, method: ByExchange) -> Shapes:
+def saved_shapes(specs: ArraySpecs, method: AllreduceStep) -> Shapes:
     """Return the arrays as they lay in its vectors. Options without a method left no gaps."""
-    return real_shapes(forms) if method.is_bare else method.shapes_of(forms)
+    return real_shapes(specs) if method.is_bare else method.shapes_of(specs)

@@ -67,7 +67,93 @@ MODULES = {
     for (old, new), names in _BY_FOLDER.items()
     for name in names.split()
 }
-#: A former class that has another name today, or is not in the module that `MODULES` gives.
+#: Today's module with the former name of a class in it, and today's name.
+RENAMED = {
+    "averaging.arrays.forms:Form": "ArraySpec",
+    "averaging.arrays.slots:Slots": "RealArrays",
+    "averaging.by_exchange:ByExchange": "AllreduceStep",
+    "averaging.by_gossip:ByGossip": "GossipStep",
+    "averaging.compression_checks:Checks": "CompressionChecks",
+    "averaging.discarded_results:DiscardWatch": "UnusedResultCheck",
+    "averaging.guards:Counted": "WithStepCount",
+    "averaging.guards:Exactly": "WithExactSteps",
+    "averaging.guards:Watched": "WithChecks",
+    "averaging.guards:WithGaps": "WithPadding",
+    "averaging.guards:WithoutBadSteps": "WithoutNonfinite",
+    "averaging.methods:ByExchange": "AllreduceStep",
+    "averaging.methods:ByGossip": "GossipStep",
+    "averaging.mistakes:CompressionWatch": "CompressionMonitor",
+    "averaging.recorder:_Inside": "_SharedSeconds",
+    "averaging.unequal_modules:EqualityWatch": "EqualityMonitor",
+    "checkpointing.held_parts:HeldParts": "HeldFiles",
+    "checkpointing.mapped_parts:MappedParts": "MappedFiles",
+    "checkpointing.parts:Parts": "RankFiles",
+    "checkpointing.parts:Run": "RunInfo",
+    "comm._reference:Reference": "PythonEndpoint",
+    "comm.core._skipping:Skipping": "ZeroSkipping",
+    "comm.patience:Patience": "AdaptiveTimeout",
+    "exchange._bad_steps:BadSteps": "NonfiniteSteps",
+    "exchange._dense_mean:DenseMean": "ExactReducer",
+    "exchange._gaps:DeviceGaps": "DevicePadding",
+    "exchange._gaps:Gaps": "Padding",
+    "exchange._plain_top_k:PlainTopK": "PlainTopKReducer",
+    "exchange._spread:Spread": "PaddedLayout",
+    "exchange.low_rank.exchange:LowRankShare": "LowRankShard",
+    "exchange.low_rank.mean:LowRankMean": "LowRankChunk",
+    "exchange.nodes.shares:Share": "Shard",
+    "exchange.quantized.changes.copies:Copies": "ReferenceVectors",
+    "exchange.quantized.changes.jumps:JumpWatch": "ReloadDetector",
+    "exchange.quantized.changes.mean:Changes": "DeltaReducer",
+    "exchange.quantized.changes.noise:NoiseWatch": "CorrelationMonitor",
+    "exchange.quantized.changes.rule:Rule": "Thresholds",
+    "exchange.quantized.for_sparse:QuantizedMean": "FixedFormatMean",
+    "exchange.quantized.mean:Quantized": "QuantizedReducer",
+    "exchange.quantized.native:NativeCopies": "NativeReferences",
+    "exchange.quantized.passes:Rooms": "LateBuffers",
+    "exchange.quantized.share:QuantizedShare": "QuantizedShard",
+    "exchange.quantized.values:FewBitMean": "QuantizedChunk",
+    "exchange.quantized_topk.for_sparse:OfCompressor": "CompressorAdapter",
+    "exchange.quantized_topk.mean:QuantizedTopK": "TopKReducer",
+    "exchange.quantized_topk.phases:Course": "PhaseState",
+    "exchange.quantized_topk.phases:TopKOrQuantized": "AdaptiveTopK",
+    "exchange.quantized_topk.phases:Tries": "TrialPhases",
+    "gossip.aligned:Aligned": "PaddedMixer",
+    "gossip.aligned:DeviceAligned": "DevicePaddedMixer",
+    "gossip.block_watch:BlockWatch": "SharedBlockCheck",
+    "gossip.by_nodes:NodeGossip": "HierarchicalMixer",
+    "gossip.by_nodes:ShareGraph": "ShardGraph",
+    "gossip.exact_watch:ExactWatch": "ExactDiffusionCheck",
+    "gossip.on_device:DeviceCopies": "DeviceQuantizedMixer",
+    "gossip.plain:ShareMixer": "ShardMixer",
+    "gossip.public_copies:Copies": "NeighborReferences",
+    "gossip.public_copies:PublicCopies": "QuantizedMixer",
+    "kernels._folds:Fold": "Sketch",
+    "metaheuristics.algorithms._own_move:OwnMove": "UserMove",
+    "metaheuristics.algorithms._own_operators:OwnOperator": "UserOperator",
+    "metaheuristics.algorithms._rivals:Rivals": "IndicatorFlips",
+    "metaheuristics.algorithms._start_rule:StartRule": "InitialGuessRule",
+    "metaheuristics.algorithms._steering:Steering": "AdaptiveTemperature",
+    "metaheuristics.algorithms._switches:Switches": "Indicators",
+    "metaheuristics.islands.level:Level": "ConstantObjectiveCheck",
+    "metaheuristics.objectives.programs.complaints:Complaints": "ErrorPatterns",
+    "metaheuristics.objectives.programs.counterparts:Counterpart": "SimulatedValueReader",
+    "metaheuristics.objectives.programs.originals:Originals": "Backups",
+    "metaheuristics.samplers._steady_cmaes:_Calm": "_ForNoise",
+    "metaheuristics.scipy_api._mapped:Mapped": "MappedObjective",
+    "metaheuristics.scipy_api._notes:Notes": "ResumeState",
+    "torch.compression.averager:Averager": "ChunkReducer",
+    "torch.compression.trial:Trial": "BitsTuner",
+    "torch.compression.zero_watch:ZeroWatch": "ZeroMonitor",
+    "torch.link:Link": "CommThread",
+    "torch.periodic_sync.guards.traffic:Traffic": "HiddenTraffic",
+    "torch.periodic_sync.state.fitness:Fitness": "StateValidator",
+    "torch.periodic_sync.vectors:Loan": "CopyOnKeep",
+    "train._dealing:Dealer": "TaskIterator",
+    "train.data.tables.alike:Together": "ColumnGroup",
+    "train.data.tables.unusual:Unusual": "DriftCounter",
+    "train.strategies._server_warnings:LoopWatch": "LoopChecks",
+}
+#: A former class that another one replaces, or that is not in the module that `MODULES` gives.
 CLASSES = {
     "_compat.settings:OldLocalSGDConfig": "train.strategies.local_sgd:LocalSGDConfig",
     "_compat.strategies:_HeavyBall": "train.strategies.outer_step:OuterStep",
@@ -79,16 +165,16 @@ CLASSES = {
     "exchange._direct:DirectFewBits": "_stored.averagers:DirectFewBits",
     "exchange.changes.segments:Sender": "exchange.quantized.changes.vectors:Sender",
     "exchange.nodes.shares:ByNodes": "exchange.few_bits:FewBits",
-    "exchange.quantized:QuantizedMean": "exchange.quantized.for_sparse:QuantizedMean",
+    "exchange.quantized:QuantizedMean": "exchange.quantized.for_sparse:FixedFormatMean",
     "exchange.sparse:_DirectTopK": "exchange.sparse:Sparse",
     "exchange.sparse:_SparseByNodes": "exchange.sparse:Sparse",
     # A pickle has a single rank, on which this part is never called.
     "exchange.top_k.exchange:DirectionsAndTopK": "exchange.few_bits:FewBits",
-    "exchange.top_k.exchange:TopKShare": "exchange.low_rank.exchange:LowRankShare",
-    "exchange.top_k.mean:TopKMean": "exchange.low_rank.mean:LowRankMean",
+    "exchange.top_k.exchange:TopKShare": "exchange.low_rank.exchange:LowRankShard",
+    "exchange.top_k.mean:TopKMean": "exchange.low_rank.mean:LowRankChunk",
     "gossip.weights:OverlapTuning": "_stored.pickles:DroppedTuple",
     "runs.run_folder:_Summary": "_stored.pickles:Summary",
-    "train._averager.methods:ByGossip": "averaging.by_gossip:ByGossip",
+    "train._averager.methods:ByGossip": "averaging.by_gossip:GossipStep",
     "train.strategies._exact_mixing:ExactMixing": "gossip.uncompressed:MomentumMixer",
     "train.strategies._exact_mixing:PlainMixing": "gossip.uncompressed:ListMixer",
 } | {
@@ -113,8 +199,9 @@ def find(module: str, name: str) -> Any:
     path = module.removeprefix("paropt_hpc.")
     if today := CLASSES.get(f"{path}:{name}"):
         return resolve_name(f"paropt_hpc.{today}")
-    if path in MODULES and not name.startswith("__"):
-        return getattr(import_module(f"paropt_hpc.{MODULES[path]}"), name)
+    home = MODULES.get(path, path)
+    if (new := RENAMED.get(f"{home}:{name}")) or (path in MODULES and not name.startswith("__")):
+        return getattr(import_module(f"paropt_hpc.{home}"), new or name)
     raise AttributeError(f"module {module!r} has no attribute {name!r}")
 
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from paropt_hpc.checkpointing.keeping import Found
+from paropt_hpc.checkpointing.keeping import FoundCheckpoint
 from paropt_hpc.checkpointing.writers import TORCH_MANIFEST
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
@@ -25,7 +25,9 @@ _CLAIM = re.compile(rf"\.{_SUBFOLDER.pattern}\.(claim|pending)")
 _RECORD = re.compile(r"rank\d+\.pt|\.rank\d+\.pt-[0-9a-f]{32}\.tmp")
 
 
-def find(comm: Communicator, folder: Path, manifest: dict[str, Any], *, verified: bool) -> Found:
+def find(
+    comm: Communicator, folder: Path, manifest: dict[str, Any], *, verified: bool
+) -> FoundCheckpoint:
     """Return the checkpoint that a manifest names; collective."""
     with comm.raise_on_all_ranks():
         match manifest:
@@ -41,7 +43,9 @@ def find(comm: Communicator, folder: Path, manifest: dict[str, Any], *, verified
     if verified:
         verify_together(comm, [[Archive(path)] for path in paths])
     saved = Saved(roles, lambda rank: FORMAT.read(files.read(paths[rank]), paths[rank]))
-    return Found(steps, manifest.get("writer"), TORCH_MANIFEST, [name, TORCH_MANIFEST], 0, saved)
+    return FoundCheckpoint(
+        steps, manifest.get("writer"), TORCH_MANIFEST, [name, TORCH_MANIFEST], 0, saved
+    )
 
 
 def remove_if_ours(path: Path) -> None:

@@ -52,7 +52,7 @@ def edit_for(reason: str, value: Any = None) -> str:
         numpy = sys.modules["numpy"]
         is_masked = isinstance(value, getattr(sys.modules.get("numpy.ma"), "MaskedArray", ()))
         return "" if is_masked or why_not_long_array(numpy.asarray(value)) else "np.asarray(x)"
-    if reason == tensors.NOT_PLAIN and type(value) is sys.modules["torch"].nn.Parameter:
+    if reason == tensors.NOT_PLAIN_TENSOR and type(value) is sys.modules["torch"].nn.Parameter:
         return "" if why_not_long_array(value.detach()) else _EDITS[tensors.NEEDS_GRADIENT]
     return _EDITS.get(reason, "")
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from paropt_hpc.accel import buffers
 
-NOT_PLAIN = "no plain tensor"
+NOT_PLAIN_TENSOR = "no plain tensor"
 NEEDS_GRADIENT = "needs a gradient"
 LAZY_SIGN = "conj or neg bit"
 
@@ -28,7 +28,7 @@ def why_not_viewed(tensor: Any) -> str:
     """Return why a tensor's memory is not that of a long array of floats; empty if it is."""
     torch = sys.modules["torch"]
     if type(tensor) is not torch.Tensor or tensor.layout is not torch.strided or tensor.is_nested:
-        return NOT_PLAIN
+        return NOT_PLAIN_TENSOR
     if tensor.numel() < buffers.MIN_COUNT:
         return buffers.SHORT
     if not tensor.is_cpu:
@@ -40,9 +40,9 @@ def why_not_viewed(tensor: Any) -> str:
     if tensor.is_conj() or tensor.is_neg():
         return LAZY_SIGN
     try:
-        return "" if tensor.untyped_storage().data_ptr() else NOT_PLAIN
+        return "" if tensor.untyped_storage().data_ptr() else NOT_PLAIN_TENSOR
     except RuntimeError:  # a tensor inside vmap has no memory of its own
-        return NOT_PLAIN
+        return NOT_PLAIN_TENSOR
 
 
 def view(tensor: Any) -> Any:

@@ -97,7 +97,7 @@ def _on_tolerances(
         if not kinds:
             continue
         saving = sum(estimates[kind].exact - estimates[kind].rounded for kind in kinds)
-        unlike = _unlike([tried[kind] for kind in kinds])
+        unlike = _density_mismatch([tried[kind] for kind in kinds])
         could_pay = not unlike and saving >= _MIN_SAVING * run
         if is_waiting and not (has_tolerance or could_pay):
             lines.append("The sums mostly wait for slower ranks.")
@@ -114,7 +114,7 @@ def _on_tolerances(
     return lines
 
 
-def _unlike(kinds: list[Sums]) -> str:
+def _density_mismatch(kinds: list[Sums]) -> str:
     """Return "sparser" or "denser" if the trials do not stand for these sums; else empty."""
     nbytes: dict[str, float] = defaultdict(float)
     for sums in (one for one in kinds if one.volume.filled < one.volume.nbytes):

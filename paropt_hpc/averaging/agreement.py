@@ -7,13 +7,15 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from paropt_hpc.averaging.arrays.forms import Form, Forms
+from paropt_hpc.averaging.arrays.forms import ArraySpec, ArraySpecs
 from paropt_hpc.averaging.arrays.orders import Order, Vote, elected
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, on_every_rank
 
 
-def completed(comm: Communicator, own: Forms, earlier: Forms, tensors: bool) -> dict[str, Form]:
+def completed(
+    comm: Communicator, own: ArraySpecs, earlier: ArraySpecs, tensors: bool
+) -> dict[str, ArraySpec]:
     """Return the forms of this rank's arrays, of other ranks' and of earlier calls'; collective.
 
     A saved state does not record an array's library, so it gets that of the other arrays. If there
@@ -27,7 +29,7 @@ def completed(comm: Communicator, own: Forms, earlier: Forms, tensors: bool) -> 
     for text in dict.fromkeys(comm.gather_texts(json.dumps(own))):
         for path, (shape, dtype, library, place, axes) in json.loads(text).items():
             kind = place.partition(":")[0]
-            other = Form(tuple(shape), dtype, library, devices.get(kind, kind), tuple(axes))
+            other = ArraySpec(tuple(shape), dtype, library, devices.get(kind, kind), tuple(axes))
             if _yields(known.setdefault(path, other), other):
                 known[path] = other
     usual = next(
@@ -36,13 +38,13 @@ def completed(comm: Communicator, own: Forms, earlier: Forms, tensors: bool) -> 
     )
     for path, one in earlier.items():
         if path not in known or (one.dtype != "float64" and _yields(known[path], one)):
-            known[path] = Form(one.shape, one.dtype, *usual)
+            known[path] = ArraySpec(one.shape, one.dtype, *usual)
         elif one.dtype == "float64" and not one.shape and _is_narrow_scalar(known[path]):
-            known[path] = Form((), "float64", "float")  # the run began with Python's numbers
+            known[path] = ArraySpec((), "float64", "float")  # the run began with Python's numbers
     return known
 
 
-def _yields(form: Form, other: Form | None) -> bool:
+def _yields(form: ArraySpec, other: ArraySpec | None) -> bool:
     """Return whether the first is that of a Python number, and the other one that of a scalar."""
     return form.library == "float" and other is not None and not other.shape
 
@@ -98,5 +100,5 @@ def tally(comm: Communicator, samples: Samples, flags: Any) -> tuple[Samples, An
     return Samples(samples.own, total) if counting else samples, sums[2:] > 0
 
 
-def _is_narrow_scalar(form: Form) -> bool:
+def _is_narrow_scalar(form: ArraySpec) -> bool:
     return not form.shape and form.library == "numpy" and form.dtype in ("float32", "float16")

@@ -6,22 +6,22 @@ shapes that they have stored. So whatever lies beyond these travels with the bul
 
 import numpy as np
 
-from paropt_hpc.exchange._mean import Mean, Shapes, State
+from paropt_hpc.exchange._mean import Reducer, Shapes, State
 
 KEY = "beyond"
 
 
-def cut(state: State, mean: Mean, shapes: Shapes) -> State:
+def cut(state: State, mean: Reducer, shapes: Shapes) -> State:
     """Change a new state of a mean into one for these `shapes`, which have no gaps; local."""
     if not mean.compresses:
         return state
     from paropt_hpc.exchange.nodes.shares import on_host
-    from paropt_hpc.exchange.quantized.mean import Quantized, quantizer_in
+    from paropt_hpc.exchange.quantized.mean import QuantizedReducer, quantizer_in
     from paropt_hpc.exchange.quantized.values import VECTORS
 
     beyond = {"scales": state.pop("scales")} if "scales" in state else {}
-    if isinstance(mean, Quantized) and (own := quantizer_in(state)):
-        bare = Quantized(mean.comm, mean.bits, None, aligns=False)
+    if isinstance(mean, QuantizedReducer) and (own := quantizer_in(state)):
+        bare = QuantizedReducer(mean.comm, mean.bits, None, aligns=False)
         bare.start(shapes, np.dtype(np.float32), np)
         for name in VECTORS:
             if (n := len(quantizer_in(bare.state_dict())[name])) != len(own[name]):

@@ -5,16 +5,16 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from paropt_hpc.averaging.arrays.alignment import aligned
-from paropt_hpc.averaging.arrays.forms import Forms, entries_of
+from paropt_hpc.averaging.arrays.forms import ArraySpecs, entries_of
 from paropt_hpc.averaging.arrays.packing import Packing
 from paropt_hpc.averaging.by_exchange import MAX_SHARE
-from paropt_hpc.averaging.by_gossip import ByGossip, ranges_in
+from paropt_hpc.averaging.by_gossip import GossipStep, ranges_in
 from paropt_hpc.averaging.idle_options import SAVES_NOTHING
 from paropt_hpc.comm import Communicator
 from paropt_hpc.compress.whole import why_whole
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange._direct import exact_mean
-from paropt_hpc.exchange._gaps import Gaps
+from paropt_hpc.exchange._gaps import Padding
 from paropt_hpc.exchange._mean import Entries, Step
 from paropt_hpc.exchange._transient import TRACKING as KEY
 from paropt_hpc.kernels._array_list import Vector
@@ -33,7 +33,7 @@ NEEDS_GRADIENTS = (
 )
 
 
-class ByTracking(ByGossip):
+class TrackedGossipStep(GossipStep):
     """A step calls `keep`, `track` and then `step`. On a single node, the last two are exact means.
 
     Attributes
@@ -50,20 +50,20 @@ class ByTracking(ByGossip):
     """
 
     tracks = True
-    wants_gaps = is_open = is_compiled = False
+    wants_padding = is_open = is_compiled = False
     why_exact = ""
     gossip: "TrackedGossip | None" = None
     on_rare_step: Callable[[], None] | None = None
     on_new_form: Callable[[], None] | None = None
     on_second_call: Callable[[], None] | None = None
-    _gaps: Gaps | None = None
+    _gaps: Padding | None = None
 
     def __init__(self, comm: Communicator, given: "Options") -> None:
         super().__init__(comm, given)
         self.options += TRACKED
         self.saved_options += TRACKED
 
-    def start(self, packing: Packing, arrays: Any, forms: Forms) -> None:
+    def start(self, packing: Packing, arrays: Any, specs: ArraySpecs) -> None:
         """Allocate the state and the vector of `packing`; collective."""
         from paropt_hpc.gossip.tracked.steps import EXACT_STEPS, TrackedGossip
         from paropt_hpc.kernels.few_bits import nbytes
@@ -72,9 +72,9 @@ class ByTracking(ByGossip):
         comm, options = self._comm, self._options
         self.warm_up = EXACT_STEPS
         self._steps.start(comm, options.topology, options.text)
-        bits, sizes = int(options.bits or 0), [one.entries for one in forms.values()]
-        padded = [one.entries for one in aligned(forms, block_of(bits)).values()]
-        self.why_exact = why_whole(entries_of(forms), comm.size)
+        bits, sizes = int(options.bits or 0), [one.entries for one in specs.values()]
+        padded = [one.entries for one in aligned(specs, block_of(bits)).values()]
+        self.why_exact = why_whole(entries_of(specs), comm.size)
         if nbytes(sum(padded), bits) > MAX_SHARE * packing.size * packing.dtype.itemsize:
             self.why_exact = self.why_exact or SAVES_NOTHING
         self._note_idle(packing, self.why_exact)
@@ -88,8 +88,8 @@ class ByTracking(ByGossip):
         elif padded != sizes and packing.pad_to(padded):
             self._ranges = ranges_in(sizes, padded)
         elif padded != sizes:
-            self._gaps = Gaps(sizes, padded, packing.dtype)
-        entries = [Entries(n, dtype) for n, (_, dtype) in zip(sizes, packing.forms, strict=True)]
+            self._gaps = Padding(sizes, padded, packing.dtype)
+        entries = [Entries(n, dtype) for n, (_, dtype) in zip(sizes, packing.specs, strict=True)]
         self.gossip = TrackedGossip(comm, options, near, entries, padded)
         self.gossip.on_rare_step = self.on_rare_step
         self.gossip.on_new_form = self.on_new_form

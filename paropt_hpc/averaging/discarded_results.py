@@ -28,7 +28,7 @@ _DISCARDED = (
 _Place = tuple[CodeType, int]  # of an instruction
 
 
-class DiscardWatch:
+class UnusedResultCheck:
     """Looks at few calls without `out`, but at each one while their results are discarded.
 
     Attributes

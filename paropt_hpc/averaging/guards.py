@@ -1,21 +1,21 @@
-"""What surrounds the step of a mean. Each class wraps a started `Mean`, and is one itself.
+"""What surrounds the step of a mean. Each class wraps a started `Reducer`, and is one itself.
 
-`by_exchange.ByExchange` stacks those that a run needs, in the order of this file.
+`by_exchange.AllreduceStep` stacks those that a run needs, in the order of this file.
 """
 
 from typing import Any
 
 import numpy as np
 
-from paropt_hpc.averaging.arrays.forms import Forms
+from paropt_hpc.averaging.arrays.forms import ArraySpecs
 from paropt_hpc.averaging.arrays.packing import Packing
 from paropt_hpc.averaging.arrays.short_arrays import ShortArrays
-from paropt_hpc.averaging.mistakes import CompressionWatch
+from paropt_hpc.averaging.mistakes import CompressionMonitor
 from paropt_hpc.comm.gossip._step_counts import StepCounts
-from paropt_hpc.exchange._bad_steps import KEY, BadSteps
-from paropt_hpc.exchange._gaps import Gaps
-from paropt_hpc.exchange._mean import Around, Mean, State, Step
-from paropt_hpc.exchange._spread import Spread, places_in
+from paropt_hpc.exchange._bad_steps import KEY, NonfiniteSteps
+from paropt_hpc.exchange._gaps import Padding
+from paropt_hpc.exchange._mean import Reducer, ReducerWrapper, State, Step
+from paropt_hpc.exchange._spread import PaddedLayout, places_in
 from paropt_hpc.exchange.quantized.changes.rule import LARGEST_ORDINARY
 from paropt_hpc.kernels._array_list import Vector
 from paropt_hpc.kernels._finite import FINITE, NAN, ResultCheck, magnitudes, worst_entry
@@ -24,21 +24,21 @@ from paropt_hpc.kernels.arrays import Array
 _SAMPLED = 512  # entries, by which the ranks judge the size of a gradient
 
 
-class Counted(Around):
+class WithStepCount(ReducerWrapper):
     """Counts the steps, so that the ranks can find out if they have taken unequal numbers."""
 
-    def __init__(self, inner: Mean) -> None:
+    def __init__(self, inner: Reducer) -> None:
         super().__init__(inner)
         self._counts = self.comm.transport.cached(StepCounts)
         self._index = -1
 
-    def restart(self, inner: Mean) -> None:
+    def restart(self, inner: Reducer) -> None:
         """Count the steps of another mean, from 0."""
         self.inner = inner
         self._index = self._counts.add(self.comm.transport)
 
     def average_into(self, source: Vector, target: Vector) -> None:
-        """See `Mean`."""
+        """See `Reducer`."""
         self._counts.begun[self._index] += 1
         self.inner.average_into(source, target)
 
@@ -47,78 +47,82 @@ class Counted(Around):
         self._counts.compare(self._index)
 
 
-class Exactly(Around):
+class WithExactSteps(ReducerWrapper):
     """Takes `exact` steps instead, once the mean has delivered what a loaded state owes."""
 
-    def __init__(self, inner: Mean, exact: Step, *, delivers: bool) -> None:
+    def __init__(self, inner: Reducer, exact: Step, *, delivers: bool) -> None:
         super().__init__(inner)
         self._delivers = delivers
         self._exact = exact
         self.take_steps_by(exact)
 
     def load_state_dict(self, state: State) -> None:
-        """See `Mean`."""
+        """See `Reducer`."""
         self.inner.load_state_dict(state)
-        self.take_steps_by(self._deliver if self._delivers and self.inner.owes else self._exact)
+        self.take_steps_by(
+            self._deliver if self._delivers and self.inner.has_residual_to_deliver else self._exact
+        )
 
     def _deliver(self, source: Vector, target: Vector) -> None:
         self.inner.average_into(source, target)
-        if not self.inner.owes:
+        if not self.inner.has_residual_to_deliver:
             self.take_steps_by(self._exact)
 
 
-class Watched(Around):
+class WithChecks(ReducerWrapper):
     """Shows a few steps to a watch, which warns of arrays that do not suit the compression."""
 
-    def __init__(self, inner: Mean, watch: CompressionWatch, packing: Packing) -> None:
+    def __init__(self, inner: Reducer, watch: CompressionMonitor, packing: Packing) -> None:
         super().__init__(inner)
         self._watch = watch
         self._packing = packing
 
     def average_into(self, source: Vector, target: Vector) -> None:
-        """See `Mean`."""
+        """See `Reducer`."""
         if self._watch.is_due():
             self._watch.look(self._packing.parts_of(source))
         self.inner.average_into(source, target)
 
 
-class WithGaps(Around):
+class WithPadding(ReducerWrapper):
     """Shows a vector of the arrays `given` as one of the arrays `padded`, with zeros between."""
 
-    def __init__(self, inner: Mean, given: Forms, padded: Forms, dtype: np.dtype[Any]) -> None:
+    def __init__(
+        self, inner: Reducer, given: ArraySpecs, padded: ArraySpecs, dtype: np.dtype[Any]
+    ) -> None:
         super().__init__(inner)
         sizes = [one.entries for one in given.values()]
-        self._gaps = Gaps(sizes, [one.entries for one in padded.values()], dtype)
+        self._gaps = Padding(sizes, [one.entries for one in padded.values()], dtype)
 
     def average_into(self, source: Vector, target: Vector) -> None:
-        """See `Mean`."""
+        """See `Reducer`."""
         padded, result = self._gaps.padded(source, target)
         self.inner.average_into(padded, result)
         if result is padded:
             self._gaps.write(result, target)
 
 
-class WithoutBadSteps(Around):
-    """Keeps a step whose mean is not finite out of the later ones, by the rule of `BadSteps`.
+class WithoutNonfinite(ReducerWrapper):
+    """Keeps a step whose mean is not finite out of the later ones, by the rule of `NonfiniteSteps`.
 
     `beside` is a vector that each step averages in place. It counts as a part of the gradient.
     """
 
-    _spread: Spread | None = None
+    _spread: PaddedLayout | None = None
 
-    def __init__(self, inner: Mean, check: ResultCheck, beside: Array = None) -> None:
+    def __init__(self, inner: Reducer, check: ResultCheck, beside: Array = None) -> None:
         super().__init__(inner)
         self._check = check
         self._beside = beside
-        self._rule = BadSteps()
+        self._rule = NonfiniteSteps()
 
-    def allow_gaps(self, spread: Spread, check: ResultCheck) -> None:
+    def allow_padding(self, spread: PaddedLayout, check: ResultCheck) -> None:
         """Accept vectors with these gaps too, and look at their results by this check."""
         self._spread = spread
         self._checks = {spread.entries: self._check, spread.size: check}
 
     def average_into(self, source: Vector, target: Vector) -> None:
-        """See `Mean`."""
+        """See `Reducer`."""
         if self._check.found[0]:
             self._note_bad_mean()
         if self._spread is not None:
@@ -177,26 +181,26 @@ class WithoutBadSteps(Around):
         return is_admitted
 
     def state_dict(self) -> State:
-        """See `Mean`."""
+        """See `Reducer`."""
         if self._check.found[0]:
             self._note_bad_mean()
         return self.inner.state_dict() | self._rule.state_dict()
 
     def load_state_dict(self, state: State) -> None:
-        """See `Mean`."""
+        """See `Reducer`."""
         self.inner.load_state_dict(without_counters(state))
         self._rule.load_state_dict(state)
 
 
-class WithShortArrays(Around):
+class WithShortArrays(ReducerWrapper):
     """Averages the short arrays exactly, while the mean takes its step on the others."""
 
-    def __init__(self, inner: Mean, short: ShortArrays) -> None:
+    def __init__(self, inner: Reducer, short: ShortArrays) -> None:
         super().__init__(inner)
         self._short = short
 
     def average_into(self, source: Vector, target: Vector) -> None:
-        """See `Mean`."""
+        """See `Reducer`."""
         request = self.comm.iallreduce(self._short.vector, "mean")
         self.inner.average_into(source, target)
         request.wait()

@@ -31,8 +31,8 @@ _MIN_ENTRIES = 2048  # shorter arrays are looked at together
 
 def check_widths(comm: Communicator, packing: Packing) -> bool:
     """Warn if a few entries of float64 widen a long vector, and return whether so."""
-    forms = zip(packing.paths, packing.forms, strict=True)
-    wide = {path: math.prod(shape) for path, (shape, dtype) in forms if dtype == "f8"}
+    specs = zip(packing.paths, packing.specs, strict=True)
+    wide = {path: math.prod(shape) for path, (shape, dtype) in specs if dtype == "f8"}
     is_few = 4 * sum(wide.values()) < packing.size >= MIN_ENTRIES
     if warns := is_few and packing.dtype == "f8" and comm.rank == 0 and comm.size > 1:
         _log.warning(
@@ -44,7 +44,7 @@ def check_widths(comm: Communicator, packing: Packing) -> bool:
     return warns
 
 
-class CompressionWatch:
+class CompressionMonitor:
     """Looks at steps 1, 4, 16 and so on, for gradients that their compression does not suit."""
 
     def __init__(self, comm: Communicator, bits: float | None) -> None:

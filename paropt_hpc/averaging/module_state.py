@@ -60,7 +60,7 @@ def average_module(comm: Communicator, module: Any, weight: float) -> None:
     """Do what `average` does, for all parameters and buffers; collective."""
     for kind, own in ("parameters", module.parameters()), ("buffers", _buffers(comm, module)):
         tensors = paired(comm, module, own)
-        check_forms(comm, module, tensors, kind)
+        check_specs(comm, module, tensors, kind)
         average(comm, tensors, weight)
 
 
@@ -75,7 +75,7 @@ def _buffers(comm: Communicator, module: Any) -> list[Any]:
     return [one for one in module.buffers() if id(one) not in caches]
 
 
-def check_forms(comm: Communicator, module: Any, tensors: Sequence[Any], kind: str) -> None:
+def check_specs(comm: Communicator, module: Any, tensors: Sequence[Any], kind: str) -> None:
     """Raise on all ranks unless paired tensors have one shape and dtype; names may differ."""
     if len(set(comm.gather_texts("\n".join(map(_form, tensors))))) > 1:
         agree(comm, _described(module, tensors), f"have the same {kind}", _SHARED_PART)

@@ -3,8 +3,8 @@
 from numbers import Integral, Real
 from typing import Any
 
-from paropt_hpc.averaging.by_exchange import ByExchange
-from paropt_hpc.averaging.by_gossip import ByGossip
+from paropt_hpc.averaging.by_exchange import AllreduceStep
+from paropt_hpc.averaging.by_gossip import GossipStep
 from paropt_hpc.averaging.methods import METHODS, Given, fixes_top_k, without_method
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.allreduce.tolerance import checked_rtol
@@ -34,7 +34,7 @@ def sets_own_density(options: dict[str, Any]) -> bool:
     return options.get("method") == "topk" and not fixes_top_k(options)
 
 
-def method_for(comm: Communicator, arguments: dict[str, Any]) -> ByExchange | ByGossip:
+def method_for(comm: Communicator, arguments: dict[str, Any]) -> AllreduceStep | GossipStep:
     """Return what the arguments stand for, or raise ConfigError."""
     name = arguments["method"]
     given = given_of(arguments)

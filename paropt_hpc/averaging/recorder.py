@@ -23,7 +23,7 @@ _PROFILER = "torch.autograd.profiler"
 _modules = sys.modules
 
 
-class _Inside:
+class _SharedSeconds:
     """The seconds in the calls of all Averagers on a communicator, once it has had several."""
 
     def __init__(self) -> None:
@@ -64,11 +64,11 @@ class Recorder:
         self.entered = self.left = 0.0
         self.calls = self.reported = self.warm_up = self._next_sample = 0
         self.varies = False
-        self._first_of_form = 0  # the call with which the method has last changed its form
+        self._first_of_form = 0  # the call with which the method has last changed its encoding
         self._rare = -1  # the calls before the last step that was unlike the others
         self._is_second_call = False
         self.trace: Any = None
-        self._comm, self._all = comm, comm.transport.cached(_Inside)
+        self._comm, self._all = comm, comm.transport.cached(_SharedSeconds)
         self._own = 0.0  # those seconds, less what others have added since the last step
         self._all.averagers += 1
         self._is_observed = False
@@ -89,7 +89,7 @@ class Recorder:
         self._first_of_form = 0
         self._rare = -1
 
-    def note_new_form(self) -> None:
+    def note_new_encoding(self) -> None:
         """Let reports begin after the present call, which has not sent its arrays yet."""
         self._first_of_form = self.calls + 1
         self._observe(None)
@@ -185,7 +185,8 @@ class Recorder:
         is_warm = self.calls >= self.warm_up
         since = max(self.reported, self.warm_up if is_warm else 0)
         continues = self.calls - since < _FIRST_SAMPLES or self._blocked_before is None
-        continues |= self.calls < self._first_of_form  # the first step of a form is not typical
+        # The first step of an encoding is not typical.
+        continues |= self.calls < self._first_of_form
         self._blocked_before = blocked if continues else None
         wanted = self.calls + (1 if continues else _SAMPLE_PERIOD - 1)
         self._next_sample = wanted if is_warm else min(wanted, self.warm_up)
@@ -201,7 +202,7 @@ class Recorder:
         return is_pooled or caller is not threading.current_thread()
 
     def count_new(self) -> int:
-        """Return how many steps a report covers: new ones in the last form, after any warm-up."""
+        """Return how many steps a report covers: new ones in the last encoding, after any warm-up."""
         count = min(len(self.steps), max(MIN_STEPS, self.calls - self.reported))
         count = min(count, max(1, self.calls - self._first_of_form))
         self.reported = self._next_sample = self.calls

@@ -5,7 +5,7 @@ from functools import partial
 from typing import Any
 
 from paropt_hpc.averaging.arrays.structure import Structure, structure_of
-from paropt_hpc.averaging.by_tracking import ByTracking
+from paropt_hpc.averaging.by_tracking import TrackedGossipStep
 from paropt_hpc.averaging.engine import Engine, Leaves
 from paropt_hpc.averaging.jax import traced
 from paropt_hpc.comm._refusal import refuse
@@ -16,7 +16,7 @@ from paropt_hpc.kernels._array_list import copy_vector
 class TrackedGradients:
     """Shows an engine the parameters, and then passes their gradients through it."""
 
-    def __init__(self, engine: Engine, method: ByTracking) -> None:
+    def __init__(self, engine: Engine, method: TrackedGossipStep) -> None:
         self._engine = engine
         self._method = method
         self._sparse: dict[str, int] = {}  # by path, the sparse axes that a gradient has had

@@ -26,14 +26,14 @@ def appended(text: str, vectors: Iterable[Array]) -> str:
     return text
 
 
-def length_of(forms: Sequence[tuple[str, int]]) -> int:
+def length_of(specs: Sequence[tuple[str, int]]) -> int:
     """Return the characters that vectors of these dtypes and sizes take."""
-    return sum(_characters(np.dtype(dtype).itemsize * size) for dtype, size in forms)
+    return sum(_characters(np.dtype(dtype).itemsize * size) for dtype, size in specs)
 
 
-def parsed(text: str, start: int, forms: Sequence[tuple[str, int]]) -> list[NDArray[Any]]:
+def parsed_vectors(text: str, start: int, specs: Sequence[tuple[str, int]]) -> list[NDArray[Any]]:
     """Return the vectors of these dtypes and sizes, which begin at `start`."""
-    vectors = [np.empty(size, dtype) for dtype, size in forms]
+    vectors = [np.empty(size, dtype) for dtype, size in specs]
     for vector in vectors:
         for first in range(0, vector.nbytes, _PIECE):
             piece = vector.view(np.uint8)[first : first + _PIECE]

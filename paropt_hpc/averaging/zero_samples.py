@@ -3,9 +3,9 @@
 from collections import deque
 from typing import Any
 
-from paropt_hpc.averaging.arrays.forms import Forms, vector_dtype
+from paropt_hpc.averaging.arrays.forms import ArraySpecs, vector_dtype
 from paropt_hpc.averaging.arrays.packing import Packing
-from paropt_hpc.averaging.by_exchange import ByExchange
+from paropt_hpc.averaging.by_exchange import AllreduceStep
 from paropt_hpc.comm._zero_estimate import Sample, sample_of, skips_zeros
 from paropt_hpc.kernels._array_list import Vector
 
@@ -45,10 +45,12 @@ class ZeroSamples:
         return covered or [sample for _, sample in self._samples][-1:]
 
 
-def samples_for(method: object, packing: Packing, forms: Forms, calls: int) -> ZeroSamples | None:
+def samples_for(
+    method: object, packing: Packing, specs: ArraySpecs, calls: int
+) -> ZeroSamples | None:
     """Return None unless a started method is a lossy mean on the host, and zeros can be skipped."""
-    if not isinstance(method, ByExchange) or method.why_exact or not packing.is_on_host:
+    if not isinstance(method, AllreduceStep) or method.why_exact or not packing.is_on_host:
         return None
     if not skips_zeros(method.mean.comm):
         return None
-    return ZeroSamples(vector_dtype(forms.values()), calls)
+    return ZeroSamples(vector_dtype(specs.values()), calls)

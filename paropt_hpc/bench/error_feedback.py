@@ -4,7 +4,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from paropt_hpc.bench.gradient_kernels import Contest
+from paropt_hpc.bench.gradient_kernels import KernelCase
 from paropt_hpc.bench.sparse_kernels import DENSITY
 from paropt_hpc.bench.timing import Call
 from paropt_hpc.kernels import topk
@@ -48,7 +48,7 @@ class _Training:
         return bool(are_largest and np.array_equal(restored, self._total))
 
 
-def contest(n: int, rng: Generator, density: float = DENSITY) -> Contest:
+def contest(n: int, rng: Generator, density: float = DENSITY) -> KernelCase:
     """Return a step of a long training.
 
     There the residual has piled up below the threshold, which makes the selection harder than in
@@ -60,4 +60,4 @@ def contest(n: int, rng: Generator, density: float = DENSITY) -> Contest:
         topk.select(gradient, max(1, round(short.size * density)), short)
     training = _Training(np.resize(short, n), density, rng)
     ours: dict[str, Call] = {"select": training.select}
-    return Contest(WORK, n, ours, {FLOOR: training.add}, training.agree, training.next_gradient)
+    return KernelCase(WORK, n, ours, {FLOOR: training.add}, training.agree, training.next_gradient)

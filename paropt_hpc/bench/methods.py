@@ -151,7 +151,7 @@ class Methods(CheckedMethods):
         x = noise.x
         averagers = {EXACT: Averager(self._comm), OURS: Averager(self._comm, method=method.name)}
         calls = {name: step_of(average, x) for name, average in averagers.items()}
-        form = partial(last_form, averagers[OURS])
+        form = partial(last_encoding, averagers[OURS])
         settle(calls[OURS], noise, form, method.form)
         self._check(case, calls[OURS], noise, form, mixes=method.name == "gossip")
         sent = {name: self._bytes_of(call, noise) for name, call in calls.items()}
@@ -211,9 +211,9 @@ def step_of(average: Averager, gradients: Any) -> Call:
     return step
 
 
-def last_form(average: Averager) -> str:
+def last_encoding(average: Averager) -> str:
     """Return that of the last step, which is the same on all ranks."""
-    return sending_of(engine_of(average)).form
+    return sending_of(engine_of(average)).encoding
 
 
 def settle(call: Call, noise: Noise, form: Callable[[], str], expected: str) -> None:

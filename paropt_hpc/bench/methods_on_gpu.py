@@ -15,7 +15,7 @@ import numpy as np
 from paropt_hpc.averaging.averager import Averager
 from paropt_hpc.averaging.idle_options import silenced
 from paropt_hpc.bench._comparisons import Method
-from paropt_hpc.bench.methods import CheckedMethods, Noise, last_form, settle, step_of
+from paropt_hpc.bench.methods import CheckedMethods, Noise, last_encoding, settle, step_of
 from paropt_hpc.bench.timing import Call, Timer
 from paropt_hpc.comm import Communicator
 from paropt_hpc.compress import MIN_ENTRIES
@@ -87,7 +87,7 @@ class MethodsOnGpus(CheckedMethods):
 
         def before() -> None:
             for name, average in averagers.items():
-                forms[name].append(last_form(average))
+                forms[name].append(last_encoding(average))
             noise.rewrite()
             device.synchronize(device.view(noise.x))
 
@@ -108,11 +108,11 @@ class MethodsOnGpus(CheckedMethods):
             name: Averager(comm, method=method.name) for name, comm in self._routes.items()
         }
         *others, fastest = averagers.values()
-        settle(step_of(fastest, arrays), noise, partial(last_form, fastest), method.form)
+        settle(step_of(fastest, arrays), noise, partial(last_encoding, fastest), method.form)
         for average in others:
             average.load_state_dict(fastest.state_dict())
         for average in averagers.values():
             call = step_of(average, arrays)
-            form = partial(last_form, average)
+            form = partial(last_encoding, average)
             self._check(case, call, noise, form, mixes=method.name == "gossip")
         return averagers

@@ -6,7 +6,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from paropt_hpc.bench.gradient_kernels import Contest, Copies
+from paropt_hpc.bench.gradient_kernels import InputCopies, KernelCase
 from paropt_hpc.bench.timing import Call
 from paropt_hpc.kernels.arrays import Scratch, add_scaled, blocks
 from paropt_hpc.kernels.backend import fast_path
@@ -44,8 +44,8 @@ def _in_numpy(
     params -= gradient
 
 
-def _adamw(n: int, rng: Generator) -> Contest:
-    copies = Copies(*rng.random((2, n), np.float32))
+def _adamw(n: int, rng: Generator) -> KernelCase:
+    copies = InputCopies(*rng.random((2, n), np.float32))
     own, theirs = ([*side, *np.zeros((2, n), np.float32)] for side in (copies.ours, copies.theirs))
     fused: Call
     if native := fast_path(own[0], own[1]):
@@ -55,7 +55,7 @@ def _adamw(n: int, rng: Generator) -> Contest:
         fused = partial(_in_numpy, *own, scratch=Scratch())
     baselines: dict[str, Call] = {"NumPy in place": partial(_in_numpy, *theirs, scratch=Scratch())}
     agree = partial(np.array_equal, own[0], theirs[0])
-    return Contest("AdamW", n, {"fused": fused}, baselines, agree, copies.rewrite)
+    return KernelCase("AdamW", n, {"fused": fused}, baselines, agree, copies.rewrite)
 
 
 CONTESTS = (_adamw,)

@@ -3,7 +3,7 @@
 from paropt_hpc.bench import error_feedback, method_tables
 from paropt_hpc.bench._selection import size_text
 from paropt_hpc.bench._tables import NO_ADVICE, label, rate, table, title
-from paropt_hpc.bench.averager_on_gpu import PREFIX
+from paropt_hpc.bench.averager_on_gpu import AVERAGER_PREFIX
 from paropt_hpc.bench.run import CHECKED, ONE_RANK, Measured
 from paropt_hpc.bench.timing import Row, compared, grouped
 
@@ -26,9 +26,9 @@ def summary_of(measured: Measured) -> str:
     parts += [_allreduce_table(sweeps.pop(work)) for work in _ALLREDUCES if work in sweeps]
     if kernels:
         parts.append(_kernel_table(kernels))
-    if others := [rows for work, rows in sweeps.items() if not work.startswith(PREFIX)]:
+    if others := [rows for work, rows in sweeps.items() if not work.startswith(AVERAGER_PREFIX)]:
         parts.append(_collective_table(others))
-    if on_gpus := [row for row in measured.rows if row.case.startswith(PREFIX)]:
+    if on_gpus := [row for row in measured.rows if row.case.startswith(AVERAGER_PREFIX)]:
         parts.append(_gpu_table(on_gpus))
     if any(row.is_gpu_method for row in measured.rows):
         parts.append(method_tables.on_gpus(measured, all_sizes=False))
@@ -79,7 +79,7 @@ def _gpu_table(rows: list[Row]) -> str:
     for work, own in grouped(rows, lambda row: row.work).items():
         times = {row.candidate: f"{1e3 * row.median_s:,.3f}" for row in own}  # the last size's
         cells = (times.get(name, "") for name in names)
-        lines.append([work.removeprefix(PREFIX), size_text(own[-1].bytes), *cells])
+        lines.append([work.removeprefix(AVERAGER_PREFIX), size_text(own[-1].bytes), *cells])
     return table(lines, left=(lines[0][0],))
 
 

@@ -6,10 +6,10 @@ from functools import partial
 from pathlib import Path
 
 from paropt_hpc.checkpointing.open_files import OpenFiles
-from paropt_hpc.checkpointing.parts import Parts
+from paropt_hpc.checkpointing.parts import RankFiles
 
 
-class HeldParts(Parts):
+class HeldFiles(RankFiles):
     """Opens the files of all ranks at once, and closes them when it is collected; local."""
 
     def __init__(self, folder: Path) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 from paropt_hpc.averaging.arrays.leaves import is_tensor
 from paropt_hpc.checkpointing.leaves import GENERATORS, Leaf
-from paropt_hpc.checkpointing.reviving import revived
+from paropt_hpc.checkpointing.reviving import deserialized
 from paropt_hpc.checkpointing.trees import Node
 
 
@@ -30,7 +30,7 @@ class InPlace:
     def plan(self, node: Node, leaf: Callable[[], Leaf]) -> Callable[[], Any]:
         """Return a function that revives a leaf; call it after all places have been planned."""
         if not _is_set_in_place(node.value):
-            return lambda: revived(leaf(), node.value)
+            return lambda: deserialized(leaf(), node.value)
         self._places[id(node.value)][node.name] = leaf
         return partial(self._revived, node)
 
@@ -39,8 +39,10 @@ class InPlace:
         holders = [name for name in places if name in self._holders] or list(places)
         own, first = places[node.name](), places[holders[0]]()
         if node.name in holders and (own.value, own.form) == (first.value, first.form):
-            return revived(first, node.value)
-        return revived(own, node.value.detach() if is_tensor(node.value) else deepcopy(node.value))
+            return deserialized(first, node.value)
+        return deserialized(
+            own, node.value.detach() if is_tensor(node.value) else deepcopy(node.value)
+        )
 
 
 def shared_objects(tree: Node) -> list[Any]:

@@ -27,7 +27,7 @@ _UNFINISHED = re.compile(rf"\.({_LASTING.pattern}|{OTHER_RUN})-[0-9a-f]{{32}}")
 _OF_PYTORCH = re.compile(r"periodic-sync(\.json|-[0-9a-f]{32})|frozen-[0-9a-f]{32}-\d+\.pt")
 
 
-class Found(NamedTuple):
+class FoundCheckpoint(NamedTuple):
     """A checkpoint of any format in a folder."""
 
     step: int
@@ -38,7 +38,7 @@ class Found(NamedTuple):
     source: Any  # what its reader needs
 
 
-def lasting_subfolder(folder: Path, found: Found) -> str:
+def lasting_subfolder(folder: Path, found: FoundCheckpoint) -> str:
     """Return the subfolder in which a checkpoint stays for good: a free one, unless it has it."""
     first = name = f"kept-step-{found.step:08d}"
     numbers = count(2)
@@ -47,7 +47,7 @@ def lasting_subfolder(folder: Path, found: Found) -> str:
     return name
 
 
-def place_of_other_run(folder: Path, found: Found) -> str:
+def place_of_other_run(folder: Path, found: FoundCheckpoint) -> str:
     """Return `OTHER_RUN`, unless that has files of the user, or a run has worked in it."""
     place = folder / OTHER_RUN
     is_ours = is_dir(place) and all(map(_is_replaceable, listing(place)))
@@ -72,7 +72,7 @@ def mention(folder: Path) -> str:
     )
 
 
-def keep(folder: Path, found: Found, subfolder: str) -> None:
+def keep(folder: Path, found: FoundCheckpoint, subfolder: str) -> None:
     """Make a checkpoint the content of a subfolder, unless it is already; it also stays."""
     try:
         retrying(partial(_keep, folder, found, subfolder), folder / subfolder, "write")
@@ -90,7 +90,7 @@ def remove_unfinished(folder: Path) -> None:
             shutil.rmtree(one, ignore_errors=True)
 
 
-def _keep(folder: Path, found: Found, subfolder: str) -> None:
+def _keep(folder: Path, found: FoundCheckpoint, subfolder: str) -> None:
     if _has(folder, subfolder, found):
         return
     temporary = folder / f".{subfolder}-{uuid4().hex}"
@@ -106,7 +106,7 @@ def _keep(folder: Path, found: Found, subfolder: str) -> None:
         shutil.rmtree(temporary, ignore_errors=True)
 
 
-def _has(folder: Path, subfolder: str, found: Found) -> bool:
+def _has(folder: Path, subfolder: str, found: FoundCheckpoint) -> bool:
     kept = read_if_exists(folder / subfolder / found.manifest)
     return kept is not None and kept == read_if_exists(folder / found.manifest)
 

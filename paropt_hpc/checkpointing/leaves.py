@@ -84,7 +84,7 @@ class Leaf(NamedTuple):
             return f"a {self.dtype} generator"
         return f"{'a random key of ' * (self.kind == 'key')}shape {self.shape}"
 
-    def is_unlike(self, other: "Leaf") -> bool:
+    def differs_in_kind(self, other: "Leaf") -> bool:
         """Return whether the forms differ, or only one is a dict. A list may stand for a tuple."""
         return self.form != other.form or (self.kind == "dict") != (other.kind == "dict")
 
@@ -173,13 +173,13 @@ def _hash_and_nans(array: Array) -> tuple[str, int]:
     digest = hashlib.sha256()
     nans = 0
     for field in dtypes.plain_fields(array):
-        is_floating = dtypes.is_floating(field.dtype)
+        is_float = dtypes.is_floating(field.dtype)
         for block in tiles(field):
             data = block.view(np.uint8)
             if whole := data.size // _CHUNK * _CHUNK:
                 digest.update(backend.implementation().nh_hash(data, _KEY))
             digest.update(data[whole:])
-            nans += _count_nans(block) if is_floating else 0
+            nans += _count_nans(block) if is_float else 0
     return digest.hexdigest()[:32], nans
 
 

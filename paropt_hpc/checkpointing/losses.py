@@ -19,7 +19,7 @@ from paropt_hpc.checkpointing.ownership import is_generator_state
 from paropt_hpc.checkpointing.restoring import Builder
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, on_every_rank
-from paropt_hpc.runs._resharding import dealt
+from paropt_hpc.runs._resharding import inherited_ranks
 
 Starts = dict[str, str]  # the digest of each value with which a rank's run began
 
@@ -44,7 +44,7 @@ def refusal(names: Iterable[str], saved: int, size: int, remedy: str) -> Excepti
     )
 
 
-class Losses:
+class ReshardLosses:
     """Judges the states of the saved ranks, of which each rank reads a share; collective.
 
     Parameters
@@ -69,7 +69,7 @@ class Losses:
         self._merger = merger
         self._new = new
         with comm.raise_on_all_ranks():
-            ranks = dealt(merger.saved, comm.rank, comm.size)[0]
+            ranks = inherited_ranks(merger.saved, comm.rank, comm.size)[0]
             self._share = [(read(rank), starts(rank)) for rank in ranks]
             self._first_starts = starts(0)
 
@@ -112,7 +112,7 @@ class Losses:
 
     def begun_apart(self, names: Iterable[str], headers: Iterable[Mapping[str, Any]]) -> set[str]:
         """Return those arrays that the ranks have never had in common, nor given an `Averager`."""
-        shapes = {form.shape for header in headers for form in outline(header).forms.values()}
+        shapes = {form.shape for header in headers for form in outline(header).specs.values()}
         names = {name for name in names if self._merger.leaves[name].shape not in shapes}
         if (first := self._first_starts) is None:
             own = names & self._merger.varying

@@ -16,7 +16,7 @@ import numpy as np
 from paropt_hpc.averaging.arrays.leaves import is_jax, is_tensor
 from paropt_hpc.checkpointing.leaves import is_key
 from paropt_hpc.checkpointing.open_files import OpenFiles
-from paropt_hpc.checkpointing.parts import Parts
+from paropt_hpc.checkpointing.parts import RankFiles
 from paropt_hpc.checkpointing.trees import Node
 from paropt_hpc.kernels.arrays import Array
 
@@ -24,7 +24,7 @@ _MIN_BYTES = 1 << 16  # a shorter array is not worth a descriptor
 _MAX_MAPPINGS = 1 << 15  # half of Linux's default limit, since malloc needs them too
 
 
-class MappedParts(Parts):
+class MappedFiles(RankFiles):
     """Maps long arrays copy-on-write, and reads those that it cannot map; local.
 
     Each use of an array has a mapping of its own, so a write reaches neither the file nor the next

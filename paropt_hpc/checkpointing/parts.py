@@ -26,7 +26,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.runs import rank_part
-from paropt_hpc.runs._hidden_errors import revealing
+from paropt_hpc.runs._hidden_errors import raising_os_errors
 from paropt_hpc.runs.file_errors import retrying
 from paropt_hpc.runs.formats import Format
 from paropt_hpc.runs.npz import FortranArray
@@ -55,7 +55,7 @@ STARTS = "begun"  # an optional leaf: digests of the values that the run began w
 HOLDERS = "holders"  # an optional leaf: the places that still had a shared parameter or generator
 
 
-class Run(NamedTuple):
+class RunInfo(NamedTuple):
     """What each rank stores about the whole run, as the leaf "run"."""
 
     steps: int
@@ -100,7 +100,7 @@ def _for_npy(entries: Array, leaf: Leaf) -> Array:
     return array.view(FortranArray) if array.flags.fnc else as_in_vector(array, leaf.stored_order)
 
 
-class Parts:
+class RankFiles:
     """Reads the files of a checkpoint whose checksums are right; local.
 
     Parameters
@@ -119,9 +119,9 @@ class Parts:
         self._revisited = revisited
         self._ends: dict[Path, dict[str, int]] = {}
 
-    def run(self) -> Run:
+    def run(self) -> RunInfo:
         """Return what the checkpoint says about its run."""
-        return Run(*self.leaves("run", 0)["run"].load())
+        return RunInfo(*self.leaves("run", 0)["run"].load())
 
     def leaves(self, prefix: str, rank: int) -> Leaves:
         """Return a saved rank's leaves whose names begin so. Entries are read on demand."""
@@ -172,7 +172,7 @@ class Parts:
 
         def attempt() -> T:
             try:
-                with revealing():
+                with raising_os_errors():
                     return read()
             except OSError:
                 self._files.discard(path)  # its descriptor may fail for good

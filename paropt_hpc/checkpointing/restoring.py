@@ -7,7 +7,7 @@ from typing import Any
 from paropt_hpc.checkpointing.in_place import InPlace
 from paropt_hpc.checkpointing.leaves import Leaf, Leaves, below, described, is_key
 from paropt_hpc.checkpointing.names import PrintedKey, key_of
-from paropt_hpc.checkpointing.reviving import known_container, plain_container, revived
+from paropt_hpc.checkpointing.reviving import deserialized, known_container, plain_container
 from paropt_hpc.checkpointing.trees import Node
 from paropt_hpc.errors import ConfigError
 
@@ -42,7 +42,7 @@ class Builder:
         if pattern and pattern.is_function and leaf.value == "null":
             return pattern.value
         if not leaf.is_container:
-            return revived(leaf, None)
+            return deserialized(leaf, None)
         if not (pattern and pattern.kind):
             pattern = self._pattern_for(name)
         if pattern:

@@ -23,7 +23,7 @@ _FACTORIES: dict[str, Any] = {"list": list, "dict": dict, "int": int, "float": f
 _stand_in = cache(namedtuple)
 
 
-def revived(leaf: Leaf, like: Any) -> Any:
+def deserialized(leaf: Leaf, like: Any) -> Any:
     """Return a value in the library and on the device of `like`, if that is an array.
 
     Otherwise the saved library decides. A generator or a ``Parameter`` is set in place. Any other

@@ -4,12 +4,12 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from paropt_hpc.checkpointing import ownership
-from paropt_hpc.checkpointing.fates import Fates, unlike_values
+from paropt_hpc.checkpointing.fates import ReshardReport, differing_values
 from paropt_hpc.checkpointing.leaves import Leaves, below
-from paropt_hpc.checkpointing.losses import Losses
+from paropt_hpc.checkpointing.losses import ReshardLosses
 from paropt_hpc.checkpointing.merging import Merger, union
 from paropt_hpc.checkpointing.names import parent_of
-from paropt_hpc.checkpointing.parts import Run
+from paropt_hpc.checkpointing.parts import RunInfo
 from paropt_hpc.checkpointing.trees import Node
 from paropt_hpc.comm import Communicator
 
@@ -17,7 +17,7 @@ _CONTAINER = "a container of "  # begins the form of one
 _EMPTY = f"{_CONTAINER}nothing"
 
 
-class Rules:
+class ReshardRules:
     """The rules that `Checkpointer.restore` describes; collective unless noted.
 
     Parameters
@@ -34,11 +34,11 @@ class Rules:
         self,
         comm: Communicator,
         merger: Merger,
-        run: Run,
+        run: RunInfo,
         given: Node,
         new: Leaves,
         gossips: bool,
-        losses: Losses | None,
+        losses: ReshardLosses | None,
     ) -> None:
         self._comm = comm
         self._merger = merger
@@ -90,7 +90,7 @@ class Rules:
             return set()
         return set(self._merger.averaged(self._own | ownership.within(self._merger, self._whole)))
 
-    def lost(self, fates: Fates, headers: list[dict[str, Any]]) -> set[str]:
+    def lost(self, fates: ReshardReport, headers: list[dict[str, Any]]) -> set[str]:
         """Return the values of single ranks that these `fates` would lose or blend."""
         merger, run, losses = self._merger, self._run, self._losses
         if losses is None:
@@ -112,7 +112,7 @@ class Rules:
         }
         return apart | losses.of_shards(reset | ragged)
 
-    def fates(self, kept: Iterable[Node], means: set[str]) -> Fates:
+    def fates(self, kept: Iterable[Node], means: set[str]) -> ReshardReport:
         """Return what has become of the values, if this rank has kept these nodes."""
         merger = self._merger
         kept = list(kept)
@@ -121,10 +121,10 @@ class Rules:
         if self._continues:  # the added ranks keep more
             kept += ownership.own_values(merger, self._given)
         reset = union(self._comm, (node.name for node in kept))
-        return Fates(
+        return ReshardReport(
             reset=reset,
             averaged=means - unused,
-            taken=set(unlike_values(merger, reset | means, self._whole)),
+            taken=set(differing_values(merger, reset | means, self._whole)),
             repeated=self._handed_out - unused if self._comm.size > merger.saved else set(),
         )
 

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Any
 
-from paropt_hpc.checkpointing.parts import Parts
+from paropt_hpc.checkpointing.parts import RankFiles
 from paropt_hpc.checkpointing.restoring import Builder
 
 
@@ -16,7 +16,7 @@ class SavedStates(Sequence[Any]):
         Those of the saved run.
     """
 
-    def __init__(self, parts: Parts) -> None:
+    def __init__(self, parts: RankFiles) -> None:
         run = parts.run()
         self.steps = run.steps
         self._parts = parts

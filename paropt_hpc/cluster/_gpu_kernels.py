@@ -24,7 +24,7 @@ from paropt_hpc.kernels import (
 )
 from paropt_hpc.kernels._cuda_deferred import Deferred
 from paropt_hpc.kernels.memory import ALL_FLOATS, FLOATS
-from paropt_hpc.kernels.reference import changes as reference_changes
+from paropt_hpc.kernels.reference import changes as reference_delta
 from paropt_hpc.kernels.reference import few_bits as reference_few_bits
 
 ENTRIES = 4099  # several blocks, and an incomplete row
@@ -38,7 +38,7 @@ def check_kernels() -> None:
         vector = np.zeros(sum(map(len, pieces)), dtype)
         _compare("pack", pieces, vector)
         _compare("unpack", vector / 3, pieces)
-        _check_changes(dtype)
+        _check_delta(dtype)
         _check_folds(dtype)
         _check_gossip(dtype)
         _check_messages(dtype)
@@ -102,21 +102,24 @@ def _check_sum(dtype: Any) -> None:
     _expect("sum_rows", [device.as_host(memory[:n])], [expected.astype(dtype)])
 
 
-def _check_changes(dtype: Any) -> None:
+def _check_delta(dtype: Any) -> None:
     n = few_bits.padded(ENTRIES // 4)
     source, copy, other = (_drawn(seed, dtype)[:n] for seed in range(3))
-    error, new_error = np.zeros((2, n), reference_changes.half_of(dtype))
+    error, new_error = np.zeros((2, n), reference_delta.half_of(dtype))
     square, new_square = np.zeros((2, n), np.uint16)
     sent = np.zeros((3, _changes.nbytes(n, dtype)), np.uint8)
-    senders = reference_changes.Senders(sent[:2].ravel(), other, copy, 0)
-    _compare("changes_encode", copy + source / 8, copy, error, square, sent[0], new_error)
-    _compare("changes_decode", senders, square, 0.1, 1.5, new_square, source)
-    _compare("changes_combine", senders, source, new_error, new_square, sent[2], error)
-    _compare("changes_apply", sent[0], square, copy)
+    senders = reference_delta.Senders(sent[:2].ravel(), other, copy, 0)
+    _compare("delta_encode", copy + source / 8, copy, error, square, sent[0], new_error)
+    _compare("delta_decode", senders, square, 0.1, 1.5, new_square, source)
+    _compare("delta_combine", senders, source, new_error, new_square, sent[2], error)
+    _compare("delta_apply", sent[0], square, copy)
 
 
 def _check_folds(dtype: Any) -> None:
-    folds = [_folds.Fold(3, 999, 5 * 32, 1, 5), _folds.Fold(1002, ENTRIES - 1002, 3 * 128, 8, 3)]
+    folds = [
+        _folds.Sketch(3, 999, 5 * 32, 1, 5),
+        _folds.Sketch(1002, ENTRIES - 1002, 3 * 128, 8, 3),
+    ]
     vector, expected = _drawn(0, dtype), np.ones(12, dtype)
     _folds.fold(device.as_device(vector), folds, results := device.as_device(expected))
     _folds.fold(vector, folds, expected)
@@ -170,12 +173,12 @@ def _compare(kernel: str, *arguments: Any) -> None:
             here.append(given)
             there.append(device.as_device(given))
             return there[-1]
-        if isinstance(given, reference_changes.Senders):
-            return reference_changes.Senders(*map(moved, given))
+        if isinstance(given, reference_delta.Senders):
+            return reference_delta.Senders(*map(moved, given))
         return [*map(moved, given)] if isinstance(given, list | tuple) else given
 
     getattr(cuda, kernel)(*moved(arguments))
-    modules = reference_changes, reference_few_bits, reference
+    modules = reference_delta, reference_few_bits, reference
     next(getattr(one, kernel) for one in modules if hasattr(one, kernel))(*arguments)
     _expect(kernel, [*map(device.as_host, there)], here)
 

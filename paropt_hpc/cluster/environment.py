@@ -12,7 +12,7 @@ from paropt_hpc._mpi_import import BrokenLibraryError
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.core import native
 from paropt_hpc.comm.core._duplex import assumed_network
-from paropt_hpc.comm.core._skipping import Skipping, requested_rule
+from paropt_hpc.comm.core._skipping import ZeroSkipping, requested_rule
 from paropt_hpc.comm.gpu import gpu_mpi
 from paropt_hpc.comm.gpu._device_transport import wants_nccl
 from paropt_hpc.errors import ConfigError, ParoptError, install_hint
@@ -31,8 +31,8 @@ OPTIONAL = {
 _WHEELS = {"cupy": ("cupy-cuda13x", "cupy-cuda12x", "cupy-cuda11x")}
 _SKIPPING = {
     None: "",
-    Skipping.NEVER: "; PAROPT_SKIP_ZEROS turns the skipping of zeros off",
-    Skipping.ZERO_WORDS: "; PAROPT_SKIP_ZEROS=always skips zeros as over TCP",
+    ZeroSkipping.NEVER: "; PAROPT_SKIP_ZEROS turns the skipping of zeros off",
+    ZeroSkipping.ZERO_WORDS: "; PAROPT_SKIP_ZEROS=always skips zeros as over TCP",
 }
 
 

@@ -32,7 +32,7 @@ Vector = NDArray[Any]
 Addressed = Sequence[tuple[Any, Vector]]  # ranks and buffers
 
 
-class Reference:
+class PythonEndpoint:
     """Moves the data of a transport by mpi4py."""
 
     def __init__(self, transport: Transport) -> None:

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm.communicator import Communicator
-from paropt_hpc.comm.core._skipping import Skipping
+from paropt_hpc.comm.core._skipping import ZeroSkipping
 from paropt_hpc.comm.network.cost_model import _range_of
 
 _LINE = 64  # bytes, which are 16 words
@@ -43,7 +43,7 @@ class _Step(NamedTuple):
 def skips_zeros(comm: Communicator) -> bool:
     """Return whether this rank may send less than the dense bytes of a sum; local."""
     lane = comm.transport.lane
-    return comm.shape.nodes > 1 and lane is not None and lane.skipping is not Skipping.NEVER
+    return comm.shape.nodes > 1 and lane is not None and lane.skipping is not ZeroSkipping.NEVER
 
 
 def sample_of(vector: Any, seed: int, dtype: Any = None) -> Sample:
@@ -137,5 +137,5 @@ def _packed_share(comm: Communicator, masks: Masks, nbytes: int, segment: float)
     part_of = np.arange(by_line.size) * parts // by_line.size
     words, lines = (np.bincount(part_of, x) / np.bincount(part_of) for x in (by_line, by_line > 0))
     packed = words + (2 * lines + 1 / 8) / _LINE + _HEADER / segment
-    is_packed = lines <= 1 / 8 if lane.skipping is Skipping.EMPTY_LINES else words <= 2 / 3
+    is_packed = lines <= 1 / 8 if lane.skipping is ZeroSkipping.EMPTY_LINES else words <= 2 / 3
     return float(np.where(is_packed, packed, 1).mean())

@@ -61,7 +61,7 @@ def measure(
     return Table(choices, {key: _fitted(found, comm.shape)})
 
 
-def _hopeless(name: str, times: dict[str, float]) -> bool:
+def _is_far_behind(name: str, times: dict[str, float]) -> bool:
     return times[name] > max(_SLOW, _FAR_BEHIND * min(times.values()))
 
 
@@ -70,7 +70,7 @@ def _given_up(name: str, times: dict[str, float]) -> bool:
 
     On full nodes, a single call of it for the largest size can take minutes.
     """
-    return name in ("recursive_doubling", "halving_doubling") and _hopeless(name, times)
+    return name in ("recursive_doubling", "halving_doubling") and _is_far_behind(name, times)
 
 
 def _fitted(found: dict[int, dict[str, float]], shape: Shape) -> Link:
@@ -93,7 +93,7 @@ def _fitted(found: dict[int, dict[str, float]], shape: Shape) -> Link:
 def _timed(comm: Communicator, nbytes: int, names: Sequence[str], repeats: int) -> dict[str, float]:
     """Return the seconds of each algorithm: the median over the calls, after two to warm up."""
     times = dict(zip(names, _calls(comm, nbytes, names, 2).min(axis=1).tolist(), strict=True))
-    close = [name for name in names if not _hopeless(name, times)]
+    close = [name for name in names if not _is_far_behind(name, times)]
     medians = np.median(_calls(comm, nbytes, close, repeats), axis=1)
     return times | dict(zip(close, medians.tolist(), strict=True))
 

@@ -14,7 +14,7 @@ _T = TypeVar("_T")
 _TIMES = 20  # timeout as a multiple of the longest piece of work so far
 
 
-class Patience:
+class AdaptiveTimeout:
     """Adapts the timeout to the duration of finished work.
 
     An evaluation may take hours, longer than the default timeout. There is no limit until the first

@@ -29,7 +29,7 @@ _ALERT_STEPS = 500  # after a bad one; a GradScaler overflows once in 2,000
 _MAX_ROLLBACKS = 8  # in a row, after which the bad entries count as a mask
 
 
-class BadSteps:
+class NonfiniteSteps:
     """The counters behind these decisions, which are equal on all ranks; pure.
 
     Attributes

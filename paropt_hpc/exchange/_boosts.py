@@ -25,7 +25,7 @@ _MIN_CHANGE = 3  # of an exponent; arrays of similar sizes keep the selection by
 _MAX_EXPONENT = 60  # so that a sudden gradient of an ordinary size does not overflow float32
 
 
-class Boosts:
+class ArrayScales:
     """The exponents for arrays with these `shapes` in the module `xp`; equal on all ranks."""
 
     exponents: list[int]

@@ -4,10 +4,10 @@ from functools import partial
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange._direct import exact_mean
-from paropt_hpc.exchange._mean import Mean, Step
+from paropt_hpc.exchange._mean import Reducer, Step
 
 
-class DenseMean(Mean):
+class ExactReducer(Reducer):
     """An all-reduce of all entries, without any state. `planned` may take its steps on GPUs."""
 
     compresses = False

@@ -7,13 +7,13 @@ from typing import Any
 
 import numpy as np
 
-from paropt_hpc.exchange._spread import Spread
+from paropt_hpc.exchange._spread import PaddedLayout
 from paropt_hpc.kernels import _cuda_vectors, backend, device
 from paropt_hpc.kernels._array_list import Vector, is_list
 from paropt_hpc.kernels.arrays import Array
 
 
-class Gaps:
+class Padding:
     """For arrays with these `sizes`, which zeros fill up to the `padded` sizes; on the host."""
 
     def __init__(self, sizes: Sequence[int], padded: Sequence[int], dtype: np.dtype[Any]) -> None:
@@ -43,7 +43,7 @@ class Gaps:
         return np.tile([True, False], len(self._pairs)).repeat(self._lengths)
 
 
-class DeviceGaps(Gaps):
+class DevicePadding(Padding):
     """The same on a GPU, where one kernel copies the arrays apart, and one copies them back.
 
     That is needless if the caller's vector has the gaps of `spread` already.
@@ -53,7 +53,7 @@ class DeviceGaps(Gaps):
         self, sizes: Sequence[int], padded: Sequence[int], dtype: np.dtype[Any], xp: Any
     ) -> None:
         super().__init__(sizes, padded, dtype)
-        self.spread = Spread(sizes, self._pairs[:, 1])
+        self.spread = PaddedLayout(sizes, self._pairs[:, 1])
         self._zeros, self._unused = xp.zeros((2, self._zeros.size), dtype)
         self._offsets = (self._pairs.cumsum(0) - self._pairs) * dtype.itemsize
 
@@ -63,12 +63,12 @@ class DeviceGaps(Gaps):
         return device.empty(self.spread.size, self._zeros.dtype, self._zeros)
 
     def padded(self, source: Vector, target: Vector) -> tuple[Vector, Vector]:
-        """See `Gaps`."""
+        """See `Padding`."""
         self._move(device.required().pack, source, self._zeros, self.vector)
         return self.vector, self.vector
 
     def write(self, padded: Array, target: Array) -> None:
-        """See `Gaps`."""
+        """See `Padding`."""
         self._move(device.required().unpack, target, self._unused, padded)
 
     @contextmanager

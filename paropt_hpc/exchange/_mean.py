@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.exchange._spread import Spread
+from paropt_hpc.exchange._spread import PaddedLayout
 from paropt_hpc.kernels._array_list import Vector
 from paropt_hpc.kernels.arrays import Array, copied, placed
 from paropt_hpc.kernels.memory import memory_of
@@ -35,11 +35,11 @@ _TAINTED = _RESIDUALS | {"unsent", "square", "mean_square"}
 
 
 class Sending(NamedTuple):
-    """The form in which the steps travel at present; the same on all ranks."""
+    """The encoding in which the steps travel at present; the same on all ranks."""
 
-    form: str  # "dense", "rounded", "changes", "quantized", "low rank" or "topk"
+    encoding: str  # "dense", "rounded", "changes", "quantized", "low rank" or "topk"
     reason: str = "the arguments ask for it"  # it follows "because"
-    needs_copies: bool = False  # whether the arrays have proved to have little noise
+    needs_references: bool = False  # whether the arrays have proved to have little noise
 
 
 class Entries(NamedTuple):
@@ -58,7 +58,7 @@ class SavedJob(NamedTuple):
     read: Callable[[int], tuple[int, State]]  # returns the rank that a state had, and the state
 
 
-class Mean:
+class Reducer:
     """A rule that turns the vectors of all ranks into their mean, with its state.
 
     The vectors are those of `paropt_hpc.kernels._array_list`. Construction is local.
@@ -67,7 +67,7 @@ class Mean:
     ----------
     why_exact : str
         After `start`, the reason why nothing is compressed, or empty. A step is then needed only
-        while the mean `owes`.
+        while the mean `has_residual_to_deliver`.
     density, bits : float or None
         The share of the entries that is selected, or else the bits of each entry.
     block : int
@@ -78,7 +78,7 @@ class Mean:
         The first steps, which send more than later ones.
     has_residual : bool
         Whether a part of a vector may arrive in later steps.
-    suits_steady_loops : bool
+    suits_deterministic_loops : bool
         Whether arrays with little noise are sent as changes, or exactly.
     needs_state : bool
         Whether a lost state is an error, rather than something to estimate anew.
@@ -87,7 +87,7 @@ class Mean:
     weight : float or None
         During a step with `samples`, the factor that this rank's source already has.
     on_new_form : callable or None
-        Is called as the first step in another form begins.
+        Is called as the first step in another encoding begins.
     arrays : sequence of Entries
         May be set before `start`. By default they are those of the vector.
     spread : Spread or None
@@ -103,13 +103,13 @@ class Mean:
     warm_up = 0
     compresses = True
     has_residual = False
-    suits_steady_loops = False
+    suits_deterministic_loops = False
     needs_state = True
     is_one_node = False
     weight: float | None = None
     on_new_form: Callable[[], None] | None = None
     arrays: Sequence[Entries] = ()
-    spread: Spread | None = None
+    spread: PaddedLayout | None = None
 
     def start(self, shapes: Shapes, dtype: np.dtype[Any], xp: Any) -> None:
         """Allocate a fresh state in arrays of the module `xp`; collective."""
@@ -119,16 +119,16 @@ class Mean:
         raise NotImplementedError
 
     @property
-    def wants_gaps(self) -> bool:
+    def wants_padding(self) -> bool:
         """Whether the gaps of `spread` would probably save the next step a copy each way."""
         return False
 
     @property
     def awaits_gpu(self) -> bool:
-        """Whether `amend` must follow the last step, once the GPU has ended it."""
+        """Whether `correct_last_step` must follow the last step, once the GPU has ended it."""
         return False
 
-    def amend(self, target: Vector) -> bool:
+    def correct_last_step(self, target: Vector) -> bool:
         """Return whether it has written a better mean to that step's target; collective."""
         return False
 
@@ -138,12 +138,12 @@ class Mean:
 
     @property
     def sending(self) -> Sending:
-        """The form of the steps, after `start`."""
+        """The encoding of the steps, after `start`."""
         return Sending("dense", self.why_exact)
 
     @property
-    def ended_form(self) -> Sending | None:
-        """The form of the last step, if the next one will have another."""
+    def ended_encoding(self) -> Sending | None:
+        """The encoding of the last step, if the next one will have another."""
         return None
 
     def max_bytes(self, shapes: Shapes) -> int:
@@ -162,7 +162,7 @@ class Mean:
         return ()
 
     @property
-    def owes(self) -> bool:
+    def has_residual_to_deliver(self) -> bool:
         """Whether a loaded state has a residual that exact steps must still deliver."""
         return False
 
@@ -216,40 +216,40 @@ class Mean:
         return {}
 
 
-class Around(Mean):
+class ReducerWrapper(Reducer):
     """Has the steps and the state of a started mean; a subclass adds work before or after them."""
 
-    def __init__(self, inner: Mean) -> None:
+    def __init__(self, inner: Reducer) -> None:
         self.inner = inner
         self.comm = inner.comm
 
     @property
-    def owes(self) -> bool:
-        """See `Mean`."""
-        return self.inner.owes
+    def has_residual_to_deliver(self) -> bool:
+        """See `Reducer`."""
+        return self.inner.has_residual_to_deliver
 
     def state_dict(self) -> State:
-        """See `Mean`."""
+        """See `Reducer`."""
         return self.inner.state_dict()
 
     def load_state_dict(self, state: State) -> None:
-        """See `Mean`."""
+        """See `Reducer`."""
         self.inner.load_state_dict(state)
 
     def note_bad_step(self, *, is_mask: bool) -> None:
-        """See `Mean`."""
+        """See `Reducer`."""
         self.inner.note_bad_step(is_mask=is_mask)
 
     def forget_last_step(self) -> None:
-        """See `Mean`."""
+        """See `Reducer`."""
         self.inner.forget_last_step()
 
     def clear(self) -> None:
-        """See `Mean`."""
+        """See `Reducer`."""
         self.inner.clear()
 
     def rolled_back(self) -> AbstractContextManager[None]:
-        """See `Mean`."""
+        """See `Reducer`."""
         return self.inner.rolled_back()
 
 

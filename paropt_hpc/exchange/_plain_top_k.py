@@ -10,16 +10,16 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.compress import TopK
 from paropt_hpc.exchange import _boosts
 from paropt_hpc.exchange._mean import Shapes, State, entries_in
-from paropt_hpc.exchange._top_k_mean import TopKMean, drop_nonfinite
+from paropt_hpc.exchange._top_k_mean import TopKBase, drop_nonfinite
 from paropt_hpc.exchange.sparse import Sparse
 from paropt_hpc.kernels._array_list import Vector, on_vector
 from paropt_hpc.kernels.arrays import Array
 
 
-class PlainTopK(TopKMean):
+class PlainTopKReducer(TopKBase):
     """Averages by a `TopK` without quantized values, after boosting small arrays."""
 
-    _factors: _boosts.Boosts | None = None  # after `start`
+    _factors: _boosts.ArrayScales | None = None  # after `start`
 
     def __init__(self, comm: Communicator, top_k: TopK, hierarchical: bool | None) -> None:
         self.comm = comm
@@ -29,13 +29,13 @@ class PlainTopK(TopKMean):
         self._sparse = Sparse(comm, top_k, hierarchical=hierarchical)
 
     def start(self, shapes: Shapes, dtype: np.dtype[Any], xp: Any) -> None:
-        """See `Mean`."""
+        """See `Reducer`."""
         self._sparse.start(entries_in(shapes), dtype, xp)
         self.why_exact = self._sparse.sent_whole
-        self._factors = _boosts.Boosts(self.comm, shapes, self._sparse.compressor.density, xp)
+        self._factors = _boosts.ArrayScales(self.comm, shapes, self._sparse.compressor.density, xp)
 
     def average_into(self, source: Vector, target: Vector) -> None:
-        """See `Mean`."""
+        """See `Reducer`."""
         if self._factors and not self.why_exact:
             self._factors.observe(source, self._residual)
         if self._factors and any(self._factors.exponents):
@@ -51,38 +51,38 @@ class PlainTopK(TopKMean):
         holder = state.get("share") or state["compressor"]
         return holder.get("residual", np.empty(0)), int(holder.get("start", 0))
 
-    def _average_boosted(self, boosts: _boosts.Boosts, vector: Array) -> None:
+    def _average_boosted(self, boosts: _boosts.ArrayScales, vector: Array) -> None:
         boosts.apply(vector, 1)
         self._sparse.average_into(vector, vector)
         boosts.apply(vector, -1)
 
     def peak_finder(self) -> Callable[[], float] | None:
-        """See `Mean`."""
+        """See `Reducer`."""
         return self._sparse.peak_finder()
 
     def note_clipping(self, factor: float) -> None:
-        """See `Mean`."""
+        """See `Reducer`."""
         self._sparse.note_clipping(factor)
 
     @property
-    def owes(self) -> bool:
-        """See `Mean`."""
+    def has_residual_to_deliver(self) -> bool:
+        """See `Reducer`."""
         return self._sparse.residual is not None
 
     def state_dict(self) -> State:
-        """See `Mean`."""
+        """See `Reducer`."""
         return self._sparse.state_dict() | (self._factors.state_dict() if self._factors else {})
 
     def load_state_dict(self, state: State) -> None:
-        """See `Mean`."""
+        """See `Reducer`."""
         self._sparse.load_state_dict({key: state[key] for key in state if key != _boosts.KEY})
         if self._factors:
             self._factors.load_state_dict(state)
 
     def widened(self, state: State, old: Shapes, new: Shapes) -> State:
-        """See `Mean`."""
+        """See `Reducer`."""
         return super().widened(state, old, new) | _boosts.widened_boosts(state, old, new)
 
     def counters(self, state: State) -> State:
-        """See `Mean`."""
+        """See `Reducer`."""
         return super().counters(state) | {_boosts.KEY: state.get(_boosts.KEY, {})}

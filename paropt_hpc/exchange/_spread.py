@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 Places = NDArray[np.int64]
 
 
-class Spread:
+class PaddedLayout:
     """A vector that consists of runs with these `sizes`, each followed by one of the `gaps`.
 
     The same step may get its vector with the gaps or without, which the length tells.
@@ -44,6 +44,6 @@ class Spread:
         return np.delete(vector, before + np.arange(before.size))
 
 
-def places_in(vector: Any, places: Places, spread: Spread | None) -> Places:
+def places_in(vector: Any, places: Places, spread: PaddedLayout | None) -> Places:
     """Return where some entries lie in a vector that may have the gaps of `spread`."""
     return spread.moved(places) if spread and vector.size == spread.size else places

@@ -7,7 +7,7 @@ import numpy as np
 
 from paropt_hpc.comm._node import reduce_in_node
 from paropt_hpc.exchange._mean import (
-    Mean,
+    Reducer,
     SavedJob,
     Sending,
     Shapes,
@@ -19,7 +19,7 @@ from paropt_hpc.exchange.owners import ranges_of
 from paropt_hpc.kernels.arrays import Array, like, namespace, to_host
 
 
-class TopKMean(Mean):
+class TopKBase(Reducer):
     """A mean with the state of a sparse exchange.
 
     Attributes
@@ -33,19 +33,19 @@ class TopKMean(Mean):
     has_residual = True
 
     def widened(self, state: State, old: Shapes, new: Shapes) -> State:
-        """See `Mean`; it is local."""
+        """See `Reducer`; it is local."""
         saved = without_shares(state)["compressor"]
         if "residual" in saved:
             saved["residual"] = widened_vector(saved["residual"], old, new)
         return {"compressor": saved}
 
     def counters(self, state: State) -> State:
-        """See `Mean`."""
+        """See `Reducer`."""
         saved = state.get("compressor", {})
         return {"compressor": {name: one for name, one in saved.items() if np.isscalar(one)}}
 
     def resharded(self, counters: State, shapes: Shapes, job: SavedJob) -> State:
-        """See `Mean`."""
+        """See `Reducer`."""
         comm = self.comm
         n = entries_in(shapes)
         total = np.zeros(0, np.float32)

@@ -13,7 +13,7 @@ from paropt_hpc.compress import CompressConfig, Compressor, why_whole
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
-from paropt_hpc.exchange.quantized.mean import Quantized, checked_bits
+from paropt_hpc.exchange.quantized.mean import QuantizedReducer, checked_bits
 from paropt_hpc.kernels.arrays import Array, all_finite, on_gpu_of
 
 # The typing standard has no literal floats, but pydantic checks and lists them.
@@ -45,7 +45,7 @@ class FewBits(Exchange):
         Below 2 bits, the steps of the compression warm-up, which send more.
     """
 
-    __mean: Quantized | None = None  # after `start`, unless gradients are sent uncompressed
+    __mean: QuantizedReducer | None = None  # after `start`, unless gradients are sent uncompressed
 
     @whole_numbers
     def __init__(
@@ -64,7 +64,7 @@ class FewBits(Exchange):
         self.sent_whole = why_whole(n, self.comm.size)
         self.__mean = None
         if not self.sent_whole:
-            self.__mean = Quantized(self.comm, self.bits, None, aligns=False)
+            self.__mean = QuantizedReducer(self.comm, self.bits, None, aligns=False)
             self.__mean.start_steps = self._start_steps
             self.__mean.allocate(n, self.shapes or [(n,)], xp, is_direct=False)
 

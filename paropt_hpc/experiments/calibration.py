@@ -18,7 +18,7 @@ from paropt_hpc.compress import TopK
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import Sparse
 from paropt_hpc.exchange.low_rank.operations import Operations
-from paropt_hpc.exchange.low_rank.rehearsal import rehearsal
+from paropt_hpc.exchange.low_rank.rehearsal import dry_run
 from paropt_hpc.kernels import few_bits
 from paropt_hpc.train import Config, Trainer
 from paropt_hpc.train.build import shapes_of
@@ -62,7 +62,7 @@ def measure_workload(config: Config) -> Workload:
 
 def _top_k_seconds(shapes: list[tuple[int, ...]], n: int) -> float:
     """Time the work below 2 bits, which for a small model depends on the number of its shapes."""
-    step, times = rehearsal(Operations(), shapes), []
+    step, times = dry_run(Operations(), shapes), []
     for seed in range(3):
         gradient = np.random.default_rng(seed).standard_normal(n, np.float32)
         began = time.perf_counter()

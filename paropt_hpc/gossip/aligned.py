@@ -1,6 +1,6 @@
 """Lets each array begin a block of the quantizer, where no neighbor rounds its changes to zero.
 
-The gaps lie inside a rank's share, and a state leaves them out. So shares and states have the same
+The gaps lie inside a rank's shard, and a state leaves them out. So shards and states have the same
 shapes with them as without.
 """
 
@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from paropt_hpc.exchange import _transient
-from paropt_hpc.exchange._spread import Spread
-from paropt_hpc.gossip.mixer import Around, Graph, Mixer, Params
+from paropt_hpc.exchange._spread import PaddedLayout
+from paropt_hpc.gossip.mixer import Graph, Mixer, MixerWrapper, Params
 from paropt_hpc.gossip.native_step import as_vector, max_degree
 from paropt_hpc.kernels import _cuda_vectors, backend, device
 from paropt_hpc.kernels._array_list import is_list
@@ -33,7 +33,7 @@ class Arrays(NamedTuple):
 
 
 class Spacing(NamedTuple):
-    """The entries of each array in a share, and those of the gap after it."""
+    """The entries of each array in a shard, and those of the gap after it."""
 
     sizes: Array
     gaps: Array
@@ -50,25 +50,25 @@ class Spacing(NamedTuple):
         return found
 
 
-def spread_of(spacings: Sequence[Spacing]) -> tuple[Spread, list[slice]]:
-    """Return the gaps of a vector whose shares have these spacings, and its shares with them.
+def spread_of(spacings: Sequence[Spacing]) -> tuple[PaddedLayout, list[slice]]:
+    """Return the gaps of a vector whose shards have these spacings, and its shares with them.
 
-    A further gap lets each share begin at an address that is as aligned as before.
+    A further gap lets each shard begin at an address that is as aligned as before.
     """
-    gaps, shares, start = [], [], 0
+    gaps, shards, start = [], [], 0
     for spacing in spacings:
         inner = int(spacing.gaps.sum())
-        shares.append(slice(start, start + int(spacing.sizes.sum()) + inner))
+        shards.append(slice(start, start + int(spacing.sizes.sum()) + inner))
         gaps += [*spacing.gaps, -inner % ROW]
-        start = shares[-1].stop + gaps[-1]
+        start = shards[-1].stop + gaps[-1]
     gaps[-1] = 0
-    return Spread([size for one in spacings for size in (*one.sizes, 0)], gaps), shares
+    return PaddedLayout([size for one in spacings for size in (*one.sizes, 0)], gaps), shards
 
 
-def spacing_of(arrays: Arrays, share: slice, graph: Graph, bits: int, itemsize: int) -> Spacing:
+def spacing_of(arrays: Arrays, shard: slice, graph: Graph, bits: int, itemsize: int) -> Spacing:
     """Give all arrays blocks of their own, or if that would send too much, only the long ones."""
     total = sum(arrays.sizes)
-    sizes = np.diff(np.cumsum([0, *arrays.sizes]).clip(share.start, share.stop))
+    sizes = np.diff(np.cumsum([0, *arrays.sizes]).clip(shard.start, shard.stop))
     dense = (2 - 2 / graph.size) * total * itemsize / max_degree(graph)
     # On a graph with very many edges, even the unpadded messages exceed an all-reduce.
     limit = arrays.max_share * (dense if nbytes(total, bits) < dense else 2 * nbytes(total, bits))
@@ -91,7 +91,7 @@ def _gaps(sizes: Array, block: int, shortest: int) -> Array:
     return gaps
 
 
-class Aligned(Around):
+class PaddedMixer(MixerWrapper):
     """Gives the gaps to a mixer that has been made for the vector `padded`."""
 
     def __init__(self, inner: Mixer, spacing: Spacing, padded: Array) -> None:
@@ -136,8 +136,8 @@ class Aligned(Around):
         self.inner.load_state_dict(vectors)
 
 
-class DeviceAligned(Aligned):
-    """As `Aligned`. Unless a vector has the gaps, one kernel copies it apart, and one back."""
+class DevicePaddedMixer(PaddedMixer):
+    """As `PaddedMixer`. Unless a vector has the gaps, one kernel copies it apart, and one back."""
 
     def __init__(self, inner: Mixer, spacing: Spacing, padded: Array) -> None:
         super().__init__(inner, spacing, padded)

@@ -1,7 +1,7 @@
 """Gossip between nodes, as BlueFog's ``hierarchical_neighbor_allreduce`` (Ying et al., 2021).
 
-The ranks of a node average exactly. Each then mixes one share of the vector with the ranks that
-have the same share on the neighboring nodes, and the node gathers the shares.
+The ranks of a node average exactly. Each then mixes one shard of the vector with the ranks that
+have the same shard on the neighboring nodes, and the node gathers the shards.
 """
 
 import json
@@ -21,7 +21,7 @@ from paropt_hpc.exchange.nodes.layout import Nodes, leaders_of
 from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.exchange.owners import ranges_of
 from paropt_hpc.exchange.placement import on_gpu
-from paropt_hpc.gossip.mixer import Around, Graph, Mixer
+from paropt_hpc.gossip.mixer import Graph, Mixer, MixerWrapper
 from paropt_hpc.gossip.options import warn_once
 from paropt_hpc.kernels._array_list import is_list
 from paropt_hpc.kernels.arrays import Array, copy_to_device, like, to_host
@@ -47,8 +47,8 @@ def messages_per_link(topology: Any, nodes: Sequence[Sequence[int]]) -> tuple[fl
     return by_ranks, busiest(make(name, len(nodes)), {i: i for i in range(len(nodes))})
 
 
-class ShareGraph:
-    """A topology of ranks that joins the ranks with the same share on neighboring nodes.
+class ShardGraph:
+    """A topology of ranks that joins the ranks with the same shard on neighboring nodes.
 
     A node with more ranks moves less, by the ratio of the smallest node's ranks to its own. The
     moves then cancel over the ranks whenever they would over equal nodes, also on directed graphs.
@@ -68,7 +68,7 @@ class ShareGraph:
         self.max_degree, self._pairwise = graph.max_degree, pairwise
 
     def neighbors(self, rank: int, step: int = 0) -> Neighbors:
-        """Return the ranks with the same share on the neighboring nodes."""
+        """Return the ranks with the same shard on the neighboring nodes."""
         node, local = self._places[rank]
         if local >= self._smallest:
             return Neighbors((), (), 1.0, ())
@@ -105,8 +105,8 @@ def nodes_for_gossip(comm: Communicator) -> Nodes:
     return Nodes(leaders_of(comm) if comm.shape.nodes > 1 else [0] * comm.size, comm.rank)
 
 
-class NodeGossip(Around):
-    """Averages a vector over the node, and lets an inner mixer mix this rank's share of it.
+class HierarchicalMixer(MixerWrapper):
+    """Averages a vector over the node, and lets an inner mixer mix this rank's shard of it.
 
     The node sums on `gpu`, or with None, which is so on all ranks or on none, on the host.
 
@@ -124,7 +124,7 @@ class NodeGossip(Around):
     def __init__(self, inner: Mixer, node: NodeSum, params: Array, gpu: int | None) -> None:
         self.inner, self._node, self._gpu = inner, node, gpu
         self._comm, self._nodes, self._local_size = node.comm, node.nodes, node.nodes.local_size
-        self._shares = node.nodes.shares_of(params.size)
+        self._shares = node.nodes.shards_of(params.size)
         self._one_each = [slice(local, local + 1) for local in range(self._local_size)]
         self._is_alone = self._local_size == self._comm.size
 
@@ -133,33 +133,33 @@ class NodeGossip(Around):
         if self._is_alone:
             self._comm.allreduce(params, "mean")
         elif self.spread is not None and params.size == self.spread.size:
-            self._through_shares(params, self.shares_with_gaps, self._local_size, step)
+            self._through_shards(params, self.shares_with_gaps, self._local_size, step)
         else:
-            self._through_shares(params, self._shares, self._local_size, step)
+            self._through_shards(params, self._shares, self._local_size, step)
         self.regrouped = False
 
     def follow(self, topology: Graph) -> None:
         """Keep the graph of the start."""
 
     def restart(self, params: Array) -> None:
-        """Start afresh from this rank's share of the parameters."""
+        """Start afresh from this rank's shard of the parameters."""
         self.inner.restart(params[self._shares[self._nodes.local_rank]])
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state of this rank's share, and the layout that it belongs to."""
+        """Return the state of this rank's shard, and the layout that it belongs to."""
         if self.regrouped:  # without a layout, the ranks that load this state regroup too
             return {}
         return {"layout": self._nodes.checksum, self._nodes.key: self.inner.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the state of this rank's share, or on another layout start afresh."""
+        """Restore the state of this rank's shard, or on another layout start afresh."""
         self.regrouped = state.get("layout") != self._nodes.checksum
         self.inner.load_state_dict({} if self.regrouped else state.get(self._nodes.key, {}))
 
     def average(self, vector: Array, divisor: int | None = None) -> None:
         """Replace a vector by its sum over the node, divided by default by the number of ranks."""
-        shares = ranges_of(vector.size, self._local_size, ROW)
-        self._through_shares(vector, shares, divisor or self._local_size)
+        shards = ranges_of(vector.size, self._local_size, ROW)
+        self._through_shards(vector, shards, divisor or self._local_size)
 
     def average_gradients(self, gradient: Array, samples: int) -> int:
         """Replace a gradient by the mean over the samples of the node; return their number."""
@@ -192,19 +192,19 @@ class NodeGossip(Around):
                 mean[name] = like(values, params)
         return mean
 
-    def _through_shares(
-        self, vector: Array, shares: list[slice], divisor: int, step: int | None = None
+    def _through_shards(
+        self, vector: Array, shards: list[slice], divisor: int, step: int | None = None
     ) -> None:
-        """Sum over the node and divide; with a `step`, mix the shares before they are gathered."""
+        """Sum over the node and divide; with a `step`, mix the shards before they are gathered."""
         if self._gpu is not None and vector.dtype in FLOATS:
             with on_gpu(vector, self._gpu) as there, self._node, self._planned(there):
-                own = self._node.reduce(there, shares, divisor)
-                self._mix_and_gather(own, there, shares, step)
+                own = self._node.reduce(there, shards, divisor)
+                self._mix_and_gather(own, there, shards, step)
             return
         host: Array = vector if is_list(vector) else to_host(vector)
         with self._node:
-            own = self._node.reduce(host, shares, divisor)
-            self._mix_and_gather(own, host, shares, step)
+            own = self._node.reduce(host, shards, divisor)
+            self._mix_and_gather(own, host, shards, step)
         if host is not vector:
             copy_to_device(host, vector)
 
@@ -227,9 +227,9 @@ class NodeGossip(Around):
                 route.wait(vector)
 
     def _mix_and_gather(
-        self, own: Array, out: Array, shares: list[slice], step: int | None
+        self, own: Array, out: Array, shards: list[slice], step: int | None
     ) -> None:
         if step is not None and own.size:
             with self._node.outlasting(stages=1):
                 self.inner.mix(own, step)
-        self._node.gather(out, shares, own)
+        self._node.gather(out, shards, own)

@@ -12,22 +12,29 @@ from paropt_hpc.compress.whole import why_whole
 from paropt_hpc.exchange.nodes.link_hint import log_hint, needs_hint
 from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.exchange.placement import stays_on_gpu
-from paropt_hpc.gossip.aligned import Aligned, Arrays, DeviceAligned, Spacing, spacing_of, spread_of
+from paropt_hpc.gossip.aligned import (
+    Arrays,
+    DevicePaddedMixer,
+    PaddedMixer,
+    Spacing,
+    spacing_of,
+    spread_of,
+)
 from paropt_hpc.gossip.block_watch import watched
 from paropt_hpc.gossip.by_nodes import (
-    NodeGossip,
-    ShareGraph,
+    HierarchicalMixer,
+    ShardGraph,
     messages_per_link,
     nodes_for_gossip,
     warn_of_small_node,
 )
-from paropt_hpc.gossip.exact_watch import ExactWatch
+from paropt_hpc.gossip.exact_watch import ExactDiffusionCheck
 from paropt_hpc.gossip.mixer import Mixer
 from paropt_hpc.gossip.native_step import max_degree
-from paropt_hpc.gossip.on_device import DeviceCopies, DeviceMomentumMixer, OnGpu
+from paropt_hpc.gossip.on_device import DeviceMomentumMixer, DeviceQuantizedMixer, OnGpu
 from paropt_hpc.gossip.options import Options
-from paropt_hpc.gossip.plain import PlainMixer, ShareMixer
-from paropt_hpc.gossip.public_copies import PublicCopies
+from paropt_hpc.gossip.plain import PlainMixer, ShardMixer
+from paropt_hpc.gossip.public_copies import QuantizedMixer
 from paropt_hpc.gossip.uncompressed import ListMixer, MomentumMixer
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import Array
@@ -62,10 +69,10 @@ def choose(
     bits = 0 if why_whole(params.size, comm.size) else int(options.bits or 0)
     hint_at_nodes(comm, options, nbytes(params.size, bits) if bits else params.nbytes * vectors)
     nodes = nodes_for_gossip(comm) if hierarchical and comm.size > topology.size else None
-    graph: Any = ShareGraph(topology, nodes_of(comm), options.is_pairwise) if nodes else topology
+    graph: Any = ShardGraph(topology, nodes_of(comm), options.is_pairwise) if nodes else topology
     if nodes and not options.is_pairwise:
         warn_of_small_node(comm)
-    share = nodes.share_of(params.size) if nodes else None
+    share = nodes.shard_of(params.size) if nodes else None
     options = options._replace(bits=bits)
     spacing = None
     if arrays and bits and topology.size > 1:
@@ -82,41 +89,41 @@ def choose(
     sizes = [len(node) for node in nodes_of(comm)] if nodes else []
     mixer: Mixer
     if topology.size > 1 and (bits or overlap):
-        kind = PublicCopies if gpu is None else DeviceCopies
+        kind = QuantizedMixer if gpu is None else DeviceQuantizedMixer
         make = partial(kind, comm, graph, options.rule(sizes), bits=bits, overlap=overlap)
-        mixer = _with_gaps(make, own, spacing, gpu)
+        mixer = _with_padding(make, own, spacing, gpu)
     elif topology.size > 1 and (options.momentum or options.exact):
         rule = options.rule(sizes)
         mixer = (MomentumMixer if gpu is None else DeviceMomentumMixer)(comm, graph, rule, own)
     elif lists_in_steps:
         mixer = ListMixer(comm, graph, own)
     else:
-        mixer = (ShareMixer if nodes else PlainMixer)(comm, graph, on_gpu=gpu is not None)
+        mixer = (ShardMixer if nodes else PlainMixer)(comm, graph, on_gpu=gpu is not None)
     if options.exact and topology.size > 1:
-        mixer = ExactWatch(mixer, comm, params, share)
+        mixer = ExactDiffusionCheck(mixer, comm, params, share)
     if arrays and spacing and 0 in (comm.node_ranks if nodes else [comm.rank]):
         mixer = watched(mixer, arrays, spacing, block_of(bits))
 
     if gpu is not None:
         mixer = OnGpu(mixer, gpu)
     if nodes:
-        mixer = NodeGossip(mixer, NodeSum(comm, nodes), params, gpu)
+        mixer = HierarchicalMixer(mixer, NodeSum(comm, nodes), params, gpu)
     if spacing and gpu is not None:
-        shares = nodes.shares_of(params.size) if nodes else [slice(0, params.size)]
-        _allow_gaps(mixer, [spaced(one) for one in shares])
+        shares = nodes.shards_of(params.size) if nodes else [slice(0, params.size)]
+        _allow_padding(mixer, [spaced(one) for one in shares])
     return mixer
 
 
-def _allow_gaps(mixer: Mixer, spacings: list[Spacing]) -> None:
+def _allow_padding(mixer: Mixer, spacings: list[Spacing]) -> None:
     """Let a mixer on a GPU take vectors that have the gaps of all the node's shares."""
     spread, shares = spread_of(spacings)
     if spread.gaps.size:
         mixer.spread = spread
-        if isinstance(mixer, NodeGossip):
+        if isinstance(mixer, HierarchicalMixer):
             mixer.shares_with_gaps = shares
 
 
-def _with_gaps(
+def _with_padding(
     make: Callable[[Array], Mixer], own: Array, spacing: Spacing | None, gpu: int | None
 ) -> Mixer:
     """Return a mixer for this rank's share, which `make` builds for the padded one."""
@@ -124,9 +131,9 @@ def _with_gaps(
         return make(own)
     padded = spacing.padded(own)
     if gpu is None:
-        return Aligned(make(padded), spacing, padded)
+        return PaddedMixer(make(padded), spacing, padded)
     padded = device.to_device_like(padded, own)
-    return DeviceAligned(make(padded), spacing, padded)
+    return DevicePaddedMixer(make(padded), spacing, padded)
 
 
 def _gpu_for(

@@ -3,7 +3,7 @@
 from typing import Any, NamedTuple, TypeAlias
 
 from paropt_hpc.comm import PushTopology, Topology
-from paropt_hpc.exchange._spread import Spread
+from paropt_hpc.exchange._spread import PaddedLayout
 from paropt_hpc.exchange.placement import write
 from paropt_hpc.kernels._aligned import aligned_zeros
 from paropt_hpc.kernels.arrays import Array, to_host
@@ -32,7 +32,7 @@ class Mixer:
         The gaps with which `mix` also accepts a vector on a GPU, and then need not copy it.
     """
 
-    spread: Spread | None = None
+    spread: PaddedLayout | None = None
 
     def mix(self, params: Params, step: int) -> None:
         """Move toward the neighbors, in place; collective."""
@@ -84,7 +84,7 @@ class WithMomentum(Mixer):
             write(state.get("mixing_velocity"), self.velocity)
 
 
-class Around(Mixer):
+class MixerWrapper(Mixer):
     """Passes all calls on to an inner mixer; a subclass adds work before or after its step."""
 
     def __init__(self, inner: Mixer) -> None:

@@ -13,8 +13,8 @@ import numpy as np
 from paropt_hpc.comm.gossip._neighbor_transfer import NeighborTransfer
 from paropt_hpc.comm.gpu._device_transport import connect
 from paropt_hpc.exchange.placement import on_gpu, write
-from paropt_hpc.gossip.mixer import Around, Graph, Mixer
-from paropt_hpc.gossip.public_copies import COUNT_BYTES, Copies
+from paropt_hpc.gossip.mixer import Graph, Mixer, MixerWrapper
+from paropt_hpc.gossip.public_copies import COUNT_BYTES, NeighborReferences
 from paropt_hpc.gossip.uncompressed import MomentumMixer, segments
 from paropt_hpc.kernels import device, few_bits
 from paropt_hpc.kernels.arrays import Array
@@ -22,7 +22,7 @@ from paropt_hpc.kernels.device import DeviceArray
 from paropt_hpc.kernels.memory import memory_of
 
 
-class OnGpu(Around):
+class OnGpu(MixerWrapper):
     """Gives a mixer a `DeviceArray` on its GPU, wherever the vector of a step is."""
 
     def __init__(self, inner: Mixer, gpu: int) -> None:
@@ -61,8 +61,8 @@ class DeviceMomentumMixer(MomentumMixer):
         connect(self._transport, params).finish(params)
 
 
-class DeviceCopies(Copies):
-    """As `PublicCopies`. The counts come first in a message, where they are aligned for atomics."""
+class DeviceQuantizedMixer(NeighborReferences):
+    """As `QuantizedMixer`. The counts come first in a message, aligned for atomics."""
 
     on_gpu = True
 
@@ -85,10 +85,10 @@ class DeviceCopies(Copies):
         self._transfer: NeighborTransfer | None = None
 
     def mix(self, params: Array, step: int) -> None:
-        """Move towards the neighbors; with `overlap`, towards their copies of the step before."""
+        """Move towards the neighbors; with `overlap`, towards their references of the step before."""
         _check(params, self.own)
         if self._restored:
-            self._send_copies(params, step - 1)
+            self._send_references(params, step - 1)
         if self._overlap:
             arrived = self._pull(params, step - 1)
             self._publish(params, step)
@@ -111,8 +111,8 @@ class DeviceCopies(Copies):
         write(values, self.own)
         self._kernels.keep_finite(self.own)
 
-    def _send_copies(self, params: DeviceArray, step: int) -> None:
-        """Send in segments, since the route would keep pinned buffers for all the copies."""
+    def _send_references(self, params: DeviceArray, step: int) -> None:
+        """Send in segments, since the route would keep pinned buffers for all the references."""
         if self._lost:
             self._set_own(params)
         for entries in self._segments:

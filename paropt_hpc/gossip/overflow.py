@@ -58,7 +58,7 @@ class _Count(NamedTuple):
     is_all: bool = False
 
 
-class OverflowWatch:
+class OverflowCheck:
     """Looks at the parameters in every `PAUSE`-th step, and at the mean that ends a run.
 
     Attributes

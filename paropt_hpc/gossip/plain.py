@@ -1,7 +1,7 @@
 """Plain gossip: a vector becomes the weighted sum of itself and those of the neighbors."""
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.gossip.neighbor_exchange import mix_share
+from paropt_hpc.comm.gossip.neighbor_exchange import mix_shard
 from paropt_hpc.comm.gpu import gpu_collectives
 from paropt_hpc.gossip.mixer import Graph, Mixer
 from paropt_hpc.gossip.native_step import as_vector
@@ -30,10 +30,10 @@ class PlainMixer(Mixer):
         return None
 
 
-class ShareMixer(PlainMixer):
-    """The same for a share of a node's vector: only the ranks with that share take part."""
+class ShardMixer(PlainMixer):
+    """The same for a shard of a node's vector: only the ranks with that shard take part."""
 
     def mix(self, params: Array, step: int) -> None:
-        """Replace the share by the weighted sum."""
-        mix = gpu_collectives.mix_share if self._on_gpu else mix_share
+        """Replace the shard by the weighted sum."""
+        mix = gpu_collectives.mix_shard if self._on_gpu else mix_shard
         mix(self._comm.transport, params, self._topology, step)

@@ -1,4 +1,4 @@
-"""Gossip on uncompressed messages of the same step, which needs no public copies.
+"""Gossip on uncompressed messages of the same step, which needs no reference vectors.
 
 With momentum, the weighted sum of `neighbor_exchange` cannot serve: it rounds even if all ranks
 agree, and momentum would turn these errors into a drift of the mean. Differences of equal values

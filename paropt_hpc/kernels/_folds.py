@@ -15,7 +15,7 @@ from paropt_hpc.kernels._array_list import Vector, read_range
 from paropt_hpc.kernels.arrays import Array
 
 
-class Fold(NamedTuple):
+class Sketch(NamedTuple):
     """An array of the vector, and its sums."""
 
     first: int  # entry in the vector
@@ -25,7 +25,7 @@ class Fold(NamedTuple):
     sums: int
 
 
-def fold(source: Vector, folds: Sequence[Fold], results: Array) -> None:
+def fold(source: Vector, folds: Sequence[Sketch], results: Array) -> None:
     """Write the sums of float32 or float64 arrays, whose places ascend; other results stay.
 
     On a GPU this takes two launches for any number of arrays, and does not wait.
@@ -37,7 +37,7 @@ def fold(source: Vector, folds: Sequence[Fold], results: Array) -> None:
         results[one.place : one.place + one.sums] = _folded(source, one)
 
 
-def _folded(source: Vector, one: Fold) -> Array:
+def _folded(source: Vector, one: Sketch) -> Array:
     sums = np.zeros(one.length, source.dtype)
     for at in range(0, one.size, one.length):
         chunk = read_range(source, one.first + at, min(one.length, one.size - at))
@@ -48,7 +48,7 @@ def _folded(source: Vector, one: Fold) -> Array:
     return sums
 
 
-def _fold_on_gpu(source: Array, folds: Sequence[Fold], results: Array) -> None:
+def _fold_on_gpu(source: Array, folds: Sequence[Sketch], results: Array) -> None:
     if not folds:
         return
     *chunks, total = accumulate((one.length for one in folds), initial=0)

@@ -1,9 +1,9 @@
-"""Gossip on copies of the parameters that quantized differences update.
+"""Gossip on reference vectors of the parameters that quantized differences update.
 
 A message has the format of `paropt_hpc.kernels.few_bits`, with a second moment of 0 and rounding to
 nearest. It needs no residual, since its error stays in the next difference. Sender and receivers
-add the same decoded values, so that their copies are bitwise identical. Values that are not finite
-are left out, and counted: they would stay in a copy for ever.
+add the same decoded values, so that their reference vectors are bitwise identical. Values that are
+not finite are left out, and counted: they would stay in a reference vector for ever.
 
 All vectors are on the host, and either float32 or float64. For a GPU, `kernels.cuda` has the same.
 """
@@ -50,10 +50,10 @@ def pull(
 ) -> None:
     """Add ``weight * (copy - own)`` to `params` for each neighbor's (copy, message, weight).
 
-    A message that is not None is first added to the copy. `params` may be `own` itself. A
-    `velocity` gains `retention` times the sum of the moves. With a retention of 1, a NaN in a copy
-    then reaches `params` and clears the velocity. Otherwise both ends leave out that edge, so that
-    the velocities still sum to zero, as exact diffusion needs.
+    A message that is not None is first added to the reference vector. `params` may be `own` itself.
+    A `velocity` gains `retention` times the sum of the moves. With a retention of 1, a NaN in a
+    reference vector then reaches `params` and clears the velocity. Otherwise both ends leave out
+    that edge, so that the velocities still sum to zero, as exact diffusion needs.
     """
     kernels = fast_path(params, own) or reference
     kernels.gossip_pull(params, own, bits, neighbors, velocity, retention)

@@ -12,10 +12,10 @@ import numpy as np
 from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels import _cuda_ranges, device, reference
 from paropt_hpc.kernels._cuda_changes import (
-    changes_apply,
-    changes_combine,
-    changes_decode,
-    changes_encode,
+    delta_apply,
+    delta_combine,
+    delta_decode,
+    delta_encode,
 )
 from paropt_hpc.kernels._cuda_deferred import Deferred, Fields, Message, codec_room, seal
 from paropt_hpc.kernels._cuda_vectors import (
@@ -34,10 +34,10 @@ from paropt_hpc.kernels.device import View, view
 from paropt_hpc.kernels.reference import few_bits as reference_few_bits
 
 __all__ = [
-    "changes_apply",
-    "changes_combine",
-    "changes_decode",
-    "changes_encode",
+    "delta_apply",
+    "delta_combine",
+    "delta_decode",
+    "delta_encode",
     "gossip_extrapolate",
     "gossip_publish",
     "gossip_pull",

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 
 @contextmanager
-def revealing() -> Iterator[None]:
+def raising_os_errors() -> Iterator[None]:
     """Raise the OSError for which `zipfile` raises BadZipFile, or PyTorch a RuntimeError."""
     earlier = sys.exception()
     try:

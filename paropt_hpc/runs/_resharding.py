@@ -1,7 +1,7 @@
 """The rule by which another number of ranks takes over the residuals of a checkpoint."""
 
 
-def dealt(saved: int, rank: int, size: int) -> tuple[range, float]:
+def inherited_ranks(saved: int, rank: int, size: int) -> tuple[range, float]:
     """Return which of the `saved` ranks a rank of `size` inherits, and the factor of their sum.
 
     An exchange divides by the number of ranks, so the factor keeps what is owed to the mean.

@@ -10,7 +10,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from paropt_hpc.errors import UsedFolderError
-from paropt_hpc.runs._hidden_errors import revealing
+from paropt_hpc.runs._hidden_errors import raising_os_errors
 from paropt_hpc.runs.file_errors import is_file, retrying, status
 from paropt_hpc.runs.files import remove
 
@@ -105,7 +105,7 @@ def _matches(signs: dict[str, bytes], path: Path, start: bytes) -> bool:
 def _is_model(path: Path) -> bool:
     with path.open("rb") as file:
         try:
-            with revealing():
+            with raising_os_errors():
                 return "about/config.npy" in zipfile.ZipFile(file).namelist()
         except zipfile.BadZipFile:
             return False

@@ -12,12 +12,12 @@ from paropt_hpc.averaging import Averager
 from paropt_hpc.averaging.state import options_of
 from paropt_hpc.checkpointing import ownership, shrinking
 from paropt_hpc.checkpointing.averagers import base_states, gossips, state_for
-from paropt_hpc.checkpointing.fates import Fates, mixed_by_gossip, unlike_values
+from paropt_hpc.checkpointing.fates import ReshardReport, differing_values, mixed_by_gossip
 from paropt_hpc.checkpointing.leaves import Leaf, Leaves
-from paropt_hpc.checkpointing.losses import Losses, refusal, starts_of
+from paropt_hpc.checkpointing.losses import ReshardLosses, refusal, starts_of
 from paropt_hpc.checkpointing.merging import Merger, union
 from paropt_hpc.checkpointing.ownership import is_generator_state, is_own_value, own_values, within
-from paropt_hpc.checkpointing.reviving import revived
+from paropt_hpc.checkpointing.reviving import deserialized
 from paropt_hpc.checkpointing.trees import Node, tree_of
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
@@ -45,12 +45,17 @@ class Objects:
     ----------
     read : callable
         Returns the record of a saved rank.
-    fates : Fates
+    fates : ReshardReport
         Gets the names of the values that do not return as they were saved; complete on rank 0.
     """
 
     def __init__(
-        self, comm: Communicator, saved: int, read: Read, others: Mapping[str, Any], fates: Fates
+        self,
+        comm: Communicator,
+        saved: int,
+        read: Read,
+        others: Mapping[str, Any],
+        fates: ReshardReport,
     ) -> None:
         self._comm = comm
         self._saved = saved
@@ -69,7 +74,7 @@ class Objects:
         if all(one.comm.size < comm.size for one in averagers):
             states = self.with_new_generators(own)
             if self._saved != comm.size:
-                self.name_unlike_values()
+                self.name_differing_values()
             return states
         with comm.raise_on_all_ranks():
             # The same ranks may each have a disk of their own.
@@ -86,7 +91,7 @@ class Objects:
         self._fates.mixed = mixed_by_gossip(merger.leaves, headers)
         return dict(taken.replaced(self._replacements(merger, taken, new, gossiped)))
 
-    def name_unlike_values(self) -> None:
+    def name_differing_values(self) -> None:
         """Note what has differed between the ranks, where each takes the states of a saved one."""
         with self._comm.raise_on_all_ranks():
             last = self._read(self._saved - 1).get("others", {})
@@ -94,7 +99,7 @@ class Objects:
             # The new values tell what is a shard, and what one rank would have had apart.
             asked = [name for name in names if self._saved == 1 or _has_arrays(last[name])]
             new = _new_states(self._others, asked)
-        self._fates.taken |= set(unlike_values(self._merger({}, names, new), self._fates.reset))
+        self._fates.taken |= set(differing_values(self._merger({}, names, new), self._fates.reset))
 
     def with_new_generators(self, own: States) -> States:
         """Return the states in which an added rank keeps its own generators."""
@@ -138,7 +143,7 @@ class Objects:
         resized = (merger.reshaped & merger.differing) | merger.ragged | merger.divided
         names = resized & merger.refilled & new.keys()
         names = union(comm, {name for name in names if merger.leaves[name].kind == "array"})
-        if names and (lost := Losses(comm, merger, read, new).of_shards(names)):
+        if names and (lost := ReshardLosses(comm, merger, read, new).of_shards(names)):
             raise refusal(lost, self._saved, comm.size, _REMEDY)
 
     def _replacements(self, merger: Merger, taken: Node, new: Node, gossiped: bool) -> States:
@@ -167,14 +172,14 @@ class Objects:
         fates = self._fates
         fates.reset |= union(comm, _names(of_all + of_added))
         fates.averaged |= means.keys()
-        fates.taken |= objects | set(unlike_values(merger, fates.reset | fates.averaged, lists))
+        fates.taken |= objects | set(differing_values(merger, fates.reset | fates.averaged, lists))
         fates.repeated |= objects if comm.size > self._saved else set()
         values = {one.name: one.value for one in of_all + of_added * (comm.rank >= self._saved)}
         leaves = [one for one in taken.leaves() if one.name in means]
-        return values | {one.name: revived(means[one.name], one.value) for one in leaves}
+        return values | {one.name: deserialized(means[one.name], one.value) for one in leaves}
 
 
-def unlike_tensors(comm: Communicator, others: Mapping[str, Any]) -> set[str]:
+def differing_tensors(comm: Communicator, others: Mapping[str, Any]) -> set[str]:
     """Return the arrays of these objects that differ between the ranks, but not gossip's."""
     with comm.raise_on_all_ranks():
         averagers = [name for name, one in others.items() if isinstance(one, Averager)]
@@ -182,7 +187,7 @@ def unlike_tensors(comm: Communicator, others: Mapping[str, Any]) -> set[str]:
         generators = {leaf.name for one in _generators(tree) for leaf in one.leaves()}
         leaves = _described(one for one in tree.leaves() if one.name not in generators)
         headers = [one.value for one in base_states(_new_states(others, averagers))]
-    return shrinking.unlike_arrays(comm, leaves) - mixed_by_gossip(leaves, headers)
+    return shrinking.differing_arrays(comm, leaves) - mixed_by_gossip(leaves, headers)
 
 
 def fingerprint(others: Mapping[str, Any]) -> str:

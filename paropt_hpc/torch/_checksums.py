@@ -12,7 +12,7 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError, FileSystemError
-from paropt_hpc.runs._hidden_errors import revealing
+from paropt_hpc.runs._hidden_errors import raising_os_errors
 from paropt_hpc.runs.checksums import SLOW_DISK
 from paropt_hpc.runs.file_errors import exists, retrying, status
 
@@ -42,7 +42,7 @@ class Archive(NamedTuple):
 
     def _read(self) -> None:
         try:
-            with revealing(), self.path.open("rb") as file:
+            with raising_os_errors(), self.path.open("rb") as file:
                 file.seek(self.offset)
                 content = file if self.length is None else io.BytesIO(file.read(self.length))
                 with zipfile.ZipFile(content) as archive:

@@ -7,10 +7,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from paropt_hpc.checkpointing.fates import Fates
+from paropt_hpc.checkpointing.fates import ReshardReport
 from paropt_hpc.checkpointing.merging import union
 from paropt_hpc.comm import Communicator
-from paropt_hpc.runs._resharding import dealt
+from paropt_hpc.runs._resharding import inherited_ranks
 
 States = dict[str, Tensor]  # by the type of the device
 
@@ -36,7 +36,7 @@ def for_other_ranks(
     saved: int,
     read: Callable[[int], Mapping[str, Any]],
     device: torch.device,
-    fates: Fates,
+    fates: ReshardReport,
 ) -> States:
     """Return the states that this rank continues; collective.
 
@@ -44,7 +44,7 @@ def for_other_ranks(
     is one. Equal ones stay equal, since the script may rely on that, as for a common shuffle.
     """
     with comm.raise_on_all_ranks():
-        ranks = dealt(saved, comm.rank, comm.size)[0] or [0]
+        ranks = inherited_ranks(saved, comm.rank, comm.size)[0] or [0]
         shares = [read(rank).get("random", {}) for rank in ranks]
     found = {}
     for kind in sorted(union(comm, shares[0])):

@@ -34,7 +34,7 @@ _log = logging.getLogger(__name__)
 class Replicated:
     """Stands in for `PeriodicSync` where ranks take each step together on whole models."""
 
-    _account: resuming.Account | None = None
+    _account: resuming.LoadReport | None = None
     _restored = ""  # the fingerprint of another run's checkpoint of step 0
 
     def __init__(self, others: Mapping[str, Stateful], ranks: Connection) -> None:
@@ -56,7 +56,7 @@ class Replicated:
         """Return what a `Checkpointer` needs beside the other members."""
         folder_at = partial(self._folders.at, self._ranks.comm)
         set_account = partial(setattr, self, "_account")
-        return CheckpointHooks(self._everybody, self._agree, folder_at, set_account)
+        return CheckpointHooks(self._all_ranks, self._agree, folder_at, set_account)
 
     def replicas(self, others: Mapping[str, Stateful]) -> set[str]:
         """Return the objects that DDP keeps equal, but for buffers, and ZeRO's optimizers."""
@@ -85,7 +85,7 @@ class Replicated:
 
     def save(self, path: Path, /, **others: Stateful) -> None:
         """Write a checkpoint; collective."""
-        comm = self._everybody()
+        comm = self._all_ranks()
         with comm.raise_on_all_ranks():
             own = self._finiteness.bad_parameter() or self._finiteness.bad_untrained()
             for name, one in others.items():
@@ -108,7 +108,7 @@ class Replicated:
 
     def load(self, path: Path, /, *, missing_ok: bool, **others: Stateful) -> int:
         """Restore the checkpoint if there is one, and return the steps; collective."""
-        comm = self._everybody()
+        comm = self._all_ranks()
         folder = self._folders.at(comm, path)
         folder.read(partial(self._load, comm, path, others))
         if not self.steps and folder.has_other_arguments(0):
@@ -125,7 +125,7 @@ class Replicated:
             if missing := others.keys() - own["others"].keys():
                 raise DataError(f"{path} has no {min(missing)}; name the objects that were saved")
         plain = {k: one for k, one in others.items() if not isinstance(one, GradientCompression)}
-        account = self._account or resuming.Account()
+        account = self._account or resuming.LoadReport()
         account.saved = saved
         objects = Objects(comm, ranks, saved.read_distinct, plain, account.fates)
         own["others"] |= objects.merged(own["others"])
@@ -148,9 +148,9 @@ class Replicated:
         return model.process_group.size() == self._ranks.comm.size and not has_own
 
     def _agree(self, request: Flag) -> Flag:
-        return Flag(int(self._everybody().gather_scalars(int(request)).max()))
+        return Flag(int(self._all_ranks().gather_scalars(int(request)).max()))
 
-    def _everybody(self) -> Communicator:
+    def _all_ranks(self) -> Communicator:
         self._ranks.sequence.run(lambda: None)
         return self._ranks.comm
 

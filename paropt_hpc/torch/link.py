@@ -22,7 +22,7 @@ _PATIENCE_SECONDS, _YIELD_SECONDS = 60.0, 0.002
 _EXIT_SECONDS = 10.0  # for the last transfer, whose result this rank does not need
 
 
-class Link:
+class CommThread:
     """Runs the transfers among some ranks in the background, in the order in which they start."""
 
     def __init__(
@@ -138,7 +138,7 @@ class _Shared:
     def __init__(self) -> None:
         self._world: weakref.ref[dist.ProcessGroup] | None = None
         self._comms: dict[object, Communicator] = {}
-        self._links: dict[Communicator, Link] = {}
+        self._links: dict[Communicator, CommThread] = {}
 
     def forget_destroyed(self) -> None:
         """Free those from before the last ``init_process_group``."""
@@ -168,10 +168,10 @@ class _Shared:
             interrupt_at_exit(self._comms[key])
         return self._comms[key]
 
-    def link(self, comm: Communicator, *options: Any) -> Link:
+    def link(self, comm: Communicator, *options: Any) -> CommThread:
         """Return the link over a result of `split`."""
         if comm not in self._links:
-            self._links[comm] = Link(comm, *options)
+            self._links[comm] = CommThread(comm, *options)
         return self._links[comm]
 
 

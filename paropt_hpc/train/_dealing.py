@@ -55,7 +55,7 @@ class Epochs:
         return len(self._source)
 
 
-class Dealer:
+class TaskIterator:
     """Yields the tasks of a rank, and sees to it that the server gets one answer for each.
 
     Parameters

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.runs._hidden_errors import revealing
+from paropt_hpc.runs._hidden_errors import raising_os_errors
 from paropt_hpc.runs.checkpoint import saved_steps
 from paropt_hpc.runs.file_errors import read_if_exists, retrying
 from paropt_hpc.runs.own_files import is_ours
@@ -48,7 +48,11 @@ def stored_checksums(folder: Path) -> dict[str, str]:
     path = folder / MODEL_FILE
 
     def read() -> dict[str, str]:
-        with revealing(), path.open("rb") as file, np.load(file, allow_pickle=False) as arrays:
+        with (
+            raising_os_errors(),
+            path.open("rb") as file,
+            np.load(file, allow_pickle=False) as arrays,
+        ):
             return dict(json.loads(str(arrays.get("about/checksums", "{}"))))
 
     in_model = retrying(read, path) if is_ours(path) else {}

@@ -18,14 +18,14 @@ from mpi4py import MPI
 
 from paropt_hpc.accel import Intracomm
 from paropt_hpc.cluster.supervisor.decisions import ZeroExit
-from paropt_hpc.cluster.supervisor.notes import Notes
+from paropt_hpc.cluster.supervisor.notes import RestartState
 from paropt_hpc.metaheuristics._running_points import NotedCalls
 
 HERE = Path(__file__).resolve()
 
 
 def write_job_notes():
-    notes = Notes(Path("job.json"))
+    notes = RestartState(Path("job.json"))
     notes.status = 3
     notes.zero_exits = [ZeroExit(120, 110, 3000, 120)]
     notes.saves = [ZeroExit(240, 235, 3000)]

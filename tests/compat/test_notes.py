@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from paropt_hpc.cluster.supervisor.notes import Notes
+from paropt_hpc.cluster.supervisor.notes import RestartState
 from paropt_hpc.metaheuristics._running_points import report_running_points
 
 pytestmark = pytest.mark.parametrize("commit", ["21202ba", "ee2937e", "c2667dd"])
@@ -27,7 +27,7 @@ for protocol in 2, 5:
 
 def test_a_job_that_is_upgraded_between_two_starts_keeps_its_notes(unpack_release, commit):
     unpack_release(commit, "notes")
-    notes = Notes(Path("job.json"))
+    notes = RestartState(Path("job.json"))
     assert (notes.status, notes.too_late) == (3, 4)
     assert (notes.zero_exits, notes.saves) == ([(120, 110, 3000, 120)], [(240, 235, 3000, 0)])
 

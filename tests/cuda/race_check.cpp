@@ -153,19 +153,19 @@ void run_few_bits(std::size_t n, int bits) {
   cuda::few_bits_decode({combined, 1}, square, bits, {0.5f, 1.5f}, gradient, n, nullptr);
 }
 
-void run_changes(std::size_t n) {
+void run_delta(std::size_t n) {
   const std::size_t rows = (n + few_bits::kRow - 1) / few_bits::kRow;
   const std::vector<std::uint16_t> zeros(rows * few_bits::kRow);
   auto* sent = allocate<std::uint8_t>(zeros.size());
   float* copy = upload(normal(zeros.size()));
   float* source = upload(normal(n));
-  changes::Encoder<float> encoder = {copy, upload(zeros), upload(zeros), sent, upload(zeros)};
-  const changes::Senders<float> senders = {sent, 1, nullptr, copy, 0, rows};
-  cuda::changes_encode(source, n, encoder, nullptr);
+  delta::Encoder<float> encoder = {copy, upload(zeros), upload(zeros), sent, upload(zeros)};
+  const delta::Senders<float> senders = {sent, 1, nullptr, copy, 0, rows};
+  cuda::delta_encode(source, n, encoder, nullptr);
   encoder.out = allocate<std::uint8_t>(zeros.size());
-  cuda::changes_combine(senders, encoder, nullptr);
-  cuda::changes_decode(senders, {encoder.square, upload(zeros), {0.5f, 1.5f}}, source, n, nullptr);
-  cuda::changes_apply(sent, encoder.square, rows, copy, nullptr);
+  cuda::delta_combine(senders, encoder, nullptr);
+  cuda::delta_decode(senders, {encoder.square, upload(zeros), {0.5f, 1.5f}}, source, n, nullptr);
+  cuda::delta_apply(sent, encoder.square, rows, copy, nullptr);
 }
 
 void run_gossip(std::size_t n, int bits) {
@@ -242,7 +242,7 @@ void run_all() {
     run_pack(1'001);
     for (const int bits : {0, 3}) run_gossip(1'500, bits);
     for (const int bits : {2, 3, 4, 8}) run_few_bits(1'500, bits);
-    run_changes(700);
+    run_delta(700);
   }
 }
 

@@ -5,12 +5,12 @@ from types import SimpleNamespace
 import numpy as np
 
 from paropt_hpc.kernels import _changes, few_bits
-from paropt_hpc.kernels.reference import changes as reference_changes
+from paropt_hpc.kernels.reference import changes as reference_delta
 from paropt_hpc.kernels.reference.changes import Senders, half_of
 
 PASSES = "encode", "combine", "decode", "apply"
 REFERENCE = SimpleNamespace(
-    **{name: getattr(reference_changes, f"changes_{name}") for name in PASSES}
+    **{name: getattr(reference_delta, f"changes_{name}") for name in PASSES}
 )
 
 

@@ -298,7 +298,7 @@ class Slurm(Commands):
     silent
         While it exists, the next request to the controller times out.
     signalled
-        Once it exists, Slurm has sent SIGTERM to the witness.
+        Once it exists, Slurm has sent SIGTERM to the monitor.
     """
 
     def __init__(self, folder):
@@ -375,7 +375,7 @@ class Slurm(Commands):
         return json.loads((self.folder / "submitted").read_text())
 
     def _srun(self, options, command, environ):
-        """Become the one task of a step. Of the helpers, only the witness runs its own command."""
+        """Become the one task of a step. Of the helpers, only the monitor runs its own command."""
         if options.get("mpi") == "list":
             return self._plugins()
         self._check_step(options, environ)

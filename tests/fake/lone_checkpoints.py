@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 from paropt_hpc import Averager, Checkpointer
 from paropt_hpc.checkpointing.leaves import described
-from paropt_hpc.checkpointing.parts import Run, part_of
+from paropt_hpc.checkpointing.parts import RunInfo, part_of
 from paropt_hpc.checkpointing.trees import tree_of
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.runs import Checkpoints, rank_part
@@ -20,7 +20,7 @@ def alone(folder):
 def save_as_ranks(folder, states):
     """Write the checkpoint of as many ranks as there are states, from a single process."""
     comm = SerialCommunicator()
-    run = {"run": described(list(Run(1, len(states), 0, False)), "run")}
+    run = {"run": described(list(RunInfo(1, len(states), 0, False)), "run")}
     parts = {}
     for rank, state in enumerate(states):
         own = SimpleNamespace(rank=rank, node_ranks=[0], gather_texts=lambda _: [""])

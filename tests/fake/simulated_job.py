@@ -1,4 +1,4 @@
-"""One start of a job on a simulated clock: the real `Supervision`, with a model of all it calls."""
+"""One start of a job on a simulated clock: the real `Supervisor`, with a model of all it calls."""
 
 import contextlib
 import math
@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 from paropt_hpc import _stopwatch
 from paropt_hpc.cluster.supervisor import _task, countdown, supervision
-from paropt_hpc.cluster.supervisor._records import Records
+from paropt_hpc.cluster.supervisor._records import ExitRecords
 from paropt_hpc.cluster.supervisor.decisions import JobState
 
 LIMIT = 3600
@@ -33,7 +33,7 @@ class Program:
     finishes: int = 0
 
 
-class MemoryRecords(Records):
+class MemoryRecords(ExitRecords):
     def __init__(self):
         self.folder = "records"
         self.links = {}
@@ -79,14 +79,14 @@ class Start:
         lookout = SimpleNamespace(may_handle=self._handles, update=lambda: None, close=lambda: None)
         for module in (supervision, countdown, _stopwatch):
             monkeypatch.setattr(module, "time", self)
-        monkeypatch.setattr(countdown, "Lookout", lambda *_, **__: lookout)
-        monkeypatch.setattr(supervision, "Witness", lambda *_: self._witness)
+        monkeypatch.setattr(countdown, "HandlerProbe", lambda *_, **__: lookout)
+        monkeypatch.setattr(supervision, "SignalMonitor", lambda *_: self._witness)
         monkeypatch.setattr(
-            supervision, "Records", lambda *_: contextlib.nullcontext(self._records)
+            supervision, "ExitRecords", lambda *_: contextlib.nullcontext(self._records)
         )
         monkeypatch.setattr(supervision._progress, "doubt", lambda *_: "")
         monkeypatch.setattr(subprocess, "Popen", self._begin)
-        supervisor = supervision.Supervision(self.plan, self, notes, self._stop)
+        supervisor = supervision.Supervisor(self.plan, self, notes, self._stop)
         status = supervisor.run()
         if status is None and not supervisor.requeue():
             status = 75

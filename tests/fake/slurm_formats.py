@@ -46,7 +46,7 @@ ActiveFeatures=(null)
 Gres={gres}
 NodeAddr={name} NodeHostName={name} Version=22.05.8
 OS=Linux 6.1.0 #1 SMP PREEMPT_DYNAMIC Tue Jan  1 00:00:00 UTC 2023
-RealMemory=2000 AllocMem=0 FreeMem=1909 Sockets=1 Boards=1
+RealMemory=2000 AllocMem=0 FreeMem=1909 Sockets=1 WaitTables=1
 State=MIXED ThreadsPerCore={threads} TmpDisk=0 Weight=1 Owner=N/A MCS_label=N/A
 Partitions={partition}
 CfgTRES=cpu={cpus},mem=2000M,billing={cpus}

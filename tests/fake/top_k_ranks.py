@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 
 from paropt_hpc.exchange.low_rank import plan
-from paropt_hpc.exchange.low_rank.mean import LowRankMean
+from paropt_hpc.exchange.low_rank.mean import LowRankChunk
 from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.exchange.low_rank.schedule import Schedule
 from paropt_hpc.kernels.backend import native_module
@@ -52,7 +52,7 @@ class Ranks:
         shared = [None] * size, threading.Barrier(size, timeout=120 if device else 20)
         self.ops = [device if device and rank == 1 else Operations() for rank in range(size)]
         self.means = [
-            LowRankMean(Peer(rank, *shared), self.ops[rank], layout, holds=holds)
+            LowRankChunk(Peer(rank, *shared), self.ops[rank], layout, holds=holds)
             for rank in range(size)
         ]
 

@@ -317,38 +317,38 @@ void fuzz_blocks(const std::uint8_t* data, std::size_t size) {
 
 // Any bytes are messages of changes. A sender can encode whatever they leave in a copy.
 template <class T>
-void fuzz_changes(const std::uint8_t* data, std::size_t size) {
-  namespace changes = paropt::changes;
+void fuzz_delta(const std::uint8_t* data, std::size_t size) {
+  namespace delta = paropt::delta;
   if (size < 3) return;
   const std::size_t count = 1 + data[0] % 3;
   const std::size_t n = 1 + paropt::load<std::uint16_t>(data + 1) % 700;
-  const std::size_t rows = paropt::ceil_div(n, changes::kRow);
-  const std::size_t padded = rows * changes::kRow;
-  std::vector<std::uint8_t> bytes(count * rows * changes::Format<T>::kBytes);
+  const std::size_t rows = paropt::ceil_div(n, delta::kRow);
+  const std::size_t padded = rows * delta::kRow;
+  std::vector<std::uint8_t> bytes(count * rows * delta::Format<T>::kBytes);
   std::copy_n(data + 3, std::min(size - 3, bytes.size()), bytes.begin());
   by_each_isa([&] {
     std::vector<std::uint16_t> square(padded), new_square(padded);
-    std::vector<changes::Half<T>> error(padded), new_error(padded);
+    std::vector<delta::Half<T>> error(padded), new_error(padded);
     std::vector<T> own(padded), others((count - 1) * padded), mean(n);
     std::vector<std::uint8_t> out(bytes.size() / count);
-    const changes::Senders<T> senders = {bytes.data(), count,           others.data(),
+    const delta::Senders<T> senders = {bytes.data(), count,           others.data(),
                                          own.data(),   data[1] % count, rows};
     std::string found;
     for (const float rate : {1.0f, 0.02f}) {
-      const changes::Encoder<T> encoder = {own.data(), error.data(), square.data(), out.data(),
+      const delta::Encoder<T> encoder = {own.data(), error.data(), square.data(), out.data(),
                                            new_error.data()};
-      changes::decode<T>(senders, {square.data(), new_square.data(), {rate, 1.5f}}, mean.data(), n);
-      changes::combine(senders, senders.rows, encoder);
+      delta::decode<T>(senders, {square.data(), new_square.data(), {rate, 1.5f}}, mean.data(), n);
+      delta::combine(senders, senders.rows, encoder);
       found += text(mean) + text(out);
-      const changes::Change<T> change = {bytes.data(), own.data()};
-      const changes::Late<T> late = {&change, 1, square.data()};
-      changes::encode<T>(mean.data(), n, encoder, late);
-      changes::apply(late, rows);
+      const delta::Change<T> change = {bytes.data(), own.data()};
+      const delta::Late<T> late = {&change, 1, square.data()};
+      delta::encode<T>(mean.data(), n, encoder, late);
+      delta::apply(late, rows);
       square.swap(new_square);
       error.swap(new_error);
     }
     for (std::size_t i = 0; i < padded; ++i) {
-      demand(square[i] < 0x7f80 && std::isfinite(changes::widen<T>(error[i])),
+      demand(square[i] < 0x7f80 && std::isfinite(delta::widen<T>(error[i])),
              "the state is not finite");
     }
     return found + text(own) + text(square) + text(error) + text(out);
@@ -502,8 +502,8 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   if (kind == 7) fuzz_few_bits<double>(data + 1, size - 1);
   if (kind == 8) fuzz_low_rank(data + 1, size - 1);
   if (kind == 9) fuzz_sparse_allreduce(data + 1, size - 1);
-  if (kind == 10) fuzz_changes<float>(data + 1, size - 1);
-  if (kind == 11) fuzz_changes<double>(data + 1, size - 1);
+  if (kind == 10) fuzz_delta<float>(data + 1, size - 1);
+  if (kind == 11) fuzz_delta<double>(data + 1, size - 1);
   if (kind == 12) fuzz_tolerance<float>(data + 1, size - 1);
   if (kind == 13) fuzz_tolerance<double>(data + 1, size - 1);
   if (kind == 14) fuzz_zeros(data + 1, size - 1);

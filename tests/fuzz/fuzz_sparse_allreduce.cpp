@@ -36,7 +36,7 @@ void damage(Bytes& message, Input& input) {
   store(message.data() + 32, crc32(message.data(), message.size()));
 }
 
-struct Board {
+struct WaitTable {
   std::vector<std::vector<Bytes>> posted;  // by sender and receiver
   pthread_barrier_t barrier;
 };
@@ -44,7 +44,7 @@ struct Board {
 // Each message has memory of its own, so that AddressSanitizer sees a read past its end.
 class Threads final : public SparseTransport {
  public:
-  Threads(Board& board, int rank, Input* damages) : board_(board), rank_(rank), damages_(damages) {}
+  Threads(WaitTable& board, int rank, Input* damages) : board_(board), rank_(rank), damages_(damages) {}
   int rank() const override { return rank_; }
   int size() const override { return board_.posted.size(); }
 
@@ -92,7 +92,7 @@ class Threads final : public SparseTransport {
     return given;
   }
 
-  Board& board_;
+  WaitTable& board_;
   int rank_;
   Input* damages_;
   Bytes own_;
@@ -128,7 +128,7 @@ struct Rank {
 };
 
 void run_all(std::vector<Rank>& ranks, SparseCall call, Input* damages) {
-  Board board{decltype(Board::posted)(ranks.size()), {}};
+  WaitTable board{decltype(WaitTable::posted)(ranks.size()), {}};
   pthread_barrier_init(&board.barrier, nullptr, ranks.size());
   std::vector<std::thread> threads;
   for (std::size_t number = 0; number < ranks.size(); ++number) {

@@ -24,7 +24,7 @@ def write_blocks() -> None:
         (CORPUS / f"blocks-{kind.name.lower()}-{n}-{kept}").write_bytes(head + out.tobytes())
 
 
-def write_changes() -> None:
+def write_deltas() -> None:
     """Write the first message of a sender, in both precisions."""
     for kind, dtype in (252, np.dtype("f4")), (251, np.dtype("f8")):
         source = np.random.default_rng(2).standard_normal(300, dtype)
@@ -38,7 +38,7 @@ def main() -> None:
     """Write one input per decoder and encoding."""
     CORPUS.mkdir(exist_ok=True)
     write_blocks()
-    write_changes()
+    write_deltas()
     rng = np.random.default_rng(0)
     # Two Elias-Fano indices of 40 low bits, of which the first one is beyond 32 bits.
     head = struct.pack("<BBQIBBB", 0, Codec.ELIAS_FANO - 1, 100, 2, 0, 0, 0)

@@ -9,7 +9,7 @@ from scipy.optimize import NonlinearConstraint
 
 from paropt_hpc import minimize
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.patience import Patience
+from paropt_hpc.comm.patience import AdaptiveTimeout
 from paropt_hpc.metaheuristics import (
     Budget,
     Isolated,
@@ -32,10 +32,10 @@ SPACE = Space.box([-1, -1], [1, 1])
 @pytest.fixture
 def timeouts(monkeypatch):
     """All timeouts that this rank computes, if the user has set none."""
-    seen, seconds = [], Patience.seconds.fget
+    seen, seconds = [], AdaptiveTimeout.seconds.fget
     monkeypatch.delenv("PAROPT_TIMEOUT")
     monkeypatch.setattr(
-        Patience, "seconds", property(lambda p: seen.append(seconds(p)) or seen[-1])
+        AdaptiveTimeout, "seconds", property(lambda p: seen.append(seconds(p)) or seen[-1])
     )
     return seen
 
@@ -43,10 +43,10 @@ def timeouts(monkeypatch):
 def test_a_timeout_that_equals_the_default_is_the_users(world, monkeypatch):
     monkeypatch.delenv("PAROPT_TIMEOUT")
     with Communicator(world) as default, default.split(0) as part:
-        assert Patience(part).seconds == math.inf
+        assert AdaptiveTimeout(part).seconds == math.inf
     monkeypatch.setenv("PAROPT_TIMEOUT", "300")
     with Communicator(world) as chosen:
-        patience = Patience(chosen)
+        patience = AdaptiveTimeout(chosen)
         patience.allow(600)
         assert patience.seconds == 300
 
@@ -97,8 +97,8 @@ def test_no_rank_has_a_timeout_during_the_users_own_polishing(comm, monkeypatch)
     def note(*_, **__):
         seen.append(comm.timeout)
 
-    seen, before, serve = [], comm.timeout, polishing._Crew.serve
-    monkeypatch.setattr(polishing._Crew, "serve", lambda crew: note() or serve(crew))
+    seen, before, serve = [], comm.timeout, polishing._WorkerPool.serve
+    monkeypatch.setattr(polishing._WorkerPool, "serve", lambda crew: note() or serve(crew))
     minimize(sum, BOX, None, 20, polish=note, comm=comm)
     assert (seen, comm.timeout) == ([math.inf], before)
 

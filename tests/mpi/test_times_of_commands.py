@@ -146,7 +146,7 @@ def varying(calls_in_a_row=1):
 def known_training(comm, clock, monkeypatch):
     """Give a cost to all that advise measures; rank 0 communicates in half of the time."""
     steps, selections, encodings, sums, exchanges = map(varying, (1, 1, 1, 4, 4))
-    share, rehearsal = (1 + comm.rank) / 2, calibration.rehearsal
+    share, rehearsal = (1 + comm.rank) / 2, calibration.dry_run
 
     def step(_, shard, *position):
         return next(steps) * (0.02 + 0.001 * len(shard.indices))
@@ -158,7 +158,7 @@ def known_training(comm, clock, monkeypatch):
     clock.slow_down(calibration.TopK, "decompress_add", lambda *_: 0.003 * next(selections))
     clock.slow_down(calibration.few_bits, "decode", lambda *_: 0.005 * next(encodings))
     monkeypatch.setattr(
-        calibration, "rehearsal", lambda *x: clock.slowed(rehearsal(*x), [0.9, 0.007, 0.02])
+        calibration, "dry_run", lambda *x: clock.slowed(rehearsal(*x), [0.9, 0.007, 0.02])
     )
     clock.slow_down(comm, "allreduce", dense)
     clock.slow_down(comm, "barrier", 1)

@@ -10,7 +10,7 @@ from placed_ranks import counted, placed
 from paropt_hpc.comm._zero_estimate import Sample, _packed_share, _steps, sample_of, sent_share
 from paropt_hpc.comm.core import _duplex
 from paropt_hpc.comm.core._network import Network
-from paropt_hpc.comm.core._skipping import Skipping
+from paropt_hpc.comm.core._skipping import ZeroSkipping
 from paropt_hpc.comm.network.cost_model import Shape, SizeRange
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3, gate=(4,))]
@@ -91,7 +91,7 @@ def test_a_sample_has_one_line_of_each_part_in_the_dtype_of_the_sum():
     assert np.array_equal(np.unpackbits(sample.masks), parts.ravel())
 
 
-def planned(ranks, nodes, algorithm="ring", between="ring", rule=Skipping.ZERO_WORDS):
+def planned(ranks, nodes, algorithm="ring", between="ring", rule=ZeroSkipping.ZERO_WORDS):
     """Return a communicator that has this algorithm for 2 to 50 kB, and segments of up to 3 kB."""
     plan = [
         SizeRange(2000, "mpi", "mpi", "ring", 1),
@@ -128,7 +128,7 @@ def test_the_messages_are_those_of_the_chosen_algorithm(comm, itemsize, expected
     assert list(_steps(comm, Sample(None, 18_000, itemsize))) == expected
 
 
-@pytest.mark.parametrize("rule", [Skipping.EMPTY_LINES, Skipping.ZERO_WORDS])
+@pytest.mark.parametrize("rule", [ZeroSkipping.EMPTY_LINES, ZeroSkipping.ZERO_WORDS])
 def test_each_segment_is_packed_if_the_rule_allows_it(rule):
     words = np.zeros((4, 64, 16), np.uint8)  # by segment and line
     words[0, :, :11] = 1
@@ -140,7 +140,7 @@ def test_each_segment_is_packed_if_the_rule_allows_it(rule):
     def packed(lines, each):
         return (lines * (4 * each + 2) + 64 / 8 + 17) / 4096
 
-    others = packed(64, 10) + packed(9, 16) if rule is Skipping.ZERO_WORDS else 2
+    others = packed(64, 10) + packed(9, 16) if rule is ZeroSkipping.ZERO_WORDS else 2
     comm = planned(2, 2, rule=rule)
     share = _packed_share(comm, masks, 4 * 4096, 4096)
     assert share == pytest.approx((1 + packed(8, 6) + others) / 4)

@@ -165,20 +165,20 @@ void check_few_bits(const std::vector<float>& values, int bits) {
 }
 
 template <class T>
-void check_changes(const std::vector<float>& values) {
-  namespace changes = paropt::changes;
-  const std::size_t rows = paropt::ceil_div(kMax, changes::kRow);
-  std::vector<std::uint16_t> square(rows * changes::kRow), spare(square);
-  std::vector<changes::Half<T>> error(square.size()), new_error(error);
-  std::vector<std::uint8_t> sent(rows * changes::Format<T>::kBytes);
+void check_delta(const std::vector<float>& values) {
+  namespace delta = paropt::delta;
+  const std::size_t rows = paropt::ceil_div(kMax, delta::kRow);
+  std::vector<std::uint16_t> square(rows * delta::kRow), spare(square);
+  std::vector<delta::Half<T>> error(square.size()), new_error(error);
+  std::vector<std::uint8_t> sent(rows * delta::Format<T>::kBytes);
   std::vector<T> copy(square.size()), entries(kMax);
-  const changes::Change<T> change = {sent.data(), copy.data()};
+  const delta::Change<T> change = {sent.data(), copy.data()};
   for (std::size_t step = 0; step < 4; ++step) {
     for (std::size_t i = 0; i < kMax; ++i) entries[i] = values[i] + values[(i + step) % kMax] / 4;
-    changes::encode<T>(entries.data(), kMax,
+    delta::encode<T>(entries.data(), kMax,
                        {copy.data(), error.data(), square.data(), sent.data(), new_error.data()},
                        {&change, step > 0 ? 1u : 0u, spare.data()});
-    changes::decode<T>({sent.data(), 1, nullptr, copy.data(), 0, rows},
+    delta::decode<T>({sent.data(), 1, nullptr, copy.data(), 0, rows},
                        {square.data(), spare.data(), {0.5f, 1.5f}}, entries.data(), kMax);
     square.swap(spare);
     error.swap(new_error);
@@ -323,8 +323,8 @@ int main() {
     check_few_bits<paropt::Float16>(values, bits);
     check_few_bits<paropt::BFloat16>(values, bits);
   }
-  check_changes<float>(values);
-  check_changes<double>(values);
+  check_delta<float>(values);
+  check_delta<double>(values);
   check_low_rank<float>(values);
   check_low_rank<paropt::Float16>(values);
   check_low_rank<paropt::BFloat16>(values);

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from paropt_hpc.torch.periodic_sync.fragments import Extent, cut
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
 from paropt_hpc.torch.periodic_sync.settings import Arguments
-from paropt_hpc.torch.periodic_sync.start import device_with_room
+from paropt_hpc.torch.periodic_sync.start import device_with_memory
 
 DEFAULT = Arguments(4, 1 / 16, "two_bit", None, 0, None, None)
 
@@ -60,10 +60,10 @@ def test_the_state_leaves_a_device_that_lacks_room(monkeypatch, caplog):
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (8e9, 16e9))
     monkeypatch.setattr(torch.cuda, "memory_reserved", lambda _: 6e9)
     monkeypatch.setattr(torch.cuda, "memory_allocated", lambda _: 5e9)
-    assert device_with_room(torch.device("cuda:1"), 27 * 10**7).type == "cuda"  # with the cache
-    assert device_with_room(torch.device("cuda:1"), 33 * 10**7, 2 * 10**9).type == "cuda"
-    assert device_with_room(torch.device("cuda:1"), 10**8) == torch.device("cuda:1")
-    assert device_with_room(torch.device("cuda:1"), 10**9) == torch.device("cpu")
+    assert device_with_memory(torch.device("cuda:1"), 27 * 10**7).type == "cuda"  # with the cache
+    assert device_with_memory(torch.device("cuda:1"), 33 * 10**7, 2 * 10**9).type == "cuda"
+    assert device_with_memory(torch.device("cuda:1"), 10**8) == torch.device("cuda:1")
+    assert device_with_memory(torch.device("cuda:1"), 10**9) == torch.device("cpu")
     assert "state on the host" in caplog.text
 
 

@@ -15,7 +15,7 @@ from paropt_hpc import Averager, Checkpointer, _nfs, minimize
 from paropt_hpc.cluster import following, submission
 from paropt_hpc.cluster.supervisor import _progress, supervision
 from paropt_hpc.cluster.supervisor.decisions import Ending
-from paropt_hpc.cluster.supervisor.notes import Notes
+from paropt_hpc.cluster.supervisor.notes import RestartState
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, ParoptError, UsedFolderError
 from paropt_hpc.experiments import _generations, runner
@@ -115,7 +115,7 @@ READERS = {
     ),
     "submit": ("summary.json", "{}", is_refused_by_submit, True),
     "result": ("done", "1", lambda: bool(supervision._stamp(str(RUN / "done"))), True),
-    "notes": ("n", '{"zero_exits": [], "status": 3}', lambda: Notes(RUN / "n").status, 3),
+    "notes": ("n", '{"zero_exits": [], "status": 3}', lambda: RestartState(RUN / "n").status, 3),
 }
 
 
@@ -149,10 +149,10 @@ def test_the_supervisor_notices_a_result_that_was_written_in_place(client):
 def test_a_checkpoint_that_another_node_has_overwritten_counts_as_progress(client):
     write(client, {"checkpoint": "old"})
     begun = Path("checkpoint").stat().st_ctime + 1e-4
-    assert "changed no file" in _progress.doubt(Ending(75), begun, "log")
+    assert "changed no file" in _progress.why_no_progress(Ending(75), begun, "log")
     time.sleep(0.02)  # a tick of the file system's clock
     write(client, {"checkpoint": "new"})
-    assert not _progress.doubt(Ending(75), begun, "log")
+    assert not _progress.why_no_progress(Ending(75), begun, "log")
 
 
 def test_the_inputs_of_a_program_may_have_been_missing_in_an_earlier_job(client):

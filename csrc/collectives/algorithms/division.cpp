@@ -47,8 +47,8 @@ std::vector<std::uint64_t> touched_by_thread() {
   return touched;
 }
 
-void Division::add_fold(Fold fold, std::vector<const void*> in, std::vector<void*> out,
-                        std::size_t bytes) {
+void ThreadedWork::add_fold(Fold fold, std::vector<const void*> in, std::vector<void*> out,
+                            std::size_t bytes) {
   add(bytes, [fold, in = std::move(in), out = std::move(out)](Range part) {
     std::vector<const void*> from = in;
     std::vector<void*> to = out;
@@ -58,7 +58,7 @@ void Division::add_fold(Fold fold, std::vector<const void*> in, std::vector<void
   });
 }
 
-void Division::run_tasks() const {
+void ThreadedWork::run_tasks() const {
   std::size_t total = 0;
   for (const Task& task : tasks_) total += task.bytes;
   // A fiber may have gone on in another thread while the tasks were collected.

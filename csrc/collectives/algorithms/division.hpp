@@ -28,11 +28,11 @@ std::vector<std::uint64_t> touched_by_thread();
 // A batch of sums and copies, none of which writes what another one reads or writes. With one
 // thread each runs at once. Otherwise they are collected, and run() gives each thread equally many
 // of their bytes.
-class Division {
+class ThreadedWork {
  public:
   using Copy = void (*)(void* out, const void* in, std::size_t bytes);
 
-  explicit Division(std::size_t threads) : threads_(threads) {}
+  explicit ThreadedWork(std::size_t threads) : threads_(threads) {}
 
   // Call body(part) for parts that cover so many bytes. They begin at multiples of 256.
   template <class Body>
@@ -100,31 +100,31 @@ struct ThreadLimits {
   // Let collect(division) add a batch that reads and writes about so many bytes, and run it.
   template <class Collect>
   void divide(std::size_t touched, const Collect& collect) const {
-    Division division(threads_for(touched));
+    ThreadedWork division(threads_for(touched));
     collect(division);
     division.run();
   }
 
-  void copy(Division::Copy how, void* out, const void* in, std::size_t bytes) const {
-    divide(2 * bytes, [&](Division& work) { work.copy(how, out, in, bytes); });
+  void copy(ThreadedWork::Copy how, void* out, const void* in, std::size_t bytes) const {
+    divide(2 * bytes, [&](ThreadedWork& work) { work.copy(how, out, in, bytes); });
   }
 
   // The values of a range: in their own array if that is plain, and otherwise copied to `room`.
   const char* view(const Pieces& from, Range range, char* room) const {
     if (const char* const own = from.contiguous(range.begin, range.bytes)) return own;
-    divide(2 * range.bytes, [&](Division& work) { work.read(copy_own, from, range, room); });
+    divide(2 * range.bytes, [&](ThreadedWork& work) { work.read(copy_own, from, range, room); });
     return room;
   }
 
   void write(const Pieces& to, Range range, const char* from) const {
     if (to.contiguous(range.begin, range.bytes) == from) return;
-    divide(2 * range.bytes, [&](Division& work) { work.write(copy_own, to, range, from); });
+    divide(2 * range.bytes, [&](ThreadedWork& work) { work.write(copy_own, to, range, from); });
   }
 
   void fold(const Fold& fold, const void* first, const void* second, void* out,
             std::size_t bytes) const {
     const void* const in[] = {first, second};
-    divide(3 * bytes, [&](Division& work) { work.fold(fold, in, 2, &out, 1, bytes); });
+    divide(3 * bytes, [&](ThreadedWork& work) { work.fold(fold, in, 2, &out, 1, bytes); });
   }
 };
 

@@ -36,7 +36,7 @@ inline std::size_t touched_by_mix(const Neighborhood& neighborhood, std::size_t 
 
 // The arithmetic for one segment; of_source(j) is that of the j-th source.
 template <class T, class Source>
-void mix(Division& work, const Neighborhood& neighborhood, const T* in, T* out, std::size_t n,
+void mix(ThreadedWork& work, const Neighborhood& neighborhood, const T* in, T* out, std::size_t n,
          const Source& of_source) {
   work.add(n * sizeof(T), [=, &neighborhood](Range part) {
     const std::size_t at = part.begin / sizeof(T), count = part.bytes / sizeof(T);
@@ -55,7 +55,7 @@ template <class T, class Source>
 void mix(const ThreadLimits& threads, const Neighborhood& neighborhood, const T* in, T* out,
          std::size_t n, const Source& of_source) {
   threads.divide(touched_by_mix(neighborhood, n * sizeof(T)),
-                 [&](Division& work) { mix(work, neighborhood, in, out, n, of_source); });
+                 [&](ThreadedWork& work) { mix(work, neighborhood, in, out, n, of_source); });
 }
 
 // Mix in[0..n) into out[0..n), which may be the same memory but not overlap otherwise.

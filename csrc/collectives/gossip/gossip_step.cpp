@@ -13,7 +13,7 @@ constexpr std::size_t kEntriesPerPoll = 256 * kRow;
 template <class T>
 class Step {
  public:
-  Step(Lane& lane, const Board& board, Plan& plan, const Arguments& given)
+  Step(Lane& lane, const WaitTable& board, Plan& plan, const Arguments& given)
       : lane_(lane), board_(board), plan_(plan), given_(given) {}
 
   Outcome take() {
@@ -30,7 +30,7 @@ class Step {
     const auto consume = [this](std::size_t t, const Arrivals& arrivals) {
       if (now_.sources.empty() && now_.targets.empty()) return;
       const Range range{parts_.segment(t).first * sizeof(T), parts_.segment(t).n * sizeof(T)};
-      threads_.divide(touched_by_mix(now_, range.bytes), [&](Division& work) {
+      threads_.divide(touched_by_mix(now_, range.bytes), [&](ThreadedWork& work) {
         const auto mix_part = [&](char* data, std::size_t at, std::size_t bytes) {
           const auto of_source = [&arrivals, at](std::size_t j) { return typed(arrivals[j] + at); };
           mix(work, now_, typed(data), typed(data), bytes / sizeof(T), of_source);
@@ -55,7 +55,8 @@ class Step {
         pass({parts_.segment(t).first + part.begin / sizeof(T), part.bytes / sizeof(T)}, &neighbors,
              false);
       };
-      threads_.divide(touched_by_mix(now_, bytes), [&](Division& work) { work.add(bytes, pull); });
+      threads_.divide(touched_by_mix(now_, bytes),
+                      [&](ThreadedWork& work) { work.add(bytes, pull); });
     };
     exchange({given_.params, stride(), count_, nullptr, producer(), consume});
   }
@@ -64,14 +65,14 @@ class Step {
     const auto consume = [this](std::size_t t, const Arrivals& arrivals) {
       const std::size_t at = t * stride(), bytes = plan_.message_bytes(parts_.segment(t).n);
       if (t + 1 == count_) note_counts(arrivals.data(), arrivals.size(), bytes);
-      find_copies(now_, parts_.segment(t).first, true);
+      find_references(now_, parts_.segment(t).first, true);
       for (std::size_t j = 0; j < arrivals.size(); ++j) {
         neighbors_[j].message = reinterpret_cast<const std::uint8_t*>(arrivals[j]);
         if (threaded_) copy_own(plan_.messages[1 + j] + at, arrivals[j], bytes);
       }
       if (!threaded_) return run(parts_.segment(t), true, false);
       if (!parts_.ends_group(t)) return;
-      find_copies(now_, parts_.group(t).first, true);
+      find_references(now_, parts_.group(t).first, true);
       run(parts_.group(t), true, false);
     };
     const Pieces message(plan_.messages[0], counts_at_ + sizeof(Nonfinite));
@@ -89,7 +90,7 @@ class Step {
       if (arrives && last)
         note_counts(plan_.messages.data() + 1, before.sources.size(), counts_at_);
       for (std::size_t at = first; at < end; at += length) {
-        find_copies(before, at, arrives && plan_.bits);
+        find_references(before, at, arrives && plan_.bits);
         run({at, std::min(length, end - at)}, true, true);
         // The other part travels meanwhile.
         if (arrives) given_.pending.back()->test();
@@ -121,7 +122,7 @@ class Step {
          plan_.bits ? records(0, first) : nullptr, static_cast<T>(plan_.retention)});
   }
 
-  void find_copies(const Neighborhood& neighborhood, std::size_t first, bool decodes) {
+  void find_references(const Neighborhood& neighborhood, std::size_t first, bool decodes) {
     neighbors_.clear();
     for (std::size_t j = 0; j < neighborhood.sources.size(); ++j) {
       neighbors_.push_back({typed(plan_.copies[1 + j]) + first,
@@ -165,7 +166,7 @@ class Step {
   std::size_t stride() const { return plan_.message_bytes(parts_.length()); }
 
   Lane& lane_;
-  const Board& board_;
+  const WaitTable& board_;
   Plan& plan_;
   const Arguments& given_;
   const ThreadLimits threads_ = lane_.threads();
@@ -188,7 +189,7 @@ std::size_t Plan::message_bytes(std::size_t entries) const {
   return bits ? ceil_div(entries, kRow) * few_bits::record_bytes(bits) : entries * item;
 }
 
-Outcome take_step(Lane& lane, const Board& board, Plan& plan, const Arguments& arguments) {
+Outcome take_step(Lane& lane, const WaitTable& board, Plan& plan, const Arguments& arguments) {
   if (plan.item == sizeof(float)) return Step<float>(lane, board, plan, arguments).take();
   return Step<double>(lane, board, plan, arguments).take();
 }

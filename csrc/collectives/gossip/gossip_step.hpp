@@ -11,7 +11,7 @@
 
 namespace paropt::gossip {
 
-// What all steps share. The caller owns the copies and the messages.
+// What all steps share. The caller owns the reference vectors and the messages.
 struct Plan {
   const Kernels* kernels;
   std::size_t n, item;              // of float or double
@@ -19,7 +19,7 @@ struct Plan {
   int bits;
   double share, momentum, retention;
   // Of this rank, and then of its sources; none for exact messages of the same step. A message ends
-  // with a Nonfinite. With 0 bits, which needs overlap, it begins with the copy itself.
+  // with a Nonfinite. With 0 bits, which needs overlap, it begins with the reference vector itself.
   std::vector<char*> copies, messages;
   std::vector<std::size_t> ends;  // with overlap: of the entries that travel together
   int tag;                        // of overlapped messages
@@ -31,7 +31,7 @@ struct Plan {
 
 struct Arguments {
   Pieces params;
-  char* velocity;    // may be null; without copies, the step is then that of Lane::mix
+  char* velocity;    // may be null; without reference vectors, the step is then that of Lane::mix
   std::size_t step;  // in the period
   std::vector<Messages*> pending;  // what the step before has posted, or nothing
 };
@@ -42,6 +42,6 @@ struct Outcome {
 };
 
 // Collective, and throws, as run_pipeline().
-Outcome take_step(Lane& lane, const Board& board, Plan& plan, const Arguments& arguments);
+Outcome take_step(Lane& lane, const WaitTable& board, Plan& plan, const Arguments& arguments);
 
 }  // namespace paropt::gossip

@@ -22,7 +22,7 @@ static_assert(kLine + 2 * (kLongSegment + kLine) <= SharedGroup::kScratch);
 // What both ways to the neighbors know.
 struct Route {
   Lane& lane;
-  const Board& board;
+  const WaitTable& board;
   const Neighborhood& neighborhood;
   const Segments& segments;
 
@@ -56,7 +56,7 @@ class ByMemory : Route {
     for (; has_targets_ && offered_ < end; ++offered_) {
       if (offered_ >= slots_) await_targets(offered_ - slots_);
       char* const to = slot(lane.rank(), offered_);
-      lane.threads().divide(2 * bytes(offered_), [&](Division& work) {
+      lane.threads().divide(2 * bytes(offered_), [&](ThreadedWork& work) {
         const auto copy = [&](const char* data, std::size_t at, std::size_t count) {
           work.copy(lane.group()->offering(), to + at, data, count);
         };
@@ -170,7 +170,7 @@ class ByMessages : Route {
 
  private:
   struct Open {
-    Open(Batch batch, const Board& board, char* row)
+    Open(Batch batch, const WaitTable& board, char* row)
         : messages(std::move(batch.transfers), board), row(row) {}
     Messages messages;
     bool was_awaited = false;
@@ -218,7 +218,7 @@ std::size_t segment_limit(const Lane& lane, const Neighborhood& neighborhood, st
   return std::min(neighborhood.segment_bytes, limit);
 }
 
-void run_pipeline(Lane& lane, const Board& board, const Neighborhood& neighborhood,
+void run_pipeline(Lane& lane, const WaitTable& board, const Neighborhood& neighborhood,
                   const Segments& segments, Buffer& workspace) {
   if (segments.count == 0) return;
   const Route route{lane, board, neighborhood, segments};

@@ -65,7 +65,7 @@ std::size_t segment_limit(const Lane& lane, const Neighborhood& neighborhood, st
 
 // Collective among neighbors. If neighborhood.shared is set, all ranks of a node must make equally
 // many calls. Throws as Messages::wait does; MPI may then still use the `workspace`.
-void run_pipeline(Lane& lane, const Board& board, const Neighborhood& neighborhood,
+void run_pipeline(Lane& lane, const WaitTable& board, const Neighborhood& neighborhood,
                   const Segments& segments, Buffer& workspace);
 
 // What the current wait of the lane is missing, as a clause of a message.

@@ -12,7 +12,7 @@ std::size_t TrackedPlan::message_bytes(std::size_t entries) const {
   return 2 * ceil_div(entries, kRow) * few_bits::record_bytes(state.bits);
 }
 
-void take_tracked_step(Lane& lane, const Board& board, TrackedPlan& plan, Factors factors,
+void take_tracked_step(Lane& lane, const WaitTable& board, TrackedPlan& plan, Factors factors,
                        const Pieces* gradient, const Pieces& result) {
   const Tracking& state = plan.state;
   const std::size_t limit = segment_limit(lane, plan.neighborhood, state.n * state.item);

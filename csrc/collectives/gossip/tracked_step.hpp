@@ -22,7 +22,7 @@ struct TrackedPlan {
 };
 
 // Collective, and throws, as run_pipeline(). The arguments are those of a TrackingPass.
-void take_tracked_step(Lane& lane, const Board& board, TrackedPlan& plan, Factors factors,
+void take_tracked_step(Lane& lane, const WaitTable& board, TrackedPlan& plan, Factors factors,
                        const Pieces* gradient, const Pieces& result);
 
 }  // namespace paropt::gossip

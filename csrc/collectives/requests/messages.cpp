@@ -33,10 +33,10 @@ Transfer post_whole(const Channel& channel, bool sends, int peer, int tag, char*
   return transfer;
 }
 
-Messages::Messages(Transfer only, const Board& board)
+Messages::Messages(Transfer only, const WaitTable& board)
     : only_(std::move(only)), next_(&only_), last_(&only_), board_(board) {}
 
-Messages::Messages(std::vector<Transfer> several, const Board& board)
+Messages::Messages(std::vector<Transfer> several, const WaitTable& board)
     : Messages(Transfer(), board) {
   several_ = std::move(several);
   if (!several_.empty()) next_ = &several_.front(), last_ = &several_.back();

@@ -39,8 +39,8 @@ Transfer post_whole(const Channel& channel, bool sends, int peer, int tag, char*
 
 class Messages final : public Request {
  public:
-  Messages(Transfer only, const Board& board);
-  Messages(std::vector<Transfer> several, const Board& board);
+  Messages(Transfer only, const WaitTable& board);
+  Messages(std::vector<Transfer> several, const WaitTable& board);
 
   bool test();
   bool poll(MPI_Comm) override { return test(); }
@@ -63,7 +63,7 @@ class Messages final : public Request {
   std::atomic<Transfer*> next_;  // the first that has not ended, or else the last
   Transfer* last_;
   std::atomic<bool> testing_{false};  // MPI forbids two threads to test one request
-  const Board& board_;
+  const WaitTable& board_;
 };
 
 }  // namespace paropt

@@ -53,7 +53,8 @@ void Job::wait(Waiting& waiting) {
 
 bool Job::has_released_buffers() const { return has_ended() && !(error() && transfers_left); }
 
-Queue::Queue(Waiting& of_lane, const Manner& of_thread) : of_lane_(of_lane), of_thread_(of_thread) {
+Queue::Queue(Waiting& of_lane, const WaitPolicy& of_thread)
+    : of_lane_(of_lane), of_thread_(of_thread) {
   of_thread_.look_at_once = &callers_;
   pause_ = [this] {
     const FloatMode of_job = float_mode();
@@ -86,7 +87,7 @@ void Queue::start(std::shared_ptr<Job> job) {
 
 void Queue::wake_thread() { changed_.notify_one(); }
 
-void Queue::wait(const Job& job, const Manner& manner) {
+void Queue::wait(const Job& job, const WaitPolicy& manner) {
   struct Attending {
     Queue& queue;
     explicit Attending(Queue& queue) : queue(queue) { ++queue.callers_; }
@@ -112,7 +113,7 @@ void Queue::poll(Job& job, MPI_Comm probed) {
   std::unique_lock lock(running_, std::try_to_lock);
   const bool runs_here = lock.owns_lock();
   if (runs_here) {
-    Manner manner = of_thread_;
+    WaitPolicy manner = of_thread_;
     manner.probed = probed, manner.only_polls = true;
     while (!job.has_ended() && run_next(manner)) {
     }
@@ -136,18 +137,18 @@ void Queue::claim_for_polls(bool claimed) {
 }
 
 // Run the first job, if there is one, until it ends or pauses; false if it has paused.
-bool Queue::run_next(const Manner& manner) {
+bool Queue::run_next(const WaitPolicy& manner) {
   if (const std::lock_guard lock(mutex_); !jobs_.empty()) current_ = jobs_.front().get();
   if (current_ == nullptr) return true;
   Job& job = *current_;
-  const Manner usual = std::exchange<Manner>(of_lane_, manner);
+  const WaitPolicy usual = std::exchange<WaitPolicy>(of_lane_, manner);
   of_lane_.look = &pause_;
   const Counts &now = counts(), before = now;
   const FloatMode own_mode = float_mode();
   fiber_->resume();
   set_float_mode(own_mode);
   job.sent += now.sent - before.sent, job.received += now.received - before.received;
-  static_cast<Manner&>(of_lane_) = usual;
+  static_cast<WaitPolicy&>(of_lane_) = usual;
   if (current_ != nullptr) return false;
   const std::lock_guard lock(mutex_);
   job.end(std::exchange(error_, nullptr));

@@ -55,7 +55,7 @@ class Job : public Request {
 class Queue {
  public:
   // The jobs wait by `of_lane`. On the thread they do so in the given manner.
-  Queue(Waiting& of_lane, const Manner& of_thread);
+  Queue(Waiting& of_lane, const WaitPolicy& of_thread);
   ~Queue();
 
   // Waits for nothing. The first call starts the thread.
@@ -69,10 +69,10 @@ class Queue {
  private:
   friend class Job;
 
-  void wait(const Job& job, const Manner& manner);
+  void wait(const Job& job, const WaitPolicy& manner);
   void poll(Job& job, MPI_Comm probed);
   void claim_for_polls(bool claimed);
-  bool run_next(const Manner& manner);
+  bool run_next(const WaitPolicy& manner);
   void run_on_fiber();
   void run_on_thread();
   bool await_unattended_job();
@@ -80,7 +80,7 @@ class Queue {
   void wake_thread();
 
   Waiting& of_lane_;
-  Manner of_thread_;
+  WaitPolicy of_thread_;
   std::function<void()> pause_;
   std::atomic<int> callers_{0};      // that wait; the thread leaves the jobs to them
   std::atomic<bool> polled_{false};  // in a loop, since the last tick; it counts as a caller

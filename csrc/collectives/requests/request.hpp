@@ -14,7 +14,7 @@ class Request {
   virtual ~Request() = default;
 
   // Advance it as far as possible without waiting; return whether it has ended, perhaps with an
-  // error. A collective calls MPI only if `probed` is not null; see Manner.
+  // error. A collective calls MPI only if `probed` is not null; see WaitPolicy.
   virtual bool poll(MPI_Comm probed) = 0;
 
   // Wait until it has ended. If Waiting::look throws, it stays open and may be awaited again.

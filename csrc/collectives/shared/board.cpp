@@ -12,14 +12,14 @@ namespace {
 
 constexpr double kMaxSilence = 2;  // seconds after which a heartbeat has stopped
 
-struct Boards {
+struct WaitTables {
   std::mutex mutex;
   std::set<Heartbeat*> heartbeats;
 };
 
 // Never destroyed, since daemon threads may still wait at exit.
-Boards& boards() {
-  static Boards* const all = new Boards;
+WaitTables& boards() {
+  static WaitTables* const all = new WaitTables;
   return *all;
 }
 
@@ -27,13 +27,14 @@ std::string named(int rank) { return "rank " + std::to_string(rank); }
 
 }  // namespace
 
-struct Board::Row {
+struct WaitTable::Row {
   std::atomic<std::uint64_t> entered, left;
   std::atomic<std::uint32_t> operation;
   Heartbeat background, callers, anywhere;
 };
 
-Board::Board(MPI_Comm node, std::vector<int> ranks, int size, std::vector<std::string> operations)
+WaitTable::WaitTable(MPI_Comm node, std::vector<int> ranks, int size,
+                     std::vector<std::string> operations)
     : ranks_(std::move(ranks)), size_(size), operations_(std::move(operations)) {
   int local = 0;
   MPI_CHECK(MPI_Comm_rank(node, &local));
@@ -48,38 +49,38 @@ Board::Board(MPI_Comm node, std::vector<int> ranks, int size, std::vector<std::s
   boards().heartbeats.insert(&own_->anywhere);
 }
 
-Board::~Board() {
+WaitTable::~WaitTable() {
   const std::lock_guard lock(boards().mutex);
   boards().heartbeats.erase(&own_->anywhere);
 }
 
-void Board::beat_everywhere() {
+void WaitTable::beat_everywhere() {
   const std::lock_guard lock(boards().mutex);
   for (Heartbeat* heartbeat : boards().heartbeats) heartbeat->beat(-1);
 }
 
-Board::Row* Board::row_of(int rank) const {
+WaitTable::Row* WaitTable::row_of(int rank) const {
   const auto found = std::find(ranks_.begin(), ranks_.end(), rank);
   if (found == ranks_.end()) return nullptr;
   if (!segment_) return unshared_.get();
   return reinterpret_cast<Row*>(segment_->base(found - ranks_.begin()));
 }
 
-void Board::enter(int operation) {
+void WaitTable::enter(int operation) {
   own_->operation.store(operation, std::memory_order_relaxed);
   own_->entered.store(calls() + 1, std::memory_order_release);
 }
 
-void Board::leave() { own_->left.store(calls(), std::memory_order_release); }
+void WaitTable::leave() { own_->left.store(calls(), std::memory_order_release); }
 
-std::uint64_t Board::calls() const { return own_->entered.load(std::memory_order_relaxed); }
+std::uint64_t WaitTable::calls() const { return own_->entered.load(std::memory_order_relaxed); }
 
-Heartbeat* Board::heartbeat(bool in_background) const {
+Heartbeat* WaitTable::heartbeat(bool in_background) const {
   return in_background ? &own_->background : &own_->callers;
 }
 
 // Empty unless that rank is known to wait.
-std::optional<int> Board::awaited_by(int rank, const Stall& stall) const {
+std::optional<int> WaitTable::awaited_by(int rank, const Stall& stall) const {
   const Row* const row = row_of(rank);
   if (row == nullptr) return {};
   const double silence = stall.timeout > 0 ? std::min(stall.timeout / 2, kMaxSilence) : kMaxSilence;
@@ -89,7 +90,7 @@ std::optional<int> Board::awaited_by(int rank, const Stall& stall) const {
   return {};
 }
 
-std::string Board::last_seen(int rank) const {
+std::string WaitTable::last_seen(int rank) const {
   const Row* const row = row_of(rank);
   if (row == nullptr) return named(rank);
   const std::uint64_t entered = row->entered;
@@ -100,7 +101,7 @@ std::string Board::last_seen(int rank) const {
 }
 
 // The ranks that wait for nobody, and have not done their part of the call.
-std::string Board::absent(const Stall& stall, int cause) const {
+std::string WaitTable::absent(const Stall& stall, int cause) const {
   std::string text;
   for (const int rank : ranks_) {
     if (rank == rank_ || awaited_by(rank, stall)) continue;
@@ -112,7 +113,7 @@ std::string Board::absent(const Stall& stall, int cause) const {
   return text;
 }
 
-std::string Board::missing(Stall stall) const {
+std::string WaitTable::missing(Stall stall) const {
   if (size_ == 2) stall.peer = 1 - rank_;
   std::set<int> waiting{rank_};
   int last = rank_, cause = stall.peer;

@@ -23,12 +23,12 @@ struct Stall {
   bool in_background = false;  // progress threads may do the other ranks' part
 };
 
-class Board {
+class WaitTable {
  public:
   // Collective over `node`, which has the given `ranks` of a communicator of `size`. `operations`
   // are the names for enter(). Without shared memory it has a row for this rank only.
-  Board(MPI_Comm node, std::vector<int> ranks, int size, std::vector<std::string> operations);
-  ~Board();
+  WaitTable(MPI_Comm node, std::vector<int> ranks, int size, std::vector<std::string> operations);
+  ~WaitTable();
 
   int rank() const { return rank_; }
 

@@ -95,7 +95,7 @@ void SharedAllreduce::zero_copy(BufferPlaces places, std::size_t bytes, const Fo
       // Each rank starts with its own output, so that they do not all write to one place.
       outputs_[other] = group_.at(places.out, (rank_ + other) % size_) + part.begin;
     }
-    group_.threads().divide(2 * size_ * part.bytes, [&](Division& work) {
+    group_.threads().divide(2 * size_ * part.bytes, [&](ThreadedWork& work) {
       work.fold(fold, inputs_.data(), size_, outputs_.data(), size_, part.bytes);
     });
   }
@@ -140,7 +140,7 @@ char* SharedAllreduce::slot(int rank, std::size_t round) const {
 
 // The slot is free: take() has copied the results of round index - 2 out of it.
 void SharedAllreduce::stage(const Rounds& rounds, std::size_t index) {
-  group_.threads().divide(rounds.touched(index), [&](Division& work) {
+  group_.threads().divide(rounds.touched(index), [&](ThreadedWork& work) {
     for (int owner = 0; owner < size_; ++owner) {
       if (owner == rank_) continue;
       const Range part = rounds.part(index, owner);
@@ -155,7 +155,7 @@ void SharedAllreduce::stage(const Rounds& rounds, std::size_t index) {
 void SharedAllreduce::reduce_own(const Rounds& rounds, std::size_t index, const Fold& fold) {
   const Range part = rounds.part(index, rank_), range = rounds.in_vector(index, part);
   char* const room = slot(rank_, index) + part.begin;
-  const auto reduce = [&](Division& work, const char* in, char* out, Range piece) {
+  const auto reduce = [&](ThreadedWork& work, const char* in, char* out, Range piece) {
     for (int other = 0; other < size_; ++other) {
       inputs_[other] = outputs_[other] = slot(other, index) + part.begin + piece.begin;
     }
@@ -166,7 +166,7 @@ void SharedAllreduce::reduce_own(const Rounds& rounds, std::size_t index, const 
   const bool reads = rounds.in.is_plain(), writes = rounds.out.is_plain();
   const Pieces viewed(reads ? room : group_.threads().view(rounds.in, range, room), part.bytes);
   group_.await_all(Flag::staged, rounds.first + index);
-  group_.threads().divide(2 * size_ * part.bytes, [&](Division& work) {
+  group_.threads().divide(2 * size_ * part.bytes, [&](ThreadedWork& work) {
     for (std::size_t at = 0, bytes; at < part.bytes; at += bytes) {
       const auto in = reads ? rounds.in.find(range.begin + at) : viewed.find(at);
       const auto out = writes ? rounds.out.find(range.begin + at) : converted.find(at);
@@ -179,7 +179,7 @@ void SharedAllreduce::reduce_own(const Rounds& rounds, std::size_t index, const 
 }
 
 void SharedAllreduce::take(const Rounds& rounds, std::size_t index) {
-  group_.threads().divide(rounds.touched(index), [&](Division& work) {
+  group_.threads().divide(rounds.touched(index), [&](ThreadedWork& work) {
     for (int step = 1; step < size_; ++step) {
       const int owner = (rank_ + step) % size_;
       group_.await(Flag::reduced, owner, rounds.first + index);
@@ -250,7 +250,7 @@ void SharedAllreduce::scatter_chunked(const Pieces& in, char* out, const Fold& f
   const std::size_t most = longest(shares),
                     count = std::max<std::size_t>(1, ceil_div(most, length));
   const auto filled = [&](std::size_t i) { return std::min(length, most - i * length); };
-  const auto stage = [&](std::size_t i, Division& work) {
+  const auto stage = [&](std::size_t i, ThreadedWork& work) {
     for (int owner = 0; owner < size_; ++owner) {
       if (owner == rank_) continue;
       char* const to = slot(rank_, i) + owner * length;
@@ -259,7 +259,7 @@ void SharedAllreduce::scatter_chunked(const Pieces& in, char* out, const Fold& f
       });
     }
   };
-  const auto sum = [&](std::size_t i, Division& work) {
+  const auto sum = [&](std::size_t i, ThreadedWork& work) {
     for_window(shares[rank_], {i * length, length}, [&](Range piece, std::size_t at) {
       for (int other = 0; other < size_; ++other) {
         inputs_[other] = slot(other, i) + rank_ * length + at;
@@ -274,12 +274,14 @@ void SharedAllreduce::scatter_chunked(const Pieces& in, char* out, const Fold& f
   for (std::size_t i = 0; i <= count; ++i) {
     if (i >= 2) group_.await_all(Flag::reduced, first + i - 2);
     if (i < count) {
-      group_.threads().divide(2 * (size_ - 1) * filled(i), [&](Division& work) { stage(i, work); });
+      group_.threads().divide(2 * (size_ - 1) * filled(i),
+                              [&](ThreadedWork& work) { stage(i, work); });
       group_.signal(Flag::staged, first + i);
     }
     if (i == 0) continue;
     group_.await_all(Flag::staged, first + i - 1);
-    group_.threads().divide((size_ + 1) * filled(i - 1), [&](Division& work) { sum(i - 1, work); });
+    group_.threads().divide((size_ + 1) * filled(i - 1),
+                            [&](ThreadedWork& work) { sum(i - 1, work); });
     group_.signal(Flag::reduced, first + i - 1);
   }
   group_.await_all(Flag::reduced, first + count - 1);
@@ -296,7 +298,7 @@ void SharedAllreduce::reduce_scatter(const Pieces& in, char* out, const Fold& fo
   for (int owner = 0; carried && owner < size_; ++owner) {
     if (owner == rank_ && in.is_contiguous()) continue;
     for (const Range& range : shares[owner]) {
-      group_.threads().divide(2 * range.bytes, [&](Division& work) {
+      group_.threads().divide(2 * range.bytes, [&](ThreadedWork& work) {
         work.read(group_.offering(), in, range, payload + range.begin);
       });
     }

@@ -149,7 +149,7 @@ void SharedGroup::transfer(bool writes, int other, char* place, std::uint64_t ad
       at += static_cast<std::size_t>(count);
     }
   };
-  threads_.divide(2 * bytes, [&](Division& work) { work.add(bytes, copy); });
+  threads_.divide(2 * bytes, [&](ThreadedWork& work) { work.add(bytes, copy); });
 }
 
 std::size_t SharedGroup::memory() const {

@@ -141,7 +141,7 @@ class SharedGroup {
   bool finish_copies() { return synchronize(!copy_failed_.exchange(false)); }
 
   // Copy to shared memory that others will read, and that this rank will not.
-  Division::Copy offering() const { return own_core_ ? copy_offered : copy_between; }
+  ThreadedWork::Copy offering() const { return own_core_ ? copy_offered : copy_between; }
   void offer(void* to, const void* from, std::size_t bytes) const {
     threads_.copy(offering(), to, from, bytes);
   }

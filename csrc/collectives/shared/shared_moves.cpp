@@ -114,7 +114,7 @@ void gather_directly(SharedGroup& group, int root, const char* own, char* all, s
 
 // The flag of a rank says that its share is packed.
 void allgather_directly(SharedGroup& group, const Shares& shares, const Pieces& data,
-                        Division& work) {
+                        ThreadedWork& work) {
   for (int step = 0; step < group.size(); ++step) {
     const int other = (group.rank() + step) % group.size();
     for_window(shares[other], {0, SIZE_MAX}, [&](Range piece, std::size_t at) {
@@ -134,7 +134,7 @@ void allgather_directly(SharedGroup& group, const Shares& shares, const Pieces& 
 
 // Copy a window of the other ranks' shares from their records.
 void take_shares(const SharedGroup& group, const Shares& shares, Range window, const Pieces& data) {
-  group.threads().divide(2 * (group.size() - 1) * window.bytes, [&](Division& work) {
+  group.threads().divide(2 * (group.size() - 1) * window.bytes, [&](ThreadedWork& work) {
     for (int step = 1; step < group.size(); ++step) {
       const int other = (group.rank() + step) % group.size();
       const char* const payload = group.payload(other, window.bytes);
@@ -218,7 +218,7 @@ void shared_allgather(SharedGroup& group, const Shares& shares, const char* own,
       std::size_t touched = 0;
       for (const Ranges& share : shares) touched += 2 * total(share);
       group.threads().divide(
-          touched, [&](Division& work) { allgather_directly(group, shares, data, work); });
+          touched, [&](ThreadedWork& work) { allgather_directly(group, shares, data, work); });
     };
     if (copy_directly(group, asked, own, packed, copies)) return;
   }
@@ -227,8 +227,8 @@ void shared_allgather(SharedGroup& group, const Shares& shares, const char* own,
       return own + (packed ? window.begin + at : piece.begin);
     };
     char* const payload = group.claim(window.bytes);
-    const auto copy_share = [&](Division::Copy how, bool to_payload) {
-      group.threads().divide(2 * window.bytes, [&](Division& work) {
+    const auto copy_share = [&](ThreadedWork::Copy how, bool to_payload) {
+      group.threads().divide(2 * window.bytes, [&](ThreadedWork& work) {
         for_window(shares[group.rank()], window, [&](Range piece, std::size_t at) {
           to_payload ? work.copy(how, payload + at, source(piece, at), piece.bytes)
                      : work.write(how, data, piece, source(piece, at));

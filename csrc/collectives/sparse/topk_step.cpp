@@ -188,7 +188,7 @@ std::size_t topk_step(Lane& lane, LaneTransport& transport, const SparseKernels&
                       SparseWorkspace& workspace, TopKStep step) {
   if (step.sums) step.gradient = sum_in_node(lane, workspace.contiguous, step);
   workspace.bound = 0;
-  const Grace grace(lane.waiting(), step.by_nodes ? 1 : 0);
+  const GracePeriod grace(lane.waiting(), step.by_nodes ? 1 : 0);
   return step.item == 4 ? Run<float>(lane, transport, kernels, workspace, step).run()
                         : Run<double>(lane, transport, kernels, workspace, step).run();
 }

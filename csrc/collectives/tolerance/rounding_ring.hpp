@@ -145,7 +145,7 @@ class RoundingRing : RingPlan<T> {
       counts().touched += blocks.bytes;
     };
     if (!is_divided_) {
-      return channel.threads.divide(bytes, [&](Division& work) { work.add(bytes, of_part); });
+      return channel.threads.divide(bytes, [&](ThreadedWork& work) { work.add(bytes, of_part); });
     }
     constexpr std::size_t kGrain = 128 * kBlockBytes;
     const auto of_number = [&](std::size_t part, std::size_t parts) {

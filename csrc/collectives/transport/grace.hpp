@@ -9,13 +9,13 @@
 namespace paropt {
 
 // Lengthens the timeout while it lives, as NodeSum.outlasting does after so many stages.
-class Grace {
+class GracePeriod {
  public:
-  Grace(Waiting& waiting, int stages) : waiting_(waiting), usual_(waiting.timeout) {
+  GracePeriod(Waiting& waiting, int stages) : waiting_(waiting), usual_(waiting.timeout) {
     if (usual_ > 0) waiting_.timeout += 1.5 * stages;
   }
-  Grace(const Grace&) = delete;
-  ~Grace() { waiting_.timeout = usual_; }
+  GracePeriod(const GracePeriod&) = delete;
+  ~GracePeriod() { waiting_.timeout = usual_; }
 
  private:
   Waiting& waiting_;

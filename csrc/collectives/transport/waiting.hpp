@@ -49,7 +49,7 @@ struct Heartbeat {
 };
 
 // The part of a wait that depends on the thread.
-struct Manner {
+struct WaitPolicy {
   int spins = kSpins;  // polls of memory before the core is yielded
   double awake = kAwake;
   // A wait for memory probes this, if it is set: the other rank may first need a pending message.
@@ -63,7 +63,7 @@ struct Manner {
 };
 
 // The limits of a wait, and the time of all waits so far. One thread uses it at a time.
-struct Waiting : Manner {
+struct Waiting : WaitPolicy {
   double timeout = 0;    // seconds, without those in which the process was stopped; 0: none
   double seconds = 0;    // waited so far
   int peer = -1;         // the rank that the current or last wait is for; negative for any

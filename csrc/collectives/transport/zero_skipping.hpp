@@ -13,7 +13,7 @@
 
 namespace paropt {
 
-// As paropt_hpc.comm.core._skipping.Skipping.
+// As paropt_hpc.comm.core._skipping.ZeroSkipping.
 enum class Skipping { never, empty_lines, zero_words };
 
 class ZeroSkipping {

@@ -1,4 +1,4 @@
-// Gossip on copies that quantized differences update; see paropt_hpc/kernels/_gossip.py.
+// Gossip on reference vectors that quantized differences update; see paropt_hpc/kernels/_gossip.py.
 //
 // T is float or double. No two arrays overlap, and no result depends on the number of threads.
 #pragma once
@@ -16,7 +16,7 @@ namespace paropt::gossip {
 template <class T>
 struct Neighbor {
   T* copy;
-  const std::uint8_t* message;  // null: the copy is up to date
+  const std::uint8_t* message;  // null: the reference vector is up to date
   T weight;
 };
 
@@ -25,15 +25,16 @@ template <class T>
 void extrapolate(T* params, T* velocity, std::size_t n, T momentum);
 
 // Extrapolate, unless `velocity` is null. Then write the few-bit message of share * (params -
-// copy), and add its decoded values to the copy; with 0 bits, add the exact ones. Returns the
-// number of parameters that are not finite.
+// copy), and add its decoded values to the reference vector; with 0 bits, add the exact ones.
+// Returns the number of parameters that are not finite.
 template <class T>
 std::size_t publish(T* params, T* copy, std::size_t n, T share, int bits, std::uint8_t* message,
                     T* velocity, T momentum);
 
-// For each neighbor: add its message to its copy, then params += weight * (its copy - own). Unless
-// `velocity` is null, it gains `retention` times the sum of these moves. `params` may be `own`.
-// A move that is not finite counts only with a velocity and a retention of 1.
+// For each neighbor: add its message to its reference vector, then params += weight * (its
+// reference vector - own). Unless `velocity` is null, it gains `retention` times the sum of these
+// moves. `params` may be `own`. A move that is not finite counts only with a velocity and a
+// retention of 1.
 template <class T>
 void pull(T* params, const T* own, std::size_t n, int bits,
           const std::vector<Neighbor<T>>& neighbors, T* velocity, T retention);
@@ -52,7 +53,8 @@ struct Pass {
   const Pieces& params;
   std::size_t first, n;
   T* velocity;
-  T* own;  // null: the parameters are their own copy, and to publish is only to extrapolate
+  T* own;  // null: the parameters are their own reference vector, and to publish is only to
+           // extrapolate
   int bits = 0;
   const std::vector<Neighbor<T>>* neighbors = nullptr;  // null: no pull
   bool publishes = false;

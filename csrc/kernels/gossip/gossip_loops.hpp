@@ -69,9 +69,8 @@ PAROPT_TARGET Nonfinite publish_exact(T* __restrict params, T* __restrict veloci
 
 // Write what a block is to send, and return the key of its largest magnitude.
 template <std::size_t kBlock, bool kMomentum, class T>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint32_t write_changes(T* params, T* velocity, const T* own,
-                                                               T momentum, T share,
-                                                               float* changes) {
+PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint32_t write_deltas(T* params, T* velocity, const T* own,
+                                                              T momentum, T share, float* changes) {
   std::int32_t peak = 0;
 #pragma GCC ivdep
   for (std::size_t i = 0; i < kBlock; ++i) {
@@ -106,10 +105,10 @@ PAROPT_TARGET __attribute__((noinline)) Nonfinite publish_row(T* __restrict para
   Nonfinite found;
   for (std::size_t block = 0, at = 0; block < L::kBlocks; ++block, at += L::kBlock) {
     float* const out = reinterpret_cast<float*>(changes) + at;
-    peaks[block] = velocity ? write_changes<L::kBlock, true>(params + at, velocity + at, own + at,
-                                                             momentum, share, out)
-                            : write_changes<L::kBlock, false>(params + at, velocity, own + at,
-                                                              momentum, share, out);
+    peaks[block] = velocity ? write_deltas<L::kBlock, true>(params + at, velocity + at, own + at,
+                                                            momentum, share, out)
+                            : write_deltas<L::kBlock, false>(params + at, velocity, own + at,
+                                                             momentum, share, out);
     if (peaks[block] >= FloatBits<float>::kInfinity) {
       found += count_nonfinite(params + at, L::kBlock);
       peaks[block] = drop_nonfinite(out, L::kBlock);
@@ -142,7 +141,7 @@ PAROPT_TARGET __attribute__((noinline)) Nonfinite publish_row(T* __restrict para
 // ---- pull ------------------------------------------------------------------------------------
 
 template <int kBits>
-PAROPT_TARGET void decode_changes(const std::uint8_t* record, Floats* changes) {
+PAROPT_TARGET void decode_deltas(const std::uint8_t* record, Floats* changes) {
   if (add_record<kBits, false>(record, 1, changes)) return;
   drop_nonfinite(reinterpret_cast<float*>(changes), kRow);
 }
@@ -226,12 +225,12 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void pull_toward(const GossipTile<T>& tile, T
 template <class T>
 struct RowCodec {
   decltype(&publish_row<4, T>) publish;
-  decltype(&decode_changes<4>) decode;
+  decltype(&decode_deltas<4>) decode;
   std::size_t bytes;
 
   static RowCodec of(int bits) {
     return few_bits::with_bits(bits, [](auto kBits) {
-      return RowCodec{publish_row<kBits(), T>, decode_changes<kBits()>, Layout<kBits()>::kBytes};
+      return RowCodec{publish_row<kBits(), T>, decode_deltas<kBits()>, Layout<kBits()>::kBytes};
     });
   }
 };

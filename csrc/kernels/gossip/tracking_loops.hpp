@@ -10,7 +10,8 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE T normal_or_zero(T x) {
   return zero_unless(((bits + one) & (FloatBits<T>::kInfinity - one)) != 0, x);
 }
 
-// The two records of a row in a message: the change of the copy, and the shifted gradient.
+// The two records of a row in a message: the change of the reference vector, and the shifted
+// gradient.
 template <int kBits, class T>
 struct RowRecords {
   static constexpr std::size_t kBytes = Layout<kBits>::kBytes;
@@ -25,7 +26,7 @@ struct RowRecords {
 
   PAROPT_TARGET static void read_change(const gossip::Member& from, std::size_t at, std::size_t,
                                         float* change) {
-    decode_changes<kBits>(from.message + at / kRow * 2 * kBytes, reinterpret_cast<Floats*>(change));
+    decode_deltas<kBits>(from.message + at / kRow * 2 * kBytes, reinterpret_cast<Floats*>(change));
   }
 
   PAROPT_TARGET static void read_shifted(const gossip::Member& from, std::size_t at, std::size_t,
@@ -107,7 +108,8 @@ PAROPT_TARGET void receive_gradients(const gossip::TrackingPass& pass, std::size
   }
 }
 
-// Take in the changes of a row's copies. `drift` gets what the mixing will add to the parameters.
+// Take in the changes of a row's reference vectors. `drift` gets what the mixing will add to the
+// parameters.
 template <int kBits, bool kSums, class T>
 PAROPT_TARGET void receive_changes(const gossip::TrackingPass& pass, std::size_t at,
                                    std::size_t count, T* drift) {

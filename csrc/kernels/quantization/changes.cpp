@@ -18,9 +18,9 @@
 #define PAROPT_LOOPS "kernels/quantization/changes_loops.hpp"
 #include "base/foreach_isa.hpp"
 
-// Every pass computes in standard arithmetic: copies would drift apart if only some ranks flushed
-// subnormal numbers to zero.
-namespace paropt::changes {
+// Every pass computes in standard arithmetic: reference vectors would drift apart if only some
+// ranks flushed subnormal numbers to zero.
+namespace paropt::delta {
 
 using few_bits::for_rows;
 using few_bits::share_rows;
@@ -28,8 +28,8 @@ using few_bits::share_rows;
 template <class T>
 void encode(Segmented<const T> source, std::size_t n, Encoder<T> encoder, Late<T> late) {
   const StandardArithmetic standard;
-  const auto apply_one = PAROPT_DISPATCH(changes_rows::apply<T>);
-  const auto encode_one = PAROPT_DISPATCH(changes_rows::encode<T>);
+  const auto apply_one = PAROPT_DISPATCH(delta_rows::apply<T>);
+  const auto encode_one = PAROPT_DISPATCH(delta_rows::encode<T>);
   for_rows(source, n, [&](const T* given, std::size_t row) {
     apply_one(late, row);
     encode_one(given, encoder, row);
@@ -39,8 +39,8 @@ void encode(Segmented<const T> source, std::size_t n, Encoder<T> encoder, Late<T
 template <class T>
 void combine(Senders<T> senders, std::size_t rows, Encoder<T> encoder, Late<T> late) {
   const StandardArithmetic standard;
-  const auto apply_one = PAROPT_DISPATCH(changes_rows::apply<T>);
-  const auto combine_one = PAROPT_DISPATCH(changes_rows::combine<T>);
+  const auto apply_one = PAROPT_DISPATCH(delta_rows::apply<T>);
+  const auto combine_one = PAROPT_DISPATCH(delta_rows::combine<T>);
   const auto of_rows = [&](std::size_t first, std::size_t end) {
     for (std::size_t row = first; row < end; ++row) {
       apply_one(late, row);
@@ -53,8 +53,8 @@ void combine(Senders<T> senders, std::size_t rows, Encoder<T> encoder, Late<T> l
 template <class T>
 T decode(Senders<T> senders, Squares squares, Segmented<T> target, std::size_t n, Late<T> late) {
   const StandardArithmetic standard;
-  const auto apply_one = PAROPT_DISPATCH(changes_rows::apply<T>);
-  const auto decode_one = PAROPT_DISPATCH(changes_rows::decode<T>);
+  const auto apply_one = PAROPT_DISPATCH(delta_rows::apply<T>);
+  const auto decode_one = PAROPT_DISPATCH(delta_rows::decode<T>);
   few_bits::LargestKey<T> largest;
   for_rows(target, n, [&](T* mean, std::size_t row) {
     apply_one(late, row);
@@ -67,14 +67,14 @@ T decode(Senders<T> senders, Squares squares, Segmented<T> target, std::size_t n
 template <class T>
 void apply(Late<T> late, std::size_t rows) {
   const StandardArithmetic standard;
-  const auto apply_one = PAROPT_DISPATCH(changes_rows::apply<T>);
+  const auto apply_one = PAROPT_DISPATCH(delta_rows::apply<T>);
   share_rows(rows, [&](std::size_t first, std::size_t end) {
     for (std::size_t row = first; row < end; ++row) apply_one(late, row);
   });
 }
 
 void add_energies(const double* samples, std::size_t steps, std::size_t n,
-                  const std::int64_t* arrays, double* of_changes, double* of_values) {
+                  const std::int64_t* arrays, double* of_deltas, double* of_values) {
   for (std::size_t i = 0; i < n; ++i) {
     double changes = 0;
     double values = 0;
@@ -85,17 +85,17 @@ void add_energies(const double* samples, std::size_t steps, std::size_t n,
       values += now * now + before * before;
     }
     if (!std::isfinite(values)) continue;
-    of_changes[arrays[i]] += changes;
+    of_deltas[arrays[i]] += changes;
     of_values[arrays[i]] += values / 2;
   }
 }
 
-#define PAROPT_CHANGES(T)                                                     \
+#define PAROPT_DELTA(T)                                                       \
   template void encode(Segmented<const T>, std::size_t, Encoder<T>, Late<T>); \
   template void combine(Senders<T>, std::size_t, Encoder<T>, Late<T>);        \
   template T decode(Senders<T>, Squares, Segmented<T>, std::size_t, Late<T>); \
   template void apply(Late<T>, std::size_t);
-PAROPT_CHANGES(float)
-PAROPT_CHANGES(double)
+PAROPT_DELTA(float)
+PAROPT_DELTA(double)
 
-}  // namespace paropt::changes
+}  // namespace paropt::delta

@@ -1,14 +1,15 @@
-// Arrays in 4 bits, as changes from copies: the four passes of paropt_hpc/kernels/_changes.py.
+// Arrays in 4 bits, as deltas from reference vectors: the four passes of
+// paropt_hpc/kernels/_changes.py.
 //
-// A row of 256 entries stays in the cache while all its work is done. T is float or double. Copies,
-// errors and squares have whole rows. What a pass writes overlaps nothing else, and no result
-// depends on the number of threads.
+// A row of 256 entries stays in the cache while all its work is done. T is float or double.
+// Reference vectors, errors and squares have whole rows. What a pass writes overlaps nothing else,
+// and no result depends on the number of threads.
 #pragma once
 
 #include "base/pieces.hpp"
 #include "changes_format.hpp"
 
-namespace paropt::changes {
+namespace paropt::delta {
 
 template <class T>
 struct Change {
@@ -16,9 +17,10 @@ struct Change {
   T* copy;
 };
 
-// The messages of an earlier step that have not changed their copies yet, and its running square.
-// A pass that gets them applies each row just before its own work on that row, which saves a pass
-// over the copies. So it may overwrite these messages and this square.
+// The messages of an earlier step that have not changed their reference vectors yet, and its
+// running square. A pass that gets them applies each row just before its own work on that row,
+// which saves a pass over the reference vectors. So it may overwrite these messages and this
+// square.
 template <class T>
 struct Late {
   const Change<T>* changes = nullptr;
@@ -45,6 +47,6 @@ void apply(Late<T> late, std::size_t rows);
 // to each array the energy of its changes and that of its values, in the order of the entries.
 // An entry whose energy is not finite counts for neither.
 void add_energies(const double* samples, std::size_t steps, std::size_t n,
-                  const std::int64_t* arrays, double* of_changes, double* of_values);
+                  const std::int64_t* arrays, double* of_deltas, double* of_values);
 
-}  // namespace paropt::changes
+}  // namespace paropt::delta

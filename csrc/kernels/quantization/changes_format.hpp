@@ -1,4 +1,4 @@
-// The constants of changes in 4 bits, and the rules for an entry and a block, for CPU and GPU.
+// The constants of deltas in 4 bits, and the rules for an entry and a block, for CPU and GPU.
 //
 // paropt_hpc/kernels/_changes.py has the method, and docs/reference/message-format.md the bytes.
 // T is float or double.
@@ -8,7 +8,7 @@
 
 #include "few_bits_format.hpp"
 
-namespace paropt::changes {
+namespace paropt::delta {
 
 using few_bits::kRow;
 using Codes = few_bits::Layout<4>;
@@ -44,8 +44,9 @@ struct Format {
   static constexpr auto kNan = static_cast<Half<T>>(sizeof(T) == 4 ? 0x7fc0 : 0x7ff80000);
 };
 
-// The messages of `count` senders for the same rows, one after the other, and their copies. That of
-// the sender at `position` is `own`, and the others follow each other. Any bytes decode.
+// The messages of `count` senders for the same rows, one after the other, and their reference
+// vectors. That of the sender at `position` is `own`, and the others follow each other. Any bytes
+// decode.
 template <class T>
 struct Senders {
   const std::uint8_t* messages;
@@ -133,7 +134,8 @@ PAROPT_HOST_DEVICE PAROPT_ALWAYS_INLINE bool is_spike(std::int32_t copy, std::in
   return copy > 0 && peak_of<T>(given) > peak_of<T>(copy) * kSpikeAbove;
 }
 
-// An entry with its error, and the change of that from the copy. A zero has the spare code instead.
+// An entry with its error, and the change of that from the reference vector. A zero has the spare
+// code instead.
 template <class T>
 struct Entry {
   T whole;
@@ -143,7 +145,7 @@ struct Entry {
       : whole(only_if(given != 0, given + error)), change(only_if(given != 0, whole - copy)) {}
 };
 
-// What the peaks of a block's entries and of their changes decide.
+// What the peaks of a block's entries and of their deltas decide.
 template <class T>
 struct Peaks {
   T whole;
@@ -165,7 +167,7 @@ PAROPT_HOST_DEVICE PAROPT_ALWAYS_INLINE std::int32_t energy_of(T x, T to_grid) {
   return steps * steps;
 }
 
-// Whether a copy misses its positive entry by a factor of two, near or below zero.
+// Whether a reference vector misses its positive entry by a factor of two, near or below zero.
 template <class T>
 PAROPT_HOST_DEVICE PAROPT_ALWAYS_INLINE bool is_off(T given, T moved, T step) {
   const bool is_small = 2 * given <= step || 4 * moved <= step;
@@ -195,7 +197,8 @@ struct Head {
     return static_cast<Half<T>>(narrow(scale) | (restarts ? Format<T>::kRestarts : 0));
   }
   PAROPT_HOST_DEVICE bool is_finite() const { return key_of(scale) < FloatBits<T>::kInfinity; }
-  // A block of zeros counts as zero, but keeps its copy and its error for its next turn.
+  // A block of zeros counts as zero, but keeps its reference vector and its error for its next
+  // turn.
   PAROPT_HOST_DEVICE bool rests() const { return restarts && scale == 0; }
 
   PAROPT_HOST_DEVICE bool rules_out_floors(std::int32_t level) const {
@@ -227,4 +230,4 @@ PAROPT_HOST_DEVICE PAROPT_ALWAYS_INLINE T quiet_nan() {
   return widen<T>(Format<T>::kNan);
 }
 
-}  // namespace paropt::changes
+}  // namespace paropt::delta

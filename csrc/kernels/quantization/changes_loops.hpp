@@ -3,15 +3,15 @@
 // The rules are those of changes_format.hpp. Sums are of whole numbers below 2^24, so every width
 // of vector gives the same bits.
 
-namespace changes_rows {
+namespace delta_rows {
 
-using changes::Codes;
-using changes::Format;
-using changes::Half;
-using changes::Head;
-using changes::kBlock;
-using changes::kBlocks;
-using changes::peak_of;
+using delta::Codes;
+using delta::Format;
+using delta::Half;
+using delta::Head;
+using delta::kBlock;
+using delta::kBlocks;
+using delta::peak_of;
 
 constexpr std::size_t kBlockVectors = kBlock / kFloats;
 // The vectors of a record's words. Word j has the levels of the entries j, j + 32, and so on, so
@@ -43,7 +43,7 @@ struct RowSizes {
   }
 };
 
-// ---- from a record to its copy
+// ---- from a record to its reference vector
 
 // Whether the steps of a block with this scale are normal numbers, and so exact.
 template <class T>
@@ -65,17 +65,17 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE Floats codes_of(Words levels, float factor = 
 // As Head::floor_of.
 template <class T>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE Vec<T> floors_of(Vec<T> sum, Vec<T> step, bool restarts) {
-  if (restarts) return step * T{changes::floor_at(changes::kFloors - 1)};
-  Vec<T> share = Vec<T>{} + changes::floor_at(0);
+  if (restarts) return step * T{delta::floor_at(delta::kFloors - 1)};
+  Vec<T> share = Vec<T>{} + delta::floor_at(0);
 #pragma GCC unroll 8
-  for (int depth = 1; depth < changes::kFloors; ++depth) {
-    share = sum < static_cast<T>(-depth) * step ? T{changes::floor_at(depth)} : share;
+  for (int depth = 1; depth < delta::kFloors; ++depth) {
+    share = sum < static_cast<T>(-depth) * step ? T{delta::floor_at(depth)} : share;
   }
   return step * share;
 }
 
-// Write or add the block of a copy after its change. `levels` has them in the low bits. A block is
-// *simple* if it has a moderate scale, no spare code, and no floors.
+// Write or add the block of a reference vector after its change. `levels` has them in the low bits.
+// A block is *simple* if it has a moderate scale, no spare code, and no floors.
 template <bool kAdds, bool kIsSimple, class T>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE void move_entries(const Words* levels, Head<T> head,
                                                      const Floats* size, const T* copy, T* out,
@@ -99,7 +99,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void move_entries(const Words* levels, Head<T
         if (has_floors) {
           moved = moved <= 0 ? floors_of<T>(moved, sizes[j] * head.scale, head.restarts) : moved;
         }
-        moved = codes[j] != changes::kSpareLevel - Codes::kZero ? moved : 0;
+        moved = codes[j] != delta::kSpareLevel - Codes::kZero ? moved : 0;
       } else if constexpr (std::is_same_v<T, float>) {
         moved = multiply_add(codes_of(level, head.scale), size[i], moved);
       } else {
@@ -125,8 +125,9 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE bool block_has_floors(Head<T> head, const Wor
   return !is_any(found & 0x8888) && head.scale != 0;
 }
 
-// Write or add a row of a copy after its change by a record. A block that is not finite stays if
-// `out` is the copy, and else becomes NaN. One that rests stays too, and else becomes zero.
+// Write or add a row of a reference vector after its change by a record. A block that is not finite
+// stays if `out` is the reference vector, and else becomes NaN. One that rests stays too, and else
+// becomes zero.
 template <bool kAdds, class T>
 PAROPT_TARGET __attribute__((noinline)) void move_row(const std::uint8_t* record,
                                                       const RowSizes& sizes, const T* copy,
@@ -144,7 +145,7 @@ PAROPT_TARGET __attribute__((noinline)) void move_row(const std::uint8_t* record
     const std::size_t first = block * kBlock;
     const bool has_floors = block_has_floors(head, levels);
     if (!head.is_finite()) {
-      if (out != copy) std::fill_n(out + first, kBlock, changes::quiet_nan<T>());
+      if (out != copy) std::fill_n(out + first, kBlock, delta::quiet_nan<T>());
     } else if (!has_spare && !has_floors && is_moderate(head.scale)) {
       move_entries<kAdds, true>(levels, head, size, copy + first, out + first);
     } else if (out != copy || !head.rests()) {
@@ -154,9 +155,9 @@ PAROPT_TARGET __attribute__((noinline)) void move_row(const std::uint8_t* record
   }
 }
 
-// Change a row of several copies by the records of one step.
+// Change a row of several reference vectors by the records of one step.
 template <class T>
-PAROPT_TARGET void apply(changes::Late<T> late, std::size_t row) {
+PAROPT_TARGET void apply(delta::Late<T> late, std::size_t row) {
   if (late.count == 0) return;
   const RowSizes sizes(late.square + row * kRow);
   for (std::size_t i = 0; i < late.count; ++i) {
@@ -165,11 +166,11 @@ PAROPT_TARGET void apply(changes::Late<T> late, std::size_t row) {
   }
 }
 
-// The sum of the senders' changed copies of a row.
+// The sum of the senders' changed reference vectors of a row.
 template <class T>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE void add_copies(const changes::Senders<T>& senders,
-                                                   std::size_t row, const RowSizes& sizes,
-                                                   T* total) {
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void add_references(const delta::Senders<T>& senders,
+                                                       std::size_t row, const RowSizes& sizes,
+                                                       T* total) {
   move_row<false>(senders.record(0, row), sizes, senders.copy(0) + row * kRow, total);
   for (std::size_t sender = 1; sender < senders.count; ++sender) {
     move_row<true>(senders.record(sender, row), sizes, senders.copy(sender) + row * kRow, total);
@@ -180,7 +181,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void add_copies(const changes::Senders<T>& se
 template <class T>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE void divide(const T* total, std::size_t count, T* mean) {
   const T share = 1 / static_cast<T>(count);
-  const Vec<T> nan = Vec<T>{} + changes::quiet_nan<T>();
+  const Vec<T> nan = Vec<T>{} + delta::quiet_nan<T>();
 #pragma GCC unroll 8
   for (std::size_t i = 0; i < kRow; i += kLanes<T>) {
     const Vec<T> entries = vector_at<Vec<T>>(total + i) * share;
@@ -190,7 +191,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void divide(const T* total, std::size_t count
 
 // ---- from a source to its record
 
-// The entries for which changes::is_off holds, and 0 for the others.
+// The entries for which delta::is_off holds, and 0 for the others.
 template <class V>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE V given_if_off(V given, V moved, V step) {
   const V lower = given < moved ? given : moved;
@@ -206,22 +207,22 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE Vec<T> clipped(Vec<T> x, T limit) {
   return x > limit ? limit : x;
 }
 
-// The codes of changes::floor_level.
+// The codes of delta::floor_level.
 template <class T>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE Vec<T> floor_codes(Vec<T> given, Vec<T> copy, Vec<T> step) {
   Vec<T> codes = -1 - truncated(clipped<T>(copy / step, Codes::kZero));
 #pragma GCC unroll 8
-  for (int depth = 0; depth < changes::kFloors - 1; ++depth) {
-    codes = 2 * given < step * T{changes::floor_at(depth)} ? codes - 1 : codes;
+  for (int depth = 0; depth < delta::kFloors - 1; ++depth) {
+    codes = 2 * given < step * T{delta::floor_at(depth)} ? codes - 1 : codes;
   }
-  return clipped<T>(codes, changes::kMaxCodeWithFloors);
+  return clipped<T>(codes, delta::kMaxCodeWithFloors);
 }
 
 // One block on its way to a record. Each method is a pass over it.
 template <class T>
 class Block {
  public:
-  // Compute changes::Entry, and choose between the entries and their changes.
+  // Compute delta::Entry, and choose between the entries and their deltas.
   PAROPT_TARGET PAROPT_ALWAYS_INLINE void subtract(const T* given, const T* copy,
                                                    const Half<T>* error, bool keeps_errors) {
     keeps_errors_ = keeps_errors;
@@ -335,14 +336,14 @@ class Block {
     peaks_ = {peak_of<T>(largest_of(peak_keys(whole_peak))),
               peak_of<T>(largest_of(peak_keys(change_peak)))};
     // With less than this, the largest entry has over 0.7 and under 1.3 times the peak.
-    const Half<T> small_error = changes::narrow(peaks_.whole / 4);
+    const Half<T> small_error = delta::narrow(peaks_.whole / 4);
     const auto is_extreme = ~(whole_energy + change_energy < kMaxOrdinary * kMaxOrdinary);
     const Words faults = reinterpret_cast<Words>(is_extreme | (least == 0)) |
                          reinterpret_cast<Words>(error_keys > small_error);
     if (is_any(faults) || peaks_.whole < kMinOrdinary) return false;
     has_zeros_ = false;
     has_negatives_ = is_any(signs & reinterpret_cast<Words>(-Vec<T>{}));
-    // The copy has at least the difference of the peaks.
+    // The reference vector has at least the difference of the peaks.
     is_spike_ = peaks_.change > 0.8f * peaks_.whole && is_spike();
     // The grid of the rule takes less than a tenth from the larger energy.
     const Vec<T> saved = whole_energy * 0.85f - change_energy;
@@ -357,7 +358,7 @@ class Block {
     for (std::size_t i = 0; i < kBlock; ++i) {
       const bool was_rounded = (given_[i] == 0) & (copy_[i] == 0);
       entries += given_[i] != 0;
-      restored_[i] = was_rounded ? changes::widen<T>(error_[i]) : given_[i];
+      restored_[i] = was_rounded ? delta::widen<T>(error_[i]) : given_[i];
       other_errors_[i] = was_rounded ? 0 : error_[i];
     }
     if (entries == 0) return;  // the block rests
@@ -370,9 +371,9 @@ class Block {
     for (std::size_t i = 0; i < kBlock; i += 2 * kLanes<T>) {
       error_keys = larger_errors(error_keys, vector_at<Words>(error_ + i));
     }
-    const T largest_error = changes::widen<T>(fold<Half<T>, true>(&error_keys));
-    const bool is_stale = !keeps_errors_ && changes::is_stale<T>(changes::peak_key(largest_error),
-                                                                 key_of_peak(given_));
+    const T largest_error = delta::widen<T>(fold<Half<T>, true>(&error_keys));
+    const bool is_stale =
+        !keeps_errors_ && delta::is_stale<T>(delta::peak_key(largest_error), key_of_peak(given_));
     const Half<T>* const error = is_stale ? reinterpret_cast<const Half<T>*>(kZeros) : error_;
     const T* const given = given_;
     const T* const copy = copy_;
@@ -409,7 +410,7 @@ class Block {
   }
 
   PAROPT_TARGET __attribute__((noinline)) bool is_spike() const {
-    return !keeps_errors_ && changes::is_spike<T>(key_of_peak(copy_), key_of_peak(given_));
+    return !keeps_errors_ && delta::is_spike<T>(key_of_peak(copy_), key_of_peak(given_));
   }
 
   PAROPT_TARGET __attribute__((noinline)) bool restarts() const {
@@ -445,7 +446,7 @@ class Block {
       dot = multiply_add(grid, codes_[i], dot);
     }
     const T scale = sum_of(energy) / sum_of(dot) / to_grid * peak_;
-    head_.scale = changes::widen<T>(changes::narrow(scale));
+    head_.scale = delta::widen<T>(delta::narrow(scale));
   }
 
   PAROPT_TARGET __attribute__((noinline)) bool is_any_off(const Floats* size) const {
@@ -476,7 +477,7 @@ class Block {
       for (Floats& codes : codes_) codes = codes > 0 ? codes : 0;
     } else {
       scale(size);
-      round<false>(new_error, changes::kReachWithFloors);
+      round<false>(new_error, delta::kReachWithFloors);
     }
   }
 
@@ -544,7 +545,7 @@ class Block {
   const T* given_;
   const T* copy_;
   const Half<T>* error_;
-  changes::Peaks<T> peaks_;
+  delta::Peaks<T> peaks_;
   Head<T> head_;
   T peak_;          // of what is sent
   float top_;       // of that in units of the sizes
@@ -557,7 +558,7 @@ class Block {
 // Each pass takes both blocks, so that the folds and divisions of one overlap the other.
 template <class T>
 PAROPT_TARGET __attribute__((noinline)) void encode_sized(const T* given, const RowSizes& sizes,
-                                                          const changes::Encoder<T>& to,
+                                                          const delta::Encoder<T>& to,
                                                           std::size_t row) {
   Block<T> blocks[kBlocks];
   const std::size_t at = row * kRow;
@@ -587,16 +588,16 @@ PAROPT_TARGET __attribute__((noinline)) void encode_sized(const T* given, const 
 // ---- the passes
 
 template <class T>
-PAROPT_TARGET void encode(const T* given, const changes::Encoder<T>& encoder, std::size_t row) {
+PAROPT_TARGET void encode(const T* given, const delta::Encoder<T>& encoder, std::size_t row) {
   encode_sized(given, RowSizes(encoder.square + row * kRow), encoder, row);
 }
 
 template <class T>
-PAROPT_TARGET void combine(const changes::Senders<T>& senders, const changes::Encoder<T>& encoder,
+PAROPT_TARGET void combine(const delta::Senders<T>& senders, const delta::Encoder<T>& encoder,
                            std::size_t row) {
   const RowSizes sizes(encoder.square + row * kRow);
   alignas(64) T mean[kRow];
-  add_copies(senders, row, sizes, mean);
+  add_references(senders, row, sizes, mean);
   divide(mean, senders.count, mean);
   encode_sized(mean, sizes, encoder, row);
 }
@@ -606,8 +607,8 @@ PAROPT_TARGET void combine(const changes::Senders<T>& senders, const changes::En
 template <class T>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE bool try_tame_row(const T* total, std::size_t count,
                                                      const RowSizes& sizes,
-                                                     const changes::Squares& squares,
-                                                     std::size_t row, T* __restrict mean) {
+                                                     const delta::Squares& squares, std::size_t row,
+                                                     T* __restrict mean) {
   const std::uint16_t* const before = squares.before + row * kRow;
   std::uint16_t* const after = squares.after + row * kRow;
   const Pair least = Pair{} + few_bits::kMinSquare;
@@ -646,7 +647,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE bool try_tame_row(const T* total, std::size_t
 template <class T>
 PAROPT_TARGET __attribute__((noinline)) void finish_any_row(const T* total, std::size_t count,
                                                             const RowSizes& sizes,
-                                                            const changes::Squares& squares,
+                                                            const delta::Squares& squares,
                                                             std::size_t row, T* mean) {
   divide(total, count, mean);
   Floats scaled[kRowVectors];
@@ -662,13 +663,13 @@ PAROPT_TARGET __attribute__((noinline)) void finish_any_row(const T* total, std:
 }
 
 template <class T>
-PAROPT_TARGET void decode(const changes::Senders<T>& senders, const changes::Squares& squares,
+PAROPT_TARGET void decode(const delta::Senders<T>& senders, const delta::Squares& squares,
                           std::size_t row, T* mean) {
   const RowSizes sizes(squares.before + row * kRow);
   alignas(64) T total[kRow];
-  add_copies(senders, row, sizes, total);
+  add_references(senders, row, sizes, total);
   if (sizes.sizes.known && try_tame_row(total, senders.count, sizes, squares, row, mean)) return;
   finish_any_row(total, senders.count, sizes, squares, row, mean);
 }
 
-}  // namespace changes_rows
+}  // namespace delta_rows

@@ -4,7 +4,7 @@
 // Codes and sizes have 32 bits in either precision. So the entries of one vector of Floats are
 // kParts<T> vectors of T, and one vector of errors, which have half the bits, belongs to two.
 
-namespace changes_rows {
+namespace delta_rows {
 
 using Longs = std::uint64_t __attribute__((vector_size(sizeof(Floats))));
 
@@ -41,7 +41,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void put(void* to, V x) {
   std::memcpy(to, &x, sizeof x);
 }
 
-// The lanes of changes::peak_key. Those between the keys of doubles are zero.
+// The lanes of delta::peak_key. Those between the keys of doubles are zero.
 PAROPT_TARGET PAROPT_ALWAYS_INLINE Keys peak_keys(Floats x) { return magnitudes(x); }
 PAROPT_TARGET PAROPT_ALWAYS_INLINE Keys peak_keys(Doubles x) {
   return reinterpret_cast<Keys>(reinterpret_cast<Longs>(x) & 0x7fffffff00000000);
@@ -176,7 +176,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE Words upper_halves(Longs first, Longs second)
 #endif
 }
 
-// As changes::narrow.
+// As delta::narrow.
 PAROPT_TARGET PAROPT_ALWAYS_INLINE Words narrow_halves(const Floats* two) {
   return reinterpret_cast<Words>(narrow_pair(two));
 }
@@ -204,4 +204,4 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void fetch_later(const T* block, std::size_t 
   }
 }
 
-}  // namespace changes_rows
+}  // namespace delta_rows

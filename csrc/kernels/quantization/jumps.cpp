@@ -7,7 +7,7 @@
 
 #include "kernels/layout/strided.hpp"
 
-namespace paropt::jumps {
+namespace paropt::reload_detection {
 namespace {
 
 // The reference explains these.
@@ -197,4 +197,4 @@ bool read_mean(const Step& step, const std::uint8_t* kinds) {
          (steps < kEarlySteps && moves.holds_for_most(has_jumped));
 }
 
-}  // namespace paropt::jumps
+}  // namespace paropt::reload_detection

@@ -9,7 +9,7 @@
 
 #include "base/pieces.hpp"
 
-namespace paropt::jumps {
+namespace paropt::reload_detection {
 
 constexpr std::size_t kGroup = 8;
 constexpr std::size_t kCounters = 6;
@@ -32,4 +32,4 @@ bool read_source(const Step& step, double weight, bool is_alone);
 // Returns whether the mean has jumped. `kinds` has the FloatKind of each group's array.
 bool read_mean(const Step& step, const std::uint8_t* kinds);
 
-}  // namespace paropt::jumps
+}  // namespace paropt::reload_detection

@@ -169,24 +169,24 @@ T* offset(T* vector, std::size_t entries) {
 }
 
 template <class T>
-using Plain = Place<WithoutCopies<T>>;
+using Plain = Place<ValueStep<T>>;
 
 template <class T>
-void encode_part(const WithoutCopies<T>& step, const Plain<T>& place, bool) {
+void encode_part(const ValueStep<T>& step, const Plain<T>& place, bool) {
   const std::size_t at = place.at();
   few_bits::encode(step.source.from(at), place.entries(), offset(step.residual, at),
                    step.square + at, step.bits, place.sent());
 }
 
 template <class T>
-void combine_part(const WithoutCopies<T>& step, const Plain<T>& place, bool) {
+void combine_part(const ValueStep<T>& step, const Plain<T>& place, bool) {
   few_bits::combine({place.arrived(0), step.layout.peers}, offset(step.owned, place.in_range()),
                     step.square + place.at(), place.rows(), step.bits, place.result(),
                     place.piece_rows());
 }
 
 template <class T>
-double decode_part(const WithoutCopies<T>& step, const Plain<T>& place, bool) {
+double decode_part(const ValueStep<T>& step, const Plain<T>& place, bool) {
   const few_bits::Messages messages = step.layout.has_owners()
                                           ? few_bits::Messages{place.result(), 1}
                                           : few_bits::Messages{place.arrived(0), step.layout.peers};
@@ -196,18 +196,18 @@ double decode_part(const WithoutCopies<T>& step, const Plain<T>& place, bool) {
 }
 
 template <class T>
-using Delta = Place<WithCopies<T>>;
+using Delta = Place<DeltaStep<T>>;
 template <class T>
-using Changes = std::vector<changes::Change<T>>;
+using Changes = std::vector<delta::Change<T>>;
 
 template <class T>
-changes::Late<T> late_at(const WithCopies<T>& step, const Delta<T>& place, const Changes<T>& all) {
+delta::Late<T> late_at(const DeltaStep<T>& step, const Delta<T>& place, const Changes<T>& all) {
   return {all.data(), all.size(), step.spare_square + place.at()};
 }
 
 // The changes of the mirrors of an owned part; message(peer) says where each has its records.
 template <class T, class Message>
-Changes<T> of_mirrors(const WithCopies<T>& step, const Delta<T>& place, const Message& message) {
+Changes<T> of_mirrors(const DeltaStep<T>& step, const Delta<T>& place, const Message& message) {
   Changes<T> found;
   found.reserve(step.layout.peers);
   for (std::size_t peer = 0; peer < step.layout.peers; ++peer) {
@@ -218,50 +218,50 @@ Changes<T> of_mirrors(const WithCopies<T>& step, const Delta<T>& place, const Me
 }
 
 template <class T>
-Changes<T> kept_for_mirrors(const WithCopies<T>& step, const Delta<T>& place) {
+Changes<T> kept_for_mirrors(const DeltaStep<T>& step, const Delta<T>& place) {
   return of_mirrors(step, place, [&](std::size_t peer) { return place.kept(peer); });
 }
 
 template <class T>
-changes::Senders<T> senders_at(const WithCopies<T>& step, const Delta<T>& place) {
+delta::Senders<T> senders_at(const DeltaStep<T>& step, const Delta<T>& place) {
   return {place.arrived(0),           step.layout.peers,    step.mirrors + place.mirror_at(0),
           step.own.copy + place.at(), step.layout.position, place.piece_rows()};
 }
 
 template <class T>
-void encode_part(const WithCopies<T>& step, const Delta<T>& place, bool has_kept) {
+void encode_part(const DeltaStep<T>& step, const Delta<T>& place, bool has_kept) {
   const std::size_t at = place.at();
-  const changes::Change<T> late[] = {
+  const delta::Change<T> late[] = {
       {place.sent(), step.own.copy + at},
       {step.layout.has_owners() ? place.result() : nullptr, offset(step.owner.copy, at)}};
   const std::size_t count = !step.is_late ? 0 : has_kept || !step.layout.has_owners() ? 1 : 2;
-  const changes::Encoder<T> encoder = {step.own.copy + at,      step.own.error + at,
-                                       step.square + at,        place.sent(),
-                                       step.own.new_error + at, step.keeps_errors};
-  changes::encode(step.source.from(at), place.entries(), encoder,
-                  {late, count, step.spare_square + at});
+  const delta::Encoder<T> encoder = {step.own.copy + at,      step.own.error + at,
+                                     step.square + at,        place.sent(),
+                                     step.own.new_error + at, step.keeps_errors};
+  delta::encode(step.source.from(at), place.entries(), encoder,
+                {late, count, step.spare_square + at});
 }
 
 template <class T>
-void combine_part(const WithCopies<T>& step, const Delta<T>& place, bool has_kept) {
+void combine_part(const DeltaStep<T>& step, const Delta<T>& place, bool has_kept) {
   T* const mean = step.owner.copy + place.at();
   Changes<T> late;
   if (has_kept) {
     late = kept_for_mirrors(step, place);
     late.push_back({place.result(), mean});
   }
-  const changes::Encoder<T> encoder = {
+  const delta::Encoder<T> encoder = {
       mean,           step.owner.error + place.in_range(),     step.square + place.at(),
       place.result(), step.owner.new_error + place.in_range(), step.keeps_errors};
-  changes::combine(senders_at(step, place), place.rows(), encoder, late_at(step, place, late));
+  delta::combine(senders_at(step, place), place.rows(), encoder, late_at(step, place, late));
 }
 
 template <class T>
-double decode_part(const WithCopies<T>& step, const Delta<T>& place, bool has_kept) {
+double decode_part(const DeltaStep<T>& step, const Delta<T>& place, bool has_kept) {
   const std::size_t at = place.at();
-  const auto decode = [&](changes::Senders<T> senders, const Changes<T>& late) {
-    return changes::decode(senders, {step.square + at, step.spare_square + at, step.update},
-                           step.target.from(at), place.entries(), late_at(step, place, late));
+  const auto decode = [&](delta::Senders<T> senders, const Changes<T>& late) {
+    return delta::decode(senders, {step.square + at, step.spare_square + at, step.update},
+                         step.target.from(at), place.entries(), late_at(step, place, late));
   };
   if (!step.layout.has_owners()) {
     return decode(senders_at(step, place), has_kept ? kept_for_mirrors(step, place) : Changes<T>());
@@ -274,23 +274,23 @@ double decode_part(const WithCopies<T>& step, const Delta<T>& place, bool has_ke
 
 // Deal with the late messages that have arrived for an owned part, before the next ones do.
 template <class T>
-void clear_arrived(const WithCopies<T>& step, const Delta<T>& place, bool keeps) {
+void clear_arrived(const DeltaStep<T>& step, const Delta<T>& place, bool keeps) {
   if (keeps) return place.keep_arrived();
   if (!step.is_late || place.rows() == 0) return;
   const auto late = of_mirrors(step, place, [&](std::size_t peer) { return place.arrived(peer); });
-  changes::apply(late_at(step, place, late), place.rows());
+  delta::apply(late_at(step, place, late), place.rows());
 }
 
 template <class T>
-void clear_arrived(const WithoutCopies<T>&, const Plain<T>&, bool) {}
+void clear_arrived(const ValueStep<T>&, const Plain<T>&, bool) {}
 
 template <class T>
-bool keeps_messages(const WithCopies<T>& step, Group group) {
+bool keeps_messages(const DeltaStep<T>& step, Group group) {
   return step.is_late && group.room;
 }
 
 template <class T>
-bool keeps_messages(const WithoutCopies<T>&, Group) {
+bool keeps_messages(const ValueStep<T>&, Group) {
   return false;
 }
 
@@ -340,8 +340,8 @@ constexpr Passes<Step> kPasses = {encode<Step>, combine<Step>, decode<Step>};
 }  // namespace
 
 const Kernels& kernels() {
-  static const Kernels table{kPasses<WithoutCopies<float>>, kPasses<WithoutCopies<double>>,
-                             kPasses<WithCopies<float>>, kPasses<WithCopies<double>>};
+  static const Kernels table{kPasses<ValueStep<float>>, kPasses<ValueStep<double>>,
+                             kPasses<DeltaStep<float>>, kPasses<DeltaStep<double>>};
   return table;
 }
 

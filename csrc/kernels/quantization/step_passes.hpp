@@ -53,7 +53,8 @@ struct Layout {
 // `sent` and `result` have all rows, and may be the same. `arrived` has the owned piece of each
 // peer, segment after segment.
 struct Buffers {
-  std::uint8_t* sent;  // two peers without copies may leave it null, and encode into `arrived`
+  std::uint8_t*
+      sent;  // two peers without reference vectors may leave it null, and encode into `arrived`
   std::uint8_t* arrived;
   std::uint8_t* result;  // unused without owners
 };
@@ -72,7 +73,7 @@ struct Share {
 };
 
 template <class T>
-struct WithoutCopies : Share<T> {
+struct ValueStep : Share<T> {
   int bits;
   std::uint16_t* square;
   std::uint16_t* residual;  // both are null without error feedback
@@ -84,28 +85,29 @@ struct WithoutCopies : Share<T> {
 template <class T>
 struct Sender {
   T* copy;
-  const changes::Half<T>* error;
-  changes::Half<T>* new_error;
+  const delta::Half<T>* error;
+  delta::Half<T>* new_error;
 };
 
 template <class T>
-struct WithCopies : Share<T> {
+struct DeltaStep : Share<T> {
   const std::uint16_t* square;
   std::uint16_t* spare_square;  // gets the next one
   Sender<T> own;
-  Sender<T> owner;  // its copy is the mean of all rows, but its errors are of the owned ones
-  T* mirrors;       // of the other peers' copies of the owned rows, segment after segment
-  bool is_late;     // whether the buffers have messages to apply, whose square is the spare one
-  bool keeps_errors = false;  // as in `changes::Encoder`
+  Sender<T>
+      owner;   // its reference vector is the mean of all rows, but its errors are of the owned ones
+  T* mirrors;  // of the other peers' reference vectors of the owned rows, segment after segment
+  bool is_late;  // whether the buffers have messages to apply, whose square is the spare one
+  bool keeps_errors = false;  // as in `delta::Encoder`
 
-  std::size_t record_bytes() const { return changes::Format<T>::kBytes; }
+  std::size_t record_bytes() const { return delta::Format<T>::kBytes; }
 };
 
 // Consecutive segments, which go through each pass together.
 //
-// Late messages change a copy in the pass that reads it anyway. New ones overwrite them before
-// that, so they move to the `room`, which has the longest piece for each peer and segment. Without
-// a room, the first pass applies them all; that suits a share that fits the caches.
+// Late messages change a reference vector in the pass that reads it anyway. New ones overwrite them
+// before that, so they move to the `room`, which has the longest piece for each peer and segment.
+// Without a room, the first pass applies them all; that suits a share that fits the caches.
 struct Group {
   std::size_t first;
   std::size_t end;
@@ -123,8 +125,8 @@ struct Passes {
 };
 
 // The module _native hands this table to _mpi; see kernels/exported/sparse_kernels.hpp.
-using Kernels = std::tuple<Passes<WithoutCopies<float>>, Passes<WithoutCopies<double>>,
-                           Passes<WithCopies<float>>, Passes<WithCopies<double>>>;
+using Kernels = std::tuple<Passes<ValueStep<float>>, Passes<ValueStep<double>>,
+                           Passes<DeltaStep<float>>, Passes<DeltaStep<double>>>;
 
 constexpr char kKernelsName[] = "paropt_hpc._native.quantized_kernels";  // of the capsule
 

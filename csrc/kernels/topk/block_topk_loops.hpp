@@ -63,10 +63,10 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE Threshold bisect(const std::int32_t* keys, st
 }
 
 // Copy those of 8 positions whose key is at least `least`, and count them. May write 8 entries.
-PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t keep_winners(const std::uint16_t* positions,
-                                                            const std::int32_t* keys,
-                                                            std::int32_t least,
-                                                            std::uint16_t* out) {
+PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t keep_selected(const std::uint16_t* positions,
+                                                             const std::int32_t* keys,
+                                                             std::int32_t least,
+                                                             std::uint16_t* out) {
 #if PAROPT_LEVEL > 0
   const __m256i wins = _mm256_cmpgt_epi32(_mm256_load_si256(reinterpret_cast<const __m256i*>(keys)),
                                           _mm256_set1_epi32(least - 1));
@@ -109,7 +109,7 @@ PAROPT_TARGET void top_positions(const float* x, std::size_t n, std::size_t k, s
   std::fill_n(positions + count, 8, 0);
   for (std::size_t i = 0, kept = 0; i < count; i += 8) {
     next.fetch_line();
-    kept += keep_winners(positions + i, keys + i, threshold.least, positions + kept);
+    kept += keep_selected(positions + i, keys + i, threshold.least, positions + kept);
   }
   guess = threshold.least;
 }

@@ -2,19 +2,19 @@
 //
 // A sample of the input gives a `bound`: a key that slightly more than k entries probably reach.
 // One sweep over the input in blocks moves every entry that reaches the bound, a `candidate`, into
-// the `pool`; the exact winners are then found in the pool, which is small. If fewer than k entries
-// reach the bound, the sweep starts again without one. A hint from an earlier search replaces the
-// sample and gives fewer candidates.
+// the `pool`; the exact selected entries are then found in the pool, which is small. If fewer than
+// k entries reach the bound, the sweep starts again without one. A hint from an earlier search
+// replaces the sample and gives fewer candidates.
 //
 // A full pool (ties, constant vectors, an unlucky sample) is pruned to its best k; their lowest key
 // is a better bound for the remaining blocks. So the work per entry is bounded for any input, and
 // the result is exact even if a bound is wrong.
 //
-// With a residual, the winners must be 0 in it at the end, when its cache lines are no longer in
-// the caches. So candidates are set to 0 as soon as they are copied to the pool, but only those
-// that reach the `guess`, the cut as estimated from the sample. The few wrong guesses are corrected
-// at the end. At all times an entry of the residual is 0 if it is in the pool and reaches the
-// guess, and has its value otherwise.
+// With a residual, the selected entries must be 0 in it at the end, when its cache lines are no
+// longer in the caches. So candidates are set to 0 as soon as they are copied to the pool, but only
+// those that reach the `guess`, the cut as estimated from the sample. The few wrong guesses are
+// corrected at the end. At all times an entry of the residual is 0 if it is in the pool and reaches
+// the guess, and has its value otherwise.
 #include "topk.hpp"
 
 #include <algorithm>
@@ -58,7 +58,7 @@ constexpr std::size_t kMaxLines = 1024;
 constexpr std::size_t kSampledFrom = 512;  // shorter vectors are not sampled
 constexpr std::size_t kTaskBlocks = 2;     // that a thread sweeps at a time
 constexpr std::size_t kFinishWork = 8;     // for a candidate, in entries of a simple loop
-constexpr std::size_t kManyFrom = 25;      // one winner in so many entries suits collect_many()
+constexpr std::size_t kManyFrom = 25;  // one selected entry in so many entries suits collect_many()
 
 // The keys that select candidates; see above.
 template <class T>
@@ -137,7 +137,7 @@ class Search {
       put_back();
       gather({0, 0});
     }
-    const Cut<T> cut = find_cut(pool_.values, used_, k_, keys_, bins_);
+    const Cutoff<T> cut = find_threshold(pool_.values, used_, k_, keys_, bins_);
     finish(cut, indices, values);
     Memory<T>::learn(hint, n_, k_, cut.key);
     return nonfinite_;
@@ -172,7 +172,7 @@ class Search {
   void put_back();
   template <class Visit>
   void for_each_list(std::size_t block, std::size_t end, const Visit& visit) const;
-  void finish(Cut<T> cut, I* indices, T* values);
+  void finish(Cutoff<T> cut, I* indices, T* values);
 
   Segmented<const T> gradient_;
   T* residual_;
@@ -240,9 +240,10 @@ Bounds<T> Search<T, I>::sampled_bounds() const {
   const auto rank = static_cast<std::size_t>(expected + 4.5 * std::sqrt(expected) + 4);
   if (rank >= lines * kLine) return {0, 0};
   const std::size_t size = sample(lines);
-  const Key bound = find_cut(sample_, size, rank, keys_, bins_).key;
+  const Key bound = find_threshold(sample_, size, rank, keys_, bins_).key;
   if (residual_ == nullptr) return {bound, 0};
-  return {bound, find_cut(sample_, size, static_cast<std::size_t>(expected) + 1, keys_, bins_).key};
+  return {bound,
+          find_threshold(sample_, size, static_cast<std::size_t>(expected) + 1, keys_, bins_).key};
 }
 
 // Non-finite entries always reach the guess, so that none is counted twice.
@@ -335,7 +336,7 @@ bool Search<T, I>::reserve(Run& run, std::size_t found) {
 // k; an entry of a block that was skipped in between may win it.
 template <class T, class I>
 KeyOf<T> Search<T, I>::prune() {
-  Cut<T> cut = find_cut(pool_.values, used_, k_, keys_, bins_);
+  Cutoff<T> cut = find_threshold(pool_.values, used_, k_, keys_, bins_);
   const Key bound = cut.key;
   for (std::size_t block = 0; block < blocks_; ++block) {
     Run& run = runs_[block];
@@ -396,11 +397,11 @@ void Search<T, I>::for_each_list(std::size_t block, std::size_t end, const Visit
   }
 }
 
-// Write the winners. A thread first counts those of its blocks, since the earlier blocks decide
-// where they go and how many ties still win.
+// Write the selected entries. A thread first counts those of its blocks, since the earlier blocks
+// decide where they go and how many ties still win.
 template <class T, class I>
-void Search<T, I>::finish(Cut<T> cut, I* indices, T* values) {
-  const auto write = [&](std::size_t first, std::size_t end, Cut<T> own, std::size_t at,
+void Search<T, I>::finish(Cutoff<T> cut, I* indices, T* values) {
+  const auto write = [&](std::size_t first, std::size_t end, Cutoff<T> own, std::size_t at,
                          std::size_t limit) {
     for_each_list(first, end, [&](List list, std::size_t count) {
       at += PAROPT_DISPATCH_BY_LENGTH(n_, keep(list.positions, list.values, count, own, residual_,
@@ -428,14 +429,14 @@ std::size_t topk(Segmented<const T> gradient, T* residual, std::size_t n, std::s
 }
 
 template <class Key>
-Cut<Key> cut_of_keys(const Key* keys, std::size_t m, std::size_t k) {
+Cutoff<Key> threshold_of_keys(const Key* keys, std::size_t m, std::size_t k) {
   const Scratch<Key> list(kMaxKeys + kSlack);
   std::uint32_t bins[std::size_t{1} << kBinBits];
-  return find_cut(keys, m, k, list.data(), bins);
+  return find_threshold(keys, m, k, list.data(), bins);
 }
 
-template Cut<std::uint32_t> cut_of_keys(const std::uint32_t*, std::size_t, std::size_t);
-template Cut<std::uint64_t> cut_of_keys(const std::uint64_t*, std::size_t, std::size_t);
+template Cutoff<std::uint32_t> threshold_of_keys(const std::uint32_t*, std::size_t, std::size_t);
+template Cutoff<std::uint64_t> threshold_of_keys(const std::uint64_t*, std::size_t, std::size_t);
 
 template <class T>
 Reach count_at_least(const T* gradient, T* residual, std::size_t n, KeyOf<T> bound) {

@@ -33,16 +33,17 @@ template <class T, class I>
 std::size_t topk(Segmented<const T> gradient, T* residual, std::size_t n, std::size_t k, I* indices,
                  T* values, Hint* hint = nullptr);
 
-// The limit of the winners: all keys above `key` win, and the first `ties` candidates equal to it.
+// The limit of the selected entries: all keys above `key` win, and the first `ties` candidates
+// equal to it.
 template <class T>
-struct Cut {
+struct Cutoff {
   KeyOf<T> key;
   std::size_t ties;
 };
 
 // The cut for the k largest of m keys of 32 or 64 bits, 0 < k <= m.
 template <class Key>
-Cut<Key> cut_of_keys(const Key* keys, std::size_t m, std::size_t k);
+Cutoff<Key> threshold_of_keys(const Key* keys, std::size_t m, std::size_t k);
 
 // Entries whose key reaches a bound, and those that are infinite or NaN.
 struct Reach {

@@ -57,7 +57,7 @@ std::size_t parallel_narrow(const T* values, std::size_t m, KeyOf<T> least, KeyO
 // The cut for the k largest of m keys, 0 < k <= m. Overwrites the list: each round counts its keys
 // in bins and keeps those of one bin.
 template <class Key>
-Cut<Key> cut_list(Key* keys, std::size_t m, std::size_t k, std::uint32_t* bins) {
+Cutoff<Key> cut_list(Key* keys, std::size_t m, std::size_t k, std::uint32_t* bins) {
   for (;;) {
     Key least, most;
     PAROPT_DISPATCH_BY_LENGTH(m, key_range(keys, m, least, most));
@@ -80,7 +80,7 @@ Cut<Key> cut_list(Key* keys, std::size_t m, std::size_t k, std::uint32_t* bins) 
 // The same for any number of values, without a list: each round counts the remaining keys in bins
 // and continues in the bin of the cut.
 template <class T>
-Cut<T> cut_in_rounds(const T* values, std::size_t m, std::size_t k) {
+Cutoff<T> cut_in_rounds(const T* values, std::size_t m, std::size_t k) {
   using Key = KeyOf<T>;
   Key least, most;
   parallel_key_range(values, m, least, most);
@@ -119,12 +119,12 @@ void guess_range(Key* keys, std::size_t size, double share, std::uint32_t* bins,
   }
 }
 
-// Find the cut for the k winners among m values, 0 < k <= m. If there are many, a sample gives two
-// keys between which it most likely lies, and only the keys between these are listed. The values
-// may be keys; `keys` has room for kMaxKeys + kSlack, `bins` for 2^kBinBits.
+// Find the cut for the k selected entries among m values, 0 < k <= m. If there are many, a sample
+// gives two keys between which it most likely lies, and only the keys between these are listed. The
+// values may be keys; `keys` has room for kMaxKeys + kSlack, `bins` for 2^kBinBits.
 template <class T>
-Cut<T> find_cut(const T* values, std::size_t m, std::size_t k, KeyOf<T>* keys,
-                std::uint32_t* bins) {
+Cutoff<T> find_threshold(const T* values, std::size_t m, std::size_t k, KeyOf<T>* keys,
+                         std::uint32_t* bins) {
   using Key = KeyOf<T>;
   Key least = 0, most = FloatBits<T>::kMagnitude;
   if (k == m) {
@@ -141,7 +141,7 @@ Cut<T> find_cut(const T* values, std::size_t m, std::size_t k, KeyOf<T>* keys,
     if (above >= k || above + inside < k) break;  // the sample was misleading
     if (least == most) return {least, k - above};
     if (inside <= kMaxKeys) {
-      const Cut<Key> cut = cut_list(keys, inside, k - above, bins);
+      const Cutoff<Key> cut = cut_list(keys, inside, k - above, bins);
       return {cut.key, cut.ties};
     }
     // The listed keys are a sample of all keys in the range.

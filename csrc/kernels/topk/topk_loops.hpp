@@ -243,7 +243,8 @@ PAROPT_TARGET std::size_t count_nonfinite(const T* x, std::size_t n) {
   return found;
 }
 
-// ---- winners among candidates ------------------------------------------------------------------
+// ---- selected entries among candidates
+// ------------------------------------------------------------------
 
 // A pool of many candidates has left the caches when the sweep ends.
 template <class... T>
@@ -253,10 +254,10 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void fetch_lists_ahead(const T*... lists) {
 
 // Move the candidates that win to `to_positions` and `to_values` (which may be the lists
 // themselves) and return their number. In the residual, candidates with a key of at least `guess`
-// are 0; correct that to 0 for winners and the value for the others.
+// are 0; correct that to 0 for selected entries and the value for the others.
 template <class T, class I>
 PAROPT_TARGET std::size_t keep_some(const I* positions, const T* values, std::size_t count,
-                                    Cut<T>& cut, T* residual, KeyOf<T> guess, I* to_positions,
+                                    Cutoff<T>& cut, T* residual, KeyOf<T> guess, I* to_positions,
                                     T* to_values) {
   std::size_t kept = 0;
   for (std::size_t i = 0; i < count; ++i) {
@@ -276,18 +277,18 @@ PAROPT_TARGET std::size_t keep_some(const I* positions, const T* values, std::si
 }
 
 template <class T, class I>
-PAROPT_TARGET std::size_t keep(const I* positions, const T* values, std::size_t count, Cut<T>& cut,
-                               T* residual, KeyOf<T> guess, I* to_positions, T* to_values,
-                               std::size_t) {
+PAROPT_TARGET std::size_t keep(const I* positions, const T* values, std::size_t count,
+                               Cutoff<T>& cut, T* residual, KeyOf<T> guess, I* to_positions,
+                               T* to_values, std::size_t) {
   return keep_some(positions, values, count, cut, residual, guess, to_positions, to_values);
 }
 
 #if PAROPT_LEVEL == 2
 
-// Branch-free except for ties and wrong guesses: winners are compressed to the output, which has
-// room for `room` entries. keep_some() writes the last ones.
+// Branch-free except for ties and wrong guesses: selected entries are compressed to the output,
+// which has room for `room` entries. keep_some() writes the last ones.
 PAROPT_TARGET std::size_t keep(const std::uint32_t* positions, const float* values,
-                               std::size_t count, Cut<float>& cut, float* residual,
+                               std::size_t count, Cutoff<float>& cut, float* residual,
                                std::uint32_t guess, std::uint32_t* to_positions, float* to_values,
                                std::size_t room) {
   const __m512i magnitude = _mm512_set1_epi32(0x7fffffff);
@@ -339,7 +340,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void compress(__m256i x, unsigned lanes, void
 
 // As for AVX-512, but keep_some() also takes the vectors with a tie that may win.
 PAROPT_TARGET std::size_t keep(const std::uint32_t* positions, const float* values,
-                               std::size_t count, Cut<float>& cut, float* residual,
+                               std::size_t count, Cutoff<float>& cut, float* residual,
                                std::uint32_t guess, std::uint32_t* to_positions, float* to_values,
                                std::size_t room) {
   const __m256i least = _mm256_set1_epi32(static_cast<int>(cut.key));

@@ -181,7 +181,8 @@ class Selection {
       band_ = misses_ == 1 ? sampled_band() : band_of(0, kAll);
       return;
     }
-    const Cut<Key> cut = are_too_few ? Cut<Key>{0, 0} : cut_of_keys(keys_, listed, k_ - above);
+    const Cutoff<Key> cut =
+        are_too_few ? Cutoff<Key>{0, 0} : threshold_of_keys(keys_, listed, k_ - above);
     mark_listed(cut);
     update_hint(cut.key);
     if (source_->range.borders) sum_dots();
@@ -288,7 +289,7 @@ class Selection {
     const Scratch<Key> keys(size);
     sample(lines, keys);
     const auto key_at = [&](double rank) -> std::uint64_t {
-      return rank < 1 ? kAll : rank > size ? 0 : cut_of_keys(keys.data(), size, rank).key;
+      return rank < 1 ? kAll : rank > size ? 0 : threshold_of_keys(keys.data(), size, rank).key;
     };
     const double rank = static_cast<double>(size) * k_ / n_;
     const std::uint64_t guess = key_at(rank);
@@ -304,7 +305,7 @@ class Selection {
   }
 
   // Marks the listed entries that reach the threshold, where ties go to the lowest position.
-  void mark_listed(Cut<Key> cut) {
+  void mark_listed(Cutoff<Key> cut) {
     for (std::size_t c = 0; c < chunk_count_; ++c) {
       Chunk& chunk = chunks_[c];
       std::uint64_t* const words = bitmap + c * kChunk / 64;

@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 
-from paropt_hpc.exchange._spread import Spread
+from paropt_hpc.exchange._spread import PaddedLayout
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.device import DeviceArray
 
@@ -23,7 +23,7 @@ class DeviceLayout:
         sizes: Sequence[int],
         dtypes: Sequence[np.dtype[Any]],
         dtype: np.dtype[Any],
-        spread: Spread,
+        spread: PaddedLayout,
         allocate: Callable[[int, np.dtype[Any]], DeviceArray],
     ) -> None:
         self.spread = spread

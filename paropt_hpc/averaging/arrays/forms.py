@@ -12,7 +12,7 @@ from paropt_hpc.averaging.arrays import complex_leaves, leaves
 from paropt_hpc.kernels import device
 
 
-class Form(NamedTuple):
+class ArraySpec(NamedTuple):
     """An array without its values."""
 
     shape: tuple[int, ...]
@@ -52,57 +52,57 @@ class Form(NamedTuple):
         return import_module(self.library or "numpy").zeros(self.shape, np.dtype(self.dtype))
 
 
-Forms = Mapping[str, Form]  # by path, in the order of the vector
+ArraySpecs = Mapping[str, ArraySpec]  # by path, in the order of the vector
 
 
-def form_of(leaf: Any, name: str) -> Form:
+def spec_of(leaf: Any, name: str) -> ArraySpec:
     """Describe an array; raise ConfigError for anything that cannot be averaged."""
     if leaves.is_plain_number(leaf):
-        return Form((), "float64", "float")
+        return ArraySpec((), "float64", "float")
     is_complex = complex_leaves.is_complex(leaf)
     real = complex_leaves.as_pairs(leaf, name) if is_complex else leaf
-    shape, dtype = leaves.form_of(leaves.viewed(real, name), name)
+    shape, dtype = leaves.shape_and_dtype(leaves.viewed(real, name), name)
     found = (shape[:-1], f"complex{16 * dtype.itemsize}") if is_complex else (shape, dtype.name)
     if leaves.is_tensor(leaf):
-        return Form(*found, "torch", str(leaf.device), leaves.axes_of(leaf))
+        return ArraySpec(*found, "torch", str(leaf.device), leaves.axes_of(leaf))
     if leaves.is_jax(leaf):
-        return Form(*found, "jax.numpy")
+        return ArraySpec(*found, "jax.numpy")
     if device.is_device(leaf):
-        return Form(*found, "numba" if type(leaf).__module__.startswith("numba") else "cupy")
-    return Form(*found, "numpy")
+        return ArraySpec(*found, "numba" if type(leaf).__module__.startswith("numba") else "cupy")
+    return ArraySpec(*found, "numpy")
 
 
-def vector_dtype(forms: Iterable[Form]) -> np.dtype[Any]:
+def vector_dtype(specs: Iterable[ArraySpec]) -> np.dtype[Any]:
     """Return float64 if any array has it. As in NumPy, a Python number widens no array."""
-    are_wide = [one.dtype in ("float64", "complex128") for one in forms if one.library != "float"]
+    are_wide = [one.dtype in ("float64", "complex128") for one in specs if one.library != "float"]
     return np.dtype(np.float64 if any(are_wide) or not are_wide else np.float32)
 
 
-def lines_of(forms: Forms) -> list[str]:
+def lines_of(specs: ArraySpecs) -> list[str]:
     """Describe the arrays, for comparisons with other ranks and with a saved state."""
-    return [f"arrays{path} of shape {one.shape} and {one.dtype}" for path, one in forms.items()]
+    return [f"arrays{path} of shape {one.shape} and {one.dtype}" for path, one in specs.items()]
 
 
-def parsed(lines: Iterable[str]) -> dict[str, Form]:
+def parsed(lines: Iterable[str]) -> dict[str, ArraySpec]:
     """Undo `lines_of`."""
-    forms = {}
+    specs = {}
     for line in lines:
         path, _, rest = line.removeprefix("arrays").rpartition(" of shape ")
         shape, _, dtype = rest.partition(" and ")
-        forms[path] = Form(tuple(map(int, re.findall(r"\d+", shape))), dtype)
-    return forms
+        specs[path] = ArraySpec(tuple(map(int, re.findall(r"\d+", shape))), dtype)
+    return specs
 
 
-def entries_of(forms: Forms) -> int:
+def entries_of(specs: ArraySpecs) -> int:
     """Return the length of their vector."""
-    return sum(one.entries for one in forms.values())
+    return sum(one.entries for one in specs.values())
 
 
-def shapes_of(forms: Forms) -> list[tuple[int, ...]]:
+def shapes_of(specs: ArraySpecs) -> list[tuple[int, ...]]:
     """Return the shapes for an exchange."""
-    return [one.real_shape for one in forms.values() if one.entries]
+    return [one.real_shape for one in specs.values() if one.entries]
 
 
-def real_shapes(forms: Forms) -> dict[str, tuple[int, ...]]:
+def real_shapes(specs: ArraySpecs) -> dict[str, tuple[int, ...]]:
     """Return the shapes for a mean, by path."""
-    return {path: one.real_shape for path, one in forms.items()}
+    return {path: one.real_shape for path, one in specs.items()}

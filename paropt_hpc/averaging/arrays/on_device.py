@@ -14,7 +14,7 @@ from paropt_hpc.averaging.arrays.packing import Packed, Packing
 from paropt_hpc.averaging.arrays.short_arrays import ShortArrays
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange._spread import Spread, places_in
+from paropt_hpc.exchange._spread import PaddedLayout, places_in
 from paropt_hpc.exchange.placement import needs_host, on_any_rank, stays_on_gpu
 from paropt_hpc.kernels import _cuda_vectors, device
 from paropt_hpc.kernels.arrays import Array
@@ -93,9 +93,9 @@ class DevicePacking(Packing):
         self._transport, self._route = comm.transport, connect(comm.transport, near)
         self.crosses_host = self._route.is_staged
         self._keeps_dtypes = is_dense and self._route.reduces and not self.is_uniform
-        self._types = [dtype.char for _, dtype in self.forms]
-        self._sizes = [math.prod(shape) for shape, _ in self.forms]
-        self._expected = [(*form, True, self._gpu) for form in self.forms]
+        self._types = [dtype.char for _, dtype in self.specs]
+        self._sizes = [math.prod(shape) for shape, _ in self.specs]
+        self._expected = [(*form, True, self._gpu) for form in self.specs]
         self._capacity = self.size  # of the memory, which has room for any gaps
         self._lent: dict[int, Array] = {}  # that memory as arrays of CuPy, by their lengths
 
@@ -103,25 +103,25 @@ class DevicePacking(Packing):
         """See `Packing`. The kernel that packs the arrays also copies the zeros."""
         if self._host is not None:
             return False
-        self._layout = self._layout_for(Spread(self._sizes, np.subtract(sizes, self._sizes)))
+        self._layout = self._layout_for(PaddedLayout(self._sizes, np.subtract(sizes, self._sizes)))
         return True
 
-    def offer_gaps(self, spread: Spread | None) -> None:
+    def offer_padding(self, spread: PaddedLayout | None) -> None:
         """See `Packing`."""
         if spread is not None and self._host is None and self._layout is None:
             self._offered = self._layout_for(spread)
 
-    def leave_gaps(self, is_wanted: bool) -> None:
+    def use_padding(self, is_wanted: bool) -> None:
         """See `Packing`."""
         if self._offered is not None:
             self._layout = self._offered if is_wanted else None
 
-    def _layout_for(self, spread: Spread) -> "DeviceLayout":
+    def _layout_for(self, spread: PaddedLayout) -> "DeviceLayout":
         from paropt_hpc.averaging.arrays.device_layout import DeviceLayout
 
         vars(self).pop("_memory", None)  # which `joined` may have allocated
         self._capacity = spread.size
-        dtypes = [dtype for _, dtype in self.forms]
+        dtypes = [dtype for _, dtype in self.specs]
         return DeviceLayout(self._sizes, dtypes, self.dtype, spread, self._allocate)
 
     @property
@@ -129,7 +129,7 @@ class DevicePacking(Packing):
         return self._layout.spread.size if self._layout else self.size
 
     @property
-    def _spread(self) -> Spread | None:
+    def _spread(self) -> PaddedLayout | None:
         return self._layout.spread if self._layout else None
 
     def _vector(self, stream: int) -> DeviceArray:
@@ -139,7 +139,7 @@ class DevicePacking(Packing):
 
     def set_aside(self, given: list[Any], positions: list[int]) -> None:
         """See `Packing`."""
-        self.short = ShortArrays(self.forms, positions)
+        self.short = ShortArrays(self.specs, positions)
         self._short_on_gpu = _ShortOnGpu(self.short, self._gpu)
 
     def parts_of(self, vector: Any) -> list[Any]:
@@ -229,12 +229,12 @@ class DevicePacking(Packing):
         from paropt_hpc.comm.gpu.gpu_collectives import planned_mean
 
         cuda, groups = device.required(), []
-        for dtype in dict.fromkeys(dtype for _, dtype in self.forms):
-            members = [i for i, form in enumerate(self.forms) if form[1] == dtype]
+        for dtype in dict.fromkeys(dtype for _, dtype in self.specs):
+            members = [i for i, form in enumerate(self.specs) if form[1] == dtype]
             if size := sum(self._sizes[i] for i in members):
                 groups.append((members, self._allocate(size, dtype)))
-        forms = [(memory.size, memory.dtype) for _, memory in groups]
-        mean = planned_mean(self._transport, self._route, forms)
+        specs = [(memory.size, memory.dtype) for _, memory in groups]
+        mean = planned_mean(self._transport, self._route, specs)
 
         def move(kernel: Any, arrays: Any, vectors: list[DeviceArray]) -> None:
             pieces = self._pieces(arrays)
@@ -276,7 +276,7 @@ class DevicePacking(Packing):
         if pointers := self._pointers(arrays):  # these libraries have one current stream for all
             return _Located(pointers, [device.view(arrays[0]).stream])
         views = _views_on(self._gpu, arrays)
-        if [(one.shape, one.dtype) for one in views] != self.forms:
+        if [(one.shape, one.dtype) for one in views] != self.specs:
             return None
         if writable and not all(one.writable for one in views):
             return None
@@ -305,7 +305,7 @@ class DevicePacking(Packing):
 
     def _new_like(self, given: list[Any]) -> list[Any]:
         if set(map(type, given)) == {make := device.cupy_type()}:
-            return [make(shape, dtype) for shape, dtype in self.forms]
+            return [make(shape, dtype) for shape, dtype in self.specs]
         return list(map(device.empty_like, given))
 
     def _can_work_in(self, target: _Located, source: _Located) -> bool:

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.averaging.arrays import leaves
-from paropt_hpc.averaging.arrays.forms import Forms
+from paropt_hpc.averaging.arrays.forms import ArraySpecs
 from paropt_hpc.kernels import backend
 from paropt_hpc.kernels._array_list import Vector, copy_vector
 
@@ -23,14 +23,14 @@ DTYPE = np.dtype(np.float64)
 _SCALARS = {float, np.float64, np.float32, np.float16}
 
 
-def short_ones(forms: Forms, limit: int) -> dict[int, int]:
+def short_ones(specs: ArraySpecs, limit: int) -> dict[int, int]:
     """Return the number of floats in each array of at most `limit` entries, by its position."""
-    numbered = enumerate(forms.values())
+    numbered = enumerate(specs.values())
     return {i: one.entries for i, one in numbered if 0 < math.prod(one.shape) <= limit}
 
 
 class ShortArrays:
-    """The arrays at these `positions`, among those with the shapes and dtypes `forms`.
+    """The arrays at these `positions`, among those with the shapes and dtypes `specs`.
 
     Attributes
     ----------
@@ -40,11 +40,11 @@ class ShortArrays:
         Its view for each array.
     """
 
-    def __init__(self, forms: list[tuple[Any, np.dtype[Any]]], positions: list[int]) -> None:
+    def __init__(self, specs: list[tuple[Any, np.dtype[Any]]], positions: list[int]) -> None:
         self._positions = positions
-        self._others = sorted(set(range(len(forms))) - set(positions))
+        self._others = sorted(set(range(len(specs))) - set(positions))
         self._order = np.argsort(self._others + positions).tolist()
-        own = self.pick(forms)
+        own = self.pick(specs)
         *starts, size = accumulate((math.prod(shape) for shape, _ in own), initial=0)
         self.vector = np.zeros(size, DTYPE)
         self._zeros = np.zeros(size, DTYPE)
@@ -83,7 +83,7 @@ class ShortArrays:
 
     def describer(self, whole: Any, jax_type: type | None) -> Callable[..., Any]:
         """Return the ``describe`` of the native forms `whole`, which also fills the vector."""
-        make = backend.implementation().ArrayForms
+        make = backend.implementation().ArraySpecList
         short = make(self._placeholders, DTYPE.itemsize, self.vector.view, jax_type)
 
         def describe(_: bool, given: Any, out: Any, factor: float, copy: bool) -> Any:

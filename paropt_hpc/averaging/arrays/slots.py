@@ -6,16 +6,18 @@ from typing import Any
 
 import numpy as np
 
+from paropt_hpc._pickles import renamed_attributes
 from paropt_hpc.averaging.arrays import complex_leaves, leaves
-from paropt_hpc.averaging.arrays.forms import Form, Forms, form_of
+from paropt_hpc.averaging.arrays.forms import ArraySpec, ArraySpecs, spec_of
 from paropt_hpc.averaging.arrays.structure import SAME_AS_FIRST, Structure
 from paropt_hpc.errors import ConfigError
 
 _NUMBERS = int, float, complex, np.generic  # bfloat16 is no np.number
 
 
-class Slots:
-    """Which leaves of a structure have a part of the vector, and their forms.
+@renamed_attributes(forms="specs")
+class RealArrays:
+    """Which leaves of a structure have a part of the vector, and their specs.
 
     Attributes
     ----------
@@ -27,26 +29,26 @@ class Slots:
         Whether all are active and real.
     """
 
-    def __init__(self, structure: Structure, known: Forms) -> None:
+    def __init__(self, structure: Structure, known: ArraySpecs) -> None:
         self.structure, paths = structure, structure.paths
         self.active = [i for i, path in enumerate(paths) if path in known]
         self.vacant = [i for i, path in enumerate(paths) if path not in known]
-        self.forms = {path: known[path] for path in paths if path in known}
-        self._complex = {i: path for i, path in enumerate(self.forms) if known[path].is_complex}
+        self.specs = {path: known[path] for path in paths if path in known}
+        self._complex = {i: path for i, path in enumerate(self.specs) if known[path].is_complex}
         self.are_plain = not self.vacant and not self._complex
 
     @cached_property
-    def scalars(self) -> list[tuple[int, Form]]:
+    def scalars(self) -> list[tuple[int, ArraySpec]]:
         """The active leaves without axes, by their position among the active ones."""
-        return [(i, form) for i, form in enumerate(self.forms.values()) if not form.shape]
+        return [(i, form) for i, form in enumerate(self.specs.values()) if not form.shape]
 
     @cached_property
     def vacant_keys(self) -> list[Any]:
         """The keys of the outermost container under which there has never been an array."""
         children = self.structure.children.items()
-        return [key for key, one in children if self.forms.keys().isdisjoint(one.paths)]
+        return [key for key, one in children if self.specs.keys().isdisjoint(one.paths)]
 
-    def have_news(self, given: list[Any]) -> bool:
+    def has_new_arrays(self, given: list[Any]) -> bool:
         """Return whether a vacant leaf has become an array."""
         return bool(self.vacant) and any(given[i] is not None for i in self.vacant)
 
@@ -58,7 +60,7 @@ class Slots:
                 found = [*found[:i], new, *found[i + 1 :]]
         if NoneType not in set(map(type, found)):
             return found
-        pairs = zip(found, self.forms.values(), strict=True)
+        pairs = zip(found, self.specs.values(), strict=True)
         return [form.zeros() if one is None else one for one, form in pairs]
 
     def writable(self, targets: list[Any]) -> list[Any]:
@@ -72,7 +74,7 @@ class Slots:
         """Return the result of `arrays` with views of floats in place of complex ones."""
         found = arrays.copy()
         for i, path in self._complex.items():
-            own, form = form_of(arrays[i], name + path), self.forms[path]
+            own, form = spec_of(arrays[i], name + path), self.specs[path]
             if own[:2] != form[:2]:
                 raise ConfigError(
                     f"{name}{path} has the shape {own.shape} and {own.dtype}, expected "
@@ -110,7 +112,7 @@ class Slots:
         return into
 
 
-def _fitted(number: Any, form: Form) -> Any:
+def _fitted(number: Any, form: ArraySpec) -> Any:
     """Convert a number to the dtype of its place, unless both have a precision of their own."""
     if form.library == "float" and isinstance(number, (np.float32, np.float16)):
         return float(number)

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from paropt_hpc.averaging.arrays.forms import form_of
+from paropt_hpc.averaging.arrays.forms import spec_of
 from paropt_hpc.averaging.arrays.leaves import is_plain_number
 from paropt_hpc.averaging.engine import Engine, Leaves
 from paropt_hpc.comm._refusal import refuse
@@ -76,15 +76,15 @@ def average_later(
     samples: Any,
 ) -> Leaves:
     """Return the traced results of `average`, which gets NumPy's arrays, samples and `out`."""
-    jax, forms = sys.modules["jax"], engine.forms
+    jax, specs = sys.modules["jax"], engine.specs
     given = [float(one) if is_plain_number(one) else one for one in given]
     shapes: list[Any] = []
     for path, one in zip(paths, given, strict=True):
-        form = forms.get(path)
+        form = specs.get(path)
         if one is not None:
             is_tracer = isinstance(one, jax.core.Tracer)
             model = np.broadcast_to(np.zeros((), one.dtype), one.shape) if is_tracer else one
-            form = form_of(model, "arrays" + path)
+            form = spec_of(model, "arrays" + path)
         # An array of JAX keeps its 64 bits outside of `enable_x64`.
         canonical = np.dtype if isinstance(one, jax.Array) else jax.dtypes.canonicalize_dtype
         shapes.append(form and jax.ShapeDtypeStruct(form.shape, canonical(form.dtype)))
@@ -94,7 +94,7 @@ def average_later(
     def on_host(out: Leaves, values: Leaves, counts: Any) -> None:
         # JAX's operations can deadlock in a callback, so it must not make the zeros.
         for i, path in enumerate(() if is_complete else paths):
-            if values[i] is None and (form := engine.forms.get(path)):
+            if values[i] is None and (form := engine.specs.get(path)):
                 values[i] = np.zeros(form.shape, form.dtype)
         engine.recorder.begin()
         try:

@@ -41,7 +41,7 @@ def for_other_loops(options: dict[str, Any], now: Measured, shape: Shape, why_ex
     bits = 15.5 + 0.75 * math.log2(shape.nodes)  # what noise needs
     rounded_bytes = dense_bytes(now, shape) * bits / (8 * now.itemsize)
     if now.exact_bytes < rounded_bytes or (
-        now.form == "dense" and 0 < now.link_bytes < rounded_bytes
+        now.sent_as == "dense" and 0 < now.link_bytes < rounded_bytes
     ):
         return f"{loops}, exact means; they skip so many zeros that rtol would save little"
     streaming = dense_seconds(now, shape) * bits / (8 * now.itemsize)
@@ -55,6 +55,6 @@ def for_other_loops(options: dict[str, Any], now: Measured, shape: Shape, why_ex
 
 def as_measured(now: Measured, shape: Shape) -> Measured:
     """Correct the form of steps with a tolerance, which only their bytes reveal."""
-    if now.form == "rounded" and now.link_bytes > _NEARLY_DENSE * dense_bytes(now, shape):
+    if now.sent_as == "rounded" and now.link_bytes > _NEARLY_DENSE * dense_bytes(now, shape):
         return now._replace(sending=NO_SAVING)
     return now

@@ -33,7 +33,7 @@ _timed: "weakref.WeakKeyDictionary[Engine, dict[tuple[Any, ...], float]]"
 _timed = weakref.WeakKeyDictionary()
 
 
-class Coding(NamedTuple):
+class CodecSpeed(NamedTuple):
     """The seconds per entry that a rank needs for each kind of work, and where they come from."""
 
     quantizing: float = ONE_CORE_SECONDS  # with decoding
@@ -43,7 +43,7 @@ class Coding(NamedTuple):
     cores: int = 0  # of that rank; 0 if another binding would give it more
 
     @classmethod
-    def of_slowest(cls, rows: NDArray[np.float64]) -> "Coding":
+    def of_slowest(cls, rows: NDArray[np.float64]) -> "CodecSpeed":
         """Return what holds up a step, given the fields of each rank as a row."""
         quantizing, selecting, rounding = rows[:, :3].max(axis=0).tolist()
         # A rank that has assumed its speed may be the slowest of all.
@@ -62,13 +62,13 @@ class Coding(NamedTuple):
         return text
 
 
-def own_coding(engine: Engine) -> Coding:
+def own_coding(engine: Engine) -> CodecSpeed:
     """Return this rank's speed for the arrays of an engine; only the first call times it."""
     comm, packing = engine.comm, engine.packing
     # Loading the kernels would load OpenMP, which fixes its settings for the whole process.
     native = sys.modules.get("paropt_hpc._native")
     if native is None or backend.name() != "native" or not may_compress(comm, packing.size):
-        return Coding()
+        return CodecSpeed()
     share = packing.size // comm.shape.node_size
     dtype = np.dtype(np.float64 if packing.dtype.itemsize == 8 else np.float32)
     entries = min(max(share, _MIN_ENTRIES), _MAX_BYTES // dtype.itemsize)
@@ -78,7 +78,7 @@ def own_coding(engine: Engine) -> Coding:
         try:
             known[key] = _seconds_per_entry(entries, dtype)
         except (ConfigError, MemoryError):  # an exact mean needs neither these kernels nor memory
-            return Coding()
+            return CodecSpeed()
     cores = cores_per_rank(comm.node_size)
     # Top-k and rounding take about half as long, if they get the threads too. Top-k needs a longer
     # vector for that, and a collective needs the user's request.
@@ -87,7 +87,7 @@ def own_coding(engine: Engine) -> Coding:
     selecting = threaded if share >= 2 * native.entries_per_thread() else serial
     rounding = threaded if requested_threads() > 1 and threads <= cores else serial
     is_bound = bool(binding_advice(comm.node_size))
-    return Coding(known[key], selecting, rounding, threads, 0 if is_bound else cores)
+    return CodecSpeed(known[key], selecting, rounding, threads, 0 if is_bound else cores)
 
 
 def may_compress(comm: Communicator, entries: int) -> bool:

@@ -10,7 +10,7 @@ from paropt_hpc.averaging.arrays.forms import shapes_of
 from paropt_hpc.averaging.engine import Engine
 from paropt_hpc.averaging.options import with_settings
 from paropt_hpc.averaging.report import advisor, by_loop, diagnosis
-from paropt_hpc.averaging.report.coding import Coding, may_compress
+from paropt_hpc.averaging.report.coding import CodecSpeed, may_compress
 from paropt_hpc.averaging.report.forms import sending_of, share_of
 from paropt_hpc.averaging.report.recommendation import (
     AFTER_WARM_UP,
@@ -38,7 +38,7 @@ def conclude(
     record: Record,
     latency: float,
     exact_bytes: float,
-    coding: Coding,
+    coding: CodecSpeed,
     *,
     is_hidden: bool,
 ) -> dict[str, Any]:
@@ -78,7 +78,7 @@ def conclude(
         found.pop("by_loop", None)
     assert now.sending is not None
     return found | {
-        "form": now.sending.form,
+        "form": now.sending.encoding,
         "reason": now.sending.reason,
         "step_seconds": step,
         "changed": advice.changed,
@@ -117,7 +117,7 @@ def _by_loop(
 def _split(engine: Engine, record: Record) -> diagnosis.Split:
     """Split a step as if all Averagers made one call."""
     calls, seen = record.others_calls[:, 0].astype(int), np.zeros(len(record.inside))
-    inside = record.inside + diagnosis.evened(record.others_inside, calls)
+    inside = record.inside + diagnosis.amortized(record.others_inside, calls)
     encoding = record.encoding
     if engine.comm.size == 1:  # it only copies
         encoding = inside.mean(axis=0)
@@ -161,9 +161,9 @@ def _measured(
     is_fixed = not method.gossips or has_fixed_edges(
         method.given.topology, method.given.hierarchical
     )
-    sizes, shapes = (packing.size, packing.dtype.itemsize), tuple(shapes_of(engine.forms))
+    sizes, shapes = (packing.size, packing.dtype.itemsize), tuple(shapes_of(engine.specs))
     known = [0.0, sending_of(engine), partial(share_of, engine), exact_bytes]
-    now = Measured._make([*numbers, *sizes, by_nodes, is_fixed, shapes, *known, Coding()])
+    now = Measured._make([*numbers, *sizes, by_nodes, is_fixed, shapes, *known, CodecSpeed()])
     return by_loop.as_measured(now, shape)
 
 

@@ -106,7 +106,7 @@ def replayed_waiting(work: Times, graph: Graph | None) -> Times:
     return np.array(waiting)
 
 
-def evened(seconds: Times, calls: NDArray[np.int_]) -> Times:
+def amortized(seconds: Times, calls: NDArray[np.int_]) -> Times:
     """Spread the transfer of calls that only some steps make, so that the link looks steady."""
     least = seconds.min(axis=1)
     usual = np.bincount(calls, least)[calls] / np.bincount(calls)[calls]
@@ -162,7 +162,7 @@ def _unexplained(transfers: NDArray[np.float64], load: Load | None) -> float:
         by_bytes = transfers.mean() * (load.bytes / load.bytes.mean() - 1)
         rests = [transfers - share * by_bytes for share in np.linspace(0, 1, _SHARES)]
         # A further collective, as in every eighth step, adds its latency.
-        rests += [evened(rest[:, None], load.collectives.astype(int))[:, 0] for rest in rests]
+        rests += [amortized(rest[:, None], load.collectives.astype(int))[:, 0] for rest in rests]
     # One hiccup does not make a link unsteady.
     limits = np.quantile(rests, 0.95, axis=1, method="lower", keepdims=True)
     return float(np.clip(rests, 0, limits).std(axis=1).min())

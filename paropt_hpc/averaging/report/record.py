@@ -71,8 +71,8 @@ def record_of(engine: Engine, options: dict[str, Any], others: Others, count: in
         aside=aside - beside,
         others_inside=beside,
         others_calls=calls,
-        encoding=encoding + diagnosis.evened(sums[:, [2]], calls)[:, 0],
-        link_bytes=link_bytes + diagnosis.evened(sums[:, [3]], calls)[:, 0],
+        encoding=encoding + diagnosis.amortized(sums[:, [2]], calls)[:, 0],
+        link_bytes=link_bytes + diagnosis.amortized(sums[:, [3]], calls)[:, 0],
         collectives=collectives,
     )
 
@@ -103,7 +103,7 @@ def _per_call(engine: Engine, options: dict[str, Any], count: int) -> NDArray[np
     rows = np.tile([np.median(samples[:, 1]), samples[:, 2].mean(), 0], (count, 1))
     if recorder.varies and recent:
         rows[samples[:, 0].astype(int) - first] = samples[:, 1:]
-    if sending_of(engine).form == "dense":
+    if sending_of(engine).encoding == "dense":
         # An exact sum is busy with its bytes, which is transfer, and with the zeros that it skips.
         rows[:, 0] *= _skipped_share(engine, samples[:, 2].mean())
     rows[:, 1] = _link_bytes(engine, with_settings(options), rows[:, 1])
@@ -130,8 +130,8 @@ def _link_bytes(engine: Engine, options: dict[str, Any], sent: Any) -> Any:
     comm, shape, packing = engine.comm, engine.comm.shape, engine.packing
     if shape.nodes == 1 or not shape.has_levels or options.get("hierarchical"):
         return sent if shape.nodes > 1 else 0.0
-    if not method.gossips and method.sending.form != "dense":
-        is_by_ranks = method.sending.form == "topk"
+    if not method.gossips and method.sending.encoding != "dense":
+        is_by_ranks = method.sending.encoding == "topk"
         return sent * ((shape.nodes - 1) / (shape.ranks - 1) if is_by_ranks else 1)
     algorithm = comm.choice.choose("auto", packing.size * packing.dtype.itemsize)
     if algorithm == "hierarchical" and not (method.gossips or engine.is_on_gpu):

@@ -32,7 +32,7 @@ def why_unsaved(ending: Ending) -> str:
     return ""
 
 
-def doubt(ending: Ending, begun: float, log: str) -> str:
+def why_no_progress(ending: Ending, begun: float, log: str) -> str:
     """Return why a program that has run since `begun` may have saved nothing; empty otherwise."""
     if reason := why_unsaved(ending):
         return reason

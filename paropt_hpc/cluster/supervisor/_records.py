@@ -26,7 +26,7 @@ _ABORTED = "aborted"  # `comm.ending.abort` and `abort_status` make this link
 _POLL = 2  # seconds between two questions to the file server
 
 
-class Records:
+class ExitRecords:
     """The folder for one run of the program; a context manager.
 
     Parameters

@@ -9,16 +9,16 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 
 from paropt_hpc.cluster.supervisor import decisions
-from paropt_hpc.cluster.supervisor._records import Records
+from paropt_hpc.cluster.supervisor._records import ExitRecords
 from paropt_hpc.cluster.supervisor.controller import Controller
 from paropt_hpc.cluster.supervisor.decisions import EARLY, LAST_MOMENT, JobState, ZeroExit
-from paropt_hpc.cluster.supervisor.lookout import Lookout
+from paropt_hpc.cluster.supervisor.lookout import HandlerProbe
 from paropt_hpc.cluster.supervisor.plan import Plan
 from paropt_hpc.cluster.supervisor.schedule import make_schedule
 
 _log = logging.getLogger(__name__)
 
-_LOOK_AHEAD = 30  # seconds by which the lookout precedes a signal, so that it does not delay it
+_LOOK_AHEAD = 30  # seconds by which the probe precedes a signal, so that it does not delay it
 _KEPT_ANSWERS = 8
 
 
@@ -46,14 +46,14 @@ class Countdown:
         self._terminated = 0.0
         self._has_stopped = False
         self._withholds_warning = False
-        self._lookout: Lookout | None = None
+        self._probe: HandlerProbe | None = None
         self._answers: deque[float] = deque(maxlen=_KEPT_ANSWERS)
         self.schedule = make_schedule(plan, job.end - self._begun, earlier)
         self.is_withholding = False
         self.has_warned = False
 
     @contextlib.contextmanager
-    def running(self, records: Records) -> Iterator[None]:
+    def running(self, records: ExitRecords) -> Iterator[None]:
         """Enclose one run of the program."""
         number = self._plan.rank_warning
         if number and self.schedule.is_trial:
@@ -62,11 +62,11 @@ class Countdown:
             yield
         finally:
             self._ended = time.time()
-            self._close_lookout()
+            self._close_probe()
         if number and (when := records.signal_time(number)):
             self._signal_times.append(when)
 
-    def advance(self, job: JobState, records: Records, witnessed: int) -> None:
+    def advance(self, job: JobState, records: ExitRecords, witnessed: int) -> None:
         """Keep up with the job; `witnessed` is a signal that Slurm has sent to all steps."""
         if witnessed and witnessed == self._plan.rank_warning and not self._signal_times:
             self._signal_times.append(time.time())  # ranks without `_task` record nothing
@@ -77,12 +77,12 @@ class Countdown:
             lead = max(lead, self._plan.warning_lead) + EARLY
         is_near = lead and job.is_running and self._left <= lead + _LOOK_AHEAD
         if not (is_near and self._may_requeue(job)):
-            self._close_lookout()
+            self._close_probe()
             return
-        if self._lookout is None:
+        if self._probe is None:
             by_srun = self._plan.request.srun
-            self._lookout = Lookout(self._controller, job.hosts, records.folder, by_srun=by_srun)
-        self._lookout.update()
+            self._probe = HandlerProbe(self._controller, job.hosts, records.folder, by_srun=by_srun)
+        self._probe.update()
 
     def follow(self, job: JobState) -> None:
         """Take note of a changed time limit."""
@@ -164,9 +164,9 @@ class Countdown:
         return not decisions.why_not_requeue(job, self._plan.request.max_restarts)
 
     def _may_handle(self, number: int) -> bool:
-        return self._lookout is None or self._lookout.may_handle(number)
+        return self._probe is None or self._probe.may_handle(number)
 
-    def _close_lookout(self) -> None:
-        if self._lookout is not None:
-            self._lookout.close()
-            self._lookout = None
+    def _close_probe(self) -> None:
+        if self._probe is not None:
+            self._probe.close()
+            self._probe = None

@@ -1,10 +1,10 @@
-"""What a job learns from its starts: keeps the `Notes`, and says when another start is useless."""
+"""What a job learns from its starts: keeps the `RestartState`, and says when another start is useless."""
 
 import logging
 
 from paropt_hpc.cluster.supervisor import decisions
 from paropt_hpc.cluster.supervisor.decisions import LAST_MOMENT, ZeroExit
-from paropt_hpc.cluster.supervisor.notes import Notes
+from paropt_hpc.cluster.supervisor.notes import RestartState
 
 _log = logging.getLogger(__name__)
 _SAME_END = (
@@ -13,10 +13,10 @@ _SAME_END = (
 )
 
 
-class History:
+class RestartHistory:
     """The notes, as the start after so many `restarts` reads and extends them."""
 
-    def __init__(self, notes: Notes, restarts: int) -> None:
+    def __init__(self, notes: RestartState, restarts: int) -> None:
         self._notes = notes
         self._restarts = restarts
         self._is_late_again = False

@@ -29,7 +29,7 @@ class _Report(NamedTuple):
     handled: int  # signals as bits
 
 
-class Lookout:
+class HandlerProbe:
     """Watches the steps of a job, and the program whose tasks write to the folder `records`."""
 
     def __init__(

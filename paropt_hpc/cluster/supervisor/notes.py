@@ -20,7 +20,7 @@ def notes_path(folder: Path, job: str, command: Sequence[str]) -> Path:
     return folder / f".paropt-{job}-{zlib.crc32(json.dumps([*command]).encode()):08x}.json"
 
 
-class Notes:
+class RestartState:
     """The notes in a file. Losing them costs a further start of the program, and no result."""
 
     def __init__(self, path: Path) -> None:

@@ -21,9 +21,9 @@ from pathlib import Path
 
 from paropt_hpc.cluster.supervisor import decisions, steps
 from paropt_hpc.cluster.supervisor.controller import STANDBY, Controller
-from paropt_hpc.cluster.supervisor.notes import Notes
+from paropt_hpc.cluster.supervisor.notes import RestartState
 from paropt_hpc.cluster.supervisor.plan import Plan, Request
-from paropt_hpc.cluster.supervisor.supervision import POLL, Supervision
+from paropt_hpc.cluster.supervisor.supervision import POLL, Supervisor
 from paropt_hpc.runs import StopRequest
 
 _log = logging.getLogger(__name__)
@@ -36,7 +36,7 @@ _PATIENCE = 60  # seconds for all nodes to answer
 
 @contextlib.contextmanager
 def standing_by(
-    plan: Plan, controller: Controller, hosts: Sequence[str], notes: Notes, log: Path | None
+    plan: Plan, controller: Controller, hosts: Sequence[str], notes: RestartState, log: Path | None
 ) -> Iterator[None]:
     """Let all nodes stand by while the context lasts."""
     environ = controller.environ
@@ -100,7 +100,7 @@ def stand_by() -> None:
         if node != batch_node and _await_turn(controller, node, batch_node, stop):
             _write_to(orders["log"])
             request, *rest = orders["plan"]
-            notes = Notes(Path(orders["notes"]))
+            notes = RestartState(Path(orders["notes"]))
             _take_over(Plan(Request(*request), *rest), controller, notes, stop)
 
 
@@ -123,9 +123,9 @@ def _await_turn(controller: Controller, node: str, batch_node: str, stop: StopRe
     return place == 0
 
 
-def _take_over(plan: Plan, controller: Controller, notes: Notes, stop: StopRequest) -> None:
+def _take_over(plan: Plan, controller: Controller, notes: RestartState, stop: StopRequest) -> None:
     controller.signal("KILL", sorted(controller.steps()))
-    supervision = Supervision(plan, controller, notes, stop)
+    supervision = Supervisor(plan, controller, notes, stop)
     if (status := supervision.run()) is None:
         if ends := supervision.requeue():
             supervision.await_end()

@@ -24,11 +24,11 @@ from paropt_hpc.cluster.supervisor.batch_script import BatchScript, read_script
 from paropt_hpc.cluster.supervisor.controller import Controller
 from paropt_hpc.cluster.supervisor.decisions import JobState
 from paropt_hpc.cluster.supervisor.inheritance import job_variables
-from paropt_hpc.cluster.supervisor.notes import Notes, notes_path
+from paropt_hpc.cluster.supervisor.notes import RestartState, notes_path
 from paropt_hpc.cluster.supervisor.plan import Plan, Request, make_plan
 from paropt_hpc.cluster.supervisor.schedule import make_schedule
 from paropt_hpc.cluster.supervisor.standby import standing_by
-from paropt_hpc.cluster.supervisor.supervision import Supervision
+from paropt_hpc.cluster.supervisor.supervision import Supervisor
 from paropt_hpc.errors import ConfigError, StoppedError, on_every_rank
 from paropt_hpc.runs import StopRequest
 from paropt_hpc.runs.signals import handling
@@ -54,7 +54,7 @@ def supervise(request: Request) -> int:
         job = _running_job(controller)
         log = _log_file(job)
         folder = log.parent if log else Path.cwd()
-        notes = Notes(notes_path(folder, controller.job, request.command))
+        notes = RestartState(notes_path(folder, controller.job, request.command))
         if not job.restarts:
             notes.remove()  # those of an old job with the same number
         if (status := notes.status) is not None:
@@ -75,7 +75,7 @@ def supervise(request: Request) -> int:
             shared_memory.remove_leftovers(controller, job)
         if plan.stands_by:
             context.enter_context(standing_by(plan, controller, job.hosts, notes, log))
-        supervision = Supervision(plan, controller, notes, stop)
+        supervision = Supervisor(plan, controller, notes, stop)
         status = supervision.run()
         if status is None and supervision.requeue():
             if _is_in_shell():

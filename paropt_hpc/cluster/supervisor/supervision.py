@@ -12,14 +12,14 @@ from paropt_hpc import _nfs
 from paropt_hpc._stopwatch import Stopwatch
 from paropt_hpc.cluster import clients
 from paropt_hpc.cluster.supervisor import _progress, decisions, steps
-from paropt_hpc.cluster.supervisor._records import Records
+from paropt_hpc.cluster.supervisor._records import ExitRecords
 from paropt_hpc.cluster.supervisor.controller import Controller
 from paropt_hpc.cluster.supervisor.countdown import Countdown
 from paropt_hpc.cluster.supervisor.decisions import Action, Ending, Verdict
-from paropt_hpc.cluster.supervisor.history import History
-from paropt_hpc.cluster.supervisor.notes import Notes
+from paropt_hpc.cluster.supervisor.history import RestartHistory
+from paropt_hpc.cluster.supervisor.notes import RestartState
 from paropt_hpc.cluster.supervisor.plan import Plan
-from paropt_hpc.cluster.supervisor.witness import Witness
+from paropt_hpc.cluster.supervisor.witness import SignalMonitor
 from paropt_hpc.errors import FileSystemError, StoppedError
 from paropt_hpc.runs import StopRequest
 from paropt_hpc.runs.file_errors import retrying
@@ -35,16 +35,18 @@ _AWAIT_END = 30  # seconds in which Slurm ends a requeued job
 _MAX_INTERVAL = 2.0  # seconds that a turn of a loop counts at most: the job may have been suspended
 
 
-class Supervision:
+class Supervisor:
     """Runs the program of a plan in this start of a job; `stop` records our own signals."""
 
-    def __init__(self, plan: Plan, controller: Controller, notes: Notes, stop: StopRequest) -> None:
+    def __init__(
+        self, plan: Plan, controller: Controller, notes: RestartState, stop: StopRequest
+    ) -> None:
         self._plan, self._controller, self._notes, self._stop = plan, controller, notes, stop
         begun = time.monotonic()
         self._job, self._asked = controller.await_state(), time.monotonic()
         self._countdown = Countdown(plan, controller, self._job, notes.zero_exits)
         self._countdown.note_answer(self._asked - begun)
-        self._history = History(notes, self._job.restarts)
+        self._history = RestartHistory(notes, self._job.restarts)
         self._stopping: float | None = None  # since when
         self._has_request = False  # a signal, and not the clock, stops the program
         self._has_begun = False
@@ -60,7 +62,7 @@ class Supervision:
         """Return the exit status of the program; None if it is not finished."""
         begun, node = time.time(), self._controller.environ.get("SLURMD_NODENAME", "")
         while self._may_start():
-            with Records(self._notes.path, f"{self._job.restarts}-{node}") as records:
+            with ExitRecords(self._notes.path, f"{self._job.restarts}-{node}") as records:
                 ending = self._attempt(records)
             verdict = decisions.verdict(ending, once=self._plan.request.once)
             if verdict is Verdict.RESUME:
@@ -69,7 +71,9 @@ class Supervision:
                 self._remember(ending)
                 self._explain(ending)
                 self._await_other_steps(ending)
-                if self._may_requeue and (doubt := _progress.doubt(ending, begun, self._job.log)):
+                if self._may_requeue and (
+                    doubt := _progress.why_no_progress(ending, begun, self._job.log)
+                ):
                     _log.warning("%s", doubt)
                 break
             elif verdict is Verdict.FAILED and not ending.status:
@@ -181,29 +185,29 @@ class Supervision:
             variables["PAROPT_REQUEUES"] = "1"  # a stopped run says that the job restarts itself
         return variables
 
-    def _attempt(self, records: Records) -> Ending:
+    def _attempt(self, records: ExitRecords) -> Ending:
         """Run the program once, on the present nodes."""
         hosts, environ, before = self._job.hosts, self._environment(), _stamp(self._result)
-        witness = Witness(self._controller, hosts, self._plan.stop_signals)
+        monitor = SignalMonitor(self._controller, hosts, self._plan.stop_signals)
         with self._countdown.running(records):
-            status = self._run_commands(environ, hosts, witness, records)
-        undisturbed_at = math.inf if self._is_interrupted(witness.number) else time.time()
-        witness.close()
-        witnessed = witness.number
-        is_held = witnessed == self._plan.rank_warning and records.is_holding()
-        if is_held and not records.signal_time(witnessed):
-            witnessed = 0
+            status = self._run_commands(environ, hosts, monitor, records)
+        undisturbed_at = math.inf if self._is_interrupted(monitor.number) else time.time()
+        monitor.close()
+        monitored_signal = monitor.number
+        is_held = monitored_signal == self._plan.rank_warning and records.is_holding()
+        if is_held and not records.signal_time(monitored_signal):
+            monitored_signal = 0
         self._await_state()
-        lost = not self._is_interrupted(witnessed) and self._controller.node_is_lost(hosts)
+        lost = not self._is_interrupted(monitored_signal) and self._controller.node_is_lost(hosts)
         self._await_state()
-        interrupted = self._is_interrupted(witnessed)
+        interrupted = self._is_interrupted(monitored_signal)
         if self._is_stopped_by_limit:  # which may have come after the program's end
             has_records = steps.has_records(self._plan, environ, records.folder)
             interrupted = undisturbed_at >= self._job.end and not (has_records and status == 0)
         after = _stamp(self._result, waits=not interrupted)
         return Ending(
             status,
-            # A signal to the program's step alone passes the witness by.
+            # A signal to the program's step alone passes the monitor by.
             interrupted=interrupted or (not status and records.is_caught()),
             node_lost=lost or self._job.has_lost(hosts),
             result_missing=self._result is not None and after is None,
@@ -213,7 +217,11 @@ class Supervision:
         )
 
     def _run_commands(
-        self, environ: dict[str, str], hosts: tuple[str, ...], witness: Witness, records: Records
+        self,
+        environ: dict[str, str],
+        hosts: tuple[str, ...],
+        monitor: SignalMonitor,
+        records: ExitRecords,
     ) -> int:
         commands = steps.commands(self._plan, environ, records.folder)
         for command in commands:
@@ -222,20 +230,22 @@ class Supervision:
             if command is commands[-1] and not self._has_begun:
                 self._note_begin()
             process = subprocess.Popen(command, env=environ | records.variables)
-            if status := records.status(self._watch(process, hosts, witness, records)):
+            if status := records.status(self._watch(process, hosts, monitor, records)):
                 return status
         return 0
 
-    def _is_interrupted(self, witnessed: int) -> bool:
-        by_slurm = decisions.slurm_has_signalled(self._job, witnessed, self._plan.stop_signals)
+    def _is_interrupted(self, monitored_signal: int) -> bool:
+        by_slurm = decisions.slurm_has_signalled(
+            self._job, monitored_signal, self._plan.stop_signals
+        )
         return by_slurm or self._countdown.has_warned or self._is_asked_to_stop()
 
     def _watch(
         self,
         process: subprocess.Popen[bytes],
         hosts: tuple[str, ...],
-        witness: Witness,
-        records: Records,
+        monitor: SignalMonitor,
+        records: ExitRecords,
     ) -> int:
         """Wait for a process, and return its status as a shell would."""
         done, deadline, stopwatch = Action.WAIT, math.inf, Stopwatch(_MAX_INTERVAL)
@@ -243,7 +253,7 @@ class Supervision:
             if (status := _status(process, 0.2)) is not None:
                 return status
             if not self._plan.request.srun:
-                self._forward(witness.number, process)
+                self._forward(monitor.number, process)
             if records.has_just_left():
                 deadline = stopwatch.read() + self._grace
                 records.release()
@@ -252,7 +262,7 @@ class Supervision:
             if stopwatch.read() > deadline:
                 deadline = math.inf
                 self._end_the_rest(process)
-            self._countdown.advance(self._job, records, witness.number)
+            self._countdown.advance(self._job, records, monitor.number)
             self._warn_if_due(process, records)
             self._release_if_due(records)
             # While the signal is withheld, the answers tell how much time a requeue will take.
@@ -262,14 +272,14 @@ class Supervision:
                 pause = _POLL_URGENT
             if time.monotonic() - self._asked >= pause:
                 self._refresh()  # also before each action: the time limit may have been extended
-                self._countdown.advance(self._job, records, witness.number)
+                self._countdown.advance(self._job, records, monitor.number)
                 action = self._action(hosts)
                 if action is not done and (status := _status(process, 0)) is not None:
                     return status  # it has ended while Slurm was answering
                 if self._act(action, process):
                     done = action
 
-    def _warn_if_due(self, process: subprocess.Popen[bytes], records: Records) -> None:
+    def _warn_if_due(self, process: subprocess.Popen[bytes], records: ExitRecords) -> None:
         """Send the signal of ``#SBATCH --signal`` early, to see whether the program obeys it."""
         may_ask = time.monotonic() - self._asked >= _POLL_URGENT
         if not (may_ask and self._countdown.is_warning_due(self._job)):
@@ -286,7 +296,7 @@ class Supervision:
             _log.info("sending signal %d early, to learn whether it ends the program", number)
             self._countdown.note_warning()
 
-    def _release_if_due(self, records: Records) -> None:
+    def _release_if_due(self, records: ExitRecords) -> None:
         """Let a signal through that the tasks keep back, unless it is Slurm's warning."""
         if time.monotonic() - self._hold_checked < _POLL_URGENT:
             return  # each check asks the file server
@@ -337,9 +347,9 @@ class Supervision:
             time.sleep(_POLL_URGENT)
             self._refresh()
 
-    def _forward(self, witnessed: int, process: subprocess.Popen[bytes]) -> None:
+    def _forward(self, monitored_signal: int, process: subprocess.Popen[bytes]) -> None:
         """Pass Slurm's signal for the job's steps on to a process that is none of them."""
-        number = witnessed if witnessed in self._plan.stop_signals else 0
+        number = monitored_signal if monitored_signal in self._plan.stop_signals else 0
         if (number or self._job.preempted) and not (self._forwarded or self._is_asked_to_stop()):
             self._forwarded = True
             process.send_signal(number or signal.SIGTERM)

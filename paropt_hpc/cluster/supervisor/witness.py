@@ -26,7 +26,7 @@ _READY = b"the witness is ready\n"
 _USERS_SIGNALS = {signal.SIGHUP, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2}
 
 
-class Witness:
+class SignalMonitor:
     """Runs ``cat`` on the node of this process, until `close` or one of `stop_signals` ends it."""
 
     def __init__(

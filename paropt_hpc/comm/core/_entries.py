@@ -30,7 +30,7 @@ class Entries:
     sparse_allreduce: Entry = _decline
     top_k: Entry = _decline
     few_bits: Entry = _decline
-    changes: Entry = _decline
+    delta: Entry = _decline
     gossip: Entry = _decline
     track: Entry = _decline
     send: Entry = _decline

@@ -122,7 +122,7 @@ class Lane:
 
         self.group = self._in_all_nodes(lambda: module.SharedGroup(*node, False, threads))
         self.native = lane(Tag.COLLECTIVE, self.group)
-        board = module.Board(*node, comm.Get_size(), OPERATIONS)
+        board = module.WaitTable(*node, comm.Get_size(), OPERATIONS)
         # The first `iallreduce` could not make it without waiting for the other ranks.
         alone = module.ThreadLimits(1, any_size=False)  # as the progress thread is
         second = self.group and self._in_all_nodes(lambda: module.SharedGroup(*node, True, alone))

@@ -117,8 +117,8 @@ def neighbor_exchange(
         _mix(transport, began, (buffer, buffer if out is None else out), topology, step)
 
 
-def mix_share(transport: Transport, vector: Any, topology: Any, step: int) -> None:
-    """As `neighbor_exchange.mix_share`, after all ranks have called `connect`."""
+def mix_shard(transport: Transport, vector: Any, topology: Any, step: int) -> None:
+    """As `neighbor_exchange.mix_shard`, after all ranks have called `connect`."""
     began = transport.begin()
     with transport.guard:
         _mix(transport, began, (vector, vector), topology, step)

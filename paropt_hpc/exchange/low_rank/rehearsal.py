@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from itertools import count
 
 from paropt_hpc.exchange.low_rank import plan
-from paropt_hpc.exchange.low_rank.mean import LowRankMean
+from paropt_hpc.exchange.low_rank.mean import LowRankChunk
 from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.exchange.low_rank.schedule import Schedule
 from paropt_hpc.kernels.arrays import Array
@@ -20,8 +20,8 @@ class Mirror:
         incoming[1][:] = outgoing[1]
 
 
-def rehearsal(ops: Operations, shapes: Sequence[tuple[int, ...]]) -> Callable[[Array], object]:
+def dry_run(ops: Operations, shapes: Sequence[tuple[int, ...]]) -> Callable[[Array], object]:
     """Return a function that takes a gradient of these shapes through the next step."""
     layout = plan.layout_of(plan.consecutive(shapes), 1)
-    mean, steps = LowRankMean(Mirror(), ops, layout), map(Schedule([layout], 1, 0).step, count(1))
+    mean, steps = LowRankChunk(Mirror(), ops, layout), map(Schedule([layout], 1, 0).step, count(1))
     return lambda gradient: mean.average([gradient], next(steps))

@@ -1,7 +1,7 @@
-"""Which ranks share a node, and which share of a vector each of them sends to other nodes.
+"""Which ranks share a node, and which shard of a vector each of them sends to other nodes.
 
 The *peers* of a rank are those with the same local rank in the other nodes. If nodes differ in
-size, the smallest sets the number of shares.
+size, the smallest sets the number of shards.
 """
 
 import math
@@ -17,7 +17,7 @@ from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.few_bits import ROW
 
 InNode = Callable[[Array, Sequence[slice]], object]
-"""A collective of one node, in place on a vector of which each local rank has a share."""
+"""A collective of one node, in place on a vector of which each local rank has a shard."""
 
 
 def leaders_of(comm: Communicator) -> list[int]:
@@ -42,7 +42,7 @@ class Nodes:
     checksum : int
         Tells a saved state whether the same ranks still share a node.
     key : str
-        Names the saved state of this rank's share: `Strategy.reshard` combines arrays by name.
+        Names the saved state of this rank's shard: `Strategy.reshard` combines arrays by name.
     """
 
     def __init__(self, leaders: Sequence[int], rank: int) -> None:
@@ -62,7 +62,7 @@ class Nodes:
         """Return the ranks that have the label of this one."""
         return [rank for rank, label in enumerate(labels) if label == labels[self.rank]]
 
-    def shares_of(self, n: int, sender: int | None = None) -> list[slice]:
+    def shards_of(self, n: int, sender: int | None = None) -> list[slice]:
         """Return, for each rank of this node, the range of n entries that it sends to others.
 
         A `sender` has all of them.
@@ -71,18 +71,18 @@ class Nodes:
             return [slice(0, n * (rank == sender)) for rank in range(self.local_size)]
         return self.padded(ranges_of(n, self.shares, ROW))
 
-    def share_of(self, n: int) -> slice:
+    def shard_of(self, n: int) -> slice:
         """Return the range of n entries that this rank sends to other nodes."""
-        return self.shares_of(n)[self.local_rank]
+        return self.shards_of(n)[self.local_rank]
 
-    def padded(self, shares: list[slice]) -> list[slice]:
-        """Return these shares, and an empty one for each further rank of this node."""
-        return shares + [slice(0, 0)] * (self.local_size - len(shares))
+    def padded(self, shards: list[slice]) -> list[slice]:
+        """Return these shards, and an empty one for each further rank of this node."""
+        return shards + [slice(0, 0)] * (self.local_size - len(shards))
 
     def average(
         self,
         vector: Array,
-        shares: Sequence[slice],
+        shards: Sequence[slice],
         reduce: InNode,
         between_nodes: Callable[[Array], int],
         gather: InNode,
@@ -93,13 +93,13 @@ class Nodes:
 
         `between_nodes` averages this rank's share with its peers, and returns those bytes.
         """
-        own, weight = vector[shares[self.local_rank]], self.count / self.size
+        own, weight = vector[shards[self.local_rank]], self.count / self.size
         # With this weight the mean of the nodes' sums is that of the ranks. It is cheaper on the
-        # share, but a sum of float16 numbers could overflow.
+        # shard, but a sum of float16 numbers could overflow.
         if weight != 1 and may_overflow:
             vector *= weight
         if self.local_size > 1:
-            reduce(vector, shares)
+            reduce(vector, shards)
         if weight != 1 and not may_overflow:
             scale(own, weight)
         try:
@@ -109,4 +109,4 @@ class Nodes:
             raise
         finally:
             if self.local_size > 1:
-                gather(vector, shares)
+                gather(vector, shards)

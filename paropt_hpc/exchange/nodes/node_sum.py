@@ -1,4 +1,4 @@
-"""The sum of a vector over the ranks of a node, of which each rank gets one share."""
+"""The sum of a vector over the ranks of a node, of which each rank gets one shard."""
 
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
@@ -27,9 +27,9 @@ class NodeSum:
     A step of any method is::
 
         with node:
-            own = node.reduce(vector, shares)
+            own = node.reduce(vector, shards)
             ...  # exchange `own` with other nodes
-            node.gather(vector, shares, own)
+            node.gather(vector, shards, own)
 
     `shares` has a slice for each rank of the node, which may be empty. Only the node of a missing
     rank knows who it is, while the others would blame their peers. So the ``with`` block passes the
@@ -49,47 +49,47 @@ class NodeSum:
             raise CollectiveTimeout(timeout) from error
 
     def reduce(
-        self, source: Vector, shares: Sequence[slice], divisor: int = 1, *, in_place: bool = True
+        self, source: Vector, shards: Sequence[slice], divisor: int = 1, *, in_place: bool = True
     ) -> Array:
-        """Return this rank's share of the divided sum. A list is never changed."""
-        share = shares[self.nodes.local_rank]
+        """Return this rank's shard of the divided sum. A list is never changed."""
+        shard = shards[self.nodes.local_rank]
         if not in_place or is_list(source):
-            if are_even(shares) and self.comm.transport.group is not None:
-                return self._reduce_apart(source, shares, divisor, source.dtype)
+            if are_even(shards) and self.comm.transport.group is not None:
+                return self._reduce_apart(source, shards, divisor, source.dtype)
             source = copy_vector(source, self._room.take(source.size, source.dtype))
-        if are_even(shares):
-            reduce_in_node(self.comm, source, shares, divisor)
+        if are_even(shards):
+            reduce_in_node(self.comm, source, shards, divisor)
         else:  # a further copy costs less than leaving the sums to a few ranks
-            even = ranges_of(len(source), len(shares), ROW)
+            even = ranges_of(len(source), len(shards), ROW)
             reduce_in_node(self.comm, source, even, divisor)
             gather_in_node(self.comm, source, even)
-        return source[share]
+        return source[shard]
 
     def reduce_in_little_memory(
-        self, source: Vector, shares: Sequence[slice], *, in_place: bool
+        self, source: Vector, shards: Sequence[slice], *, in_place: bool
     ) -> Array:
         """Do the same, but never in a copy of the whole vector if the node has shared memory."""
         if self.comm.transport.group is None or device.is_device(source):
-            return self.reduce(source, shares, in_place=in_place)
+            return self.reduce(source, shards, in_place=in_place)
         if not in_place or is_list(source):
-            return self._reduce_apart(source, shares, 1, source.dtype)
-        reduce_in_node(self.comm, source, shares)  # as the ranks that sum apart do, for any shares
-        return source[shares[self.nodes.local_rank]]
+            return self._reduce_apart(source, shards, 1, source.dtype)
+        reduce_in_node(self.comm, source, shards)  # as the ranks that sum apart do, for any shards
+        return source[shards[self.nodes.local_rank]]
 
-    def reduce_as_float32(self, source: Vector, shares: Sequence[slice]) -> Array:
+    def reduce_as_float32(self, source: Vector, shards: Sequence[slice]) -> Array:
         """Do what `reduce` does, on a source of float64 that is rounded to float32 first."""
-        if are_even(shares) and self.comm.transport.group is not None:
-            return self._reduce_apart(source, shares, 1, np.float32)
+        if are_even(shards) and self.comm.transport.group is not None:
+            return self._reduce_apart(source, shards, 1, np.float32)
         with np.errstate(over="ignore"):
             vector = self.room(source.size, np.float32)
-            return self.reduce(copy_vector(source, vector), shares)
+            return self.reduce(copy_vector(source, vector), shards)
 
     def _reduce_apart(
-        self, source: Vector, shares: Sequence[slice], divisor: int, dtype: Any
+        self, source: Vector, shards: Sequence[slice], divisor: int, dtype: Any
     ) -> Array:
-        share = shares[self.nodes.local_rank]
-        own = self.room(share.stop - share.start, dtype)
-        reduce_arrays(self.comm, source, shares, own, divisor)
+        shard = shards[self.nodes.local_rank]
+        own = self.room(shard.stop - shard.start, dtype)
+        reduce_arrays(self.comm, source, shards, own, divisor)
         return own
 
     def room(self, n: int, dtype: Any) -> Array:
@@ -100,19 +100,19 @@ class NodeSum:
         """Free the memory for sums that are not in place."""
         self._room = Scratch()
 
-    def gather(self, target: Vector, shares: Sequence[slice], own: Any = None) -> None:
-        """Fill the target with the shares of all ranks; this rank's is there, or in `own`."""
+    def gather(self, target: Vector, shards: Sequence[slice], own: Any = None) -> None:
+        """Fill the target with the shards of all ranks; this rank's is there, or in `own`."""
         if self.comm.transport.failed and own is None:
             return  # a further error would hide the one that is being raised
         with self.outlasting(stages=2):
             if own is None or device.is_device(own):
-                gather_in_node(self.comm, target, shares)
+                gather_in_node(self.comm, target, shards)
             elif self.comm.transport.group is not None:
-                gather_arrays(self.comm, target, shares, own)
+                gather_arrays(self.comm, target, shards, own)
             else:
                 vector = target.room() if is_list(target) else target
-                vector[shares[self.nodes.local_rank]] = own
-                gather_in_node(self.comm, vector, shares)
+                vector[shards[self.nodes.local_rank]] = own
+                gather_in_node(self.comm, vector, shards)
                 copy_vector(vector, target)
 
     def outlasting(self, stages: int) -> AbstractContextManager[None]:
@@ -120,8 +120,8 @@ class NodeSum:
         return self.comm.patience(self.comm.timeout + stages * _GRACE_SECONDS)
 
 
-def are_even(shares: Sequence[slice]) -> bool:
-    """Return whether the ranks should sum these shares as they are, rather than even ones."""
-    lengths = [one.stop - one.start for one in shares]
+def are_even(shards: Sequence[slice]) -> bool:
+    """Return whether the ranks should sum these shards as they are, rather than even ones."""
+    lengths = [one.stop - one.start for one in shards]
     busiest = max(lengths) * len(lengths)  # the entries that one rank would read
     return busiest <= max(3 * sum(lengths), ROW * len(lengths), _SHORT_SUM)

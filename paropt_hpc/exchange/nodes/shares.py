@@ -1,4 +1,4 @@
-"""The compressor of one share of a node's sum, and the messages to its peers on other nodes."""
+"""The compressor of one shard of a node's sum, and the messages to its peers on other nodes."""
 
 from collections.abc import Sequence
 from typing import Any, Protocol
@@ -24,8 +24,8 @@ def on_host(saved: Any) -> NDArray[Any]:
     return to_host(saved) if device.is_device(saved) else np.asarray(saved)
 
 
-class Share(Protocol):
-    """The compressor of one rank, for its share of a gradient."""
+class Shard(Protocol):
+    """The compressor of one rank, for its shard of a gradient."""
 
     shares: list[slice]  # of all ranks of the node
     needs_host: bool  # whether it takes only NumPy vectors of float32
@@ -36,7 +36,7 @@ class Share(Protocol):
         """Whether the last step came after any warm-up."""
 
     def average(self, own: Array) -> int:
-        """Replace the share by the mean of the peers; return the bytes sent."""
+        """Replace the shard by the mean of the peers; return the bytes sent."""
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state, without copies."""

@@ -1,13 +1,13 @@
 """The mean in a few bits per entry: ``method="quantized"``, `bits`, and the public `FewBits`.
 
-A step of `mean.Quantized`:
+A step of `mean.QuantizedReducer`:
 
-1. The ranks of a node sum their vectors, and each gets one *share* of the sum.
-2. A rank encodes its share. Its *peers* are the ranks with the same share on the other nodes.
+1. The ranks of a node sum their vectors, and each gets one *shard* of the sum.
+2. A rank encodes its shard. Its *peers* are the ranks with the same shard on the other nodes.
 3. Each peer owns a range, and receives that range of all messages.
 4. It combines them into one message, which it sends to all. Two peers need no owners.
 5. Every peer decodes the same messages.
-6. The ranks of a node gather their shares.
+6. The ranks of a node gather their shards.
 
 A message has either the values (`share`, with the state of `values`), or their `changes` from a
 copy. `pipeline` has the layout of the messages and the schedule of steps 2 to 5 for both. On a

@@ -1,11 +1,11 @@
-"""A step of a share by NCCL, as a plan of kernels and groups that the host only enqueues."""
+"""A step of a shard by NCCL, as a plan of kernels and groups that the host only enqueues."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from paropt_hpc.comm.gpu._route import Route, span_of
 from paropt_hpc.exchange.quantized.pipeline import Layout, Pipeline
-from paropt_hpc.exchange.quantized.share import QuantizedShare
+from paropt_hpc.exchange.quantized.share import QuantizedShard
 from paropt_hpc.exchange.quantized.values import SURGE, rate_of
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import Array
@@ -16,18 +16,18 @@ from paropt_hpc.kernels.few_bits import ROW
 class Plan:
     """Notes what the `Pipeline` does with the addresses of the buffers, to repeat it.
 
-    The state of the share must stay where it is.
+    The state of the shard must stay where it is.
     """
 
-    def __init__(self, share: QuantizedShare, route: Route) -> None:
-        share.prepare(share.bits)
-        self.rank = share.peers.rank
-        self.size = share.peers.size
-        self.bits = share.bits
-        self._share = share
+    def __init__(self, shard: QuantizedShard, route: Route) -> None:
+        shard.prepare(shard.bits)
+        self.rank = shard.peers.rank
+        self.size = shard.peers.size
+        self.bits = shard.bits
+        self._share = shard
         self._route = route
         self._cuda = device.required()
-        self._kept = [share.residual, share.square, share.owned]
+        self._kept = [shard.residual, shard.square, shard.owned]
         residual, square, owned = (
             device.view(one).pointer if len(one) else 0 for one in self._kept
         )
@@ -35,8 +35,8 @@ class Plan:
         self._square = square
         self._owned = owned
         self._stages: list[Callable[[DeviceArray], None]] = []  # between encoding and decoding
-        self._layout = Layout(share.new_buffers(self._buffer), share.peer_ranges, self.rank, 0, 1)
-        pipeline = Pipeline(share.comm, self, share.ranks, [self._layout])
+        self._layout = Layout(shard.new_buffers(self._buffer), shard.peer_ranges, self.rank, 0, 1)
+        pipeline = Pipeline(shard.comm, self, shard.ranks, [self._layout])
         pipeline.run(lambda _: None, self._combine, lambda _: None)
         self._sent = pipeline.bytes_sent
         self._received = sum(received for _, received in pipeline.volumes)

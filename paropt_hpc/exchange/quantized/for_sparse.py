@@ -16,7 +16,7 @@ _GROUP = 256  # entries that share a scale
 _ALIGNMENT = 8  # of encoded bytes on a GPU
 
 
-class QuantizedMean:
+class FixedFormatMean:
     """Averages through owners, which quantise the mean again, and add its error to the residual."""
 
     def __init__(self, comm: Communicator, compressor: Quantize) -> None:

@@ -16,7 +16,7 @@ from paropt_hpc.exchange.nodes.layout import Nodes
 from paropt_hpc.exchange.nodes.node_sum import NodeSum, are_even
 from paropt_hpc.exchange.owners import Peers
 from paropt_hpc.exchange.quantized.pipeline import Cuts, Pipeline, cuts_of
-from paropt_hpc.exchange.quantized.share import QuantizedShare
+from paropt_hpc.exchange.quantized.share import QuantizedShard
 from paropt_hpc.exchange.quantized.values import SURGE, rate_of
 from paropt_hpc.kernels import backend
 from paropt_hpc.kernels._array_list import Vector
@@ -30,7 +30,7 @@ class Plan(NamedTuple):
 
     kernels: Any
     n: int
-    own: int  # the entries of this rank's share
+    own: int  # the entries of this rank's shard
     cuts: Cuts
     ranks: Array  # of the peers
     local_size: int  # 0 if every rank counts as a node
@@ -38,8 +38,8 @@ class Plan(NamedTuple):
     weight: float  # of the node's sum
 
 
-class NativeCopies(Protocol):
-    """What the step needs of `changes.copies.Copies`."""
+class NativeReferences(Protocol):
+    """What the step needs of `changes.copies.ReferenceVectors`."""
 
     is_late: bool
     pipeline: Pipeline
@@ -69,31 +69,31 @@ class NativeStep:
         nodes: Nodes,
         node: NodeSum | None,
         n: int,
-        quantizer: QuantizedShare,
+        quantizer: QuantizedShard,
     ) -> None:
-        shares = nodes.shares_of(n)
+        shards = nodes.shards_of(n)
         peers: Peers = quantizer.peers
         self._transport = comm.transport
         self._link = comm.transport.options.link
         self._node = node
         self._quantizer = quantizer
-        self._share = shares[nodes.local_rank]
-        self._has_even_shares = are_even(shares)
+        self._share = shards[nodes.local_rank]
+        self._has_even_shares = are_even(shards)
         self._has_share = self._share.stop > self._share.start
-        self._is_laid_out = False  # a run with copies never needs the messages without
+        self._is_laid_out = False  # a run with reference vectors never needs the messages without
         self._plan = Plan(
             kernels=backend.implementation().quantized_kernels(),
             n=n,
             own=self._share.stop - self._share.start,
             cuts=cuts_of(quantizer.peer_ranges, peers.rank, 1),
             ranks=np.array(quantizer.ranks, np.int64),
-            local_size=0 if node is None else len(shares),
-            shares=_borders(shares),
+            local_size=0 if node is None else len(shards),
+            shares=_borders(shards),
             weight=nodes.count / nodes.size,
         )
 
-    def without_copies(self, source: Vector, target: Vector) -> float | None:
-        """Take the step of `QuantizedShare`; collective."""
+    def without_references(self, source: Vector, target: Vector) -> float | None:
+        """Take the step of `QuantizedShard`; collective."""
         quantizer = self._quantizer
         if not self._is_laid_out:
             quantizer.lay_out()
@@ -112,21 +112,25 @@ class NativeStep:
                 self._await_link(quantizer.pipeline)
         return peak
 
-    def with_copies(self, source: Vector, target: Vector, copies: NativeCopies) -> float | None:
-        """Take the step of `changes.copies.Copies`; collective."""
-        if (state := copies.native_state()) is None:
+    def with_references(
+        self, source: Vector, target: Vector, references: NativeReferences
+    ) -> float | None:
+        """Take the step of `changes.copies.ReferenceVectors`; collective."""
+        if (state := references.native_state()) is None:
             return None
-        entry = (self._transport.fast if self._link else self._transport.shortcuts).changes
+        entry = (self._transport.fast if self._link else self._transport.shortcuts).delta
         rate = rate_of(self._quantizer.steps + 1)
         peak: float | None
         if self._node is None:
-            peak = entry(source, target, self._plan, None, state, copies.is_late, rate, SURGE)
+            peak = entry(source, target, self._plan, None, state, references.is_late, rate, SURGE)
         else:
-            peak = self._by_nodes(entry, source, target, source.dtype, state, copies.is_late, rate)
+            peak = self._by_nodes(
+                entry, source, target, source.dtype, state, references.is_late, rate
+            )
         if peak is not None:
-            copies.is_late = False
+            references.is_late = False
             if self._link and self._has_share:
-                self._await_link(copies.pipeline)
+                self._await_link(references.pipeline)
         return peak
 
     def _await_link(self, pipeline: Pipeline) -> None:

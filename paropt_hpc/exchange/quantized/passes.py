@@ -9,7 +9,7 @@ from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.backend import implementation
 
 
-class Rooms:
+class LateBuffers:
     """The memory in which each group of segments in flight keeps its late messages."""
 
     def __init__(self) -> None:
@@ -29,7 +29,7 @@ class Rooms:
 
 
 def run_passes(
-    pipeline: Pipeline, passes: Any, rooms: Rooms | None = None, *, decodes: bool = True
+    pipeline: Pipeline, passes: Any, rooms: LateBuffers | None = None, *, decodes: bool = True
 ) -> float:
     """Take a step with a native ``StepPasses``; collective over the peers.
 

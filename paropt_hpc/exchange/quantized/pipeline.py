@@ -1,6 +1,6 @@
 """The layout of a step's messages, and its schedule: encode, swap, combine, swap, decode.
 
-A long share is cut into *segments*, each of which travels while the next is encoded. A segment has
+A long shard is cut into *segments*, each of which travels while the next is encoded. A segment has
 a piece of each owner's range. Rows are quantized independently, so the segments change no bit.
 
 Threads shorten the passes, but not the calls between them. So a rank with threads takes a *group*
@@ -35,14 +35,14 @@ Pass = Callable[[range], None]  # the work on the segments with these numbers
 
 
 def segment_count(n: int, peers: int) -> int:
-    """Return the number of segments for a share of n entries."""
+    """Return the number of segments for a shard of n entries."""
     unit = ROW * (peers if peers > 2 else 1)
     length = unit * max(_MIN_ROWS, -(-n // (unit * _MAX_SEGMENTS)))
     return max(1, -(-n // length))
 
 
 class Cuts(NamedTuple):
-    """The pieces of a share, for the native code, which reads this by position."""
+    """The pieces of a shard, for the native code, which reads this by position."""
 
     peers: int
     position: int  # of this rank among them
@@ -81,14 +81,14 @@ class Run(NamedTuple):
 class Layout:
     """The `number`-th of `count` segments, as the peer at this `position` sees it.
 
-    `ranges` has the range of each peer. Two peers both have the whole share.
+    `ranges` has the range of each peer. Two peers both have the whole shard.
 
     Attributes
     ----------
     pieces : list of slice
         The entries of each owner.
     owned, in_range : slice
-        This rank's piece, counted from the start of the share and from that of its range.
+        This rank's piece, counted from the start of the shard and from that of its range.
     arrived, combined : array
         The messages of all peers for that piece, and the one that an owner makes of them.
     runs : list of Run

@@ -1,4 +1,4 @@
-"""The step of one rank's share in 2 to 8 bits, whose messages have the values themselves."""
+"""The step of one rank's shard in 2 to 8 bits, whose messages have the values themselves."""
 
 import math
 from collections.abc import Callable
@@ -25,8 +25,8 @@ from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.few_bits import ROW, nbytes
 
 
-class QuantizedShare(Quantizer):
-    """A `Share` of a vector of n entries. Its first step allocates the messages.
+class QuantizedShard(Quantizer):
+    """A `Shard` of a vector of n entries. Its first step allocates the messages.
 
     Attributes
     ----------
@@ -46,7 +46,7 @@ class QuantizedShare(Quantizer):
     def __init__(
         self, comm: Communicator, nodes: Nodes, peers: Peers, n: int, bits: int, xp: Any
     ) -> None:
-        self.shares = nodes.shares_of(n)
+        self.shares = nodes.shards_of(n)
         own = self.shares[nodes.local_rank]
         super().__init__(peers, Passes(xp), own.stop - own.start, nodes.local_rank)
         self.comm = comm
@@ -65,7 +65,7 @@ class QuantizedShare(Quantizer):
         return self.steps > 0
 
     def use_direct_steps(self) -> None:
-        """Cut a long share into segments if it crosses a link. All peers must be on the host."""
+        """Cut a long shard into segments if it crosses a link. All peers must be on the host."""
         transport = self.comm.transport
         if transport.has_mpi and (self.comm.shape.nodes > 1 or transport.options.link):
             self.segment_count = segment_count(len(self.square), self._peers.size)
@@ -100,7 +100,7 @@ class QuantizedShare(Quantizer):
         return sent, arrived, result, self.square, self.residual, self.owned
 
     def average(self, own: Array) -> int:
-        """Replace the share by the mean of the peers; return the bytes sent. It checks `own`."""
+        """Replace the shard by the mean of the peers; return the bytes sent. It checks `own`."""
         if not len(self.square):
             return 0
         if self.segment_count > 1:
@@ -158,12 +158,12 @@ class QuantizedShare(Quantizer):
         self.steps += 1
 
     def state_dict(self) -> State:
-        """See `Share`."""
+        """See `Shard`."""
         vectors = {name: getattr(self, name) for name in VECTORS}
         return {"few_bits": vectors | {"ranks": self._size, "steps": self.steps}}
 
     def load_state_dict(self, state: State) -> bool:
-        """See `Share`."""
+        """See `Shard`."""
         saved = state.get("few_bits")
         if not saved or int(saved["ranks"]) != self._size:
             return False
@@ -175,6 +175,6 @@ class QuantizedShare(Quantizer):
         return True
 
     def add_unsent(self, own: Array) -> None:
-        """See `Share`."""
+        """See `Shard`."""
         if len(self.residual):
             own += self.unsent()[: len(own)]

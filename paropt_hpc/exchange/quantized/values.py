@@ -128,7 +128,7 @@ class Quantizer:
         return found
 
 
-class FewBitMean(Quantizer):
+class QuantizedChunk(Quantizer):
     """Averages one chunk of DDP, in buffers that it shares with the other chunks."""
 
     def average(self, gradient: Array | Sequence[Array], bits: int) -> int:

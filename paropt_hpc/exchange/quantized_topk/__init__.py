@@ -1,9 +1,9 @@
 """Top-k with quantized values: ``method="topk"``, a density with bits, and the scheme "bounded".
 
-A step of `mean.QuantizedTopK`:
+A step of `mean.TopKReducer`:
 
-1. The ranks of a node sum their gradients, and each gets one *share* of the sum.
-2. A rank adds its residual to its share. With scales, it divides each block by its scale.
+1. The ranks of a node sum their gradients, and each gets one *shard* of the sum.
+2. A rank adds its residual to its shard. With scales, it divides each block by its scale.
 3. It selects the largest entries, adds an overshoot, and quantizes them into a message.
 4. What the message does not carry is the new residual.
 5. Up to four nodes send their messages to each other. With more, each node owns a range.

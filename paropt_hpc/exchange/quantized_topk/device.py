@@ -28,27 +28,27 @@ class Tables:
     def __init__(
         self,
         sender: Sender,
-        shares: Sequence[slice],
+        shards: Sequence[slice],
         members: Sequence[Sequence[int]],
         local: int,
     ) -> None:
         self._sender = sender
         borders = sender.scales.borders if sender.scales else None
         self._of_rank: dict[int, Range] = {}  # of its message to all, in the order of the sum
-        for number, share in enumerate(shares):
+        for number, shard in enumerate(shards):
             ranges = []
-            for one in ranges_for(share.stop - share.start, len(members)):
-                where = slice(share.start + one.start, share.start + one.stop)
+            for one in ranges_for(shard.stop - shard.start, len(members)):
+                where = slice(shard.start + one.start, shard.start + one.stop)
                 blocks = borders_in(borders, where)
                 ranges.append(Range.of_top_k(where, blocks, sender.residual))
             for node, ranks in enumerate(members):
                 self._of_rank[ranks[number]] = ranges[node % len(ranges)]
-        self._peers = [ranks[local] for ranks in members] if local < len(shares) else []
+        self._peers = [ranks[local] for ranks in members] if local < len(shards) else []
         self._own = [self._of_rank[peer] for peer in self._peers[: len(sender.ranges)]]
         self._first_blocks = list(accumulate((one.blocks[1] for one in self._own), initial=0))
 
     def exchange(self, step: MessageStep, gradient: Array, span: Span) -> list[Message]:
-        """Return what each rank sends to all, from this rank's share; collective."""
+        """Return what each rank sends to all, from this rank's shard; collective."""
         self._sender.begin_step()
         own = self._own_message(step, gradient, span) if self._peers else None
         self._sender.end_step(self._sender.rules())

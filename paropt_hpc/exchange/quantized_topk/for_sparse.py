@@ -11,7 +11,7 @@ from paropt_hpc.compress.compressor import value_encoder
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange._mean import Shapes, State
 from paropt_hpc.exchange.exchange import Span
-from paropt_hpc.exchange.quantized_topk.mean import QuantizedTopK
+from paropt_hpc.exchange.quantized_topk.mean import TopKReducer
 from paropt_hpc.exchange.quantized_topk.settings import TopKSettings
 from paropt_hpc.kernels._array_list import Vector
 from paropt_hpc.kernels.arrays import Array
@@ -53,7 +53,7 @@ def check_by_nodes(compressor: Compressor, scheme: str) -> None:
         )
 
 
-class OfCompressor(QuantizedTopK):
+class CompressorAdapter(TopKReducer):
     """Shows its residual and its counters in a caller's `TopK`, which never compresses itself.
 
     Between two steps, a caller may change these there, and the density, overshoot and warm-up.
@@ -65,12 +65,12 @@ class OfCompressor(QuantizedTopK):
         self._given = top_k.density, top_k.overshoot, top_k.warmup_steps
 
     def start(self, shapes: Shapes, dtype: np.dtype[Any], xp: Any) -> None:
-        """See `Mean`; the vector must be long enough to be compressed."""
+        """See `Reducer`; the vector must be long enough to be compressed."""
         super().start(shapes, dtype, xp)
         self._top_k.residual = self._sender.residual
 
     def average(self, source: Vector, target: Vector, span: Span) -> None:
-        """See `QuantizedTopK`."""
+        """See `TopKReducer`."""
         top_k = self._top_k
         sender = self._sender
         given = top_k.density, top_k.overshoot, top_k.warmup_steps
@@ -85,18 +85,18 @@ class OfCompressor(QuantizedTopK):
 
     @property
     def residual(self) -> Array | None:
-        """See `QuantizedTopK`."""
+        """See `TopKReducer`."""
         self._sender.residual = self._top_k.residual
         return super().residual
 
     def state_dict(self) -> State:
-        """See `Mean`."""
+        """See `Reducer`."""
         self._sender.residual = self._top_k.residual
         self._sender.load_counters(self._top_k.counters())
         return super().state_dict()
 
     def load_state_dict(self, state: State) -> None:
-        """See `Mean`."""
+        """See `Reducer`."""
         self._sender.residual = self._top_k.residual
         super().load_state_dict(state)
         self._top_k.load_counters(state["compressor"])

@@ -1,7 +1,7 @@
 """The steps and the state, by ranks or by nodes; the package's docstring has the outline.
 
-By nodes, each rank sends the messages of its share of the node's sum, and decodes those of all
-shares. So no leader works for the others, and only messages are spread within a node.
+By nodes, each rank sends the messages of its shard of the node's sum, and decodes those of all
+shards. So no leader works for the others, and only messages are spread within a node.
 """
 
 import math
@@ -18,7 +18,7 @@ from paropt_hpc.errors import MessageError, on_every_rank
 from paropt_hpc.exchange import _sparse_native
 from paropt_hpc.exchange._mean import ONE_NODE, ClippedSteps, Shapes, State, entries_in, filled
 from paropt_hpc.exchange._sparse_device import MessageStep
-from paropt_hpc.exchange._top_k_mean import TopKMean, drop_nonfinite, without_shares
+from paropt_hpc.exchange._top_k_mean import TopKBase, drop_nonfinite, without_shares
 from paropt_hpc.exchange.exchange import Span, unmeasured
 from paropt_hpc.exchange.nodes.layout import Nodes, leaders_of
 from paropt_hpc.exchange.nodes.link_hint import log_hint, needs_hint
@@ -33,7 +33,7 @@ from paropt_hpc.exchange.quantized_topk.sender import (
     Sender,
     borders_in,
     link_bits,
-    share_count,
+    shard_count,
     write_mean,
 )
 from paropt_hpc.exchange.quantized_topk.settings import TopKSettings
@@ -62,7 +62,7 @@ class Plan(NamedTuple):
     totals: Array
 
 
-class QuantizedTopK(TopKMean):
+class TopKReducer(TopKBase):
     """Averages by Top-k with quantized values and error feedback.
 
     If it is `hierarchical`, it selects from the sum of each node, and is exact on a single one.
@@ -82,7 +82,7 @@ class QuantizedTopK(TopKMean):
         self._whole = Whole(TopK(1.0))  # the residual of a loaded state, while steps are exact
 
     def start(self, shapes: Shapes, dtype: np.dtype[Any], xp: Any) -> None:
-        """See `Mean`."""
+        """See `Reducer`."""
         comm = self.comm
         self._n = entries_in(shapes)
         is_one_node = self.hierarchical and comm.shape.nodes == 1
@@ -108,15 +108,15 @@ class QuantizedTopK(TopKMean):
         n = self._n
         by_nodes = nodes.count < comm.size
         self._local = nodes.local_rank
-        self._sent = ranges_of(n, share_count(n, self.settings.density, nodes.count, nodes.shares))
+        self._sent = ranges_of(n, shard_count(n, self.settings.density, nodes.count, nodes.shares))
         self._shares = nodes.padded(self._sent)
         self._members = nodes_of(comm) if by_nodes else [(rank,) for rank in range(comm.size)]
-        share = self._shares[self._local]
-        residual = aligned_zeros(share.stop - share.start, dtype, xp)
+        shard = self._shares[self._local]
+        residual = aligned_zeros(shard.stop - shard.start, dtype, xp)
         memory_of(residual).check_array("gradient", residual, FLOATS)
         scales = None
         if self.settings.has_scales:
-            scales = Scales(sizes, self._sent, share, list(map(len, self._members)), xp)
+            scales = Scales(sizes, self._sent, shard, list(map(len, self._members)), xp)
         own = next(node for node, ranks in enumerate(self._members) if comm.rank in ranks)
         self._sender = Sender(self.settings, residual, comm.rank, own, nodes.count, scales)
         self._node = NodeSum(comm, nodes)
@@ -137,21 +137,21 @@ class QuantizedTopK(TopKMean):
         )
 
     def max_bytes(self, shapes: Shapes) -> int:
-        """See `Mean`: the warm-up on four nodes, which send twice as often as in an all-reduce."""
+        """See `Reducer`: the warm-up on four nodes, which send twice as often as an all-reduce."""
         assert self.settings.bits is not None
         return 2 * (entries_in(shapes) * (self.settings.bits + 1) // 8 + 2 * len(shapes))
 
     def peak_finder(self) -> Callable[[], float] | None:
-        """See `Mean`."""
+        """See `Reducer`."""
         return None if self.why_exact else _sparse_native.last_bound(self.comm)
 
     def note_clipping(self, factor: float) -> None:
-        """See `Mean`."""
+        """See `Reducer`."""
         if self.settings.density < 1 and not self.why_exact and self.comm.rank == 0:
             self._clipped.note(factor)
 
     def sent_in(self, steps: int) -> Sent:
-        """See `Mean`."""
+        """See `Reducer`."""
         log = None if self.why_exact else self._sender.log
         return log.last(steps) if log else Sent()
 
@@ -171,12 +171,12 @@ class QuantizedTopK(TopKMean):
         return self._sender.residual if self._shared is None else self._shared.residual
 
     @property
-    def owes(self) -> bool:
-        """See `Mean`."""
+    def has_residual_to_deliver(self) -> bool:
+        """See `Reducer`."""
         return bool(self._whole.residual.size)
 
     def state_dict(self) -> State:
-        """See `Mean`."""
+        """See `Reducer`."""
         if self.why_exact:
             return {"compressor": self._whole.state_dict()}
         if self._shared is None:
@@ -184,7 +184,7 @@ class QuantizedTopK(TopKMean):
         return self._shared.state_dict() | self._sender.estimates()
 
     def load_state_dict(self, state: State) -> None:
-        """See `Mean`; it takes the state of any sparse exchange."""
+        """See `Reducer`; it takes the state of any sparse exchange."""
         if self.why_exact:
             self._whole.load_state_dict(without_shares(state)["compressor"])
             return
@@ -195,7 +195,7 @@ class QuantizedTopK(TopKMean):
             self._shared.load_state_dict(state)
 
     def average_into(self, source: Vector, target: Vector) -> None:
-        """See `Mean`."""
+        """See `Reducer`."""
         if self.why_exact:
             on_vector(self._deliver, source, target)
             return
@@ -301,10 +301,10 @@ class QuantizedTopK(TopKMean):
             message = _NOTHING  # which all ranks refuse
         messages = comm.allgather_bytes(message if sends else _NOTHING)
         try:
-            for local, share in enumerate(self._sent):
+            for local, shard in enumerate(self._sent):
                 of_share = [like(messages[ranks[local]], own) for ranks in self._members]
-                borders = borders_in(scales.borders, share) if scales else None
-                write_mean(of_share, target[share], comm.size, borders)
+                borders = borders_in(scales.borders, shard) if scales else None
+                write_mean(of_share, target[shard], comm.size, borders)
         except MessageError as error:
             raise on_every_rank(error) from None
 

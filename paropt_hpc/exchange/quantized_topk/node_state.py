@@ -12,7 +12,7 @@ from paropt_hpc.kernels.arrays import copied, like, placed, to_host
 
 
 class NodeState:
-    """Saves and loads a sender whose residual covers this rank's share of `n` entries.
+    """Saves and loads a sender whose residual covers this rank's shard of `n` entries.
 
     Attributes
     ----------
@@ -20,8 +20,8 @@ class NodeState:
         A state of any layout, which the next step must `distribute`; else empty.
     """
 
-    def __init__(self, node: NodeSum, sender: Sender, shares: list[slice], n: int) -> None:
-        self._node, self._sender, self._shares, self._n = node, sender, shares, n
+    def __init__(self, node: NodeSum, sender: Sender, shards: list[slice], n: int) -> None:
+        self._node, self._sender, self._shares, self._n = node, sender, shards, n
         self.loaded: dict[str, Any] = {}
 
     @property
@@ -44,10 +44,10 @@ class NodeState:
         if self.loaded:
             return self.loaded
         nodes, counters = self._node.nodes, self._sender.state_dict()
-        share = {"residual": counters.pop("residual")}
+        shard = {"residual": counters.pop("residual")}
         start = self._shares[nodes.local_rank].start
-        share |= {"start": start, "entries": self._n, "layout": nodes.checksum}
-        return {"compressor": counters, "share": share}
+        shard |= {"start": start, "entries": self._n, "layout": nodes.checksum}
+        return {"compressor": counters, "share": shard}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the state of any sparse exchange; local, but every rank must load one."""

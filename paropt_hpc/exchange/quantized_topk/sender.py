@@ -53,12 +53,12 @@ def message_density(density: float, nodes: int, factor: float = OWNERS_FACTOR) -
 
 
 def ranges_for(n: int, nodes: int) -> list[slice]:
-    """Return the ranges of a share that have a message each."""
+    """Return the ranges of a shard that have a message each."""
     return ranges_of(n, 1 if nodes <= MAX_GATHERING_NODES else nodes)
 
 
-def share_count(n: int, density: float, nodes: int, most: int) -> int:
-    """Return how many ranks of a node send a share of the vector, if all nodes have `most`."""
+def shard_count(n: int, density: float, nodes: int, most: int) -> int:
+    """Return how many ranks of a node send a shard of the vector, if all nodes have `most`."""
     selected = message_density(density, nodes) * ranges_for(n, nodes)[0].stop
     return max(1, min(most, int(selected // _MIN_SELECTED)))
 
@@ -67,8 +67,8 @@ def link_bits(density: float, bits: int, sizes: Sequence[int]) -> tuple[float, f
     """Estimate the bits per entry that leave the largest of some nodes: by ranks, and by nodes."""
 
     def sent(senders: int, here: int) -> float:
-        share = message_density(density, senders)
-        message = share * (bits + 1 / 8 + math.log2(math.e / share))  # value, scale and index
+        shard = message_density(density, senders)
+        message = shard * (bits + 1 / 8 + math.log2(math.e / shard))  # value, scale and index
         if senders <= MAX_GATHERING_NODES:
             return here * (len(sizes) - 1) * message
         return here * (senders - here + len(sizes) - 1) * message / senders
@@ -77,7 +77,7 @@ def link_bits(density: float, bits: int, sizes: Sequence[int]) -> tuple[float, f
 
 
 class Scales:
-    """The blocks of a vector of arrays with these sizes, and the mean squares of a rank's share.
+    """The blocks of a vector of arrays with these sizes, and the mean squares of a rank's shard.
 
     Attributes
     ----------
@@ -88,14 +88,14 @@ class Scales:
     """
 
     def __init__(
-        self, sizes: Sequence[int], shares: Sequence[slice], own: slice, ranks: list[int], xp: Any
+        self, sizes: Sequence[int], shards: Sequence[slice], own: slice, ranks: list[int], xp: Any
     ) -> None:
         nodes, dilution = len(ranks), max(2, sum(ranks) / max(ranks))
         self.push = _PUSH_PER_NODE * dilution if nodes <= MAX_GATHERING_NODES else _OWNERS_PUSH
         ranges = [
-            slice(share.start + one.start, share.start + one.stop)
-            for share in shares
-            for one in ranges_for(share.stop - share.start, nodes)
+            slice(shard.start + one.start, shard.start + one.stop)
+            for shard in shards
+            for one in ranges_for(shard.stop - shard.start, nodes)
         ]
         self.borders = borders_of(ranges, sizes)
         self._own = borders_in(self.borders, own)
@@ -104,13 +104,13 @@ class Scales:
         self.mean_squares = xp.zeros(len(self._own) - 1, np.float64)
 
     def blocks(self, where: slice, dots: Array = None) -> Blocks:
-        """Return the blocks of a range of the share, with their part of all blocks' `dots`."""
+        """Return the blocks of a range of the shard, with their part of all blocks' `dots`."""
         own = slice(*self._own.searchsorted([where.start, where.stop]))
         dots = None if dots is None else dots[own]
         return Blocks(borders_in(self._own, where), self.mean_squares[own], dots)
 
     def lags_of(self, ranges: list[slice], tuning: ArrayTuning, factor: float) -> ArrayLags | None:
-        """Return a measure for each array in these ranges of the share, if there are several."""
+        """Return a measure for each array in these ranges of the shard, if there are several."""
         ends = (self._own.searchsorted([one.start, one.stop]) for one in ranges)
         blocks = np.concatenate([np.arange(*pair) for pair in ends])
         arrays = self._arrays[blocks]
@@ -139,7 +139,7 @@ def borders_in(borders: Array | None, where: slice) -> Array:
 
 
 class Sender:
-    """The messages of one rank, and the `residual` of its share.
+    """The messages of one rank, and the `residual` of its shard.
 
     Attributes
     ----------
@@ -305,7 +305,7 @@ class Sender:
         given = gradient, self.residual[where], rule._replace(seed=rule.seed + owner)
         if self.scales:
             blocks = self.scales.blocks(where, self.block_dots)
-            totals = self.totals[stage] if self.log else None  # an empty share is not sent
+            totals = self.totals[stage] if self.log else None  # an empty shard is not sent
             message, nonfinite = _topk_message.encode_scaled(*given, blocks, totals)
         else:
             message, nonfinite = _topk_message.encode(*given, self._hints[owner])
@@ -313,10 +313,10 @@ class Sender:
         return message
 
 
-def write_mean(messages: Sequence[Array], share: Array, ranks: int, borders: Array = None) -> None:
+def write_mean(messages: Sequence[Array], shard: Array, ranks: int, borders: Array = None) -> None:
     """Overwrite a share with the mean over all ranks, from what each node has sent to all."""
-    memory_of(share).clear(share)
-    ranges = ranges_for(len(share), len(messages))
+    memory_of(shard).clear(shard)
+    ranges = ranges_for(len(shard), len(messages))
     for node, message in enumerate(messages):
         where = ranges[node % len(ranges)]
-        _topk_message.decode_add(message, share[where], 1 / ranks, borders_in(borders, where))
+        _topk_message.decode_add(message, shard[where], 1 / ranks, borders_in(borders, where))

@@ -13,7 +13,7 @@ from paropt_hpc.kernels.quantize import ValueType
 class TopKSettings(NamedTuple):
     """The density and the bits of the fixed rule, or the constants of the closed loop."""
 
-    density: float  # after the warm-up; with `tuning`, it only sets the number of shares
+    density: float  # after the warm-up; with `tuning`, it only sets the number of shards
     values: ValueType
     bits: int | None  # those of `values`, if a caller has named them; with `tuning`, the most
     warmup_steps: int

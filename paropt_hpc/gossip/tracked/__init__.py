@@ -5,7 +5,7 @@ by 100, but the common optimum does.
 
 ==========  ==========================================================================
 `steps`     the two calls of a step, on the whole vectors of all ranks
-`tracker`   the rule, on a rank's share of them, and its messages
+`tracker`   the rule, on a rank's shard of them, and its messages
 `weights`   the constants for a graph
 `monitor`   samples the run; `trouble` judges the samples
 `fallback`  the all-reduce by which the run goes on after trouble

@@ -9,13 +9,13 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange._dense_mean import DenseMean
-from paropt_hpc.exchange._mean import Entries, Mean
+from paropt_hpc.exchange._dense_mean import ExactReducer
+from paropt_hpc.exchange._mean import Entries, Reducer
 from paropt_hpc.exchange._transient import BULKY
 from paropt_hpc.exchange.placement import needs_host
-from paropt_hpc.exchange.quantized.changes.mean import Changes
-from paropt_hpc.exchange.quantized.changes.rule import Rule
-from paropt_hpc.exchange.quantized.mean import Quantized
+from paropt_hpc.exchange.quantized.changes.mean import DeltaReducer
+from paropt_hpc.exchange.quantized.changes.rule import Thresholds
+from paropt_hpc.exchange.quantized.mean import QuantizedReducer
 from paropt_hpc.gossip.native_step import as_vector
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels._array_list import Vector
@@ -53,12 +53,12 @@ class Fallback:
         near: Array,
         saved: dict[str, Any],
     ) -> None:
-        self._mean: Mean = DenseMean(comm)
+        self._mean: Reducer = ExactReducer(comm)
         self._cupy = _cupy(comm) if bits and device.is_device(near) else None
         if 0 < bits <= BITS:  # fewer would leave a deterministic loop far from its optimum
-            self._mean = Changes(comm, hierarchical, Rule())
+            self._mean = DeltaReducer(comm, hierarchical, Thresholds())
         elif bits:
-            self._mean = Quantized(comm, bits, hierarchical, aligns=True)
+            self._mean = QuantizedReducer(comm, bits, hierarchical, aligns=True)
         self._mean.arrays, xp = arrays, self._cupy or np
         self._mean.start({str(i): (size,) for i, size in enumerate(sizes)}, near.dtype, xp)
         if saved:
@@ -79,7 +79,7 @@ class Fallback:
             lent = self._cupy.asarray(device.vector(target, 0))
             mean.average_into(lent, lent)
             device.synchronize(device.view(lent))
-            if mean.awaits_gpu and mean.amend(lent):
+            if mean.awaits_gpu and mean.correct_last_step(lent):
                 device.synchronize(device.view(lent))
 
     def state_dict(self) -> dict[str, Any]:

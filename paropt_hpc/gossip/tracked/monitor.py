@@ -11,7 +11,15 @@ from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.gossip.leader_sum import leader_sum
 from paropt_hpc.gossip.overflow import without_metrics
 from paropt_hpc.gossip.tracked import trouble
-from paropt_hpc.gossip.tracked.trouble import PERIOD, WINDOW, Limits, Past, Signs, Trouble, Values
+from paropt_hpc.gossip.tracked.trouble import (
+    PERIOD,
+    WINDOW,
+    Instability,
+    Limits,
+    Past,
+    Signs,
+    Values,
+)
 from paropt_hpc.kernels import _cuda_vectors, device
 from paropt_hpc.kernels._array_list import Vector
 
@@ -65,13 +73,13 @@ class Monitor:
         """Return whether this step measures."""
         return not step % PERIOD or step in self._further
 
-    def measure(self, step: int, *limits: Limits) -> list[Trouble]:
+    def measure(self, step: int, *limits: Limits) -> list[Instability]:
         """Return the trouble by each of the limits, the same on all ranks; collective."""
         signs, past = self._signs(step)
         return [signs.trouble(one, step, self._gap, past) for one in limits]
 
     def has_slowed(self, step: int) -> bool:
-        """Return whether `Trouble.FAST` has passed, if this step can tell; collective."""
+        """Return whether `Instability.FAST` has passed, if this step can tell; collective."""
         if not self.is_due(step) or step == self._past.step:
             return False
         signs, past = self._signs(step)
@@ -81,7 +89,7 @@ class Monitor:
         node, nodes, samples = self._node, self._node.nodes, self._samples.copy()
         with node:
             if nodes.local_size > 1:
-                shares = nodes.shares_of(samples.size, sender=0)
+                shares = nodes.shards_of(samples.size, sender=0)
                 node.reduce(samples.reshape(-1), shares, nodes.local_size)
                 node.gather(samples.reshape(-1), shares)
             weight = nodes.local_size / nodes.size
@@ -99,7 +107,7 @@ class Monitor:
             with node.outlasting(stages=1) if nodes.count < nodes.size else nullcontext():
                 values = leader_sum(node.comm, sorted(set(nodes.leaders)), values)
         if nodes.local_size > 1:
-            node.gather(values, nodes.shares_of(values.size, sender=0))
+            node.gather(values, nodes.shards_of(values.size, sender=0))
         return values
 
     def _sample(self, vector: Vector) -> Values:

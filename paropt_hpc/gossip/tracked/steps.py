@@ -1,6 +1,6 @@
 """The calls of a step of tracked gossip, on whole vectors.
 
-The ranks of a node average their gradients exactly, and each tracks one share of the vector.
+The ranks of a node average their gradients exactly, and each tracks one shard of the vector.
 
 A gradient that is not finite stays out of the state, and its node goes on with the last one. But a
 loop must learn of it, and on all ranks in the same step: a `GradScaler` that lowered its scale on
@@ -27,14 +27,14 @@ from paropt_hpc.exchange._mean import Entries
 from paropt_hpc.exchange.nodes.layout import Nodes, leaders_of
 from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.exchange.placement import on_gpu, stays_on_gpu, write
-from paropt_hpc.gossip.by_nodes import ShareGraph
+from paropt_hpc.gossip.by_nodes import ShardGraph
 from paropt_hpc.gossip.native_step import as_vector, max_degree
 from paropt_hpc.gossip.options import Options
 from paropt_hpc.gossip.overflow import Finiteness
 from paropt_hpc.gossip.tracked.fallback import Fallback
 from paropt_hpc.gossip.tracked.monitor import Monitor
 from paropt_hpc.gossip.tracked.tracker import Tracker, state_bytes
-from paropt_hpc.gossip.tracked.trouble import FOR_GOSSIP, FOR_OVERLAP, PERIOD, REASONS, Trouble
+from paropt_hpc.gossip.tracked.trouble import FOR_GOSSIP, FOR_OVERLAP, PERIOD, REASONS, Instability
 from paropt_hpc.gossip.tracked.weights import LATE_SHARE, Weights, weights_of
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels._array_list import Vector, copy_vector, is_list, on_plain
@@ -52,7 +52,7 @@ class Event(NamedTuple):
     """The step from which a run has given something up, or 0."""
 
     step: int = 0
-    trouble: Trouble = Trouble.NONE
+    trouble: Instability = Instability.NONE
 
     def __str__(self) -> str:
         return f"in step {self.step}, since {REASONS[self.trouble]}"
@@ -108,7 +108,7 @@ class TrackedGossip:
         members = nodes_of(comm) if graph.size < comm.size else []
         self._nodes = Nodes(leaders_of(comm) if members else range(comm.size), comm.rank)
         self._node = NodeSum(comm, self._nodes)
-        self._shares = self._nodes.shares_of(self._size)
+        self._shares = self._nodes.shards_of(self._size)
         self._share = self._shares[self._nodes.local_rank]
         n = self._share.stop - self._share.start
         needed = state_bytes(n, bits, near.dtype.itemsize, max_degree(graph))
@@ -127,18 +127,18 @@ class TrackedGossip:
         ranges = [range(at, at + one.size) for at, one in zip(starts, arrays, strict=False)]
         self._monitor = Monitor(self._node, ranges, self._weights.gap, options.overlap)
         self._finiteness = Finiteness()
-        own: Any = ShareGraph(graph, members, pairwise=True) if members else graph
+        own: Any = ShardGraph(graph, members, pairwise=True) if members else graph
         self._new_tracker = partial(Tracker, comm, own, self._near, n, bits) if n else None
         self._new_fallback = partial(
             Fallback, comm, bool(options.hierarchical), bits, arrays, sizes, self._near
         )
-        self._tracker: Tracker | None = None  # None without a share, and after a fallback
+        self._tracker: Tracker | None = None  # None without a shard, and after a fallback
         self._mean: Fallback | None = None
         self.load_state_dict({})
 
     def keep(self, params: Vector) -> None:
         """Note the parameters at which the next gradient has been computed."""
-        if self.fallback.trouble is Trouble.FAST and self._monitor.has_slowed(self._steps):
+        if self.fallback.trouble is Instability.FAST and self._monitor.has_slowed(self._steps):
             self._resume()
         if self.fallback.step:
             return
@@ -178,11 +178,11 @@ class TrackedGossip:
             if self.fallback.step:
                 self._rejoin(source, target)
             elif self._nodes.local_size == 1:
-                on_plain(self._settle_share, source, target)
+                on_plain(self._settle_shard, source, target)
             else:
                 with self._node:
                     own = self._mean_of_node(source, target)
-                    self._settle_share(own)
+                    self._settle_shard(own)
                     self._node.gather(target, self._shares, own)
 
     def wait(self) -> None:
@@ -208,9 +208,10 @@ class TrackedGossip:
             return True
         _call(self.on_rare_step)
         trouble, with_overlap = self._monitor.measure(step, FOR_GOSSIP, FOR_OVERLAP)
-        if self._overlaps_in(step) and trouble in (Trouble.OVERSHOOT, Trouble.APART):
-            trouble = Trouble.NONE  # late messages cause both, so ending the overlap may suffice
-        is_unequal = with_overlap is Trouble.PULL  # the first steps can show that best
+        if self._overlaps_in(step) and trouble in (Instability.OVERSHOOT, Instability.APART):
+            # Late messages cause both, so ending the overlap may suffice.
+            trouble = Instability.NONE
+        is_unequal = with_overlap is Instability.PULL  # the first steps can show that best
         if trouble:
             self.wait()
             self._calls_for_skip |= bool(self._tracker and self._tracker.due)
@@ -228,7 +229,7 @@ class TrackedGossip:
         """Write the exact mean, while the offsets learn."""
         _call(self.on_rare_step)
         if (mean := self._exact_mean(source)) is None:
-            _spoil(target)
+            _fill_with_nan(target)
             return
         if self._admits(source):
             self._gossip(source, target)
@@ -242,7 +243,7 @@ class TrackedGossip:
         """Return that of the finite gradients, or None if all ranks must skip the step."""
         mean = self._copy_of(gradient)
         if self._calls_for_skip:
-            _spoil(mean)
+            _fill_with_nan(mean)
         if self._finiteness.holds_for(self._comm.allreduce(mean, "mean")):
             return mean
         bad, calling = self._comm.allreduce(self._flags())
@@ -257,17 +258,17 @@ class TrackedGossip:
     def _gossip(self, source: Vector, target: Vector) -> None:
         self._steps += 1
         if (ranks := self._nodes.local_size) == 1:
-            self._track_share(source, target, self.is_bad, self._calls_for_skip)
+            self._track_shard(source, target, self.is_bad, self._calls_for_skip)
             return
         flags = np.tile(self._flags(), ranks)
         with self._node:
             gather_in_node(self._comm, flags, [slice(2 * i, 2 * i + 2) for i in range(ranks)])
             own = self._mean_of_node(source, target)
             with self._node.outlasting(stages=1):
-                self._track_share(own, own, bool(flags[::2].any()), bool(flags[1::2].any()))
+                self._track_shard(own, own, bool(flags[::2].any()), bool(flags[1::2].any()))
             self._node.gather(target, self._shares, own)
 
-    def _track_share(self, own: Vector, result: Vector, is_bad: bool, calls_for_skip: bool) -> None:
+    def _track_shard(self, own: Vector, result: Vector, is_bad: bool, calls_for_skip: bool) -> None:
         if (tracker := self._tracker) is None:
             return
         step, is_late = self._steps, self._overlaps_in(self._steps)
@@ -277,7 +278,7 @@ class TrackedGossip:
         exchange(step, self._factors(step, is_late), None if is_bad else own, result)
         if tracker.due == step:
             tracker.due = 0
-            _spoil(result)
+            _fill_with_nan(result)
 
     def _factors(self, step: int, is_late: bool) -> Factors:
         gain, pull, smoothing, late_smoothing, _, _ = self._weights
@@ -287,7 +288,7 @@ class TrackedGossip:
         inverse, rate = smoothing / (1 - smoothing), max(_MIN_RATE, 1 / step)
         return Factors(gain, pull, self._options.momentum, _LEAK, smoothing, inverse, rate, _SURGE)
 
-    def _settle_share(self, own: Vector) -> None:
+    def _settle_shard(self, own: Vector) -> None:
         if self._tracker:
             self._tracker.settle(own)
 
@@ -295,10 +296,10 @@ class TrackedGossip:
         if self._mean is None:
             self._mean, self._saved_mean = self._new_fallback(self._saved_mean), {}
         self._steps += 1
-        if self.fallback.trouble is Trouble.FAST:
+        if self.fallback.trouble is Instability.FAST:
             self._monitor.note_gradient(None if self.is_bad else source, self._steps)
         if self._calls_for_skip:  # the mean passes that on, which spares the ranks a vote
-            _spoil(source := target)
+            _fill_with_nan(source := target)
         elif self.is_bad:
             _copy(np.zeros(self._size, self._near.dtype), source := target)
         self._mean.average(source, target)
@@ -364,7 +365,7 @@ class TrackedGossip:
         self._calls_for_skip = bool(state.get("calls for skip"))
         self._before = None
         self.fallback, self.end_of_overlap = (
-            Event(int(one["step"]), Trouble(one["trouble"])) if one else Event()
+            Event(int(one["step"]), Instability(one["trouble"])) if one else Event()
             for one in map(state.get, ("fallback", "end of overlap"))
         )
         self._mean, self._saved_mean = None, deepcopy(state.get("mean", {}))
@@ -403,5 +404,5 @@ def _copy(source: Array, target: Vector) -> None:
     (write if device.is_device(target) else copy_vector)(source, target)
 
 
-def _spoil(target: Vector) -> None:
+def _fill_with_nan(target: Vector) -> None:
     _copy(np.full(target.size, math.nan, target.dtype), target)

@@ -1,4 +1,4 @@
-"""The rule of tracked gossip, on one rank's share of the vectors.
+"""The rule of tracked gossip, on one rank's shard of the vectors.
 
 With the weights w of the neighbors, the gradient g, and the parameters x of that gradient, one
 message has ``x - copy`` and ``s = g + offset``. Sender and receivers decode it alike. Then::
@@ -49,8 +49,8 @@ def state_bytes(n: int, bits: int, itemsize: int, degree: int) -> int:
 class Tracker:
     """Keeps `n` entries, in the memory and the dtype of the vector `near`; 0 `bits` are exact.
 
-    Only this rank's copy and square are saved. After a state has been loaded, the ranks send theirs
-    anew.
+    Only this rank's reference vector and square are saved. After a state has been loaded, the ranks
+    send theirs anew.
 
     Attributes
     ----------
@@ -88,26 +88,26 @@ class Tracker:
         self.due = self._sent_due = 0
 
     def begin(self, mean: Array) -> None:
-        """Let all copies be these parameters, which are equal on all ranks."""
+        """Let all reference vectors be these parameters, which are equal on all ranks."""
         host = to_host(mean)
         for member in self._state.members:
             write(np.where(np.isfinite(host), host, 0), member.copy[: self._state.n])
 
-    def keep(self, params: Vector, share: slice) -> None:
-        """Note the parameters of the next gradient, of which this rank has a share."""
+    def keep(self, params: Vector, shard: slice) -> None:
+        """Note the parameters of the next gradient, of which this rank has a shard."""
         at = self._state.at[: self._state.n]
         if self._on_gpu:
-            write(params[share], at)
+            write(params[shard], at)
         else:
             is_whole = params.size == at.size
-            copy_vector(params if is_whole else read_range(params, share.start, at.size), at)
+            copy_vector(params if is_whole else read_range(params, shard.start, at.size), at)
 
     def exchange(
         self, step: int, factors: Factors, gradient: Vector | None, result: Vector
     ) -> None:
         """Write the tracked gradient, from the messages of this step; collective."""
         factors = self._open(factors)
-        if self._has_news:  # an overlap has ended, and the copies need its last messages
+        if self._has_news:  # an overlap has ended, and the reference vectors need its last messages
             self.wait()
             self._discard(factors)
             self._read_due(step)
@@ -168,7 +168,7 @@ class Tracker:
         return factors
 
     def _discard(self, factors: Factors) -> None:
-        """Take the messages into the copies and the squares alone."""
+        """Take the messages into the reference vectors and the squares alone."""
         state = self._state
         idle = factors._replace(gain=0, pull=0, momentum=1, leak=1, smoothing=1)
         unused = memory_of(state.at).zeros(state.at.size, state.at.dtype)
@@ -214,7 +214,7 @@ class Tracker:
         found["bits"] = state.bits
         if self._inverse is not None:
             found |= {"at": to_host(state.at), "inverse": self._inverse}
-        if self._has_news:  # the copy has its changes already
+        if self._has_news:  # the reference vector has its changes already
             message = to_host(own.message).copy()
             message[: self._bytes][halves(state.n, state.bits, state.at.dtype.itemsize)] = 0
             found["message"] = message

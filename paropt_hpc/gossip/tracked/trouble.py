@@ -27,7 +27,7 @@ _EVEN = 1.5  # its largest fall in a step over its smallest; a network's first s
 _MIN_NOISE = 0.25  # of the mean gradient's energy, below which the nodes' distance does no harm
 
 
-class Trouble(IntEnum):
+class Instability(IntEnum):
     """Stored states have these numbers."""
 
     NONE = 0
@@ -39,11 +39,11 @@ class Trouble(IntEnum):
 
 
 REASONS = {
-    Trouble.PULL: "the nodes' data differ too much for the graph",
-    Trouble.OVERSHOOT: "the nodes' steps overshoot",
-    Trouble.APART: "the nodes' parameters are far apart",
-    Trouble.GROWTH: "the gradients grow",
-    Trouble.FAST: "the training converges faster than the nodes mix",
+    Instability.PULL: "the nodes' data differ too much for the graph",
+    Instability.OVERSHOOT: "the nodes' steps overshoot",
+    Instability.APART: "the nodes' parameters are far apart",
+    Instability.GROWTH: "the gradients grow",
+    Instability.FAST: "the training converges faster than the nodes mix",
 }
 
 
@@ -79,23 +79,23 @@ class Signs(NamedTuple):
     noise: float  # the share of the mean gradient's energy that deviations add, unless they last
     steadiness: float  # the correlation of successive mean gradients
 
-    def trouble(self, limits: Limits, step: int, gap: float, past: Past) -> Trouble:
+    def trouble(self, limits: Limits, step: int, gap: float, past: Past) -> Instability:
         """Judge them, given the graph's second eigenvalue."""
         if self.pull > limits.pull * math.sqrt(gap) * (_AT_FIRST if step == WINDOW else 1):
-            return Trouble.PULL
+            return Instability.PULL
         # The first steps are exact, and parameters that begin at zero are small for a while.
         if step > WINDOW and self.overshoot > limits.overshoot:
-            return Trouble.OVERSHOOT
+            return Instability.OVERSHOOT
         if step >= PERIOD and self.apart > limits.apart:
-            return Trouble.APART
+            return Instability.APART
         if self.energy > _GROWTH * past.lowest:
-            return Trouble.GROWTH
+            return Instability.GROWTH
         can_tell = (step == WINDOW or not step % PERIOD) and self.noise > _MIN_NOISE
         is_fast = can_tell and self._decay_over(1, step, past) > _CHANCE
-        return Trouble.FAST if is_fast else Trouble.NONE
+        return Instability.FAST if is_fast else Instability.NONE
 
     def has_slowed(self, step: int, past: Past) -> bool:
-        """Return whether the convergence is well below the rate of `Trouble.FAST`."""
+        """Return whether the convergence is well below the rate of `Instability.FAST`."""
         return self._decay_over(0.5, step, past) < 1
 
     def _decay_over(self, share: float, step: int, past: Past) -> float:

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels.reference import packed_codec as reference_packed_codec
 from paropt_hpc.kernels.reference.gossip import gossip_extrapolate, gossip_publish, gossip_pull
-from paropt_hpc.kernels.reference.jumps import jump_of_mean, jump_of_source
+from paropt_hpc.kernels.reference.jumps import check_mean_for_reload, check_source_for_reload
 from paropt_hpc.kernels.reference.moves import propose_moves
 from paropt_hpc.kernels.reference.population import (
     de_control,
@@ -41,6 +41,8 @@ __all__ = [
     "add",
     "add_messages",
     "ant_tours",
+    "check_mean_for_reload",
+    "check_source_for_reload",
     "choose_codec",
     "crc32",
     "de_control",
@@ -67,8 +69,6 @@ __all__ = [
     "gossip_settle",
     "gossip_track",
     "improve_tours",
-    "jump_of_mean",
-    "jump_of_source",
     "keep_finite",
     "keys",
     "max_chosen_bytes",

@@ -23,18 +23,19 @@ ZERO_LEVEL = 2 ** (BITS - 1)  # of the code 0; the level 0 is the spare code
 FLOORS = [4.0**-depth for depth in range(1, 7)]
 _MAX_CODE_WITH_FLOORS = ZERO_LEVEL - 2
 # So that a spike does not echo, a block drops an error that reaches this share of its new peak, and
-# keeps none if its peak is this many times its copy's. Dropping more would spoil a tomography.
+# keeps none if its peak is this many times its reference vector's. Dropping more would spoil a
+# tomography.
 STALE_ABOVE = 0.625
 SPIKE_ABOVE = 8.0
 _EXPONENT = 0x7F80  # of a bfloat16
 
 
 class Senders(NamedTuple):
-    """The messages of one or more senders for the same rows, and the copies that they change."""
+    """The messages of one or more senders for the same rows, and the references that they change."""
 
     messages: Any  # one after the other
-    others: Any  # the copies of all senders but one, likewise
-    own: Any  # the copy of that one
+    others: Any  # the reference vectors of all senders but one, likewise
+    own: Any  # the reference vector of that one
     position: int  # of its message
 
 
@@ -67,7 +68,7 @@ def narrow(x: _Array) -> _Array:
 
 
 @np.errstate(all="ignore")
-def changes_encode(
+def delta_encode(
     source: _Array,
     copy: _Array,
     error: _Array,
@@ -77,7 +78,7 @@ def changes_encode(
     *,
     keeps_errors: bool = False,
 ) -> None:
-    """Write the message that leads from the copy to source plus error, and what it misses."""
+    """Write the message that leads from the reference to source plus error, and what it misses."""
     given = np.zeros_like(copy)
     given[: source.size] = source
     given, old, errors = (one.reshape(-1, BLOCK) for one in (given, copy, error))
@@ -115,7 +116,7 @@ def changes_encode(
     out[:] = np.hstack([heads.reshape(-1, ROW // BLOCK).view(np.uint8), *planes]).ravel()
 
 
-def changes_combine(
+def delta_combine(
     senders: Senders,
     copy: _Array,
     error: _Array,
@@ -125,16 +126,16 @@ def changes_combine(
     *,
     keeps_errors: bool = False,
 ) -> None:
-    """Encode the mean of the senders' changed copies."""
+    """Encode the mean of the senders' changed reference vectors."""
     mean = _mean(senders, square)
-    changes_encode(mean, copy, error, square, out, new_error, keeps_errors=keeps_errors)
+    delta_encode(mean, copy, error, square, out, new_error, keeps_errors=keeps_errors)
 
 
 @np.errstate(all="ignore")
-def changes_decode(
+def delta_decode(
     senders: Senders, square: Halves, rate: float, surge: float, new_square: Halves, target: _Array
 ) -> None:
-    """Write the mean of the senders' changed copies, and the running square with it."""
+    """Write the mean of the senders' changed references, and the running square with it."""
     mean = _mean(senders, square)
     target[:] = mean[: target.size]
     scaled = mean.astype(np.float32).reshape(-1, ROW) / few_bits.sizes_of(square)[0]
@@ -142,15 +143,15 @@ def changes_decode(
 
 
 @np.errstate(all="ignore")
-def changes_apply(message: Bytes, square: Halves, copy: _Array) -> None:
-    """Change the copy, except in the blocks that were zero or not finite."""
+def delta_apply(message: Bytes, square: Halves, copy: _Array) -> None:
+    """Change the reference vector, except in the blocks that were zero or not finite."""
     moved, scales = _changed(message, square, copy)
     rests = np.signbit(scales) & (scales == 0)
     copy[:] = np.where(np.isfinite(scales) & ~rests, moved, copy.reshape(-1, BLOCK)).ravel()
 
 
 @np.errstate(all="ignore")
-def changes_energies(samples: _Array, arrays: _Array, count: int, extra: float) -> _Array:
+def delta_energies(samples: _Array, arrays: _Array, count: int, extra: float) -> _Array:
     """Return the energies of each array's changes, those of its values, and the extra number."""
     changes = functools.reduce(np.add, np.diff(samples, axis=0) ** 2)
     squares = samples * samples
@@ -199,7 +200,8 @@ def _quantized(
     to_grid = np.float32(GRID) / top
     grid = np.rint(x * to_grid)
     exact = x * (np.asarray(few_bits.reach(BITS) - unused_codes, np.float32) / top)
-    codes = np.rint(np.where(lifts, few_bits.lifted(exact), exact)) + np.float32(0)  # no -0
+    # No -0.
+    codes = np.rint(np.where(lifts, few_bits.rounded_stochastically(exact), exact)) + np.float32(0)
     factor = (grid * grid).sum(axis=1, keepdims=True) / (grid * codes).sum(1, keepdims=True)
     return codes, narrow(np.where(is_usable, factor / to_grid * peak, 0))
 
@@ -245,7 +247,7 @@ def _floors(moved: _Array, steps: _Array, restarts: _Array) -> _Array:
 
 
 def _changed(message: Bytes, square: Halves, copy: _Array) -> tuple[_Array, _Array]:
-    """Return what a message makes of a copy, and the signed scales of its blocks."""
+    """Return what a message makes of a reference, and the signed scales of its blocks."""
     records = message.reshape(-1, record_bytes(copy.dtype))
     heads, packed = np.hsplit(records, [records.shape[1] - ROW * BITS // 8])
     scales = widen(heads.copy().view(half_of(copy.dtype))).reshape(-1, 1)
@@ -261,7 +263,7 @@ def _changed(message: Bytes, square: Halves, copy: _Array) -> tuple[_Array, _Arr
 
 @np.errstate(all="ignore")
 def _mean(senders: Senders, square: Halves) -> _Array:
-    """Return the mean of the changed copies, added in the order of the messages."""
+    """Return the mean of the changed reference vectors, added in the order of the messages."""
     messages, others, own, position = senders
     copies = list(others.reshape(-1, own.size))
     copies.insert(position, own)

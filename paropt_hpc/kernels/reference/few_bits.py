@@ -150,7 +150,7 @@ def sizes_of(square: Halves) -> tuple[Floats, NDArray[np.bool_]]:
     return _widen(roots.astype(np.uint16)), largest > 0
 
 
-def lifted(x: Floats) -> Floats:
+def rounded_stochastically(x: Floats) -> Floats:
     """Raise each number below 1 to 1, with the probability of its magnitude; its bits decide."""
     hashes = abs(x).view(np.uint32) * np.uint32(DRAW_FACTOR) >> np.uint32(8)
     draws = hashes.astype(np.float32) * np.float32(2.0**-24)
@@ -185,7 +185,10 @@ def _quantize(
         codes = np.copysign(np.where(large, LARGE_CODE, 1).astype(np.float32), blocks)
     else:
         exact: Any = blocks * (np.float32(reach(bits)) / peak)
-        codes = np.rint(lifted(exact) if residual is None else exact) + np.float32(0)  # no -0
+        # No -0.
+        codes = np.rint(rounded_stochastically(exact) if residual is None else exact) + np.float32(
+            0
+        )
     # This scale makes the error orthogonal to the block, so that nothing of it arrives late.
     scales = _narrow(np.where(usable, energy / (grid * codes).sum(2, keepdims=True) / to_grid, 0))
     errors = (blocks - codes * _widen(scales)) * sizes.reshape(blocks.shape)

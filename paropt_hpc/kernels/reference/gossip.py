@@ -69,7 +69,7 @@ def gossip_pull(
 
 
 def add_change(message: _Array, bits: int, copy: _Array) -> None:
-    """Add the decoded values of a message to a copy."""
+    """Add the decoded values of a message to a reference vector."""
     change = np.empty(copy.size, np.float32)
     few_bits_decode(message, _zeros(copy), bits, 0.0, [change])
     copy += or_zero(change)

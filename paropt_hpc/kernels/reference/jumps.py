@@ -105,7 +105,7 @@ class Moves:
 
 
 @np.errstate(all="ignore")
-def jump_of_source(
+def check_source_for_reload(
     source: Any, places: Any, records: Floats, number: int, weight: float, is_alone: bool, /
 ) -> bool:
     """Begin the record after that of this number, and return whether the source may have jumped.
@@ -141,7 +141,9 @@ def _has_grown(old: Record, new: Record, moves: Moves) -> bool:
 
 
 @np.errstate(all="ignore")
-def jump_of_mean(mean: Any, places: Any, records: Floats, number: int, kinds: Any, /) -> bool:
+def check_mean_for_reload(
+    mean: Any, places: Any, records: Floats, number: int, kinds: Any, /
+) -> bool:
     """Complete that record as one of an ordinary step, and return whether the mean has jumped.
 
     `kinds` has the code of each group's array.
@@ -157,7 +159,7 @@ def jump_of_mean(mean: Any, places: Any, records: Floats, number: int, kinds: An
     moves = Moves(old, new.mean)
     new.usual[:] = np.maximum(np.fmin(moves.sizes, 1), old.usual / 2 if steps >= 2 else 0)
     new.counters[[STEPS, PAUSE, HAS_JUMPED]] = steps + 1, max(old.counters[PAUSE] - 1, 0), 0
-    # The step after a jump has new copies, and is accurate in any case.
+    # The step after a jump has new reference vectors, and is accurate in any case.
     if new.counters[PAUSE] or old.counters[HAS_JUMPED] or not moves.jumped.any():
         return False
     return moves.were_steady or bool(steps < EARLY_STEPS and moves.holds_for_most(moves.jumped))

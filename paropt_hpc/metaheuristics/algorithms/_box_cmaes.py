@@ -32,8 +32,8 @@ from numpy.typing import ArrayLike, NDArray
 from paropt_hpc._pickles import renamed_attributes
 from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.metaheuristics.algorithms._choices import CHOICES, Choices
-from paropt_hpc.metaheuristics.algorithms._rivals import Rivals, Scored
-from paropt_hpc.metaheuristics.algorithms._switches import Switches
+from paropt_hpc.metaheuristics.algorithms._rivals import IndicatorFlips, Scored
+from paropt_hpc.metaheuristics.algorithms._switches import Indicators
 from paropt_hpc.metaheuristics.algorithms.algorithm import Rows, blocks, greatest, least, register
 from paropt_hpc.metaheuristics.algorithms.cma_es import IpopCMAES, _Rates
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
@@ -91,8 +91,8 @@ class BoxCMAES(IpopCMAES):
     _has_pairs = True
     _is_reflected: NDArray[np.bool_] | None = None  # of the samples
     __choices: Choices | None = None
-    __switches: Switches | None = None
-    __rivals: Rivals | None = None
+    __switches: Indicators | None = None
+    __rivals: IndicatorFlips | None = None
 
     @whole_numbers
     def __init__(
@@ -116,9 +116,9 @@ class BoxCMAES(IpopCMAES):
             space = self._box = self.__choices.numbers
             self._box_columns = ~self.__choices.columns
         if switches:
-            self.__switches = Switches(whole)
+            self.__switches = Indicators(whole)
             self._holds = self.__switches.unknown()
-            self.__rivals = Rivals(whole, self.__switches)
+            self.__rivals = IndicatorFlips(whole, self.__switches)
             self._rivals = self.__rivals.unknown()
             self._pause = _UNTIED  # generations until the rivals have children
             self._failed = 0  # children since the last that was the best point
@@ -189,7 +189,7 @@ class BoxCMAES(IpopCMAES):
         x = self.__rivals.children(self._rivals, self.best_x, leader, self._samples, rng)
         return self.__switches.held(x, self._holds, rng)
 
-    def __is_probe(self, rivals: Rivals) -> bool:
+    def __is_probe(self, rivals: IndicatorFlips) -> bool:
         return self._pause == _UNTIED and rivals.probes_in(self.generation)
 
     @property

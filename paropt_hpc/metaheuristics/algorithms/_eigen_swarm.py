@@ -106,14 +106,16 @@ class EigenSwarm(_Swarm):
             return
         self._learn_axes(order)
         for some in blocks(np.arange(self._size)):
-            self._place[some], self._velocity[some] = self._flown(some, order, rng)
+            self._place[some], self._velocity[some] = self._moved_particles(some, order, rng)
 
     def _ranking(self) -> Array:
         """Return the particles that have a value, the best first."""
         keys = self._keys()
         return np.argsort(keys, kind="stable")[: np.count_nonzero(keys < math.inf)]
 
-    def _flown(self, particles: Array, order: Array, rng: np.random.Generator) -> tuple[Rows, Rows]:
+    def _moved_particles(
+        self, particles: Array, order: Array, rng: np.random.Generator
+    ) -> tuple[Rows, Rows]:
         """Return the next positions and velocities of some particles."""
         x, best = self._place[particles], self._x
         if not len(order):  # all have failed since the restart

@@ -13,7 +13,8 @@ from paropt_hpc.metaheuristics.space import Rows, Space
 
 _WIDE, _NARROW, _PAIR, _ALONG = range(4)
 _SHARES = np.cumsum([0.35, 0.25, 0.1])  # of the first three kinds
-_GROW, _SHRINK = 0.6, -0.2  # logarithms of the factors on a step, after a fall and otherwise
+# Logarithms of the factors on a step, after a fall and otherwise.
+_SHARED_GROW, _SHARED_SHRINK = 0.6, -0.2
 _MIN_STEP = 1e-12  # relative to the range
 _TRAIL, _MAX_TRAIL = 30, 1 << 17  # points for each variable, and numbers in all
 
@@ -56,7 +57,7 @@ class NumberMoves(ChainMoves):
     def adapted(self, steps: Rows, rises: Rows) -> Rows:
         """Return the steps after the last trials; one that has vanished begins anew."""
         is_narrow = self._kinds == _NARROW
-        changes = np.where(rises[-len(is_narrow) :][is_narrow] < 0, _GROW, _SHRINK)
+        changes = np.where(rises[-len(is_narrow) :][is_narrow] < 0, _SHARED_GROW, _SHARED_SHRINK)
         steps = steps * np.exp(np.bincount(self._moved[is_narrow], changes, len(steps)).clip(-1, 1))
         return np.where(steps < _MIN_STEP, FIRST_STEP / 10, np.minimum(steps, 1))
 

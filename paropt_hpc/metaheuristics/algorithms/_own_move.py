@@ -8,14 +8,14 @@ from numbers import Real
 import numpy as np
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.metaheuristics.algorithms._own_operators import Operator, OwnOperator
+from paropt_hpc.metaheuristics.algorithms._own_operators import Operator, UserOperator
 from paropt_hpc.metaheuristics.algorithms.algorithm import Array, Rows
 from paropt_hpc.metaheuristics.space import Space
 
 _WALK, _COMPILED_WALK = 10, 5000  # moves that outweigh the bookkeeping of an evaluation
 
 
-class OwnMove(OwnOperator):
+class UserMove(UserOperator):
     """The option `move` of ``shared-sa``; `prepare` it before all else."""
 
     def __init__(self, value: Operator | str, space: Space, walk: int | None) -> None:

@@ -23,7 +23,7 @@ def is_own(value: object) -> bool:
     return callable(value) or (isinstance(value, str) and ":" in value)
 
 
-class OwnOperator:
+class UserOperator:
     """A function of some points of a space and a generator, which makes another point."""
 
     def __init__(self, option: str, value: Operator | str, space: Space, points: int = 1) -> None:

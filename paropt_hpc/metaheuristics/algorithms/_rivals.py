@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.metaheuristics.algorithms._switches import Switches
+from paropt_hpc.metaheuristics.algorithms._switches import Indicators
 from paropt_hpc.metaheuristics.space import Rows, Space
 
 _PROBES = 1, 9, 33, 129, 513  # generations; some constraints are violated only near the minimum
@@ -34,10 +34,10 @@ class Scored(NamedTuple):
         return np.column_stack([violation, self.f, self.rows])[np.lexsort((self.f, violation))]
 
 
-class Rivals:
+class IndicatorFlips:
     """Learns and breeds a `Scored.table` that has one line for each value of each switch."""
 
-    def __init__(self, space: Space, switches: Switches) -> None:
+    def __init__(self, space: Space, switches: Indicators) -> None:
         self._space = space
         self._switches = switches
         self._count = len(switches.columns)

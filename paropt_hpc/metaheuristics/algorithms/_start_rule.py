@@ -31,7 +31,7 @@ _MIN_HOLD = 5e-4  # share of its first step size at which a leg that still holds
 # In a bowl the values rise about with the square of the steps, and faster than with this power.
 _BOWL_POWER = 1.25
 _BOWL_STEPS = 0.25  # least share of the first step size; from closer by, any minimum is a bowl
-_MIN_LEAD, _CLEAR_LEAD = 1.25, 10.0  # see `StartRule._lead`
+_MIN_LEAD, _CLEAR_LEAD = 1.25, 10.0  # see `InitialGuessRule._lead`
 _SETTLED = 1e-3  # spread of the values of a stalled leg, as a share of their size
 _CONVERGING = 0.25  # factor by which the spread of a converging leg falls in half a window
 _PREFIX = "start_"  # of the names in a state
@@ -67,7 +67,7 @@ class Samples(NamedTuple):
 
 
 @dataclass
-class StartRule:
+class InitialGuessRule:
     """The progress of the legs; all fields are numbers or arrays, as a checkpoint needs them."""
 
     #: the guess, or else the best earlier result: the first mean of the wide leg
@@ -86,12 +86,12 @@ class StartRule:
     is_bowl: bool = False
 
     @classmethod
-    def of(cls, space: Space) -> "StartRule":
+    def of(cls, space: Space) -> "InitialGuessRule":
         """Return a rule that has no start yet."""
         return cls(np.full(space.dimension, math.nan), np.full(space.dimension, math.nan))
 
     @classmethod
-    def loaded(cls, state: Mapping[str, Any]) -> "StartRule | None":
+    def loaded(cls, state: Mapping[str, Any]) -> "InitialGuessRule | None":
         """Return the rule in the state of an algorithm, if it has one."""
         if f"{_PREFIX}leg" not in state:
             return None
@@ -172,7 +172,7 @@ class StartRule:
             return True
         # The less the best point stands out from the first samples, the more it has to gain.
         window *= 2 if lead > _CLEAR_LEAD else 1
-        return _creeps(recent[:, -window:], size / max(1.0, lead) / max(1.0, lead))
+        return _stagnates(recent[:, -window:], size / max(1.0, lead) / max(1.0, lead))
 
     def widen(self) -> None:
         """Note that the wide leg begins."""
@@ -181,7 +181,7 @@ class StartRule:
         self.moves += 1
 
 
-def _creeps(recent: Rows, needed: float) -> bool:
+def _stagnates(recent: Rows, needed: float) -> bool:
     """Return whether the later half of some generations neither gains enough nor converges."""
     if not np.isfinite(recent).all():
         return False

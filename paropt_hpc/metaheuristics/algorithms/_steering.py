@@ -32,7 +32,7 @@ def moves_to_settle(space: Space) -> int:
     return _MOVES_PER_NUMBER * numbers + _MOVES_PER_PAIR * sum(n * n for n in orders)
 
 
-class Steering:
+class AdaptiveTemperature:
     """A schedule of some `moves` of all `chains`: a falling share of rises, then a descent."""
 
     def __init__(self, space: Space, numbers: int, moves: int, chains: int) -> None:

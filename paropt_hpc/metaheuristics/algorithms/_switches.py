@@ -21,7 +21,7 @@ _HELD = 0.9  # share of the samples; the others show if a real was on its bound 
 _MAX_PAIRS = 1 << 19  # of a switch and a variable; with more, all samples stay as they are
 
 
-class Switches:
+class Indicators:
     """Learns and applies the `Holds` of a space."""
 
     def __init__(self, space: Space) -> None:

@@ -23,7 +23,7 @@ def planned_share(progress: float, size: int, moves: float) -> float:
     return float(hot * _COOLING**progress)
 
 
-def temperature_for(share: float, rises: Rows, last: float) -> float:
+def next_temperature(share: float, rises: Rows, last: float) -> float:
     """Return the temperature that accepts a share of sorted rises; the search starts at `last`."""
     if not rises.size:
         return 0.0

@@ -18,7 +18,7 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.algorithms._chain_moves import FIRST_STEP, ChainMoves
 from paropt_hpc.metaheuristics.algorithms._steering import (
-    Steering,
+    AdaptiveTemperature,
     moves_to_settle,
     true_rises,
     without_penalties,
@@ -200,7 +200,7 @@ class SimulatedAnnealing(_Chains):
 
     _redraws = False  # also of objects that earlier releases have pickled
     _starts: int | None = None
-    _steering: Steering | None = None
+    _steering: AdaptiveTemperature | None = None
 
     @whole_numbers
     def __init__(
@@ -243,7 +243,9 @@ class SimulatedAnnealing(_Chains):
                     "cooling 'steered' finds its own temperatures; remove them, or use 'geometric'"
                 )
             self._moves = ChainMoves(space)
-            self._steering = Steering(space, self._moves.numbers, steps * population, population)
+            self._steering = AdaptiveTemperature(
+                space, self._moves.numbers, steps * population, population
+            )
             self._step = np.full(self._x.shape, FIRST_STEP)
 
     _state: ClassVar[dict[str, str]] = {

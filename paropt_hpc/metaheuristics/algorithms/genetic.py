@@ -16,7 +16,7 @@ from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics.algorithms._own_operators import Operator, OwnOperator, is_own
+from paropt_hpc.metaheuristics.algorithms._own_operators import Operator, UserOperator, is_own
 from paropt_hpc.metaheuristics.algorithms.algorithm import (
     Array,
     PopulationAlgorithm,
@@ -81,8 +81,8 @@ class Genetic(PopulationAlgorithm):
 
     _state: ClassVar[dict[str, str]] = PopulationAlgorithm._state
     # A user's operators of whole points, each with its rate.
-    _own_crossover: tuple[OwnOperator, float] | None = None
-    _own_mutation: tuple[OwnOperator, float] | None = None
+    _own_crossover: tuple[UserOperator, float] | None = None
+    _own_mutation: tuple[UserOperator, float] | None = None
 
     @whole_numbers
     def __init__(
@@ -110,11 +110,11 @@ class Genetic(PopulationAlgorithm):
         self._truncation = _choice("survival", survival, SURVIVALS) == "truncation"
         if is_own(crossover):
             rate = _rate("crossover_rate", crossover_rate)
-            self._own_crossover = OwnOperator("crossover", crossover, space, 2), rate
+            self._own_crossover = UserOperator("crossover", crossover, space, 2), rate
             crossover, crossover_rate = CROSSOVERS[0], 0.0
         if is_own(mutation):
             rate = _rate("mutation_rate", 1.0 if mutation_rate is None else mutation_rate)
-            self._own_mutation = OwnOperator("mutation", mutation, space), rate
+            self._own_mutation = UserOperator("mutation", mutation, space), rate
             mutation, mutation_rate = MUTATION_STEPS[0], 0.0
         kind = CROSSOVERS.index(_choice("crossover", crossover, CROSSOVERS))
         step = MUTATION_STEPS.index(_choice("mutation", mutation, MUTATION_STEPS))
@@ -150,7 +150,7 @@ class Genetic(PopulationAlgorithm):
         if not orders or getattr(self, f"_own_{kind}"):
             reason = f"{kind} is a function too" if orders else "there is no permutation"
             raise ConfigError(f"{option} would never be called, since {reason}; set only {kind}")
-        by_size = {one.size: OwnOperator(option, value, Space(one), parents) for one in orders}
+        by_size = {one.size: UserOperator(option, value, Space(one), parents) for one in orders}
         return partial(_call_by_size, by_size)
 
     def _ask(self) -> Rows:
@@ -201,7 +201,7 @@ class Genetic(PopulationAlgorithm):
             mutated = rng.random(len(child)) < rate
             child[mutated] = mutation.apply(rng, child[mutated])
 
-    def _crossed(self, crossover: OwnOperator, rate: float, x: Rows, key: int) -> Rows:
+    def _crossed(self, crossover: UserOperator, rate: float, x: Rows, key: int) -> Rows:
         """Replace some pairs of rows by their children, in place."""
         rng, places = philox(self.seed, f"{self.name} own crossover", key), np.arange(len(x))
         crossed = places[rng.random(len(x))[places // 2] < rate]
@@ -338,7 +338,7 @@ class Genetic(PopulationAlgorithm):
         return done
 
 
-def _call_by_size(operators: Mapping[int, OwnOperator], order: Array, *others: Any) -> Rows:
+def _call_by_size(operators: Mapping[int, UserOperator], order: Array, *others: Any) -> Rows:
     return operators[len(order)](order, *others)
 
 

@@ -16,7 +16,7 @@ import numpy as np
 
 from paropt_hpc.metaheuristics.calibration._linear_model import LinearModel
 from paropt_hpc.metaheuristics.calibration.differences import ROUGH, Differences, Jacobian
-from paropt_hpc.metaheuristics.calibration.residuals import Residuals, Spent
+from paropt_hpc.metaheuristics.calibration.residuals import BudgetSpent, Residuals
 from paropt_hpc.metaheuristics.space import Rows
 
 _GAIN = 1e-6  # share of the misfit below which a further step is not worth its evaluations ...
@@ -58,7 +58,7 @@ class Minimum:
         return noise * (2 * math.sqrt(self.misfit / len(self.residuals)) + noise)
 
 
-class Descent:
+class LevenbergMarquardt:
     """Moves a minimum downhill, and judges where it ends."""
 
     def __init__(self, residuals: Residuals, differences: Differences, minimum: Minimum) -> None:
@@ -71,7 +71,7 @@ class Descent:
         self._radius, self._stalls = 1.0, 0  # the radius is in ranges
 
     def run(self, rival: float, is_known: Callable[[Minimum], bool]) -> Minimum | None:
-        """Descend; raises `Spent`.
+        """Descend; raises `BudgetSpent`.
 
         Above the misfit of a `rival` it ends sooner, and returns the goal of its next step if that
         `is_known`.
@@ -151,7 +151,7 @@ class Descent:
     def _try(self, start: Rows, step: Rows) -> Rows:
         """Return the residuals after a step, and move the minimum there if it is lower."""
         if self._residuals.left <= len(self._columns):  # too few for the Jacobian there
-            raise Spent
+            raise BudgetSpent
         minimum, row = self._minimum, self._moved(start, step)
         (r,) = self._residuals(row[None])
         if np.isnan(r).any():
@@ -169,7 +169,7 @@ class Descent:
         """Judge the minimum by a precise Jacobian; return whether another descent is needless."""
         minimum, differences = self._minimum, self._differences
         jacobian, was_rough = minimum.jacobian, False
-        with suppress(Spent):
+        with suppress(BudgetSpent):
             jacobian, was_rough = differences.central(minimum.row, minimum.residuals)
             if jacobian.is_singular or jacobian.doubt.max() > ROUGH:
                 jacobian = differences.checked(minimum.row, minimum.residuals, jacobian)
@@ -180,7 +180,9 @@ class Descent:
         minimum.converged = not jacobian.has_gaps and self._is_stationary(jacobian)
         if minimum.converged and not jacobian.is_singular:
             return not was_rough
-        return not (differences.take_care(has_stalled=not minimum.converged) or was_rough)
+        return not (
+            differences.use_central_differences(has_stalled=not minimum.converged) or was_rough
+        )
 
     def _is_stationary(self, jacobian: Jacobian) -> bool:
         """Return whether there is no way downhill that the data and the program can resolve."""

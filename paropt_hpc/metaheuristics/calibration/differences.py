@@ -13,7 +13,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.metaheuristics.calibration.residuals import Residuals, Spent
+from paropt_hpc.metaheuristics.calibration.residuals import BudgetSpent, Residuals
 from paropt_hpc.metaheuristics.space import Rows, Space
 
 Mask = NDArray[np.bool_]
@@ -108,7 +108,7 @@ class Differences:
         self._shares = np.maximum(self._shares, _STEP)
         self._shortest, self._is_careful = 0.0, False
 
-    def take_care(self, *, has_stalled: bool) -> bool:
+    def use_central_differences(self, *, has_stalled: bool) -> bool:
         """Take longer steps to both sides until the next start; return whether that is new.
 
         After a stall the noise is in doubt: the error of a solver may jump, and be smooth between.
@@ -154,7 +154,7 @@ class Differences:
         self._learn(row, steps, grown & ~self._idle)
         self._follow_noise(row, r, matrix)
         if (long := ((self._shares > _LONG) | self._is_careful) & matrix.any(axis=0)).any():
-            with suppress(Spent):  # on one side alone, the curvature would mislead
+            with suppress(BudgetSpent):  # on one side alone, the curvature would mislead
                 matrix[:, long], _ = self._both_sides(row, r, self.steps(row), long)
         return self._jacobian(matrix, np.full(len(steps), _ONE_SIDED))
 
@@ -164,7 +164,7 @@ class Differences:
         self._rounding, self._is_answered = self._residuals.rounding(row), ~everything
         steps, base = first.copy(), self.nearby(row)
         matrix, doubt = self._both_sides(row, r, steps, everything)
-        with suppress(Spent):
+        with suppress(BudgetSpent):
             for factor in (1, 10, 100, 0.1):
                 tried = self._times(base, factor) if factor != 1 else base
                 rough = (doubt > _SMOOTH) & (tried != steps)
@@ -182,7 +182,7 @@ class Differences:
         return jacobian, bool((changed | smaller).any())
 
     def checked(self, row: Rows, r: Rows, jacobian: Jacobian) -> Jacobian:
-        """Return a central Jacobian with the doubts that a second one leaves; raises `Spent`.
+        """Return a central Jacobian with the doubts that a second one leaves; raises `BudgetSpent`.
 
         The slopes on both sides differ by the curvature too, which does no harm to their mean.
         """

@@ -18,9 +18,9 @@ from functools import partial
 import numpy as np
 
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics.calibration._descent import Descent, Minimum
+from paropt_hpc.metaheuristics.calibration._descent import LevenbergMarquardt, Minimum
 from paropt_hpc.metaheuristics.calibration.differences import Differences, has_scale
-from paropt_hpc.metaheuristics.calibration.residuals import Residuals, Spent
+from paropt_hpc.metaheuristics.calibration.residuals import BudgetSpent, Residuals
 from paropt_hpc.metaheuristics.space import Rows, Space
 
 __all__ = ["Minimum"]
@@ -44,14 +44,14 @@ def refine(
     heads for a minimum which `is_known` ends early, and returns that goal.
     """
     minimum = None
-    with suppress(Spent):
+    with suppress(BudgetSpent):
         (r,) = residuals(start[None])
         if np.isnan(r).any():
             return None
         minimum = Minimum(start, r)
         differences.begin(start)
         for _ in range(3 * bool(len(differences.columns))):
-            descent = Descent(residuals, differences, minimum)
+            descent = LevenbergMarquardt(residuals, differences, minimum)
             if goal := descent.run((1 - _SAME) * rival, is_known):
                 return goal
             if minimum.misfit >= (1 - _SAME) * rival:
@@ -149,7 +149,7 @@ def _best_unused(residuals: Residuals, points: Iterator[Rows]) -> Iterator[Rows]
         rows = np.array([*itertools.islice(points, count)])
         try:
             misfits = np.square(residuals(rows)).sum(axis=1)
-        except Spent:
+        except BudgetSpent:
             return
         unused += [
             pair for pair in zip(misfits.tolist(), rows.tolist(), strict=True) if pair[0] >= 0

@@ -5,7 +5,7 @@ from typing import Protocol
 from paropt_hpc.metaheuristics.space import Rows, Space
 
 
-class Spent(Exception):
+class BudgetSpent(Exception):
     """The budget does not allow these evaluations."""
 
 
@@ -29,5 +29,5 @@ class Residuals(Protocol):
         ...
 
     def __call__(self, rows: Rows) -> Rows:
-        """Return the residuals of rows, shape (m, n); NaN for a failure. Raises `Spent`."""
+        """Return the residuals of rows, shape (m, n); NaN for a failure. Raises `BudgetSpent`."""
         ...

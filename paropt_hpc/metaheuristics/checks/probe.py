@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.patience import Patience
+from paropt_hpc.comm.patience import AdaptiveTimeout
 from paropt_hpc.metaheuristics.objectives._failure_log import FAILURE_LOG
 from paropt_hpc.metaheuristics.objectives.evaluation import IS_CHECKING, Objective, Rows
 from paropt_hpc.metaheuristics.rounding import is_coarse
@@ -48,7 +48,7 @@ class Probe:
         log, checking = FAILURE_LOG.set(None), IS_CHECKING.set(True)
         try:
             with StopRequest("the running evaluations") as request:
-                Patience(comm).raise_on_all_ranks(evaluate, learns=False)
+                AdaptiveTimeout(comm).raise_on_all_ranks(evaluate, learns=False)
                 found = np.array(comm.gather_vectors([request.number, *own.tolist()]))
         finally:
             FAILURE_LOG.reset(log)

@@ -19,7 +19,7 @@ import numpy as np
 from paropt_hpc import _nfs
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.inbox import Inbox, Received
-from paropt_hpc.comm.patience import Patience
+from paropt_hpc.comm.patience import AdaptiveTimeout
 from paropt_hpc.comm.topology import Topology
 from paropt_hpc.errors import DataError, VersionError
 from paropt_hpc.kernels.rng import philox
@@ -141,7 +141,7 @@ class AsyncMigration:
         self.rounds: dict[int, int] = {}
         self.over = False
         self._inbox = Inbox(comm)
-        self._patience = Patience(comm)
+        self._patience = AdaptiveTimeout(comm)
         self._posted = np.zeros(comm.size)
         self._taken = 0
         self._waiting: dict[int, list[Emigration]] = defaultdict(list)

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from paropt_hpc._pickles import renamed_attributes
 from paropt_hpc.comm import Communicator, SerialCommunicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
-from paropt_hpc.comm.patience import Patience
+from paropt_hpc.comm.patience import AdaptiveTimeout
 from paropt_hpc.errors import ConfigError, EvaluationError, on_every_rank
 from paropt_hpc.metaheuristics._failing_ranks import FailingRanks
 from paropt_hpc.metaheuristics.islands._divided_rows import divided_rows
@@ -167,7 +167,7 @@ class RowSplit(Local):
         self._replicating = self._always
         self._until_check = 0
         self._collective = 0.0  # seconds of the last exchange on this rank
-        self._patience = Patience(comm)
+        self._patience = AdaptiveTimeout(comm)
         self._cost = np.inf  # shortest exchange, on the rank that did not wait
 
     def evaluate(self, x: Rows, stop: bool = False) -> Results:

@@ -22,7 +22,7 @@ from paropt_hpc.metaheuristics.islands._agreement import Agreement
 from paropt_hpc.metaheuristics.islands._divided_rows import divided_rows
 from paropt_hpc.metaheuristics.islands.cache import Cache
 from paropt_hpc.metaheuristics.islands.evaluators import Evaluator, RowSplit
-from paropt_hpc.metaheuristics.islands.level import Level
+from paropt_hpc.metaheuristics.islands.level import ConstantObjectiveCheck
 from paropt_hpc.metaheuristics.islands.manager import ManagerWorker
 from paropt_hpc.metaheuristics.islands.migration import fit_members
 from paropt_hpc.metaheuristics.known_extras import KnownExtras
@@ -61,7 +61,7 @@ class Report(NamedTuple):
     best_violation: float
     median_f: float
     diversity: float
-    #: see `Level.value`
+    #: see `ConstantObjectiveCheck.value`
     level: float
     #: evaluations by `Status`
     counts: Rows
@@ -129,7 +129,7 @@ class Island:
         self.found: tuple[float, float, list[float]] | None = None  # the best of them
         self.median_f = np.nan
         self.diversity = 1.0
-        self._level = Level(algorithm.space)
+        self._level = ConstantObjectiveCheck(algorithm.space)
         columns = algorithm.space.upper - algorithm.space.lower
         self._uniform = columns / np.sqrt(12)
 

@@ -8,7 +8,7 @@ from paropt_hpc.metaheuristics.progress import MIN_EQUAL
 from paropt_hpc.metaheuristics.space import Rows, Space
 
 
-class Level:
+class ConstantObjectiveCheck:
     """Follows whether all feasible points have the same values."""
 
     def __init__(self, space: Space) -> None:

@@ -17,7 +17,7 @@ from paropt_hpc._whole_numbers import whole_numbers
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm.inbox import Inbox, Received
 from paropt_hpc.comm.network.layout import ranks_text
-from paropt_hpc.comm.patience import HOW_TO_WAIT, Patience
+from paropt_hpc.comm.patience import HOW_TO_WAIT, AdaptiveTimeout
 from paropt_hpc.errors import CollectiveTimeout, ConfigError
 from paropt_hpc.metaheuristics.islands.evaluators import Local, RowSplit, _digest
 from paropt_hpc.metaheuristics.objectives._durations import allowed_seconds, full_seconds
@@ -98,7 +98,7 @@ class ManagerWorker(Local):
         self._ahead = ahead
         self._works = not dedicated or comm.size == 1
         self._inbox = Inbox(comm)
-        self._patience = Patience(comm)
+        self._patience = AdaptiveTimeout(comm)
         self._spent = self._done = 0.0  # seconds and rows, as decaying sums
         self._split = RowSplit(comm, self.objective)
         self._cheap = False  # whether to split the next population; the same on all ranks

@@ -49,7 +49,7 @@ def run_in_threads(
                     ended.put(error)
         ended.put(None)
 
-    def wind_up(meanwhile: Callable[[], None]) -> None:
+    def join_workers(meanwhile: Callable[[], None]) -> None:
         waiting.clear()
         meanwhile()
         while any(worker.is_alive() for worker in workers):
@@ -67,10 +67,10 @@ def run_in_threads(
                         waiting.clear()
         except BaseException as error:
             if not isinstance(error, KeyboardInterrupt):
-                wind_up(lambda: None)
+                join_workers(lambda: None)
             raise
     except KeyboardInterrupt:  # also during the wait above
-        wind_up(abort)
+        join_workers(abort)
         raise
 
 

@@ -39,7 +39,7 @@ class _Particles(EigenSwarm):
         """Return the next position and velocity of a particle, which does not move yet."""
         if not self.has_started[particle]:
             return self._place[particle].copy(), self._velocity[particle].copy()
-        place, velocity = self._flown(np.array([particle]), self._order, rng)
+        place, velocity = self._moved_particles(np.array([particle]), self._order, rng)
         return place[0], velocity[0]
 
     def arrive(self, particle: int, place: Rows, velocity: Rows, values: list[float]) -> None:

@@ -20,7 +20,7 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.core.ending import abort
-from paropt_hpc.comm.patience import HOW_TO_WAIT, Patience
+from paropt_hpc.comm.patience import HOW_TO_WAIT, AdaptiveTimeout
 from paropt_hpc.errors import CollectiveTimeout, RankFailed, is_on_every_rank, on_every_rank
 from paropt_hpc.metaheuristics.objectives._failure_log import Cause, trace_of
 from paropt_hpc.metaheuristics.objectives.evaluation import error_text
@@ -64,7 +64,8 @@ class GroupCalls:
         self._group = group
         self._function = function
         self._rank = rank
-        self._patience = Patience(group)  # it learns nothing, since the leaders watch each other
+        # It learns nothing, since the leaders watch each other.
+        self._patience = AdaptiveTimeout(group)
         self._request = StopRequest()  # of a follower
         self._longest = 0.0  # seconds of a call on the whole group
 

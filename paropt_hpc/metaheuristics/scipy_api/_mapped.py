@@ -32,7 +32,7 @@ _DIED = (
 )
 
 
-class Mapped:
+class MappedObjective:
     """An objective that hands each row to a worker.
 
     Parameters

@@ -16,7 +16,7 @@ _log = logging.getLogger(__name__)
 _FORMAT = Format("minimize.json")
 
 
-class Notes(BaseModel):
+class ResumeState(BaseModel):
     """The content of the file, which most searches do not need."""
 
     #: evaluations that have shown how many objectives there are, and the calls of f among them
@@ -28,22 +28,22 @@ class Notes(BaseModel):
     is_stuck: bool = False
 
 
-def read_notes(folder: Path) -> Notes:
+def read_notes(folder: Path) -> ResumeState:
     """Return the notes in a run folder; a search can go on without them."""
     path = folder / _FORMAT.name
     if (content := read_if_exists(path)) is None:
-        return Notes()
+        return ResumeState()
     try:
-        return Notes(**_FORMAT.read(json.loads(content), path))
+        return ResumeState(**_FORMAT.read(json.loads(content), path))
     except VersionError:
         raise
     except (ValueError, TypeError):
         _log.warning("%s is damaged and is ignored, so nfev may lack the first generation", path)
-    return Notes()
+    return ResumeState()
 
 
-def write_notes(folder: Path, notes: Notes) -> None:
+def write_notes(folder: Path, notes: ResumeState) -> None:
     """Save the notes, unless there is nothing to note or to replace, or the file is the user's."""
     path = folder / _FORMAT.name
-    if is_ours(path) or (notes != Notes() and not read_if_exists(path)):
+    if is_ours(path) or (notes != ResumeState() and not read_if_exists(path)):
         write_atomically(path, json.dumps(_FORMAT.stamped(notes.model_dump()), indent=1) + "\n")

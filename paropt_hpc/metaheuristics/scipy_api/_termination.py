@@ -71,7 +71,7 @@ class _Abandonable:
 def ending_at_sigterm(objective: Objective) -> Iterator[Any]:
     """Return the objective for a search that SIGTERM ends at once."""
     abandonable = _Abandonable(objective)
-    with heeding_sigterm(abandonable.abandon):
+    with handling_sigterm(abandonable.abandon):
         yield abandonable
 
 
@@ -89,7 +89,7 @@ def deferring_sigterm() -> Iterator[None]:
 
 
 @contextmanager
-def heeding_sigterm(abandon: Callable[[], None]) -> Iterator[None]:
+def handling_sigterm(abandon: Callable[[], None]) -> Iterator[None]:
     """Let a `StopRequest` call `abandon` at SIGTERM, and an uncaught stop end the process by it."""
     with ExitStack() as held:
         held.callback(AT_SIGTERM.reset, AT_SIGTERM.set(abandon))

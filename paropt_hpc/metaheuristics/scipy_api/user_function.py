@@ -37,7 +37,7 @@ from paropt_hpc.metaheuristics.objectives.extras import (
     split_result,
 )
 from paropt_hpc.metaheuristics.scipy_api._equalities import FeasibleValues
-from paropt_hpc.metaheuristics.scipy_api._mapped import Mapped, fatal
+from paropt_hpc.metaheuristics.scipy_api._mapped import MappedObjective, fatal
 from paropt_hpc.metaheuristics.scipy_api._mapped_rows import MatchingMap
 from paropt_hpc.metaheuristics.scipy_api._stuck_workers import WatchedPool
 from paropt_hpc.metaheuristics.scipy_api._tasks import Answer, answer_to
@@ -187,7 +187,7 @@ class UserFunction:
         answer = partial(answer_to, single, self.constraints)
         if callable(workers):
             matching = MatchingMap(workers, answer, fatal(single, _MISSING))
-            yield Mapped(single, matching, self._count, at_once or 1)
+            yield MappedObjective(single, matching, self._count, at_once or 1)
             return
         if not isinstance(workers, int | np.integer) or not (workers > 1 or workers == -1):
             raise ConfigError(f"workers must be at least 1, -1 or like map, got {workers!r}")
@@ -205,7 +205,7 @@ class UserFunction:
                 watched = WatchedPool(pool, count, self._has_called)
                 if at_once:  # fork before these threads exist
                     pool.submit(int)
-                yield Mapped(single, watched, self._count, count, kill)
+                yield MappedObjective(single, watched, self._count, count, kill)
             except BaseException:  # Ctrl-C does not reach the workers, and the pool waits for them
                 kill()
                 raise

@@ -19,7 +19,7 @@ import numpy as np
 from paropt_hpc._stopwatch import Stopwatch
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.network.layout import ranks_text
-from paropt_hpc.comm.patience import HOW_TO_WAIT, Patience
+from paropt_hpc.comm.patience import HOW_TO_WAIT, AdaptiveTimeout
 from paropt_hpc.errors import CollectiveTimeout, ConfigError
 from paropt_hpc.metaheuristics._failing_ranks import FailingRanks
 from paropt_hpc.metaheuristics.budget import Budget
@@ -84,7 +84,7 @@ class Workers:
         channel: Channel,
         sampler: Sampler,
         max_failures: int,
-        patience: Patience,
+        patience: AdaptiveTimeout,
         heartbeat: float,
     ) -> None:
         self._channel, self._ranks = channel, channel.ranks
@@ -304,13 +304,13 @@ class Dispatcher:
                 self._record([result], running=0)
         self._check()
 
-    def serve(self, channel: Channel, patience: Patience, heartbeat: float) -> None:
+    def serve(self, channel: Channel, patience: AdaptiveTimeout, heartbeat: float) -> None:
         """Hand out trials to workers, until all have ended."""
         workers = Workers(channel, self._sampler, self._tally.limit, patience, heartbeat)
         folder = watched_folder() if self.table.path is None else self.table.path.parent
         # Busy workers get these too, since their results may be waiting here.
-        show_life = partial(workers.tell, ALIVE)
-        beats = folder and Heartbeats(folder, show_life, heartbeat, patience.seconds)
+        send_heartbeat = partial(workers.tell, ALIVE)
+        beats = folder and Heartbeats(folder, send_heartbeat, heartbeat, patience.seconds)
         answer = partial(self._answer, workers)
         try:
             with beats.for_files() if beats else nullcontext(), self._saver:

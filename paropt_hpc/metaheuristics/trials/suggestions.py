@@ -39,7 +39,7 @@ def _keys(snapped: Rows) -> list[int]:
     return [*map(hash, as_bytes(snapped + 0.0))]  # without -0.0
 
 
-class _Leash:
+class _TrustRegion:
     """Keeps the points near the best one while most of them fail or return the same penalty."""
 
     def __init__(self, problem: Problem) -> None:
@@ -110,7 +110,7 @@ class Suggestions:
         self.exhausted = False
         self._is_maximized = bool((problem.columns.signs < 0).any())
         has_start = problem.guess is not None or problem.earlier
-        self._leash = _Leash(problem) if has_start and sampler.follows_start else None
+        self._leash = _TrustRegion(problem) if has_start and sampler.follows_start else None
         self.exclude(problem.earlier)
         if problem.guess is not None:
             sampler.start_from(problem.guess)

@@ -61,13 +61,13 @@ class Trial:
         params: Any,
         comm: AnyCommunicator,
         ask: Callable[[int, float], int],
-        show_life: Callable[[], int] = lambda: 0,
+        send_heartbeat: Callable[[], int] = lambda: 0,
     ) -> None:
         comm = as_communicator(comm)
         self.number, self.row, self.params, self.comm = number, row, params, comm
         self.reports: list[tuple[int, float]] = []
         self._ask = ask
-        self._show_life = show_life
+        self._send_heartbeat = send_heartbeat
 
     def report(self, step: int, value: float) -> None:
         """Report an intermediate value; collective over `comm`.
@@ -97,7 +97,7 @@ class Trial:
         if answer != CONTINUE:
             raise stopped(answer, f"in evaluation {self.number}", None)
 
-    def show_life(self) -> int:
+    def send_heartbeat(self) -> int:
         """Report that this evaluation is still running; local, and cheap enough for every step.
 
         If such reports stop, the search ends with an error at the deadline.
@@ -107,7 +107,7 @@ class Trial:
         int
             The number of a signal that has requested a stop; 0 for none.
         """
-        return self._show_life()
+        return self._send_heartbeat()
 
 
 TrialObjective = Callable[[Trial], Any]
@@ -129,8 +129,8 @@ class TrialRunner:
     objective : callable
     sampler : Sampler
     group : Communicator
-    ask, show_life : callable
-        Serve `Trial.report` and `Trial.show_life`.
+    ask, send_heartbeat : callable
+        Serve `Trial.report` and `Trial.send_heartbeat`.
     """
 
     def __init__(
@@ -139,12 +139,12 @@ class TrialRunner:
         sampler: Sampler,
         group: Communicator,
         ask: Callable[[int, float], int] = lambda *_: CONTINUE,
-        show_life: Callable[[], int] = lambda: 0,
+        send_heartbeat: Callable[[], int] = lambda: 0,
     ) -> None:
         self._objective, self._space = objective, sampler.space
         self._width = sampler.outputs + sampler.constrained
         self._group, self._is_alone = group, group.size == 1
-        self._ask, self._show_life = ask, show_life
+        self._ask, self._send_heartbeat = ask, send_heartbeat
         self._comm: Communicator | None = None  # the objective's
 
     def run(self, number: int, row: Rows) -> Record | int:
@@ -175,7 +175,7 @@ class TrialRunner:
     def _call(self, number: int, row: Rows) -> Record:
         """Return the result of a trial on this rank; errors of its code do not end the search."""
         comm = self._communicator()
-        trial = Trial(number, row, self._space.decode(row), comm, self._ask, self._show_life)
+        trial = Trial(number, row, self._space.decode(row), comm, self._ask, self._send_heartbeat)
         record = Record(number, row.copy(), [], Status.PRUNED, reports=trial.reports)
         try:
             value, record.extras = split_result(self._objective(trial))

@@ -48,7 +48,7 @@ class Samples:
         now = {
             name: _sample(one.grad)
             for name, one in fresh.items()
-            if one.grad is not None and _lie_alike(one.grad, one)
+            if one.grad is not None and _has_bucket_layout(one.grad, one)
         }
         if not now:
             return None
@@ -73,7 +73,7 @@ def _sample(gradient: Tensor) -> Tensor:
     return gradient.detach().as_strided((len(places),), (places.step,))
 
 
-def _lie_alike(gradient: Tensor, param: Tensor) -> bool:
+def _has_bucket_layout(gradient: Tensor, param: Tensor) -> bool:
     """Return whether a gradient lies as in DDP's bucket; a loop may have replaced it."""
     if gradient.layout != torch.strided:
         return False

@@ -75,7 +75,7 @@ class Advisor:
                 self._lbfgs = name if optimizers.is_lbfgs(optimizer) else self._lbfgs
                 self._muon = name if optimizers.is_muon(optimizer, group) else self._muon
 
-    def exacting_optimizer(self, *, whitens: bool) -> str:
+    def why_8_bits(self, *, whitens: bool) -> str:
         """Return why an optimizer of these parameters needs 8 bits; empty if none does."""
         if self._lbfgs:
             return f"{self._lbfgs} learns the curvature from differences of gradients"
@@ -98,7 +98,7 @@ class Advisor:
                 f"with bits=1 it needs about {MUON_STEPS[1] - 1:.0%} more steps; bits=4 needs "
                 f"{MUON_STEPS[4] - 1:.0%}",
             )
-        elif reason := self.exacting_optimizer(whitens=whitens):
+        elif reason := self.why_8_bits(whitens=whitens):
             self._say_once(
                 "optimizer",
                 f"{reason}, so at {bits} bits it follows the rounding error and needs far more "

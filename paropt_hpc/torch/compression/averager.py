@@ -27,12 +27,12 @@ from paropt_hpc.torch.compression.muon_matrices import MuonMatrices
 from paropt_hpc.torch.compression.quantizer import Quantizer
 from paropt_hpc.torch.compression.ranks import Ranks
 from paropt_hpc.torch.compression.top_k import LowRankTopK
-from paropt_hpc.torch.compression.trial import Trial
-from paropt_hpc.torch.compression.zero_watch import ZeroWatch, timings_of
+from paropt_hpc.torch.compression.trial import BitsTuner
+from paropt_hpc.torch.compression.zero_watch import ZeroMonitor, timings_of
 from paropt_hpc.torch.streams import on_autograd_thread
 
 
-class Averager:
+class ChunkReducer:
     """The lanes, the compressors and the bits of one model.
 
     Attributes
@@ -43,7 +43,7 @@ class Averager:
         Returns those of a state that release 0.4.0 has stored for the same model.
     trial : Trial or None
         While ``"auto"`` has not chosen the bits.
-    zero_watch : ZeroWatch or None
+    zero_watch : ZeroMonitor or None
         While ``"auto"`` sends whole gradients only because of their zeros.
     resume : callable or None
         Is called once, at the start of the next step.
@@ -51,9 +51,9 @@ class Averager:
 
     def __init__(self, ranks: Ranks, device: torch.device, bits: Any, start_steps: int) -> None:
         self.ranks, self.device, self._start_steps = ranks, device, start_steps
-        self.trial = Trial(device) if bits == "auto" else None
+        self.trial = BitsTuner(device) if bits == "auto" else None
         self.bits: float = trial.BITS if self.trial else bits
-        self.zero_watch: ZeroWatch | None = None
+        self.zero_watch: ZeroMonitor | None = None
         self.lanes: list[Lane] = []
         self.chunks: list[Chunk] = []
         self.unpadded_chunks: Callable[[], list[Chunk]] = list
@@ -68,7 +68,7 @@ class Averager:
         return self.top_k if self.bits in plan.BITS else self.quantizer
 
     @property
-    def timing(self) -> Trial | None:
+    def timing(self) -> BitsTuner | None:
         """The trial, if its times decide.
 
         Other groups of the job may hold copies of a parameter, which stay equal only with equal
@@ -77,7 +77,7 @@ class Averager:
         return self.trial if self.ranks.are_all else None
 
     @property
-    def sampler(self) -> Trial | ZeroWatch | None:
+    def sampler(self) -> BitsTuner | ZeroMonitor | None:
         """The one that wants to see the zeros of this step's gradients."""
         watch = self.zero_watch
         return watch if watch and watch.is_looking else self.timing
@@ -134,11 +134,11 @@ class Averager:
                 "PyTorch and TF32 setting on all, or pass bits=4"
             )
 
-    def is_exacting(self) -> bool:
+    def needs_8_bits(self) -> bool:
         """Return whether an optimizer needs 8 bits; after a resume, the state may have to tell."""
         if self.zero_watch and not self._advisor.knows_optimizers:
             return self.zero_watch.was_exacting
-        return bool(self._advisor.exacting_optimizer(whitens=self._whitens()))
+        return bool(self._advisor.why_8_bits(whitens=self._whitens()))
 
     def settle(self) -> None:
         """Wait for the Top-k entries that travel between two steps; all ranks have started them."""
@@ -232,16 +232,16 @@ class Averager:
 
     def _steps(self) -> Mapping[float, float]:
         """Return the steps to a loss by bits, for the optimizers of all ranks; collective."""
-        is_exacting, has_muon = self.ranks.largest([self.is_exacting(), self._muon.has_any])
-        return EXACTING_STEPS if is_exacting else MUON_STEPS if has_muon else STEPS
+        needs_8_bits, has_muon = self.ranks.largest([self.needs_8_bits(), self._muon.has_any])
+        return EXACTING_STEPS if needs_8_bits else MUON_STEPS if has_muon else STEPS
 
-    def _choose(self, timed: Trial) -> None:
+    def _choose(self, timed: BitsTuner) -> None:
         """End the trial; collective."""
         sizes = [(one.entries, self._itemsizes.get(one.name, 0)) for one in self.chunks]
         sent = [(entries, itemsize) for entries, itemsize in sizes if itemsize]
         if not self.ranks.largest([bool(sent)])[0]:  # all modules are too small
             self.use(WHOLE)
-            self.zero_watch = ZeroWatch() if self.ranks.are_all else None
+            self.zero_watch = ZeroMonitor() if self.ranks.are_all else None
             return
         steps, knows = self._steps(), self._advisor.knows_optimizers
         if self.timing is None:
@@ -251,14 +251,14 @@ class Averager:
         costs = self._costs(timed, sent, steps)
         self.use(self._best(costs))
         if self.bits == WHOLE and self._best(costs._replace(whole_share=1)) != WHOLE:
-            self.zero_watch = ZeroWatch(self.ranks.largest(timings_of(costs)))
+            self.zero_watch = ZeroMonitor(self.ranks.largest(timings_of(costs)))
         is_final = self.zero_watch is None
         self.ranks.say(
             trial.explanation(costs, self.bits, knows_optimizers=knows, is_final=is_final)
         )
 
     def _costs(
-        self, timed: Trial, sent: Sequence[tuple[int, int]], steps: Mapping[float, float]
+        self, timed: BitsTuner, sent: Sequence[tuple[int, int]], steps: Mapping[float, float]
     ) -> Costs:
         """Return the costs of a trial that has sent chunks of (entries, itemsize); collective."""
         lane, schedules = self.lanes[0], {}
@@ -275,13 +275,13 @@ class Averager:
         """Return the harmless bits that reach a loss soonest, as rank 0 sees it; collective."""
         return int(self.ranks.agreeing().gather_scalars(costs.best(costs.harmless()))[0])
 
-    def _reconsider(self, watch: ZeroWatch) -> None:
+    def _reconsider(self, watch: ZeroMonitor) -> None:
         """Judge a look, and compress if the gradients have become dense for good; collective."""
         has_gradients = bool(self.ranks.largest([watch.has_gradients])[0])
         if (costs := watch.costs(self.ranks.nodes.count)) is None:
             if watch.end_look(is_dense=has_gradients):
                 self.use(trial.BITS)
-                self.trial = Trial(self.device)
+                self.trial = BitsTuner(self.device)
                 self.trial.overlaps = not lanes.is_host(self.device)  # as always with FSDP2
             return
         steps = self._steps()

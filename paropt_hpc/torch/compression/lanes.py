@@ -15,10 +15,10 @@ import torch.distributed as dist
 from torch import Tensor
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.exchange.low_rank.mean import LowRankMean
+from paropt_hpc.exchange.low_rank.mean import LowRankChunk
 from paropt_hpc.exchange.nodes import layout
 from paropt_hpc.exchange.owners import Peers
-from paropt_hpc.exchange.quantized.values import FewBitMean
+from paropt_hpc.exchange.quantized.values import QuantizedChunk
 from paropt_hpc.kernels.few_bits import ROW
 from paropt_hpc.torch._private import base_of, timeout_of
 from paropt_hpc.torch._private_ddp import without_splitting
@@ -38,9 +38,9 @@ class Job(NamedTuple):
 
     lane: "Lane"
     gradients: list[Tensor]
-    mean: FewBitMean | LowRankMean | None  # None if this rank sends nothing of the chunk
+    mean: QuantizedChunk | LowRankChunk | None  # None if this rank sends nothing of the chunk
     setting: Any  # of this step, for `mean`
-    sender: int | None = None  # see `Nodes.shares_of`
+    sender: int | None = None  # see `Nodes.shards_of`
     afterwards: Callable[[], None] | None = None  # for the lane, once all chunks have their mean
 
 
@@ -66,7 +66,7 @@ class Lane(ABC):
         if (padding := self._paddings.get(pieces[0].dtype)) is None:
             padding = self._paddings[pieces[0].dtype] = pieces[0].new_zeros(2, ROW)
         padded, is_alone = _padded(pieces, padding[_ZEROS]), self.nodes.count == self.nodes.size
-        if isinstance(job.mean, LowRankMean) and is_alone and len(padded) <= MAX_PIECES:
+        if isinstance(job.mean, LowRankChunk) and is_alone and len(padded) <= MAX_PIECES:
             return job.mean.average(padded, job.setting)
         vector = pieces[0] if len(pieces) == 1 else torch.cat(padded)
         sent = self._average_vector(job, vector)
@@ -77,7 +77,7 @@ class Lane(ABC):
     def _average_vector(self, job: Job, vector: Tensor) -> int:
         return self.nodes.average(
             vector,
-            self.nodes.shares_of(len(vector), job.sender),
+            self.nodes.shards_of(len(vector), job.sender),
             lambda whole, _: self._sum_in_node(whole),
             lambda own: 0 if job.mean is None else job.mean.average([self.view(own)], job.setting),
             lambda whole, shares: self._gather_in_node([whole[one] for one in shares]),

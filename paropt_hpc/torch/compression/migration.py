@@ -56,13 +56,13 @@ class ByParameter:
             found = self._vectors.get(name, vectors[:, :0])[:, start : padded(stop)]
             vectors[:, at : at + found.shape[1]] = found
             at += padded(stop - start)
-        square, residual = (one[self._lane.nodes.share_of(at)].clone() for one in vectors)
+        square, residual = (one[self._lane.nodes.shard_of(at)].clone() for one in vectors)
         steps = max(self._steps[piece.parameter] for piece in chunk.pieces)
         return {"square": square, "residual": residual, "owned": square[:0], "steps": steps}
 
     def _gathered(self, saved: Mapping[str, Any] | None, n: int, turn: int) -> Tensor:
         vectors = torch.zeros(2, padded(n), dtype=torch.float32, device="cpu")
-        square, residual = vectors[:, self._lane.nodes.share_of(padded(n))]
+        square, residual = vectors[:, self._lane.nodes.shard_of(padded(n))]
         if saved and len(saved["square"]) == len(square):  # else the model has changed
             peers = self._lane.peers
             square.copy_(saved["square"])

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from paropt_hpc.exchange.quantized.values import VECTORS, FewBitMean, Passes
+from paropt_hpc.exchange.quantized.values import VECTORS, Passes, QuantizedChunk
 from paropt_hpc.kernels.few_bits import nbytes
 from paropt_hpc.torch.compression.chunks import Chunk
 from paropt_hpc.torch.compression.lanes import Job, Lane
@@ -23,7 +23,7 @@ class Quantizer:
 
     def __init__(self, ranks: Ranks, codecs: Mapping[Lane, Passes], muon: MuonMatrices) -> None:
         self._ranks, self.codecs, self._muon = ranks, codecs, muon
-        self._means: dict[str, FewBitMean] = {}  # of the chunks of which this rank has a share
+        self._means: dict[str, QuantizedChunk] = {}  # of the chunks of which this rank has a share
         self._saved: dict[str, Any] = {}  # loaded chunks that have not been sent since
 
     def begin_step(self, chunks: Sequence[Chunk], bits: float) -> None:
@@ -40,9 +40,11 @@ class Quantizer:
     def job(self, chunk: Chunk, lane: Lane, gradients: list[Tensor], bits: float) -> Job:
         """Return the job for one chunk; its state is allocated at the first call."""
         if chunk.name not in self._means:
-            own = lane.nodes.share_of(chunk.entries)
+            own = lane.nodes.shard_of(chunk.entries)
             if n := own.stop - own.start:
-                self._means[chunk.name] = FewBitMean(lane.peers, self.codecs[lane], n, chunk.number)
+                self._means[chunk.name] = QuantizedChunk(
+                    lane.peers, self.codecs[lane], n, chunk.number
+                )
                 if saved := self._saved.pop(chunk.name, None):
                     _restore(self._means[chunk.name], saved, int(bits))
         return Job(lane, gradients, self._means.get(chunk.name), int(bits))
@@ -80,12 +82,12 @@ def _as_tensor(vector: Any) -> Tensor:
     return torch.from_numpy(vector.view("i2")).view(torch.bfloat16)
 
 
-def _stored(mean: FewBitMean) -> dict[str, Any]:
+def _stored(mean: QuantizedChunk) -> dict[str, Any]:
     vectors = {name: _as_tensor(getattr(mean, name)).to("cpu", copy=True) for name in VECTORS}
     return vectors | {"steps": mean.steps}
 
 
-def _restore(mean: FewBitMean, saved: Mapping[str, Any], bits: int) -> None:
+def _restore(mean: QuantizedChunk, saved: Mapping[str, Any], bits: int) -> None:
     mean.prepare(bits)
     mean.steps = saved["steps"]
     for name in VECTORS:

@@ -15,7 +15,7 @@ from paropt_hpc.runs import check_agreement
 from paropt_hpc.runs.formats import Format
 from paropt_hpc.torch._private import keys_being_loaded
 from paropt_hpc.torch.compression import quantizer, top_k, trial, zero_watch
-from paropt_hpc.torch.compression.averager import Averager
+from paropt_hpc.torch.compression.averager import ChunkReducer
 from paropt_hpc.torch.compression.chunks import Chunk, Piece
 from paropt_hpc.torch.compression.migration import ByParameter
 from paropt_hpc.torch.compression.ranks import Ranks
@@ -87,7 +87,10 @@ class GradientCompression:
         ranks = Ranks(group, agreeing)
         agreed = {"the bits of compress_gradients": str(bits), "its start_steps": str(start_steps)}
         check_agreement(ranks.agreeing(), agreed)
-        self.averager, self._automatic = Averager(ranks, device, bits, start_steps), bits == "auto"
+        self.averager, self._automatic = (
+            ChunkReducer(ranks, device, bits, start_steps),
+            bits == "auto",
+        )
         self.bytes_sent, self.seconds_waited = 0, 0.0
         self._key = f"rank{dist.get_rank()}"  # a script may save after destroying its group
         self._assigned = False  # whether the script has set the bits since the call
@@ -132,7 +135,7 @@ class GradientCompression:
             "layout": averager.ranks.layout(),
             "counters": (self.bytes_sent, self.seconds_waited),
             "pieces": _described(averager.chunks),
-            "zero watch": watch and watch.state_dict(is_exacting=averager.is_exacting()),
+            "zero watch": watch and watch.state_dict(needs_8_bits=averager.needs_8_bits()),
             **averager.compressor.state_dict(),
         }
         # torch.distributed.checkpoint stores a tuple whole, so its content may change.
@@ -182,7 +185,7 @@ class GradientCompression:
         own = state["numbers"] if state else [0] * zero_watch.NUMBERS
         lacks, *numbers = self.averager.ranks.largest([not state, *own])
         if any(numbers):
-            watch = self.averager.zero_watch = zero_watch.ZeroWatch.from_numbers(numbers)
+            watch = self.averager.zero_watch = zero_watch.ZeroMonitor.from_numbers(numbers)
             if state and fits and not lacks:
                 watch.load_look(state)
             else:

@@ -10,7 +10,7 @@ from torch import Tensor
 from paropt_hpc.exchange.few_bits_cost import STEPS, overhead
 from paropt_hpc.exchange.low_rank import plan
 from paropt_hpc.exchange.low_rank._clipping import Clipping
-from paropt_hpc.exchange.low_rank.mean import LowRankMean, is_shared
+from paropt_hpc.exchange.low_rank.mean import LowRankChunk, is_shared
 from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.exchange.low_rank.schedule import Schedule
 from paropt_hpc.kernels.few_bits import padded
@@ -56,7 +56,7 @@ class LowRankTopK:
         if name not in self._means and sender == lane.nodes.local_rank:
             saved = {key: one.cpu() for key, one in self._saved.pop(name, {}).items()}
             holds = self.holds or "held" in saved
-            new = LowRankMean(lane.peers, self.ops, self._layouts[name], chunk.number, holds=holds)
+            new = LowRankChunk(lane.peers, self.ops, self._layouts[name], chunk.number, holds=holds)
             new.load_state(saved)
             self._means[name] = new
         mean = self._means.get(name)
@@ -79,7 +79,7 @@ class LowRankTopK:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a state, or with a warm-up if it has none of this compressor."""
         own = state.get("top_k", {})
-        self._means: dict[str, LowRankMean] = {}
+        self._means: dict[str, LowRankChunk] = {}
         self._layouts: dict[str, plan.Layout] = {}
         self._saved: dict[str, dict[str, Tensor]] = dict(own.get("parts", {}))  # until first sent
         self._planned: tuple[float, int] = tuple(own.get("planned", (0, 0)))

@@ -54,7 +54,7 @@ class Clock:
         return float(first.elapsed_time(second)) / 1000
 
 
-class Trial:
+class BitsTuner:
     """The times of the first steps on this rank.
 
     In these steps no exchange overlaps the backward pass. It would lengthen the computation: by

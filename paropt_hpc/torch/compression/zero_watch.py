@@ -22,13 +22,13 @@ from paropt_hpc.torch.compression.trial import zeros_of
 # that no periodic dense step meets all looks. Their sum limits the delay after a thaw.
 _PAUSES = 64, 7, 18, 11, 20, 13, 16, 21
 _TIMINGS = "compute", "window", "passes", "entries", "itemsize", "bandwidth", "latency", "parts"
-_UNTIMED = (0.0,) * len(_TIMINGS)
+_NO_TIMINGS = (0.0,) * len(_TIMINGS)
 NUMBERS = 3 + len(
     _TIMINGS
 )  # of a state, none negative, so that a maximum hands them to added ranks
 
 
-class ZeroWatch:
+class ZeroMonitor:
     """When to look, and what the last looks have found; local.
 
     Parameters
@@ -50,7 +50,9 @@ class ZeroWatch:
         Whether an optimizer needed 8 bits when the loaded state was saved.
     """
 
-    def __init__(self, timings: Sequence[float] = _UNTIMED, wait: int = 0, dense: int = 0) -> None:
+    def __init__(
+        self, timings: Sequence[float] = _NO_TIMINGS, wait: int = 0, dense: int = 0
+    ) -> None:
         self._timings = list(timings)
         self._wait = wait or _PAUSES[0]
         self._dense = dense
@@ -59,7 +61,7 @@ class ZeroWatch:
         self.was_exacting = False
 
     @classmethod
-    def from_numbers(cls, numbers: Sequence[float]) -> "ZeroWatch":
+    def from_numbers(cls, numbers: Sequence[float]) -> "ZeroMonitor":
         """Return a watch that continues from the "numbers" of a state."""
         wait, dense, was_exacting, *timings = numbers
         watch = cls(timings, int(wait), int(dense))
@@ -96,10 +98,10 @@ class ZeroWatch:
         self.has_gradients = False
         return self._dense >= len(_PAUSES)
 
-    def state_dict(self, *, is_exacting: bool) -> dict[str, Any]:
+    def state_dict(self, *, needs_8_bits: bool) -> dict[str, Any]:
         """Return the state in types that ``torch.load`` accepts by default."""
         zeros = [(torch.from_numpy(masks.copy()), *sizes) for masks, *sizes in self.zeros]
-        numbers = [self._wait, self._dense, is_exacting, *self._timings]
+        numbers = [self._wait, self._dense, needs_8_bits, *self._timings]
         return {"numbers": numbers, "zeros": zeros, "has gradients": self.has_gradients}
 
     def load_look(self, state: Mapping[str, Any]) -> None:

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from paropt_hpc.comm._reference import Reference
+from paropt_hpc.comm._reference import PythonEndpoint
 from paropt_hpc.comm.core.lanes import LaneOptions
 from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.network.cost_model import Shape
@@ -117,7 +117,7 @@ class GlooTransport(Transport):
         return super().announce(operation)
 
 
-class _OverGloo(Reference):
+class _OverGloo(PythonEndpoint):
     """The entries that move bytes, all by `GlooTransport.swap`."""
 
     _transport: GlooTransport

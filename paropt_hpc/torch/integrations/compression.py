@@ -16,7 +16,7 @@ from paropt_hpc import _nfs
 from paropt_hpc.errors import ConfigError, DataError, FileSystemError
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.runs._file_waits import waiting_for_files
-from paropt_hpc.runs._hidden_errors import revealing
+from paropt_hpc.runs._hidden_errors import raising_os_errors
 from paropt_hpc.runs.file_errors import listing, retrying
 from paropt_hpc.runs.files import remove, replace_file
 from paropt_hpc.torch._checksums import Archive
@@ -95,7 +95,7 @@ class Compression:
 
 
 def _write(saved: object, file: BinaryIO) -> None:
-    with revealing():
+    with raising_os_errors():
         torch.save(saved, file)
 
 

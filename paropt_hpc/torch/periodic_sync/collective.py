@@ -11,7 +11,7 @@ import torch
 
 from paropt_hpc.exchange.owners import Combined, cut, reduce_at_owners
 from paropt_hpc.torch.backend import work
-from paropt_hpc.torch.link import Link
+from paropt_hpc.torch.link import CommThread
 from paropt_hpc.torch.periodic_sync.guards.sketch import SKETCH_BYTES
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
 from paropt_hpc.torch.periodic_sync.passes import Bytes
@@ -60,7 +60,7 @@ class PendingCollective:
     messages: list[Bytes] = field(default_factory=list)
     transfer: work.Work = field(default_factory=lambda: work.Done(None))
 
-    def send_to_all(self, link: Link, header: Header, message: Bytes | None = None) -> int:
+    def send_to_all(self, link: CommThread, header: Header, message: Bytes | None = None) -> int:
         """Start to send the header to every peer, with the message if there is one."""
         own = _with_header(header, np.empty(0, np.uint8) if message is None else message)
 
@@ -76,7 +76,7 @@ class PendingCollective:
 
     def send_to_owners(
         self,
-        link: Link,
+        link: CommThread,
         header: Header,
         ranges: list[Bytes],
         reselect: Callable[[list[Bytes]], Bytes],
@@ -163,7 +163,7 @@ class PendingCollective:
 class _LastInBackground:
     """Peers whose first swap waits for its result, and whose second does not."""
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: CommThread) -> None:
         self._link, self.rank, self.size = link, link.rank, link.size
         self.transfers: list[work.Work] = []
 

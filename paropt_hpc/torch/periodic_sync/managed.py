@@ -128,7 +128,7 @@ class ManagedSync(PeriodicSync):
             final, state, pauses = self._unfinished
             earlier = state | {"final": final[: len(self._replica.params)]}
         with self._working():
-            comm, records = self._everybody(), self._records
+            comm, records = self._all_ranks(), self._records
             with comm.raise_on_all_ranks():
                 record = records.collect(self.steps, lasting=False) | earlier
                 record |= resuming.extras(
@@ -144,12 +144,12 @@ class ManagedSync(PeriodicSync):
     def read(self, folder: Path, framework: Stateful) -> str:
         """Load what `write` has saved with the present weights; else return why not."""
         with self._working():
-            place = RecordFolder(str(folder), self._everybody())
+            place = RecordFolder(str(folder), self._all_ranks())
             why = place.read(partial(self.__read, folder, framework))
         return "is missing" if why is None else why
 
     def __read(self, folder: Path, framework: Stateful, saved: Saved) -> str:
-        comm = self._everybody()
+        comm = self._all_ranks()
         with comm.raise_on_all_ranks():
             fits = comm.rank > 0 or belongs(saved.read(0), self._replica, self._records)
         if not comm.gather_scalars(fits).all():

@@ -5,13 +5,13 @@ import time
 from collections.abc import Iterator
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.torch.link import Link
+from paropt_hpc.torch.link import CommThread
 
 
 class Meter:
     """A link, and the counts since the last `take`."""
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: CommThread) -> None:
         self.link = link
         self.bytes_sent, self.seconds_waited = 0, 0.0
 

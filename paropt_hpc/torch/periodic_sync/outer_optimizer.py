@@ -29,7 +29,7 @@ from paropt_hpc.torch.periodic_sync.passes import Bytes, Places, Visit
 from paropt_hpc.torch.periodic_sync.settings import Settings
 from paropt_hpc.torch.periodic_sync.staging import staged, without_minus_infinity
 from paropt_hpc.torch.periodic_sync.tensors import local
-from paropt_hpc.torch.periodic_sync.vectors import ALIGNMENT, Loan, empty
+from paropt_hpc.torch.periodic_sync.vectors import ALIGNMENT, CopyOnKeep, empty
 
 
 class OuterOptimizer:
@@ -57,7 +57,7 @@ class OuterOptimizer:
         self._extents = extents
         self.written: set[int] = set()
         self._offsets = [0, *itertools.accumulate(extent.size for extent in extents)]
-        self._lent: dict[str, Loan] = {}
+        self._lent: dict[str, CopyOnKeep] = {}
         self._damaged = False
         self._masked: dict[int, int] | None = None
         wide = any(param.dtype is torch.float64 for param in params)
@@ -223,7 +223,7 @@ class OuterOptimizer:
         """Return the vectors for the caller to keep; call `reclaim` before they change again."""
         if self.device != bus.HOST:  # a second state might not fit on the device
             return {name: vector.cpu() for name, vector in self.vectors.items()}
-        self._lent = {name: Loan(vector) for name, vector in self.vectors.items()}
+        self._lent = {name: CopyOnKeep(vector) for name, vector in self.vectors.items()}
         return {name: loan.tensor for name, loan in self._lent.items()}
 
     def reclaim(self, *, overwritten: bool = False) -> None:

@@ -10,7 +10,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.exchange import Exchange
 from paropt_hpc.runs import check_agreement
-from paropt_hpc.torch.link import Link
+from paropt_hpc.torch.link import CommThread
 from paropt_hpc.torch.periodic_sync.averaging import Averaging
 from paropt_hpc.torch.periodic_sync.device.bus import HOST
 from paropt_hpc.torch.periodic_sync.meter import Meter
@@ -77,7 +77,11 @@ def ddp_bytes(replica: Replica, peers: int) -> int:
 
 
 def _rounds(
-    replica: Replica, outer: OuterOptimizer, link: Link, exchange: Exchange | None, local_steps: int
+    replica: Replica,
+    outer: OuterOptimizer,
+    link: CommThread,
+    exchange: Exchange | None,
+    local_steps: int,
 ) -> Rounds:
     meter = Meter(link)
     scheme: Scheme = (
@@ -110,10 +114,12 @@ def _place_of_state(replica: Replica) -> torch.device:
     states = (getattr(innermost(one), "state", {}) for one in replica.optimizers)
     tensors = (one for state in states for _, one in leaves(state) if isinstance(one, Tensor))
     loaded = sum(local(one).nbytes for one in tensors if one.device == device)
-    return device_with_room(device, sum(one.size for one in replica.extents), loaded)
+    return device_with_memory(device, sum(one.size for one in replica.extents), loaded)
 
 
-def device_with_room(device: torch.device, entries: int, optimizer_bytes: int = 0) -> torch.device:
+def device_with_memory(
+    device: torch.device, entries: int, optimizer_bytes: int = 0
+) -> torch.device:
     """Return `device`, or the host if the state would crowd out the training there."""
     module = torch.get_device_module(device)
     if not hasattr(module, "mem_get_info"):

@@ -30,14 +30,14 @@ from paropt_hpc.torch.periodic_sync.collective import Flag
 from paropt_hpc.torch.periodic_sync.guards import finiteness
 from paropt_hpc.torch.periodic_sync.guards.hidden_ddp import HiddenDDP
 from paropt_hpc.torch.periodic_sync.guards.remedies import Remedies
-from paropt_hpc.torch.periodic_sync.guards.traffic import Traffic
+from paropt_hpc.torch.periodic_sync.guards.traffic import HiddenTraffic
 from paropt_hpc.torch.periodic_sync.guards.watchdog import Watchdog
 from paropt_hpc.torch.periodic_sync.replica import Models, Replica
 from paropt_hpc.torch.periodic_sync.report import Report
 from paropt_hpc.torch.periodic_sync.settings import DENSITY, VALUES, Arguments
 from paropt_hpc.torch.periodic_sync.start import ddp_bytes, start
 from paropt_hpc.torch.periodic_sync.state import resuming
-from paropt_hpc.torch.periodic_sync.state.fitness import Fitness
+from paropt_hpc.torch.periodic_sync.state.fitness import StateValidator
 from paropt_hpc.torch.periodic_sync.state.folder import Folders, RecordFolder
 from paropt_hpc.torch.periodic_sync.state.layout import Layout, record_of
 from paropt_hpc.torch.periodic_sync.state.record import Records
@@ -144,7 +144,7 @@ class PeriodicSync:
 
     _remedies = Remedies()
 
-    _account: resuming.Account | None = None  # set while a Checkpointer loads
+    _account: resuming.LoadReport | None = None  # set while a Checkpointer loads
 
     @whole_numbers
     def __init__(
@@ -174,11 +174,11 @@ class PeriodicSync:
         self._replica = Replica(model, optimizers, self._remedies)
         with self._working():
             self._group, self._rounds = start(
-                self._everybody(), self._replica, arguments, state_device
+                self._all_ranks(), self._replica, arguments, state_device
             )
         self._records = Records(self._replica, self._group, self._rounds, arguments, save_frozen)
         self._layout = Layout(self._records, self._rounds)
-        self._fitness = Fitness(self._replica, self._group, self._rounds, self._records)
+        self._fitness = StateValidator(self._replica, self._group, self._rounds, self._records)
         self._start_guards(list(model) if isinstance(model, Models) else [model], group)
 
     def _start_guards(self, models: list[nn.Module], group: dist.ProcessGroup | None) -> None:
@@ -192,7 +192,7 @@ class PeriodicSync:
             self._hidden = HiddenDDP(replica.params, ranks)
             if comm.rank == 0:
                 node = [ranks[rank] for rank in comm.node_ranks]
-                self._traffic = Traffic(node, self._remedies.few_bits)
+                self._traffic = HiddenTraffic(node, self._remedies.few_bits)
 
     def step(self) -> None:
         """Call it after each step of the optimizers, also after a skipped one; collective.
@@ -293,7 +293,7 @@ class PeriodicSync:
         """
         self._check_fit_to_save(others)
         with self._working():
-            comm = self._everybody()
+            comm = self._all_ranks()
             place = self._folders.to_write(comm, folder)
             resuming.save(comm, self._records, place, self.steps, others)
 
@@ -326,7 +326,7 @@ class PeriodicSync:
             The checkpoint is missing, damaged or of another model; nothing has changed.
         """
         with self._working():
-            comm = self._everybody()
+            comm = self._all_ranks()
             with comm.raise_on_all_ranks():
                 self._fitness.expect_saves()
                 resuming.check_stateful(others)
@@ -351,7 +351,7 @@ class PeriodicSync:
             returned.
         """
         with self._working():
-            self._fitness.check_state_dict(self._everybody)
+            self._fitness.check_state_dict(self._all_ranks)
             return self._layout.arrange(
                 self._records.collect(self.steps, lasting=True), self._ranks.rank()
             )
@@ -380,7 +380,7 @@ class PeriodicSync:
             return request
         return of_group(self._rounds.agree(request) if self._rounds else Flag.NONE)
 
-    def _everybody(self) -> Communicator:
+    def _all_ranks(self) -> Communicator:
         """Return the communicator of the group, once the user's collectives on it have ended."""
         self._ranks.sequence.run(lambda: None)
         return self._ranks.comm
@@ -420,7 +420,7 @@ class PeriodicSync:
     def _check_fit_to_save(self, others: Mapping[str, object]) -> None:
         self._check_all_pause()
         with self._working():
-            self._fitness.check_all(self._everybody(), others)
+            self._fitness.check_all(self._all_ranks(), others)
 
     def _check_alone(self) -> None:
         """Look for divergence where no exchange does."""
@@ -434,7 +434,7 @@ class CheckpointHooks(NamedTuple):
     everybody: Callable[[], Communicator]  # once the user's collectives on it have ended
     agree: Callable[[Flag], Flag]
     folder_at: Callable[[Path], RecordFolder]
-    set_account: Callable[[resuming.Account | None], None]  # in which loads note what they do
+    set_account: Callable[[resuming.LoadReport | None], None]  # in which loads note what they do
     frozen: Callable[[], dict[Any, torch.Tensor]] = dict
     expect_stop: Callable[[], object] = bool
 
@@ -443,7 +443,7 @@ def checkpoint_hooks(sync: PeriodicSync) -> CheckpointHooks:
     """Tell it that saves will follow, and return its hooks."""
     sync._fitness.expect_saves()
     return CheckpointHooks(
-        sync._everybody,
+        sync._all_ranks,
         sync._agree,
         partial(sync._folders.at, sync._ranks.comm),
         partial(setattr, sync, "_account"),

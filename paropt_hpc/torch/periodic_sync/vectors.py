@@ -20,7 +20,7 @@ def empty(n: int, dtype: torch.dtype, device: torch.device) -> Tensor:
     return torch.from_numpy(memory[-memory.ctypes.data % ALIGNMENT :][:nbytes]).view(dtype)
 
 
-class Loan:
+class CopyOnKeep:
     """A vector on the host that a caller may keep, and that is copied only if it does.
 
     Attributes

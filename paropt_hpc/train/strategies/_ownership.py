@@ -16,10 +16,10 @@ from paropt_hpc.compress import Compressor
 from paropt_hpc.compress.values import ValueEncoder
 from paropt_hpc.compress.whole import Whole
 from paropt_hpc.exchange.exchange import Exchange
-from paropt_hpc.exchange.quantized.for_sparse import QuantizedMean
+from paropt_hpc.exchange.quantized.for_sparse import FixedFormatMean
 
 _Method = TypeVar("_Method", bound=Callable[..., Any])
-_PARTS = Exchange, Compressor, QuantizedMean, ValueEncoder, Whole
+_PARTS = Exchange, Compressor, FixedFormatMean, ValueEncoder, Whole
 
 
 class _Shared:

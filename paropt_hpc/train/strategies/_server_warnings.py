@@ -86,7 +86,7 @@ def checksum(vector: Array) -> int:
     return int(np.ascontiguousarray(vector).view(word).sum(dtype=np.uint64)) % (2**53 - 1)
 
 
-class LoopWatch:
+class LoopChecks:
     """The findings of one rank.
 
     Attributes

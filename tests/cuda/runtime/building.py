@@ -44,7 +44,7 @@ UNITS = {
 }
 # Likewise for nvcc. The private names of these must differ; any other source is compiled alone.
 CUDA_UNITS = [
-    ["changes", "few_bits", "gossip", "low_rank", "low_rank_messages"],
+    ["delta", "few_bits", "gossip", "low_rank", "low_rank_messages"],
     ["quantize", "device", "message", "pack", "sum_rows"],
 ]
 OTHER_NAMES = ["libcudart.so.13", "libcublas.so.13", "libcublasLt.so.13", "libnccl.so.2"]

@@ -19,9 +19,9 @@ from paropt_hpc.comm.core import native
 from paropt_hpc.compress._arithmetic import scale
 from paropt_hpc.exchange.nodes.layout import Nodes
 from paropt_hpc.exchange.quantized import pipeline
-from paropt_hpc.exchange.quantized.changes.copies import Copies
+from paropt_hpc.exchange.quantized.changes.copies import ReferenceVectors
 from paropt_hpc.exchange.quantized.changes.vectors import sizes_of
-from paropt_hpc.exchange.quantized.share import QuantizedShare
+from paropt_hpc.exchange.quantized.share import QuantizedShard
 from paropt_hpc.kernels._array_list import copy_vector
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3)]
@@ -58,7 +58,7 @@ def lone_share(nodes, n):
     route.count_start = route.count_wait = nothing
     comm = SimpleNamespace(_transport=route, shape=SimpleNamespace(nodes=nodes))
     peers = SimpleNamespace(rank=nodes - 1, size=nodes, swap=nothing)
-    share = QuantizedShare(comm, Nodes(range(nodes), nodes - 1), peers, n, 4, np)
+    share = QuantizedShard(comm, Nodes(range(nodes), nodes - 1), peers, n, 4, np)
     share.use_direct_steps()
     return share
 
@@ -83,7 +83,7 @@ def idle_passes(nodes, n, passes):
     """Return those of a step with copies and of one without that have not used all threads."""
     share, vector = lone_share(nodes, n), np.zeros(n, "f4")
     sizes = sizes_of(share, vector.dtype)
-    copies = Copies(share, vector.dtype, lambda name: np.zeros(*sizes[name]), {})
+    copies = ReferenceVectors(share, vector.dtype, lambda name: np.zeros(*sizes[name]), {})
     copies.is_late = True
     passes.clear()
     share.average_into(vector, vector)

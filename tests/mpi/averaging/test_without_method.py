@@ -9,7 +9,7 @@ from placed_ranks import placed
 
 from paropt_hpc import Averager, Checkpointer
 from paropt_hpc.averaging.state import flattened
-from paropt_hpc.exchange.quantized.mean import Quantized
+from paropt_hpc.exchange.quantized.mean import QuantizedReducer
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, gate=(3,))]
 
@@ -102,7 +102,7 @@ def test_a_boosted_residual_arrives_on_fewer_ranks(comm, folder):
 def test_the_residual_of_a_state_without_gaps_arrives(comm, folder, ranks):
     """Such are the states of version 1."""
     old = Averager(comm, bits=3)
-    old._method.mean = Quantized(comm, 3, None, aligns=False)
+    old._method.mean = QuantizedReducer(comm, 3, None, aligns=False)
     old(gradients(0))  # the first step keeps no error
     owed = sum(exact(step) - np.hstack(old(gradients(step))) for step in (1, 2))
     state = old.state_dict() | {"averager": 1}
@@ -124,7 +124,7 @@ def test_a_small_array_learns_after_a_state_without_gaps(comm, small):
         return [rng.normal(0, 1e-6 if i == small else 1, n) for i, n in enumerate((4900, 4900))]
 
     old, average = Averager(comm, bits=4), Averager(comm, bits=4)
-    old._method.mean = Quantized(comm, 4, None, aligns=False)
+    old._method.mean = QuantizedReducer(comm, 4, None, aligns=False)
     for step in range(5):
         old(arrays(step))
     average.load_state_dict(old.state_dict() | {"averager": 1})

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from paropt_hpc import Averager
-from paropt_hpc.averaging.guards import WithoutBadSteps
+from paropt_hpc.averaging.guards import WithoutNonfinite
 from paropt_hpc.comm import Communicator
 
 pytestmark = pytest.mark.mpi(min_size=2)
@@ -78,7 +78,9 @@ def test_further_bad_steps_lose_no_residual(comm, options):
 @pytest.mark.parametrize("options", [*METHODS, {"bits": 1}], ids=str)
 def test_a_masked_cell_keeps_the_error_feedback(comm, options, monkeypatch):
     guarded = means(comm, options, "..mm|mm")
-    monkeypatch.setattr(WithoutBadSteps, "average_into", lambda own, *x: own.inner.average_into(*x))
+    monkeypatch.setattr(
+        WithoutNonfinite, "average_into", lambda own, *x: own.inner.average_into(*x)
+    )
     np.testing.assert_array_equal(guarded, means(comm, options, "..mmmm"))
 
 

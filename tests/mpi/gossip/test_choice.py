@@ -16,9 +16,9 @@ pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3, gate=(4,))]
         ({}, 5000, False, "PlainMixer"),
         ({}, 5000, True, "ListMixer"),
         ({"momentum": 0.9}, 5000, True, "MomentumMixer"),
-        ({"bits": 4}, 5000, False, "PublicCopies"),
+        ({"bits": 4}, 5000, False, "QuantizedMixer"),
         ({"bits": 4}, 50, False, "PlainMixer"),
-        ({"overlap": True}, 50, True, "PublicCopies"),
+        ({"overlap": True}, 50, True, "QuantizedMixer"),
     ],
 )
 def test_the_rule(comm, options, n, lists, expected):

@@ -11,7 +11,7 @@ from paropt_hpc.comm.topology import Neighbors
 from paropt_hpc.errors import CollectiveTimeout
 from paropt_hpc.gossip import public_copies, uncompressed
 from paropt_hpc.gossip.mixer import Rule
-from paropt_hpc.gossip.public_copies import PublicCopies
+from paropt_hpc.gossip.public_copies import QuantizedMixer
 from paropt_hpc.gossip.uncompressed import ListMixer, MomentumMixer
 from paropt_hpc.kernels import backend
 
@@ -40,7 +40,7 @@ def mixer(comm, graph, way, x):
     bits, overlap, momentum = way
     rule = Rule(0.7, 0.9, momentum)
     if bits or overlap:
-        return PublicCopies(comm, graph, rule, x, bits, overlap)
+        return QuantizedMixer(comm, graph, rule, x, bits, overlap)
     return MomentumMixer(comm, graph, rule, x) if momentum else ListMixer(comm, graph, x)
 
 

@@ -14,7 +14,7 @@ from top_k_ranks import Peer
 from torch import nn
 from tracked_streams import Streams
 
-from paropt_hpc.exchange.low_rank.mean import LowRankMean
+from paropt_hpc.exchange.low_rank.mean import LowRankChunk
 from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.exchange.low_rank.schedule import SEARCH_EVERY, Schedule
 from paropt_hpc.exchange.owners import cut
@@ -53,7 +53,7 @@ def lane_of(peer, patch):
 
 
 def on_a_cpu(peer, layout, n, steps):
-    mean, rng = LowRankMean(peer, Operations(), layout), np.random.default_rng(peer.rank)
+    mean, rng = LowRankChunk(peer, Operations(), layout), np.random.default_rng(peer.rank)
     for step in steps:
         mean.average([gradient := rng.standard_normal(n, np.float32)], step)
         mean.exchange_late()
@@ -65,7 +65,7 @@ def count(chunk, layout, steps, nodes, ops, driver, patch):
     shared, counts = ([None] * nodes, threading.Barrier(nodes, timeout=300)), []
     own, *others = (Peer(rank, *shared) for rank in range(nodes))
     lane = lane_of(own, patch)
-    mean = LowRankMean(lane.peers, ops, layout, holds=True)
+    mean = LowRankChunk(lane.peers, ops, layout, holds=True)
     with ThreadPoolExecutor(nodes) as threads:
         means = threads.map(lambda peer: on_a_cpu(peer, layout, chunk.entries, steps), others)
         for step in steps:

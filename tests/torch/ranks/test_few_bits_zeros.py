@@ -158,7 +158,7 @@ def test_a_periodic_dense_step_stays_exact_also_if_the_trial_meets_it(group):
 def test_no_period_meets_all_looks():
     cases = [(period, phase) for period in range(2, 33) for phase in range(period)]
     for period, phase in cases:
-        watch = zero_watch.ZeroWatch()
+        watch = zero_watch.ZeroMonitor()
         for step in range(400):
             assert not (watch.begin_step() and watch.end_look(is_dense=step % period == phase))
 

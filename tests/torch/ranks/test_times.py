@@ -13,7 +13,7 @@ from few_bits_training import compressed, gradient, loss, network, sharded
 from paropt_hpc.exchange import Dense
 from paropt_hpc.torch import PeriodicSync, compress_gradients
 from paropt_hpc.torch.compression import ddp, hsdp, trial
-from paropt_hpc.torch.link import Link
+from paropt_hpc.torch.link import CommThread
 from paropt_hpc.torch.periodic_sync import meter
 
 pytestmark = [pytest.mark.ranks(2, only=True), pytest.mark.usefixtures("nodes")]
@@ -123,7 +123,7 @@ def test_periodic_sync_prints_the_time_that_it_has_waited_for_the_link(clock):
         waits.append(0.25 * (1 + len(waits)))
         return waits[-1]
 
-    clock.slow_down(Link, "wait", wait)
+    clock.slow_down(CommThread, "wait", wait)
     for step in range(6):
         clock.sleep(100)
         gradient(model, step)

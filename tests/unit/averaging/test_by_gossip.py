@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from paropt_hpc import Averager
-from paropt_hpc.averaging.by_gossip import ByGossip
+from paropt_hpc.averaging.by_gossip import GossipStep
 from paropt_hpc.comm import SerialCommunicator, topology
 from paropt_hpc.train import Gossip
 
@@ -23,7 +23,7 @@ def test_gossip_saves_the_state_of_the_strategy():
 def test_gossip_that_was_pickled_with_a_strategy_continues(bits):
     new = partial(Gossip, SerialCommunicator(), None, topology.ring(1), bits=bits)
     (strategy := new()).load_state_dict(saved := {"optimizer": {"steps": 5}, "step": 5})
-    method = ByGossip.__new__(ByGossip)
+    method = GossipStep.__new__(GossipStep)
     method.__setstate__({"_new": new, "part": strategy, "options": "a topology", "_exact": None})
     assert method.state_dict() == saved
     method.step(np.ones(3), out := np.zeros(3))

@@ -3,11 +3,11 @@
 import numpy as np
 
 from paropt_hpc.averaging import state
-from paropt_hpc.averaging.arrays.forms import Form
+from paropt_hpc.averaging.arrays.forms import ArraySpec
 
 
 def test_vacant_leaves_and_held_gradients_add_no_key_and_are_restored():
-    outline = state.Outline({"[0]": Form((2,), "float32")}, ["[1]"])
+    outline = state.StateSpec({"[0]": ArraySpec((2,), "float32")}, ["[1]"])
     own = {"nodes": {"leaders": np.arange(2), "unsent": np.ones(2)}}
     held = {"[0]": np.ones(2)}
     saved = state.assembled(

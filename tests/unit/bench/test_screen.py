@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from paropt_hpc.bench._advice import Loss
+from paropt_hpc.bench._advice import Slowdown
 from paropt_hpc.bench._tables import NO_ADVICE, rate, table
 from paropt_hpc.bench.output import save, text_of
 from paropt_hpc.bench.run import CHECKED, ONE_RANK, Measured
@@ -158,7 +158,7 @@ def test_each_file_gets_its_content(tmp_path, monkeypatch, warning, nodes):
     chart.return_value.savefig = lambda file, **options: file.write(b"picture")
     monkeypatch.setattr("paropt_hpc.bench.chart.chart", chart)
     rows = collective("sum", 8, auto=4, MPI=2)
-    losses = [Loss("sum", "auto", 8, "Allreduce", 4, 2, None)]
+    losses = [Slowdown("sum", "auto", 8, "Allreduce", 4, 2, None)]
     measured = Measured(MACHINE | {"nodes": nodes}, rows, [], warning, losses)
     assert save(measured, tmp_path)
     stored = json.loads((tmp_path / "bench.json").read_text())

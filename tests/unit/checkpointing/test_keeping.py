@@ -49,7 +49,7 @@ def test_the_step_counts_before_the_number_of_a_copy(tmp_path, names, end):
 
 
 def test_each_checkpoint_of_a_step_is_kept_once(tmp_path):
-    found = keeping.Found(40, None, "manifest", ["manifest"], 0, None)
+    found = keeping.FoundCheckpoint(40, None, "manifest", ["manifest"], 0, None)
     for text in "first", "second", "third", "second":
         (tmp_path / "manifest").unlink(missing_ok=True)
         (tmp_path / "manifest").write_text(text)

@@ -10,7 +10,7 @@ from lone_checkpoints import alone, restored, save_as_ranks
 from paropt_hpc import Checkpointer
 from paropt_hpc.checkpointing import layouts
 from paropt_hpc.checkpointing.leaves import described
-from paropt_hpc.checkpointing.losses import Losses
+from paropt_hpc.checkpointing.losses import ReshardLosses
 from paropt_hpc.checkpointing.merging import Merger
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.runs import Checkpoints
@@ -65,7 +65,7 @@ def test_the_hash_notices_any_entry_and_the_length(size):
 def test_the_hash_of_an_earlier_release_is_no_change(has_changed):
     saved = {"state": described(np.full(600, 1.0 + has_changed), "")._replace(value="another hash")}
     comm, new = SerialCommunicator(), {"state": described(np.ones(600), "")}
-    losses = Losses(comm, Merger(comm, 2, lambda _: saved, new), lambda _: saved, new)
+    losses = ReshardLosses(comm, Merger(comm, 2, lambda _: saved, new), lambda _: saved, new)
     assert losses.has_common_model() == has_changed
 
 

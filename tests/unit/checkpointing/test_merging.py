@@ -116,13 +116,13 @@ def test_only_a_long_list_of_numbers_is_named_as_a_whole():
 
     merger = merger_of([state(0), state(1)], state(0))
     items = ["state['eight'][7]", "state['arrays'][8]", "state['table'][8]"]
-    assert set(fates.unlike_values(merger, ())) == {*items, *named(["nine", "ragged"])}
+    assert set(fates.differing_values(merger, ())) == {*items, *named(["nine", "ragged"])}
 
 
 @pytest.mark.parametrize("fate", ["reset", "averaged", "taken", "repeated"])
 def test_any_fate_counts_and_matters_to_a_reader_unless_it_is_a_generators(fate):
     leaves = tree_of([np.random.default_rng(1), np.ones(2)]).described()
-    generator, array = (fates.Fates(**{fate: {name}}) for name in ("state[0]", "state[1]"))
+    generator, array = (fates.ReshardReport(**{fate: {name}}) for name in ("state[0]", "state[1]"))
     assert generator
     assert not generator.matter_to_a_reader(leaves)
     assert array.matter_to_a_reader(leaves)

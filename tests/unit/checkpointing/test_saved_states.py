@@ -62,8 +62,8 @@ def test_one_rank_finds_damage_in_the_file_of_any_saved_rank(tmp_path, rank):
 
 
 def test_an_item_is_read_when_it_is_used_even_if_the_job_has_removed_it(job, tmp_path, monkeypatch):
-    reads, read = [], parts.Parts._read
-    monkeypatch.setattr(parts.Parts, "_read", lambda *given: reads.append(1) or read(*given))
+    reads, read = [], parts.RankFiles._read
+    monkeypatch.setattr(parts.RankFiles, "_read", lambda *given: reads.append(1) or read(*given))
     job.step(np.arange(50_000))
     saved = Checkpointer.read_ranks(tmp_path)
     for _ in range(2):

@@ -119,7 +119,7 @@ def test_only_a_step_or_a_save_writes(run, tmp_path):
 
 
 @pytest.mark.parametrize("action", ["step", "save"])
-@pytest.mark.parametrize(("owner", "name"), [(checksums, "facts_of"), (parts.Parts, "_read")])
+@pytest.mark.parametrize(("owner", "name"), [(checksums, "facts_of"), (parts.RankFiles, "_read")])
 def test_a_reader_follows_a_job_that_removes_its_checkpoint(
     tmp_path, monkeypatch, owner, name, action
 ):

@@ -13,7 +13,7 @@ from fake_clock import known_times
 from typer.testing import CliRunner
 
 from paropt_hpc.bench import output, run, screen
-from paropt_hpc.bench._advice import Loss
+from paropt_hpc.bench._advice import Slowdown
 from paropt_hpc.bench._comparisons import COLLECTIVES, METHODS
 from paropt_hpc.bench.timing import Seconds, Timer
 from paropt_hpc.cli import bench
@@ -141,7 +141,7 @@ def test_disturbed_timings_give_no_advice(warning):
     machine = dict.fromkeys(["ranks", "nodes", "cores", "processor", "numpy", "mpi"], 1)
     sides = ("auto", False, 2, 2), ("MPI", True, 1, 1)
     rows = [run.Row("", "allreduce, 4", *side, 16, bus_bandwidth=1) for side in sides]
-    losses = [Loss("allreduce", "auto", 16, "Allreduce", 2, 1, None)]
+    losses = [Slowdown("allreduce", "auto", 16, "Allreduce", 2, 1, None)]
     measured = run.Measured(machine, rows, [], warning, losses)
     assert ("use mpi4py's" in output.text_of(measured)) != bool(warning)
     assert ("faster in 1 case" in screen.summary_of(measured)) != bool(warning)

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from paropt_hpc.cluster.supervisor._records import Records
+from paropt_hpc.cluster.supervisor._records import ExitRecords
 from paropt_hpc.cluster.supervisor.abort_status import with_recorded_status
 
 SHOW = "import os, sys; print(sys.argv, sys.path, __name__, 'paropt_hpc' in sys.modules)\n"
@@ -24,7 +24,7 @@ SHOW = "import os, sys; print(sys.argv, sys.path, __name__, 'paropt_hpc' in sys.
 def test_the_status_of_a_rank_that_slurm_then_kills(tmp_path, program, end, status):
     (tmp_path / "solver.py").write_text(SHOW + end)
     command = sys.executable, "-u", "-m", "mpi4py", *program.split(), "a b", "-m"
-    with Records(tmp_path / "notes", "0-n1") as records:
+    with ExitRecords(tmp_path / "notes", "0-n1") as records:
         environ = os.environ | records.variables | {"PYTHONSAFEPATH": ""}
         plain, recorded = (
             subprocess.run(one, cwd=tmp_path, env=environ, capture_output=True, check=False)

@@ -80,7 +80,7 @@ def test_only_fresh_reports_on_all_nodes_and_steps_rule_a_handler_out(
     monkeypatch.setattr(lookout, "Stopwatch", lambda _: clock)
     controller = SimpleNamespace(steps=lambda: listed, has_overlapping_steps=lambda: True)
     controller.environ = os.environ | {"SLURM_JOB_ID": "7"}
-    with contextlib.closing(lookout.Lookout(controller, ["a", "b"], "", by_srun=True)) as step:
+    with contextlib.closing(lookout.HandlerProbe(controller, ["a", "b"], "", by_srun=True)) as step:
         step.update(60)
         clock.read = lambda: seconds
         assert step.may_handle(signal.SIGTERM) == may_handle

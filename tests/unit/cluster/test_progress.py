@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from paropt_hpc.cluster.supervisor._progress import doubt
+from paropt_hpc.cluster.supervisor._progress import why_no_progress
 from paropt_hpc.cluster.supervisor.decisions import Ending
 
 
@@ -23,5 +23,5 @@ def test_only_a_file_of_the_program_is_a_sign_of_progress(
     begun = time.time()
     time.sleep(0.02)  # the clock of files ticks coarsely
     Path(written).touch()
-    said = doubt(Ending(75), begun, str(tmp_path / "job.log"))
+    said = why_no_progress(Ending(75), begun, str(tmp_path / "job.log"))
     assert (f"has changed no file in {tmp_path}" in said) != is_progress

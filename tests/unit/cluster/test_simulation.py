@@ -7,7 +7,7 @@ from simulated_job import LIMIT, Program, Start
 
 from paropt_hpc.cluster.supervisor.batch_script import read_script
 from paropt_hpc.cluster.supervisor.decisions import LAST_MOMENT, JobState
-from paropt_hpc.cluster.supervisor.notes import Notes
+from paropt_hpc.cluster.supervisor.notes import RestartState
 from paropt_hpc.cluster.supervisor.plan import Request, make_plan
 
 # The line `#SBATCH --signal`, and --signal-before.
@@ -39,7 +39,7 @@ class Job:
         start = Start(program, self.plan, self.starts, left, warned, **options)
         self.starts += 1
         with self._monkeypatch.context() as patch:
-            return start.run(patch, Notes(self._notes))
+            return start.run(patch, RestartState(self._notes))
 
     def run(self, program, **options):
         while (status := self.start(program, **options)) is None:

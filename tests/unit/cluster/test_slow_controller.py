@@ -12,7 +12,7 @@ from paropt_hpc.cluster import clients
 from paropt_hpc.cluster.supervisor import controller, steps
 from paropt_hpc.cluster.supervisor.batch_script import read_script
 from paropt_hpc.cluster.supervisor.decisions import LAST_MOMENT, JobState
-from paropt_hpc.cluster.supervisor.notes import Notes
+from paropt_hpc.cluster.supervisor.notes import RestartState
 from paropt_hpc.cluster.supervisor.plan import Request, make_plan
 
 
@@ -128,7 +128,7 @@ def run(monkeypatch, tmp_path):
         plan = make_plan(Request(("program",), **dict(request)), read_script(""), {}, job)
         start = SlowStart(program, plan, delay, **events)
         with monkeypatch.context() as patch:
-            start.status = start.run(patch, Notes(tmp_path / "notes"))
+            start.status = start.run(patch, RestartState(tmp_path / "notes"))
         return start
 
     return started

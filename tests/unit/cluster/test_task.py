@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from paropt_hpc.cluster.supervisor import _task
-from paropt_hpc.cluster.supervisor._records import Records
+from paropt_hpc.cluster.supervisor._records import ExitRecords
 
 # Its worker stands for those of a data loader, which must not die before the checkpoint.
 SAVER = """
@@ -36,7 +36,7 @@ PYTHON = f"{shlex.quote(sys.executable)} -S"
 @pytest.fixture
 def records(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    with Records(tmp_path / ".paropt-7-0.json", "0-n1") as made:
+    with ExitRecords(tmp_path / ".paropt-7-0.json", "0-n1") as made:
         yield made
 
 
@@ -143,9 +143,9 @@ def test_the_program_is_suspended_and_killed_with_its_task(records):
 
 def test_the_records_of_a_killed_supervisor_are_removed(records, tmp_path):
     notes = tmp_path / ".paropt-7-0.json"
-    with Records(notes, "0-n1"):
+    with ExitRecords(notes, "0-n1"):
         assert Path(records.folder).exists()  # the same command may run twice at a time
-    with Records(notes, "1-n1"):
+    with ExitRecords(notes, "1-n1"):
         pass
     assert not list(tmp_path.iterdir())
 

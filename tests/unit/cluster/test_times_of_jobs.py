@@ -9,7 +9,7 @@ from simulated_job import LIMIT, TICK, Program, Start
 from paropt_hpc.cli import main
 from paropt_hpc.cluster.supervisor import Request, _task, start
 from paropt_hpc.cluster.supervisor.decisions import ZeroExit
-from paropt_hpc.cluster.supervisor.notes import Notes, notes_path
+from paropt_hpc.cluster.supervisor.notes import RestartState, notes_path
 
 EPOCH = 1_700_000_000
 SUBMIT = "submit", "--mpi=none", "--dry-run"
@@ -57,7 +57,7 @@ def run(paropt, slurm, tmp_path, monkeypatch):
             starts.append(kind(program, plan, 0, limit, 0))
             return SimpleNamespace(run=lambda: starts[0].run(monkeypatch, notes) or 75)
 
-        monkeypatch.setattr(start, "Supervision", supervision)
+        monkeypatch.setattr(start, "Supervisor", supervision)
         slurm.describe(StartTime=EPOCH, EndTime=EPOCH + limit)
         return paropt("run", "--mpi=none", *options, "--", "true"), *starts
 
@@ -74,7 +74,7 @@ def test_sigterm_comes_when_run_has_announced_it(run, limit, options, lead):
 
 
 def test_a_start_that_is_signaled_earlier_announces_that(run, slurm, tmp_path):
-    notes = Notes(notes_path(tmp_path, "7", ["true"]))
+    notes = RestartState(notes_path(tmp_path, "7", ["true"]))
     notes.zero_exits.append(ZeroExit(120, 113))
     notes.save()
     slurm.describe(Restarts=1)

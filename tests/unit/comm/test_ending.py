@@ -8,7 +8,7 @@ import pytest
 
 from paropt_hpc.comm import Communicator, SerialCommunicator
 from paropt_hpc.comm.core import _arrival, _watchdog, ending
-from paropt_hpc.comm.patience import Patience
+from paropt_hpc.comm.patience import AdaptiveTimeout
 from paropt_hpc.errors import CollectiveTimeout
 
 pytestmark = pytest.mark.launching
@@ -56,5 +56,7 @@ def test_a_task_of_a_pool_gives_up_on_the_other_ranks(monkeypatch):
 def test_a_timeout_is_not_followed_by_another_collective(monkeypatch):
     monkeypatch.setattr(SerialCommunicator, "raise_on_all_ranks", agree := Mock())
     with pytest.raises(CollectiveTimeout):
-        Patience(SerialCommunicator()).raise_on_all_ranks(Mock(side_effect=CollectiveTimeout()))
+        AdaptiveTimeout(SerialCommunicator()).raise_on_all_ranks(
+            Mock(side_effect=CollectiveTimeout())
+        )
     agree.assert_not_called()

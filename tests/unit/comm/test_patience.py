@@ -6,7 +6,7 @@ from contextlib import contextmanager
 import pytest
 
 from paropt_hpc.comm.communicator import DEFAULT_TIMEOUT
-from paropt_hpc.comm.patience import Patience
+from paropt_hpc.comm.patience import AdaptiveTimeout
 
 pytestmark = pytest.mark.launching
 
@@ -26,7 +26,7 @@ class Waiting:
 
 def test_there_is_no_limit_until_some_work_has_ended():
     comm = Waiting(DEFAULT_TIMEOUT)
-    patience = Patience(comm)
+    patience = AdaptiveTimeout(comm)
     with patience.waiting():
         assert comm.timeout == math.inf
     patience.learn(0.1)
@@ -41,7 +41,7 @@ def test_there_is_no_limit_until_some_work_has_ended():
 @pytest.mark.parametrize(("chosen", "limit"), [(8, 8), (0, math.inf)])
 def test_the_users_timeout_is_kept(chosen, limit):
     comm = Waiting(chosen)
-    patience = Patience(comm)
+    patience = AdaptiveTimeout(comm)
     for seconds in (0, 3600):
         patience.learn(seconds)
         assert patience.seconds == limit

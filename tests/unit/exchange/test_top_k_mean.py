@@ -2,12 +2,12 @@
 
 import numpy as np
 
-from paropt_hpc.exchange._top_k_mean import TopKMean
+from paropt_hpc.exchange._top_k_mean import TopKBase
 
 
 def test_the_new_array_gets_zeros_between_the_old_ones():
     old = {"a": (2,), "c": (1, 2)}
     new = {"a": (2,), "b": (3,), "c": (1, 2)}
     saved = {"compressor": {"residual": np.arange(1.0, 5), "steps": 7}}
-    state = TopKMean().widened(saved, old, new)
+    state = TopKBase().widened(saved, old, new)
     np.testing.assert_equal(state["compressor"], {"residual": [1, 2, 0, 0, 0, 3, 4], "steps": 7})

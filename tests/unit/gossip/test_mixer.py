@@ -2,11 +2,11 @@
 
 import numpy as np
 
-from paropt_hpc.gossip.mixer import Around, WithMomentum
+from paropt_hpc.gossip.mixer import MixerWrapper, WithMomentum
 
 
 def test_the_velocity_is_saved_loaded_and_cleared_through_another_mixer():
-    mixer = Around(WithMomentum(0.9, x := np.ones(3, "f4")))
+    mixer = MixerWrapper(WithMomentum(0.9, x := np.ones(3, "f4")))
     mixer.load_state_dict({"mixing_velocity": np.arange(1, 4)})
     assert mixer.state_dict()["mixing_velocity"].tolist() == [1, 2, 3]
     mixer.restart(x)

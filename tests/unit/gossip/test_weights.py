@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paropt_hpc.comm import topology
-from paropt_hpc.gossip.by_nodes import ShareGraph
+from paropt_hpc.gossip.by_nodes import ShardGraph
 from paropt_hpc.gossip.weights import (
     default_momentum,
     exact_rule,
@@ -123,7 +123,7 @@ def test_exact_diffusion_gives_two_unequal_nodes_their_weighted_mean():
 def test_a_node_weakens_only_its_own_edges(graph, sizes):
     sizes = np.array(sizes[: graph.size])
     nodes = [one.tolist() for one in np.split(np.arange(sizes.sum()), sizes.cumsum()[:-1])]
-    of_ranks, found = ShareGraph(graph, nodes, pairwise=True), np.zeros((graph.size, graph.size))
+    of_ranks, found = ShardGraph(graph, nodes, pairwise=True), np.zeros((graph.size, graph.size))
     for node, ranks in enumerate(nodes):
         _, _, found[node, node], weights = of_ranks.neighbors(ranks[0])
         found[node, list(graph.neighbors(node).sources)] = weights

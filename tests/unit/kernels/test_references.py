@@ -54,7 +54,7 @@ NO_KERNELS = [
 # tests/unit/averaging compares these, also with threads, and tests/mpi/gossip the gaps.
 OF_ARRAY_LISTS = ["copy_vector", "worst_entry", "with_gaps"]
 # tests/mpi/exchange/quantized/test_native.py compares these with a rank of reference kernels.
-OF_STEPS = ["few_bits_passes", "changes_passes"]
+OF_STEPS = ["few_bits_passes", "delta_passes"]
 # Its reference has simpler moves; see the last test.
 UNLIKE_ITS_REFERENCE = ["improve_tours"]
 
@@ -122,7 +122,7 @@ def products():
         yield vector
 
 
-@compares("jump_of_source jump_of_mean", is_serial=True)
+@compares("check_source_for_reload check_mean_for_reload", is_serial=True)
 def watch_for_jumps():
     kernels = backend.implementation()
     places = np.arange(12 * jumps.GROUP) * 3
@@ -140,8 +140,10 @@ def watch_for_jumps():
             weight = (1.0, 0.7, 1.0, 1.3, 1.0, 1.0, 0.0)[step % 7]
             source = vector * weight * (3 if step > 34 else 1)
             verdicts += [
-                kernels.jump_of_source(source, places, records, step, weight, step % 2 == 0),
-                kernels.jump_of_mean(vector, places, records, step, kinds),
+                kernels.check_source_for_reload(
+                    source, places, records, step, weight, step % 2 == 0
+                ),
+                kernels.check_mean_for_reload(vector, places, records, step, kinds),
             ]
             jumps.Record(records, step + 1).counters[jumps.PAUSE] += 3 * (step == 22)
             yield records.copy()
@@ -231,14 +233,14 @@ def few_bit_means():
         yield from few_bits_cases.outcome(5003, bits, np.dtype(dtype), kernels, size=2)
 
 
-@compares("changes_energies", is_serial=True)
+@compares("delta_energies", is_serial=True)
 def energies_of_samples():
     samples = drawn((3, 700), "f8")
     samples[1, 5], samples[0, 600] = np.nan, 1e200
     yield _changes.energies(samples, np.arange(700) // 300 * 2, 6, 0.5)
 
 
-@compares("changes_encode changes_combine changes_decode changes_apply")
+@compares("delta_encode delta_combine delta_decode delta_apply")
 def means_by_changes():
     for dtype in "f4", "f8":
         yield from changes_cases.outcome(2501, dtype)

@@ -9,10 +9,10 @@ import pytest
 from top_k_ranks import layout_of
 
 from paropt_hpc import _native
-from paropt_hpc.exchange.low_rank.mean import LowRankMean
+from paropt_hpc.exchange.low_rank.mean import LowRankChunk
 from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.exchange.low_rank.schedule import Schedule
-from paropt_hpc.exchange.quantized.values import FewBitMean, Passes
+from paropt_hpc.exchange.quantized.values import Passes, QuantizedChunk
 from paropt_hpc.kernels import _gossip, few_bits, message, quantize, reduce, topk
 from paropt_hpc.train import SGD, Adam
 
@@ -62,7 +62,7 @@ def one_bit(shapes, nodes=2):
     layout = layout_of(shapes, 1)
     step = Schedule([layout], 1, 0).step(1)._replace(searches=True, is_late=False)
     return (
-        LowRankMean(mirrors(nodes), Operations(), layout),
+        LowRankChunk(mirrors(nodes), Operations(), layout),
         noise(sum(map(math.prod, shapes))),
         step,
     )
@@ -77,7 +77,7 @@ def calls_of_a_step(n):
         lambda: message.decode_add(message.encode(top.indices, top.values, n), y),
         lambda: quantize.encode(x, "int8"),
         lambda: reduce.add(y, x),
-        lambda: FewBitMean(mirrors(2), Passes(), n).average(x, 4),
+        lambda: QuantizedChunk(mirrors(2), Passes(), n).average(x, 4),
         lambda: mean.average([gradient], step),
         lambda: _gossip.publish(x, y, 0.5, 4, sent),
         lambda: SGD(0.1).update(y, x),
@@ -101,7 +101,7 @@ def test_a_short_vector_wakes_no_thread():
 @pytest.mark.parametrize(("nodes", "passes"), [(2, 2), (8, 3)])
 def test_a_chunk_at_4_bits_occupies_all_threads(nodes, passes):
     gradient = noise(sum(map(math.prod, CHUNKS["attention"][::2])))
-    mean = FewBitMean(mirrors(nodes), Passes(), gradient.size)
+    mean = QuantizedChunk(mirrors(nodes), Passes(), gradient.size)
     assert loops_of(mean.average, gradient, 4) == passes * [THREADS]
 
 

@@ -10,7 +10,7 @@ import pytest
 from fake_clock import known_times
 
 from paropt_hpc.comm import SerialCommunicator
-from paropt_hpc.comm.patience import Patience
+from paropt_hpc.comm.patience import AdaptiveTimeout
 from paropt_hpc.errors import DataError, EvaluationError
 from paropt_hpc.metaheuristics import (
     Budget,
@@ -64,7 +64,7 @@ def search(workers, count, *, guess=None, limit=1000, path=None, at_once=None, p
     table = TrialTable(problem.columns, path, resume=True, by_number=True)
     parts = sampler, Budget(count), problem, table, StopRequest()
     made = dispatcher.Dispatcher(*parts, max_failures=limit, at_once=at_once)
-    made.serve(workers, Patience(SerialCommunicator()), 30)
+    made.serve(workers, AdaptiveTimeout(SerialCommunicator()), 30)
     assert len(table.records) == count
     return problem.columns.best(table.records).values[0]
 
@@ -214,7 +214,7 @@ def test_a_batch_repeats_no_point(name):
     problem = Problem(Columns(space), distinct=True)
     parts = make_sampler(name, space), Budget(99), problem, TrialTable(problem.columns)
     made = dispatcher.Dispatcher(*parts, StopRequest())
-    made.serve(Workers(20, lambda x: (1, x[0])), Patience(SerialCommunicator()), 30)
+    made.serve(Workers(20, lambda x: (1, x[0])), AdaptiveTimeout(SerialCommunicator()), 30)
     points = sorted(one.row.tolist() for one in made.table.records)
     assert points == [[i, j] for i in range(7) for j in range(7)]
 

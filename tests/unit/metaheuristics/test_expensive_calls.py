@@ -17,7 +17,7 @@ import paropt_hpc
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import StoppedError, VersionError
 from paropt_hpc.metaheuristics import Isolated, Scalar, Status, evaluation_name
-from paropt_hpc.metaheuristics.scipy_api._notes import Notes, read_notes
+from paropt_hpc.metaheuristics.scipy_api._notes import ResumeState, read_notes
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 minimize = partial(
@@ -133,7 +133,7 @@ def test_nfev_is_the_same_after_a_resume(f, keys, tmp_path):
 @pytest.mark.parametrize("text", ["", "[1]", "null", '{"discarded_calls": -1}'])
 def test_damaged_notes_are_ignored_with_a_warning(text, tmp_path, caplog):
     (tmp_path / "minimize.json").write_text(text)
-    assert read_notes(tmp_path) == Notes()
+    assert read_notes(tmp_path) == ResumeState()
     assert "damaged" in caplog.text
 
 

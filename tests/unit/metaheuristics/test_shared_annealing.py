@@ -11,7 +11,7 @@ import paropt_hpc
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics import AdaptivePenalty, Binary, Permutation, Real, Space, make
-from paropt_hpc.metaheuristics.algorithms._thermostat import temperature_for
+from paropt_hpc.metaheuristics.algorithms._thermostat import next_temperature
 from paropt_hpc.metaheuristics.config import SearchConfig, load_saved
 
 minimize = partial(paropt_hpc.minimize, comm=SerialCommunicator())
@@ -37,7 +37,7 @@ def annealed(cost, variable, evaluations, violation=lambda x: None, guess=None, 
 @pytest.mark.parametrize("share", [0.15, 1e-3, 1e-6])
 def test_the_temperature_accepts_the_planned_share(share, last):
     rises = np.append(np.geomspace(1e-3, 10, 500), [1e10] * 500)
-    accepted = np.exp(-rises / temperature_for(share, rises, last)).mean()
+    accepted = np.exp(-rises / next_temperature(share, rises, last)).mean()
     assert accepted == pytest.approx(share, rel=0.03)
 
 

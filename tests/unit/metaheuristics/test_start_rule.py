@@ -11,7 +11,7 @@ import pytest
 from paropt_hpc import minimize
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.metaheuristics import Record, Space, Status, make, make_sampler
-from paropt_hpc.metaheuristics.algorithms._start_rule import WIDE, StartRule
+from paropt_hpc.metaheuristics.algorithms._start_rule import WIDE, InitialGuessRule
 from paropt_hpc.metaheuristics.config import load_saved, load_search
 from paropt_hpc.metaheuristics.minimise import minimise
 
@@ -235,7 +235,7 @@ def test_the_command_resumes_bitwise_in_a_new_process(tmp_path):
 
 @pytest.mark.parametrize("order", [1, -1])
 def test_a_feasible_point_is_the_anchor_even_if_an_infeasible_one_has_a_smaller_value(order):
-    rule = StartRule.of(Space.box([0], [1]))
+    rule = InitialGuessRule.of(Space.box([0], [1]))
     for x, f, violation in [(0.1, 0.0, 2.0), (0.9, 7.0, 0.0)][::order]:
         rule.offer(np.array([x]), f, violation)
     assert (rule.anchor.tolist(), rule.score.tolist()) == ([0.9], [0.0, 7.0])

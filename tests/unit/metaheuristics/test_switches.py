@@ -9,7 +9,7 @@ from scipy.optimize import LinearConstraint, NonlinearConstraint, rosen
 import paropt_hpc
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.metaheuristics import Binary, Categorical, Integer, Real, Space, make
-from paropt_hpc.metaheuristics.algorithms._switches import Switches
+from paropt_hpc.metaheuristics.algorithms._switches import Indicators
 from paropt_hpc.metaheuristics.config import load_saved
 
 minimize = partial(paropt_hpc.minimize, parallel=16, vectorized=True, comm=SerialCommunicator())
@@ -75,7 +75,7 @@ def test_only_flips_that_change_a_violation_take_generations(population, weight,
 
 
 def test_a_value_holds_what_all_its_feasible_points_had_on_one_bound():
-    switches = Switches(space := Space({"x": Real(1, 2, size=3), "c": Categorical(["a", "b"])}))
+    switches = Indicators(space := Space({"x": Real(1, 2, size=3), "c": Categorical(["a", "b"])}))
     holds = switches.learned(switches.unknown(), np.array([[1, 2, 1, 0], [1, 2, 2, 0]]))
     rows = np.repeat([[1.5, 1.5, 1.5, 0], [1.5, 1.5, 1.5, 1]], 100, axis=0)
 

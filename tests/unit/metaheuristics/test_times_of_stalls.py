@@ -9,7 +9,7 @@ from fake_clock import known_times
 
 from paropt_hpc import _stopwatch
 from paropt_hpc.comm.communicator import DEFAULT_TIMEOUT
-from paropt_hpc.comm.patience import Patience
+from paropt_hpc.comm.patience import AdaptiveTimeout
 from paropt_hpc.errors import CollectiveTimeout
 from paropt_hpc.metaheuristics import (
     Budget,
@@ -70,7 +70,7 @@ def test_the_scheduler_counts_from_the_start_of_the_silent_evaluation(clock, tim
     made = dispatcher.Dispatcher(*search, TrialTable(problem.columns), StopRequest())
     worker = Worker(clock, [3, 25, 8])
     with pytest.raises(CollectiveTimeout) as raised:
-        made.serve(worker, Patience(SimpleNamespace(timeout=timeout)), heartbeat=30)
+        made.serve(worker, AdaptiveTimeout(SimpleNamespace(timeout=timeout)), heartbeat=30)
     assert str(raised.value).startswith(f"evaluation 3 on rank 1 has not responded for {silent} s;")
     assert clock.now - worker.began == silent
 

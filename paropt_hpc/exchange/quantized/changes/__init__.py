@@ -1,21 +1,21 @@
 """The mean of ``method="quantized"``: 4 bits that say how each array has changed.
 
-A step, for each rank's share of the vector::
+A step, for each rank's shard of the vector::
 
-    own = the share of the node's sum                 float64 if any long array is
+    own = the shard of the node's sum                 float64 if any long array is
     message = Q(own + error - copy)                   a block restarts from 0 if that is less
-    each owner gets its range of all messages         it mirrors the senders' copies of that range
-    mean = that of the copies, with the messages
+    each owner gets its range of all messages         it mirrors the senders' reference vectors of that range
+    mean = that of the reference vectors, with the messages
     the owner sends it to all by the same rule        two nodes need no owners
-    the ranks of a node gather their shares
+    the ranks of a node gather their shards
     when the next step begins:                        unless this one's mean was not finite
         copy += message                               the sender and its receivers alike
         error = own + error - copy
 
 `copies` takes this step, by the kernels of `paropt_hpc.kernels._changes`. `noise` finds out whether
-the arrays are noise, which needs no copies, and `room` whether these fit. `exact_part` has the
-arrays that must not be rounded, by their noise and their `traits`. `owed` keeps the errors when the
-copies must start anew, and `weights` follows a changing `samples`. `jumps` notices that parameters
-have been replaced, `inheritance` tells them from gradients, and `correction` then takes their exact
-mean. `mean` joins them, with the constants of `rule`.
+the arrays are noise, which needs no reference vectors, and `room` whether these fit. `exact_part`
+has the arrays that must not be rounded, by their noise and their `traits`. `owed` keeps the errors
+when the reference vectors must start anew, and `weights` follows a changing `samples`. `jumps`
+notices that parameters have been replaced, `inheritance` tells them from gradients, and
+`correction` then takes their exact mean. `mean` joins them, with the constants of `rule`.
 """

@@ -1,4 +1,4 @@
-"""The copies of one share among its peers, and the step that changes them."""
+"""The reference vectors of one shard among its peers, and the step that changes them."""
 
 import math
 from collections.abc import Sequence
@@ -8,12 +8,12 @@ import numpy as np
 
 from paropt_hpc.compress._arithmetic import add, scale
 from paropt_hpc.exchange._mean import State
-from paropt_hpc.exchange.quantized.changes.room import Room
+from paropt_hpc.exchange.quantized.changes.room import ReferenceMemory
 from paropt_hpc.exchange.quantized.changes.segments import Segment
 from paropt_hpc.exchange.quantized.changes.vectors import add_error, keep_finite, new_vectors
-from paropt_hpc.exchange.quantized.passes import Rooms, run_passes
+from paropt_hpc.exchange.quantized.passes import LateBuffers, run_passes
 from paropt_hpc.exchange.quantized.pipeline import Pipeline, cuts_of, segment_count
-from paropt_hpc.exchange.quantized.share import QuantizedShare
+from paropt_hpc.exchange.quantized.share import QuantizedShard
 from paropt_hpc.exchange.quantized.values import SURGE, rate_of
 from paropt_hpc.kernels import _changes, backend
 from paropt_hpc.kernels._array_list import Vector, copy_vector
@@ -23,22 +23,22 @@ from paropt_hpc.kernels.reference.changes import BLOCK
 _PRIMING_MESSAGES = 3  # each gains about 3.5 bits
 
 
-class Copies:
-    """Averages a share by changes, with the peers and the running square of its `quantizer`.
+class ReferenceVectors:
+    """Averages a shard by deltas, with the peers and the running square of its `quantizer`.
 
     A step counts only after `commit`. With more than two peers, each owns a range, of which it
-    *mirrors* the others' copies, and all hold a copy of the mean. Two peers mirror the whole share
-    instead. That takes at most five times the share's memory.
+    *mirrors* the others' reference vectors, and all hold a reference vector of the mean. Two peers
+    mirror the whole shard instead. That takes at most five times the shard's memory.
 
-    On the host the messages of a step are *late*: they change the copies only in the passes of the
-    next step, which read those anyway. So a step passes over the memory twice.
+    On the host the messages of a step are *late*: they change the reference vectors only in the
+    passes of the next step, which read those anyway. So a step passes over the memory twice.
 
     They begin as zeros, but for the vectors in `saved`, which is emptied. That may have those of
     `state_dict` and `uncommitted`, on all peers; the first step then restores the mirrors.
     """
 
     def __init__(
-        self, quantizer: QuantizedShare, dtype: np.dtype[Any], room: Room, saved: State
+        self, quantizer: QuantizedShard, dtype: np.dtype[Any], room: ReferenceMemory, saved: State
     ) -> None:
         self._quantizer = quantizer
         peers = self._peers = quantizer.peers
@@ -57,10 +57,10 @@ class Copies:
         ]
         self.pipeline = Pipeline(quantizer.comm, peers, quantizer.ranks, self._segments)
         self._cuts = cuts_of(ranges, peers.rank, count)
-        self._rooms = Rooms()
+        self._rooms = LateBuffers()
 
     def native_state(self) -> tuple[Array, ...] | None:
-        """See `native.NativeCopies`."""
+        """See `native.NativeReferences`."""
         if len(self._segments) > 1 or self._lacks_mirrors:
             return None
         return self._native_items()
@@ -79,11 +79,11 @@ class Copies:
         )
 
     def average_into(self, source: Vector, target: Vector | None) -> float:
-        """Write the mean of the peers' shares, unless there is no target; collective over them.
+        """Write the mean of the peers' shards, unless there is no target; collective over them.
 
         It returns a bound on the first entries of its blocks.
         """
-        if not self._vectors.sent.size:  # the node has more ranks than there are shares
+        if not self._vectors.sent.size:  # the node has more ranks than there are shards
             return math.inf
         if self._lacks_mirrors:
             self._restore_mirrors()
@@ -92,9 +92,7 @@ class Copies:
             return self._by_kernels(source, target, rate)
         is_late, self.is_late = self.is_late, False
         state = self._cuts, self._native_items(), self._vectors.mean.itemsize
-        passes = backend.implementation().changes_passes(
-            source, target, *state, is_late, rate, SURGE
-        )
+        passes = backend.implementation().delta_passes(source, target, *state, is_late, rate, SURGE)
         rooms = self._rooms if is_late and len(self._segments) > 1 else None
         return run_passes(self.pipeline, passes, rooms, decodes=target is not None)
 
@@ -119,20 +117,20 @@ class Copies:
         return max(peaks)
 
     def prime(self, source: Vector) -> None:
-        """Bring new copies near the source, by messages in 4 bits; collective over the peers."""
+        """Bring new references near the source, by messages in 4 bits; collective over the peers."""
         for _ in range(_PRIMING_MESSAGES):
             self.average_into(source, None)
             self._apply_messages(self._vectors.square)
 
     @np.errstate(all="ignore")
     def average_exactly(self, source: Vector, target: Vector) -> float:
-        """Do what `average_into` does, but set new copies to their source, and send them whole."""
+        """Do what `average_into` does, but set new references to their source, and send them whole."""
         vectors = self._vectors
         if not vectors.sent.size:
             return math.inf
         copy_vector(source, vectors.own.copy[: source.size])
         add_error(vectors.own.copy, vectors.own.error)
-        self._send_copies()
+        self._send_references()
         for segment in self._segments if vectors.owner.copy.size else ():
             mean = vectors.mean[segment.owned]
             for mirror in segment.mirrors:
@@ -140,7 +138,7 @@ class Copies:
             scale(mean, 1 / self._peers.size)
         self._send_means()
         for message in vectors.sent, vectors.arrived, vectors.result:
-            _changes.write_no_change(message, vectors.mean.dtype)
+            _changes.write_zero_delta(message, vectors.mean.dtype)
         rate = rate_of(self._quantizer.steps + 1)
         peak = max(segment.decode(target, rate) for segment in self._segments)
         for copy in vectors.own.copy, vectors.mirrors, vectors.mean:
@@ -149,7 +147,7 @@ class Copies:
 
     @np.errstate(all="ignore")
     def rescale(self, factors: Sequence[float]) -> None:
-        """Multiply the copy of each peer by its factor. All peers must pass the same ones."""
+        """Multiply the reference of each peer by its factor. All peers must pass the same ones."""
         self._catch_up()
         own = self._peers.rank
         pairs = [(self._vectors.own.copy, factors[own])]
@@ -159,8 +157,8 @@ class Copies:
             if factor != 1 and copy.size:
                 scale(copy, factor)
 
-    def spare_share(self) -> Array:
-        """Return room for a share in whole rows, which the next call may overwrite."""
+    def spare_shard(self) -> Array:
+        """Return room for a shard in whole rows, which the next call may overwrite."""
         return np.empty_like(self._vectors.own.copy) if self._is_on_host else self._vectors.kept
 
     def last_mean(self, at: slice) -> Array:
@@ -171,7 +169,7 @@ class Copies:
         return (vectors.own.copy[at] + vectors.mirrors[at]) / 2
 
     def keep_old_errors(self, of_sender: Array, of_owner: Array) -> None:
-        """Let an open step leave only the old errors of the share's flagged blocks."""
+        """Let an open step leave only the old errors of the shard's flagged blocks."""
         own, owner = self._vectors.own, self._vectors.owner
         first = self._quantizer.peer_ranges[self._peers.rank].start // BLOCK
         for one, flags in (own, of_sender), (owner, of_owner[first:][: owner.error.size // BLOCK]):
@@ -180,7 +178,7 @@ class Copies:
                 namespace(old).multiply(old, flags[:, None], out=new)
 
     def commit(self) -> None:
-        """Let the last step change the copies, the errors and the running square."""
+        """Let the last step change the reference vectors, the errors and the running square."""
         vectors = self._vectors
         vectors.own.keep_new_error()
         vectors.owner.keep_new_error()
@@ -209,11 +207,11 @@ class Copies:
     def _restore_mirrors(self) -> None:
         """Get from the peers, uncompressed, what only they have saved."""
         self._catch_up()
-        self._send_copies()
+        self._send_references()
         self._send_means()
         self._lacks_mirrors = False
 
-    def _send_copies(self) -> None:
+    def _send_references(self) -> None:
         for segment in self._segments:
             self._swap(segment.entries_of(self._vectors.own.copy), segment.mirrors)
 

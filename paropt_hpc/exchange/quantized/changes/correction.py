@@ -1,17 +1,17 @@
-"""The exact mean of a step that the copies have already taken, and may have taken in place."""
+"""The exact mean of a step that the references have already taken, and may have taken in place."""
 
 import numpy as np
 
 from paropt_hpc.compress._arithmetic import add, scale
 from paropt_hpc.exchange.owners import Peers, cut, ranges_of
-from paropt_hpc.exchange.quantized.changes.copies import Copies
+from paropt_hpc.exchange.quantized.changes.copies import ReferenceVectors
 from paropt_hpc.exchange.quantized.values import SURGE
 from paropt_hpc.kernels import _changes
 from paropt_hpc.kernels.arrays import Array, namespace
 from paropt_hpc.kernels.few_bits import ROW
 from paropt_hpc.kernels.reference.changes import BLOCK, Senders, largest_peak, widen
 
-_PARTS = 8  # of a share, so that the scratch memory is small beside it
+_PARTS = 8  # of a shard, so that the scratch memory is small beside it
 _MOST_OF_ENTRY = 1 - 2**-9  # that an error takes away from a positive one
 _MIN_PART = 1 << 16  # entries
 # A block goes on from the last mean if it has about the same direction, and has not shrunk.
@@ -19,15 +19,15 @@ _MIN_COSINE = 0.9
 _MIN_NORM = 1 / 3
 
 
-def recovered_source(copies: Copies, square: Array) -> Array:
-    """Return the share that an open step has encoded, as its message plus its error.
+def recovered_source(references: ReferenceVectors, square: Array) -> Array:
+    """Return the shard that an open step has encoded, as its message plus its error.
 
     That misses a five-hundredth of the error in float32, and all of it in a block with a spike.
     """
     xp = namespace(square)
-    copy = copies.state_dict()["copy"]
-    step = copies.uncommitted()
-    source = copies.spare_share()
+    copy = references.state_dict()["copy"]
+    step = references.uncommitted()
+    source = references.spare_shard()
     senders = Senders(step["sent"], copy[:0], copy, 0)
     _changes.decode(senders, square, 0.0, SURGE, xp.empty_like(square), source)
     for part in _parts_of(source):
@@ -42,19 +42,21 @@ def recovered_source(copies: Copies, square: Array) -> Array:
     return source
 
 
-def repeat(copies: Copies, peers: Peers, share: Array, *, has_errors: bool) -> None:
-    """Replace the share of an open step by its exact mean; collective over the peers.
+def repeat(references: ReferenceVectors, peers: Peers, shard: Array, *, has_errors: bool) -> None:
+    """Replace the shard of an open step by its exact mean; collective over the peers.
 
     Parameters that go on from the last mean still lack that mean's error, which is large if the
-    jump was noticed late. So the step leaves that error, unless the share `has_errors` added.
+    jump was noticed late. So the step leaves that error, unless the shard `has_errors` added.
     """
-    xp = namespace(share)
-    lines = share.reshape(-1, BLOCK)
+    xp = namespace(shard)
+    lines = shard.reshape(-1, BLOCK)
     is_delivered = lines.any(axis=1) if has_errors else xp.zeros(len(lines), bool)
-    _average_in_place(peers, share)
-    goes_on = xp.concatenate([_goes_on(copies.last_mean(at), share[at]) for at in _parts_of(share)])
-    goes_on &= copies.keeps_errors
-    copies.keep_old_errors(goes_on & ~is_delivered, goes_on)
+    _average_in_place(peers, shard)
+    goes_on = xp.concatenate(
+        [_goes_on(references.last_mean(at), shard[at]) for at in _parts_of(shard)]
+    )
+    goes_on &= references.keeps_errors
+    references.keep_old_errors(goes_on & ~is_delivered, goes_on)
 
 
 @np.errstate(all="ignore")
@@ -69,16 +71,16 @@ def _goes_on(old: Array, new: Array) -> Array:
 
 
 @np.errstate(all="ignore")
-def _average_in_place(peers: Peers, share: Array) -> None:
+def _average_in_place(peers: Peers, shard: Array) -> None:
     """Replace whole rows by their mean, with the blocks of NaN that a step has; collective."""
-    xp = namespace(share)
-    for part in _parts_of(share):
-        lines = share[part].reshape(-1, BLOCK)
-        fits = (abs(lines) < largest_peak(share.dtype)).all(axis=1, keepdims=True)
-        share[part] = xp.where(fits, lines, share.dtype.type(np.nan)).ravel()
-        pieces = [share[part][one] for one in ranges_of(lines.size, peers.size, ROW)]
+    xp = namespace(shard)
+    for part in _parts_of(shard):
+        lines = shard[part].reshape(-1, BLOCK)
+        fits = (abs(lines) < largest_peak(shard.dtype)).all(axis=1, keepdims=True)
+        shard[part] = xp.where(fits, lines, shard.dtype.type(np.nan)).ravel()
+        pieces = [shard[part][one] for one in ranges_of(lines.size, peers.size, ROW)]
         length = pieces[peers.rank].size
-        arrived = cut(xp.empty(peers.size * length, share.dtype), [length] * peers.size)
+        arrived = cut(xp.empty(peers.size * length, shard.dtype), [length] * peers.size)
         _swap(peers, pieces, arrived)
         mean, *others = arrived
         if length:
@@ -88,8 +90,8 @@ def _average_in_place(peers: Peers, share: Array) -> None:
         _swap(peers, [mean] * peers.size, pieces)
 
 
-def _parts_of(share: Array) -> list[slice]:
-    return ranges_of(share.size, min(_PARTS, -(-share.size // _MIN_PART)), ROW)
+def _parts_of(shard: Array) -> list[slice]:
+    return ranges_of(shard.size, min(_PARTS, -(-shard.size // _MIN_PART)), ROW)
 
 
 def _swap(peers: Peers, outgoing: list[Array], incoming: list[Array]) -> None:

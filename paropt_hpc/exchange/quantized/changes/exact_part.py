@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange._mean import Entries, Sending, Shapes, Step
-from paropt_hpc.exchange.quantized.changes.noise import NoiseWatch
+from paropt_hpc.exchange.quantized.changes.noise import CorrelationMonitor
 from paropt_hpc.kernels._array_list import Vector, on_vector
 from paropt_hpc.kernels.arrays import Array, namespace
 
@@ -17,7 +17,7 @@ _STEADY_BELOW = 0.015  # that of an array which noisy ones have outvoted
 _MAX_SHARE = 1 / 3  # of the entries; beside more, compressing the rest would save too little
 
 
-class ExactPart(NamedTuple):
+class ExactArrays(NamedTuple):
     """What a step does not compress; equal on all ranks."""
 
     arrays: tuple[int, ...] = ()
@@ -25,34 +25,38 @@ class ExactPart(NamedTuple):
     reason: str = ""
 
     def described(self, sending: Sending) -> Sending:
-        """Return the form of a step that would otherwise be sent like that."""
+        """Return the encoding of a step that would otherwise be sent like that."""
         if self.is_whole:
-            return Sending("dense", self.reason, needs_copies=True)
+            return Sending("dense", self.reason, needs_references=True)
         if not self.arrays:
             return sending
         count = f"{len(self.arrays)} arrays were" if len(self.arrays) > 1 else "one array was"
         reason = f"{sending.reason}; {count} sent uncompressed, because {self.reason}"
-        return Sending(sending.form, reason, needs_copies=True)
+        return Sending(sending.encoding, reason, needs_references=True)
 
 
-NOTHING = ExactPart()
+NOTHING = ExactArrays()
 
 
 def exact_part(
-    watch: NoiseWatch, *, has_copies: bool, in_float64: bool = False, why_no_room: str = ""
-) -> ExactPart:
+    watch: CorrelationMonitor,
+    *,
+    has_references: bool,
+    in_float64: bool = False,
+    why_no_room: str = "",
+) -> ExactArrays:
     """Return what the last verdict of the watch leaves uncompressed; local.
 
-    Only copies `in_float64` have the range for extreme magnitudes.
+    Only reference vectors `in_float64` have the range for extreme magnitudes.
     """
     if why_no_room and not watch.has_shown_noise:
-        return ExactPart((), True, f"the arrays have shown too little noise, and {why_no_room}")
+        return ExactArrays((), True, f"the arrays have shown too little noise, and {why_no_room}")
     if not (watch.has_delicate or why_no_room):
         return NOTHING
     reasons = {}
     traits = zip(watch.ratios, watch.traits.unsigned, watch.traits.extreme, strict=True)
     for array, (ratio, is_unsigned, is_extreme) in enumerate(traits):
-        if has_copies and 0 <= ratio < _COPIES_SUFFICE_BELOW and (in_float64 or not is_extreme):
+        if has_references and 0 <= ratio < _COPIES_SUFFICE_BELOW and (in_float64 or not is_extreme):
             continue
         if is_extreme:
             reasons[array] = "an array has magnitudes too extreme for 4 bits"
@@ -63,10 +67,10 @@ def exact_part(
     if not reasons:
         return NOTHING
     is_whole = sum(watch.sizes[array] for array in reasons) > _MAX_SHARE * sum(watch.sizes)
-    return ExactPart(tuple(reasons), is_whole, ", and ".join(dict.fromkeys(reasons.values())))
+    return ExactArrays(tuple(reasons), is_whole, ", and ".join(dict.fromkeys(reasons.values())))
 
 
-class Sparing:
+class ExactArraysStep:
     """Averages some of the `arrays` exactly, while a compressor finds zeros in their places.
 
     The vector has these `shapes`, which may include gaps, and is in the memory of the array `near`.
@@ -83,11 +87,11 @@ class Sparing:
         self._near = near
         self._means: list[tuple[slice, Array]] = []
 
-    def average_into(self, part: ExactPart, step: Step, source: Vector, target: Vector) -> None:
+    def average_into(self, part: ExactArrays, step: Step, source: Vector, target: Vector) -> None:
         """Take the step, but write the exact mean of that part; collective."""
         on_vector(partial(self._average, part, step), source, target)
 
-    def _average(self, part: ExactPart, step: Step, vector: Array) -> None:
+    def _average(self, part: ExactArrays, step: Step, vector: Array) -> None:
         xp = namespace(self._near)
         entries = xp.asarray(vector)
         places = [self._places[array] for array in part.arrays]

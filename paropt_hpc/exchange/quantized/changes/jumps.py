@@ -40,7 +40,7 @@ _SWING_BELOW = 4.0  # the energy of a change, over that of the one before
 _PAUSE = 64  # steps without a vote, after one has found that the arrays are no parameters
 
 
-class JumpWatch:
+class ReloadDetector:
     """Compares the samples of successive steps.
 
     A step calls `read_source` and `read_mean`, and then `judge` if that `is_due`. On a GPU the
@@ -79,7 +79,7 @@ class JumpWatch:
         """Sample a source, which has been multiplied by this weight."""
         groups = self._groups
         if groups.is_on_host:
-            self.suspects_source = implementation().jump_of_source(
+            self.suspects_source = implementation().check_source_for_reload(
                 source, groups.places, self._records, self._number, weight, self._is_alone
             )
             return
@@ -93,7 +93,7 @@ class JumpWatch:
         """Sample the result of the step."""
         groups = self._groups
         if groups.is_on_host:
-            self.is_due = implementation().jump_of_mean(
+            self.is_due = implementation().check_mean_for_reload(
                 target, groups.places, self._records, self._number, groups.kinds
             )
         else:
@@ -109,7 +109,7 @@ class JumpWatch:
         Only a mean that has jumped costs messages, by which the ranks answer the first question.
         """
         self.is_due = False
-        if not (self._groups.is_on_host or self._compare_copies()):
+        if not (self._groups.is_on_host or self._compare_references()):
             return False
         old, new = (Record(self._records, self._number - back) for back in (1, 0))
         moves = Moves(old, new.mean)
@@ -123,15 +123,15 @@ class JumpWatch:
             self._note_jump()
         return self.has_jumped
 
-    def _compare_copies(self) -> bool:
+    def _compare_references(self) -> bool:
         """Record the samples that a GPU has delivered, and return whether the mean has jumped."""
         groups = self._groups
         step = groups.all_of_copy, self._records, self._number - 1
         kernels = implementation()
-        self.suspects_source = kernels.jump_of_source(
+        self.suspects_source = kernels.check_source_for_reload(
             groups.source, *step, self._weight, self._is_alone
         )
-        return bool(kernels.jump_of_mean(groups.mean, *step, groups.kinds))
+        return bool(kernels.check_mean_for_reload(groups.mean, *step, groups.kinds))
 
     @np.errstate(all="ignore")
     def _swings_back(self, moves: Moves) -> bool:
@@ -148,7 +148,7 @@ class JumpWatch:
             return True
         if 2 * far <= ranks or not moves.holds_for_most(moves.jumped):
             return False
-        return moves.holds_for_most(moves.jumped & _alike_groups(comm, new, ranks))
+        return moves.holds_for_most(moves.jumped & _agreeing_groups(comm, new, ranks))
 
     @np.errstate(all="ignore")
     def _forget_errors(self, comm: Communicator, jumped: Flags) -> bool:
@@ -177,7 +177,9 @@ class JumpWatch:
             groups.begin_copy(target, groups.mean)
             device.synchronize(device.view(target))
             vector, places = groups.mean, groups.all_of_copy
-        implementation().jump_of_mean(vector, places, self._records, self._number - 1, groups.kinds)
+        implementation().check_mean_for_reload(
+            vector, places, self._records, self._number - 1, groups.kinds
+        )
         self._note_jump()
 
     def forget_last_step(self) -> None:
@@ -213,7 +215,7 @@ class JumpWatch:
 
 
 @np.errstate(all="ignore")
-def _alike_groups(comm: Communicator, new: Record, ranks: float) -> Flags:
+def _agreeing_groups(comm: Communicator, new: Record, ranks: float) -> Flags:
     """Return those in which the sources of so many ranks with samples nearly agree."""
     sums = np.zeros((len(new.source), GROUP + 1))
     if weight := new.counters[WEIGHT]:

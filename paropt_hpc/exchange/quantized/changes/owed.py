@@ -1,4 +1,4 @@
-"""The errors of copies that must start anew, which the next step delivers.
+"""The errors of reference vectors that must start anew, which the next step delivers.
 
 A rank keeps only the *pieces* of the vector for which it owes something, on the host: a whole
 vector on each rank would not fit on a node with many.
@@ -33,20 +33,20 @@ class Piece(NamedTuple):
     values: NDArray[Any]
 
 
-def owed_in(state: State, shapes: Shapes, rank: int, size: int) -> list[Piece] | None:
+def residual_in(state: State, shapes: Shapes, rank: int, size: int) -> list[Piece] | None:
     """Return what a state of this rank of so many owes; None if no rank's state does."""
-    if OWED in state:  # any copies beside it are new, and have no errors yet
+    if OWED in state:  # any reference vectors beside it are new, and have no errors yet
         return [Piece(int(key.split()[1]), on_host(one)) for key, one in state[OWED].items()]
     if COPIES not in state:
         return None
     nodes = Nodes(on_host(state["nodes"]["leaders"]).tolist(), rank)
-    share = nodes.share_of(entries_in(shapes))
-    errors = _errors_of(state[COPIES], nodes)[: share.stop - share.start]
+    shard = nodes.shard_of(entries_in(shapes))
+    errors = _errors_of(state[COPIES], nodes)[: shard.stop - shard.start]
     errors *= size  # the mean divides it again
-    return [Piece(share.start, errors)]
+    return [Piece(shard.start, errors)]
 
 
-def owed_state(pieces: list[Piece] | None) -> State:
+def residual_state(pieces: list[Piece] | None) -> State:
     """Return the part of a state that owes them. It has an array even if this rank has none."""
     if pieces is None:
         return {}
@@ -96,7 +96,7 @@ def with_errors(source: Array, errors: Array) -> Array:
 
 
 def _errors_of(copies: State, nodes: Nodes) -> NDArray[Any]:
-    """Return what the errors of a share owe to the mean."""
+    """Return what the errors of a shard owe to the mean."""
     errors = widen(on_host(copies["error"]))
     errors /= nodes.count
     if copies["mean error"].size:

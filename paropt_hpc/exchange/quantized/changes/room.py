@@ -1,4 +1,4 @@
-"""Whether all ranks have room for copies, and the memory of these."""
+"""Whether all ranks have room for reference vectors, and the memory of these."""
 
 from collections.abc import Callable
 from contextlib import suppress
@@ -10,24 +10,24 @@ import numpy as np
 from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange.nodes.layout import Nodes
 from paropt_hpc.exchange.placement import on_any_rank
-from paropt_hpc.exchange.quantized.changes.rule import Rule
+from paropt_hpc.exchange.quantized.changes.rule import Thresholds
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels._aligned import aligned_zeros
 from paropt_hpc.kernels.arrays import Array, namespace
 
 FULL_GPU = "reference vectors would leave too little of a GPU's memory free"
 
-_SHARES = 4  # about the size of the copies, with their errors
+_SHARES = 4  # about the size of the reference vectors, with their errors
 _LEFT_FREE = 4  # times that size, on a GPU: the program may not have allocated its activations yet
 _ALIGNMENT = 256  # bytes, as by cudaMalloc
 
 Sizes = dict[str, tuple[int, np.dtype[Any]]]  # the entries and the dtype of each vector
-Room = Callable[[str], Array]  # returns the vector with this name, as zeros
+ReferenceMemory = Callable[[str], Array]  # returns the vector with this name, as zeros
 
 
-def why_too_long(rule: Rule, nodes: Nodes, n: int) -> str:
-    """Return why a vector of n entries never gets copies, or nothing; local."""
-    longest = max(one.stop - one.start for one in nodes.shares_of(n))
+def why_too_long(rule: Thresholds, nodes: Nodes, n: int) -> str:
+    """Return why a vector of n entries never gets reference vectors, or nothing; local."""
+    longest = max(one.stop - one.start for one in nodes.shards_of(n))
     if longest <= rule.max_share:
         return ""
     return (
@@ -36,7 +36,9 @@ def why_too_long(rule: Rule, nodes: Nodes, n: int) -> str:
     )
 
 
-def take_room(comm: Communicator, sizes: Sizes, near: Array, share_bytes: int) -> Room | None:
+def allocate_on_all_ranks(
+    comm: Communicator, sizes: Sizes, near: Array, share_bytes: int
+) -> ReferenceMemory | None:
     """Return the memory beside the array `near`, or None if any rank lacks it; collective.
 
     On a GPU it is one block outside of any pool, which returns to the device with its last vector.

@@ -7,7 +7,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.exchange.nodes.shares import on_host
 from paropt_hpc.kernels._array_list import Vector
-from paropt_hpc.kernels._folds import Fold, fold
+from paropt_hpc.kernels._folds import Sketch, fold
 from paropt_hpc.kernels.arrays import Array, namespace
 
 Rows = NDArray[np.float64]  # a row for each step, and a column for each place
@@ -66,12 +66,12 @@ class Sampler:
         fold(source, self._folds(), found[len(self.arrays) :])
         return on_host(found)
 
-    def _folds(self) -> list[Fold]:
+    def _folds(self) -> list[Sketch]:
         counts = self.counts.tolist()
         firsts = self._borders
         places = accumulate(counts, initial=0)
         return [
-            Fold(first, size, _chunk_length(size, count), place, count)
+            Sketch(first, size, _chunk_length(size, count), place, count)
             for size, count, first, place in zip(self._sizes, counts, firsts, places, strict=False)
             if size > _MIN_FOLDED * count
         ]

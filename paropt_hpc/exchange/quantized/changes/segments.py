@@ -1,4 +1,4 @@
-"""The passes of a step with copies over one segment of the `pipeline`, kernel by kernel.
+"""The passes of a step with references over one segment of the `pipeline`, kernel by kernel.
 
 That is the way of a GPU and of the reference kernels. The native ones have whole `passes`.
 """
@@ -15,14 +15,14 @@ from paropt_hpc.kernels.reference.changes import Senders
 
 
 class Segment(Layout):
-    """A layout with the copies that its messages change.
+    """A layout with the reference vectors that its messages change.
 
     Attributes
     ----------
     senders : Senders
-        The messages that arrive for the owned piece, and the copies that they change.
+        The messages that arrive for the owned piece, and the reference vectors that they change.
     mirrors : list of arrays
-        Those copies, one for each peer.
+        Those reference vectors, one for each peer.
     """
 
     def __init__(

@@ -1,7 +1,8 @@
 """What the samples of the `noise` watch say of an array, beside its noise: its signs and its range.
 
 Four bits round small entries to zero or across it. That ruins a second moment, by which a loop
-divides. And without copies they compute in float32, which loses very small and very large numbers.
+divides. And without reference vectors they compute in float32, which loses very small and very
+large numbers.
 """
 
 from typing import Any, NamedTuple
@@ -22,14 +23,14 @@ _CHUNK = 1 << 20  # entries that a scan reads at a time
 _TINY_VOTE = 2.0**-40  # those of all ranks together stay below one ordinary vote
 
 
-class Traits(NamedTuple):
+class ArrayStatistics(NamedTuple):
     """They have an item for each array, and are equal on all ranks. JSON can store the lists."""
 
     signs: list[int | None]  # the positive samples or minus the negative ones; None after both
     extreme: list[bool]
 
     @classmethod
-    def unknown(cls, arrays: int) -> "Traits":
+    def unknown(cls, arrays: int) -> "ArrayStatistics":
         """Return those before the first sample."""
         return cls([0] * arrays, [False] * arrays)
 
@@ -43,10 +44,10 @@ class Traits(NamedTuple):
         """The numbers of the arrays that have not shown both signs."""
         return [array for array, count in enumerate(self.signs) if count is not None]
 
-    def beyond_copies(self, dtype: np.dtype[Any]) -> "Traits":
-        """Return those that copies in this dtype cannot serve. They do keep positive entries so."""
+    def unfit_for_references(self, dtype: np.dtype[Any]) -> "ArrayStatistics":
+        """Return those that references in this dtype cannot serve. They do keep positive entries so."""
         extreme = [one and dtype != np.float64 for one in self.extreme]
-        return Traits([min(count or 0, 0) for count in self.signs], extreme)
+        return ArrayStatistics([min(count or 0, 0) for count in self.signs], extreme)
 
     def evidence(self, sampler: Sampler, rows: Rows, source: Vector | None) -> Sums:
         """Return this rank's terms of the sums for `updated`.
@@ -70,7 +71,7 @@ class Traits(NamedTuple):
         signs = counts * (np.array([highs, lows]) > _NEGLIGIBLE * peaks)
         return np.append(votes, signs[:, in_doubt])
 
-    def updated(self, sums: Sums) -> "Traits":
+    def updated(self, sums: Sums) -> "ArrayStatistics":
         """Return the traits after the evidence of all ranks. Zeros change nothing."""
         arrays = len(self.signs)
         votes = zip(sums[:arrays].tolist(), self.extreme, strict=True)
@@ -80,7 +81,7 @@ class Traits(NamedTuple):
             old = signs[array] or 0
             positive, negative = int(counts[0]) + max(old, 0), int(counts[1]) + max(-old, 0)
             signs[array] = None if positive and negative else positive - negative
-        return Traits(signs, extreme)
+        return ArrayStatistics(signs, extreme)
 
 
 def _scanned(source: Vector, at: slice) -> tuple[float, float, int]:

@@ -1,4 +1,4 @@
-"""The vectors of a share with copies: their sizes, and how they get their first values."""
+"""The vectors of a share with references: their sizes, and how they get their first values."""
 
 import math
 from dataclasses import dataclass
@@ -9,8 +9,8 @@ import numpy as np
 from paropt_hpc.exchange._mean import State
 from paropt_hpc.exchange.nodes.shares import on_host
 from paropt_hpc.exchange.quantized.changes.owed import with_errors
-from paropt_hpc.exchange.quantized.changes.room import Room, Sizes
-from paropt_hpc.exchange.quantized.share import QuantizedShare
+from paropt_hpc.exchange.quantized.changes.room import ReferenceMemory, Sizes
+from paropt_hpc.exchange.quantized.share import QuantizedShard
 from paropt_hpc.kernels import _changes
 from paropt_hpc.kernels.arrays import Array, blocks, namespace
 from paropt_hpc.kernels.few_bits import padded
@@ -23,7 +23,7 @@ _MAX_PARTS = 64
 
 @dataclass
 class Sender:
-    """The copy that the receivers hold, its error, and the error after the last step."""
+    """The reference that the receivers hold, its error, and the error after the last step."""
 
     copy: Array
     error: Array
@@ -47,13 +47,13 @@ class Vectors:
     arrived: Array  # this and the next have the pieces of all peers, segment after segment
     mirrors: Array
     owner: Sender
-    mean: Array  # the copy of all owners
+    mean: Array  # the reference vector of all owners
     result: Array  # their messages
     kept: Array  # on a GPU, room for the source of a jump; CuPy's pool would hold on to it
 
 
-def sizes_of(quantizer: QuantizedShare, dtype: np.dtype[Any]) -> Sizes:
-    """Return the vectors of `Copies`, by their names in a state. The saved ones come first."""
+def sizes_of(quantizer: QuantizedShard, dtype: np.dtype[Any]) -> Sizes:
+    """Return those of `ReferenceVectors`, by their names in a state. The saved ones come first."""
     peers = quantizer.peers.size
     n = quantizer.square.size
     own_range = quantizer.peer_ranges[quantizer.peers.rank]
@@ -78,7 +78,7 @@ def sizes_of(quantizer: QuantizedShare, dtype: np.dtype[Any]) -> Sizes:
 
 
 def new_vectors(
-    quantizer: QuantizedShare, dtype: np.dtype[Any], room: Room, saved: State
+    quantizer: QuantizedShard, dtype: np.dtype[Any], room: ReferenceMemory, saved: State
 ) -> Vectors:
     """Allocate the vectors, and take each saved one out of its state before the next."""
     owned = quantizer.peer_ranges[quantizer.peers.rank]

@@ -1,8 +1,8 @@
-"""Lets the copies follow a `samples` that changes from call to call.
+"""Lets the reference vectors follow a `samples` that changes from call to call.
 
 A source arrives multiplied by its rank's weight, so a new weight would look like a change of the
-whole array. The ranks therefore tell each other their weights, and rescale the copies. That takes
-a short all-reduce, which they give up for as long as no weight has ever changed.
+whole array. The ranks therefore tell each other their weights, and rescale the reference vectors.
+That takes a short all-reduce, which they give up for as long as no weight has ever changed.
 """
 
 from dataclasses import dataclass, field
@@ -28,13 +28,13 @@ class Weights:
         self.last = weight
 
     def factors(self, comm: Communicator, nodes: Nodes, peers: list[int]) -> list[float]:
-        """Return what gives the copies of these ranks the weights of their nodes; collective."""
+        """Return what gives the references of these ranks the weights of their nodes; collective."""
         leaders = sorted(set(nodes.leaders))
         own = np.zeros(nodes.count)
         own[leaders.index(nodes.leaders[nodes.rank])] = self.last
         by_leader = dict(zip(leaders, comm.allreduce(own).tolist(), strict=True))
         now = [by_leader[nodes.leaders[rank]] for rank in peers]
         pairs = list(zip(now, self.of_copies or now, strict=True))
-        # A node without samples sends zeros, which leave its copy as it is.
+        # A node without samples sends zeros, which leave its reference vector as it is.
         self.of_copies = [new or old for new, old in pairs]
         return [new / old if new and old else 1.0 for new, old in pairs]

@@ -11,7 +11,7 @@ from paropt_hpc.torch import traffic
 _log = logging.getLogger(__name__)
 
 
-class Traffic:
+class HiddenTraffic:
     """Watches the first steps of one rank, whose node has the global ranks `node`."""
 
     def __init__(self, node: Collection[int], few_bits: str) -> None:

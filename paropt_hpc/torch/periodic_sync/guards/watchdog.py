@@ -73,7 +73,7 @@ class Watchdog:
         """Note that the ranks become equal; complain if a whole training had no exchange."""
         steps = max(self._steps.values(), default=0)
         if not ever_exchanged and (steps > 1 or self._has_changed() or self._changes):
-            self._complain(max([steps, *self._passes.values()]))
+            self._warn_once(max([steps, *self._passes.values()]))
         self._reset()
         _unequal.pop(self._key, None)
 
@@ -82,7 +82,7 @@ class Watchdog:
         self._steps[id(optimizer)] += 1
         self._note_unequal()
         if self._steps[id(optimizer)] > _MAX_STEPS:
-            self._complain(self._steps[id(optimizer)])
+            self._warn_once(self._steps[id(optimizer)])
 
     def after_backward(self, param: Tensor) -> None:
         """Note that a parameter has got its gradient."""
@@ -96,7 +96,7 @@ class Watchdog:
             if self._changes:
                 self._note_unequal()
             if self._changes > 1:  # one may be the step of another optimizer of the same model
-                self._complain(passes)
+                self._warn_once(passes)
 
     def _reset(self) -> None:
         self._steps.clear()
@@ -110,7 +110,7 @@ class Watchdog:
         if self._speaks:
             _unequal[self._key] = self._remedies.unequal_end
 
-    def _complain(self, steps: int) -> None:
+    def _warn_once(self, steps: int) -> None:
         text = (
             f"the model has trained for {steps} steps without an exchange, so the ranks train "
             f"apart; {self._remedies.no_exchange}, or use {self._remedies.few_bits}"

@@ -17,10 +17,10 @@ from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadat
 from torch.distributed.checkpoint.planner import ReadItem
 from torch.distributed.checkpoint.state_dict_loader import load
 
-from paropt_hpc.checkpointing.keeping import Found
+from paropt_hpc.checkpointing.keeping import FoundCheckpoint
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
-from paropt_hpc.runs._hidden_errors import revealing
+from paropt_hpc.runs._hidden_errors import raising_os_errors
 from paropt_hpc.runs.file_errors import read_if_exists, retrying
 from paropt_hpc.torch import _private
 from paropt_hpc.torch._checksums import Archive, verify_together
@@ -81,7 +81,7 @@ class _Planner(DefaultLoadPlanner):
         self._values[read_item.dest_index.fqn] = files.loaded(value)
 
 
-def find(comm: Communicator, folder: Path) -> Found:
+def find(comm: Communicator, folder: Path) -> FoundCheckpoint:
     """Return the state of the one `PeriodicSync` in a folder, and verify its files; collective."""
     with comm.raise_on_all_ranks():
         metadata = _metadata_of(folder)
@@ -96,7 +96,7 @@ def find(comm: Communicator, folder: Path) -> Found:
         first = read(0)
     saved = Saved(first["roles"] or [0 if one else FOLLOWER for one in leads], read)
     entries = [METADATA, *(one[0].path.name for one in archives)]
-    return Found(int(first["steps"]), None, METADATA, entries, 0, saved)
+    return FoundCheckpoint(int(first["steps"]), None, METADATA, entries, 0, saved)
 
 
 def _metadata_of(folder: Path) -> Metadata:
@@ -147,7 +147,7 @@ def _load(folder: Path, metadata: Metadata, flat: dict[str, Any]) -> dict[str, A
         except CheckpointException as error:
             cause, _ = next(iter(error.failures.values()))
     try:
-        with revealing():
+        with raising_os_errors():
             raise cause
     except Exception as error:
         if isinstance(error, OSError) and not isinstance(error, FileNotFoundError):

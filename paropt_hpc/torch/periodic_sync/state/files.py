@@ -10,7 +10,7 @@ import numpy as np
 import torch
 
 from paropt_hpc.errors import DataError
-from paropt_hpc.runs._hidden_errors import revealing
+from paropt_hpc.runs._hidden_errors import raising_os_errors
 from paropt_hpc.runs.file_errors import retrying
 
 # NumPy's numbers, which schedules often leave in an optimizer; they run no code.
@@ -25,7 +25,7 @@ _NUMPY: list[Any] = [
 
 def write(path: Path, content: object) -> None:
     """Write a new file; raise OSError for the file system, and DataError for the content."""
-    with revealing(), path.open("wb") as file:
+    with raising_os_errors(), path.open("wb") as file:
         torch.save(content, file)
         file.flush()
         os.fsync(file.fileno())
@@ -36,7 +36,7 @@ def read(path: Path) -> Any:
     """Return the content of a file, with its tensors mapped."""
 
     def attempt() -> Any:
-        with revealing():
+        with raising_os_errors():
             return loaded(path, mmap=True)
 
     try:

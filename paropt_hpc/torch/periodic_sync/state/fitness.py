@@ -27,7 +27,7 @@ NOT_SAVED = (
 )
 
 
-class Fitness:
+class StateValidator:
     """The checks of one rank before a checkpoint.
 
     Attributes

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.distributed.checkpoint.stateful import Stateful
 
-from paropt_hpc.checkpointing.fates import Fates, warn_of_copies
+from paropt_hpc.checkpointing.fates import ReshardReport, warn_of_copies
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.torch import _generators
@@ -22,11 +22,11 @@ from paropt_hpc.torch.periodic_sync.state.sharing import Tensors, is_plain
 
 
 @dataclass
-class Account:
+class LoadReport:
     """What a load has found and done, for a `Checkpointer` to tell the user."""
 
     saved: Saved | None = None
-    fates: Fates = field(default_factory=Fates)
+    fates: ReshardReport = field(default_factory=ReshardReport)
 
 
 def save(
@@ -53,7 +53,7 @@ def load(
     path: object,
     others: Mapping[str, Stateful],
     saved: Saved,
-    account: Account | None = None,
+    account: LoadReport | None = None,
 ) -> int:
     """Restore a checkpoint and return its steps; collective.
 
@@ -74,11 +74,11 @@ def load(
         states = own.get("others", {})
         if not same:
             join_shares(saved, states, others)
-    fates = account.fates if account else Fates()
+    fates = account.fates if account else ReshardReport()
     objects = Objects(comm, len(saved.roles), saved.read, others, fates)
     states |= objects.with_new_generators(states)
     if not same:
-        objects.name_unlike_values()
+        objects.name_differing_values()
     if account:
         account.saved = saved
         if not same and total > 1:

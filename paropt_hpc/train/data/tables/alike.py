@@ -34,7 +34,7 @@ _MANY = 20  # columns
 _NUMBER = re.compile(r"^[-+(]|[\d.,)\s]")
 
 
-class Together(NamedTuple):
+class ColumnGroup(NamedTuple):
     """Some columns, read by one notation."""
 
     #: one row for each column
@@ -126,7 +126,7 @@ def _guess_together(readers: list[ColumnReader], sample: list[Cells], mark: str 
         readers[place].usual = like.usual if like.kind == "date" else tuple(usual)
 
 
-def read_together(readers: Sequence[ColumnReader], columns: Sequence[Cells]) -> Together:
+def read_together(readers: Sequence[ColumnReader], columns: Sequence[Cells]) -> ColumnGroup:
     """Convert columns of text whose readers have the same kind, form, unit and sign."""
     like = readers[0]
     coded = pa.concat_arrays(columns).dictionary_encode(null_encoding="encode")
@@ -145,7 +145,7 @@ def read_together(readers: Sequence[ColumnReader], columns: Sequence[Cells]) -> 
         values, minus = values[places], negated(text, values)[places]
     words = as_text(coded.dictionary.filter(empty)).to_pylist()
     done = (valid | empty)[places].all(axis=1)
-    return Together(values, done, {*words}, short.sum(axis=1), minus.sum(axis=1))
+    return ColumnGroup(values, done, {*words}, short.sum(axis=1), minus.sum(axis=1))
 
 
 def _amounts(like: ColumnReader, text: Cells) -> tuple[NDArray[np.float64], NDArray[np.bool_]]:

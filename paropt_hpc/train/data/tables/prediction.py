@@ -28,7 +28,7 @@ from paropt_hpc.train.data.tables.pieces import Piece, open_table, sample
 from paropt_hpc.train.data.tables.report import about_units, counted, with_counts
 from paropt_hpc.train.data.tables.scan import blocks
 from paropt_hpc.train.data.tables.table import Table
-from paropt_hpc.train.data.tables.unusual import Unusual
+from paropt_hpc.train.data.tables.unusual import DriftCounter
 
 _log = logging.getLogger(__name__)
 
@@ -66,7 +66,7 @@ class NewTable:
         self._lookups = {
             i: np.empty(0, np.intp) for i, c in enumerate(self._columns) if c.categories
         }
-        self._unusual = Unusual(self._columns, self.readers)
+        self._unusual = DriftCounter(self._columns, self.readers)
 
     def reader(self, column: Column) -> ColumnReader:
         """Return the reader of a column, which reads it as the training did."""

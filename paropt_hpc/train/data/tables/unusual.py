@@ -24,7 +24,7 @@ from paropt_hpc.train.data.tables.report import (
 _BLOCK = 1 << 20  # cells that are compared at once
 
 
-class Unusual:
+class DriftCounter:
     """Counts such cells in the matrices that `readers` make for `columns`."""
 
     def __init__(self, columns: Sequence[Column], readers: Sequence[ColumnReader]) -> None:

@@ -15,11 +15,11 @@ from paropt_hpc import Averager
 from paropt_hpc.averaging import methods
 from paropt_hpc.errors import MessageError
 from paropt_hpc.exchange.quantized.changes import mean, room
-from paropt_hpc.exchange.quantized.changes.jumps import JumpWatch
-from paropt_hpc.exchange.quantized.changes.rule import Rule
+from paropt_hpc.exchange.quantized.changes.jumps import ReloadDetector
+from paropt_hpc.exchange.quantized.changes.rule import Thresholds
 from paropt_hpc.exchange.quantized_topk import phases
 from paropt_hpc.exchange.quantized_topk import sender as _bounded
-from paropt_hpc.exchange.quantized_topk.phases import Tries
+from paropt_hpc.exchange.quantized_topk.phases import TrialPhases
 from paropt_hpc.kernels import _cuda_ranges, device
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("a_gpu_for_each_rank")]
@@ -168,7 +168,7 @@ def test_padded_arrays_may_be_weighted_move_to_the_host_and_finish(nodes):
 
 def test_copies_go_and_return_as_on_the_host(nodes, monkeypatch):
     short = {"first_steps": 2, "period": 2, "window": 2, "steady_below": 1.2}
-    monkeypatch.setattr(methods, "Rule", lambda **given: Rule(**short | given))
+    monkeypatch.setattr(methods, "Thresholds", lambda **given: Thresholds(**short | given))
     here, there = (Averager(nodes, method="quantized") for _ in range(2))
     forms = []
     for step in range(8):
@@ -176,14 +176,16 @@ def test_copies_go_and_return_as_on_the_host(nodes, monkeypatch):
         given[0][5] = np.inf if step == 5 else 0
         given[2] = given[2] if step > 6 else None
         assert_same(there([x if x is None else cupy.asarray(x) for x in given]), here(given))
-        forms.append(there._method.sending.form)
+        forms.append(there._method.sending.encoding)
     assert forms[:4] == ["changes", "quantized", "quantized", "changes"]
 
 
 def test_top_k_is_tried_and_left_as_on_the_host(nodes, runtime, monkeypatch):
     short = {"period": 2, "window": 2, "steady_below": 1.2}
-    monkeypatch.setattr(methods, "Rule", lambda **given: Rule(**short | given))
-    monkeypatch.setattr(phases, "Tries", lambda **given: Tries(**{"first_steps": 2} | given))
+    monkeypatch.setattr(methods, "Thresholds", lambda **given: Thresholds(**short | given))
+    monkeypatch.setattr(
+        phases, "TrialPhases", lambda **given: TrialPhases(**{"first_steps": 2} | given)
+    )
     here, there = (Averager(nodes, method="topk") for _ in range(2))
     forms = []
     for step in range(7):
@@ -192,7 +194,7 @@ def test_top_k_is_tried_and_left_as_on_the_host(nodes, runtime, monkeypatch):
             there(moved, out=moved)
         assert_same(moved, here(given))
         assert not step or counts.to_host < given[0].nbytes
-        forms.append(there._method.sending.form)
+        forms.append(there._method.sending.encoding)
         if step == 3:
             np.testing.assert_equal(there.state_dict(), here.state_dict())
     assert forms == ["changes"] * 2 + ["topk"] * 3 + ["changes"] * 2
@@ -206,7 +208,7 @@ def test_one_full_gpu_gives_exact_means_until_the_arrays_show_noise(nodes, monke
         means = average([*map(cupy.asarray, given := arrays(nodes, step))])
         error = abs(means[1].get() - exact(given)[1]).max() / abs(given[1]).max()
         assert error < 1e-6 if step < 7 else 1e-3 < error < 0.5
-        assert average._method.sending.form == ("dense" if step < 7 else "quantized")
+        assert average._method.sending.encoding == ("dense" if step < 7 else "quantized")
         monkeypatch.setattr(room, "_LEFT_FREE", 4)
         average.load_state_dict(average.state_dict())
     assert "GPU's memory" in average._method.sending.reason
@@ -214,7 +216,7 @@ def test_one_full_gpu_gives_exact_means_until_the_arrays_show_noise(nodes, monke
 
 def test_copies_are_outside_the_pool_and_need_room_to_return(nodes, runtime, monkeypatch):
     short = {"first_steps": 2, "period": 2, "window": 2, "steady_below": 1.2}
-    monkeypatch.setattr(methods, "Rule", lambda **given: Rule(**short | given))
+    monkeypatch.setattr(methods, "Thresholds", lambda **given: Thresholds(**short | given))
     average, unpooled = Averager(nodes, method="quantized"), []
     for step in range(5):
         average(given := cupy.asarray(arrays(nodes, min(step, 1), sizes=[8192])[0]), out=given)
@@ -227,8 +229,10 @@ def test_copies_are_outside_the_pool_and_need_room_to_return(nodes, runtime, mon
 @pytest.mark.parametrize("method", ["quantized", "topk"])
 @pytest.mark.parametrize("sizes", [(4001, 300, 130), (300, 4001, 130)], ids=["short", "long"])
 def test_squares_get_their_exact_mean_as_on_the_host(method, sizes, nodes, monkeypatch):
-    monkeypatch.setattr(methods, "Rule", lambda: Rule(first_steps=2, period=2, window=2))
-    monkeypatch.setattr(phases, "Tries", lambda: Tries(first_steps=2))
+    monkeypatch.setattr(
+        methods, "Thresholds", lambda: Thresholds(first_steps=2, period=2, window=2)
+    )
+    monkeypatch.setattr(phases, "TrialPhases", lambda: TrialPhases(first_steps=2))
     here, there = (Averager(nodes, method=method) for _ in range(2))
     for step in range(4):
         given = arrays(nodes, step, sizes=sizes)
@@ -309,8 +313,8 @@ def test_a_jump_is_corrected_as_on_the_host(method, loading, nodes):
 @pytest.mark.parametrize("method", ["quantized", "topk"])
 def test_watching_for_jumps_adds_no_wait(method, nodes, runtime, monkeypatch):
     waits = []
-    for watch in JumpWatch, lambda *_, **__: None:
-        monkeypatch.setattr(mean, "JumpWatch", watch)
+    for watch in ReloadDetector, lambda *_, **__: None:
+        monkeypatch.setattr(mean, "ReloadDetector", watch)
         average = Averager(nodes, method=method)
         weights = cupy.asarray(arrays(SimpleNamespace(rank=0), 0, sizes=[4200])[0])
         for _ in range(4):
@@ -322,8 +326,10 @@ def test_watching_for_jumps_adds_no_wait(method, nodes, runtime, monkeypatch):
 
 @pytest.mark.parametrize("method", ["quantized", "topk"])
 def test_little_memory_stays_after_the_copies(method, nodes, runtime, monkeypatch):
-    monkeypatch.setattr(methods, "Rule", lambda: Rule(first_steps=2, period=2, window=2))
-    monkeypatch.setattr(phases, "Tries", lambda: Tries(first_steps=2))
+    monkeypatch.setattr(
+        methods, "Thresholds", lambda: Thresholds(first_steps=2, period=2, window=2)
+    )
+    monkeypatch.setattr(phases, "TrialPhases", lambda: TrialPhases(first_steps=2))
     pool = cupy.get_default_memory_pool()
     given = cupy.empty(1 << 16, "f4")
     pool.free_all_blocks()
@@ -331,6 +337,6 @@ def test_little_memory_stays_after_the_copies(method, nodes, runtime, monkeypatc
     for step in range(4):
         given.set(arrays(nodes, step, sizes=[given.size])[0])
         average(given, out=given)
-    assert average._method.sending.form == method
+    assert average._method.sending.encoding == method
     assert pool.free_bytes() < {"quantized": 0.1, "topk": 0.7}[method] * given.nbytes
     assert method == "topk" or runtime.allocated() - before < given.nbytes

@@ -63,7 +63,7 @@ def test_launches_waits_and_copies_of_a_list(name, world, runtime, monkeypatch):
         watch("unpack", cuda.unpack)
         with runtime.counted() as counts:
             average(arrays, out=arrays)
-        assert sending_of(average._engine).form == form
+        assert sending_of(average._engine).encoding == form
     found = world.allreduce(counts.launches, max), world.allreduce(counts.waits, max)
     assert copies == ["pack", "unpack"]
     assert found == COUNTS[name][world.size // 4]

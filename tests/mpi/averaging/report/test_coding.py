@@ -176,7 +176,7 @@ def test_one_rank_without_kernels_keeps_the_constant_and_says_so(
     [(1, 16, 1), (16, 4, 1), (6, 8, 0), (1, 0, 0), (3, 3, 0), (3, 5, 0), (3, 6, 1)],
 )
 def test_threads_that_do_not_fit_the_cores_get_a_hint(threads, cores, hints):
-    remark = coding.Coding(threads=threads, cores=cores).remark
+    remark = coding.CodecSpeed(threads=threads, cores=cores).remark
     assert remark.count(f"OMP_NUM_THREADS={cores}") == hints
     assert f"with {threads} thread" in remark
     assert ("threads" in remark) == (threads > 1)

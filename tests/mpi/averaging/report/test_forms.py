@@ -9,7 +9,7 @@ from whole_step import PLAIN, step_of
 
 from paropt_hpc import Averager
 from paropt_hpc.averaging import recorder
-from paropt_hpc.averaging.by_exchange import ByExchange
+from paropt_hpc.averaging.by_exchange import AllreduceStep
 from paropt_hpc.averaging.report import Report
 from paropt_hpc.averaging.report.forms import share_of
 from paropt_hpc.comm import Communicator
@@ -137,14 +137,16 @@ def test_no_method_is_offered_that_would_fall_back_to_the_dense_mean(link, metho
     assert "Averager(comm, method" not in str(found)
 
 
-@pytest.mark.parametrize("needs_copies", [False, True])
-def test_a_loop_keeps_the_copies_that_it_needs(link, monkeypatch, needs_copies):
-    sending = Sending("changes" if needs_copies else "quantized", "it is planted", needs_copies)
-    monkeypatch.setattr(ByExchange, "sending", sending)
+@pytest.mark.parametrize("needs_references", [False, True])
+def test_a_loop_keeps_the_copies_that_it_needs(link, monkeypatch, needs_references):
+    sending = Sending(
+        "changes" if needs_references else "quantized", "it is planted", needs_references
+    )
+    monkeypatch.setattr(AllreduceStep, "sending", sending)
     found = link.report(method="quantized")
     assert "because it is planted" in str(found)
-    assert ("a trade-off is" in found.remark) == (not needs_copies)
-    assert ("a trade-off is" in str(found)) == (not needs_copies)
+    assert ("a trade-off is" in found.remark) == (not needs_references)
+    assert ("a trade-off is" in str(found)) == (not needs_references)
     assert found.options == {"method": "quantized"}
 
 

@@ -31,9 +31,9 @@ N = 9001
 APART = tuple(range(WORLD.size))
 UNEQUAL = 0, *[1] * (WORLD.size - 1)
 IN_PAIRS = tuple(rank // 2 for rank in range(WORLD.size)) if WORLD.size > 2 else APART
-WITH_COPIES = {"method": "quantized"}
+DELTA_ENCODED = {"method": "quantized"}
 each_dtype = pytest.mark.parametrize("dtype", ["f4", "f8"])
-each_mean = pytest.mark.parametrize("options", [WITH_COPIES, {"bits": 4}, {"bits": 2}], ids=str)
+each_mean = pytest.mark.parametrize("options", [DELTA_ENCODED, {"bits": 4}, {"bits": 2}], ids=str)
 
 
 @pytest.fixture(scope="module", params=sorted({APART, UNEQUAL, IN_PAIRS}), ids=str)
@@ -98,13 +98,13 @@ def test_a_short_step_is_one_native_call(comm, monkeypatch, options):
     transport = comm.transport
     for kind in "shortcuts", "entries":
         entries = getattr(transport, kind)
-        names = "few_bits", "changes", "in_node", "post"
+        names = "few_bits", "delta", "in_node", "post"
         counted = {name: counting(name, getattr(entries, name)) for name in names}
         monkeypatch.setattr(transport, kind, replace(entries, **counted))
     monkeypatch.setattr(_changes, "apply", counting("apply", _changes.apply))
     for step in 1, 2:
         average(given := array(step, "f8"), out=given)
-    own = "changes" if options is WITH_COPIES else "few_bits"
+    own = "delta" if options is DELTA_ENCODED else "few_bits"
     if transport.checks:  # Python must then see every call
         assert calls["post"] >= 2 or comm.node_rank > 0
     else:
@@ -131,9 +131,9 @@ def test_an_emulated_link_charges_the_native_step(monkeypatch, options):
 def test_the_architecture_page_has_the_files_of_a_step():
     stack = []
     with Communicator(WORLD, node_size=1, check=False) as comm:
-        (average := Averager(comm, **WITH_COPIES))(given := np.ones(40_000))
+        (average := Averager(comm, **DELTA_ENCODED))(given := np.ones(40_000))
         tracing = replace(
-            comm.transport.fast, changes=lambda *_: stack.extend(traceback.extract_stack())
+            comm.transport.fast, delta=lambda *_: stack.extend(traceback.extract_stack())
         )
         comm.transport.shortcuts = tracing
         average(given, out=given)
@@ -184,12 +184,12 @@ def test_top_k_sees_an_overflow_of_float16_inside_a_quantized_block(comm):
 
 @each_dtype
 def test_segments_with_late_messages_change_no_bit(comm, monkeypatch, dtype):
-    whole = outcome(comm, WITH_COPIES, dtype)
+    whole = outcome(comm, DELTA_ENCODED, dtype)
     monkeypatch.setattr(pipeline, "_MIN_ROWS", 2)
-    assert outcome(comm, WITH_COPIES, dtype, looks=True) == whole
+    assert outcome(comm, DELTA_ENCODED, dtype, looks=True) == whole
     if WORLD.rank == 1:
         monkeypatch.setenv("PAROPT_BACKEND", "reference")
-    assert outcome(comm, WITH_COPIES, dtype, is_strided=True) == whole
+    assert outcome(comm, DELTA_ENCODED, dtype, is_strided=True) == whole
 
 
 @each_dtype
@@ -208,9 +208,9 @@ def test_groups_of_segments_on_unequal_threads_change_no_bit(comm, monkeypatch, 
 def test_a_long_step_has_no_pass_for_the_copies_alone(comm, monkeypatch):
     monkeypatch.setattr(pipeline, "_MIN_ROWS", 2)
     passes = []
-    average = Averager(comm, **WITH_COPIES)
+    average = Averager(comm, **DELTA_ENCODED)
     average(array(0, "f8"))  # which primes them
-    monkeypatch.setattr(copies.Copies, "_apply_messages", lambda *_: passes.append(1))
+    monkeypatch.setattr(copies.ReferenceVectors, "_apply_messages", lambda *_: passes.append(1))
     for step in range(3):
         mean = average(array(step, "f8"))
     exact = WORLD.allreduce(array(2, "f8")) / WORLD.size
@@ -220,7 +220,7 @@ def test_a_long_step_has_no_pass_for_the_copies_alone(comm, monkeypatch):
 
 def test_a_state_resumes_in_segments(comm, monkeypatch):
     monkeypatch.setattr(pipeline, "_MIN_ROWS", 2)
-    first, second = (Averager(comm, **WITH_COPIES) for _ in "12")
+    first, second = (Averager(comm, **DELTA_ENCODED) for _ in "12")
     for step in range(7):
         if step in (2, 4):  # the latter follows the overflow
             second.load_state_dict(first.state_dict())

@@ -59,7 +59,7 @@ def mean_by(average, vector):
 
 
 def form_of(average):
-    return average._method.sending.form
+    return average._method.sending.encoding
 
 
 def forms_in(average, vectors):

@@ -93,7 +93,7 @@ def test_copies_leave_nothing_of_an_unused_parameter(mpi):
         average.gradients(model)
         assert (model.first.weight.grad is None) == (heads == "2")
         assert not average._engine.held
-    assert average._method.sending.form == "changes"
+    assert average._method.sending.encoding == "changes"
     assert_close(model.second.weight.grad, exact)
     for heads in "2", "1":
         model.zero_grad()

@@ -2,10 +2,10 @@
 
 import numpy as np
 
-from paropt_hpc.averaging.arrays.forms import entries_of, form_of, lines_of, parsed, shapes_of
+from paropt_hpc.averaging.arrays.forms import entries_of, lines_of, parsed, shapes_of, spec_of
 
 ARRAYS = [np.ones((2, 3), "c8"), 1.5, np.ones((0, 4), "f2")]
-FORMS = {f"[' of shape {i}']": form_of(one, "array") for i, one in enumerate(ARRAYS)}
+FORMS = {f"[' of shape {i}']": spec_of(one, "array") for i, one in enumerate(ARRAYS)}
 
 
 def test_a_complex_row_is_twice_as_long_and_an_empty_array_has_no_shape():
@@ -17,4 +17,4 @@ def test_lines_are_parsed_back_whatever_the_keys():
 
 
 def test_zeros_have_the_form():
-    assert [form_of(one.zeros(), "zeros") for one in FORMS.values()] == list(FORMS.values())
+    assert [spec_of(one.zeros(), "zeros") for one in FORMS.values()] == list(FORMS.values())

@@ -2,15 +2,15 @@
 
 import numpy as np
 
-from paropt_hpc.averaging.arrays.forms import Form
-from paropt_hpc.averaging.arrays.slots import Slots
+from paropt_hpc.averaging.arrays.forms import ArraySpec
+from paropt_hpc.averaging.arrays.slots import RealArrays
 from paropt_hpc.averaging.arrays.structure import structure_of
 
 
 def test_a_known_leaf_counts_as_zeros_and_a_vacant_one_stays_none():
-    slots = Slots(structure_of({"a": None, "b": None}), {"['b']": Form((2,), "float32")})
+    slots = RealArrays(structure_of({"a": None, "b": None}), {"['b']": ArraySpec((2,), "float32")})
     assert (slots.vacant_keys, slots.are_plain) == (["a"], False)
     arrays = slots.arrays([None, None])
     np.testing.assert_equal(slots.results(arrays, arrays), [None, np.zeros(2)])
-    assert not slots.have_news([None, np.ones(2)])
-    assert slots.have_news([np.ones(2), None])
+    assert not slots.has_new_arrays([None, np.ones(2)])
+    assert slots.has_new_arrays([np.ones(2), None])

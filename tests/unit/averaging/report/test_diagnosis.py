@@ -8,7 +8,7 @@ from paropt_hpc.averaging.report.advisor import steps_of
 from paropt_hpc.averaging.report.diagnosis import (
     Graph,
     Load,
-    evened,
+    amortized,
     find_straggler,
     replayed_waiting,
     split,
@@ -94,7 +94,7 @@ def test_the_straggler_is_compared_by_step_with_the_median_of_the_others():
 
 def test_steps_with_more_calls_are_brought_to_the_mean_transfer():
     seconds = np.array([[1.0, 2], [9, 7], [3, 4], [9, 10]])
-    assert evened(seconds, np.array([0, 2, 0, 2])).tolist() == [[4, 5], [6, 4], [6, 7], [6, 7]]
+    assert amortized(seconds, np.array([0, 2, 0, 2])).tolist() == [[4, 5], [6, 4], [6, 7], [6, 7]]
 
 
 def test_a_rank_waits_for_its_sources_of_each_step():

@@ -7,7 +7,7 @@ import pytest
 
 from paropt_hpc.averaging.report import Report, by_loop
 from paropt_hpc.averaging.report._link_load import link_load
-from paropt_hpc.averaging.report.coding import Coding
+from paropt_hpc.averaging.report.coding import CodecSpeed
 from paropt_hpc.averaging.report.recommendation import (
     AFTER_WARM_UP,
     CANNOT_TELL,
@@ -25,23 +25,25 @@ HOSTS = Shape(4, 4, 1, 1, shares_memory=True)
 QUANTIZED_BYTES = 6e6 * 4.125 / 32  # of a million entries
 
 
-def measured(form, transfer=2.0, link_bytes=QUANTIZED_BYTES, encoding=0.002, needs_copies=False):
-    sending = Sending(form, "it is planted", needs_copies)
+def measured(
+    form, transfer=2.0, link_bytes=QUANTIZED_BYTES, encoding=0.002, needs_references=False
+):
+    sending = Sending(form, "it is planted", needs_references)
     return Measured(0.1, encoding, transfer, link_bytes, 1e-5, 10**6, 4, sending=sending)
 
 
 @pytest.mark.parametrize("method", ["quantized", "topk"])
 @pytest.mark.parametrize(
-    ("form", "needs_copies"), [("changes", True), ("changes", False), ("quantized", True)]
+    ("form", "needs_references"), [("changes", True), ("changes", False), ("quantized", True)]
 )
-def test_only_the_exact_mean_may_replace_the_copies(method, form, needs_copies):
+def test_only_the_exact_mean_may_replace_the_copies(method, form, needs_references):
     options = {"method": method}
     for transfer, encoding in (100, 0.002), (1, 1), (0.1, 0.1), (0.001, 1):
-        now = measured(form, transfer, encoding=encoding, needs_copies=needs_copies)
+        now = measured(form, transfer, encoding=encoding, needs_references=needs_references)
         found = recommend(options, now, HOSTS)
         assert applied(options, found.changed) == ({} if transfer == 0.001 else options)
         assert "Averager(" not in found.remark
-        assert ("report again" in found.remark) == (not needs_copies)
+        assert ("report again" in found.remark) == (not needs_references)
 
 
 def test_top_k_is_offered_with_a_range_that_ends_above_quantization():
@@ -123,7 +125,7 @@ def test_each_loop_gets_the_exact_mean_if_that_sends_least(
 
 def test_every_prediction_follows_the_speed_of_the_kernels():
     def predictions(nanoseconds):
-        speed = Coding(1e-9 * nanoseconds, 0.5e-9 * nanoseconds, 0.5e-9 * nanoseconds)
+        speed = CodecSpeed(1e-9 * nanoseconds, 0.5e-9 * nanoseconds, 0.5e-9 * nanoseconds)
         now = measured("dense", 0.05, 6e6, encoding=0)._replace(rest=0.0, coding=speed)
         mean = recommend({}, now, HOSTS)
         gossip = recommend({"topology": "ring", "mixing_momentum": 0.5}, now, HOSTS)
@@ -131,7 +133,7 @@ def test_every_prediction_follows_the_speed_of_the_kernels():
         return mean.predicted_seconds, gossip.predicted_seconds
 
     assert predictions(5) == pytest.approx([one + 0.004 for one in predictions(1)])
-    slow = measured("dense", 0.05, 6e6)._replace(rest=0.0, coding=Coding(rounding=40e-9))
+    slow = measured("dense", 0.05, 6e6)._replace(rest=0.0, coding=CodecSpeed(rounding=40e-9))
     assert "rtol=1e-4), for 40 ms" in by_loop.for_other_loops({}, slow, HOSTS, "")
 
 
@@ -146,7 +148,7 @@ ENTRIES = 1 << 20
 DENSE_BYTES = 2 * 7 / 8 * 4 * ENTRIES
 # The bytes take 5 s of the transfer, and other Averagers take 0.7 s.
 NOW = Measured(
-    2.0, 0.0, 5.3, DENSE_BYTES, 0.3, ENTRIES, 4, others=0.7, coding=Coding(3e-7, 2e-7, 1e-7)
+    2.0, 0.0, 5.3, DENSE_BYTES, 0.3, ENTRIES, 4, others=0.7, coding=CodecSpeed(3e-7, 2e-7, 1e-7)
 )
 QUANTIZING = 3e-7 * ENTRIES
 SHARE = 4.125 / 32
@@ -236,7 +238,11 @@ def test_gossip_names_a_mesh_that_is_a_ring(topology, nodes, is_prime):
     [
         # Noise needs 17.75 of its 32 bits on 8 nodes.
         ({}, {"transfer": 32.3}, "rtol=1e-4), for 20.8 s per step"),
-        ({"rtol": 1e-5}, {"coding": Coding(rounding=12 / ENTRIES)}, "rtol=1e-4), for 7 s per step"),
+        (
+            {"rtol": 1e-5},
+            {"coding": CodecSpeed(rounding=12 / ENTRIES)},
+            "rtol=1e-4), for 7 s per step",
+        ),
         ({}, {"link_bytes": DENSE_BYTES * 17.7 / 32, "sending": Sending("dense")}, "save little"),
         ({}, {"link_bytes": DENSE_BYTES * 17.8 / 32, "sending": Sending("dense")}, "for 7.99 s"),
         ({"rtol": 5e-4}, {}, "keep rtol=0.0005; rtol=1e-3 would save"),
@@ -250,7 +256,7 @@ def test_a_loose_tolerance_stays_and_one_that_saves_nothing_is_named():
     assert by_loop.for_other_loops({"rtol": 1e-3}, NOW, CLUSTER, "").endswith("keep rtol=0.001")
     for share, form in (0.9, "rounded"), (0.91, "dense"):
         now = NOW._replace(link_bytes=share * DENSE_BYTES, sending=Sending("rounded"))
-        assert by_loop.as_measured(now, CLUSTER).form == form
+        assert by_loop.as_measured(now, CLUSTER).sent_as == form
 
 
 def test_the_link_of_the_largest_node_counts_up_to_the_dense_bytes():
@@ -261,9 +267,9 @@ def test_the_link_of_the_largest_node_counts_up_to_the_dense_bytes():
 
 def test_each_kind_of_work_takes_as_long_as_on_its_slowest_rank():
     rows = np.array([[1.0, 8, 3, 2, 4], [7, 2, 4, 3, 6], [5, 3, 9, 8, 16]])
-    assert Coding.of_slowest(rows) == (7, 8, 9, 3, 6)
+    assert CodecSpeed.of_slowest(rows) == (7, 8, 9, 3, 6)
     rows[2, 3] = 0  # it has not timed its kernels
-    assert Coding.of_slowest(rows) == (7, 8, 9, 0, 16)
+    assert CodecSpeed.of_slowest(rows) == (7, 8, 9, 0, 16)
 
 
 def test_a_report_prints_each_figure_in_its_place():

@@ -192,7 +192,7 @@ def test_the_advice_knows_what_gossip_by_nodes_would_save(
     monkeypatch.setattr(conclusion, "shapes_of", list)
     engine = engine_of(topology=make(name, 6))
     engine.method.given.hierarchical = hierarchical
-    engine.forms = [(30, 50)]
+    engine.specs = [(30, 50)]
     options = {"topology": name, "hierarchical": hierarchical}
     now = conclusion._measured(engine, options, [2, 3, 4, 5, 6], 7)
     assert now[:11] == (2, 3, 4, 5, 6, 1500, 4, by_nodes, is_fixed, ((30, 50),), 0)

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from top_k_ranks import layout_of
 
 from paropt_hpc.errors import CollectiveMismatch, MessageError
-from paropt_hpc.exchange.low_rank.mean import LowRankMean
+from paropt_hpc.exchange.low_rank.mean import LowRankChunk
 from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.exchange.low_rank.rehearsal import Mirror
 from paropt_hpc.exchange.low_rank.schedule import Schedule
@@ -24,7 +24,7 @@ def test_any_bytes_decode_or_are_refused(seed, changes, starts):
             incoming[1][rng.integers(0, len(incoming[1]), changes)] = rng.integers(0, 256, changes)
 
     layout = layout_of([(40, 110), (9,)], 1)
-    mean = LowRankMean(Hostile(), Operations(), layout)
+    mean = LowRankChunk(Hostile(), Operations(), layout)
     schedule = Schedule([layout], 1, 3 * starts)
     schedule.is_late = True
     with contextlib.suppress(*((MessageError, CollectiveMismatch) if changes else ())):

@@ -9,7 +9,7 @@ from top_k_ranks import SHAPE, Ranks, layout_of
 from paropt_hpc.errors import CollectiveMismatch
 from paropt_hpc.exchange.low_rank import plan
 from paropt_hpc.exchange.low_rank.matrices import IDLE_STEPS
-from paropt_hpc.exchange.low_rank.mean import LowRankMean
+from paropt_hpc.exchange.low_rank.mean import LowRankChunk
 from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.exchange.low_rank.rehearsal import Mirror
 from paropt_hpc.exchange.low_rank.schedule import Schedule
@@ -95,7 +95,7 @@ def test_the_state_of_a_large_matrix_stays_in_float32(shape):
 
 def means_of(gradients):
     layout = layout_of([SHAPE], 0.5)
-    mean = LowRankMean(Mirror(), Operations(), layout)
+    mean = LowRankChunk(Mirror(), Operations(), layout)
     schedule = Schedule([layout], 0.5, 10)
     schedule.is_late = True
     found = np.array(gradients, np.float32).reshape(len(gradients), -1)

@@ -3,11 +3,11 @@
 import numpy as np
 
 from paropt_hpc.exchange.low_rank.operations import Operations
-from paropt_hpc.exchange.low_rank.rehearsal import rehearsal
+from paropt_hpc.exchange.low_rank.rehearsal import dry_run
 
 
 def test_the_steps_deliver_a_constant_gradient():
-    step, total = rehearsal(Operations(), [(64, 80)]), 0
+    step, total = dry_run(Operations(), [(64, 80)]), 0
     gradient = np.random.default_rng(0).standard_normal(64 * 80, "f4")
     for _ in range(100):
         step(mean := gradient.copy())

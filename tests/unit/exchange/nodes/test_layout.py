@@ -66,4 +66,4 @@ def test_top_k_spreads_a_large_model_evenly(shapes):
 def test_the_smallest_node_sets_the_shares():
     nodes = Nodes([0, 1, 0, 1, 0], rank=2)
     assert nodes.alike(nodes.local_ranks) == [2, 3]
-    assert nodes.shares_of(8192) == [slice(0, 4096), slice(4096, 8192), slice(0, 0)]
+    assert nodes.shards_of(8192) == [slice(0, 4096), slice(4096, 8192), slice(0, 0)]

@@ -7,7 +7,7 @@ from placed_ranks import placed
 
 from paropt_hpc import Averager
 from paropt_hpc.averaging import methods
-from paropt_hpc.exchange.quantized.changes.rule import Rule
+from paropt_hpc.exchange.quantized.changes.rule import Thresholds
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, gate=(3,))]
 
@@ -25,7 +25,7 @@ def comm(request):
 
 @pytest.fixture
 def no_room(monkeypatch):
-    monkeypatch.setattr(methods, "Rule", lambda: Rule(max_share=1000))
+    monkeypatch.setattr(methods, "Thresholds", lambda: Thresholds(max_share=1000))
 
 
 def common(seed, n=N):
@@ -161,7 +161,7 @@ def test_a_gradient_with_rare_negative_entries_is_compressed(comm):
         gradient = noise(step) ** 2
         gradient[7 + step] = -gradient.sum()  # as behind a softmax
         average(gradient)
-        assert average._method.sending.form == "changes"
+        assert average._method.sending.encoding == "changes"
 
 
 def test_steady_squares_have_copies_until_noise_outvotes_them(comm):
@@ -184,7 +184,7 @@ def test_magnitudes_that_return_are_compressed_again(comm):
     average, forms = Averager(comm, method="quantized"), []
     for step in range(24):
         average(noise(step) * (1e-50 if step < 12 else 1))
-        forms.append(average._method.sending.form)
+        forms.append(average._method.sending.encoding)
     assert forms == ["changes"] * 7 + ["dense"] * 8 + ["changes"] * 9
 
 

@@ -10,8 +10,8 @@ from mpi4py import MPI
 from placed_ranks import placed
 
 from paropt_hpc import Averager, Checkpointer
-from paropt_hpc.exchange.quantized.changes.mean import Changes
-from paropt_hpc.exchange.quantized.changes.rule import Rule
+from paropt_hpc.exchange.quantized.changes.mean import DeltaReducer
+from paropt_hpc.exchange.quantized.changes.rule import Thresholds
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, gate=(3, 4))]
 
@@ -271,7 +271,7 @@ def traffic_of(comm, work):
 @pytest.fixture
 def unwatched(comm, monkeypatch):
     """Return an `Averager` that does not watch for jumps."""
-    start, rule = Changes.start, Rule()
+    start, rule = DeltaReducer.start, Thresholds()
 
     def start_without_watch(mean, *arguments):
         start(mean, *arguments)
@@ -280,10 +280,10 @@ def unwatched(comm, monkeypatch):
 
     def make(method="quantized"):
         with monkeypatch.context() as patch:
-            patch.setattr("paropt_hpc.averaging.methods.Rule", lambda: rule)
+            patch.setattr("paropt_hpc.averaging.methods.Thresholds", lambda: rule)
             return Averager(comm, method=method)
 
-    monkeypatch.setattr(Changes, "start", start_without_watch)
+    monkeypatch.setattr(DeltaReducer, "start", start_without_watch)
     return make
 
 

@@ -14,7 +14,7 @@ from paropt_hpc import Averager, Checkpointer
 from paropt_hpc.averaging import methods
 from paropt_hpc.averaging.state import flattened
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange.quantized.changes.rule import Rule
+from paropt_hpc.exchange.quantized.changes.rule import Thresholds
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, gate=(3,))]
 
@@ -47,7 +47,9 @@ def comm(request, comms):
 @pytest.fixture
 def rule(monkeypatch):
     """Give new runs other constants."""
-    return lambda **given: monkeypatch.setattr(methods, "Rule", lambda **own: Rule(**given | own))
+    return lambda **given: monkeypatch.setattr(
+        methods, "Thresholds", lambda **own: Thresholds(**given | own)
+    )
 
 
 @cache
@@ -73,7 +75,7 @@ def run(average, steps, noise=0.0, dtype="f8"):
 
 
 def form_of(average):
-    return average._method.sending.form
+    return average._method.sending.encoding
 
 
 def quantized(comm, **options):
@@ -91,7 +93,7 @@ def test_steady_arrays_get_the_exact_mean_for_few_bytes(comm, dtype):
     assert abs(last - exact(0)).max() < 8 * np.finfo(dtype).eps
     assert WORLD.bcast(last.tobytes()) == last.tobytes()
     assert sent[1] < {"f4": 0.15, "f8": 0.08}[dtype] * sent[0]
-    assert average._method.sending.needs_copies
+    assert average._method.sending.needs_references
 
 
 def test_one_float64_array_keeps_all_its_digits_beside_float32(comm):
@@ -409,8 +411,8 @@ def test_weight_decay_does_not_hide_sparse_noise(comm, moves, form):
         forms.append(average._method.sending)
         if step in (13, 46):
             average.load_state_dict(average.state_dict())
-    assert forms[41].form == form
-    assert all(one.form == form or "has sent more" in one.reason for one in forms[41:])
+    assert forms[41].encoding == form
+    assert all(one.encoding == form or "has sent more" in one.reason for one in forms[41:])
 
 
 @pytest.mark.parametrize("method", ["quantized", "topk"])
