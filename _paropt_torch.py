@@ -11,9 +11,10 @@ from typing import Any, NoReturn
 def load() -> None:
     """Register the backend ``"paropt"`` with ``torch.distributed``; never raises."""
     try:
-        from paropt_hpc.torch import tested
+        from paropt_hpc.torch import version_check
 
-        tested.explain_failed_starts()  # first: what follows depends on the version of PyTorch
+        # First: what follows depends on the version of PyTorch.
+        version_check.explain_failed_starts()
         from paropt_hpc.torch import autoload
 
         autoload.register_at_import()

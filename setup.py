@@ -352,7 +352,7 @@ def record_commit(tree: str) -> None:
     """Write the commit into a copy of the package, which no longer is in a clone."""
     if (file := Path(tree, "paropt_hpc", "_commit.txt")).exists():
         file.unlink()  # it may be a hard link to the source
-        file.write_text(runpy.run_path("paropt_hpc/_commit.py")["commit"]() + "\n")
+        file.write_text(runpy.run_path("paropt_hpc/_util/commit.py")["commit"]() + "\n")
 
 
 class Progress:
@@ -384,9 +384,10 @@ class Build(build):
     def run(self) -> None:
         check_system()
         shutil.rmtree(self.build_lib, ignore_errors=True)
-        digest = runpy.run_path("paropt_hpc/_commit.py")["native_digest"](Path())
+        digest = runpy.run_path("paropt_hpc/_util/commit.py")["native_digest"](Path())
         super().run()
-        if (package := Path(self.build_lib, "paropt_hpc")).is_dir():  # see _installed.py
+        # See _util/installed_extensions.py.
+        if (package := Path(self.build_lib, "paropt_hpc")).is_dir():
             (package / "_native.sha256").write_text(digest)
         record_commit(self.build_lib)
         if MPI_PREFIXES:

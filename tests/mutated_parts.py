@@ -10,7 +10,7 @@ TIMES_OF_COMMANDS = 2, "mpi/test_times_of_commands.py"
 PARTS = {
     "averaging": {
         "averaging/**/*.py": [
-            (2, "mpi/averaging mpi/exchange/test_bad_steps.py mpi/test_mistakes_in_own_loop.py"),
+            (2, "mpi/averaging mpi/exchange/test_nonfinite.py mpi/test_mistakes_in_own_loop.py"),
             (0, "unit/averaging unit/experiments/test_advisor.py"),
             (2, "torch/ranks/averaging"),
             WHOLE_RUN,
@@ -22,7 +22,7 @@ PARTS = {
             (2, "mpi/exchange mpi/test_exchange.py mpi/test_sparse_allreduce.py mpi/averaging"),
             (0, "unit/exchange unit/averaging unit/kernels/test_low_rank.py"),
             (0, "compat/test_trainings.py"),
-            (3, "mpi/exchange/nodes mpi/exchange/quantized_topk mpi/test_sparse_allreduce.py"),
+            (3, "mpi/exchange/hierarchical mpi/exchange/topk mpi/test_sparse_allreduce.py"),
             WHOLE_RUN,
         ]
     },
@@ -56,18 +56,18 @@ PARTS = {
         ],
     },
     "reports": {
-        "averaging/report/*.py comm/_zero_estimate.py": [
+        "averaging/report/*.py comm/zero_estimate.py": [
             (0, "unit/averaging/report unit/experiments/test_advisor.py unit/cli/test_advise.py"),
             (2, "mpi/averaging/report mpi/test_zero_estimate.py mpi/test_times_of_steps.py"),
         ],
-        "accel/profile.py accel/records.py accel/table.py accel/trials.py accel/verdict.py": [
+        "accel/profile*.py": [
             (0, "unit/accel/test_profile.py"),
             (2, "mpi/accel"),
         ],
-        "experiments/analysis.py experiments/pages.py experiments/verdicts.py": [
+        "experiments/analysis.py experiments/report_pages.py experiments/diagnosis.py": [
             (0, "unit/experiments unit/cli/test_experiment.py"),
         ],
-        "bench/screen.py bench/output.py bench/*tables.py bench/_advice.py": [
+        "bench/terminal_output.py bench/output.py bench/*tables.py bench/mpi_advice.py": [
             (0, "unit/bench unit/cli/test_bench.py"),
             (2, "mpi/test_bench.py mpi/test_bench_methods.py"),
             TIMES_OF_COMMANDS,

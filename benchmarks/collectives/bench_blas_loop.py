@@ -24,7 +24,7 @@ from harness.launching import launch
 from harness.results import Result, options_parser, write
 from harness.whole_steps import AveragerStep
 
-from paropt_hpc._cores import BLAS_TIMEOUT
+from paropt_hpc._util.affinity import BLAS_TIMEOUT
 from paropt_hpc.kernels import backend
 
 KINDS = ["quantized", "rtol"]

@@ -12,7 +12,7 @@ __all__ = ["allow_timing_loops", "step_in_place", "tracks"]
 
 def allow_timing_loops() -> None:
     """Turn off the warnings of dropped results, and of noise given to gossip, in this process."""
-    for name in "discarded_results", "gossiped_gradients":
+    for name in "checks.unused_result", "gossiped_gradients":
         logging.getLogger(f"paropt_hpc.averaging.{name}").setLevel(logging.ERROR)
 
 

@@ -25,7 +25,7 @@ from harness.timing import Bench, arguments, time_text
 from rich.console import Console
 from rich.table import Table
 
-from paropt_hpc.comm.gpu.gpu_allreduce import Staging
+from paropt_hpc.comm.gpu.staging import Staging
 from paropt_hpc.kernels import device, index_codec, message, quantize, topk
 from paropt_hpc.kernels.device import DeviceArray, as_device, as_host, view
 

@@ -15,7 +15,7 @@ import numpy as np
 from harness.timing import Bench, arguments, copy_of
 from harness.worker import Worker
 
-from paropt_hpc.bench import error_feedback
+from paropt_hpc.bench import sparse_kernels
 from paropt_hpc.kernels import backend, message, reduce, topk
 
 Call = Callable[[], object]
@@ -102,7 +102,7 @@ def feedback(bench: Bench, rng: np.random.Generator) -> None:
     """Time a step of a long training beside its floor, which only adds."""
     copy = copy_of(np.ones(N, np.float32))
     for density in DENSITIES:
-        step = error_feedback.contest(N, rng, density)
+        step = sparse_kernels.contest(N, rng, density)
         for call in *step.ours.values(), *step.baselines.values():
             call()
         assert step.agree()

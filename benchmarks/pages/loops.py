@@ -5,7 +5,7 @@ import math
 from harness.layout import span, table
 from harness.results import Result, read
 
-from paropt_hpc.exchange.quantized_topk.sender import MAX_GATHERING_NODES
+from paropt_hpc.exchange.topk.sender import MAX_GATHERING_NODES
 from paropt_hpc.kernels.few_bits import ROW, nbytes
 
 METHODS = "quantized", "topk", "gossip"

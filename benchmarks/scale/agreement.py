@@ -8,7 +8,7 @@ import numpy as np
 from scale import cluster
 
 from paropt_hpc.comm.network.cost_model import CostModel, Shape
-from paropt_hpc.exchange import sparse_ranges
+from paropt_hpc.exchange.sparse_sum import ranges
 
 NEAR = 1.1  # a choice this near to the best one counts as right
 EXACT = ("dense", "sparse-allgather", "sparse-split")
@@ -63,7 +63,7 @@ def predicted_sparse(link: str, ranks: int, n: int) -> str:
     shape = Shape(ranks, ranks, 1, 1, shares_memory=False)
     counts = np.full(ranks, int(cluster.DENSITY * n))
     nbytes = 40 + (counts * cluster.ENTRY_BYTES).astype(np.int64)
-    load = sparse_ranges.Load(counts, nbytes, sparse_ranges.expected_union(n, counts))
+    load = ranges.Load(counts, nbytes, ranges.expected_union(n, counts))
     dense = min(model.seconds(name, 4 * n, shape) for name in shape.algorithms())
-    free = sparse_ranges.Work(0, 0)  # as in the simulation
-    return sparse_ranges.choose_scheme(load, model.link(shape), dense, free)
+    free = ranges.Work(0, 0)  # as in the simulation
+    return ranges.choose_scheme(load, model.link(shape), dense, free)

@@ -22,7 +22,7 @@ DENSITY = 0.01
 ENTRY_BYTES = 4 + 8.1 / 8  # a float32 and its index, as the codec takes at this density
 
 SOURCES = ("lane", "lane_reduce", "ring_allreduce", "recursive_doubling", "neighbor_exchange")
-SOURCES += ("shared_allreduce", "shared_group", "shared_moves", "division")
+SOURCES += ("shared_allreduce", "shared_group", "shared_moves", "threaded_sums")
 # Each host has a full-duplex link to one switch, which is never the bottleneck. The bytes of a
 # message inside a host take the time of a core instead.
 PLATFORM = """<?xml version='1.0'?>

@@ -3,7 +3,7 @@
 //   collectives JOB    prints the simulated seconds of each case in the file JOB; see read_job()
 //
 // Dense all-reduce and gossip are the package's own Lane, on the hosts of simulated_host.cpp. The
-// sparse schemes send messages as long as those of paropt_hpc/exchange/sparse_schemes.py; their
+// sparse schemes send messages as long as those of paropt_hpc/exchange/sparse_sum/schemes.py; their
 // selection, coding and summing take no simulated time.
 #include <mpi.h>
 

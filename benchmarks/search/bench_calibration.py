@@ -21,8 +21,8 @@ from harness.results import options_parser, write
 
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.metaheuristics import read_evaluations
-from paropt_hpc.metaheuristics.config import load_search
 from paropt_hpc.metaheuristics.minimise import minimise
+from paropt_hpc.metaheuristics.settings.config import load_search
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 NEAR = 1.01

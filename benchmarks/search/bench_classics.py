@@ -29,7 +29,7 @@ from search.bench_bbob import import_from
 from paropt_hpc import minimize
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.metaheuristics import Permutation, Space
-from paropt_hpc.metaheuristics.objectives.functions import function
+from paropt_hpc.metaheuristics.objectives.benchmark_functions import function
 from paropt_hpc.metaheuristics.objectives.tsplib import read_tsplib
 
 FUNCTIONS = {"sphere": 5.12, "rastrigin": 5.12, "rosenbrock": 5.12, "ackley": 32.768}  # half widths

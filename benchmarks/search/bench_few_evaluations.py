@@ -29,9 +29,9 @@ from rich.console import Console
 from rich.table import Table
 
 from paropt_hpc.metaheuristics import Categorical, Integer, Real, Record, Space, make_sampler
-from paropt_hpc.metaheuristics.config import SearchConfig
-from paropt_hpc.metaheuristics.default_algorithm import default_algorithm
 from paropt_hpc.metaheuristics.samplers.optuna_samplers import Distributions
+from paropt_hpc.metaheuristics.settings.config import SearchConfig
+from paropt_hpc.metaheuristics.settings.default_algorithm import default_algorithm
 
 BUDGET, SEEDS = 200, range(1, 6)
 BBOB = (1, 3, 6, 8, 10, 15, 17, 21)  # from a sphere to many unequal peaks

@@ -26,8 +26,8 @@ from harness.results import options_parser, write
 from scipy.optimize import least_squares
 
 from paropt_hpc.comm import SerialCommunicator
-from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.minimise import minimise
+from paropt_hpc.metaheuristics.settings.config import SearchConfig
 from paropt_hpc.metaheuristics.space import Rows
 from paropt_hpc.settings import validate
 

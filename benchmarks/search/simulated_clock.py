@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from paropt_hpc.metaheuristics import Record, Status, Vectorised
-from paropt_hpc.metaheuristics.config import SearchConfig
+from paropt_hpc.metaheuristics.settings.config import SearchConfig
 
 VARIABLES, BOUND = 10, 5.0
 CONSTANT, LOG_NORMAL, SLOW, FAILING = "constant", "log-normal", "slow optimum", "quick failures"

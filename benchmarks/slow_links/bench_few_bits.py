@@ -25,7 +25,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.torch import compress_gradients
-from paropt_hpc.torch.compression import lanes
+from paropt_hpc.torch.compression import streams
 
 
 class Weights(nn.Module):
@@ -55,7 +55,7 @@ def cost(millions: int, repeats: int) -> Result:
     backward(ddp)
     extra = (resident("VmRSS") - before) / millions / 1e6
     plain = DistributedDataParallel(Weights(millions), gradient_as_bucket_view=True)
-    with patch.object(lanes, "is_host", lambda device: False):
+    with patch.object(streams, "is_host", lambda device: False):
         compress_gradients(plain, 4)
     backward(plain)
     source, target = (torch.ones(millions * 1_000_000).numpy() for _ in range(2))

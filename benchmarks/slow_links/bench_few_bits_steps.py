@@ -33,12 +33,11 @@ from slow_links.methods import clipped_adamw, schedule
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from paropt_hpc.exchange.low_rank import plan
-from paropt_hpc.exchange.low_rank._clipping import Clipping
-from paropt_hpc.exchange.low_rank.mean import LowRankChunk
+from paropt_hpc.exchange.low_rank import bit_budget
 from paropt_hpc.exchange.low_rank.operations import Operations
-from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS, Schedule
-from paropt_hpc.exchange.quantized.values import RATE, SURGE, WITH_FEEDBACK
+from paropt_hpc.exchange.low_rank.reducer import LowRankChunk
+from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS, Clipping, Schedule
+from paropt_hpc.exchange.quantized.quantizer import RATE, SURGE, WITH_FEEDBACK
 from paropt_hpc.kernels import few_bits
 from paropt_hpc.torch.compression.quantizer import WHITENED
 from paropt_hpc.torch.compression.whitening import Whitener
@@ -226,7 +225,9 @@ class TopKRanks:
     """The states of all ranks below 2 bits, each on a thread."""
 
     def __init__(self, params: list[Tensor], ranks: int, bits: float, start: int) -> None:
-        layout = plan.layout_of(plan.consecutive([tuple(one.shape) for one in params]), bits)
+        layout = bit_budget.layout_of(
+            bit_budget.consecutive([tuple(one.shape) for one in params]), bits
+        )
         self.schedule, self.steps = Schedule([layout], bits, start, overlaps=True), 0
         board, barrier, ops = [[]] * ranks, threading.Barrier(ranks, timeout=600), Operations()
         self.means = [
@@ -328,7 +329,7 @@ def main() -> None:
     """Train what is not stored yet."""
     parser = runs_parser(__doc__)
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
-    bits = {"type": json.loads, "choices": few_bits.BITS + plan.BITS, "default": [4, 2, 1]}
+    bits = {"type": json.loads, "choices": few_bits.BITS + bit_budget.BITS, "default": [4, 2, 1]}
     parser.add_argument("--bits", nargs="+", **bits)
     parser.add_argument("--seeds", nargs="+", type=int, help="default: 0 1 2; 0 if pretrained")
     parser.add_argument("--ranks", nargs="+", type=int, default=[2, 4, 8, 16], help="only these")

@@ -39,7 +39,7 @@ from slow_links.methods import (
 )
 from slow_links.sleeping import Sleeper
 
-from paropt_hpc.exchange.low_rank.plan import BITS
+from paropt_hpc.exchange.low_rank.bit_budget import BITS
 
 MBITS, HOSTS = [10, 20, 50, 100, 1000], [2, 4, 8, 16]
 TIMED = [name for name in RACED if name != "0.5 bits"]

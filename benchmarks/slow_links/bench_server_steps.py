@@ -31,14 +31,14 @@ from slow_links.methods import WARMUP, schedule
 from slow_links.simulated_server import simulate
 
 from paropt_hpc.train import SGD
-from paropt_hpc.train.strategies._server_slice import ServerSlice
-from paropt_hpc.train.strategies._speculation import (
+from paropt_hpc.train.strategies.parameter_server import default_bound
+from paropt_hpc.train.strategies.server_scheduler import (
     DEFAULT_BOUND,
     SYNCHRONOUS_STEPS,
+    Sequencer,
     SpeculatingSequencer,
 )
-from paropt_hpc.train.strategies.parameter_server import default_bound
-from paropt_hpc.train.strategies.sequencer import Sequencer
+from paropt_hpc.train.strategies.server_slice import ServerSlice
 
 GPT, CNN, JITTER = "gpt-adamw", "cnn-sgd", 0.2
 

@@ -31,8 +31,8 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from paropt_hpc.compress import TopK
-from paropt_hpc.exchange.quantized_topk import sender as _bounded
-from paropt_hpc.exchange.quantized_topk.settings import TopKSettings
+from paropt_hpc.exchange.topk import sender as _bounded
+from paropt_hpc.exchange.topk.density_control import TopKSettings
 from paropt_hpc.kernels import message
 from paropt_hpc.train.data.idx import read_idx
 

@@ -28,7 +28,7 @@ from slow_links.perceptron_loops import SplitDigits
 from paropt_hpc import train
 from paropt_hpc.comm import Communicator, topology
 from paropt_hpc.compress import TopK
-from paropt_hpc.train.strategies._gradient_offsets import GradientOffsets
+from paropt_hpc.train.strategies.control_variates import GradientOffsets
 
 RANKS, STEPS, SEEDS = 4, 640, (510, 511, 512)
 SHARDS = "unequal", "shuffled"

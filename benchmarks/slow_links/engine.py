@@ -15,11 +15,11 @@ from paropt_hpc.exchange import FewBits
 from paropt_hpc.train.optimizers import Optimizer
 from paropt_hpc.train.step import LOSS_SYNC_INTERVAL
 from paropt_hpc.train.strategies import Strategy
-from paropt_hpc.train.strategies._speculation import DEFAULT_BOUND
 from paropt_hpc.train.strategies.allreduce import AllReduce
 from paropt_hpc.train.strategies.asynchronous import Asynchronous
 from paropt_hpc.train.strategies.gossip import Gossip
 from paropt_hpc.train.strategies.parameter_server import ParameterServer, default_bound
+from paropt_hpc.train.strategies.server_scheduler import DEFAULT_BOUND
 
 SERVER = "parameter server"
 SPECULATING = "speculating server"

@@ -1,7 +1,7 @@
 """The size of the messages that ``method="topk"`` has chosen, from the traffic."""
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.exchange.quantized_topk.sender import MAX_GATHERING_NODES
+from paropt_hpc.exchange.topk.sender import MAX_GATHERING_NODES
 from paropt_hpc.kernels.message import HEADER_BYTES
 
 SETTLED = 200  # steps that do not count, since the method begins with quantization

@@ -5,10 +5,10 @@ from collections.abc import Sequence
 import numpy as np
 
 from paropt_hpc.comm import topology
-from paropt_hpc.gossip.by_nodes import ShardGraph
+from paropt_hpc.gossip.hierarchical import ShardGraph
 from paropt_hpc.gossip.options import Options
 from paropt_hpc.gossip.weights import default_momentum
-from paropt_hpc.kernels import _gossip, few_bits
+from paropt_hpc.kernels import few_bits, gossip
 
 
 class SimulatedGossip:
@@ -50,9 +50,9 @@ class SimulatedGossip:
     def _publish(self, node: int, row: np.ndarray) -> None:
         momentum = {"velocity": self._velocities[node], "momentum": self._rule.momentum}
         copy = self._copies[node]
-        _gossip.publish(row, copy, self._rule.share, self._bits, self._message, **momentum)
+        gossip.publish(row, copy, self._rule.share, self._bits, self._message, **momentum)
 
     def _pull(self, node: int, row: np.ndarray) -> None:
         edges, rule = zip(self._sources[node], self._weights[node], strict=True), self._rule
         others = [(self._copies[other], None, rule.gain * weight) for other, weight in edges]
-        _gossip.pull(row, self._copies[node], 0, others, self._velocities[node], rule.retention)
+        gossip.pull(row, self._copies[node], 0, others, self._velocities[node], rule.retention)

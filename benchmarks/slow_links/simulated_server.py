@@ -5,8 +5,8 @@ from collections.abc import Callable
 import numpy as np
 from harness.results import Result
 
-from paropt_hpc.train.strategies._server_slice import ServerSlice
-from paropt_hpc.train.strategies.sequencer import Kind, Sequencer
+from paropt_hpc.train.strategies.server_scheduler import Kind, Sequencer
+from paropt_hpc.train.strategies.server_slice import ServerSlice
 
 
 def simulate(

@@ -1,4 +1,4 @@
-// The native description of a call's arrays; see paropt_hpc/kernels/_array_list.py.
+// The native description of a call's arrays; see paropt_hpc/kernels/array_list.py.
 #pragma once
 
 #include <pybind11/stl.h>

@@ -17,10 +17,9 @@
 #include <vector>
 
 #include "base/common.hpp"
-#include "cuda/changes.cuh"
+#include "cuda/delta.cuh"
 #include "cuda/device.hpp"
 #include "cuda/few_bits.cuh"
-#include "cuda/fold.cuh"
 #include "cuda/gossip.cuh"
 #include "cuda/index_codec.cuh"
 #include "cuda/low_rank.cuh"
@@ -28,6 +27,7 @@
 #include "cuda/pack.cuh"
 #include "cuda/quantize.cuh"
 #include "cuda/reduce.cuh"
+#include "cuda/sketch.cuh"
 #include "cuda/sum_rows.cuh"
 #include "cuda/topk.cuh"
 #include "cuda/topk_ranges.cuh"

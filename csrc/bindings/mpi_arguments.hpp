@@ -59,7 +59,7 @@ inline std::optional<Dtype> dtype_with(char kind, std::size_t bytes) {
 // A subclass of NumPy's array may be memory that a GPU is still working on.
 inline void await_gpu(py::handle array) {
   if (Py_TYPE(array.ptr()) == py::detail::npy_api::get().PyArray_Type_) return;
-  py::module_::import("paropt_hpc.kernels.mapped").attr("await_gpu")(array);
+  py::module_::import("paropt_hpc.kernels.mapped_memory").attr("await_gpu")(array);
 }
 
 // An aligned NumPy array of plain numbers in C order; false for anything else.

@@ -16,7 +16,7 @@
 namespace paropt::bindings {
 namespace {
 
-// The first of paropt_hpc.comm.core.lanes.OPERATIONS.
+// The first of paropt_hpc.comm.core.native_endpoint.OPERATIONS.
 enum class Operation {
   allreduce,
   allgather,
@@ -139,7 +139,7 @@ class HeldRequests {
   std::atomic<std::size_t> dropped_count_{0};  // for calls without any, which take no lock
 };
 
-// What a paropt_hpc.comm.core.lanes.Hooks has.
+// What a paropt_hpc.comm.core.native_endpoint.Hooks has.
 struct Hooks {
   explicit Hooks(const py::object& given)
       : owner(given.attr("owner")),

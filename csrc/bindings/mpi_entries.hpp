@@ -147,7 +147,8 @@ class CollectiveCall : public Call {
   }
 
   // Either half of an all-reduce inside the node, between a vector and
-  // this rank's share of that, which may be float32 for one of float64; see paropt_hpc.comm._node.
+  // this rank's share of that, which may be float32 for one of float64; see
+  // paropt_hpc.comm.intra_node.
   Result in_node() {
     SharedAllreduce& shared = lane_.shared();
     const Array own = array(2, true);

@@ -62,7 +62,7 @@ py::capsule gossip_plan(const py::object& kernels, std::vector<Neighborhood> ste
   });
 }
 
-// `state` is a paropt_hpc.kernels._tracking.State.
+// `state` is a paropt_hpc.kernels.gradient_tracking.State.
 py::capsule tracked_plan(const py::object& kernels, Neighborhood neighborhood,
                          const py::object& state) {
   auto plan = std::make_unique<TrackedPlan>();

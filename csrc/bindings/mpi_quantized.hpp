@@ -1,6 +1,6 @@
 // The native entries of a short step of a quantized mean; see mpi_call.hpp.
 //
-// paropt_hpc/exchange/quantized/native.py makes their arguments, and owns the state.
+// paropt_hpc/exchange/quantized/native_step.py makes their arguments, and owns the state.
 #pragma once
 
 #include "base/narrowed.hpp"
@@ -8,7 +8,7 @@
 #include "bindings/quantized_state.hpp"
 #include "collectives/quantized/quantized_step.hpp"
 #include "collectives/shared/shared_moves.hpp"
-#include "collectives/transport/grace.hpp"
+#include "collectives/transport/grace_period.hpp"
 
 namespace paropt::bindings {
 namespace {
@@ -151,7 +151,7 @@ class QuantizedCall : public MessageCall {
     return shares;
   }
 
-  // It is announced as an all-reduce, and counts as a swap without bytes; see comm/_node.py.
+  // It is announced as an all-reduce, and counts as a swap without bytes; see comm/intra_node.py.
   template <class Work>
   void in_node(const Work& work) {
     Description described{Operation::allreduce, "the all-reduce"};

@@ -10,7 +10,7 @@ namespace paropt::bindings {
 
 constexpr const char* kSchemes[] = {"auto", "allgather", "split", "reselect", "dense"};
 
-// A paropt_hpc.exchange._sparse_native.Plan.
+// A paropt_hpc.exchange.sparse_sum.native.Plan.
 struct SparsePlan {
   const SparseKernels* kernels;
   Network network;
@@ -57,7 +57,7 @@ inline std::optional<SparseCall> sparse_call(const Array& message, const Vector&
   return call;
 }
 
-// The fields of a paropt_hpc.exchange._sparse_native.Outcome.
+// The fields of a paropt_hpc.exchange.sparse_sum.native.Outcome.
 inline py::tuple outcome_of(const SparseResult& result, const LaneTransport::Usage& usage) {
   const auto copied = [](MessageBytes bytes) {
     return py::array_t<std::uint8_t>(bytes.size, bytes.data);

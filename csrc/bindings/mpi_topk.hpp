@@ -7,7 +7,7 @@
 namespace paropt::bindings {
 namespace {
 
-// The fields of `Plan` in paropt_hpc/exchange/quantized_topk/mean.py. That is a named tuple, whose
+// The fields of `Plan` in paropt_hpc/exchange/topk/reducer.py. That is a named tuple, whose
 // items cost less to read by position than by name.
 struct TopKPlan {
   py::handle kernels;

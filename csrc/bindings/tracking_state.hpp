@@ -25,7 +25,8 @@ T* memory_of(pybind11::handle given, std::size_t bytes) {
   return static_cast<T*>(array.mutable_data());
 }
 
-// `given` is a paropt_hpc.kernels._tracking.State, whose messages have `extra` further bytes.
+// `given` is a paropt_hpc.kernels.gradient_tracking.State, whose messages have `extra` further
+// bytes.
 gossip::Tracking tracking_of(pybind11::handle given, std::size_t extra = 0) {
   const auto n = given.attr("n").cast<std::size_t>();
   const auto item = given.attr("at").attr("itemsize").cast<std::size_t>();

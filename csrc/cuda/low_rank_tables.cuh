@@ -1,4 +1,4 @@
-// What the kernels of low_rank.cu are given; paropt_hpc/torch/compression/cuda/tables.py fills it
+// What the kernels of low_rank.cu are given; paropt_hpc/torch/compression/cuda/codec.py fills it
 // in. A chunk has far fewer than 2^32 entries.
 #pragma once
 

@@ -1,4 +1,4 @@
-// The messages of Top-k for a table of ranges, bitwise as paropt_hpc/kernels/_topk_message.py.
+// The messages of Top-k for a table of ranges, bitwise as paropt_hpc/kernels/topk_message.py.
 //
 // Each stage is one launch for all ranges. Both launchers return the bytes of their workspace, and
 // do nothing else if that is null. The tables have at least one row; all their pointers are to

@@ -7,9 +7,9 @@ FACTS = {
     "See `paropt_hpc.comm.core.native.select`": (
         "C++ or the Python reference. By default `PAROPT_BACKEND`, else C++ if it was built"
     ),
-    "`paropt_hpc.comm.gpu.gpu_mpi`": "[GPUs](../gpu.md#between-gpus)",
-    ", see `paropt_hpc.exchange.sparse_ranges.choose_scheme`": "",
-    "See `paropt_hpc.exchange.sparse_schemes` for the others": (
+    "`paropt_hpc.comm.gpu.aware_mpi`": "[GPUs](../gpu.md#between-gpus)",
+    ", see `paropt_hpc.exchange.sparse_sum.ranges.choose_scheme`": "",
+    "See `paropt_hpc.exchange.sparse_sum.schemes` for the others": (
         'With `"allgather"` every rank adds all messages, and with `"split"` one range of indices. '
         '`"reselect"` splits too, but keeps only the largest sums'
     ),

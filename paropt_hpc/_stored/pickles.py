@@ -13,145 +13,284 @@ from pkgutil import resolve_name
 from types import ModuleType, SimpleNamespace
 from typing import Any
 
-#: A former folder and today's, with the modules that have moved between them.
+#: A former folder and today's, with the modules that have moved between them. ``old>new`` has
+#: another name today, and any other has only lost its leading underscore.
 _BY_FOLDER = {
-    ("_compat", "_stored"): "early_tables networks normalisation settings",
-    ("averaging", "averaging.arrays"): "alignment complex_leaves forms leaves on_device packing "
-    "short_arrays slots structure",
+    ("_compat", "_stored"): "averagers>averager_pickles early_tables>tables networks "
+    "normalisation>networks settings",
+    ("_compat", "experiments"): "sweeps>sweep",
+    ("_compat", "train.strategies"): "strategies>outer_step",
+    ("averaging", "averaging"): "by_exchange>allreduce_step by_gossip>gossip_step "
+    "compression_checks>allreduce_step failures>loop_errors gossiped_gradients>gossip_step "
+    "gradients>module_gradients guards>wrappers loop_trace>timeline recorder>call_times "
+    "survey>selftest_methods tolerance>allreduce_step trace>timeline vector_text>state "
+    "zero_samples>sparsity_sampling",
+    ("averaging", "averaging.arrays"): "alignment>specs complex_leaves>leaves forms>specs leaves "
+    "on_device>gpu_packing packing short_arrays slots>real_arrays structure>pytree",
+    ("averaging", "averaging.checks"): "discarded_results>unused_result "
+    "idle_options>unused_options mistakes>compression unequal_modules",
     ("averaging", "averaging.report"): "advisor diagnosis recommendation",
+    ("averaging.arrays", "averaging.arrays"): "alignment>specs complex_leaves>leaves "
+    "device_layout>gpu_packing forms>specs on_device>gpu_packing orders>axis_order "
+    "slots>real_arrays structure>pytree",
+    ("averaging.jax", "averaging.jax"): "callback_thread>callback jax_callback>callback traced>jit",
+    ("averaging.report", "averaging.report"): "_link_load>advisor by_loop>recommendation "
+    "coding>codec_speed conclusion>summary forms>encodings record>rank_record threads>rank_record",
+    ("checkpointing", "checkpointing"): "averagers>averager_states dtypes>serialize "
+    "fates>reshard_report held_parts>mapped_files in_place>deserialize keeping>retention "
+    "layouts>serialize leaves>serialize mapped_parts>mapped_files merging>merge_states "
+    "names>pytree open_files>rank_files ownership>per_rank_values parts>rank_files "
+    "redistributing>redistribute reviving>deserialize rules>reshard saved_states>redistribute "
+    "shrinking>reshard_report trees>pytree vote>triggers writers>run_identity",
+    ("cluster", "cluster"): "directives>sbatch_options environment>installation "
+    "site_options>sbatch_options",
+    ("comm", "comm"): "_adoption>from_mpi4py _async_results _gpu_context "
+    "_mixing_matrices>topology _node>intra_node _reference>python_endpoint _refusal>rank_errors "
+    "_tolerance>mean_with_tolerance _zero_estimate clocks>clock_offsets measure>tune_allreduce "
+    "patience>adaptive_timeout",
     ("comm", "comm.allreduce"): "dense_reducer library_reduce",
-    ("comm", "comm.core"): "failures lanes long_waits polling request transport",
-    ("comm", "comm.gossip"): "_neighbor_transfer neighbor_exchange",
-    ("comm", "comm.gpu"): "gpu_allreduce gpu_mpi",
-    ("comm", "comm.network"): "cost_model emulated_link layout pacing traffic",
+    ("comm", "comm.core"): "failures>remote_errors lanes>native_endpoint long_waits>polling "
+    "polling request transport",
+    ("comm", "comm.gossip"): "_neighbor_transfer>neighbor_exchange neighbor_exchange",
+    ("comm", "comm.gpu"): "gpu_allreduce>staging gpu_mpi>aware_mpi",
+    ("comm", "comm.network"): "cost_model emulated_link layout>node_layout pacing>emulated_link "
+    "traffic",
     ("comm", "comm.transfers"): "point_to_point",
-    ("exchange.changes", "exchange.quantized.changes"): "copies mean noise owed rule segments",
-    ("exchange.top_k", "exchange.low_rank"): "_clipping codec exchange matrices mean operations "
-    "plan rehearsal schedule streams",
-    ("metaheuristics", "metaheuristics.scipy_api"): "call callbacks polishing scipy_constraints "
-    "user_function",
-    ("metaheuristics.objectives", "metaheuristics.objectives.programs"): "command complaints "
-    "counterparts deck measured measurements originals output_tables placement printed_numbers "
-    "processes program result template",
-    ("metaheuristics.objectives", "runs"): "mpi_programs",
-    ("train", "averaging"): "trace",
+    ("comm.core", "comm.core"): "_array_order>buffers _arrival>startup_barrier "
+    "_duplex>message_sizes _entries>dispatch_table _fragments>message_sizes _network>fabric "
+    "_rdma_ports>fabric _skipping>zero_skipping _spelling>mpi4py_names _tags _threads "
+    "_totals>traffic_totals _watchdog agreement>remote_errors ending>finalize "
+    "failures>remote_errors lanes>native_endpoint long_waits>polling",
+    ("comm.gossip", "comm.gossip"): "_neighbor_transfer>neighbor_exchange _step_counts",
+    ("comm.gpu", "comm.gpu"): "_collector>nccl_communicators _device_transport>route_choice _nccl "
+    "_nccl_peers>nccl_communicators _route>routes _sums gpu_allreduce>staging "
+    "gpu_collectives>collectives gpu_mpi>aware_mpi",
+    ("comm.network", "comm.network"): "_costs>allreduce_costs layout>node_layout "
+    "pacing>emulated_link",
+    ("compress", "compress"): "_arithmetic _scaled>scaled_topk values>value_encoder",
+    ("exchange", "exchange"): "_bad_steps>nonfinite _dense_mean>reducer _direct>reducer "
+    "_gaps>padding _mean>reducer _spread>padding _transient>transient_state "
+    "few_bits_cost>choose_bits owners>reduce_scatter placement>state_placement rounding>dense",
+    ("exchange", "exchange.hierarchical"): "_by_nodes>shards _link_hint>advice _node_peers>shards "
+    "_nodes>layout",
+    ("exchange", "exchange.quantized"): "_quantized_mean>reducer few_bits>few_bits_exchange",
+    ("exchange", "exchange.sparse_sum"): "_sparse_device>gpu _sparse_native>native "
+    "_sparse_reference>python_allreduce sparse_ranges>ranges sparse_schemes>schemes",
+    ("exchange", "exchange.topk"): "_bounded>sender _levels>density_control _plain_top_k>plain "
+    "_send_log _top_k_mean>base sparse>sparse_exchange",
+    ("exchange.changes", "exchange.delta"): "copies>references mean>reducer noise>correlation "
+    "owed>residual rule>thresholds segments>references",
+    ("exchange.low_rank", "exchange.low_rank"): "_clipping>schedule exchange>shard mean>reducer "
+    "plan>bit_budget rehearsal>dry_run streams>message_parts",
+    ("exchange.nodes", "exchange.hierarchical"): "layout link_hint>advice node_sum shares>shards",
+    ("exchange.quantized", "exchange.quantized"): "device>nccl_step for_sparse>fixed_format "
+    "mean>reducer native>native_step passes>pipeline share>shard values>quantizer",
+    ("exchange.quantized.changes", "exchange.delta"): "copies>references correction>references "
+    "groups>reload_detection inheritance>reload_detection jumps>reload_detection mean>reducer "
+    "noise>correlation owed>residual room>buffers rule>thresholds samples>sampling "
+    "segments>references vectors>buffers weights>references",
+    ("exchange.quantized_topk", "exchange.topk"): "device>gpu for_sparse>sparse_exchange "
+    "levels>density_control log>send_log mean>reducer phases>adaptive sender "
+    "settings>density_control",
+    ("exchange.top_k", "exchange.low_rank"): "_clipping>schedule codec exchange>shard matrices "
+    "mean>reducer operations plan>bit_budget rehearsal>dry_run schedule streams>message_parts",
+    ("experiments", "experiments"): "_generations>pinned_defaults _jobs>batch_jobs "
+    "pages>report_pages verdicts>diagnosis",
+    ("gossip", "gossip"): "aligned>padding by_nodes>hierarchical choice>factory on_device>gpu "
+    "plain>dense public_copies>quantized uncompressed>dense",
+    ("gossip", "gossip.checks"): "block_watch>shared_blocks exact_watch>exact_diffusion_drift "
+    "steps>step_counts",
+    ("gossip", "gossip.tracked"): "leader_sum>monitor",
+    ("kernels", "kernels"): "_aligned>arrays _array_list _changes>delta _finite>nonfinite "
+    "_folds>sketch _gossip _ordering>index_sorting _topk_message _topk_scales "
+    "mapped>mapped_memory",
+    ("kernels", "kernels.gpu"): "_cuda_changes>delta _cuda_deferred>topk_async "
+    "_cuda_queries>driver _cuda_ranges>topk_async _cuda_vectors>vector_ops cuda>module "
+    "cuda_driver>driver",
+    ("kernels", "kernels.reference"): "reference_block_sync>block_sync",
+    ("kernels.reference", "kernels.reference"): "changes>delta jumps>reload_detection "
+    "moves>annealing_moves",
+    ("metaheuristics", "metaheuristics"): "_failing_ranks _infeasible>infeasible_points "
+    "_schedules earlier>warm_start front>pareto_front resuming>resume_check "
+    "rounding>number_format",
+    ("metaheuristics", "metaheuristics.checks"): "_idle_ranks",
+    ("metaheuristics", "metaheuristics.history"): "_running_points cells>csv_cells last_results "
+    "record spreadsheet>csv_dialect table table_format>csv_rows",
+    ("metaheuristics", "metaheuristics.scipy_api"): "call>driver callbacks polishing "
+    "scipy_constraints>constraints user_function",
+    ("metaheuristics", "metaheuristics.settings"): "_parallel>parallelism "
+    "_traits>default_algorithm config default_algorithm sections variable_config>variables",
+    ("metaheuristics.algorithms", "metaheuristics.algorithms"): "_box_cmaes "
+    "_built_in_moves>annealing_moves _chain_moves>annealing_moves _choices>categorical "
+    "_eigen_swarm _fresh_genetic _lattice>fresh_genetic _number_moves>annealing_moves "
+    "_own_move>user_operators _own_operators>user_operators _rivals>indicator_constraints "
+    "_start_rule>initial_guess _steering>temperature _switches>indicator_constraints "
+    "_thermostat>temperature success_history>lshade",
+    ("metaheuristics.calibration", "metaheuristics.calibration"): "_confirmations>stopping "
+    "_descent>levenberg_marquardt _ending>stopping _linear_model>levenberg_marquardt "
+    "differences>jacobian stage>refinement standard_errors>report",
+    ("metaheuristics.islands", "metaheuristics.islands"): "_agreement>rank_agreement "
+    "_divided_rows>evaluators _pace>asynchronous level>constant_objective manager>manager_worker "
+    "separate_checkpoints>asynchronous",
+    ("metaheuristics.objectives", "metaheuristics.objectives"): "_durations>timeouts _failure_log "
+    "_missing_output>errors functions>benchmark_functions numbering>evaluation_number",
+    ("metaheuristics.objectives", "metaheuristics.objectives.programs"): "command "
+    "complaints>error_patterns counterparts>simulated_values deck>input_deck "
+    "measured>measured_quantity measurements>misfit originals>backups output_tables placement "
+    "printed_numbers>output_text processes program result>result_parser template",
+    ("metaheuristics.objectives", "runs"): "mpi_programs>mpi_launchers",
+    (
+        "metaheuristics.objectives.programs",
+        "metaheuristics.objectives.programs",
+    ): "_accuracy>simulated_values "
+    "complaints>error_patterns counterparts>simulated_values deck>input_deck "
+    "json_result>result_parser log_lines>output_text measured>measured_quantity "
+    "measurements>misfit originals>backups printed_numbers>output_text result>result_parser",
+    ("metaheuristics.samplers", "metaheuristics.samplers"): "_probes>tpe_cmaes _steady_cmaes "
+    "_steady_swarm refining>tpe_cmaes steady_state>steady_genetic",
+    ("metaheuristics.scipy_api", "metaheuristics.scipy_api"): "_equalities>constraints "
+    "_excesses>constraint_results _group_calls _groups>rank_groups _mapped>worker_map "
+    "_mapped_rows>worker_map _notes>resume_state _stalls>error_messages "
+    "_stuck_workers>worker_processes _tasks>worker_map _termination>sigterm "
+    "_wording>error_messages _worker>worker_processes bounds>arguments call>driver "
+    "one_call>minimize scipy_arguments>arguments scipy_constraints>constraints",
+    ("metaheuristics.trials", "metaheuristics.trials"): "_failures",
+    ("runs", "_util"): "text_layout>table_layout text_numbers>decimal_numbers",
+    ("runs", "runs"): "_async_maximum _file_waits _memory>memory_check "
+    "_resharding>residual_resharding _sharing>shared_folder_check _workers>worker_processes "
+    "agreement>startup_checks milestones>startup_markers mpi_programs>mpi_launchers "
+    "text_tables>table_reader",
+    ("torch", "torch"): "_averagers>reshard _checksums _generators>rng_state _private>private_api "
+    "_private_ddp>private_ddp_api link>comm_thread tested>version_check traffic>traffic_check",
+    ("torch", "train.pytorch"): "data draws>seeding model",
+    ("torch.block_records", "torch.block_topk_codec"): "records>blocks values>value_codecs",
+    ("torch.compression", "torch.compression"): "_samples>gradient_scale advice>checks "
+    "averager>chunk_reducer buckets>chunks lanes>streams migration>state muon_matrices>whitening "
+    "operations>plain_torch optimizers>optimizer_hooks passes>plain_torch ranks>replica_group "
+    "top_k>low_rank trial>auto_bits zero_watch>auto_bits",
+    ("torch.compression.cuda", "torch.compression.cuda"): "passes>launch tables>codec",
+    ("torch.hooks", "torch.hooks"): "part>parameter_groups plan>parameter_groups "
+    "residuals>saved_state stored>saved_state",
+    ("torch.periodic_sync", "torch.periodic_sync"): "averaging>schemes edits>parameter_edits "
+    "flush>final_residuals managed>framework_sync meter>report passes>kernel_calls "
+    "restarts>reloaded_weights scheme>schemes staging>kernel_calls steps>step_hooks "
+    "streaming>schemes trees>pytree vectors>outer_optimizer",
+    ("torch.periodic_sync.device", "torch.periodic_sync.device"): "bus>transfers",
+    ("torch.periodic_sync.guards", "torch.periodic_sync.checks"): "finiteness "
+    "hidden_ddp>hidden_traffic remedies>error_hints sketch traffic>hidden_traffic watchdog",
+    ("torch.periodic_sync.state", "torch.periodic_sync.state"): "belonging>checkpoint_match "
+    "fitness>validation outer>exchange_state",
+    ("train", "averaging"): "trace>timeline",
+    ("train", "train"): "_batches _dealing>server_tasks _loop_warnings>loop_checks "
+    "_objects>object_messages baseline>evaluation delay>compression_delay meter>step_metrics "
+    "optimisation>train_section trained>saved_model",
     ("train", "train.strategies"): "allreduce async_gossip asynchronous gossip local_sgd "
-    "outer_step parameter_server sequencer",
-    ("train._averager", "averaging"): "agreement averager engine gradients state",
-    ("train._averager", "averaging.arrays"): "complex_leaves forms leaves on_device packing slots "
-    "structure",
+    "outer_step parameter_server sequencer>server_scheduler",
+    ("train._averager", "averaging"): "agreement averager engine gradients>module_gradients "
+    "methods>allreduce_step state",
+    ("train._averager", "averaging.arrays"): "complex_leaves>leaves forms>specs leaves "
+    "on_device>gpu_packing packing slots>real_arrays structure>pytree",
+    ("train.data", "train.data"): "arrays>preprocessing shared>shared_memory",
+    ("train.data.tables", "train.data.tables"): "alike>column_batches "
+    "notation>currency_and_percent pieces>chunks stacked>column_survey totals>non_data_rows "
+    "unusual>drift",
+    ("train.strategies", "gossip"): "_exact_mixing>dense _mixing_weights>mixer _native_step "
+    "_node_gossip>hierarchical _public_copies>quantized",
+    ("train.strategies", "train.strategies"): "_ownership>exchange_ownership _server_slice "
+    "_server_warnings>server_checks _speculation>server_scheduler _torch_optimizer "
+    "sequencer>server_scheduler",
 }
 #: A former module, and today's.
 MODULES = {
-    "_compat.averagers": "_stored.averagers",
-    "_compat.strategies": "train.strategies.outer_step",
-    "_compat.sweeps": "experiments.sweep",
-    "averaging.gossiped_gradients": "averaging.by_gossip",
-    "exchange._bounded": "exchange.quantized_topk.sender",
-    "exchange._by_nodes": "exchange.nodes.shares",
-    "exchange._levels": "exchange.quantized_topk.levels",
-    "exchange._link_hint": "exchange.nodes.link_hint",
-    "exchange._node_peers": "exchange.nodes.shares",
-    "exchange._nodes": "exchange.nodes.layout",
-    "exchange._quantized_mean": "exchange.quantized.mean",
-    "exchange._send_log": "exchange.quantized_topk.log",
-    "kernels.reference_block_sync": "kernels.reference.block_sync",
-    "train._averager.methods": "averaging.by_exchange",
-    "train.strategies._exact_mixing": "gossip.uncompressed",
-    "train.strategies._mixing_weights": "gossip.mixer",
-    "train.strategies._native_step": "gossip.native_step",
-    "train.strategies._node_gossip": "gossip.by_nodes",
-    "train.strategies._public_copies": "gossip.public_copies",
-} | {
-    f"{old}.{name}": f"{new}.{name}"
+    f"{old}.{name.partition('>')[0]}": f"{new}.{name.rpartition('>')[2].lstrip('_')}"
     for (old, new), names in _BY_FOLDER.items()
     for name in names.split()
 }
 #: Today's module with the former name of a class in it, and today's name.
 RENAMED = {
-    "averaging.arrays.forms:Form": "ArraySpec",
-    "averaging.arrays.slots:Slots": "RealArrays",
-    "averaging.by_exchange:ByExchange": "AllreduceStep",
-    "averaging.by_gossip:ByGossip": "GossipStep",
-    "averaging.compression_checks:Checks": "CompressionChecks",
-    "averaging.discarded_results:DiscardWatch": "UnusedResultCheck",
-    "averaging.guards:Counted": "WithStepCount",
-    "averaging.guards:Exactly": "WithExactSteps",
-    "averaging.guards:Watched": "WithChecks",
-    "averaging.guards:WithGaps": "WithPadding",
-    "averaging.guards:WithoutBadSteps": "WithoutNonfinite",
+    "averaging.allreduce_step:ByExchange": "AllreduceStep",
+    "averaging.allreduce_step:Checks": "CompressionChecks",
+    "averaging.arrays.real_arrays:Slots": "RealArrays",
+    "averaging.arrays.specs:Form": "ArraySpec",
+    "averaging.call_times:_Inside": "_SharedSeconds",
+    "averaging.checks.compression:CompressionWatch": "CompressionMonitor",
+    "averaging.checks.unequal_modules:EqualityWatch": "EqualityMonitor",
+    "averaging.checks.unused_result:DiscardWatch": "UnusedResultCheck",
+    "averaging.gossip_step:ByGossip": "GossipStep",
     "averaging.methods:ByExchange": "AllreduceStep",
     "averaging.methods:ByGossip": "GossipStep",
-    "averaging.mistakes:CompressionWatch": "CompressionMonitor",
-    "averaging.recorder:_Inside": "_SharedSeconds",
-    "averaging.unequal_modules:EqualityWatch": "EqualityMonitor",
-    "checkpointing.held_parts:HeldParts": "HeldFiles",
-    "checkpointing.mapped_parts:MappedParts": "MappedFiles",
-    "checkpointing.parts:Parts": "RankFiles",
-    "checkpointing.parts:Run": "RunInfo",
-    "comm._reference:Reference": "PythonEndpoint",
-    "comm.core._skipping:Skipping": "ZeroSkipping",
-    "comm.patience:Patience": "AdaptiveTimeout",
-    "exchange._bad_steps:BadSteps": "NonfiniteSteps",
-    "exchange._dense_mean:DenseMean": "ExactReducer",
-    "exchange._gaps:DeviceGaps": "DevicePadding",
-    "exchange._gaps:Gaps": "Padding",
-    "exchange._plain_top_k:PlainTopK": "PlainTopKReducer",
-    "exchange._spread:Spread": "PaddedLayout",
-    "exchange.low_rank.exchange:LowRankShare": "LowRankShard",
-    "exchange.low_rank.mean:LowRankMean": "LowRankChunk",
-    "exchange.nodes.shares:Share": "Shard",
-    "exchange.quantized.changes.copies:Copies": "ReferenceVectors",
-    "exchange.quantized.changes.jumps:JumpWatch": "ReloadDetector",
-    "exchange.quantized.changes.mean:Changes": "DeltaReducer",
-    "exchange.quantized.changes.noise:NoiseWatch": "CorrelationMonitor",
-    "exchange.quantized.changes.rule:Rule": "Thresholds",
-    "exchange.quantized.for_sparse:QuantizedMean": "FixedFormatMean",
-    "exchange.quantized.mean:Quantized": "QuantizedReducer",
-    "exchange.quantized.native:NativeCopies": "NativeReferences",
-    "exchange.quantized.passes:Rooms": "LateBuffers",
-    "exchange.quantized.share:QuantizedShare": "QuantizedShard",
-    "exchange.quantized.values:FewBitMean": "QuantizedChunk",
-    "exchange.quantized_topk.for_sparse:OfCompressor": "CompressorAdapter",
-    "exchange.quantized_topk.mean:QuantizedTopK": "TopKReducer",
-    "exchange.quantized_topk.phases:Course": "PhaseState",
-    "exchange.quantized_topk.phases:TopKOrQuantized": "AdaptiveTopK",
-    "exchange.quantized_topk.phases:Tries": "TrialPhases",
-    "gossip.aligned:Aligned": "PaddedMixer",
-    "gossip.aligned:DeviceAligned": "DevicePaddedMixer",
-    "gossip.block_watch:BlockWatch": "SharedBlockCheck",
-    "gossip.by_nodes:NodeGossip": "HierarchicalMixer",
-    "gossip.by_nodes:ShareGraph": "ShardGraph",
-    "gossip.exact_watch:ExactWatch": "ExactDiffusionCheck",
-    "gossip.on_device:DeviceCopies": "DeviceQuantizedMixer",
-    "gossip.plain:ShareMixer": "ShardMixer",
-    "gossip.public_copies:Copies": "NeighborReferences",
-    "gossip.public_copies:PublicCopies": "QuantizedMixer",
-    "kernels._folds:Fold": "Sketch",
-    "metaheuristics.algorithms._own_move:OwnMove": "UserMove",
-    "metaheuristics.algorithms._own_operators:OwnOperator": "UserOperator",
-    "metaheuristics.algorithms._rivals:Rivals": "IndicatorFlips",
-    "metaheuristics.algorithms._start_rule:StartRule": "InitialGuessRule",
-    "metaheuristics.algorithms._steering:Steering": "AdaptiveTemperature",
-    "metaheuristics.algorithms._switches:Switches": "Indicators",
-    "metaheuristics.islands.level:Level": "ConstantObjectiveCheck",
-    "metaheuristics.objectives.programs.complaints:Complaints": "ErrorPatterns",
-    "metaheuristics.objectives.programs.counterparts:Counterpart": "SimulatedValueReader",
-    "metaheuristics.objectives.programs.originals:Originals": "Backups",
-    "metaheuristics.samplers._steady_cmaes:_Calm": "_ForNoise",
-    "metaheuristics.scipy_api._mapped:Mapped": "MappedObjective",
-    "metaheuristics.scipy_api._notes:Notes": "ResumeState",
-    "torch.compression.averager:Averager": "ChunkReducer",
-    "torch.compression.trial:Trial": "BitsTuner",
-    "torch.compression.zero_watch:ZeroWatch": "ZeroMonitor",
-    "torch.link:Link": "CommThread",
-    "torch.periodic_sync.guards.traffic:Traffic": "HiddenTraffic",
-    "torch.periodic_sync.state.fitness:Fitness": "StateValidator",
-    "torch.periodic_sync.vectors:Loan": "CopyOnKeep",
-    "train._dealing:Dealer": "TaskIterator",
-    "train.data.tables.alike:Together": "ColumnGroup",
-    "train.data.tables.unusual:Unusual": "DriftCounter",
-    "train.strategies._server_warnings:LoopWatch": "LoopChecks",
+    "averaging.wrappers:Counted": "WithStepCount",
+    "averaging.wrappers:Exactly": "WithExactSteps",
+    "averaging.wrappers:Watched": "WithChecks",
+    "averaging.wrappers:WithGaps": "WithPadding",
+    "averaging.wrappers:WithoutBadSteps": "WithoutNonfinite",
+    "checkpointing.mapped_files:HeldParts": "HeldFiles",
+    "checkpointing.mapped_files:MappedParts": "MappedFiles",
+    "checkpointing.rank_files:Parts": "RankFiles",
+    "checkpointing.rank_files:Run": "RunInfo",
+    "comm.adaptive_timeout:Patience": "AdaptiveTimeout",
+    "comm.core.zero_skipping:Skipping": "ZeroSkipping",
+    "comm.python_endpoint:Reference": "PythonEndpoint",
+    "exchange.delta.correlation:NoiseWatch": "CorrelationMonitor",
+    "exchange.delta.reducer:Changes": "DeltaReducer",
+    "exchange.delta.references:Copies": "ReferenceVectors",
+    "exchange.delta.reload_detection:JumpWatch": "ReloadDetector",
+    "exchange.delta.thresholds:Rule": "Thresholds",
+    "exchange.hierarchical.shards:Share": "Shard",
+    "exchange.low_rank.reducer:LowRankMean": "LowRankChunk",
+    "exchange.low_rank.shard:LowRankShare": "LowRankShard",
+    "exchange.nonfinite:BadSteps": "NonfiniteSteps",
+    "exchange.padding:DeviceGaps": "DevicePadding",
+    "exchange.padding:Gaps": "Padding",
+    "exchange.padding:Spread": "PaddedLayout",
+    "exchange.quantized.fixed_format:QuantizedMean": "FixedFormatMean",
+    "exchange.quantized.native_step:NativeCopies": "NativeReferences",
+    "exchange.quantized.pipeline:Rooms": "LateBuffers",
+    "exchange.quantized.quantizer:FewBitMean": "QuantizedChunk",
+    "exchange.quantized.reducer:Quantized": "QuantizedReducer",
+    "exchange.quantized.shard:QuantizedShare": "QuantizedShard",
+    "exchange.reducer:DenseMean": "ExactReducer",
+    "exchange.topk.adaptive:Course": "PhaseState",
+    "exchange.topk.adaptive:TopKOrQuantized": "AdaptiveTopK",
+    "exchange.topk.adaptive:Tries": "TrialPhases",
+    "exchange.topk.plain:PlainTopK": "PlainTopKReducer",
+    "exchange.topk.reducer:QuantizedTopK": "TopKReducer",
+    "exchange.topk.sparse_exchange:OfCompressor": "CompressorAdapter",
+    "gossip.checks.exact_diffusion_drift:ExactWatch": "ExactDiffusionCheck",
+    "gossip.checks.shared_blocks:BlockWatch": "SharedBlockCheck",
+    "gossip.dense:ShareMixer": "ShardMixer",
+    "gossip.gpu:DeviceCopies": "DeviceQuantizedMixer",
+    "gossip.hierarchical:NodeGossip": "HierarchicalMixer",
+    "gossip.hierarchical:ShareGraph": "ShardGraph",
+    "gossip.padding:Aligned": "PaddedMixer",
+    "gossip.padding:DeviceAligned": "DevicePaddedMixer",
+    "gossip.quantized:Copies": "NeighborReferences",
+    "gossip.quantized:PublicCopies": "QuantizedMixer",
+    "kernels.sketch:Fold": "Sketch",
+    "metaheuristics.algorithms.indicator_constraints:Rivals": "IndicatorFlips",
+    "metaheuristics.algorithms.indicator_constraints:Switches": "Indicators",
+    "metaheuristics.algorithms.initial_guess:StartRule": "InitialGuessRule",
+    "metaheuristics.algorithms.temperature:Steering": "AdaptiveTemperature",
+    "metaheuristics.algorithms.user_operators:OwnMove": "UserMove",
+    "metaheuristics.algorithms.user_operators:OwnOperator": "UserOperator",
+    "metaheuristics.islands.constant_objective:Level": "ConstantObjectiveCheck",
+    "metaheuristics.objectives.programs.backups:Originals": "Backups",
+    "metaheuristics.objectives.programs.error_patterns:Complaints": "ErrorPatterns",
+    "metaheuristics.objectives.programs.simulated_values:Counterpart": "SimulatedValueReader",
+    "metaheuristics.samplers.steady_cmaes:_Calm": "_ForNoise",
+    "metaheuristics.scipy_api.resume_state:Notes": "ResumeState",
+    "metaheuristics.scipy_api.worker_map:Mapped": "MappedObjective",
+    "torch.comm_thread:Link": "CommThread",
+    "torch.compression.auto_bits:Trial": "BitsTuner",
+    "torch.compression.auto_bits:ZeroWatch": "ZeroMonitor",
+    "torch.compression.chunk_reducer:Averager": "ChunkReducer",
+    "torch.periodic_sync.checks.hidden_traffic:Traffic": "HiddenTraffic",
+    "torch.periodic_sync.outer_optimizer:Loan": "CopyOnKeep",
+    "torch.periodic_sync.state.validation:Fitness": "StateValidator",
+    "train.data.tables.column_batches:Together": "ColumnGroup",
+    "train.data.tables.drift:Unusual": "DriftCounter",
+    "train.server_tasks:Dealer": "TaskIterator",
+    "train.strategies.server_checks:LoopWatch": "LoopChecks",
 }
 #: A former class that another one replaces, or that is not in the module that `MODULES` gives.
 CLASSES = {
@@ -161,24 +300,24 @@ CLASSES = {
     "averaging.gossiped_gradients:GradientWatch": "_stored.pickles:Dropped",
     "comm.neighbor_exchange:_Workspace": "_stored.pickles:Dropped",
     "comm.point_to_point:_UnderWay": "_stored.pickles:Dropped",
-    "exchange._by_nodes:ByNodes": "exchange.few_bits:FewBits",
-    "exchange._direct:DirectFewBits": "_stored.averagers:DirectFewBits",
-    "exchange.changes.segments:Sender": "exchange.quantized.changes.vectors:Sender",
-    "exchange.nodes.shares:ByNodes": "exchange.few_bits:FewBits",
-    "exchange.quantized:QuantizedMean": "exchange.quantized.for_sparse:FixedFormatMean",
-    "exchange.sparse:_DirectTopK": "exchange.sparse:Sparse",
-    "exchange.sparse:_SparseByNodes": "exchange.sparse:Sparse",
+    "exchange._by_nodes:ByNodes": "exchange.quantized.few_bits_exchange:FewBits",
+    "exchange._direct:DirectFewBits": "_stored.averager_pickles:DirectFewBits",
+    "exchange.changes.segments:Sender": "exchange.delta.buffers:Sender",
+    "exchange.nodes.shares:ByNodes": "exchange.quantized.few_bits_exchange:FewBits",
+    "exchange.quantized:QuantizedMean": "exchange.quantized.fixed_format:FixedFormatMean",
+    "exchange.sparse:_DirectTopK": "exchange.topk.sparse_exchange:Sparse",
+    "exchange.sparse:_SparseByNodes": "exchange.topk.sparse_exchange:Sparse",
     # A pickle has a single rank, on which this part is never called.
-    "exchange.top_k.exchange:DirectionsAndTopK": "exchange.few_bits:FewBits",
-    "exchange.top_k.exchange:TopKShare": "exchange.low_rank.exchange:LowRankShard",
-    "exchange.top_k.mean:TopKMean": "exchange.low_rank.mean:LowRankChunk",
+    "exchange.top_k.exchange:DirectionsAndTopK": "exchange.quantized.few_bits_exchange:FewBits",
+    "exchange.top_k.exchange:TopKShare": "exchange.low_rank.shard:LowRankShard",
+    "exchange.top_k.mean:TopKMean": "exchange.low_rank.reducer:LowRankChunk",
     "gossip.weights:OverlapTuning": "_stored.pickles:DroppedTuple",
     "runs.run_folder:_Summary": "_stored.pickles:Summary",
-    "train._averager.methods:ByGossip": "averaging.by_gossip:GossipStep",
-    "train.strategies._exact_mixing:ExactMixing": "gossip.uncompressed:MomentumMixer",
-    "train.strategies._exact_mixing:PlainMixing": "gossip.uncompressed:ListMixer",
+    "train._averager.methods:ByGossip": "averaging.gossip_step:GossipStep",
+    "train.strategies._exact_mixing:ExactMixing": "gossip.dense:MomentumMixer",
+    "train.strategies._exact_mixing:PlainMixing": "gossip.dense:ListMixer",
 } | {
-    f"averaging.methods:_{name}": "_stored.averagers:make_mean"
+    f"averaging.methods:_{name}": "_stored.averager_pickles:make_mean"
     for name in ("dense", "quantized", "changes", "unscaled_top_k", "scaled_top_k")
 }
 _FOLDERS = {path.rpartition(".")[0] for path in MODULES}

@@ -9,13 +9,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from paropt_hpc.checkpointing.keeping import FoundCheckpoint
-from paropt_hpc.checkpointing.writers import TORCH_MANIFEST
+from paropt_hpc.checkpointing.retention import FoundCheckpoint
+from paropt_hpc.checkpointing.run_identity import TORCH_MANIFEST
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
 from paropt_hpc.runs.file_errors import listing
 from paropt_hpc.runs.files import remove
-from paropt_hpc.torch._checksums import Archive, verify_together
+from paropt_hpc.torch.checksums import Archive, verify_together
 from paropt_hpc.torch.periodic_sync.state import files
 from paropt_hpc.torch.periodic_sync.state.layout import FORMAT
 from paropt_hpc.torch.periodic_sync.state.saved import Saved

@@ -8,10 +8,9 @@ import sys
 import mpi4py.run
 
 from paropt_hpc.accel.call_sites import Location, RoundedSites
+from paropt_hpc.accel.comm_world import replace_world_on_import
 from paropt_hpc.accel.notices import look_at_world, report_if_alone
-from paropt_hpc.accel.profile import Profile
-from paropt_hpc.accel.reporting import Reporter
-from paropt_hpc.accel.world import replace_world_on_import
+from paropt_hpc.accel.profile import Profile, Reporter
 
 _WITH_VALUE = ("--rtol", "--only", "-rc", "--rc")
 

@@ -3,7 +3,7 @@
 import os
 import sys
 
-from paropt_hpc import launchers
+from paropt_hpc._util import launcher_env
 
 _PID = os.getpid()
 _world: dict[str, int] = {}  # its rank and size, once MPI has told them
@@ -15,8 +15,8 @@ def look_at_world() -> None:
     if _world or mpi is None or not mpi.Is_initialized() or mpi.Is_finalized():
         return
     _world.update(rank=mpi.COMM_WORLD.Get_rank(), size=mpi.COMM_WORLD.Get_size())
-    library = launchers.library_name(mpi.Get_library_version())
-    if _world["size"] == 1 and (text := launchers.why_alone(os.environ, library)):
+    library = launcher_env.library_name(mpi.Get_library_version())
+    if _world["size"] == 1 and (text := launcher_env.why_alone(os.environ, library)):
         notify(f"warning: nothing is summed: {text}")
 
 
@@ -28,13 +28,13 @@ def has_seen_world() -> bool:
 def is_first_rank() -> bool:
     """Return whether this is rank 0; the launcher tells if MPI was never seen running."""
     look_at_world()
-    return not (_world["rank"] if _world else launchers.rank(os.environ))
+    return not (_world["rank"] if _world else launcher_env.rank(os.environ))
 
 
 def is_alone() -> bool:
     """Return whether this is the only rank; the launcher tells if MPI was never seen running."""
     look_at_world()
-    return (_world["size"] if _world else launchers.least_size(os.environ)[0]) == 1
+    return (_world["size"] if _world else launcher_env.least_size(os.environ)[0]) == 1
 
 
 def report_if_alone() -> None:

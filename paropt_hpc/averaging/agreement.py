@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from paropt_hpc.averaging.arrays.forms import ArraySpec, ArraySpecs
-from paropt_hpc.averaging.arrays.orders import Order, Vote, elected
+from paropt_hpc.averaging.arrays.axis_order import Order, Vote, elected
+from paropt_hpc.averaging.arrays.specs import ArraySpec, ArraySpecs
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, on_every_rank
 

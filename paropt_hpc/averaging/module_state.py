@@ -1,19 +1,82 @@
-"""Gives all ranks the same parameters and buffers of a PyTorch module."""
+"""Pairs the parameters and buffers of a PyTorch module across ranks, and makes them equal."""
 
+import re
 import sys
+import weakref
 import zlib
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
 
-from paropt_hpc.averaging import restored
+from paropt_hpc.averaging.arrays.leaves import is_tensor
 from paropt_hpc.averaging.arrays.packing import weigh
-from paropt_hpc.averaging.pairing import names_of, paired
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm._refusal import agree
+from paropt_hpc.comm.rank_errors import agree
+
+_WRAPPERS = re.compile(r"\b(_orig_mod|module)\.")  # of torch.compile and DDP
+
+# By their memory, which a parameter shares with its entry in a `state_dict`.
+_storages: "weakref.WeakSet[Any]" = weakref.WeakSet()
 
 _SHARED_PART = "if some layers are each rank's own, pass the submodule that the ranks share"
+
+
+def names_of(module: Any, tensors: Iterable[Any]) -> list[str]:
+    """Return the names of a module's tensors; empty ones if it is a mere list of them.
+
+    A shared tensor gets the least of its names, which does not depend on their order.
+    """
+    names: dict[int, str] = {}
+    for prefix, part in _parts(module):
+        for key, one in (*part._parameters.items(), *part._buffers.items()):
+            name = _WRAPPERS.sub("", f"{prefix}.{key}".removeprefix("."))
+            names[id(one)] = min(name, names.get(id(one), name))
+    return [names.get(id(one), "") for one in tensors]
+
+
+def _parts(module: Any) -> list[tuple[str, Any]]:
+    if not hasattr(module, "named_modules"):
+        return []
+    try:
+        return list(module.named_modules(remove_duplicate=False))
+    except RecursionError:  # a part refers to its parent
+        return list(module.named_modules())
+
+
+def order_of(comm: Communicator, module: Any, tensors: Sequence[Any]) -> list[int]:
+    """Return the positions of this rank's tensors in the order of rank 0's; collective.
+
+    Tensors whose names differ from those of rank 0 keep their order.
+    """
+    own = names_of(module, tensors)
+    first = comm.gather_texts("\n".join(own) if comm.rank == 0 else "")[0].split("\n")
+    if sorted(own) != sorted(first):
+        return list(range(len(own)))
+    by_name = (sorted(range(len(own)), key=names.__getitem__) for names in (first, own))
+    return [position for _, position in sorted(zip(*by_name, strict=True))]
+
+
+def paired(comm: Communicator, module: Any, tensors: Iterable[Any]) -> list[Any]:
+    """Return some tensors of a module in the order of rank 0; collective."""
+    listed = list(tensors)
+    return [listed[position] for position in order_of(comm, module, listed)]
+
+
+def note(values: Iterable[Any]) -> None:
+    """Remember the tensors among these values, and those of the modules among them."""
+    for value in values:
+        if hasattr(value, "named_buffers"):
+            note([*value.parameters(), *value.buffers()])
+        elif is_tensor(value):
+            with suppress(RuntimeError, ValueError):  # a sparse or lazy one has no storage
+                _storages.add(value.untyped_storage())
+
+
+def has(tensor: Any) -> bool:
+    """Return whether a dense tensor has been restored."""
+    return tensor.untyped_storage() in _storages
 
 
 def is_module(given: Any) -> bool:
@@ -42,7 +105,7 @@ def broadcast(comm: Communicator, tensors: Iterable[Any]) -> None:
 def start_from_rank_0(comm: Communicator, module: Any, params: Sequence[Any]) -> None:
     """Broadcast paired parameters and the module's buffers, unless restored; collective."""
     tensors = _unequal(comm, [*params, *_common_buffers(comm, module)])
-    kept = comm.allreduce(np.array([restored.has(one) for one in tensors], np.int32), "max")
+    kept = comm.allreduce(np.array([has(one) for one in tensors], np.int32), "max")
     for tensor, is_kept in zip(tensors, kept, strict=True):
         if not is_kept:
             _broadcast(comm, tensor, 0)

@@ -3,8 +3,8 @@
 from numbers import Integral, Real
 from typing import Any
 
-from paropt_hpc.averaging.by_exchange import AllreduceStep
-from paropt_hpc.averaging.by_gossip import GossipStep
+from paropt_hpc.averaging.allreduce_step import AllreduceStep
+from paropt_hpc.averaging.gossip_step import GossipStep
 from paropt_hpc.averaging.methods import METHODS, Given, fixes_top_k, without_method
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.allreduce.tolerance import checked_rtol

@@ -4,13 +4,13 @@ import sys
 from functools import partial
 from typing import Any
 
-from paropt_hpc.averaging.arrays.structure import Structure, structure_of
-from paropt_hpc.averaging.by_tracking import TrackedGossipStep
+from paropt_hpc.averaging.arrays.pytree import Structure, structure_of
 from paropt_hpc.averaging.engine import Engine, Leaves
-from paropt_hpc.averaging.jax import traced
-from paropt_hpc.comm._refusal import refuse
+from paropt_hpc.averaging.jax import jit
+from paropt_hpc.averaging.tracked_gossip_step import TrackedGossipStep
+from paropt_hpc.comm.rank_errors import refuse
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.kernels._array_list import copy_vector
+from paropt_hpc.kernels.array_list import copy_vector
 
 
 class TrackedGradients:
@@ -32,7 +32,7 @@ class TrackedGradients:
             targets = None
             if out is not None:
                 targets = given if out is gradients else structure.leaves(out, "out")
-            if traced.is_traced(given + params):
+            if jit.is_traced(given + params):
                 if out is not None:
                     raise ConfigError("out= cannot be written inside jax.jit; use the result")
                 return structure.rebuilt(gradients, iter(self._later(structure, given, params)))
@@ -40,8 +40,8 @@ class TrackedGradients:
             refuse(engine.comm, error)
             raise
         if "jax" in sys.modules:
-            traced.check_not_tracing(engine)
-            traced.await_values(engine, given)
+            jit.check_not_tracing(engine)
+            jit.await_values(engine, given)
         results = self._track(structure, given, params, targets)
         if results is targets:
             return out
@@ -65,7 +65,7 @@ class TrackedGradients:
         if method.gossip and method.gossip.is_bad:
             engine.run(method.remember, params, params)
         if "jax" in sys.modules:
-            traced.check_not_tracing(engine)
+            jit.check_not_tracing(engine)
         return result
 
     def of_parameters(self, tree: Any) -> None:
@@ -105,7 +105,7 @@ class TrackedGradients:
         given = [zeros_like(at) if one is None and at is not None else one for one, at in pairs]
         self._method.is_compiled = True
         track = partial(self._track, structure)
-        return traced.average_later(self._engine, track, structure.paths, given, params)
+        return jit.average_later(self._engine, track, structure.paths, given, params)
 
     def _track(
         self, structure: Structure, given: Leaves, params: Leaves, out: Leaves | None

@@ -5,11 +5,11 @@ from itertools import takewhile
 from typing import NamedTuple
 
 from paropt_hpc.bench import methods_on_gpu
-from paropt_hpc.bench._advice import MARGIN
-from paropt_hpc.bench._selection import size_text
-from paropt_hpc.bench._tables import rate, table
+from paropt_hpc.bench.collective_selection import size_text
 from paropt_hpc.bench.methods import EXACT, LIBRARY, OURS, PREFIX
+from paropt_hpc.bench.mpi_advice import MARGIN
 from paropt_hpc.bench.run import Measured
+from paropt_hpc.bench.tables import rate, table
 from paropt_hpc.bench.timing import Row, compared, grouped
 
 ONE_NODE = (

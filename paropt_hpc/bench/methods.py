@@ -14,12 +14,12 @@ from typing import Any
 
 import numpy as np
 
-from paropt_hpc._cores import cores_per_rank, requested_threads
+from paropt_hpc._util.affinity import cores_per_rank, requested_threads
 from paropt_hpc.averaging.averager import Averager, engine_of
-from paropt_hpc.averaging.idle_options import silenced
-from paropt_hpc.averaging.report.forms import sending_of
-from paropt_hpc.bench._comparisons import Method, Vector
-from paropt_hpc.bench.cases import Placement, rank_threads
+from paropt_hpc.averaging.checks.unused_options import silenced
+from paropt_hpc.averaging.report.encodings import sending_of
+from paropt_hpc.bench.collective_baselines import Method, Vector
+from paropt_hpc.bench.kernel_cases import Placement, rank_threads
 from paropt_hpc.bench.timing import Call, Timer
 from paropt_hpc.comm import Communicator
 from paropt_hpc.compress import MIN_ENTRIES

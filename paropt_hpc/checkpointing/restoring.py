@@ -4,11 +4,14 @@ from collections.abc import Callable, Container
 from functools import partial
 from typing import Any
 
-from paropt_hpc.checkpointing.in_place import InPlace
-from paropt_hpc.checkpointing.leaves import Leaf, Leaves, below, described, is_key
-from paropt_hpc.checkpointing.names import PrintedKey, key_of
-from paropt_hpc.checkpointing.reviving import deserialized, known_container, plain_container
-from paropt_hpc.checkpointing.trees import Node
+from paropt_hpc.checkpointing.deserialize import (
+    InPlace,
+    deserialized,
+    known_container,
+    plain_container,
+)
+from paropt_hpc.checkpointing.pytree import Node, PrintedKey, key_of
+from paropt_hpc.checkpointing.serialize import Leaf, Leaves, below, described, is_key
 from paropt_hpc.errors import ConfigError
 
 Make = Callable[[], Any]

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from paropt_hpc.averaging.report import advisor
-from paropt_hpc.bench.cases import rank_threads
+from paropt_hpc.bench.kernel_cases import rank_threads
 from paropt_hpc.cli import console
 from paropt_hpc.comm import world
 from paropt_hpc.comm.network.cost_model import Shape

@@ -11,7 +11,7 @@ from typing import Annotated, Any, NamedTuple
 import typer
 
 from paropt_hpc import __version__
-from paropt_hpc._commit import with_commit
+from paropt_hpc._util.commit import with_commit
 
 
 class Command(NamedTuple):

@@ -14,7 +14,7 @@ from paropt_hpc.cli.options import Decimal, Sheet
 from paropt_hpc.comm.launcher import launched_rank
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.runs import replacing
-from paropt_hpc.runs._memory import holding
+from paropt_hpc.runs.memory_check import holding
 from paropt_hpc.train import load_model
 from paropt_hpc.train.predictions import predict_file
 

@@ -5,7 +5,7 @@ from pathlib import Path
 from paropt_hpc.cli import console
 from paropt_hpc.cluster import sbatch
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.experiments._jobs import jobs_of_runs, purpose
+from paropt_hpc.experiments.batch_jobs import jobs_of_runs, purpose
 from paropt_hpc.experiments.optimise import load_tuning
 from paropt_hpc.settings import toml_value
 from paropt_hpc.train import load_config

@@ -3,7 +3,7 @@
 import os
 from collections.abc import MutableMapping
 
-from paropt_hpc._cores import BLAS_TIMEOUT, cores_per_rank
+from paropt_hpc._util.affinity import BLAS_TIMEOUT, cores_per_rank
 
 # MPICH: a rank that waits yields its core instead of spinning.
 _YIELD = {"MPIR_CVAR_POLLS_BEFORE_YIELD": "1", "MPIR_CVAR_ENABLE_HEAVY_YIELD": "1"}

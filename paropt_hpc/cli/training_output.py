@@ -17,9 +17,9 @@ from rich.progress import (
 from rich.text import Text
 
 from paropt_hpc.cli import console
-from paropt_hpc.train.meter import Observer
 from paropt_hpc.train.report import comparison as compare_runs
 from paropt_hpc.train.report import figures
+from paropt_hpc.train.step_metrics import Observer
 
 
 @contextmanager

@@ -10,16 +10,17 @@ from typing import Any
 
 import numpy as np
 
-from paropt_hpc import CORES, __version__, launchers
-from paropt_hpc._commit import commit
-from paropt_hpc._cores import binding_advice
-from paropt_hpc.cluster.environment import Fact
+from paropt_hpc import CORES, __version__
+from paropt_hpc._util import launcher_env
+from paropt_hpc._util.affinity import binding_advice
+from paropt_hpc._util.commit import commit
+from paropt_hpc.cluster.installation import Fact
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm.core import native
+from paropt_hpc.comm.from_mpi4py import AnyCommunicator, as_communicator
 from paropt_hpc.comm.launcher import launched_size, local_device, srun_plugin
 from paropt_hpc.errors import ConfigError, on_every_rank
-from paropt_hpc.runs._sharing import REMEDY, blind_ranks
+from paropt_hpc.runs.shared_folder_check import REMEDY, blind_ranks
 from paropt_hpc.runs.versions import commits_differ
 
 __all__ = ["in_job", "inspect", "local_device", "preflight", "visible_devices"]
@@ -87,7 +88,7 @@ def visible_devices(environ: Mapping[str, str]) -> list[str]:
 
 def _slurm_node(comm: Communicator, environ: Mapping[str, str]) -> str:
     """Return the node of a rank that srun has started; one host may run several nodes."""
-    by_srun = launchers.own(environ).get("SLURM_STEP_NUM_TASKS") == str(comm.size)
+    by_srun = launcher_env.own(environ).get("SLURM_STEP_NUM_TASKS") == str(comm.size)
     return environ.get("SLURMD_NODENAME", "") if by_srun else ""
 
 

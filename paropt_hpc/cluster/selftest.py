@@ -16,18 +16,19 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.averaging import survey
-from paropt_hpc.cluster import _gpu_kernels, _transfers
+from paropt_hpc.averaging import selftest_methods
+from paropt_hpc.cluster import selftest_gpu, selftest_transfers
 from paropt_hpc.comm import Communicator, topology
 from paropt_hpc.comm.core import native
-from paropt_hpc.comm.gpu import _nccl
-from paropt_hpc.comm.gpu._device_transport import connect
+from paropt_hpc.comm.gpu import nccl
+from paropt_hpc.comm.gpu.route_choice import connect
 from paropt_hpc.comm.launcher import local_device
 from paropt_hpc.compress import TopK
 from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.exchange import sparse_allreduce
-from paropt_hpc.kernels import backend, cuda_driver, device, index_codec, message, reduce, rng, topk
+from paropt_hpc.kernels import backend, device, index_codec, message, reduce, rng, topk
 from paropt_hpc.kernels.arrays import to_host
+from paropt_hpc.kernels.gpu import driver
 
 # Around the boundaries of vectors and blocks.
 SIZES = (0, 1, 7, 64, 1000, 4097, 300_001)
@@ -63,8 +64,11 @@ def run_selftest(comm: Communicator) -> list[Check]:
         ("allgather_bytes", lambda: _check_allgather(comm)),
         ("gather_scalars", lambda: _check_scalars(comm)),
         ("broadcast", lambda: _check_broadcast(comm)),
-        ("barrier", partial(_transfers.check_barrier, comm)),
-        *((name, partial(_transfers.check, comm, name, SIZES)) for name in _transfers.CALLS),
+        ("barrier", partial(selftest_transfers.check_barrier, comm)),
+        *(
+            (name, partial(selftest_transfers.check, comm, name, SIZES))
+            for name in selftest_transfers.CALLS
+        ),
     ]
     checks += [*collectives, ("Averager", partial(_check_averagers, comm)), *_on_gpu_arrays(comm)]
     return [_run(comm, name, check) for name, check in [*checks, *_on_gpu(comm)]]
@@ -87,13 +91,13 @@ def _on_gpu_arrays(comm: Communicator) -> list[tuple[str, Callable[[], None]]]:
         checks["GPU: packing, few bits, gossip, messages"] = _check_gpu_kernels
         if comm.gather_scalars(_has_cupy()).any():
             checks["CuPy: a kernel, cuBLAS"] = _check_cupy
-        by_nccl = comm.gather_scalars(os.environ.get(_nccl.VARIABLE, "") not in ("", "0")).any()
+        by_nccl = comm.gather_scalars(os.environ.get(nccl.VARIABLE, "") not in ("", "0")).any()
         if comm.size > 1:
             checks["messages between GPUs" + (" by NCCL" if by_nccl else "")] = _check_gpu_messages
         checks |= _averager_checks(comm, by_nccl=bool(by_nccl))
         checks["allreduce on GPUs"] = _check_gpu_allreduce
         return [(name, partial(check, comm)) for name, check in checks.items()]
-    if comm.gather_scalars(cuda_driver.has_gpu()).any():
+    if comm.gather_scalars(driver.has_gpu()).any():
         rank = next(rank for rank, reason in enumerate(reasons) if reason)
         _note(comm, f"arrays of CuPy and Numba are not checked: on rank {rank}, {reasons[rank]}")
     return []
@@ -103,11 +107,11 @@ def _averager_checks(
     comm: Communicator, *, by_nccl: bool
 ) -> dict[str, Callable[[Communicator], None]]:
     """Return those of the methods on GPUs that can run, and note the others; collective."""
-    methods, checks = survey.methods(comm) if comm.size > 1 else [], {}
+    methods, checks = selftest_methods.methods(comm) if comm.size > 1 else [], {}
     try:
         with _own_gpu(comm):
-            no_cupy = survey.why_no_cupy(comm)
-            no_nccl = survey.why_no_nccl(comm) if methods and by_nccl else ""
+            no_cupy = selftest_methods.why_no_cupy(comm)
+            no_nccl = selftest_methods.why_no_nccl(comm) if methods and by_nccl else ""
     except RuntimeError:  # the GPU is unusable, which the other checks report
         return {}
     if no_cupy:
@@ -129,7 +133,7 @@ def _note(comm: Communicator, text: str) -> None:
 def _on_gpu(comm: Communicator) -> list[tuple[str, Callable[[], object]]]:
     """Return the check of the CUDA kernels, if PyTorch has a GPU on every rank; collective."""
     # PyTorch takes seconds to import, so the driver is asked first.
-    possible = cuda_driver.has_gpu() and importlib.util.find_spec("torch") is not None
+    possible = driver.has_gpu() and importlib.util.find_spec("torch") is not None
     if not comm.gather_scalars(possible).all():
         return []
     from paropt_hpc.torch.compression import gpu
@@ -173,7 +177,7 @@ def _reference() -> Iterator[None]:
     """Run the block with the NumPy references of the kernels."""
     backend.implementation.cache_clear()
     try:
-        with survey.variable("PAROPT_BACKEND", "reference"):
+        with selftest_methods.variable("PAROPT_BACKEND", "reference"):
             yield
     finally:
         backend.implementation.cache_clear()
@@ -284,35 +288,37 @@ def _check_cuda_module(comm: Communicator) -> None:
 
 def _check_gpu_kernels(comm: Communicator) -> None:
     with _own_gpu(comm):
-        _gpu_kernels.check_kernels()
+        selftest_gpu.check_kernels()
 
 
 def _check_averagers(comm: Communicator) -> None:
-    methods = survey.methods(comm)
+    methods = selftest_methods.methods(comm)
     with _reference(), comm.split(0) as plain:
         results = [_averaged(method, plain, np.copy) for method in methods]
     for method, expected in zip(methods, results, strict=True):
         _check_results(comm, method, _averaged(method, comm, np.copy), expected)
 
 
-def _check_gpu_averager(method: survey.Method, comm: Communicator) -> None:
+def _check_gpu_averager(method: selftest_methods.Method, comm: Communicator) -> None:
     expected = _averaged(method, comm, np.copy)
     with _own_gpu(comm):
         _check_results(comm, method, _averaged(method, comm, device.as_device), expected)
 
 
 def _averaged(
-    method: survey.Method, comm: Communicator, copy: Callable[[Any], Any]
+    method: selftest_methods.Method, comm: Communicator, copy: Callable[[Any], Any]
 ) -> NDArray[Any]:
     """Return all results of two steps. The inputs are whole numbers, whose sums are exact."""
-    values = rng.philox(2, "selftest", comm.rank).integers(-99, 100, (2, _gpu_kernels.ENTRIES))
+    values = rng.philox(2, "selftest", comm.rank).integers(-99, 100, (2, selftest_gpu.ENTRIES))
     with comm.raise_on_all_ranks():
         first, second = ([*map(copy, np.split(row.astype("f4"), [1001]))] for row in values)
     method.started(comm, first)(second, out=second)
     return np.concatenate([*map(to_host, first + second)])
 
 
-def _check_results(comm: Communicator, method: survey.Method, got: Any, expected: Any) -> None:
+def _check_results(
+    comm: Communicator, method: selftest_methods.Method, got: Any, expected: Any
+) -> None:
     with comm.raise_on_all_ranks():
         if not np.allclose(got, expected, rtol=1e-5, atol=1e-4):
             raise ArithmeticError(f"{method.title} differs from the reference")
@@ -333,7 +339,8 @@ def _check_cupy(comm: Communicator) -> None:
         except Exception as error:
             package = f"cupy-cuda{cupy.cuda.runtime.runtimeGetVersion() // 1000}x[ctk]"
             raise ConfigError(
-                f"CuPy cannot compute ({survey.first_line(error)}); for NVRTC and cuBLAS, "
+                f"CuPy cannot compute ({selftest_methods.first_line(error)}); "
+                "for NVRTC and cuBLAS, "
                 f"{install_hint(package)}"
             ) from error
     _same("CuPy's product", product, 4 * matrix @ matrix)

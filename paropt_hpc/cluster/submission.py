@@ -8,16 +8,16 @@ from dataclasses import fields
 from pathlib import Path
 from typing import NamedTuple
 
-from paropt_hpc import _nfs
-from paropt_hpc.cluster import clients, site_options
+from paropt_hpc._util import nfs
+from paropt_hpc.cluster import sbatch_options, slurm_commands
 from paropt_hpc.cluster.durations import parse_duration, slurm_duration
-from paropt_hpc.cluster.plugin import plugin_of_library
+from paropt_hpc.cluster.mpi_plugin import plugin_of_library
 from paropt_hpc.cluster.sbatch import Job, render, script_of
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.runs import write_atomically
 from paropt_hpc.runs.file_errors import exists, listing, read_if_exists
 from paropt_hpc.runs.files import writing_into
-from paropt_hpc.runs.own_files import is_ours, refuse_foreign
+from paropt_hpc.runs.overwrite_check import is_ours, refuse_foreign
 
 
 class Partition(NamedTuple):
@@ -33,7 +33,9 @@ class Partition(NamedTuple):
 
 def partitions() -> list[Partition]:
     """Return the partitions that ``sinfo`` lists; empty without Slurm."""
-    done = clients.ask("sinfo", "--all", "--noheader", "--exact", "--format=%R|%P|%D|%c|%G|%l")
+    done = slurm_commands.ask(
+        "sinfo", "--all", "--noheader", "--exact", "--format=%R|%P|%D|%c|%G|%l"
+    )
     found: dict[str, Partition] = {}
     for line in done.stdout.splitlines() if done.returncode == 0 else []:
         name, marked, nodes, cpus, gres, limit = (part.strip() for part in line.split("|"))
@@ -200,7 +202,7 @@ def check_folder(folder: Path) -> None:
     ConfigError
         The message names the job or the folder.
     """
-    _nfs.refresh(folder)
+    nfs.refresh(folder)
     resumable = listing(folder / "checkpoints")
     if exists(folder / "summary.json") and not resumable:
         raise ConfigError(
@@ -209,8 +211,8 @@ def check_folder(folder: Path) -> None:
     for kept in filter(is_ours, listing(folder, "job*.json")):
         about = json.loads(read_if_exists(kept) or b"")
         number, cluster = about["job_id"], about.get("cluster", "")
-        done = clients.ask("squeue", "--noheader", "--jobs", number, cluster=cluster)
-        if done.returncode and shutil.which("squeue") and not clients.is_forgotten(done):
+        done = slurm_commands.ask("squeue", "--noheader", "--jobs", number, cluster=cluster)
+        if done.returncode and shutil.which("squeue") and not slurm_commands.is_forgotten(done):
             raise ConfigError(
                 f"cannot tell whether job {number} still writes into {folder} "
                 f"({done.stderr.strip()}); try again, or name another --run-dir"
@@ -234,9 +236,9 @@ def submit(job: Job, script: Path) -> str:
         raise ConfigError(
             f"sbatch is not on PATH: submit {script} from a login node, or use --dry-run"
         )
-    environ = site_options.environment(job, os.environ)
-    done = clients.run("sbatch", "--parsable", str(script), env=environ)
-    if done.returncode == clients.TIMED_OUT:
+    environ = sbatch_options.environment(job, os.environ)
+    done = slurm_commands.run("sbatch", "--parsable", str(script), env=environ)
+    if done.returncode == slurm_commands.TIMED_OUT:
         raise ConfigError("sbatch does not answer; look for the job in squeue before you try again")
     if done.returncode != 0:
         raise ConfigError(f"sbatch refused {script}: {' '.join(done.stderr.split())}")

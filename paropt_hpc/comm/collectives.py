@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc._pickles import renamed_attributes
-from paropt_hpc._whole_numbers import as_int, whole_numbers
+from paropt_hpc._util.integers import as_int, whole_numbers
+from paropt_hpc._util.pickle_hooks import renamed_attributes
 from paropt_hpc.comm.allreduce.dense_reducer import DenseReducer
 from paropt_hpc.comm.allreduce.tolerance import checked_rtol, rounding_for
-from paropt_hpc.comm.core._entries import Entry
-from paropt_hpc.comm.core._spelling import op_name, spelled
 from paropt_hpc.comm.core.buffers import DTYPES
+from paropt_hpc.comm.core.dispatch_table import Entry
+from paropt_hpc.comm.core.mpi4py_names import op_name, spelled
 from paropt_hpc.comm.core.request import Request
 from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.gossip import neighbor_exchange
@@ -28,7 +28,7 @@ from paropt_hpc.comm.messages import Messages
 from paropt_hpc.comm.network.cost_model import Choice, Shape
 from paropt_hpc.comm.topology import PushTopology, Topology
 from paropt_hpc.comm.transfers import data_movement
-from paropt_hpc.kernels import device, mapped
+from paropt_hpc.kernels import device, mapped_memory
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -83,7 +83,7 @@ class Collectives(Messages):
             size and dtype on all ranks. Overwritten with the result unless `out` is given. Or an
             array on a GPU, on all ranks: it is sent by NCCL if ``PAROPT_NCCL`` asks for that, else
             by a CUDA-aware MPI, else in segments through pinned memory of the host; see
-            :mod:`paropt_hpc.comm.gpu.gpu_mpi`. With ``PAROPT_NCCL=allreduce``, ``"auto"`` leaves
+            :mod:`paropt_hpc.comm.gpu.aware_mpi`. With ``PAROPT_NCCL=allreduce``, ``"auto"`` leaves
             sums and means of floats to NCCL's own all-reduce, with the guarantees of ``"nccl"``.
         op : {"sum", "mean", "min", "max", "prod", "and", "or", "xor"} or MPI.Op
             A mean needs floats. For the first four a NaN on any rank gives NaN. The last three are
@@ -157,10 +157,10 @@ class Collectives(Messages):
         self, buffer: Any, name: str, algorithm: str, out: Any, rtol: float = 0.0
     ) -> None:
         if device.is_device(buffer):
-            from paropt_hpc.comm.gpu import gpu_collectives
+            from paropt_hpc.comm.gpu import collectives
 
             on_host = partial(self.dense_reducer.run, op=name, algorithm=algorithm, rtol=rtol)
-            gpu_collectives.allreduce(self.transport, buffer, name, algorithm, out, on_host)
+            collectives.allreduce(self.transport, buffer, name, algorithm, out, on_host)
         else:
             self.dense_reducer.run(buffer, name, algorithm, out, rtol)
 
@@ -331,7 +331,7 @@ class Collectives(Messages):
         """
         transport = self.transport
         start = transport.begin()
-        mapped.await_gpu(values)
+        mapped_memory.await_gpu(values)
         own = np.array(values, dtype=np.float64)
         with transport.collective("gather_scalars", f"of {len(values)}"):
             rows = transport.gather_rows(own)
@@ -433,10 +433,10 @@ class Collectives(Messages):
         if self._fast.broadcast(buffer, root):
             return
         if device.is_device(buffer):
-            from paropt_hpc.comm.gpu import gpu_collectives
+            from paropt_hpc.comm.gpu import collectives
 
             on_host = partial(data_movement.broadcast, self.transport, root=root)
-            gpu_collectives.broadcast(self.transport, buffer, root, on_host)
+            collectives.broadcast(self.transport, buffer, root, on_host)
         else:
             data_movement.broadcast(self.transport, buffer, root)
 
@@ -504,10 +504,10 @@ class Collectives(Messages):
                 return result
         step = as_int(step)
         if device.is_device(buffer):
-            from paropt_hpc.comm.gpu import gpu_collectives
+            from paropt_hpc.comm.gpu import collectives
 
             neighbor_exchange.checked_neighbors(self.transport, topology, step)
             on_host = partial(neighbor_exchange.mix, self.transport, topology=topology, step=step)
-            gpu_collectives.neighbor_exchange(self.transport, buffer, out, topology, step, on_host)
+            collectives.neighbor_exchange(self.transport, buffer, out, topology, step, on_host)
             return result
         return neighbor_exchange.mix(self.transport, buffer, topology, step, out)

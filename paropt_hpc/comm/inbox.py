@@ -12,8 +12,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm.communicator import Communicator
-from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core.polling import poll
+from paropt_hpc.comm.core.tags import Tag
 from paropt_hpc.comm.mailbox import Mailbox
 from paropt_hpc.errors import CollectiveTimeout
 

@@ -14,10 +14,10 @@ from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
 
-from paropt_hpc import launchers
-from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
+from paropt_hpc._util import launcher_env
 from paropt_hpc.comm.communicator import Communicator, SerialCommunicator
 from paropt_hpc.comm.core import native
+from paropt_hpc.comm.from_mpi4py import AnyCommunicator, as_communicator
 from paropt_hpc.errors import (
     ConfigError,
     MPIMismatchError,
@@ -76,7 +76,7 @@ def _warn_once(text: str) -> None:
 
 def _mismatch(world_size: int) -> str:
     """Return cause and remedy if the launcher has started several processes and MPI sees one."""
-    return "" if world_size > 1 else launchers.why_alone(os.environ, native.library())
+    return "" if world_size > 1 else launcher_env.why_alone(os.environ, native.library())
 
 
 def launched_size(environ: Mapping[str, str]) -> tuple[int, str]:
@@ -96,7 +96,7 @@ def launched_size(environ: Mapping[str, str]) -> tuple[int, str]:
     variable : str
         The environment variable that gives the size; empty without a launcher.
     """
-    return launchers.least_size(environ)
+    return launcher_env.least_size(environ)
 
 
 def launched_rank(environ: Mapping[str, str]) -> int:
@@ -104,7 +104,7 @@ def launched_rank(environ: Mapping[str, str]) -> int:
 
     Local; does not need MPI. Use it for work that only one process may do before MPI starts.
     """
-    return launchers.rank(environ) or 0
+    return launcher_env.rank(environ) or 0
 
 
 def local_device(comm: AnyCommunicator, count: int) -> int:
@@ -127,7 +127,7 @@ def srun_plugin() -> str | None:
         library = native.library()
     except (ImportError, RuntimeError):  # there is no MPI library
         return None
-    return launchers.plugin_for(library)
+    return launcher_env.plugin_for(library)
 
 
 def mpiexec() -> list[str]:

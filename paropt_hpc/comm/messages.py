@@ -10,12 +10,12 @@ from typing import Any, NoReturn
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc._pickles import renamed_attributes
-from paropt_hpc._whole_numbers import as_int
-from paropt_hpc.comm.core import agreement
-from paropt_hpc.comm.core._entries import NO_ENTRIES, Entries
-from paropt_hpc.comm.core._spelling import spelled
+from paropt_hpc._util.integers import as_int
+from paropt_hpc._util.pickle_hooks import renamed_attributes
+from paropt_hpc.comm.core import remote_errors
 from paropt_hpc.comm.core.buffers import as_bytes
+from paropt_hpc.comm.core.dispatch_table import NO_ENTRIES, Entries
+from paropt_hpc.comm.core.mpi4py_names import spelled
 from paropt_hpc.comm.core.request import ReceiveRequest, Request
 from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.gossip import neighbor_exchange
@@ -122,9 +122,9 @@ class Messages:
         operation: str,
         idle: Callable[[], bool] | None,
     ) -> None:
-        from paropt_hpc.comm.gpu import gpu_collectives
+        from paropt_hpc.comm.gpu import collectives
 
-        gpu_collectives.swap(self.transport, outgoing, incoming, operation, idle)
+        collectives.swap(self.transport, outgoing, incoming, operation, idle)
 
     def _swap_with_others(
         self,
@@ -303,7 +303,7 @@ class Messages:
         codes = None
         with transport.collective("raise_on_all_ranks"):
             if transport.on_any_rank(error is not None):
-                codes = transport.gather_rows(np.array([agreement.fingerprint(error)]))[:, 0]
+                codes = transport.gather_rows(np.array([remote_errors.fingerprint(error)]))[:, 0]
         transport.finish("raise_on_all_ranks", start, *2 * (8 * (self.size - 1),))
         if codes is not None:
             self._raise_agreed(error, codes)
@@ -346,9 +346,9 @@ class Messages:
         step = as_int(step)
         on_host = partial(neighbor_exchange.swap, self.transport, topology=topology, step=step)
         if device.is_device(payload):
-            from paropt_hpc.comm.gpu import gpu_collectives
+            from paropt_hpc.comm.gpu import collectives
 
-            return gpu_collectives.neighbor_exchange_bytes(
+            return collectives.neighbor_exchange_bytes(
                 self.transport,
                 payload,
                 lambda: topology.neighbors(self.rank, step).targets,
@@ -362,6 +362,6 @@ class Messages:
         lowest = int(np.flatnonzero(codes)[0])
         described = None
         if error is not None and self.rank == lowest:
-            described = agreement.describe(error, lowest)
+            described = remote_errors.describe(error, lowest)
         kind, text = self.transport.mpi.bcast(described, root=lowest)
-        raise on_every_rank(agreement.rebuild(kind, text)) from error
+        raise on_every_rank(remote_errors.rebuild(kind, text)) from error

@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from paropt_hpc._waits import run_within
+from paropt_hpc._util.subprocesses import run_within
 
 NETMOD = "MPIR_CVAR_CH4_NETMOD"
 #: Tells that ``paropt run`` has set `NETMOD`, and not the user.

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from paropt_hpc._lazy import exports
+from paropt_hpc._util.lazy_imports import exports
 
 __all__ = [
     "MIN_ENTRIES",

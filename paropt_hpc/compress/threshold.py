@@ -4,7 +4,7 @@ from typing import Any, Literal
 
 from numpy.typing import NDArray
 
-from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.compress.compressor import Training
 from paropt_hpc.compress.topk import Sparsifier, SparsifierConfig
 from paropt_hpc.errors import ConfigError

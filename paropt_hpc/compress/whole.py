@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc._whole_numbers import whole_numbers
-from paropt_hpc.compress._arithmetic import add, scale
+from paropt_hpc._util.integers import whole_numbers
+from paropt_hpc.compress.arithmetic import add, scale
 
 if TYPE_CHECKING:
     from paropt_hpc.compress.compressor import Compressor

@@ -1,4 +1,4 @@
-"""The dense exchange: an all-reduce of all entries, optionally in 16 bits.
+"""The dense exchange: an all-reduce of all entries, optionally rounded to 16 bits.
 
 Gradients are sent in buckets, from the last to the first, as the backward pass computes them. A
 thread reduces them while the backward pass continues.
@@ -8,22 +8,25 @@ import math
 from itertools import pairwise
 from typing import Annotated, Any, Literal
 
+import ml_dtypes
 import numpy as np
 from pydantic import Field
 
-from paropt_hpc._cores import cores_per_rank
-from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc._util.affinity import cores_per_rank
+from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm._adoption import AnyCommunicator
-from paropt_hpc.comm._refusal import in_step
 from paropt_hpc.comm.core.request import Request
+from paropt_hpc.comm.from_mpi4py import AnyCommunicator
+from paropt_hpc.comm.rank_errors import in_step
 from paropt_hpc.compress import Compressor
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig
 from paropt_hpc.exchange.loss_scale import LossScale
-from paropt_hpc.exchange.rounding import Rounding
-from paropt_hpc.kernels.arrays import Array, all_finite, on_gpu_of
+from paropt_hpc.kernels import device, quantize
+from paropt_hpc.kernels.arrays import Array, Scratch, all_finite, blocks, namespace, on_gpu_of
 from paropt_hpc.settings import PositiveFloat
+
+_DTYPES = {"float16": np.dtype(np.float16), "bfloat16": np.dtype(ml_dtypes.bfloat16)}
 
 Algorithm = Literal[
     "auto",
@@ -37,6 +40,54 @@ Algorithm = Literal[
 ]
 
 BUCKET_BYTES = 4 << 20
+
+
+class Rounding:
+    """Rounds vectors to 16-bit floats in place, and converts them back.
+
+    Parameters
+    ----------
+    dtype : {"float16", "bfloat16"}
+    """
+
+    def __init__(self, dtype: str) -> None:
+        if dtype not in _DTYPES:
+            raise ConfigError(f"dtype must be float16, bfloat16 or None, got {dtype!r}")
+        self.dtype = dtype
+        self._infinity = int(np.array(np.inf, _DTYPES[dtype]).view(np.uint16))
+        self._narrow, self._wide = Scratch(), Scratch()
+
+    def narrow(self, entries: Array) -> Array:
+        """Round in place; return the 16-bit entries, a view of the first part of the memory.
+
+        If entries overflow, an infinity is written, so that the other ranks notice it.
+        """
+        halves = _first_half(entries)
+        for part in blocks(entries):  # ascending: a block is read before it is overwritten
+            values = self._wide.take(entries[part].size, np.float32, namespace(entries))
+            with np.errstate(over="ignore"):
+                values[:] = entries[part]
+            encoded = quantize.encode(values, self.dtype, out=halves[part].view(np.uint8))
+            if encoded.saturated:
+                halves[part.start] = self._infinity
+        on_host = isinstance(halves, np.ndarray)  # CuPy has no bfloat16, `DeviceArray` has
+        return (halves if on_host else device.vector(halves)).view(_DTYPES[self.dtype])
+
+    def widen(self, entries: Array) -> None:
+        """Convert the result of `narrow`, in the same memory, back to the dtype of `entries`."""
+        halves = _first_half(entries)
+        for part in reversed(blocks(entries)):  # descending, for the same reason
+            narrow = self._narrow.take(halves[part].size, np.uint16, namespace(entries))
+            narrow[:] = halves[part]
+            wide = self._wide.take(narrow.size, np.float32, namespace(entries))
+            entries[part] = quantize.decode(narrow.view(np.uint8), self.dtype, wide.size, out=wide)
+
+
+def _first_half(entries: Array) -> Array:
+    """Return the part of a vector's memory that holds its 16-bit values, as uint16."""
+    return entries.view(np.uint16)[: entries.size]
+
+
 """Size of a bucket: large enough for full bandwidth, small enough to overlap with computation."""
 
 

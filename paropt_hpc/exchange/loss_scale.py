@@ -3,7 +3,7 @@
 import math
 from typing import Any
 
-from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import ConfigError
 
 

@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, field_validator, model_validator
 
-from paropt_hpc.experiments import _generations
+from paropt_hpc.experiments import pinned_defaults
 from paropt_hpc.runs.file_errors import exists, listing
 from paropt_hpc.settings import Section, read_toml, toml_value, validate
 from paropt_hpc.train.config import Config
@@ -158,8 +158,8 @@ def load_sweep(path: Path, folder: Path | None = None) -> Sweep:
 def config_of(sweep: Sweep, path: Path, run: Run, folder: Path) -> Config:
     """Return the configuration of one run."""
     base, assignments = path.parent / sweep.base, run.assignments(folder)
-    generation, has_begun = _generations.of_sweep(folder), _has_begun(folder)
-    return _generations.load_in_generation(base, assignments, generation, has_begun=has_begun)
+    generation, has_begun = pinned_defaults.of_sweep(folder), _has_begun(folder)
+    return pinned_defaults.load_in_generation(base, assignments, generation, has_begun=has_begun)
 
 
 def _has_begun(folder: Path) -> bool:
@@ -170,7 +170,7 @@ def _has_begun(folder: Path) -> bool:
 
 def has_fixed_defaults(folder: Path) -> bool:
     """Return whether an earlier release began the experiment, whose runs must stay comparable."""
-    return _generations.of_sweep(folder) == _generations.FIXED
+    return pinned_defaults.of_sweep(folder) == pinned_defaults.FIXED
 
 
 def _settings(axes: Mapping[str, Any], combination: tuple[Any, ...]) -> Iterator[tuple[str, Any]]:

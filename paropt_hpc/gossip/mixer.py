@@ -3,14 +3,13 @@
 from typing import Any, NamedTuple, TypeAlias
 
 from paropt_hpc.comm import PushTopology, Topology
-from paropt_hpc.exchange._spread import PaddedLayout
-from paropt_hpc.exchange.placement import write
-from paropt_hpc.kernels._aligned import aligned_zeros
-from paropt_hpc.kernels.arrays import Array, to_host
+from paropt_hpc.exchange.padding import PaddedLayout
+from paropt_hpc.exchange.state_placement import write
+from paropt_hpc.kernels.arrays import Array, aligned_zeros, to_host
 from paropt_hpc.kernels.memory import memory_of
 
 Graph: TypeAlias = Topology | PushTopology
-# A vector, or a plain list of `paropt_hpc.kernels._array_list`.
+# A vector, or a plain list of `paropt_hpc.kernels.array_list`.
 Params: TypeAlias = Array
 
 

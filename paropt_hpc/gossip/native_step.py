@@ -9,15 +9,15 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core.buffers import FLOATS
+from paropt_hpc.comm.core.tags import Tag
 from paropt_hpc.comm.gossip.neighbor_exchange import is_periodic
 from paropt_hpc.comm.topology import Neighbors
 from paropt_hpc.gossip.mixer import Graph, Params
 from paropt_hpc.kernels import backend, few_bits
-from paropt_hpc.kernels._array_list import copy_vector, is_list
-from paropt_hpc.kernels._tracking import Factors, State, message_bytes
+from paropt_hpc.kernels.array_list import copy_vector, is_list
 from paropt_hpc.kernels.arrays import Array, copy_to_device, to_host
+from paropt_hpc.kernels.gradient_tracking import Factors, State, message_bytes
 
 MAX_WORKSPACE_BYTES = 32 * 1024 * 1024
 _OPERATION = "neighbor_exchange"

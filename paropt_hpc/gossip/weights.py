@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc._pickles import former_classes
+from paropt_hpc._util.pickle_hooks import former_classes
 from paropt_hpc.comm import Topology
 from paropt_hpc.comm.gossip.neighbor_exchange import is_periodic
 from paropt_hpc.comm.topology import Neighbors

@@ -17,7 +17,7 @@ variables of the team's workers. `paropt_hpc.comm.Communicator` says when collec
 
 from typing import TYPE_CHECKING
 
-from paropt_hpc._lazy import exports
+from paropt_hpc._util.lazy_imports import exports
 
 __all__ = [
     "backend",

@@ -1,4 +1,4 @@
-"""Operations on whole vectors for strategies and optimizers, in place.
+"""Operations on whole vectors for strategies and optimizers, in place, and aligned vectors.
 
 They process a long vector in blocks that stay in the cache. The only extra memory is one block.
 """
@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.device import array_module as namespace
-from paropt_hpc.kernels.mapped import await_gpu
+from paropt_hpc.kernels.mapped_memory import await_gpu
 
 __all__ = ["namespace"]
 
@@ -22,9 +22,15 @@ __all__ = ["namespace"]
 Array = Any
 
 BLOCK = 65536
-"""Entries of a block: two or three operands of this size fit into the level-2 cache."""
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
+
+# A whole page, since a load waits for a recent store to the same place in another page. NumPy's
+# long arrays begin at byte 16 of one, so the stores to this vector stay behind their loads.
+_PAGE = 4096
+
+
+"""Entries of a block: two or three operands of this size fit into the level-2 cache."""
 
 
 def on_gpu_of(name: str) -> Callable[[_Function], _Function]:
@@ -212,3 +218,12 @@ def all_finite(vector: Array) -> bool:
             if not math.isfinite(squares) and not xp.isfinite(entries).all():
                 return False
     return True
+
+
+def aligned_zeros(size: int, dtype: Any, xp: Any = np) -> Any:
+    """Return a vector of zeros, which on the host begins at a page unless it is short."""
+    nbytes = size * np.dtype(dtype).itemsize
+    if xp is not np or nbytes < 16 * _PAGE:
+        return xp.zeros(size, dtype)
+    memory = np.zeros(nbytes + _PAGE, np.uint8)
+    return np.ndarray(size, dtype, memory, offset=-memory.ctypes.data % _PAGE)

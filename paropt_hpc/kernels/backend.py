@@ -25,14 +25,14 @@ from types import ModuleType
 
 from numpy import dtype, ndarray
 
-from paropt_hpc._cores import (
+from paropt_hpc._util.affinity import (
     BLAS_TIMEOUT,
     blas_threads,
     cores_per_rank,
     loading_openmp,
     local_sizes,
 )
-from paropt_hpc._installed import why_unused
+from paropt_hpc._util.installed_extensions import why_unused
 from paropt_hpc.errors import ConfigError, install_hint
 
 __all__ = [

@@ -19,7 +19,7 @@ import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels import backend
 from paropt_hpc.kernels.memory import check_array, check_separate

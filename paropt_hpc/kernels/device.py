@@ -19,7 +19,7 @@ import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc._whole_numbers import as_int, whole_numbers
+from paropt_hpc._util.integers import as_int, whole_numbers
 from paropt_hpc.errors import ConfigError, install_hint
 
 __all__ = [

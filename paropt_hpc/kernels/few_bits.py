@@ -42,7 +42,7 @@ from typing import Any
 import ml_dtypes
 import numpy as np
 
-from paropt_hpc._whole_numbers import as_int
+from paropt_hpc._util.integers import as_int
 from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels import reference
 from paropt_hpc.kernels.arrays import Array

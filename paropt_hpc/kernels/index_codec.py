@@ -10,8 +10,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import MessageError
-from paropt_hpc.kernels._ordering import as_indices
 from paropt_hpc.kernels.backend import fast_path, implementation
+from paropt_hpc.kernels.index_sorting import as_indices
 from paropt_hpc.kernels.memory import check_counts, index_dtype, memory_of, prefix
 
 __all__ = [

@@ -12,9 +12,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.kernels import index_codec, quantize
-from paropt_hpc.kernels._ordering import in_order, without_tensor
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.index_codec import Codec
+from paropt_hpc.kernels.index_sorting import in_order, without_tensor
 from paropt_hpc.kernels.memory import (
     FLOATS,
     Memory,

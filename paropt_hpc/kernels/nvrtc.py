@@ -1,7 +1,7 @@
 """Compiles the CUDA kernels of `compress_gradients` at run time, by NVIDIA's library NVRTC.
 
 PyTorch's wheels for CUDA bring that library, so a node needs neither nvcc nor a C++ compiler. The
-source is that of `_cuda`. `paropt_hpc.kernels.cuda_driver` loads and launches the result.
+source is that of `_cuda`. `paropt_hpc.kernels.gpu.driver` loads and launches the result.
 """
 
 import ctypes

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc._whole_numbers import as_int
+from paropt_hpc._util.integers import as_int
 from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels.backend import fast_path
 from paropt_hpc.kernels.memory import MAX_ENTRIES, memory_of, prefix

@@ -4,7 +4,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from paropt_hpc.kernels._ordering import as_indices
+from paropt_hpc.kernels.index_sorting import as_indices
 from paropt_hpc.kernels.memory import FLOATS, Memory, index_dtype, memory_of
 
 __all__ = ["add", "scatter_add"]

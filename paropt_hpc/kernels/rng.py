@@ -6,7 +6,7 @@ import threading
 
 import numpy as np
 
-from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc._util.integers import whole_numbers
 
 __all__ = ["philox"]
 

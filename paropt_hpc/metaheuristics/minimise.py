@@ -12,44 +12,44 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
+from paropt_hpc.comm.from_mpi4py import AnyCommunicator, as_communicator
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.metaheuristics._parallel import PER_VARIABLE, Sizes
-from paropt_hpc.metaheuristics._running_points import report_running_points
-from paropt_hpc.metaheuristics._schedules import (
-    cut_short,
-    fitted_options,
-    length_option,
-    open_options,
-)
-from paropt_hpc.metaheuristics.algorithms._start_rule import KEEP_START
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm
+from paropt_hpc.metaheuristics.algorithms.initial_guess import KEEP_START
 from paropt_hpc.metaheuristics.checks.search_checks import Checks
-from paropt_hpc.metaheuristics.config import SearchConfig
-from paropt_hpc.metaheuristics.earlier import earlier_files, read_earlier
 from paropt_hpc.metaheuristics.folder import (
     SearchFolder,
     begun_algorithm,
     resumed_algorithm,
     sharing_lock,
 )
-from paropt_hpc.metaheuristics.objectives._failure_log import (
+from paropt_hpc.metaheuristics.history.record import Columns, Record
+from paropt_hpc.metaheuristics.history.running_points import report_running_points
+from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Scalar, Status
+from paropt_hpc.metaheuristics.objectives.failure_log import (
     FAILURE_LOG,
     BriefFailureLog,
     FailureLog,
 )
-from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Scalar, Status
 from paropt_hpc.metaheuristics.problem import MIN_KNOWN, Problem, broadcast_records
 from paropt_hpc.metaheuristics.progress import Moment, Outcome, Watch, summary_of
-from paropt_hpc.metaheuristics.record import Columns, Record
 from paropt_hpc.metaheuristics.run import Ended, Observer, Run
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
-from paropt_hpc.metaheuristics.sections import options_of
+from paropt_hpc.metaheuristics.schedules import (
+    cut_short,
+    fitted_options,
+    length_option,
+    open_options,
+)
+from paropt_hpc.metaheuristics.settings.config import SearchConfig
+from paropt_hpc.metaheuristics.settings.parallelism import PER_VARIABLE, Sizes
+from paropt_hpc.metaheuristics.settings.sections import options_of
 from paropt_hpc.metaheuristics.space import Rows, Space
 from paropt_hpc.metaheuristics.trials.trial import TrialObjective, trial_objective
+from paropt_hpc.metaheuristics.warm_start import earlier_files, read_earlier
 from paropt_hpc.runs import check_agreement
-from paropt_hpc.runs._file_waits import waiting_for_files
-from paropt_hpc.runs.pauses import outlasting_pauses
+from paropt_hpc.runs.file_system_pauses import outlasting_pauses
+from paropt_hpc.runs.file_waits import waiting_for_files
 
 __all__ = ["minimise", "sample", "search"]
 

@@ -9,10 +9,10 @@ from functools import lru_cache
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.comm import Communicator
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics.record import Columns, Record
+from paropt_hpc.metaheuristics.history.record import Columns, Record
 from paropt_hpc.metaheuristics.space import Rows, Space
 
 #: points that a search remembers, at least

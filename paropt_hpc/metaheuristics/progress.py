@@ -11,11 +11,11 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from paropt_hpc._pickles import renamed_attributes
+from paropt_hpc._util.pickle_hooks import renamed_attributes
 from paropt_hpc.metaheuristics.algorithms.algorithm import Rows
+from paropt_hpc.metaheuristics.history.record import Record
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
-from paropt_hpc.metaheuristics.objectives.extras import Extras
-from paropt_hpc.metaheuristics.record import Record
+from paropt_hpc.metaheuristics.objectives.extra_outputs import Extras
 from paropt_hpc.metaheuristics.space import Space
 
 _PROGRESS = 0.1  # seconds between two reports

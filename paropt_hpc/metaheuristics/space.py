@@ -24,10 +24,10 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.metaheuristics._decoder import Decoder
-from paropt_hpc.metaheuristics.rounding import Rounding
+from paropt_hpc.metaheuristics.number_format import Rounding
+from paropt_hpc.metaheuristics.row_decoder import Decoder
 from paropt_hpc.metaheuristics.variables import (
     Binary,
     Categorical,
@@ -39,7 +39,7 @@ from paropt_hpc.metaheuristics.variables import (
     clipped,
     count_values,
 )
-from paropt_hpc.runs._memory import check_memory
+from paropt_hpc.runs.memory_check import check_memory
 
 __all__ = ["Binary", "Categorical", "Fixed", "Integer", "Permutation", "Real", "Variable"]
 

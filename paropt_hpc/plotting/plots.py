@@ -14,7 +14,14 @@ from paropt_hpc.plotting.plot_text import MISSING_GLYPH, add_fonts, legend, lite
 from paropt_hpc.runs import read_metrics
 from paropt_hpc.runs.file_errors import exists, is_file
 from paropt_hpc.runs.files import replace_file
-from paropt_hpc.runs.own_files import PLOT_MARK, PLOTS, head, is_ours, plot_names, refuse_foreign
+from paropt_hpc.runs.overwrite_check import (
+    PLOT_MARK,
+    PLOTS,
+    head,
+    is_ours,
+    plot_names,
+    refuse_foreign,
+)
 
 if TYPE_CHECKING:
     from paropt_hpc.metaheuristics import Columns, Record

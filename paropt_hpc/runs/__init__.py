@@ -5,7 +5,6 @@ atomic file writes, and a run folder that only one job can use at a time.
 `train` and `metaheuristics` do not import each other, so what both need lies below them.
 """
 
-from paropt_hpc.runs.agreement import check_agreement
 from paropt_hpc.runs.checkpoint import Checkpoint, Checkpoints, rank_part
 from paropt_hpc.runs.files import replacing, write_atomically
 from paropt_hpc.runs.folder_lock import FolderLock
@@ -13,6 +12,7 @@ from paropt_hpc.runs.resuming import how_to_resume, stopped
 from paropt_hpc.runs.run_folder import RunFolder, read_metrics, read_summary
 from paropt_hpc.runs.save_policy import SavePolicy
 from paropt_hpc.runs.signals import StopRequest
+from paropt_hpc.runs.startup_checks import check_agreement
 from paropt_hpc.settings import Section, load, to_toml
 
 __all__ = [

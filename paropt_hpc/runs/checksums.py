@@ -6,7 +6,7 @@ import zlib
 from collections.abc import Iterable
 from pathlib import Path
 
-from paropt_hpc import _nfs
+from paropt_hpc._util import nfs
 from paropt_hpc.comm import Communicator
 from paropt_hpc.runs.file_errors import MISSING, retrying
 
@@ -63,7 +63,7 @@ def _verified(
         for name in names:
             path = folder / name
             if name.startswith("../"):  # beside the checkpoint
-                _nfs.refresh(path := folder.parent / Path(name).name)
+                nfs.refresh(path := folder.parent / Path(name).name)
             try:
                 if facts_of(path) != files[name]:
                     changed.append(name)

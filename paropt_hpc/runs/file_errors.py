@@ -9,16 +9,18 @@ All functions are local. While one waits, the other ranks must be in `waiting_fo
 import errno
 import logging
 import os
+import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from fnmatch import fnmatchcase
 from pathlib import Path
 from stat import S_ISDIR, S_ISREG
 from typing import TypeVar
 
-from paropt_hpc import _nfs
+from paropt_hpc._util import nfs
 from paropt_hpc.errors import FileSystemError
-from paropt_hpc.runs import _file_waits
+from paropt_hpc.runs import file_waits
 
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
@@ -68,20 +70,20 @@ def retrying(work: Callable[[], _T], path: Path, action: str = "read") -> _T:
             if not is_passing(error):
                 raise FileSystemError(f"{fault}; fix that, and start again") from error
             waited += time.monotonic() - began + pause
-            if waited > _SHARE * _file_waits.MAX_PAUSE:
+            if waited > _SHARE * file_waits.MAX_PAUSE:
                 remedy = "check the servers of its file system, and start again"
                 raise FileSystemError(f"{fault}, for {waited:.0f} s; {remedy}") from error
         if pause == _FIRST_PAUSE:
-            _log.warning("paropt: %s; retrying for up to %g s", fault, _file_waits.MAX_PAUSE)
+            _log.warning("paropt: %s; retrying for up to %g s", fault, file_waits.MAX_PAUSE)
         time.sleep(pause)
         pause = min(2 * pause, _LONGEST_PAUSE)
-        _nfs.refresh(path.parent)  # not the file, which may be one that this process has locked
+        nfs.refresh(path.parent)  # not the file, which may be one that this process has locked
 
 
 def status(path: Path) -> os.stat_result | None:
-    """Return what `os.stat` does, or None if the path is missing even after `_nfs.refresh`."""
+    """Return what `os.stat` does, or None if the path is missing even after `_util.nfs.refresh`."""
     try:
-        return retrying(lambda: path.stat() if _nfs.exists(path) else None, path)
+        return retrying(lambda: path.stat() if nfs.exists(path) else None, path)
     except MISSING:
         return None
 
@@ -103,7 +105,7 @@ def is_dir(path: Path) -> bool:
 
 def listing(folder: Path, pattern: str = "*") -> list[Path]:
     """Return the entries whose names match a pattern, sorted; none if there is no such folder."""
-    _nfs.refresh(folder)
+    nfs.refresh(folder)
     try:
         entries = retrying(lambda: list(folder.iterdir()), folder)
     except MISSING:
@@ -117,3 +119,18 @@ def read_if_exists(path: Path) -> bytes | None:
         return retrying(path.read_bytes, path)
     except MISSING:
         return None
+
+
+@contextmanager
+def raising_os_errors() -> Iterator[None]:
+    """Raise the OSError for which `zipfile` raises BadZipFile, or PyTorch a RuntimeError."""
+    earlier = sys.exception()
+    try:
+        yield
+    except Exception as error:
+        cause: BaseException | None = error
+        while cause is not None and cause is not earlier:
+            if isinstance(cause, OSError) and cause.errno:
+                raise cause from None
+            cause = cause.__context__
+        raise

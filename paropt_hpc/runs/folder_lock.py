@@ -1,4 +1,4 @@
-"""A lock that lets only one job write in a folder.
+"""A lock that lets only one job write in a folder, and names the job that holds it.
 
 The operating system's lock refuses a second job. But it may hold only within a node, be lost with
 an NFS 4 lease, or outlive its node on NFS 3. So the holder also signs the file, and `check_held`
@@ -9,18 +9,25 @@ import errno
 import fcntl
 import json
 import os
+import platform
+import re
 import threading
 import time
 import weakref
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple, Self
 from uuid import uuid4
 
-from paropt_hpc import _nfs
-from paropt_hpc._stopwatch import Stopwatch
+from paropt_hpc._util import launcher_env, nfs
+from paropt_hpc._util.launcher_env import hosts_in
+from paropt_hpc._util.stopwatch import Stopwatch
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.runs._lock_holder import Holder
 from paropt_hpc.runs.file_errors import MISSING, is_passing, read_if_exists, retrying, status
+
+# How schedulers name a job.
+_JOBS = {"SLURM_JOB_ID": "Slurm job", "PBS_JOBID": "PBS job", "LSB_JOBID": "LSF job"}
+_IMPORT = uuid4().hex  # containers repeat both the names of hosts and the IDs of processes
 
 _SAME_JOB_S = 120.0  # for which a program waits for another of its job, which may be about to end
 _MAX_BYTES = 1000  # of a lock's file
@@ -31,6 +38,94 @@ SHARED_BY_GROUPS = (
 ONE_FOLDER_EACH = (
     "give each job a folder of its own, in a job array with $SLURM_ARRAY_TASK_ID in its name"
 )
+
+
+class Holder(NamedTuple):
+    """The lines of a lock's file."""
+
+    owner: str = ""  # job and host
+    launch: str = ""
+    restarts: str = ""  # of a Slurm job
+    node: str = ""  # as Slurm calls it
+    process: str = ""
+
+    @classmethod
+    def this(cls) -> Self:
+        """Return the signature of this process."""
+        return cls(
+            f"{_job()} on host {platform.node()}",
+            _launch(),
+            str(_restarts()),
+            os.environ.get("SLURMD_NODENAME", ""),
+            f"{_IMPORT}-{os.getpid()}",
+        )
+
+    @classmethod
+    def parse(cls, content: bytes) -> Self:
+        """Return the signature in a file. After a crash, that may hold only zeros."""
+        lines = content.decode(errors="replace").strip("\0 \n").split("\n")
+        return cls(*lines[: len(cls._fields)])
+
+    def encode(self) -> bytes:
+        """Return the content of the file."""
+        return "\n".join(self).encode()
+
+    @property
+    def is_signature(self) -> bool:
+        """Whether the file is empty or ours, and not a user's own with that name."""
+        return not self.owner or " on host " in self.owner
+
+    @property
+    def is_this_launch(self) -> bool:
+        """Whether a rank of this launch has written it."""
+        return bool(self.launch) and self.launch == _launch()
+
+    @property
+    def is_this_job(self) -> bool:
+        """Whether any start of this job has."""
+        return self.owner.startswith(f"{_job()} ")
+
+    @property
+    def is_earlier_start(self) -> bool:
+        """Whether this job has been requeued since, or has lost the holder's node."""
+        if not self.is_this_job or self.is_later_start:
+            return False
+        nodes = hosts_in(os.environ.get("SLURM_JOB_NODELIST", ""))
+        return self._start < _restarts() or bool(self.node and nodes and self.node not in nodes)
+
+    @property
+    def is_later_start(self) -> bool:
+        """Whether this process is left over from before its job was requeued."""
+        return self.is_this_job and self._start > _restarts()
+
+    @property
+    def _start(self) -> int:
+        if self.restarts.isdecimal():
+            return int(self.restarts)
+        step = re.match(r"step \d+ (\d+) ", self.launch)  # all that releases up to 0.14.0 note
+        return int(step[1]) if step else _restarts()
+
+
+def _restarts() -> int:
+    return launcher_env.number(os.environ, ["SLURM_RESTART_COUNT"]) or 0
+
+
+def _launch() -> str:
+    """Return a text that this rank shares only with ranks of its launch; empty without one."""
+    if launcher_env.is_srun(os.environ):
+        names = "SLURM_JOB_ID", "SLURM_RESTART_COUNT", "SLURM_STEP_ID"
+        return "step " + " ".join(os.environ.get(name, "0") for name in names)
+    if launcher_env.find(os.environ):
+        return f"child of {os.getppid()} on {platform.node()}"
+    return ""
+
+
+def _job() -> str:
+    """Return the scheduler's name for this job; without one, that of the process."""
+    for variable, label in _JOBS.items():
+        if os.environ.get(variable):
+            return f"{label} {os.environ[variable]}"
+    return f"process {os.getpid()}"
 
 
 class InUse(ConfigError):
@@ -59,7 +154,7 @@ class _Claim:
         """Give up what the claim holds."""
 
     def _look(self) -> Holder | None:
-        _nfs.refresh(self.path.parent)
+        nfs.refresh(self.path.parent)
         found = Holder.parse(read_if_exists(self.path) or b"")
         return found if found.owner and found != self.signature else None
 
@@ -98,7 +193,7 @@ class _Held(_Claim):
             self._open(self.path, os.O_RDWR | os.O_CREAT)
             is_writable = True
         except PermissionError:
-            if not _nfs.exists(self.path):
+            if not nfs.exists(self.path):
                 raise
             self._open(self.path, os.O_RDONLY)  # another user's, in a folder of a group
             is_writable = False
@@ -135,7 +230,7 @@ class _Held(_Claim):
                 temporary.unlink()
 
     def _look(self) -> Holder | None:
-        _nfs.refresh(self.path.parent)
+        nfs.refresh(self.path.parent)
         try:
             if self._descriptor is None or not self.is_on(status(self.path)):
                 self.release()
@@ -225,7 +320,7 @@ class FolderLock(_User):
 
     def __init__(self, folder: Path, name: str = ".lock") -> None:
         path = folder / name
-        _nfs.refresh(folder)  # a user on another host may have deleted the file
+        nfs.refresh(folder)  # a user on another host may have deleted the file
         super().__init__(_held_at(path) or _taken(path))
 
 

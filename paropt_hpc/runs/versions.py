@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from paropt_hpc import __version__
-from paropt_hpc._commit import commit, with_commit
+from paropt_hpc._util.commit import commit, with_commit
 
 COMMIT = "the commit of paropt-hpc"
 """The key of the commit among `installed_versions`, which also names it in messages."""

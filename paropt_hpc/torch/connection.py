@@ -9,10 +9,10 @@ from datetime import timedelta
 import torch
 import torch.distributed as dist
 
-from paropt_hpc import launchers
+from paropt_hpc._util import launcher_env
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import MPIMismatchError, MPINotFoundError
-from paropt_hpc.torch import _private
+from paropt_hpc.torch import private_api
 from paropt_hpc.torch.autoload import _are_launched, join_launcher
 from paropt_hpc.torch.backend import timeouts, work
 from paropt_hpc.torch.backend.creation import interrupt_at_exit
@@ -68,7 +68,7 @@ def _open(group: dist.ProcessGroup) -> Connection:
         interrupt_at_exit(comm)
         return Connection(comm, world.sequence)
     seconds = timeouts.seconds(_timeout(group))
-    comm = GlooCommunicator(_private.store_of(group), group.rank(), group.size(), seconds)
+    comm = GlooCommunicator(private_api.store_of(group), group.rank(), group.size(), seconds)
     sequence = work.Sequence(work.Threads.SPARE_CORE)
     weakref.finalize(group, sequence.stop)
     return Connection(comm, sequence)
@@ -76,7 +76,7 @@ def _open(group: dist.ProcessGroup) -> Connection:
 
 def _timeout(group: dist.ProcessGroup) -> timedelta:
     """Return the timeout that the script has chosen, else torch's default for the host."""
-    found = _private.timeout_of(group)
+    found = private_api.timeout_of(group)
     if found == dist.constants.default_pg_nccl_timeout:
         return dist.constants.default_pg_timeout
     return found
@@ -84,12 +84,12 @@ def _timeout(group: dist.ProcessGroup) -> timedelta:
 
 def _is_mpi_job(group: dist.ProcessGroup) -> bool:
     """Return whether these are all ranks of MPI; starts it only under a launcher of its own."""
-    if "TORCHELASTIC_RUN_ID" in os.environ or not _private.is_registered():
+    if "TORCHELASTIC_RUN_ID" in os.environ or not private_api.is_registered():
         return False
     if group.size() < dist.get_world_size() or not _are_launched(str(group.size())):
         return False
     # Whether srun and the MPI library fit shows only in MPI_Init, which aborts if they do not.
-    if launchers.is_srun(os.environ) and "mpi4py.MPI" not in sys.modules:
+    if launcher_env.is_srun(os.environ) and "mpi4py.MPI" not in sys.modules:
         return False
     try:
         return wait_for_all_ranks(_timeout(group)).size == group.size()

@@ -11,10 +11,10 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn import functional
 
-from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.torch._private import BatchNorm
 from paropt_hpc.torch.autoload import join_launcher
+from paropt_hpc.torch.private_api import BatchNorm
 
 __all__ = ["GhostBatchNorm", "SyncBatchNorm"]
 

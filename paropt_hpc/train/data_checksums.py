@@ -9,8 +9,8 @@ from pathlib import Path
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
 from paropt_hpc.runs import check_agreement
-from paropt_hpc.runs._file_waits import waiting_for_files
 from paropt_hpc.runs.file_errors import retrying
+from paropt_hpc.runs.file_waits import waiting_for_files
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.files import existing
 

@@ -23,7 +23,7 @@ from typing import Any
 
 import numpy as np
 
-from paropt_hpc import _nfs
+from paropt_hpc._util import nfs
 from paropt_hpc.compress import why_whole
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.runs import write_atomically
@@ -31,13 +31,13 @@ from paropt_hpc.runs.checkpoint import saved_steps
 from paropt_hpc.runs.file_errors import read_if_exists
 from paropt_hpc.runs.formats import Format
 from paropt_hpc.settings import toml_value
+from paropt_hpc.train.compression_delay import ample_density, stable_gamma, stable_rate
 from paropt_hpc.train.config import DEFAULTS_FILE, Config, predates_defaults
 from paropt_hpc.train.data import Dataset
-from paropt_hpc.train.delay import ample_density, stable_gamma, stable_rate
 from paropt_hpc.train.evaluation import batches, spread_rows
 from paropt_hpc.train.stored_run import is_finished
-from paropt_hpc.train.strategies._speculation import SPECULATE
 from paropt_hpc.train.strategies.gossip import GossipConfig, check_overlap
+from paropt_hpc.train.strategies.server_scheduler import SPECULATE
 
 _log = logging.getLogger(__name__)
 
@@ -176,7 +176,7 @@ def as_started(config: Config) -> Config:
     """Return the settings with the defaults that were chosen for the run in their folder; local."""
     if config.run.dir is None:
         return config
-    _nfs.refresh(path := Path(config.run.dir, DEFAULTS_FILE))
+    nfs.refresh(path := Path(config.run.dir, DEFAULTS_FILE))
     if (content := read_if_exists(path)) is None:
         return config
     _FORMAT.refuse_later(path)

@@ -1,6 +1,6 @@
 """Models and data of another framework, such as PyTorch.
 
-Their adapters are in packages that import this one, so they are imported by name when needed.
+Their adapters, in `pytorch`, are imported by name when needed, since PyTorch is optional.
 """
 
 import sys
@@ -10,7 +10,7 @@ from typing import Any
 
 from paropt_hpc.runs.user_code import call, import_callable
 
-_HOMES = {"torch": "paropt_hpc.torch"}
+_HOMES = {"torch": "paropt_hpc.train.pytorch"}
 
 
 def adapter(found: Any, kind: str) -> ModuleType | None:
@@ -33,5 +33,5 @@ def _seed(seed: int) -> list[str]:
     """Seed the frameworks that are imported, and return their names."""
     imported = [name for name in _HOMES if name in sys.modules]
     for name in imported:
-        import_module(f"{_HOMES[name]}.draws").seed(seed)
+        import_module(f"{_HOMES[name]}.seeding").seed(seed)
     return imported

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._util.csv_lines import csv_text
 from paropt_hpc.errors import ConfigError, DataError
-from paropt_hpc.runs.csv_text import csv_text
 from paropt_hpc.settings import validate
 from paropt_hpc.train.data import libsvm
 from paropt_hpc.train.data.config import DataConfig
@@ -21,7 +21,7 @@ from paropt_hpc.train.data.npy import open_npy
 from paropt_hpc.train.data.npz import read_npz_samples
 from paropt_hpc.train.data.rows import SparseMatrix
 from paropt_hpc.train.data.samples import check_numbers
-from paropt_hpc.train.trained import TrainedModel
+from paropt_hpc.train.saved_model import TrainedModel
 
 _log = logging.getLogger(__name__)
 _READERS: dict[str, Callable[[str], Any]] = {
@@ -82,8 +82,8 @@ def _read_libsvm(model: TrainedModel, path: str) -> SparseMatrix:
 
 
 def _of_table(model: TrainedModel, config: DataConfig, probabilities: bool) -> Iterator[str]:
+    from paropt_hpc.train.data.tables.column_survey import as_rows
     from paropt_hpc.train.data.tables.prediction import NewTable, by_position
-    from paropt_hpc.train.data.tables.stacked import as_rows
 
     named = "columns" in model.schema
     if named:

@@ -9,10 +9,9 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.runs._hidden_errors import raising_os_errors
 from paropt_hpc.runs.checkpoint import saved_steps
-from paropt_hpc.runs.file_errors import read_if_exists, retrying
-from paropt_hpc.runs.own_files import is_ours
+from paropt_hpc.runs.file_errors import raising_os_errors, read_if_exists, retrying
+from paropt_hpc.runs.overwrite_check import is_ours
 
 #: name in the run folder
 MODEL_FILE = "model.npz"

@@ -18,7 +18,7 @@ from mpi4py import MPI
 from paropt_hpc.comm import world
 from paropt_hpc.errors import ConfigError, ParoptError, is_on_every_rank
 from paropt_hpc.experiments.optimise import load_tuning, optimise
-from paropt_hpc.metaheuristics.config import SearchConfig, load_search
+from paropt_hpc.metaheuristics.settings.config import SearchConfig, load_search
 from paropt_hpc.settings import Choice
 from paropt_hpc.train import Config, load_config, train
 

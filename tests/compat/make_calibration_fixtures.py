@@ -17,8 +17,8 @@ from pathlib import Path
 
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import StoppedError
-from paropt_hpc.metaheuristics.config import load_search
 from paropt_hpc.metaheuristics.minimise import minimise
+from paropt_hpc.metaheuristics.settings.config import load_search
 
 MODEL = """BEGIN {
     print "t y"

@@ -18,8 +18,8 @@ from mpi4py import MPI
 
 from paropt_hpc.accel import Intracomm
 from paropt_hpc.cluster.supervisor.decisions import ZeroExit
-from paropt_hpc.cluster.supervisor.notes import RestartState
-from paropt_hpc.metaheuristics._running_points import NotedCalls
+from paropt_hpc.cluster.supervisor.restart_state import RestartState
+from paropt_hpc.metaheuristics.history.running_points import NotedCalls
 
 HERE = Path(__file__).resolve()
 

@@ -8,8 +8,8 @@ import pytest
 
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.metaheuristics.config import load_search
 from paropt_hpc.metaheuristics.minimise import minimise
+from paropt_hpc.metaheuristics.settings.config import load_search
 
 pytestmark = pytest.mark.parametrize("name", ["curve", "uncertainties", "refined"])
 

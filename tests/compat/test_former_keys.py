@@ -7,8 +7,8 @@ import pytest
 
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.experiments._generations import record_sweep
 from paropt_hpc.experiments.optimise import load_tuning, optimise
+from paropt_hpc.experiments.pinned_defaults import record_sweep
 from paropt_hpc.experiments.runner import run_cells
 from paropt_hpc.experiments.sweep import load_sweep
 from paropt_hpc.train import load_config, train

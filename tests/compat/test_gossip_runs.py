@@ -11,7 +11,7 @@ from paropt_hpc.cli import main
 from paropt_hpc.comm import SerialCommunicator, topology
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.experiments.optimise import optimise
-from paropt_hpc.metaheuristics.config import SearchConfig
+from paropt_hpc.metaheuristics.settings.config import SearchConfig
 from paropt_hpc.train import SGD, PushSum, load_config, train
 
 

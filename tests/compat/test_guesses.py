@@ -11,7 +11,7 @@ from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.experiments.optimise import load_tuning, optimise
 from paropt_hpc.experiments.runner import run_cells
 from paropt_hpc.experiments.sweep import load_sweep
-from paropt_hpc.metaheuristics.config import load_search
+from paropt_hpc.metaheuristics.settings.config import load_search
 from paropt_hpc.runs import read_summary
 from paropt_hpc.train import load_config, load_model, train
 

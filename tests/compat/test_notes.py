@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from paropt_hpc.cluster.supervisor.notes import RestartState
-from paropt_hpc.metaheuristics._running_points import report_running_points
+from paropt_hpc.cluster.supervisor.restart_state import RestartState
+from paropt_hpc.metaheuristics.history.running_points import report_running_points
 
 pytestmark = pytest.mark.parametrize("commit", ["21202ba", "ee2937e", "c2667dd"])
 

@@ -11,9 +11,9 @@ import pytest
 
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, VersionError
-from paropt_hpc.experiments import _generations
-from paropt_hpc.experiments._generations import record_sweep
+from paropt_hpc.experiments import pinned_defaults
 from paropt_hpc.experiments.optimise import load_tuning, optimise
+from paropt_hpc.experiments.pinned_defaults import record_sweep
 from paropt_hpc.experiments.runner import check_settings, run_cells
 from paropt_hpc.experiments.sweep import config_of, has_fixed_defaults, load_sweep
 from paropt_hpc.train import defaults, load_config, train
@@ -134,8 +134,10 @@ def test_a_tuning_keeps_a_key_without_effect():
 def test_every_default_that_is_chosen_has_a_generation():
     calls = [one for one in ast.walk(ast.parse(getsource(defaults))) if isinstance(one, ast.Call)]
     choices = [one for one in calls if getattr(one.func, "attr", "") == "_choose"]
-    assert {ast.literal_eval(one.args[0]) for one in choices} == _generations._CHOSEN_SINCE.keys()
-    assert max(_generations._CHOSEN_SINCE.values()) == _generations.CURRENT
+    assert {
+        ast.literal_eval(one.args[0]) for one in choices
+    } == pinned_defaults._CHOSEN_SINCE.keys()
+    assert max(pinned_defaults._CHOSEN_SINCE.values()) == pinned_defaults.CURRENT
 
 
 TOP_K = "compress.method = 'scaled-topk'\n"
@@ -191,12 +193,12 @@ def test_a_tuning_keeps_its_top_k(generation):
         "tune = {train = 'base.toml', dir = 'tuned'}\nspace.'train.lr' = {low = 0.1, high = 0.2}"
     )
     optimise(load_tuning(path, ["tune.trials=1"]), SerialCommunicator())
-    stored = json.loads(facts.read_text()) | {_generations.RECORD: 3}
+    stored = json.loads(facts.read_text()) | {pinned_defaults.RECORD: 3}
     if generation == 3:
         del stored["compress.adaptive"]
     facts.write_text(json.dumps(stored))
     optimise(load_tuning(path, ["tune.trials=2", "tune.resume=true"]), SerialCommunicator())
-    assert _generations.of_tuning(json.loads(facts.read_text()), facts) == generation
+    assert pinned_defaults.of_tuning(json.loads(facts.read_text()), facts) == generation
 
 
 @pytest.mark.medium
@@ -212,6 +214,8 @@ def test_a_tuning_that_cannot_tell_its_top_k_names_it(generation, method, warnin
         f"space.'compress.method' = {{kind = 'categorical', choices = ['none', '{method}']}}"
     )
     optimise(load_tuning(path, ["tune.trials=1"]), SerialCommunicator())
-    facts.write_text(json.dumps(json.loads(facts.read_text()) | {_generations.RECORD: generation}))
+    facts.write_text(
+        json.dumps(json.loads(facts.read_text()) | {pinned_defaults.RECORD: generation})
+    )
     optimise(load_tuning(path, ["tune.trials=2", "tune.resume=true"]), SerialCommunicator())
     assert caplog.text.count("compress.adaptive = false") == warnings

@@ -9,10 +9,10 @@
 #include <string>
 #include <vector>
 
-#include "cuda/changes.cuh"
+#include "cuda/delta.cuh"
 #include "cuda/cuda_common.cuh"
 #include "cuda/few_bits.cuh"
-#include "cuda/fold.cuh"
+#include "cuda/sketch.cuh"
 #include "cuda/gossip.cuh"
 #include "cuda/index_codec.cuh"
 #include "cuda/message.cuh"

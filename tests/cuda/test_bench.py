@@ -2,7 +2,7 @@
 
 import pytest
 
-from paropt_hpc.bench import run, screen
+from paropt_hpc.bench import run, terminal_output
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.kernels import device
 
@@ -24,7 +24,9 @@ def test_top_k_and_indices_are_timed_on_the_gpu(large_gpu, monkeypatch):
     assert {case for case in cases if "GPU" in case} == {f"GPU {work}, 2,000" for work in works}
     assert cases > {f"{work}, 2,000" for work in works}
     assert measured.provenance["gpu"]
-    assert "beyond the cache are skipped, and need more --seconds" in screen.summary_of(measured)
+    assert "beyond the cache are skipped, and need more --seconds" in terminal_output.summary_of(
+        measured
+    )
 
 
 def test_inputs_are_beyond_the_cache_and_beside_a_copy(large_gpu, monkeypatch):

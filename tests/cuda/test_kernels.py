@@ -9,8 +9,9 @@ from hypothesis import strategies as st
 from paropt_hpc.cluster import selftest
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, MessageError
-from paropt_hpc.kernels import cuda, device, index_codec, message, quantize, reduce, reference, topk
+from paropt_hpc.kernels import device, index_codec, message, quantize, reduce, reference, topk
 from paropt_hpc.kernels.device import as_device, as_host
+from paropt_hpc.kernels.gpu import module
 from paropt_hpc.kernels.index_codec import Codec
 
 pytestmark = [pytest.mark.usefixtures("gpu"), pytest.mark.cupy]
@@ -151,7 +152,7 @@ def test_indices_of_64_bits(gpu):
     gradient = rng.standard_normal(5000).astype(np.float32)
     there, k = as_device(gradient), 70
     indices, values = device.DeviceArray(k, np.uint64), device.DeviceArray(k, np.float32)
-    cuda.topk(there, None, k, indices, values)
+    module.topk(there, None, k, indices, values)
     expected = np.empty(k, np.uint64), np.empty(k, np.float32)
     reference.topk(gradient, None, k, *expected)
     same(indices, expected[0])

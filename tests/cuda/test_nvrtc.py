@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from paropt_hpc.kernels import cuda_driver
 from paropt_hpc.kernels import nvrtc as module
+from paropt_hpc.kernels.gpu import driver
 from paropt_hpc.kernels.nvrtc import Nvrtc
 
 pytestmark = pytest.mark.medium
 
-KERNELS = list(cuda_driver.KERNELS.values())
+KERNELS = list(driver.KERNELS.values())
 NO_STACK = "0 bytes stack frame, 0 bytes spill stores, 0 bytes spill loads"
 
 
@@ -86,7 +86,7 @@ def kind_of(declaration):
 
 
 @pytest.mark.parametrize(
-    ("header", "signatures"), [("cuda.h", cuda_driver.SIGNATURES), ("nvrtc.h", module.SIGNATURES)]
+    ("header", "signatures"), [("cuda.h", driver.SIGNATURES), ("nvrtc.h", module.SIGNATURES)]
 )
 def test_our_calls_have_the_parameters_of_the_headers(header, signatures):
     path = next(
@@ -103,8 +103,8 @@ def test_our_calls_have_the_parameters_of_the_headers(header, signatures):
             map(kind_of, declared[1].split(","))
         )
     for name, number in {
-        "MULTIPROCESSOR_COUNT": cuda_driver._MULTIPROCESSORS,
-        "COMPUTE_CAPABILITY_MAJOR": cuda_driver._MAJOR,
-        "COMPUTE_CAPABILITY_MINOR": cuda_driver._MINOR,
+        "MULTIPROCESSOR_COUNT": driver._MULTIPROCESSORS,
+        "COMPUTE_CAPABILITY_MAJOR": driver._MAJOR,
+        "COMPUTE_CAPABILITY_MINOR": driver._MINOR,
     }.items():
         assert header != "cuda.h" or f"CU_DEVICE_ATTRIBUTE_{name} = {number}," in text

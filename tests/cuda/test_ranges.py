@@ -5,9 +5,10 @@ from itertools import accumulate, pairwise
 import numpy as np
 import pytest
 
-from paropt_hpc.cluster._gpu_kernels import check_top_k
-from paropt_hpc.kernels import _cuda_ranges, _topk_message, _topk_scales, device, message, quantize
-from paropt_hpc.kernels._cuda_deferred import Deferred, Message
+from paropt_hpc.cluster.selftest_gpu import check_top_k
+from paropt_hpc.kernels import device, message, quantize, topk_message, topk_scales
+from paropt_hpc.kernels.gpu import topk_async
+from paropt_hpc.kernels.gpu.topk_async import Deferred, Message
 
 pytestmark = pytest.mark.usefixtures("gpu")
 
@@ -20,7 +21,7 @@ def drawn(n, dtype="f4", steps=2):
 
 
 def rule_of(density, scaled, values="two_bit"):
-    rule = _topk_message.Rule(density, 1.5, quantize.resolve(values), 2**63 - 1)
+    rule = topk_message.Rule(density, 1.5, quantize.resolve(values), 2**63 - 1)
     return rule._replace(overshoot=1, push=0.7, weight=0.3) if scaled else rule
 
 
@@ -73,13 +74,13 @@ def test_zeros_ties_and_extremes(dtype, scaled):
 
 def test_any_damaged_byte_leaves_the_target_unchanged():
     borders, (gradient, residual) = np.array([0, 9, 50]), drawn(50)
-    blocks = _topk_scales.Blocks(borders, np.zeros(2))
-    data, _ = _topk_message.encode_scaled(gradient, residual, rule_of(0.1, True), blocks)
+    blocks = topk_scales.Blocks(borders, np.zeros(2))
+    data, _ = topk_message.encode_scaled(gradient, residual, rule_of(0.1, True), blocks)
     dense = device.as_device(gradient)
-    where = _cuda_ranges.Range.of_top_k(slice(0, 50), borders, dense)
+    where = topk_async.Range.of_top_k(slice(0, 50), borders, dense)
     sound = Message.with_header(device.as_device(data), message.header(data[where.prefix :]))
     for flip in np.eye(len(data), dtype=np.uint8):
         both = [sound, sound._replace(data=device.as_device(data ^ flip))]
-        invalid = _cuda_ranges.add(Deferred(dense), both, dense, 1.0, [where] * 2)
+        invalid = topk_async.add(Deferred(dense), both, dense, 1.0, [where] * 2)
         assert device.as_host(dense).tobytes() == gradient.tobytes()
         assert invalid == 1

@@ -8,8 +8,9 @@ import pytest
 import tracking_cases
 
 from paropt_hpc.errors import MessageError
-from paropt_hpc.kernels import cuda, few_bits, message, quantize, reference
+from paropt_hpc.kernels import few_bits, message, quantize, reference
 from paropt_hpc.kernels.device import as_device, as_host
+from paropt_hpc.kernels.gpu import module
 
 pytestmark = pytest.mark.usefixtures("gpu")
 
@@ -38,7 +39,7 @@ def check(kernel, *arguments):
             return pairs.setdefault(id(given), (given, as_device(given)))[1]
         return list(map(moved, given)) if isinstance(given, list | tuple) else given
 
-    getattr(cuda, kernel)(*moved(arguments))
+    getattr(module, kernel)(*moved(arguments))
     getattr(reference, kernel)(*arguments)
     for expected, there in pairs.values():
         got, numbers, word = as_host(there), ~np.isnan(expected), f"u{expected.itemsize}"
@@ -109,7 +110,7 @@ def test_a_fault_in_one_of_several_messages_is_named(at, fault):
     messages, dense = [good, bad, good], as_device(np.zeros(900, np.float32))
     headers = list(map(reference.read_header, messages))
     with pytest.raises(MessageError, match=fault):
-        cuda.add_messages(list(map(as_device, messages)), headers, dense, 1.0)
+        module.add_messages(list(map(as_device, messages)), headers, dense, 1.0)
 
 
 @pytest.mark.parametrize("dtype", FLOATS)

@@ -14,10 +14,10 @@ from stand_in_driver import Driver
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from paropt_hpc.kernels import cuda_driver
+from paropt_hpc.kernels.gpu import driver as cuda_driver
 from paropt_hpc.kernels.nvrtc import Nvrtc
 from paropt_hpc.torch.compression import gpu
-from paropt_hpc.torch.compression.operations import TorchOperations
+from paropt_hpc.torch.compression.plain_torch import TorchOperations
 
 CUDA = 13
 _compile = Nvrtc.compile

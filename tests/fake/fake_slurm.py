@@ -481,7 +481,7 @@ def install(folder, monkeypatch):
     """
     import subprocess
 
-    from paropt_hpc.cluster import clients
+    from paropt_hpc.cluster import slurm_commands
 
     for name in "bin", "steps":
         (folder / name).mkdir(parents=True, exist_ok=True)
@@ -493,7 +493,7 @@ def install(folder, monkeypatch):
         (folder / "bin" / name).write_text(f'#!/bin/bash\nexec {shlex.join(python)} {name} "$@"\n')
         (folder / "bin" / name).chmod(0o755)
     monkeypatch.setenv("PATH", str(folder / "bin"), prepend=os.pathsep)
-    slurm, start = Slurm(folder), clients.run_within
+    slurm, start = Slurm(folder), slurm_commands.run_within
     slurm.caller = os.getpid
 
     def run_within(seconds, command, *, env, **options):
@@ -502,7 +502,7 @@ def install(folder, monkeypatch):
         answer = slurm.answer(command, os.environ if env is None else env)
         return subprocess.CompletedProcess(command, *answer)
 
-    monkeypatch.setattr(clients, "run_within", run_within)
+    monkeypatch.setattr(slurm_commands, "run_within", run_within)
     return slurm
 
 

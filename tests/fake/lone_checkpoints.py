@@ -5,9 +5,9 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from paropt_hpc import Averager, Checkpointer
-from paropt_hpc.checkpointing.leaves import described
-from paropt_hpc.checkpointing.parts import RunInfo, part_of
-from paropt_hpc.checkpointing.trees import tree_of
+from paropt_hpc.checkpointing.pytree import tree_of
+from paropt_hpc.checkpointing.rank_files import RunInfo, part_of
+from paropt_hpc.checkpointing.serialize import described
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.runs import Checkpoints, rank_part
 

@@ -4,7 +4,7 @@ import ml_dtypes
 import numpy as np
 from mpi4py import MPI
 
-from paropt_hpc.comm import Communicator, _node
+from paropt_hpc.comm import Communicator, intra_node
 from paropt_hpc.comm.core import native
 from paropt_hpc.comm.network.cost_model import SizeRange
 
@@ -94,7 +94,7 @@ def movement_faults(comm, n):
     checks["allgather_bytes"] = np.hstack(comm.allgather_bytes(ragged[rank])), np.hstack(ragged)
     vector, local = rows[rank].astype("f4"), len(comm.node_ranks)
     shares = [slice(n * i**2 // local**2, n * (i + 1) ** 2 // local**2) for i in range(local)]
-    _node.reduce_in_node(comm, vector, shares)
-    _node.gather_in_node(comm, vector, shares)
+    intra_node.reduce_in_node(comm, vector, shares)
+    intra_node.gather_in_node(comm, vector, shares)
     checks["sum of the node"] = vector, rows[list(comm.node_ranks)].sum(0)
     return [f"{name} of {n}" for name, pair in checks.items() if not np.array_equal(*pair)]

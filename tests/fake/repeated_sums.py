@@ -9,7 +9,7 @@ from unittest import mock
 import numpy as np
 from mpi4py import MPI
 
-from paropt_hpc.accel.attachment import attached
+from paropt_hpc.accel.communicators import attached
 from paropt_hpc.comm import Communicator
 
 COUNT = 1 << 16

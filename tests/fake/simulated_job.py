@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from signal import SIGTERM
 from types import SimpleNamespace
 
-from paropt_hpc import _stopwatch
-from paropt_hpc.cluster.supervisor import _task, countdown, supervision
-from paropt_hpc.cluster.supervisor._records import ExitRecords
+from paropt_hpc._util import stopwatch
+from paropt_hpc.cluster.supervisor import loop, rank_wrapper, time_limit
 from paropt_hpc.cluster.supervisor.decisions import JobState
+from paropt_hpc.cluster.supervisor.exit_records import ExitRecords
 
 LIMIT = 3600
 KILL_WAIT = 30
@@ -77,16 +77,14 @@ class Start:
     def run(self, monkeypatch, notes):
         """Return the job's status, or None if it is requeued."""
         lookout = SimpleNamespace(may_handle=self._handles, update=lambda: None, close=lambda: None)
-        for module in (supervision, countdown, _stopwatch):
+        for module in (loop, time_limit, stopwatch):
             monkeypatch.setattr(module, "time", self)
-        monkeypatch.setattr(countdown, "HandlerProbe", lambda *_, **__: lookout)
-        monkeypatch.setattr(supervision, "SignalMonitor", lambda *_: self._witness)
-        monkeypatch.setattr(
-            supervision, "ExitRecords", lambda *_: contextlib.nullcontext(self._records)
-        )
-        monkeypatch.setattr(supervision._progress, "doubt", lambda *_: "")
+        monkeypatch.setattr(time_limit, "HandlerProbe", lambda *_, **__: lookout)
+        monkeypatch.setattr(loop, "SignalMonitor", lambda *_: self._witness)
+        monkeypatch.setattr(loop, "ExitRecords", lambda *_: contextlib.nullcontext(self._records))
+        monkeypatch.setattr(loop.restart_state, "why_no_progress", lambda *_: "")
         monkeypatch.setattr(subprocess, "Popen", self._begin)
-        supervisor = supervision.Supervisor(self.plan, self, notes, self._stop)
+        supervisor = loop.Supervisor(self.plan, self, notes, self._stop)
         status = supervisor.run()
         if status is None and not supervisor.requeue():
             status = 75
@@ -154,11 +152,15 @@ class Start:
         records = self._records
         if number == self._held:
             self._held = 0
-        elif records._holds and number == records.links[_task.HOLD] and not self._bypasses_task:
+        elif (
+            records._holds
+            and number == records.links[rank_wrapper.HOLD]
+            and not self._bypasses_task
+        ):
             self._held = number
-            records.links[_task.HELD] = 0
+            records.links[rank_wrapper.HELD] = 0
             return
-        records.links.setdefault(_task.SIGNALLED.format(number), 1000 * self.now)
+        records.links.setdefault(rank_wrapper.SIGNALLED.format(number), 1000 * self.now)
         self._to_program(number)
 
     def _to_program(self, number):
@@ -168,7 +170,7 @@ class Start:
             if program.saves_regularly:
                 program.done += (self.now - self.begun) // 20 * 20
             return
-        self._records.links[_task.CAUGHT] = 0
+        self._records.links[rank_wrapper.CAUGHT] = 0
         obeys = program.answer == "saves" and (number == SIGTERM or not program.only_sigterm)
         if obeys and self._saved_at == math.inf:
             self._saved_at = self.now + program.save_time

@@ -2,7 +2,8 @@
 
 import numpy as np
 
-from paropt_hpc.exchange import SumMemory, _sparse_reference, sparse_allreduce
+from paropt_hpc.exchange import SumMemory, sparse_allreduce
+from paropt_hpc.exchange.sparse_sum import python_allreduce
 from paropt_hpc.kernels import message, quantize
 
 
@@ -24,10 +25,10 @@ def sparse_faults(comm, n, most, kind, schemes=("allgather", "split", "reselect"
             k = [most, most // 7, 0][(comm.rank + 1) * step % 3]
             own = drawn([comm.rank, step], n, k, kind)
             dense = np.full((2, n), np.nan, message.header(own).dtype)
-            arguments = _sparse_reference.Arguments(own, dense[1], scheme, op, keep, 1)
+            arguments = python_allreduce.Arguments(own, dense[1], scheme, op, keep, 1)
             results = (
                 sparse_allreduce(comm, own, dense[0], scheme, op=op, keep=keep, memory=memories[0]),
-                _sparse_reference.run(comm, arguments, memories[1]),
+                python_allreduce.run(comm, arguments, memories[1]),
             )
             native, reference = (
                 [np.asarray(part).tobytes() for part in (sums, *result, one.bounds, one.union)]

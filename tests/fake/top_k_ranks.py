@@ -6,9 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 
-from paropt_hpc.exchange.low_rank import plan
-from paropt_hpc.exchange.low_rank.mean import LowRankChunk
+from paropt_hpc.exchange.low_rank import bit_budget
 from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.reducer import LowRankChunk
 from paropt_hpc.exchange.low_rank.schedule import Schedule
 from paropt_hpc.kernels.backend import native_module
 
@@ -22,7 +22,7 @@ MODELS = {
 
 
 def layout_of(shapes, bits):
-    return plan.layout_of(plan.consecutive(shapes), bits)
+    return bit_budget.layout_of(bit_budget.consecutive(shapes), bits)
 
 
 def on_host(array):

@@ -18,7 +18,8 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from paropt_hpc.torch.compression import ddp, hsdp, lanes
+from paropt_hpc.torch.compression import ddp, hsdp
+from paropt_hpc.torch.compression import streams as lanes
 
 READING = {"_local_scalar_dense", "equal", "nonzero", "masked_select"}
 

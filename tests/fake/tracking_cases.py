@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from paropt_hpc.kernels import _tracking, few_bits
-from paropt_hpc.kernels._tracking import Factors, Member, State
+from paropt_hpc.kernels import few_bits, gradient_tracking
+from paropt_hpc.kernels.gradient_tracking import Factors, Member, State
 
 FACTORS = Factors(0.9, 0.6, 0.7, 0.999, 0.4, 2 / 3, 0.1, 1.5)
 
@@ -18,7 +18,7 @@ def results(n, bits, dtype, place=np.array):
     def new_state(members):
         return State(n, bits, *(drawn() for _ in range(5)), members)
 
-    message = np.zeros(_tracking.message_bytes(n, bits, np.dtype(dtype).itemsize), "u1")
+    message = np.zeros(gradient_tracking.message_bytes(n, bits, np.dtype(dtype).itemsize), "u1")
     members = [
         Member(drawn(), place(np.zeros(size, "u2")), place(message), w) for w in (0, 0.3, 0.2)
     ]
@@ -26,14 +26,14 @@ def results(n, bits, dtype, place=np.array):
     for step in range(3):
         for member in members[1:]:
             sender = new_state([member._replace(copy=drawn())])
-            _tracking.track(sender, FACTORS, drawn(n), None, sends=True)
+            gradient_tracking.track(sender, FACTORS, drawn(n), None, sends=True)
         gradient = drawn(n) if step else None
-        _tracking.track(state, FACTORS, gradient, None, sends=True)
-        _tracking.track(
+        gradient_tracking.track(state, FACTORS, gradient, None, sends=True)
+        gradient_tracking.track(
             state, FACTORS, gradient, gradient if step == 1 else result, sends=step == 2
         )
         masked = rng.laplace(size=n).astype(dtype)
         masked[::7] = -np.inf
-        _tracking.settle(state, params := place(masked), FACTORS.inverse)
+        gradient_tracking.settle(state, params := place(masked), FACTORS.inverse)
         yield from (params, result, *state[2:7], *(array for one in members for array in one[:3]))
         state = state._replace(at=place(np.r_[masked, np.zeros(size - n, dtype)]))

@@ -18,7 +18,7 @@
 #include "base/common.hpp"
 #include "kernels/index_encoding/index_codec.hpp"
 #include "kernels/index_encoding/zero_codec.hpp"
-#include "kernels/quantization/changes.hpp"
+#include "kernels/quantization/delta.hpp"
 #include "kernels/quantization/few_bits.hpp"
 #include "kernels/quantization/quantize.hpp"
 #include "kernels/tolerance/tolerance.hpp"

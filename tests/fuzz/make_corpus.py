@@ -5,7 +5,7 @@ from pathlib import Path
 
 import numpy as np
 
-from paropt_hpc.kernels import _changes, block_sync, few_bits, index_codec, message, quantize
+from paropt_hpc.kernels import block_sync, delta, few_bits, index_codec, message, quantize
 from paropt_hpc.kernels.index_codec import Codec
 from paropt_hpc.kernels.quantize import ValueType
 
@@ -29,8 +29,8 @@ def write_deltas() -> None:
     for kind, dtype in (252, np.dtype("f4")), (251, np.dtype("f8")):
         source = np.random.default_rng(2).standard_normal(300, dtype)
         error, new_error = np.zeros((2, 512), f"u{dtype.itemsize // 2}")
-        out = np.empty(_changes.nbytes(300, dtype), np.uint8)
-        _changes.encode(source, np.zeros(512, dtype), error, np.zeros(512, "u2"), out, new_error)
+        out = np.empty(delta.nbytes(300, dtype), np.uint8)
+        delta.encode(source, np.zeros(512, dtype), error, np.zeros(512, "u2"), out, new_error)
         (CORPUS / f"changes-{dtype}").write_bytes(struct.pack("<BBH", kind, 0, 299) + out.tobytes())
 
 

@@ -1,7 +1,7 @@
 import pytest
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.runs import agreement, check_agreement
+from paropt_hpc.runs import check_agreement, startup_checks
 
 
 def test_ranks_that_agree_pass(comm):
@@ -26,21 +26,21 @@ def test_a_fact_that_one_rank_lacks(comm):
 
 @pytest.mark.mpi(min_size=2)
 def test_versions_are_compared(comm, monkeypatch):
-    monkeypatch.setattr(agreement, "__version__", f"1.{comm.rank}")
+    monkeypatch.setattr(startup_checks, "__version__", f"1.{comm.rank}")
     with pytest.raises(ConfigError, match=r'disagree on paropt-hpc: "1.0" on rank 0, "1.1" on'):
         check_agreement(comm, {})
 
 
 @pytest.mark.mpi(min_size=2)
 def test_commits_are_compared(comm, monkeypatch):
-    monkeypatch.setattr(agreement, "commit", lambda: "bbbbbbb" if comm.rank else "aaaaaaa")
+    monkeypatch.setattr(startup_checks, "commit", lambda: "bbbbbbb" if comm.rank else "aaaaaaa")
     with pytest.raises(ConfigError, match='commit of paropt-hpc: "aaaaaaa" on rank 0, "bbbbbbb"'):
         check_agreement(comm, {})
 
 
 @pytest.mark.mpi(min_size=2)
 def test_an_unknown_commit_agrees_with_any_and_hides_no_other_difference(comm, monkeypatch):
-    monkeypatch.setattr(agreement, "commit", lambda: "aaaaaaa" if comm.rank else "")
+    monkeypatch.setattr(startup_checks, "commit", lambda: "aaaaaaa" if comm.rank else "")
     check_agreement(comm, {"lr": 1})
     with pytest.raises(ConfigError, match="disagree on lr"):
         check_agreement(comm, {"lr": comm.rank})

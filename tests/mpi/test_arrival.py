@@ -8,7 +8,7 @@ import pytest
 from mpi4py import MPI
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.core import _arrival
+from paropt_hpc.comm.core import startup_barrier
 
 
 @pytest.mark.mpi(min_size=2)
@@ -27,7 +27,7 @@ def test_a_rank_that_is_later_than_the_timeout_causes_only_a_warning(monkeypatch
             time.sleep(seconds)
 
     sent = []
-    monkeypatch.setattr(_arrival, "time", Clock)
+    monkeypatch.setattr(startup_barrier, "time", Clock)
     if world.rank == 1:
         world.recv(source=0)  # until rank 0 has warned
     with Communicator(world) as comm:

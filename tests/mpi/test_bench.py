@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from paropt_hpc.bench._comparisons import COLLECTIVES, plain_calls
+from paropt_hpc.bench.collective_baselines import COLLECTIVES, plain_calls
 from paropt_hpc.bench.collectives import Sweeps
 from paropt_hpc.bench.run import run_bench
 from paropt_hpc.bench.timing import Timer
@@ -185,7 +185,7 @@ def test_on_nodes_of_several_ranks_gossip_is_also_timed_between_nodes():
 def test_the_rounded_sum_shows_its_measured_error():
     from mpi4py import MPI
 
-    from paropt_hpc.bench import output, screen
+    from paropt_hpc.bench import output, terminal_output
 
     with Communicator(MPI.COMM_WORLD, node_size=1) as comm:
         measured = run_bench(comm, 1e-9, ["allreduce_rtol"], (50_000,), kernels=False)
@@ -193,7 +193,7 @@ def test_the_rounded_sum_shows_its_measured_error():
     assert 1e-5 < own.error <= 1e-4
     assert own.sent_bytes < 0.6 * baseline.sent_bytes
     assert f"| {own.error:.1e} |" in output.text_of(measured)
-    assert f"with rtol 1e-4 was {own.error:.1e}." in screen.summary_of(measured)
+    assert f"with rtol 1e-4 was {own.error:.1e}." in terminal_output.summary_of(measured)
 
 
 @pytest.mark.mpi(min_size=2)

@@ -8,9 +8,9 @@ from fake_clock import known_times
 from mpi4py import MPI
 
 from paropt_hpc import Averager
-from paropt_hpc.bench import methods, output, run, screen, timing
-from paropt_hpc.bench._comparisons import METHODS
-from paropt_hpc.bench.cases import rank_threads, using_threads
+from paropt_hpc.bench import methods, output, run, terminal_output, timing
+from paropt_hpc.bench.collective_baselines import METHODS
+from paropt_hpc.bench.kernel_cases import rank_threads, using_threads
 from paropt_hpc.bench.method_tables import ONE_NODE, sweeps_of
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ParoptError
@@ -37,7 +37,7 @@ def test_each_row_names_the_form_that_was_sent(node_size, tmp_path, caplog):
         assert shares[:2] == pytest.approx([0.13, 0.13], abs=0.015)
         assert shares[2] < 0.06
     assert not caplog.records
-    assert ONE_NODE not in screen.summary_of(measured)
+    assert ONE_NODE not in terminal_output.summary_of(measured)
     output.save(measured, tmp_path)
     rows = json.loads((tmp_path / "bench.json").read_text())["rows"]
     assert {(row["candidate"], row["form"]) for row in rows if row["baseline"]} == {
@@ -48,7 +48,7 @@ def test_each_row_names_the_form_that_was_sent(node_size, tmp_path, caplog):
 def test_one_node_compresses_nothing_and_says_so():
     measured = bench(node_size=None)
     assert {row.form for row in measured.rows} == {"dense"}
-    assert ONE_NODE in screen.summary_of(measured)
+    assert ONE_NODE in terminal_output.summary_of(measured)
     assert ONE_NODE in output.text_of(measured)
 
 
@@ -63,7 +63,7 @@ def test_the_methods_run_on_the_threads_that_their_rows_name(monkeypatch, reques
     with using_threads(3):
         measured = bench(["method_gossip"])
     assert seen == {measured.rows[1].threads} == {expected}
-    assert ("OMP_NUM_THREADS=2" in screen.summary_of(measured)) == (expected == 2)
+    assert ("OMP_NUM_THREADS=2" in terminal_output.summary_of(measured)) == (expected == 2)
 
 
 @pytest.mark.parametrize("is_correlated", [False, True])
@@ -110,7 +110,9 @@ def test_it_prints_settled_times_and_settling_counts_toward_the_limit(monkeypatc
     monkeypatch.setattr(run, "_crowding", lambda *_: "")
     monkeypatch.setattr(run, "_queued_seconds", lambda: 0.0)
     with using_threads(1):
-        text = " ".join(screen.summary_of(bench(["method_quantized"], (), seconds=5)).split())
+        text = " ".join(
+            terminal_output.summary_of(bench(["method_quantized"], (), seconds=5)).split()
+        )
     assert "| quantized | quantized | 1 | 32 KiB | 8.00 | 40.0 | 5.00 | 24.0 |" in text
     assert "quantized: pays from 16 KiB on, with a speedup of 3.0 at 32 KiB" in text
     assert "The methods need more --seconds" in text
@@ -138,7 +140,7 @@ def test_methods_collectives_and_kernels_share_the_time(
 
     monkeypatch.setattr(run, "_ascend", ascend)
     monkeypatch.setattr(run.device, "count", lambda: 0)
-    monkeypatch.setattr(run.cuda_driver, "has_gpu", lambda: False)
+    monkeypatch.setattr(run.driver, "has_gpu", lambda: False)
     with Communicator(WORLD, node_size=node_size) as comm:
         run.run_bench(comm, 100, names, kernels=kernels)
     assert limits == pytest.approx(expected)

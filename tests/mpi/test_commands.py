@@ -12,8 +12,8 @@ import pytest
 from command_line import lines_of
 
 from paropt_hpc import __version__
-from paropt_hpc.cli import console, experiment, machine, search, search_results, train, tune
-from paropt_hpc.cluster import environment
+from paropt_hpc.cli import console, experiment, machine, search, search_output, train, tune
+from paropt_hpc.cluster import installation
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.folder import read_evaluations
 from paropt_hpc.runs import read_metrics, read_summary
@@ -50,8 +50,8 @@ def printed(comm, world, folder, write, capsys, monkeypatch):
         monkeypatch.setattr(command, "world", lambda: nullcontext(comm))
     # The real ones import large libraries.
     monkeypatch.setattr(train, "plot_training", lambda folder: folder)
-    monkeypatch.setattr(search_results, "find_spec", lambda name: None)
-    monkeypatch.setattr(search_results, "importance", lambda c, _: dict.fromkeys(c.names, 1.0))
+    monkeypatch.setattr(search_output, "find_spec", lambda name: None)
+    monkeypatch.setattr(search_output, "importance", lambda c, _: dict.fromkeys(c.names, 1.0))
 
     def lines():
         first, second = world.allgather(capsys.readouterr().out)
@@ -67,9 +67,9 @@ def printed(comm, world, folder, write, capsys, monkeypatch):
 
 def test_info_names_the_hosts_and_the_one_that_differs(comm, printed, monkeypatch):
     monkeypatch.setattr(platform, "node", lambda: ("n7", "n3")[comm.rank])
-    monkeypatch.setattr(environment, "assumed_network", lambda: ("RDMA", "TCP")[comm.rank])
-    monkeypatch.setattr(environment, "cores_per_rank", lambda ranks: 12 // ranks)
-    monkeypatch.setattr(environment, "requested_rule", lambda: None)
+    monkeypatch.setattr(installation, "assumed_network", lambda: ("RDMA", "TCP")[comm.rank])
+    monkeypatch.setattr(installation, "cores_per_rank", lambda ranks: 12 // ranks)
+    monkeypatch.setattr(installation, "requested_rule", lambda: None)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", ("0", "")[comm.rank])
     machine.info()
     lines = printed()

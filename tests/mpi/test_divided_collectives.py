@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 from placed_ranks import movement_faults, placed
 
-from paropt_hpc import Averager, _cores, _native
+from paropt_hpc import Averager, _native
+from paropt_hpc._util import affinity
 from paropt_hpc.comm import Communicator, topology
 from paropt_hpc.comm.core import native
 from paropt_hpc.comm.core.polling import poll
@@ -164,7 +165,7 @@ def test_divided_copies_move_the_right_bytes(world, monkeypatch, single_copy, n)
     ("cores", "n", "workers"), [(3, 400_000, 2), (2, 400_000, 0), (3, 9000, 0)]
 )
 def test_a_team_needs_cores_of_its_own_and_a_long_vector(world, monkeypatch, cores, n, workers):
-    monkeypatch.setattr(_cores, "cores_per_rank", lambda _: cores)
+    monkeypatch.setattr(affinity, "cores_per_rank", lambda _: cores)
     with threads(3, "0") as touched, placed(world, 0) as comm:
         shares = touched(lambda: allreduce(comm, n))
     assert np.count_nonzero(shares[1:]) == workers

@@ -12,7 +12,7 @@ from mpi4py import MPI
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import EvaluationError
 from paropt_hpc.metaheuristics.islands.evaluators import RowSplit, Serial
-from paropt_hpc.metaheuristics.islands.manager import ManagerWorker
+from paropt_hpc.metaheuristics.islands.manager_worker import ManagerWorker
 from paropt_hpc.metaheuristics.objectives.evaluation import Scalar, Status, Vectorised
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from paropt_hpc import Averager
-from paropt_hpc.comm import Communicator, Topology, _refusal, topology
+from paropt_hpc.comm import Communicator, Topology, rank_errors, topology
 from paropt_hpc.compress import Quantize, RandomK, TopK
 from paropt_hpc.errors import RankFailed
 from paropt_hpc.exchange import Dense, Sparse
@@ -141,7 +141,7 @@ def test_all_ranks_may_skip_a_step(own, way):
 
 @pytest.mark.parametrize("way", ["checked", "replica"])
 def test_one_rank_that_raises_after_a_message_ends_the_others(own, monkeypatch, way):
-    monkeypatch.setattr(_refusal, "_PATIENCE", 0.05)
+    monkeypatch.setattr(rank_errors, "_PATIENCE", 0.05)
     step = ON_ALL_RANKS[way](own, trap := Trap())
     if own.rank == 1:
         trap.arm()

@@ -5,8 +5,8 @@ import pytest
 
 from paropt_hpc import minimize
 from paropt_hpc.errors import EvaluationError
-from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.minimise import minimise
+from paropt_hpc.metaheuristics.settings.config import SearchConfig
 
 BOX = [(-1, 1)] * 2
 METHODS = pytest.mark.parametrize("method", ["auto", "random"])

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from paropt_hpc.comm import Communicator, topology
-from paropt_hpc.comm.core._tags import Tag
+from paropt_hpc.comm.core.tags import Tag
 from paropt_hpc.comm.mailbox import Mailbox
 from paropt_hpc.errors import RankFailed
 from paropt_hpc.exchange import sparse_allreduce

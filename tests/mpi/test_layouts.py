@@ -9,7 +9,7 @@ from mpi4py import MPI
 from placed_ranks import all_reduction_faults, counted, movement_faults, placed
 
 from paropt_hpc.comm import Communicator, communicator, topology
-from paropt_hpc.comm.core import _duplex
+from paropt_hpc.comm.core import message_sizes
 from paropt_hpc.errors import CollectiveMismatch
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.sanitized]
@@ -131,8 +131,8 @@ def test_no_message_of_an_exchange_exceeds_the_duplex_limit(world, monkeypatch):
 def test_only_tcp_has_a_duplex_limit(world, monkeypatch, tmp_path, state, transports, limit):
     (port := tmp_path / "infiniband/mlx5_0/ports/1").mkdir(parents=True)
     (port / "state").write_text(state if world.rank else "4: ACTIVE")
-    monkeypatch.setattr(_duplex, "_DEVICES", tmp_path)
-    monkeypatch.setattr(_duplex.native, "is_open_mpi", lambda: True)
+    monkeypatch.setattr(message_sizes, "_DEVICES", tmp_path)
+    monkeypatch.setattr(message_sizes.native, "is_open_mpi", lambda: True)
     monkeypatch.setenv("OMPI_MCA_btl", transports)
     with placed(fresh := world.Dup(), world.rank) as comm:
         assert comm.transport.options.duplex_bytes == limit

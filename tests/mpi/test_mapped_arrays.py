@@ -7,7 +7,16 @@ from paropt_hpc import Averager, Replica
 from paropt_hpc.comm import ring_allreduce, topology
 from paropt_hpc.compress import Quantize, RandomK, Threshold, TopK
 from paropt_hpc.exchange import Dense, FewBits, Sparse, sparse_allreduce
-from paropt_hpc.kernels import few_bits, index_codec, mapped, message, quantize, reduce, sgd, topk
+from paropt_hpc.kernels import (
+    few_bits,
+    index_codec,
+    mapped_memory,
+    message,
+    quantize,
+    reduce,
+    sgd,
+    topk,
+)
 from paropt_hpc.train import (
     SGD,
     AllReduce,
@@ -192,7 +201,7 @@ CALLS = {
 @pytest.mark.parametrize("name", CALLS)
 def test_the_result_is_that_for_plain_arrays(name, comm, monkeypatch, report_faults):
     def results(arguments):
-        monkeypatch.setattr(mapped, "_synchronize", arguments.synchronize)
+        monkeypatch.setattr(mapped_memory, "_synchronize", arguments.synchronize)
         returned = CALLS[name](arguments, comm)
         return [np.asarray(one).tobytes() for one in (*arguments.made, returned) if one is not None]
 
@@ -204,7 +213,7 @@ def test_the_result_is_that_for_plain_arrays(name, comm, monkeypatch, report_fau
 
 
 def test_without_a_driver_there_is_nothing_to_wait_for(comm, monkeypatch):
-    monkeypatch.setattr(mapped, "_driver", lambda: None)
+    monkeypatch.setattr(mapped_memory, "_driver", lambda: None)
     array = np.ones(8).view(Mapped)
     array.__cuda_array_interface__ = {"data": (array.ctypes.data, False)}
     assert (Averager(comm)(array) == 1).all()

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.measure import measure
 from paropt_hpc.comm.network.cost_model import ALGORITHMS, CostModel, Table
+from paropt_hpc.comm.tune_allreduce import measure
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.experiments.advisor import Workload
 from paropt_hpc.experiments.calibration import measure_link, measure_sparse

@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 
-from paropt_hpc.comm.clocks import clock_offsets
+from paropt_hpc.comm.clock_offsets import clock_offsets
 from paropt_hpc.train import Config, Trainer
-from paropt_hpc.train.meter import KINDS
+from paropt_hpc.train.step_metrics import KINDS
 
 pytestmark = pytest.mark.mpi
 

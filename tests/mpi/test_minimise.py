@@ -9,10 +9,10 @@ from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, DataError, EvaluationError
 from paropt_hpc.experiments.optimise import load_tuning, optimise
 from paropt_hpc.metaheuristics import Integer, minimize
-from paropt_hpc.metaheuristics.config import load_search
 from paropt_hpc.metaheuristics.folder import read_evaluations
 from paropt_hpc.metaheuristics.islands import recording
 from paropt_hpc.metaheuristics.minimise import minimise
+from paropt_hpc.metaheuristics.settings.config import load_search
 
 SPHERE = """
 [objective]

@@ -14,10 +14,10 @@ from scipy.optimize import Bounds
 
 from paropt_hpc import minimize
 from paropt_hpc.errors import ConfigError, EvaluationError
-from paropt_hpc.metaheuristics import known_extras
-from paropt_hpc.metaheuristics.config import SearchConfig
-from paropt_hpc.metaheuristics.islands import manager
+from paropt_hpc.metaheuristics import known_extra_outputs
+from paropt_hpc.metaheuristics.islands import manager_worker
 from paropt_hpc.metaheuristics.minimise import minimise
+from paropt_hpc.metaheuristics.settings.config import SearchConfig
 
 pytestmark = pytest.mark.mpi(min_size=2)
 BOX = [(-1, 5)]
@@ -297,8 +297,8 @@ def test_all_ranks_get_the_extras_of_the_best_point(comm, folder, keys):
     ids=["manager", "islands", "asynchronous islands"],
 )
 def test_checkpoints_keep_the_extras_of_every_rank(comm, folder, tables, monkeypatch):
-    monkeypatch.setattr(known_extras, "_MIN_KEPT", 1)
-    monkeypatch.setattr(manager, "_CHEAP", 0)
+    monkeypatch.setattr(known_extra_outputs, "_MIN_KEPT", 1)
+    monkeypatch.setattr(manager_worker, "_CHEAP", 0)
     run = tables.get("run", {}) | {"dir": str(folder), "resume": True, "evaluations": False}
     settings = tables | {
         "objective": {"function": f"{__name__}:of_names"}, "space": {"x": {"low": -1, "high": 5}},

@@ -11,7 +11,7 @@ import pytest
 
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator, PushTopology, Topology, topology
-from paropt_hpc.comm.gossip._neighbor_transfer import polling_thread
+from paropt_hpc.comm.gossip.neighbor_exchange import polling_thread
 from paropt_hpc.compress import Quantize, TopK
 from paropt_hpc.errors import ConfigError, DivergenceError, RankFailed
 from paropt_hpc.exchange import Dense, Exchange, FewBits, Sparse

@@ -4,9 +4,10 @@ import numpy as np
 import pytest
 
 from paropt_hpc import Averager
-from paropt_hpc.comm import Communicator, _reference, ring_allreduce, topology
+from paropt_hpc.comm import Communicator, python_endpoint, ring_allreduce, topology
 from paropt_hpc.comm.gossip import neighbor_exchange
-from paropt_hpc.exchange import _sparse_native, sparse_allreduce
+from paropt_hpc.exchange import sparse_allreduce
+from paropt_hpc.exchange.sparse_sum import native
 from paropt_hpc.kernels import message
 
 pytestmark = pytest.mark.mpi(min_size=2)
@@ -30,7 +31,7 @@ def test_a_message_may_exceed_the_largest_count(world):
 
 
 def test_a_swap_advances_beside_the_training(plain, monkeypatch):
-    monkeypatch.setattr(_reference, "drive_mpi", lambda: 1.0)  # as if data kept moving
+    monkeypatch.setattr(python_endpoint, "drive_mpi", lambda: 1.0)  # as if data kept moving
     incoming = np.empty((plain.size, 200_000), np.uint8)
     plain.swap(list(np.full_like(incoming, plain.rank)), list(incoming), idle=lambda: True)
     assert (np.arange(plain.size) == incoming.T).all()
@@ -45,7 +46,7 @@ def test_an_interrupt_that_loses_a_message_ends_the_communicator(world, monkeypa
     comm.transport.mpi.Probe()
     world.Barrier()
     with monkeypatch.context() as patch:
-        patch.setattr(_reference._Messages, "wait", interrupt)
+        patch.setattr(python_endpoint._Messages, "wait", interrupt)
         with pytest.raises(KeyboardInterrupt):
             comm.recv(np.empty(1))
     assert comm.transport.failed
@@ -76,8 +77,8 @@ def test_sparse_sums_with_different_arguments_raise_on_all_ranks(plain):
 
 def test_a_sparse_sum_without_the_native_kernels(world, monkeypatch):
     monkeypatch.setenv("PAROPT_BACKEND", "reference")
-    monkeypatch.setattr(_sparse_native, "native_module", lambda: None)
-    monkeypatch.setattr(_sparse_native, "_planner", _sparse_native._planner.__wrapped__)
+    monkeypatch.setattr(native, "native_module", lambda: None)
+    monkeypatch.setattr(native, "_planner", native._planner.__wrapped__)
     with Communicator(world, backend="native") as comm:
         sparse_allreduce(comm, MESSAGE, dense := np.empty(4, np.float32))
     assert dense.tolist() == [0, 2 * world.size, 0, 0]

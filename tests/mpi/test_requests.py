@@ -17,7 +17,7 @@ from paropt_hpc import Averager, _native
 from paropt_hpc.comm import Communicator, ReceiveRequest, Request, communicator, topology
 from paropt_hpc.comm.core import native
 from paropt_hpc.comm.core.polling import poll
-from paropt_hpc.comm.gossip import _neighbor_transfer
+from paropt_hpc.comm.gossip import neighbor_exchange
 from paropt_hpc.comm.mailbox import Mailbox
 from paropt_hpc.comm.network.cost_model import Shape, Table, shape_key
 from paropt_hpc.errors import CollectiveMismatch, RankFailed
@@ -173,7 +173,7 @@ def test_no_call_follows_an_interrupted_collective(world, options, call):
 
 
 def test_no_step_follows_an_exception_between_two_collectives(world, monkeypatch):
-    monkeypatch.setattr("paropt_hpc.comm._refusal._PATIENCE", 0.05)
+    monkeypatch.setattr("paropt_hpc.comm.rank_errors._PATIENCE", 0.05)
     comm = Communicator(world, timeout=20)
     average = Averager(comm, bits=4)
     average(gradient := np.ones(100_000, "f4"))
@@ -298,13 +298,13 @@ def test_any_later_call_frees_all_dropped_requests_that_have_ended(world, option
 @pytest.mark.parametrize("bits", [None, 4])
 def test_dropped_gossip_with_overlap_frees_its_copies(world, monkeypatch, bits):
     made, x = [], np.ones(3000, np.float32)
-    begin = _neighbor_transfer.OpenTransfer.__init__
+    begin = neighbor_exchange.OpenTransfer.__init__
 
     def record(transfer, *arguments):
         made.append(weakref.ref(transfer))
         begin(transfer, *arguments)
 
-    monkeypatch.setattr(_neighbor_transfer.OpenTransfer, "__init__", record)
+    monkeypatch.setattr(neighbor_exchange.OpenTransfer, "__init__", record)
     with Communicator(world, check=False) as comm:
         for _ in range(5):
             Averager(comm, topology="ring", bits=bits, overlap=True)(x, out=x)

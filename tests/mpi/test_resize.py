@@ -11,10 +11,10 @@ import pytest
 
 from paropt_hpc.errors import DataError, StoppedError
 from paropt_hpc.metaheuristics import evaluation_name
-from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.folder import read_evaluations
-from paropt_hpc.metaheuristics.islands.separate_checkpoints import SeparateCheckpoints
+from paropt_hpc.metaheuristics.islands.asynchronous import SeparateCheckpoints
 from paropt_hpc.metaheuristics.minimise import minimise
+from paropt_hpc.metaheuristics.settings.config import SearchConfig
 from paropt_hpc.metaheuristics.trials import recording, scheduler
 from paropt_hpc.train import Config, Trainer
 

@@ -20,7 +20,7 @@ from paropt_hpc.metaheuristics import (
     progress,
 )
 from paropt_hpc.metaheuristics.algorithms.cma_es import CMAES
-from paropt_hpc.metaheuristics.islands import manager
+from paropt_hpc.metaheuristics.islands import manager_worker
 from paropt_hpc.runs import Checkpoints
 
 SPACE = Space(Real(-5, 5, size=3))
@@ -32,7 +32,7 @@ def bowl(x):
 
 @pytest.fixture(params=["rows", "manager", "manager of a cheap objective"])
 def evaluator(request, monkeypatch):
-    monkeypatch.setattr(manager, "_CHEAP", np.inf if "cheap" in request.param else 0)
+    monkeypatch.setattr(manager_worker, "_CHEAP", np.inf if "cheap" in request.param else 0)
     return RowSplit if request.param == "rows" else ManagerWorker
 
 

@@ -8,18 +8,18 @@ from file_requests import impatient, requests
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import CollectiveTimeout
 from paropt_hpc.metaheuristics import Budget, Random, Space
-from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.folder import SearchFolder
-from paropt_hpc.metaheuristics.last_results import LastResults
+from paropt_hpc.metaheuristics.history.last_results import LastResults
+from paropt_hpc.metaheuristics.history.record import Columns
+from paropt_hpc.metaheuristics.history.table import Table
 from paropt_hpc.metaheuristics.minimise import minimise
 from paropt_hpc.metaheuristics.objectives.programs.program import Program
-from paropt_hpc.metaheuristics.record import Columns
-from paropt_hpc.metaheuristics.table import Table
+from paropt_hpc.metaheuristics.settings.config import SearchConfig
 from paropt_hpc.metaheuristics.trials import dispatcher, recording, scheduler
 from paropt_hpc.metaheuristics.trials.recording import TrialTable
 from paropt_hpc.metaheuristics.trials.scheduler import run_trials
-from paropt_hpc.runs import _file_waits, pauses
-from paropt_hpc.runs.pauses import Heartbeats
+from paropt_hpc.runs import file_system_pauses, file_waits
+from paropt_hpc.runs.file_system_pauses import Heartbeats
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3)]
 
@@ -89,7 +89,7 @@ def test_a_worker_leaves_the_files_alone_after_quick_evaluations(comm, folder):
 
 
 def test_the_end_of_the_wait_names_the_folder(folder, monkeypatch):
-    monkeypatch.setattr(_file_waits, "MAX_PAUSE", 0.02)
+    monkeypatch.setattr(file_waits, "MAX_PAUSE", 0.02)
     with pytest.raises(CollectiveTimeout, match=f"file system of {folder}"):
         Heartbeats(folder, lambda: None, 0.01, 0.01).during(lambda: time.sleep(5))
 
@@ -108,7 +108,7 @@ def test_a_search_of_a_program_outlasts_a_pause(
     world, folder, algorithm, owner, name, everywhere, monkeypatch
 ):
     """The pause hits one rank in its work, and `everywhere` also all that touch the folder."""
-    real, touch, sign = getattr(owner, name), pauses.touch, folder / "paused"
+    real, touch, sign = getattr(owner, name), file_system_pauses.touch, folder / "paused"
 
     def paused(*arguments):
         monkeypatch.setattr(owner, name, real)
@@ -124,7 +124,7 @@ def test_a_search_of_a_program_outlasts_a_pause(
 
     if world.rank == (owner is Program):
         monkeypatch.setattr(owner, name, paused)
-    for module in pauses, dispatcher:
+    for module in file_system_pauses, dispatcher:
         monkeypatch.setattr(module, "touch", blocked)
     settings = {"objective": {"command": "echo {x}"}, "space": {"x": {"low": 0.0, "high": 1.0}}}
     settings |= {"algorithm": algorithm, "budget": {"evaluations": 8}}

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paropt_hpc.cluster import _transfers, selftest
+from paropt_hpc.cluster import selftest, selftest_transfers
 
 pytestmark = pytest.mark.mpi
 
@@ -21,9 +21,9 @@ def test_a_method_that_differs_from_its_reference_on_one_rank_is_named(comm, mon
     def averaged(method, on, copy):
         return right(method, on, copy) + (on is comm and comm.rank == 1)
 
-    right, methods = selftest._averaged, selftest.survey.methods(comm)
+    right, methods = selftest._averaged, selftest.selftest_methods.methods(comm)
     monkeypatch.setattr(
-        selftest.survey, "methods", lambda _: [m for m in methods if m.title == title]
+        selftest.selftest_methods, "methods", lambda _: [m for m in methods if m.title == title]
     )
     monkeypatch.setattr(selftest, "_averaged", averaged)
     check = selftest._run(comm, "", lambda: selftest._check_averagers(comm))
@@ -50,9 +50,11 @@ class Faulty:
 
 
 @pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("name", [*list(_transfers.CALLS)[:10], "send", "isend"])
+@pytest.mark.parametrize("name", [*list(selftest_transfers.CALLS)[:10], "send", "isend"])
 def test_wrong_data_of_one_rank_fails_the_check_on_all(comm, name):
-    (check,) = (one for one in _transfers.CALLS if name in one.split(", "))
+    (check,) = (one for one in selftest_transfers.CALLS if name in one.split(", "))
     sizes = [2 * comm.size - 1, 100]  # the last rank is the root of the first
-    found = selftest._run(comm, name, lambda: _transfers.check(Faulty(comm, name), check, sizes))
+    found = selftest._run(
+        comm, name, lambda: selftest_transfers.check(Faulty(comm, name), check, sizes)
+    )
     assert f"{check} of {sizes[0]} entries is wrong" in found.fault

@@ -9,7 +9,7 @@ from scipy.optimize import NonlinearConstraint
 
 from paropt_hpc import minimize
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.patience import AdaptiveTimeout
+from paropt_hpc.comm.adaptive_timeout import AdaptiveTimeout
 from paropt_hpc.metaheuristics import (
     Budget,
     Isolated,
@@ -21,7 +21,7 @@ from paropt_hpc.metaheuristics import (
     Space,
     make,
 )
-from paropt_hpc.metaheuristics.objectives._durations import allowed_seconds
+from paropt_hpc.metaheuristics.objectives.timeouts import allowed_seconds
 from paropt_hpc.metaheuristics.scipy_api import polishing
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, gate=(3,))]

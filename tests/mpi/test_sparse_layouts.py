@@ -9,7 +9,8 @@ from placed_ranks import counted, placed
 from sparse_cases import drawn, sparse_faults
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.exchange import SumMemory, _sparse_reference, sparse_allreduce
+from paropt_hpc.exchange import SumMemory, sparse_allreduce
+from paropt_hpc.exchange.sparse_sum import python_allreduce
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.sanitized]
 
@@ -31,8 +32,8 @@ def test_auto_chooses_as_the_reference(world):
             for union in (None, k):
                 arguments = drawn(0, n, k), np.empty(n, "f4"), "auto"
                 ours = sparse_allreduce(comm, *arguments, memory=SumMemory(union=union)).scheme
-                given = _sparse_reference.Arguments(*arguments, "sum", None, 1)
-                assert ours == _sparse_reference.run(comm, given, SumMemory(union=union)).scheme
+                given = python_allreduce.Arguments(*arguments, "sum", None, 1)
+                assert ours == python_allreduce.run(comm, given, SumMemory(union=union)).scheme
                 chosen.add(ours)
     assert chosen >= {"allgather", "dense"}
 

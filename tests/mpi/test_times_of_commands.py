@@ -11,10 +11,10 @@ from mpi4py import MPI
 
 from paropt_hpc.bench import collectives, run, timing
 from paropt_hpc.bench.output import text_of
-from paropt_hpc.bench.screen import summary_of
+from paropt_hpc.bench.terminal_output import summary_of
 from paropt_hpc.cli import advise, machine
 from paropt_hpc.cluster import selftest
-from paropt_hpc.comm import Communicator, measure
+from paropt_hpc.comm import Communicator, tune_allreduce
 from paropt_hpc.comm.network.cost_model import Table, shape_key
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.experiments import calibration
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.ranks(2, only=True)
 
 @pytest.fixture
 def clock(monkeypatch):
-    return known_times(monkeypatch, calibration, collectives, measure, run, selftest, timing)
+    return known_times(monkeypatch, calibration, collectives, tune_allreduce, run, selftest, timing)
 
 
 @pytest.fixture
@@ -112,7 +112,9 @@ def test_tune_comm_prints_and_stores_the_medians_of_the_slowest_rank(
 
     clock.slow_down(comm, "allreduce", cost)
     clock.slow_down(comm, "barrier", 1)
-    monkeypatch.setattr(machine, "measure", partial(measure.measure, sizes=(4, 10**6), repeats=3))
+    monkeypatch.setattr(
+        machine, "measure", partial(tune_allreduce.measure, sizes=(4, 10**6), repeats=3)
+    )
     earlier = Table({"other": [(8, "ring")], shape_key(comm.shape): [(8, "mpi")]})
     (tmp_path / "table.json").write_text(earlier.to_json())
     world.barrier()

@@ -12,8 +12,10 @@ from paropt_hpc.comm.core import transport
 from paropt_hpc.comm.network import traffic
 from paropt_hpc.comm.transfers import point_to_point
 from paropt_hpc.comm.transfers.point_to_point import Message
-from paropt_hpc.exchange.quantized import native, pipeline
-from paropt_hpc.gossip import leader_sum, native_step
+from paropt_hpc.exchange.quantized import native_step as native
+from paropt_hpc.exchange.quantized import pipeline
+from paropt_hpc.gossip import native_step
+from paropt_hpc.gossip.tracked import monitor
 from paropt_hpc.kernels.few_bits import ROW
 
 pytestmark = pytest.mark.ranks(2, only=True)
@@ -21,7 +23,7 @@ pytestmark = pytest.mark.ranks(2, only=True)
 
 @pytest.fixture
 def clock(monkeypatch):
-    modules = leader_sum, native_step, pipeline, point_to_point, traffic, transport
+    modules = monitor, native_step, pipeline, point_to_point, traffic, transport
     return known_times(monkeypatch, *modules)
 
 
@@ -55,7 +57,7 @@ def test_a_sum_of_leaders_waits_in_all_its_rounds(comm, clock):
     comm.listen(lambda *call: heard.append(call))
     clock.slow_down(Message, "complete", [0.25, 2, 0.5, 1, 8, 4])
     for _ in range(2):
-        leader_sum.leader_sum(comm, [0, 1], np.ones(3))
+        monitor.leader_sum(comm, [0, 1], np.ones(3))
         clock.sleep(100)
     assert heard == [("allreduce", 1000, 2.75), ("allreduce", 1102.75, 13)]
     assert times(comm, "allreduce") == (15.75, 15.75)

@@ -11,15 +11,15 @@ import pytest
 from fake_clock import known_times, link_clock
 
 from paropt_hpc import Averager
-from paropt_hpc.averaging import loop_trace, recorder
+from paropt_hpc.averaging import call_times, timeline
 from paropt_hpc.averaging.report import gathering
-from paropt_hpc.comm import Communicator, clocks
+from paropt_hpc.comm import Communicator, clock_offsets
 from paropt_hpc.comm.allreduce import dense_reducer
 from paropt_hpc.comm.core import transport
 from paropt_hpc.comm.mailbox import Mailbox
 from paropt_hpc.comm.network import traffic
 from paropt_hpc.comm.transfers import point_to_point
-from paropt_hpc.train import Config, Trainer, meter, step
+from paropt_hpc.train import Config, Trainer, step, step_metrics
 from paropt_hpc.train.report import figures
 from paropt_hpc.train.strategies import async_gossip, parameter_server
 from paropt_hpc.train.strategies.parameter_server import _GRADIENT
@@ -29,8 +29,8 @@ pytestmark = pytest.mark.ranks(2, only=True)
 
 @pytest.fixture
 def clock(monkeypatch):
-    collectives = clocks, dense_reducer, point_to_point, traffic, transport
-    loops = async_gossip, gathering, meter, parameter_server, recorder, step
+    collectives = clock_offsets, dense_reducer, point_to_point, traffic, transport
+    loops = async_gossip, gathering, step_metrics, parameter_server, call_times, step
     return known_times(monkeypatch, *collectives, *loops)
 
 
@@ -93,7 +93,7 @@ def test_a_training_prints_its_time_its_rate_and_their_split(
 
 
 def test_a_resumed_training_splits_only_the_time_of_this_process(comm, clock):
-    resumed = meter.Meter(comm, spans := step.Spans(), 10, None)
+    resumed = step_metrics.Meter(comm, spans := step.Spans(), 10, None)
     resumed.load_state({"wall_s": 100.0, "comm_s": 30.0})
     resumed.start()
     with spans.span("compute"):
@@ -161,7 +161,7 @@ def test_the_latency_in_a_report_is_the_median_barrier(comm, clock):
 def test_a_trace_has_the_microseconds_of_all_ranks_on_one_clock(comm, clock, folder, monkeypatch):
     monkeypatch.setenv("PAROPT_TRACE", str(folder / "trace.json"))
     for name in "_spans", "_writers":
-        monkeypatch.setattr(loop_trace, name, {})
+        monkeypatch.setattr(timeline, name, {})
     clock.sleep(500 * comm.rank)
     average = Averager(comm)
     # Rank 0 computes for 2 s less, and waits for that long.
@@ -184,13 +184,13 @@ def test_a_trace_has_the_microseconds_of_all_ranks_on_one_clock(comm, clock, fol
 
 def test_the_offset_of_a_clock_is_from_the_middle_of_the_shortest_round_trip(comm, clock):
     if comm.rank == 0:
-        clock.slow_down(clocks, "_ask", 1)
+        clock.slow_down(clock_offsets, "_ask", 1)
         trips = itertools.chain([4, 0.5, 2], itertools.repeat(0))
         clock.slow_down(comm.transport, "complete", trips)
     else:
-        clock.slow_down(clocks, "_answer", 100)
+        clock.slow_down(clock_offsets, "_answer", 100)
     # The second round lasts from 6 to 6.5 s here, and is answered at 200 s there.
-    assert clocks.clock_offsets(comm, rounds=3).tolist() == [0, 6.25 - 200]
+    assert clock_offsets.clock_offsets(comm, rounds=3).tolist() == [0, 6.25 - 200]
 
 
 def test_the_traffic_has_the_start_of_a_request_and_the_wait_but_not_the_time_between(comm, clock):

@@ -9,12 +9,12 @@ import pytest
 from fake_clock import known_times
 from mpi4py import MPI
 
-from paropt_hpc.averaging import survey
-from paropt_hpc.bench import cases, timing
-from paropt_hpc.bench.averager_on_gpu import Averagers
+from paropt_hpc.averaging import selftest_methods
+from paropt_hpc.bench import kernel_cases, timing
+from paropt_hpc.bench.methods_on_gpu import Averagers
 from paropt_hpc.bench.output import text_of
 from paropt_hpc.bench.run import Measured
-from paropt_hpc.bench.screen import summary_of
+from paropt_hpc.bench.terminal_output import summary_of
 from paropt_hpc.kernels import device
 
 pytestmark = pytest.mark.ranks(2, only=True)
@@ -51,7 +51,7 @@ def varying(seconds):
 def test_the_averagers_have_the_milliseconds_of_their_largest_size(
     comm, world, clock, timer, monkeypatch
 ):
-    started, share = survey.Method.started, (1 + comm.rank) / 2
+    started, share = selftest_methods.Method.started, (1 + comm.rank) / 2
     ours, theirs = varying(share * 25e-9), varying(share * 100e-9)  # for each byte
 
     def slow_averager(method, comm, x):
@@ -60,7 +60,7 @@ def test_the_averagers_have_the_milliseconds_of_their_largest_size(
     class Library(MPI.Intracomm):
         Allreduce = clock.slowed(MPI.Intracomm.Allreduce, lambda *x: next(theirs) * x[2].nbytes)
 
-    monkeypatch.setattr(survey.Method, "started", slow_averager)
+    monkeypatch.setattr(selftest_methods.Method, "started", slow_averager)
     monkeypatch.setattr(MPI, "COMM_WORLD", Library(world))
     clock.slow_down(np, "copyto", 1)  # which rewrites the inputs
     with ExitStack() as stack:
@@ -82,12 +82,13 @@ def test_a_kernel_lasts_until_the_gpu_is_done_but_the_flush_does_not_count(
         """Let a call return at once, and leave its time to the next synchronization."""
         clock.slow_down(owner, name, lambda *_, **__: queued.append(next(seconds)) or 0)
 
-    enqueue(cases.topk, "select", itertools.chain([0], varying(20e-6)))  # a check comes first
+    # A check comes first.
+    enqueue(kernel_cases.topk, "select", itertools.chain([0], varying(20e-6)))
     enqueue(device, "begin_copy", varying(5e-6))
     enqueue(device, "clear", itertools.repeat(1))
     clock.slow_down(cuda, "synchronize", lambda _: sum(queued.pop() for _ in queued[:]))
     clock.slow_down(np, "argpartition", varying(400e-6))
     clock.slow_down(np, "flatnonzero", varying(160e-6))
-    cases.Cases(comm, timer, gpu=True, flush_bytes=64).subjects()[0](100_000)
+    kernel_cases.Cases(comm, timer, gpu=True, flush_bytes=64).subjects()[0](100_000)
     screen = printed(timer, summary_of)
     assert "GPU Top-k: select 0.400 20.0 80.0 NumPy partition 2.50 8.00" in screen

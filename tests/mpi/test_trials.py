@@ -27,7 +27,7 @@ from paropt_hpc.metaheuristics import (
     make_sampler,
     run_trials,
 )
-from paropt_hpc.metaheuristics.record import best_of
+from paropt_hpc.metaheuristics.history.record import best_of
 
 SPACE = Space({"x": Real(-1, 1), "n": Integer(1, 4)})
 COLUMNS = Columns(SPACE, reports=True)

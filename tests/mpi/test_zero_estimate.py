@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 from placed_ranks import counted, placed
 
-from paropt_hpc.comm._zero_estimate import Sample, _packed_share, _steps, sample_of, sent_share
-from paropt_hpc.comm.core import _duplex
-from paropt_hpc.comm.core._network import Network
-from paropt_hpc.comm.core._skipping import ZeroSkipping
+from paropt_hpc.comm.core import message_sizes
+from paropt_hpc.comm.core.fabric import Network
+from paropt_hpc.comm.core.zero_skipping import ZeroSkipping
 from paropt_hpc.comm.network.cost_model import Shape, SizeRange
+from paropt_hpc.comm.zero_estimate import Sample, _packed_share, _steps, sample_of, sent_share
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3, gate=(4,))]
 
@@ -21,7 +21,9 @@ def network(monkeypatch):
     monkeypatch.delenv("PAROPT_SKIP_ZEROS", raising=False)
 
     def assume(*, is_fabric):
-        monkeypatch.setattr(_duplex, "assumed_network", lambda: Network(is_fabric, "it is planted"))
+        monkeypatch.setattr(
+            message_sizes, "assumed_network", lambda: Network(is_fabric, "it is planted")
+        )
 
     assume(is_fabric=False)
     return assume

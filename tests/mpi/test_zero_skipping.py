@@ -8,8 +8,8 @@ from placed_ranks import FLAT, counted, force, placed
 
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator, communicator, ring_allreduce
-from paropt_hpc.comm.core import _duplex, _fragments, lanes, native
-from paropt_hpc.comm.core._network import Network
+from paropt_hpc.comm.core import message_sizes, native, native_endpoint
+from paropt_hpc.comm.core.fabric import Network
 from paropt_hpc.errors import RankFailed
 
 pytestmark = [
@@ -23,12 +23,12 @@ N = 120_000
 
 @pytest.fixture(autouse=True)
 def on_ethernet(monkeypatch):
-    monkeypatch.setattr(_duplex, "active_ports", list)
+    monkeypatch.setattr(message_sizes, "active_ports", list)
     monkeypatch.delenv("PAROPT_SKIP_ZEROS", raising=False)
 
 
 def on_a_fabric(monkeypatch):
-    monkeypatch.setattr(_duplex, "assumed_network", lambda: Network(True, "it is planted"))
+    monkeypatch.setattr(message_sizes, "assumed_network", lambda: Network(True, "it is planted"))
 
 
 def sparse(world, density=0.01, n=N, dtype="f8", row=1):
@@ -56,7 +56,7 @@ def test_every_result_keeps_its_bits(world, report_faults, monkeypatch, algorith
     monkeypatch.setenv("PAROPT_SKIP_ZEROS", "0")
     plain = placed(world, node, segment_bytes=50_000)
     monkeypatch.setenv("PAROPT_SKIP_ZEROS", "0" if world.rank == 1 and fragment else "1")
-    monkeypatch.setattr(lanes, "fragment_bytes", lambda comm: fragment)
+    monkeypatch.setattr(native_endpoint, "fragment_bytes", lambda comm: fragment)
     cases = "f8 sum", "f4 min", "f2 mean", "c8 sum", "f4 prod", "i8 max", "u1 xor"
     with plain, placed(world, node, segment_bytes=50_000) as comm:
         force(plain, algorithm)
@@ -109,8 +109,8 @@ def test_always_packs_as_for_tcp_and_changes_nothing_else(world, monkeypatch):
     monkeypatch.setenv("PAROPT_SKIP_ZEROS", "always")
     with placed(fresh := world.Dup(), world.rank) as comm:
         assert share(world, comm, sparse(world, 0.1), algorithm="ring") < 0.4
-        assert comm.transport.options.duplex_bytes == _duplex.UNLIMITED
-    assert _fragments.fragment_bytes(fresh) == 0
+        assert comm.transport.options.duplex_bytes == message_sizes.UNLIMITED
+    assert message_sizes.fragment_bytes(fresh) == 0
     fresh.Free()
 
 
@@ -163,7 +163,7 @@ def test_short_packed_segments_keep_their_bits(world, monkeypatch, between):
 
 @pytest.mark.parametrize(("segment", "is_packed"), [(2560 << 10, True), (3 << 20, False)])
 def test_the_buffers_stay_below_16_mb(world, monkeypatch, segment, is_packed):
-    monkeypatch.setattr(communicator, "duplex_bytes", lambda comm: _duplex.UNLIMITED)
+    monkeypatch.setattr(communicator, "duplex_bytes", lambda comm: message_sizes.UNLIMITED)
     x = np.ones(world.size * segment, "f4")
     with placed(world, world.rank, segment_bytes=segment) as comm:
         comm.allreduce(x, algorithm="ring")
@@ -174,7 +174,7 @@ def test_the_buffers_stay_below_16_mb(world, monkeypatch, segment, is_packed):
 
 @pytest.mark.parametrize(("density", "fragment"), [(0.01, 0), (1, 64512)])
 def test_unequal_sizes_are_refused(world, monkeypatch, density, fragment):
-    monkeypatch.setattr(lanes, "fragment_bytes", lambda comm: fragment)
+    monkeypatch.setattr(native_endpoint, "fragment_bytes", lambda comm: fragment)
     comm = placed(world, world.rank, timeout=60)
     # MPI itself may be the first to notice a dense message that is too long.
     error = "must pass the same size" + "|truncated" * (density == 1)
@@ -218,4 +218,4 @@ def test_only_ucx_between_hosts_gets_fragments(world, monkeypatch, netmod, hosts
     monkeypatch.setattr("mpi4py.MPI.Get_library_version", lambda: "MPICH Device:\tch4:ucx ofi")
     monkeypatch.setattr("mpi4py.MPI.Get_processor_name", lambda: f"host{world.rank % hosts}")
     monkeypatch.setenv("MPIR_CVAR_CH4_NETMOD", netmod if world.rank else "")
-    assert _fragments.fragment_bytes(world) == length
+    assert message_sizes.fragment_bytes(world) == length

@@ -20,7 +20,7 @@ def first_difference(package, checkout):
         if own.get(name) != installed.get(name):
             return f"paropt_hpc/{name}"
     if (stamp := package / "_native.sha256").exists():
-        digest = runpy.run_path(str(package / "_commit.py"))["native_digest"]
+        digest = runpy.run_path(str(package / "_util/commit.py"))["native_digest"]
         return "" if stamp.read_text() == digest(checkout) else "csrc or setup.py"
     # An editable install has no such stamp.
     built = [module.stat().st_mtime for module in package.glob("*.so")]

@@ -11,7 +11,7 @@
 #include "kernels/index_encoding/index_codec.hpp"
 #include "kernels/index_encoding/zero_codec.hpp"
 #include "kernels/optimizers/sgd.hpp"
-#include "kernels/quantization/changes.hpp"
+#include "kernels/quantization/delta.hpp"
 #include "kernels/quantization/few_bits.hpp"
 #include "kernels/quantization/quantize.hpp"
 #include "kernels/sparse_allreduce/message.hpp"

@@ -24,7 +24,7 @@ torch.distributed.destroy_process_group()
 """
 PLACE = """
 import os
-from paropt_hpc import launchers as at
+from paropt_hpc._util import launcher_env as at
 readers = at.rank, lambda environ: at.least_size(environ)[0], at.local_rank, at.is_srun
 print(" ".join(["place", *(str(value(os.environ)) for value in readers)]) + "\\n", end="")
 """

@@ -15,7 +15,7 @@ sys.path.insert(0, str(Path(sys.argv[1], "fake")))
 from stand_in import DEVICE, counts
 
 from paropt_hpc.torch.compression import GradientCompression, ddp
-from paropt_hpc.torch.compression.advice import Advisor
+from paropt_hpc.torch.compression.checks import Advisor
 from paropt_hpc.torch.compression.chunks import cut
 
 

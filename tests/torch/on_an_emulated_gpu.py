@@ -25,7 +25,8 @@ from paropt_hpc.bench import output, run
 from paropt_hpc.errors import ConfigError, ParoptError
 from paropt_hpc.exchange.low_rank import schedule
 from paropt_hpc.torch import compress_gradients
-from paropt_hpc.torch.compression import ddp, gpu, hsdp, lanes, trial
+from paropt_hpc.torch.compression import auto_bits, ddp, gpu, hsdp
+from paropt_hpc.torch.compression import streams as lanes
 from paropt_hpc.torch.connection import connect
 
 
@@ -133,8 +134,8 @@ def work(per_node=1):
 
 def auto():
     """Its line has the time of the GPU's events, not of the host."""
-    tracked_streams.Event.pace, seen, explain = 1e6, [], trial.explanation
-    trial.explanation = lambda costs, *rest, **more: explain(seen.append(costs) or costs, *rest)
+    tracked_streams.Event.pace, seen, explain = 1e6, [], auto_bits.explanation
+    auto_bits.explanation = lambda costs, *rest, **more: explain(seen.append(costs) or costs, *rest)
     model = in_ddp()
     compress_gradients(model)
     lines.clear()

@@ -15,7 +15,7 @@ from stand_in import DEVICE, counts, crossed
 from paropt_hpc.exchange import Dense
 from paropt_hpc.torch import PeriodicSync
 from paropt_hpc.torch.periodic_sync import fragments, settings
-from paropt_hpc.torch.periodic_sync.device import bus
+from paropt_hpc.torch.periodic_sync.device import transfers
 
 SCALE = 256  # of a billion parameters; segments shrink alike, so their number is true
 dist.init_process_group("gloo")
@@ -60,7 +60,7 @@ def count_steps(steps, **options):
 
 def costs():
     fragments._MAX_SEGMENT //= SCALE
-    bus.pinned = pin
+    transfers.pinned = pin
     assert 1 < count_steps(2) < 3
     count_steps(2, state_device="cpu")
     with patch.object(settings, "_MAX_DIRECT", 1):

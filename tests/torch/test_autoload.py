@@ -8,12 +8,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch.distributed as dist
 
+from paropt_hpc._util.launcher_env import LAUNCHERS
 from paropt_hpc.errors import MPINotFoundError
-from paropt_hpc.launchers import LAUNCHERS
 from paropt_hpc.metaheuristics.objectives.isolated import without_launcher
 from paropt_hpc.torch import autoload
-from paropt_hpc.torch.backend import ending, launcher, rendezvous
-from paropt_hpc.torch.integrations.driver import check_processes
+from paropt_hpc.torch.backend import abort, launcher, rendezvous
+from paropt_hpc.torch.integrations.sync_driver import check_processes
 
 LAUNCHED = {"PMI_RANK": "0", "PMI_SIZE": "2", "RANK": "0", "WORLD_SIZE": "2"}
 KIN = "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE"
@@ -31,10 +31,10 @@ def import_torch(monkeypatch):
         monkeypatch.setattr(autoload, "_added", set())
         monkeypatch.setattr(autoload.atexit, "register", lambda _: None)
         monkeypatch.setattr(
-            autoload._private, "rendezvous_handlers", lambda: defaultdict(lambda: id)
+            autoload.private_api, "rendezvous_handlers", lambda: defaultdict(lambda: id)
         )
-        monkeypatch.setattr(autoload._private, "is_registered", lambda: bool(registered))
-        monkeypatch.setattr(autoload._private, "register", (registered := []).append)
+        monkeypatch.setattr(autoload.private_api, "is_registered", lambda: bool(registered))
+        monkeypatch.setattr(autoload.private_api, "register", (registered := []).append)
         names = {"load": autoload.register_at_import, "autoload": autoload}
         with ThreadPoolExecutor() as pool:  # without this file on the stack
             pool.submit(exec, source, names).result()
@@ -116,7 +116,7 @@ def test_other_programs_keep_the_rendezvous_of_torch(import_torch, url):
     ],
 )
 def test_which_scripts_name_the_backend(source, named):
-    assert ending.names_backend(compile(source, "train.py", "exec")) == named
+    assert abort.names_backend(compile(source, "train.py", "exec")) == named
 
 
 @pytest.mark.parametrize("names", LAUNCHERS, ids=lambda names: names.rank)

@@ -11,7 +11,7 @@ import torch
 from few_bits_cases import DTYPES, Ranks, gradients
 
 from paropt_hpc.kernels.few_bits import BITS
-from paropt_hpc.torch.compression.passes import TorchPasses
+from paropt_hpc.torch.compression.plain_torch import TorchPasses
 
 HERE = Path(__file__).parent
 

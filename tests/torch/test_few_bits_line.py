@@ -2,8 +2,8 @@
 
 import itertools
 
-from paropt_hpc.exchange.few_bits_cost import MUON_STEPS, STEPS, Costs
-from paropt_hpc.torch.compression.trial import explanation
+from paropt_hpc.exchange.choose_bits import MUON_STEPS, STEPS, Costs
+from paropt_hpc.torch.compression.auto_bits import explanation
 
 
 def line(mbit, nodes=2, steps=STEPS):

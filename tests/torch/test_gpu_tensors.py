@@ -10,8 +10,8 @@ import torch
 from paropt_hpc import Averager
 from paropt_hpc.averaging.arrays import leaves
 from paropt_hpc.comm import SerialCommunicator
-from paropt_hpc.comm.gpu.gpu_allreduce import Staging
-from paropt_hpc.exchange import placement
+from paropt_hpc.comm.gpu.staging import Staging
+from paropt_hpc.exchange import state_placement
 from paropt_hpc.kernels import device
 from paropt_hpc.torch.compression import gpu
 
@@ -45,7 +45,7 @@ def test_a_parameter_is_an_array(cuda):
 def test_a_build_without_kernels_warns_once(monkeypatch, caplog, state, warnings):
     monkeypatch.setattr(device, "cuda_module", lambda: None)
     monkeypatch.setenv("PAROPT_GPU_STATE", state)
-    placement._warn_once.cache_clear()
+    state_placement._warn_once.cache_clear()
     Averager(SerialCommunicator())(np.ones(3))
     assert not caplog.text
     monkeypatch.setattr(torch.Tensor, "is_cpu", False)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from paropt_hpc.torch.gloo import addresses
+from paropt_hpc.torch.gloo import connecting
 
 SCRIPT = Path(__file__).with_name("on_hosts.py")
 DEBIAN = "127.0.1.1 {name}"
@@ -189,10 +189,10 @@ def test_without_a_way_all_ranks_get_the_cause_long_before_the_timeout(
 )  # fmt: skip
 def test_the_variable_of_nccl_is_read_as_nccl_does(monkeypatch, variable, first):
     own = {"lo": "127.0.0.1", "eth0": "192.0.2.1", "ib10": "192.0.2.2", "ib1": "192.0.2.3"}
-    monkeypatch.setattr(addresses, "interfaces", lambda: [*own.items(), ("ib1", "fe80::1%ib1")])
-    monkeypatch.setattr(addresses, "_resolved", lambda host: [])
+    monkeypatch.setattr(connecting, "interfaces", lambda: [*own.items(), ("ib1", "fe80::1%ib1")])
+    monkeypatch.setattr(connecting, "_resolved", lambda host: [])
     monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)
     monkeypatch.setenv("NCCL_SOCKET_IFNAME", variable)
-    found = addresses.candidates()
+    found = connecting.candidates()
     assert found[0] == own[first]
     assert sorted(found) == ["192.0.2.1", "192.0.2.2", "192.0.2.3"]

@@ -8,9 +8,9 @@ from torch.utils.data import Dataset, IterableDataset, TensorDataset, random_spl
 
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, DataError
-from paropt_hpc.torch.model import TorchModel
 from paropt_hpc.train import Batch, Config, ShardedSampler, Trainer, load_dataset, load_model
 from paropt_hpc.train.config import DataConfig
+from paropt_hpc.train.pytorch.model import TorchModel
 
 
 def perceptron(features, classes):

@@ -236,9 +236,9 @@ def test_import_torch_loads_little():
     """Slow modules, and MPI, are loaded with the process group."""
     code = "import sys, torch; print(*(m for m in sys.modules if m.startswith('paropt_hpc')))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    light = ["_mpi_import", "_pickles", "launchers", "torch", "torch.tested"]
-    light += [f"torch.{name}" for name in ("_private", "autoload", "backend")]
-    light += ["torch.backend.ending", "torch.backend.launcher"]
+    light = ["_util", "_util.launcher_env", "_util.mpi_import", "_util.pickle_hooks", "torch"]
+    light += [f"torch.{name}" for name in ("version_check", "private_api", "autoload", "backend")]
+    light += ["torch.backend.abort", "torch.backend.launcher"]
     assert set(done.stdout.split()) == {"paropt_hpc", *(f"paropt_hpc.{name}" for name in light)}
 
 

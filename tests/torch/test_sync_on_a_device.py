@@ -14,7 +14,7 @@ from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels import block_sync
 from paropt_hpc.kernels.block_sync import BLOCK, Code
 from paropt_hpc.kernels.quantize import ValueType
-from paropt_hpc.torch.block_records import records
+from paropt_hpc.torch.block_topk_codec import blocks
 from paropt_hpc.torch.periodic_sync.device import crc
 
 HERE = Path(__file__).parent
@@ -26,8 +26,8 @@ SEEDS = st.integers(0, 2**64 - 1)
 
 
 def decoded(message, n, code):
-    total, spans = torch.zeros(n), (records.Span(0, n, 0, 0),)
-    valid = records.add(total, torch.from_numpy(message)[None], spans, code)
+    total, spans = torch.zeros(n), (blocks.Span(0, n, 0, 0),)
+    valid = blocks.add(total, torch.from_numpy(message)[None], spans, code)
     return total.numpy(), bool(valid)
 
 
@@ -39,7 +39,7 @@ def test_records_have_the_bytes_of_the_kernel(value_type, n, kept, seed, scale, 
     noise, code = np.random.default_rng(seed).standard_normal(n), Code(kept, value_type)
     residual = (scale * (noise.round() if ties else noise)).astype(np.float32) + np.float32(0)
     own, expected = torch.tensor(residual), np.empty(code.nbytes(n), np.uint8)
-    message, finite = records.encode(own, (records.Span(0, n, 0, 5),), code, seed)
+    message, finite = blocks.encode(own, (blocks.Span(0, n, 0, 5),), code, seed)
     nothing = np.empty(0, np.uint8)
     block_sync.reselect(residual, [nothing], Code(0, value_type), code, expected, seed + 5)
     assert finite
@@ -54,7 +54,7 @@ def test_records_have_the_bytes_of_the_kernel(value_type, n, kept, seed, scale, 
 def test_damaged_records_decode_as_in_the_kernel_or_are_invalid(value_type, n, kept, seed, flips):
     generator, code = np.random.default_rng(seed), Code(kept, value_type)
     values = torch.tensor(generator.standard_normal(n), dtype=torch.float32)
-    message = records.encode(values, (records.Span(0, n, 0, 0),), code, 0)[0].numpy()
+    message = blocks.encode(values, (blocks.Span(0, n, 0, 0),), code, 0)[0].numpy()
     for bit in generator.integers(8 * len(message), size=flips):
         message[bit // 8] ^= 1 << bit % 8
     found, valid = decoded(message, n, code)
@@ -74,8 +74,8 @@ def test_a_block_that_is_not_finite_stays_as_it_is(bad):
     residual = torch.linspace(1, 2, 2 * BLOCK)
     residual[BLOCK + 7] = bad
     before = residual.clone()
-    spans = (records.Span(0, 2 * BLOCK, 0, 0),)
-    assert not records.encode(residual, spans, Code(256, ValueType.TWO_BIT), 0)[1]
+    spans = (blocks.Span(0, 2 * BLOCK, 0, 0),)
+    assert not blocks.encode(residual, spans, Code(256, ValueType.TWO_BIT), 0)[1]
     np.testing.assert_array_equal(residual[BLOCK:], before[BLOCK:])
 
 

@@ -5,7 +5,7 @@ import torch
 import torch.distributed as dist
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.torch import tested
+from paropt_hpc.torch import version_check
 
 
 def notes(monkeypatch, backend, error, version):
@@ -23,7 +23,7 @@ def notes(monkeypatch, backend, error, version):
 @pytest.mark.parametrize("kind", [RuntimeError, AttributeError, TypeError])
 def test_the_tested_versions_and_what_works_are_named(monkeypatch, backend, kind):
     (note,) = notes(monkeypatch, backend, kind("changed"), "9.1.0+cu130")
-    newest = tested.NEWEST_FILE.read_text().strip()
+    newest = version_check.NEWEST_FILE.read_text().strip()
     assert f"PyTorch 9.1.0+cu130; it was tested with 2.8 to {newest}." in note
     assert f'pip install "torch=={newest}.*"' in note
     assert 'torchrun, with "gloo"' in note

@@ -5,16 +5,16 @@ from fake_clock import known_times
 
 from paropt_hpc.bench import compression_on_gpu, timing
 from paropt_hpc.bench.run import Measured
-from paropt_hpc.bench.screen import summary_of
+from paropt_hpc.bench.terminal_output import summary_of
 from paropt_hpc.comm import SerialCommunicator
-from paropt_hpc.torch.compression import trial
-from paropt_hpc.torch.compression.passes import TorchPasses
+from paropt_hpc.torch.compression import auto_bits
+from paropt_hpc.torch.compression.plain_torch import TorchPasses
 
 MACHINE = dict.fromkeys(["ranks", "nodes", "cores", "processor", "numpy", "mpi", "threads"], 1)
 
 
 def test_the_passes_are_timed_by_the_clock_of_their_device(monkeypatch):
-    clock = known_times(monkeypatch, trial)
+    clock = known_times(monkeypatch, auto_bits)
     known_times(monkeypatch, timing)  # the host only enqueues the work, in no time
     ours, timer = TorchPasses(cpu := torch.device("cpu")), timing.Timer("bench", repeats=3)
     monkeypatch.setattr(compression_on_gpu.gpu, "passes_for", lambda *_: (ours, ""))

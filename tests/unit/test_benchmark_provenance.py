@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from paropt_hpc import _commit
+from paropt_hpc._util import commit
 
 pytestmark = pytest.mark.medium
 
@@ -61,8 +61,8 @@ def measured(monkeypatch, tmp_path):
     monkeypatch.syspath_prepend(ROOT / "benchmarks")
     results = importlib.import_module("harness.results")
     monkeypatch.setattr(results, "ROOT", tmp_path)
-    monkeypatch.setattr(_commit, "_PACKAGE", tmp_path / "installed")
-    monkeypatch.setattr(_commit, "commit", _commit.commit.__wrapped__)
+    monkeypatch.setattr(commit, "_PACKAGE", tmp_path / "installed")
+    monkeypatch.setattr(commit, "commit", commit.commit.__wrapped__)
     monkeypatch.setattr("paropt_hpc.__path__", [str(tmp_path / "installed")])
     monkeypatch.setattr(results, "distributions", partial(distributions, path=[str(tmp_path)]))
     return results._commit.__wrapped__

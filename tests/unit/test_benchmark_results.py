@@ -12,7 +12,7 @@ import pytest
 from paropt_hpc import minimize
 from paropt_hpc.averaging.report.advisor import steps_of
 from paropt_hpc.comm import SerialCommunicator
-from paropt_hpc.exchange.few_bits_cost import MUON_STEPS, STEPS, WHOLE
+from paropt_hpc.exchange.choose_bits import MUON_STEPS, STEPS, WHOLE
 
 BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 

@@ -9,8 +9,8 @@ import pytest
 from fake_clock import known_times
 
 import paropt_hpc
-from paropt_hpc.accel.records import EXACT, Records, Totals
-from paropt_hpc.accel.table import table
+from paropt_hpc.accel.profile_records import EXACT, Records, Totals
+from paropt_hpc.accel.profile_report import table
 from paropt_hpc.comm import SerialCommunicator
 
 

@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 import pytest
 
-from paropt_hpc import launchers
-from paropt_hpc._mpi_import import _is_launched
+from paropt_hpc._util import launcher_env
+from paropt_hpc._util.mpi_import import _is_launched
 from paropt_hpc.comm.launcher import launched_rank, launched_size
 from paropt_hpc.torch.backend.launcher import ranks
 
@@ -131,7 +131,7 @@ CALLERS = [{}, batch({}), *map(batch, shells("6.0")), *shells("7.0")]
 def assert_place(environ, at, is_srun, told=4):
     assert [*map(int, ranks(environ).values())][:told] == [*at[:told]], environ
     assert (launched_rank(environ), launched_size(environ)[0]) == at[:2], environ
-    assert launchers.is_srun(environ) == is_srun, environ
+    assert launcher_env.is_srun(environ) == is_srun, environ
 
 
 @pytest.mark.parametrize("plugin", PLUGINS)
@@ -191,29 +191,29 @@ def test_a_batch_script_has_no_launcher(plugin):
     shells = [(ALONE, "n1"), (Place(0, 2, 0, 2), "n1"), (Place(0, 2, 0, 1), "n3")]
     for at, node in shells:
         environ = batch(task({}, plugin, at, "6.0"), node)
-        assert launchers.find(environ) is None, environ
+        assert launcher_env.find(environ) is None, environ
         assert (launched_rank(environ), launched_size(environ)[0]) == (0, 1), environ
         assert not _is_launched(environ), environ
-        assert "SLURM_MPI_TYPE" not in launchers.own(environ)
+        assert "SLURM_MPI_TYPE" not in launcher_env.own(environ)
 
 
 def test_a_newer_slurm_numbers_the_batch_step():
     environ = batch(task({}, "none", Place(0, 2, 0, 1), "6.0")) | named(SLURM_STEP_ID=-5)
-    assert launchers.find(environ) is None
-    assert "SLURM_STEP_ID" not in launchers.own(environ)
+    assert launcher_env.find(environ) is None
+    assert "SLURM_STEP_ID" not in launcher_env.own(environ)
 
 
 def test_the_workers_of_torchrun_belong_to_their_task():
     worker = named(RANK=5, WORLD_SIZE=8, LOCAL_RANK=1, TORCHELASTIC_RUN_ID="none")
     environ = task(batch(shells("6.0")[3]), "none", at := Place(1, 2, 0, 1)) | worker
     assert_place(environ, at, is_srun=True)
-    assert worker.items() <= launchers.own(environ).items()
+    assert worker.items() <= launcher_env.own(environ).items()
 
 
 def test_the_settings_of_users_stay():
     settings = named(PMIX_MCA_gds="hash", PMI_MMAP_SYNC_WAIT_TIME=600, SLURM_CPU_BIND="cores")
     for shell in shells("6.0"):
-        assert settings.items() <= launchers.own(batch(shell) | settings).items()
+        assert settings.items() <= launcher_env.own(batch(shell) | settings).items()
 
 
 def test_a_shell_from_open_mpi_does_not_hide_a_step_with_pmix():
@@ -226,7 +226,7 @@ def test_a_shell_from_open_mpi_does_not_hide_a_step_with_pmix():
 def test_an_mpiexec_around_srun_is_told_from_one_inside_by_the_processes(name):
     outer = MPIEXECS[name][0](ALONE)
     step = task({}, "none", Place(3, 4, 1, 2))
-    show = "import os; from paropt_hpc import launchers; print(launchers.rank(os.environ))"
+    show = "import os; from paropt_hpc._util import launcher_env as e; print(e.rank(os.environ))"
     words = " ".join(f"{name}={value}" for name, value in outer.items())
     # The task is a shell that has got its pid from Slurm, and starts Python as a child.
     line = 'SLURM_TASK_PID=$$ {} "$0" -c "$1"; true'

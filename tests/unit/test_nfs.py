@@ -11,17 +11,18 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from paropt_hpc import Averager, Checkpointer, _nfs, minimize
-from paropt_hpc.cluster import following, submission
-from paropt_hpc.cluster.supervisor import _progress, supervision
+from paropt_hpc import Averager, Checkpointer, minimize
+from paropt_hpc._util import nfs
+from paropt_hpc.cluster import follow_jobs, submission
+from paropt_hpc.cluster.supervisor import loop, restart_state
 from paropt_hpc.cluster.supervisor.decisions import Ending
-from paropt_hpc.cluster.supervisor.notes import RestartState
+from paropt_hpc.cluster.supervisor.restart_state import RestartState
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, ParoptError, UsedFolderError
-from paropt_hpc.experiments import _generations, runner
+from paropt_hpc.experiments import pinned_defaults, runner
 from paropt_hpc.metaheuristics import Program
-from paropt_hpc.metaheuristics.earlier import earlier_files
 from paropt_hpc.metaheuristics.folder import read_evaluations
+from paropt_hpc.metaheuristics.warm_start import earlier_files
 from paropt_hpc.runs import RunFolder, read_metrics, read_summary
 from paropt_hpc.settings import read_toml
 from paropt_hpc.train import Config
@@ -45,16 +46,16 @@ def write(client, files):
 
 
 def test_a_name_seems_missing_until_we_look_again(client):
-    assert not _nfs.exists(RUN / "file")
+    assert not nfs.exists(RUN / "file")
     write(client, {RUN / "file": ""})
     assert not (RUN / "file").exists()
-    assert _nfs.exists(RUN / "file")
+    assert nfs.exists(RUN / "file")
 
 
 def test_a_visible_name_costs_no_further_question(client, monkeypatch):
     write(client, {"file": ""})
     monkeypatch.setattr(os, "scandir", None)
-    assert _nfs.exists(Path("file"))
+    assert nfs.exists(Path("file"))
 
 
 def test_refresh_reveals_appended_and_deleted_files(client):
@@ -65,7 +66,7 @@ def test_refresh_reveals_appended_and_deleted_files(client):
     with client.elsewhere():
         (RUN / "goes").unlink()
     assert ((RUN / "grows").stat().st_size, (RUN / "goes").exists()) == (1, True)
-    _nfs.refresh(RUN / "grows")
+    nfs.refresh(RUN / "grows")
     assert ((RUN / "grows").stat().st_size, (RUN / "goes").exists()) == (2, False)
 
 
@@ -73,7 +74,7 @@ def test_refresh_follows_a_link(client):
     Path("latest").symlink_to(RUN)
     assert not RUN.exists()
     write(client, {RUN / "file": ""})
-    _nfs.refresh(Path("latest/file"))
+    nfs.refresh(Path("latest/file"))
     assert (RUN / "file").exists()
 
 
@@ -83,7 +84,7 @@ def test_refresh_leaves_pipes_and_bad_paths_alone(tmp_path):
     writer = threading.Thread(target=pipe.write_text, args=["a = 1"])
     writer.start()
     for name in "pipe", "pipe/below", "loop", "nul\0", "x" * 5000:
-        _nfs.refresh(tmp_path / name)
+        nfs.refresh(tmp_path / name)
     assert read_toml(pipe) == {"a": 1}
     writer.join()
 
@@ -110,11 +111,11 @@ READERS = {
     "sweep": (
         "generation.json",
         '{"generation of defaults": 2}',
-        lambda: _generations.of_sweep(RUN),
+        lambda: pinned_defaults.of_sweep(RUN),
         2,
     ),
     "submit": ("summary.json", "{}", is_refused_by_submit, True),
-    "result": ("done", "1", lambda: bool(supervision._stamp(str(RUN / "done"))), True),
+    "result": ("done", "1", lambda: bool(loop._stamp(str(RUN / "done"))), True),
     "notes": ("n", '{"zero_exits": [], "status": 3}', lambda: RestartState(RUN / "n").status, 3),
 }
 
@@ -141,18 +142,18 @@ def test_a_sweep_notices_that_a_failed_run_is_tried_again(client):
 
 def test_the_supervisor_notices_a_result_that_was_written_in_place(client):
     write(client, {"done": ""})
-    assert supervision._stamp("done") is None
+    assert loop._stamp("done") is None
     write(client, {"done": "1"})
-    assert supervision._stamp("done")
+    assert loop._stamp("done")
 
 
 def test_a_checkpoint_that_another_node_has_overwritten_counts_as_progress(client):
     write(client, {"checkpoint": "old"})
     begun = Path("checkpoint").stat().st_ctime + 1e-4
-    assert "changed no file" in _progress.why_no_progress(Ending(75), begun, "log")
+    assert "changed no file" in restart_state.why_no_progress(Ending(75), begun, "log")
     time.sleep(0.02)  # a tick of the file system's clock
     write(client, {"checkpoint": "new"})
-    assert not _progress.why_no_progress(Ending(75), begun, "log")
+    assert not restart_state.why_no_progress(Ending(75), begun, "log")
 
 
 def test_the_inputs_of_a_program_may_have_been_missing_in_an_earlier_job(client):
@@ -227,7 +228,7 @@ def test_following_shows_the_log_of_a_job_that_fails_at_once(client, monkeypatch
             write(client, {name: "no such module\n"})
         return [{"JobState": state, "StdOut": str(tmp_path / name)}]
 
-    monkeypatch.setattr(following._Controller, "describe", describe)
+    monkeypatch.setattr(follow_jobs._Controller, "describe", describe)
     shown = []
-    following.follow(SimpleNamespace(folder=tmp_path, name="job"), "7", shown.append, pause=0)
+    follow_jobs.follow(SimpleNamespace(folder=tmp_path, name="job"), "7", shown.append, pause=0)
     assert shown == ["job 7: PENDING", "no such module", "job 7: FAILED"]

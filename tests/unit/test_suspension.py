@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from paropt_hpc._waits import run_within
+from paropt_hpc._util.subprocesses import run_within
 
 LIMIT = 2.0  # seconds
 # The work names its process, and lasts until the test removes that file.
@@ -36,7 +36,7 @@ JOBS = {
     "function": OBJECTIVE.format("Scalar(work, time_limit=limit)"),
     "isolated": OBJECTIVE.format("Scalar(Isolated(work, time_limit=limit))"),
     "program": OBJECTIVE.format("Scalar(Program(shlex.join(command), time_limit=limit))"),
-    "tool": "from paropt_hpc._waits import run_within\nrun_within(limit, command)",
+    "tool": "from paropt_hpc._util.subprocesses import run_within\nrun_within(limit, command)",
     "start": "from paropt_hpc.torch.backend.timeouts import deadline\nwith deadline(limit): work()",
 }
 

@@ -7,8 +7,8 @@ from fake_clock import known_times
 from mpi4py import MPI
 
 from paropt_hpc import Averager
-from paropt_hpc.averaging import recorder
-from paropt_hpc.averaging.jax import traced
+from paropt_hpc.averaging import call_times
+from paropt_hpc.averaging.jax import jit
 
 pytestmark = pytest.mark.mpi(min_size=2)
 
@@ -17,7 +17,7 @@ MILLISECONDS = [900, *4 * (10, 12, 26)]  # of computation; the first call is no 
 
 @pytest.fixture
 def clock(monkeypatch):
-    return known_times(monkeypatch, recorder, traced)
+    return known_times(monkeypatch, call_times, jit)
 
 
 @pytest.fixture

@@ -20,10 +20,10 @@ from lone_checkpoints import mappings_of, restored, save_as_ranks
 from mpi4py import MPI
 
 from paropt_hpc import Averager, Checkpointer
-from paropt_hpc.averaging.arrays.structure import structure_of
-from paropt_hpc.averaging.jax import callback_thread
-from paropt_hpc.averaging.recorder import CALLBACK_THREAD
-from paropt_hpc.checkpointing.trees import tree_of
+from paropt_hpc.averaging.arrays.pytree import structure_of
+from paropt_hpc.averaging.call_times import CALLBACK_THREAD
+from paropt_hpc.averaging.jax import callback
+from paropt_hpc.checkpointing.pytree import tree_of
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
 
@@ -348,7 +348,7 @@ def test_long_callbacks_leave_the_threads_of_xla_and_keep_a_loss_exact(monkeypat
         callers.add(threading.current_thread())
         inner(*vectors)
 
-    monkeypatch.setattr(callback_thread, "_may_start_team", lambda _: True)
+    monkeypatch.setattr(callback, "_may_start_team", lambda _: True)
     callers = set()
     with Communicator(WORLD, node_size=1) as comm:
         average = Averager(comm, method="topk")

@@ -13,7 +13,7 @@
 #include <vector>
 
 #include "collectives/transport/channel.hpp"
-#include "division.hpp"
+#include "threaded_sums.hpp"
 
 namespace paropt {
 

@@ -1,6 +1,6 @@
 // A whole step of gossip: the kernels of kernels/gossip, and the messages between their passes.
 //
-// The methods are those of uncompressed.py and public_copies.py in paropt_hpc/gossip.
+// The methods are those of dense.py and quantized.py in paropt_hpc/gossip.
 #pragma once
 
 #include <memory>

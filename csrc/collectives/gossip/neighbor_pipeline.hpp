@@ -11,7 +11,7 @@
 
 #include "base/pieces.hpp"
 #include "collectives/lane/lane.hpp"
-#include "collectives/shared/board.hpp"
+#include "collectives/shared/wait_status.hpp"
 
 namespace paropt::gossip {
 

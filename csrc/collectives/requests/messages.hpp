@@ -5,7 +5,7 @@
 #include <mutex>
 #include <vector>
 
-#include "collectives/shared/board.hpp"
+#include "collectives/shared/wait_status.hpp"
 #include "collectives/transport/channel.hpp"
 #include "request.hpp"
 

@@ -25,7 +25,7 @@
 #include <utility>
 #include <vector>
 
-#include "collectives/algorithms/division.hpp"
+#include "collectives/algorithms/threaded_sums.hpp"
 #include "collectives/transport/waiting.hpp"
 #include "combining_tree.hpp"
 #include "fingerprint.hpp"

@@ -1,7 +1,7 @@
 // The sum over all ranks of sparse vectors, which travel as the messages of
 // kernels/sparse_allreduce/message.hpp.
 //
-// paropt_hpc/exchange/sparse_schemes.py describes the schemes, names their papers, and is the
+// paropt_hpc/exchange/sparse_sum/schemes.py describes the schemes, names their papers, and is the
 // reference. Nothing here calls MPI: the bytes move through SparseTransport.
 #pragma once
 

@@ -1,6 +1,6 @@
 // The choice of a sparse scheme, and the ranges of the ranks.
 //
-// paropt_hpc/exchange/sparse_ranges.py explains both, and is the reference. The bounds must be
+// paropt_hpc/exchange/sparse_sum/ranges.py explains both, and is the reference. The bounds must be
 // equal to its own, since they decide which entries "reselect" drops.
 #pragma once
 

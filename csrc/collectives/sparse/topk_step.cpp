@@ -2,7 +2,7 @@
 #include "topk_step.hpp"
 
 #include "collectives/shared/shared_moves.hpp"
-#include "collectives/transport/grace.hpp"
+#include "collectives/transport/grace_period.hpp"
 #include "sparse_schemes.hpp"
 
 namespace paropt {

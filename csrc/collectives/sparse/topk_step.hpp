@@ -1,6 +1,6 @@
 // A whole step of Top-k with quantized values, by the scheme "bounded".
 //
-// paropt_hpc/exchange/quantized_topk/ describes it, and has the reference.
+// paropt_hpc/exchange/topk/ describes it, and has the reference.
 #pragma once
 
 #include "sparse_transport.hpp"

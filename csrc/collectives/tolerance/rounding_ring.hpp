@@ -7,8 +7,8 @@
 #include <algorithm>
 #include <cstring>
 
-#include "base/balanced.hpp"
-#include "collectives/algorithms/lent_team.hpp"
+#include "base/work_stealing.hpp"
+#include "collectives/algorithms/kernel_threads.hpp"
 #include "collectives/algorithms/recursive_doubling.hpp"
 #include "collectives/algorithms/ring_allreduce.hpp"
 #include "collectives/transport/pipeline.hpp"

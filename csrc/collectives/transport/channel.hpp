@@ -4,7 +4,7 @@
 #include <algorithm>
 
 #include "base/common.hpp"
-#include "collectives/algorithms/division.hpp"
+#include "collectives/algorithms/threaded_sums.hpp"
 #include "transfer.hpp"
 #include "zero_skipping.hpp"
 
@@ -18,10 +18,10 @@ struct MessageLimits {
   std::size_t segment_bytes;       // of a message that is folded or passed on
   std::size_t duplex_bytes;        // of any message while others travel in the opposite direction
   std::size_t max_count;           // elements of any message
-  std::size_t fragment_bytes = 0;  // if not 0, see paropt_hpc.comm.core._fragments
+  std::size_t fragment_bytes = 0;  // if not 0, see paropt_hpc.comm.core.message_sizes
 };
 
-// Their values come from paropt_hpc.comm.core._tags.
+// Their values come from paropt_hpc.comm.core.tags.
 struct Tags {
   int collective = 0;
   int barrier = 0;

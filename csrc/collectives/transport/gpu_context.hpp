@@ -2,7 +2,7 @@
 //
 // Any call may advance all open transfers, also those of GPU memory on other communicators, and
 // UCX before 1.19 makes its CUDA calls in the context of the calling thread. A new thread has none.
-// comm/_gpu_context.py finds the driver, and does the same for the calls from Python.
+// comm/gpu_context.py finds the driver, and does the same for the calls from Python.
 #pragma once
 
 #include <atomic>

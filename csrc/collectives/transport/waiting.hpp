@@ -35,7 +35,7 @@ constexpr double kLookSeconds = 0.005;
 constexpr double kAwake = 0.01;
 constexpr double kAwakeInBackground = 3e-4;
 
-// What a rank in a long wait shows to the others of its node; see shared/board.hpp.
+// What a rank in a long wait shows to the others of its node; see shared/wait_status.hpp.
 struct Heartbeat {
   std::atomic<int> peer;
   std::atomic<Clock::rep> time;

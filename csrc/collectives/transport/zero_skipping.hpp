@@ -13,7 +13,7 @@
 
 namespace paropt {
 
-// As paropt_hpc.comm.core._skipping.ZeroSkipping.
+// As paropt_hpc.comm.core.zero_skipping.ZeroSkipping.
 enum class Skipping { never, empty_lines, zero_words };
 
 class ZeroSkipping {
@@ -104,7 +104,7 @@ class ZeroSkipping {
     return {segment.rank, room, length};
   }
 
-  // paropt_hpc.comm._zero_estimate predicts this choice, and that of may_pack().
+  // paropt_hpc.comm.zero_estimate predicts this choice, and that of may_pack().
   bool is_promising(Outgoing segment) const {
     if (segment.bytes < kShortSegment && !shows_a_zero(segment)) return false;
     // A fabric moves bytes about as fast as a core packs them, unless whole lines are skipped.

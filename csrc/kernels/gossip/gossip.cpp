@@ -5,8 +5,8 @@
 #include <limits>
 #include <stdexcept>
 
-#include "base/balanced.hpp"
 #include "base/parallel.hpp"
+#include "base/work_stealing.hpp"
 #include "kernels/quantization/few_bits.hpp"
 
 #define PAROPT_LOOPS "kernels/common/vector_loops.hpp"

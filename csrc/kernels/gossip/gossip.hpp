@@ -1,4 +1,4 @@
-// Gossip on reference vectors that quantized differences update; see paropt_hpc/kernels/_gossip.py.
+// Gossip on reference vectors that quantized differences update; see paropt_hpc/kernels/gossip.py.
 //
 // T is float or double. No two arrays overlap, and no result depends on the number of threads.
 #pragma once

@@ -1,4 +1,4 @@
-// The passes of gossip that tracks the gradients; see paropt_hpc/kernels/_tracking.py.
+// The passes of gossip that tracks the gradients; see paropt_hpc/kernels/gradient_tracking.py.
 //
 // Entries are floats or doubles. No result depends on the number of threads.
 #pragma once

@@ -5,7 +5,7 @@
 #include <mutex>
 #include <vector>
 
-#include "base/balanced.hpp"
+#include "base/work_stealing.hpp"
 #include "rows.hpp"
 
 namespace paropt::quantized {

@@ -8,7 +8,7 @@
 #include <algorithm>
 #include <tuple>
 
-#include "changes.hpp"
+#include "delta.hpp"
 #include "few_bits.hpp"
 
 namespace paropt::quantized {

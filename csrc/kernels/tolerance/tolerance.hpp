@@ -12,7 +12,7 @@
 // lowest bit on, and is cut into pieces of 32 bits, then 16, then 8. The first pieces of all
 // columns come first, so vectors of any length pack them by shifts alone.
 //
-// paropt_hpc/kernels/reference/tolerance.py is the reference. The results depend neither on the
+// tests/fake/reference_tolerance.py is the reference. The results depend neither on the
 // instruction set nor on the floating-point mode. The caller divides the blocks among threads.
 #pragma once
 

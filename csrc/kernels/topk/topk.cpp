@@ -48,7 +48,7 @@ constexpr std::size_t kPlaceSlack = 64;  // the same for a list of places
 #undef PAROPT_LOOPS
 #define PAROPT_LOOPS "kernels/topk/topk_loops.hpp"
 #include "base/foreach_isa.hpp"
-#include "topk_cut.hpp"
+#include "topk_threshold.hpp"
 
 namespace paropt {
 namespace {

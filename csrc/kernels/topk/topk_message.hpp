@@ -1,6 +1,6 @@
 // Top-k with quantized values: from a gradient to messages, and from messages to their sum.
 //
-// paropt_hpc/kernels/_topk_message.py is the reference. T is float or double. A message begins with
+// paropt_hpc/kernels/topk_message.py is the reference. T is float or double. A message begins with
 // the units of its float32 values: the scales of its blocks, or else for doubles one power of two.
 //
 // Both kernels take a table of disjoint ranges, which all threads share. Neither lists all entries

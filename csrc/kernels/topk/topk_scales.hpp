@@ -1,5 +1,5 @@
 // The scale of a block of Top-k: arithmetic that CPU and GPU share, so that both produce the same
-// bits. paropt_hpc/kernels/_topk_scales.py is the reference, and gives the reasons.
+// bits. paropt_hpc/kernels/topk_scales.py is the reference, and gives the reasons.
 #pragma once
 
 #include "base/scalars.hpp"

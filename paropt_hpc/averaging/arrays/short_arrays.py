@@ -12,9 +12,9 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.averaging.arrays import leaves
-from paropt_hpc.averaging.arrays.forms import ArraySpecs
+from paropt_hpc.averaging.arrays.specs import ArraySpecs
 from paropt_hpc.kernels import backend
-from paropt_hpc.kernels._array_list import Vector, copy_vector
+from paropt_hpc.kernels.array_list import Vector, copy_vector
 
 MAX_ENTRIES = 16
 # Even beside float32: a Python float keeps its digits, and the order of a sum hardly matters.

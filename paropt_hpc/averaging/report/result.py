@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Any
 
-from paropt_hpc._pickles import renamed_attributes
+from paropt_hpc._util.pickle_hooks import renamed_attributes
 from paropt_hpc.averaging.report.advisor import written_size, written_time
 from paropt_hpc.averaging.report.recommendation import written_advice
 

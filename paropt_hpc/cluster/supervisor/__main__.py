@@ -4,8 +4,8 @@ import logging
 import os
 import sys
 
-from paropt_hpc.cluster.supervisor.controller import Controller
-from paropt_hpc.cluster.supervisor.standby import stand_by
+from paropt_hpc.cluster.supervisor.failover import stand_by
+from paropt_hpc.cluster.supervisor.scontrol import Controller
 
 if __name__ == "__main__":
     logging.basicConfig(format="paropt: %(message)s", level=logging.INFO)

@@ -167,7 +167,7 @@ class ZeroExit(NamedTuple):
 
 
 def next_lead(usual: int, left: float, earlier: Sequence[ZeroExit]) -> int:
-    """Return how long before the time limit to signal; 0 for no signal. See `schedule`."""
+    """Return how long before the time limit to signal; 0 for no signal. See `time_limit`."""
     if len(earlier) == 1:
         return earlier_lead(usual, left, earlier[0])
     late = trial_lead(left, earlier)
@@ -215,8 +215,8 @@ def trial_lead(left: float, earlier: Sequence[ZeroExit]) -> int | None:
 def ends_by_itself(exits: Sequence[ZeroExit]) -> bool:
     """Return whether three starts have ended at the same point, whenever their signals came.
 
-    Then the trial could not keep the signal away: Slurm has sent it past `_task`, or the program
-    ends after the last moment.
+    Then the trial could not keep the signal away: Slurm has sent it past `rank_wrapper`, or the
+    program ends after the last moment.
     """
     if len(exits) != 3 or not exits[2].begun:
         return False

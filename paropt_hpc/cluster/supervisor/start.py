@@ -7,28 +7,29 @@ import os
 import shutil
 import signal
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from paropt_hpc import launchers
-from paropt_hpc.cluster.plugin import plugin_of_library, pmi2_variables, unused_ports
-from paropt_hpc.cluster.supervisor import shared_memory, steps
-from paropt_hpc.cluster.supervisor.abort_status import with_recorded_status
-from paropt_hpc.cluster.supervisor.advice import (
-    _threads_line,
-    idle_cpus,
-    missing_lines,
-    shares_cores,
-)
-from paropt_hpc.cluster.supervisor.batch_script import BatchScript, read_script
-from paropt_hpc.cluster.supervisor.controller import Controller
+from paropt_hpc._util import launcher_env
+from paropt_hpc._util.launcher_env import number
+from paropt_hpc.cluster.mpi_plugin import plugin_of_library, pmi2_variables, unused_ports
+from paropt_hpc.cluster.supervisor import job_steps, shared_memory_cleanup
 from paropt_hpc.cluster.supervisor.decisions import JobState
-from paropt_hpc.cluster.supervisor.inheritance import job_variables
-from paropt_hpc.cluster.supervisor.notes import RestartState, notes_path
-from paropt_hpc.cluster.supervisor.plan import Plan, Request, make_plan
-from paropt_hpc.cluster.supervisor.schedule import make_schedule
-from paropt_hpc.cluster.supervisor.standby import standing_by
-from paropt_hpc.cluster.supervisor.supervision import Supervisor
+from paropt_hpc.cluster.supervisor.failover import standing_by
+from paropt_hpc.cluster.supervisor.job_env import job_variables
+from paropt_hpc.cluster.supervisor.job_steps import with_recorded_status
+from paropt_hpc.cluster.supervisor.loop import Supervisor
+from paropt_hpc.cluster.supervisor.plan import (
+    _THREADS,
+    BatchScript,
+    Plan,
+    Request,
+    make_plan,
+    read_script,
+)
+from paropt_hpc.cluster.supervisor.restart_state import RestartState, notes_path
+from paropt_hpc.cluster.supervisor.scontrol import Controller
+from paropt_hpc.cluster.supervisor.time_limit import make_schedule
 from paropt_hpc.errors import ConfigError, StoppedError, on_every_rank
 from paropt_hpc.runs import StopRequest
 from paropt_hpc.runs.signals import handling
@@ -36,6 +37,87 @@ from paropt_hpc.runs.signals import handling
 _log = logging.getLogger(__name__)
 
 _PATIENCE = 300  # seconds for the controller's first answer
+
+
+def missing_lines(
+    request: Request,
+    script: BatchScript,
+    environ: Mapping[str, str],
+    job: JobState,
+    *,
+    in_shell: bool,
+) -> Iterator[str]:
+    """Yield what the batch script lacks, each with its consequence.
+
+    Parameters
+    ----------
+    in_shell : bool
+        The shell of the script has started ``paropt run`` without ``exec``.
+    """
+    if request.once:
+        if job.is_batch and job.may_requeue:
+            yield "the job lacks `#SBATCH --no-requeue`: Slurm may start its script again"
+        return
+    if not job.is_batch:
+        yield "this job has no batch script, so it cannot be requeued; submit one by sbatch"
+        return
+    if not script.is_known:
+        yield (
+            "`scontrol write batch_script` does not show the script, so its #SBATCH lines are not "
+            "checked; for a range of nodes, give paropt run the option --min-nodes"
+        )
+    if not job.may_requeue:
+        yield "the job lacks `#SBATCH --requeue`: once it is stopped, it does not start again"
+    elif script.is_known and not script.appends and environ.get("SLURM_OPEN_MODE") != "a":
+        yield "the job lacks `#SBATCH --open-mode=append`: a requeued job may begin its log anew"
+    if (request.min_nodes or script.min_nodes) and script.is_known and not script.no_kill:
+        yield "the script lacks `#SBATCH --no-kill`: without it Slurm ends a job that loses a node"
+    if script.signal and script.signal.to_shell and in_shell and not script.has_trap:
+        yield (
+            "`#SBATCH --signal=B:...` ends the script's shell before the ranks have saved; write "
+            "`exec paropt run`, or remove the line: paropt run watches the time limit itself"
+        )
+
+
+def _threads_line(variables: Mapping[str, str], environ: Mapping[str, str]) -> str:
+    """Return the numbers of threads that the program gets, and which were found in `environ`."""
+    kept = [f"{name}={variables[name]}" for name in _THREADS if environ.get(name)]
+    chosen = [f"{name}={variables[name]}" for name in _THREADS if not environ.get(name)]
+    parts = (("keeping", kept), ("setting", chosen))
+    return "; ".join(" ".join([verb, *values]) for verb, values in parts if values)
+
+
+def idle_cpus(variables: Mapping[str, str], cpus: int) -> str:
+    """Return how many of a task's CPUs its numbers of threads leave idle; empty for none."""
+    counts = {name: _thread_count(variables[name]) or cpus for name in _THREADS}
+    if not (low := [name for name in _THREADS if counts[name] < cpus]):
+        return ""
+    # The others follow OMP_NUM_THREADS, unless they are set themselves.
+    name = low[0]
+    return (
+        f"with {name}={variables[name]}, {cpus - counts[name]} of the {cpus} CPUs of each task may "
+        f"idle; unless a task starts several workers, unset {name} before paropt run"
+    )
+
+
+def _thread_count(value: str) -> int:
+    """Return the threads of all nested levels; 0 if the value is not understood."""
+    levels = [level.strip() for level in value.split(",")]
+    return math.prod(int(level) if level.isdecimal() else 0 for level in levels)
+
+
+def shares_cores(
+    node: Mapping[str, str], environ: Mapping[str, str], threads: int, cpus: int
+) -> bool:
+    """Return whether `threads` on a job's `cpus` share cores, although the user may not know it.
+
+    `node` is a record of ``scontrol show node``.
+    """
+    if {"SLURM_HINT", "SLURM_THREADS_PER_CORE"} & environ.keys():
+        return False
+    cores = math.prod(number(node, [name]) or 0 for name in ("Sockets", "CoresPerSocket"))
+    per_core = (number(node, ["CPUTot"]) or 0) // cores if cores else 1
+    return per_core > 1 and threads * per_core > cpus
 
 
 def supervise(request: Request) -> int:
@@ -64,7 +146,7 @@ def supervise(request: Request) -> int:
         text = controller.script() if job.is_batch else ""
         script = read_script(text)
         environ = job_variables(os.environ, controller.record, text)
-        controller.environ = steps.job_environment(environ)
+        controller.environ = job_steps.job_environment(environ)
         plan = _planned(request, script, environ, job)
         lead = make_schedule(plan, job.end - time.time(), notes.zero_exits).lead
         _explain(plan, script, controller, job, lead)
@@ -72,7 +154,7 @@ def supervise(request: Request) -> int:
         if plan.warning in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP, signal.SIGINT}:
             context.enter_context(handling(plan.warning, stop.note))
         if job.restarts:
-            shared_memory.remove_leftovers(controller, job)
+            shared_memory_cleanup.remove_leftovers(controller, job)
         if plan.stands_by:
             context.enter_context(standing_by(plan, controller, job.hosts, notes, log))
         supervision = Supervisor(plan, controller, notes, stop)
@@ -99,7 +181,7 @@ def _check(request: Request, environ: Mapping[str, str]) -> None:
             "paropt run takes the place of srun in a batch script, but this is no Slurm job "
             "(SLURM_JOB_ID is not set); submit one by `paropt submit -- PROGRAM`, or use mpiexec"
         )
-    if launchers.find(environ) is not None:
+    if launcher_env.find(environ) is not None:
         raise on_every_rank(
             ConfigError("paropt run starts srun itself; remove the launcher before it")
         )
@@ -136,7 +218,7 @@ def _planned(
     plan = make_plan(request._replace(mpi=mpi), script, environ, job)
     if mpi == "pmi2":
         plan.variables.update(pmi2_variables(request.command, environ, request.srun_options))
-    if steps.starts_directly(plan, environ):
+    if job_steps.starts_directly(plan, environ):
         return plan
     command = with_recorded_status(tuple(request.command))
     return plan._replace(request=plan.request._replace(command=command))
@@ -149,8 +231,8 @@ def _explain(
     environ = controller.environ
     for text in missing_lines(plan.request, script, environ, job, in_shell=_is_in_shell()):
         _log.warning("%s", text)
-    variables = steps.program_environment(plan, environ, job.hosts)
-    ranks = launchers.number(variables, ["SLURM_NTASKS"]) or len(job.hosts)
+    variables = job_steps.program_environment(plan, environ, job.hosts)
+    ranks = launcher_env.number(variables, ["SLURM_NTASKS"]) or len(job.hosts)
     threads = ranks * (plan.cpus_per_task or 1)
     if shares_cores(controller.node(job.hosts[0]), environ, threads, job.cpus):
         _log.info(
@@ -166,7 +248,7 @@ def _explain(
         )
     if "SLURM_STEPMGR" in environ and plan.stands_by:
         _log.info("with Slurm's step manager the job is requeued if it loses a node")
-    if steps.starts_directly(plan, environ):
+    if job_steps.starts_directly(plan, environ):
         _log.info("srun starts this command directly: it must be the process that saves (use exec)")
     signals = lead and math.isfinite(job.limit)
     stops = f"; SIGTERM {lead} s before the time limit" if signals else ""

@@ -17,14 +17,12 @@ from paropt_hpc.comm.allreduce.library_reduce import (
 )
 from paropt_hpc.comm.allreduce.ring_allreduce import ring_volume
 from paropt_hpc.comm.allreduce.tolerance import Rounding, latencies_of, rounding_for
-from paropt_hpc.comm.core._array_order import in_c_order, in_memory_order
-from paropt_hpc.comm.core._threads import in_this_float_mode
-from paropt_hpc.comm.core.buffers import as_numbers, for_kernel, grown
+from paropt_hpc.comm.core.buffers import as_numbers, for_kernel, grown, in_c_order, in_memory_order
 from paropt_hpc.comm.core.request import Request
+from paropt_hpc.comm.core.threads import in_this_float_mode
 from paropt_hpc.comm.core.transport import GIVEN_UP, Transport
 from paropt_hpc.comm.network.cost_model import Choice
-from paropt_hpc.comm.network.emulated_link import sleep_until
-from paropt_hpc.comm.network.pacing import _Thread
+from paropt_hpc.comm.network.emulated_link import _Thread, sleep_until
 from paropt_hpc.comm.transfers.data_movement import check_parts
 
 

@@ -8,9 +8,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm.allreduce.ring_allreduce import OPS
-from paropt_hpc.comm.core._watchdog import blocking
 from paropt_hpc.comm.core.buffers import DTYPES, grown
 from paropt_hpc.comm.core.transport import Transport
+from paropt_hpc.comm.core.watchdog import blocking
 
 ALL_OPS = (*OPS, "prod", "and", "or", "xor")
 """All reductions; the last three are bitwise, or logical for bool."""

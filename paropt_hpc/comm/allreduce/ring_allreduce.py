@@ -23,13 +23,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.comm.core import native
-from paropt_hpc.comm.core._array_order import in_c_order
-from paropt_hpc.comm.core._duplex import UNLIMITED, duplex_bytes
-from paropt_hpc.comm.core._spelling import op_name
-from paropt_hpc.comm.core._tags import Tag
-from paropt_hpc.comm.core.buffers import DTYPES, as_numbers, for_kernel
+from paropt_hpc.comm.core.buffers import DTYPES, as_numbers, for_kernel, in_c_order
+from paropt_hpc.comm.core.message_sizes import UNLIMITED, duplex_bytes
+from paropt_hpc.comm.core.mpi4py_names import op_name
+from paropt_hpc.comm.core.tags import Tag
 
 if TYPE_CHECKING:
     from mpi4py import MPI

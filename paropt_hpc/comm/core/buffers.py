@@ -1,10 +1,16 @@
-"""Checks that every collective makes on its arrays before the first byte is sent.
+"""Checks that every collective makes on its arrays and their order before the first byte is sent.
 
 Nothing here copies. An array that cannot be used directly is an error, because a result written to
 a silent copy would never reach the caller.
+
+How collectives take arrays in Fortran order. A rank does not know the order of the other ranks'
+arrays. So collectives that combine element with element work on a copy in C order, and are right
+for any mixture. Collectives that cut an array into parts cut it as it lies in memory, as mpi4py
+does.
 """
 
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -12,18 +18,20 @@ import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.comm.core._spelling import is_in_place, no_array
+from paropt_hpc.comm.core.mpi4py_names import is_in_place, no_array
 from paropt_hpc.kernels import device
-from paropt_hpc.kernels.mapped import await_gpu
+from paropt_hpc.kernels.mapped_memory import await_gpu
 
 _BYTE = np.dtype(np.uint8)
 DTYPES = tuple(
     np.dtype(dtype)
     for dtype in (np.float32, np.float64, np.float16, ml_dtypes.bfloat16, np.int32, np.int64)
 )
-"""Dtypes that our kernels reduce. 16-bit floats are summed in float32 and rounded once."""
 
 FLOATS = DTYPES[:2]
+
+
+"""Dtypes that our kernels reduce. 16-bit floats are summed in float32 and rounded once."""
 """Dtypes of a weighted average, as in gossip."""
 
 
@@ -192,3 +200,32 @@ def _as_array(given: object, name: str) -> NDArray[Any]:
 def _check_writable(array: NDArray[Any], name: str) -> None:
     if not array.flags.writeable:
         raise ValueError(f"{name} must be writable, got a read-only array; pass a copy and keep it")
+
+
+def in_c_order(buffer: object, out: object) -> tuple[NDArray[Any], Any, Callable[[], None]]:
+    """Return both as arrays that are not in Fortran order, and a call that stores the result.
+
+    An `out` of None stands for in place, and stays None.
+    """
+    source = host_array(buffer, "buffer")
+    target = source if out is None else host_array(out, "out")
+    if source.flags.fnc:
+        source = np.ascontiguousarray(source)
+    if not target.flags.fnc:
+        return source, None if out is None else target, lambda: None
+    as_bytes(target, "buffer" if out is None else "out")  # refuses read-only memory in time
+    result = source if out is None else np.empty(target.shape, target.dtype)
+    return source, None if out is None else result, lambda: np.copyto(target, result)
+
+
+def in_memory_order(buffer: object, out: object) -> tuple[NDArray[Any], NDArray[Any]]:
+    """Return both as arrays that are not in Fortran order."""
+    source, target = host_array(buffer, "buffer"), host_array(out, "out")
+    if source.flags.fnc and not target.flags.f_contiguous:
+        source = np.ascontiguousarray(source)
+    if target.flags.fnc and not source.flags.f_contiguous:
+        raise ValueError(
+            f"buffer must be contiguous in the same order as out, Fortran order, got strides "
+            f"{source.strides} for shape {source.shape}; pass numpy.asfortranarray(buffer)"
+        )
+    return source.T if source.flags.fnc else source, target.T if target.flags.fnc else target

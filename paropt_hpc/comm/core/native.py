@@ -19,10 +19,10 @@ from types import ModuleType
 import ml_dtypes
 import numpy as np
 
-from paropt_hpc._installed import why_unused
+from paropt_hpc._util.installed_extensions import why_unused
+from paropt_hpc._util.launcher_env import library_name
 from paropt_hpc.errors import ConfigError, MPIMismatchError, install_hint
 from paropt_hpc.kernels.backend import import_extension, with_isa
-from paropt_hpc.launchers import library_name
 
 _MODULE = "paropt_hpc._mpi"
 _ABIS = "paropt_hpc._abi"

@@ -1,4 +1,4 @@
-"""Wait for other ranks by polling, at short intervals first and longer ones later.
+"""Wait for other ranks by polling, at growing intervals, and with further checks in a long wait.
 
 An MPI library moves bytes only while it is called, so a rank cannot block. It yields the core
 between polls until nothing has moved for some milliseconds. Then it sleeps for a small share of the
@@ -6,6 +6,7 @@ time since, up to 2 ms. So a long wait uses almost no processor time. Native wai
 ``csrc/collectives/transport/waiting.cpp`` explains the constants.
 """
 
+import logging
 import math
 import os
 import resource
@@ -13,13 +14,20 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any, Protocol, TypeVar
 
-from paropt_hpc._stopwatch import Stopwatch
-from paropt_hpc.comm._gpu_context import in_gpu_context
-from paropt_hpc.comm.core._tags import Tag
-from paropt_hpc.comm.core.long_waits import ON_LOOK
+from paropt_hpc._util.stopwatch import Stopwatch
+from paropt_hpc.comm.core.tags import Tag
+from paropt_hpc.comm.gpu_context import in_gpu_context
 from paropt_hpc.errors import CollectiveTimeout
+
+_log = logging.getLogger(__name__)
+
+_PAUSE = 5.0  # seconds without a look after which a wait counts as ended
+#: Called repeatedly in the long waits of all communicators, with a value that differs from one wait
+#: to the next. Time in which it blocks does not count towards the timeout, like a suspension.
+ON_LOOK: ContextVar[Callable[[object], None] | None] = ContextVar("ON_LOOK", default=None)
 
 _T = TypeVar("_T")
 _EAGER = 100  # polls before the first look at the clock
@@ -31,6 +39,26 @@ _SECONDS_PER_BYTE, _MAX_IN_ADVANCE = 1e-9, 0.04
 _POLLS_PER_FALL = 100
 _RUN = 240
 _UNUSED_TAG = int(Tag.UNUSED)
+
+
+class LongWaits:
+    """Logs one warning for each wait that lasts `seconds`."""
+
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
+        self._wait: object = None
+        self._due = math.inf
+        self._looked = -math.inf
+
+    def look(self, wait: object, missing: Callable[[], str]) -> None:
+        """Note that a wait goes on; `wait` is any value that differs from one wait to the next."""
+        now = time.monotonic()
+        if wait != self._wait or now - self._looked > _PAUSE:
+            self._wait, self._due = wait, now + self._seconds
+        self._looked = now
+        if now >= self._due:
+            self._due = math.inf
+            _log.warning("paropt: still waiting after %g s: %s", self._seconds, missing())
 
 
 class _IdlePolls:

@@ -19,18 +19,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc._pickles import renamed_attributes
-from paropt_hpc.comm._gpu_context import in_gpu_context
-from paropt_hpc.comm.core import agreement
-from paropt_hpc.comm.core._entries import Entries
-from paropt_hpc.comm.core._tags import Tag
-from paropt_hpc.comm.core.failures import Failures
-from paropt_hpc.comm.core.lanes import OPERATIONS, Lane, LaneOptions, abandoned
-from paropt_hpc.comm.core.long_waits import ON_LOOK, LongWaits
-from paropt_hpc.comm.core.polling import Testable, poll
+from paropt_hpc._util.pickle_hooks import renamed_attributes
+from paropt_hpc.comm.core import remote_errors
+from paropt_hpc.comm.core.dispatch_table import Entries
+from paropt_hpc.comm.core.native_endpoint import OPERATIONS, Lane, LaneOptions, abandoned
+from paropt_hpc.comm.core.polling import ON_LOOK, LongWaits, Testable, poll
+from paropt_hpc.comm.core.remote_errors import Failures
+from paropt_hpc.comm.core.tags import Tag
+from paropt_hpc.comm.gpu_context import in_gpu_context
 from paropt_hpc.comm.network.cost_model import Shape
 from paropt_hpc.comm.network.emulated_link import sleep_until
-from paropt_hpc.comm.network.layout import lay_out
+from paropt_hpc.comm.network.node_layout import lay_out
 from paropt_hpc.comm.network.traffic import Traffic
 from paropt_hpc.errors import (
     CollectiveMismatch,
@@ -409,7 +408,7 @@ class Transport:
         own[: encoded.size] = encoded
         rows = self.gather_to_check(own)
         calls = [row.tobytes().rstrip(b"\0").decode(errors="replace") for row in rows]
-        found = agreement.differences(calls)
+        found = remote_errors.differences(calls)
         if found is not None:
             raise on_every_rank(CollectiveMismatch(found))
 

@@ -13,9 +13,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc._whole_numbers import as_int
-from paropt_hpc.comm.core._array_order import in_c_order, in_memory_order
-from paropt_hpc.comm.core.buffers import as_bytes, host_array
+from paropt_hpc._util.integers import as_int
+from paropt_hpc.comm.core.buffers import as_bytes, host_array, in_c_order, in_memory_order
 from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.errors import CollectiveMismatch, on_every_rank
 

@@ -14,12 +14,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.comm.core._tags import Tag, last_tag
 from paropt_hpc.comm.core.buffers import as_bytes
 from paropt_hpc.comm.core.polling import Background
 from paropt_hpc.comm.core.request import ReceiveRequest, Request
+from paropt_hpc.comm.core.tags import Tag, last_tag
 from paropt_hpc.comm.core.transport import Transport
-from paropt_hpc.comm.network.pacing import DelayedSend, send_in_this_thread, send_over
+from paropt_hpc.comm.network.emulated_link import DelayedSend, send_in_this_thread, send_over
 
 __all__ = ["ReceiveRequest"]
 

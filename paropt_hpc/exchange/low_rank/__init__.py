@@ -15,8 +15,8 @@ experts count as separate matrices if both dimensions are at least 64. On P >= 3
 each shard adds the incoming entries to its own residual and selects again, so a rank sends
 ``2 (P - 1) / P`` messages. In DDP, the ranks of a node take turns with entire chunks.
 
-`mean` takes a chunk through a step, by the native kernels or by their reference, `codec`. `plan`
-divides the bits, `schedule` has the warm-up, and `exchange` is for ``paropt train``.
+`reducer` takes a chunk through a step, by the native kernels or by their reference, `codec`.
+`bit_budget` divides the bits, `schedule` has the warm-up, and `shard` is for ``paropt train``.
 
 References
 ----------

@@ -11,11 +11,16 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from paropt_hpc.exchange.low_rank.bit_budget import (
+    CHECKSUM_BITS,
+    COEFFICIENT_BITS,
+    SMALL_BITS,
+    Layout,
+)
 from paropt_hpc.exchange.low_rank.matrices import Matrices
+from paropt_hpc.exchange.low_rank.message_parts import Flags, Quantized, Sparse, Stream
 from paropt_hpc.exchange.low_rank.operations import Operations
-from paropt_hpc.exchange.low_rank.plan import CHECKSUM_BITS, COEFFICIENT_BITS, SMALL_BITS, Layout
-from paropt_hpc.exchange.low_rank.streams import Flags, Quantized, Sparse, Stream
-from paropt_hpc.exchange.owners import cut
+from paropt_hpc.exchange.reduce_scatter import cut
 from paropt_hpc.kernels import backend
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.block_sync import Code

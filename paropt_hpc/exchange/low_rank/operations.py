@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.errors import CollectiveMismatch
-from paropt_hpc.exchange.owners import cut
+from paropt_hpc.exchange.reduce_scatter import cut
 from paropt_hpc.kernels import block_sync, few_bits, subspace
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.block_sync import Code

@@ -1,6 +1,6 @@
 """The mean in a few bits per entry: ``method="quantized"``, `bits`, and the public `FewBits`.
 
-A step of `mean.QuantizedReducer`:
+A step of `reducer.QuantizedReducer`:
 
 1. The ranks of a node sum their vectors, and each gets one *shard* of the sum.
 2. A rank encodes its shard. Its *peers* are the ranks with the same shard on the other nodes.
@@ -9,12 +9,13 @@ A step of `mean.QuantizedReducer`:
 5. Every peer decodes the same messages.
 6. The ranks of a node gather their shards.
 
-A message has either the values (`share`, with the state of `values`), or their `changes` from a
-copy. `pipeline` has the layout of the messages and the schedule of steps 2 to 5 for both. On a
-short vector, all six steps are one call of `native`, and `device` enqueues them for NCCL.
-`for_sparse` is a separate rule: that of the public `Sparse` with the compressor `Quantize`.
+A message has either the values (`shard`, with the state of `quantizer`), or their differences from
+a reference vector (`paropt_hpc.exchange.delta`). `pipeline` has the layout of the messages and the
+schedule of steps 2 to 5 for both. On a short vector, all six steps are one call of `native_step`,
+and `nccl_step` enqueues them for NCCL. `fixed_format` is a separate rule: that of the public
+`Sparse` with the compressor `Quantize`.
 """
 
-from paropt_hpc._pickles import former_classes
+from paropt_hpc._util.pickle_hooks import former_classes
 
 __getattr__ = former_classes(__name__, "QuantizedMean")

@@ -3,11 +3,9 @@
 No mixing of parameters can do that. Adam's update does not change if one node's loss is multiplied
 by 100, but the common optimum does.
 
-==========  ==========================================================================
-`steps`     the two calls of a step, on the whole vectors of all ranks
-`tracker`   the rule, on a rank's shard of them, and its messages
-`weights`   the constants for a graph
-`monitor`   samples the run; `trouble` judges the samples
-`fallback`  the all-reduce by which the run goes on after trouble
-==========  ==========================================================================
+- `steps` has the two calls of a step, on the whole vectors of all ranks.
+- `tracker` has the rule, on a rank's shard of them, and its messages.
+- `weights` has the constants for a graph.
+- `monitor` samples the run, and `instability` judges the samples.
+- `fallback` is the all-reduce by which an unstable run goes on.
 """

@@ -9,18 +9,17 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange._dense_mean import ExactReducer
-from paropt_hpc.exchange._mean import Entries, Reducer
-from paropt_hpc.exchange._transient import BULKY
-from paropt_hpc.exchange.placement import needs_host
-from paropt_hpc.exchange.quantized.changes.mean import DeltaReducer
-from paropt_hpc.exchange.quantized.changes.rule import Thresholds
-from paropt_hpc.exchange.quantized.mean import QuantizedReducer
+from paropt_hpc.exchange.delta.reducer import DeltaReducer
+from paropt_hpc.exchange.delta.thresholds import Thresholds
+from paropt_hpc.exchange.quantized.reducer import QuantizedReducer
+from paropt_hpc.exchange.reducer import Entries, ExactReducer, Reducer
+from paropt_hpc.exchange.state_placement import needs_host
+from paropt_hpc.exchange.transient_state import BULKY
 from paropt_hpc.gossip.native_step import as_vector
 from paropt_hpc.kernels import device
-from paropt_hpc.kernels._array_list import Vector
+from paropt_hpc.kernels.array_list import Vector
 from paropt_hpc.kernels.arrays import Array, placed, to_host
-from paropt_hpc.kernels.reference.changes import BITS
+from paropt_hpc.kernels.reference.delta import BITS
 
 _OUTLINE = "outline"  # in a state: the bytes of JSON, with numbered places for the vectors
 _PLACE = "vector and shape"

@@ -1,17 +1,27 @@
-"""Takes the samples for `trouble` in a run, and sums them over the nodes."""
+"""Samples a run for `instability`, and sums the samples over the nodes by the messages of gossip.
 
-from collections.abc import Sequence
+A short all-reduce between node leaders, by the messages of gossip itself. `Communicator.allreduce`
+cannot serve amid a step. Another thread may rightly be in a collective while ranks gossip. And if
+some ranks have taken fewer steps, the mean of their `finish` would meet this sum, and a mismatch of
+sizes would hide the error about the steps.
+"""
+
+import time
+from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.exchange.nodes.node_sum import NodeSum
-from paropt_hpc.gossip.leader_sum import leader_sum
-from paropt_hpc.gossip.overflow import without_metrics
-from paropt_hpc.gossip.tracked import trouble
-from paropt_hpc.gossip.tracked.trouble import (
+from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.core.buffers import as_bytes
+from paropt_hpc.comm.core.tags import Tag
+from paropt_hpc.comm.transfers.point_to_point import post
+from paropt_hpc.exchange.hierarchical.node_sum import NodeSum
+from paropt_hpc.gossip.checks.overflow import without_metrics
+from paropt_hpc.gossip.tracked import instability
+from paropt_hpc.gossip.tracked.instability import (
     PERIOD,
     WINDOW,
     Instability,
@@ -20,11 +30,53 @@ from paropt_hpc.gossip.tracked.trouble import (
     Signs,
     Values,
 )
-from paropt_hpc.kernels import _cuda_vectors, device
-from paropt_hpc.kernels._array_list import Vector
+from paropt_hpc.kernels import device
+from paropt_hpc.kernels.array_list import Vector
+from paropt_hpc.kernels.gpu import vector_ops
+
+_OPERATION = "allreduce"
 
 _EARLY_STEPS = 4, 8, 16
 _FIRST_WITH_OVERLAP = PERIOD + 8, PERIOD + 16
+
+
+def rounds_of(index: int, count: int) -> Iterator[tuple[list[int], list[int], bool]]:
+    """Yield the targets and the sources of each round, and whether the own values stay in the sum.
+
+    This is recursive doubling, where members beyond a power of two hand their values to others
+    (Thakur, Rabenseifner and Gropp, 2005).
+    """
+    doubling = 1 << count.bit_length() - 1
+    if index >= doubling:
+        yield [index - doubling], [index - doubling], False
+        return
+    beyond = [index + doubling] if index + doubling < count else []
+    yield [], beyond, True
+    for bit in range(doubling.bit_length() - 1):
+        yield [index ^ 1 << bit], [index ^ 1 << bit], True
+    yield beyond, [], True
+
+
+def leader_sum(
+    comm: Communicator, leaders: Sequence[int], values: NDArray[np.float32]
+) -> NDArray[np.float32]:
+    """Return the sum over these ranks, bitwise identical on all of them; only they call it."""
+    transport = comm.transport
+    began = transport.begin()
+    sent = received = 0
+    for targets, sources, adds in rounds_of(leaders.index(comm.rank), len(leaders)):
+        arrived = np.empty_like(values)
+        sends = [(leaders[one], as_bytes(values)) for one in targets]
+        receives = [(leaders[one], as_bytes(arrived)) for one in sources]
+        with transport.guard:
+            post(transport, Tag.GOSSIP, sends, receives).complete(_OPERATION)
+        if sources:
+            values = values + arrived if adds else arrived
+        sent += len(targets) * values.nbytes
+        received += len(sources) * values.nbytes
+    seconds = time.perf_counter() - began
+    comm.traffic.record(_OPERATION, sent, received, seconds, seconds, begun=began)
+    return values
 
 
 class Monitor:
@@ -48,7 +100,7 @@ class Monitor:
         self._further = _EARLY_STEPS + _FIRST_WITH_OVERLAP * overlaps
         counted = without_metrics(ranges)
         ends = np.cumsum([len(one) for one in counted])
-        places = trouble.sampled_places(int(ends[-1]))
+        places = instability.sampled_places(int(ends[-1]))
         gaps = np.array([one.stop for one in counted]) - ends
         self._places = places + gaps[ends.searchsorted(places, "right")]
         self.load_state_dict({})
@@ -94,7 +146,7 @@ class Monitor:
                 node.gather(samples.reshape(-1), shares)
             weight = nodes.local_size / nodes.size
             gradients, params = samples
-            signs, self._origin = trouble.measured(
+            signs, self._origin = instability.measured(
                 gradients, params, self._origin, weight, nodes.count, self._total
             )
         past, self._past = self._past, signs.added_to(self._past, step)
@@ -119,7 +171,7 @@ class Monitor:
                 self._room = device.DeviceArray(len(addresses), view.dtype, device.number_of(view))
             there = device.vector(self._room, view.stream)
             pieces = [(view.dtype.char, address, 1) for address in addresses]
-            _cuda_vectors.move(device.required().pack, pieces, there)
+            vector_ops.move(device.required().pack, pieces, there)
             values = device.as_host(there)
         else:
             values = vector.take(self._places)

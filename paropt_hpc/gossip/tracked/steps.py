@@ -20,28 +20,33 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm._node import gather_in_node, nodes_of
-from paropt_hpc.exchange import _transient
-from paropt_hpc.exchange._direct import exact_mean
-from paropt_hpc.exchange._mean import Entries
-from paropt_hpc.exchange.nodes.layout import Nodes, leaders_of
-from paropt_hpc.exchange.nodes.node_sum import NodeSum
-from paropt_hpc.exchange.placement import on_gpu, stays_on_gpu, write
-from paropt_hpc.gossip.by_nodes import ShardGraph
+from paropt_hpc.comm.intra_node import gather_in_node, nodes_of
+from paropt_hpc.exchange import transient_state
+from paropt_hpc.exchange.hierarchical.layout import Nodes, leaders_of
+from paropt_hpc.exchange.hierarchical.node_sum import NodeSum
+from paropt_hpc.exchange.reducer import Entries, exact_mean
+from paropt_hpc.exchange.state_placement import on_gpu, stays_on_gpu, write
+from paropt_hpc.gossip.checks.overflow import Finiteness
+from paropt_hpc.gossip.hierarchical import ShardGraph
 from paropt_hpc.gossip.native_step import as_vector, max_degree
 from paropt_hpc.gossip.options import Options
-from paropt_hpc.gossip.overflow import Finiteness
 from paropt_hpc.gossip.tracked.fallback import Fallback
+from paropt_hpc.gossip.tracked.instability import (
+    FOR_GOSSIP,
+    FOR_OVERLAP,
+    PERIOD,
+    REASONS,
+    Instability,
+)
 from paropt_hpc.gossip.tracked.monitor import Monitor
 from paropt_hpc.gossip.tracked.tracker import Tracker, state_bytes
-from paropt_hpc.gossip.tracked.trouble import FOR_GOSSIP, FOR_OVERLAP, PERIOD, REASONS, Instability
 from paropt_hpc.gossip.tracked.weights import LATE_SHARE, Weights, weights_of
 from paropt_hpc.kernels import device
-from paropt_hpc.kernels._array_list import Vector, copy_vector, is_list, on_plain
-from paropt_hpc.kernels._tracking import Factors
+from paropt_hpc.kernels.array_list import Vector, copy_vector, is_list, on_plain
 from paropt_hpc.kernels.arrays import Array, copied, to_host
+from paropt_hpc.kernels.gradient_tracking import Factors
 
-KEY = _transient.TRACKING  # of its part of a state
+KEY = transient_state.TRACKING  # of its part of a state
 EXACT_STEPS = 4  # they give the first measurement equal parameters, and the offsets a start
 _RAMP = 0.03  # by which the smoothing rises in a step; its inverse would enlarge Adam's first steps
 _LEAK = 0.999  # lets the rounding errors of the offsets fade
@@ -62,7 +67,7 @@ class TrackedGossip:
     """Gossip between several nodes, in which a step calls `keep`, `track` and `settle` in turn.
 
     All these are collective, and so is the construction. A source and a target are vectors of
-    `paropt_hpc.kernels._array_list`, or one and the same array on a GPU.
+    `paropt_hpc.kernels.array_list`, or one and the same array on a GPU.
 
     Parameters
     ----------

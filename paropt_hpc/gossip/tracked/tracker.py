@@ -24,17 +24,16 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.gossip._neighbor_transfer import NeighborTransfer, polling_thread
-from paropt_hpc.exchange.placement import write
+from paropt_hpc.comm.gossip.neighbor_exchange import NeighborTransfer, polling_thread
+from paropt_hpc.exchange.state_placement import write
 from paropt_hpc.gossip.mixer import Graph
 from paropt_hpc.gossip.native_step import NativeTracking, native_tracking
-from paropt_hpc.kernels import _tracking, device, few_bits
-from paropt_hpc.kernels._aligned import aligned_zeros
-from paropt_hpc.kernels._array_list import Vector, copy_vector, read_range
-from paropt_hpc.kernels._tracking import Factors, Member, State
-from paropt_hpc.kernels.arrays import Array, to_host
+from paropt_hpc.kernels import device, few_bits, gradient_tracking
+from paropt_hpc.kernels.array_list import Vector, copy_vector, read_range
+from paropt_hpc.kernels.arrays import Array, aligned_zeros, to_host
+from paropt_hpc.kernels.gradient_tracking import Factors, Member, State
 from paropt_hpc.kernels.memory import memory_of
-from paropt_hpc.kernels.reference.tracking import halves
+from paropt_hpc.kernels.reference.gradient_tracking import halves
 
 _TRAILER = 8  # bytes at the end of a message, which hold `Tracker.due`
 _SAVED = "offset", "smooth", "update", "velocity"
@@ -42,7 +41,7 @@ _SAVED = "offset", "smooth", "update", "velocity"
 
 def state_bytes(n: int, bits: int, itemsize: int, degree: int) -> int:
     """Return about the memory of a `Tracker`."""
-    member = n * itemsize + 2 * n * bool(bits) + _tracking.message_bytes(n, bits, itemsize)
+    member = n * itemsize + 2 * n * bool(bits) + gradient_tracking.message_bytes(n, bits, itemsize)
     return 5 * n * itemsize + (1 + degree) * member
 
 
@@ -64,7 +63,7 @@ class Tracker:
         zeros: Any = memory_of(near).zeros if self._on_gpu else aligned_zeros
         size, self._bytes = (
             few_bits.padded(n),
-            _tracking.message_bytes(n, bits, near.dtype.itemsize),
+            gradient_tracking.message_bytes(n, bits, near.dtype.itemsize),
         )
         members = [
             Member(
@@ -115,9 +114,9 @@ class Tracker:
         if self._native:
             self._native.take(factors, gradient, result)
         else:
-            _tracking.track(self._state, factors, gradient, None, sends=True)
+            gradient_tracking.track(self._state, factors, gradient, None, sends=True)
             self._send([one.message for one in self._state.members], self._bytes).wait()
-            _tracking.track(self._state, factors, gradient, result, sends=False)
+            gradient_tracking.track(self._state, factors, gradient, result, sends=False)
         self._finish(result)
         self._read_due(step)
 
@@ -132,7 +131,7 @@ class Tracker:
             for member in state.members:
                 write(None, member.message)
             self._sent_due = 0
-        _tracking.track(state, factors, gradient, result, sends=True)
+        gradient_tracking.track(state, factors, gradient, result, sends=True)
         self._finish(result)
         self._write_due()
         messages = [one.message for one in state.members]
@@ -146,7 +145,7 @@ class Tracker:
     def settle(self, params: Vector) -> None:
         """Mix the parameters after the optimizer's step, in place; local."""
         if self._inverse is not None:
-            _tracking.settle(self._state, params, self._inverse)
+            gradient_tracking.settle(self._state, params, self._inverse)
             self._finish(params)
         self._inverse = None
 
@@ -172,7 +171,9 @@ class Tracker:
         state = self._state
         idle = factors._replace(gain=0, pull=0, momentum=1, leak=1, smoothing=1)
         unused = memory_of(state.at).zeros(state.at.size, state.at.dtype)
-        _tracking.track(state._replace(update=unused), idle, None, unused[: state.n], sends=False)
+        gradient_tracking.track(
+            state._replace(update=unused), idle, None, unused[: state.n], sends=False
+        )
         self._has_news = False
 
     def _finish(self, result: Vector) -> None:

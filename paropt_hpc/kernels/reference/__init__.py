@@ -14,9 +14,9 @@ from numpy.typing import NDArray
 
 from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels.reference import packed_codec as reference_packed_codec
+from paropt_hpc.kernels.reference.annealing_moves import propose_moves
 from paropt_hpc.kernels.reference.gossip import gossip_extrapolate, gossip_publish, gossip_pull
-from paropt_hpc.kernels.reference.jumps import check_mean_for_reload, check_source_for_reload
-from paropt_hpc.kernels.reference.moves import propose_moves
+from paropt_hpc.kernels.reference.gradient_tracking import gossip_settle, gossip_track
 from paropt_hpc.kernels.reference.population import (
     de_control,
     de_run,
@@ -33,8 +33,11 @@ from paropt_hpc.kernels.reference.population import (
     swarm_run,
     take_better,
 )
+from paropt_hpc.kernels.reference.reload_detection import (
+    check_mean_for_reload,
+    check_source_for_reload,
+)
 from paropt_hpc.kernels.reference.tour import ant_tours, improve_tours
-from paropt_hpc.kernels.reference.tracking import gossip_settle, gossip_track
 from paropt_hpc.kernels.reference.vectors import keep_finite, pack, scale, unpack, weighted_sum
 
 __all__ = [

@@ -1,4 +1,4 @@
-"""The reference implementation of `paropt_hpc.kernels._gossip`, whose results are binding."""
+"""The reference implementation of `paropt_hpc.kernels.gossip`, whose results are binding."""
 
 from collections.abc import Sequence
 from typing import Any

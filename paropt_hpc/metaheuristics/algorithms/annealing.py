@@ -5,7 +5,7 @@ S. Kirkpatrick, C. D. Gelatt and M. P. Vecchi, "Optimization by simulated anneal
 exchange their points (parallel tempering). A move changes one variable of a chain: a number by a
 Cauchy step (H. Szu and R. Hartley, "Fast simulated annealing", Physics Letters A 122, 1987) whose
 size adapts to the chain's acceptance rate, a permutation by an inversion, swap or insertion.
-Steered cooling has its own moves of numbers and bits; see `_chain_moves` and `_steering`.
+Steered cooling has its own moves of numbers and bits; see `annealing_moves` and `temperature`.
 """
 
 import math
@@ -13,25 +13,25 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics.algorithms._chain_moves import FIRST_STEP, ChainMoves
-from paropt_hpc.metaheuristics.algorithms._steering import (
-    AdaptiveTemperature,
-    moves_to_settle,
-    true_rises,
-    without_penalties,
-)
 from paropt_hpc.metaheuristics.algorithms.algorithm import (
     Array,
     PopulationAlgorithm,
     Rows,
     register,
 )
+from paropt_hpc.metaheuristics.algorithms.annealing_moves import FIRST_STEP, ChainMoves
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.algorithms.permutations import ORDER_MUTATIONS
 from paropt_hpc.metaheuristics.algorithms.plateaus import CONTRACTION, contracted, penalty_level
+from paropt_hpc.metaheuristics.algorithms.temperature import (
+    AdaptiveTemperature,
+    moves_to_settle,
+    true_rises,
+    without_penalties,
+)
 from paropt_hpc.metaheuristics.space import Permutation, Space
 
 COOLINGS = ("geometric", "lundy-mees", "adaptive", "steered")

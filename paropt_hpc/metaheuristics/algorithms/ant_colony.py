@@ -11,14 +11,14 @@ from typing import ClassVar
 import numpy as np
 from numpy.typing import ArrayLike
 
-from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Array, Rows, numbers, register
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints, worth_migrating
 from paropt_hpc.metaheuristics.objectives.evaluation import read_only
 from paropt_hpc.metaheuristics.space import Space
-from paropt_hpc.runs._memory import check_memory
+from paropt_hpc.runs.memory_check import check_memory
 
 _BEST_EVERY = 5  # generations between updates by the best tour so far, not the generation's best
 _P_BEST = 0.05  # probability that an ant of a converged colony builds the best tour

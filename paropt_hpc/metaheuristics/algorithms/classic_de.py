@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 
-from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.metaheuristics.algorithms.algorithm import (
     Array,

@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.metaheuristics.algorithms.algorithm import PopulationAlgorithm, Rows, register

@@ -12,11 +12,10 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics.algorithms._own_operators import Operator, UserOperator, is_own
 from paropt_hpc.metaheuristics.algorithms.algorithm import (
     Array,
     PopulationAlgorithm,
@@ -26,6 +25,7 @@ from paropt_hpc.metaheuristics.algorithms.algorithm import (
 )
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.algorithms.permutations import ORDER_CROSSOVERS, ORDER_MUTATIONS
+from paropt_hpc.metaheuristics.algorithms.user_operators import Operator, UserOperator, is_own
 from paropt_hpc.metaheuristics.space import Permutation, Space
 
 SELECTIONS = ("tournament", "rank", "roulette")

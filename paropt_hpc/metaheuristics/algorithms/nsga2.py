@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 import numpy as np
 from numpy.typing import ArrayLike
 
-from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.algorithms.algorithm import Array, Rows, blocks, register
 from paropt_hpc.metaheuristics.algorithms.genetic import Genetic

@@ -18,8 +18,8 @@ from functools import partial
 import numpy as np
 
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics.calibration._descent import LevenbergMarquardt, Minimum
-from paropt_hpc.metaheuristics.calibration.differences import Differences, has_scale
+from paropt_hpc.metaheuristics.calibration.jacobian import Differences, has_scale
+from paropt_hpc.metaheuristics.calibration.levenberg_marquardt import LevenbergMarquardt, Minimum
 from paropt_hpc.metaheuristics.calibration.residuals import BudgetSpent, Residuals
 from paropt_hpc.metaheuristics.space import Rows, Space
 

@@ -1,1 +1,1 @@
-"""Checks that stored values, and those of all ranks, belong to one and the same objective."""
+"""Checks that a search fits its ranks, and that all its values are those of one objective."""

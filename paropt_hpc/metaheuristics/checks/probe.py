@@ -7,10 +7,10 @@ from pathlib import Path
 import numpy as np
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.patience import AdaptiveTimeout
-from paropt_hpc.metaheuristics.objectives._failure_log import FAILURE_LOG
+from paropt_hpc.comm.adaptive_timeout import AdaptiveTimeout
+from paropt_hpc.metaheuristics.number_format import is_coarse
 from paropt_hpc.metaheuristics.objectives.evaluation import IS_CHECKING, Objective, Rows
-from paropt_hpc.metaheuristics.rounding import is_coarse
+from paropt_hpc.metaheuristics.objectives.failure_log import FAILURE_LOG
 from paropt_hpc.runs import StopRequest, stopped
 
 #: relative difference of values that other processors, libraries or a spreadsheet may cause

@@ -14,8 +14,13 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from paropt_hpc.metaheuristics.checks.files import MAX_FILES, inputs, signature
-from paropt_hpc.metaheuristics.checks.reachable import checksum, reachable
+from paropt_hpc.metaheuristics.checks.dependencies import (
+    MAX_FILES,
+    checksum,
+    inputs,
+    reachable,
+    signature,
+)
 from paropt_hpc.runs import write_atomically
 from paropt_hpc.runs.formats import Format
 

@@ -14,20 +14,20 @@ import numpy as np
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, EvaluationError, on_every_rank
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics._failing_ranks import GROUPS
-from paropt_hpc.metaheuristics.checks.generators import separate_noise
 from paropt_hpc.metaheuristics.checks.probe import Probe
-from paropt_hpc.metaheuristics.checks.ranks import Comparison, may_communicate, may_differ
+from paropt_hpc.metaheuristics.checks.random_generators import separate_noise
 from paropt_hpc.metaheuristics.checks.requeue import JobChecks
-from paropt_hpc.metaheuristics.checks.stored import check_earlier, check_resumed
-from paropt_hpc.metaheuristics.config import SearchConfig
-from paropt_hpc.metaheuristics.objectives._durations import SLOW_CALL
+from paropt_hpc.metaheuristics.checks.same_objective import Comparison, may_communicate, may_differ
+from paropt_hpc.metaheuristics.checks.stored_values import check_earlier, check_resumed
+from paropt_hpc.metaheuristics.failing_ranks import GROUPS
+from paropt_hpc.metaheuristics.history.record import Columns, Record, latest, table_files
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective
+from paropt_hpc.metaheuristics.objectives.timeouts import SLOW_CALL
 from paropt_hpc.metaheuristics.progress import Outcome
-from paropt_hpc.metaheuristics.record import Columns, Record, latest, table_files
+from paropt_hpc.metaheuristics.settings.config import SearchConfig
 from paropt_hpc.metaheuristics.space import Rows
 from paropt_hpc.runs import read_summary
-from paropt_hpc.runs._file_waits import waiting_for_files
+from paropt_hpc.runs.file_waits import waiting_for_files
 from paropt_hpc.runs.user_code import import_callable
 
 

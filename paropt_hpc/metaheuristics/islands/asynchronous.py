@@ -1,31 +1,35 @@
-"""Asynchronous islands, and a log from which their run can be repeated.
+"""Asynchronous islands: their migration and its log, their pace, and their own checkpoints.
 
 Each group of ranks advances its islands round by round. After a round an island sends its emigrants
 and admits the immigrants that have arrived, without waiting. The result thus depends on the speed
 of the ranks. The log records which emigrants each island admitted in which round, and after how
 many rounds it ended. A replay waits for exactly these emigrants, so its result is bit-identical on
 any number of ranks.
+
+Checkpoints of asynchronous islands: each saves its own, so that none waits for another. An island
+saves after it has admitted immigrants. The round that follows depends on nothing else, so a resumed
+island asks for the same points, and finds their values in the table of evaluations.
 """
 
 import json
+import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from paropt_hpc import _nfs
+from paropt_hpc._util import nfs
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.adaptive_timeout import AdaptiveTimeout
 from paropt_hpc.comm.inbox import Inbox, Received
-from paropt_hpc.comm.patience import AdaptiveTimeout
 from paropt_hpc.comm.topology import Topology
 from paropt_hpc.errors import DataError, VersionError
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.algorithms.algorithm import Rows
 from paropt_hpc.metaheuristics.budget import Budget
-from paropt_hpc.metaheuristics.islands._pace import Pace
 from paropt_hpc.metaheuristics.islands.evaluators import Evaluator
 from paropt_hpc.metaheuristics.islands.island import Island
 from paropt_hpc.metaheuristics.islands.migration import (
@@ -36,13 +40,37 @@ from paropt_hpc.metaheuristics.islands.migration import (
     packed_emigrants,
     unpacked_emigrants,
 )
-from paropt_hpc.metaheuristics.objectives._durations import allowed_seconds
-from paropt_hpc.runs import write_atomically
+from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
+from paropt_hpc.metaheuristics.objectives.timeouts import allowed_seconds
+from paropt_hpc.runs import Checkpoint, Checkpoints, SavePolicy, write_atomically
+from paropt_hpc.runs.file_waits import waiting_for_files
 from paropt_hpc.runs.formats import Format
 
 _MAX_UNSENT = 256  # messages in flight; emigrants beyond them are dropped
 _STOP = -1.0  # instead of a target island: the search has ended
 _FORMAT = Format("migration log")
+
+
+class Pace:
+    """Times the work of some islands from now on."""
+
+    def __init__(self, islands: Sequence[Island]) -> None:
+        self._islands = islands
+        self._before = self._counts()
+        self._begun = time.perf_counter()
+
+    def full_seconds(self) -> float:
+        """Return how long it would have taken with only feasible successes; 0 if it had none."""
+        points, successes = self._counts()
+        points -= self._before[0]
+        successes -= self._before[1]
+        return (time.perf_counter() - self._begun) * points / successes if successes else 0.0
+
+    def _counts(self) -> tuple[int, int]:
+        return (
+            sum(island.tally.evaluations for island in self._islands),
+            sum(island.successes for island in self._islands),
+        )
 
 
 class Arrival(NamedTuple):
@@ -83,7 +111,7 @@ class MigrationLog(NamedTuple):
         DataError
             If the file cannot be read or is not a migration log.
         """
-        _nfs.refresh(path)
+        nfs.refresh(path)
         try:
             first, *lines = path.read_text(encoding="utf-8").splitlines()
             counts = _FORMAT.read(json.loads(first), path)
@@ -323,3 +351,48 @@ class AsyncMigration:
         while self._taken < posted[:, self.comm.rank].sum():
             self._sort(self._inbox.wait("emigrants in flight at the end of a search"))
         self._inbox.flush()
+
+
+def part_of(island: Island) -> str:
+    """Return the name of an island in a checkpoint."""
+    return f"island-{island.number:05d}"
+
+
+def parts_of(islands: Iterable[Island], group: Communicator) -> dict[str, dict[str, Any]]:
+    """Return the parts of a checkpoint on the first rank of the islands' group; collective."""
+    parts = {}
+    for island in islands:
+        extras = island.extras.saved(island.candidates, group)
+        if group.rank == 0:
+            more = {"extras": json.dumps(extras)} if extras else {}
+            parts[part_of(island)] = island.state_dict() | more
+    return parts
+
+
+class SeparateCheckpoints:
+    """A subfolder of checkpoints for each island; methods are collective over its `group`."""
+
+    def __init__(self, folder: Path, group: Communicator, identity: dict[str, Any]) -> None:
+        self.folder, self._group, self._identity = folder, group, identity
+        self._policies: dict[int, SavePolicy] = defaultdict(SavePolicy)
+
+    def load(self, island: Island, restore: Callable[[Checkpoint, Island], None]) -> None:
+        """Pass the newest checkpoint of an island to `restore`, if there is one."""
+        if (found := self._of(island).load()) is not None:
+            with waiting_for_files(self._group, self.folder), self._group.raise_on_all_ranks():
+                restore(found, island)
+
+    def save(self, island: Island, table: EvaluationTable | None, *, last: bool = False) -> None:
+        """Save an island; only now and then if its evaluations are too cheap for the table."""
+        policy = self._policies[island.number]
+        if not (last or (table and table.keeps) or self._group.gather_scalars(policy.due)[0]):
+            return
+        with policy.saving():
+            with waiting_for_files(self._group, self.folder), self._group.raise_on_all_ranks():
+                if table is not None:
+                    table.flush()
+            parts = parts_of([island], self._group)
+            self._of(island).save(island.algorithm.generation, {"search": self._identity}, parts)
+
+    def _of(self, island: Island) -> Checkpoints:
+        return Checkpoints(self.folder / part_of(island), self._group)

@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.metaheuristics.history.record import Record
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
     Objective,
@@ -20,7 +21,6 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
     from_columns,
 )
 from paropt_hpc.metaheuristics.problem import MIN_KNOWN, point_keys, rows_of, surplus
-from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.space import Rows, Space
 
 _CHEAP = 1e-4  # seconds; keeping shorter evaluations takes more than a tenth of their time

@@ -1,4 +1,4 @@
-"""Evaluators, which evaluate rows on this rank or split them over all ranks.
+"""Evaluators, which build and evaluate rows on this rank or split them over all ranks.
 
 Every rank runs the same algorithm from the same seed, and so has the same population. Only the
 evaluation of its rows is distributed. The result does not depend on the number of ranks.
@@ -11,15 +11,14 @@ from typing import Any, Literal, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc._pickles import renamed_attributes
+from paropt_hpc._util.pickle_hooks import renamed_attributes
 from paropt_hpc.comm import Communicator, SerialCommunicator
-from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
-from paropt_hpc.comm.patience import AdaptiveTimeout
+from paropt_hpc.comm.adaptive_timeout import AdaptiveTimeout
+from paropt_hpc.comm.from_mpi4py import AnyCommunicator, as_communicator
 from paropt_hpc.errors import ConfigError, EvaluationError, on_every_rank
-from paropt_hpc.metaheuristics._failing_ranks import FailingRanks
-from paropt_hpc.metaheuristics.islands._divided_rows import divided_rows
+from paropt_hpc.metaheuristics.algorithms.algorithm import Array
+from paropt_hpc.metaheuristics.failing_ranks import FailingRanks
 from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
-from paropt_hpc.metaheuristics.objectives._durations import allowed_seconds, full_seconds
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     Objective,
     Results,
@@ -27,9 +26,21 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
     as_objective,
     from_columns,
 )
-from paropt_hpc.metaheuristics.objectives.numbering import numbered_from
+from paropt_hpc.metaheuristics.objectives.evaluation_number import numbered_from
+from paropt_hpc.metaheuristics.objectives.timeouts import allowed_seconds, full_seconds
 
 DIFFERENT_POPULATIONS = "the ranks have different populations; use the same seed on all ranks"
+
+
+def divided_rows(comm: Communicator, build: Callable[[int, int], Array], count: int) -> Array:
+    """Return `count` rows, of which ``build(begin, end)`` makes this rank's; collective."""
+    begun, patience = time.perf_counter(), AdaptiveTimeout(comm)
+    own = build(count * comm.rank // comm.size, count * (comm.rank + 1) // comm.size)
+    if len(own):
+        patience.learn(time.perf_counter() - begun)
+    with patience.waiting():
+        parts = comm.allgather_bytes(own.ravel().view(np.uint8))
+    return np.concatenate(parts).view(own.dtype).reshape(count, -1)
 
 
 class Evaluator(Protocol):

@@ -11,22 +11,19 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc._pickles import renamed_attributes
+from paropt_hpc._util.pickle_hooks import renamed_attributes
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import on_every_rank
-from paropt_hpc.metaheuristics._infeasible import infeasible_rows
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows, median, own_state
 from paropt_hpc.metaheuristics.budget import Budget
-from paropt_hpc.metaheuristics.front import Front
-from paropt_hpc.metaheuristics.islands._agreement import Agreement
-from paropt_hpc.metaheuristics.islands._divided_rows import divided_rows
+from paropt_hpc.metaheuristics.infeasible_points import infeasible_rows
 from paropt_hpc.metaheuristics.islands.cache import Cache
-from paropt_hpc.metaheuristics.islands.evaluators import Evaluator, RowSplit
-from paropt_hpc.metaheuristics.islands.level import ConstantObjectiveCheck
-from paropt_hpc.metaheuristics.islands.manager import ManagerWorker
+from paropt_hpc.metaheuristics.islands.constant_objective import ConstantObjectiveCheck
+from paropt_hpc.metaheuristics.islands.evaluators import Evaluator, RowSplit, divided_rows
+from paropt_hpc.metaheuristics.islands.manager_worker import ManagerWorker
 from paropt_hpc.metaheuristics.islands.migration import fit_members
-from paropt_hpc.metaheuristics.known_extras import KnownExtras
-from paropt_hpc.metaheuristics.objectives._durations import feasible_successes
+from paropt_hpc.metaheuristics.islands.rank_agreement import Agreement
+from paropt_hpc.metaheuristics.known_extra_outputs import KnownExtras
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
     Results,
@@ -35,7 +32,9 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
     Vectorised,
     share_failures,
 )
-from paropt_hpc.metaheuristics.objectives.numbering import numbered
+from paropt_hpc.metaheuristics.objectives.evaluation_number import numbered
+from paropt_hpc.metaheuristics.objectives.timeouts import feasible_successes
+from paropt_hpc.metaheuristics.pareto_front import Front
 from paropt_hpc.metaheuristics.problem import Problem, point_keys, rows_of
 
 __all__ = ["Budget"]

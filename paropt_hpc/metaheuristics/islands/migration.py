@@ -13,12 +13,11 @@ from typing import Any, Literal, NamedTuple, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.comm import topology as topologies
 from paropt_hpc.comm.topology import Topology
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics._schedules import own_options
 from paropt_hpc.metaheuristics.algorithms.algorithm import (
     ALGORITHMS,
     Algorithm,
@@ -28,8 +27,9 @@ from paropt_hpc.metaheuristics.algorithms.algorithm import (
     make,
 )
 from paropt_hpc.metaheuristics.algorithms.nsga2 import non_dominated_ranks
+from paropt_hpc.metaheuristics.schedules import own_options
 from paropt_hpc.metaheuristics.space import Space
-from paropt_hpc.runs._memory import check_memory
+from paropt_hpc.runs.memory_check import check_memory
 
 Places = NDArray[np.intp]
 _SELECTIONS = ("best", "random", "tournament")

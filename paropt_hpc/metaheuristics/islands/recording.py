@@ -20,11 +20,12 @@ from typing import Any, TypeGuard
 
 import numpy as np
 
-from paropt_hpc import _nfs
+from paropt_hpc._util import nfs
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, DataError
+from paropt_hpc.metaheuristics.history.record import Columns, Record, table_files
+from paropt_hpc.metaheuristics.history.table import Table
 from paropt_hpc.metaheuristics.islands.cache import Cost
-from paropt_hpc.metaheuristics.objectives._durations import WRITE_AT_ONCE
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
     Objective,
@@ -34,13 +35,12 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
     Tally,
     from_columns,
 )
-from paropt_hpc.metaheuristics.objectives.extras import Extras
-from paropt_hpc.metaheuristics.objectives.numbering import numbered
+from paropt_hpc.metaheuristics.objectives.evaluation_number import numbered
+from paropt_hpc.metaheuristics.objectives.extra_outputs import Extras
+from paropt_hpc.metaheuristics.objectives.timeouts import WRITE_AT_ONCE
 from paropt_hpc.metaheuristics.problem import broadcast_records, gather_records
-from paropt_hpc.metaheuristics.record import Columns, Record, table_files
 from paropt_hpc.metaheuristics.space import Space
-from paropt_hpc.metaheuristics.table import Table
-from paropt_hpc.runs._sharing import blind_ranks
+from paropt_hpc.runs.shared_folder_check import blind_ranks
 
 _PAUSE = WRITE_AT_ONCE  # seconds between two writes of a rank
 _LONG = WRITE_AT_ONCE  # seconds of an evaluation that is worth waiting for the disk
@@ -128,7 +128,7 @@ class EvaluationTable:
         self._is_blind = self._comm.rank in blind
         with self._comm.raise_on_all_ranks():
             if leads and not self._is_blind:
-                _nfs.refresh(self._table.path)  # rank 0 may have merged and removed it
+                nfs.refresh(self._table.path)  # rank 0 may have merged and removed it
                 self._table.append([])
         return broadcast_records(self._comm, records)
 
@@ -212,7 +212,7 @@ class EvaluationTable:
         self.flush_all()
         with self._comm.raise_on_all_ranks():
             if not self._is_blind:
-                _nfs.refresh(self._table.path)  # if a user has replaced it, lost rows follow now
+                nfs.refresh(self._table.path)  # if a user has replaced it, lost rows follow now
                 self._table.append([])
         kept, stale = self._comm.gather_vectors([self._kept, self._stale]).sum(axis=0)
         with self._comm.raise_on_all_ranks():

@@ -1,7 +1,7 @@
 """The environment of an evaluation: the user's settings of MPI, but not the identity of a rank."""
 
+from paropt_hpc._util.launcher_env import LAUNCHERS
 from paropt_hpc.comm import mpich_wheel
-from paropt_hpc.launchers import LAUNCHERS
 
 # Beginnings of the names that launchers set. With them, MPI would take a child for a rank.
 _OF_LAUNCHERS = (

@@ -10,12 +10,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc._cores import usable_cores
-from paropt_hpc._waits import within
+from paropt_hpc._util.affinity import usable_cores
+from paropt_hpc._util.subprocesses import within
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.metaheuristics.objectives._failure_log import Cause, trace_of
 from paropt_hpc.metaheuristics.objectives.environment import without_launcher
-from paropt_hpc.metaheuristics.objectives.numbering import numbered, running_number
+from paropt_hpc.metaheuristics.objectives.evaluation_number import numbered, running_number
+from paropt_hpc.metaheuristics.objectives.failure_log import Cause, trace_of
 
 __all__ = ["without_launcher"]
 

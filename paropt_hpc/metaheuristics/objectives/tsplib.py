@@ -15,11 +15,11 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc import _nfs
-from paropt_hpc._text import decode
+from paropt_hpc._util import nfs
+from paropt_hpc._util.text_decoding import decode
 from paropt_hpc.errors import DataError
 from paropt_hpc.metaheuristics.space import Permutation, Space
-from paropt_hpc.runs._memory import check_memory, check_memory_of_node
+from paropt_hpc.runs.memory_check import check_memory, check_memory_of_node
 
 Rows = NDArray[np.float64]
 Lines = list[tuple[int, str]]  # number and text
@@ -92,7 +92,7 @@ def read_tsplib(path: str | Path) -> Tour:
 
 
 def _text(path: Path) -> str:
-    _nfs.refresh(path)
+    nfs.refresh(path)
     try:
         if (size := path.stat().st_size) > 1 << 20:
             check_memory(10 * size, str(path), "check that it is a TSPLIB file")

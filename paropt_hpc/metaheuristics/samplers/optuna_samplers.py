@@ -10,14 +10,14 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc._cores import loading_openmp
-from paropt_hpc._pickles import added_attributes
-from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc._util.affinity import loading_openmp
+from paropt_hpc._util.integers import whole_numbers
+from paropt_hpc._util.pickle_hooks import added_attributes
 from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.algorithms.nsga2 import best_first
+from paropt_hpc.metaheuristics.history.record import Columns, Record
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
-from paropt_hpc.metaheuristics.record import Columns, Record
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler, register_sampler
 from paropt_hpc.metaheuristics.space import Categorical, Integer, Permutation, Real, Space, Variable
 

@@ -13,11 +13,11 @@ from typing import Any, ClassVar, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.algorithms.algorithm import checked_options
-from paropt_hpc.metaheuristics.record import Record
+from paropt_hpc.metaheuristics.history.record import Record
 from paropt_hpc.metaheuristics.space import Space
 
 Rows = NDArray[np.float64]

@@ -15,10 +15,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.kernels.rng import shared_philox
-from paropt_hpc.metaheuristics.record import Record
+from paropt_hpc.metaheuristics.history.record import Record
 from paropt_hpc.metaheuristics.samplers.sampler import MAX_BATCH, Sampler, register_sampler
 from paropt_hpc.metaheuristics.space import Binary, Categorical, Permutation, Variable
 

@@ -1,1 +1,1 @@
-"""`minimize` and the conventions of SciPy; begin with `one_call`."""
+"""`minimize` and the conventions of SciPy; begin with `minimize`."""

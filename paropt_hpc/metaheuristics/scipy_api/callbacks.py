@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.metaheuristics.progress import Standing
-from paropt_hpc.metaheuristics.scipy_api._excesses import BestExcesses, constraint_fields
+from paropt_hpc.metaheuristics.scipy_api.constraint_results import BestExcesses, constraint_fields
 
 _TOL = 0.01  # SciPy's default
 _COLLAPSED = 1e-8  # share of the first spread; at a minimum of 0 no relative tolerance is met

@@ -14,11 +14,9 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc._cores import cores_per_rank
+from paropt_hpc._util.affinity import cores_per_rank
 from paropt_hpc.errors import ConfigError, EvaluationError
-from paropt_hpc.metaheuristics._infeasible import NOT_FINITE
-from paropt_hpc.metaheuristics.objectives._durations import allowed_seconds
-from paropt_hpc.metaheuristics.objectives._failure_log import Cause
+from paropt_hpc.metaheuristics.infeasible_points import NOT_FINITE
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     Attempt,
     NotFinite,
@@ -30,21 +28,25 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
     checked_value,
     wrong_result,
 )
-from paropt_hpc.metaheuristics.objectives.extras import (
+from paropt_hpc.metaheuristics.objectives.extra_outputs import (
     Batch,
     joined_result,
     split_batch,
     split_result,
 )
-from paropt_hpc.metaheuristics.scipy_api._equalities import FeasibleValues
-from paropt_hpc.metaheuristics.scipy_api._mapped import MappedObjective, fatal
-from paropt_hpc.metaheuristics.scipy_api._mapped_rows import MatchingMap
-from paropt_hpc.metaheuristics.scipy_api._stuck_workers import WatchedPool
-from paropt_hpc.metaheuristics.scipy_api._tasks import Answer, answer_to
-from paropt_hpc.metaheuristics.scipy_api._worker import adopt
-from paropt_hpc.metaheuristics.scipy_api.scipy_constraints import SciPyConstraints
+from paropt_hpc.metaheuristics.objectives.failure_log import Cause
+from paropt_hpc.metaheuristics.objectives.timeouts import allowed_seconds
+from paropt_hpc.metaheuristics.scipy_api.constraints import FeasibleValues, SciPyConstraints
+from paropt_hpc.metaheuristics.scipy_api.worker_map import (
+    Answer,
+    MappedObjective,
+    MatchingMap,
+    answer_to,
+    fatal,
+)
+from paropt_hpc.metaheuristics.scipy_api.worker_processes import WatchedPool, adopt
 from paropt_hpc.metaheuristics.space import Rows, Space
-from paropt_hpc.runs._workers import WORKERS
+from paropt_hpc.runs.worker_processes import WORKERS
 
 _T = TypeVar("_T")
 _MISSING = (

@@ -16,22 +16,22 @@ from struct import Struct
 
 import numpy as np
 
-from paropt_hpc._stopwatch import Stopwatch
+from paropt_hpc._util.stopwatch import Stopwatch
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.network.layout import ranks_text
-from paropt_hpc.comm.patience import HOW_TO_WAIT, AdaptiveTimeout
+from paropt_hpc.comm.adaptive_timeout import HOW_TO_WAIT, AdaptiveTimeout
+from paropt_hpc.comm.network.node_layout import ranks_text
 from paropt_hpc.errors import CollectiveTimeout, ConfigError
-from paropt_hpc.metaheuristics._failing_ranks import FailingRanks
 from paropt_hpc.metaheuristics.budget import Budget
-from paropt_hpc.metaheuristics.last_results import LastResults
-from paropt_hpc.metaheuristics.objectives._durations import WRITE_AT_ONCE
+from paropt_hpc.metaheuristics.failing_ranks import FailingRanks
+from paropt_hpc.metaheuristics.history.last_results import LastResults
+from paropt_hpc.metaheuristics.history.record import Record
 from paropt_hpc.metaheuristics.objectives.evaluation import Status, Tally
+from paropt_hpc.metaheuristics.objectives.timeouts import WRITE_AT_ONCE
 from paropt_hpc.metaheuristics.problem import Problem
-from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.samplers.optuna_samplers import Pruner
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
 from paropt_hpc.metaheuristics.space import Rows
-from paropt_hpc.metaheuristics.trials._failures import Failures
+from paropt_hpc.metaheuristics.trials.failures import Failures
 from paropt_hpc.metaheuristics.trials.messages import (
     ALIVE,
     ANSWER,
@@ -57,7 +57,7 @@ from paropt_hpc.metaheuristics.trials.trial import (
     longest_silence,
 )
 from paropt_hpc.runs import StopRequest
-from paropt_hpc.runs.pauses import Heartbeats, on_files, touch, watched_folder
+from paropt_hpc.runs.file_system_pauses import Heartbeats, on_files, touch, watched_folder
 
 _INTERVAL = 0.1  # seconds between two looks for silent workers
 _REFRESH = 5.0  # seconds between two looks for other tables, if the search has no other parts

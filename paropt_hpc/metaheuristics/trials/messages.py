@@ -25,8 +25,8 @@ from typing import Any, Protocol
 import numpy as np
 
 from paropt_hpc.comm.inbox import BatchInbox
-from paropt_hpc.metaheuristics.objectives._failure_log import Cause, details_of
-from paropt_hpc.metaheuristics.record import Record
+from paropt_hpc.metaheuristics.history.record import Record
+from paropt_hpc.metaheuristics.objectives.failure_log import Cause, details_of
 from paropt_hpc.metaheuristics.space import Rows
 
 HEADER = Struct("<iiqd")

@@ -11,13 +11,13 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from paropt_hpc.metaheuristics._infeasible import infeasible_records
-from paropt_hpc.metaheuristics.front import pareto_front
-from paropt_hpc.metaheuristics.objectives.extras import mean_extras
+from paropt_hpc.metaheuristics.history.record import Columns, Record
+from paropt_hpc.metaheuristics.infeasible_points import infeasible_records
+from paropt_hpc.metaheuristics.number_format import is_coarse
+from paropt_hpc.metaheuristics.objectives.extra_outputs import mean_extras
+from paropt_hpc.metaheuristics.pareto_front import pareto_front
 from paropt_hpc.metaheuristics.problem import point_keys, rows_of
 from paropt_hpc.metaheuristics.progress import Outcome, count_failures
-from paropt_hpc.metaheuristics.record import Columns, Record
-from paropt_hpc.metaheuristics.rounding import is_coarse
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
 from paropt_hpc.metaheuristics.space import Rows
 

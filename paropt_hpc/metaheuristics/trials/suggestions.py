@@ -10,8 +10,8 @@ import numpy as np
 
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.algorithms.plateaus import contracted, on_plateau
+from paropt_hpc.metaheuristics.history.record import Record, best_of
 from paropt_hpc.metaheuristics.problem import Problem, rows_of, surplus
-from paropt_hpc.metaheuristics.record import Record, best_of
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler, as_bytes
 from paropt_hpc.metaheuristics.space import Rows
 

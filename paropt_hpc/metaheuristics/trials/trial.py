@@ -11,9 +11,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
+from paropt_hpc.comm.from_mpi4py import AnyCommunicator, as_communicator
 from paropt_hpc.errors import CollectiveTimeout, RankFailed, StoppedError, is_on_every_rank
-from paropt_hpc.metaheuristics.objectives._durations import allowed_seconds
+from paropt_hpc.metaheuristics.history.record import Record
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
     Objective,
@@ -21,9 +21,9 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
     cause_of,
     checked_value,
 )
-from paropt_hpc.metaheuristics.objectives.extras import split_result
-from paropt_hpc.metaheuristics.objectives.numbering import numbered
-from paropt_hpc.metaheuristics.record import Record
+from paropt_hpc.metaheuristics.objectives.evaluation_number import numbered
+from paropt_hpc.metaheuristics.objectives.extra_outputs import split_result
+from paropt_hpc.metaheuristics.objectives.timeouts import allowed_seconds
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
 from paropt_hpc.metaheuristics.space import Rows
 from paropt_hpc.metaheuristics.trials.messages import fields_of, record_of

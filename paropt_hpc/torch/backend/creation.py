@@ -14,11 +14,11 @@ import torch
 import torch.distributed as dist
 from torch.distributed.elastic.multiprocessing.errors import record
 
-from paropt_hpc._cores import cores_per_rank
+from paropt_hpc._util.affinity import cores_per_rank
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import CollectiveTimeout, ConfigError, RankFailed, on_every_rank
 from paropt_hpc.torch.backend import timeouts
-from paropt_hpc.torch.backend.ending import end_all_after_exceptions
+from paropt_hpc.torch.backend.abort import end_all_after_exceptions
 from paropt_hpc.torch.backend.process_group import ParoptProcessGroup
 from paropt_hpc.torch.backend.rendezvous import job, wait_for_all_ranks
 from paropt_hpc.torch.backend.work import Sequence, Threads

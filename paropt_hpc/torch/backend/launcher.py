@@ -10,7 +10,7 @@ import re
 import socket
 from collections.abc import Mapping
 
-from paropt_hpc import launchers
+from paropt_hpc._util import launcher_env
 
 _FIRST_PORT, _PORTS = 20000, 10000  # below those that Linux hands out by itself
 
@@ -30,11 +30,11 @@ def ranks(environ: Mapping[str, str]) -> dict[str, str]:
     dict
         RANK and WORLD_SIZE; LOCAL_RANK and LOCAL_WORLD_SIZE if the launcher provides them.
     """
-    launcher = launchers.find(environ)
-    if launcher is None or (size := launchers.number(environ, [launcher.size])) is None:
+    launcher = launcher_env.find(environ)
+    if launcher is None or (size := launcher_env.number(environ, [launcher.size])) is None:
         return {}
-    rank = launchers.number(environ, [launcher.rank])
-    return variables(rank, size, launchers.local_rank(environ), launchers.local_size(environ))
+    rank = launcher_env.number(environ, [launcher.rank])
+    return variables(rank, size, launcher_env.local_rank(environ), launcher_env.local_size(environ))
 
 
 def address_from_slurm(environ: Mapping[str, str]) -> dict[str, str]:
@@ -43,14 +43,16 @@ def address_from_slurm(environ: Mapping[str, str]) -> dict[str, str]:
     There the ranks should not meet over MPI, whose start aborts them if it does not fit Slurm.
     """
     nodes = environ.get("SLURM_STEP_NODELIST") or environ.get("SLURM_NODELIST")
-    if not launchers.is_srun(environ) or not nodes:
+    if not launcher_env.is_srun(environ) or not nodes:
         return {}
     first = re.sub(r"\[(\w+)[^]]*]", r"\1", nodes).partition(",")[0]  # of a[01-04,07],b3
     try:
         socket.getaddrinfo(first, None)
     except OSError:  # Slurm's name of a node need not be that of a host
         return {}
-    job, step = (launchers.number(environ, [f"SLURM_{name}_ID"]) or 0 for name in ("JOB", "STEP"))
+    job, step = (
+        launcher_env.number(environ, [f"SLURM_{name}_ID"]) or 0 for name in ("JOB", "STEP")
+    )
     return {"MASTER_ADDR": first, "MASTER_PORT": str(_FIRST_PORT + (97 * job + step) % _PORTS)}
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from paropt_hpc.torch import _private
+from paropt_hpc.torch import private_api
 
 
 class OtherDevices:
@@ -28,17 +28,17 @@ class OtherDevices:
         self.bound: torch.device | None = None
         self._faults: dict[str, Exception] = {}
         self._batch: object = None
-        self._held: list[Callable[[], _private.Work]] = []
+        self._held: list[Callable[[], private_api.Work]] = []
 
     def connect(self, options: Any, backend_options: Any) -> None:
         """Create the groups that the script asks for, while torch creates ours; collective."""
-        backends, self.bound = _private.requested_devices()
+        backends, self.bound = private_api.requested_devices()
         for kind, backend in backends.items():
             if backend == "paropt":
                 continue
             bound = self.bound if self.bound is not None and self.bound.type == kind else None
             try:
-                self.groups[kind] = _private.unlisted_group(
+                self.groups[kind] = private_api.unlisted_group(
                     f"{kind}:{backend}", options, backend_options, bound
                 )
             except dist.DistError:
@@ -69,8 +69,8 @@ class OtherDevices:
         def start() -> Any:
             return getattr(group, method)(tensors, *arguments)
 
-        batch, length = _private.ungrouped_batch()
-        if not length or not _private.backend_of(group, device).supports_coalescing:
+        batch, length = private_api.ungrouped_batch()
+        if not length or not private_api.backend_of(group, device).supports_coalescing:
             return start()
         if batch is not self._batch:
             self._batch, self._held = batch, []
@@ -78,4 +78,4 @@ class OtherDevices:
         if len(self._held) < length:
             return None
         held, self._batch, self._held = self._held, None, []
-        return _private.coalesced(group, device, held)
+        return private_api.coalesced(group, device, held)

@@ -14,7 +14,7 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor
 
-from paropt_hpc.torch._private import options_class
+from paropt_hpc.torch.private_api import options_class
 
 # For each collective its options, and how deep in lists the tensors of each argument are.
 _FORMS = {

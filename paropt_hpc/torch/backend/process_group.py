@@ -19,11 +19,11 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
+from paropt_hpc._util.tensors import as_array, as_bytes, byte_counts, in_place
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.torch import _private, tested
-from paropt_hpc.torch.backend import _requests, overloads, work
-from paropt_hpc.torch.backend.arrays import as_array, as_bytes, byte_counts, in_place
+from paropt_hpc.torch import private_api, version_check
+from paropt_hpc.torch.backend import native_requests, overloads, work
 from paropt_hpc.torch.backend.other_devices import OtherDevices
 
 _DONE = work.Done([])
@@ -40,7 +40,7 @@ def _collective(operation: Callable[..., None], name: str = "") -> Callable[...,
     have ``asyncOp = False``, it is only started. Tensors of other devices go to the
     backend of their device, by `name` or that of the function. It takes all of torch's overloads.
     """
-    name, start = name or operation.__name__, _requests.STARTS.get(operation.__name__)
+    name, start = name or operation.__name__, native_requests.STARTS.get(operation.__name__)
 
     @functools.wraps(operation)
     def method(self: ParoptProcessGroup, *arguments: Any, **named: Any) -> work.Work:
@@ -61,7 +61,7 @@ def _collective(operation: Callable[..., None], name: str = "") -> Callable[...,
         self.sequence.run(operation, self, *arguments)
         return _DONE  # torch only waits for it
 
-    _private.never_compile(method)
+    private_api.never_compile(method)
     return method
 
 
@@ -76,7 +76,7 @@ def _first(tensors: Any) -> Any:
     return tensors
 
 
-class ParoptProcessGroup(_private.GroupMethods, dist.ProcessGroup):
+class ParoptProcessGroup(private_api.GroupMethods, dist.ProcessGroup):
     """A process group of torch, on top of a communicator.
 
     Parameters
@@ -264,7 +264,7 @@ class ParoptProcessGroup(_private.GroupMethods, dist.ProcessGroup):
     ) -> work.Work:
         """Wait until every rank has called this, as long as the group's timeout allows."""
         if timeout is not None or isinstance(opts, timedelta) or (opts and opts.asyncOp):
-            posted = self.sequence.post(self.comm, _requests.barrier, (), [])
+            posted = self.sequence.post(self.comm, native_requests.barrier, (), [])
             return posted or self.sequence.start(self.comm.barrier, [])
         self.sequence.run(self.comm.barrier)
         return work.Done([])
@@ -375,7 +375,7 @@ class ParoptProcessGroup(_private.GroupMethods, dist.ProcessGroup):
         unserved = device == self.others.bound and device.type not in self.others.groups
         if device.type == "cpu" or unserved:
             return self
-        return _private.backend_of(self.elsewhere(device), device)
+        return private_api.backend_of(self.elsewhere(device), device)
 
     def getBackendName(self) -> str:
         """Return the name of the backend."""
@@ -416,12 +416,12 @@ class ParoptProcessGroup(_private.GroupMethods, dist.ProcessGroup):
         """
         self._release()
         for group in self.others.groups.values():
-            _private.shut_down_unlisted(group)
+            private_api.shut_down_unlisted(group)
 
     def abort(self) -> None:
         """Do the same as `shutdown`, but abort the groups of other devices."""
         for group in self.others.groups.values():
-            _private.shut_down_unlisted(group, abort=True)
+            private_api.shut_down_unlisted(group, abort=True)
         self._release()
 
     def _release(self) -> None:
@@ -434,7 +434,7 @@ class ParoptProcessGroup(_private.GroupMethods, dist.ProcessGroup):
         """Set how long later collectives may wait; local, but call it on all ranks."""
         self.comm.timeout = timeout.total_seconds()
         for kind, group in self.others.groups.items():
-            _private.set_timeout(group, torch.device(kind), timeout)
+            private_api.set_timeout(group, torch.device(kind), timeout)
 
 
 def paropt_group(group: dist.ProcessGroup | None = None) -> ParoptProcessGroup:
@@ -449,9 +449,9 @@ def paropt_group(group: dist.ProcessGroup | None = None) -> ParoptProcessGroup:
         return group
     assert group is not None
     if group not in _beside:
-        timeout = _private.timeout_of(group)
+        timeout = private_api.timeout_of(group)
         chosen = None if timeout == dist.constants.default_pg_nccl_timeout else timeout
-        with tested.explained():
+        with version_check.explained():
             _beside[group] = dist.new_group(dist.get_process_group_ranks(group), chosen, "paropt")
     return _beside[group]
 
@@ -459,7 +459,7 @@ def paropt_group(group: dist.ProcessGroup | None = None) -> ParoptProcessGroup:
 def _operation(options: Any) -> str:
     if options is None:
         return "sum"
-    operation = _requests.OPERATIONS.get(hash(options.reduceOp))
+    operation = native_requests.OPERATIONS.get(hash(options.reduceOp))
     if operation is None:
         raise RuntimeError(
             f"the backend paropt has no {options.reduceOp}; scale the tensor, then use SUM"

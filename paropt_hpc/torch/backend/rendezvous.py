@@ -17,9 +17,9 @@ import torch.distributed as dist
 from paropt_hpc import comm
 from paropt_hpc.comm.launcher import launched_rank, launched_size
 from paropt_hpc.errors import MPIMismatchError, MPINotFoundError
-from paropt_hpc.torch import _private
+from paropt_hpc.torch import private_api
 from paropt_hpc.torch.backend import launcher, timeouts
-from paropt_hpc.torch.backend.ending import end_all_after_exceptions
+from paropt_hpc.torch.backend.abort import end_all_after_exceptions
 
 _NO_MPI = (MPINotFoundError, MPIMismatchError)
 
@@ -64,7 +64,7 @@ def by_launcher(
         Torch's own handler of ``env://``.
     """
     query = dict(parse_qsl(urlparse(url).query))
-    backend = _private.requested_backend()
+    backend = private_api.requested_backend()
     asked = query.get("world_size", os.environ.get("WORLD_SIZE"))
     if asked == "1":
         yield dist.HashStore(), 0, 1

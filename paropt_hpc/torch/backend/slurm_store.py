@@ -13,15 +13,15 @@ from typing import Any
 
 import torch.distributed as dist
 
-from paropt_hpc import launchers
-from paropt_hpc.torch import _private
+from paropt_hpc._util import launcher_env
+from paropt_hpc.torch import private_api
 
 
 def swaps_role(environ: Mapping[str, str], rank: int) -> bool:
     """Return whether this task must open the store in place of rank 0, or is that rank; local."""
-    if not launchers.is_srun(environ) or "TORCHELASTIC_RUN_ID" in environ:
+    if not launcher_env.is_srun(environ) or "TORCHELASTIC_RUN_ID" in environ:
         return False
-    from paropt_hpc._inherited import hosts_in
+    from paropt_hpc._util.launcher_env import hosts_in
 
     here, named = environ.get("SLURMD_NODENAME"), environ.get("MASTER_ADDR")
     are_nodes = {here, named} <= hosts_in(environ.get("SLURM_STEP_NODELIST", ""))
@@ -33,7 +33,7 @@ def swaps_role(environ: Mapping[str, str], rank: int) -> bool:
 
 def in_swapped_role(
     rank: int, size: int, timeout: timedelta = dist.constants.default_pg_timeout, **_: Any
-) -> Iterator[tuple[_private.Store, int, int]]:
+) -> Iterator[tuple[private_api.Store, int, int]]:
     """Handle ``env://`` for such a task, while the others use torch's handler; collective."""
     store = dist.TCPStore(  # type: ignore[attr-defined]
         os.environ["MASTER_ADDR"],

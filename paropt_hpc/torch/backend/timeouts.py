@@ -12,7 +12,7 @@ from datetime import timedelta
 
 from torch.distributed import constants
 
-from paropt_hpc import _stopwatch
+from paropt_hpc._util import stopwatch
 from paropt_hpc.comm.communicator import default_timeout
 
 NOTICE_SECONDS = 60.0
@@ -72,7 +72,7 @@ def _start_timer(limit: float, stack: contextlib.ExitStack) -> bool:
     number, line = signal.SIGRTMAX - 1, f"Timeout ({timedelta(seconds=limit)})!"
     faulthandler.register(number, file=2, chain=True)  # by default, the signal ends a process
     stack.callback(faulthandler.unregister, number)
-    return _start_child(stack, _TIMER, _stopwatch.__file__, os.getpid(), number, limit, line)
+    return _start_child(stack, _TIMER, stopwatch.__file__, os.getpid(), number, limit, line)
 
 
 def _start_child(stack: contextlib.ExitStack, code: str, *arguments: object) -> bool:

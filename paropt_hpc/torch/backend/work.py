@@ -23,15 +23,15 @@ import torch
 from torch.distributed import DistBackendError
 from torch.futures import Future
 
-from paropt_hpc._cores import unpin
+from paropt_hpc._util.affinity import unpin
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm._gpu_context import in_this_gpu_context
-from paropt_hpc.comm.core._entries import NO_ENTRIES
-from paropt_hpc.comm.core._threads import in_this_float_mode
+from paropt_hpc.comm.core.dispatch_table import NO_ENTRIES
 from paropt_hpc.comm.core.polling import poll
+from paropt_hpc.comm.core.threads import in_this_float_mode
+from paropt_hpc.comm.gpu_context import in_this_gpu_context
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
 from paropt_hpc.kernels.backend import native_module
-from paropt_hpc.torch._private import MessageMethods, Work
+from paropt_hpc.torch.private_api import MessageMethods, Work
 
 __all__ = ["Work"]
 

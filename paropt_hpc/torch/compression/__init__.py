@@ -1,24 +1,24 @@
 """`compress_gradients`: DDP's loss with gradients in a few bits.
 
-`ddp` or `hsdp` hands each of a gradient's `chunks` to the `averager`. Its compressor, `quantizer`
-or `top_k`, makes a `Job` of the chunk for one of the `lanes`. The lane sums the chunk inside the
-node, and averages it between the nodes by the compressor's part of `paropt_hpc.exchange`.
+`ddp` or `hsdp` hands each of a gradient's `chunks` to the `chunk_reducer`. Its compressor,
+`quantizer` or `low_rank`, makes a `Job` of the chunk for one of the `streams`. The lane sums the
+chunk inside the node, and averages it between the nodes by the compressor's part of
+`paropt_hpc.exchange`.
 
-Beside that path, `trial` times the first steps for ``"auto"``, `zero_watch` revises a choice that
-rested on zeros, and `advice` reports other traffic. `state` saves and loads, and `migration`
-converts a stored state to other chunks. `muon_matrices` finds the gradients that pass through
-`whitening`. On a GPU, `gpu` chooses between the CUDA kernels, built or compiled by
-`paropt_hpc.kernels.nvrtc`, and the plain PyTorch of `passes`.
+Beside that path, `auto_bits` times the first steps for ``"auto"``, and `checks` reports other
+traffic. `state` saves and loads. The gradients of Muon's matrices pass through `whitening`. On a
+GPU, `gpu` chooses between `plain_torch` and the CUDA kernels, which are built, or compiled by
+`paropt_hpc.kernels.nvrtc`.
 """
 
 from torch import nn
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
-from paropt_hpc.torch import _private_ddp
+from paropt_hpc.torch import private_ddp_api
 from paropt_hpc.torch.compression import ddp, hsdp
 from paropt_hpc.torch.compression.state import GradientCompression, check_bits, check_start
-from paropt_hpc.torch.hooks.plan import wrapper_in
+from paropt_hpc.torch.hooks.parameter_groups import wrapper_in
 
 __all__ = ["GradientCompression", "compress_gradients"]
 
@@ -102,7 +102,7 @@ def compress_gradients(
         return ddp.attach(wrapper, bits, start_steps)
     if sharded := hsdp.sharded_modules(model):
         return hsdp.attach(model, sharded, bits)
-    if other := _private_ddp.other_wrapper(model):
+    if other := private_ddp_api.other_wrapper(model):
         raise ConfigError(_OTHER_WRAPPERS[other])
     raise ConfigError(
         f"expected a model that averages gradients, got a plain {type(model).__name__}; wrap it "

@@ -20,16 +20,23 @@ from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.compress import why_whole
-from paropt_hpc.exchange.few_bits_cost import WHOLE
-from paropt_hpc.torch import _private_ddp
-from paropt_hpc.torch._private import GradBucket
+from paropt_hpc.exchange.choose_bits import WHOLE
+from paropt_hpc.torch import private_ddp_api
 from paropt_hpc.torch.backend.work import as_torch
-from paropt_hpc.torch.compression.advice import Advisor
-from paropt_hpc.torch.compression.buckets import Contents, Places, Run
-from paropt_hpc.torch.compression.chunks import MAX_ENTRIES, Chunk, cut, tapered
-from paropt_hpc.torch.compression.lanes import Job, Lane
+from paropt_hpc.torch.compression.checks import Advisor
+from paropt_hpc.torch.compression.chunks import (
+    MAX_ENTRIES,
+    Chunk,
+    Contents,
+    Places,
+    Run,
+    cut,
+    tapered,
+)
 from paropt_hpc.torch.compression.state import GradientCompression
-from paropt_hpc.torch.hooks.plan import Plan
+from paropt_hpc.torch.compression.streams import Job, Lane
+from paropt_hpc.torch.hooks.parameter_groups import Plan
+from paropt_hpc.torch.private_api import GradBucket
 from paropt_hpc.torch.streams import streams_of
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
@@ -45,22 +52,22 @@ _NO_SYNC = "run all but the last inside `with model.no_sync():`"
 
 def attach(ddp: DistributedDataParallel, bits: Any, start_steps: int) -> GradientCompression:
     """Register the hook, unless DDP's own all-reduce will do; collective."""
-    dense = [one for one in _private_ddp.dense_parameters(ddp) if one.dtype in DTYPES]
+    dense = [one for one in private_ddp_api.dense_parameters(ddp) if one.dtype in DTYPES]
     device = next(ddp.parameters()).device
     state = GradientCompression(ddp.process_group, device, bits, start_steps=start_steps)
     averager, given = state.averager, Plan(ddp)
     names = given.names
-    buffers = _private_ddp.broadcast_buffers(ddp)
+    buffers = private_ddp_api.broadcast_buffers(ddp)
     advisor = Advisor(averager.ranks, lambda: dense, _NO_SYNC, *buffers, ddp.module)
     too_small = why_whole(sum(one.numel() for one in dense), 2)
     if averager.open(advisor, {names[one]: one for one in dense}, too_small):
         averager.top_k.holds = ddp.find_unused_parameters
-        is_default = _private_ddp.has_default_buckets(ddp)
+        is_default = private_ddp_api.has_default_buckets(ddp)
         averager.unpadded_chunks = functools.partial(
             _unpadded_chunks, weakref.proxy(ddp), dense, given, is_default
         )
         averager.chunks = _plan_chunks(ddp, dense, averager.bits, averager.ranks.nodes.count)
-        check = functools.partial(_private_ddp.check_join, weakref.proxy(ddp))
+        check = functools.partial(private_ddp_api.check_join, weakref.proxy(ddp))
         ddp.register_comm_hook(Reducer(state, names, check), few_bits_hook)
     return state
 
@@ -71,7 +78,7 @@ def few_bits_hook(reducer: "Reducer", bucket: GradBucket) -> Future[Tensor]:
 
 
 def _unpadded_chunks(ddp: Any, dense: list[Tensor], given: Plan, is_default: bool) -> list[Chunk]:
-    from paropt_hpc._stored.chunks import unpadded_chunks
+    from paropt_hpc._stored.ddp_chunks import unpadded_chunks
 
     return unpadded_chunks(ddp, dense, given, is_default=is_default)
 
@@ -90,7 +97,7 @@ def _plan_chunks(
         smallest, largest = max(smallest, filled, _CALL_ENTRIES), max(largest, 5 * _CALL_ENTRIES)
     largest = min(max(largest, 2 * smallest), MAX_ENTRIES)
     sizes = int(smallest * itemsize), int(largest * itemsize)
-    plan = Plan(ddp, _private_ddp.use_smaller_buckets(ddp, *sizes))
+    plan = Plan(ddp, private_ddp_api.use_smaller_buckets(ddp, *sizes))
     wanted = {plan.names[one] for one in dense}
     buckets = [[name for name in bucket if name in wanted] for bucket in plan.parts]
     # The backward pass reaches last what the model has registered first.

@@ -19,14 +19,13 @@ import torch
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.launcher import local_device
 from paropt_hpc.errors import ConfigError, ParoptError
-from paropt_hpc.kernels.cuda_driver import DriverKernels
 from paropt_hpc.kernels.device import cuda_module
+from paropt_hpc.kernels.gpu.driver import DriverKernels
 from paropt_hpc.kernels.nvrtc import Nvrtc
 from paropt_hpc.torch.compression.cuda.check import check_kernels
 from paropt_hpc.torch.compression.cuda.codec import KernelOperations
-from paropt_hpc.torch.compression.cuda.passes import SWITCH_OFF, KernelPasses
-from paropt_hpc.torch.compression.operations import TorchOperations
-from paropt_hpc.torch.compression.passes import TorchPasses
+from paropt_hpc.torch.compression.cuda.launch import SWITCH_OFF, KernelPasses
+from paropt_hpc.torch.compression.plain_torch import TorchOperations, TorchPasses
 from paropt_hpc.torch.streams import streams_of
 
 

@@ -16,10 +16,10 @@ from torch import Tensor, nn
 
 from paropt_hpc.compress import why_whole
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange.few_bits_cost import WHOLE
-from paropt_hpc.torch import _private_ddp
-from paropt_hpc.torch.compression import lanes
-from paropt_hpc.torch.compression.advice import Advisor
+from paropt_hpc.exchange.choose_bits import WHOLE
+from paropt_hpc.torch import private_ddp_api
+from paropt_hpc.torch.compression import streams
+from paropt_hpc.torch.compression.checks import Advisor
 from paropt_hpc.torch.compression.chunks import MAX_ENTRIES, Chunk, Piece, cut
 from paropt_hpc.torch.compression.ddp import DTYPES
 from paropt_hpc.torch.compression.state import GradientCompression
@@ -29,23 +29,23 @@ _NO_SYNC = "before each, call model.set_requires_all_reduce(is_last) with True o
 
 def sharded_modules(model: nn.Module) -> dict[str, Any]:
     """Return FSDP2's groups of parameters by the name of their module."""
-    return _private_ddp.fsdp_parameter_groups(model)
+    return private_ddp_api.fsdp_parameter_groups(model)
 
 
 def attach(model: nn.Module, sharded: dict[str, Any], bits: Any) -> GradientCompression:
     """Replace the all-reduce of all replicated modules; collective."""
-    replicated = {name: one for name, one in sharded.items() if _private_ddp.replicas_of(one)}
-    groups = {_private_ddp.replicas_of(one) for one in replicated.values()}
+    replicated = {name: one for name, one in sharded.items() if private_ddp_api.replicas_of(one)}
+    groups = {private_ddp_api.replicas_of(one) for one in replicated.values()}
     if len(groups) != 1 or None in groups:
         raise ConfigError(
             f"the modules must have one group of replicas, got {len(groups)}; pass fully_shard a "
             "mesh of the shape (nodes, ranks of a node), with which the model must fit into a node"
         )
-    if any(_private_ddp.has_all_reduce_hook(one) for one in replicated.values()):
+    if any(private_ddp_api.has_all_reduce_hook(one) for one in replicated.values()):
         raise ConfigError("the model has an all-reduce hook already; compress_gradients needs it")
     (group,), first = groups, next(iter(replicated.values()))
     assert group is not None
-    shards = [shard for one in replicated.values() for shard in _private_ddp.shards_of(one)]
+    shards = [shard for one in replicated.values() for shard in private_ddp_api.shards_of(one)]
     # With tensor parallelism, the mesh of a split parameter has a third dimension.
     whole_job = max(one.parameter.device_mesh.size() for one in shards) == dist.get_world_size()
     state = GradientCompression(group, first.device, bits, dist.group.WORLD if whole_job else None)
@@ -55,14 +55,14 @@ def attach(model: nn.Module, sharded: dict[str, Any], bits: Any) -> GradientComp
     )
     if averager.open(advisor, {}):
         if averager.trial is not None:
-            averager.trial.overlaps = not lanes.is_host(first.device)
-        alone = lanes.new_group([dist.get_rank()], like=group, local=True)
-        lanes.connected(alone, first.device)
+            averager.trial.overlaps = not streams.is_host(first.device)
+        alone = streams.new_group([dist.get_rank()], like=group, local=True)
+        streams.connected(alone, first.device)
         modules = [_Module(name, one) for name, one in replicated.items()]
         reducer = _Reducer(state, modules)
         for module in modules:
             hook = functools.partial(reducer.reduce, module)
-            _private_ddp.replace_all_reduce(module.parameters, alone, hook)
+            private_ddp_api.replace_all_reduce(module.parameters, alone, hook)
     return state
 
 
@@ -71,12 +71,12 @@ class _Module:
 
     def __init__(self, name: str, parameters: Any) -> None:
         self.name, self.parameters = name, parameters
-        shards = _private_ddp.shards_of(parameters)
+        shards = private_ddp_api.shards_of(parameters)
         self._shards = {f"{name}.{number}": shard for number, shard in enumerate(shards)}
         self._trained: set[str] = set()
         self._present: list[str] = []  # those in the vector that the hook gets next
         self.chunks: list[Chunk] = []
-        _private_ddp.before_reducing(parameters, self._note)
+        private_ddp_api.before_reducing(parameters, self._note)
 
     def plan(self) -> bool:
         """Let the chunks cover all that has been trained so far; return whether they changed."""
@@ -145,7 +145,7 @@ class _Reducer:
                 gradients = module.gradients(vector)
                 for chunk in module.chunks:
                     self._average(chunk, gradients, vector)
-        if _private_ddp.sums_replicas(module.parameters):
+        if private_ddp_api.sums_replicas(module.parameters):
             vector.mul_(replicas)
         self._counters.seconds_waited += time.perf_counter() - began
 

@@ -1,4 +1,4 @@
-"""The compressor from 2 bits on, `paropt_hpc.exchange.quantized.values`, for a model's chunks."""
+"""The compressor from 2 bits on, by `paropt_hpc.exchange.quantized`, for a model's chunks."""
 
 import zlib
 from collections.abc import Mapping, Sequence
@@ -7,13 +7,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from paropt_hpc.exchange.quantized.values import VECTORS, Passes, QuantizedChunk
+from paropt_hpc.exchange.quantized.quantizer import VECTORS, Passes, QuantizedChunk
 from paropt_hpc.kernels.few_bits import nbytes
 from paropt_hpc.torch.compression.chunks import Chunk
-from paropt_hpc.torch.compression.lanes import Job, Lane
-from paropt_hpc.torch.compression.muon_matrices import MuonMatrices
-from paropt_hpc.torch.compression.ranks import Ranks
-from paropt_hpc.torch.compression.whitening import Whitener
+from paropt_hpc.torch.compression.replica_group import Ranks
+from paropt_hpc.torch.compression.streams import Job, Lane
+from paropt_hpc.torch.compression.whitening import MuonMatrices, Whitener
 
 WHITENED = (2, 3, 4)  # at 8 bits Muon needs no help
 

@@ -1,25 +1,35 @@
-"""What `compress_gradients` returns: the counters, and the state for checkpoints."""
+"""What `compress_gradients` returns: the counters, and a state that also fits other chunks.
+
+Carries a stored state over to other chunks, parameter by parameter. A state has other chunks if the
+script has changed the size of DDP's buckets, or if release 0.4.0 has stored it.
+"""
 
 import numbers
 import zlib
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
+from torch import Tensor
 
-from paropt_hpc._whole_numbers import as_int
+from paropt_hpc._util.integers import as_int
+from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, DataError
-from paropt_hpc.exchange.few_bits_cost import STEPS, WHOLE, overhead
+from paropt_hpc.exchange.choose_bits import STEPS, WHOLE, overhead
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
+from paropt_hpc.exchange.reduce_scatter import ranges_of
+from paropt_hpc.kernels.few_bits import ROW, padded
 from paropt_hpc.runs import check_agreement
 from paropt_hpc.runs.formats import Format
-from paropt_hpc.torch._private import keys_being_loaded
-from paropt_hpc.torch.compression import quantizer, top_k, trial, zero_watch
-from paropt_hpc.torch.compression.averager import ChunkReducer
+from paropt_hpc.torch.comm_thread import shared
+from paropt_hpc.torch.compression import auto_bits, low_rank, quantizer
+from paropt_hpc.torch.compression.chunk_reducer import ChunkReducer
 from paropt_hpc.torch.compression.chunks import Chunk, Piece
-from paropt_hpc.torch.compression.migration import ByParameter
-from paropt_hpc.torch.compression.ranks import Ranks
-from paropt_hpc.torch.link import shared
+from paropt_hpc.torch.compression.replica_group import Ranks
+from paropt_hpc.torch.compression.streams import Lane
+from paropt_hpc.torch.private_api import keys_being_loaded
 
 # Version 1 does not say which pieces its chunks have; they follow from the model.
 # Version 2 has no late or held entries below 2 bits.
@@ -30,6 +40,63 @@ _MIGRATIONS = {
     3: lambda record: record,
 }
 _FORMAT = Format("state of compress_gradients", 4, _MIGRATIONS)
+
+
+class ByParameter:
+    """The second moments and residuals of a node, for each parameter.
+
+    Parameters
+    ----------
+    lane : Lane
+        Knows this rank's share of a chunk, and its place among its peers.
+    node : Communicator
+        The ranks of this node, which hold the other shares.
+    """
+
+    def __init__(self, lane: Lane, node: Communicator) -> None:
+        self._lane, self._node = lane, node
+        self._steps: Counter[str] = Counter()
+        self._vectors: dict[str, Tensor] = {}  # two rows each
+
+    def read(self, chunks: Sequence[Chunk], stored: Mapping[str, Any], *, is_padded: bool) -> None:
+        """Take the states of some chunks from this rank and its node; collective over the node."""
+        for name, _, stop in (piece for chunk in chunks for piece in chunk.pieces):
+            if name not in self._vectors or self._vectors[name].shape[1] < stop:
+                self._vectors[name] = torch.zeros(
+                    2, padded(stop), dtype=torch.bfloat16, device="cpu"
+                )
+        for chunk in chunks:
+            lengths = [padded(one.entries) if is_padded else one.entries for one in chunk.pieces]
+            vectors = self._gathered(stored.get(chunk.name), sum(lengths), chunk.number)
+            steps = stored.get(chunk.name, {}).get("steps", 0)
+            for piece, entries in zip(chunk.pieces, vectors.split(lengths, 1), strict=True):
+                self._steps[piece.parameter] = max(self._steps[piece.parameter], steps)
+                self._vectors[piece.parameter][:, piece.start :][:, : entries.shape[1]] = entries
+
+    def written(self, chunk: Chunk) -> dict[str, Any]:
+        """Return this rank's state for a chunk; entries that were not stored start afresh."""
+        vectors, at = torch.zeros(2, chunk.entries, dtype=torch.bfloat16, device="cpu"), 0
+        for name, start, stop in chunk.pieces:
+            found = self._vectors.get(name, vectors[:, :0])[:, start : padded(stop)]
+            vectors[:, at : at + found.shape[1]] = found
+            at += padded(stop - start)
+        square, residual = (one[self._lane.nodes.shard_of(at)].clone() for one in vectors)
+        steps = max(self._steps[piece.parameter] for piece in chunk.pieces)
+        return {"square": square, "residual": residual, "owned": square[:0], "steps": steps}
+
+    def _gathered(self, saved: Mapping[str, Any] | None, n: int, turn: int) -> Tensor:
+        vectors = torch.zeros(2, padded(n), dtype=torch.float32, device="cpu")
+        square, residual = vectors[:, self._lane.nodes.shard_of(padded(n))]
+        if saved and len(saved["square"]) == len(square):  # else the model has changed
+            peers = self._lane.peers
+            square.copy_(saved["square"])
+            residual[: len(saved["residual"])] = saved["residual"]
+            # An owner's error is one of the mean, to which this rank gives a share of its own.
+            owned = residual[ranges_of(len(square), peers.size, ROW, turn)[peers.rank]]
+            if len(saved["owned"]):
+                owned += peers.size * saved["owned"][: len(owned)].float().cpu()
+        self._node.allreduce(vectors.view(-1).numpy())
+        return vectors[:, :n]
 
 
 def check_bits(bits: Any) -> Any:
@@ -172,20 +239,20 @@ class GradientCompression:
             self._assigned = bool(assigned)
             if bits == WHOLE and not assigned and ranks.are_all:
                 self.__resume_watch(record.get("zero watch"), fits=not lacks)
-            if averager.bits < trial.BITS and not assigned:
+            if averager.bits < auto_bits.BITS and not assigned:
                 noise = " and noise in gradients that are zero" * (averager.bits == 2)
                 ranks.say(
                     f"sending {averager.bits} bits as the loaded state did, for "
-                    f"{overhead(STEPS[bits])}{noise}; pass bits={trial.BITS} to avoid that"
+                    f"{overhead(STEPS[bits])}{noise}; pass bits={auto_bits.BITS} to avoid that"
                 )
         averager.load_state_dict({} if lacks else self._in_current_chunks(record))
 
     def __resume_watch(self, state: dict[str, Any] | None, *, fits: bool) -> None:
         """Keep looking at the zeros if the saved run did, also on added ranks; collective."""
-        own = state["numbers"] if state else [0] * zero_watch.NUMBERS
+        own = state["numbers"] if state else [0] * auto_bits.NUMBERS
         lacks, *numbers = self.averager.ranks.largest([not state, *own])
         if any(numbers):
-            watch = self.averager.zero_watch = zero_watch.ZeroMonitor.from_numbers(numbers)
+            watch = self.averager.zero_watch = auto_bits.ZeroMonitor.from_numbers(numbers)
             if state and fits and not lacks:
                 watch.load_look(state)
             else:
@@ -198,7 +265,7 @@ class GradientCompression:
         """
         ranks, nodes = self.averager.ranks, self.averager.ranks.nodes
         own = (
-            quantizer.checksum(record) ^ top_k.checksum(record),
+            quantizer.checksum(record) ^ low_rank.checksum(record),
             zlib.crc32(repr(record.get("pieces")).encode()),
         )
         moments, pieces = ranks.replicas().gather_vectors(own).T

@@ -1,4 +1,4 @@
-"""Shrinks the strongest directions of a matrix's gradient while it travels in few bits.
+"""Shrinks the strongest directions in the gradients of Muon's matrices while they are quantized.
 
 A few directions hold most of a gradient. Rounding spreads an error of their size over all others,
 and Muon, which gives all directions equal weight, then follows that error. So the gradient is
@@ -6,6 +6,10 @@ multiplied on both sides by about the inverse root of its covariance, as in Sham
 mean by the inverse of that. Only the strongest directions are tracked, by subspace iteration [2]_
 on the mean gradients. All ranks have those, so nothing more is sent; but they must compute bitwise
 identical bases, since each restores the mean by its own, and a difference would grow.
+
+Finds the matrices that Muon trains, and keeps a `Whitener` for each. `compress_gradients` is not
+shown the optimizers, which may not exist yet. So it watches all of them until the first has
+stepped.
 
 References
 ----------
@@ -15,16 +19,24 @@ References
    for distributed optimization", NeurIPS 2019.
 """
 
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
 import numpy as np
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.subspace import random_basis
+from paropt_hpc.torch.compression import optimizer_hooks
 
 _DIRECTIONS, _RATE = 16, 0.2  # on each side; the weight of a step in the running covariance
 _MIN_SHARE = 1e-4  # of a direction's variance that the others count as having
+
+_LAST_STEP = 64  # a scaler or accumulation may put off the first step of the optimizers until then
+_MIN_SIDE = 4
 
 
 class Whitener:
@@ -86,3 +98,79 @@ class _Side:
         usable, state = xp.isfinite(energy) & (energy > 0), (self.basis, self.scales, self._images)
         for old, new in zip((*state, self._trace), (basis, scales, images, trace), strict=True):
             old[:] = xp.where(usable, new, old)
+
+
+class MuonMatrices:
+    """Of the parameters of one model, by name.
+
+    Attributes
+    ----------
+    whiteners : dict
+    """
+
+    def __init__(self, params: Mapping[str, Tensor], ops: Operations) -> None:
+        self._ops = ops
+        self._params = {name: one for name, one in params.items() if _is_matrix(one)}
+        self._names = {one: name for name, one in self._params.items()}
+        self._seen: dict[str, bool] | None = None  # None once the ranks have decided
+        self.whiteners: dict[str, Whitener] = {}
+        self.load_state_dict({})
+        optimizer_hooks.watch(self)
+
+    @property
+    def is_searching(self) -> bool:
+        """Whether matrices may still get a whitener."""
+        return self._seen is not None
+
+    @property
+    def has_any(self) -> bool:
+        """Whether there are whiteners, or this rank has seen matrices that will get one."""
+        return bool(self.whiteners) or any((self._seen or {}).values())
+
+    def begin_step(self, largest_of_ranks: Callable[[Sequence[float]], Sequence[float]]) -> None:
+        """Count a step; in the second, or a later power of two, the ranks pool what they saw."""
+        if self._seen is None:
+            return
+        self._steps += 1
+        if self._steps > 1 and self._steps.bit_count() == 1:
+            found = largest_of_ranks([self._seen.get(name, -1) for name in self._params])
+            if max(found) >= 0 or self._steps == _LAST_STEP:
+                self._decide(
+                    [name for name, one in zip(self._params, found, strict=True) if one > 0]
+                )
+
+    def note(self, optimizer: Optimizer) -> None:
+        """Note which matrices an optimizer trains, and whether by Muon."""
+        if (seen := self._seen) is None:
+            return
+        for group in optimizer.param_groups:
+            for name in filter(None, map(self._names.get, group["params"])):
+                seen[name] = seen.get(name, False) or optimizer_hooks.is_muon(optimizer, group)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return a copy of the state, on the host."""
+        whiteners = {
+            name: [tensor.to("cpu", copy=True) for tensor in one.tensors()]
+            for name, one in self.whiteners.items()
+        }
+        seen = None if self._seen is None else dict(self._seen)
+        return {"steps": self._steps, "seen": seen, "whiteners": whiteners}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore a state; with an empty one the search begins again."""
+        self._decide([name for name in state.get("whiteners", ()) if name in self._params])
+        for name, one in self.whiteners.items():
+            for own, saved in zip(one.tensors(), state["whiteners"][name], strict=True):
+                if own.shape == saved.shape:  # else the model has changed
+                    own.copy_(saved)
+        self._steps: int = state.get("steps", 0)
+        if self._params and (seen := state.get("seen", {})) is not None:
+            self._seen = dict(seen)
+
+    def _decide(self, names: list[str]) -> None:
+        self._seen = None
+        self.whiteners = {name: Whitener(self._params[name].shape, self._ops) for name in names}
+
+
+def _is_matrix(param: Tensor) -> bool:
+    return param.ndim > 1 and min(len(param), param.shape[1:].numel()) >= _MIN_SIDE

@@ -1,4 +1,9 @@
-"""The collectives that exchanges, hooks and `PeriodicSync` use, over gloo."""
+"""The collectives that exchanges, hooks and `PeriodicSync` use, over gloo.
+
+The dense all-reduce: each rank reduces one chunk of all vectors, and the results are gathered. A
+sum of floats depends on its order. So the terms are added as the algorithm would add them that runs
+over MPI, and not by gloo's own all-reduce.
+"""
 
 import functools
 import json
@@ -12,21 +17,84 @@ import torch.distributed as dist
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.allreduce.dense_reducer import DenseReducer, _Reduction
 from paropt_hpc.comm.allreduce.ring_allreduce import DEFAULT_SEGMENT_BYTES, MAX_COUNT
 from paropt_hpc.comm.collectives import Collectives
-from paropt_hpc.comm.core import agreement
+from paropt_hpc.comm.core import remote_errors
 from paropt_hpc.comm.core.buffers import as_bytes
-from paropt_hpc.comm.core.lanes import LaneOptions
+from paropt_hpc.comm.core.native_endpoint import LaneOptions
 from paropt_hpc.comm.network import emulated_link
 from paropt_hpc.comm.network.cost_model import Choice
 from paropt_hpc.comm.transfers.data_movement import check_parts
 from paropt_hpc.errors import ConfigError, on_every_rank
+from paropt_hpc.exchange.reduce_scatter import Combined, reduce_at_owners
 from paropt_hpc.kernels import device
-from paropt_hpc.torch._private import PrefixStore, Store
-from paropt_hpc.torch.gloo.reduction import GlooReducer
 from paropt_hpc.torch.gloo.transport import Bytes, GlooTransport
+from paropt_hpc.torch.private_api import PrefixStore, Store
+
+_FOLDS: dict[str, np.ufunc] = {
+    "sum": np.add,
+    "mean": np.add,
+    "min": np.minimum,
+    "max": np.maximum,
+    "prod": np.multiply,
+    "and": np.bitwise_and,
+    "or": np.bitwise_or,
+    "xor": np.bitwise_xor,
+}
 
 _log = logging.getLogger(__name__)
+
+
+class GlooReducer(DenseReducer):
+    """Reduces the buffers of a `GlooCommunicator`, always in the foreground."""
+
+    _transport: GlooTransport
+
+    def _reduce(self, reduction: _Reduction) -> tuple[int, int]:
+        transport = self._transport
+        self._moving, source, target, op, algorithm, _ = reduction  # only MPI's ring rounds
+        chunks, results = (
+            [chunk.view(np.uint8) for chunk in np.array_split(vector, transport.size)]
+            for vector in (source, target)
+        )
+        own = results[transport.rank]
+        rows = np.empty((transport.size, own.size), np.uint8)
+
+        def combine(_: object) -> Combined:
+            with np.errstate(all="ignore"):
+                total = _fold(rows.view(source.dtype), op, algorithm, transport.rank)
+                own.view(source.dtype)[:] = total
+            return Combined(own, results)
+
+        reduce_at_owners(transport, chunks, list(rows), combine)
+        return (moved := source.nbytes + (transport.size - 2) * own.size), moved
+
+
+def _fold(rows: NDArray[Any], op: str, algorithm: str, owner: int) -> NDArray[Any]:
+    """Reduce the chunk of `owner`, which has a row from each rank; the rows are overwritten."""
+
+    def fold(left: NDArray[Any], right: NDArray[Any]) -> Any:
+        if op == "prod" and left.dtype.kind == "c":
+            # NumPy's own product is fused on some processors, and then rounds differently.
+            a, b, c, d = left.real, left.imag, right.real, right.imag
+            a[:], b[:] = a * c - b * d, a * d + b * c
+            return left
+        return _FOLDS[op](left, right, out=left)
+
+    narrow = rows.itemsize == 2 and rows.dtype.kind not in "iu"
+    terms = list(rows.astype(np.float32) if narrow else rows)
+    if algorithm == "ring":
+        terms = terms[owner + 1 :] + terms[: owner + 1]
+    if algorithm in ("recursive_doubling", "halving_doubling"):
+        paired = 2 * len(terms) - (1 << len(terms).bit_length())  # leaves a power of two
+        terms[:paired] = map(fold, terms[:paired:2], terms[1:paired:2])
+        while half := len(terms) // 2:
+            terms = list(map(fold, terms[:half], terms[half:]))
+    result: NDArray[Any] = functools.reduce(fold, terms)
+    if op == "mean":
+        result /= len(rows)
+    return result
 
 
 class GlooCommunicator(Communicator):
@@ -99,9 +167,9 @@ class GlooCommunicator(Communicator):
     def _raise_agreed(self, error: Exception | None, codes: NDArray[Any]) -> NoReturn:
         if error is not None and (codes == codes[0]).all():
             raise on_every_rank(error)
-        own = "" if error is None else json.dumps(agreement.describe(error, self.rank))
+        own = "" if error is None else json.dumps(remote_errors.describe(error, self.rank))
         lowest = next(filter(None, self.gather_texts(own)))
-        raise on_every_rank(agreement.rebuild(*json.loads(lowest))) from error
+        raise on_every_rank(remote_errors.rebuild(*json.loads(lowest))) from error
 
     def _needs_mpi(self, *arguments: Any, **options: Any) -> NoReturn:
         raise ConfigError(

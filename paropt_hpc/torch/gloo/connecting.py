@@ -1,26 +1,141 @@
-"""Opens gloo's connections, at addresses that the other ranks can reach.
+"""Opens gloo's connections, at those addresses of this host that the other ranks can reach.
 
 Left to itself, gloo listens where the host name resolves. On Debian and Ubuntu that is 127.0.1.1,
 which NCCL never uses, so a job may run until it first needs gloo. One rank would then fail, and the
 others wait. Here the hosts first try each other's addresses, and all ranks learn of any failure.
+
+The network addresses of this host, in the order in which gloo should try them. The host name's
+address comes first, then the interfaces of ``NCCL_SOCKET_IFNAME``, then the route to
+``MASTER_ADDR``, and then all others.
 """
 
 import contextlib
+import ctypes
+import ipaddress
 import json
+import os
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from paropt_hpc.errors import RankFailed
-from paropt_hpc.torch import _private
-from paropt_hpc.torch._private import PrefixStore, Store
-from paropt_hpc.torch.gloo import addresses
+from paropt_hpc.torch import private_api
+from paropt_hpc.torch.private_api import PrefixStore, Store
+
+_IS_UP = 1  # IFF_UP
+_SOCKADDR_BYTES, _TEXT_BYTES = 28, 128  # of IPv6, the longer kind
 
 _COUNTER = "paropt/connected"
 _PROBE_SECONDS, _PROBES_AT_ONCE = 3.5, 64  # TCP repeats a lost request after 1 and 3 s
 _BRIEFLY = timedelta(seconds=4)
 _REMEDY = "set GLOO_SOCKET_IFNAME on each node to an interface that all others can reach"
+
+
+class _Interface(ctypes.Structure):
+    """The beginning of C's ``struct ifaddrs``."""
+
+    _fields_ = (
+        ("next", ctypes.c_void_p),
+        ("name", ctypes.c_char_p),
+        ("flags", ctypes.c_uint),
+        ("address", ctypes.c_void_p),
+    )
+
+
+def interfaces() -> list[tuple[str, str]]:
+    """Return interface and IP address for each address that is up, by ``getifaddrs``."""
+    libc, first, found = ctypes.CDLL(None), ctypes.c_void_p(), []
+    if libc.getifaddrs(ctypes.byref(first)):
+        return []
+    text, at = ctypes.create_string_buffer(_TEXT_BYTES), first.value
+    while at:
+        entry = _Interface.from_address(at)
+        address = ctypes.c_void_p(entry.address), _SOCKADDR_BYTES
+        # It fails for an address that is not one of IP.
+        is_ip = not libc.getnameinfo(*address, text, len(text), None, 0, socket.NI_NUMERICHOST)
+        if is_ip and entry.flags & _IS_UP:
+            found.append((os.fsdecode(entry.name), text.value.decode()))
+        at = entry.next
+    libc.freeifaddrs(first)
+    return found
+
+
+def network_stack() -> str:
+    """Return a text that is equal for processes with the same loopback interface.
+
+    Host names do not tell: machines may share one, and so may containers. Clones of a running
+    virtual machine differ only in their addresses.
+    """
+    own = sorted(address for _, address in interfaces() if _leaves_the_host(address))
+    try:
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        return f"{boot} {Path('/proc/self/ns/net').stat().st_ino} {own}"
+    except OSError:
+        return f"{socket.gethostname()} {own}"
+
+
+def chosen_interface() -> str:
+    """Return the interface that the user has chosen for gloo, or an empty text.
+
+    Of several, gloo would use only the first for our messages, which have one tag.
+    """
+    names = os.environ.get("GLOO_SOCKET_IFNAME", "")
+    return names.partition(",")[0] if len(names) > 1 else ""  # as torch reads it
+
+
+def candidates() -> list[str]:
+    """Return the addresses at which other hosts may reach this one, the likeliest first.
+
+    That of the host name, which is gloo's default, leads. Then come those that are named for NCCL,
+    the one that leads to ``MASTER_ADDR``, and all others.
+    """
+    own = interfaces()
+    if chosen := chosen_interface():
+        return [address for name, address in own if name == chosen][:1]  # as gloo takes it
+    usable = [address for _, address in own if _leaves_the_host(address)]
+    preferred = [
+        *_resolved(socket.gethostname()),
+        *(address for name, address in own if _is_named_for_nccl(name)),
+        *map(_source_towards, _resolved(os.environ.get("MASTER_ADDR", ""))),
+    ]
+    return list(dict.fromkeys(one for one in [*preferred, *usable] if one in usable))
+
+
+def family_of(address: str) -> socket.AddressFamily:
+    """Return whether an address is one of IPv4 or IPv6."""
+    return socket.AF_INET6 if ":" in address else socket.AF_INET
+
+
+def _leaves_the_host(address: str) -> bool:
+    # A link-local address of IPv6 holds only with the number of an interface of this host.
+    parsed = ipaddress.ip_address(address)
+    return not (parsed.is_loopback or (parsed.version == 6 and parsed.is_link_local))
+
+
+def _resolved(host: str) -> list[str]:
+    try:
+        found = socket.getaddrinfo(host.strip("[]") or None, None, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError):
+        return []
+    return [str(address[0]) for *_, address in found]
+
+
+def _is_named_for_nccl(interface: str) -> bool:
+    """NCCL takes a list of prefixes; ``^`` before it excludes them, and ``=`` means whole names."""
+    text = os.environ.get("NCCL_SOCKET_IFNAME", "")
+    names = tuple(filter(None, text.lstrip("^=").split(",")))
+    matches = interface in names if "=" in text[:2] else interface.startswith(names)
+    return matches != text.startswith("^")
+
+
+def _source_towards(address: str) -> str:
+    """Return the address from which this host would send to another; sends nothing."""
+    with contextlib.suppress(OSError), socket.socket(family_of(address), socket.SOCK_DGRAM) as one:
+        one.connect((address, 1))
+        return str(one.getsockname()[0])
+    return ""
 
 
 class Connected(NamedTuple):
@@ -97,23 +212,23 @@ def connect(store: Store, rank: int, size: int, limit: timedelta, address: str |
 
 def _open(ranks: _Ranks, address: str, limit: timedelta) -> tuple[Any, str]:
     """Return gloo's group, or None and why there is none; collective."""
-    device, fault, interface = None, "", addresses.chosen_interface()
+    device, fault, interface = None, "", chosen_interface()
     try:
-        device = _private.gloo_device(interface, "" if interface else address)
+        device = private_api.gloo_device(interface, "" if interface else address)
     except (RuntimeError, ValueError) as error:
         place = interface or address or "its host name"
         fault = f"rank {ranks.rank} cannot listen on {place} ({error})"
     if fault := next(filter(None, ranks.gather("listens", fault)), ""):
         return None, fault
     try:
-        return _private.gloo_group(ranks.store, ranks.rank, ranks.size, limit, device), ""
+        return private_api.gloo_group(ranks.store, ranks.rank, ranks.size, limit, device), ""
     except RuntimeError as error:
         return None, f"rank {ranks.rank} got {error}"
 
 
 def _search(ranks: _Ranks) -> tuple[str, str]:
     """Return this rank's address, and why it may not work if there is a reason; collective."""
-    own = _Host(socket.gethostname(), addresses.network_stack(), tuple(addresses.candidates()))
+    own = _Host(socket.gethostname(), network_stack(), tuple(candidates()))
     of_ranks = [_Host(name, stack, tuple(each)) for name, stack, each in ranks.gather("hosts", own)]
     if all(host.stack == own.stack for host in of_ranks):
         return "", ""
@@ -142,7 +257,7 @@ def _search(ranks: _Ranks) -> tuple[str, str]:
 def _listen(address: str, listeners: contextlib.ExitStack) -> int:
     """Return the port of a new listener, or 0; the kernel answers probes without `accept`."""
     try:
-        family = addresses.family_of(address)
+        family = family_of(address)
         listener = socket.create_server((address, 0), family=family, backlog=socket.SOMAXCONN)
     except OSError:
         return 0
@@ -151,7 +266,7 @@ def _listen(address: str, listeners: contextlib.ExitStack) -> int:
 
 def _probe(own: _Host, hosts: list[_Host], ports: list[list[int]]) -> list[tuple[int, str]]:
     """Return the addresses with a port that this host cannot reach, each with its host's number."""
-    local = {address for _, address in addresses.interfaces()}
+    local = {address for _, address in interfaces()}
 
     def fails(target: tuple[int, str, int]) -> bool:
         number, address, port = target
@@ -175,8 +290,8 @@ def _probe(own: _Host, hosts: list[_Host], ports: list[list[int]]) -> list[tuple
 
 def _of_one_family(reached: list[list[str]]) -> list[str]:
     """Return an address for each host, or none at all; gloo cannot mix IPv4 and IPv6."""
-    for family in map(addresses.family_of, reached[0]):
-        fitting = [[one for one in each if addresses.family_of(one) == family] for each in reached]
+    for family in map(family_of, reached[0]):
+        fitting = [[one for one in each if family_of(one) == family] for each in reached]
         if all(fitting):
             return [each[0] for each in fitting]
     return []

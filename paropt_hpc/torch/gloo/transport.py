@@ -12,14 +12,14 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from paropt_hpc.comm._reference import PythonEndpoint
-from paropt_hpc.comm.core.lanes import LaneOptions
+from paropt_hpc.comm.adaptive_timeout import HOW_TO_WAIT
+from paropt_hpc.comm.core.native_endpoint import LaneOptions
 from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.network.cost_model import Shape
-from paropt_hpc.comm.patience import HOW_TO_WAIT
+from paropt_hpc.comm.python_endpoint import PythonEndpoint
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
-from paropt_hpc.torch._private import Store
 from paropt_hpc.torch.gloo.connecting import connect
+from paropt_hpc.torch.private_api import Store
 
 Bytes = NDArray[np.uint8]
 

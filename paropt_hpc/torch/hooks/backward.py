@@ -8,11 +8,10 @@ from torch import Tensor
 from torch.futures import Future
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.torch._private import GradBucket
 from paropt_hpc.torch.backend import work
 from paropt_hpc.torch.hooks.devices import working_on
-from paropt_hpc.torch.hooks.part import Part
-from paropt_hpc.torch.hooks.plan import Plan
+from paropt_hpc.torch.hooks.parameter_groups import Part, Plan
+from paropt_hpc.torch.private_api import GradBucket
 
 
 class _Deferred(Future[Tensor]):

@@ -12,13 +12,12 @@ from torch.futures import Future
 from paropt_hpc.compress import Compressor, why_whole
 from paropt_hpc.exchange import Sparse
 from paropt_hpc.kernels import device
-from paropt_hpc.torch._private import GradBucket
 from paropt_hpc.torch.connection import Connection, connect, start_mpi_for_hooks
-from paropt_hpc.torch.hooks import stored
+from paropt_hpc.torch.hooks import saved_state
 from paropt_hpc.torch.hooks.backward import Backward
-from paropt_hpc.torch.hooks.part import Part
-from paropt_hpc.torch.hooks.plan import Plan, find_model, wrapper_in
-from paropt_hpc.torch.hooks.residuals import Residuals
+from paropt_hpc.torch.hooks.parameter_groups import Part, Plan, find_model, wrapper_in
+from paropt_hpc.torch.hooks.saved_state import Residuals
+from paropt_hpc.torch.private_api import GradBucket
 
 
 class CompressionState(ABC):
@@ -73,19 +72,19 @@ class CompressionState(ABC):
         if self._backward is not None:
             self._update()
         rank, counters = dist.get_rank(self._group), self._residuals.counters
-        counts = stored.has_counters(plan, rank)
+        counts = saved_state.has_counters(plan, rank)
         if counts is None:
             whole = why_whole(max(map(plan.entries, plan.parts)), dist.get_world_size(self._group))
             counts = bool(counters) or (self._depends_on_step() and not whole)
-        own = stored.tensors(self._residuals, plan, momentum=getattr(fresh, "momentum", 0) > 0)
+        own = saved_state.tensors(self._residuals, plan, momentum=getattr(fresh, "momentum", 0) > 0)
         return {"counters": fresh.counters() | counters if counts else {}, f"rank{rank}": own}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a saved state; the next step continues from it."""
         source = f"the state of {type(self).__name__}"
-        residuals = stored.read(state, dist.get_rank(self._group), source)
+        residuals = saved_state.read(state, dist.get_rank(self._group), source)
         if self._plan is not None:
-            stored.check(residuals, self._plan)
+            saved_state.check(residuals, self._plan)
         self._residuals, self._backward = residuals, None
 
     def _depends_on_step(self) -> bool:
@@ -99,7 +98,7 @@ class CompressionState(ABC):
     def _planned(self) -> Plan:
         if self._plan is None:
             self._plan = _plan_of(find_model(self))
-            stored.check(self._residuals, self._plan)
+            saved_state.check(self._residuals, self._plan)
         return self._plan
 
     def _update(self) -> None:

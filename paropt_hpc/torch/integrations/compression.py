@@ -12,18 +12,17 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from paropt_hpc import _nfs
+from paropt_hpc._util import nfs
 from paropt_hpc.errors import ConfigError, DataError, FileSystemError
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
-from paropt_hpc.runs._file_waits import waiting_for_files
-from paropt_hpc.runs._hidden_errors import raising_os_errors
-from paropt_hpc.runs.file_errors import listing, retrying
+from paropt_hpc.runs.file_errors import listing, raising_os_errors, retrying
+from paropt_hpc.runs.file_waits import waiting_for_files
 from paropt_hpc.runs.files import remove, replace_file
-from paropt_hpc.torch._checksums import Archive
+from paropt_hpc.torch.checksums import Archive
 from paropt_hpc.torch.compression import GradientCompression, compress_gradients
 from paropt_hpc.torch.compression.state import check_bits, check_start
 from paropt_hpc.torch.connection import connect
-from paropt_hpc.torch.hooks.plan import wrapper_in
+from paropt_hpc.torch.hooks.parameter_groups import wrapper_in
 from paropt_hpc.torch.periodic_sync.state import files
 
 _log = logging.getLogger(__name__)
@@ -103,7 +102,7 @@ def _read(folder: Path) -> list[dict[str, Any]]:
     """Return no states if the file is missing or damaged; an error of the file system is raised."""
     path = _file_in(folder)
     try:
-        _nfs.refresh(path)
+        nfs.refresh(path)
         Archive(path).verify()
         return list(copy.deepcopy(files.read(path)))
     except FileSystemError:

@@ -8,13 +8,13 @@ from typing import Any
 from lightning import Callback, Fabric, LightningModule, Trainer
 from torch.optim import Optimizer
 
-from paropt_hpc import _nfs
+from paropt_hpc._util import nfs
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.torch.integrations.compression import FOLDER, Compression
-from paropt_hpc.torch.integrations.driver import Call, Driver, around, check_processes
+from paropt_hpc.torch.integrations.sync_driver import Call, Driver, around, check_processes
 from paropt_hpc.torch.periodic_sync import node_group
-from paropt_hpc.torch.periodic_sync.guards.remedies import in_framework
+from paropt_hpc.torch.periodic_sync.checks.error_hints import in_framework
 
 __all__ = ["compress_gradients", "use_periodic_sync"]
 
@@ -186,7 +186,7 @@ def _beside(checkpoint: str | Path, suffix: str = "periodic-sync") -> Path:
 
 
 def _resolved(checkpoint: str | Path) -> str | Path:
-    _nfs.refresh(Path(checkpoint))
+    nfs.refresh(Path(checkpoint))
     return os.path.realpath(checkpoint) if Path(checkpoint).is_symlink() else checkpoint
 
 

@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from paropt_hpc.exchange.owners import Combined, cut, reduce_at_owners
+from paropt_hpc.exchange.reduce_scatter import Combined, cut, reduce_at_owners
 from paropt_hpc.torch.backend import work
-from paropt_hpc.torch.link import CommThread
-from paropt_hpc.torch.periodic_sync.guards.sketch import SKETCH_BYTES
+from paropt_hpc.torch.comm_thread import CommThread
+from paropt_hpc.torch.periodic_sync.checks.sketch import SKETCH_BYTES
+from paropt_hpc.torch.periodic_sync.kernel_calls import Bytes
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
-from paropt_hpc.torch.periodic_sync.passes import Bytes
 
 _HEADER = struct.Struct(f"<4I{SKETCH_BYTES}s")
 HEADER_BYTES = _HEADER.size

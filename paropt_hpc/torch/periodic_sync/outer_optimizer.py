@@ -1,4 +1,4 @@
-"""The outer optimizer: the state of one rank, and how sending and arriving change it.
+"""The outer optimizer: the state of one rank, its memory, and how sending and arriving change it.
 
 The ranks' own optimizers are the inner ones. What they have changed is the *pseudo-gradient*, by
 whose mean over the ranks the common parameters move [1]_. Only its largest entries are sent; error
@@ -14,22 +14,67 @@ References
 
 import contextlib
 import itertools
+import weakref
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from paropt_hpc.errors import DataError
 from paropt_hpc.kernels.block_sync import Arrays, Code, Rates
-from paropt_hpc.torch.periodic_sync import passes
-from paropt_hpc.torch.periodic_sync.device import bus
+from paropt_hpc.torch import private_api
+from paropt_hpc.torch.periodic_sync import kernel_calls
+from paropt_hpc.torch.periodic_sync.device import transfers
 from paropt_hpc.torch.periodic_sync.fragments import Extent, Segment, cut
-from paropt_hpc.torch.periodic_sync.passes import Bytes, Places, Visit
+from paropt_hpc.torch.periodic_sync.kernel_calls import (
+    Bytes,
+    Places,
+    Visit,
+    staged,
+    without_minus_infinity,
+)
 from paropt_hpc.torch.periodic_sync.settings import Settings
-from paropt_hpc.torch.periodic_sync.staging import staged, without_minus_infinity
 from paropt_hpc.torch.periodic_sync.tensors import local
-from paropt_hpc.torch.periodic_sync.vectors import ALIGNMENT, CopyOnKeep, empty
+
+ALIGNMENT = 64  # bytes
+
+
+def empty(n: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Allocate a vector; on the host by NumPy, which unlike PyTorch asks for huge pages."""
+    if device.type != "cpu" or n == 0:
+        return torch.empty(n, dtype=dtype, device=device)
+    nbytes = n * dtype.itemsize
+    memory = np.empty(nbytes + ALIGNMENT, np.uint8)
+    return torch.from_numpy(memory[-memory.ctypes.data % ALIGNMENT :][:nbytes]).view(dtype)
+
+
+class CopyOnKeep:
+    """A vector on the host that a caller may keep, and that is copied only if it does.
+
+    Attributes
+    ----------
+    tensor : Tensor
+        For the caller; it shares the memory of the vector.
+    """
+
+    def __init__(self, vector: Tensor) -> None:
+        array = vector.numpy()  # it lives as long as any view of the caller's tensor
+        self.tensor, self._vector, self._array = torch.from_numpy(array), vector, weakref.ref(array)
+        self._version = private_api.version(self.tensor)
+
+    def was_overwritten(self) -> bool:
+        """Return whether the caller has changed it in place."""
+        return private_api.version(self.tensor) != self._version
+
+    def end(self) -> Tensor:
+        """Return a vector with these values that nobody else holds."""
+        del self.tensor
+        vector = self._vector
+        if self._array() is None:
+            return vector
+        return empty(len(vector), vector.dtype, vector.device).copy_(vector)
 
 
 class OuterOptimizer:
@@ -63,7 +108,9 @@ class OuterOptimizer:
         wide = any(param.dtype is torch.float64 for param in params)
         common = empty(self._offsets[-1], torch.float64 if wide else torch.float32, device)
         self.vectors, self.device = {"common": common}, common.device
-        self._passes = passes.Fused() if passes.is_fused(common) else passes.Plain()
+        self._passes = (
+            kernel_calls.Fused() if kernel_calls.is_fused(common) else kernel_calls.Plain()
+        )
         for number, param in enumerate(params):
             self.of("common", number).copy_(local(param))
         if settings.outer_momentum:
@@ -123,7 +170,7 @@ class OuterOptimizer:
         """Yield the anchors minus the parameters, segment by segment."""
         for segments, ahead in zip(self.fragments, self.ahead, strict=True):
             for segment, arrays in self._finite(self._visit(segments, writes=False), writes=False):
-                yield segment, passes.pseudo_gradient(arrays, ahead)
+                yield segment, kernel_calls.pseudo_gradient(arrays, ahead)
 
     def parameters(self) -> Tensor:
         """Return a copy of the parameters as one vector, beside the common ones."""
@@ -136,13 +183,13 @@ class OuterOptimizer:
         """Apply a mean pseudo-gradient of all parameters, which has arrived at once."""
         rates = self._rates()
         for segment, arrays in self._visit(itertools.chain(*self.fragments)):
-            passes.outer_step(arrays._replace(snapshot=None), mean[segment.in_state], rates)
+            kernel_calls.outer_step(arrays._replace(snapshot=None), mean[segment.in_state], rates)
         self.ahead = [rates.ahead] * len(self.fragments)
 
     def settle(self, ahead: float = 0.0) -> None:
         """Set the parameters to new anchors, by default to the common parameters."""
         for _, arrays in self._visit(itertools.chain(*self.fragments)):
-            arrays.params.copy_(passes.anchor(arrays, ahead) if ahead else arrays.common)
+            arrays.params.copy_(kernel_calls.anchor(arrays, ahead) if ahead else arrays.common)
         self.ahead = [ahead] * len(self.fragments)
 
     def absorb(self) -> None:
@@ -179,8 +226,8 @@ class OuterOptimizer:
         for segments, ahead in zip(self.fragments, self.ahead, strict=True):
             for segment, arrays in self._visit(segments, writes=False):
                 tensors.append(segment.tensor)
-                differ.append((passes.anchor(arrays, ahead) != arrays.params).any())
-        return set(itertools.compress(tensors, bus.to_host(differ)))
+                differ.append((kernel_calls.anchor(arrays, ahead) != arrays.params).any())
+        return set(itertools.compress(tensors, transfers.to_host(differ)))
 
     def restart(self, tensor: int, *, moved_only: bool = False) -> Tensor:
         """Make the values of a tensor the common ones; return what its residual would have added.
@@ -191,7 +238,11 @@ class OuterOptimizer:
         for segments, ahead in zip(self.fragments, self.ahead, strict=True):
             own = (segment for segment in segments if segment.tensor == tensor)
             for segment, arrays in self._visit(own, writes=False):
-                where = passes.anchor(arrays, ahead) != arrays.params if moved_only else slice(None)
+                where = (
+                    kernel_calls.anchor(arrays, ahead) != arrays.params
+                    if moved_only
+                    else slice(None)
+                )
                 place = unsent.view(-1).narrow(0, segment.start, segment.size)
                 place[where] = (ahead - self.settings.outer_lr) * arrays.residual[where]
                 arrays.common[where] = arrays.params[where].to(arrays.common.dtype)
@@ -216,12 +267,12 @@ class OuterOptimizer:
             common = self.vectors["common"]
             tensors = range(len(self.params)) if len(common) and not common.min().isfinite() else ()
             counts = [self.of("common", at).isneginf().count_nonzero() for at in tensors]
-            self._masked = {at: int(n) for at, n in enumerate(bus.to_host(counts)) if n}
+            self._masked = {at: int(n) for at, n in enumerate(transfers.to_host(counts)) if n}
         return self._masked
 
     def lend(self) -> dict[str, Tensor]:
         """Return the vectors for the caller to keep; call `reclaim` before they change again."""
-        if self.device != bus.HOST:  # a second state might not fit on the device
+        if self.device != transfers.HOST:  # a second state might not fit on the device
             return {name: vector.cpu() for name, vector in self.vectors.items()}
         self._lent = {name: CopyOnKeep(vector) for name, vector in self.vectors.items()}
         return {name: loan.tensor for name, loan in self._lent.items()}

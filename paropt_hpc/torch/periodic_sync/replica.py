@@ -13,11 +13,11 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.torch import _private
-from paropt_hpc.torch.periodic_sync.device import bus
+from paropt_hpc.torch import private_api
+from paropt_hpc.torch.periodic_sync.checks.error_hints import Remedies
+from paropt_hpc.torch.periodic_sync.checks.finiteness import Finiteness
+from paropt_hpc.torch.periodic_sync.device import transfers
 from paropt_hpc.torch.periodic_sync.fragments import Extent
-from paropt_hpc.torch.periodic_sync.guards.finiteness import Finiteness
-from paropt_hpc.torch.periodic_sync.guards.remedies import Remedies
 from paropt_hpc.torch.periodic_sync.tensors import FLOATS, checksums, digest, local
 
 _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
@@ -28,7 +28,7 @@ class Models(nn.ModuleList):
 
 
 def _unwrapped(model: nn.Module) -> tuple[dist.ProcessGroup | None, nn.Module]:
-    model = _private.uncompiled(model)
+    model = private_api.uncompiled(model)
     if isinstance(model, Models):
         groups, models = zip(*map(_unwrapped, model), strict=True)
         return groups[0], nn.ModuleList(models)
@@ -122,7 +122,7 @@ class Replica:
         return {
             f"{prefix}.{name}".removeprefix(".")
             for prefix, layer in self.model.named_modules()
-            for name in _private.non_persistent_buffers(layer)
+            for name in private_api.non_persistent_buffers(layer)
         }
 
     def read_buffers(self) -> dict[str, Tensor]:
@@ -140,7 +140,7 @@ class Replica:
         """Return a digest of `read_buffers`. A constant one is only compared, on its device."""
         buffers = {name: local(buffer) for name, buffer in self.read_buffers().items()}
         differ = [_differs(one, self._buffers.get(name)) for name, one in buffers.items()]
-        changed = list(itertools.compress(buffers, bus.to_host(differ)))
+        changed = list(itertools.compress(buffers, transfers.to_host(differ)))
         for name, number in zip(changed, checksums(map(buffers.__getitem__, changed)), strict=True):
             self._buffers[name] = buffers[name].clone(), number
         return digest([self._buffers[name][1] for name in buffers])

@@ -14,10 +14,10 @@ from torch.distributed.tensor import DTensor
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, on_every_rank
+from paropt_hpc.torch.comm_thread import shared
 from paropt_hpc.torch.connection import connect
-from paropt_hpc.torch.link import shared
 from paropt_hpc.torch.periodic_sync import tensors
-from paropt_hpc.torch.periodic_sync.edits import Sample
+from paropt_hpc.torch.periodic_sync.parameter_edits import Sample
 from paropt_hpc.torch.periodic_sync.replica import Replica
 
 FOLLOWER = -1

@@ -7,19 +7,19 @@ from torch import Tensor
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, DivergenceError, on_every_rank
-from paropt_hpc.torch.periodic_sync import flush as flushing
+from paropt_hpc.torch.periodic_sync import final_residuals as flushing
+from paropt_hpc.torch.periodic_sync.checks import finiteness
+from paropt_hpc.torch.periodic_sync.checks.master_weights import MasterWeights
+from paropt_hpc.torch.periodic_sync.checks.sketch import Sketch
 from paropt_hpc.torch.periodic_sync.collective import Flag, Header, PendingCollective
-from paropt_hpc.torch.periodic_sync.edits import Edits
-from paropt_hpc.torch.periodic_sync.guards import finiteness
-from paropt_hpc.torch.periodic_sync.guards.master_weights import MasterWeights
-from paropt_hpc.torch.periodic_sync.guards.sketch import Sketch
-from paropt_hpc.torch.periodic_sync.meter import Meter
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
+from paropt_hpc.torch.periodic_sync.parameter_edits import Edits
+from paropt_hpc.torch.periodic_sync.reloaded_weights import Restarts
 from paropt_hpc.torch.periodic_sync.replica import Replica, innermost
-from paropt_hpc.torch.periodic_sync.restarts import Restarts
-from paropt_hpc.torch.periodic_sync.scheme import Scheme
+from paropt_hpc.torch.periodic_sync.report import Meter
+from paropt_hpc.torch.periodic_sync.schemes import Scheme
 from paropt_hpc.torch.periodic_sync.tensors import digest, equalize, gathered
-from paropt_hpc.train.delay import MAX_WAIT_LOCAL
+from paropt_hpc.train.compression_delay import MAX_WAIT_LOCAL
 
 _log = logging.getLogger(__name__)
 

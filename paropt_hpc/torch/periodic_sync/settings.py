@@ -5,9 +5,9 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
+from paropt_hpc.comm.from_mpi4py import AnyCommunicator, as_communicator
 from paropt_hpc.compress import MIN_ENTRIES, TopK
-from paropt_hpc.compress.values import QUANTISED
+from paropt_hpc.compress.value_encoder import QUANTISED
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import Exchange, Sparse
 from paropt_hpc.kernels import quantize

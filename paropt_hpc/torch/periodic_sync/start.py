@@ -10,21 +10,18 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.exchange import Exchange
 from paropt_hpc.runs import check_agreement
-from paropt_hpc.torch.link import CommThread
-from paropt_hpc.torch.periodic_sync.averaging import Averaging
-from paropt_hpc.torch.periodic_sync.device.bus import HOST
-from paropt_hpc.torch.periodic_sync.meter import Meter
+from paropt_hpc.torch.comm_thread import CommThread
+from paropt_hpc.torch.periodic_sync.device.transfers import HOST
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
+from paropt_hpc.torch.periodic_sync.pytree import leaves
 from paropt_hpc.torch.periodic_sync.replica import Replica, innermost
 from paropt_hpc.torch.periodic_sync.replica_group import ReplicaGroup
-from paropt_hpc.torch.periodic_sync.report import first_line
+from paropt_hpc.torch.periodic_sync.report import Meter, first_line
 from paropt_hpc.torch.periodic_sync.rounds import Rounds
-from paropt_hpc.torch.periodic_sync.scheme import Scheme
+from paropt_hpc.torch.periodic_sync.schemes import Averaging, Scheme, Streaming
 from paropt_hpc.torch.periodic_sync.settings import Arguments
-from paropt_hpc.torch.periodic_sync.streaming import Streaming
 from paropt_hpc.torch.periodic_sync.tensors import digest, equalize, local
-from paropt_hpc.torch.periodic_sync.trees import leaves
-from paropt_hpc.train.delay import describe_waiting
+from paropt_hpc.train.compression_delay import describe_waiting
 from paropt_hpc.train.strategies.outer_step import check_exchange
 
 _log = logging.getLogger(__name__)

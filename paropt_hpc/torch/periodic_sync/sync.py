@@ -14,7 +14,7 @@ from torch import nn
 from torch.distributed.checkpoint.stateful import Stateful
 from torch.optim import Optimizer
 
-from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import (
     CollectiveTimeout,
@@ -26,22 +26,21 @@ from paropt_hpc.errors import (
 from paropt_hpc.exchange import Exchange
 from paropt_hpc.torch.backend.work import as_torch
 from paropt_hpc.torch.connection import connect
+from paropt_hpc.torch.periodic_sync.checks import finiteness
+from paropt_hpc.torch.periodic_sync.checks.error_hints import Remedies
+from paropt_hpc.torch.periodic_sync.checks.hidden_traffic import HiddenDDP, HiddenTraffic
+from paropt_hpc.torch.periodic_sync.checks.watchdog import Watchdog
 from paropt_hpc.torch.periodic_sync.collective import Flag
-from paropt_hpc.torch.periodic_sync.guards import finiteness
-from paropt_hpc.torch.periodic_sync.guards.hidden_ddp import HiddenDDP
-from paropt_hpc.torch.periodic_sync.guards.remedies import Remedies
-from paropt_hpc.torch.periodic_sync.guards.traffic import HiddenTraffic
-from paropt_hpc.torch.periodic_sync.guards.watchdog import Watchdog
 from paropt_hpc.torch.periodic_sync.replica import Models, Replica
 from paropt_hpc.torch.periodic_sync.report import Report
 from paropt_hpc.torch.periodic_sync.settings import DENSITY, VALUES, Arguments
 from paropt_hpc.torch.periodic_sync.start import ddp_bytes, start
 from paropt_hpc.torch.periodic_sync.state import resuming
-from paropt_hpc.torch.periodic_sync.state.fitness import StateValidator
 from paropt_hpc.torch.periodic_sync.state.folder import Folders, RecordFolder
 from paropt_hpc.torch.periodic_sync.state.layout import Layout, record_of
 from paropt_hpc.torch.periodic_sync.state.record import Records
-from paropt_hpc.torch.periodic_sync.steps import Steps
+from paropt_hpc.torch.periodic_sync.state.validation import StateValidator
+from paropt_hpc.torch.periodic_sync.step_hooks import Steps
 
 
 class PeriodicSync:

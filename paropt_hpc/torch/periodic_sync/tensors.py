@@ -9,11 +9,11 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
+from paropt_hpc._util.tensors import as_bytes
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.torch.backend.arrays import as_bytes
 from paropt_hpc.torch.periodic_sync.device import crc
-from paropt_hpc.torch.periodic_sync.device.bus import bytes_of, to_host
+from paropt_hpc.torch.periodic_sync.device.transfers import bytes_of, to_host
 
 FLOATS = (torch.float32, torch.bfloat16, torch.float16, torch.float64)  # that can be trained
 _PACKET_BYTES = 1 << 25  # hides the latency of a slow link, and is small beside a large model

@@ -14,10 +14,10 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from paropt_hpc import _nfs
-from paropt_hpc._cores import loading_openmp
+from paropt_hpc._util import nfs
+from paropt_hpc._util.affinity import loading_openmp
 from paropt_hpc.errors import DataError, install_hint
-from paropt_hpc.runs._memory import holding
+from paropt_hpc.runs.memory_check import holding
 
 TABLES = ("csv", "tsv", "parquet", "xlsx")
 ON_DISK = "use fewer rows, or save them as .npy or HDF5, which stay on disk"
@@ -50,7 +50,7 @@ def require(module: str, package: str, purpose: str) -> Any:
 def existing(path: str | Path) -> Path:
     """Return the path of a file, or raise DataError."""
     file = Path(path).expanduser()
-    _nfs.refresh(file)
+    nfs.refresh(file)
     if not file.is_file():
         raise DataError(f"there is no file {path} (looked from {Path.cwd()})")
     return file
@@ -99,7 +99,7 @@ def is_data_file(path: Path) -> bool:
     suffix = path.suffix.lower()
     if suffix in (*_SUFFIXES, ".xlsx", ".gz", ".bz2", ".xz"):
         return True
-    if suffix == ".toml" or not (_nfs.exists(path) and path.is_file()):
+    if suffix == ".toml" or not (nfs.exists(path) and path.is_file()):
         return False
     with opened(path) as file:
         text = file.read(1 << 16).replace(b"\0", b"").lstrip(b"\xef\xbb\xbf\xff\xfe")

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc._text import decode
+from paropt_hpc._util.text_decoding import decode
 from paropt_hpc.errors import DataError
 from paropt_hpc.kernels import rng
 from paropt_hpc.train.data.config import DataConfig
@@ -49,7 +49,7 @@ def checked_labels(config: DataConfig, source: str, y: NDArray[Any], samples: in
 
 def _decoded(config: DataConfig, source: str, y: NDArray[Any]) -> NDArray[Any]:
     if config.rules:
-        from paropt_hpc._stored.encodings import decoded_labels
+        from paropt_hpc._stored.text_encodings import decoded_labels
 
         return decoded_labels(y)
     texts = {

@@ -10,11 +10,11 @@ from typing import Any, BinaryIO
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
+from paropt_hpc.comm.from_mpi4py import AnyCommunicator, as_communicator
 from paropt_hpc.errors import DataError
-from paropt_hpc.runs._memory import check_memory
+from paropt_hpc.runs.memory_check import check_memory
 from paropt_hpc.train.data.files import is_packed, opened, require
 from paropt_hpc.train.data.rows import SparseMatrix
 

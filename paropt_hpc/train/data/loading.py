@@ -7,12 +7,11 @@ from typing import Any
 
 import numpy as np
 
-from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
-from paropt_hpc.runs._memory import check_memory, holding
+from paropt_hpc.runs.memory_check import check_memory, holding
 from paropt_hpc.train.data import libsvm
-from paropt_hpc.train.data.arrays import prepare
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.dataset import Dataset
 from paropt_hpc.train.data.digits import read_digits
@@ -21,8 +20,9 @@ from paropt_hpc.train.data.hdf5 import open_hdf5
 from paropt_hpc.train.data.idx import read_idx
 from paropt_hpc.train.data.npy import read_npy
 from paropt_hpc.train.data.npz import read_npz_parts
+from paropt_hpc.train.data.preprocessing import prepare
 from paropt_hpc.train.data.samples import Samples, flat
-from paropt_hpc.train.data.shared import Store, once_per_node
+from paropt_hpc.train.data.shared_memory import Store, once_per_node
 from paropt_hpc.train.frameworks import adapter, make
 
 _log = logging.getLogger(__name__)

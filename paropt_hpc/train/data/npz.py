@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.errors import ConfigError, DataError
-from paropt_hpc.runs._memory import check_memory
+from paropt_hpc.runs.memory_check import check_memory
 from paropt_hpc.train.data.files import existing
 from paropt_hpc.train.data.samples import Samples, flat
 from paropt_hpc.train.ragged import Ragged

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.runs._memory import check_memory
+from paropt_hpc.runs.memory_check import check_memory
 from paropt_hpc.train.data.rows import Rows, SparseMatrix
 
 UNSCALED = (0, 1)

@@ -30,16 +30,16 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc._whole_numbers import whole_numbers
+from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.comm import Topology
-from paropt_hpc.comm._adoption import AnyCommunicator
-from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core.polling import Testable, wait_until
+from paropt_hpc.comm.core.tags import Tag
+from paropt_hpc.comm.from_mpi4py import AnyCommunicator
 from paropt_hpc.comm.mailbox import Mailbox
 from paropt_hpc.errors import CollectiveTimeout, ConfigError
 from paropt_hpc.kernels import rng
 from paropt_hpc.kernels.arrays import Array, copy_to_host, like, namespace, on_gpu_of, pinned_like
-from paropt_hpc.runs._async_maximum import AsyncMaximum
+from paropt_hpc.runs.async_maximum import AsyncMaximum
 from paropt_hpc.settings import Positive
 from paropt_hpc.train.optimizers import Optimizer
 from paropt_hpc.train.strategies import Parts

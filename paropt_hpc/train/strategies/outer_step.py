@@ -7,7 +7,7 @@ import numpy as np
 from paropt_hpc.errors import ConfigError, DivergenceError, on_every_rank
 from paropt_hpc.exchange import Exchange
 from paropt_hpc.kernels.arrays import Array, Scratch, add_scaled, namespace, on_gpu_of
-from paropt_hpc.train.strategies._ownership import Owner, uses_exchange
+from paropt_hpc.train.strategies.exchange_ownership import Owner, uses_exchange
 
 
 class OuterStep(Owner):

@@ -4,7 +4,7 @@ import pytest
 
 from paropt_hpc.cluster import selftest
 from paropt_hpc.comm import SerialCommunicator
-from paropt_hpc.kernels import cuda
+from paropt_hpc.kernels.gpu import module
 
 pytestmark = pytest.mark.cupy
 
@@ -15,16 +15,16 @@ def test_the_gpu_is_checked_without_pytorch(monkeypatch):
         return [one.fault for one in checks if one.name.startswith("CUDA")]
 
     monkeypatch.setattr(selftest, "SIZES", (0, 64))
-    monkeypatch.setattr(selftest.cuda_driver, "has_gpu", lambda: False)
+    monkeypatch.setattr(selftest.driver, "has_gpu", lambda: False)
     assert faults() == [""]
-    monkeypatch.setattr(cuda, "scatter_add", lambda *_: None)
+    monkeypatch.setattr(module, "scatter_add", lambda *_: None)
     assert "sum differs" in faults()[0]
 
 
 def test_a_gpu_that_cannot_be_checked_is_reported(runtime, monkeypatch, caplog):
     monkeypatch.setenv("EMULATED_GPUS", "0")
     for has_gpu in False, True:
-        monkeypatch.setattr(selftest.cuda_driver, "has_gpu", lambda answer=has_gpu: answer)
+        monkeypatch.setattr(selftest.driver, "has_gpu", lambda answer=has_gpu: answer)
         assert not selftest._on_gpu_arrays(SerialCommunicator())
         assert ("cudaErrorNoDevice" in caplog.text) == has_gpu
 

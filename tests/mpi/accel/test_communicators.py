@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 
-from paropt_hpc.accel import Intracomm, attachment, buffers
+from paropt_hpc.accel import Intracomm, buffers, communicators
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.errors import ConfigError
@@ -146,7 +146,7 @@ def test_other_reductions_stay_the_librarys(fresh, world, dtype, count, op):
     fresh.Allreduce(MPI.IN_PLACE, [ours, count] if world.rank else ours[:count], op)
     world.Allreduce(MPI.IN_PLACE, [theirs, count], op)
     np.testing.assert_array_equal(ours, theirs)
-    assert attachment.attached(fresh) is None
+    assert communicators.attached(fresh) is None
 
 
 def test_memory_of_a_gpu_is_not_taken():
@@ -259,7 +259,7 @@ def test_a_derived_communicator_keeps_the_tolerance_and_frees_ours(fresh, world,
     assert isinstance(Intracomm(plain, rtol=1e-3), type(child))
     np.testing.assert_array_equal(child.allreduce(term(child.rank)), total(child))
     assert taken == [1e-4]
-    ours = attachment.attached(child)
+    ours = communicators.attached(child)
     MPI.Intracomm(child).Free()
     plain.Free()
     with pytest.raises(ValueError, match="freed"):
@@ -341,16 +341,16 @@ def test_invalid_and_unequal_tolerances_are_refused(fresh):
 
 @pytest.mark.parametrize("obstacle", ["no native module", "many communicators"])
 def test_all_use_the_library_if_one_rank_must(fresh, monkeypatch, capsys, obstacle):
-    monkeypatch.setattr(attachment, "_warned", set())
+    monkeypatch.setattr(communicators, "_warned", set())
     if fresh.rank == 1 and obstacle == "no native module":
         monkeypatch.setattr("paropt_hpc.comm.core.native.load", lambda: None)
     elif fresh.rank == 1:
-        monkeypatch.setattr(attachment, "MAX_ATTACHED", 0)
+        monkeypatch.setattr(communicators, "MAX_ATTACHED", 0)
     second, x = fresh.Dup(), np.empty(N)
     for one, other in (fresh, second), (second, fresh):
         one.Allreduce(term(one.rank), x)
         np.testing.assert_array_equal([x, other.allreduce(term(one.rank))], 2 * [total(one)])
-        assert attachment.attached(one) == obstacle
+        assert communicators.attached(one) == obstacle
     second.Free()
     assert capsys.readouterr().err.count("left to the MPI library") == (fresh.rank == 0)
 
@@ -359,7 +359,7 @@ def test_all_use_the_library_if_one_rank_must(fresh, monkeypatch, capsys, obstac
 def test_only_the_variable_sets_a_deadline(fresh, monkeypatch, variable, seconds):
     monkeypatch.setenv("PAROPT_TIMEOUT", variable)
     fresh.allreduce(term(0))
-    assert attachment.attached(fresh).timeout == seconds
+    assert communicators.attached(fresh).timeout == seconds
 
 
 def test_open_requests_advance_during_the_first_sum_and_later_ones(fresh):

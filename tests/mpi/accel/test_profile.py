@@ -7,8 +7,8 @@ import pytest
 from fake_clock import known_times
 from mpi4py import MPI
 
-from paropt_hpc.accel import Intracomm, attachment, observing, profile, trials
-from paropt_hpc.accel.records import Route, Totals
+from paropt_hpc.accel import Intracomm, call_timing, communicators, profile, profile_trials
+from paropt_hpc.accel.profile_records import Route, Totals
 from paropt_hpc.comm import Communicator, communicator
 
 pytestmark = pytest.mark.ranks(2, only=True)
@@ -22,7 +22,7 @@ ROUNDED = 5.0, 0.05, 0.01, 0.6, 0.04, 0.09
 
 @pytest.fixture
 def clock(monkeypatch):
-    return known_times(monkeypatch, attachment, observing, profile, trials)
+    return known_times(monkeypatch, communicators, call_timing, profile, profile_trials)
 
 
 @pytest.fixture
@@ -50,13 +50,15 @@ def known_costs(world, clock, vector, monkeypatch):
         clock.slow_down(made, "barrier", 0.125)
         return made
 
-    library_sum, refill = trials._library_sum, trials._refill
+    library_sum, refill = profile_trials._library_sum, profile_trials._refill
     monkeypatch.setattr(communicator, "Communicator", clock.slowed(set_up, 1.5))
-    clock.slow_down(attachment, "_agreed_obstacle", 0.25)  # waits for the other rank
-    monkeypatch.setattr(trials, "_library_sum", lambda *x: clock.slowed(library_sum(*x), library))
+    clock.slow_down(communicators, "_agreed_obstacle", 0.25)  # waits for the other rank
+    monkeypatch.setattr(
+        profile_trials, "_library_sum", lambda *x: clock.slowed(library_sum(*x), library)
+    )
     # The pause spins until the clock has moved.
-    monkeypatch.setattr(trials, "_refill", clock.slowed(lambda *x: refill(*x[:2], 0), 0.7))
-    monkeypatch.setattr(trials, "_begun", itertools.count())
+    monkeypatch.setattr(profile_trials, "_refill", clock.slowed(lambda *x: refill(*x[:2], 0), 0.7))
+    monkeypatch.setattr(profile_trials, "_begun", itertools.count())
 
 
 @pytest.fixture
@@ -115,7 +117,7 @@ def test_the_calls_of_the_library_have_their_seconds_and_shares(world, clock, ve
         Barrier = clock.slowed(lambda comm: MPI.Intracomm.Barrier(comm), [0.1, 0.2, 0.9])
         Bcast = clock.slowed(lambda comm, x: MPI.Intracomm.Bcast(comm, x), [3.0, 1.0, 0.5])
 
-    observing.Observer(Intracomm._call_profile).install([Observed])
+    call_timing.Observer(Intracomm._call_profile).install([Observed])
     for _ in range(3):
         clock.sleep(2.1)
         Observed(world).Barrier()

@@ -12,9 +12,9 @@ from mpi4py import MPI
 from placed_ranks import placed
 
 from paropt_hpc.accel import Intracomm, buffers
-from paropt_hpc.accel.attachment import attached
+from paropt_hpc.accel.communicators import attached
 from paropt_hpc.comm import communicator
-from paropt_hpc.comm.core import _duplex
+from paropt_hpc.comm.core import message_sizes
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
 
 pytestmark = pytest.mark.ranks(2, only=True)
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.ranks(2, only=True)
 def accelerated(world, monkeypatch):
     """Return a function that wraps a new communicator, each of whose ranks is a node."""
     monkeypatch.setattr(communicator, "Communicator", lambda c, **own: placed(c, c.rank, **own))
-    monkeypatch.setattr(_duplex, "active_ports", list)
+    monkeypatch.setattr(message_sizes, "active_ports", list)
     for name in "LINK", "SKIP_ZEROS", "TIMEOUT":
         monkeypatch.delenv(f"PAROPT_{name}", raising=False)
     made = []
@@ -89,7 +89,7 @@ def test_every_sum_skips_zeros_unless_the_variable_forbids(
 
 def test_the_reference_backend_leaves_every_sum_to_the_library(accelerated, monkeypatch, capsys):
     monkeypatch.setenv("PAROPT_BACKEND", "reference")
-    monkeypatch.setattr("paropt_hpc.accel.attachment._warned", set())
+    monkeypatch.setattr("paropt_hpc.accel.communicators._warned", set())
     sums.assert_left_to_the_library(sums.repeat(comm := accelerated(rtol=1e-4)))
     assert capsys.readouterr().err.count("left to the MPI library") == (comm.rank == 0)
 

@@ -3,7 +3,7 @@
 import pytest
 
 from paropt_hpc.averaging.agreement import Samples, completed, tally
-from paropt_hpc.averaging.arrays.forms import ArraySpec
+from paropt_hpc.averaging.arrays.specs import ArraySpec
 from paropt_hpc.errors import ConfigError
 
 pytestmark = pytest.mark.ranks(2, 3)

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from paropt_hpc import Averager
-from paropt_hpc.comm import Communicator, _refusal, topology
+from paropt_hpc.comm import Communicator, rank_errors, topology
 from paropt_hpc.errors import ConfigError, RankFailed
 from paropt_hpc.exchange import FewBits
 
@@ -225,7 +225,7 @@ def test_ranks_that_disagree_all_raise(comm):
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("options", [{}, {"density": 0.1}, GOSSIP[0]], ids=str)
 def test_a_shape_that_changes_on_one_rank_ends_all(comm, monkeypatch, options):
-    monkeypatch.setattr(_refusal, "_PATIENCE", 0.05)
+    monkeypatch.setattr(rank_errors, "_PATIENCE", 0.05)
     average = Averager(comm, **options)
     average(np.ones(5000))
     with pytest.raises(RankFailed if comm.rank else ConfigError, match=r"shape \(4999,\)"):

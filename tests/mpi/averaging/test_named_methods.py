@@ -6,11 +6,11 @@ from mpi4py import MPI
 from whole_step import step_of
 
 from paropt_hpc import Averager
-from paropt_hpc.averaging.by_tracking import TRACKED
 from paropt_hpc.averaging.state import options_of
+from paropt_hpc.averaging.tracked_gossip_step import TRACKED
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange.quantized_topk import sender as _bounded
+from paropt_hpc.exchange.topk import sender as _bounded
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3)]
 

@@ -9,7 +9,7 @@ from mpi4py import MPI
 
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator
-from paropt_hpc.exchange.quantized_topk import sender as _bounded
+from paropt_hpc.exchange.topk import sender as _bounded
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3)]
 

@@ -16,13 +16,13 @@ from tolerance_cases import BLOCK, rows_of
 from paropt_hpc import Averager, _native
 from paropt_hpc.comm import Communicator, communicator
 from paropt_hpc.comm.core import native
-from paropt_hpc.compress._arithmetic import scale
-from paropt_hpc.exchange.nodes.layout import Nodes
+from paropt_hpc.compress.arithmetic import scale
+from paropt_hpc.exchange.delta.buffers import sizes_of
+from paropt_hpc.exchange.delta.references import ReferenceVectors
+from paropt_hpc.exchange.hierarchical.layout import Nodes
 from paropt_hpc.exchange.quantized import pipeline
-from paropt_hpc.exchange.quantized.changes.copies import ReferenceVectors
-from paropt_hpc.exchange.quantized.changes.vectors import sizes_of
-from paropt_hpc.exchange.quantized.share import QuantizedShard
-from paropt_hpc.kernels._array_list import copy_vector
+from paropt_hpc.exchange.quantized.shard import QuantizedShard
+from paropt_hpc.kernels.array_list import copy_vector
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3)]
 

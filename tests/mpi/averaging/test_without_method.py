@@ -9,7 +9,7 @@ from placed_ranks import placed
 
 from paropt_hpc import Averager, Checkpointer
 from paropt_hpc.averaging.state import flattened
-from paropt_hpc.exchange.quantized.mean import QuantizedReducer
+from paropt_hpc.exchange.quantized.reducer import QuantizedReducer
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, gate=(3,))]
 

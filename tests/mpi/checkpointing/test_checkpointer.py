@@ -11,7 +11,7 @@ from fake_clock import FakeClock
 from placed_ranks import placed
 
 from paropt_hpc import Averager, Checkpointer
-from paropt_hpc.checkpointing import vote
+from paropt_hpc.checkpointing import triggers
 from paropt_hpc.errors import ConfigError, DivergenceError
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3, gate=(4,))]
@@ -211,13 +211,13 @@ def test_gossip_ends_normally_if_its_loop_ends_first(comm, folder):
 @pytest.mark.parametrize(("seconds", "last"), [(0.001, 81), (1.5, 55), (60, 53)])
 def test_gossip_stops_sooner_if_its_loop_turns_slow(world, comm, monkeypatch, seconds, last):
     now = 0.0
-    monkeypatch.setattr(vote, "time", SimpleNamespace(monotonic=lambda: now))
-    delayed = vote.DelayedVote(comm)
+    monkeypatch.setattr(triggers, "time", SimpleNamespace(monotonic=lambda: now))
+    delayed = triggers.DelayedVote(comm)
     if comm.rank:
         world.Barrier()  # so rank 0 takes its first steps alone
     for step in range(1, 100):
         now += seconds if step >= 50 else 0.001
-        if delayed.decide(vote.STOP * (step >= 50 and comm.rank == 1)):
+        if delayed.decide(triggers.STOP * (step >= 50 and comm.rank == 1)):
             break
         delayed.note_save()  # a loop's own saves must not put the stop off
         if (step, comm.rank) == (9, 0):
@@ -227,8 +227,8 @@ def test_gossip_stops_sooner_if_its_loop_turns_slow(world, comm, monkeypatch, se
 
 def decisions_of(comm, monkeypatch, seconds, proposal, saved_at=None):
     """Return by step what all decide if rank 1 proposes something in step 3 of a steady loop."""
-    clock = FakeClock(monkeypatch, vote, now=1000.0)
-    delayed = vote.DelayedVote(comm)
+    clock = FakeClock(monkeypatch, triggers, now=1000.0)
+    delayed = triggers.DelayedVote(comm)
     decisions = {}
     for step in range(1, 41):
         clock.sleep(seconds)
@@ -242,19 +242,19 @@ def decisions_of(comm, monkeypatch, seconds, proposal, saved_at=None):
 
 @pytest.mark.parametrize(("seconds", "lag"), [(0.01, 28), (0.3, 7), (9, 1), (10, 0)])
 def test_gossip_stops_in_the_first_step_after_two_seconds(comm, monkeypatch, seconds, lag):
-    assert decisions_of(comm, monkeypatch, seconds, vote.STOP) == {3 + lag: vote.STOP}
+    assert decisions_of(comm, monkeypatch, seconds, triggers.STOP) == {3 + lag: triggers.STOP}
 
 
 @pytest.mark.parametrize("saved_at", [2, 3, 9])
 def test_a_save_drops_only_the_earlier_proposals_to_save(comm, monkeypatch, saved_at):
-    decisions = decisions_of(comm, monkeypatch, 0.3, vote.SAVE, saved_at)
-    assert decisions == ({10: vote.SAVE} if saved_at < 3 else {})
+    decisions = decisions_of(comm, monkeypatch, 0.3, triggers.SAVE, saved_at)
+    assert decisions == ({10: triggers.SAVE} if saved_at < 3 else {})
 
 
 def test_ranks_with_erratic_clocks_decide_alike(world, comm, monkeypatch):
     rng, now, decisions = np.random.default_rng(comm.rank), 0.0, []
-    monkeypatch.setattr(vote, "time", SimpleNamespace(monotonic=lambda: now))
-    delayed = vote.DelayedVote(comm)
+    monkeypatch.setattr(triggers, "time", SimpleNamespace(monotonic=lambda: now))
+    delayed = triggers.DelayedVote(comm)
     for step in range(600):
         now += rng.choice([0.001, 0.3, 20]) if step // 70 % 2 else 0.001
         decisions.append(delayed.decide(int(rng.choice(3, p=[0.9, 0.08, 0.02]))))

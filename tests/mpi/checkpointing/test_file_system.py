@@ -14,8 +14,8 @@ from paropt_hpc import Averager, Checkpointer
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import CollectiveTimeout, ParoptError
 from paropt_hpc.runs import Checkpoints, rank_part
-from paropt_hpc.runs._file_waits import waiting_for_files
-from paropt_hpc.runs._sharing import blind_ranks, keeper_of, why_unseen
+from paropt_hpc.runs.file_waits import waiting_for_files
+from paropt_hpc.runs.shared_folder_check import blind_ranks, keeper_of, why_unseen
 from paropt_hpc.train import Config, train
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3)]

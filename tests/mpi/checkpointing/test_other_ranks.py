@@ -14,9 +14,9 @@ from whole_step import step_of
 from paropt_hpc import Averager, Checkpointer
 from paropt_hpc.checkpointing import checkpointer as module
 from paropt_hpc.comm import world as all_ranks
-from paropt_hpc.comm.core import _arrival
+from paropt_hpc.comm.core import startup_barrier
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.runs import _lock_holder, folder_lock
+from paropt_hpc.runs import folder_lock
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3)]
 
@@ -266,7 +266,9 @@ def test_a_lone_reader_is_told_of_read_ranks(world, folder, monkeypatch, caplog)
     if world.rank:
         world.recv(source=0)
     else:
-        monkeypatch.setattr(_arrival, "time", SimpleNamespace(monotonic=later, sleep=time.sleep))
+        monkeypatch.setattr(
+            startup_barrier, "time", SimpleNamespace(monotonic=later, sleep=time.sleep)
+        )
     (reader := Checkpointer(folder)).close()
     reader._comm.free()
     assert ("Checkpointer.read_ranks(folder)" in caplog.text) == (world.rank == 0)
@@ -295,7 +297,7 @@ def test_a_group_of_a_batch_job_takes_over_the_folder_of_another(world, comm, fo
     naps = []
     monkeypatch.setenv("SLURM_JOB_ID", "4711")
     monkeypatch.setattr(folder_lock, "time", SimpleNamespace(sleep=nap))
-    monkeypatch.setattr(_lock_holder, "_launch", lambda: "one launch")
+    monkeypatch.setattr(folder_lock, "_launch", lambda: "one launch")
     with comm.split(comm.rank) as alone:
         first = Checkpointer(folder, Averager(alone)) if world.rank == 0 else None
         world.Barrier()

@@ -9,10 +9,10 @@ from paropt_hpc.averaging.arrays.packing import Packing
 from paropt_hpc.comm import Communicator, Topology, topology
 from paropt_hpc.comm.topology import Neighbors
 from paropt_hpc.errors import CollectiveTimeout
-from paropt_hpc.gossip import public_copies, uncompressed
+from paropt_hpc.gossip import dense, quantized
+from paropt_hpc.gossip.dense import ListMixer, MomentumMixer
 from paropt_hpc.gossip.mixer import Rule
-from paropt_hpc.gossip.public_copies import QuantizedMixer
-from paropt_hpc.gossip.uncompressed import ListMixer, MomentumMixer
+from paropt_hpc.gossip.quantized import QuantizedMixer
 from paropt_hpc.kernels import backend
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, gate=(4,)), pytest.mark.sanitized]
@@ -32,8 +32,8 @@ def nodes(request):
 
 @pytest.fixture
 def short_segments(monkeypatch):
-    monkeypatch.setattr(uncompressed, "MAX_WORKSPACE_BYTES", 4096)
-    monkeypatch.setattr(public_copies, "_MIN_HALF_BYTES", 0)
+    monkeypatch.setattr(dense, "MAX_WORKSPACE_BYTES", 4096)
+    monkeypatch.setattr(quantized, "_MIN_HALF_BYTES", 0)
 
 
 def mixer(comm, graph, way, x):

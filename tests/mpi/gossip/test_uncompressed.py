@@ -5,7 +5,7 @@ import pytest
 
 from paropt_hpc.comm import Topology, topology
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.gossip import uncompressed
+from paropt_hpc.gossip import dense
 from paropt_hpc.train import Config, Gossip, Replica, Trainer, train
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, gate=(4,))]
@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, gate=(4,))]
 
 @pytest.mark.parametrize(("bits", "error"), [(None, 1e-5), (8, 0.2)])
 def test_the_steps_follow_the_formula(comm, monkeypatch, bits, error):
-    monkeypatch.setattr(uncompressed, "MAX_WORKSPACE_BYTES", 15_000)  # several segments
+    monkeypatch.setattr(dense, "MAX_WORKSPACE_BYTES", 15_000)  # several segments
     laplacian = np.eye(comm.size) - topology.mixing_matrix(topology.star(comm.size))
     graph = topology.from_matrices(np.eye(comm.size) - 0.6 * laplacian)
     gossip = Gossip(comm, None, graph, bits=bits, mixing_momentum=0.9)

@@ -5,7 +5,7 @@ import pytest
 import torch
 from emulated import emulated_driver
 
-from paropt_hpc.kernels.cuda_driver import DriverKernels
+from paropt_hpc.kernels.gpu.driver import DriverKernels
 from paropt_hpc.kernels.nvrtc import Nvrtc
 from paropt_hpc.torch.compression import gpu
 

@@ -8,9 +8,9 @@ from suite_grids import mostly_slow
 from top_k_ranks import MODELS, Ranks, assert_same_bits, layout_of, training
 
 from paropt_hpc.errors import MessageError
+from paropt_hpc.exchange.low_rank.bit_budget import DENSE, Layout, Stack
 from paropt_hpc.exchange.low_rank.codec import Codec
 from paropt_hpc.exchange.low_rank.operations import Operations
-from paropt_hpc.exchange.low_rank.plan import DENSE, Layout, Stack
 
 pytestmark = pytest.mark.filterwarnings("ignore:invalid value", "ignore:overflow")
 

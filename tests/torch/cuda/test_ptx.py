@@ -8,7 +8,8 @@ from suite_grids import mostly_slow
 from paropt_hpc.cluster.selftest import run_selftest
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ParoptError
-from paropt_hpc.kernels import cuda_driver, nvrtc
+from paropt_hpc.kernels import nvrtc
+from paropt_hpc.kernels.gpu import driver as cuda_driver
 from paropt_hpc.torch.compression import gpu
 from paropt_hpc.torch.compression.cuda import check
 

@@ -14,12 +14,12 @@ from top_k_ranks import Peer
 from torch import nn
 from tracked_streams import Streams
 
-from paropt_hpc.exchange.low_rank.mean import LowRankChunk
 from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.reducer import LowRankChunk
 from paropt_hpc.exchange.low_rank.schedule import SEARCH_EVERY, Schedule
-from paropt_hpc.exchange.owners import cut
-from paropt_hpc.torch.compression import ddp, lanes
-from paropt_hpc.torch.compression.top_k import LowRankTopK
+from paropt_hpc.exchange.reduce_scatter import cut
+from paropt_hpc.torch.compression import ddp, streams
+from paropt_hpc.torch.compression.low_rank import LowRankTopK
 
 W = 768
 LAYER = [W, W, (W, 3 * W), 3 * W, (W, W), W, W, W, (W, 4 * W), 4 * W, (4 * W, W), W]
@@ -45,11 +45,11 @@ def lane_of(peer, patch):
         peer.swap(cut(source.numpy(), sent), cut(arrived.numpy(), expected))
 
     patch.setattr(dist, "all_to_all_single", all_to_all)
-    patch.setattr(lanes, "connected", lambda group, device: lanes.GroupPeers(group))
+    patch.setattr(streams, "connected", lambda group, device: streams.GroupPeers(group))
     firsts = np.arange(peer.size)
     comm = SimpleNamespace(rank=0, size=peer.size, node_ranks=(0,), gather_scalars=lambda _: firsts)
     group = SimpleNamespace(rank=lambda: 0, size=lambda: peer.size)
-    return lanes.DeviceLane(group, lanes.Nodes(comm), torch.device("cpu"))
+    return streams.DeviceLane(group, streams.Nodes(comm), torch.device("cpu"))
 
 
 def on_a_cpu(peer, layout, n, steps):
@@ -72,7 +72,7 @@ def count(chunk, layout, steps, nodes, ops, driver, patch):
             pieces = [torch.randn(one.entries) for one in chunk.pieces]
             before = driver["launches"].value, driver["bytes"].value, Streams.waits
             with emulated_gpu.Work() as mode:
-                lane.average(lanes.Job(lane, pieces, mean, step, 0))
+                lane.average(streams.Job(lane, pieces, mean, step, 0))
                 mean.exchange_late()
             after = driver["launches"].value, driver["bytes"].value, Streams.waits
             counts.append(np.subtract(after, before) + np.array([mode.launches, mode.nbytes, 0]))

@@ -8,8 +8,8 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from paropt_hpc.torch.compression import ddp, lanes
-from paropt_hpc.torch.periodic_sync.guards import watchdog
+from paropt_hpc.torch.compression import ddp, streams
+from paropt_hpc.torch.periodic_sync.checks import watchdog
 
 
 @pytest.hookimpl(trylast=True)
@@ -59,7 +59,7 @@ def nodes(monkeypatch):
     """
     monkeypatch.setattr(ddp, "_MIN_ENTRIES", 4000)
     monkeypatch.setattr(ddp, "_MIN_RANGE", 256)
-    real = lanes.Nodes.__init__
+    real = streams.Nodes.__init__
 
     def place(node_of):
         def pretend(self, comm):
@@ -68,7 +68,7 @@ def nodes(monkeypatch):
                 patch.setattr(comm, "node_ranks", tuple(ranks))
                 real(self, comm)
 
-        monkeypatch.setattr(lanes.Nodes, "__init__", pretend)
+        monkeypatch.setattr(streams.Nodes, "__init__", pretend)
 
     place(lambda rank: rank)
     return place
@@ -78,7 +78,7 @@ def nodes(monkeypatch):
 def passes(request, monkeypatch):
     """Also take the way of a GPU, with tensors of the host."""
     if request.param == "plain":
-        monkeypatch.setattr(lanes, "is_host", lambda device: False)
+        monkeypatch.setattr(streams, "is_host", lambda device: False)
 
 
 @pytest.fixture

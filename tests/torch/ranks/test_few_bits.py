@@ -31,7 +31,7 @@ from paropt_hpc.comm.network.traffic import Traffic
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.kernels.few_bits import padded
 from paropt_hpc.torch import Checkpointer, Muon, MuonAdamW, compress_gradients
-from paropt_hpc.torch.compression import lanes, trial
+from paropt_hpc.torch.compression import auto_bits, streams
 from paropt_hpc.torch.hooks import QuantizeState, quantize_hook
 
 pytestmark = [
@@ -71,9 +71,9 @@ def test_a_bucket_arrives_while_the_backward_pass_goes_on(monkeypatch):
     (model, _), arrived, seen = compressed(), threading.Event(), []
     for step in range(2):
         gradient(model, step)
-    average = lanes.HostLane.average
+    average = streams.HostLane.average
     monkeypatch.setattr(
-        lanes.HostLane, "average", lambda *given: (average(*given), arrived.set())[0]
+        streams.HostLane, "average", lambda *given: (average(*given), arrived.set())[0]
     )
     model.module[0].weight.register_hook(lambda _: seen.append(arrived.wait(20)))
     gradient(model, 2)
@@ -297,8 +297,8 @@ def test_a_checkpoint_from_before_the_compression_loads(folder):
 def test_auto_chooses_by_the_link_and_says_so_once(
     passes, monkeypatch, caplog, rank, bandwidth, bits
 ):
-    measure = trial.time_link
-    monkeypatch.setattr(trial, "time_link", lambda *given: (0 * measure(*given)[0], bandwidth))
+    measure = auto_bits.time_link
+    monkeypatch.setattr(auto_bits, "time_link", lambda *given: (0 * measure(*given)[0], bandwidth))
     model, state = compressed("auto")
     with caplog.at_level(logging.WARNING):
         for step in range(10):

@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch import MuonAdamW, compress_gradients
-from paropt_hpc.torch.compression import hsdp, trial
+from paropt_hpc.torch.compression import auto_bits, hsdp
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("nodes")]
 
@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("nodes")]
 @pytest.fixture
 def link(monkeypatch):
     """Return a function that sets the bytes per second that "auto" measures."""
-    return lambda bandwidth: monkeypatch.setattr(trial, "time_link", lambda *_: (0, bandwidth))
+    return lambda bandwidth: monkeypatch.setattr(auto_bits, "time_link", lambda *_: (0, bandwidth))
 
 
 def error(model, exact, step, factor=1.0):
@@ -179,8 +179,8 @@ def test_auto_does_not_count_a_host_that_the_link_blocks_as_computing(passes, mo
     """Starting a job takes an hour, as if the queue of a GPU were full."""
     model, state = compressed("auto")
     clock, seen = [0.0], []
-    monkeypatch.setattr(trial.Clock, "mark", lambda _: clock[0])
-    monkeypatch.setattr(trial, "explanation", lambda costs, *_, **__: seen.append(costs) or "")
+    monkeypatch.setattr(auto_bits.Clock, "mark", lambda _: clock[0])
+    monkeypatch.setattr(auto_bits, "explanation", lambda costs, *_, **__: seen.append(costs) or "")
     for lane in state.averager.lanes:
 
         def blocking(job, start=lane.start):

@@ -12,7 +12,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.torch import Muon, compress_gradients
-from paropt_hpc.torch.compression import trial, zero_watch
+from paropt_hpc.torch.compression import auto_bits
 
 pytestmark = pytest.mark.mpi(min_size=2)
 
@@ -23,7 +23,7 @@ ROWS = 8000
 def group(monkeypatch):
     """Return a function that makes a group of all ranks, each a node on a very slow link."""
     monkeypatch.setenv("PAROPT_LINK", "100Gbit")
-    monkeypatch.setattr(trial, "time_link", lambda *_: (0, 1e3))
+    monkeypatch.setattr(auto_bits, "time_link", lambda *_: (0, 1e3))
     made = []
     yield lambda backend="paropt": made.append(dist.new_group(backend=backend)) or made[-1]
     dist.barrier()
@@ -133,7 +133,7 @@ def after_step_8(step):
 @pytest.fixture
 def short_pauses(monkeypatch):
     """The looks are in the steps 9, 11 and 14, and the switch is in step 15."""
-    monkeypatch.setattr(zero_watch, "_PAUSES", (3, 2, 3))
+    monkeypatch.setattr(auto_bits, "_PAUSES", (3, 2, 3))
 
 
 @pytest.mark.parametrize("thaw", [12, pytest.param(71, marks=pytest.mark.medium)])
@@ -158,7 +158,7 @@ def test_a_periodic_dense_step_stays_exact_also_if_the_trial_meets_it(group):
 def test_no_period_meets_all_looks():
     cases = [(period, phase) for period in range(2, 33) for phase in range(period)]
     for period, phase in cases:
-        watch = zero_watch.ZeroMonitor()
+        watch = auto_bits.ZeroMonitor()
         for step in range(400):
             assert not (watch.begin_step() and watch.end_look(is_dense=step % period == phase))
 
@@ -166,7 +166,7 @@ def test_no_period_meets_all_looks():
 @pytest.mark.medium
 @pytest.mark.usefixtures("short_pauses")
 def test_on_a_fast_link_the_choice_is_final(group, said, monkeypatch):
-    monkeypatch.setattr(trial, "time_link", lambda *_: (0, 1e13))
+    monkeypatch.setattr(auto_bits, "time_link", lambda *_: (0, 1e13))
     assert Run(group(), after_step_8).until(20)[-1] == 32
     assert len(said("pin it with bits=32")) == 1
 

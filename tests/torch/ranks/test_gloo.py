@@ -81,8 +81,8 @@ def test_errors_reach_all_ranks(gloo, rank, size):
 
 @pytest.mark.medium
 def test_gloo_may_connect_where_probes_fail_and_keeps_its_timeout(monkeypatch, request, rank, size):
-    monkeypatch.setattr(connecting.addresses, "network_stack", lambda: str(rank))
-    monkeypatch.setattr(connecting.addresses, "candidates", list)
+    monkeypatch.setattr(connecting, "network_stack", lambda: str(rank))
+    monkeypatch.setattr(connecting, "candidates", list)
     monkeypatch.setattr(connecting, "_BRIEFLY", timedelta(seconds=2))
     gloo = request.getfixturevalue("gloo")
     time.sleep(2.5 * (rank == 0))

@@ -13,7 +13,7 @@ from paropt_hpc.compress import TopK
 from paropt_hpc.exchange import Sparse
 from paropt_hpc.torch.connection import connect
 from paropt_hpc.torch.gloo import GlooCommunicator
-from paropt_hpc.torch.hooks import devices, part
+from paropt_hpc.torch.hooks import devices, parameter_groups
 
 
 @pytest.mark.parametrize("version", [13, 14])
@@ -41,7 +41,7 @@ def three_steps(comm, entries, scheme):
     """Return the last mean; the step before it is rolled back."""
     generator = torch.Generator().manual_seed(comm.rank)
     gradients = torch.randn(3, entries, generator=generator).bfloat16()
-    one = part.Part(Sparse(comm, TopK(0.01, momentum=0.5), scheme), {"w": gradients[0]})
+    one = parameter_groups.Part(Sparse(comm, TopK(0.01, momentum=0.5), scheme), {"w": gradients[0]})
     one.take_over({}, {"w": {"residual": torch.ones(entries)}})
     assert one.average([gradients[0]])
     one.back_up()
@@ -59,7 +59,9 @@ def test_a_part_gives_the_bits_of_the_host(monkeypatch, folder, rank, size, entr
     mpi, gloo = connect().comm, GlooCommunicator(dist.FileStore(f"{folder}/store"), rank, size, 60)
     expected = three_steps(mpi, entries, scheme)
     fake_gpu.install(monkeypatch)
-    monkeypatch.setattr(part, "as_array", lambda tensor: fake_gpu.ndarray(tensor.numpy()))
+    monkeypatch.setattr(
+        parameter_groups, "as_array", lambda tensor: fake_gpu.ndarray(tensor.numpy())
+    )
     monkeypatch.setattr(torch, "as_tensor", lambda array, device: torch.from_numpy(array._host))
     with mpi.split(0) as private:
         assert torch.equal(three_steps(private, entries, scheme), expected)

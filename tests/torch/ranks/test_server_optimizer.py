@@ -15,8 +15,8 @@ from torch.utils.data import DataLoader, DistributedSampler, Subset, TensorDatas
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.train import SGD, ParameterServer, Replica
-from paropt_hpc.train.strategies._server_slice import ServerSlice
-from paropt_hpc.train.strategies._torch_optimizer import TorchOptimizer
+from paropt_hpc.train.strategies.server_slice import ServerSlice
+from paropt_hpc.train.strategies.torch_optimizer import TorchOptimizer
 
 COMM = MPI.COMM_WORLD
 DATA = TensorDataset(torch.arange(19 * 18.0).sin().view(19, 2, 3, 3).double(), torch.arange(19))

@@ -15,7 +15,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange import Dense
 from paropt_hpc.kernels import block_sync
 from paropt_hpc.torch import MuonAdamW
-from paropt_hpc.torch.periodic_sync import passes, settings
+from paropt_hpc.torch.periodic_sync import kernel_calls, settings
 
 DTYPES = [torch.float32, torch.bfloat16, torch.float16]
 
@@ -109,7 +109,7 @@ def test_every_change_arrives(route, dtype, size):
 def test_plain_operations_give_the_bits_of_the_kernel(route, options, monkeypatch):
     results = []
     for fused in (True, False):
-        monkeypatch.setattr(passes, "is_fused", lambda _, fused=fused: fused)
+        monkeypatch.setattr(kernel_calls, "is_fused", lambda _, fused=fused: fused)
         run = by_hand(
             *(torch.ones(n, dtype=dtype) for dtype in DTYPES for n in (3, 9001)), **options
         )

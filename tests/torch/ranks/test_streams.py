@@ -16,10 +16,11 @@ from paropt_hpc.exchange.low_rank.codec import Codec
 from paropt_hpc.kernels.block_sync import Code
 from paropt_hpc.kernels.quantize import ValueType
 from paropt_hpc.torch import MuonAdamW, PeriodicSync, compress_gradients
-from paropt_hpc.torch.block_records import records
-from paropt_hpc.torch.compression import lanes, trial
+from paropt_hpc.torch.block_topk_codec import blocks
+from paropt_hpc.torch.compression import auto_bits
+from paropt_hpc.torch.compression import streams as lanes
 from paropt_hpc.torch.hooks import TopKState, topk_hook
-from paropt_hpc.torch.periodic_sync import passes
+from paropt_hpc.torch.periodic_sync import kernel_calls
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("nodes")]
 
@@ -78,7 +79,7 @@ def test_the_memory_of_ddp(streams, nodes, size, bits):
 
 @pytest.mark.medium
 def test_the_memory_of_other_methods(streams, monkeypatch, size):
-    monkeypatch.setattr(passes, "is_fused", lambda state: False)
+    monkeypatch.setattr(kernel_calls, "is_fused", lambda state: False)
     assert not faults_of(streams, compressed, 4, None, lambda model: MuonAdamW(model, 0.01))
     assert not faults_of(streams, lambda: compressed(2, sharded(size)))
     assert not faults_of(streams, with_hook)
@@ -89,8 +90,8 @@ def test_streams_share_no_cached_tensors(streams):
     def encode_on_two():
         for _ in range(2):
             with streams.stream(streams.Stream()):
-                records.encode(
-                    torch.ones(99), (records.Span(0, 99, 0, 0),), Code(9, ValueType.SIGN), 0
+                blocks.encode(
+                    torch.ones(99), (blocks.Span(0, 99, 0, 0),), Code(9, ValueType.SIGN), 0
                 )
 
     assert not faults_of(streams, encode_on_two)
@@ -126,8 +127,8 @@ def test_auto_finds_the_computation_beside_the_exchange(streams, monkeypatch, si
     monkeypatch.setattr(
         lanes.GroupPeers, "swap", lambda *all: (streams.current.work(7), swap(*all))
     )
-    monkeypatch.setattr(trial, "time_link", lambda *_: (0, 1e6))
-    monkeypatch.setattr(trial, "explanation", lambda costs, *_, **__: found.append(costs) or "")
+    monkeypatch.setattr(auto_bits, "time_link", lambda *_: (0, 1e6))
+    monkeypatch.setattr(auto_bits, "explanation", lambda costs, *_, **__: found.append(costs) or "")
     monkeypatch.delattr(Codec, "project")  # nothing of Top-k runs for a hint
     model = nn.Sequential(*map(nn.Linear, (WIDTH, 256, 128, 128), (256, 128, 128, 1)))
     mesh = init_device_mesh("cpu", (size, 1), mesh_dim_names=("r", "s"))

@@ -17,8 +17,8 @@ from torch.nn.parallel import DistributedDataParallel
 from paropt_hpc.errors import ConfigError, DataError, DivergenceError
 from paropt_hpc.exchange import Dense
 from paropt_hpc.torch import Checkpointer, largest_changes
-from paropt_hpc.torch.periodic_sync.guards import watchdog
-from paropt_hpc.torch.periodic_sync.steps import Steps
+from paropt_hpc.torch.periodic_sync.checks import watchdog
+from paropt_hpc.torch.periodic_sync.step_hooks import Steps
 
 pytestmark = pytest.mark.mpi(min_size=2)
 

@@ -12,16 +12,16 @@ from few_bits_training import compressed, gradient, loss, network, sharded
 
 from paropt_hpc.exchange import Dense
 from paropt_hpc.torch import PeriodicSync, compress_gradients
-from paropt_hpc.torch.compression import ddp, hsdp, trial
-from paropt_hpc.torch.link import CommThread
-from paropt_hpc.torch.periodic_sync import meter
+from paropt_hpc.torch.comm_thread import CommThread
+from paropt_hpc.torch.compression import auto_bits, ddp, hsdp
+from paropt_hpc.torch.periodic_sync import report
 
 pytestmark = [pytest.mark.ranks(2, only=True), pytest.mark.usefixtures("nodes")]
 
 
 @pytest.fixture
 def clock(monkeypatch):
-    return known_times(monkeypatch, ddp, hsdp, meter, trial)
+    return known_times(monkeypatch, ddp, hsdp, report, auto_bits)
 
 
 def slow_down_probes(clock, lane, codec, share):
@@ -41,8 +41,10 @@ def test_auto_prints_the_link_and_the_steps_of_the_slowest_rank(clock, rank, sai
     model, state = compressed("auto")
     lane, share = state.averager.lanes[0], (1 + rank) / 2
     codec, found = state.averager.quantizer.codecs[lane], []
-    explain = trial.explanation
-    monkeypatch.setattr(trial, "explanation", lambda *x, **k: found.extend(x) or explain(*x, **k))
+    explain = auto_bits.explanation
+    monkeypatch.setattr(
+        auto_bits, "explanation", lambda *x, **k: found.extend(x) or explain(*x, **k)
+    )
     clock.slow_down(lane, "average", 7)
     model.module[2].weight.register_hook(lambda _: clock.sleep(0.03 * share))
     # The first steps warm up. The median of the others is 0.17 s, which the hook makes 0.2 s.
@@ -74,8 +76,8 @@ def test_auto_reads_the_milliseconds_of_a_gpu_as_seconds(monkeypatch):
             return later.milliseconds - self.milliseconds
 
     streams = SimpleNamespace(Event=Event, current_stream=lambda device: stream)
-    monkeypatch.setattr(trial.lanes, "streams_of", lambda device: streams)
-    on_gpu = trial.Clock(torch.device("cuda"))
+    monkeypatch.setattr(auto_bits.streams, "streams_of", lambda device: streams)
+    on_gpu = auto_bits.Clock(torch.device("cuda"))
     began = on_gpu.mark()
     stream.milliseconds += 250
     assert on_gpu.between(began, on_gpu.mark()) == 0.25

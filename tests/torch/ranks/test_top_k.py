@@ -21,8 +21,8 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.low_rank import schedule
 from paropt_hpc.kernels.backend import native_module
 from paropt_hpc.torch import MuonAdamW, compress_gradients
-from paropt_hpc.torch.compression import ddp, lanes
-from paropt_hpc.torch.compression.operations import TorchOperations
+from paropt_hpc.torch.compression import ddp, streams
+from paropt_hpc.torch.compression.plain_torch import TorchOperations
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("nodes")]
 each_node_size = pytest.mark.parametrize(
@@ -63,7 +63,7 @@ def test_all_ranks_get_one_gradient_that_follows_the_mean(passes, nodes, per_nod
 
 def test_plain_pytorch_follows_the_kernels(monkeypatch):
     fused, _ = compressed(start_steps=1)
-    monkeypatch.setattr(lanes, "is_host", lambda device: False)
+    monkeypatch.setattr(streams, "is_host", lambda device: False)
     plain, _ = compressed(start_steps=1)
     with torch.autocast("cpu"):  # a script may run its backward pass under it
         found, expected = gradient(plain, 0), gradient(fused, 0)
@@ -104,9 +104,9 @@ def test_a_part_arrives_while_the_backward_pass_goes_on(monkeypatch):
     (model, _), arrived, seen = compressed(), threading.Event(), []
     for step in range(4):
         gradient(model, step)
-    average = lanes.HostLane.average
+    average = streams.HostLane.average
     monkeypatch.setattr(
-        lanes.HostLane, "average", lambda *given: (average(*given), arrived.set())[0]
+        streams.HostLane, "average", lambda *given: (average(*given), arrived.set())[0]
     )
     model.module[0].weight.register_hook(lambda _: seen.append(arrived.wait(20)))
     gradient(model, 4)
@@ -280,7 +280,7 @@ def test_unused_parameters_get_their_entries_at_the_next_use_also_after_resuming
 
 @pytest.mark.medium
 def test_devices_that_round_differently_are_found_before_the_first_step(monkeypatch, said, rank):
-    monkeypatch.setattr(lanes, "is_host", lambda device: False)
+    monkeypatch.setattr(streams, "is_host", lambda device: False)
     if rank == 1:
         monkeypatch.setattr(TorchOperations, "product", lambda _, a, b: a.flip(-1) @ b.flip(-2))
     with pytest.raises(ConfigError, match="bits=1 needs devices that round matrix products alike"):

@@ -3,7 +3,7 @@
 import torch
 from mpi4py import MPI
 
-from paropt_hpc.accel import Intracomm, attachment
+from paropt_hpc.accel import Intracomm, communicators
 
 comm = MPI.COMM_WORLD
 
@@ -32,9 +32,9 @@ LEFT = [
 
 
 def check(x, is_taken):
-    before = attachment.attached(comm).traffic["allreduce"].calls
+    before = communicators.attached(comm).traffic["allreduce"].calls
     ours, theirs = comm.allreduce(x), MPI.Intracomm(comm).allreduce(x)
-    assert (attachment.attached(comm).traffic["allreduce"].calls > before) == is_taken
+    assert (communicators.attached(comm).traffic["allreduce"].calls > before) == is_taken
     assert (type(ours), ours.requires_grad) == (type(theirs), theirs.requires_grad)
     torch.testing.assert_close(ours, theirs, rtol=0, atol=0, check_stride=True)
     if is_taken:

@@ -179,7 +179,7 @@ if comm.rank:
 def test_a_job_that_is_killed_has_printed_its_profile_at_growing_intervals(run):
     program = f"""{START}
 import os
-from paropt_hpc.accel import reporting
+from paropt_hpc.accel import profile as reporting
 comm.Allreduce(None, np.ones(10_000))
 for _ in range(4):
     reporting.select.turns.release()
@@ -189,7 +189,7 @@ os._exit(0)
 """
     code = f"""
 import sys, threading
-from paropt_hpc.accel import __main__, reporting
+from paropt_hpc.accel import __main__, profile as reporting
 class Clock:
     now, deadlines, turns, ended = 0, [], threading.Semaphore(0), threading.Semaphore(0)
     def monotonic(self):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paropt_hpc.accel.records import (
+from paropt_hpc.accel.profile_records import (
     EXACT,
     MAX_ROWS,
     Kind,
@@ -13,8 +13,7 @@ from paropt_hpc.accel.records import (
     Totals,
     Volume,
 )
-from paropt_hpc.accel.table import bytes_text, table
-from paropt_hpc.accel.verdict import verdict
+from paropt_hpc.accel.profile_report import bytes_text, table, verdict
 
 
 def test_the_busiest_rows_come_first_and_the_others_are_summed():

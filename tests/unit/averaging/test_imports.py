@@ -25,8 +25,8 @@ print(*loaded())
 @pytest.mark.parametrize(
     ("options", "unused"),
     [
-        ({}, ["pydantic", "paropt_hpc.gossip", "comm.gpu", "quantized.mean", "quantized_topk"]),
-        ({"method": "quantized"}, ["pydantic", "paropt_hpc.gossip", "quantized_topk"]),
+        ({}, ["pydantic", "paropt_hpc.gossip", "comm.gpu", "quantized.reducer", "topk.reducer"]),
+        ({"method": "quantized"}, ["pydantic", "paropt_hpc.gossip", "topk.reducer"]),
     ],
     ids=["exact", "quantized"],
 )

@@ -3,7 +3,7 @@
 import numpy as np
 
 from paropt_hpc.averaging import state
-from paropt_hpc.averaging.arrays.forms import ArraySpec
+from paropt_hpc.averaging.arrays.specs import ArraySpec
 
 
 def test_vacant_leaves_and_held_gradients_add_no_key_and_are_restored():

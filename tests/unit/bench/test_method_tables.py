@@ -3,10 +3,10 @@
 import pytest
 from matplotlib.text import Text
 
-from paropt_hpc.bench import output, screen
-from paropt_hpc.bench._comparisons import COLLECTIVES, METHODS
-from paropt_hpc.bench._selection import chosen_names
+from paropt_hpc.bench import output, terminal_output
 from paropt_hpc.bench.chart import chart
+from paropt_hpc.bench.collective_baselines import COLLECTIVES, METHODS
+from paropt_hpc.bench.collective_selection import chosen_names
 from paropt_hpc.bench.method_tables import by_size, summary
 from paropt_hpc.bench.run import Measured
 from paropt_hpc.bench.timing import Row
@@ -92,7 +92,7 @@ def test_methods_on_gpus_have_a_line_for_each_route():
     about = dict.fromkeys(["ranks", "nodes", "cores", "processor", "numpy", "mpi"], 2)
     found = Measured(about, rows, [])
     assert figures(output.text_of(found)) == expected
-    assert figures(screen.summary_of(found)) == expected[2:]
+    assert figures(terminal_output.summary_of(found)) == expected[2:]
 
 
 def test_one_word_selects_all_methods():

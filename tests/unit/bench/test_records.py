@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from paropt_hpc.bench._records import json_text
+from paropt_hpc.bench.output import json_text
 
 
 def test_each_record_has_a_line():

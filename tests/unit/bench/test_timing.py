@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 from fake_clock import known_times
 
-from paropt_hpc.bench import cases, output, timing
+from paropt_hpc.bench import kernel_cases, output, timing
 from paropt_hpc.bench.run import Measured
-from paropt_hpc.bench.screen import summary_of
+from paropt_hpc.bench.terminal_output import summary_of
 from paropt_hpc.bench.timing import Timer, hot
 from paropt_hpc.comm import SerialCommunicator
 
@@ -30,14 +30,14 @@ def last_row(text):
 
 
 def test_a_kernel_is_compared_with_a_copy_and_the_best_baseline(clock, monkeypatch):
-    monkeypatch.setattr(cases, "rank_threads", lambda: 1)
+    monkeypatch.setattr(kernel_cases, "rank_threads", lambda: 1)
     timer = Timer("bench", repeats=3, synchronise=lambda: clock.sleep(1))
     # The first call warms up, and ours is checked before that.
-    clock.slow_down(cases.topk, "select", microseconds(700, 900, 90, 10, 20))
+    clock.slow_down(kernel_cases.topk, "select", microseconds(700, 900, 90, 10, 20))
     clock.slow_down(np, "argpartition", microseconds(900, 400, 30, 500))
     clock.slow_down(np, "flatnonzero", microseconds(900, 150, 800, 160))
     clock.slow_down(np, "copyto", microseconds(900, 5, 4, 60))
-    cases.Cases(SerialCommunicator(), timer, gpu=False).subjects()[0](100_000)
+    kernel_cases.Cases(SerialCommunicator(), timer, gpu=False).subjects()[0](100_000)
     measured = Measured(MACHINE, timer.rows, [])
     ours = ["Top-k: select", "0.400", "20.0", "80.0", "NumPy partition"]
     assert last_row(summary_of(measured)) == [*ours, "2.50", "8.00"]

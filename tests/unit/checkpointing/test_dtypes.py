@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from lone_checkpoints import alone, restored, save_as_ranks
 
-from paropt_hpc.checkpointing.leaves import described
+from paropt_hpc.checkpointing.serialize import described
 from paropt_hpc.errors import ConfigError, DivergenceError
 
 PADDED = np.dtype([("id", "i1"), ("x", "f8", 3)], align=True)

@@ -21,7 +21,7 @@ from paropt_hpc.checkpointing import folder as folders
 from paropt_hpc.checkpointing import triggers
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, DataError, DivergenceError
-from paropt_hpc.runs import Checkpoints, milestones
+from paropt_hpc.runs import Checkpoints, startup_markers
 from paropt_hpc.runs.folder_lock import InUse
 
 Pair = namedtuple("Pair", "left right")
@@ -150,7 +150,7 @@ def test_a_signal_amid_a_save_stops_in_that_step(checkpointer, tmp_path, monkeyp
     "end", [lambda one: one.step(0), Checkpointer.close], ids=["step", "close"]
 )
 def test_the_supervisor_learns_whether_the_loop_has_begun(tmp_path, monkeypatch, end):
-    monkeypatch.setenv(milestones.VARIABLE, str(tmp_path))
+    monkeypatch.setenv(startup_markers.VARIABLE, str(tmp_path))
     with closing(Checkpointer(tmp_path / "saved", Averager(SerialCommunicator()))) as checkpointer:
         assert {one.name for one in tmp_path.iterdir()} == {"saved", "starting"}
         end(checkpointer)

@@ -8,10 +8,10 @@ import pytest
 from lone_checkpoints import alone, restored, save_as_ranks
 
 from paropt_hpc import Checkpointer
-from paropt_hpc.checkpointing import layouts
-from paropt_hpc.checkpointing.leaves import described
-from paropt_hpc.checkpointing.losses import ReshardLosses
-from paropt_hpc.checkpointing.merging import Merger
+from paropt_hpc.checkpointing import serialize
+from paropt_hpc.checkpointing.merge_states import Merger
+from paropt_hpc.checkpointing.reshard_losses import ReshardLosses
+from paropt_hpc.checkpointing.serialize import described
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.runs import Checkpoints
 
@@ -51,7 +51,7 @@ def test_the_hash_is_that_of_c_order(order):
     assert described(array, "").value == described(array.copy("C"), "").value
 
 
-@pytest.mark.parametrize("size", [1, 512, 513, layouts.BLOCK + 600])
+@pytest.mark.parametrize("size", [1, 512, 513, serialize.BLOCK + 600])
 def test_the_hash_notices_any_entry_and_the_length(size):
     versions = [np.zeros(size), np.zeros(size + 1), np.zeros(size + 512)]
     for places in {(0,), (size // 2,), (size - 1,), tuple({0, size // 2})}:
@@ -80,13 +80,13 @@ def test_only_nans_are_counted(dtype):
     [((3, 4), [12]), ((7, 3), [12, 9]), ((2, 1, 13), [8, 6, 12]), ((25,), [7, 6, 12])],
 )
 def test_short_tiles_cover_an_array_alike_in_any_order(monkeypatch, shape, lengths):
-    monkeypatch.setattr(layouts, "BLOCK", 12)
-    monkeypatch.setattr(layouts, "_MAX_ROWS", 2)
+    monkeypatch.setattr(serialize, "BLOCK", 12)
+    monkeypatch.setattr(serialize, "_MAX_ROWS", 2)
     array = laid_out(range(len(shape))[::-1], shape)
-    tiles = list(layouts.tiles(array))
+    tiles = list(serialize.tiles(array))
     assert [len(one) for one in tiles] == lengths
     assert sorted(np.concatenate(tiles)) == [*range(array.size)]
-    np.testing.assert_equal(tiles, list(layouts.tiles(array.copy("C"))))
+    np.testing.assert_equal(tiles, list(serialize.tiles(array.copy("C"))))
 
 
 @pytest.mark.parametrize("dtype", ["i1", "f8"])
@@ -94,10 +94,10 @@ def test_the_orders_of_views(dtype):
     array = np.zeros((2, 3, 4), dtype)
     views = [array, array.T, array[:, :1], array[:1], array[..., ::2], array[0, :2, :2].T]
     views += [array[0, :, None], array[0, 0, ::2], array[0, :1].T]
-    assert [*map(layouts.is_c_contiguous, views)] == [one.flags.c_contiguous for one in views]
-    assert layouts.order_of(array[0].T) == layouts.fortran_order(2) == (1, 0)
-    assert layouts.order_of(array.T[:0]) == layouts.fortran_order(1) == ()
-    assert layouts.order_of(np.broadcast_to(array[0, 0], (2, 4))) == ()
+    assert [*map(serialize.is_c_contiguous, views)] == [one.flags.c_contiguous for one in views]
+    assert serialize.order_of(array[0].T) == serialize.fortran_order(2) == (1, 0)
+    assert serialize.order_of(array.T[:0]) == serialize.fortran_order(1) == ()
+    assert serialize.order_of(np.broadcast_to(array[0, 0], (2, 4))) == ()
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from file_requests import names, requests
 from lone_checkpoints import restored, save_as_ranks
 
 from paropt_hpc.checkpointing import loading
-from paropt_hpc.checkpointing.open_files import OpenFiles
+from paropt_hpc.checkpointing.rank_files import OpenFiles
 from paropt_hpc.comm import SerialCommunicator
 
 

@@ -12,12 +12,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paropt_hpc import Averager, Checkpointer
-from paropt_hpc.averaging.arrays.structure import structure_of
-from paropt_hpc.checkpointing.leaves import Leaf
-from paropt_hpc.checkpointing.names import all_listed, implied_containers, key_of, listed, parent_of
-from paropt_hpc.checkpointing.parts import FORMAT
+from paropt_hpc.averaging.arrays.pytree import structure_of
+from paropt_hpc.checkpointing.pytree import (
+    all_listed,
+    implied_containers,
+    key_of,
+    listed,
+    parent_of,
+    tree_of,
+)
+from paropt_hpc.checkpointing.rank_files import FORMAT
 from paropt_hpc.checkpointing.restoring import Builder, Plan
-from paropt_hpc.checkpointing.trees import tree_of
+from paropt_hpc.checkpointing.serialize import Leaf
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
 

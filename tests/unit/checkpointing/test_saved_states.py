@@ -15,7 +15,7 @@ import pytest
 from lone_checkpoints import restored, save_as_ranks
 
 from paropt_hpc import Averager, Checkpointer
-from paropt_hpc.checkpointing import held_parts, parts
+from paropt_hpc.checkpointing import mapped_files, rank_files
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import CollectiveTimeout, DataError
 
@@ -62,8 +62,10 @@ def test_one_rank_finds_damage_in_the_file_of_any_saved_rank(tmp_path, rank):
 
 
 def test_an_item_is_read_when_it_is_used_even_if_the_job_has_removed_it(job, tmp_path, monkeypatch):
-    reads, read = [], parts.RankFiles._read
-    monkeypatch.setattr(parts.RankFiles, "_read", lambda *given: reads.append(1) or read(*given))
+    reads, read = [], rank_files.RankFiles._read
+    monkeypatch.setattr(
+        rank_files.RankFiles, "_read", lambda *given: reads.append(1) or read(*given)
+    )
     job.step(np.arange(50_000))
     saved = Checkpointer.read_ranks(tmp_path)
     for _ in range(2):
@@ -122,7 +124,7 @@ def test_many_ranks_leave_the_program_room_for_its_own_files(monkeypatch, files,
     limits = [(1024, hard)]
     monkeypatch.setattr(resource, "getrlimit", lambda _: limits[-1])
     monkeypatch.setattr(resource, "setrlimit", lambda _, new: limits.append(new))
-    assert (held_parts._room_for(files), limits[-1]) == (held, (soft, hard))
+    assert (mapped_files._room_for(files), limits[-1]) == (held, (soft, hard))
 
 
 @pytest.mark.medium

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from paropt_hpc import Averager, Checkpointer
-from paropt_hpc.checkpointing import checkpointer, parts, writers
+from paropt_hpc.checkpointing import checkpointer, rank_files, run_identity
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.runs import checksums
@@ -119,7 +119,9 @@ def test_only_a_step_or_a_save_writes(run, tmp_path):
 
 
 @pytest.mark.parametrize("action", ["step", "save"])
-@pytest.mark.parametrize(("owner", "name"), [(checksums, "facts_of"), (parts.RankFiles, "_read")])
+@pytest.mark.parametrize(
+    ("owner", "name"), [(checksums, "facts_of"), (rank_files.RankFiles, "_read")]
+)
 def test_a_reader_follows_a_job_that_removes_its_checkpoint(
     tmp_path, monkeypatch, owner, name, action
 ):
@@ -179,7 +181,7 @@ def test_a_checkpoint_of_step_0_is_kept_without_restore(tmp_path, monkeypatch):
 )
 def test_what_sets_another_run_apart_is_named(change, text):
     own = {"command": ["a.py", "1", "2", "3"], "places": ["/x/a.py", "../a.py"], "element": ""}
-    assert writers.other_run(writers.hashed(own | change), own) == text
+    assert run_identity.other_run(run_identity.hashed(own | change), own) == text
 
 
 @pytest.mark.parametrize(
@@ -197,5 +199,5 @@ def test_a_writer_has_its_code_and_its_element(tmp_path, monkeypatch, variables,
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(sys, "argv", ["-c", "a", "b"])
     monkeypatch.setattr(sys, "orig_argv", ["python", "-P", "-u", "-c", "train()", "a", "b"])
-    writer = writers.this_writer(tmp_path)
+    writer = run_identity.this_writer(tmp_path)
     assert (writer["command"], writer["element"]) == (["-c", "train()", "a", "b"], element)

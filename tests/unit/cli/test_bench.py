@@ -12,9 +12,9 @@ import typer
 from fake_clock import known_times
 from typer.testing import CliRunner
 
-from paropt_hpc.bench import output, run, screen
-from paropt_hpc.bench._advice import Slowdown
-from paropt_hpc.bench._comparisons import COLLECTIVES, METHODS
+from paropt_hpc.bench import output, run, terminal_output
+from paropt_hpc.bench.collective_baselines import COLLECTIVES, METHODS
+from paropt_hpc.bench.mpi_advice import Slowdown
 from paropt_hpc.bench.timing import Seconds, Timer
 from paropt_hpc.cli import bench
 from paropt_hpc.comm import SerialCommunicator
@@ -144,7 +144,7 @@ def test_disturbed_timings_give_no_advice(warning):
     losses = [Slowdown("allreduce", "auto", 16, "Allreduce", 2, 1, None)]
     measured = run.Measured(machine, rows, [], warning, losses)
     assert ("use mpi4py's" in output.text_of(measured)) != bool(warning)
-    assert ("faster in 1 case" in screen.summary_of(measured)) != bool(warning)
+    assert ("faster in 1 case" in terminal_output.summary_of(measured)) != bool(warning)
 
 
 def test_disturbed_timings_get_a_warning():
@@ -217,7 +217,7 @@ def command(tmp_path, monkeypatch):
     monkeypatch.setattr(bench, "os", Mock(sysconf=memory.get))
     monkeypatch.setattr(run, "run_bench", Mock())
     monkeypatch.setattr(output, "save", Mock())
-    monkeypatch.setattr(screen, "summary_of", lambda measured: "the summary")
+    monkeypatch.setattr(terminal_output, "summary_of", lambda measured: "the summary")
     app = typer.Typer()
     app.command()(bench.bench_command)
 

@@ -17,9 +17,9 @@ from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, EvaluationError
 from paropt_hpc.experiments.optimise import load_tuning, optimise
 from paropt_hpc.metaheuristics import Columns, Real, Record, Space, Status
-from paropt_hpc.metaheuristics.config import load_search
 from paropt_hpc.metaheuristics.folder import read_evaluations
 from paropt_hpc.metaheuristics.minimise import minimise
+from paropt_hpc.metaheuristics.settings.config import load_search
 from paropt_hpc.plotting.plots import plot_convergence
 
 pytestmark = pytest.mark.timeout(240)

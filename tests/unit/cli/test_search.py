@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from command_line import command_line, lines_of
 
-from paropt_hpc.cli import check, search, search_output, search_results
+from paropt_hpc.cli import optimize_check, search, search_output
 from paropt_hpc.metaheuristics import Columns, Moment, Real, Record, Space, Status
 from paropt_hpc.metaheuristics.folder import read_evaluations
 
@@ -42,7 +42,7 @@ def paropt(tmp_path, monkeypatch, capsys):
     parabola = SimpleNamespace(f=lambda point: (point["x"] - 2.75) ** 2, nan=lambda _: math.nan)
     monkeypatch.setitem(sys.modules, "parabola", parabola)
     # The real one imports a large library.
-    monkeypatch.setattr(search_results, "importance", lambda c, _: dict.fromkeys(c.names, 1.0))
+    monkeypatch.setattr(search_output, "importance", lambda c, _: dict.fromkeys(c.names, 1.0))
     Path(tmp_path, "s.toml").write_text(SEARCH)
     return command_line(search, tmp_path, monkeypatch, capsys)
 
@@ -87,9 +87,9 @@ def test_a_search_without_a_value_fails(paropt):
 @pytest.mark.parametrize(("name", "curves"), [("random", 0), ("de", 1)])
 def test_only_a_population_has_a_curve_of_convergence(paropt, monkeypatch, name, curves):
     plots = MagicMock()
-    monkeypatch.setattr(search_results, "find_spec", lambda name: True)
+    monkeypatch.setattr(search_output, "find_spec", lambda name: True)
     for function in ("plot_evaluations", "plot_convergence", "plot_fit"):
-        monkeypatch.setattr(search_results, function, getattr(plots, function))
+        monkeypatch.setattr(search_output, function, getattr(plots, function))
     Path("s.toml").write_text(SEARCH.partition("algorithm")[0] + "budget.evaluations = 100")
     out = paropt(f"optimize s.toml --set algorithm.name={name}").out
     called = [one[0] for one in plots.mock_calls]
@@ -126,9 +126,9 @@ def test_check_shows_changed_lines_the_end_of_the_output_and_new_files(paropt):
 
 
 def test_check_cuts_long_lists_and_chooses_the_unit_of_time():
-    assert check._some([*"abc"], 3) == [*"abc"]
-    assert check._some([*"abcde"], 3) == [*"abc", "and 2 more"]
-    texts = [check._duration(seconds) for seconds in (119, 120, 7140, 7200, 36_000_000)]
+    assert optimize_check._some([*"abc"], 3) == [*"abc"]
+    assert optimize_check._some([*"abcde"], 3) == [*"abc", "and 2 more"]
+    texts = [optimize_check._duration(seconds) for seconds in (119, 120, 7140, 7200, 36_000_000)]
     assert texts == ["119 s", "2 min", "119 min", "2.0 h", "10,000.0 h"]
 
 
@@ -143,7 +143,7 @@ def test_check_shows_both_ends_of_a_long_curve(shown, count, places):
     sigmas = np.r_[99, 7 * at]
     measurements = SimpleNamespace(quantities=quantities, uncertainties=sigmas, warnings=[])
     simulated = [SimpleNamespace(values=5 * at, origin="out.txt")]
-    check._show_pairs(measurements, SimpleNamespace(simulated=simulated))
+    optimize_check._show_pairs(measurements, SimpleNamespace(simulated=simulated))
     assert shown() == [
         "measured y: column 'y' of lab.csv",
         "with out.txt",
@@ -158,7 +158,7 @@ def test_tune_adds_trials_to_a_search_that_is_resumed(paropt, monkeypatch):
     space = 'space."train.lr" = { low = 0.01, high = 0.1 }'
     tune = 'tune = { train = "t.toml", sampler = "random", figure = "final_loss" }'
     Path("rate.toml").write_text(f"{tune}\n{space}")
-    monkeypatch.setattr(search_results, "find_spec", lambda name: None)
+    monkeypatch.setattr(search_output, "find_spec", lambda name: None)
     out = paropt("tune rate.toml --set tune.trials=2").out
     assert (out[2], out[-1]) == ("evaluations 2", "results in runs/rate")
     assert out[-2].startswith("no plot without matplotlib")
@@ -231,7 +231,7 @@ def test_a_fit_has_the_error_of_each_parameter_and_the_difference_of_each_quanti
     columns = Columns(Space({"a": Real(0, 1), "k": Real(0, 1)}))
     quantities = {"y": {"measured": [1, 2, 3], "rms": 0.123456}, "z": {"measured": [4], "rms": 2}}
     fit = {"standard_errors": {"k": 0.01234, "a": None}, "quantities": quantities, "warnings": []}
-    search_results._show_fit({"fit": fit, "best_row": [0.25, 0.75]}, columns)
+    search_output._show_fit({"fit": fit, "best_row": [0.25, 0.75]}, columns)
     assert shown() == [
         "best fit standard error",
         "a 0.25 none",
@@ -252,7 +252,7 @@ def test_a_fit_has_the_error_of_each_parameter_and_the_difference_of_each_quanti
     ],
 )
 def test_a_result_is_a_feasible_point_or_a_front(changes, expected):
-    assert search_results.has_result(SUMMARY | changes) is expected
+    assert search_output.has_result(SUMMARY | changes) is expected
 
 
 def test_a_log_has_a_line_every_five_seconds_and_the_last_one(paropt, capsys):

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from paropt_hpc.cli import console
-from paropt_hpc.cli.check import check_search
 from paropt_hpc.cli.compare import compare
-from paropt_hpc.cli.search_results import show_results
+from paropt_hpc.cli.optimize_check import check_search
+from paropt_hpc.cli.search_output import show_results
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import EvaluationError
 from paropt_hpc.experiments.optimise import optimise
-from paropt_hpc.metaheuristics.config import load_search
+from paropt_hpc.metaheuristics.settings.config import load_search
 
 commands = importlib.import_module("paropt_hpc.cli.search")
 SEARCH = """

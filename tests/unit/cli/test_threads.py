@@ -2,14 +2,14 @@ import os
 
 import pytest
 
-from paropt_hpc import _cores
+from paropt_hpc._util import affinity
 from paropt_hpc.cli.threads import share_cores
 
 
 @pytest.fixture
 def eight_cores(monkeypatch):
     monkeypatch.setattr(os, "cpu_count", lambda: 8)
-    monkeypatch.setattr(_cores, "_cpuset", lambda: set(range(8)))
+    monkeypatch.setattr(affinity, "_cpuset", lambda: set(range(8)))
     monkeypatch.setattr(os, "sched_getaffinity", lambda process: set(range(8)))
 
 

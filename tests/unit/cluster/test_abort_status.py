@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from paropt_hpc.cluster.supervisor._records import ExitRecords
-from paropt_hpc.cluster.supervisor.abort_status import with_recorded_status
+from paropt_hpc.cluster.supervisor.exit_records import ExitRecords
+from paropt_hpc.cluster.supervisor.job_steps import with_recorded_status
 
 SHOW = "import os, sys; print(sys.argv, sys.path, __name__, 'paropt_hpc' in sys.modules)\n"
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from paropt_hpc.cluster import command_library, plugin
+from paropt_hpc.cluster import mpi_plugin
 from paropt_hpc.comm import mpich_wheel
 
 SCRIPTS = {
@@ -26,13 +26,13 @@ def gets_workaround(tmp_path, monkeypatch):
     monkeypatch.setenv("OWN", sys.prefix)
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
     monkeypatch.setattr(mpich_wheel, "is_used", lambda: True)
-    monkeypatch.setattr(command_library, "find_library", lambda words, files: None)
+    monkeypatch.setattr(mpi_plugin, "find_library", lambda words, files: None)
     for name, text in SCRIPTS.items():
         Path(name).write_text(text)
     Path("tool").write_text(f"#!{sys.executable}\n")
 
     def gets(line, options="", **environ):
-        variables = plugin.pmi2_variables(shlex.split(line), environ, options.split())
+        variables = mpi_plugin.pmi2_variables(shlex.split(line), environ, options.split())
         return mpich_wheel.NETMOD in variables
 
     return gets

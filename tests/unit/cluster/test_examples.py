@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from generators.slurm_templates import examples
 
-from paropt_hpc.cluster.directives import directives
+from paropt_hpc.cluster.sbatch_options import directives
 
 ROOT = Path(__file__).parents[3]
 

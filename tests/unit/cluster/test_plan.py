@@ -9,20 +9,19 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from paropt_hpc.cluster.directives import directives
-from paropt_hpc.cluster.supervisor import _task, steps
-from paropt_hpc.cluster.supervisor.advice import missing_lines, shares_cores
-from paropt_hpc.cluster.supervisor.batch_script import read_script
+from paropt_hpc.cluster.sbatch_options import directives
+from paropt_hpc.cluster.supervisor import job_steps, rank_wrapper
 from paropt_hpc.cluster.supervisor.decisions import JobState
-from paropt_hpc.cluster.supervisor.plan import Request, make_plan
-from paropt_hpc.cluster.supervisor.shared_memory import own_segments
+from paropt_hpc.cluster.supervisor.plan import Request, make_plan, read_script
+from paropt_hpc.cluster.supervisor.shared_memory_cleanup import own_segments
+from paropt_hpc.cluster.supervisor.start import missing_lines, shares_cores
 from paropt_hpc.errors import ConfigError
 
 HOSTS = ("n1", "n2", "n3", "n4")
 JOB = JobState("RUNNING", HOSTS, start=0, end=3600)
 ENVIRON = {"SLURM_JOB_NUM_NODES": "4", "SLURM_CPUS_PER_TASK": "2"}
 RANGE = "#SBATCH --nodes=2-4 --no-kill"
-TASK = [sys.executable, "-I", "-S", _task.__file__, os.devnull, "15"]
+TASK = [sys.executable, "-I", "-S", rank_wrapper.__file__, os.devnull, "15"]
 
 
 def plan(script="", options="", job=JOB, environ=None, **request):
@@ -153,7 +152,7 @@ def test_other_settings_of_the_user_stay():
     assert own.items() <= plan(environ=own).variables.items()
     independent = {"SLURM_KILL_BAD_EXIT": "0"}
     made = plan(environ=independent)
-    assert "--kill-on-bad-exit=1" not in steps.commands(made, independent)[0]
+    assert "--kill-on-bad-exit=1" not in job_steps.commands(made, independent)[0]
     assert made.grace == plan(options="-K0").grace == math.inf > plan(options="-K").grace
 
 
@@ -175,8 +174,8 @@ def test_a_helper_inherits_nothing_that_is_meant_for_ranks():
     of_job = {"SLURM_JOB_ID": "7", "SLURM_CONF": "/a", "SLURM_JOB_NUM_NODES": "4", "PATH": "/bin"}
     names = "GPUS", "GRES", "MEM_PER_GPU", "HOSTFILE", "TASK_PROLOG", "WAIT", "OF_A_LATER_VERSION"
     others = [*(f"SLURM_{name}" for name in names), "SRUN_OUTPUT", "PYXIS_CONTAINER_IMAGE"]
-    assert steps.helper_environment(of_job | dict.fromkeys(others, "1"), HOSTS) == of_job
-    assert "--gres=none" in steps.on_each_node(HOSTS, "a")
+    assert job_steps.helper_environment(of_job | dict.fromkeys(others, "1"), HOSTS) == of_job
+    assert "--gres=none" in job_steps.on_each_node(HOSTS, "a")
 
 
 @pytest.mark.parametrize(
@@ -242,17 +241,17 @@ def test_hyperthreads_are_noticed():
 
 
 def test_the_commands_of_a_program():
-    check, program = steps.commands(plan(RANGE, "--label", mpi="pmix", check="runs/a"), {})
+    check, program = job_steps.commands(plan(RANGE, "--label", mpi="pmix", check="runs/a"), {})
     srun = "srun --kill-on-bad-exit=1 --cpus-per-task=2 --mpi=pmix --ntasks-per-node=1 --overlap"
     assert program == [*srun.split(), "--cpu-bind=cores", "--label", *TASK, "./train"]
     assert check[-2:] == ["info", "--check=runs/a"]
     assert "--input=none" in check
-    assert steps.commands(plan(srun=False), {}) == [[*TASK, "./train"]]
+    assert job_steps.commands(plan(srun=False), {}) == [[*TASK, "./train"]]
 
 
 @pytest.mark.parametrize("option", ["--multi-prog", "--bcast=/tmp/a", "--container-image=a"])
 def test_srun_gets_the_command_itself_if_it_is_no_program_of_this_system(option):
-    assert steps.commands(plan(options=option), {})[0][-2:] == [option, "./train"]
+    assert job_steps.commands(plan(options=option), {})[0][-2:] == [option, "./train"]
 
 
 @pytest.mark.parametrize(
@@ -267,18 +266,18 @@ def test_srun_gets_the_command_itself_if_it_is_no_program_of_this_system(option)
 )
 def test_containers_that_share_a_namespace_have_one_parent(command, variable, is_direct):
     made = plan()._replace(request=Request(tuple(command)))
-    (words,) = steps.commands(made, {"APPTAINER_SHARENS": variable})
+    (words,) = job_steps.commands(made, {"APPTAINER_SHARENS": variable})
     assert (sys.executable not in words) == is_direct
 
 
 def test_ranks_are_not_confined_to_one_cpu_unless_the_job_says_so():
     made = plan("#SBATCH --exclusive", environ={"SLURM_CPUS_PER_TASK": ""})
-    assert steps.commands(made, {}) == [["srun", "--kill-on-bad-exit=1", *TASK, "./train"]]
+    assert job_steps.commands(made, {}) == [["srun", "--kill-on-bad-exit=1", *TASK, "./train"]]
 
 
 def test_a_choice_about_hyperthreads_is_not_overridden():
-    assert "--cpu-bind=cores" not in steps.commands(plan(), {"SLURM_HINT": "nomultithread"})[0]
-    assert "--cpu-bind=cores" not in steps.commands(plan(options="--threads-per-core=1"), {})[0]
+    assert "--cpu-bind=cores" not in job_steps.commands(plan(), {"SLURM_HINT": "nomultithread"})[0]
+    assert "--cpu-bind=cores" not in job_steps.commands(plan(options="--threads-per-core=1"), {})[0]
 
 
 def test_the_program_learns_whether_its_ranks_may_become_fewer():
@@ -288,7 +287,9 @@ def test_the_program_learns_whether_its_ranks_may_become_fewer():
 
 
 def test_the_variables_follow_the_remaining_nodes():
-    variables = steps.program_environment(plan(RANGE, "--ntasks-per-node=3"), ENVIRON, HOSTS[1:3])
+    variables = job_steps.program_environment(
+        plan(RANGE, "--ntasks-per-node=3"), ENVIRON, HOSTS[1:3]
+    )
     names = "JOB_NODELIST", "NNODES", "NTASKS", "TASKS_PER_NODE", "JOB_CPUS_PER_NODE"
     assert [variables[f"SLURM_{name}"] for name in names] == ["n2,n3", "2", "6", "3(x2)", "6(x2)"]
 

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from paropt_hpc.cluster.supervisor._progress import why_no_progress
 from paropt_hpc.cluster.supervisor.decisions import Ending
+from paropt_hpc.cluster.supervisor.restart_state import why_no_progress
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,7 @@ import pytest
 from generators.slurm_templates import examples
 
 from paropt_hpc.cli.machine import show_facts
-from paropt_hpc.cluster import environment, sbatch
-from paropt_hpc.cluster.directives import directives
+from paropt_hpc.cluster import installation, sbatch
 from paropt_hpc.cluster.sbatch import (
     Array,
     Job,
@@ -21,8 +20,9 @@ from paropt_hpc.cluster.sbatch import (
     program_purpose,
     render,
 )
+from paropt_hpc.cluster.sbatch_options import directives
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.experiments._jobs import purpose
+from paropt_hpc.experiments.batch_jobs import purpose
 
 ROOT = Path(__file__).parents[3]
 RECORDED = ROOT / "tests" / "fixture" / "slurm"
@@ -269,8 +269,8 @@ def test_the_file_for_gpus_has_the_line_for_nccl_that_the_manual_names():
 def test_the_file_for_gpus_times_nothing_without_the_cuda_kernels(
     fake_program, monkeypatch, tmp_path, capsys, is_built, arguments
 ):
-    monkeypatch.setattr(environment, "_module", lambda _: object() if is_built else None)
-    show_facts([environment._cuda()])
+    monkeypatch.setattr(installation, "_module", lambda _: object() if is_built else None)
+    show_facts([installation._cuda()])
     (tmp_path / "info").write_text(capsys.readouterr().out)
     fake_program("paropt", f'[[ $1 == info ]] && cat {tmp_path}/info || echo "$@"')
     command = "bash", ROOT / "slurm/gpu.sbatch", *arguments
@@ -282,5 +282,5 @@ def test_the_file_for_gpus_times_nothing_without_the_cuda_kernels(
 
 
 def test_info_counts_no_gpus_without_the_cuda_kernels(monkeypatch):
-    monkeypatch.setattr(environment.device, "cuda_module", lambda: None)
-    assert environment._devices().value.startswith("unknown")
+    monkeypatch.setattr(installation.device, "cuda_module", lambda: None)
+    assert installation._devices().value.startswith("unknown")

@@ -5,10 +5,9 @@ import random
 import pytest
 from simulated_job import LIMIT, Program, Start
 
-from paropt_hpc.cluster.supervisor.batch_script import read_script
 from paropt_hpc.cluster.supervisor.decisions import LAST_MOMENT, JobState
-from paropt_hpc.cluster.supervisor.notes import RestartState
-from paropt_hpc.cluster.supervisor.plan import Request, make_plan
+from paropt_hpc.cluster.supervisor.plan import Request, make_plan, read_script
+from paropt_hpc.cluster.supervisor.restart_state import RestartState
 
 # The line `#SBATCH --signal`, and --signal-before.
 TO_SHELL = [("", None), ("", 30), ("B:USR1@60", None), ("B:TERM@40", None), ("B:USR2@120", 20)]

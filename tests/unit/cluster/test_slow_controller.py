@@ -8,12 +8,11 @@ import pytest
 from fake_slurm import Commands
 from simulated_job import KILL_WAIT, LIMIT, Program, Start
 
-from paropt_hpc.cluster import clients
-from paropt_hpc.cluster.supervisor import controller, steps
-from paropt_hpc.cluster.supervisor.batch_script import read_script
+from paropt_hpc.cluster import slurm_commands
+from paropt_hpc.cluster.supervisor import job_steps, scontrol
 from paropt_hpc.cluster.supervisor.decisions import LAST_MOMENT, JobState
-from paropt_hpc.cluster.supervisor.notes import RestartState
-from paropt_hpc.cluster.supervisor.plan import Request, make_plan
+from paropt_hpc.cluster.supervisor.plan import Request, make_plan, read_script
+from paropt_hpc.cluster.supervisor.restart_state import RestartState
 
 
 class Killed(Exception):
@@ -45,13 +44,13 @@ class SlowStart(Start):
         self._commands.signal = self._signal
         self._commands.requeue = self._requeue
         self.environ = {"SLURM_JOB_NUM_NODES": "2"}
-        real = controller.Controller({"SLURM_JOB_ID": "7"})
+        real = scontrol.Controller({"SLURM_JOB_ID": "7"})
         for name in "state", "await_state", "steps", "signal", "requeue":
             setattr(self, name, getattr(real, name))
 
     def run(self, monkeypatch, notes):
-        monkeypatch.setattr(clients, "run", self._command)
-        monkeypatch.setattr(controller, "time", self)
+        monkeypatch.setattr(slurm_commands, "run", self._command)
+        monkeypatch.setattr(scontrol, "time", self)
         try:
             return super().run(monkeypatch, notes)
         except Killed:
@@ -192,7 +191,7 @@ def test_a_program_that_finishes_while_slurm_is_silent_does_not_run_again(run, s
 
 @pytest.mark.parametrize("has_records", [False, True])
 def test_nor_does_one_whose_witness_ends_only_after_the_limit(run, monkeypatch, has_records):
-    monkeypatch.setattr(steps, "has_records", lambda *_: has_records)
+    monkeypatch.setattr(job_steps, "has_records", lambda *_: has_records)
     start = run(Program(400 - 7, "dies"), stalls(0), closing=10)
     assert (start.status, start.requests) == (0, 0)
 

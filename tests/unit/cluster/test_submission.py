@@ -9,7 +9,7 @@ import pytest
 from fake_slurm import TIMED_OUT, UNREACHABLE
 
 from paropt_hpc.cli import main
-from paropt_hpc.cluster import following, plugin, submission
+from paropt_hpc.cluster import follow_jobs, mpi_plugin, submission
 from paropt_hpc.cluster.sbatch import Array, Job
 from paropt_hpc.cluster.submission import Partition
 from paropt_hpc.errors import ConfigError
@@ -245,8 +245,8 @@ def test_following_shows_states_and_the_log_once(answers, tmp_path, monkeypatch)
         (tmp_path / "run-9.out").write_text(next(texts) if is_running else "")
 
     texts = iter(["first\nhalf", "first\nhalf", "first\nhalf line\n"])
-    monkeypatch.setattr(following.time, "sleep", write_log)
-    ended = following.follow(job(folder=tmp_path), "9", shown.append)
+    monkeypatch.setattr(follow_jobs.time, "sleep", write_log)
+    ended = follow_jobs.follow(job(folder=tmp_path), "9", shown.append)
     assert ended == ("COMPLETED", "0:0")
     assert shown == [
         "job 9: PENDING (Priority)",
@@ -264,7 +264,7 @@ def test_following_an_array_counts_its_elements(answers):
         in_states(COMPLETED=[0, 1], FAILED=[2]),
     )
     shown = []
-    ended = following.follow_arrays({"9": Array((0, 1, 2))}, shown.append, pause=0)
+    ended = follow_jobs.follow_arrays({"9": Array((0, 1, 2))}, shown.append, pause=0)
     assert ended == {"COMPLETED": 2, "FAILED": 1}
     assert shown == ["3 PENDING", "2 PENDING, 1 RUNNING", "2 COMPLETED, 1 FAILED"]
 
@@ -322,8 +322,8 @@ def test_a_failed_setup_line_ends_the_job(run_script):
 def test_following_outlasts_a_silent_controller(answers, monkeypatch):
     answers(in_state("RUNNING"), *[SILENT] * 11, FORGOTTEN | in_state("COMPLETED"))
     shown, slept = [], []
-    monkeypatch.setattr(following.time, "sleep", slept.append)
-    assert following.follow(job(), "9", shown.append) == ("COMPLETED", "0:0")
+    monkeypatch.setattr(follow_jobs.time, "sleep", slept.append)
+    assert follow_jobs.follow(job(), "9", shown.append) == ("COMPLETED", "0:0")
     assert shown[1:-1] == [
         f"Slurm does not answer (slurm_load_jobs error: {TIMED_OUT}); trying again"
     ]
@@ -332,16 +332,16 @@ def test_following_outlasts_a_silent_controller(answers, monkeypatch):
 
 def test_following_ends_with_a_preempted_job(answers):
     answers(in_state("PREEMPTED", ExitCode="0:15"))
-    assert following.follow(job(), "9", print, pause=0) == ("PREEMPTED", "0:15")
+    assert follow_jobs.follow(job(), "9", print, pause=0) == ("PREEMPTED", "0:15")
 
 
 @pytest.mark.parametrize("cluster", ["", "far"])
 def test_following_asks_the_accounts_for_a_forgotten_job(answers, cluster):
     gone = FORGOTTEN | {"cluster": cluster}
     answers(gone | in_state("CANCELLED", ExitCode="0:15"))
-    assert following.follow(job(), "9", print, 0, cluster) == ("CANCELLED", "0:15")
+    assert follow_jobs.follow(job(), "9", print, 0, cluster) == ("CANCELLED", "0:15")
     answers(gone | in_states(OUT_OF_MEMORY=[0], COMPLETED=[1, 2]))
-    ended = following.follow_arrays({"9": Array((0, 1, 2))}, print, 0, cluster)
+    ended = follow_jobs.follow_arrays({"9": Array((0, 1, 2))}, print, 0, cluster)
     assert ended == {"OUT_OF_MEMORY": 1, "COMPLETED": 2}
 
 
@@ -349,12 +349,12 @@ def test_following_asks_the_accounts_for_a_forgotten_job(answers, cluster):
 def test_following_reads_long_array_lists(answers, slurm, elements):
     states = [in_state(state, elements=elements, throttle=4) for state in ("PENDING", "CANCELLED")]
     answers(states[0], SILENT, states[1])
-    ended = following.follow_arrays({"9": Array(tuple(elements))}, print, pause=0)
+    ended = follow_jobs.follow_arrays({"9": Array(tuple(elements))}, print, pause=0)
     assert (ended, slurm.calls("sacct")) == ({"CANCELLED": len(elements)}, [])
 
 
 def test_a_list_that_is_cut_off_names_only_its_whole_numbers():
-    assert following._elements({"ArrayTaskId": "0-1,4,9,1...%4"}) == (0, 1, 4, 9)
+    assert follow_jobs._elements({"ArrayTaskId": "0-1,4,9,1...%4"}) == (0, 1, 4, 9)
 
 
 def test_a_silent_controller_frees_no_folder(slurm, tmp_path):
@@ -458,14 +458,14 @@ def test_the_settings_choose_how_the_ranks_are_started(submit, settings, option,
 
 @pytest.mark.parametrize(("wanted", "chosen"), [("pmi2", "pmi2"), ("pmix", "pmix_v4")])
 def test_the_plugin_is_that_of_the_library_at_this_site(submit, slurm, monkeypatch, wanted, chosen):
-    monkeypatch.setattr(plugin, "srun_plugin", lambda: wanted)
+    monkeypatch.setattr(mpi_plugin, "srun_plugin", lambda: wanted)
     slurm.configure(plugins=["none", "pmix_v3", "pmi2", "pmix_v4"], mpi_default="none")
     assert submit("--dry-run", "--", "python", mpi=())[0] == 0
     assert f" run --mpi={chosen} " in script_lines("runs/python/job.sbatch")[-1]
 
 
 def test_an_unknown_library_needs_a_named_plugin(submit, monkeypatch):
-    monkeypatch.setattr(plugin, "srun_plugin", lambda: None)
+    monkeypatch.setattr(mpi_plugin, "srun_plugin", lambda: None)
     status, error = submit("--dry-run", "--", "python", mpi=())
     assert status == 2
     assert "--mpi pmi2 or --mpi pmix" in error

@@ -7,9 +7,9 @@ import pytest
 from simulated_job import LIMIT, TICK, Program, Start
 
 from paropt_hpc.cli import main
-from paropt_hpc.cluster.supervisor import Request, _task, start
+from paropt_hpc.cluster.supervisor import Request, rank_wrapper, start
 from paropt_hpc.cluster.supervisor.decisions import ZeroExit
-from paropt_hpc.cluster.supervisor.notes import RestartState, notes_path
+from paropt_hpc.cluster.supervisor.restart_state import RestartState, notes_path
 
 EPOCH = 1_700_000_000
 SUBMIT = "submit", "--mpi=none", "--dry-run"
@@ -88,7 +88,7 @@ class LosesARank(TimedStart):
 
     def _work(self):
         if self.now == self.begun + 40:
-            self._records.links |= {_task.LEFT: 0, _task.OWN: 75}
+            self._records.links |= {rank_wrapper.LEFT: 0, rank_wrapper.OWN: 75}
             self._records._due = 0
 
 

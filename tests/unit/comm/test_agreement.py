@@ -2,7 +2,7 @@ import json
 
 import pytest
 
-from paropt_hpc.comm.core.agreement import describe, differences, fingerprint, rebuild
+from paropt_hpc.comm.core.remote_errors import describe, differences, fingerprint, rebuild
 from paropt_hpc.errors import ConfigError, MPIMismatchError, ParoptError
 
 pytestmark = pytest.mark.launching

@@ -53,7 +53,7 @@ print(train.train(train.Config.model_validate({"train": {"epochs": 1}}), comm.wo
 
 @pytest.mark.medium
 def test_a_start_that_hangs_is_given_up(run_python, library):
-    hurry = "import paropt_hpc._mpi_import as guard\nguard.TRIAL_SECONDS = 0.3\n"
+    hurry = "import paropt_hpc._util.mpi_import as guard\nguard.TRIAL_SECONDS = 0.3\n"
     done = run_python(hurry + WORLD, **library("import time\ntime.sleep(100)"))
     assert done.stdout == "<SerialCommunicator rank 0 of 1>\n"
 

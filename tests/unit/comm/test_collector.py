@@ -4,7 +4,7 @@ import gc
 
 import pytest
 
-from paropt_hpc.comm.gpu._collector import without_garbage_collection
+from paropt_hpc.comm.gpu.nccl_communicators import without_garbage_collection
 
 
 @pytest.fixture(autouse=True)

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from paropt_hpc.comm import measure
+from paropt_hpc.comm import tune_allreduce
 from paropt_hpc.comm.network.cost_model import (
     Choice,
     CostModel,
@@ -70,7 +70,7 @@ def test_a_link_is_recovered_from_predicted_times(here):
         n: {name: model.seconds(name, n, here) for name in ("ring", "recursive_doubling")}
         for n in (4, 4**13)
     }
-    fitted = measure._fitted(found, here)
+    fitted = tune_allreduce._fitted(found, here)
     assert fitted.latency == pytest.approx(link.latency, rel=0.01)
     assert fitted.bandwidth == pytest.approx(link.bandwidth, rel=0.01)
 
@@ -131,9 +131,9 @@ def test_tuning_2048_ranks_on_ethernet_takes_minutes(monkeypatch):
         spent.append(seconds.sum())
         return seconds
 
-    monkeypatch.setattr(measure, "_calls", calls)
+    monkeypatch.setattr(tune_allreduce, "_calls", calls)
     reported = {}
-    table = measure.measure(SimpleNamespace(shape=here), report=reported.__setitem__)
+    table = tune_allreduce.measure(SimpleNamespace(shape=here), report=reported.__setitem__)
     assert sum(spent) < 120  # of the model's seconds; all calls would take hours
     assert table.choose(4**13, here) == "hierarchical"
     assert reported[4**13]["recursive_doubling"] == math.inf

@@ -9,9 +9,9 @@ import mpi4py
 import pytest
 
 from paropt_hpc.comm import SerialCommunicator, launcher
-from paropt_hpc.comm.core import _duplex, native, polling
-from paropt_hpc.comm.gpu import gpu_mpi
-from paropt_hpc.comm.network import pacing
+from paropt_hpc.comm.core import message_sizes, native, polling
+from paropt_hpc.comm.gpu import aware_mpi
+from paropt_hpc.comm.network import emulated_link
 from paropt_hpc.comm.network.emulated_link import EmulatedLink
 from paropt_hpc.errors import ConfigError
 
@@ -73,7 +73,10 @@ def test_mpi_is_not_driven_where_it_may_not_be_called(mpi, condition):
 
 
 def test_without_threads_the_caller_sends_over_an_emulated_link(mpi):
-    assert pacing.send_over(EmulatedLink("1Gbit"), 8, threading.get_ident) == threading.get_ident()
+    assert (
+        emulated_link.send_over(EmulatedLink("1Gbit"), 8, threading.get_ident)
+        == threading.get_ident()
+    )
 
 
 def test_the_launcher_beside_python_precedes_that_on_the_path(monkeypatch, tmp_path):
@@ -109,13 +112,13 @@ def test_one_process_is_its_own_subgroup_and_needs_no_time():
 
 def test_a_container_may_hide_devices_and_libraries(monkeypatch):
     hidden = Mock(**{f"{name}.side_effect": PermissionError for name in ("glob", "read_text")})
-    monkeypatch.setattr(_duplex, "_DEVICES", hidden)
-    monkeypatch.setattr(gpu_mpi, "Path", lambda _: hidden)
-    assert not _duplex.uses_fabric()
-    assert gpu_mpi._loaded("libc") == []
+    monkeypatch.setattr(message_sizes, "_DEVICES", hidden)
+    monkeypatch.setattr(aware_mpi, "Path", lambda _: hidden)
+    assert not message_sizes.uses_fabric()
+    assert aware_mpi._loaded("libc") == []
 
 
 def test_a_variable_of_a_library_is_read_if_it_exists():
     libc = ctypes.util.find_library("c")
-    assert gpu_mpi._variable(libc, "opterr", 4) == (1).to_bytes(4, sys.byteorder)
-    assert gpu_mpi._variable(libc, "opal_cuda_support", 1) == b""
+    assert aware_mpi._variable(libc, "opterr", 4) == (1).to_bytes(4, sys.byteorder)
+    assert aware_mpi._variable(libc, "opal_cuda_support", 1) == b""

@@ -159,7 +159,7 @@ def test_without_a_thread_dropped_gossip_is_freed_by_the_next(run_ranks):
 import numpy as np
 from mpi4py import MPI
 from paropt_hpc import Averager
-from paropt_hpc.comm.gossip import _neighbor_transfer
+from paropt_hpc.comm.gossip import neighbor_exchange as _neighbor_transfer
 
 for _ in range(10):
     Averager(MPI.COMM_WORLD, topology="ring", bits=4, overlap=True)(np.ones(5000, "f4"))
@@ -221,7 +221,7 @@ import numpy as np
 from mpi4py import MPI
 from paropt_hpc import _native
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.gossip._neighbor_transfer import polling_thread
+from paropt_hpc.comm.gossip.neighbor_exchange import polling_thread
 
 with Communicator(MPI.COMM_WORLD, check=False) as comm:
     before = set(os.listdir("/proc/self/task"))

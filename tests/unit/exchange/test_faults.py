@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from top_k_ranks import SHAPE, Peer, Ranks
 
-from paropt_hpc.exchange.nodes.layout import Nodes
+from paropt_hpc.exchange.hierarchical.layout import Nodes
 
 HALVES = [slice(0, 1), slice(1, 2)]
 

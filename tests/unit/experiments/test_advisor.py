@@ -8,7 +8,7 @@ import pytest
 from paropt_hpc.averaging.report import advisor
 from paropt_hpc.comm.network.cost_model import CostModel, Shape
 from paropt_hpc.comm.network.emulated_link import parse_bandwidth
-from paropt_hpc.exchange.quantized_topk.sender import link_bits
+from paropt_hpc.exchange.topk.sender import link_bits
 from paropt_hpc.experiments.advisor import Machine, Workload, advise, layouts, ways
 from paropt_hpc.experiments.calibration import measure_workload, parse_memory
 from paropt_hpc.train import load_config

@@ -10,11 +10,11 @@ from dataclasses import replace
 import pytest
 from markdown_it import MarkdownIt
 
-from paropt_hpc.experiments import charts, pages
+from paropt_hpc.experiments import charts, report_pages
 from paropt_hpc.experiments.analysis import analyse
-from paropt_hpc.experiments.pages import HEADER, markdown, overview, table, write_report
+from paropt_hpc.experiments.diagnosis import verdicts
+from paropt_hpc.experiments.report_pages import HEADER, markdown, overview, table, write_report
 from paropt_hpc.experiments.sweep import Target, load_sweep
-from paropt_hpc.experiments.verdicts import verdicts
 
 SWEEP = """
 base = "base.toml"
@@ -294,7 +294,7 @@ def test_warnings_begin_beyond_their_thresholds(experiment, fewest, most, warnin
 
 
 def test_both_pages_have_the_rows_and_the_verdicts(experiment, monkeypatch):
-    monkeypatch.setattr(pages, "draw", lambda analysis: {"Loss": "<svg/>"})
+    monkeypatch.setattr(report_pages, "draw", lambda analysis: {"Loss": "<svg/>"})
     label = "1. _a|b *e* <f> :x: a_b"
     analysis = experiment({(label, 4): (10, 2.0)}, SWEEP.replace("dense", label))
     text, page = (path.read_text() for path in write_report(analysis, experiment.folder))

@@ -4,7 +4,7 @@ import itertools
 import json
 
 from paropt_hpc.experiments.analysis import analyse
-from paropt_hpc.experiments.pages import HEADER, table
+from paropt_hpc.experiments.report_pages import HEADER, table
 from paropt_hpc.experiments.sweep import load_sweep
 
 SWEEP = 'base = "base.toml"\nrepeats = 3\ntarget.value = 0.9\naxes.ranks = [1, 4]\n'

@@ -6,14 +6,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paropt_hpc.comm import topology
-from paropt_hpc.gossip.by_nodes import ShardGraph
+from paropt_hpc.gossip.hierarchical import ShardGraph
 from paropt_hpc.gossip.weights import (
     default_momentum,
     exact_rule,
     mixing_rule,
     stable_factors,
 )
-from paropt_hpc.kernels import _gossip, few_bits
+from paropt_hpc.kernels import few_bits, gossip
 
 BITS, MOMENTA = st.sampled_from([0, *few_bits.BITS]), st.floats(0.01, 0.99)
 
@@ -33,12 +33,12 @@ def mix(state, graph, rule, overlap, bits=0):
 
     def publish(i):
         options = {"velocity": velocities[i], "momentum": rule.momentum}
-        _gossip.publish(x[i], copies[i], rule.share, bits, message, **options)
+        gossip.publish(x[i], copies[i], rule.share, bits, message, **options)
 
     def pull(i):
         _, sources, _, weights = graph.neighbors(i)
         others = [(copies[j], None, rule.gain * w) for j, w in zip(sources, weights, strict=True)]
-        _gossip.pull(x[i], copies[i], 0, others, velocities[i], rule.retention)
+        gossip.pull(x[i], copies[i], 0, others, velocities[i], rule.retention)
 
     for phase in (pull, publish) if overlap else (publish, pull):
         for rank in range(graph.size):

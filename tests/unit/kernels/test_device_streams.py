@@ -6,18 +6,19 @@ from unittest.mock import MagicMock
 import numpy as np
 import pytest
 
-from paropt_hpc.kernels import cuda, device
+from paropt_hpc.kernels import device
+from paropt_hpc.kernels.gpu import module
 
 pytestmark = pytest.mark.sanitized
 
 CALLS = {
-    "add": cuda.add,
-    "topk": lambda a, b: cuda.topk(a, None, 1, a, b),
-    "scatter_add": lambda a, b: cuda.scatter_add(a, a, b, 1.0),
-    "decode_indices": lambda a, b: cuda.decode_indices(a, 100, 1, b),
-    "few_bits_encode": lambda a, b: cuda.few_bits_encode([a], None, a, 4, b),
-    "few_bits_combine": lambda a, b: cuda.few_bits_combine(a, None, a, 4, b),
-    "crc32": lambda a, b: cuda.encode_full_message(a, 8, 1, b),
+    "add": module.add,
+    "topk": lambda a, b: module.topk(a, None, 1, a, b),
+    "scatter_add": lambda a, b: module.scatter_add(a, a, b, 1.0),
+    "decode_indices": lambda a, b: module.decode_indices(a, 100, 1, b),
+    "few_bits_encode": lambda a, b: module.few_bits_encode([a], None, a, 4, b),
+    "few_bits_combine": lambda a, b: module.few_bits_combine(a, None, a, 4, b),
+    "crc32": lambda a, b: module.encode_full_message(a, 8, 1, b),
 }
 
 

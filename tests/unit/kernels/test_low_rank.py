@@ -7,7 +7,7 @@ import pytest
 from few_bits_cases import DTYPES
 from top_k_ranks import MODELS, assert_same_bits, layout_of, training
 
-from paropt_hpc.exchange.low_rank import plan
+from paropt_hpc.exchange.low_rank import bit_budget
 from paropt_hpc.exchange.low_rank.codec import Codec
 from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.kernels import backend, subspace
@@ -91,8 +91,8 @@ def test_arrays_that_do_not_fit_are_refused():
         with pytest.raises(ValueError, match=r"within one piece|of the right type"):
             codec.project(gradient)
     with pytest.raises(ValueError, match="all records of a stream, or none"):
-        codec.format([[0, 0]] * 3 + [[0, 2]], plan.DENSE)
-    form = codec.format([[0, 0]] * 3 + [[0, 1]], plan.DENSE)
+        codec.format([[0, 0]] * 3 + [[0, 2]], bit_budget.DENSE)
+    form = codec.format([[0, 0]] * 3 + [[0, 1]], bit_budget.DENSE)
     with pytest.raises(ValueError, match="right type and length"):
         codec.pack(form, None, np.zeros(form.sizes[0] - 1, np.uint8))
     with pytest.raises(ValueError, match="lack a stream"):

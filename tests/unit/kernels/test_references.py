@@ -9,7 +9,7 @@ test_low_rank.py.
 import inspect
 from typing import Any, NamedTuple
 
-import changes_cases
+import delta_cases
 import few_bits_cases
 import numpy as np
 import pytest
@@ -20,10 +20,9 @@ from ml_dtypes import bfloat16
 
 from paropt_hpc import _native, compress
 from paropt_hpc.kernels import (
-    _changes,
-    _gossip,
     backend,
     block_sync,
+    delta,
     few_bits,
     index_codec,
     message,
@@ -34,8 +33,9 @@ from paropt_hpc.kernels import (
     subspace,
     topk,
 )
-from paropt_hpc.kernels.reference import jumps, vectors
-from paropt_hpc.kernels.reference.moves import ORDER_MOVES
+from paropt_hpc.kernels import gossip as _gossip
+from paropt_hpc.kernels.reference import reload_detection, vectors
+from paropt_hpc.kernels.reference.annealing_moves import ORDER_MOVES
 from paropt_hpc.train import AdamW
 
 pytestmark = pytest.mark.sanitized
@@ -53,7 +53,7 @@ NO_KERNELS = [
 ]
 # tests/unit/averaging compares these, also with threads, and tests/mpi/gossip the gaps.
 OF_ARRAY_LISTS = ["copy_vector", "worst_entry", "with_gaps"]
-# tests/mpi/exchange/quantized/test_native.py compares these with a rank of reference kernels.
+# tests/mpi/exchange/quantized/test_native_step.py compares these with a rank of reference kernels.
 OF_STEPS = ["few_bits_passes", "delta_passes"]
 # Its reference has simpler moves; see the last test.
 UNLIKE_ITS_REFERENCE = ["improve_tours"]
@@ -125,10 +125,10 @@ def products():
 @compares("check_source_for_reload check_mean_for_reload", is_serial=True)
 def watch_for_jumps():
     kernels = backend.implementation()
-    places = np.arange(12 * jumps.GROUP) * 3
+    places = np.arange(12 * reload_detection.GROUP) * 3
     kinds = np.arange(12, dtype="u1") % 4
     for dtype, first_jump in ("f4", 1), ("f8", 5):
-        records = np.zeros((3, jumps.record_length(12)))
+        records = np.zeros((3, reload_detection.record_length(12)))
         vector = drawn(300, dtype)
         vector[:30] = 0
         verdicts = []
@@ -145,7 +145,9 @@ def watch_for_jumps():
                 ),
                 kernels.check_mean_for_reload(vector, places, records, step, kinds),
             ]
-            jumps.Record(records, step + 1).counters[jumps.PAUSE] += 3 * (step == 22)
+            reload_detection.Record(records, step + 1).counters[reload_detection.PAUSE] += 3 * (
+                step == 22
+            )
             yield records.copy()
         assert 0 < sum(verdicts[1::2]) < 10
         yield np.array(verdicts)
@@ -237,13 +239,13 @@ def few_bit_means():
 def energies_of_samples():
     samples = drawn((3, 700), "f8")
     samples[1, 5], samples[0, 600] = np.nan, 1e200
-    yield _changes.energies(samples, np.arange(700) // 300 * 2, 6, 0.5)
+    yield delta.energies(samples, np.arange(700) // 300 * 2, 6, 0.5)
 
 
 @compares("delta_encode delta_combine delta_decode delta_apply")
 def means_by_changes():
     for dtype in "f4", "f8":
-        yield from changes_cases.outcome(2501, dtype)
+        yield from delta_cases.outcome(2501, dtype)
 
 
 @compares("tolerance_encode tolerance_decode", is_serial=True)  # the ring divides the blocks

@@ -9,11 +9,11 @@ import pytest
 from top_k_ranks import layout_of
 
 from paropt_hpc import _native
-from paropt_hpc.exchange.low_rank.mean import LowRankChunk
 from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.reducer import LowRankChunk
 from paropt_hpc.exchange.low_rank.schedule import Schedule
-from paropt_hpc.exchange.quantized.values import Passes, QuantizedChunk
-from paropt_hpc.kernels import _gossip, few_bits, message, quantize, reduce, topk
+from paropt_hpc.exchange.quantized.quantizer import Passes, QuantizedChunk
+from paropt_hpc.kernels import few_bits, gossip, message, quantize, reduce, topk
 from paropt_hpc.train import SGD, Adam
 
 pytestmark = pytest.mark.sanitized
@@ -79,7 +79,7 @@ def calls_of_a_step(n):
         lambda: reduce.add(y, x),
         lambda: QuantizedChunk(mirrors(2), Passes(), n).average(x, 4),
         lambda: mean.average([gradient], step),
-        lambda: _gossip.publish(x, y, 0.5, 4, sent),
+        lambda: gossip.publish(x, y, 0.5, 4, sent),
         lambda: SGD(0.1).update(y, x),
         lambda: Adam(0.1).update(y, x),
     ]

@@ -5,7 +5,7 @@ import pytest
 
 from paropt_hpc import _native
 from paropt_hpc.errors import MessageError
-from paropt_hpc.kernels import _gossip, few_bits, index_codec, message, quantize, reduce, topk
+from paropt_hpc.kernels import few_bits, gossip, index_codec, message, quantize, reduce, topk
 from paropt_hpc.train import Adam, AdamW, optimizers
 
 pytestmark = pytest.mark.sanitized
@@ -124,19 +124,19 @@ def test_gossip_with_momentum_equals_its_reference(bits, dtype, monkeypatch):
         params, own, other, velocity = vectors = np.random.default_rng(0).random((4, 9001), dtype)
         vectors[:3, 7], other[8], params[9000] = -np.inf, np.inf, np.inf
         velocity[9] = np.finfo(dtype).tiny
-        _gossip.extrapolate(params, velocity, 0.9)
+        gossip.extrapolate(params, velocity, 0.9)
         assert velocity[9] == 0
         sent = np.zeros(few_bits.nbytes(9001, 4), "u1")
-        assert _gossip.publish(params, own, 0.7, bits, sent, velocity=velocity, momentum=0.8) == 2
-        _gossip.pull(params, own, bits, [(other, sent if bits else None, 1 / 3)] * 2, velocity)
+        assert gossip.publish(params, own, 0.7, bits, sent, velocity=velocity, momentum=0.8) == 2
+        gossip.pull(params, own, bits, [(other, sent if bits else None, 1 / 3)] * 2, velocity)
         other[10] = np.nan
-        _gossip.pull(params, own, 0, [(other, None, 0.2)], velocity, 0.6)
+        gossip.pull(params, own, 0, [(other, None, 0.2)], velocity, 0.6)
         assert np.isfinite(params[10])
         assert params[7:9].tolist() == [-np.inf, np.inf]
         return sent, vectors
 
     native = outcome(mixed)
-    monkeypatch.setattr(_gossip, "fast_path", lambda *_: None)
+    monkeypatch.setattr(gossip, "fast_path", lambda *_: None)
     assert isinstance(native, bytes)
     assert native == outcome(mixed)
 
@@ -147,14 +147,12 @@ def test_gossip_equals_its_reference(bits, dtype, monkeypatch):
     def mixed():
         theirs, copy, params, own, other = np.random.default_rng(0).random((5, 9001), dtype)
         theirs[5000], known = np.nan, copy.copy()
-        _gossip.publish(
-            theirs, copy, 0.8, bits, sent := np.zeros(few_bits.nbytes(9001, bits), "u1")
-        )
-        _gossip.pull(params, own, bits, [(known, sent, 1 / 3), (other, None, 0.2)])
+        gossip.publish(theirs, copy, 0.8, bits, sent := np.zeros(few_bits.nbytes(9001, bits), "u1"))
+        gossip.pull(params, own, bits, [(known, sent, 1 / 3), (other, None, 0.2)])
         assert np.array_equal(known, copy)
         return sent, copy, params
 
     native = outcome(mixed)
-    monkeypatch.setattr(_gossip, "fast_path", lambda *_: None)
+    monkeypatch.setattr(gossip, "fast_path", lambda *_: None)
     assert isinstance(native, bytes)
     assert native == outcome(mixed)

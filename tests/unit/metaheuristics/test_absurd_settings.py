@@ -8,7 +8,7 @@ from paropt_hpc import minimize
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics import Binary, Integer, Permutation, Real, Space, make, make_islands
-from paropt_hpc.metaheuristics.config import SearchConfig
+from paropt_hpc.metaheuristics.settings.config import SearchConfig
 
 UNKNOWN = "must be one of .*bipop-cmaes.*tpe.*, got 'cmeas'"
 NO_SAMPLER = "one of .*tpe.*, got 'cmeas', which is an unknown name"

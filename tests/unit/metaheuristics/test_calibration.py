@@ -10,13 +10,13 @@ import numpy as np
 import pytest
 from scipy.optimize import curve_fit
 
-from paropt_hpc.cli.check import check_search
-from paropt_hpc.cli.search_results import show_results
+from paropt_hpc.cli.optimize_check import check_search
+from paropt_hpc.cli.search_output import show_results
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, EvaluationError, StoppedError
 from paropt_hpc.metaheuristics.calibration.simulations import Simulations
-from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.minimise import minimise
+from paropt_hpc.metaheuristics.settings.config import SearchConfig
 from paropt_hpc.settings import validate
 
 TIMES = np.arange(1, 21) / 4
@@ -396,6 +396,6 @@ def test_bounds_that_are_far_too_wide(formula, model, true):
 
 
 def test_a_default_budget_that_misses_the_target_is_no_success(monkeypatch):
-    monkeypatch.setattr("paropt_hpc.metaheuristics.config._LEAST_SQUARES", 2)
+    monkeypatch.setattr("paropt_hpc.metaheuristics.settings.config._LEAST_SQUARES", 2)
     summary = fit(budget={"evaluations": None, "target": 1e-9})
     assert (summary["evaluations"] <= 6, summary["success"]) == (True, False)

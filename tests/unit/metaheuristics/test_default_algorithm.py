@@ -9,7 +9,7 @@ from scipy.optimize import NonlinearConstraint
 import paropt_hpc
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.metaheuristics import Binary, Categorical, Integer, Permutation, Real
-from paropt_hpc.metaheuristics.config import SearchConfig, load_saved
+from paropt_hpc.metaheuristics.settings.config import SearchConfig, load_saved
 
 minimize = partial(paropt_hpc.minimize, parallel=4, comm=SerialCommunicator())
 REALS = {"x": Real(-5, 5, size=2)}

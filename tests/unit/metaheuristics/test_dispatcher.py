@@ -10,7 +10,7 @@ import pytest
 from fake_clock import known_times
 
 from paropt_hpc.comm import SerialCommunicator
-from paropt_hpc.comm.patience import AdaptiveTimeout
+from paropt_hpc.comm.adaptive_timeout import AdaptiveTimeout
 from paropt_hpc.errors import DataError, EvaluationError
 from paropt_hpc.metaheuristics import (
     Budget,
@@ -24,7 +24,7 @@ from paropt_hpc.metaheuristics import (
     make_sampler,
     run_trials,
 )
-from paropt_hpc.metaheuristics.front import extended_front, pareto_front
+from paropt_hpc.metaheuristics.pareto_front import extended_front, pareto_front
 from paropt_hpc.metaheuristics.problem import Problem
 from paropt_hpc.metaheuristics.trials import dispatcher, messages, recording
 from paropt_hpc.runs import StopRequest

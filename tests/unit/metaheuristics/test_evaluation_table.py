@@ -11,11 +11,11 @@ import pytest
 from paropt_hpc import minimize
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, DataError, EvaluationError, StoppedError
-from paropt_hpc.metaheuristics.config import SearchConfig
+from paropt_hpc.metaheuristics.history.table import Table
 from paropt_hpc.metaheuristics.islands import cache, recording
 from paropt_hpc.metaheuristics.minimise import minimise
 from paropt_hpc.metaheuristics.objectives import evaluation
-from paropt_hpc.metaheuristics.table import Table
+from paropt_hpc.metaheuristics.settings.config import SearchConfig
 from paropt_hpc.settings import validate
 
 SPACE = {

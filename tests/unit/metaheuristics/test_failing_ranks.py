@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from paropt_hpc.metaheuristics._failing_ranks import FailingRanks
+from paropt_hpc.metaheuristics.failing_ranks import FailingRanks
 
 
 def test_a_node_is_named_long_before_it_is_excluded(caplog):

@@ -12,8 +12,8 @@ from scipy.optimize import LinearConstraint, NonlinearConstraint
 import paropt_hpc
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, EvaluationError
-from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.minimise import minimise
+from paropt_hpc.metaheuristics.settings.config import SearchConfig
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 

@@ -9,7 +9,7 @@ import paropt_hpc
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics import Binary, Categorical, Integer, Permutation, Real, Space, make
-from paropt_hpc.metaheuristics.config import load_saved
+from paropt_hpc.metaheuristics.settings.config import load_saved
 
 minimize = partial(paropt_hpc.minimize, comm=SerialCommunicator())
 BITS = {"b": Binary(30)}

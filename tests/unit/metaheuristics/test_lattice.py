@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from paropt_hpc.metaheuristics import Binary, Real, Space, make
-from paropt_hpc.metaheuristics.algorithms._lattice import Lattice
+from paropt_hpc.metaheuristics.algorithms.fresh_genetic import Lattice
 
 WIDE = pytest.mark.parametrize(("low", "high"), [(1e-24, 1), (1, 1e40), (1e-200, 1e200)])
 

@@ -10,7 +10,7 @@ import pytest
 import paropt_hpc
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.metaheuristics import Integer, Real, Record, Space, make, make_sampler
-from paropt_hpc.metaheuristics.config import SearchConfig
+from paropt_hpc.metaheuristics.settings.config import SearchConfig
 from paropt_hpc.settings import validate
 
 minimize = partial(paropt_hpc.minimize, comm=SerialCommunicator())

@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from paropt_hpc.metaheuristics import _running_points
-from paropt_hpc.metaheuristics._running_points import NotedCalls, report_running_points
+from paropt_hpc.metaheuristics.history import running_points
+from paropt_hpc.metaheuristics.history.running_points import NotedCalls, report_running_points
 
 
 def test_only_a_function_that_has_proved_quick_gets_no_notes(tmp_path, monkeypatch):
@@ -14,7 +14,7 @@ def test_only_a_function_that_has_proved_quick_gets_no_notes(tmp_path, monkeypat
         return "ranks" in (tmp_path / ".running-0.json").read_text()
 
     clock = SimpleNamespace(now=0, perf_counter=lambda: clock.now)
-    monkeypatch.setattr(_running_points, "time", clock)
+    monkeypatch.setattr(running_points, "time", clock)
     call = NotedCalls(has_note, str, tmp_path, [0])
     assert [call(0, 0.009) for _ in range(9)] == [True] * 5 + [False] * 4
     assert [call(None, 0.011) for _ in range(9)] == [True] * 9

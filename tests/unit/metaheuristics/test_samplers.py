@@ -28,7 +28,7 @@ from paropt_hpc.metaheuristics import (
     run_trials,
     study_of,
 )
-from paropt_hpc.metaheuristics.record import best_of
+from paropt_hpc.metaheuristics.history.record import best_of
 
 pytest.importorskip("optuna")
 SPACE = Space(

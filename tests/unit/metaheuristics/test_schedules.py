@@ -8,8 +8,8 @@ import pytest
 from paropt_hpc import minimize
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.metaheuristics import ALGORITHMS, Integer
-from paropt_hpc.metaheuristics.config import SearchConfig, load_saved
 from paropt_hpc.metaheuristics.minimise import minimise, with_schedule
+from paropt_hpc.metaheuristics.settings.config import SearchConfig, load_saved
 from paropt_hpc.settings import validate
 
 STEERED = {"cooling": "steered"}

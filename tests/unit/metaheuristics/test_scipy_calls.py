@@ -348,7 +348,7 @@ def test_errors_advise_only_arguments(keys, ending, tmp_path):
 
 
 def test_a_population_must_fit_into_the_memory_of_the_job(monkeypatch):
-    monkeypatch.setattr("paropt_hpc.runs._memory._cgroup_limit", lambda: 10**6)
+    monkeypatch.setattr("paropt_hpc.runs.memory_check._cgroup_limit", lambda: 10**6)
     with pytest.raises(ConfigError, match=r"options\['population'\] = 100000 .* GB of memory"):
         minimize(bowl, BOX, method="de", options={"population": 100_000})
 

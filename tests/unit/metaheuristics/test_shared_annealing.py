@@ -11,8 +11,8 @@ import paropt_hpc
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics import AdaptivePenalty, Binary, Permutation, Real, Space, make
-from paropt_hpc.metaheuristics.algorithms._thermostat import next_temperature
-from paropt_hpc.metaheuristics.config import SearchConfig, load_saved
+from paropt_hpc.metaheuristics.algorithms.temperature import next_temperature
+from paropt_hpc.metaheuristics.settings.config import SearchConfig, load_saved
 
 minimize = partial(paropt_hpc.minimize, comm=SerialCommunicator())
 

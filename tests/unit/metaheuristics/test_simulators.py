@@ -9,7 +9,7 @@ from scipy.optimize import curve_fit
 
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.experiments.optimise import optimise
-from paropt_hpc.metaheuristics.config import load_search
+from paropt_hpc.metaheuristics.settings.config import load_search
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 

@@ -9,7 +9,7 @@ import pytest
 PROGRAM = """
 from mpi4py import MPI
 from paropt_hpc import minimize
-from paropt_hpc.metaheuristics.scipy_api import _stalls
+from paropt_hpc.metaheuristics.scipy_api import error_messages as _stalls
 
 _stalls._INTERVAL, _stalls._TIMES = 0.2, 0
 keys = {"options": {"population": 9}, "noisy": True}  # or the comparison of the ranks would find it

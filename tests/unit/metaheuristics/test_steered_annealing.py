@@ -11,7 +11,7 @@ from paropt_hpc import minimize
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics import Binary, Categorical, Integer, Permutation, Real, Space, make
-from paropt_hpc.metaheuristics.algorithms._steering import temperature_for
+from paropt_hpc.metaheuristics.algorithms.temperature import temperature_for
 
 BOX = [(-5, 5)] * 3
 

@@ -12,10 +12,10 @@ import paropt_hpc
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics import Status
-from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.folder import read_evaluations
 from paropt_hpc.metaheuristics.minimise import minimise
 from paropt_hpc.metaheuristics.objectives.programs import placement
+from paropt_hpc.metaheuristics.settings.config import SearchConfig
 
 BOX = [(-3, 3)] * 2
 minimize = partial(paropt_hpc.minimize, comm=SerialCommunicator())

@@ -12,7 +12,7 @@ from scipy.optimize import LinearConstraint
 
 import paropt_hpc
 from paropt_hpc.comm import SerialCommunicator
-from paropt_hpc.metaheuristics.scipy_api import _stuck_workers
+from paropt_hpc.metaheuristics.scipy_api import worker_processes
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 
@@ -79,16 +79,16 @@ def release_workers(record):
 )
 def test_a_late_first_result_gets_one_warning(f, threads, keys, runtime, monkeypatch, caplog):
     WARNED.clear()
-    monkeypatch.setattr(_stuck_workers._log, "filters", [release_workers])
-    monkeypatch.setattr(_stuck_workers, "_PATIENCE", 0.2)
-    monkeypatch.setattr(_stuck_workers, "_native_threads", lambda: threads)
+    monkeypatch.setattr(worker_processes._log, "filters", [release_workers])
+    monkeypatch.setattr(worker_processes, "_PATIENCE", 0.2)
+    monkeypatch.setattr(worker_processes, "_native_threads", lambda: threads)
     assert minimize(f, **keys).nfev
     told = [text for text in caplog.messages if "use mpiexec instead" in text]
     assert [str(runtime) in text for text in told] == [True] * bool(runtime)
 
 
 def test_a_result_in_time_gets_none(monkeypatch, caplog):
-    monkeypatch.setattr(_stuck_workers, "_native_threads", lambda: ["tf_XLAEigen"])
+    monkeypatch.setattr(worker_processes, "_native_threads", lambda: ["tf_XLAEigen"])
     assert minimize(np.sum).nfev == 4
     assert "mpiexec" not in caplog.text
 
@@ -105,10 +105,10 @@ def test_only_native_threads_count():
     thread.start()
     has_name.wait()
     try:
-        assert "tf_test\n" not in _stuck_workers._native_threads()
+        assert "tf_test\n" not in worker_processes._native_threads()
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(threading, "enumerate", list)
-            assert "tf_test\n" in _stuck_workers._native_threads()
+            assert "tf_test\n" in worker_processes._native_threads()
     finally:
         may_end.set()
         thread.join()

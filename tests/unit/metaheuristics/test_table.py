@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from paropt_hpc._util.decimal_numbers import parse_number
 from paropt_hpc.errors import DataError
 from paropt_hpc.metaheuristics import (
     Binary,
@@ -21,9 +22,8 @@ from paropt_hpc.metaheuristics import (
     Space,
     Status,
 )
-from paropt_hpc.metaheuristics.spreadsheet import Dialect
-from paropt_hpc.metaheuristics.table import Table
-from paropt_hpc.runs.text_numbers import parse_number
+from paropt_hpc.metaheuristics.history.csv_dialect import Dialect
+from paropt_hpc.metaheuristics.history.table import Table
 
 SPACE = Space(
     {

@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 from fake_clock import known_times
 
-from paropt_hpc import _stopwatch
+from paropt_hpc._util import stopwatch
+from paropt_hpc.comm.adaptive_timeout import AdaptiveTimeout
 from paropt_hpc.comm.communicator import DEFAULT_TIMEOUT
-from paropt_hpc.comm.patience import AdaptiveTimeout
 from paropt_hpc.errors import CollectiveTimeout
 from paropt_hpc.metaheuristics import (
     Budget,
@@ -21,8 +21,8 @@ from paropt_hpc.metaheuristics import (
     TrialTable,
     make_sampler,
 )
-from paropt_hpc.metaheuristics.scipy_api import _group_calls, _stalls, user_function
-from paropt_hpc.metaheuristics.scipy_api.scipy_constraints import SciPyConstraints
+from paropt_hpc.metaheuristics.scipy_api import error_messages, group_calls, user_function
+from paropt_hpc.metaheuristics.scipy_api.constraints import SciPyConstraints
 from paropt_hpc.metaheuristics.trials import dispatcher, messages
 from paropt_hpc.runs import StopRequest
 
@@ -32,7 +32,7 @@ ROW = np.zeros(1)
 
 @pytest.fixture
 def clock(monkeypatch):
-    return known_times(monkeypatch, _group_calls, _stopwatch, dispatcher, user_function)
+    return known_times(monkeypatch, group_calls, stopwatch, dispatcher, user_function)
 
 
 class Worker:
@@ -94,7 +94,7 @@ def test_minimize_counts_from_the_last_call_that_has_returned(clock, caplog, cal
             function.value(ROW)
         return len(looks) > 100
 
-    _stalls._warn_of_stall(function, SimpleNamespace(wait=wait))
+    error_messages._warn_of_stall(function, SimpleNamespace(wait=wait))
     (message,) = caplog.messages
     assert message.startswith(f"no call of f has returned on the last rank for {silent} s,")
     assert sum(looks[2 * len(calls) :]) == silent
@@ -117,12 +117,12 @@ def test_a_group_gets_its_longest_call_beyond_the_default_timeout(
 
     function = function_of(clock.slowed(lambda x: 1 / float(x[0]), [3, 25, 8, 90]))
     group, aborts = SimpleNamespace(timeout=timeout, patience=patience), []
-    calls = _group_calls.GroupCalls(group, function, 1)
-    monkeypatch.setattr(_group_calls, "_GRACE", 0)
+    calls = group_calls.GroupCalls(group, function, 1)
+    monkeypatch.setattr(group_calls, "_GRACE", 0)
     monkeypatch.setattr(calls, "_gathered", gathered)
     monkeypatch.setattr(calls, "_abort", aborts.append)
     for x in 1, 1, 1, 0:
-        calls._evaluate(_group_calls._Task(None, ROW + x, _group_calls.running_number()))
+        calls._evaluate(group_calls._Task(None, ROW + x, group_calls.running_number()))
     assert f"the job ends unless it returns within {seconds} s\n" in caplog.text
     assert f"its group has not returned within {seconds} s;" in aborts[0]
     assert allowed[-1] == seconds

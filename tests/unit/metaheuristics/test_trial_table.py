@@ -17,9 +17,9 @@ from paropt_hpc.metaheuristics import (
     TrialTable,
     importance,
 )
-from paropt_hpc.metaheuristics.last_results import LastResults
-from paropt_hpc.metaheuristics.record import best_of
-from paropt_hpc.metaheuristics.table import Table
+from paropt_hpc.metaheuristics.history.last_results import LastResults
+from paropt_hpc.metaheuristics.history.record import best_of
+from paropt_hpc.metaheuristics.history.table import Table
 
 SPACE = Space({"x": Real(1e-30, 1.0, log=True), "y": Real(0, 1, size=2)})
 COLUMNS = Columns(SPACE, reports=True)

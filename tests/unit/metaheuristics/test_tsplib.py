@@ -4,10 +4,10 @@ import random
 import numpy as np
 import pytest
 
-from paropt_hpc import _cores
+from paropt_hpc._util import affinity
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.metaheuristics.objectives.tsplib import read_tsplib
-from paropt_hpc.runs import _memory
+from paropt_hpc.runs import memory_check
 
 SQUARE = """NAME: square
 TYPE : TSP
@@ -171,12 +171,12 @@ def test_fuzzed_files_are_read_or_refused(tmp_path):
 
 def test_the_memory_of_the_other_ranks_only_warns(tmp_path, monkeypatch, caplog):
     def warnings_with(limit):
-        monkeypatch.setattr(_memory, "memory_limit", lambda: limit)
+        monkeypatch.setattr(memory_check, "memory_limit", lambda: limit)
         read_tsplib(path)
         return caplog.text.count("on each of 3 ranks")
 
     (path := tmp_path / "square.tsp").write_text(SQUARE.format(kind="EUC_2D"))
-    monkeypatch.setattr(_cores, "local_sizes", {1, 3})
+    monkeypatch.setattr(affinity, "local_sizes", {1, 3})
     assert [*map(warnings_with, [3 * 128, 128, 128])] == [0, 1, 1]
     with pytest.raises(ConfigError):
         warnings_with(127)

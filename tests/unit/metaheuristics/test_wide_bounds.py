@@ -8,10 +8,10 @@ import pytest
 import paropt_hpc
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.metaheuristics import Real, Space
-from paropt_hpc.metaheuristics.config import SearchConfig, load_saved
 from paropt_hpc.metaheuristics.folder import read_evaluations
 from paropt_hpc.metaheuristics.minimise import minimise
-from paropt_hpc.metaheuristics.variable_config import guess_row
+from paropt_hpc.metaheuristics.settings.config import SearchConfig, load_saved
+from paropt_hpc.metaheuristics.settings.variables import guess_row
 from paropt_hpc.metaheuristics.variables import slope
 
 minimize = partial(paropt_hpc.minimize, comm=SerialCommunicator())

@@ -19,8 +19,8 @@ from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.experiments.optimise import optimise
 from paropt_hpc.metaheuristics import Columns, Real, Record, Space, Status
-from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.folder import read_evaluations
+from paropt_hpc.metaheuristics.settings.config import SearchConfig
 from paropt_hpc.plotting import dashboard
 from paropt_hpc.plotting.dashboard import show_dashboard
 from paropt_hpc.settings import validate

@@ -5,7 +5,7 @@ from failing_files import FailingFiles
 
 from paropt_hpc.errors import FileSystemError
 from paropt_hpc.runs import file_errors, write_atomically
-from paropt_hpc.runs._file_waits import MAX_PAUSE
+from paropt_hpc.runs.file_waits import MAX_PAUSE
 from paropt_hpc.runs.files import append
 
 READERS = {

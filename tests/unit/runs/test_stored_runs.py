@@ -17,7 +17,7 @@ from paropt_hpc.errors import ConfigError, DataError, ParoptError, UsedFolderErr
 from paropt_hpc.experiments.optimise import load_tuning, optimise
 from paropt_hpc.experiments.runner import check_settings, run_cells
 from paropt_hpc.experiments.sweep import config_of, load_sweep
-from paropt_hpc.metaheuristics.last_results import LastResults
+from paropt_hpc.metaheuristics.history.last_results import LastResults
 from paropt_hpc.plotting.plots import plot_training
 from paropt_hpc.runs import RunFolder, read_metrics, read_summary
 from paropt_hpc.runs.checkpoint import saved_steps

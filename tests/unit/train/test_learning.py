@@ -7,14 +7,14 @@ import pytest
 from scipy import sparse
 from sklearn import datasets, linear_model, metrics
 
-from paropt_hpc._stored.generations import with_fixed_defaults
+from paropt_hpc._stored.pinned_defaults import with_fixed_defaults
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.experiments.sweep import Target
 from paropt_hpc.runs import read_metrics
 from paropt_hpc.train import MLP, Batch, Config, Dataset, Trainer
+from paropt_hpc.train.compression_delay import describe_compression
 from paropt_hpc.train.defaults import Defaults
-from paropt_hpc.train.delay import describe_compression
 from paropt_hpc.train.report import comparison, figures
 
 

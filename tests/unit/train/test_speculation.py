@@ -9,15 +9,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from paropt_hpc._stored.generations import with_fixed_defaults
+from paropt_hpc._stored.pinned_defaults import with_fixed_defaults
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.train import SGD, AdamW, Batch, Config, Dataset, ParameterServer, Trainer
 from paropt_hpc.train.defaults import Defaults
 from paropt_hpc.train.optimizers import LAMB, Optimizer
-from paropt_hpc.train.strategies._server_slice import ServerSlice
-from paropt_hpc.train.strategies._speculation import SpeculatingSequencer
-from paropt_hpc.train.strategies.sequencer import Kind
+from paropt_hpc.train.strategies.server_scheduler import Kind, SpeculatingSequencer
+from paropt_hpc.train.strategies.server_slice import ServerSlice
 
 START, CLIP_NORM = np.array([1.0, -2.0, 0.5]), 2.0
 SAMPLES = Batch(np.eye(8, dtype="f"), np.arange(8) % 2)

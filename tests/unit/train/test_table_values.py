@@ -13,7 +13,7 @@ from suite_grids import mostly_slow
 from paropt_hpc.errors import DataError
 from paropt_hpc.train import load_dataset
 from paropt_hpc.train.config import DataConfig
-from paropt_hpc.train.data.tables import alike, delimited
+from paropt_hpc.train.data.tables import column_batches, delimited
 
 ROWS = 300
 NOISE = np.random.default_rng(0).random(5000).round(4)
@@ -314,9 +314,9 @@ def test_columns_in_one_notation_are_read_together(monkeypatch, notation):
 @pytest.mark.parametrize("notation", mostly_slow(NOTATIONS, but=[0, 8]))
 def test_columns_are_read_together_as_they_are_alone(monkeypatch, notation):
     other = {"percent": "55", "dollars": "12", "euros": "3 EUR", "unit": "7"}.get(notation, "?")
-    text = wide(NOTATIONS[notation], alike._MANY, ["NA", "", other])
+    text = wide(NOTATIONS[notation], column_batches._MANY, ["NA", "", other])
     together = read(text, test="t.csv")
-    monkeypatch.setattr(alike, "_MANY", 1000)
+    monkeypatch.setattr(column_batches, "_MANY", 1000)
     alone = read(text, test="t.csv")
     assert together.schema == alone.schema
     assert together.description == alone.description

@@ -13,7 +13,7 @@ import pytest
 from pyarrow import parquet
 
 from paropt_hpc.errors import ConfigError, DataError
-from paropt_hpc.runs import _memory as memory
+from paropt_hpc.runs import memory_check as memory
 from paropt_hpc.train import load_dataset
 from paropt_hpc.train.config import DataConfig
 from paropt_hpc.train.data.tables import delimited

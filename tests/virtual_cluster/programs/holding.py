@@ -7,7 +7,8 @@ import sys
 import time
 from pathlib import Path
 
-from paropt_hpc import Averager, Checkpointer, _nfs
+from paropt_hpc import Averager, Checkpointer
+from paropt_hpc._util import nfs
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
 
@@ -15,7 +16,7 @@ checkpointer = Checkpointer(sys.argv[1], Averager(SerialCommunicator()))
 for _ in range(3):
     checkpointer.save(0)
 print("holding", flush=True)
-while not _nfs.exists(Path(sys.argv[1]).with_suffix(".go")):
+while not nfs.exists(Path(sys.argv[1]).with_suffix(".go")):
     time.sleep(0.5)
 try:
     checkpointer.save(1)

@@ -10,7 +10,7 @@ import sys
 import time
 from pathlib import Path
 
-from paropt_hpc import _nfs
+from paropt_hpc._util import nfs
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ParoptError
 from paropt_hpc.runs import Checkpoints, FolderLock, checkpoint, rank_part
@@ -22,7 +22,7 @@ store, versions = Checkpoints(folder, SerialCommunicator(), keep=1), checkpoint.
 def stall():
     """Stand in for the call that fills in the manifest, after the parts are written."""
     print("amid a save", flush=True)
-    while not _nfs.exists(folder.with_suffix(".go")):
+    while not nfs.exists(folder.with_suffix(".go")):
         time.sleep(0.05)
     return versions()
 

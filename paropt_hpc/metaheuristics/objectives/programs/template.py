@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from paropt_hpc.metaheuristics.objectives.programs.shell import as_argument
-from paropt_hpc.metaheuristics.rounding import short_text
+from paropt_hpc.metaheuristics.number_format import short_text
+from paropt_hpc.metaheuristics.objectives.programs.shell_quoting import as_argument
 
 # Not the ${name} of shells and OpenFOAM, nor the {name: 1} of YAML.
 _FORMAT = r"(?! \w*\}| [\d.]*\})(?:[^{}]?[<>=^])?[-+ ]?z?#?\d*[,_]?(?:\.\d+)?[a-zA-Z%]?"

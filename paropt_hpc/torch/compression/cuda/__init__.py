@@ -1,5 +1,5 @@
 """Our CUDA kernels on PyTorch's tensors and streams.
 
-`passes` launches those of gradient quantization, and `codec` those of low-rank plus Top-k, with
-the arguments of `tables`. `check` compares them all with the host.
+`launch` starts those of gradient quantization, and `codec` those of low-rank plus Top-k.
+`check` compares them all with the host.
 """

@@ -8,19 +8,19 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from paropt_hpc._util.tensors import as_array
 from paropt_hpc.errors import ParoptError
+from paropt_hpc.exchange.low_rank.bit_budget import DENSE, Layout, Stack
 from paropt_hpc.exchange.low_rank.codec import Codec, Messages
 from paropt_hpc.exchange.low_rank.operations import Operations
-from paropt_hpc.exchange.low_rank.plan import DENSE, Layout, Stack
-from paropt_hpc.exchange.owners import cut
-from paropt_hpc.exchange.quantized.values import SURGE, WITH_FEEDBACK
+from paropt_hpc.exchange.quantized.quantizer import SURGE, WITH_FEEDBACK
+from paropt_hpc.exchange.reduce_scatter import cut
 from paropt_hpc.kernels import rng
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.few_bits import BITS, ROW, nbytes, padded
-from paropt_hpc.torch.backend.arrays import as_array
 from paropt_hpc.torch.compression.cuda.codec import KernelOperations
-from paropt_hpc.torch.compression.cuda.passes import LETTERS, KernelPasses
-from paropt_hpc.torch.compression.passes import TorchPasses
+from paropt_hpc.torch.compression.cuda.launch import LETTERS, KernelPasses
+from paropt_hpc.torch.compression.plain_torch import TorchPasses
 from paropt_hpc.torch.streams import streams_of
 
 _MAX_WARPS = 64  # that the kernels start on a multiprocessor

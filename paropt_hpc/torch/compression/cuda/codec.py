@@ -4,22 +4,127 @@ Their number depends neither on the matrices of a chunk nor on the ranks. Only t
 copies anything from the host.
 """
 
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Iterator, Sequence
+from ctypes import Structure, c_float, c_uint64
+from itertools import accumulate
+from typing import Any, NamedTuple
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
+from paropt_hpc.exchange.low_rank.bit_budget import CHECKSUM_BITS, Stack
 from paropt_hpc.exchange.low_rank.codec import Codec
-from paropt_hpc.exchange.low_rank.plan import CHECKSUM_BITS
+from paropt_hpc.exchange.low_rank.matrices import Matrices
 from paropt_hpc.kernels.block_sync import Code
-from paropt_hpc.kernels.cuda_driver import WARPS
-from paropt_hpc.torch.compression.cuda import tables
-from paropt_hpc.torch.compression.cuda.passes import KernelPasses, address
-from paropt_hpc.torch.compression.cuda.tables import Call, Stream, Transfer
-from paropt_hpc.torch.compression.operations import DAMAGED, TorchOperations
+from paropt_hpc.kernels.few_bits import ROW
+from paropt_hpc.kernels.gpu.driver import WARPS
+from paropt_hpc.kernels.subspace import SEGMENT
+from paropt_hpc.torch.compression.chunks import MAX_PIECES
+from paropt_hpc.torch.compression.cuda.launch import LETTERS, KernelPasses, address
+from paropt_hpc.torch.compression.plain_torch import DAMAGED, TorchOperations
+
+_NOTES, _ALIGNMENT = 6, 32  # in float32 entries
+_PerPiece = c_uint64 * MAX_PIECES
 
 _HALVES = 1, 2  # the stages of a subspace iteration
+
+
+def _words(names: str) -> list[tuple[str, Any]]:
+    return [(name, c_uint64) for name in names.split()]
+
+
+class Gradient(Structure):
+    """Pieces that count as one vector."""
+
+    _fields_ = ("type", c_uint64), ("starts", _PerPiece), ("pieces", _PerPiece)
+
+
+class Call(Structure):
+    """The argument of the kernels for matrices."""
+
+    _fields_ = (
+        *_words("matrices small_rows matrix_count small_count checksum_at"),
+        *_words("small coefficients flags residual held workspace equal"),
+        ("gradient", Gradient),
+        *_words("stage is_late"),
+        ("ranks", c_float),
+        ("rate", c_float),
+    )
+
+
+class Stream(Structure):
+    """A vector and its records."""
+
+    _fields_ = _words("values starts bounds offsets records first count")
+
+
+class Transfer(Structure):
+    """The argument of the kernels for messages."""
+
+    _fields_ = (
+        ("streams", Stream * 4),
+        *_words("shards kept arrived senders stride skipped out origin intact"),
+    )
+
+
+class MatrixTable(NamedTuple):
+    """A row for each matrix of a chunk; the tiles of all, and the entries of their workspace."""
+
+    rows: NDArray[np.int64]
+    tiles: int
+    workspace: int
+
+
+def matrix_table(stacks: Sequence[Matrices]) -> MatrixTable:
+    """Describe matrices whose state is in contiguous tensors."""
+    rows, firsts, end = [], np.zeros(4, np.int64), 0
+    for matrices in stacks:
+        stack = matrices.stack
+        down, across = -(-stack.rows // SEGMENT), -(-stack.columns // SEGMENT)
+        lengths = [n + -n % _ALIGNMENT for n in _workspace(stack, down, across)]
+        for number, start in enumerate(stack.starts):
+            *places, end = accumulate(lengths, initial=end)
+            rows.append([*_state(matrices, number), start, *firsts, *places])
+            firsts += stack.entries, stack.coefficients, stack.flags, down * across
+    return MatrixTable(np.array(rows, np.int64), int(firsts[-1]), end)
+
+
+def gradient_of(pieces: Sequence[Tensor]) -> Gradient:
+    """Describe up to `MAX_PIECES` vectors of one type."""
+    if not pieces:
+        return Gradient()
+    *starts, end = accumulate(map(len, pieces), initial=0)
+    starts += [end] * (MAX_PIECES - len(pieces))
+    return Gradient(ord(LETTERS[pieces[0].dtype]), tuple(starts), tuple(map(address, pieces)))
+
+
+def small_rows(small: Sequence[slice]) -> NDArray[np.int64]:
+    """Return the start and the length of each row of the small parameters."""
+    rows = [
+        (at, min(ROW, one.stop - at)) for one in small for at in range(one.start, one.stop, ROW)
+    ]
+    return np.array(rows, np.int64)
+
+
+def _state(matrices: Matrices, number: int) -> Iterator[int]:
+    for side in matrices.rows, matrices.columns:
+        _, rank, n = side.basis.shape
+        arrays = side.pattern, side.unit, side.change, side.idle, side.basis, side.images
+        yield from (n, rank, *(one[number].data_ptr() for one in arrays))
+    for one in matrices.level, matrices.usable, matrices.holding, *matrices.usual:
+        yield one[number].data_ptr()
+
+
+def _workspace(stack: Stack, down: int, across: int) -> tuple[int, ...]:
+    """Return the lengths of a matrix's notes, magnitudes, projections, images and partial sums."""
+    _, m, n, left, right = stack
+    images = left * m + right * n
+    of_tiles = max(left, right, 1) * (across * m + down * n)
+    of_segments = (down + across) * (left + right) ** 2
+    reflections = 4 * images  # two arrays of float64, in the place of the partial sums
+    return _NOTES, m + n, stack.coefficients, images, max(of_tiles, of_segments, reflections)
 
 
 class KernelOperations(TorchOperations):
@@ -49,9 +154,9 @@ class CudaCodec:
 
     def __init__(self, ops: KernelOperations, arrays: Codec) -> None:
         self._ops, self._arrays = ops, arrays
-        table, self._tiles, self._workspace = tables.matrix_table(arrays.matrices)
+        table, self._tiles, self._workspace = matrix_table(arrays.matrices)
         self._matrices = ops.placed(table)
-        self._small_rows = ops.placed(tables.small_rows(arrays.layout.small))
+        self._small_rows = ops.placed(small_rows(arrays.layout.small))
         self._starts = [ops.placed(one.starts) for one in arrays.streams]
         self._bounds: dict[tuple[int, ...], Tensor] = {}
         self._equal, self._intact = ops.zeros(2, "int32") + 1
@@ -135,7 +240,7 @@ class CudaCodec:
     def _call(
         self, workspace: Tensor, gradient: Sequence[Tensor], streams: Sequence[Tensor | None]
     ) -> Call:
-        pieces = tables.gradient_of(gradient)
+        pieces = gradient_of(gradient)
         listed = self._matrices, self._small_rows
         checksum_at = len(self._arrays.flags.values) - 2 * CHECKSUM_BITS
         arrays = map(address, (*streams, self._arrays.held, workspace, self._equal))

@@ -17,7 +17,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from paropt_hpc.torch.periodic_sync.device import bus
+from paropt_hpc.torch.periodic_sync.device import transfers
 
 _Words = NDArray[np.uint32]
 
@@ -59,7 +59,9 @@ def _table(unit: int, span: int, device: torch.device) -> Tensor:
     rows = [_product(values, _shift(1)) if unit == 1 else values]
     while len(rows) < _ROW // unit:
         rows.append(_product(rows[-1], _shift(span)))
-    return bus.moved([torch.from_numpy(np.concatenate(rows[::-1], None).view(np.int32))], device)[0]
+    return transfers.moved(
+        [torch.from_numpy(np.concatenate(rows[::-1], None).view(np.int32))], device
+    )[0]
 
 
 @functools.lru_cache(maxsize=1024)

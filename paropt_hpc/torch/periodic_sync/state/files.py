@@ -10,8 +10,7 @@ import numpy as np
 import torch
 
 from paropt_hpc.errors import DataError
-from paropt_hpc.runs._hidden_errors import raising_os_errors
-from paropt_hpc.runs.file_errors import retrying
+from paropt_hpc.runs.file_errors import raising_os_errors, retrying
 
 # NumPy's numbers, which schedules often leave in an optimizer; they run no code.
 _NUMPY: list[Any] = [

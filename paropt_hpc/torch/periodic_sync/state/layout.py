@@ -14,9 +14,9 @@ from torch import Tensor
 from paropt_hpc.errors import DataError
 from paropt_hpc.kernels.block_sync import BLOCK
 from paropt_hpc.runs.formats import Format
+from paropt_hpc.torch.periodic_sync.pytree import converted, get, leaves, put
 from paropt_hpc.torch.periodic_sync.rounds import Rounds
 from paropt_hpc.torch.periodic_sync.state.record import Record, Records, check_roles
-from paropt_hpc.torch.periodic_sync.trees import converted, get, leaves, put
 
 _RESIDUAL = ("exchange", "compressor", "residual")
 

@@ -8,22 +8,22 @@ from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.errors import DataError
-from paropt_hpc.torch import _private
+from paropt_hpc.torch import private_api
+from paropt_hpc.torch.periodic_sync.pytree import converted
 from paropt_hpc.torch.periodic_sync.replica import Replica
 from paropt_hpc.torch.periodic_sync.tensors import checksums, local
-from paropt_hpc.torch.periodic_sync.trees import converted
 
 
 def named_parameters(layer: nn.Module, prefix: str = "") -> dict[str, Tensor]:
     """Return the parameters under all their names in checkpoints, which do not show wrappers."""
     found: dict[str, Tensor] = {
         prefix + name: param
-        for name, param in _private.own_parameters(layer).items()
+        for name, param in private_api.own_parameters(layer).items()
         if param is not None
     }
-    for name, child in _private.children(layer).items():
+    for name, child in private_api.children(layer).items():
         if child is not None:
-            hidden = name in _private.WRAPPED or isinstance(layer, DistributedDataParallel)
+            hidden = name in private_api.WRAPPED or isinstance(layer, DistributedDataParallel)
             found |= named_parameters(child, prefix if hidden else f"{prefix}{name}.")
     return found
 
@@ -177,9 +177,9 @@ def _without_wrappers(model: nn.Module, key: str) -> str:
     layer: nn.Module | None = model
     kept = []
     for name in key.split("."):
-        if name not in _private.WRAPPED and not isinstance(layer, DistributedDataParallel):
+        if name not in private_api.WRAPPED and not isinstance(layer, DistributedDataParallel):
             kept.append(name)
-        layer = None if layer is None else _private.children(layer).get(name)
+        layer = None if layer is None else private_api.children(layer).get(name)
     return ".".join(kept)
 
 

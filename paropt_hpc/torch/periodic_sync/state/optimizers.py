@@ -15,11 +15,11 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from paropt_hpc.errors import DataError
-from paropt_hpc.torch._zero import is_zero, state_of
+from paropt_hpc.torch.periodic_sync.pytree import converted, rekeyed
 from paropt_hpc.torch.periodic_sync.replica import Replica, innermost
 from paropt_hpc.torch.periodic_sync.state.model import named_parameters, sharded_like
 from paropt_hpc.torch.periodic_sync.tensors import local
-from paropt_hpc.torch.periodic_sync.trees import converted, rekeyed
+from paropt_hpc.torch.zero_redundancy import is_zero, state_of
 
 _PARAMETER = "parameter"
 

@@ -7,16 +7,16 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
+from paropt_hpc._util.tensors import as_array
 from paropt_hpc.errors import DataError
-from paropt_hpc.runs._file_waits import MAX_PAUSE
-from paropt_hpc.torch.backend.arrays import as_array
-from paropt_hpc.torch.periodic_sync.flush import NO_TREND
+from paropt_hpc.runs.file_waits import MAX_PAUSE
+from paropt_hpc.torch.periodic_sync.final_residuals import NO_TREND
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
 from paropt_hpc.torch.periodic_sync.replica import Replica
 from paropt_hpc.torch.periodic_sync.replica_group import FOLLOWER, ReplicaGroup
 from paropt_hpc.torch.periodic_sync.rounds import Progress, Rounds
 from paropt_hpc.torch.periodic_sync.settings import Arguments
-from paropt_hpc.torch.periodic_sync.state import outer
+from paropt_hpc.torch.periodic_sync.state import exchange_state
 from paropt_hpc.torch.periodic_sync.state.model import ModelState
 from paropt_hpc.torch.periodic_sync.state.optimizers import OptimizerState
 from paropt_hpc.torch.periodic_sync.tensors import equalize
@@ -66,7 +66,7 @@ class Records:
 
     def collect(self, steps: int, *, lasting: bool, with_frozen: bool = False) -> Record:
         """Return the record of this rank; if `lasting`, one that further steps do not change."""
-        exchange = self._rounds and outer.collect(self._rounds, lasting=lasting)
+        exchange = self._rounds and exchange_state.collect(self._rounds, lasting=lasting)
         own = self.model.collect(with_frozen=with_frozen) | {"optimizer": self.optimizers.collect()}
         own = _copied(own) if lasting else own
         return own | {"steps": steps, "roles": list(self._group.roles), "outer": exchange}
@@ -102,7 +102,7 @@ class Records:
         self.model.restore(record)
         self.optimizers.restore(record["optimizer"])
         if self._rounds is not None:
-            outer.restore(self._rounds, state)
+            exchange_state.restore(self._rounds, state)
 
     def sources(self, roles: list[int]) -> tuple[list[int], int]:
         """Return the saved ranks that this one reads after a change of ranks, and their total."""
@@ -135,7 +135,7 @@ class Records:
             age = records[0]["outer"]["progress"].get("age", 0) if records[0]["outer"] else 0
             rounds.pending, rounds.progress, rounds.restarts.pending = None, Progress(age=age), {}
             rounds.scheme.trend = NO_TREND
-            outer.continue_from(rounds, merged)
+            exchange_state.continue_from(rounds, merged)
             rounds.edits.load_state_dict({})
             equalize(group.peers, self._replica.untrained(), self._replica.caches())
 
@@ -152,7 +152,7 @@ class Records:
         unsent = torch.zeros_like(records[0]["outer"]["vectors"]["common"])
         for record in reversed(records):
             self.model.restore(record)
-            merged = outer.landed(replica, record["outer"])
+            merged = exchange_state.landed(replica, record["outer"])
             if group.number < total:  # further groups only repeat a record
                 unsent += merged.vectors["residual"]
         group.peers.allreduce(as_array(unsent))

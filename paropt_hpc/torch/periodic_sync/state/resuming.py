@@ -9,16 +9,16 @@ import torch
 from torch import nn
 from torch.distributed.checkpoint.stateful import Stateful
 
-from paropt_hpc.checkpointing.fates import ReshardReport, warn_of_copies
+from paropt_hpc.checkpointing.reshard_report import ReshardReport, warn_of_copies
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, DataError
-from paropt_hpc.torch import _generators
-from paropt_hpc.torch._averagers import Objects, of_averagers
-from paropt_hpc.torch._zero import is_zero, state_of
+from paropt_hpc.torch import rng_state
+from paropt_hpc.torch.periodic_sync.state.deduplication import Tensors, is_plain
 from paropt_hpc.torch.periodic_sync.state.folder import RecordFolder
 from paropt_hpc.torch.periodic_sync.state.record import Record, Records
 from paropt_hpc.torch.periodic_sync.state.saved import Saved
-from paropt_hpc.torch.periodic_sync.state.sharing import Tensors, is_plain
+from paropt_hpc.torch.reshard import Objects, of_averagers
+from paropt_hpc.torch.zero_redundancy import is_zero, state_of
 
 
 @dataclass
@@ -92,7 +92,7 @@ def load(
     else:
         records.merge(found, total)
     if not same and "random" in own:  # a folder of torch.distributed.checkpoint has none
-        own["random"] = _generators.for_other_ranks(
+        own["random"] = rng_state.for_other_ranks(
             comm, len(saved.roles), saved.read, records.device, fates
         )
     restore_extras(own, others, records.device)
@@ -129,7 +129,7 @@ def join_shares(saved: Saved, states: dict[str, Any], others: Mapping[str, State
 
 def extras(others: Mapping[str, Stateful], device: torch.device) -> Record:
     """Return the entries of a record for the caller's objects and the random numbers."""
-    random = _generators.collect(device)
+    random = rng_state.collect(device)
     return {"others": {name: state_of(one) for name, one in others.items()}, "random": random}
 
 
@@ -137,7 +137,7 @@ def restore_extras(own: Record, others: Mapping[str, Stateful], device: torch.de
     """Load what `extras` has returned."""
     for name, other in others.items():
         other.load_state_dict(copy.deepcopy(own["others"][name]))
-    _generators.restore(own.get("random", {}), device)
+    rng_state.restore(own.get("random", {}), device)
 
 
 def check_stateful(others: Mapping[str, object]) -> None:

@@ -12,7 +12,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
-from paropt_hpc.runs.text_numbers import AMBIGUOUS, GROUPING, NUMBER, count_marks
+from paropt_hpc._util.decimal_numbers import AMBIGUOUS, GROUPING, NUMBER, count_marks
 
 __all__ = ["AMBIGUOUS"]
 

@@ -36,8 +36,8 @@ from paropt_hpc.train.data.tables.cells import (
     without,
     zone_of,
 )
-from paropt_hpc.train.data.tables.notation import SignError, converted, usual_sign
-from paropt_hpc.train.data.tables.pieces import map_pieces
+from paropt_hpc.train.data.tables.chunks import map_pieces
+from paropt_hpc.train.data.tables.currency_and_percent import SignError, converted, usual_sign
 from paropt_hpc.train.data.tables.table import RowError, Table
 
 MAX_WORDS = 100_000  # a column with more different texts is no category

@@ -13,9 +13,7 @@ import numpy as np
 import pyarrow as pa
 from pyarrow import csv as arrow_csv
 
-from paropt_hpc._text import decode, encoding_of
-from paropt_hpc.errors import DataError
-from paropt_hpc.runs.text_layout import (
+from paropt_hpc._util.table_layout import (
     MAX_LINE,
     SPACES,
     check_length,
@@ -27,6 +25,8 @@ from paropt_hpc.runs.text_layout import (
     split_lines,
     within_limits,
 )
+from paropt_hpc._util.text_decoding import decode, encoding_of
+from paropt_hpc.errors import DataError
 from paropt_hpc.train.data.files import existing, opened
 from paropt_hpc.train.data.tables.cells import NO_NUMBER, Cells
 from paropt_hpc.train.data.tables.table import RowError, Table

@@ -17,18 +17,18 @@ from numpy.typing import NDArray
 
 from paropt_hpc.errors import DataError
 from paropt_hpc.train.data.config import DataConfig
-from paropt_hpc.train.data.tables.alike import make_readers
 from paropt_hpc.train.data.tables.categories import look_up
 from paropt_hpc.train.data.tables.cells import ISO, category_key, date_orders, looks_empty
+from paropt_hpc.train.data.tables.chunks import Piece, open_table, sample
+from paropt_hpc.train.data.tables.column_batches import make_readers
 from paropt_hpc.train.data.tables.columns import ColumnReader
+from paropt_hpc.train.data.tables.currency_and_percent import same_sign
 from paropt_hpc.train.data.tables.delimited import Delimited
+from paropt_hpc.train.data.tables.drift import DriftCounter
 from paropt_hpc.train.data.tables.features import Column, Features
-from paropt_hpc.train.data.tables.notation import same_sign
-from paropt_hpc.train.data.tables.pieces import Piece, open_table, sample
 from paropt_hpc.train.data.tables.report import about_units, counted, with_counts
 from paropt_hpc.train.data.tables.scan import blocks
 from paropt_hpc.train.data.tables.table import Table
-from paropt_hpc.train.data.tables.unusual import DriftCounter
 
 _log = logging.getLogger(__name__)
 

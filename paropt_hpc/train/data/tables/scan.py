@@ -9,13 +9,13 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.runs._memory import check_memory
-from paropt_hpc.train.data.shared import Store
-from paropt_hpc.train.data.tables.alike import read_together
+from paropt_hpc.runs.memory_check import check_memory
+from paropt_hpc.train.data.shared_memory import Store
 from paropt_hpc.train.data.tables.cells import Cells, is_text
+from paropt_hpc.train.data.tables.chunks import Piece, map_pieces
+from paropt_hpc.train.data.tables.column_batches import read_together
+from paropt_hpc.train.data.tables.column_survey import plain_numbers, rows_of
 from paropt_hpc.train.data.tables.columns import ColumnReader, Converted, Tally
-from paropt_hpc.train.data.tables.pieces import Piece, map_pieces
-from paropt_hpc.train.data.tables.stacked import plain_numbers, rows_of
 from paropt_hpc.train.data.tables.table import RowError, Table
 
 

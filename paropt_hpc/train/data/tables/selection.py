@@ -11,11 +11,10 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
+from paropt_hpc._util.table_layout import names_a_counter, names_an_axis
 from paropt_hpc.errors import ConfigError, DataError
-from paropt_hpc.runs.text_columns import names_a_counter, names_an_axis
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.scaling import Moments, fits_float32, is_slip, origin_and_scale
-from paropt_hpc.train.data.tables.alike import make_readers
 from paropt_hpc.train.data.tables.categories import (
     Categories,
     count_categories,
@@ -30,7 +29,10 @@ from paropt_hpc.train.data.tables.cells import (
     parse_numbers,
     visible,
 )
+from paropt_hpc.train.data.tables.chunks import in_threads, sample
+from paropt_hpc.train.data.tables.column_batches import make_readers
 from paropt_hpc.train.data.tables.columns import FEW, ColumnReader, are_measured
+from paropt_hpc.train.data.tables.currency_and_percent import affixes
 from paropt_hpc.train.data.tables.features import Column
 from paropt_hpc.train.data.tables.identifiers import (
     counts_up,
@@ -39,8 +41,6 @@ from paropt_hpc.train.data.tables.identifiers import (
     is_sorted,
     looks_like_codes,
 )
-from paropt_hpc.train.data.tables.notation import affixes
-from paropt_hpc.train.data.tables.pieces import in_threads, sample
 from paropt_hpc.train.data.tables.scan import Extent, Scan, numbers_of
 from paropt_hpc.train.data.tables.table import RowError, Table
 

@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
+from paropt_hpc._util.table_layout import check_width, lacks_names, name_keys
 from paropt_hpc.errors import DataError
-from paropt_hpc.runs.text_layout import check_width, lacks_names, name_keys
 from paropt_hpc.train.data.labels import listed
 from paropt_hpc.train.data.tables.cells import Cells, spelling
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import pyarrow as pa
 
+from paropt_hpc._util.table_layout import MAX_TITLE, count_names, find_header, find_units
 from paropt_hpc.errors import DataError
-from paropt_hpc.runs._memory import check_memory
-from paropt_hpc.runs.text_layout import MAX_TITLE, count_names, find_header, find_units
+from paropt_hpc.runs.memory_check import check_memory
 from paropt_hpc.train.data.files import existing, require
 from paropt_hpc.train.data.labels import listed
 from paropt_hpc.train.data.tables.cells import Cells

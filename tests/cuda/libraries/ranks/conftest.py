@@ -4,7 +4,7 @@ import pytest
 import software_gpu
 from rank_fixtures import *  # noqa: F403
 
-from paropt_hpc.comm.gpu import gpu_mpi
+from paropt_hpc.comm.gpu import aware_mpi as gpu_mpi
 from paropt_hpc.kernels import device
 
 

@@ -7,7 +7,8 @@ import pytest
 from cupy.cuda import nccl
 
 from paropt_hpc.comm.core.buffers import DTYPES
-from paropt_hpc.comm.gpu import gpu_allreduce, gpu_mpi
+from paropt_hpc.comm.gpu import aware_mpi
+from paropt_hpc.comm.gpu import staging as gpu_allreduce
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import sparse_allreduce
 from paropt_hpc.kernels import device, message, quantize
@@ -107,7 +108,7 @@ def test_reductions_without_a_gpu_kernel(comm, aware_mpi, report_faults):
 
 def test_a_bad_variable_on_one_rank_is_an_error_on_all(comm, monkeypatch):
     if comm.rank == comm.size - 1:
-        monkeypatch.setenv(gpu_mpi.VARIABLE, "perhaps")
+        monkeypatch.setenv(aware_mpi.VARIABLE, "perhaps")
     if comm.size > 1:
         with pytest.raises(ConfigError, match="must be 0, 1 or auto, got 'perhaps'"):
             comm.allreduce(cupy.zeros(3, np.float32))

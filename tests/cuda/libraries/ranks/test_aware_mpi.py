@@ -10,11 +10,12 @@ from placed_ranks import placed
 from whole_step import step_of
 
 from paropt_hpc import Averager
-from paropt_hpc.comm import Communicator, _gpu_context, topology
+from paropt_hpc.comm import Communicator, gpu_context, topology
 from paropt_hpc.comm.core import native
-from paropt_hpc.comm.core._tags import Tag
-from paropt_hpc.comm.gpu._device_transport import connect
-from paropt_hpc.kernels import _cuda_queries, device
+from paropt_hpc.comm.core.tags import Tag
+from paropt_hpc.comm.gpu.route_choice import connect
+from paropt_hpc.kernels import device
+from paropt_hpc.kernels.gpu import driver
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("aware_mpi")]
 
@@ -48,7 +49,7 @@ def values(rank, n=4200):
 def test_only_memory_of_cuda_malloc_can_be_shared(runtime):
     allocators = cupy.cuda.MemoryPool().malloc, cupy.cuda.malloc_async, cupy.cuda.malloc_managed
     blocks = [allocate(64) for allocate in allocators]
-    assert [_cuda_queries.is_shareable(one.ptr + 8) for one in blocks] == [True, False, False]
+    assert [driver.is_shareable(one.ptr + 8) for one in blocks] == [True, False, False]
 
 
 @pytest.mark.parametrize("options", METHODS, ids=str)
@@ -136,7 +137,7 @@ def test_a_nonblocking_call_polls_in_the_context_of_the_arrays(runtime, world, n
 
 
 def test_a_program_may_give_mpi_the_memory_itself(runtime, world, nodes):
-    _gpu_context._lent = 0
+    gpu_context._lent = 0
     native.load().lend_gpu_context(0)
     world.Allreduce(cupy.empty(4, "f4"), cupy.empty(4, "f4"))
     assert polls_in_the_background(runtime, world, nodes) == 0
@@ -147,7 +148,7 @@ def test_a_thread_of_the_program_gets_the_context_only_while_it_polls(runtime, w
     def waits(comm):
         time.sleep(0.05 * comm.rank)  # long waits poll in further ways
         comm.allreduce(np.ones(8))
-        return _cuda_queries.current_context()
+        return driver.current_context()
 
     with Communicator(world, node_size=1, backend=backend) as comm, ThreadPoolExecutor(1) as other:
         lent_mpi_memory(comm)

@@ -7,7 +7,7 @@ from paropt_hpc import Averager
 from paropt_hpc.bench import methods, run
 from paropt_hpc.bench.collectives import Sweeps
 from paropt_hpc.bench.output import text_of
-from paropt_hpc.bench.screen import summary_of
+from paropt_hpc.bench.terminal_output import summary_of
 from paropt_hpc.bench.timing import Timer
 from paropt_hpc.comm import Communicator
 

@@ -12,7 +12,7 @@ from placed_ranks import placed
 from paropt_hpc import Averager
 from paropt_hpc.comm import topology
 from paropt_hpc.errors import DivergenceError
-from paropt_hpc.gossip import uncompressed
+from paropt_hpc.gossip import dense
 from paropt_hpc.kernels import device, reduce
 from paropt_hpc.kernels.arrays import to_host
 from paropt_hpc.train import SGD, Gossip
@@ -88,7 +88,7 @@ def test_degrees_may_differ_and_neighbors_change(comm, graph):
 
 @pytest.mark.parametrize("options", [*OPTIONS[1:-1], ALL], ids=str)
 def test_a_state_moves_between_cpu_and_gpu(comm, monkeypatch, options):
-    monkeypatch.setattr(uncompressed, "MAX_WORKSPACE_BYTES", 16_000)
+    monkeypatch.setattr(dense, "MAX_WORKSPACE_BYTES", 16_000)
     gossip, x = started(comm, np.array, options)
     saved = pickle.dumps((gossip.state_dict(), x))
     expected = walk(gossip, x, np.array, range(6))

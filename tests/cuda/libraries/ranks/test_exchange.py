@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 from paropt_hpc.comm import PushTopology, topology
-from paropt_hpc.comm.gpu._device_transport import connect
+from paropt_hpc.comm.gpu.route_choice import connect
 from paropt_hpc.compress import TopK
 from paropt_hpc.kernels import device
 from paropt_hpc.train import SGD, AsyncGossip, ChocoGossip, ParameterServer
@@ -27,7 +27,7 @@ def graphs(size):
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 def test_neighbor_exchange_gives_the_bits_of_the_host(dtype, comm, monkeypatch, report_faults):
-    monkeypatch.setattr("paropt_hpc.comm.gpu.gpu_collectives.STAGE_BYTES", 200)
+    monkeypatch.setattr("paropt_hpc.comm.gpu.collectives.STAGE_BYTES", 200)
     faults = []
     for graph in graphs(comm.size):
         for n in (0, 1, 24, 25, 333):

@@ -8,7 +8,7 @@ from whole_step import step_of
 
 from paropt_hpc import Averager
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange import placement
+from paropt_hpc.exchange import state_placement
 
 pytestmark = pytest.mark.mpi(min_size=2)
 
@@ -39,7 +39,7 @@ def test_a_report_says_that_it_cannot_tell(options, world):
 def test_rank_0_says_once_that_a_loss_takes_all_through_the_host(
     loss, setting, named, comm, monkeypatch, caplog
 ):
-    placement._warn_once.cache_clear()
+    state_placement._warn_once.cache_clear()
     monkeypatch.setenv("PAROPT_GPU_STATE", setting)
     for average in [Averager(comm), Averager(comm)] * 2:
         gradient, mean = average([cupy.ones(8, "f4"), loss(comm.rank)])

@@ -10,7 +10,7 @@ import pytest
 from numba import cuda
 
 from paropt_hpc import Averager, Checkpointer
-from paropt_hpc.exchange import placement
+from paropt_hpc.exchange import state_placement
 from paropt_hpc.kernels import device
 
 pytestmark = pytest.mark.mpi
@@ -74,7 +74,7 @@ def test_mapped_arrays_count_as_those_of_the_host(
 ):
     if not has_kernels:
         monkeypatch.setattr(device, "cuda_module", lambda: None)
-    placement._warn_once.cache_clear()
+    state_placement._warn_once.cache_clear()
     here = np.random.default_rng(comm.rank).standard_normal(5000, np.float32)
     array = make(5000, np.float32)
     array[:] = here
@@ -87,7 +87,7 @@ def test_mapped_arrays_count_as_those_of_the_host(
 def test_a_rank_without_cupy_causes_one_warning(comm, monkeypatch, caplog, options, warns):
     if comm.rank == comm.size - 1:
         monkeypatch.setitem(sys.modules, "cupy", None)
-    placement._warn_once.cache_clear()
+    state_placement._warn_once.cache_clear()
     for _ in range(2):
         array = cuda.to_device(np.ones(5000, np.float32))
         Averager(comm, **options)(array, out=array)

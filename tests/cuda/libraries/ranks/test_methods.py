@@ -14,13 +14,14 @@ from whole_step import PLAIN, step_of
 from paropt_hpc import Averager
 from paropt_hpc.averaging import methods
 from paropt_hpc.errors import MessageError
-from paropt_hpc.exchange.quantized.changes import mean, room
-from paropt_hpc.exchange.quantized.changes.jumps import ReloadDetector
-from paropt_hpc.exchange.quantized.changes.rule import Thresholds
-from paropt_hpc.exchange.quantized_topk import phases
-from paropt_hpc.exchange.quantized_topk import sender as _bounded
-from paropt_hpc.exchange.quantized_topk.phases import TrialPhases
-from paropt_hpc.kernels import _cuda_ranges, device
+from paropt_hpc.exchange.delta import buffers, reducer
+from paropt_hpc.exchange.delta.reload_detection import ReloadDetector
+from paropt_hpc.exchange.delta.thresholds import Thresholds
+from paropt_hpc.exchange.topk import adaptive
+from paropt_hpc.exchange.topk import sender as _bounded
+from paropt_hpc.exchange.topk.adaptive import TrialPhases
+from paropt_hpc.kernels import device
+from paropt_hpc.kernels.gpu import topk_async
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("a_gpu_for_each_rank")]
 
@@ -184,7 +185,7 @@ def test_top_k_is_tried_and_left_as_on_the_host(nodes, runtime, monkeypatch):
     short = {"period": 2, "window": 2, "steady_below": 1.2}
     monkeypatch.setattr(methods, "Thresholds", lambda **given: Thresholds(**short | given))
     monkeypatch.setattr(
-        phases, "TrialPhases", lambda **given: TrialPhases(**{"first_steps": 2} | given)
+        adaptive, "TrialPhases", lambda **given: TrialPhases(**{"first_steps": 2} | given)
     )
     here, there = (Averager(nodes, method="topk") for _ in range(2))
     forms = []
@@ -202,14 +203,14 @@ def test_top_k_is_tried_and_left_as_on_the_host(nodes, runtime, monkeypatch):
 
 def test_one_full_gpu_gives_exact_means_until_the_arrays_show_noise(nodes, monkeypatch):
     if nodes.rank == 1:
-        monkeypatch.setattr(room, "_LEFT_FREE", 10**8)
+        monkeypatch.setattr(buffers, "_LEFT_FREE", 10**8)
     average, exact = Averager(nodes, method="quantized"), Averager(nodes)
     for step in range(8):
         means = average([*map(cupy.asarray, given := arrays(nodes, step))])
         error = abs(means[1].get() - exact(given)[1]).max() / abs(given[1]).max()
         assert error < 1e-6 if step < 7 else 1e-3 < error < 0.5
         assert average._method.sending.encoding == ("dense" if step < 7 else "quantized")
-        monkeypatch.setattr(room, "_LEFT_FREE", 4)
+        monkeypatch.setattr(buffers, "_LEFT_FREE", 4)
         average.load_state_dict(average.state_dict())
     assert "GPU's memory" in average._method.sending.reason
 
@@ -221,7 +222,7 @@ def test_copies_are_outside_the_pool_and_need_room_to_return(nodes, runtime, mon
     for step in range(5):
         average(given := cupy.asarray(arrays(nodes, min(step, 1), sizes=[8192])[0]), out=given)
         unpooled.append(runtime.allocated() - cupy.get_default_memory_pool().total_bytes())
-        monkeypatch.setattr(room, "_LEFT_FREE", 10**8)
+        monkeypatch.setattr(buffers, "_LEFT_FREE", 10**8)
     assert nodes.rank > 0 or unpooled[1] - unpooled[2] > 1.5 * given.nbytes
     assert "GPU's memory" in average._method.sending.reason
 
@@ -232,7 +233,7 @@ def test_squares_get_their_exact_mean_as_on_the_host(method, sizes, nodes, monke
     monkeypatch.setattr(
         methods, "Thresholds", lambda: Thresholds(first_steps=2, period=2, window=2)
     )
-    monkeypatch.setattr(phases, "TrialPhases", lambda: TrialPhases(first_steps=2))
+    monkeypatch.setattr(adaptive, "TrialPhases", lambda: TrialPhases(first_steps=2))
     here, there = (Averager(nodes, method=method) for _ in range(2))
     for step in range(4):
         given = arrays(nodes, step, sizes=sizes)
@@ -268,10 +269,10 @@ def test_damaged_scales_are_an_error_on_all_ranks(gathering, nodes, monkeypatch)
             device.clear(message.data[8:10])
         return messages, nonfinite
 
-    encode = _cuda_ranges.encode
+    encode = topk_async.encode
     monkeypatch.setattr(_bounded, "MAX_GATHERING_NODES", gathering)
     if nodes.rank == 0:
-        monkeypatch.setattr(_cuda_ranges, "encode", damaging)
+        monkeypatch.setattr(topk_async, "encode", damaging)
     with pytest.raises(MessageError):
         Averager(nodes, method="topk", density=0.08)([*map(cupy.asarray, arrays(nodes, 0))])
 
@@ -314,7 +315,7 @@ def test_a_jump_is_corrected_as_on_the_host(method, loading, nodes):
 def test_watching_for_jumps_adds_no_wait(method, nodes, runtime, monkeypatch):
     waits = []
     for watch in ReloadDetector, lambda *_, **__: None:
-        monkeypatch.setattr(mean, "ReloadDetector", watch)
+        monkeypatch.setattr(reducer, "ReloadDetector", watch)
         average = Averager(nodes, method=method)
         weights = cupy.asarray(arrays(SimpleNamespace(rank=0), 0, sizes=[4200])[0])
         for _ in range(4):
@@ -329,7 +330,7 @@ def test_little_memory_stays_after_the_copies(method, nodes, runtime, monkeypatc
     monkeypatch.setattr(
         methods, "Thresholds", lambda: Thresholds(first_steps=2, period=2, window=2)
     )
-    monkeypatch.setattr(phases, "TrialPhases", lambda: TrialPhases(first_steps=2))
+    monkeypatch.setattr(adaptive, "TrialPhases", lambda: TrialPhases(first_steps=2))
     pool = cupy.get_default_memory_pool()
     given = cupy.empty(1 << 16, "f4")
     pool.free_all_blocks()

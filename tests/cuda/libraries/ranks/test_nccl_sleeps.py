@@ -8,7 +8,7 @@ import pytest
 
 from paropt_hpc import Averager
 from paropt_hpc.comm.core import polling
-from paropt_hpc.comm.gpu import _nccl
+from paropt_hpc.comm.gpu import nccl
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("a_gpu_for_each_rank")]
 
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("a_gpu_for_ea
 def test_short_sleeps_for_two_seconds_and_then_long_ones(options, comm, monkeypatch):
     monkeypatch.setenv("PAROPT_NCCL", "1")
     (average := Averager(comm, **options))(vector := cupy.ones(64, "f4"))
-    clock, sleeps, has_reached = SimpleNamespace(now=0.0), [], _nccl.Nccl._has_reached
+    clock, sleeps, has_reached = SimpleNamespace(now=0.0), [], nccl.Nccl._has_reached
 
     def ends_late(route, event):
         """Let the first wait for the GPU last for three seconds, on a clock of our own."""
@@ -36,7 +36,7 @@ def test_short_sleeps_for_two_seconds_and_then_long_ones(options, comm, monkeypa
         time.sleep(seconds * (clock.now >= 3))
 
     with monkeypatch.context() as patch:
-        patch.setattr(_nccl.Nccl, "_has_reached", ends_late)
+        patch.setattr(nccl.Nccl, "_has_reached", ends_late)
         average(vector)
     average.finish(vector)
     assert {seconds for now, seconds in sleeps if now < 2} == {2e-5}

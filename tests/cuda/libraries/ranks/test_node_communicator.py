@@ -12,7 +12,8 @@ from placed_ranks import placed
 from whole_step import PLAIN
 
 from paropt_hpc import Averager
-from paropt_hpc.comm.gpu import _nccl, _nccl_peers, _sums
+from paropt_hpc.comm.gpu import nccl as _nccl
+from paropt_hpc.comm.gpu import nccl_communicators, sums
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
 
 pytestmark = [pytest.mark.mpi(min_size=3), pytest.mark.usefixtures("a_gpu_for_each_rank")]
@@ -163,7 +164,7 @@ def test_a_fault_in_the_node_ends_all_ranks(fault, world, seen, monkeypatch):
         seen.faulty, expected = 2, nccl.NcclError
     elif world.rank == 2:
         expected = MemoryError
-        owner = (_nccl_peers, "_gather_in_node") if "joins" in fault else (_sums._Plan, "run")
+        owner = (nccl_communicators, "_gather_in_node") if "joins" in fault else (sums._Plan, "run")
         monkeypatch.setattr(*owner, stop)
     with pytest.raises(expected):
         [step(average) for _ in range(2)]

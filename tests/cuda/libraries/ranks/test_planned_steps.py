@@ -11,11 +11,12 @@ from cupy.cuda import nccl
 from placed_ranks import placed
 
 from paropt_hpc import Averager
-from paropt_hpc.averaging import survey
+from paropt_hpc.averaging import selftest_methods
 from paropt_hpc.comm.core import polling
-from paropt_hpc.comm.gpu import _nccl, _sums
+from paropt_hpc.comm.gpu import nccl as _nccl
+from paropt_hpc.comm.gpu import sums
 from paropt_hpc.errors import CollectiveMismatch, CollectiveTimeout, ConfigError, RankFailed
-from paropt_hpc.exchange.quantized_topk import sender as _bounded
+from paropt_hpc.exchange.topk import sender as _bounded
 from paropt_hpc.kernels import device
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("a_gpu_for_each_rank")]
@@ -80,7 +81,7 @@ def test_two_groups_and_two_waits(options, comm, runtime):
 
 
 def test_a_long_vector_takes_two_groups_per_segment(comm, runtime, monkeypatch):
-    monkeypatch.setattr(_sums, "SEGMENT_BYTES", limit := 512 * (comm.size - 1))
+    monkeypatch.setattr(sums, "SEGMENT_BYTES", limit := 512 * (comm.size - 1))
     counts = counted(runtime, comm, n := 3 * 128 * comm.size)
     assert (counts.nccl_groups, counts.waits) == (6, 2)
     vector, before = cupy.zeros(10 * n, "f4"), runtime.allocated()
@@ -115,14 +116,14 @@ def test_nccl_gets_only_aligned_addresses(options, start, world, transfers):
 def test_long_vectors_go_around_the_nodes(dtype, world, transfers, monkeypatch):
     """Sent directly, the data of a large node would cross its link once for each of its ranks."""
     for name, value in {"_MIN_RING_BYTES": 0, "_MAX_LINK_LOAD": 0, "SEGMENT_BYTES": 384}.items():
-        monkeypatch.setattr(_sums, name, value)
+        monkeypatch.setattr(sums, name, value)
     with pairs(world) as comm:
         for n in 2, 301:
             here = values(comm, n, dtype)
             there = comm.allreduce(cupy.asarray(here), "mean").get()
             assert there.tobytes() == comm.allreduce(here, "mean", "ring").tobytes()
     assert dtype == "f2" or {one.to for one in transfers} == {None, (world.rank + 1) % world.size}
-    assert _sums._link_load([range(4), range(4, 8)], 8) == 16 / 7
+    assert sums._link_load([range(4), range(4, 8)], 8) == 16 / 7
 
 
 @pytest.mark.parametrize("route", ["1", "0"])
@@ -168,7 +169,7 @@ def test_calls_in_another_order_are_an_error_on_all(options, comm):
 
 
 def test_a_misaligned_vector_keeps_the_bound_on_scratch(comm, runtime, monkeypatch):
-    monkeypatch.setattr(_sums, "SEGMENT_BYTES", limit := 4096)
+    monkeypatch.setattr(sums, "SEGMENT_BYTES", limit := 4096)
     monkeypatch.setattr(_nccl, "_MAX_STAGING", limit // 2)
     vector = cupy.ones(10_001, "f4")
     comm.allreduce(vector[:4].copy())
@@ -179,20 +180,20 @@ def test_a_misaligned_vector_keeps_the_bound_on_scratch(comm, runtime, monkeypat
 
 @pytest.mark.mpi(min_size=4)
 def test_many_ranks_have_only_two_peers(world, transfers, monkeypatch):
-    monkeypatch.setattr(_sums, "_MAX_DIRECT_RANKS", 3)
+    monkeypatch.setattr(sums, "_MAX_DIRECT_RANKS", 3)
     with placed(world, world.rank) as comm:
         assert comm.allreduce(cupy.ones(9, "f4")).tolist() == [4] * 9
     assert {one.to for one in transfers} == {None, (world.rank + 1) % world.size}
 
 
 def test_an_nccl_that_cannot_start_is_named_and_leaves_the_communicator_usable(comm, monkeypatch):
-    assert not survey.why_no_nccl(comm)
+    assert not selftest_methods.why_no_nccl(comm)
 
     def broken(*_):
         raise nccl.NcclError(2)
 
     monkeypatch.setattr(nccl, "NcclCommunicator", broken)
-    assert "NcclError" in survey.why_no_nccl(comm)
+    assert "NcclError" in selftest_methods.why_no_nccl(comm)
     assert comm.allreduce(np.ones(1)) == comm.size
 
 
@@ -211,7 +212,7 @@ def test_a_rank_that_drops_out_hangs_nobody(fault, world, monkeypatch):
         with pytest.raises(RankFailed if fault == "raises" else CollectiveTimeout):
             average(gradient)
     elif fault != "absent":
-        monkeypatch.setattr(_sums._Plan, "run", drop_out)
+        monkeypatch.setattr(sums._Plan, "run", drop_out)
         with pytest.raises(MemoryError):
             average(gradient)
     cupy.cuda.Device().synchronize()  # no kernel is left waiting
@@ -300,7 +301,7 @@ def test_nccls_own_mean_of_whole_numbers_is_rounded_once(dtype, comm, monkeypatc
 @pytest.mark.parametrize("dtype", ["f2", ml_dtypes.bfloat16])
 def test_nccls_sum_of_16_bits_is_added_in_float32(dtype, world, runtime, transfers, monkeypatch):
     monkeypatch.setenv("PAROPT_NCCL", "allreduce")
-    monkeypatch.setattr(_sums, "SEGMENT_BYTES", 4096)
+    monkeypatch.setattr(sums, "SEGMENT_BYTES", 4096)
     terms = np.random.default_rng(0).integers(-3000, 3000, (world.size, 2501)).astype(dtype)
     terms[:, 0] = 60000  # the sum overflows float16
     with np.errstate(over="ignore"):

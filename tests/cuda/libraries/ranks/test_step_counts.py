@@ -7,7 +7,7 @@ from placed_ranks import placed
 from whole_step import PLAIN
 
 from paropt_hpc import Averager
-from paropt_hpc.averaging.report.forms import sending_of
+from paropt_hpc.averaging.report.encodings import sending_of
 from paropt_hpc.kernels import device
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("a_gpu_for_each_rank")]

@@ -6,16 +6,16 @@ from tolerance_cases import broken_rules, rows_of
 
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.gpu import gpu_allreduce, gpu_mpi
+from paropt_hpc.comm.gpu import aware_mpi, staging
 
 pytestmark = pytest.mark.mpi(min_size=2)
 
 
 @pytest.mark.parametrize("is_staged", [True, False])
 def test_the_route_decides(world, monkeypatch, request, is_staged):
-    monkeypatch.setattr(gpu_allreduce, "STAGE_BYTES", 2**16 * world.size)
+    monkeypatch.setattr(staging, "STAGE_BYTES", 2**16 * world.size)
     monkeypatch.setenv("PAROPT_NCCL", "0")
-    monkeypatch.setenv(gpu_mpi.VARIABLE, "0")
+    monkeypatch.setenv(aware_mpi.VARIABLE, "0")
     if not is_staged:
         request.getfixturevalue("aware_mpi")
     # The second array's blocks differ by magnitudes, and one of them lies in two segments.

@@ -4,7 +4,7 @@ import cupy
 import numpy as np
 import pytest
 
-from paropt_hpc.comm.gpu import gpu_allreduce
+from paropt_hpc.comm.gpu import staging
 from paropt_hpc.exchange import Dense
 from paropt_hpc.kernels import device
 from paropt_hpc.train import SGD, AllReduce, Config, Trainer
@@ -69,7 +69,7 @@ def config_of(way, on, **run):
 
 @pytest.fixture(autouse=True)
 def small_segments(monkeypatch):
-    monkeypatch.setattr(gpu_allreduce, "STAGE_BYTES", 1000)
+    monkeypatch.setattr(staging, "STAGE_BYTES", 1000)
 
 
 @pytest.mark.parametrize("way", WAYS)

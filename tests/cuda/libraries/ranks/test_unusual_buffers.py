@@ -10,9 +10,9 @@ from mpi4py import MPI
 
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator, topology
-from paropt_hpc.comm.gpu import _nccl
-from paropt_hpc.comm.gpu._device_transport import connect
-from paropt_hpc.comm.gpu._route import _Address
+from paropt_hpc.comm.gpu import nccl
+from paropt_hpc.comm.gpu.route_choice import connect
+from paropt_hpc.comm.gpu.routes import _Address
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import FewBits, SumMemory, sparse_allreduce
 from paropt_hpc.kernels import device, message
@@ -100,7 +100,7 @@ def test_nodes_with_their_state_on_gpus_take_a_gradient_of_the_host(world):
 @pytest.fixture
 def by_nccl(world, monkeypatch, a_gpu_for_each_rank):
     """A route, and a function that passes a buffer on around the ring."""
-    monkeypatch.setenv(_nccl.VARIABLE, "1")
+    monkeypatch.setenv(nccl.VARIABLE, "1")
     comm = Communicator(world)
     route = connect(comm.transport, filled(1, 0))
     after, before = (world.rank + 1) % world.size, (world.rank - 1) % world.size
@@ -125,14 +125,14 @@ def test_nccl_keeps_to_one_gpu(by_nccl, own_gpu):
 def test_the_end_of_a_program_completes_its_transfers(by_nccl):
     route, post = by_nccl
     batch = post(filled(4, 7), arrived := filled(4, 0))
-    _nccl._close_all()
+    nccl._close_all()
     assert batch.Test()
     assert arrived.tolist() == [7] * 4
-    assert route not in _nccl._open
+    assert route not in nccl._open
 
 
 @pytest.mark.mpi(min_size=2)
 def test_an_exception_ends_nccl_without_waiting(by_nccl, monkeypatch):
     monkeypatch.setattr(sys, "last_value", ValueError(), raising=False)
-    _nccl._close_all()
+    nccl._close_all()
     assert by_nccl[0].transport.failed

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from paropt_hpc import Averager
-from paropt_hpc.averaging import recorder, zero_samples
+from paropt_hpc.averaging import call_times, sparsity_sampling
 from paropt_hpc.averaging.report import recommendation
 from paropt_hpc.comm import Communicator
 
@@ -102,8 +102,8 @@ def test_without_skipping_the_tolerance_stays(world, monkeypatch):
 
 def test_few_calls_are_sampled_and_that_is_no_part_of_a_step(nodes, monkeypatch):
     seen = []
-    monkeypatch.setattr(zero_samples, "sample_of", lambda _, calls, dtype: seen.append(calls))
-    monkeypatch.setattr(recorder, "perf_counter", lambda: 1.0 + len(seen))
+    monkeypatch.setattr(sparsity_sampling, "sample_of", lambda _, calls, dtype: seen.append(calls))
+    monkeypatch.setattr(call_times, "perf_counter", lambda: 1.0 + len(seen))
     average, x = Averager(nodes, bits=8), np.ones(8192, "f4")
     average(x)
     average.finish(x)

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from paropt_hpc.averaging.arrays.complex_leaves import as_pairs, from_pairs
+from paropt_hpc.averaging.arrays.leaves import as_pairs, from_pairs
 
 
 def test_pairs_are_a_view_even_of_a_strided_array():

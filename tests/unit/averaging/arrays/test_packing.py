@@ -8,8 +8,8 @@ from ml_dtypes import bfloat16
 from numpy.lib.stride_tricks import as_strided
 
 from paropt_hpc.averaging.arrays.packing import Packing
-from paropt_hpc.kernels import _finite, backend
-from paropt_hpc.kernels._array_list import copy_vector, is_list, on_plain, on_vector
+from paropt_hpc.kernels import backend, nonfinite
+from paropt_hpc.kernels.array_list import copy_vector, is_list, on_plain, on_vector
 
 pytestmark = pytest.mark.sanitized
 
@@ -138,9 +138,9 @@ def test_the_kernels_refuse_an_order_that_is_no_permutation(order):
 def test_the_worst_entry_is_that_of_the_reference(native, monkeypatch, stride, value):
     limits, vectors = [(100, np.inf), (2900, 65520.0)], np.zeros((5, 3000), "f4")
     vectors[range(5), [0, 99, 100, 128, 2999]] = value
-    found = [_finite.worst_entry(one, limits, stride) for one in vectors]
-    monkeypatch.setattr(_finite, "native_module", lambda: None)
-    assert found == [_finite.worst_entry(one, limits, stride) for one in vectors]
+    found = [nonfinite.worst_entry(one, limits, stride) for one in vectors]
+    monkeypatch.setattr(nonfinite, "native_module", lambda: None)
+    assert found == [nonfinite.worst_entry(one, limits, stride) for one in vectors]
     assert any(found) == (value != 1)
 
 

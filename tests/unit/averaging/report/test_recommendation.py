@@ -5,9 +5,9 @@ import re
 import numpy as np
 import pytest
 
-from paropt_hpc.averaging.report import Report, by_loop
-from paropt_hpc.averaging.report._link_load import link_load
-from paropt_hpc.averaging.report.coding import CodecSpeed
+from paropt_hpc.averaging.report import Report, recommendation
+from paropt_hpc.averaging.report.advisor import link_load
+from paropt_hpc.averaging.report.codec_speed import CodecSpeed
 from paropt_hpc.averaging.report.recommendation import (
     AFTER_WARM_UP,
     CANNOT_TELL,
@@ -19,7 +19,7 @@ from paropt_hpc.averaging.report.recommendation import (
     written_advice,
 )
 from paropt_hpc.comm.network.cost_model import Shape
-from paropt_hpc.exchange._mean import Sending
+from paropt_hpc.exchange.reducer import Sending
 
 HOSTS = Shape(4, 4, 1, 1, shares_memory=True)
 QUANTIZED_BYTES = 6e6 * 4.125 / 32  # of a million entries
@@ -117,8 +117,8 @@ def test_each_loop_gets_the_exact_mean_if_that_sends_least(
     options, form, sent, exact, for_sgd, for_others
 ):
     now = measured(form, link_bytes=sent)._replace(exact_bytes=exact)
-    assert for_sgd in by_loop.for_sgd(options, recommend(options, now, HOSTS))
-    assert for_others in by_loop.for_other_loops(options, now, HOSTS, "")
+    assert for_sgd in recommendation.for_sgd(options, recommend(options, now, HOSTS))
+    assert for_others in recommendation.for_other_loops(options, now, HOSTS, "")
     advised = applied(options, recommend_by_bytes(options, now, HOSTS).changed)
     assert advised == ({} if exact < sent else options)
 
@@ -134,7 +134,7 @@ def test_every_prediction_follows_the_speed_of_the_kernels():
 
     assert predictions(5) == pytest.approx([one + 0.004 for one in predictions(1)])
     slow = measured("dense", 0.05, 6e6)._replace(rest=0.0, coding=CodecSpeed(rounding=40e-9))
-    assert "rtol=1e-4), for 40 ms" in by_loop.for_other_loops({}, slow, HOSTS, "")
+    assert "rtol=1e-4), for 40 ms" in recommendation.for_other_loops({}, slow, HOSTS, "")
 
 
 @pytest.mark.parametrize("remark", [f"{AFTER_WARM_UP} of 32 steps", f"{CANNOT_TELL}; and more"])
@@ -249,14 +249,18 @@ def test_gossip_names_a_mesh_that_is_a_ring(topology, nodes, is_prime):
     ],
 )
 def test_the_prediction_for_a_tolerance(options, measured_too, advice):
-    assert advice in by_loop.for_other_loops(options, NOW._replace(**measured_too), CLUSTER, "")
+    assert advice in recommendation.for_other_loops(
+        options, NOW._replace(**measured_too), CLUSTER, ""
+    )
 
 
 def test_a_loose_tolerance_stays_and_one_that_saves_nothing_is_named():
-    assert by_loop.for_other_loops({"rtol": 1e-3}, NOW, CLUSTER, "").endswith("keep rtol=0.001")
+    assert recommendation.for_other_loops({"rtol": 1e-3}, NOW, CLUSTER, "").endswith(
+        "keep rtol=0.001"
+    )
     for share, form in (0.9, "rounded"), (0.91, "dense"):
         now = NOW._replace(link_bytes=share * DENSE_BYTES, sending=Sending("rounded"))
-        assert by_loop.as_measured(now, CLUSTER).sent_as == form
+        assert recommendation.as_measured(now, CLUSTER).sent_as == form
 
 
 def test_the_link_of_the_largest_node_counts_up_to_the_dense_bytes():

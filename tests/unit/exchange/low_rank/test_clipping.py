@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from paropt_hpc.exchange.low_rank._clipping import Clipping
 from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.schedule import Clipping
 
 
 @pytest.mark.parametrize(

@@ -2,8 +2,8 @@
 
 import numpy as np
 
+from paropt_hpc.exchange.low_rank.bit_budget import DENSE
 from paropt_hpc.exchange.low_rank.operations import Operations
-from paropt_hpc.exchange.low_rank.plan import DENSE
 
 
 def test_spread_undoes_joined():

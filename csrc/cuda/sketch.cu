@@ -1,0 +1,66 @@
+// A thread owns one column of an array, so it adds in the host's order and needs no barrier.
+
+#include "cuda_common.cuh"
+#include "sketch.cuh"
+
+namespace paropt::cuda {
+namespace {
+
+// The last fold that begins at `entry` or before it, or else the first.
+template <bool kByPlace>
+__device__ __forceinline__ Fold fold_of(std::size_t entry, const Fold* folds, std::size_t count) {
+  for (; count > 1; count -= count / 2) {
+    const Fold* middle = folds + count / 2;
+    if ((kByPlace ? middle->place : middle->chunk) <= entry) folds = middle;
+  }
+  return *folds;
+}
+
+template <class T>
+__global__ void __launch_bounds__(kThreads)
+    add_chunks_kernel(const Fold* folds, std::size_t count, const T* vector, T* scratch,
+                      std::size_t end) {
+  for (std::size_t at = grid_thread(); at < end; at += grid_threads()) {
+    const Fold fold = fold_of<false>(at, folds, count);
+    T sum = 0;
+    for (std::size_t i = at - fold.chunk; i < fold.size; i += fold.length) {
+      sum += vector[fold.first + i];
+    }
+    scratch[at] = sum;
+  }
+}
+
+template <class T>
+__global__ void __launch_bounds__(kThreads)
+    subtract_halves_kernel(const Fold* folds, std::size_t count, T* scratch, T* results,
+                           std::size_t end) {
+  for (std::size_t at = grid_thread(); at < end; at += grid_threads()) {
+    const Fold fold = fold_of<true>(at, folds, count);
+    if (at < fold.place || at >= fold.place + fold.count) continue;
+    T* column = scratch + fold.chunk + (at - fold.place);
+    for (std::size_t half = fold.length / 2; half >= fold.count; half /= 2) {
+      for (std::size_t i = 0; i < half; i += fold.count) column[i] -= column[i + half];
+    }
+    results[at] = *column;
+  }
+}
+
+}  // namespace
+
+template <class T>
+void fold(const std::vector<Fold>& folds, const T* vector, T* scratch, T* results, void* workspace,
+          cudaStream_t stream) {
+  if (folds.empty()) return;
+  const Fold* table = upload(folds, workspace, stream);
+  const std::size_t sums = folds.back().chunk + folds.back().length;
+  const std::size_t places = folds.back().place + folds.back().count;
+  launch(add_chunks_kernel<T>, grid_for(ceil_div(sums, kThreads)), stream, table, folds.size(),
+         vector, scratch, sums);
+  launch(subtract_halves_kernel<T>, grid_for(ceil_div(places, kThreads)), stream, table,
+         folds.size(), scratch, results, places);
+}
+
+template void fold(const std::vector<Fold>&, const float*, float*, float*, void*, cudaStream_t);
+template void fold(const std::vector<Fold>&, const double*, double*, double*, void*, cudaStream_t);
+
+}  // namespace paropt::cuda

@@ -1,0 +1,1 @@
+"""Small helpers, which know nothing of the rest of the package."""

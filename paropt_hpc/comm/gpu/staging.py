@@ -1,0 +1,189 @@
+"""Collectives of the host and of libraries, applied to arrays on a GPU.
+
+staged
+    In segments through pinned memory of the host, where any collective works on them. While one
+    segment is reduced, the next is copied from the GPU and the previous one back to it.
+MPI
+    Directly by a GPU-aware MPI library; see :mod:`paropt_hpc.comm.gpu.aware_mpi`.
+NCCL
+    Through CuPy, if every rank has its own GPU.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paropt_hpc.comm.core.watchdog import blocking
+from paropt_hpc.comm.gpu.nccl import Nccl
+from paropt_hpc.comm.gpu.route_choice import Routes, connect
+from paropt_hpc.comm.gpu.routes import AwareMpi
+from paropt_hpc.kernels import device
+
+if TYPE_CHECKING:
+    from paropt_hpc.comm.core.transport import Transport
+
+
+STAGE_BYTES = 4 << 20
+"""Size of a segment: large enough for the bandwidth of the bus, small enough to overlap copies."""
+
+_SLOTS = 3  # one is copied from the GPU, one reduced, one copied back
+_OPS = {"sum": "NCCL_SUM", "mean": "NCCL_SUM", "min": "NCCL_MIN", "max": "NCCL_MAX"}
+_TYPES = {"float32": "NCCL_FLOAT32", "float64": "NCCL_FLOAT64"}
+_TYPES |= {"int32": "NCCL_INT32", "int64": "NCCL_INT64"}
+
+
+class _Slot(NamedTuple):
+    """Pinned memory for one segment, and the stream on which its copies run in order."""
+
+    memory: NDArray[np.uint8]
+    stream: device.Stream
+
+
+class Staging:
+    """Pinned memory of one communicator, allocated at the first use."""
+
+    def __init__(self) -> None:
+        self._slots: list[_Slot] = []
+        self._number = -1  # of the GPU
+
+    @property
+    def memory_bytes(self) -> int:
+        """Bytes of pinned memory."""
+        return sum(slot.memory.size for slot in self._slots)
+
+    def run(
+        self,
+        source: device.View | None,
+        target: device.View | None,
+        work: Callable[[NDArray[Any]], object],
+    ) -> None:
+        """Call `work` for each segment, with a copy of `source`; copy the result to `target`.
+
+        Either may be None. Waits for their streams first, and for all copies at the end.
+        """
+        near = source or target
+        assert near is not None
+        cuts = _cut(near.size, near.dtype.itemsize)
+        slots = self._taken(near, len(cuts))
+        for array in {near, target or near}:
+            device.synchronize(array)
+
+        def part(number: int) -> NDArray[Any]:
+            cut = cuts[number]
+            size = (cut.stop - cut.start) * near.dtype.itemsize
+            return slots[number % _SLOTS].memory[:size].view(near.dtype)
+
+        def fetch(number: int) -> None:
+            if source is not None and number < len(cuts):
+                to = part(number)
+                address = source.pointer + cuts[number].start * to.itemsize
+                slots[number % _SLOTS].stream.copy(to.ctypes.data, address, to.nbytes)
+
+        try:
+            fetch(0)
+            for number, cut in enumerate(cuts):
+                stream, segment = slots[number % _SLOTS].stream, part(number)
+                stream.wait()
+                fetch(number + 1)
+                work(segment)
+                if target is not None:
+                    address = target.pointer + cut.start * segment.itemsize
+                    stream.copy(address, segment.ctypes.data, segment.nbytes)
+        finally:
+            for slot in slots:
+                slot.stream.wait()
+
+    def _taken(self, near: device.View, count: int) -> list[_Slot]:
+        """Return slots for `count` segments of the array `near`, for its GPU."""
+        if not count:
+            return []
+        number = device.required().device_of(near.pointer)
+        size = min(STAGE_BYTES, near.size * near.dtype.itemsize)
+        kept = self._slots
+        if self._number != number or (kept and kept[0].memory.size < size):
+            kept = []
+        while len(kept) < min(count, _SLOTS):
+            kept.append(_Slot(device.pinned(size, np.uint8, near), device.Stream(number)))
+        self._slots, self._number = kept, number
+        return kept
+
+
+def _cut(n: int, itemsize: int) -> list[slice]:
+    length = max(1, STAGE_BYTES // itemsize)
+    return [slice(first, min(first + length, n)) for first in range(0, n, length)]
+
+
+class Gpu:
+    """Buffers of one communicator for arrays on a GPU."""
+
+    def __init__(self) -> None:
+        self.staging = Staging()
+        self._below = np.empty(0, np.uint8)  # pinned
+        self._above: dict[int | str, device.DeviceArray] = {}
+
+    def copy_to_host(self, message: Any) -> NDArray[np.uint8]:
+        """Copy a message from a GPU to pinned memory, which the next call overwrites."""
+        size = (view := device.view(message)).size
+        if self._below.size < size:
+            self._below = device.pinned(size + size // 2, np.uint8, view)
+        return device.as_host(message, self._below[:size])
+
+    def copy_to_device(
+        self, message: NDArray[np.uint8], near: device.View, slot: int = 0
+    ) -> device.DeviceArray:
+        """Copy a message to the GPU of `near`; the next call for the same slot overwrites it."""
+        kept = self._kept(slot, message.size, near)
+        device.required().copy_to_device(device.view(kept).pointer, message, near.stream)
+        return kept
+
+    def _kept(self, slot: int | str, size: int, near: device.View) -> device.DeviceArray:
+        """Return bytes on the GPU of `near`. They are reused, since cudaFree stalls the GPU."""
+        cuda = device.required()
+        number = cuda.device_of(near.pointer) if near.pointer else cuda.current_device()
+        kept = self._above.get(slot)
+        if kept is None or kept.size < size or kept.number != number:
+            kept = self._above[slot] = device.DeviceArray(size + size // 2, np.uint8, number)
+        return kept[:size]
+
+    # Each returns the name of the algorithm, and the bytes sent, without those of a library.
+
+    def library(self, transport: Transport, array: Any, op: str) -> tuple[str, int]:
+        """Reduce by the all-reduce of a GPU-aware MPI, in place."""
+        from mpi4py import MPI
+
+        v, flat = device.view(array), device.vector(array)
+        route = connect(transport, flat)
+        assert isinstance(route, AwareMpi)
+        mpi_op = {"min": MPI.MIN, "max": MPI.MAX}.get(op, MPI.SUM)
+        step = transport.options.max_count
+        transport.barrier("allreduce")
+        for begin in range(0, flat.size, step):
+            with (
+                device.selected(v),
+                route.shared(flat[begin : begin + step]) as piece,
+                blocking(transport, "allreduce"),
+            ):
+                transport.mpi.Allreduce(MPI.IN_PLACE, piece, op=mpi_op)
+        if op == "mean":
+            device.divide(array, transport.size)
+        return "mpi", 0
+
+    def nccl(self, transport: Transport, array: Any, op: str) -> tuple[str, int]:
+        """Reduce by NCCL, in place; every rank must have its own GPU."""
+        v = device.view(array)
+        if v.dtype.name not in _TYPES:
+            raise TypeError(
+                f"algorithm 'nccl' takes {', '.join(_TYPES)}, got {v.dtype}; use 'auto'"
+            )
+        routes = transport.cached(Routes)
+        if routes.library is None:
+            routes.library = Nccl(transport, device.number_of(v), "algorithm 'nccl'", "use 'auto'")
+        nccl = device.nccl()
+        routes.library.allreduce(v, getattr(nccl, _TYPES[v.dtype.name]), getattr(nccl, _OPS[op]))
+        if op == "mean":
+            device.divide(array, transport.size)
+        return "nccl", 0

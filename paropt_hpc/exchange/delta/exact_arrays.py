@@ -1,0 +1,110 @@
+"""The arrays that 4 bits or Top-k would ruin, and a step in which these get their exact mean."""
+
+import math
+from collections.abc import Sequence
+from functools import partial
+from itertools import accumulate
+from typing import NamedTuple
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.exchange.delta.correlation import CorrelationMonitor
+from paropt_hpc.exchange.reducer import Entries, Sending, Shapes, Step
+from paropt_hpc.kernels.array_list import Vector, on_vector
+from paropt_hpc.kernels.arrays import Array, namespace
+
+_COPIES_SUFFICE_BELOW = 0.3  # the ratio of an unsigned or extreme array
+_STEADY_BELOW = 0.015  # that of an array which noisy ones have outvoted
+_MAX_SHARE = 1 / 3  # of the entries; beside more, compressing the rest would save too little
+
+
+class ExactArrays(NamedTuple):
+    """What a step does not compress; equal on all ranks."""
+
+    arrays: tuple[int, ...] = ()
+    is_whole: bool = False  # whether the step is an exact mean
+    reason: str = ""
+
+    def described(self, sending: Sending) -> Sending:
+        """Return the encoding of a step that would otherwise be sent like that."""
+        if self.is_whole:
+            return Sending("dense", self.reason, needs_references=True)
+        if not self.arrays:
+            return sending
+        count = f"{len(self.arrays)} arrays were" if len(self.arrays) > 1 else "one array was"
+        reason = f"{sending.reason}; {count} sent uncompressed, because {self.reason}"
+        return Sending(sending.encoding, reason, needs_references=True)
+
+
+NOTHING = ExactArrays()
+
+
+def exact_part(
+    watch: CorrelationMonitor,
+    *,
+    has_references: bool,
+    in_float64: bool = False,
+    why_no_room: str = "",
+) -> ExactArrays:
+    """Return what the last verdict of the watch leaves uncompressed; local.
+
+    Only reference vectors `in_float64` have the range for extreme magnitudes.
+    """
+    if why_no_room and not watch.has_shown_noise:
+        return ExactArrays((), True, f"the arrays have shown too little noise, and {why_no_room}")
+    if not (watch.has_delicate or why_no_room):
+        return NOTHING
+    reasons = {}
+    traits = zip(watch.ratios, watch.traits.unsigned, watch.traits.extreme, strict=True)
+    for array, (ratio, is_unsigned, is_extreme) in enumerate(traits):
+        if has_references and 0 <= ratio < _COPIES_SUFFICE_BELOW and (in_float64 or not is_extreme):
+            continue
+        if is_extreme:
+            reasons[array] = "an array has magnitudes too extreme for 4 bits"
+        elif is_unsigned:
+            reasons[array] = "an array has only one sign, which rounding would not preserve"
+        elif why_no_room and 0 <= ratio < _STEADY_BELOW:
+            reasons[array] = "an array hardly changes"
+    if not reasons:
+        return NOTHING
+    is_whole = sum(watch.sizes[array] for array in reasons) > _MAX_SHARE * sum(watch.sizes)
+    return ExactArrays(tuple(reasons), is_whole, ", and ".join(dict.fromkeys(reasons.values())))
+
+
+class ExactArraysStep:
+    """Averages some of the `arrays` exactly, while a compressor finds zeros in their places.
+
+    The vector has these `shapes`, which may include gaps, and is in the memory of the array `near`.
+    """
+
+    def __init__(
+        self, comm: Communicator, shapes: Shapes, arrays: Sequence[Entries], near: Array
+    ) -> None:
+        sizes = [math.prod(shape) for shape in shapes.values()]
+        lengths = [one.size for one in arrays] or sizes
+        starts = accumulate(sizes, initial=0)
+        self._places = [slice(at, at + n) for n, at in zip(lengths, starts, strict=False)]
+        self._comm = comm
+        self._near = near
+        self._means: list[tuple[slice, Array]] = []
+
+    def average_into(self, part: ExactArrays, step: Step, source: Vector, target: Vector) -> None:
+        """Take the step, but write the exact mean of that part; collective."""
+        on_vector(partial(self._average, part, step), source, target)
+
+    def _average(self, part: ExactArrays, step: Step, vector: Array) -> None:
+        xp = namespace(self._near)
+        entries = xp.asarray(vector)
+        places = [self._places[array] for array in part.arrays]
+        mean = self._comm.allreduce(xp.concatenate([entries[at] for at in places]), "mean")
+        self._means = []
+        for at in places:
+            entries[at] = 0
+            self._means.append((at, mean[: at.stop - at.start]))
+            mean = mean[at.stop - at.start :]
+        step(vector, vector)
+        self.write_means(vector)
+
+    def write_means(self, vector: Vector) -> None:
+        """Write the exact means of the last step."""
+        for at, mean in self._means:
+            namespace(self._near).asarray(vector)[at] = mean

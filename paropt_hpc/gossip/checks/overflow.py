@@ -1,0 +1,118 @@
+"""Ends a run of gossip whose parameters have overflowed.
+
+Entries that are not finite may be a mask or a bound. So the first parameters may have any, and
+infinities may come later too. But an overflow turns into NaN in the next update, or else it has
+huge numbers beside it.
+"""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.errors import DivergenceError, on_every_rank
+from paropt_hpc.kernels import device
+from paropt_hpc.kernels.array_list import Vector, is_list, read_range
+from paropt_hpc.kernels.arrays import Array, to_host
+from paropt_hpc.kernels.memory import FLOATS, memory_of
+from paropt_hpc.kernels.nonfinite import FINITE, worst_entry
+
+PAUSE = 20  # steps between two looks. A loop may undo a NaN itself, so one must be there in both.
+_MAX_METRICS = 16  # an array of at most so many entries may hold a loss or a count
+_HUGE = 1e19  # its square is beyond float32
+_PART = 1 << 18  # entries that are counted at a time
+_OVERFLOW = (
+    "gossip has diverged: {} NaN or infinity in {} parameters; lower the learning rate, check the "
+    "data, and resume from an earlier checkpoint"
+)
+
+
+def without_metrics(ranges: Sequence[range]) -> list[range]:
+    """Return the arrays of a vector that are too long for metrics, or all if there is none."""
+    return [one for one in ranges if len(one) > _MAX_METRICS] or list(ranges)
+
+
+class Finiteness:
+    """Checks vectors without copying them from a GPU."""
+
+    _counts: Array | None = None
+
+    def holds_for(self, vector: Vector) -> bool:
+        """Return whether all entries are finite."""
+        if not device.is_device(vector):
+            return worst_entry(vector) == FINITE
+        if device.gpu_of(vector) is None or vector.dtype not in FLOATS:
+            return bool(np.isfinite(to_host(vector)).all())
+        if self._counts is None:
+            self._counts = device.DeviceArray(2, np.int64, device.gpu_of(vector))
+        # With a share of 0 this kernel only counts.
+        count = memory_of(vector).kernels().gossip_publish
+        count(vector, vector, 0.0, 0, self._counts.view("u1")[:0], None, 0.0, self._counts)
+        return not device.as_host(self._counts)[0]
+
+
+class _Count(NamedTuple):
+    nonfinite: int = 0
+    is_suspect: bool = False  # whether they are more than infinities amid ordinary numbers
+    is_all: bool = False
+
+
+class OverflowCheck:
+    """Looks at the parameters in every `PAUSE`-th step, and at the mean that ends a run.
+
+    Attributes
+    ----------
+    masked : int or None
+        The entries of the first parameters that were not finite. A resumed run must be given it.
+    """
+
+    masked: int | None = None
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm = comm
+        self._finiteness = Finiteness()
+        self._wait = 0
+        self._has_found = False
+
+    def is_due(self) -> bool:
+        """Count a step, and return whether to `look` at it."""
+        self._wait -= 1
+        return self._wait < 0
+
+    def look(self, params: Vector, ranges: Sequence[range]) -> None:
+        """Raise DivergenceError and end the other ranks if these arrays overflowed; local."""
+        self._wait, count = PAUSE - 1, self._count(params, ranges)
+        if self.masked is None:
+            self.masked = 0 if count.is_all else count.nonfinite
+        had_found, self._has_found = self._has_found, _overflowed(count, self.masked) > 0
+        if had_found and self._has_found:
+            reason = _OVERFLOW.format(f"rank {self._comm.rank} has", count.nonfinite - self.masked)
+            if self._comm.size > 1:
+                self._comm.interrupt(reason)
+            raise DivergenceError(reason)
+
+    def check_mean(self, mean: Vector, ranges: Sequence[range]) -> None:
+        """Raise on all ranks if the mean of their parameters has overflowed; collective."""
+        if self.masked is not None and (count := self._count(mean, ranges)).is_suspect:
+            masked = int(self._comm.gather_scalars(self.masked).sum())
+            if extra := _overflowed(count, 0 if count.is_all else masked):
+                raise on_every_rank(DivergenceError(_OVERFLOW.format("the mean has", extra)))
+
+    def _count(self, vector: Vector, ranges: Sequence[range]) -> _Count:
+        if self._finiteness.holds_for(vector):
+            return _Count()
+        vector, ranges = vector if is_list(vector) else to_host(vector), without_metrics(ranges)
+        nonfinite, is_suspect = 0, False
+        for one in ranges:
+            for first in range(one.start, one.stop, _PART):
+                part = read_range(vector, first, min(_PART, one.stop - first))
+                is_finite = np.isfinite(part)
+                nonfinite += part.size - int(np.count_nonzero(is_finite))
+                is_suspect |= bool(np.isnan(part).any() or (abs(part[is_finite]) > _HUGE).any())
+        is_all = nonfinite == sum(map(len, ranges))
+        return _Count(nonfinite, is_suspect or is_all, is_all)
+
+
+def _overflowed(count: _Count, masked: int) -> int:
+    return max(0, count.nonfinite - masked) if count.is_suspect else 0

@@ -1,0 +1,1 @@
+"""The wrappers of the CUDA kernels, for arrays on a GPU."""

@@ -1,0 +1,75 @@
+"""The passes of gossip that tracks the gradients; `paropt_hpc.gossip.tracked` has the rule.
+
+A message has two records of `paropt_hpc.kernels.few_bits` for each row: the change of the sender's
+copy, as in `paropt_hpc.kernels.gossip`, and its gradient plus offset, without a residual. With 0
+bits it has their exact values instead, and the last row is not filled up.
+
+The vectors are float32 or float64, on the host or on a GPU.
+"""
+
+from typing import Any, NamedTuple
+
+from paropt_hpc.kernels import few_bits
+from paropt_hpc.kernels.array_list import Vector
+from paropt_hpc.kernels.arrays import Array
+from paropt_hpc.kernels.memory import memory_of
+
+
+class Member(NamedTuple):
+    """What a rank keeps for itself or for a neighbor."""
+
+    copy: Array  # of the parameters
+    square: Array  # of the quantizer; empty with 0 bits
+    message: Array
+    weight: float
+
+
+class State(NamedTuple):
+    """The vectors of a rank, which have `n` entries and are filled up to whole rows."""
+
+    n: int
+    bits: int
+    at: Array  # the parameters of the gradient
+    offset: Array
+    smooth: Array  # the last result
+    update: Array  # the optimizer's last one; between the two passes, what `settle` adds
+    velocity: Array
+    members: list[Member]  # this rank's comes first
+
+
+class Factors(NamedTuple):
+    """The numbers of a step."""
+
+    gain: float  # on the weights, for the gradients
+    pull: float  # and for the parameters
+    momentum: float
+    leak: float
+    smoothing: float
+    inverse: float  # smoothing / (1 - smoothing)
+    rate: float  # of `few_bits.decode`
+    surge: float
+
+
+def message_bytes(n: int, bits: int, itemsize: int) -> int:
+    """Return the size of a message."""
+    return 2 * (few_bits.nbytes(n, bits) if bits else n * itemsize)
+
+
+def track(
+    state: State, factors: Factors, gradient: Vector | None, result: Vector | None, *, sends: bool
+) -> None:
+    """Take in the messages if there is a `result`, and then write this rank's if it `sends`.
+
+    If it does both, the message has the parameters with the mixing that `settle` will add. Without
+    a `gradient`, the last result less the offset stands in for it. The two may be one vector.
+    """
+    _kernels(state).gossip_track(state, factors, gradient, result, sends)
+
+
+def settle(state: State, params: Vector, inverse: float) -> None:
+    """Add the mixing to a vector or a plain list, and take back the delay of the smoothing."""
+    _kernels(state).gossip_settle(params, state.at, state.update, inverse)
+
+
+def _kernels(state: State) -> Any:
+    return memory_of(state.at).kernels()

@@ -1,0 +1,337 @@
+"""CMA-ES for a box, made to need few generations.
+
+It differs from `CMAES` in five ways:
+
+- A wide distribution learns the reflected samples, not the drawn ones, or it would wander among the
+  mirror images of the box. A narrow one learns the drawn ones, which finds a minimum on a bound
+  sooner.
+- The variances adapt as fast as in ``sep-cmaes``, until correlations appear (Y. Akimoto and N.
+  Hansen, "Diagonal acceleration for covariance matrix adaptation evolution strategies",
+  Evolutionary Computation 28, 2020).
+- An integer keeps a standard deviation of a part of its step (N. Hansen, "A CMA-ES for
+  mixed-integer nonlinear optimization", INRIA report 7751, 2011).
+- With a full matrix, samples come in opposite pairs, and with few variables in orthogonal groups
+  (H. Wang, M. Emmerich and T. Bäck, "Mirrored orthogonal sampling with pairwise selection in
+  evolution strategies", SAC 2014).
+- With a diagonal matrix, the step size adapts faster. By the tutorial's constants it falls by at
+  most about mu_eff / n per generation, so with 1,000 variables it lags far behind the mean.
+
+With a diagonal matrix and a small population, the first and the last of these would shrink the
+steps of the less important variables before they have arrived. They then do not apply.
+"""
+
+import math
+from dataclasses import replace
+from functools import cached_property
+from types import ModuleType
+from typing import ClassVar
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+from paropt_hpc._util.integers import whole_numbers
+from paropt_hpc._util.pickle_hooks import renamed_attributes
+from paropt_hpc.metaheuristics.algorithms.algorithm import Rows, blocks, greatest, least, register
+from paropt_hpc.metaheuristics.algorithms.categorical import CHOICES, Choices
+from paropt_hpc.metaheuristics.algorithms.cma_es import IpopCMAES, _Rates
+from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
+from paropt_hpc.metaheuristics.algorithms.indicator_constraints import (
+    IndicatorFlips,
+    Indicators,
+    Scored,
+)
+from paropt_hpc.metaheuristics.algorithms.plateaus import CONTRACTION
+from paropt_hpc.metaheuristics.space import Space
+
+#: variables up to which the whole covariance matrix is learned by default
+MAX_FULL = 200
+_MAX_FEW = 32  # variables; with more, orthogonal samples and faster learning spoil the variances
+_FASTER = 1.5  # factor on the learning rates of the covariance matrix, with few variables
+# Standard deviations, relative to the range, at which a variable becomes narrow, and wide again.
+# With one limit for both, a distribution on its way to a bound would stall there.
+_NARROW, _WIDE = 0.05, 0.2
+_LIMITS = np.array([_WIDE, _NARROW])  # by whether a variable is wide
+_MIN_DEVIATION = 0.2  # of an integer, in steps
+# With a diagonal matrix: the factor on the damping of the step size, and the rate that limits it
+_DAMPING, _MAX_RATE = 0.15, 0.35
+_SMALL = 12  # mu_eff of a small population, which has up to about 40 samples
+_CHOICE_RATE = 0.07  # learning rate of the choices, times the root of mu_eff
+_RIVAL_SIGMA = 0.03  # of a run that starts at the child of a rival
+_UNTIED = -1  # the pause until a probe finds that the switches change the violation
+
+
+@renamed_attributes(
+    _paropt_holds="_holds",
+    _paropt_rivals="_rivals",
+    _paropt_pause="_pause",
+    _paropt_failed="_failed",
+    _paropt_table="_choice_table",
+)
+@register("box-cmaes")
+class BoxCMAES(IpopCMAES):
+    """CMA-ES with restarts that needs few generations, for real and integer variables.
+
+    Its bounds do not mislead it, it learns the scales of the variables quickly, and integers do not
+    get stuck. Since they keep moving, the `tol` of `minimize` may never be met with integers. Each
+    restart doubles the population.
+
+    Parameters
+    ----------
+    space, seed, population, sigma, start, tolerance, constraints, keep_start
+        See `CMAES`.
+    separable : bool, optional
+        Adapt only the diagonal of the covariance matrix, in linear time and memory. Default: above
+        200 variables.
+    learn_choices : bool
+        Learn a probability for each value of the choices and bits, instead of rounding a number.
+    switches : bool
+        Whether a variable of two values may switch a constraint, as in ``x <= 100 * is_on``.
+        Samples then try the bounds. If flips change the violation, some generations also search
+        around the best point of each value.
+    """
+
+    _state: ClassVar[dict[str, str]] = {**IpopCMAES._state, "wide": "_is_wide"}
+    _has_pairs = True
+    _is_reflected: NDArray[np.bool_] | None = None  # of the samples
+    __choices: Choices | None = None
+    __switches: Indicators | None = None
+    __rivals: IndicatorFlips | None = None
+
+    @whole_numbers
+    def __init__(
+        self,
+        space: Space,
+        *,
+        seed: int = 0,
+        population: int | None = None,
+        sigma: float = 0.2,
+        start: ArrayLike | None = None,
+        tolerance: float | None = None,
+        separable: bool | None = None,
+        learn_choices: bool = False,
+        constraints: Constraints | None = None,
+        switches: bool = False,
+        keep_start: bool = False,
+    ) -> None:
+        whole = space
+        if learn_choices and {*CHOICES} & {*space.kinds}:
+            self.__choices = Choices(space)
+            space = self._box = self.__choices.numbers
+            self._box_columns = ~self.__choices.columns
+        if switches:
+            self.__switches = Indicators(whole)
+            self._holds = self.__switches.unknown()
+            self.__rivals = IndicatorFlips(whole, self.__switches)
+            self._rivals = self.__rivals.unknown()
+            self._pause = _UNTIED  # generations until the rivals have children
+            self._failed = 0  # children since the last that was the best point
+        self._separable = space.dimension > MAX_FULL if separable is None else separable
+        self._has_few = space.dimension <= _MAX_FEW and not self._separable
+        if self._separable and population is None:  # restarts are rare, so that of `sep-cmaes`
+            population = 4 + int(3 * math.log(space.dimension))
+        super().__init__(
+            whole, seed=seed, population=population, sigma=sigma, start=start, tolerance=tolerance,
+            constraints=constraints, keep_start=keep_start,
+        )  # fmt: skip
+        self._is_real = np.isinf(space.levels)
+        self._is_logarithm = np.zeros(space.dimension, bool)
+        for name, variable in space.variables.items():
+            is_log = variable.kind == "integer" and getattr(variable, "log", False)
+            self._is_logarithm[space.columns[name]] = is_log
+
+    def _begin(self, samples: int, sigma: float, *, small: bool, budget: int) -> None:
+        super()._begin(samples, sigma, small=small, budget=budget)
+        self._is_wide = np.full(self._box.dimension, sigma > _NARROW)
+        if self.__choices:
+            self._choice_table = self.__choices.uniform
+
+    def _center(self, row: Rows | None) -> None:
+        super()._center(row)
+        if self.__choices and row is not None:
+            self._choice_table = self.__choices.moved(
+                self._choice_table, row[None], np.array([0.5])
+            )
+
+    def _names(self) -> dict[str, str]:
+        names = super()._names() | ({"probabilities": "_choice_table"} if self.__choices else {})
+        of_switches = ("holds", "rivals", "pause", "failed") if self.__switches else ()
+        return names | {name: f"_{name}" for name in of_switches}
+
+    def _rates_for(self, samples: int) -> _Rates:
+        n = self._box.dimension
+        rates = _Rates.of(n, samples, self._separable, _FASTER if self._has_few else 1.0)
+        if self._separable:
+            factor = max(_DAMPING, (_SMALL / rates.mu_eff) ** 2)
+            damping = max(factor * rates.d_sigma, rates.c_sigma / _MAX_RATE)
+            rates = replace(rates, d_sigma=min(damping, rates.d_sigma))
+        if self._separable or not self._has_pairs:
+            return rates
+        # Opposite samples cancel in the mean. Without this, noise would shrink the step size.
+        share = 1 - (rates.mu_eff - 1) / (samples - 1)
+        return replace(rates, length=rates.length * math.sqrt(share))
+
+    def _draw_normals(self, z: Rows, kernel: ModuleType) -> None:
+        # With many variables on a bound, pairs make the step size collapse.
+        pairs = 0 if self._separable else len(z) // 2
+        drawn = z[: len(z) - pairs]
+        super()._draw_normals(drawn, kernel)
+        if self._has_few:
+            kernel.orthogonalize(drawn)
+        np.negative(z[:pairs], out=z[len(drawn) :])
+
+    def _ask(self) -> Rows:
+        if not (self.__switches and self.__rivals):
+            return self.__samples()
+        if self.__is_probe(self.__rivals):
+            return self.__rivals.probe(self.__samples())
+        if not self.__breeds:
+            return self.__samples()
+        assert self.best_x is not None  # the probe had values
+        leader = self._x[self._f.argmin()] if np.isfinite(self._f).any() else self.best_x
+        rng = self._rng("rivals")
+        x = self.__rivals.children(self._rivals, self.best_x, leader, self._samples, rng)
+        return self.__switches.held(x, self._holds, rng)
+
+    def __is_probe(self, rivals: IndicatorFlips) -> bool:
+        return self._pause == _UNTIED and rivals.probes_in(self.generation)
+
+    @property
+    def __breeds(self) -> bool:
+        return self._pause == 0 and not len(self._guests)
+
+    def __samples(self) -> Rows:
+        x = super()._ask()
+        self._is_reflected = self.__learn_reflected(x) if self._has_reflected else None
+        if self.__choices:
+            x = self.__choices.completed(x, self._choice_table, self._rng("choices"))
+        if self.__switches:
+            x = self.__switches.held(x, self._holds, self._rng("switches"))
+        if self.__choices or self.__switches:
+            guests = self._guests[: len(x) // 2]
+            x[len(x) - len(guests) :] = guests
+        return x
+
+    def __learn_reflected(self, x: Rows) -> NDArray[np.bool_] | None:
+        """Replace the normal vectors of samples that are outside in a wide column; return which."""
+        assert self._z is not None
+        if not self._is_wide.any() or (self._separable and self._rates.mu_eff <= _SMALL):
+            return None
+        found = np.zeros(len(x), bool)
+        for rows, z, is_reflected in zip(blocks(x), blocks(self._z), blocks(found), strict=True):
+            drawn = self._mean + self._sigma * self._colour(z)
+            is_outside = self._is_wide & ((drawn < 0) | (drawn > 1))
+            is_reflected[:] = is_outside.any(axis=1)
+            learned = np.where(is_outside, rows, self._box.lower + drawn * self._range)
+            z[is_reflected] = self._normals_of(learned[is_reflected])
+        return found
+
+    def _tell(self, x: Rows, f: Rows, violation: Rows | None) -> None:
+        if not (self.__switches and self.__rivals):
+            self.__tell_samples(x, f, violation)
+            return
+        scored = Scored(x, np.zeros(len(x)) if violation is None else violation, f)
+        table = scored.table()
+        if self.__is_probe(self.__rivals):
+            self._pause = 1 if self.__rivals.are_tied(scored) else _UNTIED
+        elif self.__breeds:
+            self.__tell_children(table)
+            self._pause = self.__rivals.pause(self._failed)
+        else:
+            self.__tell_samples(x, f, violation)
+            self._pause -= self._pause > 0
+        self._rivals = self.__rivals.learned(self._rivals, table)
+        if violation is not None:
+            feasible = x[np.isfinite(f) & (violation == 0)]
+            self._holds = self.__switches.learned(self._holds, feasible)
+
+    def __tell_children(self, table: Rows) -> None:
+        """Start a run at the best child, if it is better than all points before."""
+        score, child = table[0, :2].tolist(), table[0, 2:]
+        is_best = score == [self.best_violation, self.best_f]
+        if not (is_best and score < min(self._rivals[:, :2].tolist())):
+            self._failed += len(table)
+            return
+        self._failed = 0
+        self._begin(self._samples, _RIVAL_SIGMA, small=False, budget=0)
+        self._center(child)
+        if self.__choices:
+            self._choice_table = self.__choices.moved(self._choice_table, child[None], np.ones(1))
+
+    def __tell_samples(self, x: Rows, f: Rows, violation: Rows | None) -> None:
+        super()._tell(x, f, violation)
+        if self.__choices and self._run and self.best_f < f.min() == math.inf:
+            self._center(self.best_x)  # the restart has left the region where the objective works
+            self._sigma *= CONTRACTION
+
+    def _update(self, order: NDArray[np.intp], succeeded: int) -> None:
+        scale, rates = self._diagonal_step(order, succeeded), self._rates
+        if self.__choices:
+            weights = rates.weights[: min(rates.mu, succeeded)]
+            weights = weights * min(0.5, _CHOICE_RATE * math.sqrt(rates.mu_eff))
+            best = self._x[order[: len(weights)]]
+            self._choice_table = self.__choices.moved(self._choice_table, best, weights)
+        if self._is_reflected is not None:
+            # Reflected steps stand out where the distribution is thin. Negative weights for them
+            # would make it thinner still, until the step size explodes.
+            is_spared = self._is_reflected[order] & (rates.weights < 0)
+            self._rates = replace(rates, weights=np.where(is_spared, 0, rates.weights))
+        super()._update(order, succeeded)
+        self._rates = rates
+        with np.errstate(invalid="ignore"):  # a negative variance ends the run
+            if self._has_steps:
+                deviation = self._sigma * self._spread()
+                scale = np.fmax(scale, self._least_deviation() / deviation)
+            self._rescale(scale)
+            self._return_to_box()
+            limits = _LIMITS.take(self._is_wide)
+            self._is_wide = self._sigma * self._spread() > limits
+
+    @cached_property
+    def _has_steps(self) -> bool:
+        return not self._is_real.all()
+
+    @property
+    def _diagonal_rate(self) -> float:
+        return min(0.5, self._rates.c_mu * (self._box.dimension + 2) / 3)
+
+    def _diagonal_step(self, order: NDArray[np.intp], succeeded: int) -> Rows:
+        """Return the factors on the standard deviations, from how far the best samples went."""
+        assert self._z is not None
+        if self._separable or succeeded < self._rates.mu:
+            return np.ones(self._box.dimension)
+        weights = self._rates.of_first(succeeded).balanced[:succeeded]
+        z = self._z.take(order[:succeeded], axis=0)
+        z *= z
+        z -= 1.0
+        # This ratio is 1 without correlations.
+        damping = max(1, 2 * greatest(self._spread() / self._root().diagonal()) ** 2 - 1.5)
+        factors: Rows = np.exp(weights.dot(z) * (self._diagonal_rate / (2 * damping)))
+        return factors
+
+    def _least_deviation(self) -> Rows:
+        """Return the least standard deviation of each column in the unit cube; 0 if it is real."""
+        step = 1 / self._box.levels
+        if (is_log := self._is_logarithm).any():
+            value = np.exp((self._box.lower + self._mean.clip(0, 1) * self._range)[is_log])
+            step[is_log] = np.log1p(1 / value) / self._range[is_log]
+        return min(_MIN_DEVIATION, self._rates.mu_eff / self._box.dimension) * step
+
+    def _rescale(self, scale: Rows) -> None:
+        self._c = self._c * (scale**2 if self._separable else scale[:, None].dot(scale[None]))
+        self._factor = None
+
+    def _return_to_box(self) -> None:
+        """Replace a distribution outside the box by its mirror image, which has the same rows."""
+        if least(self._mean) < 0 or greatest(self._mean) > 1:
+            folded = self._mean - 2 * np.rint(self._mean / 2)
+            signs = np.where(folded < 0, -1.0, 1.0)
+            self._mean = signs * folded
+            self._path, self._path_sigma = signs * self._path, signs * self._path_sigma
+            self._rescale(signs)
+
+    def _extent(self, spread: Rows, edges: Rows) -> tuple[float, Rows]:
+        # Integers never converge, and unequal variances alone do no harm to the Cholesky factor.
+        steps = np.maximum(spread, np.abs(self._path))
+        if self._has_steps and self._is_real.any():
+            steps = steps[self._is_real]
+        return self._sigma * greatest(steps), edges / spread

@@ -1,0 +1,1 @@
+"""The evaluations of a search, as records and as tables in its run folder."""

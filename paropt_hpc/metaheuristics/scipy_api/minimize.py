@@ -1,0 +1,454 @@
+"""`minimize`: a search in one call, as in SciPy."""
+
+import os
+import re
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import fields
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from paropt_hpc._util.integers import whole_numbers
+from paropt_hpc.comm import Communicator, SerialCommunicator, world
+from paropt_hpc.comm.core.startup_barrier import is_in_pool
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics.progress import Outcome
+from paropt_hpc.metaheuristics.scipy_api.arguments import (
+    readings_of,
+    space_of,
+    takes_scipys_order,
+    warn_of_other_readings,
+    with_scales,
+)
+from paropt_hpc.metaheuristics.scipy_api.callbacks import Callbacks
+from paropt_hpc.metaheuristics.scipy_api.constraint_results import BestExcesses
+from paropt_hpc.metaheuristics.scipy_api.constraints import SciPyConstraints
+from paropt_hpc.metaheuristics.scipy_api.driver import (
+    Call,
+    OptimizeResult,
+    described,
+    known_outputs,
+)
+from paropt_hpc.metaheuristics.scipy_api.error_messages import as_arguments, explaining_stalls
+from paropt_hpc.metaheuristics.scipy_api.rank_groups import members_of, search_in_groups
+from paropt_hpc.metaheuristics.scipy_api.user_function import UserFunction
+from paropt_hpc.metaheuristics.settings.config import SearchConfig, stored_search
+from paropt_hpc.metaheuristics.settings.parallelism import PER_VARIABLE
+from paropt_hpc.metaheuristics.settings.sections import SearchRunConfig
+from paropt_hpc.metaheuristics.settings.variables import guess_row
+from paropt_hpc.metaheuristics.space import Space
+from paropt_hpc.runs import check_agreement
+from paropt_hpc.runs.file_system_pauses import outlasting_pauses
+from paropt_hpc.settings import validate
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+__all__ = ["OptimizeResult"]
+
+_MEMBERS = 15  # for each variable, in a generation of SciPy
+_MAXITER, _TOL = 1000, 0.01  # SciPy's defaults
+_CLASSIC = "classic-de"
+
+PathLike = str | os.PathLike[str]
+
+
+@takes_scipys_order
+@whole_numbers
+def minimize(
+    f: Callable[..., Any],
+    bounds: Any,
+    x0: Any = None,
+    evaluations: int | None = None,
+    method: str = "auto",
+    seed: int | np.random.Generator | None = 0,
+    *,
+    args: Any = (),
+    options: Mapping[str, Any] | None = None,
+    target: float | None = None,
+    seconds: float | None = None,
+    parallel: int | None = None,
+    asynchronous: bool = False,
+    maximize: bool | Sequence[bool] = False,
+    noisy: bool = False,
+    earlier: PathLike | Sequence[PathLike] = (),
+    encoding: str | None = None,
+    folder: PathLike | None = None,
+    resume: bool = False,
+    comm: "Communicator | MPI.Intracomm | None" = None,
+    group: "Communicator | MPI.Intracomm | None" = None,
+    outputs: int | None = None,
+    max_failures: int = 1000,
+    retries: int = 0,
+    time_limit: float | None = None,
+    constraints: Any = (),
+    integrality: Any = None,
+    callback: Callable[..., Any] | None = None,
+    rng: int | np.random.Generator | None = None,
+    workers: int | Callable[..., Any] = 1,
+    vectorized: bool = False,
+    updating: str = "deferred",
+    polish: bool | Callable[..., Any] | None = None,
+    maxiter: int | None = None,
+    popsize: int | None = None,
+    tol: float | None = None,
+    atol: float | None = None,
+    disp: bool = False,
+    strategy: str | Callable[..., Any] | None = None,
+    mutation: float | tuple[float, float] | None = None,
+    recombination: float | None = None,
+    init: Any = None,
+) -> OptimizeResult:
+    """Minimize a function within bounds, without gradients.
+
+    Under ``mpiexec`` all ranks call it, share the evaluations, and get the same result. The
+    parameters from `constraints` on are those of `scipy.optimize.differential_evolution`.
+
+    Parameters
+    ----------
+    f : callable
+        ``f(x, *args)`` returns a number, or one for each objective. A call that raises or returns
+        NaN fails, and ranks behind all others. The first failure of each kind is logged at once.
+        It may also return a dict, such as ``{"value": 3.1, "mass": 12.0}``. The other entries
+        become columns of the table of evaluations, and ``extras`` of the result.
+    bounds : sequence, scipy.optimize.Bounds, mapping or Space
+        For each variable ``(low, high)``, a variable such as ``Real(1e-6, 1, log=True)``, a range,
+        texts to choose from, or a fixed value. x is a vector, or a dict if they have names.
+        Bounds such as ±1e20 can stand for infinity.
+    x0 : array_like or mapping, optional
+        A starting guess, which is evaluated first. Without `method` and `options`, a CMA-ES stays
+        at it and shortens its steps while its samples are worse.
+    evaluations : int, optional
+        The most calls of `f`; default: 1,000 for each variable, more with `parallel`, and no limit
+        with `seconds`. A few more calls check stored values, and ranks that may differ.
+    method : str
+        ``"box-cmaes"`` for numbers, ``"fresh-ga"`` for bits and choices, ``"shared-sa"`` for a
+        permutation, the swarm ``"eigen-pso"``, ``"nsga2"`` for several objectives, ``"tpe-cmaes"``
+        for few evaluations, or another algorithm or sampler. ``auto`` takes a population algorithm,
+        whose result is the same on any number of ranks.
+    seed : int or numpy.random.Generator, optional
+        The same seed gives the same result; None is 0.
+    args : tuple
+        Further arguments of `f`; a list or an array is unpacked too, if `f` can take that many.
+        They may also stand third, as in SciPy, unless they could be `x0`.
+    options : mapping, optional
+        The arguments of the method's class, such as ``{"population": 50}``.
+    target : float, optional
+        End at this value or a better one. The budget still applies; if it is the default one,
+        `success` says whether the target was reached.
+    seconds : float, optional
+        Start no further generation, or evaluation of a sampler, after this time. The first one
+        always runs, and so do the repeats of `noisy`. Several ranks that keep no table of
+        evaluations read the clock only when a generation's last evaluation ends.
+    parallel : int, optional
+        The number of evaluations at a time, usually that of all ranks or workers. It sizes the
+        population, and the default of `evaluations`; the result is still the same on any number of
+        ranks. If a given budget leaves too few generations, the population stays smaller, and a
+        warning says how many ranks it can use. A resumed search keeps its stored value.
+    asynchronous : bool
+        Give each rank or worker a new point as soon as it is free; the result then depends on
+        timing. CMA-ES, ``eigen-pso`` and genetic algorithms become their ``steady-`` samplers.
+        Without `workers`, rank 0 of several only dispatches. Not with `maxiter`, `tol` or `atol`.
+    maximize : bool or sequence of bool
+        Search for the largest value, of all objectives or of each.
+    noisy : bool
+        Whether `f` is random. Then the best points are repeated, and the result is a mean. Ranks
+        whose random generators have the same state are reseeded.
+    earlier : path or sequence of paths
+        Run folders or CSV files with results to start from. Without names the columns are ``x0``,
+        ``x1`` and so on, and ``value``. If `f` has another value at the best point, that is only
+        a guess.
+    encoding : str, optional
+        Of the files of `earlier` that are not Unicode, such as ``"cp1252"``.
+    folder : path, optional
+        A run folder for the table of evaluations and checkpoints; default: nothing is written.
+        All nodes should share it.
+    resume : bool
+        Continue the search in `folder`. If its budget has cut a generation short, it then takes
+        another way than a single longer search. It is refused if `f` has another value at the best
+        point.
+    comm : Communicator or mpi4py.MPI.Intracomm, optional
+        The ranks that search together, with the same function and data; ``MPI.COMM_SELF`` for a
+        search on each rank. Default: all, but only this one in a pool of ``mpi4py.futures``.
+    group : Communicator or mpi4py.MPI.Intracomm, optional
+        The ranks that evaluate a point together with this one, such as
+        ``comm.Split(comm.rank // 8)``; the groups must partition `comm`. All ranks of a group call
+        `f` and the nonlinear constraints with the same point, and its first rank's value counts.
+        What the other arguments say of ranks then holds for groups. Not with `workers` or
+        `time_limit`.
+    outputs : int, optional
+        The number of objectives. By default the first generation shows it, if it is at most 5, and
+        the search then starts anew.
+    max_failures : int
+        Raise an error after this many consecutive failures. The generation may still be
+        completed. A point that violates `constraints` is no failure. It resets the count only if
+        this limit keeps its default. A rank with so many consecutive failures gets no more points
+        if other ranks succeed, unless they fail so often that it may be chance. Before that, an
+        asynchronous search gives it one point for every four that the others finish.
+    retries : int
+        How often to try a failed point again; these calls count neither in `evaluations` nor in
+        ``nfev``. Not with `vectorized`.
+    time_limit : float, optional
+        Seconds after which a call of `f` fails, even if it catches the interruption. That reaches
+        Python code, but neither compiled code nor other programs; see :class:`.Isolated`. It needs
+        the main thread of a process. Not with `vectorized`.
+    constraints : LinearConstraint, NonlinearConstraint, Bounds, or a sequence of them
+        `f` is not called where one is violated; such a point has no value in the table. It uses
+        the budget, unless a linear constraint rejects it; such points have a limit of their own.
+        An equality holds within 1e-6. Only `polish` may call `f` at infeasible points.
+    integrality : bool or sequence of bool, optional
+        Which variables take only the integers within their bounds.
+    callback : callable, optional
+        ``callback(intermediate_result)`` or ``callback(x, convergence)``, on rank 0 after each
+        generation, or each evaluation of a sampler. It ends the search on all ranks by returning
+        True or raising StopIteration.
+    rng : int or numpy.random.Generator, optional
+        Another name of `seed`.
+    workers : int or callable
+        Processes that share the evaluations of each rank, -1 for one on each of its cores; or a
+        function like `map`. A sampler with `parallel` calls it from several threads at once. Each
+        call may return the results of any call, in any order, but none may get lost.
+    vectorized : bool
+        `f` and the constraints take x of shape (n, m), and return m values. Not with `workers`.
+    updating : {"deferred", "immediate"}
+        A population is always updated once a generation, so that its points can run in parallel.
+    polish : bool or callable, optional
+        Leave a tenth of the budget to `scipy.optimize.minimize`, or to a function like it, which
+        improves the best point on rank 0; the run folder does not get these calls. Unless it is
+        your function, ranks and workers share each gradient, from SciPy 1.16 on. Default: only if
+        there are equality constraints.
+    maxiter, popsize : int, optional
+        The most generations, and members for each variable. Unlike in SciPy, the initial
+        population is one of these generations; see the notes. Without `evaluations`, the budget
+        is `maxiter` + 1 times the members, by default 15 for each variable.
+    tol, atol : float, optional
+        End when the values of a generation have a standard deviation of at most
+        ``atol + tol * abs(mean)``, and, except in ``classic-de``, the best value has lately gained
+        at most a quarter of that. If the budget ends first, `success` is false. Default: spend
+        the budget; with `maxiter`, `success` then says whether SciPy's 0.01 was reached.
+    disp : bool
+        Print the best value of each generation.
+    strategy, mutation, recombination, init : optional
+        Any of them selects the method ``classic-de``, see :class:`.ClassicDE`. Without
+        `evaluations` it has SciPy's defaults of `maxiter`, `tol` and `polish`.
+
+    Raises
+    ------
+    ConfigError, DataError, StoppedError
+        On every rank.
+    EvaluationError
+        On every rank, if no call has returned a value, after `max_failures`, if a worker has died,
+        or if the ranks compute different values.
+
+    Notes
+    -----
+    Differences from SciPy:
+
+    - ``classic-de`` draws other random numbers.
+    - `maxiter` counts the initial population, which SciPy evaluates in addition. So 30 members
+      and ``maxiter=4`` make 120 evaluations, where SciPy makes 150; add 1 for as many.
+    - Every rank calls a function that is given as ``strategy``. It must take its random numbers
+      from its argument ``rng``, or the ranks would get different points.
+    - A dict or a string in `args` is one argument. If `f` can take a list or an array both unpacked
+      and whole, it is unpacked with a warning.
+    - No relative tolerance can be met at a minimum of 0. So with ``tol`` alone it is also a success
+      if the best value is within 1e-8 of 0, and both it and the spread have shrunk to 1e-8 of the
+      first generation's spread. With `maxiter` and no tolerance, that shrinking of the spread
+      alone is a success.
+    - ``workers`` are forked. If one dies, the search ends with an error. That happens to a parallel
+      Numba function which has run before the search; use ``mpiexec`` for it.
+    - PyTorch has one thread in a worker. Workers may hang if another runtime, such as JAX, has
+      started threads before the search; a warning follows after 10 s without a result.
+    - Each worker reseeds the global generators of NumPy and PyTorch, and those of NumPy and
+      ``random`` that `f` holds; without `noisy` the latter only after its first call has used them.
+    - Ranks share one search, so they compare a checksum of the code and data that the function can
+      reach, apart from compiled code, and of files that these name. If it differs, they compare
+      their values at a point, outside the budget and ``nfev``, unless `f` is `noisy`.
+    - The result has no ``population`` and no ``jac``. The result that the callback gets has the
+      population, whose first member need not be the best; if ``auto`` searches choices or bits, a
+      fixed number of its best members.
+    - Bounds that fix every variable are refused.
+    - Bounds that look like the two corners of ``curve_fit`` get a warning.
+    """
+    with _ranks(comm) as ranks, as_arguments(), outlasting_pauses(folder, ranks.timeout):
+        with ranks.raise_on_all_ranks():
+            group_ranks = [] if group is None else members_of(group, ranks, workers, time_limit)
+            if resume and folder is None:
+                raise ConfigError("resume needs the folder of the search")
+            if updating not in ("immediate", "deferred"):
+                raise ConfigError(f"updating must be immediate or deferred, got {updating!r}")
+            stored = stored_search(Path(folder).expanduser()) if resume and folder else None
+            sizing = _sizing(parallel, asynchronous, stored)
+            if sizing.asynchronous and (maxiter, tol, atol) != (None, None, None):
+                raise ConfigError(
+                    "maxiter, tol and atol need generations, which an asynchronous search lacks; "
+                    "use evaluations, seconds or target"
+                )
+            if ranks.rank == 0:
+                warn_of_other_readings(bounds, integrality)
+            space, takes_vectors = space_of(bounds, integrality)
+            space = with_scales(space, x0, stored.space if stored else None)
+            objects = {key: one for key, one in dict(options or {}).items() if callable(one)}
+            options = _plain(dict(options or {}) | {key: _name(objects[key]) for key in objects})
+            args, *other_args = readings_of(f, args)
+            function = UserFunction(
+                f, args, space, takes_vectors,
+                SciPyConstraints(constraints, space),
+                vectorized=vectorized and workers == 1,
+                skips=options.get("constraints") != "penalty", other_args=other_args,
+            )  # fmt: skip
+            has_default_budget = evaluations is None and seconds is None and maxiter is None
+            classic = {"strategy": strategy, "mutation": mutation, "recombination": recombination}
+            if classic := _classic_options(method, classic | {"init": init}):
+                method, options = _CLASSIC, classic | options
+                if evaluations is None:
+                    maxiter = _MAXITER if maxiter is None else maxiter
+                    tol = _TOL if tol is None else tol
+                    polish = not noisy if polish is None else polish
+            if popsize is not None:
+                options = {"population": max(5, _plain(popsize) * space.dimension)} | options
+            if np.ndim(init) == 2:
+                options["population"] = len(init)
+            if evaluations is None and maxiter is not None:
+                members = _MEMBERS * space.dimension
+                members += -members % (sizing.parallel or 1)
+                evaluations = (maxiter + 1) * options.get("population", members)
+            if evaluations is None and seconds is None and not sizing.parallel:
+                evaluations = PER_VARIABLE * space.dimension
+            paths = [earlier] if isinstance(earlier, str | os.PathLike) else earlier
+            settings = {
+                "objective": {
+                    "function": _name(f), "maximize": _plain(maximize), "noisy": noisy,
+                    "constrained": bool(function.constraints),
+                    "retries": _plain(retries), "time_limit": _plain(time_limit),
+                },
+                "space": {name: _settings(space, name) for name in space.names},
+                "algorithm": {**options, "name": method},
+                "budget": {
+                    "evaluations": _plain(evaluations), "target": _plain(target),
+                    "generations": _plain(1 if maxiter == 0 else maxiter),
+                    "seconds": _plain(seconds),
+                },
+                "run": {
+                    "dir": None if folder is None else os.fspath(folder),
+                    "seed": _seed(seed if rng is None else rng),
+                    "resume": resume, "max_failures": _plain(max_failures),
+                    "parallel": sizing.parallel, "asynchronous": sizing.asynchronous,
+                    "earlier": [os.fspath(path) for path in paths], "encoding": encoding,
+                },
+            }  # fmt: skip
+            guess = None if x0 is None else guess_row(space, x0, "x0")
+            given_outputs, outputs = outputs, outputs or known_outputs(settings)
+            describe = partial(described, function)
+            watch = Callbacks(
+                describe,
+                BestExcesses(function),
+                callback,
+                disp,
+                tol,
+                atol,
+                doubts_outputs=outputs is None,
+            )
+            watch.is_unconverged = (tol, atol) != (None, None) or (
+                maxiter is not None and not noisy
+            )
+            objects |= {"strategy": strategy} if callable(strategy) else {}
+            # The last digit of a logarithm depends on the processor.
+            point = None if guess is None else space.vectors(guess, fixed=False)
+            agreed = {
+                "x0": _plain(point),
+                "outputs": given_outputs,
+                "the use of group": bool(group_ranks),
+            }
+            if callable(strategy) and ranks.size > 1:
+                agreed["strategy (it must draw only from rng)"] = _trial(strategy, space)
+        check_agreement(ranks, agreed)
+        outputs = int(ranks.gather_scalars(outputs or 0)[0]) or None  # only rank 0 needs the folder
+        watch.doubts_outputs = outputs is None
+
+        def search(among: Communicator) -> tuple[Outcome, dict[str, Any]]:
+            has_groups = bool(group_ranks)
+            call = Call(
+                function, settings, guess, workers, watch, among, objects, has_default_budget,
+            )  # fmt: skip
+            with explaining_stalls(function, among, forks=workers != 1, has_groups=has_groups):
+                return call.run(outputs or 1 + (method == "nsga2"), polish)
+
+        if group_ranks:
+            path = Path(folder).expanduser() if folder else None
+            outcome, entries = search_in_groups(search, function, group_ranks, ranks, folder=path)
+        else:
+            outcome, entries = search(ranks)
+        return OptimizeResult(described(function, outcome), **entries)
+
+
+def _ranks(comm: Any) -> AbstractContextManager[Communicator]:
+    if comm is None:
+        return SerialCommunicator() if is_in_pool() else world()
+    return nullcontext(comm) if isinstance(comm, Communicator) else Communicator(comm)
+
+
+def _classic_options(method: str, keys: dict[str, Any]) -> dict[str, Any]:
+    """Return those settings of SciPy's algorithm that are given."""
+    given = {key: _plain(value) for key, value in keys.items() if value is not None}
+    if given and method not in ("auto", _CLASSIC):
+        raise ConfigError(
+            f"{next(iter(given))} belongs to the method {_CLASSIC!r}, got {method!r}; remove one, "
+            "or pass the settings of that method in options"
+        )
+    return given
+
+
+def _trial(strategy: Callable[..., Any], space: Space) -> Any:
+    """Return a sample of a strategy's trials; each rank computes them, and must get the same."""
+    rng = np.random.default_rng(0)
+    members = space.vectors(space.sample(_MEMBERS, rng))
+    return _plain(np.array([strategy(i, members.copy(), rng=rng) for i in range(3)]))
+
+
+def _seed(seed: Any) -> Any:
+    if isinstance(seed, np.random.SeedSequence | np.random.BitGenerator):
+        seed = np.random.default_rng(seed)
+    if isinstance(seed, np.random.RandomState):
+        return int(seed.randint(1 << 31))
+    return (
+        int(seed.integers(1 << 62)) if isinstance(seed, np.random.Generator) else _plain(seed or 0)
+    )
+
+
+def _sizing(parallel: Any, asynchronous: Any, stored: SearchConfig | None) -> SearchRunConfig:
+    """Return these two settings, checked; those of a resumed search win."""
+    run = {"parallel": _plain(parallel), "asynchronous": _plain(asynchronous)}
+    given = validate(SearchConfig, {"run": run}, "minimize")
+    return (stored or given).run
+
+
+def _name(f: Callable[..., Any]) -> str:
+    f = getattr(f, "func", f)  # of functools.partial
+    named = f if hasattr(f, "__qualname__") else type(f)
+    return f"{getattr(named, '__module__', '')}:{named.__qualname__}"
+
+
+def _settings(space: Space, name: str) -> dict[str, Any]:
+    """Return a variable as a table of settings, which the run folder keeps."""
+    if name in space.fixed:
+        return {"value": _plain(space.fixed[name], "None")}
+    variable = space.variables[name]
+    own = {field.name: _plain(getattr(variable, field.name)) for field in fields(variable)}
+    return {"kind": variable.kind, **own}
+
+
+def _plain(value: Any, none: str | None = None) -> Any:
+    """Return a value as settings hold it; an object as text that is the same on all ranks."""
+    if isinstance(value, np.ndarray | np.generic):
+        return value.tolist()
+    if isinstance(value, dict):
+        return {str(key): _plain(one) for key, one in value.items()}
+    if isinstance(value, list | tuple):
+        return [_plain(one, "None") for one in value]
+    if value is None:
+        return none
+    return value if isinstance(value, str | int | float) else re.sub(r" at 0x\w+", "", str(value))

@@ -1,0 +1,1 @@
+"""The settings of a search, and their defaults."""

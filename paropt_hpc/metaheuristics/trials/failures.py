@@ -1,0 +1,72 @@
+"""Decides when failures end an asynchronous search.
+
+A failure is often quicker than a success, so many may arrive in a row although the objective works.
+They count only once no evaluation is left that could still succeed.
+"""
+
+from operator import attrgetter
+
+import numpy as np
+
+from paropt_hpc.metaheuristics.history.record import Record
+from paropt_hpc.metaheuristics.objectives.evaluation import Results, Status, Tally
+from paropt_hpc.metaheuristics.objectives.failure_log import FAILURE_LOG
+
+_STATUS = attrgetter("status")
+
+
+class Failures:
+    """Feeds a tally, and holds back the failures that would exhaust it too early.
+
+    Parameters
+    ----------
+    tally : Tally
+    first : float
+        Failures before the first success, after which the running evaluations are awaited.
+    """
+
+    def __init__(self, tally: Tally, first: float) -> None:
+        self._tally, self._tolerated = tally, min(first, tally.limit)
+        self._in_a_row = 0
+        self._held: list[Results] = []
+        #: whether the tally is exhausted
+        self.are_too_many = False
+
+    @property
+    def pauses(self) -> bool:
+        """Whether no evaluation should start before a running one has succeeded, or all failed."""
+        return bool(self._held)
+
+    def add(self, records: list[Record], running: int) -> None:
+        """Count evaluations, beside which some others are still running."""
+        log = FAILURE_LOG.get()
+        if any(map(_STATUS, records)) or (log and (log.ignores_infeasible or log.doubts_outputs)):
+            for later, record in enumerate(records, 1 - len(records)):
+                self._add_one(record, running - later)
+            self.are_too_many = self._tally.exhausted
+        else:
+            self._add_successes(len(records))
+
+    def _add_successes(self, count: int) -> None:
+        self._tally.add_successes(count)
+        self._in_a_row, self._tolerated, self._held = 0, self._tally.limit, []
+
+    def _add_one(self, record: Record, running: int) -> None:
+        log = FAILURE_LOG.get()
+        if record.failed:
+            self._in_a_row += 1
+            status = np.array([record.status], np.uint8)
+            self._held.append(Results(np.zeros(1), status, {0: record.cause}, record.seconds))
+        elif log and log.ignores_infeasible and any(record.values[-1:]):
+            violation = np.array(record.values[-1:])
+            self._tally.add(Results(np.zeros(1), np.zeros(1, np.uint8), {}, 0, violation=violation))
+        else:
+            if log and not (log.is_constrained and any(record.values[-1:])):
+                log.doubts_outputs = False  # the point is feasible
+            self._add_successes(1)
+        if log:  # also from a failure that is held back
+            log.outputs = log.outputs or getattr(record.cause, "numbers", 0)
+        if not running or self._in_a_row < self._tolerated or record.status == Status.FATAL:
+            for results in self._held:
+                self._tally.add(results)
+            self._held = []

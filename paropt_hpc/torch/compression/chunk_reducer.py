@@ -1,0 +1,293 @@
+"""Averages the chunks of one model's gradient: all that `ddp` and `hsdp` need of the exchange."""
+
+from collections.abc import Callable, Mapping, Sequence
+from statistics import median
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from paropt_hpc.comm.zero_estimate import Sample, sent_share
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.exchange.choose_bits import EXACTING_STEPS, MUON_STEPS, STEPS, WHOLE, Costs
+from paropt_hpc.exchange.low_rank import bit_budget
+from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.schedule import Schedule
+from paropt_hpc.exchange.quantized.quantizer import Passes, UncheckedPasses
+from paropt_hpc.torch.backend.process_group import ParoptProcessGroup
+from paropt_hpc.torch.compression import auto_bits, gpu, optimizer_hooks, streams
+from paropt_hpc.torch.compression.auto_bits import BitsTuner, ZeroMonitor, timings_of
+from paropt_hpc.torch.compression.checks import Advisor
+from paropt_hpc.torch.compression.chunks import Chunk, cut
+from paropt_hpc.torch.compression.cuda.codec import KernelOperations
+from paropt_hpc.torch.compression.gradient_scale import Samples
+from paropt_hpc.torch.compression.low_rank import LowRankTopK
+from paropt_hpc.torch.compression.quantizer import Quantizer
+from paropt_hpc.torch.compression.replica_group import Ranks
+from paropt_hpc.torch.compression.streams import Job, Lane
+from paropt_hpc.torch.compression.whitening import MuonMatrices
+from paropt_hpc.torch.private_api import removed_loss_scale
+from paropt_hpc.torch.streams import on_autograd_thread
+
+
+class ChunkReducer:
+    """The lanes, the compressors and the bits of one model.
+
+    Attributes
+    ----------
+    chunks : list of Chunk
+        Whoever hands over the gradients sets them before the first step.
+    unpadded_chunks : callable
+        Returns those of a state that release 0.4.0 has stored for the same model.
+    trial : Trial or None
+        While ``"auto"`` has not chosen the bits.
+    zero_watch : ZeroMonitor or None
+        While ``"auto"`` sends whole gradients only because of their zeros.
+    resume : callable or None
+        Is called once, at the start of the next step.
+    """
+
+    def __init__(self, ranks: Ranks, device: torch.device, bits: Any, start_steps: int) -> None:
+        self.ranks, self.device, self._start_steps = ranks, device, start_steps
+        self.trial = BitsTuner(device) if bits == "auto" else None
+        self.bits: float = auto_bits.BITS if self.trial else bits
+        self.zero_watch: ZeroMonitor | None = None
+        self.lanes: list[Lane] = []
+        self.chunks: list[Chunk] = []
+        self.unpadded_chunks: Callable[[], list[Chunk]] = list
+        self.resume: Callable[[], None] | None = None
+        self._itemsizes: dict[str, int] = {}  # of the chunks that have been sent
+        self._round_alike, self._has_kernels = True, False
+        self._make_compressors({}, Operations(), {})
+
+    @property
+    def compressor(self) -> Quantizer | LowRankTopK:
+        """The one for the current bits."""
+        return self.top_k if self.bits in bit_budget.BITS else self.quantizer
+
+    @property
+    def timing(self) -> BitsTuner | None:
+        """The trial, if its times decide.
+
+        Other groups of the job may hold copies of a parameter, which stay equal only with equal
+        bits. They cannot be asked, so nothing is timed then.
+        """
+        return self.trial if self.ranks.are_all else None
+
+    @property
+    def sampler(self) -> BitsTuner | ZeroMonitor | None:
+        """The one that wants to see the zeros of this step's gradients."""
+        watch = self.zero_watch
+        return watch if watch and watch.is_looking else self.timing
+
+    def open(self, advisor: Advisor, matrices: Mapping[str, Tensor], why_not: str = "") -> bool:
+        """Make the lanes and return True, unless gradients stay uncompressed; collective.
+
+        `matrices` are the parameters by name, if each rank has their whole gradients.
+        """
+        ranks, self._advisor = self.ranks, advisor
+        self._make_compressors({}, Operations(), matrices)
+        if not why_not:
+            self.check(self.bits)
+        if ranks.agreeing().gather_scalars(ranks.nodes.count).min() == 1:
+            why_not = "all ranks are on one node (PAROPT_LINK emulates several)"
+        if why_not:
+            ranks.say(f"gradients are summed whole, since {why_not}")
+            self.use(WHOLE)
+            return False
+        if streams.is_host(self.device):
+            self.lanes = streams.host_lanes(ranks.replicas(), ranks.nodes)
+            self._make_compressors(
+                {one: UncheckedPasses() for one in self.lanes}, Operations(), matrices
+            )
+        else:
+            self._open_device(matrices)
+        advisor.check_bits(self.bits, whitens=self._whitens())
+        self.samples = Samples(matrices, self.device)
+        optimizer_hooks.watch(self)
+        return True
+
+    def note(self, optimizer: Optimizer) -> Callable[[], None] | None:
+        """Note the step of any optimizer: Top-k must know how the loop has clipped."""
+        if self.bits not in bit_budget.BITS or not (names := self.samples.names_in(optimizer)):
+            return None
+
+        def measure() -> None:
+            if (factor := self.samples.factor(names)) is not None:
+                self.top_k.clipping.note(self.lanes[0].view(factor * removed_loss_scale()))
+
+        return measure
+
+    def check(self, bits: float) -> None:
+        """Raise ConfigError if this model cannot send these bits."""
+        if bits in bit_budget.BITS and not self.top_k.shapes:
+            raise ConfigError(
+                f"the replicas of FSDP2 need at least 2 bits, got bits={bits}: Top-k needs whole "
+                "matrices, and they exchange shards; pass bits=4, or use DistributedDataParallel"
+            )
+        if bits in bit_budget.BITS and not (self._round_alike or self._has_kernels):
+            raise ConfigError(
+                f"without our CUDA kernels, bits={bits} needs devices that round matrix products "
+                "alike, and those of these ranks do not; use one model of GPU with the same "
+                "PyTorch and TF32 setting on all, or pass bits=4"
+            )
+
+    def needs_8_bits(self) -> bool:
+        """Return whether an optimizer needs 8 bits; after a resume, the state may have to tell."""
+        if self.zero_watch and not self._advisor.knows_optimizers:
+            return self.zero_watch.was_exacting
+        return bool(self._advisor.why_8_bits(whitens=self._whitens()))
+
+    def settle(self) -> None:
+        """Wait for the Top-k entries that travel between two steps; all ranks have started them."""
+        for lane in self.lanes if self.bits in bit_budget.BITS else ():
+            lane.wait()
+
+    def use(self, bits: float) -> None:
+        """Send these bits from the next step on, and end the choosing."""
+        self.check(bits)
+        self.settle()
+        old, self.bits, self.trial = self.compressor, bits, None
+        self.zero_watch = None
+        if bits == WHOLE or self.compressor is not old:
+            old.load_state_dict({})  # frees the memory
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Let the current compressor continue from a state, and the other forget its own."""
+        for one in self.quantizer, self.top_k:
+            one.load_state_dict(state if one is self.compressor else {})
+
+    def begin_step(self) -> None:
+        """Prepare a backward pass, before the first of its chunks; collective."""
+        if self.resume is not None:
+            resume, self.resume = self.resume, None
+            resume()
+        self.compressor.begin_step(self.chunks, self.bits)
+        if self.zero_watch is not None and self.zero_watch.begin_step():
+            self._reconsider(self.zero_watch)
+        if self.trial is not None and self.trial.begin_step():
+            self._choose(self.trial)
+        self._advisor.begin_step(self._bytes_of_node)
+        if self.trial is None and self.bits not in EXACTING_STEPS:
+            self._advisor.check_bits(self.bits, whitens=self._whitens())
+
+    def lane_of(self, chunk: Chunk) -> Lane:
+        """Return the lane that averages a chunk."""
+        return self.lanes[chunk.number % len(self.lanes)]
+
+    def job(self, chunk: Chunk, gradients: list[Tensor]) -> Job:
+        """Return the job that averages a chunk; call this on the stream that will run it."""
+        self._itemsizes[chunk.name] = gradients[0].itemsize
+        return self.compressor.job(chunk, self.lane_of(chunk), gradients, self.bits)
+
+    def uncompressed_bytes(self, size: int) -> int:
+        """Return what this rank sends to other nodes in a ring all-reduce of so many bytes."""
+        return 2 * (self.ranks.nodes.count - 1) * size // self.ranks.nodes.size
+
+    def _open_device(self, matrices: Mapping[str, Tensor]) -> None:
+        """Choose the kernels, and find out whether PyTorch's products agree on all devices.
+
+        Whitening needs that, and Top-k without our kernels. It also creates the handles of cuBLAS
+        and cuSOLVER, which belong to a thread, and may find no memory amid a backward pass.
+        """
+        passes, line = gpu.passes_for(self.device, self.ranks.agreeing())
+        self.ranks.say(line)
+        self.lanes = [streams.DeviceLane(self.ranks.group, self.ranks.nodes, self.device)]
+        ops = gpu.operations_for(self.device, passes)
+        self._has_kernels = isinstance(ops, KernelOperations)
+        layouts = self.top_k.layouts(cut({name: x.numel()} for name, x in matrices.items()), 1)
+        shapes = {one._replace(starts=()) for each in layouts.values() for one in each.stacks}
+        crc = on_autograd_thread(self.device, lambda: ops.fingerprint(sorted(shapes)))
+        self._round_alike = sum(self.ranks.largest([crc, -crc])) == 0
+        self._make_compressors({self.lanes[0]: passes}, ops, matrices)
+        self.check(self.bits)
+
+    def _make_compressors(
+        self, codecs: Mapping[Lane, Passes], ops: Operations, matrices: Mapping[str, Tensor]
+    ) -> None:
+        self._muon = MuonMatrices(matrices if self._round_alike else {}, ops)
+        self.quantizer = Quantizer(self.ranks, codecs, self._muon)
+        self.top_k = LowRankTopK(self.ranks, ops, matrices, self._start_steps)
+
+    def _bytes_of_node(self) -> int:
+        """Return about what the ranks of a node send in one backward pass."""
+        count, sizes = self.ranks.nodes.count, self._itemsizes
+        if self.bits == WHOLE:
+            message = sum(chunk.entries * sizes.get(chunk.name, 4) for chunk in self.chunks)
+        else:
+            message = self.compressor.nbytes(self.chunks, self.bits)
+        return 2 * (count - 1) * message // count
+
+    def _whitens(self) -> bool:
+        return self._muon.is_searching or bool(self._muon.whiteners)
+
+    def _whole_share(self, zeros: Sequence[Sample]) -> float:
+        """Return the share of their bytes that a step's whole gradients send; collective."""
+        share = 1.0
+        if isinstance(self.ranks.group, ParoptProcessGroup):
+            share = sent_share(self.ranks.replicas(), zeros)
+        return self.ranks.largest([share])[0]
+
+    def _steps(self) -> Mapping[float, float]:
+        """Return the steps to a loss by bits, for the optimizers of all ranks; collective."""
+        needs_8_bits, has_muon = self.ranks.largest([self.needs_8_bits(), self._muon.has_any])
+        return EXACTING_STEPS if needs_8_bits else MUON_STEPS if has_muon else STEPS
+
+    def _choose(self, timed: BitsTuner) -> None:
+        """End the trial; collective."""
+        sizes = [(one.entries, self._itemsizes.get(one.name, 0)) for one in self.chunks]
+        sent = [(entries, itemsize) for entries, itemsize in sizes if itemsize]
+        if not self.ranks.largest([bool(sent)])[0]:  # all modules are too small
+            self.use(WHOLE)
+            self.zero_watch = ZeroMonitor() if self.ranks.are_all else None
+            return
+        steps, knows = self._steps(), self._advisor.knows_optimizers
+        if self.timing is None:
+            self.use(max(auto_bits.BITS, min(steps)))
+            self.ranks.say(auto_bits.choice(self.bits, steps[self.bits], knows_optimizers=knows))
+            return
+        costs = self._costs(timed, sent, steps)
+        self.use(self._best(costs))
+        if self.bits == WHOLE and self._best(costs._replace(whole_share=1)) != WHOLE:
+            self.zero_watch = ZeroMonitor(self.ranks.largest(timings_of(costs)))
+        is_final = self.zero_watch is None
+        self.ranks.say(
+            auto_bits.explanation(costs, self.bits, knows_optimizers=knows, is_final=is_final)
+        )
+
+    def _costs(
+        self, timed: BitsTuner, sent: Sequence[tuple[int, int]], steps: Mapping[float, float]
+    ) -> Costs:
+        """Return the costs of a trial that has sent chunks of (entries, itemsize); collective."""
+        lane, schedules = self.lanes[0], {}
+        # The work of Top-k follows from that of 4 bits, by a ratio that is known only for CPUs.
+        for bits in bit_budget.BITS if self.top_k.shapes and streams.is_host(self.device) else ():
+            layouts = self.top_k.layouts(self.chunks, bits).values()
+            schedules[bits] = Schedule(layouts, bits, 0, overlaps=True)
+        steps = {bits: steps[bits] for bits in steps if bits >= 2 or bits in schedules}
+        costs = timed.costs(self.ranks.agreeing(), lane, self.quantizer.codecs[lane], sent)
+        share = median(map(self._whole_share, timed.zeros))  # a rare dense step must not decide
+        return costs._replace(steps=steps, schedules=schedules, whole_share=share)
+
+    def _best(self, costs: Costs) -> int:
+        """Return the harmless bits that reach a loss soonest, as rank 0 sees it; collective."""
+        return int(self.ranks.agreeing().gather_scalars(costs.best(costs.harmless()))[0])
+
+    def _reconsider(self, watch: ZeroMonitor) -> None:
+        """Judge a look, and compress if the gradients have become dense for good; collective."""
+        has_gradients = bool(self.ranks.largest([watch.has_gradients])[0])
+        if (costs := watch.costs(self.ranks.nodes.count)) is None:
+            if watch.end_look(is_dense=has_gradients):
+                self.use(auto_bits.BITS)
+                self.trial = BitsTuner(self.device)
+                self.trial.overlaps = not streams.is_host(self.device)  # as always with FSDP2
+            return
+        steps = self._steps()
+        bits = self._best(costs._replace(steps=steps, whole_share=self._whole_share(watch.zeros)))
+        if watch.end_look(is_dense=has_gradients and bits != WHOLE):
+            self.use(bits)
+            line = auto_bits.choice(
+                bits, steps[bits], knows_optimizers=self._advisor.knows_optimizers
+            )
+            self.ranks.say(f"the gradients have become dense; now {line}")

@@ -1,7 +1,0 @@
-"""Guards that watch the outcome of a training, whatever loop or optimizer has caused it.
-
-``sketch`` sees ranks that drift apart, ``master_weights`` one cause of that, ``watchdog``
-parameters that change without an exchange, ``finiteness`` a state that must not be saved, and
-``traffic`` and ``hidden_ddp`` what else crosses the network. ``remedies`` has their advice in the
-words of each framework.
-"""

@@ -1,0 +1,430 @@
+"""The order of events at a parameter server: who may pull, whose gradient is applied, and when.
+
+Pure: no arrays, no messages, no clock. Workers arrive, with or without a gradient, and each
+arrival yields the actions that every server carries out in the same order, so that all slices
+of the parameters go through the same versions. Terms:
+
+version
+    number of updates so far.
+staleness
+    version at which a gradient is applied, minus the version it was computed on.
+task
+    the number of a shard to compute; each task of a phase is done exactly once.
+phase
+    from `open` until every worker is back and no task is left.
+
+With ``wait`` and ``sync`` the bound holds, because the sequencer always keeps a valid schedule:
+sorted by version, gradient i of those in flight is applied at version
+``now + (filled + i) // group``. A pull is answered, and a gradient accepted, only if all
+gradients in flight then stay within the bound. The oldest may always go first (earliest deadline
+first), so there is no deadlock.
+
+With several servers, the first one decides. All ranks synchronize only after an epoch, for a
+checkpoint and after a signal.
+
+The policy ``speculate``: the updates of all-reduce, without waiting for their last gradients. At a
+tuned learning rate, training oscillates along a few sharp directions, where one step of delay ruins
+it. Momentum, by which DANA looks ahead (Hakimi et al., 2019), cannot predict that oscillation. But
+every worker's gradient contains it, so a part of an update's gradients predicts the update where it
+matters.
+
+Pure, like `server_scheduler`, whose terms apply. An update is *open* from the assignment of its
+first task until it is applied, which makes it *final*. `server_slice` does the arithmetic.
+
+There is no deadlock: the lowest free task is assigned first, and if no worker computes, that task
+belongs to the oldest open update, which waits for nothing.
+"""
+
+from collections import Counter, deque
+from collections.abc import Iterable
+from enum import IntEnum
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from paropt_hpc.errors import ConfigError
+
+POLICIES = ("drop", "wait", "sync")
+
+SPECULATE = "speculate"
+DEFAULT_BOUND = 4  # a worker that is four times slower needs 3
+SYNCHRONOUS_STEPS = 100
+_REFRESHES = 8  # of a speculation, while the gradients of one update arrive
+
+
+class Kind(IntEnum):
+    """The kind of an action."""
+
+    ACCEPT = 0  # add the worker's gradient to the group; `number` is its samples
+    DROP = 1  # receive the worker's gradient and discard it
+    UPDATE = 2  # apply the group
+    REPLY = 3  # send the worker the parameters and task `number`
+    END = 4  # send the worker the parameters: the phase is over
+    SELECT = 5  # the next gradient belongs to open update `number`, counted from the oldest
+    SPECULATE = 6  # for the next replies, advance the parameters through `number` open updates
+
+
+class Action(NamedTuple):
+    """One step of every server."""
+
+    kind: Kind
+    worker: int = -1
+    number: int = -1
+
+
+class _Push(NamedTuple):
+    version: int
+    task: int
+    samples: int
+
+
+class Sequencer:
+    """Order pushes and pulls so that no gradient is applied later than the bound allows.
+
+    Parameters
+    ----------
+    workers : int
+        Number of workers.
+    bound : int
+        The largest staleness at which a gradient is applied, at least 1.
+    policy : {"drop", "wait", "sync"}
+        What to do about a gradient that is or would become too stale: discard it and repeat its
+        task; block the faster workers until the slowest has caught up; or synchronize all
+        workers, which then continue from the same version.
+    group : int
+        Number of gradients whose mean is one update.
+
+    Attributes
+    ----------
+    version, filled : int
+        Updates so far, and gradients in the current group.
+    histogram : ndarray, shape (bound + 1,), int64
+        How many gradients were applied at each staleness.
+    dropped, blocked, synchronisations : int
+        Gradients discarded, arrivals that had to wait, and synchronisations of all workers.
+    """
+
+    def __init__(self, workers: int, bound: int, policy: str = "drop", group: int = 1) -> None:
+        if bound < 1:
+            raise ConfigError(
+                f"the staleness bound must be at least 1, got {bound}: with 0 a gradient would "
+                "have to be computed on the version it is applied to, so only one worker at a "
+                "time could compute; use strategy.name = 'allreduce' instead"
+            )
+        if policy not in POLICIES:
+            raise ConfigError(
+                f"the staleness policy must be one of {', '.join(POLICIES)}, got {policy!r}; "
+                "ParameterServer also takes 'speculate'"
+            )
+        if group < 1:
+            raise ConfigError(f"a group must have at least 1 gradient, got {group}")
+        self.workers = workers
+        self.bound = bound
+        self.policy = policy
+        self.group = group
+        self.version = 0
+        self.filled = 0
+        self.histogram = np.zeros(bound + 1, np.int64)
+        self.dropped = self.blocked = self.synchronisations = 0
+        self.open(None)
+
+    def open(self, tasks: range | None, flush: bool = True) -> None:
+        """Begin a phase.
+
+        Parameters
+        ----------
+        tasks : range of step 1, optional
+            Assigned one by one. Without them the workers choose their work: they start at once
+            with the common parameters, and leave when they are done.
+        flush : bool
+            Apply an incomplete group at the end, unless `stop` has ended the phase early.
+        """
+        self._tasks = tasks
+        self._next = tasks.start if tasks is not None else 0
+        self._stop = tasks.stop if tasks is not None else 0
+        self._again: deque[int] = deque()  # tasks whose gradient was dropped
+        self._flush = flush
+        # By worker: the version it has pulled, and its task.
+        self._computing: dict[int, tuple[int, int]] = {}
+        if tasks is None:
+            self._computing = {worker: (self.version, -1) for worker in range(self.workers)}
+        self._held: dict[int, _Push] = {}  # pushed, but not yet accepted
+        self._parked: list[int] = []  # workers that want parameters, in order of arrival
+        self._left: list[int] = []  # workers that want no more
+        self._synchronising = False  # if True, no pull is answered until all are back
+        self.closed = False
+
+    @property
+    def reached(self) -> int:
+        """The number of the first task of the phase that has not been assigned."""
+        return self._next
+
+    @property
+    def computing(self) -> list[int]:
+        """The workers that have parameters and owe a gradient."""
+        return sorted(self._computing)
+
+    def arrive(
+        self, worker: int, version: int = -1, samples: int = -1, *, more: bool = True
+    ) -> list[Action]:
+        """Record that a worker wants parameters or leaves, and return what the servers do.
+
+        Parameters
+        ----------
+        worker : int
+        version : int
+            The one that its gradient was computed on; -1 if it has no gradient.
+        samples : int
+            Number of samples behind its gradient.
+        more : bool
+            Whether it may push again in this phase.
+
+        Returns
+        -------
+        list of Action
+        """
+        actions: list[Action] = []
+        known, task = self._computing.pop(worker, (-1, -1))
+        if version >= 0:
+            if version != known:
+                raise ValueError(f"worker {worker} pulled version {known} and pushed {version}")
+            self._held[worker] = _Push(version, task, samples)
+        (self._parked if more else self._left).append(worker)
+        self._settle(actions)
+        self.blocked += worker in self._held or (worker in self._parked and self._has_tasks)
+        return actions
+
+    def stop(self, multiple: int = 1) -> None:
+        """Assign no new tasks, except to complete a multiple of so many."""
+        self._stop = min(self._stop, -(-self._next // multiple) * multiple)
+
+    def abandon(self) -> None:
+        """Assign no more tasks, not even those whose gradient was dropped."""
+        self._stop = self._next
+        self._again.clear()
+
+    def _settle(self, actions: list[Action]) -> None:
+        """Append all actions that are possible now."""
+        accepted = True
+        while accepted:
+            self._drop_stale(actions)
+            accepted = self._accept_one(actions)
+        if self._held and not self._synchronising and self.policy == "sync":
+            self._synchronising = True
+            self.synchronisations += 1
+        if not self._held and not self._computing:
+            self._synchronising = False
+        self._admit(actions)
+        if len(self._parked) + len(self._left) == self.workers and not self._held:
+            self._close(actions)
+
+    def _drop_stale(self, actions: list[Action]) -> None:
+        for worker, push in list(self._held.items()):
+            if self.version - push.version > self.bound:
+                del self._held[worker]
+                self.dropped += 1
+                actions.append(Action(Kind.DROP, worker))
+                if push.task >= 0:
+                    self._again.append(push.task)
+
+    def _accept_one(self, actions: list[Action]) -> bool:
+        """Accept the oldest gradient that may be accepted; return whether there was one."""
+        # More workers than the bound allows may start a phase with the same version. When all
+        # are back, the oldest gradient goes first, and `_drop_stale` drops those that are late.
+        by_age = sorted(self._held, key=lambda worker: self._held[worker].version)
+        first = (w for w in by_age if not self._computing or self._fits_without(w))
+        worker = next(first, None)
+        if worker is None:
+            return False
+        push = self._held.pop(worker)
+        self.histogram[self.version - push.version] += 1
+        actions.append(Action(Kind.ACCEPT, worker, push.samples))
+        self.filled += 1
+        if self.filled == self.group:
+            self._update(actions)
+        return True
+
+    def _update(self, actions: list[Action]) -> None:
+        actions.append(Action(Kind.UPDATE))
+        self.version += 1
+        self.filled = 0
+
+    def _fits_without(self, accepted: int) -> bool:
+        """Return whether all others stay within the bound if this gradient is accepted first."""
+        if self.policy == "drop":
+            return True
+        others = [push.version for worker, push in self._held.items() if worker != accepted]
+        others += [version for version, _ in self._computing.values()]
+        return self._fits(others, self.filled + 1)
+
+    def _fits(self, versions: Iterable[int], filled: int) -> bool:
+        return all(
+            self.version + (filled + place) // self.group - version <= self.bound
+            for place, version in enumerate(sorted(versions))
+        )
+
+    def _admit(self, actions: list[Action]) -> None:
+        """Answer the pulls of workers whose next gradients would stay within the bound."""
+        for worker in list(self._parked):
+            if worker in self._held:
+                continue
+            if self._synchronising or not self._has_tasks:
+                return
+            under_way = [version for version, _ in self._computing.values()]
+            under_way += [push.version for push in self._held.values()]
+            if self.policy != "drop" and not self._fits([*under_way, self.version], self.filled):
+                return
+            self._parked.remove(worker)
+            task = self._take()
+            self._computing[worker] = self.version, task
+            actions.append(Action(Kind.REPLY, worker, task))
+
+    @property
+    def _has_tasks(self) -> bool:
+        return self._tasks is None or bool(self._again) or self._next < self._stop
+
+    def _take(self) -> int:
+        if self._tasks is None:
+            return -1
+        if self._again:
+            return self._again.popleft()
+        self._next += 1
+        return self._next - 1
+
+    def _close(self, actions: list[Action]) -> None:
+        whole = self._tasks is None or self._next == self._tasks.stop
+        if self._flush and whole and self.filled:
+            self._update(actions)
+        actions += [Action(Kind.END, worker) for worker in sorted(self._parked + self._left)]
+        self.closed = True
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return a copy of the state that `load_state_dict` restores exactly."""
+        names = ("version", "filled", "dropped", "blocked", "synchronisations")
+        return {name: getattr(self, name) for name in names} | {"histogram": self.histogram.copy()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore a saved state; its histogram may be that of another bound."""
+        for name in ("version", "filled", "dropped", "blocked", "synchronisations"):
+            setattr(self, name, int(state[name]))
+        counts = np.asarray(state["histogram"])
+        self.histogram[:] = 0
+        self.histogram[: counts.size] = counts[: self.histogram.size]
+
+
+def check_group(group: int, workers: int) -> None:
+    """Raise ConfigError unless a group is left at its default or has a gradient per worker."""
+    if group not in (1, workers):
+        raise ConfigError(
+            f"with the policy {SPECULATE!r} an update has one gradient for each of {workers} "
+            f"workers, got group = {group}; leave it out, or use the policy 'wait'"
+        )
+
+
+class SpeculatingSequencer(Sequencer):
+    """Keep each gradient in its own update, and answer pulls with a prediction of the open ones.
+
+    Task ``t`` belongs to batch ``t // workers``, and each batch is one update. A pull waits until
+    the update before its own has half of its gradients. No update stays open after a phase.
+
+    Parameters
+    ----------
+    workers : int
+    bound : int
+        The most open updates that a pull is advanced through, at least 1.
+    synchronous_steps : int, optional
+        So many first updates are computed on final parameters, as in all-reduce.
+    """
+
+    #: if False, all further updates are computed on final parameters
+    predicts = True
+
+    def __init__(self, workers: int, bound: int, synchronous_steps: int | None = None) -> None:
+        super().__init__(workers, bound, "wait", workers)
+        self.policy = SPECULATE
+        self._synchronous = SYNCHRONOUS_STEPS if synchronous_steps is None else synchronous_steps
+        if self._synchronous < 0:
+            raise ConfigError(f"synchronous_steps must be at least 0, got {synchronous_steps}")
+
+    def open(self, tasks: range | None, flush: bool = True) -> None:
+        """Begin a phase; see `Sequencer`. Its incomplete updates are always applied at its end."""
+        super().open(tasks, flush)
+        self._first = self._next
+        self._oldest = self._first // self.workers  # the batch of the next final update
+        self._arrived: Counter[int] = Counter()  # gradients, by open batch
+        self._speculated = -1, 0  # the batch of the last speculation, and the gradients it lacked
+        if tasks is None:  # a task is then only a place in an update
+            self._computing = {worker: (self.version, worker) for worker in range(self.workers)}
+            self._next = self.workers
+
+    def arrive(
+        self, worker: int, version: int = -1, samples: int = -1, *, more: bool = True
+    ) -> list[Action]:
+        """See `Sequencer`. A worker that comes without a gradient gives its task back."""
+        if version < 0 and worker in self._computing:
+            self._again = deque(sorted([*self._again, self._computing[worker][1]]))
+        return super().arrive(worker, version, samples, more=more)
+
+    def _settle(self, actions: list[Action]) -> None:
+        while self._held:
+            worker, push = self._held.popitem()
+            batch = push.task // self.workers
+            place = batch - self._oldest
+            self._arrived[batch] += 1
+            self.histogram[self.version + place - push.version] += 1
+            actions += Action(Kind.SELECT, number=place), Action(Kind.ACCEPT, worker, push.samples)
+        while not self._missing(self._oldest):
+            self._update(actions)
+        self._admit(actions)
+        if len(self._parked) + len(self._left) == self.workers:
+            while self._arrived:
+                self._update(actions)
+            self._close(actions)
+
+    def _missing(self, batch: int) -> int:
+        """Return how many gradients an open batch lacks; a phase may begin inside its first one."""
+        return min(self.workers, (batch + 1) * self.workers - self._first) - self._arrived[batch]
+
+    def _update(self, actions: list[Action]) -> None:
+        super()._update(actions)
+        del self._arrived[self._oldest]
+        self._oldest += 1
+
+    def _admit(self, actions: list[Action]) -> None:
+        while self._parked and self._has_tasks:
+            batch = (self._again[0] if self._again else self._next) // self.workers
+            if not self._may_begin(batch):
+                return
+            self._speculate(batch, actions)
+            worker, task = self._parked.pop(0), self._take()
+            self._computing[worker] = self.version, task
+            actions.append(Action(Kind.REPLY, worker, task))
+
+    def _may_begin(self, batch: int) -> bool:
+        ahead = batch - self._oldest
+        if ahead == 0:
+            return True
+        if ahead > self.bound or self.version + ahead < self._synchronous or not self.predicts:
+            return False
+        return self._arrived[batch - 1] >= self._missing(batch - 1)
+
+    def _speculate(self, batch: int, actions: list[Action]) -> None:
+        """Predict the parameters for a batch, unless the last prediction knew nearly as much.
+
+        The optimizer's passes per update thus do not grow with the number of workers.
+        """
+        missing = sum(map(self._missing, range(self._oldest, batch)))
+        last, lacked = self._speculated
+        if (
+            batch != last
+            or _REFRESHES * (lacked - missing) >= self.workers
+            or lacked > missing == 0
+        ):
+            self._speculated = batch, missing
+            actions.append(Action(Kind.SPECULATE, number=batch - self._oldest))
+
+    def _take(self) -> int:
+        if self._again:
+            return self._again.popleft()
+        self._next += 1
+        return self._next - 1
