@@ -128,3 +128,21 @@ def test_the_table_of_parts_names_files_that_exist():
     ]
     assert len(rows) == 6
     assert [file for file in files if not file.exists()] == []
+
+
+def test_the_architecture_page_is_short_and_its_paths_exist():
+    root = Path(__file__).parents[2]
+    page = (root / "docs" / "design" / "architecture.md").read_text(encoding="utf-8")
+    paths = re.findall(r"`([\w/]+(?:/|\.py|\.[ch]pp))`", page.partition("## Layers")[2])
+    known = [root / "paropt_hpc", *root.glob("paropt_hpc/**/*"), *root.glob("csrc/**/*")]
+    assert len(page.split()) <= 1500
+    assert paths
+    assert [path for path in paths if not any(one.match(path) for one in known)] == []
+
+
+def test_only_what_the_build_writes_has_a_leading_underscore():
+    sources = Path(__file__).parents[2] / "paropt_hpc"
+    files = [file for file in sources.rglob("_[!_]*") if file.is_file() and file.suffix != ".pyc"]
+    built = "_native", "_mpi", "_cuda", "_commit"
+    assert files
+    assert [file for file in files if file.suffix == ".py" or not file.name.startswith(built)] == []

@@ -139,9 +139,7 @@ def test_the_architecture_page_has_the_files_of_a_step():
         average(given, out=given)
     files = (one.filename.partition("/paropt_hpc/")[2] for one in stack)
     page = (Path(__file__).parents[4] / "docs/design/architecture.md").read_text(encoding="utf-8")
-    before, _, after = page.partition("passes the same guards")
-    up_to_guards = before.split("```")[-2].partition("exchange/")[0]
-    listing = up_to_guards + after.split("```")[1]
+    listing = page.partition("the call stack")[2].split("```")[1]
     named = [word for word in listing.split() if word.endswith(".py")]
     assert named == [
         one for one in dict.fromkeys(files) if one.startswith(("averaging", "exchange"))
