@@ -65,11 +65,10 @@ $(VENV)/.build-tools: $(VENV)/.created pyproject.toml $(LOWEST:%=$(VENV)/%.txt)
 	@touch $@
 
 # The requirements of a first run; the targets for tests, docs and lint install their own.
-# ml_dtypes 0.7.0 takes a second to import, in each of the tests' processes.
 $(VENV)/.dependencies: $(VENV)/.build-tools
 	@$(call requirements,p["project"]["dependencies"] + extra["data"] + extra["plots"]) > $@.txt
 	@echo "installing" $$(sed 's/[^a-zA-Z0-9_-].*//' $@.txt)
-	@$(if $(LOWEST),MPICC=$(MPICXX:cxx=cc) CFLAGS=-O0) $(INSTALL) $(MPI4PY) "ml_dtypes!=0.7.0" -r $@.txt
+	@$(if $(LOWEST),MPICC=$(MPICXX:cxx=cc) CFLAGS=-O0) $(INSTALL) $(MPI4PY) -r $@.txt
 	@touch $@
 
 # These get wheels for a new Python only after months, and are hard to compile. Few tests need them.

@@ -38,7 +38,7 @@ class PyParoptHpc(PythonPackage, CudaPackage):
         depends_on("py-rich@13.7.1:")
         depends_on("py-pydantic@2.9:")
         depends_on("py-jinja2@3.1:")
-        depends_on("py-tomlkit@0.13.2:0.14,0.15.2:")
+        depends_on("py-tomlkit@0.13.2:")
         depends_on("py-scikit-learn")  # the data of the examples
         depends_on("py-matplotlib")  # the chart of `paropt bench`
         depends_on("py-torch@2.8:", when="+torch")
@@ -46,7 +46,10 @@ class PyParoptHpc(PythonPackage, CudaPackage):
         for arch in CudaPackage.cuda_arch_values:
             depends_on(f"py-cupy cuda_arch={arch}", when=f"+cuda cuda_arch={arch}")
 
+    conflicts("^py-ml-dtypes@0.7.0")
     conflicts("^py-typer@0.26.0")
+    conflicts("^py-tomlkit@0.15.0")
+    conflicts("^py-tomlkit@0.15.1")
 
     import_modules = ("paropt_hpc", "paropt_hpc._native")
 
