@@ -111,7 +111,7 @@ class GlooCommunicator(Communicator):
         transport = GlooTransport(store, rank, size, options, address)
         table = None if link is None else link.table(transport.shape)
         Collectives.__init__(self, transport, Choice(transport.shape, table))
-        self._dense = GlooReducer(transport, self.choice)
+        self.dense_reducer = GlooReducer(transport, self.choice)
         if len(set(texts := self.gather_texts(text))) > 1:
             raise ConfigError(f"{emulated_link.VARIABLE} must be equal on all ranks, got {texts}")
 
@@ -146,10 +146,10 @@ class GlooCommunicator(Communicator):
         """Reduce a buffer over all ranks; one on a GPU through the host."""
         if device.is_device(buffer):
             on_host = device.as_host(buffer).reshape(-1)
-            self._dense.run(on_host, name, algorithm, rtol=rtol)
+            self.dense_reducer.run(on_host, name, algorithm, rtol=rtol)
             device.put(on_host, buffer if out is None else out)
         else:
-            self._dense.run(buffer, name, algorithm, out, rtol)
+            self.dense_reducer.run(buffer, name, algorithm, out, rtol)
 
     def split(self, color: int, key: int | None = None) -> Communicator:
         """Return a new communicator of the ranks that pass the same `color`, ordered by `key`."""
