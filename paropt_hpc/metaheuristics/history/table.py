@@ -9,10 +9,13 @@ import errno
 import fcntl
 import logging
 import os
+import signal
+import threading
 import time
 from collections import deque
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from contextvars import copy_context
 from io import FileIO
 from pathlib import Path
 
@@ -264,6 +267,20 @@ class Table:
             remove(file)
             remove(extras_file(file))
         return sum(one.stage == "search" for one in valid)
+
+
+def write_later(seconds: float, write: Callable[[], None]) -> threading.Timer:
+    """Start a timer that writes while the search is busy, in a sampler or in an evaluation."""
+
+    def run() -> None:
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # for the main thread
+        with suppress(Exception):  # the search meets the error when it tries again
+            write()
+
+    timer = threading.Timer(seconds, copy_context().run, [run])
+    timer.daemon = True
+    timer.start()
+    return timer
 
 
 def _lock(descriptor: int) -> bool:

@@ -1,6 +1,7 @@
 """How islands fill the table of evaluations: each rank saves a point soon after its evaluation.
 
 It writes an evaluation of a second or more at once, and quicker ones about once a second.
+While the rank waits for a longer one, a thread writes these.
 
 The ranks of a machine append to one file. Each append is a single write of whole lines, so that
 lines stay intact. The machine of rank 0 writes ``evaluations.csv``. Other machines write files such
@@ -12,6 +13,7 @@ A resumed run reads finished evaluations from the table instead of repeating the
 
 import platform
 import sys
+import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -24,7 +26,7 @@ from paropt_hpc._util import nfs
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.metaheuristics.history.record import Columns, Record, table_files
-from paropt_hpc.metaheuristics.history.table import Table
+from paropt_hpc.metaheuristics.history.table import Table, write_later
 from paropt_hpc.metaheuristics.islands.cache import Cost
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
@@ -43,6 +45,7 @@ from paropt_hpc.metaheuristics.space import Space
 from paropt_hpc.runs.shared_folder_check import blind_ranks
 
 _PAUSE = WRITE_AT_ONCE  # seconds between two writes of a rank
+_OVERDUE = 1.25 * WRITE_AT_ONCE  # seconds after which a thread writes what the rank has not
 _LONG = WRITE_AT_ONCE  # seconds of an evaluation that is worth waiting for the disk
 _ROUNDING = 1e-8  # share by which a spreadsheet may have changed a point
 
@@ -102,6 +105,8 @@ class EvaluationTable:
         self._numbers: Sequence[int] = range(1, sys.maxsize)  # of the rows of a generation
         self._new: list[Record] = []  # not on the disk yet
         self._written = time.perf_counter()
+        self._timer: threading.Timer | None = None  # set since the last `flush`
+        self._writing = threading.Lock()
         self.stops: Callable[[], bool] = lambda: False
         records = self._open(leads=comm.rank == first)
         self._kept = len(records) if comm.rank == 0 else 0  # the sum counts the rows
@@ -182,19 +187,19 @@ class EvaluationTable:
         self.keeps = self._always or not self._cost.is_cheap
 
     def flush(self, *, sync: bool = False) -> None:
-        """Write the evaluations that are not on the disk yet; local.
-
-        Raises
-        ------
-        DataError
-            If the file cannot be written.
-        """
+        """Write the evaluations that are not on the disk yet; local. Raises DataError."""
         self._written = time.perf_counter()
-        if not self._new or self._is_blind:
-            return
-        self._table.append(self._new, sync=sync)
-        self._kept += len(self._new)
-        self._new.clear()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        self._write(sync)
+
+    def _write(self, sync: bool = False) -> None:
+        with self._writing:
+            if not self._is_blind and (records := self._new[:]):
+                self._table.append(records, sync=sync)
+                self._kept += len(records)
+                del self._new[: len(records)]
 
     def flush_all(self) -> None:
         """Do what `flush` does, also for the ranks that do not see the folder; collective."""
@@ -288,12 +293,14 @@ class EvaluationTable:
         self._new.append(Record(*found, (), self._island, self._generation, extras=extras))
 
     def _flush_if_due(self, seconds: float) -> None:
-        """Write after a call that has taken so long, or if the last write is long ago."""
+        """Write after a call that has taken so long, or if the last write is old; else soon."""
         is_long = seconds >= _LONG
         if is_long or time.perf_counter() - self._written >= _PAUSE:
             # All ranks raise the error together, at the next checkpoint or at the end.
             with suppress(DataError, ConfigError):
                 self.flush(sync=is_long)
+        elif self._timer is None:
+            self._timer = write_later(_OVERDUE, self._write)
 
     def _nothing(self, rows: int) -> Rows:
         """Return NaN as the values of rows without a result."""

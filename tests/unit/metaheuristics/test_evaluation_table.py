@@ -3,6 +3,7 @@
 import csv
 import os
 import signal
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -154,11 +155,31 @@ def test_only_a_call_of_a_second_is_written_at_once(
 
     written, clock = [], SimpleNamespace(now=0, perf_counter=lambda: clock.now)
     monkeypatch.setattr(recording, "time", clock)
+    monkeypatch.setattr(recording, "_OVERDUE", 3600)
     monkeypatch.setattr(evaluation, "time", clock)
     monkeypatch.setattr(Table, "append", append)
     options = {"options": {"population": 10}, "vectorized": vectorized, "folder": tmp_path}
     minimize(f, [(0, 1)], evaluations=20, comm=SerialCommunicator(), **options)
     assert written == [(size, seconds == 1) for size in sizes]
+
+
+def test_quick_evaluations_are_written_during_a_long_one(tmp_path, monkeypatch):
+    def f(x):
+        called.append(x)
+        if len(called) == 2:
+            outcomes.append(written.wait(60))
+        return x[0]
+
+    def append(table, records, sync=False):
+        if records:
+            written.set()
+
+    called, outcomes, written = [], [], threading.Event()
+    monkeypatch.setattr(recording, "_PAUSE", 1e9)
+    monkeypatch.setattr(recording, "_OVERDUE", 0)
+    monkeypatch.setattr(Table, "append", append)
+    minimize(f, [(0, 1)], evaluations=4, folder=tmp_path, comm=SerialCommunicator())
+    assert outcomes == [True]
 
 
 def test_a_killed_run_repeats_only_running_and_failed_evaluations(tmp_path):
@@ -302,6 +323,7 @@ def test_files_of_the_user_are_left_alone(tmp_path):
 def test_the_table_is_written_before_each_checkpoint(tmp_path, monkeypatch):
     monkeypatch.setattr(recording, "_PAUSE", 1e9)  # only a checkpoint writes them
     monkeypatch.setattr(recording, "_LONG", 1e9)
+    monkeypatch.setattr(recording, "_OVERDUE", 3600)
     monkeypatch.chdir(tmp_path)
     search("run", "reading", generations=3, run={"checkpoint_every": 1})
     assert called == [0] * 10 + [10] * 10 + [20] * 10
