@@ -57,7 +57,9 @@ def largest_peak(dtype: Any) -> Any:
 def widen(halves: _Array) -> _Array:
     """Return the floats with these upper halves."""
     size = 2 * halves.itemsize
-    return (halves.astype(f"u{size}") << 4 * size).view(f"f{size}")
+    wide = halves.astype(f"u{size}")
+    wide <<= 4 * size  # in place, since a resumed job widens the errors of a whole shard
+    return wide.view(f"f{size}")
 
 
 def narrow(x: _Array) -> _Array:
