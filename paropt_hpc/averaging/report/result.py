@@ -5,7 +5,7 @@ from typing import Any
 
 from paropt_hpc._util.pickle_hooks import renamed_attributes
 from paropt_hpc.averaging.report.advisor import written_size, written_time
-from paropt_hpc.averaging.report.recommendation import written_advice
+from paropt_hpc.averaging.report.recommendation import FOR_SGD, TRADE_OFF, written_advice
 
 _FORMS = {
     "dense": "uncompressed",
@@ -138,7 +138,12 @@ class Report:
     def __advice(self, seconds: float) -> str:
         options = self.options if self.changes else None
         single = written_advice(options, seconds, self.step_cost, self.remark)
-        return "\n".join(f"recommendation: {one}" for one in self._by_loop or [single])
+        lines = []
+        for advice in self._by_loop or [single]:
+            best, *trades = advice.split(f"; {TRADE_OFF}")
+            loop = FOR_SGD if best.startswith(FOR_SGD) else ""
+            lines += [best, *(loop + TRADE_OFF + one for one in trades)]
+        return "\n".join(f"recommendation: {line}" for line in lines)
 
 
 def with_details(report: Report, by_loop: object, sent: str) -> Report:

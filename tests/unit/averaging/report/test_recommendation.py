@@ -294,3 +294,13 @@ def test_a_report_prints_each_figure_in_its_place():
     assert "in some steps, mostly rank 2 on n7;" in stalls
     assert "also wait" not in stalls
     assert "and no more steps" in written_advice({}, 1.0, 1.0, "")
+
+
+def test_each_recommendation_has_a_line():
+    remark = "try it; a trade-off is A; it varies; a trade-off is B"
+    report = Report({}, "slow link", 12, 1.0, predicted_seconds=1.0, remark=remark)
+    assert str(report).splitlines()[3:] == [
+        "recommendation: change nothing; a step stays at 1 s; try it",
+        "recommendation: a trade-off is A; it varies",
+        "recommendation: a trade-off is B",
+    ]
