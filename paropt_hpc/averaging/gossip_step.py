@@ -214,7 +214,7 @@ class GossipStep:
 
     def _finish(self, target: Array) -> None:
         self._mixer.check_mean(target, mean := self._mean(target))
-        self._overflow.check_mean(mean, self._ranges)
+        self._overflow.check_mean(target, mean, self._ranges)
         target[:] = mean
         self._mixer.restart(target)
 

@@ -92,12 +92,16 @@ class OverflowCheck:
                 self._comm.interrupt(reason)
             raise DivergenceError(reason)
 
-    def check_mean(self, mean: Vector, ranges: Sequence[range]) -> None:
-        """Raise on all ranks if the mean of their parameters has overflowed; collective."""
-        if self.masked is not None and (count := self._count(mean, ranges)).is_suspect:
-            masked = int(self._comm.gather_scalars(self.masked).sum())
-            if extra := _overflowed(count, 0 if count.is_all else masked):
-                raise on_every_rank(DivergenceError(_OVERFLOW.format("the mean has", extra)))
+    def check_mean(self, params: Vector, mean: Vector, ranges: Sequence[range]) -> None:
+        """Raise on all ranks if the mean of their `params` has overflowed; collective."""
+        if self.masked is None or not (count := self._count(mean, ranges)).is_suspect:
+            return
+        # The mean may have the masks of all ranks, whose sum would hide the overflow of one.
+        own = _overflowed(self._count(params, ranges), self.masked)
+        masks, extras = self._comm.gather_vectors([self.masked, own]).T
+        of_mean = _overflowed(count, 0 if count.is_all else int(masks.sum()))
+        if extra := max(of_mean, int(extras.max())):
+            raise on_every_rank(DivergenceError(_OVERFLOW.format("the mean has", extra)))
 
     def _count(self, vector: Vector, ranges: Sequence[range]) -> _Count:
         if self._finiteness.holds_for(vector):

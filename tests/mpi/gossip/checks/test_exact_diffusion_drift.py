@@ -6,6 +6,7 @@ from mpi4py import MPI
 
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator
+from paropt_hpc.errors import DivergenceError
 
 pytestmark = [pytest.mark.mpi(min_size=3), pytest.mark.ranks(3, gate=(4,))]
 
@@ -74,5 +75,9 @@ def test_a_nan_is_reported_unless_it_is_a_mask(exact, caplog, hierarchical, dive
             arrays[1][:] = np.nan
         gossip(arrays, out=arrays)
     assert said("neither spreads", caplog) == diverges
-    assert np.isnan(gossip.finish(arrays)[1]).all() == diverges
+    if diverges:  # on any number of ranks, whose masks must not hide it
+        with pytest.raises(DivergenceError, match="the mean has NaN or infinity in 5 parameters"):
+            gossip.finish(arrays, out=arrays)
+    else:
+        np.testing.assert_array_equal(np.concatenate(gossip.finish(arrays)), [np.nan, *[0] * 6])
     assert said("NaN to all ranks, since rank 2", caplog) == diverges
