@@ -162,7 +162,8 @@ _BY_FOLDER = {
     "text_tables>table_reader",
     ("torch", "torch"): "_averagers>reshard _checksums _generators>rng_state _private>private_api "
     "_private_ddp>private_ddp_api link>comm_thread tested>version_check traffic>traffic_check",
-    ("torch", "train.pytorch"): "data draws>seeding model",
+    ("torch", "train"): "draws>torch_seeding model>torch_model",
+    ("torch", "train.data"): "data>torch_dataset",
     ("torch.block_records", "torch.block_topk_codec"): "records>blocks values>value_codecs",
     ("torch.compression", "torch.compression"): "_samples>gradient_scale advice>checks "
     "averager>chunk_reducer buckets>chunks lanes>streams migration>state muon_matrices>whitening "

@@ -10,7 +10,7 @@ from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.train import Batch, Config, ShardedSampler, Trainer, load_dataset, load_model
 from paropt_hpc.train.config import DataConfig
-from paropt_hpc.train.pytorch.model import TorchModel
+from paropt_hpc.train.torch_model import TorchModel
 
 
 def perceptron(features, classes):

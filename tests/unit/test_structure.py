@@ -4,6 +4,7 @@ import ast
 import re
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -105,6 +106,41 @@ def test_only_members_of_the_users_base_classes_have_the_prefix(trees):
     prefixed = {name for name in members if name.startswith("_paropt_")}
     assert prefixed
     assert prefixed <= set().union(*map(members_of, bases))
+
+
+def imported_at_once(node):
+    """Yield the imports that run when a module is loaded, as text."""
+    if isinstance(node, ast.Import | ast.ImportFrom):
+        yield ast.unparse(node)
+    elif not isinstance(node, ast.FunctionDef):
+        for child in ast.iter_child_nodes(node):
+            yield from imported_at_once(child)
+
+
+@pytest.mark.medium
+def test_migrations_are_imported_only_inside_functions(trees):
+    layered = {name: tree for name, tree in trees.items() if not name.startswith("_stored/")}
+    imports = [(name, one) for name, tree in layered.items() for one in imported_at_once(tree)]
+    assert imports
+    assert [(name, one) for name, one in imports if re.search(r"\b_stored\b", one)] == []
+
+
+@pytest.mark.medium
+def test_no_string_names_a_module_of_a_higher_layer(trees):
+    settings = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text("utf-8"))
+    layers = settings["tool"]["importlinter"]["contracts"][0]["layers"]
+    depth = {part: place for place, layer in enumerate(layers) for part in layer.split(" | ")}
+    named = [
+        (name, own, found[1])
+        for name, tree in trees.items()
+        if (own := re.match(r"\w+", name)[0]) in depth
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Constant)
+        if (found := re.fullmatch(r"paropt_hpc\.(\w+)[\w.:]*", str(node.value)))
+        if found[1] in depth and found[1] != own
+    ]
+    assert named
+    assert [(name, other) for name, own, other in named if depth[other] <= depth[own]] == []
 
 
 @pytest.mark.medium

@@ -23,7 +23,7 @@ from paropt_hpc.train.data.npz import read_npz_parts
 from paropt_hpc.train.data.preprocessing import prepare
 from paropt_hpc.train.data.samples import Samples, flat
 from paropt_hpc.train.data.shared_memory import Store, once_per_node
-from paropt_hpc.train.frameworks import adapter, make
+from paropt_hpc.train.factories import is_from_torch, make
 
 _log = logging.getLogger(__name__)
 _SLOWEST_READER = 500_000  # bytes per second, of a workbook on a busy node
@@ -104,11 +104,12 @@ def _from_libsvm(config: DataConfig, seed: int, dtype: str, parsed: Sequence[Sam
 def _from_factory(config: DataConfig, factory: str, seed: int, dtype: str) -> Dataset:
     found = make("data.factory", factory, seed, **config.options)
     found = tuple(found) if isinstance(found, list) else found
-    if framework := adapter(found[0] if isinstance(found, tuple) else found, "data"):
+    if is_from_torch(found):
+        from paropt_hpc.train.data.torch_dataset import adapt
+
         for key in ("scale", "buckets", "task"):
             config.refuse(key, "data sets of PyTorch")
-        adapted: Dataset = framework.adapt(found, config, seed)
-        return adapted
+        return adapt(found, config, seed)
     return prepare(config, seed, dtype, *_arrays(factory, found))
 
 

@@ -42,8 +42,8 @@ from paropt_hpc.kernels.arrays import Array, copy_to_host, like, namespace, on_g
 from paropt_hpc.runs.async_maximum import AsyncMaximum
 from paropt_hpc.settings import Positive
 from paropt_hpc.train.optimizers import Optimizer
-from paropt_hpc.train.strategies import Parts
 from paropt_hpc.train.strategies.asynchronous import Asynchronous, Outcome
+from paropt_hpc.train.strategies.base import Parts
 from paropt_hpc.train.strategies.gossip import Mixing, MixingConfig
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from paropt_hpc.kernels.arrays import Array
-from paropt_hpc.train.strategies import Strategy
+from paropt_hpc.train.strategies.base import Strategy
 
 
 class Outcome(NamedTuple):

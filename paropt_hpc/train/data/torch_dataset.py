@@ -6,17 +6,18 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
-from torch.utils.data import Dataset, IterableDataset, Subset, TensorDataset, default_collate
+from torch.utils.data import Dataset as TorchDataset
+from torch.utils.data import IterableDataset, Subset, TensorDataset, default_collate
 
-from paropt_hpc import train
 from paropt_hpc.errors import DataError
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.train import Batch
-from paropt_hpc.train.config import DataConfig
-from paropt_hpc.train.pytorch.seeding import drawing
+from paropt_hpc.train.data.config import DataConfig
+from paropt_hpc.train.data.dataset import Dataset
+from paropt_hpc.train.models import Batch
+from paropt_hpc.train.torch_seeding import drawing
 
 
-def adapt(found: Any, config: DataConfig, seed: int) -> train.Dataset:
+def adapt(found: Any, config: DataConfig, seed: int) -> Dataset:
     """Convert the result of ``data.factory``: a data set, or one for training and one for testing.
 
     From a single data set a random share, ``data.test_fraction``, is taken for testing.
@@ -35,7 +36,7 @@ def adapt(found: Any, config: DataConfig, seed: int) -> train.Dataset:
         cut = max(1, round(config.test_fraction * len(order)))
         parts = tuple(Subset(parts[0], sorted(rows)) for rows in (order[cut:], order[:cut]))
     classes = config.classes or _count_classes(parts[0])
-    return train.Dataset(Items(parts[0], seed), Items(parts[1], seed), classes)
+    return Dataset(Items(parts[0], seed), Items(parts[1], seed), classes)
 
 
 class Items:
@@ -51,7 +52,7 @@ class Items:
         Seed of random transforms.
     """
 
-    def __init__(self, dataset: Dataset, seed: int) -> None:
+    def __init__(self, dataset: TorchDataset, seed: int) -> None:
         # A Subset fetches many items at once if the data set supports it.
         self._subset, self._seed = Subset(dataset, range(len(dataset))), seed
         first = self.take(np.zeros(1, np.int64))
@@ -76,7 +77,7 @@ class Items:
 
 def _has_items(found: Any) -> bool:
     """Return whether this is a data set with a length and items by index."""
-    return isinstance(found, Dataset) and not isinstance(found, IterableDataset)
+    return isinstance(found, TorchDataset) and not isinstance(found, IterableDataset)
 
 
 def _count_classes(dataset: Any) -> int:
