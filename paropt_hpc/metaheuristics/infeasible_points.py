@@ -1,8 +1,10 @@
 """Counts the points that miss the constraints, for which `minimize` does not call its function."""
 
+import json
 from collections.abc import Iterable
 
 import numpy as np
+from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.metaheuristics.history.record import Record
@@ -17,11 +19,13 @@ def infeasible_records(records: Iterable[Record], outputs: int) -> int:
     return sum(any(one.values[outputs:]) or one.cause == NOT_FINITE for one in records)
 
 
-def infeasible_rows(results: Results, comm: Communicator) -> int:
-    """Return their number in a generation that the ranks have shared; collective."""
+def infeasible_rows(results: Results, comm: Communicator) -> NDArray[np.bool_] | None:
+    """Return which they are in a generation that the ranks have shared; collective."""
     if results.violation is None:
-        return 0
-    count = int(np.count_nonzero(results.violation > 0))
+        return None
+    infeasible = results.violation > 0
     if ((results.status == Status.NAN) | (results.status == Status.INFINITE)).any():
-        count += int(comm.gather_scalars([*results.texts.values()].count(NOT_FINITE)).sum())
-    return count
+        own = [row for row, cause in results.texts.items() if cause == NOT_FINITE]
+        for text in comm.gather_texts(json.dumps(own)):
+            infeasible[json.loads(text)] = True
+    return infeasible

@@ -256,11 +256,8 @@ class Island:
             agreement.state(evaluator.comm, algorithm)
             self._level.add(x, results)
             share_failures(evaluator.comm, fresh, are_replicated=replicates)
-            self.tally.add(fresh)
+            self._count(fresh, evaluator)
             self._rejected += rejected
-            if self._exact and not evaluator.objective.repeatable:  # so no rank has replicated
-                self.infeasible_count += infeasible_rows(fresh, evaluator.comm)
-            self.successes += int(np.count_nonzero(feasible_successes(fresh)))
             if algorithm._paropt_ends_on_repeats:
                 excess = len(results.status) - (1 + _REPEATS_PER_POINT) * len(fresh.status)
                 self._repeats = max(0, self._repeats + excess)
@@ -271,6 +268,16 @@ class Island:
                 return
         if self.finished(budget) and algorithm.generation < until:
             self._update_statistics(*algorithm.population())
+
+    def _count(self, fresh: Results, evaluator: Evaluator) -> None:
+        """Count the evaluations of a generation; collective."""
+        infeasible = None
+        if self._exact and not evaluator.objective.repeatable:  # so no rank has replicated
+            infeasible = infeasible_rows(fresh, evaluator.comm)
+        if infeasible is not None:
+            self.infeasible_count += int(np.count_nonzero(infeasible))
+        self.tally.add(fresh, infeasible if self._problem and self._problem.columns.skips else None)
+        self.successes += int(np.count_nonzero(feasible_successes(fresh)))
 
     def front(self) -> Front:
         """Return a copy of the front of all evaluations and members, for several objectives."""

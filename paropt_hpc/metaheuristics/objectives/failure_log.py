@@ -74,11 +74,7 @@ Kind = tuple[int, str]
 class FailureLog:
     """Follows the failures of a search on one rank; each has a `Kind` and a cause.
 
-    Parameters
-    ----------
-    limit : str or None
-        Name and value of the setting that ends the search; None if it may never do so.
-    rank : int
+    `limit` has the name and the value of the setting that ends the search.
     """
 
     #: Whether the search will begin anew if the function returns another number of values. That
@@ -88,15 +84,9 @@ class FailureLog:
     outputs = 0
     #: whether the last value of an evaluation is its violation of the constraints
     is_constrained = False
-    #: whether infeasible points leave a row of failures unbroken, as the function never gets them
-    ignores_infeasible = False
 
-    def __init__(self, limit: str | None, rank: int) -> None:
-        self._course = (
-            f"; the search goes on, and ends after {limit} failures in a row"
-            if limit
-            else "; the search goes on; lower max_failures to end it after so many failed calls"
-        )
+    def __init__(self, limit: str, rank: int) -> None:
+        self._course = f"; the search goes on, and ends after {limit} failures in a row"
         self._rank = rank
         self._process = os.getpid()
         self._causes: dict[Kind, str] = {}  # only the first of an objective has a traceback

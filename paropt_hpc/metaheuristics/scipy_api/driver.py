@@ -35,7 +35,7 @@ from paropt_hpc.metaheuristics.scipy_api.user_function import UserFunction
 from paropt_hpc.metaheuristics.settings.config import SearchConfig, load_saved
 from paropt_hpc.metaheuristics.settings.default_algorithm import replaces_ga
 from paropt_hpc.metaheuristics.settings.parallelism import Sizes
-from paropt_hpc.metaheuristics.settings.sections import BudgetConfig, SearchRunConfig
+from paropt_hpc.metaheuristics.settings.sections import BudgetConfig
 from paropt_hpc.metaheuristics.space import Rows
 from paropt_hpc.runs.file_waits import waiting_for_files
 from paropt_hpc.settings import validate
@@ -297,14 +297,10 @@ class Call:
         function.retries = about.retries
         function.time_limit = about.time_limit
         function.doubts_outputs = self.watch.doubts_outputs
-        # With the default, an infeasible point counts as a success, so that long searches go on.
-        is_default = config.run.max_failures == SearchRunConfig().max_failures
-        skips = about.constrained and function.skips
-        limit = None if skips and is_default else f"max_failures={config.run.max_failures}"
+        limit = f"max_failures={config.run.max_failures}"
         log = self._failures = self._failures or FailureLog(limit, self.comm.rank)
         log.doubts_outputs = self.watch.doubts_outputs
         log.is_constrained = about.constrained
-        log.ignores_infeasible = skips and not is_default
         self.watch.returned_outputs = lambda: log.outputs
 
     def _config(self, settings: dict[str, Any], *, polishes: bool) -> SearchConfig:

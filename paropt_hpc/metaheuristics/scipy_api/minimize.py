@@ -184,8 +184,8 @@ def minimize(
         the search then starts anew.
     max_failures : int
         Raise an error after this many consecutive failures. The generation may still be
-        completed. A point that violates `constraints` is no failure. It resets the count only if
-        this limit keeps its default. A rank with so many consecutive failures gets no more points
+        completed. A point that violates `constraints` is no failure. It does not reset the
+        count of failed calls of `f`. A rank with so many consecutive failures gets no more points
         if other ranks succeed, unless they fail so often that it may be chance. Before that, an
         asynchronous search gives it one point for every four that the others finish.
     retries : int

@@ -109,7 +109,7 @@ class SearchConfig(Section):
             is_known = not isinstance(name, str) or name in (*ALGORITHMS, LEAST_SQUARES)
             raise ValueError(
                 "algorithm.pruner, run.parts and objective.train need an algorithm without "
-                f"generations: one of {', '.join(SAMPLERS)}, got {name!r}"
+                f"generations: one of {', '.join(sorted(SAMPLERS))}, got {name!r}"
                 + ("" if is_known else ", which is an unknown name")
             )
         if self.run.part >= self.run.parts:

@@ -260,7 +260,7 @@ class Dispatcher:
         # A guess that is still running may show the only region in which the objective works.
         waits = problem.guess is not None and sampler.follows_start and not table.records
         spare = _FIRST_FAILURES * budget.evaluations if waits and budget.evaluations else math.inf
-        self._failures = Failures(self._tally, spare)
+        self._failures = Failures(self._tally, spare, skips=problem.columns.skips)
         first, step = part
         if not 0 <= first < step:
             raise ConfigError(f"part must be (k, n) with 0 <= k < n, got {part}")

@@ -9,6 +9,7 @@ from operator import attrgetter
 import numpy as np
 
 from paropt_hpc.metaheuristics.history.record import Record
+from paropt_hpc.metaheuristics.infeasible_points import NOT_FINITE
 from paropt_hpc.metaheuristics.objectives.evaluation import Results, Status, Tally
 from paropt_hpc.metaheuristics.objectives.failure_log import FAILURE_LOG
 
@@ -18,17 +19,16 @@ _STATUS = attrgetter("status")
 class Failures:
     """Feeds a tally, and holds back the failures that would exhaust it too early.
 
-    Parameters
-    ----------
-    tally : Tally
-    first : float
-        Failures before the first success, after which the running evaluations are awaited.
+    After `first` failures without any success, the running evaluations are awaited. See
+    `Columns.skips` for `skips`.
     """
 
-    def __init__(self, tally: Tally, first: float) -> None:
+    def __init__(self, tally: Tally, first: float, *, skips: bool) -> None:
         self._tally, self._tolerated = tally, min(first, tally.limit)
+        self._skips = skips
         self._in_a_row = 0
-        self._held: list[Results] = []
+        self._failed_calls = 0  # those of them that are not a constraint's
+        self._held: list[Record] = []
         #: whether the tally is exhausted
         self.are_too_many = False
 
@@ -40,7 +40,11 @@ class Failures:
     def add(self, records: list[Record], running: int) -> None:
         """Count evaluations, beside which some others are still running."""
         log = FAILURE_LOG.get()
-        if any(map(_STATUS, records)) or (log and (log.ignores_infeasible or log.doubts_outputs)):
+        if (
+            any(map(_STATUS, records))
+            or (self._skips and self._in_a_row)
+            or (log and log.doubts_outputs)
+        ):
             for later, record in enumerate(records, 1 - len(records)):
                 self._add_one(record, running - later)
             self.are_too_many = self._tally.exhausted
@@ -49,17 +53,18 @@ class Failures:
 
     def _add_successes(self, count: int) -> None:
         self._tally.add_successes(count)
-        self._in_a_row, self._tolerated, self._held = 0, self._tally.limit, []
+        self._in_a_row = self._failed_calls = 0
+        self._tolerated, self._held = self._tally.limit, []
 
     def _add_one(self, record: Record, running: int) -> None:
         log = FAILURE_LOG.get()
         if record.failed:
             self._in_a_row += 1
-            status = np.array([record.status], np.uint8)
-            self._held.append(Results(np.zeros(1), status, {0: record.cause}, record.seconds))
-        elif log and log.ignores_infeasible and any(record.values[-1:]):
-            violation = np.array(record.values[-1:])
-            self._tally.add(Results(np.zeros(1), np.zeros(1, np.uint8), {}, 0, violation=violation))
+            self._failed_calls += record.cause != NOT_FINITE
+            self._held.append(record)
+        elif self._skips and any(record.values[-1:]):
+            self._in_a_row = self._failed_calls
+            self._count(record)
         else:
             if log and not (log.is_constrained and any(record.values[-1:])):
                 log.doubts_outputs = False  # the point is feasible
@@ -67,6 +72,15 @@ class Failures:
         if log:  # also from a failure that is held back
             log.outputs = log.outputs or getattr(record.cause, "numbers", 0)
         if not running or self._in_a_row < self._tolerated or record.status == Status.FATAL:
-            for results in self._held:
-                self._tally.add(results)
+            for held in self._held:
+                self._count(held)
             self._held = []
+
+    def _count(self, record: Record) -> None:
+        """Pass a failure or an infeasible point to the tally."""
+        status = np.array([record.status], np.uint8)
+        texts = {0: record.cause} if record.failed else {}
+        violation = None if record.failed else np.array(record.values[-1:])
+        infeasible = np.array([not record.failed or record.cause == NOT_FINITE])
+        results = Results(np.zeros(1), status, texts, record.seconds, violation=violation)
+        self._tally.add(results, infeasible if self._skips else None)

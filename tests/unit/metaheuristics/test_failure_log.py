@@ -48,7 +48,7 @@ def test_an_exception_is_logged_once_with_its_traceback(keys, caplog):
     with pytest.raises(EvaluationError, match="no evaluation has returned a value"):
         minimize(typo, evaluations=30, **keys)
     (text,) = logged(caplog)
-    assert ("lower max_failures" if "constraints" in keys else "max_failures=1000") in text
+    assert "max_failures=1000" in text
     assert "in typo\n    return misfit" in text
     assert text.count('File "') == 1
 
@@ -129,10 +129,20 @@ def test_infeasible_points_do_not_hide_failures_from_a_given_limit(keys, caplog)
 
 
 @pytest.mark.medium
-def test_by_default_they_let_a_search_go_on():
-    failing = iter([typo] * 1001)
-    found = minimize(lambda x: next(failing, bowl)(x), evaluations=4000, constraints=HALF)
-    assert found.failures == {"raised": 1001}
+def test_nor_from_the_default_limit():
+    with pytest.raises(EvaluationError, match=r"raise max_failures \(1000\)"):
+        minimize(typo, evaluations=4000, constraints=HALF)
+
+
+@pytest.mark.parametrize("method", ["auto", "random"])
+def test_a_constraint_may_often_be_nan_before_the_first_feasible_point(method):
+    values = iter([np.nan, 1.0] * 60)
+    limit = NonlinearConstraint(lambda x: next(values, 0.0), -1, 0)
+    found = minimize(bowl, evaluations=200, method=method, max_failures=20, constraints=limit)
+    assert (found.success, found.failures) == (True, {"NaN": 60})
+    limit = NonlinearConstraint(lambda x: np.nan, -1, 0)
+    with pytest.raises(EvaluationError, match="in a row"):
+        minimize(bowl, evaluations=200, method=method, max_failures=20, constraints=limit)
 
 
 @pytest.mark.parametrize("keys", [{}, {"constraints": HALF}, {"method": "random"}])
