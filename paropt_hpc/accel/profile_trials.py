@@ -1,4 +1,9 @@
-"""Times the library's sum, the exact one and the rounded one, on copies of a program's data."""
+"""Times the library's sum, the exact one and the rounded one, on copies of a program's data.
+
+The trials take a few sums early in a run, and copies of at most 16 MB. If these had far more or far
+fewer zeros than the sums of the whole run, the profile gives no figure for a tolerance. An emulated
+link does not slow the library, so there the profile judges only the tolerance.
+"""
 
 from __future__ import annotations
 

@@ -71,8 +71,27 @@ def compress_gradients(
     backward pass. A copy or pickle of the model is plain DDP, as with any hook. On a subgroup,
     ``"auto"`` stays at 4 bits, so that copies of a parameter in other groups are quantized alike.
 
+    Muon's gradients are not whitened with HSDP, if it updates master weights, if it starts later
+    than the other optimizers, or if the ranks' GPUs round matrix products differently. Use 8 bits
+    then; ``"auto"`` does so where it can tell. The GPUs are tested in this call, so set TF32 first.
+
+    On a GPU, the kernels come from ``_cuda`` if that fits, and otherwise PyTorch's NVRTC compiles
+    them. If one fails its check against the host on any rank, all fall back to PyTorch operations,
+    which cause many times the memory traffic. So do other accelerators, and
+    ``PAROPT_CUDA_KERNELS=0``. The state's ``seconds_waited`` means little on a GPU.
+
     Below 2 bits:
 
+    - The warm-up sends every entry, at 2.3 to 2.7 bits. Only at one bit does a model with a width
+      of about 200 or more start at twice the final density instead. The warm-up restarts on another
+      number of ranks or nodes, without the state, and if ``state.bits`` changes.
+    - The delayed entries of a discarded backward pass leak into later steps, masked entries receive
+      noise, and weights that are tied across process groups drift apart.
+    - A row of an embedding receives delayed entries and some noise for 32 steps after each use.
+    - If the loop clips a spike, the delayed entries are scaled down by the same factor, or by the
+      smallest of several optimizers. That needs a ``torch.optim.Optimizer`` on the model's own
+      parameters, and spikes in fewer than 40% of the steps. Otherwise spikes disturb later steps.
+    - In a short run with little gradient noise, much of the signal arrives late.
     - With ``find_unused_parameters``, entries that arrive for an unused parameter are held until
       its next use. That costs 4 bytes for each of its entries, or of the model's on a GPU. A matrix
       counts as unused if its gradient is zero on all ranks, so accumulate inside ``no_sync()``.

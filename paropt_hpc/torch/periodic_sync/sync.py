@@ -127,6 +127,20 @@ class PeriodicSync:
     float64 models use slower PyTorch operations. Entries that are ``-inf`` before training do not
     count as divergence.
 
+    Call `synchronize` before you overwrite weights in place, or an edit of a few rows can be
+    mistaken for training, and is then delayed and scaled by `outer_lr`. `synchronize` preserves
+    clipping bounds, but apply masks again after it. Make a moving average of the weights a frozen
+    part of the model, so that it becomes equal on all ranks. Buffers that training modifies and
+    reads are broadcast from rank 0 in every round, which blocks.
+
+    Up to 6 ranks, the exchange is an all-gather, whose traffic grows with the ranks. From 7 on, a
+    sparse reduce-scatter precedes it, so the traffic stays nearly constant, but a step has two
+    latencies to hide. On GPUs, a step blocks on that reduce-scatter, a third of the traffic.
+
+    On a GPU, a step needs temporary memory of about one byte per parameter plus 300 MB, and a flush
+    of the residuals four bytes per parameter. With the state on the host, each step copies one
+    fragment three times between host and GPU.
+
     Examples
     --------
     .. code-block:: python
