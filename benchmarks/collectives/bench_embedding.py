@@ -1,10 +1,9 @@
-"""The two commands in the docstring of examples/embedding.py, and the setup of their first sum.
+"""The two commands in the docstring of examples/embedding.py.
 
     python benchmarks/collectives/bench_embedding.py --ml-dtypes FOLDER
 
 Both commands run under ``paropt_hpc.accel`` on an emulated link of 1 Gbit/s, one with the skipping
-of zeros and one without. They take turns, and the run with the median time is stored. The setup is
-the time that ``--profile`` reports, with the folder's ml_dtypes and with this environment's.
+of zeros and one without. They take turns, and the run with the median time is stored.
 """
 
 import os
@@ -12,7 +11,6 @@ import re
 import sys
 import tempfile
 from pathlib import Path
-from statistics import median
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
@@ -58,18 +56,8 @@ def median_runs(
     }
 
 
-def setup(runs: int, folder: Path | None) -> Result:
-    """Return the median seconds of the setup, with the version of ml_dtypes."""
-    seconds = []
-    for _ in range(1 + runs):  # the first run fills the caches of files and bytecode
-        profile = printed([*ACCEL, "--profile", EXAMPLE, "1"], folder, emulated=True)
-        (found,) = re.findall(r"the setup of sums (\S+) s", profile)
-        seconds.append(float(found))
-    return {"ml_dtypes": ml_dtypes_folder.version_in(folder), "seconds": median(seconds[1:])}
-
-
 def main() -> None:
-    """Measure the setups, then the commands."""
+    """Measure the commands."""
     parser = options_parser(__doc__)
     parser.add_argument("--runs", type=int, default=3, help="of each command")
     ml_dtypes_folder.add_option(parser)
@@ -77,8 +65,6 @@ def main() -> None:
     os.environ["PAROPT_SKIP_ZEROS"] = "1"  # as users run it
     folder = options.ml_dtypes
     result: Result = {"subject": "embedding", "ml_dtypes": ml_dtypes_folder.version_in(folder)}
-    result["setup"] = setup(options.runs, folder)
-    result["development_setup"] = setup(options.runs, None)
     result |= median_runs(COMMANDS, options.runs, folder, emulated=True)
     write(options.json, result, 2)
 

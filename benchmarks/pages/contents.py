@@ -1,63 +1,36 @@
-"""The paragraphs, tables and outputs of the README that have measured figures."""
+"""The passages of the README that have measured figures."""
 
 import math
 import runpy
 from statistics import median
 
-from harness.layout import hardware, rate, span, table, wrapped
-from harness.results import ROOT, Result, read
-from pages import (
-    gossip_tracking,
-    kernels,
-    loops,
-    performance,
-    step_threads,
-    top_k_method,
-    whole_runs,
-)
-
-from paropt_hpc.kernels.few_bits import ROW, nbytes
+from harness.layout import hardware, rate, span, wrapped
+from harness.results import ROOT, read
+from pages import inversion, kernels, loops, whole_runs
 
 KERNELS = "docs/benchmarks/kernels.md"
 TRAINING = "docs/benchmarks/training.md"
-METHODS = {
-    "quantized": ("gradients", "the bandwidth limits you"),
-    "topk": ("gradients", "4 bits are too many, and you train on minibatches"),
-    "gossip": (
-        "gradients, and then the parameters",
-        "the latency rivals a step; add `overlap=True`",
-    ),
-}
+# A training says nothing about a method if other batches alone can cost this factor in steps.
+MAX_CHANCE = 1.5
 
 
-def opening() -> str:
-    """Return the paragraph on what the package is for, with which the manual opens too."""
+def caption() -> str:
+    """Return the machine of the README's timings."""
+    timed = map(read, ("minimize", "demo", "embedding", "inversion"))
     return wrapped(
-        "paropt-hpc is a toolkit for parallel optimization on MPI clusters. It speeds up mpi4py "
-        "and PyTorch programs that wait for the network while they sum gradients, by sending fewer "
-        "bytes: it skips zeros, rounds within an error bound that you choose, or compresses the "
-        "gradients."
+        f"These figures were measured on {hardware(*timed)}, with emulated links. They cover the "
+        "programs that they name, none of which uses PyTorch."
     )
 
 
-def gains(choosing: str) -> str:
-    """Return which nodes and networks gain, with a link to that section of the page `choosing`."""
-    slow = (bar.speedup for bar in whole_runs.bars() if bar.link != "10 Gbit/s")
-    fast = (bar.speedup for bar in whole_runs.bars() if bar.link == "10 Gbit/s")
-    result = read("step_threads")
-    rows = [row for row in result["replayed"] if row["step"] in ("quantized", "topk")]
-
-    def calculated(*gbits: int) -> str:
-        return span(step_threads.speedup_on_link(row, one) for row in rows for one in gbits)
-
+def of_minimize() -> str:
+    """Return the time of an evaluation beside SciPy's."""
+    rows = (row for row in read("minimize")["rows"] if ", 10 variables" in row["case"])
+    micros = {row["candidate"]: 1e6 * row["median_s"] for row in rows}
     return wrapped(
-        f"The gain [depends on the link and the cores]({choosing}#which-networks-gain). We have "
-        "**measured** it with one core per node, on emulated links. At 1 Gbit/s or less, our "
-        f"examples reach the same loss {span(slow)} times as fast as with a plain all-reduce. At "
-        f"10 Gbit/s, one of them is {span(fast)} times as fast, and compression can lose. For "
-        f"{result['threads']} cores per node, we have only **calculated** the exchange of SGD's "
-        f"gradients, and no whole run. It would be {calculated(10, 25)} times as fast at 10 to 25 "
-        f"Gbit/s, and {calculated(100)} times at 100 Gbit/s."
+        "**Search.** With a cheap Python function of 10 variables on one rank, `minimize` takes "
+        f"[{micros['minimize']:.0f} µs per evaluation](docs/benchmarks/search.md#the-cost-of-an-"
+        f"evaluation), where SciPy's `differential_evolution` takes {micros['SciPy']:.0f} µs."
     )
 
 
@@ -68,33 +41,34 @@ def demo_output() -> str:
     return "\n".join(["```text", demo["HEADS"], *lines, "```"])
 
 
+def of_sums() -> str:
+    """Return the speedups of the embedding and of the inversion."""
+
+    def inverted(gbits: int) -> str:
+        runs = (inversion.rows_of(optimizer, gbits) for optimizer in whole_runs.OPTIMIZERS)
+        return span(inversion.speedup(rows, "rtol") for rows in runs)
+
+    return wrapped(
+        "**Sums.** At 1 Gbit/s, `examples/embedding.py`, whose gradient is mostly zeros, runs "
+        f"{whole_runs.embedding_speedup():.1f} times as fast when the zeros are skipped. An "
+        f"[X-ray reconstruction]({TRAINING}#an-inversion) that rounds its sums with `rtol=1e-4` "
+        f"reaches the same misfit {inverted(1)} times as fast as with MPI's all-reduce, and at "
+        f"10 Gbit/s {inverted(10)} times."
+    )
+
+
 def of_kernels() -> str:
-    """Return the table of the three kernels."""
-    case = "1 Gbit/s, 4 hosts"
+    """Return the figures of Top-k and of the index encoding."""
     top = kernels.rows_of("topk", "n=1e7, 1.0%")
     theirs = kernels.best_baseline(top)
     codecs = kernels.rows_of("index_codec", "encode, 1.0%")
-    gloo = max(performance.utilizations("gloo", case))
-    mpi = max(max(performance.utilizations(name, case)) for name in ("mpich", "openmpi"))
-    ring = (
-        f"[ring all-reduce]({KERNELS}#ring-all-reduce-between-hosts)",
-        "four emulated hosts at 1 Gbit/s",
-        f"{min(performance.utilizations('ring', case)):.0%} of the link's rate",
-        f"{mpi:.0%} (MPI's all-reduce), {gloo:.0%} (PyTorch's gloo)",
+    return wrapped(
+        f"On {hardware(read('topk'))}, [Top-k]({KERNELS}#top-k-selection) selects 1% of 10⁷ "
+        f"entries at {rate(top['select'].rate)} GB/s, and {kernels.library_of(theirs)} at "
+        f"{rate(theirs.rate)} GB/s. At that density, [an index takes]({KERNELS}#index-encoding) "
+        f"{codecs['rice'].bits_per_index:.1f} bits, and "
+        f"{codecs['simdfastpfor256'].bits_per_index:.1f} with SIMD-FastPFor."
     )
-    selection = (
-        f"[Top-k selection]({KERNELS}#top-k-selection)",
-        "1% of 10⁷ entries",
-        f"{rate(top['select'].rate)} GB/s",
-        f"{rate(theirs.rate)} GB/s ({kernels.library_of(theirs)})",
-    )
-    encoding = (
-        f"[index encoding]({KERNELS}#index-encoding)",
-        "the indices of 1% of the entries",
-        f"{codecs['rice'].bits_per_index:.1f} bits per index",
-        f"{codecs['simdfastpfor256'].bits_per_index:.1f} bits (SIMD-FastPFor)",
-    )
-    return table(("kernel", "task", "ours", "baseline"), [ring, selection, encoding])
 
 
 def unchanged_program() -> str:
@@ -106,63 +80,47 @@ def unchanged_program() -> str:
     return "\n".join(["```console", *dense, *skipping, "```"])
 
 
-def bytes_of(method: str, runs: list[Result]) -> str:
-    """Return the range of a method's bytes in some loops, relative to dense float32."""
-    quantized = nbytes(ROW, 4) / (4 * ROW)
-    return span(
-        (quantized * run[method]["bytes"] / run["quantized"]["bytes"] for run in runs), ".0%"
-    )
-
-
-def of_methods() -> str:
-    """Return the table of what each method sends."""
+def cost_in_steps() -> str:
+    """Return the further steps of the methods, in the trainings that can tell."""
     runs = read("loops")["runs"]
-    sent = {name: bytes_of(name, runs) for name in METHODS}
-    # Only there has Top-k sent less than 4 bits on every problem.
-    best = [run for run in runs if run["nodes"] == 2 and run["optimizer"] == "SGD"]
-    others = [run for run in runs if run not in best]
-    assert all(run["topk"]["bytes"] < run["quantized"]["bytes"] for run in best)
-    sent["quantized"] += ", or 4 bits per entry"
-    sent["topk"] = (
-        f"{bytes_of('topk', best)} with SGD on two nodes, otherwise {bytes_of('topk', others)}"
+    steady = [run for run in runs if max(loops.counted(run["control"])["by_seed"]) < MAX_CHANCE]
+    extra = {
+        name: [loops.counted(run[name])["steps"] - 1 for run in steady] for name in loops.METHODS
+    }
+    worst = ", ".join(f'{max(steps):.0%} for `"{name}"`' for name, steps in extra.items())
+    text = (
+        f"In {len(steady)} [small NumPy trainings]({TRAINING}#convergence-on-small-problems), a "
+        f"method typically needs {max(map(median, extra.values())):.0%} more steps than dense "
+        f"training. The worst cases are {worst}."
     )
-    tracked = gossip_tracking.bytes_without_fallback()
-    sent["gossip"] = f"{bytes_of('gossip', [tracked])} on a mesh of 8 nodes"
-    rows = [(f'`"{name}"`', *cells, sent[name]) for name, cells in METHODS.items()]
-    return table(("`method`", "pass it the", "use it if", "bytes, relative to dense float32"), rows)
+    if left_out := len(runs) - len(steady):
+        text += f" We leave out {left_out} more, whose dense runs differ too much by chance."
+    return text
 
 
-def extra_steps() -> str:
-    """Return what the methods cost in steps."""
-    usual = max(median(loops.steps_of(name)) for name in METHODS)
-    worst = max(max(loops.steps_of(name)) for name in METHODS)
-    networks = max(top_k_method.steps_of(*case) for case in top_k_method.SGD + top_k_method.ADAM)
-    problems = f"{len(read('loops')['runs'])} small trainings"
-    return wrapped(
-        f"Compression can cost steps. On half of [{problems}]({TRAINING}#convergence-on-small-"
-        f"problems), each method needs at most {usual - 1:.1%} more steps than dense "
-        f"training, and on the worst one {worst - 1:.0%} more. "
-        f'On [larger models]({TRAINING}#top-k), `"topk"` needs up to {networks - 1:.0%} more.'
+def cost_in_memory() -> str:
+    """Return the peak of all methods."""
+    peak = max(max(row["peak"], row["jump"]) for row in read("method_memory")["rows"])
+    return (
+        f"A method takes up to [{math.ceil(peak)} bytes per entry](docs/reference/averager.md"
+        "#memory) on each node, for float32 or bfloat16 on two to four nodes."
     )
+
+
+def item(text: str) -> str:
+    """Return an item of a list."""
+    return "- " + wrapped(text).replace("\n", "\n  ")
 
 
 def texts() -> dict[str, str]:
     """Return all texts."""
-    timed = map(read, ("ring", "topk", "index_codec"))
-    peak = max(max(row["peak"], row["jump"]) for row in read("method_memory")["rows"])
+    costs = f"**Steps.** {cost_in_steps()}", f"**Memory.** {cost_in_memory()}"
     return {
-        "opening": opening(),
-        "gains": gains("docs/choosing.md"),
-        "gains, in the manual": gains("choosing.md"),
+        "performance caption": caption(),
+        "minimize figure": of_minimize(),
         "demo output": demo_output(),
-        "parts caption": f"The kernels were measured on {hardware(*timed)}:",
-        "parts": of_kernels(),
+        "sums figures": of_sums(),
+        "costs": "\n".join(map(item, costs)),
         "unchanged program": unchanged_program(),
-        "methods-table": of_methods(),
-        "methods": extra_steps(),
-        "memory": (
-            "A compression method also needs extra memory on each node, up to "
-            f"[{math.ceil(peak)} bytes per entry](docs/reference/averager.md#memory) in float32 or "
-            "bfloat16."
-        ),
+        "kernel figures": of_kernels(),
     }

@@ -24,12 +24,6 @@ def runs_of(shards: str, method: str, part: str = "steps") -> list[Result]:
     return [run for run in read("gossip_tracking")["runs"] if case.items() <= run.items()]
 
 
-def bytes_without_fallback() -> Result:
-    """Return the mean bytes of each method on shuffled shards."""
-    sent = {name: [run["bytes"] for run in runs_of("shuffled", name)] for name in METHODS}
-    return {name: {"bytes": mean(each)} for name, each in sent.items()}
-
-
 def row(runs: list[Result], shards: str, method: str) -> tuple[str, ...]:
     """Return the figures of a case."""
     of = partial(runs_of, shards)

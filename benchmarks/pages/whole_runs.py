@@ -5,9 +5,10 @@ from typing import NamedTuple
 from harness.layout import hardware, save, table, wrapped
 from harness.results import read
 from matplotlib.figure import Figure
-from pages import accel, inversion
+from pages import inversion
 
 LINKS = {"100 Mbit/s": "#08519c", "1 Gbit/s": "#56b4e9", "10 Gbit/s": "#e69f00"}
+OPTIMIZERS = "Nesterov", "L-BFGS"
 
 
 class Bar(NamedTuple):
@@ -27,15 +28,18 @@ def demo_speedups() -> dict[str, float]:
     return {row["name"]: dense["seconds"] / row["seconds"] for row in methods}
 
 
+def embedding_speedup() -> float:
+    """Return that of examples/embedding.py over a run that sends its zeros."""
+    result = read("embedding")
+    return result["dense"]["seconds"] / result["skipping"]["seconds"]
+
+
 def bars() -> list[Bar]:
     """Return the runs, from the slowest link to the fastest."""
     found = [Bar("100 Mbit/s", f"MLP, {name}", x) for name, x in demo_speedups().items()]
-    embedding = accel.speedup(read("zeros")["example"])
-    found.append(Bar("1 Gbit/s", "embedding, zeros skipped", embedding))
-    unchanged = accel.speedup(read("accel")["example"]["hosts"])
-    found.append(Bar("1 Gbit/s", "image sharpening, rtol=1e-4", unchanged))
+    found.append(Bar("1 Gbit/s", "embedding, zeros skipped", embedding_speedup()))
     for gbits in 1, 10:
-        for optimizer in "Nesterov", "L-BFGS":
+        for optimizer in OPTIMIZERS:
             speedup = inversion.speedup(inversion.rows_of(optimizer, gbits), "rtol")
             found.append(
                 Bar(f"{gbits} Gbit/s", f"X-ray reconstruction by {optimizer}, rtol=1e-4", speedup)

@@ -9,6 +9,3 @@ optimizer = torch.optim.AdamW(model.parameters())
 
 def after_block(text):
     check_block(text, globals())
-    if "Checkpointer" in text:  # the next block wraps a model anew
-        globals()["model"] = network()
-        globals()["optimizer"] = torch.optim.AdamW(model.parameters())
