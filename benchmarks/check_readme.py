@@ -40,9 +40,9 @@ def outdated(figures: dict[str, list[Result]], current: list[str]) -> dict[str, 
 def main() -> None:
     """Print a line for each older figure."""
     current = commits_of_version(ROOT)
-    timed = "demo", "readme_report", "inversion", "averager", "method_speed"
+    timed = "demo", "readme_report", "inversion", "method_speed"
     timed += "accel", "method_memory", "ring", "zeros", "topk", "index_codec"
-    timed += "dense_sums", "embedding", "profile", "step_threads"
+    timed += "dense_sums", "embedding", "minimize", "step_threads"
     timings = {name: [read(name)] for name in timed}
     gossip = read("gossip_method")["runs"]
     timings["gossip_method"] = [run for run in gossip if run["part"] == "times"]

@@ -84,10 +84,9 @@ def texts_of(names: list[str], *, draw: bool = False) -> dict[str, str]:
 
 
 def read_pages() -> dict[Path, str]:
-    """Return the README, the pages of the guide, and that of further results."""
+    """Return the README and the pages of the guide."""
     docs = (page for page in ROOT.glob("docs/**/*.md") if "_build" not in page.parts)
-    readmes = ROOT / "README.md", ROOT / "benchmarks" / "results" / "README.md"
-    return {path: path.read_text("utf-8") for path in (*readmes, *docs)}
+    return {path: path.read_text("utf-8") for path in (ROOT / "README.md", *docs)}
 
 
 def main() -> None:

@@ -3,9 +3,9 @@
 import argparse
 
 # Bits sent per parameter, steps relative to DDP, and the fraction of a step that hides the
-# transfer. The first two follow from benchmarks/results/README.md, for 4 ranks. On P nodes, an
-# all-reduce sends 2 (P - 1) / P times 32, 4.13 or 1 bits. PeriodicSync sends 0.13 to each other
-# node, and at most about 0.6. The backward pass is about two thirds of a step.
+# transfer. The first two follow from benchmarks/slow_links/step_costs.py, for 4 ranks. On P nodes,
+# an all-reduce sends 2 (P - 1) / P times 32, 4.13 or 1 bits. PeriodicSync sends 0.13 to each
+# other node, and at most about 0.6. The backward pass is about two thirds of a step.
 METHODS = {
     "DDP": (48, 1.00, 2 / 3),
     "4 bits": (6.2, 1.01, 2 / 3),

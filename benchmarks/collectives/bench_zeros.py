@@ -32,10 +32,6 @@ SPARSE = "own part", "30% of the entries", "1% of the entries", "5% of the rows"
 JOBS = [  # sizes are in MB
     {"hosts": 2, "gbit": 1, "dtype": "float64", "sizes": (1, 8, 64)},
     {"hosts": 2, "gbit": 10, "dtype": "float64", "sizes": (1, 8, 64)},
-    {"hosts": 2, "gbit": 1, "dtype": "float32", "sizes": (1, 8)},
-    {"hosts": 2, "gbit": 10, "dtype": "float32", "sizes": (1, 8, 64)},
-    {"hosts": 4, "gbit": 1, "dtype": "float64", "sizes": (1, 8)},
-    {"hosts": 4, "gbit": 10, "dtype": "float64", "sizes": (1, 8)},
 ]
 
 

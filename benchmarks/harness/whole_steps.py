@@ -1,7 +1,5 @@
-"""Steps of the methods, of `rtol` and of `compress_gradients`, with inputs that suit each."""
+"""Steps of the methods and of `rtol`, with inputs that suit each."""
 
-from collections.abc import Callable
-from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -10,9 +8,8 @@ from harness.timing_loops import allow_timing_loops, tracks
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator
 
-__all__ = ["KINDS", "RESNET", "AveragerStep", "ResNetExchange"]
+__all__ = ["KINDS", "AveragerStep"]
 
-RESNET = "compress_gradients"
 _SHIFT, _SHIFTS = 1024, 400  # shifted noise is new noise
 
 
@@ -83,79 +80,3 @@ class AveragerStep:
         else:
             self.result = average.gradients(self._vector, at=self._params, out=out)
             self._params = average(self._params, out=self._params if is_in_place else None)
-
-
-class ResNetExchange:
-    """The jobs that the lanes of `compress_gradients` run for a ResNet-18 in 4 bits.
-
-    It needs a process group and PAROPT_LINK. `when_done` runs on each lane after its last job.
-    """
-
-    def __init__(self, when_done: Callable[[], object] = lambda: None) -> None:
-        import torch
-
-        from paropt_hpc.torch import compress_gradients
-
-        model = torch.nn.parallel.DistributedDataParallel(_resnet_parameters())
-        self._state = compress_gradients(model, bits=4)
-        self._lanes = self._state.averager.lanes
-        self._when_done = when_done
-        for _ in range(3):
-            model().backward()
-        self._jobs: list[Any] = []
-        for lane in self._lanes:
-            lane.average = partial(self._noted, lane.average)
-        model().backward()
-        for lane in self._lanes:
-            del lane.average
-        self._gradients = [one.numpy() for job in self._jobs for one in job.gradients]
-        self.entries = sum(one.size for one in self._gradients)
-        rng = np.random.default_rng(torch.distributed.get_rank())
-        self._noise = rng.standard_normal(self.entries + _SHIFT * _SHIFTS, np.float32)
-        self._steps = 0
-
-    def _noted(self, average: Callable[[Any], int], job: Any) -> int:
-        self._jobs.append(job)
-        return average(job)
-
-    def refill(self) -> None:
-        """Write the gradients of the next step."""
-        self._steps += 1
-        at = self._steps % _SHIFTS * _SHIFT
-        for one in self._gradients:
-            one[:] = self._noise[at : (at := at + one.size)]
-
-    def __call__(self) -> None:
-        """Run the jobs, as at the end of a backward pass."""
-        for lane in self._lanes:
-            lane.hurry(True)
-        for job in self._jobs:
-            job.lane.start(partial(job.lane.average, job))
-        for lane in self._lanes:
-            lane.start(self._when_done)
-        for lane in self._lanes:
-            lane.wait()
-            lane.hurry(False)
-
-
-def _resnet_parameters() -> Any:
-    """Return a module with the parameters of a ResNet-18 for ten classes, which sums them."""
-    import torch
-
-    shapes, before = [(64, 3, 3, 3), (64,), (64,)], 64
-    for width in 64, 64, 128, 128, 256, 256, 512, 512:
-        for inputs in before, width:
-            shapes += [(width, inputs, 3, 3), (width,), (width,)]
-        if width != before:
-            shapes += [(width, before, 1, 1), (width,), (width,)]
-        before = width
-
-    class Parameters(torch.nn.Module):
-        def __init__(self) -> None:
-            super().__init__()
-            self.all = torch.nn.ParameterList(map(torch.ones, [*shapes, (10, 512), (10,)]))
-
-        def forward(self) -> torch.Tensor:
-            return sum(one.square().sum() for one in self.all)
-
-    return Parameters()

@@ -28,20 +28,8 @@ def cells(rows: list[Result], mpi: str, place: str) -> list[str]:
     return [mpi, PLACES[place], *texts.values()]
 
 
-def predictions() -> str:
-    """Return the savings that the profile has predicted, beside the measured ones."""
-    lines = []
-    for row in read("profile")["rows"]:
-        lines.append([row["link"]])
-        for way in "command", "rtol":
-            lines[-1] += span(row[f"{way}_predicted"], "z.0%"), f"{row[f'{way}_measured']:z.0%}"
-    return table(
-        ["link", "command, predicted", "measured", "`--rtol`, predicted", "measured"], lines
-    )
-
-
 def texts() -> dict[str, str]:
-    """Return the tables, and a paragraph before and after that of the calls."""
+    """Return the table, and a paragraph before and after that of the calls."""
     result = read("accel")
     taken = [row for row in result["rows"] if row["taken"] and row["call"] != "tensor"]
     tensor = next(row for row in result["rows"] if row["call"] == "tensor")
@@ -60,7 +48,6 @@ def texts() -> dict[str, str]:
         "accel table": table(
             ["library", "ranks on", *COLUMNS], [cells(taken, *job) for job in jobs]
         ),
-        "profile table": predictions(),
         "accel example": wrapped(
             f"With `--rtol 1e-4`, `examples/deconvolution.py` runs {hosts:.1f} times as fast as "
             "under plain mpi4py, from launch to exit, on two hosts at 1 Gbit/s. On an emulated "

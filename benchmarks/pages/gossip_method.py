@@ -3,9 +3,7 @@
 from statistics import mean
 
 from harness.layout import hardware, table, wrapped
-from harness.results import Result
-from pages.gossip import runs_of
-from pages.server import grouped
+from harness.results import Result, grouped, stored_runs
 from slow_links.curves import steps_over_ddp
 
 QUANTIZED = {"method": "quantized"}
@@ -14,13 +12,13 @@ OVERLAPPED = {"method": "gossip", "overlap": True}
 
 def timing() -> Result:
     """Return the run that has timed the steps."""
-    (run,) = runs_of("gossip_method", part="times")
+    (run,) = stored_runs("gossip_method", part="times")
     return run
 
 
 def losses(options: Result, **case: int) -> dict[int, float]:
     """Return the mean final loss by the length of the runs."""
-    lengths = grouped(runs_of("gossip_method", options=options, **case), "steps")
+    lengths = grouped(stored_runs("gossip_method", options=options, **case), "steps")
     return {steps: mean(run["loss"] for run in runs) for (steps,), runs in lengths}
 
 
@@ -47,7 +45,7 @@ def call_of(options: Result) -> str:
 
 def line_of(options: Result) -> tuple[str, ...]:
     """Return a line of the table."""
-    runs = runs_of("gossip_method", options=options)
+    runs = stored_runs("gossip_method", options=options)
     worst = max(steps_of(options, seed=run["seed"]) for run in runs)
     return (
         call_of(options),

@@ -73,25 +73,14 @@ def steps_row(run: Result) -> tuple[str, ...]:
     return *case, control, *steps, events, f"{sent:.2f}", settled_bytes(run)
 
 
-def excess_row(run: Result) -> tuple[str, ...]:
-    """Return the excess losses of a case at its constant rate."""
-    losses = (run[name]["excess_loss"] for name in ("control", *COLUMNS))
-    cells = (format(one, "z.2%" if abs(one) < 0.1 else ",.0%") for one in losses)
-    return run["loop"], str(run["nodes"]), *cells, control_cell(run["control"])
-
-
 def place_of(run: Result) -> tuple[bool, str, float, int]:
     """Return the key by which the rows are sorted."""
     return run["optimizer"] != "SGD", run["loop"], run["rate"], run["nodes"]
 
 
 def texts() -> dict[str, str]:
-    """Return the tables."""
+    """Return the table."""
     runs = sorted(read("loops")["runs"], key=place_of)
     columns = "nodes", "control", *COLUMNS.values()
     heads = "problem", "optimizer", *columns, "fallbacks", "bytes of Top-k", "from step 200"
-    excess = [excess_row(run) for run in runs if "decaying" in run["control"]]
-    return {
-        "loops table": table(heads, map(steps_row, runs)),
-        "excess loss table": table(("problem", *columns, "steps of the control"), excess),
-    }
+    return {"loops table": table(heads, map(steps_row, runs))}

@@ -17,10 +17,11 @@ def on_fast_links() -> str:
     row = max(rows, key=lambda row: row["entries"])
     at_25, at_100 = (32e-6 * row["entries"] / gbits for gbits in (25, 100))  # milliseconds
     return wrapped(
-        "Faster links have not been measured. With one core per host, the quantized exchange of "
-        f"{row['entries']:,} entries takes {1e3 * row['quantized']:.0f} ms at 10 Gbit/s. A link of "
+        "The methods have not been measured on faster links. With one core per host, the "
+        f"quantized exchange of {row['entries']:,} entries takes "
+        f"{1e3 * row['quantized']:.0f} ms at 10 Gbit/s. A link of "
         f"25 Gbit/s carries them uncompressed in {at_25:.0f} ms, and one of 100 Gbit/s in "
-        f"{at_100:.0f} ms. Such links need [more cores](kernels.md#whole-steps)."
+        f"{at_100:.0f} ms. Such links need [more cores](kernels.md#threads)."
     )
 
 

@@ -1,12 +1,10 @@
-"""What searches find, and what `minimize` adds to an evaluation."""
-
-from statistics import mean
+"""What `minimize` adds to an evaluation."""
 
 from harness.layout import hardware, table
 from harness.results import read
 
 
-def overhead() -> dict[str, str]:
+def texts() -> dict[str, str]:
     """Return the time of an evaluation beside SciPy's, and that of a large generation."""
     result, rows = read("minimize"), []
     seconds = {(row["case"], row["candidate"]): row["median_s"] for row in result["rows"]}
@@ -19,16 +17,3 @@ def overhead() -> dict[str, str]:
     rows.append(("a generation for 1,024 ranks, 10 variables", generation, "", ""))
     heads = f"on {hardware(result)}", "`minimize`", "SciPy", "ratio"
     return {"minimize overhead": table(heads, rows)}
-
-
-def texts() -> dict[str, str]:
-    """Return a table of ours and the best baseline, and that of the overhead."""
-    bbob, rows = read("bbob"), []
-    for dimension in ("5", "20"):
-        shares = [part[dimension] for part in bbob["shares"].values()]
-        means = {name: mean(share[name] for share in shares) for name in shares[0]}
-        sides = [name for name in means if name not in bbob["baselines"]], bbob["baselines"]
-        best = (max(side, key=means.__getitem__) for side in sides)
-        cells = (f"{means[name]:.1%}, {name.removeprefix('paropt ')}" for name in best)
-        rows.append((dimension, *cells))
-    return {"search quality": table(("variables", "ours", "best baseline"), rows)} | overhead()

@@ -2,7 +2,7 @@
 
 from statistics import mean
 
-from harness.layout import save, span, table
+from harness.layout import save, table
 from harness.results import Result, read
 from matplotlib.figure import Figure
 
@@ -13,11 +13,8 @@ _LINES = {
     "parallel": ("minimize, parallel", "tab:blue", "o-"),
     "asynchronous": ("minimize, parallel and asynchronous", "tab:orange", "o-"),
 }
-_ROWS = (
-    ("constant", 16), ("constant", 128), ("constant", 1024),
-    ("log-normal", 16), ("log-normal", 128), ("log-normal", 1024),
-    ("slow optimum", 128), ("quick failures", 128),
-)  # fmt: skip
+_DURATIONS = "constant", "log-normal", "slow optimum", "quick failures"
+_RANKS = 128
 
 
 def _rows(result: Result, **case: object) -> list[Result]:
@@ -25,32 +22,24 @@ def _rows(result: Result, **case: object) -> list[Result]:
 
 
 def texts() -> dict[str, str]:
-    """Return the mean times over the instances, and the speedup of the last column."""
-    result, lines = read("search_clock"), []
-    for durations, ranks in _ROWS:
-        default, parallel, steady = times = [
-            [row["time"] for row in _rows(result, solver=solver, durations=durations, ranks=ranks)]
+    """Return the mean times over the instances, each with its speedup over the first."""
+    result = read("search_clock")
+    lines = []
+    for durations in _DURATIONS:
+        case = {"durations": durations, "ranks": _RANKS}
+        usual, *others = (
+            [row["time"] for row in _rows(result, solver=solver, **case)]
             for solver in ("default", "parallel", "asynchronous")
-        ]
-        if len(steady) < len(default):  # only the chart's instance has run
-            steady.clear()
-        last = steady or parallel
-        each = span(slow / fast for slow, fast in zip(default, last, strict=True))
-        cells = (f"{mean(one):,.0f}" if one else "" for one in times)
-        lines.append(
-            (durations, f"{ranks:,}", *cells, f"{mean(default) / mean(last):.1f} ({each})")
         )
-    heads = (
-        "durations",
-        "ranks",
-        "`ipop-cmaes`",
-        "`parallel`",
-        "and `asynchronous`",
-        "best speedup (range)",
-    )
-    return {
-        "search clock": table(heads, lines),
-    }
+        cells = (
+            f"{mean(one):,.0f} ({mean(usual) / mean(one):.1f})"
+            if len(one) == len(usual)
+            else "not measured"
+            for one in others
+        )
+        lines.append((durations, f"{mean(usual):,.0f}", *cells))
+    heads = "durations", "`ipop-cmaes`", "`parallel`", "and `asynchronous`"
+    return {"search clock": table(heads, lines)}
 
 
 def draw() -> None:

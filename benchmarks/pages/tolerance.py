@@ -3,7 +3,7 @@
 from itertools import product
 
 from harness.layout import hardware, span, table, wrapped
-from harness.results import Result, read
+from harness.results import Result, read, stored_runs
 
 POWERS = 13, 14, 17, 20, 23
 
@@ -22,9 +22,9 @@ def of_calls(runs: list[Result]) -> str:
         long = [row for entries, row in rows.items() if entries >= 2**17]
         has_cast = "cast" in long[0]["median_s"]
         cells.append(span(speedup(row, "cast") for row in long) if has_cast else "")
-        lines.append((run["mpi"], run["hosts"], f"{run['gbits']:g}", dtype, *cells))
+        lines.append((run["mpi"], f"{run['gbits']:g}", dtype, *cells))
     sizes = (f"2^{power}" for power in POWERS)
-    return table(("library", "hosts", "Gbit/s", "dtype", *sizes, "cast"), lines)
+    return table(("library", "Gbit/s", "dtype", *sizes, "cast"), lines)
 
 
 def ratio(rows: list[Result], key: str) -> float:
@@ -48,7 +48,7 @@ def of_solvers(rows: list[Result]) -> str:
 
 def texts() -> dict[str, str]:
     """Return the tables and their captions."""
-    runs = sorted(read("tolerance")["runs"], key=lambda x: (x["hosts"], x["mpi"], -x["gbits"]))
+    runs = sorted(stored_runs("tolerance", hosts=2), key=lambda x: (x["mpi"], -x["gbits"]))
     long = [row for run in runs for row in run["rows"] if row["entries"] >= 2**17]
     solvers = read("solvers")["rows"]
     exact, rounded = (
@@ -58,7 +58,7 @@ def texts() -> dict[str, str]:
     return {
         "tolerance": wrapped(
             "These are the speedups of `allreduce(x, rtol=1e-4)` over the library's `Allreduce` "
-            "with its default settings, in place, by the number of random entries. The hosts "
+            "with its default settings, in place, by the number of random entries. Two hosts "
             f"have one rank each, and share {hardware(*runs)}. From 2^17 entries on, a number took "
             f"{span(row['bits'] for row in long)} bits, and the largest error was "
             f"{max(row['error'] for row in long):.1e} of its block's largest magnitude. For these "

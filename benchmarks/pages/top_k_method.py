@@ -1,14 +1,13 @@
-"""The steps, the stability and the time of ``method="topk"``."""
+"""The steps and the bytes of ``method="topk"``."""
 
-from statistics import mean, median
+from statistics import mean
 
-from harness.layout import hardware, table, wrapped
-from harness.results import Result, read
-from pages.methods import over_dense
-from pages.server import grouped
+from harness.layout import table
+from harness.results import Result, grouped, stored_runs
 from slow_links.curves import steps_over_ddp
 
-DENSE, METHOD, OLD = {}, {"method": "topk"}, {"density": 0.04, "bits": 2}
+DENSE: Result = {}
+METHOD = {"method": "topk"}
 SGD = [("text", 4, None), ("text", 16, None), ("images", 4, None), ("autoencoder", 4, None)]
 ADAM = [("text, Adam", 4, None), ("gpt", 4, "before"), ("gpt", 4, "after")]
 SEEDS = {4: (100, 101, 102), 16: (103, 104, 105)}  # by nodes
@@ -17,7 +16,7 @@ SEEDS = {4: (100, 101, 102), 16: (103, 104, 105)}  # by nodes
 def runs_of(task: str, options: Result, **case: object) -> list[Result]:
     """Return the runs with these values, by default at the task's own rate."""
     case = {"task": task, "options": options, "lr": None} | case
-    return [run for run in read("top_k_method")["runs"] if case.items() <= run.items()]
+    return stored_runs("top_k_method", **case)
 
 
 def loss_of(runs: list[Result], seeds: tuple[int, ...] = SEEDS[4]) -> float:
@@ -37,53 +36,12 @@ def row_of(task: str, ranks: int, clip: str | None) -> tuple[str, ...]:
     """Return a row of the table of steps."""
     worst = max(steps_of(task, ranks, clip, (seed,)) for seed in SEEDS[ranks])
     runs = runs_of(task, METHOD, ranks=ranks, clip=clip)
-    sent = over_dense(mean(run["sent_bits"] for run in runs), ranks)
+    sent = mean(run["sent_bits"] for run in runs) / (32 * 2 * (ranks - 1) / ranks)
     name = f"small GPT, AdamW, clipped {clip} the mean" if clip else task
     return name, str(ranks), f"{sent:.3f}", f"{steps_of(task, ranks, clip):.2f} ({worst:.2f})"
 
 
-def stability() -> str:
-    """Return how many runs of the autoencoder end in NaN, or at twice the usual loss."""
-    limit = 2 * median(run["loss"] for run in runs_of("autoencoder", DENSE, steps=600))
-
-    def diverged(options: Result, lr: float | None) -> str:
-        runs = runs_of("autoencoder", options, lr=lr, steps=600)
-        return f"{sum(not run['loss'] < limit for run in runs)} of {len(runs)}"
-
-    rates, names = (None, 0.06, 0.07, 0.08), {"dense": DENSE, "Top-k": METHOD}
-    rows = [(name, *(diverged(one, lr) for lr in rates)) for name, one in names.items()]
-    return table(("autoencoders that diverge at a rate of", *(str(x or 0.05) for x in rates)), rows)
-
-
-def others() -> str:
-    """Return the sentences on the fields and on the ResNet."""
-    dense, scaled, old = (loss_of(runs_of("fields", one)) for one in (DENSE, METHOD, OLD))
-    tuned = [loss_of(runs_of("resnet", one)) for one in (METHOD, DENSE)]
-    return wrapped(
-        f"A fit of two arrays whose units are 100,000 apart ends at {scaled / dense:.1f} times the "
-        f"dense run's error, and at {old / dense:.0f} times without `method`. One fine-tuning of a "
-        f"pretrained ResNet-18 on two ranks ends at a loss of {tuned[0]:.3f}, against "
-        f"{tuned[1]:.3f} for dense training."
-    )
-
-
-def step() -> str:
-    """Return the sentence on the time of a step."""
-    result = read("top_k_step")
-    times = result["seconds"][-1]
-    return wrapped(
-        f"On 10⁷ entries and {hardware(result)}, a step of Top-k in place takes "
-        f"{times['method'] / times['copy']:.1f} times as long as copying the gradient, or "
-        f"{times['options'] / times['copy']:.1f} times at a fixed density of 4%."
-    )
-
-
 def texts() -> dict[str, str]:
-    """Return all texts."""
+    """Return the table."""
     rows = [row_of(*case) for case in SGD + ADAM]
-    return {
-        "top-k method table": table(("task", "nodes", "bytes", "steps"), rows),
-        "top-k stability": stability(),
-        "top-k others": others(),
-        "top-k step": step(),
-    }
+    return {"top-k method table": table(("task", "nodes", "bytes", "steps"), rows)}

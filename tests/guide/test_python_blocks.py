@@ -5,7 +5,6 @@ Those of distributed training run on two ranks. An emulated link makes each rank
 
 import os
 import re
-import runpy
 import shutil
 import subprocess
 import sys
@@ -75,16 +74,6 @@ def test_a_faulty_block_is_named_by_its_line(tmp_path, code, error):
     assert done.returncode == 1
     assert 'page.md", line 11' in done.stderr
     assert done.stderr.splitlines()[-1].startswith(error)
-
-
-def test_the_link_budget_has_the_figures_of_the_benchmarks():
-    methods = runpy.run_path(ROOT / "examples" / "link_budget.py")["METHODS"]
-    table = (ROOT / "benchmarks/results/README.md").read_text("utf-8").split("methods table")[1]
-    rows = [line.split("|")[1:] for line in table.splitlines() if line.startswith("|")]
-    for name, (*figures, _) in methods.items():
-        row = next(row for row in rows if name in row[0])
-        bits = 48 * float(row[2])  # an all-reduce on four ranks sends 1.5 times 32 bits
-        assert figures == pytest.approx([bits, float(row[3].split()[0])], rel=0.008)
 
 
 @pytest.mark.parametrize(

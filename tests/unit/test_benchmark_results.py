@@ -5,6 +5,7 @@ import importlib
 import json
 import math
 import re
+import runpy
 from pathlib import Path
 
 import pytest
@@ -56,28 +57,6 @@ def test_the_search_leaves_a_rate_that_diverges(load):
     assert [curves.rate_text(run["lr"], runs) for run in runs] == ["2", "1†", "4", "8†"]
 
 
-@pytest.mark.medium
-def test_the_race_counts_neither_the_tuning_seed_nor_luck(load):
-    def runs(method, steps, *losses, lr=2):
-        case = {"method": method, "steps": steps, "lr": lr}
-        return [case | {"seed": seed, "loss": x, "choose": x} for seed, x in enumerate(losses)]
-
-    ddp = runs("DDP", 800, 1.9, 2.0, 2.1, 0.5) + runs("DDP", 400, 2.2, 2.2, 2.2)
-    others = runs("slow", 800, 2.2, 2.2, 2.2) + runs("lucky", 800, 1.9, 1.9, 1.9)
-    losses = load("pages.race").Losses(ddp + others + runs("DDP", 800, 0.1, lr=1))
-    prices = [losses.price(method) for method in ("slow", "lucky", "float16")]
-    assert prices == pytest.approx([2, 1, 1])
-
-
-@pytest.mark.medium
-def test_the_time_of_the_race_includes_its_start(load):
-    seconds_of = load("pages.race").seconds_of
-    times = {"first_s": 7, "step_s": [(1, 0), (1, 0), (4, 0)]}
-    assert seconds_of(times, 800) == 7 + 798 * 2
-    assert seconds_of(times | {"start_s": 5}, 800) == 7 + 98 * 5 + 700 * 2
-    assert seconds_of(times | {"start_s": 5}, 800, first=0) == 100 * 5 + 700 * 2
-
-
 @pytest.mark.torch
 @pytest.mark.medium
 @pytest.mark.parametrize("ranks", [1, 4, 16])
@@ -101,15 +80,9 @@ def test_the_pages_show_the_stored_results(load):
     assert all(report.filled(page, texts) == page for page in pages)
 
 
-@pytest.mark.parametrize(
-    "page",
-    [
-        *(f"../docs/benchmarks/{name}.md" for name in ("training", "kernels", "search")),
-        "results/README.md",
-    ],
-)
+@pytest.mark.parametrize("page", ["training", "kernels", "search"])
 def test_each_table_is_followed_by_its_source(page):
-    text = (BENCHMARKS / page).read_text("utf-8")
+    text = (BENCHMARKS / f"../docs/benchmarks/{page}.md").read_text("utf-8")
     tables = re.findall(r"^(\|.*)\n(?:\|.*\n)+(\n<!-- source: )?", text, re.MULTILINE)
     assert tables
     assert [head for head, source in tables if not source] == []
@@ -156,26 +129,6 @@ def test_a_folder_must_hold_the_ml_dtypes_that_a_result_names(load, tmp_path):
     assert version_in(tmp_path) == "9.1"
 
 
-def advice_for(load, *dense):
-    """Each case has Gbit/s, MB, the gain of long segments, and the share of turns that they won."""
-    common = {"mpi": "MPICH 5.0.2", "nonzero": "all", "long_s": 1}
-    keys = "gbit", "mb", "seconds", "long_wins"
-    rows = [common | dict(zip(keys, case, strict=True)) for case in dense]
-    sparse = {"nonzero": "1% of the entries", "mb": 16, "seconds": 0.4}
-    rows.append(common | sparse | {"byte_share": 0.02, "long_byte_share": 1})
-    return load("pages.dense_sums").advice({"long_segment": 8 << 20, "rows": rows})
-
-
-@pytest.mark.medium
-def test_long_segments_are_advised_only_where_they_clearly_win(load):
-    unclear = (100, 1, 1.3, 1), (100, 4, 1.05, 1), (100, 32, 1.3, 0.5)
-    text = advice_for(load, (10, 8, 0.8, 0), (100, 8, 1.2, 1), (100, 16, 1.3, 0.9), *unclear)
-    assert "1.2 to 1.3 times as fast as the default for 8 and 16 MB under MPICH at 100 G" in text
-    assert "slower for 8 MB under MPICH at 10 Gbit/s." in text
-    assert "sent 100% of its bytes instead of 2%, and took 2.5 times as long" in text
-    assert advice_for(load, *unclear).startswith("Keep the default")
-
-
 @pytest.mark.medium
 @pytest.mark.parametrize(("nodes", "bits"), [(2, 4.125), (4, 2.0625)])
 def test_top_k_with_the_traffic_of_quantization_has_the_ratio_one(load, nodes, bits):
@@ -185,7 +138,7 @@ def test_top_k_with_the_traffic_of_quantization_has_the_ratio_one(load, nodes, b
 @pytest.mark.medium
 @pytest.mark.parametrize("muon", [False, True])
 def test_the_step_overheads_that_users_see_are_the_worst_measured(load, muon):
-    rows = load("pages.few_bits").steps_rows(load("harness.results").read("few_bits_steps")["runs"])
+    rows = load("slow_links.step_costs").few_bits_rows()
     worst = {WHOLE: 1}
     for row in (one for one in rows if ("muon" in one.task) == muon):
         worst[row.bits] = max(row.steps, worst.get(row.bits, 1))
@@ -195,7 +148,7 @@ def test_the_step_overheads_that_users_see_are_the_worst_measured(load, muon):
 
 @pytest.mark.medium
 def test_the_advisor_prices_top_k_as_measured(load):
-    stored = load("pages.methods").recommended(4)
+    stored = load("slow_links.step_costs").costs(4)
     page = load("pages.top_k_method")
     for options, measured in (
         ({"method": "topk"}, max(page.steps_of(*case) for case in page.SGD + page.ADAM)),
@@ -203,6 +156,14 @@ def test_the_advisor_prices_top_k_as_measured(load):
         ({"density": 0.01}, stored["Top-k"].steps),
     ):
         assert steps_of(options, None) == pytest.approx(measured, rel=0.01)
+
+
+@pytest.mark.medium
+def test_the_link_budget_has_the_figures_of_the_benchmarks(load):
+    stored = load("slow_links.step_costs").costs(4)
+    methods = runpy.run_path(BENCHMARKS.parent / "examples" / "link_budget.py")["METHODS"]
+    for name, (*figures, _) in methods.items():
+        assert figures == pytest.approx(list(stored[name]), rel=0.008)
 
 
 @pytest.mark.medium
@@ -214,45 +175,12 @@ def test_the_readme_has_the_ring_over_its_worst_library(load, monkeypatch):
 
 
 @pytest.mark.medium
-def test_an_error_bar_spans_seeds_and_turns(load):
-    race = load("pages.race")
-    finals = {("DDP", 800): (2, 3), ("DDP", 400): (2.2, 3.2), ("ours", 800): (2, 3.2)}
-    runs = [
-        {"method": method, "steps": steps, "lr": 1, "seed": seed, "loss": x, "choose": x}
-        for (method, steps), each in finals.items()
-        for seed, x in enumerate(each)
-    ]
-    times = {"first_s": 2, "step_s": [(1, 0), (1, 0)], "alone_s": [1.8, 2.2]}
-    bar = race.error_bar(race.Losses(runs), {"times": {"ours": times}}, "ours")
-    assert bar == pytest.approx((0.9, 2.2))
-
-
-@pytest.mark.medium
-@pytest.mark.parametrize("slowdown", [1, 3])
-def test_the_race_does_not_depend_on_the_speed_of_the_moment(load, slowdown):
-    race = load("pages.race")
-    times = {"first_s": 1 + slowdown, "start_s": 7, "start_alone_s": 10.5}
-    times |= {"step_s": [(1, 0), (slowdown, 0)], "alone_s": [1.5, 1.5 * slowdown]}
-    assert race.paired_speed_up(times, 800) == pytest.approx(1.5)
-    assert race.standard_error(times) == 0
-
-
-@pytest.mark.medium
 def test_losses_on_different_texts_are_not_compared(load):
-    ddp_losses = load("pages.few_bits").ddp_losses
+    ddp_losses = load("slow_links.step_costs").ddp_losses
     run = {"ranks": 1, "seed": 0, "steps": 800, "loss": 2.0, "provenance": {"python": "3.11.7"}}
     assert ddp_losses([run], [run]) == {800: 2.0}
     with pytest.raises(ValueError, match=r"3\.11\.2.*3\.11\.7.*--again"):
         ddp_losses([run], [run | {"provenance": {"python": "3.11.2"}}])
-
-
-@pytest.mark.medium
-def test_the_timed_server_is_compared_with_the_ddp_of_its_own_benchmark(load, monkeypatch):
-    server = load("pages.server")
-    run = {"part": "speculation", "seed": 0, "warmup": 240, "provenance": {"python": "3.14.0"}}
-    ddp = [run | {"method": "DDP", "ranks": 1, "steps": n, "loss": 800 / n} for n in (800, 400)]
-    monkeypatch.setattr(server, "read", lambda name: {"runs": ddp if name == "uneven" else []})
-    assert server.beside_ddp([run | {"loss": 2.0}]).steps == pytest.approx(2)
 
 
 @pytest.mark.medium
@@ -280,7 +208,7 @@ def test_the_speedup_of_gossip_pays_for_its_extra_steps(load, monkeypatch, loss,
     runs = [dict(zip(("options", "steps", "loss"), one, strict=True)) for one in trained]
     rows = [{"options": page.QUANTIZED, "step_s": 3}, {"options": page.OVERLAPPED, "step_s": 1}]
     runs.append({"part": "times", "rows": rows})
-    monkeypatch.setattr(load("pages.gossip"), "read", lambda name: {"runs": runs})
+    monkeypatch.setattr(load("harness.results"), "read", lambda name: {"runs": runs})
     assert page.speedup(page.OVERLAPPED) == pytest.approx(speedup)
 
 
