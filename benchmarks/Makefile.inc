@@ -6,8 +6,6 @@
 BASELINES ?= .venv-baselines
 BOTH_MPIS := --mpi $(VENV) --mpi .venv-openmpi
 RIVALS    := --baselines $(BASELINES)/bin/python
-# The ml_dtypes that a plain pip install brings, for the runs that include its import.
-ML_DTYPES := $(BASELINES)/ml_dtypes
 
 # $(call measure,SCRIPT,RESULT)
 measure = $(BIN)/python benchmarks/$(1).py --json benchmarks/results/$(2).json
@@ -17,12 +15,12 @@ measure.demo          = $(call measure,training/bench_demo,demo)
 measure.readme-report = $(call measure,training/bench_readme_report,readme_report)
 measure.methods       = $(call measure,collectives/bench_method_speed,method_speed)
 measure.inversion     = $(call measure,slow_links/bench_inversion,inversion)
-measure.accel         = $(call measure,collectives/bench_accel,accel) --ml-dtypes $(ML_DTYPES)
-measure.embedding     = $(call measure,collectives/bench_embedding,embedding) --ml-dtypes $(ML_DTYPES)
+measure.accel         = $(call measure,collectives/bench_accel,accel)
+measure.embedding     = $(call measure,collectives/bench_embedding,embedding)
 measure.memory        = $(call measure,collectives/bench_method_memory,method_memory)
 measure.ring          = $(call measure,collectives/bench_ring,ring) $(BOTH_MPIS)
 measure.dense-sums    = $(call measure,collectives/bench_dense_sums,dense_sums) $(BOTH_MPIS)
-measure.zeros         = $(call measure,collectives/bench_zeros,zeros) $(BOTH_MPIS) --ml-dtypes $(ML_DTYPES)
+measure.zeros         = $(call measure,collectives/bench_zeros,zeros) $(BOTH_MPIS)
 measure.topk          = $(call measure,kernels/bench_topk,topk) --repeats 11
 measure.codecs        = $(call measure,kernels/bench_index_codec,index_codec) $(RIVALS)
 measure.gossip-method = $(call measure,slow_links/bench_gossip_method,gossip_method) --again --parts times
@@ -50,8 +48,6 @@ bench-check: build  ## name the README's figures that were measured before this 
 
 bench-tools: build $(VENV)/.torch $(BASELINES)/.baselines
 	@$(MAKE) MPI=openmpi build
-	@rm -rf $(ML_DTYPES)
-	@$(BIN)/python -m pip --quiet install --no-deps --target $(ML_DTYPES) ml_dtypes
 
 # Steps to the same loss, on the data in DATA.
 convergence: build $(VENV)/.finetune-tools

@@ -7,7 +7,6 @@ Each module pages/NAME.py has a function ``texts()``, which returns Markdown by 
 
 The marker ``<!-- source: RESULT ... -->`` follows each table and chart of the benchmark pages. Its
 text names the scripts that have measured these files of results/, and the versions that they ran.
-That includes the version of ml_dtypes, if a result records it because its times include the import.
 """
 
 import argparse
@@ -35,8 +34,6 @@ def source_of(names: list[str]) -> str:
     paths = (Path(about["command"].split()[0]) for about in provenances)
     scripts = dict.fromkeys(f"`{path.parent.name}/{path.name}`" for path in paths)
     versions = _range_of(set(map(version_of, provenances)))
-    for imported in sorted({result["ml_dtypes"] for result in results if "ml_dtypes" in result}):
-        versions += f", with ml_dtypes {imported}"
     return wrapped(f"*Measured by {', '.join(scripts)} ({versions}).*")
 
 

@@ -53,7 +53,7 @@ def setup(app):
 
 
 def add_outside_files(app, page, source):
-    """Show the changelog and the READMEs of the examples and templates as pages."""
+    """Show the changelog as a page, and let links to other files download them."""
     path = outside.DOCS / f"{page}.md"
     if path in SHOWN:
         app.env.note_dependency(SHOWN[path])

@@ -26,7 +26,6 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import numpy as np
 from collectives.bench_collectives import HOSTS, NODE, Pair, run_job, timed
-from harness import ml_dtypes_folder
 from harness.launching import run_ranks
 from harness.results import ROOT, Result, write
 from harness.timing import arguments
@@ -108,14 +107,14 @@ def worker(file: Path) -> None:
         file.write_text(json.dumps([row | {"mpi": native.library()} for row in rows]))
 
 
-def example(runs: int, folder: Path | None, *, emulated: bool) -> Result:
+def example(runs: int, *, emulated: bool) -> Result:
     """Return the median seconds of the example, with a tolerance and without."""
 
     def seconds(*words: str) -> float:
         command = [sys.executable, *words, str(ROOT / "examples" / "deconvolution.py")]
         command = ["env", "PAROPT_SKIP_ZEROS=1", *command]
         began = time.perf_counter()
-        run_ranks(command, 2, (1e9, 0.0), emulated=emulated, package=folder)
+        run_ranks(command, 2, (1e9, 0.0), emulated=emulated)
         return time.perf_counter() - began
 
     baseline = ACCEL if emulated else ("-m", "mpi4py")
@@ -135,7 +134,6 @@ def main() -> None:
     parser = arguments(__doc__)
     parser.add_argument("--mpi", type=Path, action="append", metavar="VENV")
     parser.add_argument("--runs", type=int, default=3, help="of the example, for each command")
-    ml_dtypes_folder.add_option(parser)
     parser.add_argument("--worker", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.worker:
@@ -145,16 +143,12 @@ def main() -> None:
     for venv in options.mpi or [Path(sys.prefix)]:
         for place in NODE, HOSTS:
             rows += run_job(venv.absolute(), place, shared | {"place": place}, __file__)
-    examples = {
-        link: example(options.runs, options.ml_dtypes, emulated=link != HOSTS)
-        for link in (HOSTS, "emulated")
-    }
+    examples = {link: example(options.runs, emulated=link != HOSTS) for link in (HOSTS, "emulated")}
     for row in rows:
         show("{mpi}, {place}, {call}, {bytes} bytes, beside {baseline}".format(**row), row)
     for link, row in examples.items():
         show(f"example, {link}", row)
-    result = {"subject": "accel", "ml_dtypes": ml_dtypes_folder.version_in(options.ml_dtypes)}
-    write(options.json, result | {"rows": rows, "example": examples}, 2)
+    write(options.json, {"subject": "accel", "rows": rows, "example": examples}, 2)
 
 
 if __name__ == "__main__":

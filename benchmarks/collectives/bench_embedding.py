@@ -1,6 +1,6 @@
 """The two commands in the docstring of examples/embedding.py.
 
-    python benchmarks/collectives/bench_embedding.py --ml-dtypes FOLDER
+    python benchmarks/collectives/bench_embedding.py
 
 Both commands run under ``paropt_hpc.accel`` on an emulated link of 1 Gbit/s, one with the skipping
 of zeros and one without. They take turns, and the run with the median time is stored.
@@ -14,7 +14,6 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from harness import ml_dtypes_folder
 from harness.launching import run_ranks
 from harness.results import ROOT, Result, options_parser, write
 
@@ -27,25 +26,23 @@ COMMANDS = {
 }
 
 
-def printed(command: list[str], folder: Path | None, *, emulated: bool) -> str:
-    """Return all that a command prints on two ranks, with the ml_dtypes of a folder."""
+def printed(command: list[str], *, emulated: bool) -> str:
+    """Return all that a command prints on two ranks."""
     with tempfile.NamedTemporaryFile("r") as log:
         logged = ["sh", "-c", '"$@" >> "$0" 2>&1', log.name, *command]
         try:
-            run_ranks(logged, 2, LINK, emulated=emulated, package=folder)
+            run_ranks(logged, 2, LINK, emulated=emulated)
         finally:
             print(text := log.read(), end="", flush=True)
     return text
 
 
-def median_runs(
-    commands: dict[str, list[str]], runs: int, folder: Path | None, *, emulated: bool
-) -> dict[str, Result]:
+def median_runs(commands: dict[str, list[str]], runs: int, *, emulated: bool) -> dict[str, Result]:
     """Run commands of the example in turns; return each one's run of the median time."""
     found: dict[str, list[Result]] = {name: [] for name in commands}
     for _ in range(runs):
         for name, command in commands.items():
-            text = printed(command, folder, emulated=emulated)
+            text = printed(command, emulated=emulated)
             ((line, checksum, seconds),) = re.findall(r"(.* checksum (\d+), in (\S+) s)", text)
             found[name].append({"line": line, "checksum": int(checksum), "seconds": float(seconds)})
     checksums = {run["checksum"] for each in found.values() for run in each}
@@ -60,12 +57,9 @@ def main() -> None:
     """Measure the commands."""
     parser = options_parser(__doc__)
     parser.add_argument("--runs", type=int, default=3, help="of each command")
-    ml_dtypes_folder.add_option(parser)
     options = parser.parse_args()
     os.environ["PAROPT_SKIP_ZEROS"] = "1"  # as users run it
-    folder = options.ml_dtypes
-    result: Result = {"subject": "embedding", "ml_dtypes": ml_dtypes_folder.version_in(folder)}
-    result |= median_runs(COMMANDS, options.runs, folder, emulated=True)
+    result = {"subject": "embedding"} | median_runs(COMMANDS, options.runs, emulated=True)
     write(options.json, result, 2)
 
 

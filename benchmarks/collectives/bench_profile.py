@@ -16,7 +16,6 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from harness import ml_dtypes_folder
 from harness.launching import run_ranks
 from harness.results import ROOT, Result, options_parser, write
 
@@ -32,13 +31,13 @@ if runpy.run_path(script)["comm"].rank == 0:
 """
 
 
-def output(link: str, package: Path | None, *start: str) -> str:
+def output(link: str, *start: str) -> str:
     """Return the seconds of a run, followed by its profile if it has one."""
     with tempfile.TemporaryDirectory() as folder:
         log, example = Path(folder, "log"), ROOT / "examples" / "deconvolution.py"
         nodes = [] if LINKS[link] else ["env", "MPIR_CVAR_NUM_CLIQUES=2"]
         command = [*nodes, sys.executable, "-m", *start, "-c", PROGRAM, str(example), str(log)]
-        run_ranks(command, 2, LINKS[link], package=package)
+        run_ranks(command, 2, LINKS[link])
         return log.read_text()
 
 
@@ -48,10 +47,10 @@ def saving(profile: str, sentence: str) -> float:
     return int(percent) / (100 if verb.startswith("save") else -100)
 
 
-def measure(link: str, package: Path | None) -> Result:
+def measure(link: str) -> Result:
     """Return each run's predictions, and the savings between the median times."""
     starts = ["mpi4py"], [ACCEL], [ACCEL, "--rtol", "1e-4"], [ACCEL, "--profile"]
-    turns = [[output(link, package, *start) for start in starts] for _ in range(RUNS[link])]
+    turns = [[output(link, *start) for start in starts] for _ in range(RUNS[link])]
     *times, profiles = zip(*turns, strict=True)
     plain, exact, rounded = (statistics.median(map(float, one)) for one in times)
     return {
@@ -67,13 +66,11 @@ def main() -> None:
     """Measure on each link."""
     parser = options_parser(__doc__)
     parser.add_argument("--links", nargs="+", choices=LINKS, default=list(LINKS))
-    ml_dtypes_folder.add_option(parser)
     options = parser.parse_args()
     os.environ["PAROPT_SKIP_ZEROS"] = "1"  # as users run it
-    rows = [measure(link, options.ml_dtypes) for link in options.links]
+    rows = [measure(link) for link in options.links]
     print(*rows, sep="\n")
-    version = ml_dtypes_folder.version_in(options.ml_dtypes)
-    write(options.json, {"subject": "profile", "ml_dtypes": version, "rows": rows}, 2)
+    write(options.json, {"subject": "profile", "rows": rows}, 2)
 
 
 if __name__ == "__main__":

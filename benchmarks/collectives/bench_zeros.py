@@ -24,7 +24,6 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import numpy as np
 from collectives import bench_embedding
-from harness import ml_dtypes_folder
 from harness.network_namespaces import SlowNetwork, check_rights
 from harness.results import Result, options_parser, write
 
@@ -125,13 +124,13 @@ def run_job(venv: Path, job: Result) -> list[Result]:
     return rows
 
 
-def example(runs: int, folder: Path | None) -> Result:
+def example(runs: int) -> Result:
     """Return the median seconds of the example's loop on two hosts at 1 Gbit/s."""
     commands = {
         key: [sys.executable, "-m", module, bench_embedding.EXAMPLE]
         for key, module in (("baseline_s", "mpi4py"), ("seconds", "paropt_hpc.accel"))
     }
-    found = bench_embedding.median_runs(commands, runs, folder, emulated=False)
+    found = bench_embedding.median_runs(commands, runs, emulated=False)
     return {key: run["seconds"] for key, run in found.items()}
 
 
@@ -140,7 +139,6 @@ def main() -> None:
     parser = options_parser(__doc__)
     parser.add_argument("--mpi", type=Path, action="append", metavar="VENV")
     parser.add_argument("--runs", type=int, default=3, help="of the example, for each command")
-    ml_dtypes_folder.add_option(parser)
     parser.add_argument("--worker", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
     os.environ["PAROPT_SKIP_ZEROS"] = "1"
@@ -148,8 +146,7 @@ def main() -> None:
         worker(options.worker)
         return
     check_rights()
-    result: Result = {"subject": "zeros", "example": example(options.runs, options.ml_dtypes)}
-    result["ml_dtypes"] = ml_dtypes_folder.version_in(options.ml_dtypes)
+    result: Result = {"subject": "zeros", "example": example(options.runs)}
     venvs = options.mpi or [Path(sys.prefix)]
     rows = [row for venv in venvs for job in JOBS for row in run_job(venv.absolute(), job)]
     write(options.json, result | {"rows": rows}, 2)

@@ -5,9 +5,6 @@ import math
 from harness.layout import span, table
 from harness.results import Result, read
 
-from paropt_hpc.exchange.topk.sender import MAX_GATHERING_NODES
-from paropt_hpc.kernels.few_bits import ROW, nbytes
-
 METHODS = "quantized", "topk", "gossip"
 COLUMNS = {name: f'`"{name}"`' for name in METHODS} | {"overlap": "with `overlap`"}
 NEVER_LEARNS = "never learns"
@@ -41,16 +38,6 @@ def steps_of(method: str) -> list[float]:
     return [counted(run[method])["steps"] for run in read("loops")["runs"]]
 
 
-def settled_bytes(run: Result) -> str:
-    """Return Top-k's bytes in the later steps over those of quantization, if they are known."""
-    # The stored figure is the size of one message, without the headers that Top-k would have. On
-    # many nodes that is too small a part of the traffic of these short arrays to be compared.
-    if "bits" not in run["topk"] or run["nodes"] > MAX_GATHERING_NODES:
-        return ""
-    # Top-k sends a whole message to each other node, and quantization two shards.
-    return f"{run['nodes'] / 2 * run['topk']['bits'] / (8 * nbytes(ROW, 4) / ROW):.2f}"
-
-
 def fallbacks_of(events: list[Result]) -> str:
     """Return the steps in which some runs of gossip have fallen back, or ended their overlap."""
     texts = [
@@ -70,7 +57,7 @@ def steps_row(run: Result) -> tuple[str, ...]:
     steps = (cell(counted(run[name])) for name in COLUMNS)
     sent = run["topk"]["bytes"] / run["quantized"]["bytes"]
     control, events = control_cell(counted(run["control"])), fallbacks_of(run["overlap"]["events"])
-    return *case, control, *steps, events, f"{sent:.2f}", settled_bytes(run)
+    return *case, control, *steps, events, f"{sent:.2f}"
 
 
 def place_of(run: Result) -> tuple[bool, str, float, int]:
@@ -82,5 +69,5 @@ def texts() -> dict[str, str]:
     """Return the table."""
     runs = sorted(read("loops")["runs"], key=place_of)
     columns = "nodes", "control", *COLUMNS.values()
-    heads = "problem", "optimizer", *columns, "fallbacks", "bytes of Top-k", "from step 200"
+    heads = "problem", "optimizer", *columns, "fallbacks", "bytes of Top-k"
     return {"loops table": table(heads, map(steps_row, runs))}

@@ -1,7 +1,7 @@
 """Pages of the site that show a Markdown file from outside the manual, such as the changelog.
 
 In the repository, such a page only links to its file, below the line `MARKER`. On the site it has
-the file's text, followed by the batch scripts beside that file. Links to the file lead to the page.
+the file's text. Links to the file lead to the page.
 """
 
 import os
@@ -27,8 +27,6 @@ def on_site(page: Path, text: str, shown: dict[Path, Path]) -> str:
     source, pages = shown.get(page, page), {file: page for page, file in shown.items()}
     if source != page:
         text = source.read_text(encoding="utf-8")
-        for script in sorted(source.parent.glob("*.sbatch")):
-            text += f"\n## {script.name}\n\n```bash\n{script.read_text(encoding='utf-8')}```\n"
 
     def moved(link: re.Match[str]) -> str:
         target = (source.parent / link[0]).resolve()

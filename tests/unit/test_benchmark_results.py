@@ -1,6 +1,5 @@
 """How benchmarks store results, choose rates, and compare with baselines."""
 
-import argparse
 import importlib
 import json
 import math
@@ -111,28 +110,6 @@ def test_each_source_names_stored_results(load):
     named = set(" ".join(re.findall("<!-- source: (.+) -->", pages)).split())
     assert named
     assert named - {path.stem for path in BENCHMARKS.glob("results/*.json")} == set()
-
-
-@pytest.mark.medium
-def test_a_source_names_the_ml_dtypes_whose_import_was_timed(load, monkeypatch):
-    result = {"ml_dtypes": "0.7.0", "provenance": {"command": "x/a.py", "paropt": "0.15.0"}}
-    monkeypatch.setattr(load("report"), "read", lambda name: result)
-    assert "(version 0.15.0, with ml_dtypes 0.7.0)" in load("report").source_of(["a"])
-
-
-def test_a_folder_must_hold_the_ml_dtypes_that_a_result_names(load, tmp_path):
-    version_in = load("harness.ml_dtypes_folder").version_in
-    with pytest.raises(argparse.ArgumentTypeError, match="make bench-tools"):
-        version_in(tmp_path)
-    (about := tmp_path / "ml_dtypes-9.1.dist-info").mkdir()
-    (about / "METADATA").write_text("Name: ml_dtypes\nVersion: 9.1\n")
-    assert version_in(tmp_path) == "9.1"
-
-
-@pytest.mark.medium
-@pytest.mark.parametrize(("nodes", "bits"), [(2, 4.125), (4, 2.0625)])
-def test_top_k_with_the_traffic_of_quantization_has_the_ratio_one(load, nodes, bits):
-    assert load("pages.loops").settled_bytes({"nodes": nodes, "topk": {"bits": bits}}) == "1.00"
 
 
 @pytest.mark.medium

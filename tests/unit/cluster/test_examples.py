@@ -24,7 +24,7 @@ def test_each_template_either_runs_once_or_names_its_restarts():
 
 def test_each_srun_line_of_the_manual_names_a_plugin():
     """Without one, Slurm's default makes every task rank 0 of 1."""
-    pages = [ROOT / "README.md", ROOT / "slurm/README.md", *ROOT.glob("docs/**/*.md")]
+    pages = [ROOT / "README.md", *ROOT.glob("docs/**/*.md")]
     text = "\n".join(page.read_text(encoding="utf-8") for page in pages)
     lines = re.findall(r"^(?:\$ )?srun [^#\n]*", text, re.MULTILINE)
     assert lines

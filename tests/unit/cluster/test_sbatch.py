@@ -65,7 +65,7 @@ def test_the_files_of_the_folder_are_those_of_the_same_writer():
     assert files == examples()
     for name, text in files.items():
         assert len(text.splitlines()) <= 40
-        assert f"`{name}`" in (ROOT / "slurm" / "README.md").read_text()
+        assert f"`{name}`" in (ROOT / "docs/slurm/jobs.md").read_text()
 
 
 @pytest.mark.parametrize(
