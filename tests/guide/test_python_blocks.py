@@ -56,7 +56,9 @@ def test_the_readme_shows_what_its_blocks_print(tmp_path):
     shown = re.findall(r"^print\(.*\)  # (.*)", (ROOT / "README.md").read_text("utf-8"), re.M)
     command = [sys.executable, code_blocks.__file__, ROOT / "README.md"]
     assert shown
-    assert subprocess.check_output(command, cwd=tmp_path, text=True).splitlines()[-2:] == shown
+    printed = subprocess.check_output(command, cwd=tmp_path, text=True).splitlines()
+    # test_examples.py compares the steps of regression.py, on two ranks.
+    assert [line for line in printed if not line.startswith("step ")] == shown
 
 
 @pytest.mark.parametrize(
