@@ -87,14 +87,14 @@ def cost_in_steps() -> str:
     extra = {
         name: [loops.counted(run[name])["steps"] - 1 for run in steady] for name in loops.METHODS
     }
-    worst = ", ".join(f'{max(steps):.0%} for `"{name}"`' for name, steps in extra.items())
+    *others, last = (f'{max(steps):.0%} for `"{name}"`' for name, steps in extra.items())
     text = (
         f"In {len(steady)} [small NumPy trainings]({TRAINING}#convergence-on-small-problems), a "
         f"method typically needs {max(map(median, extra.values())):.0%} more steps than dense "
-        f"training. The worst cases are {worst}."
+        f"training. The worst cases are {', '.join(others)} and {last}."
     )
     if left_out := len(runs) - len(steady):
-        text += f" We leave out {left_out} more, whose dense runs differ too much by chance."
+        text += f" In {left_out} more, even the dense runs differ too much by chance to compare."
     return text
 
 
