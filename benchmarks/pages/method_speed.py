@@ -11,20 +11,6 @@ def speedups(method: str, gbits: int) -> dict[int, float]:
     return {row["entries"]: row["Allreduce"] / row[method] for row in rows}
 
 
-def on_fast_links() -> str:
-    """Return the time of a quantized step beside what faster links need for the dense bytes."""
-    rows = (row for row in read("method_speed")["links"] if row["gbits"] == 10)
-    row = max(rows, key=lambda row: row["entries"])
-    at_25, at_100 = (32e-6 * row["entries"] / gbits for gbits in (25, 100))  # milliseconds
-    return wrapped(
-        "The methods have not been measured on faster links. With one core per host, the "
-        f"quantized exchange of {row['entries']:,} entries takes "
-        f"{1e3 * row['quantized']:.0f} ms at 10 Gbit/s. A link of "
-        f"25 Gbit/s carries them uncompressed in {at_25:.0f} ms, and one of 100 Gbit/s in "
-        f"{at_100:.0f} ms. Such links need [more cores](kernels.md#threads)."
-    )
-
-
 def texts() -> dict[str, str]:
     """Return the table, and what it was measured on."""
     rows = [
@@ -41,5 +27,4 @@ def texts() -> dict[str, str]:
             "keeps its lowest density."
         ),
         "method speed table": table(("method", "link", *lengths), rows),
-        "fast links": on_fast_links(),
     }
