@@ -2,6 +2,18 @@
 
 No library tells that, so it is inferred from the host's ports and the library's variables. A wrong
 guess changes the length and the number of messages, but no result.
+
+These variables of the libraries count:
+
+- ``MPIR_CVAR_CH4_NETMOD``, ``OMPI_MCA_pml``: The package reads them to learn whether the library
+  uses UCX, for which sums over TCP take shorter messages.
+- ``OMPI_MCA_btl``, ``OMPI_MCA_btl_tcp_eager_limit``: Over TCP, exchanges in both directions keep
+  their messages below this limit, in bytes. The package assumes that Open MPI uses TCP if the host
+  has no fabric, or if the first variable selects TCP. That variable is ignored if ``OMPI_MCA_pml``
+  excludes ``ob1``, as ``ucx`` does.
+- ``FI_PROVIDER``: With ``MPIR_CVAR_CH4_NETMOD=ofi``, the package assumes that PyPI's MPICH uses TCP
+  even if the host has an InfiniBand or RoCE port, unless this variable selects a provider such as
+  ``verbs``.
 """
 
 import os

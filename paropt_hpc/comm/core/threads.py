@@ -1,4 +1,24 @@
-"""The threads that work for the collectives: OpenMP's team, and those in the background."""
+"""The threads that work for the collectives: OpenMP's team, and those in the background.
+
+The package treats these variables so:
+
+- ``OMP_NUM_THREADS``: Threads per rank. The ``paropt`` command sets it, because otherwise every
+  rank would start a thread on every core. Ranks that share a socket or a cpuset divide its cores,
+  as do the workers of ``torchrun``; they also divide a container's CPU quota, and under ``srun`` a
+  rank gets at most ``--cpus-per-task``. If it is unset, the kernels and the PyTorch backend
+  ``"paropt"`` limit their threads likewise. ``paropt run`` sets it to the CPUs of a task, unless it
+  is set. The files of ``slurm/`` replace an inherited value. A simulation that asks for several
+  cores gets their number.
+- ``OPENBLAS_NUM_THREADS``, ``MKL_NUM_THREADS``: BLAS threads per rank. ``paropt run`` sets them by
+  the same rule.
+- ``OMP_PROC_BIND``, ``OMP_PLACES``: If you set these, OpenMP pins its worker threads. Your own
+  threads keep their cores, unless another package, such as PyTorch, loads OpenMP and so pins the
+  main thread. Progress threads, and the workers and programs of a search, still get all cores of
+  the rank.
+- ``OMP_WAIT_POLICY``: Set only while OpenMP loads, and only if a rank has more threads than cores
+  of its own. Waiting threads then sleep, also those of packages that share the runtime, and leave
+  the core to a rank that has work.
+"""
 
 import os
 import sys

@@ -1,4 +1,8 @@
-"""Which segments this rank sends without their zeros; ranks need not agree on that."""
+"""Which segments this rank sends without their zeros; ranks need not agree on that.
+
+Only segments from 16 KiB to 2.5 MB are packed, which keeps the buffers below 16 MB. Nodes of
+several ranks divide an array into many short segments, so over TCP they pack from 2 KiB on.
+"""
 
 import os
 from enum import IntEnum

@@ -14,6 +14,9 @@ a reference vector (`paropt_hpc.exchange.delta`). `pipeline` has the layout of t
 schedule of steps 2 to 5 for both. On a short vector, all six steps are one call of `native_step`,
 and `nccl_step` enqueues them for NCCL. `fixed_format` is a separate rule: that of the public
 `Sparse` with the compressor `Quantize`.
+
+In ``compress_gradients`` and an ``Averager``, each parameter starts a new block. Equal gradients
+are then quantized identically, which keeps replicated layers equal under tensor parallelism.
 """
 
 from paropt_hpc._util.pickle_hooks import former_classes

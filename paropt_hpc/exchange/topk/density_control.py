@@ -7,6 +7,9 @@ its lag is above a target, and lowers it otherwise. A noisy array has much energ
 would hide the lag of the others. `ArrayLags` therefore measures that of each array too.
 
 The arithmetic has no functions such as ``exp``, whose last bit would depend on the machine.
+
+In ``paropt train``, a run starts at the level that sends all entries in 8 bits, which serves as a
+warm-up. With owners, the messages to them and from them have separate levels.
 """
 
 import math

@@ -5,6 +5,27 @@ stays where the faster one does not suit, or lacks an option that the user has s
 
 ``bench_defaults.py``, ``bench_few_evaluations.py``, ``bench_annealing.py`` and ``bench_genetic.py``
 in ``benchmarks/search`` compare the candidates.
+
+These settings change the default algorithm:
+
+- ``asynchronous``: ``steady-box-cmaes`` for numbers, else ``steady-ga``.
+- ``noisy``, with choices, bits or a permutation: ``ga``.
+- ``tol``, ``atol`` or a number of generations, with discrete variables: ``ipop-cmaes`` for numbers,
+  else ``ga``; their generations can converge.
+- a population or islands, with a permutation: ``ga``.
+- only a target in a settings file, above 200 variables: ``sep-cmaes``, which ends by itself.
+- an option that only ``ga`` or ``de`` has: that algorithm.
+
+With constraints, a real variable and a variable of two values, ``box-cmaes`` gets the option
+``switches``, for a bit that switches a constraint, as in ``x <= 100 * is_on``. With ``parallel``,
+``nsga2`` has a smaller population if the search is short and has no integers. With choices or bits,
+a callback receives a fixed number of the best members as the population.
+
+``minimize`` and ``paropt optimize`` fit the schedules of ``sa``, ``shared-sa``, ``lshade`` and
+``tpe-cmaes``, and the ``points`` of ``grid``, to the budget, unless you set them. A time limit or a
+target alone does not tell how long the run will be, so the schedule then has its default length. A
+subclass that you register inherits the schedule, if its constructor takes these options or
+``**options``, and has no other defaults for them.
 """
 
 from collections.abc import Callable, Iterator

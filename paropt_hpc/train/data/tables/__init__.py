@@ -38,4 +38,19 @@ The rules for ambiguous input:
   close numbers, are shifted and scaled in float64 first. Sparse data are float32 from the start.
 - Columns in the same notation are examined together, so wide tables load quickly. One that mixes
   numbers with words, or has leading zeros, is examined alone.
+
+Typos rarely repeat, so a frequent value is taken literally: ``NA`` may be a missing value or the
+country code of Namibia. A refused first column needs a place in ``data.numeric`` or
+``data.ignore``.
+
+Titles, comments, repeated headers, totals and unlabeled rows are skipped. ``data.all_rows = true``
+keeps rows that look like totals or units.
+
+In Python, ``load_model("runs/wine").predict(columns)`` takes a dict or a data frame. It returns
+numbers in the label's unit, so 60.2 for 60.2%. ``predict_proba`` returns the probabilities, in the
+order of the attribute ``labels``.
+
+All rows are kept, so the output lines up with the input. Totals, notes and empty rows get an empty
+prediction unless you pass ``--all-rows``. Cells that a spreadsheet would evaluate as formulas get a
+leading ``'``.
 """
