@@ -41,18 +41,8 @@ def cores_per_rank(local_ranks: int = 1, environ: Mapping[str, str] = os.environ
 
     An affinity mask need not be private: Open MPI binds several ranks to one socket, and unbound
     ranks share the cpuset of their job. They also share the CPU quota of their container.
-
-    Parameters
-    ----------
-    local_ranks : int
-        The ranks that a communicator has on this node. The launcher may report more.
-    environ : mapping
-        Environment variables.
-
-    Returns
-    -------
-    int
-        0 if there are more ranks than cores.
+    `local_ranks` are those of a communicator on this node; the launcher may report more. The result
+    is 0 if there are more ranks than cores.
     """
     mask = usable_cores()
     ranks = max(local_ranks, launcher_env.local_size(environ) or 1)

@@ -44,13 +44,7 @@ def decimal_marks(cells: Iterable[str]) -> str:
 
 
 def parse_number(cell: str, marks: str = ".") -> float:
-    """Return the number in a cell of a file whose decimal marks are `marks`.
-
-    Raises
-    ------
-    ValueError
-        If it is no finite number, or could be two.
-    """
+    """Return the one finite number of a cell, given its file's decimal `marks`, or ValueError."""
     text = cell.strip().removeprefix("'").replace("\N{MINUS SIGN}", "-")
     if not (possible := _possible_marks(text)):
         raise ValueError(f"must be a number, got {cell[:40]!r}")

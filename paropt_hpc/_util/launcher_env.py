@@ -1,14 +1,11 @@
 """The environment variables by which launchers tell a process its place in a job.
 
 A process may have the variables of several launchers. `find` decides which of them has started it,
-and every value comes from that one.
+and every value comes from that one. In a Slurm job it may also have inherited some from another
+launch: ``sbatch`` and ``srun`` pass on the environment of their caller, and overwrite only what
+they set. If the caller is a shell from ``srun --pty``, its rank and size reach every task.
 
-It imports neither NumPy nor MPI: thread counts and ``import torch`` need it before they load.
-
-Finds the variables that a process in a Slurm job has inherited from another launch. ``sbatch`` and
-``srun`` pass on the environment of their caller, and overwrite only what they set themselves. If
-the caller is a shell from ``srun --pty``, its rank and size reach every task. ``import torch``
-loads this module, so it imports only the standard library.
+It imports only the standard library: thread counts and ``import torch`` need it before NumPy loads.
 """
 
 import itertools

@@ -28,26 +28,11 @@ def decode(
     errors: str = "strict",
     line: int = 1,
 ) -> str:
-    """Return the text of a file or of some of its lines, with any byte order mark.
+    """Return the text of a file or of some of its lines, with any byte order mark, or DataError.
 
-    Parameters
-    ----------
-    content : bytes
-    source : object
-        Name of the file, for messages.
-    encoding : str, optional
-        Default: `encoding_of` the content.
-    setting : str
-        With which the user can name an encoding, if there is one.
-    errors : str
-        As for `bytes.decode`; for files of which only numbers are read, or bytes written back.
-    line : int
-        Number of the first line.
-
-    Raises
-    ------
-    DataError
-        If the content is not in that encoding, or there is no such encoding.
+    The default `encoding` is `encoding_of` the content. `errors` is that of `bytes.decode`, for
+    files of which only numbers are read, or bytes written back. Messages name the file `source`,
+    count from its `line`, and offer the `setting` by which users can name an encoding, if any.
     """
     encoding = encoding or encoding_of(content)
     try:

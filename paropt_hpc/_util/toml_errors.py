@@ -79,10 +79,8 @@ def line_of(path: Path, key: str, values: dict[str, Any]) -> int | None:
     """Return the line of ``section.key``, unless its value in `values` is not from this file."""
     with suppress(OSError, ValueError, KeyError, TypeError):
         is_small = path.is_file() and path.stat().st_size < 1 << 20
-        text, section = (
-            _plain(decode(path.read_bytes(), path)) if is_small else "",
-            "",
-        )
+        text = _plain(decode(path.read_bytes(), path)) if is_small else ""
+        section = ""
         own, used = (reduce(dict.__getitem__, key.split("."), v) for v in (loads(text), values))
         for number, line in enumerate(text.split("\n") if own == used else (), 1):
             name = section + line.partition("=")[0].strip()

@@ -27,7 +27,7 @@ _TYPESTRS = {
 _PREFIX = "\0paropt_hpc.accel\0"
 UNLIKE = f"{_PREFIX}unlike"
 
-# Why a call is left to the library, besides the reasons of `buffers` and `object_allreduce`.
+# Why a call is left to the library, besides the reasons above and those of `buffers`.
 NOT_PLAIN = "no plain array"
 STRIDES = "strides"
 UNLIKE_OBJECTS = "different objects"

@@ -1,8 +1,7 @@
-"""Collects the calls for ``--profile``, and prints them at growing intervals and at the end.
+"""Collects the calls for ``--profile``; prints at the end, after Ctrl-C, and at growing intervals.
 
-When ``--profile`` prints: at the end, after Ctrl-C, and at growing intervals before. A job that is
-stopped never reaches its end, and its main thread may be inside MPI for good. So a thread prints.
-Python's wakeup descriptor tells it of Ctrl-C, which needs no signal handler.
+A job that is stopped never reaches its end, and its main thread may be inside MPI for good. So a
+thread prints. Python's wakeup descriptor tells it of Ctrl-C, which needs no signal handler.
 """
 
 from __future__ import annotations

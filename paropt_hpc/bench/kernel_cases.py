@@ -10,15 +10,13 @@ from numpy.typing import NDArray
 
 from paropt_hpc.averaging.selftest_methods import first_line
 from paropt_hpc.bench import optimizer_kernels, sparse_kernels
-from paropt_hpc.bench.gradient_kernels import CONTESTS, KernelCase
+from paropt_hpc.bench.gradient_kernels import CASES, KernelCase
 from paropt_hpc.bench.sparse_kernels import DENSITY
 from paropt_hpc.bench.timing import Call, Timer, hot
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ParoptError
 from paropt_hpc.kernels import backend, device, index_codec, topk
 from paropt_hpc.kernels.index_codec import Codec
-
-__all__ = ["DENSITY"]
 
 CUPY_SELECTION = "CuPy argpartition"  # which sorts the whole vector, unless k is very small
 _GPU_CODECS = (Codec.RICE, Codec.ELIAS_FANO)
@@ -61,6 +59,10 @@ class Placement:
                     f"{case}: the result is wrong; paropt selftest tells "
                     "whether the installation is faulty"
                 )
+
+    def _is_new(self, case: str) -> bool:
+        """Return whether a case has no rows yet; two lengths may have been rounded alike."""
+        return all(row.case != case for row in self._timer.rows)
 
     def _on_host(self, array: Any) -> NDArray[Any]:
         return device.as_host(array) if self._gpu else array
@@ -107,9 +109,9 @@ class Cases(Placement):
         """Return the measurements, each a collective function of the length of the vector."""
         kernels: list[Callable[[int], None]] = [self._topk, self._indices]
         if not self._gpu:
-            kernels.insert(1, partial(self._contest, sparse_kernels.contest))
-            contests = *CONTESTS, *sparse_kernels.CONTESTS, *optimizer_kernels.CONTESTS
-            kernels += [partial(self._contest, prepare) for prepare in contests]
+            kernels.insert(1, partial(self._compare, sparse_kernels.contest))
+            cases = *CASES, *sparse_kernels.CASES, *optimizer_kernels.CASES
+            kernels += [partial(self._compare, prepare) for prepare in cases]
         return kernels
 
     def _case(
@@ -129,7 +131,7 @@ class Cases(Placement):
             options["threaded"] = using_threads(self.threads) if self.threads > 1 else None
         self._timer.case(name, ours, baselines, **options)
 
-    def _contest(self, prepare: Callable[[int, np.random.Generator], KernelCase], n: int) -> None:
+    def _compare(self, prepare: Callable[[int, np.random.Generator], KernelCase], n: int) -> None:
         work, n, ours, baselines, agree, rewrite = prepare(n, self._rng)
         name = self._name(work, n)
         for call in (rewrite, *ours.values(), *baselines.values()):

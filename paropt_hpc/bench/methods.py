@@ -8,6 +8,7 @@ new arrays. Unlike the collectives, the methods run on all threads of a rank.
 import gc
 import time
 import zlib
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -66,8 +67,27 @@ class Noise:
             self.x[:] = window
 
 
-class CheckedMethods(Placement):
-    """Checks the steps of a method, on the host or on a GPU."""
+class CheckedMethods(Placement, ABC):
+    """Checks and times the `chosen` methods, on the host or on a GPU."""
+
+    settling_s = 0.0  # what the last `measure` took before its timed calls, on the slowest rank
+    _prefix: str  # of the cases
+    _chosen: Sequence[Method]
+
+    @silenced()
+    def measure(self, n: int) -> None:
+        """Time each method on n entries; collective."""
+        self._timer.budget_s /= len(self._chosen)
+        self.settling_s = 0.0
+        n = max(n, MIN_ENTRIES)
+        for method in self._chosen:
+            if self._is_new(case := f"{self._prefix}{method.title}, {n:,}"):
+                gc.collect()  # the last method's state, which may be several times the vector
+                self.settling_s += self._measure(case, method, n)
+
+    @abstractmethod
+    def _measure(self, case: str, method: Method, n: int) -> float:
+        """Time one method, and return the seconds that it took to get ready."""
 
     def _check(
         self, case: str, call: Call, noise: Noise, form: Callable[[], str], *, mixes: bool
@@ -97,20 +117,16 @@ class CheckedMethods(Placement):
 
 
 class Methods(CheckedMethods):
-    """Times the `chosen` methods on vectors of float32 on the host; creation is collective.
+    """Times methods on vectors of float32 on the host; creation is collective.
 
-    Attributes
-    ----------
-    own_threads : int
-        Those with which the caller is to run this rank's kernels.
-    settling_s : float
-        What the last `measure` took before its timed calls, on the slowest rank.
+    The caller is to run this rank's kernels with `own_threads`.
     """
+
+    _prefix = PREFIX
 
     def __init__(self, comm: Communicator, timer: Timer, chosen: Sequence[Method]) -> None:
         super().__init__(comm, timer, gpu=False)
         self._chosen = chosen
-        self.settling_s = 0.0
         cores = max(1, cores_per_rank(comm.node_size))
         # By default OpenMP takes all cores that a rank may run on, also those of other ranks.
         self.own_threads = rank_threads() if requested_threads() else min(rank_threads(), cores)
@@ -132,22 +148,11 @@ class Methods(CheckedMethods):
             notes.append(f"The methods left cores idle; try OMP_NUM_THREADS={cores}.")
         return notes
 
-    @silenced()
-    def measure(self, n: int) -> None:
-        """Time each method on n entries; collective."""
-        self._timer.budget_s /= len(self._chosen)
-        self.settling_s = sum(self._measure(method, n) for method in self._chosen)
-
-    def _measure(self, method: Method, n: int) -> float:
-        """Time one method, and return the seconds that it took to get ready."""
+    def _measure(self, case: str, method: Method, n: int) -> float:
         from mpi4py import MPI
 
-        case = f"{PREFIX}{method.title}, {max(n, MIN_ENTRIES):,}"
-        if any(row.case == case for row in self._timer.rows):  # two lengths were rounded alike
-            return 0.0
-        gc.collect()  # the last method's state, which may be several times the vector
         began = time.perf_counter()
-        noise = Noise(max(n, MIN_ENTRIES), self._rng, is_correlated=method.is_correlated)
+        noise = Noise(n, self._rng, is_correlated=method.is_correlated)
         x = noise.x
         averagers = {EXACT: Averager(self._comm), OURS: Averager(self._comm, method=method.name)}
         calls = {name: step_of(average, x) for name, average in averagers.items()}

@@ -3,7 +3,6 @@
 They settle on fresh noise as in `methods`. The baseline gets all entries as one vector.
 """
 
-import gc
 import math
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -16,7 +15,6 @@ import numpy as np
 
 from paropt_hpc.averaging import selftest_methods
 from paropt_hpc.averaging.averager import Averager
-from paropt_hpc.averaging.checks.unused_options import silenced
 from paropt_hpc.bench.collective_baselines import Method
 from paropt_hpc.bench.kernel_cases import Placement
 from paropt_hpc.bench.methods import CheckedMethods, Noise, last_encoding, settle, step_of
@@ -28,18 +26,15 @@ from paropt_hpc.compress import MIN_ENTRIES
 from paropt_hpc.kernels import device
 
 PREFIX = "GPU method: "  # of the cases
+AVERAGER_PREFIX = "GPU Averager: "
 
 _MAX_LAYERS = 80  # each with a weight and a bias, which are about as many arrays as ResNet-50 has
 _LAYER_ENTRIES = 1 << 14  # at least, on average
 _BIAS_ENTRIES = 100  # no whole block of a quantizer, so gaps follow
 _WEIGHTS = 4, 9, 4  # the ratios of successive layers' sizes
 
+#: Returns the library's all-reduce of a vector, given on the GPU and on the host.
 Baseline = Callable[[Any, Any], Mapping[str, Call]]
-
-AVERAGER_PREFIX = "GPU Averager: "  # of the cases
-
-
-"""Returns the library's all-reduce of a vector, given on the GPU and on the host."""
 
 
 def parts_of_model(n: int) -> list[slice]:
@@ -53,13 +48,9 @@ def parts_of_model(n: int) -> list[slice]:
 
 
 class MethodsOnGpus(CheckedMethods):
-    """Times the `chosen` methods on arrays of CuPy, on each of the connected `routes`.
+    """Times methods on arrays of CuPy, on each of the connected `routes`."""
 
-    Attributes
-    ----------
-    settling_s : float
-        What the last `measure` took before its timed calls, on the slowest rank.
-    """
+    _prefix = PREFIX
 
     def __init__(
         self,
@@ -73,20 +64,8 @@ class MethodsOnGpus(CheckedMethods):
         self._chosen = chosen
         self._routes = routes
         self._baseline = baseline
-        self.settling_s = 0.0
 
-    @silenced()
-    def measure(self, n: int) -> None:
-        """Time each method on n entries; collective."""
-        self._timer.budget_s /= len(self._chosen)
-        self.settling_s = sum(self._measure(one, max(n, MIN_ENTRIES)) for one in self._chosen)
-
-    def _measure(self, method: Method, n: int) -> float:
-        """Time one method, and return the seconds that it took to get ready."""
-        case = f"{PREFIX}{method.title}, {n:,}"
-        if any(row.case == case for row in self._timer.rows):  # two lengths were rounded alike
-            return 0.0
-        gc.collect()  # the last method's state, which may be several times the vector
+    def _measure(self, case: str, method: Method, n: int) -> float:
         began = time.perf_counter()
         noise = Noise(n, self._rng, is_correlated=method.is_correlated, xp=device.cupy())
         arrays = [noise.x[part] for part in parts_of_model(n)]
@@ -175,7 +154,7 @@ class Averagers(Placement):
         rows = math.isqrt(n := max(n, MIN_ENTRIES))
         shape = (rows, n // rows) if method.options.get("bits") == 1 else (n,)  # it needs a matrix
         case = f"{AVERAGER_PREFIX}{method.title}, {math.prod(shape):,}"
-        if any(row.case == case for row in self._timer.rows):  # two lengths were rounded alike
+        if not self._is_new(case):
             return
         host = self._rng.standard_normal(shape, dtype=np.float32)
         fresh, x = (self._on_gpu(host) for _ in range(2))
@@ -197,9 +176,8 @@ class Averagers(Placement):
                 error = abs(device.as_host(x).reshape(shape) - host).mean()
                 self._expect(case, error <= 1e-3 * abs(host).mean())
         baseline = self._baseline(x, summed)
-        for row in self._timer.case(
-            case, ours, baseline, moved=host.nbytes, before=rewrite
-        ).values():
+        timed = self._timer.case(case, ours, baseline, moved=host.nbytes, before=rewrite)
+        for row in timed.values():
             row.bus_bandwidth = (2 - 2 / self._comm.size) * row.bytes / row.median_s
 
     def _on_gpu(self, host: Any) -> Any:
@@ -214,8 +192,5 @@ class Averagers(Placement):
             return {"MPI": partial(MPI.COMM_WORLD.Allreduce, MPI.IN_PLACE, host)}
         nccl, route = device.nccl(), self._library.transport.cached(Routes).library
         assert route is not None
-        return {
-            "ncclAllReduce": partial(
-                route.allreduce, device.view(x), nccl.NCCL_FLOAT32, nccl.NCCL_SUM
-            )
-        }
+        call = partial(route.allreduce, device.view(x), nccl.NCCL_FLOAT32, nccl.NCCL_SUM)
+        return {"ncclAllReduce": call}

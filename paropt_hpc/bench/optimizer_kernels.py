@@ -58,4 +58,4 @@ def _adamw(n: int, rng: Generator) -> KernelCase:
     return KernelCase("AdamW", n, {"fused": fused}, baselines, agree, copies.rewrite)
 
 
-CONTESTS = (_adamw,)
+CASES = (_adamw,)

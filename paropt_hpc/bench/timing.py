@@ -128,27 +128,13 @@ def compared(rows: list[Row]) -> list[tuple[Row, Row, float]]:
 
 @dataclass
 class Timer:
-    """Time the cases of one subject, and collect their rows.
-
-    Parameters
-    ----------
-    subject : str
-        Name of the kernel, collective or program.
-    repeats : int
-        Timed calls of every candidate of a case.
-    synchronise : callable, optional
-        Called before every timed call: a barrier.
-    slowest : callable, optional
-        Takes this rank's seconds and returns those of the slowest rank; collective.
-    budget_s : float
-        A case ends after so many seconds, but not before it has three timed turns.
-    """
+    """Times the cases of one kernel, collective or program, and collects their rows."""
 
     subject: str
-    repeats: int = 21
-    synchronise: Call = lambda: None
-    slowest: Callable[[float], float] = lambda seconds: seconds
-    budget_s: float = math.inf
+    repeats: int = 21  # timed calls of every candidate of a case
+    synchronise: Call = lambda: None  # a barrier before every timed call
+    slowest: Callable[[float], float] = lambda seconds: seconds  # of all ranks; collective
+    budget_s: float = math.inf  # a case ends after it, but not before it has three timed turns
     rows: list[Row] = field(default_factory=list)
 
     def case(
@@ -164,24 +150,13 @@ class Timer:
         bits: Mapping[str, float] | None = None,
         threaded: Callable[[Call], Call] | None = None,
     ) -> dict[str, Row]:
-        """Time all candidates of a case in turns.
+        """Time all candidates of a case that must move `moved` bytes, in turns.
 
-        Parameters
-        ----------
-        ours, baselines : mapping of str to callable
-            The candidates. One that returns `Seconds` has timed itself, perhaps in another process.
-        moved : int
-            Bytes that the task must move.
-        limit_s : float, optional
-            Seconds that the machine needs at least for the same bytes.
-        limit : callable, optional
-            A call that takes as long, timed in turns with the candidates; replaces `limit_s`.
-        before : callable
-            Rewrites the inputs before every timed call; not timed.
-        bits : mapping of str to float, optional
-            Bits per index of candidates that encode.
-        threaded : callable, optional
-            Returns one of `ours` with all threads, which then takes turns too.
+        A candidate that returns `Seconds` has timed itself, perhaps in another process. `limit_s`
+        is the least that the machine needs for these bytes, or else `limit` is a call that takes as
+        long, and is timed in turns too. So is each of `ours` with all threads, if `threaded`
+        makes such a call of it. `before` rewrites the inputs before every timed call, untimed.
+        `bits` has the bits per index of candidates that encode.
         """
         floor = {"limit": limit} if limit is not None else {}
         shared = {f"threaded {key}": threaded(call) for key, call in ours.items() if threaded}

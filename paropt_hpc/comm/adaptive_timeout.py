@@ -21,11 +21,6 @@ class AdaptiveTimeout:
     piece of work has finished. Then the limit is 20 times the longest one, and at least the default
     timeout beyond the work's own time limit. A timeout set by the user, for instance by
     ``PAROPT_TIMEOUT``, takes precedence.
-
-    Parameters
-    ----------
-    comm : Communicator
-        The ranks that wait for one another.
     """
 
     _allowed = 0.0

@@ -10,17 +10,12 @@ from paropt_hpc.comm.core.tags import Tag
 
 
 def clock_offsets(comm: Communicator, rounds: int = 20) -> NDArray[np.float64]:
-    """Measure the offset of each rank's ``time.perf_counter()`` from that of rank 0; collective.
+    """Return the seconds to add to each rank's ``perf_counter`` to get that of rank 0; collective.
 
     Rank 0 asks every other rank for its time in several rounds. The round with the shortest round
     trip counts; the answer is assumed to be from its middle (D. Mills, "Internet time
     synchronization: the network time protocol", IEEE Transactions on Communications 39(10), 1991).
     The error is at most half of the round trip.
-
-    Returns
-    -------
-    ndarray, shape (size,)
-        Seconds to add to the clock of each rank to get that of rank 0; the same on all ranks.
     """
     offsets = np.zeros(comm.size)
     if comm.size == 1:

@@ -44,7 +44,7 @@ class Collectives(Messages):
     one in Fortran order, `allreduce`, `broadcast` and `neighbor_exchange` work on a copy, so that
     the order may differ between ranks; pass ``array.T`` on all ranks to save it. The other methods
     take the elements as they lie in memory, as mpi4py does, with the exception that
-    :class:`~paropt_hpc.comm.Communicator` describes.
+    :class:`~paropt_hpc.comm.Communicator` describes. It also lists the errors of all methods.
     """
 
     node_rank: int
@@ -133,17 +133,11 @@ class Collectives(Messages):
 
         Raises
         ------
-        TypeError, ValueError
-            An argument is invalid; nothing has been sent.
         ConfigError
             The algorithm needs the native module, or memory that the ranks share.
         CollectiveMismatch
             The ranks passed different sizes, dtypes or operations (found by ``"shared"`` and
             ``"hierarchical"`` inside a node, by all in checking mode).
-        CollectiveTimeout
-            A rank did not arrive. This communicator can no longer be used.
-        RuntimeError
-            MPI failed, or a neighbour passed another size; the result is then undefined.
         """
         if rtol is not None and (rtol := checked_rtol(rtol, algorithm)):
             fast = self._fast
@@ -192,40 +186,24 @@ class Collectives(Messages):
         Some reductions are finished when this method returns: those of arrays on a GPU, those by
         ``"mpi"``, all without the native module, and those by messages, as between nodes, if MPI
         does not provide ``MPI_THREAD_MULTIPLE``. Checking mode waits for the calls of all ranks.
+        Errors of the running reduction are raised by ``wait``.
 
         Parameters
         ----------
         buffer, op, algorithm, out, rtol
             See :meth:`allreduce`.
-
-        Returns
-        -------
-        Request
-
-        Raises
-        ------
-        TypeError, ValueError, ConfigError, CollectiveMismatch
-            As :meth:`allreduce`; later errors are raised by ``wait``.
         """
         if rtol is not None and (rtol := checked_rtol(rtol, algorithm)):
-            return self.__iallreduce_within(rtol, buffer, op, out)
-        request: Request | None = self._fast.iallreduce(buffer, op, algorithm, out)
+            entries = self._fast.iallreduce, self._fast.rounded_iallreduce
+            request: Request | None = self.__enter(*entries, buffer, op, out, rtol)
+        else:
+            request = self._fast.iallreduce(buffer, op, algorithm, out)
         if request is not None:
             return request
         if device.is_device(buffer):
-            self.allreduce(buffer, op, algorithm, out)
+            self.allreduce(buffer, op, algorithm, out, rtol)
             return Request()
-        return self.dense_reducer.start(buffer, op_name(op, buffer), algorithm, out)
-
-    def __iallreduce_within(self, rtol: float, buffer: Any, op: Any, out: Any) -> Request:
-        entries = self._fast.iallreduce, self._fast.rounded_iallreduce
-        request: Request | None = self.__enter(*entries, buffer, op, out, rtol)
-        if request is not None:
-            return request
-        if device.is_device(buffer):
-            self._allreduce(buffer, op_name(op, buffer), "auto", out, rtol)
-            return Request()
-        return self.dense_reducer.start(buffer, op_name(op, buffer), "auto", out, rtol)
+        return self.dense_reducer.start(buffer, op_name(op, buffer), algorithm, out, rtol or 0.0)
 
     @spelled
     def reduce_scatter(
@@ -246,13 +224,6 @@ class Collectives(Messages):
             overlap it otherwise.
         op : str
             As in :meth:`allreduce`.
-
-        Raises
-        ------
-        TypeError, ValueError
-            An argument is invalid; nothing has been sent.
-        CollectiveMismatch, CollectiveTimeout, RuntimeError
-            As :meth:`allreduce`.
         """
         if not self._fast.reduce_scatter(buffer, out, op):
             self.dense_reducer.reduce_scatter(buffer, out, op_name(op, buffer))
@@ -267,13 +238,9 @@ class Collectives(Messages):
         Parameters
         ----------
         n : int
-            Number of elements, the same on all ranks.
+            Length of the vector, the same on all ranks.
         dtype : dtype
             One that :meth:`allreduce` takes.
-
-        Returns
-        -------
-        ndarray, shape (n,)
         """
         transport = self.transport
         transport.begin()
@@ -298,37 +265,16 @@ class Collectives(Messages):
             `size` times as many elements, of the same dtype. Overwritten with the buffers in the
             order of the ranks. `buffer` may be this rank's part of `out`, but must not overlap it
             otherwise.
-
-        Raises
-        ------
-        TypeError, ValueError
-            An argument is invalid; nothing has been sent.
-        CollectiveMismatch
-            The ranks passed different sizes or dtypes (in checking mode only).
-        CollectiveTimeout
-            A rank did not arrive.
         """
         if not self._fast.allgather(buffer, out, None):
             data_movement.allgather(self.transport, buffer, out)
 
     def gather_scalars(self, value: float) -> NDArray[np.float64]:
-        """Gather one number from every rank on all ranks.
-
-        Returns
-        -------
-        ndarray, shape (size,), float64
-            A new array, in the order of the ranks.
-        """
+        """Gather one number from every rank on all ranks, as a new float64 array by rank."""
         return self.gather_vectors([value])[:, 0]
 
     def gather_vectors(self, values: Sequence[float]) -> NDArray[np.float64]:
-        """Gather some numbers from every rank on all ranks; their count is the same on all ranks.
-
-        Returns
-        -------
-        ndarray, shape (size, len(values)), float64
-            A new array, in the order of the ranks.
-        """
+        """Gather equally many numbers from every rank on all ranks, as float64 with a row each."""
         transport = self.transport
         start = transport.begin()
         mapped_memory.await_gpu(values)
@@ -350,11 +296,6 @@ class Collectives(Messages):
             As in :meth:`allgather`. Required on `root`, ignored on the others.
         root : int
             A rank in [0, size).
-
-        Raises
-        ------
-        TypeError, ValueError, CollectiveMismatch, CollectiveTimeout
-            As :meth:`allgather`.
         """
         if not self._fast.gather(buffer, out, root):
             data_movement.gather(self.transport, buffer, out, root)
@@ -373,11 +314,6 @@ class Collectives(Messages):
             may be that part of `buffer`, but must not overlap it otherwise.
         root : int
             A rank in [0, size).
-
-        Raises
-        ------
-        TypeError, ValueError, CollectiveMismatch, CollectiveTimeout
-            As :meth:`allgather`.
         """
         if not self._fast.scatter(buffer, out, root):
             data_movement.scatter(self.transport, buffer, out, root)
@@ -401,16 +337,7 @@ class Collectives(Messages):
             the dtype of `buffer` and does not overlap it.
         send_counts, recv_counts : sequence of int, optional
             Number of elements that this rank sends to, and receives from, each rank. Default: the
-            same number for all.
-
-        Raises
-        ------
-        TypeError, ValueError
-            An argument is invalid; nothing has been sent.
-        CollectiveMismatch
-            A receiver expects another number of elements than it is sent (in checking mode only).
-        CollectiveTimeout
-            A rank did not arrive.
+            same number for all. Checking mode compares those of senders and receivers.
         """
         if not self._fast.alltoall(buffer, out, send_counts, recv_counts):
             data_movement.alltoall(self.transport, buffer, out, send_counts, recv_counts)
@@ -424,11 +351,6 @@ class Collectives(Messages):
             The same size and dtype on all ranks; writable except on `root`.
         root : int
             A rank in [0, size).
-
-        Raises
-        ------
-        TypeError, ValueError
-            An argument is invalid; nothing has been sent.
         """
         if self._fast.broadcast(buffer, root):
             return
@@ -481,15 +403,6 @@ class Collectives(Messages):
         -------
         ndarray
             `out` if given, else `buffer`.
-
-        Raises
-        ------
-        TypeError, ValueError
-            An argument is invalid; nothing has been sent.
-        CollectiveTimeout
-            A neighbour did not arrive.
-        RuntimeError
-            MPI failed, or a neighbour passed another size; the result is then undefined.
 
         Notes
         -----

@@ -51,12 +51,7 @@ class Inbox:
     """Sends bytes to any rank, and receives them from any rank.
 
     Creation is collective, all methods are local. Messages from one rank arrive in the order in
-    which they were sent.
-
-    Parameters
-    ----------
-    comm : Communicator
-        Its timeout applies to :meth:`wait` and :meth:`flush`.
+    which they were sent. The timeout of `comm` applies to `wait` and `flush`.
     """
 
     def __init__(self, comm: Communicator) -> None:
@@ -117,12 +112,8 @@ class BatchInbox:
     """An inbox for many short messages, each of which costs little more than its calls of MPI.
 
     Creation is collective, all methods are local. Messages from one rank arrive in the order in
-    which they were sent. They are not empty, and must name their sender themselves.
-
-    Parameters
-    ----------
-    comm : Communicator
-        Of more than one rank.
+    which they were sent. They are not empty, and must name their sender themselves. It needs
+    more than one rank.
     """
 
     def __init__(self, comm: Communicator) -> None:

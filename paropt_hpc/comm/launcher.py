@@ -131,13 +131,7 @@ def srun_plugin() -> str | None:
 
 
 def mpiexec() -> list[str]:
-    """Return the command that starts ranks: ``PAROPT_MPIEXEC``, or the ``mpiexec`` that is found.
-
-    Raises
-    ------
-    ConfigError
-        There is none.
-    """
+    """Return the command that starts ranks: ``PAROPT_MPIEXEC``, or a found ``mpiexec``."""
     if named := os.environ.get("PAROPT_MPIEXEC"):
         return shlex.split(named)
     beside = Path(sys.executable).with_name("mpiexec")  # of an MPI installed by pip

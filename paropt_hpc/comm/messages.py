@@ -62,11 +62,6 @@ class Messages:
         -------
         Request
             Done when `buffer` may be used again. Its ``wait`` has the communicator's timeout.
-
-        Raises
-        ------
-        TypeError, ValueError
-            An argument is invalid.
         """
         request = self._fast.isend(buffer, dest, tag)
         return request or point_to_point.isend(self.transport, buffer, dest, tag)
@@ -93,11 +88,6 @@ class Messages:
         idle : callable, optional
             For a background thread: called between polls, and may sleep. No timeout runs until it
             returns False.
-
-        Raises
-        ------
-        TypeError, ValueError
-            An argument is invalid; nothing has been sent.
         """
         if idle is None and operation == "swap" and self._fast.swap(outgoing, incoming):
             return
@@ -155,11 +145,6 @@ class Messages:
         -------
         ReceiveRequest
             Its ``wait`` has the communicator's timeout; afterwards ``source`` is the sender.
-
-        Raises
-        ------
-        TypeError, ValueError
-            An argument is invalid.
         """
         request = self._fast.irecv(buffer, source, tag)
         return request or point_to_point.irecv(self.transport, buffer, source, tag)
@@ -209,11 +194,6 @@ class Messages:
         list of ndarray, uint8
             The messages in the order of the ranks; with one rank, `payload` itself. They may be
             passed on. With `lengths`, the next such call may overwrite them.
-
-        Raises
-        ------
-        TypeError, ValueError
-            `payload` is not as above; nothing has been sent then.
         """
         views: list[NDArray[np.uint8]] = self._fast.allgather_bytes(payload, lengths)
         if views:
@@ -249,11 +229,6 @@ class Messages:
         -------
         list of ndarray, uint8
             The messages for this rank, in the order of their senders. They may be passed on.
-
-        Raises
-        ------
-        TypeError, ValueError
-            `payloads` is not as above; nothing has been sent then.
         """
         return self._fast.alltoall_bytes(payloads) or self._alltoall_bytes(payloads)
 
@@ -330,11 +305,6 @@ class Messages:
         -------
         list of NeighborMessage
             In the order of the ranks. The payloads may be passed on.
-
-        Raises
-        ------
-        TypeError, ValueError
-            An argument is invalid; nothing has been sent.
         """
         self.transport.exchanges += 1
         if step >= 0 and neighbor_exchange.is_periodic(topology):

@@ -24,25 +24,12 @@ def measure(
     repeats: int = 15,
     report: Callable[[int, dict[str, float]], None] | None = None,
 ) -> Table:
-    """Measure a float32 sum by every algorithm that works on `comm`; collective.
+    """Return the table of a float32 sum by every algorithm that works on `comm`; collective.
 
-    Parameters
-    ----------
-    comm : Communicator
-        Of more than one rank, with the native module.
-    sizes : sequence of int
-        In bytes, multiples of 4.
-    repeats : int
-        Calls per size and algorithm, interleaved; the buffer is rewritten before each. An
-        algorithm that is slow and far behind is only called twice.
-    report : callable, optional
-        Called on every rank after each size, with the size and the seconds of each algorithm.
-        These are infinite for one that was given up at a smaller size.
-
-    Returns
-    -------
-    Table
-        For the shape of `comm` only; the same on all ranks.
+    `comm` has more than one rank, and the native module. `sizes` are bytes, multiples of 4. The
+    algorithms take turns in `repeats` calls for each; one that is slow and far behind gets only
+    two. After each size, every rank calls `report` with it and the seconds of each algorithm, which
+    are infinite for one that was given up at a smaller size.
     """
     names = ("mpi", *comm.shape.algorithms())
     contenders, rows = list(names), []

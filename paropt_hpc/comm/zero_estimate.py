@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm.communicator import Communicator
 from paropt_hpc.comm.core.zero_skipping import ZeroSkipping
-from paropt_hpc.comm.network.cost_model import _range_of
+from paropt_hpc.comm.network.cost_model import range_of
 
 _LINE = 64  # bytes, which are 16 words
 _STRATA = 32  # equal parts of a vector, since each segment is packed or not on its own
@@ -106,7 +106,7 @@ def _steps(comm: Communicator, sample: Sample) -> Iterator[_Step]:
     """Yield the messages between nodes; none if the library sums, which skips nothing."""
     nodes, nbytes, is_narrow = comm.shape.nodes, sample.nbytes, sample.itemsize == 2
     options = comm.transport.options
-    chosen = _range_of(comm.choice.plan, nbytes)
+    chosen = range_of(comm.choice.plan, nbytes)
     name, teams = chosen.narrow if is_narrow else chosen.algorithm, 1
     if name == "hierarchical":
         name, teams = chosen.between, chosen.stripes

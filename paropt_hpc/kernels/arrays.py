@@ -21,16 +21,13 @@ __all__ = ["namespace"]
 # NumPy and CuPy arrays share the operations used here, but no common type.
 Array = Any
 
-BLOCK = 65536
+BLOCK = 65536  # entries: two or three operands of this size fit into the level-2 cache
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 # A whole page, since a load waits for a recent store to the same place in another page. NumPy's
 # long arrays begin at byte 16 of one, so the stores to this vector stay behind their loads.
 _PAGE = 4096
-
-
-"""Entries of a block: two or three operands of this size fit into the level-2 cache."""
 
 
 def on_gpu_of(name: str) -> Callable[[_Function], _Function]:
@@ -128,14 +125,13 @@ def like(host: NDArray[Any], array: Array) -> Array:
 
 def placed(state: dict[str, Any], place: Callable[[Any], Any]) -> dict[str, Any]:
     """Apply `place` to every array of a nested state, and return the new state."""
-    return {
-        name: placed(value, place)
-        if isinstance(value, dict)
-        else place(value)
-        if getattr(value, "ndim", 0) > 0
-        else value
-        for name, value in state.items()
-    }
+
+    def moved(value: Any) -> Any:
+        if isinstance(value, dict):
+            return placed(value, place)
+        return place(value) if getattr(value, "ndim", 0) > 0 else value
+
+    return {name: moved(value) for name, value in state.items()}
 
 
 def blocks(array: Array) -> tuple[slice, ...]:

@@ -177,8 +177,10 @@ def decode(
     memory = memory_of(data if out is None else out)
     data = memory.to_bytes("data", data)
     if out is None:
-        if codec is not Codec.FULL:
-            _check_plausible(memory.check_array("data", data, (_UINT8,)).size, k)
+        # Every codec but FULL needs a bit per index. A false k must not cause a large allocation.
+        size = memory.check_array("data", data, (_UINT8,)).size
+        if codec is not Codec.FULL and k > 8 * size:
+            raise MessageError(f"index stream is truncated: {size} bytes cannot hold {k} indices")
         out = memory.empty(k, index_dtype(n))
     memory.check_array("out", out, (index_dtype(n),), writable=True, length=k)
     memory.check_separate("out", out, "data", data)
@@ -198,9 +200,3 @@ def _named(codec: Codec | str) -> Codec:
     if found is None:
         raise ValueError("codec must be given to decode, got 'auto'; pass the codec of the sender")
     return found
-
-
-def _check_plausible(size: int, k: int) -> None:
-    # Every codec but FULL needs a bit per index. A false k must not cause a large allocation.
-    if k > 8 * size:
-        raise MessageError(f"index stream is truncated: {size} bytes cannot hold {k} indices")

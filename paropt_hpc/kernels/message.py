@@ -21,6 +21,7 @@ from paropt_hpc.kernels.memory import (
     check_array,
     check_counts,
     check_separate,
+    checked_out,
     index_dtype,
     memory_of,
     prefix,
@@ -239,10 +240,10 @@ def decode(data: Any, out: tuple[NDArray[Any], NDArray[Any]] | None = None) -> D
     data = memory.to_bytes("data", data)
     head = header(data)
     if out is None:
-        out = memory.empty(head.k, index_dtype(head.n)), memory.empty(head.k, head.dtype)
+        indices = memory.empty(head.k, index_dtype(head.n))
+        values = memory.empty(head.k, head.dtype)
     else:
-        _check_out(memory, out, head, data)
-    indices, values = (prefix(array, head.k) for array in out)
+        indices, values = checked_out(memory, out, head.n, head.k, head.dtype, data=data)
     memory.kernels().decode_message(data, indices, values)
     return Decoded(indices, values, head.n)
 
@@ -378,15 +379,3 @@ def _check_places(
         check_array("messages", data, (_UINT8,))
         for name, array in arrays.items():
             check_separate(name, array, "messages", data)
-
-
-def _check_out(
-    memory: Memory, out: tuple[NDArray[Any], NDArray[Any]], head: Header, data: Any
-) -> None:
-    dtypes = (index_dtype(head.n), head.dtype)
-    for name, array, dtype in zip(("out indices", "out values"), out, dtypes, strict=True):
-        size = memory.check_array(name, array, (dtype,), writable=True).size
-        if size < head.k:
-            raise ValueError(f"{name} must have at least {head.k} entries, got {size}")
-        memory.check_separate(name, array, "data", data)
-    memory.check_separate("out indices", out[0], "out values", out[1])

@@ -39,31 +39,20 @@ def worst_entry(vector: Array, limits: Limits = (), stride: int = 1) -> int:
 def magnitudes(vector: Array, places: Array) -> Array:
     """Return those of some entries on the host, with 0 for any that is not finite."""
     flat = places.ravel()
-    values = to_host(vector.take(flat if is_list(vector) else like(flat, vector))).astype(
-        np.float64
-    )
+    taken = vector.take(flat if is_list(vector) else like(flat, vector))
+    values = to_host(taken).astype(np.float64)
     return np.nan_to_num(abs(values), posinf=0).reshape(places.shape)
 
 
 class ResultCheck:
     """Finds out whether results are finite in the dtypes of the arrays that get them.
 
-    Parameters
-    ----------
-    arrays : iterable of (int, dtype)
-        The entries and the dtype of each.
-    dtype, xp
-        Those of the vector.
-    stride : int
-        The entries that turn NaN together.
-    bound : callable, optional
-        Returns a bound on the magnitudes of the last result. A low one spares the pass over it.
+    `arrays` has the entries and the dtype of each; `dtype` and `xp` are those of the vector, in
+    which `stride` entries turn NaN together. `bound` returns a bound on the magnitudes of the last
+    result: a low one spares the pass over it.
 
-    Attributes
-    ----------
-    found : ndarray, shape (1,)
-        Not 0 if the last result was not finite. A GPU writes it, as its last work of that step, and
-        `confirm` must follow.
+    ``found[0]`` is not 0 if the last result was not finite. A GPU writes it, as its last work of
+    that step, and `confirm` must follow.
     """
 
     def __init__(

@@ -61,13 +61,7 @@ class Compiled(NamedTuple):
 
 
 class Nvrtc:
-    """The library of a major version of CUDA.
-
-    Raises
-    ------
-    OSError
-        It is neither in a wheel nor in the system's folders.
-    """
+    """The library of a major version of CUDA, from a wheel or the system; else OSError."""
 
     def __init__(self, cuda: int) -> None:
         self._library = _load(f"libnvrtc.so.{cuda}")
@@ -89,12 +83,8 @@ class Nvrtc:
     def compile(self, kernels: Sequence[str], capability: int, *options: str) -> Compiled:
         """Compile instances of the kernel templates, named as in C++, for a GPU.
 
-        A GPU that is newer than the library gets PTX, which its driver translates.
-
-        Raises
-        ------
-        RuntimeError
-            The GPU is too old, or the compilation fails.
+        A GPU that is newer than the library gets PTX, which its driver translates. One that is too
+        old raises RuntimeError, as a failed compilation does.
         """
         known = [one for one in self.architectures() if one <= capability]
         if not known:

@@ -5,7 +5,7 @@ from typing import Any
 from numpy.typing import NDArray
 
 from paropt_hpc.kernels.index_sorting import as_indices
-from paropt_hpc.kernels.memory import FLOATS, Memory, index_dtype, memory_of
+from paropt_hpc.kernels.memory import FLOATS, index_dtype, memory_of
 
 __all__ = ["add", "scatter_add"]
 
@@ -59,12 +59,8 @@ def scatter_add(
     memory = memory_of(dense)
     view = memory.check_array("dense", dense, FLOATS, writable=True)
     indices = as_indices(indices, view.size)
-    _check_sparse(memory, dense, view, indices, values)
-    memory.kernels().scatter_add(dense, indices, values, float(scale))
-
-
-def _check_sparse(memory: Memory, dense: Any, view: Any, indices: Any, values: Any) -> None:
     k = memory.check_array("indices", indices, (index_dtype(view.size),)).size
     memory.check_array("values", values, (view.dtype,), length=k)
     memory.check_separate("dense", dense, "indices", indices)
     memory.check_separate("dense", dense, "values", values)
+    memory.kernels().scatter_add(dense, indices, values, float(scale))

@@ -10,14 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc._util.integers import whole_numbers
-from paropt_hpc.kernels.memory import (
-    ALL_FLOATS,
-    Memory,
-    check_counts,
-    index_dtype,
-    memory_of,
-    prefix,
-)
+from paropt_hpc.kernels.memory import ALL_FLOATS, check_counts, checked_out, index_dtype, memory_of
 from paropt_hpc.kernels.rng import philox
 
 __all__ = ["Hint", "Selection", "random", "select", "threshold"]
@@ -112,7 +105,9 @@ def select(
     if out is None:
         indices, values = memory.empty(k, index_dtype(n)), memory.empty(k, dtype)
     else:
-        indices, values = _checked_out(memory, out, dtype, n, k, gradient, residual)
+        indices, values = checked_out(
+            memory, out, n, k, dtype, gradient=gradient, residual=residual
+        )
     if hint is not None and not isinstance(hint, Hint):
         raise TypeError(f"hint must be a Hint, got {type(hint).__name__}")
     words = None if hint is None else hint.words
@@ -194,25 +189,3 @@ def random(n: int, k: int, seed: int, *ids: int) -> NDArray[Any]:
     if wanted == k:
         return chosen
     return np.setdiff1d(np.arange(n, dtype=chosen.dtype), chosen, assume_unique=True)
-
-
-def _checked_out(
-    memory: Memory,
-    out: tuple[NDArray[Any], NDArray[Any]],
-    dtype: np.dtype[Any],
-    n: int,
-    k: int,
-    gradient: NDArray[Any],
-    residual: NDArray[Any] | None,
-) -> tuple[NDArray[Any], NDArray[Any]]:
-    indices, values = out
-    dtypes = {"out indices": index_dtype(n), "out values": dtype}
-    for (name, wanted), array in zip(dtypes.items(), out, strict=True):
-        size = memory.check_array(name, array, (wanted,), writable=True).size
-        if size < k:
-            raise ValueError(f"{name} must have at least {k} entries, got {size}")
-        memory.check_separate(name, array, "gradient", gradient)
-        if residual is not None:
-            memory.check_separate(name, array, "residual", residual)
-    memory.check_separate("out indices", indices, "out values", values)
-    return prefix(indices, k), prefix(values, k)

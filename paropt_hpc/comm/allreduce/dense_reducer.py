@@ -9,13 +9,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.comm.allreduce.library_reduce import (
-    ALL_DTYPES,
-    LibraryReducer,
-    check_reduction,
-    has_kernel,
-)
-from paropt_hpc.comm.allreduce.ring_allreduce import ring_volume
+from paropt_hpc.comm.allreduce.library_reduce import ALL_DTYPES, ALL_OPS, LibraryReducer, has_kernel
+from paropt_hpc.comm.allreduce.ring_allreduce import check_op, ring_volume
 from paropt_hpc.comm.allreduce.tolerance import Rounding, latencies_of, rounding_for
 from paropt_hpc.comm.core.buffers import as_numbers, for_kernel, grown, in_c_order, in_memory_order
 from paropt_hpc.comm.core.request import Request
@@ -152,7 +147,7 @@ class DenseReducer:
         buffer, out = in_memory_order(buffer, out)
         source = as_numbers(buffer, writable=False, dtypes=ALL_DTYPES)
         as_numbers(out, "out", dtypes=ALL_DTYPES)
-        check_reduction(op, source.dtype)
+        check_op(op, source.dtype, ALL_OPS)
         place = check_parts(transport, ("out", out), ("buffer", buffer))
         source, out = for_kernel(source, op), for_kernel(out.reshape(-1), op)
         algorithm = self._chosen("auto", op, source)
@@ -237,7 +232,7 @@ class DenseReducer:
     def _await_link(self) -> None:
         """Begin the transfer over an emulated link when all ranks have arrived."""
         if self._transport.options.link is not None:
-            self._transport.barrier("allreduce")
+            self._transport.entries.barrier()
             self._take_moved_share()
             self._moving = time.perf_counter()
 
@@ -276,7 +271,7 @@ def _reducible(
 ) -> tuple[NDArray[Any], NDArray[Any]]:
     """Check the arguments of a reduction; return its input and output as vectors."""
     flat = as_numbers(buffer, writable=out is None, dtypes=ALL_DTYPES)
-    check_reduction(op, flat.dtype)
+    check_op(op, flat.dtype, ALL_OPS)
     if out is None:
         flat = for_kernel(flat, op)
         return flat, flat

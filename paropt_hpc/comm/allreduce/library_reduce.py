@@ -27,21 +27,6 @@ def has_kernel(op: str, dtype: np.dtype[Any]) -> bool:
     return op in OPS and dtype in DTYPES
 
 
-def check_reduction(op: str, dtype: np.dtype[Any]) -> None:
-    """Raise ValueError unless `op` is in ALL_OPS, TypeError if it does not support the dtype."""
-    if op not in ALL_OPS:
-        raise ValueError(f"op must be one of {', '.join(ALL_OPS)}, got {op!r}")
-    whole = dtype.kind in "iub"
-    if op == "mean" and whole:
-        raise TypeError(
-            f"op 'mean' needs floats, got {dtype}; take the sum, or keep the data as floats"
-        )
-    if op in ("min", "max") and dtype.kind == "c":
-        raise TypeError(f"op {op!r} needs real numbers, got {dtype}; reduce abs(buffer)")
-    if op in ("and", "or", "xor") and not whole:
-        raise TypeError(f"op {op!r} needs integers or bool, got {dtype}")
-
-
 class LibraryReducer:
     """Reduces buffers by the MPI library.
 
@@ -60,14 +45,14 @@ class LibraryReducer:
 
     def reduce(self, flat: NDArray[Any], op: str) -> None:
         """Reduce a vector in place, by the blocking calls, which are those that sites tune."""
-        self._transport.barrier("allreduce")
+        self._transport.entries.barrier()
         self._reduce_pieces(flat, op)
 
     def sum_in_one_call(self, source: NDArray[Any], target: NDArray[Any]) -> None:
         """Sum floats of at least 32 bits, so that no Python code sees a part of the result."""
         from mpi4py import MPI
 
-        self._transport.barrier("allreduce")
+        self._transport.entries.barrier()
         own = MPI.IN_PLACE if np.may_share_memory(source, target) else source
         with blocking(self._transport, "allreduce"):
             self._transport.mpi.Allreduce(own, target)

@@ -70,8 +70,8 @@ def ring_allreduce(
         Messages on it have the tag 7301, so no receive of any tag may be pending.
         `Communicator.allreduce` with ``algorithm="ring"`` has no such limit.
     buffer : ndarray, any shape, contiguous, aligned, writable
-        Overwritten with the result; may be empty or shorter than the number of ranks. The
-        dtypes are those of :func:`paropt_hpc.comm.core.buffers.as_numbers`.
+        Overwritten with the result; may be empty or shorter than the number of ranks. Of float32,
+        float64, float16, bfloat16, int32 or int64.
     op : {"mean", "sum", "min", "max"}
         A NaN on any rank gives NaN.
     segment_bytes : int
@@ -80,7 +80,7 @@ def ring_allreduce(
     max_count : int
         Maximum number of elements in one message, at most 2**31 - 1.
     backend : {"auto", "native", "reference"}, optional
-        See :func:`paropt_hpc.comm.core.native.select`.
+        Default: ``PAROPT_BACKEND``, else ``"auto"``: the native module if it was built.
 
     Returns
     -------
@@ -141,24 +141,16 @@ def run_reference(
         scatter = _narrow_reference if flat.itemsize == 2 else _reference
         sent = scatter(comm, flat, op, segment, wait)
     if gather:
-        sent += _gather(comm, flat.view(f"u{flat.itemsize}"), segment, wait)
+        bits = flat.view(f"u{flat.itemsize}")
+        sent += _walk(comm, bits, segment, 0, lambda one: bits[one.incoming], lambda _: None, wait)
     return sent * flat.itemsize
 
 
 def ring_volume(n: int, itemsize: int, rank: int, size: int) -> tuple[int, int]:
-    """Return the bytes that one rank sends and receives in a ring all-reduce.
+    """Return the bytes that one rank sends and receives in a ring all-reduce of n elements.
 
-    Parameters
-    ----------
-    n : int
-        Number of elements in the buffer, of `itemsize` bytes each.
-    rank, size : int
-
-    Returns
-    -------
-    sent, received : int
-        Twice the size of the buffer less two chunks: a rank does not send its own chunk in the
-        first phase, nor that of its right neighbour in the second.
+    That is twice the size of the buffer less two chunks: a rank does not send its own chunk in the
+    first phase, nor that of its right neighbor in the second.
     """
     if size == 1:
         return 0, 0
@@ -169,14 +161,19 @@ def ring_volume(n: int, itemsize: int, rank: int, size: int) -> tuple[int, int]:
     return (2 * n - own - right) * itemsize, (2 * n - own - left) * itemsize
 
 
-def check_op(op: str, dtype: np.dtype[Any]) -> None:
-    """Raise ValueError unless `op` is one of OPS, TypeError for a mean of integers."""
-    if op not in OPS:
-        raise ValueError(f"op must be one of {', '.join(OPS)}, got {op!r}")
-    if op == "mean" and dtype.kind == "i":
+def check_op(op: str, dtype: np.dtype[Any], ops: tuple[str, ...] = OPS) -> None:
+    """Raise ValueError unless `op` is one of `ops`, TypeError if it does not support the dtype."""
+    if op not in ops:
+        raise ValueError(f"op must be one of {', '.join(ops)}, got {op!r}")
+    whole = dtype.kind in "iub"
+    if op == "mean" and whole:
         raise TypeError(
             f"op 'mean' needs floats, got {dtype}; take the sum, or keep the data as floats"
         )
+    if op in ("min", "max") and dtype.kind == "c":
+        raise TypeError(f"op {op!r} needs real numbers, got {dtype}; reduce abs(buffer)")
+    if op in ("and", "or", "xor") and not whole:
+        raise TypeError(f"op {op!r} needs integers or bool, got {dtype}")
 
 
 def check_communicator(comm: MPI.Intracomm) -> None:
@@ -287,10 +284,6 @@ def _scatter(comm: MPI.Intracomm, chunks: list[NDArray[Any]], op: str, wait: Wai
         wide /= np.float32(size)
     chunks[rank][:] = wide
     return sent
-
-
-def _gather(comm: MPI.Intracomm, flat: NDArray[Any], segment: int, wait: Wait) -> int:
-    return _walk(comm, flat, segment, 0, lambda item: flat[item.incoming], lambda item: None, wait)
 
 
 def _walk(

@@ -1,12 +1,9 @@
 """Checks that every collective makes on its arrays and their order before the first byte is sent.
 
-Nothing here copies. An array that cannot be used directly is an error, because a result written to
-a silent copy would never reach the caller.
-
-How collectives take arrays in Fortran order. A rank does not know the order of the other ranks'
-arrays. So collectives that combine element with element work on a copy in C order, and are right
-for any mixture. Collectives that cut an array into parts cut it as it lies in memory, as mpi4py
-does.
+An array that cannot be used directly is an error, because a result written to a silent copy would
+never reach the caller. The exception is Fortran order, since a rank does not know the order of the
+other ranks' arrays. Collectives that combine element with element work on a copy in C order, and so
+are right for any mixture. Those that cut an array into parts cut it as it lies in memory.
 """
 
 import sys
@@ -28,11 +25,8 @@ DTYPES = tuple(
     for dtype in (np.float32, np.float64, np.float16, ml_dtypes.bfloat16, np.int32, np.int64)
 )
 
-FLOATS = DTYPES[:2]
-
-
 """Dtypes that our kernels reduce. 16-bit floats are summed in float32 and rounded once."""
-"""Dtypes of a weighted average, as in gossip."""
+FLOATS = DTYPES[:2]  # of a weighted average, as in gossip
 
 
 def as_numbers(
@@ -42,32 +36,17 @@ def as_numbers(
     writable: bool = True,
     dtypes: tuple[np.dtype[Any], ...] = DTYPES,
 ) -> NDArray[Any]:
-    """Check a buffer, and view it as a vector.
+    """View a contiguous, aligned array of one of `dtypes` as a vector; `name` is for error texts.
 
-    Parameters
-    ----------
-    buffer : ndarray, any shape, contiguous, aligned
-        Of one of `dtypes`.
-    name : str
-        Name of the argument, for error texts.
-    writable : bool
-        Whether it must be writable.
-    dtypes : tuple of dtype
-        Default: float32, float64, float16, bfloat16 (of ml_dtypes), int32 and int64.
-
-    Returns
-    -------
-    ndarray, shape (n,)
-        A view, never a copy.
-
-    Raises
-    ------
-    TypeError
-        Not an array, or of another dtype.
-    ValueError
-        Strided, misaligned or read-only.
+    A wrong type or dtype raises TypeError, and a strided, misaligned or read-only array ValueError.
     """
-    return _as_vector(buffer, name, dtypes, writable)
+    array = _as_array(buffer, name)
+    _check_dtype(array.dtype, name, dtypes)
+    if writable:
+        _check_writable(array, name)
+    flat = array.reshape(-1)
+    # A dtype may spell out the native byte order, which the buffer protocol then passes on.
+    return flat if flat.dtype.byteorder in "=|" else flat.view(flat.dtype.newbyteorder("="))
 
 
 def numbers_on_gpu(
@@ -132,18 +111,6 @@ def grown(scratch: NDArray[np.uint8], nbytes: int) -> NDArray[np.uint8]:
     if scratch.size >= nbytes:
         return scratch
     return np.empty(max(nbytes, scratch.size + scratch.size // 2), dtype=np.uint8)
-
-
-def _as_vector(
-    buffer: object, name: str, dtypes: tuple[np.dtype[Any], ...], writable: bool
-) -> NDArray[Any]:
-    array = _as_array(buffer, name)
-    _check_dtype(array.dtype, name, dtypes)
-    if writable:
-        _check_writable(array, name)
-    flat = array.reshape(-1)
-    # A dtype may spell out the native byte order, which the buffer protocol then passes on.
-    return flat if flat.dtype.byteorder in "=|" else flat.view(flat.dtype.newbyteorder("="))
 
 
 def _check_dtype(dtype: np.dtype[Any], name: str, dtypes: tuple[np.dtype[Any], ...]) -> None:

@@ -4,10 +4,9 @@ A library announces a long message, and sends it when the receiver has answered.
 TCP, that answer queues behind all data that the receiver is sending, so the two directions take
 turns. Messages below the eager limit need no answer, but cost more processor time.
 
-How long a message should be for UCX over TCP. UCX receives a message of up to about 3 MB into a
-buffer of its own, and copies it from there. That is cheapest for a message that fits one such
-buffer of 64 KB. Open MPI's own TCP transport receives long messages in place, and gets slower with
-short ones.
+UCX receives a message of up to about 3 MB into a buffer of its own, and copies it from there. That
+is cheapest for a message that fits one such buffer of 64 KB. Open MPI's own TCP transport receives
+long messages in place, and gets slower with short ones.
 """
 
 from __future__ import annotations
@@ -21,10 +20,6 @@ import numpy as np
 
 from paropt_hpc.comm.core import native
 from paropt_hpc.comm.core.fabric import Network, Port, network_with, ports_below, uses_ucx
-
-if TYPE_CHECKING:
-    from mpi4py import MPI
-
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -31,28 +31,12 @@ _MPICH_COMM_WORLD = 0x44000000  # fixed by the ABI that Intel MPI, MVAPICH, Cray
 
 
 def select(backend: str | None = None) -> ModuleType | None:
-    """Choose the implementation of the collectives: the native module or the Python reference.
+    """Return ``paropt_hpc._mpi``, or None for the Python reference; all ranks must choose alike.
 
-    Local, but the result must be the same on all ranks.
-
-    Parameters
-    ----------
-    backend : {"auto", "native", "reference"}, optional
-        Default: the environment variable ``PAROPT_BACKEND``, else ``"auto"``, which selects the
-        native module if it was built. If not, rank 0 of several says so once, on stderr. The value
-        ``cuda`` of that variable only affects kernels.
-
-    Returns
-    -------
-    module or None
-        ``paropt_hpc._mpi``, or None for the reference.
-
-    Raises
-    ------
-    ConfigError
-        The backend or ``PAROPT_ISA`` is invalid, or ``"native"`` has no module for this MPI.
-    MPIMismatchError
-        The module was built against another MPI than mpi4py has loaded.
+    `backend` is ``"native"``, ``"reference"`` or ``"auto"``; by default ``PAROPT_BACKEND``, whose
+    value ``cuda`` only affects kernels, else ``"auto"``. That selects the native module if it was
+    built. If not, rank 0 of several says so once, on stderr. An invalid backend or ``PAROPT_ISA``
+    raises ConfigError, as does ``"native"`` without a module for this MPI; see also `load`.
     """
     chosen = backend or os.environ.get("PAROPT_BACKEND") or "auto"
     if backend is None and chosen == "cuda":
@@ -84,12 +68,7 @@ def load() -> ModuleType | None:
     """Return ``paropt_hpc._mpi``, or None if it was not built; starts MPI.
 
     Of a manylinux wheel, return the module for the ABI of the loaded library, or None if none fits.
-
-    Raises
-    ------
-    MPIMismatchError
-        The module was built against another MPI than mpi4py has loaded, or against one that cannot
-        be loaded.
+    Any other module that was built against another MPI than mpi4py's raises MPIMismatchError.
     """
     from mpi4py import MPI
 

@@ -132,19 +132,10 @@ def poll(
 ) -> _T | None:
     """Call `ask` until its result is true, and return it; None after `seconds`.
 
-    Parameters
-    ----------
-    ask : callable
-    seconds : float
-        0 calls it once. Time in which the job is suspended does not count.
-    look : callable, optional
-        Called repeatedly during long waits; raises to end the wait, for instance if a rank failed.
-    nbytes : int
-        The length of the message that is awaited, if it is known.
-    max_sleep : float
-        The most seconds between two calls.
-    alert_seconds : float
-        For so long, no sleep exceeds 20 microseconds.
+    With 0 seconds it asks once. Time in which the job is suspended does not count. Long waits call
+    `look` repeatedly, which raises to end them, for instance if a rank has failed. `nbytes` is the
+    length of the awaited message, if it is known. No sleep exceeds `max_sleep` seconds, nor 20
+    microseconds during the first `alert_seconds`.
     """
     for _ in range(_EAGER if seconds else 1):
         if answer := ask():
@@ -215,22 +206,9 @@ def wait_until(
     fault: str,
     look: Callable[[], None] | None = None,
 ) -> None:
-    """Call `done` until its result is true.
+    """Poll until `done`, or raise CollectiveTimeout after `timeout` seconds; 0 for no limit.
 
-    Parameters
-    ----------
-    done : callable
-    timeout : float
-        Seconds; 0 for no limit.
-    fault : str
-        Start of the error text, for instance "rank 3 did not send".
-    look : callable, optional
-        As in `poll`.
-
-    Raises
-    ------
-    CollectiveTimeout
-        After `timeout`.
+    `fault` begins the text of the error, for instance "rank 3 did not send".
     """
     if not poll(done, timeout or math.inf, look):
         raise CollectiveTimeout(

@@ -1,8 +1,7 @@
 """Tells the other ranks of an exception, and that a rank gives a communicator up.
 
-Convert exceptions to numbers and texts that ranks can exchange, and back. If one rank raises and
-the others continue to the next collective, they wait there for ever. So the ranks first exchange
-these numbers, and then all raise. This module does not communicate.
+If one rank raises and the others continue to the next collective, they wait there for ever. So the
+ranks exchange their exceptions as numbers and texts, and then all raise.
 """
 
 from __future__ import annotations
@@ -24,13 +23,7 @@ if TYPE_CHECKING:
 
 
 class Failures:
-    """Sends and detects the failure messages of one communicator.
-
-    Parameters
-    ----------
-    comm : mpi4py.MPI.Intracomm
-        The private duplicate.
-    """
+    """Sends and detects the failure messages on the private duplicate of one communicator."""
 
     def __init__(self, comm: MPI.Intracomm) -> None:
         self._comm = comm

@@ -107,24 +107,13 @@ class _Guard(NamedTuple):
 class Transport:
     """The part of a communicator that its collectives use.
 
-    Parameters
-    ----------
-    options : LaneOptions
-    fallback : callable
-        Makes the endpoint from this transport, if there is no native one.
-    mpi_comm : mpi4py.MPI.Intracomm, optional
-        Duplicated, which is collective. None: one rank, without MPI.
-    module : module, optional
-        ``paropt_hpc._mpi``; None without the native module.
-    check : bool
-        Checking mode: compare the calls of all ranks before each collective.
+    It duplicates `mpi_comm`, which is collective; without one it has a single rank and no MPI.
+    `module` is ``paropt_hpc._mpi``; without it, `fallback` makes the endpoint from this transport.
 
     Attributes
     ----------
     rank, size, node_rank, node_size, node_ranks, shape
         See :class:`paropt_hpc.comm.Communicator`.
-    options : LaneOptions
-    module : module or None
     lane : Lane or None
         None without the native module.
     endpoint
@@ -135,7 +124,7 @@ class Transport:
         Those of the endpoint. The fast ones announce and count their calls. So do the deferred
         ones, which only start a collective: no other may be called before it has ended.
     checks : bool
-        Whether checking mode is on.
+        Checking mode: compare the calls of all ranks before each collective.
     failed : bool
         Whether a collective has failed: its buffers are not freed, and no other may begin.
     waited : float
@@ -176,7 +165,7 @@ class Transport:
         self.shape = Shape(1, 1, 1, 1, shares_memory=False)
         self.failed = False
         self.waited = 0.0
-        self._freed = False
+        self.freed = False
         self._comm: MPI.Intracomm | None = None
         self.recorded = Traffic()
         self._calls = 0
@@ -230,11 +219,6 @@ class Transport:
         """The private duplicate; only if `has_mpi`."""
         assert self._comm is not None
         return self._comm
-
-    @property
-    def freed(self) -> bool:
-        """Whether `free` has been called."""
-        return self._freed
 
     @property
     def has_mpi(self) -> bool:
@@ -294,7 +278,7 @@ class Transport:
 
     def interrupt(self, reason: str) -> None:
         """Make the other ranks raise RankFailed where they wait; local."""
-        if self._failures is not None and not self._freed:
+        if self._failures is not None and not self.freed:
             abandoned.extend(self._failures.send(reason))
         self.fail()
 
@@ -329,13 +313,13 @@ class Transport:
         After a failed collective it is local and does not wait. MPI then keeps communicators with
         unfinished messages until the process ends.
         """
-        if self._freed:
+        if self.freed:
             return
         self.endpoint.stop(self.failed)
         self.endpoint.has_open_messages()  # releases the buffers of those that have ended
         self.endpoint.fail()
         self.recorded = self.traffic  # read the endpoint's counters before it is freed
-        self._freed = True
+        self.freed = True
         if self.lane is not None:
             self.lane.free(failed=self.failed)
         if self._comm is not None and not self.failed:
@@ -346,7 +330,7 @@ class Transport:
 
     def begin(self) -> float:
         """Begin a collective; return the start time for :meth:`finish`."""
-        if self._freed:
+        if self.freed:
             raise ValueError("the communicator is freed; make a new one")
         if self._has_two_threads:
             raise RuntimeError(_TWO_THREADS)
@@ -362,14 +346,9 @@ class Transport:
         return _Guard(self)
 
     def collective(self, operation: str, detail: str = "") -> _Guard:
-        """Announce the call to the ranks of this node; in checking mode compare it with all ranks.
+        """Announce the call to this node's ranks, which name it in a timeout; return a `guard`.
 
-        Other ranks name the announced call in the text of a timeout. Returns a `guard`.
-
-        Raises
-        ------
-        CollectiveMismatch
-            On every rank, if the calls differ; the text has the call of each rank.
+        In checking mode, all ranks raise CollectiveMismatch if their calls differ.
         """
         self._calls += 1
         guard = self.announce(operation)
@@ -403,9 +382,7 @@ class Transport:
 
     def _compare_calls(self, operation: str, detail: str) -> None:
         text = f"call {self._calls}, {operation}{detail and f' ({detail})'}"
-        own = np.zeros(_CALL_BYTES, dtype=np.uint8)
-        encoded = np.frombuffer(text.encode()[:_CALL_BYTES], dtype=np.uint8)
-        own[: encoded.size] = encoded
+        own = np.frombuffer(text.encode()[:_CALL_BYTES].ljust(_CALL_BYTES, b"\0"), np.uint8).copy()
         rows = self.gather_to_check(own)
         calls = [row.tobytes().rstrip(b"\0").decode(errors="replace") for row in rows]
         found = remote_errors.differences(calls)
@@ -417,10 +394,6 @@ class Transport:
         rows = self.gather_rows(own)
         _before.sent, _before.received, _ = self.endpoint.usage()
         return rows
-
-    def barrier(self, operation: str) -> None:
-        """Wait for all ranks, with a timeout: for use before MPI calls that have none."""
-        self.entries.barrier()
 
     def finish(
         self,

@@ -33,7 +33,7 @@ def deadline(seconds: float, explain: Callable[[], str]) -> Iterator[None]:
 
 @contextmanager
 def blocking(transport: Transport, operation: str, seconds: float = 0.0) -> Iterator[None]:
-    """Give a block after `Transport.barrier` these seconds, by default the timeout."""
+    """Give a block that follows a barrier these seconds, by default the timeout."""
     seconds, began = seconds or transport.options.timeout, time.monotonic()
     reason = f"the MPI library's {operation} did not end"
 
@@ -53,10 +53,8 @@ def creation_seconds(timeout: float, size: int) -> float:
 
 def creating(rank: int, size: int, timeout: float) -> AbstractContextManager[None]:
     """Return the deadline of a new communicator, whose ranks have all arrived."""
-    seconds, stopped = (
-        creation_seconds(timeout, size),
-        f"rank {1 - rank}" if size == 2 else "a rank",
-    )
+    seconds = creation_seconds(timeout, size)
+    stopped = f"rank {1 - rank}" if size == 2 else "a rank"
     text = (
         f"rank {rank}: CollectiveTimeout: the communicator was not made within {seconds:g} s; "
         f"{stopped} has stopped after all had arrived; raise PAROPT_TIMEOUT if it is only slow"

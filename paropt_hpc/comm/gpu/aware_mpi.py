@@ -51,19 +51,13 @@ def awareness() -> Awareness:
             return _by_switch(switch or _MVAPICH_SWITCHES[0])
     if path is None or answer is None:
         return Awareness(False, f"it has no {_QUERY}")
-    if answer and (doubt := _why_switched_off(path)):
-        return Awareness(False, f"it is built with CUDA, but {doubt}")
+    if answer and (reason := _why_switched_off(path)):
+        return Awareness(False, f"it is built with CUDA, but {reason}")
     return Awareness(answer != 0, f"{_QUERY} is {answer}")
 
 
 def through_mpi(environ: Mapping[str, str] | None = None) -> bool:
-    """Return whether to pass arrays on a GPU to MPI: by PAROPT_GPU_MPI, else if it is GPU-aware.
-
-    Raises
-    ------
-    ConfigError
-        PAROPT_GPU_MPI is not 0, 1 or auto.
-    """
+    """Return whether to pass arrays on a GPU to MPI: by PAROPT_GPU_MPI, else if it is aware."""
     asked = (os.environ if environ is None else environ).get(VARIABLE, "") or "auto"
     if asked not in ("0", "1", "auto"):
         raise ConfigError(f"{VARIABLE} must be 0, 1 or auto, got {asked!r}; or unset it")

@@ -4,7 +4,7 @@ NCCL gives every pair of ranks the channels of the communicator's slowest pair (
 ``ncclTopoComputeP2pChannelsPerPeer`` in its ``src/graph/paths.cc``). With one network adapter these
 are two, also over NVLink. So the GPUs of a node sum and gather on a communicator of their own.
 
-Pauses Python's garbage collector while NCCL's kernels are awaited or aborted. Freeing GPU memory
+Python's garbage collector pauses while NCCL's kernels are awaited or aborted. Freeing GPU memory
 waits for the kernels of a failed group. The collector may hold the GIL meanwhile, so that no thread
 could abort them.
 """
@@ -43,15 +43,9 @@ _was_enabled = False
 
 
 class Peers:
-    """An NCCL communicator of some of the transport's ranks.
+    """An NCCL communicator of some of the transport's ranks, whose numbers in it are `places`.
 
-    Attributes
-    ----------
-    comm : cupy.cuda.nccl.NcclCommunicator
-    places : dict
-        NCCL's number of each rank.
-    connected : set
-        The pairs of sender and receiver for which NCCL no longer blocks.
+    `connected` has the pairs of sender and receiver for which NCCL no longer blocks.
     """
 
     def __init__(self, comm: Any, ranks: Sequence[int]) -> None:
@@ -67,7 +61,7 @@ def gpu_name(number: int) -> tuple[str, str]:
 
 def join_all(transport: Transport, number: int, asker: str, remedy: str) -> Peers:
     """Return the communicator of all ranks; collective. The texts are for errors."""
-    transport.barrier("allreduce")
+    transport.entries.barrier()
     gpus, faults = zip(*transport.mpi.allgather((gpu_name(number), _why_missing())), strict=True)
     if any(faults):
         raise on_every_rank(ConfigError(f"{asker} needs {max(faults)}, or {remedy}"))

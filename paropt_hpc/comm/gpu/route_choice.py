@@ -53,10 +53,7 @@ def wants_nccl() -> bool:
 def connect(transport: Transport, near: Any) -> Route:
     """Return the route of all ranks, for the GPU of the array `near`; the first call is collective.
 
-    Raises
-    ------
-    ConfigError
-        On every rank: a variable is invalid, or NCCL is asked for and cannot be used.
+    All ranks raise ConfigError if a variable is invalid, or NCCL is asked for and cannot be used.
     """
     if transport.size == 1:
         return Pinned(transport)
@@ -75,7 +72,7 @@ def agreed_route(transport: Transport, near: Any) -> Route | None:
     Returns None unless the ranks are connected already, or NCCL is asked for.
     """
     route = transport.cached(Routes).agreed
-    return connect(transport, near) if route is None and wants_nccl() else route
+    return connect(transport, near) if route is None and nccl_mode() else route
 
 
 def local_route(transport: Transport) -> Route:
@@ -93,7 +90,7 @@ def _agree(transport: Transport, number: int) -> Route:
         own = "", nccl_mode(), through_mpi(), gpu_name(number)
     except ConfigError as error:
         own = str(error), "", False, ("", "")
-    transport.barrier("allreduce")
+    transport.entries.barrier()
     faults, nccl, aware, gpus = zip(*transport.mpi.allgather(own), strict=True)
     if any(faults):
         raise on_every_rank(ConfigError(max(faults)))

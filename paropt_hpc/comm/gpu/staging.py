@@ -123,7 +123,7 @@ class Gpu:
     def __init__(self) -> None:
         self.staging = Staging()
         self._below = np.empty(0, np.uint8)  # pinned
-        self._above: dict[int | str, device.DeviceArray] = {}
+        self._above: dict[int, device.DeviceArray] = {}
 
     def copy_to_host(self, message: Any) -> NDArray[np.uint8]:
         """Copy a message from a GPU to pinned memory, which the next call overwrites."""
@@ -136,22 +136,15 @@ class Gpu:
         self, message: NDArray[np.uint8], near: device.View, slot: int = 0
     ) -> device.DeviceArray:
         """Copy a message to the GPU of `near`; the next call for the same slot overwrites it."""
-        kept = self._kept(slot, message.size, near)
-        device.required().copy_to_device(device.view(kept).pointer, message, near.stream)
-        return kept
-
-    def _kept(self, slot: int | str, size: int, near: device.View) -> device.DeviceArray:
-        """Return bytes on the GPU of `near`. They are reused, since cudaFree stalls the GPU."""
-        cuda = device.required()
+        cuda, size = device.required(), message.size
         number = cuda.device_of(near.pointer) if near.pointer else cuda.current_device()
-        kept = self._above.get(slot)
+        kept = self._above.get(slot)  # reused, since cudaFree stalls the GPU
         if kept is None or kept.size < size or kept.number != number:
             kept = self._above[slot] = device.DeviceArray(size + size // 2, np.uint8, number)
+        cuda.copy_to_device(kept.pointer, message, near.stream)
         return kept[:size]
 
-    # Each returns the name of the algorithm, and the bytes sent, without those of a library.
-
-    def library(self, transport: Transport, array: Any, op: str) -> tuple[str, int]:
+    def library(self, transport: Transport, array: Any, op: str) -> None:
         """Reduce by the all-reduce of a GPU-aware MPI, in place."""
         from mpi4py import MPI
 
@@ -160,7 +153,7 @@ class Gpu:
         assert isinstance(route, AwareMpi)
         mpi_op = {"min": MPI.MIN, "max": MPI.MAX}.get(op, MPI.SUM)
         step = transport.options.max_count
-        transport.barrier("allreduce")
+        transport.entries.barrier()
         for begin in range(0, flat.size, step):
             with (
                 device.selected(v),
@@ -170,9 +163,8 @@ class Gpu:
                 transport.mpi.Allreduce(MPI.IN_PLACE, piece, op=mpi_op)
         if op == "mean":
             device.divide(array, transport.size)
-        return "mpi", 0
 
-    def nccl(self, transport: Transport, array: Any, op: str) -> tuple[str, int]:
+    def nccl(self, transport: Transport, array: Any, op: str) -> None:
         """Reduce by NCCL, in place; every rank must have its own GPU."""
         v = device.view(array)
         if v.dtype.name not in _TYPES:
@@ -186,4 +178,3 @@ class Gpu:
         routes.library.allreduce(v, getattr(nccl, _TYPES[v.dtype.name]), getattr(nccl, _OPS[op]))
         if op == "mean":
             device.divide(array, transport.size)
-        return "nccl", 0

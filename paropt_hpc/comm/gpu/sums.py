@@ -75,12 +75,7 @@ class Allreduce:
     With `by_nccl` it is NCCL's own, of one vector for each of the `forms`: sizes and dtypes.
     It then also sums a single vector of 16 bits, which it sends and adds as float32.
 
-    Attributes
-    ----------
-    call : str
-        What all ranks must have in common.
-    volume : (int, int)
-        The bytes that this rank sends and receives.
+    All ranks must have the same `call`. `volume` are the bytes that this rank sends and receives.
     """
 
     def __init__(

@@ -31,21 +31,7 @@ class Layout:
 
 
 def lay_out(comm: MPI.Intracomm, node_size: int | None = None, leaders: int = 1) -> Layout:
-    """Find the nodes of `comm`; collective.
-
-    Parameters
-    ----------
-    comm : mpi4py.MPI.Intracomm
-    node_size : int, optional
-        Split each machine into nodes of at most this many ranks, for tests or NUMA domains.
-    leaders : int
-        See :class:`paropt_hpc.comm.Communicator`.
-
-    Raises
-    ------
-    ValueError
-        `node_size` or `leaders` is below 1.
-    """
+    """Find the nodes of `comm`, for these arguments of `Communicator`; collective."""
     from mpi4py import MPI
 
     for name, value in (("node_size", node_size), ("leaders", leaders)):

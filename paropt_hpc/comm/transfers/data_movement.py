@@ -121,15 +121,8 @@ def check_parts(
 ) -> NDArray[np.uint8]:
     """Check an array against one with a part for every rank; return the part of this rank.
 
-    Parameters
-    ----------
-    part, whole : tuple
-        Name for error texts, and array. The array of `part` may be this rank's part of `whole`.
-
-    Raises
-    ------
-    TypeError, ValueError
-        The dtypes differ, the sizes do not match, or the arrays overlap otherwise.
+    Each comes with its name for error texts. The dtypes must be equal, and the arrays may overlap
+    only if `part` is this rank's part of `whole`.
     """
     _check_dtypes(part, whole)
     (name, array), (whole_name, parts) = part, whole

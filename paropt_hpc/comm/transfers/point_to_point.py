@@ -21,8 +21,6 @@ from paropt_hpc.comm.core.tags import Tag, last_tag
 from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.network.emulated_link import DelayedSend, send_in_this_thread, send_over
 
-__all__ = ["ReceiveRequest"]
-
 Addressed = Sequence[tuple[int, NDArray[np.uint8]]]  # ranks and buffers
 
 _LOOK_SECONDS = 0.02  # between two looks for ranks that have failed

@@ -1,9 +1,7 @@
-"""CUDA's driver API: contexts, the kind of an allocation, and launches of NVRTC's kernels.
+"""CUDA's driver API: launches of NVRTC's kernels, contexts, and the kind of an allocation.
 
-The kernels run in the GPU's primary context, which is the one that PyTorch uses.
-
-Contexts and the kind of an allocation, from CUDA's driver; the runtime has no calls for them. The
-driver is never loaded for this: a process that has not loaded it has neither.
+The kernels run in the GPU's primary context, which is the one that PyTorch uses. The runtime has no
+calls for the other two. They never load the driver: a process that has not loaded it has neither.
 """
 
 import contextlib
@@ -82,13 +80,7 @@ class DriverKernels:
     """The functions of `_cuda` that `compress_gradients` needs, on the GPU of a number.
 
     Arrays and streams are addresses, 0 for none; `type` is the letter of the gradient's dtype.
-
-    Raises
-    ------
-    OSError
-        There is no driver.
-    RuntimeError
-        The compilation or a call of the driver fails.
+    It raises OSError without a driver, and RuntimeError if the compilation or a call fails.
     """
 
     def __init__(self, nvrtc: Nvrtc, number: int) -> None:
@@ -153,13 +145,8 @@ class DriverKernels:
         stream: int,
     ) -> None:
         """Queue the pass that writes the mean of `count` messages."""
-        arguments = (
-            _Messages(messages, count),
-            c_void_p(square),
-            _Update(rate, surge),
-            c_void_p(gradient),
-        )
-        self._launch(("decode", bits, type), n, stream, *arguments, c_size_t(n))
+        inputs = _Messages(messages, count), c_void_p(square), _Update(rate, surge)
+        self._launch(("decode", bits, type), n, stream, *inputs, c_void_p(gradient), c_size_t(n))
 
     def low_rank_launch(
         self, name: str, blocks: int, argument: bytes, device: int, stream: int

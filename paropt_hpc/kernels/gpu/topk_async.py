@@ -1,10 +1,8 @@
-"""The CUDA kernels of Top-k and its messages, for a step in which the host rarely waits.
+"""The CUDA kernels of Top-k's messages for a table of ranges; see ``csrc/cuda/topk_ranges.cuh``.
 
-Those of `module` wait for every number that they return. Here such answers are copied to
-pinned memory in order on the stream, and one wait delivers all of them.
-
-Messages for a table of ranges on a GPU, by ``csrc/cuda/topk_ranges.cuh``. The launches and copies
-do not depend on the number of ranges, messages or arrays.
+Those of `module` wait for every number that they return. Here such answers are copied to pinned
+memory in order on the stream, and one wait delivers all of them. The launches and copies do not
+depend on the number of ranges, messages or arrays.
 """
 
 import threading
@@ -19,7 +17,7 @@ from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels import device, reference, topk_scales
 from paropt_hpc.kernels.device import view
 
-RICE, BITMAP, RAW, FULL, PACKED = 1, 2, 4, 5, 6
+BITMAP, RAW, PACKED = 2, 4, 6
 HEADER_BYTES, CHECKSUM_AT = 40, 32
 
 
@@ -81,13 +79,9 @@ class Deferred:
         """Enqueue the kernels for a table; their answers are at the start of the workspace."""
         table = np.array(rows, np.uint64).tobytes()
         call = partial(getattr(self._cuda, name), dtype.char, table, *arguments)
-        call(workspace := self._workspace(call(0, 0)), self._stream)
+        workspace = device.workspace(call(0, 0), self._near, self._stream)
+        call(workspace, self._stream)
         return self._read(workspace, 8 * answers).view(np.int64)
-
-    def read(self, array: Any) -> NDArray[Any]:
-        """Return an array of the host that has these values after the next wait."""
-        v = view(array)
-        return self._read(v.pointer, v.size * v.dtype.itemsize).view(v.dtype).reshape(v.shape)
 
     def _read(self, address: int, size: int) -> NDArray[np.uint8]:
         start = self._used
@@ -98,53 +92,9 @@ class Deferred:
         self._cuda.begin_copy(answer.ctypes.data, address, size, self._stream)
         return answer
 
-    def _count(self, address: int) -> NDArray[np.int64]:
-        return self._read(address, 8).view(np.int64).reshape(())
-
-    def _workspace(self, size: int) -> int:
-        return device.workspace(size, self._near, self._stream)
-
     def empty(self, size: int, dtype: Any) -> Any:
         """Return a new vector."""
         return device.empty(size, dtype, self._like)
-
-    def select(self, vector: Any, k: int, residual: Any = None) -> tuple[Any, Any, Any]:
-        """As `topk.select`; the count of entries that are not finite is an answer."""
-        cuda, v = self._cuda, view(vector)
-        kinds = v.dtype.char, v.size > 2**32
-        indices, values = self.empty(k, "u8" if kinds[1] else "u4"), self.empty(k, v.dtype)
-        workspace = self._workspace(cuda.topk_workspace(*kinds, v.size, k))
-        inputs = v.pointer, 0 if residual is None else view(residual).pointer, v.size
-        outputs = view(indices).pointer, view(values).pointer
-        cuda.begin_topk(*kinds, *inputs, k, *outputs, workspace, self._stream)
-        return indices, values, self._count(workspace + cuda.TOPK_NONFINITE_AT)
-
-    def encode(self, indices: Any, values: Any, value_type: int, n: int) -> Message:
-        """Return the message that `message.encode` would, from ascending indices; waits once."""
-        cuda, i, v, stream = self._cuda, view(indices), view(values), self._stream
-        k, size = i.size, v.size * v.dtype.itemsize
-        room = {codec: reference.max_encoded_bytes(n, k, codec) for codec in (RICE, BITMAP, RAW)}
-        other = min((BITMAP, RAW), key=room.__getitem__)
-        out = device.vector(self.empty(HEADER_BYTES + room[RICE] + 8 + size, np.uint8), stream)
-        payload = out.pointer + HEADER_BYTES
-
-        def encode_indices(codec: int) -> int:
-            workspace = self._workspace(codec_room(n, k, codec))
-            arguments = i.dtype.itemsize == 8, i.pointer, k, n, codec, payload
-            cuda.begin_encode_indices(*arguments, workspace, stream)
-            return workspace
-
-        codec, index_bytes = FULL if 0 < k == n else RICE, 0
-        if 0 < k < n:
-            answer = self._count(encode_indices(RICE) + cuda.CODEC_BYTES_AT)
-            self.wait()
-            if (index_bytes := int(answer)) > room[other]:
-                encode_indices(codec := other)
-                index_bytes = room[other]
-        fields = Fields(n, k, index_bytes, codec, value_type)
-        cuda.fill(payload + index_bytes, 0, -index_bytes % 8, stream)
-        cuda.copy(out.pointer + fields.values_at, v.pointer, size, stream)
-        return Message(out[: seal(out.pointer, fields, stream)], fields)
 
 
 def seal(message: int, fields: Fields, stream: int) -> int:
@@ -184,10 +134,8 @@ class Range(NamedTuple):
         n = where.stop - where.start
         if borders is None:
             return cls(where.start, n, 8 * (like.dtype == np.float64))
-        on_grid, count = (
-            borders.searchsorted(np.r_[0 : n : topk_scales.BLOCK, n]),
-            len(borders) - 1,
-        )
+        on_grid = borders.searchsorted(np.r_[0 : n : topk_scales.BLOCK, n])
+        count = len(borders) - 1
         table = device.to_device_like(np.concatenate([borders, on_grid]), like)
         blocks = device.view(table).pointer, count
         return cls(where.start, n, topk_scales.encoded_bytes(count), blocks, table)

@@ -29,6 +29,7 @@ from paropt_hpc.kernels.reference.population import (
     generation_key,
     normals,
     orthogonalize,
+    streams,
     swarm_move,
     swarm_run,
     take_better,
@@ -40,26 +41,14 @@ from paropt_hpc.kernels.reference.reload_detection import (
 from paropt_hpc.kernels.reference.tour import ant_tours, improve_tours
 from paropt_hpc.kernels.reference.vectors import keep_finite, pack, scale, unpack, weighted_sum
 
+# The kernels of the other modules of this folder.
 __all__ = [
-    "add",
-    "add_messages",
     "ant_tours",
     "check_mean_for_reload",
     "check_source_for_reload",
-    "choose_codec",
-    "crc32",
     "de_control",
     "de_run",
     "de_trials",
-    "decode_add_message",
-    "decode_indices",
-    "decode_merge_messages",
-    "decode_message",
-    "decode_sum_messages",
-    "dequantize",
-    "encode_full_message",
-    "encode_indices",
-    "encode_message",
     "evaluate",
     "ga_children",
     "ga_parents",
@@ -73,26 +62,15 @@ __all__ = [
     "gossip_track",
     "improve_tours",
     "keep_finite",
-    "keys",
-    "max_chosen_bytes",
-    "max_encoded_bytes",
-    "nh_hash",
     "normals",
     "orthogonalize",
     "pack",
     "propose_moves",
-    "quantize",
-    "reach",
-    "read_header",
     "scale",
-    "scatter_add",
     "swarm_move",
     "swarm_run",
     "take_better",
-    "topk",
     "unpack",
-    "validate_indices",
-    "value_bytes",
     "weighted_sum",
 ]
 
@@ -101,12 +79,12 @@ _Bytes = NDArray[np.uint8]
 
 _RICE, _BITMAP, _ELIAS_FANO, _RAW, _FULL, _PACKED = 1, 2, 3, 4, 5, 6
 _BLOCK = 1024  # indices that share one Rice or Elias-Fano parameter
-_MOST_LOW_BITS = 40
+_MAX_LOW_BITS = 40
 _HEADER = struct.Struct("<4sBBBBQQQII")
 _CHECKSUM_AT = 32
 _MAGIC, _VERSION = b"PRPT", 1
 FLOAT32, _FLOAT64, _FLOAT16, _BFLOAT16, _INT8, _QSGD4, _SIGN, _TWO_BIT = range(1, 9)
-_CODE_BITS = (0, 32, 64, 16, 16, 8, 4, 1, 2)
+CODE_BITS = (0, 32, 64, 16, 16, 8, 4, 1, 2)
 _GROUP = 256  # values that share one scale
 
 
@@ -123,12 +101,12 @@ def topk(
     The hint is not used.
     """
     acc = _accumulated(gradient, residual)
-    winners = np.sort(np.argsort(~keys(acc), kind="stable")[:k])
-    indices[:k] = winners
-    values[:k] = acc[winners]
+    selected = np.sort(np.argsort(~keys(acc), kind="stable")[:k])
+    indices[:k] = selected
+    values[:k] = acc[selected]
     if residual is not None:
         residual[:] = acc
-        residual[winners] = 0
+        residual[selected] = 0
     return _nonfinite(acc)
 
 
@@ -357,9 +335,9 @@ def _decode_block(
     data: _Bytes, entry: int, number: int, start: int, block: _Array, by_gaps: bool
 ) -> int:
     low_bits, unary_bytes, count = entry >> 10, entry & 1023, block.size
-    if low_bits > _MOST_LOW_BITS:
+    if low_bits > _MAX_LOW_BITS:
         raise MessageError(
-            f"low bits must be at most {_MOST_LOW_BITS}, got {low_bits} in block {number}"
+            f"low bits must be at most {_MAX_LOW_BITS}, got {low_bits} in block {number}"
         )
     low_bytes = _ceil_div(count * low_bits, 8)
     size = low_bytes + unary_bytes
@@ -394,17 +372,15 @@ def _decode_raw(data: _Bytes, n: int, k: int) -> _Array:
     start = 0
     for first in range(0, k, _BLOCK):
         block = positions[first : first + _BLOCK]
-        if block[0] < start:
-            raise MessageError(f"indices must be strictly ascending in block {first // _BLOCK}")
-        _check_ascending(block, first // _BLOCK)
+        _check_ascending(block, first // _BLOCK, start)
         if block[-1] >= n:
             raise MessageError(f"indices must be below n = {n}, got {block[-1]}")
         start = int(block[-1]) + 1
     return positions
 
 
-def _check_ascending(block: _Array, number: int) -> None:
-    if (block[1:] <= block[:-1]).any():
+def _check_ascending(block: _Array, number: int, start: int = 0) -> None:
+    if block[0] < start or (block[1:] <= block[:-1]).any():
         raise MessageError(f"indices must be strictly ascending in block {number}")
 
 
@@ -438,7 +414,7 @@ def _decode_full(data: _Bytes, n: int, k: int) -> _Array:
 
 def value_bytes(value_type: int, count: int) -> int:
     """Return the number of bytes of `count` values."""
-    return _scale_bytes(value_type, count) + _ceil_div(count * _CODE_BITS[value_type], 8)
+    return _scale_bytes(value_type, count) + _ceil_div(count * CODE_BITS[value_type], 8)
 
 
 def quantize(
@@ -579,11 +555,7 @@ def _group_sizes(count: int) -> _Array:
 
 def _random_units(groups: int, seed: int) -> _Array:
     """Return random integers in [0, 4096); see encode_qsgd4 in csrc/kernels."""
-    numbers = np.arange(1, groups + 1, dtype=np.uint64)
-    x = np.uint64(seed) + numbers * np.uint64(0x9E3779B97F4A7C15)
-    x = (x ^ x >> np.uint64(30)) * np.uint64(0xBF58476D1CE4E5B9)
-    x = (x ^ x >> np.uint64(27)) * np.uint64(0x94D049BB133111EB)
-    first = ((x ^ x >> np.uint64(31)) >> np.uint64(32)).astype(np.uint32)
+    first = (streams(seed, np.arange(groups)) >> np.uint64(32)).astype(np.uint32)
     y = first[:, None] + np.arange(_GROUP // 2, dtype=np.uint32) * np.uint32(0x9E3779B9)
     y = (y ^ y >> np.uint32(16)) * np.uint32(0x85EBCA6B)
     y = (y ^ y >> np.uint32(13)) * np.uint32(0xC2B2AE35)
@@ -597,7 +569,7 @@ def _scale_bytes(value_type: int, count: int) -> int:
 
 
 def _validate_values(data: _Bytes, value_type: int, count: int) -> None:
-    spare = -count * _CODE_BITS[value_type] % 8
+    spare = -count * CODE_BITS[value_type] % 8
     if spare and data[value_bytes(value_type, count) - 1] >> (8 - spare):
         raise MessageError("spare bits after the values must be zero")
 
@@ -650,10 +622,7 @@ def read_header(data: _Bytes) -> tuple[int, int, int, int, int, int, int]:
 
 def parse_header(data: _Bytes, size: int) -> tuple[int, int, int, int, int, int, int]:
     """Check the header in `data` of a message of `size` bytes; return as `read_header`."""
-    _check_kind(data)
-    _, version, codec, value_type, _, n, k, index_bytes, checksum, _ = _HEADER.unpack_from(
-        data.data
-    )
+    version, codec, value_type, n, k, index_bytes, checksum = _header_fields(data)
     if n > 2**40 or k > n:
         raise MessageError(f"header must have k <= n <= 2^40, got n = {n} and k = {k}")
     if index_bytes > size:
@@ -750,12 +719,12 @@ def check_message_fits(n: int, value_type: int, size: int, dtype: np.dtype[Any])
         )
 
 
-def _check_kind(data: _Bytes) -> None:
+def _header_fields(data: _Bytes) -> tuple[int, ...]:
     if data.size < _HEADER.size:
         raise MessageError(
             f"message is truncated: the header takes {_HEADER.size} bytes, got {data.size}"
         )
-    magic, version, codec, value_type, flags, *_, reserved = _HEADER.unpack_from(data.data)
+    magic, version, codec, value_type, flags, *rest, reserved = _HEADER.unpack_from(data.data)
     if magic != _MAGIC:
         wanted, got = (int.from_bytes(word, "little") for word in (_MAGIC, magic))
         raise MessageError(f"not a message: expected magic {wanted:08x}, got {got:08x}")
@@ -767,6 +736,7 @@ def _check_kind(data: _Bytes) -> None:
         raise MessageError(f"value type must be from 1 to 8, got {value_type}")
     if flags or reserved:
         raise MessageError("reserved bytes of the header must be zero")
+    return version, codec, value_type, *rest
 
 
 def _verify_message(data: _Bytes, index_bytes: int, checksum: int) -> None:

@@ -165,9 +165,7 @@ def _read_positions(record: Record, data: _Array) -> _Array:
 
 def _read_values(record: Record, data: _Array) -> _Array:
     values, codes = np.empty(record.k, np.float32), data[record.index_bytes :].copy()
-    width = reference.value_bytes(record.value_type, 16) - reference.value_bytes(
-        record.value_type, 8
-    )
+    width = reference.CODE_BITS[record.value_type]
     codes[-1] &= 0xFF >> (-record.k * width % 8)  # spare bits are ignored
     reference.dequantize(codes, record.value_type, values)
     return values

@@ -185,10 +185,8 @@ def _quantize(
         codes = np.copysign(np.where(large, LARGE_CODE, 1).astype(np.float32), blocks)
     else:
         exact: Any = blocks * (np.float32(reach(bits)) / peak)
-        # No -0.
-        codes = np.rint(rounded_stochastically(exact) if residual is None else exact) + np.float32(
-            0
-        )
+        exact = rounded_stochastically(exact) if residual is None else exact
+        codes = np.rint(exact) + np.float32(0)  # no -0
     # This scale makes the error orthogonal to the block, so that nothing of it arrives late.
     scales = _narrow(np.where(usable, energy / (grid * codes).sum(2, keepdims=True) / to_grid, 0))
     errors = (blocks - codes * _widen(scales)) * sizes.reshape(blocks.shape)

@@ -44,21 +44,22 @@ _REFLECT, _ABSORB, _PERIODIC = range(3)
 # ---- elementary functions ----------------------------------------------------------------------
 
 
+def _polynomial(series: Any, x: _Array) -> _Array:
+    p = np.full_like(x, series[-1])
+    for coefficient in series[-2::-1]:
+        p = p * x + coefficient
+    return p
+
+
 def _sinpi(x: _Array) -> _Array:
-    z = x * x
-    p = np.full_like(x, _SINPI[10])
-    for k in range(9, -1, -1):
-        p = p * z + _SINPI[k]
-    return p * x
+    return _polynomial(_SINPI, x * x) * x
 
 
 def _exp(x: _Array) -> _Array:
     shifted = x * _LOG2E + _ROUNDING
     n = shifted - _ROUNDING
     r = (x - n * _LN2_HIGH) - n * _LN2_LOW
-    p = np.full_like(x, 1 / math.factorial(13))
-    for k in range(12, -1, -1):
-        p = p * r + 1 / math.factorial(k)
+    p = _polynomial([1 / math.factorial(k) for k in range(14)], r)
     scale = (shifted.view(np.uint64) + np.uint64(1023)) << np.uint64(52)
     return p * scale.view(np.float64)
 
@@ -69,10 +70,7 @@ def _log(x: _Array) -> _Array:
     m = (bits - ((k - np.uint64(1023)) << np.uint64(52))).view(np.float64)
     exponent = k.astype(np.float64) - 1023
     s = (m - 1) / (m + 1)
-    z = s * s
-    p = np.full_like(x, 1 / 23)
-    for i in range(21, 0, -2):
-        p = p * z + 1 / i
+    p = _polynomial([1 / i for i in range(1, 24, 2)], s * s)
     return exponent * _LN2_HIGH + (exponent * _LN2_LOW + 2 * s * p)
 
 
@@ -125,10 +123,8 @@ def below(s: _Streams, j: int, limit: int) -> NDArray[np.int64]:
 def _normal_pairs(s: _Streams, t: _Streams, d: int) -> tuple[_Array, _Array]:
     radius = np.sqrt(-2 * _log(1 - _uniforms(s, d)))
     sine = _sinpi(_uniforms(t, d) - 0.5)
-    return (
-        radius * (2 * sine * sine - 1),
-        radius * (2 * sine * np.sqrt(1 - sine * sine)),
-    )
+    cosine = np.sqrt(1 - sine * sine)
+    return radius * (2 * sine * sine - 1), radius * (2 * sine * cosine)
 
 
 def normals(key: int, out: _Array) -> None:
@@ -188,11 +184,8 @@ _FUNCTION = ctypes.CFUNCTYPE(ctypes.c_double, ctypes.c_void_p, ctypes.c_int64)
 def evaluate(objective: int, x: _Array, f: _Array) -> bool:
     """Evaluate each row; return whether all values are finite.
 
-    Parameters
-    ----------
-    objective : int
-        Index of one of the functions above, or the address of a compiled function, which is called
-        with the address of a row and the number of its columns.
+    `objective` is the index of one of the functions above, or the address of a compiled function,
+    which is called with the address of a row and the number of its columns.
     """
     if objective < len(_OBJECTIVES):
         f[:] = _OBJECTIVES[objective](x)
@@ -430,13 +423,6 @@ def _power(u: _Array, exponent: _Array | np.float32) -> _Array:
     rest = y - (shifted - np.float32(1.5 * 2**23))
     power: _Array = _polynomial(_EXP2_SERIES, rest) * scale.view(np.float32)
     return power
-
-
-def _polynomial(series: NDArray[np.float32], x: _Array) -> _Array:
-    p = np.full_like(x, series[-1])
-    for coefficient in series[-2::-1]:
-        p = p * x + coefficient
-    return p
 
 
 def _low_uniforms(word: NDArray[np.uint32]) -> _Array:

@@ -1,4 +1,4 @@
-"""The ordinary step of the watch for jumps of averaged parameters.
+"""The ordinary step of the check for jumps of averaged parameters, as after a reload.
 
 Each step leaves a *record* in a ring of rows of float64. It has samples of the step's source and
 mean, in groups of a few entries. The *move* of a group is the energy of its change from the last
@@ -49,12 +49,8 @@ def record_length(groups: int) -> int:
 class Record:
     """Views of the record after so many steps.
 
-    Attributes
-    ----------
-    usual : ndarray
-        The largest recent move of each group, up to 1.
-    source, mean : ndarray
-        A row for each group. A mean that is zero or not finite leaves the older value.
+    `usual` is the largest recent move of each group, up to 1. `source` and `mean` have a row for
+    each group; a mean that is zero or not finite leaves the older value.
     """
 
     def __init__(self, records: Floats, number: int) -> None:

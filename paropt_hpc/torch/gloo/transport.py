@@ -49,7 +49,7 @@ class GlooTransport(Transport):
         self._attach(_OverGloo(self))
         self._gloo, self.store, self.address = connect(store, rank, size, self._limit(), address)
         self._find_nodes()
-        self.barrier("connect")
+        self.entries.barrier()
 
     def _find_nodes(self) -> None:
         # Each torchrun is a node, also in containers that share a host name.
@@ -101,13 +101,13 @@ class GlooTransport(Transport):
     def interrupt(self, reason: str) -> None:
         """Close the connections, which ends all waits on them; local."""
         self.fail()
-        for peer in () if self._freed else set(range(self.size)) - {self.rank}:
+        for peer in () if self.freed else set(range(self.size)) - {self.rank}:
             with contextlib.suppress(RuntimeError):  # only a timeout makes gloo close them
                 self._gloo.recv([torch.empty(1)], peer, _UNUSED_TAG).wait(timedelta(milliseconds=1))
 
     def free(self) -> None:
         """Close the connections; local."""
-        if not self._freed:
+        if not self.freed:
             del self._gloo
         super().free()
 

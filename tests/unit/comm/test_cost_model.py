@@ -169,15 +169,6 @@ def test_table_chooses_by_size_and_only_for_its_shape(tmp_path):
     assert table.choose(8, shape(1, 4)) is None
 
 
-def test_reach_is_the_largest_size_of_an_algorithm():
-    here = shape(1, 4, shares_memory=True)
-    rows = [(10, "shared"), (100, "shared"), (1000, "ring"), (5000, "shared")]
-    assert Table({"4 x 1 x 1": rows}).reach("shared", here) == 100
-    assert Table({"4 x 1 x 1": rows}).reach("ring", here) == 0
-    assert Table({"4 x 1 x 1": rows[:2]}).reach("shared", here) is None
-    assert Table({}).reach("shared", here) is None
-
-
 def test_a_measured_link_is_saved_and_used(tmp_path):
     table = Table({"4 x 4 x 1": [(1, "ring")]}, {"4 x 4 x 1": Link(1e-3, 1e6)})
     (tmp_path / "table.json").write_text(table.to_json())
