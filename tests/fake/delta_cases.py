@@ -10,7 +10,7 @@ from paropt_hpc.kernels.reference.delta import Senders, half_of
 
 PASSES = "encode", "combine", "decode", "apply"
 REFERENCE = SimpleNamespace(
-    **{name: getattr(reference_delta, f"changes_{name}") for name in PASSES}
+    **{name: getattr(reference_delta, f"delta_{name}") for name in PASSES}
 )
 
 
