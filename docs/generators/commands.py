@@ -11,8 +11,7 @@ from typing import Any, get_args, get_origin, get_type_hints
 from typer.main import get_command
 
 from generators import markdown
-from paropt_hpc.cli.commands import TIERS
-from paropt_hpc.cli.main import app
+from paropt_hpc.cli.commands import TIERS, build_app
 
 HEAD = ("argument or flag", "value", "default", "meaning")
 WORDS = {int: "integer", float: "number", str: "text", Path: "path", bool: ""}
@@ -20,7 +19,7 @@ WORDS = {int: "integer", float: "number", str: "text", Path: "path", bool: ""}
 
 def generate() -> str:
     """Return a table of the commands of each tier, and a section for each command."""
-    program = get_command(app)
+    program = get_command(build_app())
     commands = {name: one for name, one in program.commands.items() if not one.hidden}
     parts = []
     for tier, listed in TIERS.items():

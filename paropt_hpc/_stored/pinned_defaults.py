@@ -15,6 +15,7 @@ from typing import Any
 from paropt_hpc.experiments.pinned_defaults import ADAPTIVE, CURRENT, FIXED, NEW_KEYS, read_json
 from paropt_hpc.metaheuristics import Space
 from paropt_hpc.runs.file_errors import exists, listing, read_if_exists, status
+from paropt_hpc.settings import is_set, with_setting
 from paropt_hpc.train.config import (
     DEFAULTS_FILE,
     Config,
@@ -25,7 +26,6 @@ from paropt_hpc.train.config import (
     predates_defaults,
     validate_stored,
 )
-from paropt_hpc.train.defaults import _is_set, _with
 
 _log = logging.getLogger(__name__)
 
@@ -41,10 +41,10 @@ def load_first(path: Path, assignments: Iterable[str]) -> Config:
 def with_fixed_defaults(config: Config) -> Config:
     """Return the settings as releases without these rules understood them."""
     if config.data.scale == "auto":
-        config = _with(config, "data.scale", "max")
+        config = with_setting(config, "data.scale", "max")
     for key in ("group", "gamma", "mixing_momentum"):  # for others, see `with_defaults_of_then`
         if key in dict(config.strategy):
-            config = _with(config, f"strategy.{key}", config.strategy.get(key))
+            config = with_setting(config, f"strategy.{key}", config.strategy.get(key))
     tables = {name: getattr(config, name) for name in ("model", "train", "compress")}
     all_set = {name: table.model_copy(update=dict(table)) for name, table in tables.items()}
     return config.model_copy(update=all_set)
@@ -65,7 +65,7 @@ def warn_of_open_top_k(facts: Mapping[str, Any], base: Config, space: Space) -> 
     # With any of these, all releases have the same rule.
     keys = "compress.density", "compress.bits", "compress.warmup_steps"
     if "scaled-topk" in methods and not any(
-        key in space.names or _is_set(base, key) for key in keys
+        key in space.names or is_set(base, key) for key in keys
     ):
         _log.warning(
             'this tuning continues with the "scaled-topk" of 0.11.0 (compress.adaptive = false), '

@@ -25,26 +25,19 @@ def advise_command(
     config_file: Annotated[
         Path, typer.Argument(metavar="CONFIG", help="TOML file with the settings of a run.")
     ],
-    memory: Annotated[
-        str | None, typer.Option("--memory", help="Memory of one device, such as 80GB.")
-    ] = None,
+    memory: Annotated[str | None, typer.Option(help="Memory of one device, such as 80GB.")] = None,
     network: Annotated[
-        str | None, typer.Option("--network", help="Bandwidth between nodes: 25Gbit or 12GB/s.")
+        str | None, typer.Option(help="Bandwidth between nodes: 25Gbit or 12GB/s.")
     ] = None,
     latency: Annotated[
         float | None,
-        typer.Option(
-            "--latency",
-            help=f"With --network: latency in microseconds; {LATENCY:g} by default.",
-        ),
+        typer.Option(help=f"With --network: latency in microseconds; {LATENCY:g} by default."),
     ] = None,
     nodes: Annotated[
-        int | None,
-        typer.Option("--nodes", help=f"With --network: number of nodes; {NODES} by default."),
+        int | None, typer.Option(help=f"With --network: number of nodes; {NODES} by default.")
     ] = None,
     ntasks_per_node: Annotated[
-        int | None,
-        typer.Option("--ntasks-per-node", help="With --network: ranks per node; 1 by default."),
+        int | None, typer.Option(help="With --network: ranks per node; 1 by default.")
     ] = None,
 ) -> None:
     """Predict the time of CONFIG with each strategy and compression, and recommend one.

@@ -31,10 +31,7 @@ _ORIGINS = {"templates": "filled in from", "copies": "copied from", "links": "li
 def check_search(config: SearchConfig, comm: Communicator) -> None:
     """Evaluate one point and print how; collective. Changes no result of a search.
 
-    Raises
-    ------
-    ConfigError, EvaluationError
-        On every rank, if the search would not start, or the evaluation fails.
+    Raise on every rank if the search would not start, or the evaluation fails.
     """
     with comm.raise_on_all_ranks():
         objective, space = _built(config)

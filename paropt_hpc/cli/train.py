@@ -8,13 +8,14 @@ import typer
 
 from paropt_hpc.cli import console, training_output
 from paropt_hpc.cli.options import Assignments, Decimal, Resume, Sheet
-from paropt_hpc.cluster import in_job, preflight
+from paropt_hpc.cluster.inspection import in_job, preflight
 from paropt_hpc.comm import Communicator, world
 from paropt_hpc.errors import install_hint
 from paropt_hpc.plotting.plots import plot_training
-from paropt_hpc.settings import read_toml, toml_value
+from paropt_hpc.settings import read_toml, toml_value, with_setting
 from paropt_hpc.train import Config, Summary, load_config, train
 from paropt_hpc.train.data.files import is_data_file
+from paropt_hpc.train.report import figures
 
 Trace = Annotated[
     Path | None,
@@ -61,7 +62,7 @@ def train_command(
             summary = train(config, comm, observer)
     # Plotting can take longer than the other ranks would wait to close the communicator.
     if comm.rank == 0:
-        training_output.summary(asdict(summary))
+        console.table(["", "result"], [[*row] for row in figures(asdict(summary)).items()])
         if plot_training(Path(str(config.run.dir))) is None:
             console.line(f"no loss curve without matplotlib: {install_hint('matplotlib')}")
         console.line(f"model and results in {config.run.dir}")
@@ -105,6 +106,5 @@ def _shared_config(comm: Communicator, path: Path, assignments: list[str]) -> Co
             _warn_of_replaced_strategy(path)
         config = load_config(path, assignments)
         if config.run.dir is None:
-            run = config.run.model_copy(update={"dir": str(Path("runs") / path.stem)})
-            config = config.model_copy(update={"run": run})
+            config = with_setting(config, "run.dir", str(Path("runs") / path.stem))
     return config

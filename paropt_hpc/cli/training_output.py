@@ -17,8 +17,6 @@ from rich.progress import (
 from rich.text import Text
 
 from paropt_hpc.cli import console
-from paropt_hpc.train.report import comparison as compare_runs
-from paropt_hpc.train.report import figures
 from paropt_hpc.train.step_metrics import Observer
 
 
@@ -43,17 +41,6 @@ def progress(rank: int) -> Iterator[Observer | None]:
         yield lambda step, total, loss: bar.update(
             task, completed=step, total=total, loss=f"loss {loss:.4f}"
         )
-
-
-def summary(values: Mapping[str, Any]) -> None:
-    """Print the figures of one run."""
-    console.table(["", "result"], [[label, text] for label, text in figures(values).items()])
-
-
-def comparison(summaries: Mapping[str, Mapping[str, Any]]) -> None:
-    """Print the figures of several runs side by side."""
-    header, *rows = compare_runs(summaries)
-    console.table(header, rows)
 
 
 def losses(runs: Mapping[str, Sequence[Mapping[str, Any]]]) -> None:

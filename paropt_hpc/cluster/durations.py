@@ -13,13 +13,7 @@ _CLOCK = re.compile(r"(?:(\d+)-)?(\d+)(?::(\d+))?(?::(\d+))?")
 
 
 def parse_duration(text: str) -> int:
-    """Return the seconds of a time such as ``2h``, ``1h30m``, ``90m``, or one in Slurm's notation.
-
-    Raises
-    ------
-    ConfigError
-        The text is neither, or the time is zero.
-    """
+    """Return the seconds, above 0, of ``2h``, ``1h30m``, ``90m`` or a time in Slurm's notation."""
     written = text.strip().lower().replace(" ", "")
     if _WORDS.fullmatch(written):
         parts = re.findall(r"([\d.]+)([dhms])", written)
@@ -38,14 +32,10 @@ def parse_duration(text: str) -> int:
 
 def _clock_seconds(days: str | None, *parts: str | None) -> int:
     numbers = [int(part) for part in parts if part is not None]
-    if days is not None:  # days-hours[:minutes[:seconds]]
-        hours, minutes, seconds = [*numbers, 0, 0][:3]
-        return int(days) * 86400 + hours * 3600 + minutes * 60 + seconds
-    if len(numbers) == 3:
-        hours, minutes, seconds = numbers
-    else:  # minutes[:seconds]
-        hours, (minutes, seconds) = 0, [*numbers, 0][:2]
-    return hours * 3600 + minutes * 60 + seconds
+    if days is None and len(numbers) < 3:  # minutes[:seconds]
+        numbers.insert(0, 0)
+    hours, minutes, seconds = [*numbers, 0, 0][:3]
+    return int(days or 0) * 86400 + hours * 3600 + minutes * 60 + seconds
 
 
 def slurm_duration(seconds: int) -> str:

@@ -29,12 +29,7 @@ def follow(
 ) -> tuple[str, str]:
     """Show the states of a job and the new lines of its log until it ends.
 
-    Returns
-    -------
-    state : str
-        As Slurm names it, such as COMPLETED.
-    code : str
-        Exit status and signal of its script, such as ``0:0``.
+    Return its last state, such as COMPLETED, and status and signal of its script, such as ``0:0``.
     """
     log = job.folder / f"{job.name}-{number}.out"
     controller, state, shown = _Controller(show, pause, cluster), "", 0
@@ -65,21 +60,7 @@ def follow_arrays(
 ) -> Counter[str]:
     """Show how many array elements are in each state, until all have ended.
 
-    Parameters
-    ----------
-    arrays : mapping
-        The array elements of each job, by job number.
-    show : callable
-        Takes one line.
-    pause : float
-        Seconds; the time between two queries to Slurm grows from 2 to 30 times this.
-    cluster : str
-        Of the jobs, if it is not the local one.
-
-    Returns
-    -------
-    Counter
-        The number of elements by final state.
+    `arrays` are by job number, and the result counts the elements by their last state.
     """
     states = {(job, each): "PENDING" for job, array in arrays.items() for each in array.elements}
     shown: Counter[str] = Counter()
@@ -105,7 +86,11 @@ def follow_arrays(
 
 
 class _Controller:
-    """Asks for the state of jobs, ever more rarely, and outlasts failures to answer."""
+    """Asks for the state of jobs, ever more rarely, and outlasts failures to answer.
+
+    The time between two queries grows from 2 to 30 pauses of `pause` seconds. `cluster` is that of
+    the jobs, if it is not the local one.
+    """
 
     def __init__(self, show: Callable[[str], None], pause: float, cluster: str) -> None:
         self._show, self._pause, self._cluster = show, pause, cluster
@@ -116,10 +101,8 @@ class _Controller:
         done = slurm_commands.ask(
             "scontrol", "show", "job", "--oneliner", number, cluster=self._cluster
         )
-        answered, self._answers = (
-            self._answers,
-            not done.returncode or slurm_commands.is_forgotten(done),
-        )
+        answered = self._answers
+        self._answers = not done.returncode or slurm_commands.is_forgotten(done)
         if not self._answers:
             if answered:
                 self._show(f"Slurm does not answer ({done.stderr.strip()}); trying again")

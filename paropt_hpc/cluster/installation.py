@@ -22,13 +22,11 @@ from paropt_hpc.runs.versions import version_text
 
 REINSTALL = install_hint()  # rebuilds the extension modules
 
-# Optional packages: the name under which pip finds each, and its purpose.
+# Optional packages: the names under which each is installed, the usual one first, and its purpose.
 OPTIONAL = {
-    "scikit-learn": ("scikit-learn", "the digits data set"),
-    "cupy": ("cupy-cuda13x", "training on the GPU"),
+    "scikit-learn": (["scikit-learn"], "the digits data set"),
+    "cupy": (["cupy-cuda13x", "cupy-cuda12x", "cupy-cuda11x"], "training on the GPU"),
 }
-# Other names under which a package is installed.
-_WHEELS = {"cupy": ("cupy-cuda13x", "cupy-cuda12x", "cupy-cuda11x")}
 _SKIPPING = {
     None: "",
     ZeroSkipping.NEVER: "; PAROPT_SKIP_ZEROS turns the skipping of zeros off",
@@ -209,12 +207,11 @@ def _devices() -> Fact:
 
 
 def _optional(name: str) -> Fact:
-    for wheel in (name, *_WHEELS.get(name, ())):
+    wheels, purpose = OPTIONAL[name]
+    for wheel in (name, *wheels):
         with suppress(PackageNotFoundError):
             return Fact(name, version(wheel))
-    package, purpose = OPTIONAL[name]
-    remedy = f"for {purpose}: {install_hint(package)}"
-    return Fact(name, "not installed", False, remedy)
+    return Fact(name, "not installed", False, f"for {purpose}: {install_hint(wheels[0])}")
 
 
 def _module(name: str) -> ModuleType | None:

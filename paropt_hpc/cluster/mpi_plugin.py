@@ -1,10 +1,9 @@
 """Chooses the plugin by which srun reaches the MPI library of a command.
 
-Tells whether a command under ``srun`` loads the MPICH from PyPI. In doubt the answer is no: that
-wheel's workaround keeps another MPICH from starting.
+The MPICH from PyPI also needs a workaround, which keeps any other MPICH from starting. So it is
+applied only to a command that certainly loads that wheel.
 """
 
-import contextlib
 import logging
 import os
 import re
@@ -121,7 +120,7 @@ def _start_of_file(word: str) -> str:
 
 def plugin_of_library() -> str | None:
     """Return the value of ``srun --mpi=``, None for no library or an unknown one; starts no MPI."""
-    with contextlib.suppress(ImportError):
+    with suppress(ImportError):
         import mpi4py
 
         mpi4py.rc.initialize = False  # its name is enough; MPI may not start on a login node
@@ -141,8 +140,6 @@ def pmi2_variables(
     command: Sequence[str], environ: Mapping[str, str], srun_options: Sequence[str] = ()
 ) -> dict[str, str]:
     """Return the variables that a command still needs to start under ``srun --mpi=pmi2``."""
-    # Not at the top: every helper process of a job imports this module.
-
     variables = {}
     if "I_MPI_PMI_LIBRARY" not in environ and (library := pmi2_library()):
         variables["I_MPI_PMI_LIBRARY"] = library  # other MPIs ignore it

@@ -68,9 +68,8 @@ class Words(NamedTuple):
     log: str = "%x-%j.out"
     parts: str = '"$SLURM_ARRAY_TASK_COUNT"'  # the number of array elements
     working_folder: str = ""
-    ranks_per_node: str = ""  # if only the running job knows them
     preamble: tuple[str, ...] = ()  # lines that set the variables of these words
-    ranks_option: str = ""  # a whole option of ``paropt run``, in place of `ranks_per_node`
+    ranks_option: str = ""  # an option of ``paropt run``, if only the running job knows its ranks
     option: str = ""  # in place of that of the `Kind`
     once: bool = False  # the job has no restarts
     sets_threads: bool = False  # in place of those that the job inherits
@@ -127,7 +126,7 @@ def _size(job: Job, words: Words) -> Iterator[str]:
         if words.once:  # as an active line, it would limit the --ntasks of the command line
             yield "# One rank per node, unless you enable this line or give sbatch --ntasks."
             yield f"##SBATCH --ntasks-per-node={job.ntasks_per_node}"
-        elif not (words.ranks_per_node or words.ranks_option):
+        elif not words.ranks_option:
             yield f"#SBATCH --ntasks-per-node={job.ntasks_per_node}"
     yield f"#SBATCH --cpus-per-task={job.cpus_per_task}"
     if job.gpus_per_node:
@@ -214,9 +213,8 @@ def _options(job: Job, words: Words) -> Iterator[str]:
         yield f"--mpi={shlex.quote(job.mpi)}"
     if words.ranks_option:
         yield words.ranks_option
-    elif job.max_nodes or words.ranks_per_node:
-        unless_given = f'"${{SLURM_NTASKS_PER_NODE:-{job.ntasks_per_node}}}"'  # to sbatch
-        yield f"--ntasks-per-node={words.ranks_per_node or unless_given}"
+    elif job.max_nodes:  # unless they are given to sbatch
+        yield f'--ntasks-per-node="${{SLURM_NTASKS_PER_NODE:-{job.ntasks_per_node}}}"'
     if job.signal_seconds != signal_seconds(job.seconds):
         yield f"--signal-before={job.signal_seconds}"
     if job.max_restarts != MAX_RESTARTS:

@@ -2,8 +2,10 @@
 
 import os
 import re
+import select
 import shutil
 import subprocess
+import time
 from collections.abc import Mapping
 
 from paropt_hpc._util.subprocesses import run_within
@@ -32,6 +34,21 @@ def ask(*command: str, cluster: str = "") -> subprocess.CompletedProcess[str]:
     lines = done.stdout.splitlines()
     done.stdout = "\n".join(line for line in lines if line and not line.startswith("CLUSTER: "))
     return done
+
+
+def await_lines(srun: subprocess.Popen[bytes], mark: str, count: int, seconds: float) -> list[str]:
+    """Return the lines with `mark` that a step prints in time; wait for `count` of them."""
+    assert srun.stdout is not None
+    text, deadline = "", time.monotonic() + seconds
+    while True:
+        # A task prolog of the site may print as well.
+        lines = [line for line in text.split("\n")[:-1] if mark in line]
+        left = max(0.0, deadline - time.monotonic())
+        if len(lines) >= count or not select.select([srun.stdout], [], [], left)[0]:
+            return lines
+        if not (more := os.read(srun.stdout.fileno(), 65536)):
+            return lines
+        text += more.decode(errors="replace")
 
 
 def is_forgotten(done: subprocess.CompletedProcess[str]) -> bool:

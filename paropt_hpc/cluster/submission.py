@@ -59,13 +59,7 @@ def _union(one: Partition, two: Partition) -> Partition:
 
 
 def check(job: Job, known: list[Partition]) -> None:
-    """Raise if a job cannot run; its nodes and limits are compared with the partitions in `known`.
-
-    Raises
-    ------
-    ConfigError
-        The message names the value and its limits.
-    """
+    """Raise ConfigError if a job cannot run, by its own values or in the `known` partitions."""
     for name in ("nodes", "ntasks_per_node", "cpus_per_task"):
         if getattr(job, name) < 1:
             option = name.replace("_", "-")
@@ -146,12 +140,7 @@ def _fault(job: Job, partition: Partition) -> str:
 def located(command: tuple[str, ...]) -> tuple[str, ...]:
     """Return a command with the absolute path of its program: a job may have another ``PATH``.
 
-    An empty command stays empty.
-
-    Raises
-    ------
-    ConfigError
-        The program, or the script that Python is to run, does not exist.
+    Raise ConfigError if the program, or the script that Python is to run, does not exist.
     """
     if not command:
         return command
@@ -167,13 +156,7 @@ def located(command: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def mpi_plugin() -> str:
-    """Return the ``srun --mpi=`` plugin that the MPI library here understands.
-
-    Raises
-    ------
-    ConfigError
-        There is no library, or an unknown one.
-    """
+    """Return the ``srun --mpi=`` plugin that the MPI library here understands."""
     plugin = plugin_of_library()
     if plugin is None:
         raise ConfigError(
@@ -193,14 +176,9 @@ def write(job: Job, working_folder: Path) -> Path:
 
 
 def check_folder(folder: Path) -> None:
-    """Raise if a job still uses the run folder, or if it holds the results of a run.
+    """Raise ConfigError if a job still uses the run folder, or if it holds the results of a run.
 
     Results with a checkpoint are accepted: that run may be continued.
-
-    Raises
-    ------
-    ConfigError
-        The message names the job or the folder.
     """
     nfs.refresh(folder)
     resumable = listing(folder / "checkpoints")
@@ -225,13 +203,7 @@ def check_folder(folder: Path) -> None:
 
 
 def submit(job: Job, script: Path) -> str:
-    """Submit a script by ``sbatch``; return the job number, and save it beside the script.
-
-    Raises
-    ------
-    ConfigError
-        There is no ``sbatch``, or it refuses the job; the message quotes it.
-    """
+    """Submit a script by ``sbatch``; return the job number, and save it beside the script."""
     if shutil.which("sbatch") is None:
         raise ConfigError(
             f"sbatch is not on PATH: submit {script} from a login node, or use --dry-run"

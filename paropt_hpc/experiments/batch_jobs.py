@@ -10,13 +10,7 @@ from paropt_hpc.train import load_config
 
 
 def purpose(config: Path) -> sbatch.Purpose:
-    """Read a configuration, and return how to run it.
-
-    Raises
-    ------
-    ConfigError
-        It cannot be read, or a setting of a training is wrong.
-    """
+    """Read a configuration, check it if it is a training, and return how to run it."""
     if found := sbatch.purpose_by_tables(config):
         return found
     settings = load_config(config, ["run.resume=true"])  # as the job will

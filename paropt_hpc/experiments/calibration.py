@@ -26,8 +26,7 @@ from paropt_hpc.train.samplers import Shard
 
 _REPEATS = 7
 _ROW = 4
-_UNITS = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
-_BINARY = {"": 1.0, "k": 2.0**10, "m": 2.0**20, "g": 2.0**30, "t": 2.0**40}
+_PREFIXES = "", "k", "m", "g", "t"
 _MEMORY = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([kKmMgGtT]?)(i?)[bB]?\s*")
 
 
@@ -40,6 +39,8 @@ def measure_workload(config: Config) -> Workload:
     slow, fast = (_step_seconds(trainer, count) for count in (many, few))
     per_sample = max(0.0, (slow - fast) / max(1, many - few))
     shapes = shapes_of(trainer.model, trainer.params)
+    batch = trainer.data.train.take(np.arange(many))
+    steps = trainer.config.train.epochs * trainer.sampler.steps_per_epoch
     return Workload(
         parameters=trainer.model.size,
         itemsize=gradient.itemsize,
@@ -48,13 +49,11 @@ def measure_workload(config: Config) -> Workload:
         samples=samples,
         step_seconds=max(0.0, slow - per_sample * many),
         sample_seconds=per_sample,
-        sample_bytes=_activation_bytes(trainer, many) / many,
+        sample_bytes=trainer.model.activation_bytes(trainer.params, batch, gradient) / many,
         select_seconds=_select_seconds(gradient),
         layers=max(1, len(trainer.model.layers) // 2),  # a matrix and a bias in each
         few_bits_seconds=_few_bits_seconds(gradient),
-        updates=trainer.config.train.epochs
-        * trainer.sampler.steps_per_epoch
-        // config.train.accumulate,
+        updates=steps // config.train.accumulate,
         top_k_seconds=_top_k_seconds(shapes, gradient.size),
         shapes=tuple(shapes),
     )
@@ -135,31 +134,16 @@ def is_tuned(shape: Shape, nbytes: int) -> bool:
 
 
 def parse_memory(text: str) -> float:
-    """Return the bytes of ``80GB``, ``512MB`` or ``64GiB``.
-
-    Raises
-    ------
-    ConfigError
-        It cannot be read, or is 0.
-    """
+    """Return the bytes of ``80GB``, ``512MB`` or ``64GiB``."""
     match = _MEMORY.fullmatch(text)
-    amount = 0.0
-    if match is not None:
-        amount = float(match[1]) * (_BINARY if match[3] else _UNITS)[match[2].lower()]
-    if amount == 0:
+    if match is None or not float(match[1]):
         raise ConfigError(f"memory {text!r} cannot be read; write 80GB, 512MB or 64GiB")
-    return amount
+    return float(match[1]) * (1024.0 if match[3] else 1000.0) ** _PREFIXES.index(match[2].lower())
 
 
 def _step_seconds(trainer: Trainer, count: int) -> float:
     shard = Shard(np.arange(count), count)
     return _median_seconds(lambda: trainer.step.take(shard, 0, 0))
-
-
-def _activation_bytes(trainer: Trainer, count: int) -> int:
-    """Return the bytes of the activations for the gradient of `count` samples."""
-    batch = trainer.data.train.take(np.arange(count))
-    return trainer.model.activation_bytes(trainer.params, batch, trainer.step.gradient)
 
 
 def _select_seconds(gradient: NDArray[np.floating]) -> float:

@@ -17,16 +17,9 @@ def verdicts(analysis: Analysis) -> list[str]:
     if analysis.missing:
         found.append(f"{analysis.missing} runs have not been made; the same command makes them")
     found += _unequal_batches(analysis)
-    for point in analysis.points:
-        if point.runs:
-            found += [
-                f"{point.name}: {text}"
-                for text in (
-                    *_convergence(analysis, point),
-                    *_scaling(analysis, point),
-                    *_communication(point),
-                )
-            ]
+    for point in (point for point in analysis.points if point.runs):
+        texts = _convergence(analysis, point) + _scaling(analysis, point) + _communication(point)
+        found += [f"{point.name}: {text}" for text in texts]
     return found
 
 

@@ -22,13 +22,13 @@ from paropt_hpc.runs import write_atomically
 from paropt_hpc.runs.file_errors import exists, listing, read_if_exists
 from paropt_hpc.runs.files import writing_into
 from paropt_hpc.runs.formats import Format
+from paropt_hpc.settings import is_set, with_setting
 from paropt_hpc.train.config import (
     DEFAULTS_FILE,
     Config,
     load_begun,
     load_config,
 )
-from paropt_hpc.train.defaults import _is_set, _with
 
 FIXED, CURRENT = 1, 5
 RECORD = "generation of defaults"
@@ -69,7 +69,7 @@ def load_in_generation(
         return load_first(path, assignments)
     config = (load_begun if has_begun else load_config)(path, assignments)
     for name, value in pinned(config, generation).items():
-        config = _with(config, name, value)
+        config = with_setting(config, name, value)
     return config
 
 
@@ -79,7 +79,7 @@ def pinned(config: Config, generation: int) -> dict[str, Any]:
     for name, since in _CHOSEN_SINCE.items():
         section, key = name.split(".")
         table = dict(getattr(config, section))
-        if since > generation and key in table and not _is_set(config, name):
+        if since > generation and key in table and not is_set(config, name):
             found[name] = table[key]
     chosen = read_json(Path(config.run.dir, DEFAULTS_FILE)) if found and config.run.dir else {}
     return {name: value for name, value in found.items() if name not in chosen}

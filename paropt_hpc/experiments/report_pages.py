@@ -32,22 +32,13 @@ HEADER = (
 # The last character of each match has a meaning in Markdown: also that of a list or an emoji.
 _MARKUP = re.compile(r"[\\`*\[\]<>|$~&#]|(?<![^\W_])_|_(?![^\W_])|^(?:[-+]|\d+[.)])(?= )|:(?=\w+:)")
 
-# The columns that fit on a terminal.
-_BRIEF = (
-    "run",
-    "reached the target",
-    "time to target",
-    "speed-up",
-    "epochs to target",
-    "test accuracy",
-)
+_BRIEF = 6  # the first columns, which fit on a terminal
 
 
 def overview(analysis: Analysis) -> tuple[list[str], list[list[str]]]:
     """Return header and rows of the most important figures, medians alone."""
-    columns = [HEADER.index(name) for name in _BRIEF]
-    rows = [[row[i].split(" (")[0] if i else row[i] for i in columns] for row in table(analysis)]
-    figure = _header(analysis)[columns[-1]].removeprefix("test ")
+    rows = [[row[0], *(cell.split(" (")[0] for cell in row[1:_BRIEF])] for row in table(analysis)]
+    figure = _header(analysis)[_BRIEF - 1].removeprefix("test ")
     return ["run", "reached", "time", "speed-up", "epochs", figure], rows
 
 
@@ -117,20 +108,18 @@ def write_report(analysis: Analysis, folder: Path) -> list[Path]:
         verdicts=verdicts(analysis),
         plots=draw(analysis),
     )
-    refuse_foreign(folder, ["report.md", "report.html"], "--dir")
-    written = []
-    for name, text in (("report.md", markdown(analysis)), ("report.html", page)):
+    texts = {"report.md": markdown(analysis), "report.html": page}
+    refuse_foreign(folder, [*texts], "--dir")
+    for name, text in texts.items():
         write_atomically(folder / name, text)
-        written.append(folder / name)
-    return written
+    return [folder / name for name in texts]
 
 
 def _preamble(analysis: Analysis) -> str:
     target = analysis.target
     relation = "at most" if target.metric in MINIMIZED else "at least"
-    metric = target.words
     return (
-        f"The target is a {metric} of {relation} {target.value:g}. Figures are medians, with the "
-        "extremes of the repeats in brackets. Speed-up is the ratio of the times to the target, "
-        "against the same settings on the fewest ranks."
+        f"The target is a {target.words} of {relation} {target.value:g}. Figures are medians, with "
+        "the extremes of the repeats in brackets. Speed-up is the ratio of the times to the "
+        "target, against the same settings on the fewest ranks."
     )

@@ -168,11 +168,6 @@ def _has_begun(folder: Path) -> bool:
     return exists(folder / "generation.json") or any(listing(folder, one) for one in marks)
 
 
-def has_fixed_defaults(folder: Path) -> bool:
-    """Return whether an earlier release began the experiment, whose runs must stay comparable."""
-    return pinned_defaults.of_sweep(folder) == pinned_defaults.FIXED
-
-
 def _settings(axes: Mapping[str, Any], combination: tuple[Any, ...]) -> Iterator[tuple[str, Any]]:
     for name, value in zip(axes, combination, strict=True):
         if isinstance(value, dict):

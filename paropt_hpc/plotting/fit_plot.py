@@ -13,12 +13,9 @@ _MAX_CURVES, _SIDE_BY_SIDE = 11, 3
 
 
 def plot_fit(folder: Path, fit: Mapping[str, Any]) -> Path | None:
-    """Draw the entry ``fit`` of a summary: a panel for each curve, and one for all single values.
+    """Draw ``fit.png`` from the entry ``fit`` of a summary; None without matplotlib.
 
-    Returns
-    -------
-    Path or None
-        ``fit.png`` in the folder; None without matplotlib.
+    It has a panel for each curve, and one for all single values.
     """
     quantities = fit["quantities"]
     curves = [name for name, one in quantities.items() if len(one["x"] or ()) > 1]

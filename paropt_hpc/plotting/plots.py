@@ -1,4 +1,7 @@
-"""Plots of trainings, searches and tunings, from their run folders; need matplotlib."""
+"""Plots of trainings, searches and tunings, from their run folders.
+
+Each function returns the path of its PNG, or None without matplotlib or with nothing to draw.
+"""
 
 import io
 import textwrap
@@ -31,18 +34,7 @@ _LINES = 1000  # maximum in a plot: nobody could distinguish more
 
 
 def plot_training(folder: Path) -> Path | None:
-    """Draw loss and test accuracy, or test RMSE, of a training by epoch.
-
-    Parameters
-    ----------
-    folder : Path
-        A run folder with ``metrics.jsonl``; the plot is ``loss.png`` there.
-
-    Returns
-    -------
-    Path or None
-        The plot; None without matplotlib.
-    """
+    """Draw ``loss.png``: loss and test accuracy, or test RMSE, of a training by epoch."""
     if (figure := _figure(7, 6)) is None:
         return None
     records = read_metrics(folder)
@@ -63,20 +55,7 @@ def plot_training(folder: Path) -> Path | None:
 
 
 def plot_losses(runs: Mapping[str, list[dict[str, Any]]], path: Path) -> Path | None:
-    """Draw the losses of trainings against the time they took and the bytes a rank sent.
-
-    Parameters
-    ----------
-    runs : Mapping
-        The records of ``metrics.jsonl`` of each run, by its name.
-    path : Path
-        The plot, a PNG.
-
-    Returns
-    -------
-    Path or None
-        `path`; None without matplotlib.
-    """
+    """Draw the losses in the metrics of named runs against time, and against the bytes sent."""
     if (figure := _figure(10, 4)) is None:
         return None
     time, sent = figure.subplots(1, 2, sharey=True)
@@ -93,18 +72,7 @@ def plot_losses(runs: Mapping[str, list[dict[str, Any]]], path: Path) -> Path | 
 
 
 def plot_convergence(folder: Path) -> Path | None:
-    """Draw how a search has converged and how diverse it stayed.
-
-    Parameters
-    ----------
-    folder : Path
-        A run folder with ``metrics.jsonl``; the plot is ``convergence.png`` there.
-
-    Returns
-    -------
-    Path or None
-        The plot; None without matplotlib, or with nothing to draw.
-    """
+    """Draw ``convergence.png``: how a search has converged and how diverse it stayed."""
     moments = read_metrics(folder)
     if not moments or (figure := _figure(7, 6)) is None:
         return None
@@ -128,13 +96,7 @@ def plot_convergence(folder: Path) -> Path | None:
 def plot_evaluations(
     folder: Path, columns: "Columns", records: list["Record"], shares: dict[str, float]
 ) -> Path | None:
-    """Draw the evaluations of a search: their values over time, and where the best points are.
-
-    Returns
-    -------
-    Path or None
-        ``evaluations.png`` in the folder; None without matplotlib, or with nothing to draw.
-    """
+    """Draw ``evaluations.png``: the values of a search over time, and its best points."""
     # The ranks of a training import this module too, and need nothing of search.
     from paropt_hpc.metaheuristics import Status, non_dominated_ranks
 

@@ -60,14 +60,8 @@ def loses_features(source: Any) -> bool:
 class Batches:
     """One pass over a DataLoader or a sequence of batches; the constructor is collective.
 
-    Indices are those of rank 0, so that ranks need not shuffle alike.
-
-    Attributes
-    ----------
-    sizes : list of int
-        The samples of each batch.
-    differs : bool
-        Whether a spot check has found other data than on rank 0.
+    Indices are those of rank 0, so that ranks need not shuffle alike. `sizes` counts the samples of
+    each batch, and `differs` tells whether a spot check has found other data than on rank 0.
     """
 
     def __init__(self, comm: Communicator, source: Any) -> None:

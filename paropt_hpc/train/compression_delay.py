@@ -12,6 +12,7 @@ import logging
 import math
 
 from paropt_hpc.compress import why_whole
+from paropt_hpc.settings import with_setting
 from paropt_hpc.train.config import Config
 from paropt_hpc.train.strategies.gossip import max_gamma
 from paropt_hpc.train.strategies.server_scheduler import SPECULATE
@@ -80,8 +81,7 @@ def _stable_settings(config: Config, steps: int) -> str:
     """Return settings for the advice; a low rate alone would be too slow for a short run."""
     settings, ample = [], ample_density(config, steps)
     if config.compress.get("density", 1.0) < ample:
-        compress = config.compress.model_copy(update={"density": ample})
-        config = config.model_copy(update={"compress": compress})
+        config = with_setting(config, "compress.density", ample)
         settings.append(f"compress.density = {ample:g}")
     if (rate := stable_rate(config)) < math.inf:
         settings += ["train.nesterov = false"] * config.train.get("nesterov")
@@ -120,16 +120,7 @@ def _warn_of_small_groups(config: Config, workers: int) -> None:
 def describe_compression(
     config: Config, parameters: int, ranks: int, steps: int, nodes: int = 0
 ) -> None:
-    """Log that a compressor is not used, is unstable, or lets entries wait too long; local.
-
-    Parameters
-    ----------
-    config : Config
-    parameters, ranks, nodes : int
-        Their numbers.
-    steps : int
-        Of the whole run.
-    """
+    """Log if a compressor is unused, unstable, or too slow for a run of so many steps; local."""
     method, reason = config.compress.method, why_whole(parameters, ranks)
     by_nodes = config.exchange.get("hierarchical")
     if nodes == 1 and (method == "scaled-topk" if by_nodes is None else by_nodes):
@@ -156,14 +147,7 @@ def describe_compression(
 def describe_waiting(local_steps: int, density: float, steps: int) -> None:
     """Log how long changes wait with local steps, and its cost, as a warning if too long; local.
 
-    Parameters
-    ----------
-    local_steps : int
-        From one synchronisation to the next.
-    density : float
-        Share of the entries that one synchronisation sends.
-    steps : int
-        Of the whole run.
+    The run has `steps` in all. After each `local_steps` of them, the share `density` is sent.
     """
     wait = local_steps / density
     text = (

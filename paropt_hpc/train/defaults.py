@@ -30,7 +30,7 @@ from paropt_hpc.runs import write_atomically
 from paropt_hpc.runs.checkpoint import saved_steps
 from paropt_hpc.runs.file_errors import read_if_exists
 from paropt_hpc.runs.formats import Format
-from paropt_hpc.settings import toml_value
+from paropt_hpc.settings import is_set, toml_value, with_setting
 from paropt_hpc.train.compression_delay import ample_density, stable_gamma, stable_rate
 from paropt_hpc.train.config import DEFAULTS_FILE, Config, predates_defaults
 from paropt_hpc.train.data import Dataset
@@ -50,11 +50,7 @@ _PROBED = 2048  # samples whose norms are measured
 class Defaults:
     """Completes the settings of a run; local, with the same result on all ranks.
 
-    Attributes
-    ----------
-    config : Config
-    chosen : dict
-        The values that differ from the fixed defaults, by ``section.key``.
+    `chosen` has the values that differ from the fixed defaults, by ``section.key``.
     """
 
     def __init__(self, config: Config) -> None:
@@ -84,7 +80,7 @@ class Defaults:
         if built_in and self.config.model.name == "mlp":
             width = max(_MIN_WIDTH, _MAX_WEIGHTS // max(1, data.features))
             self._choose("model.hidden", [min(width, own) for own in self.config.model.hidden])
-        if _is_set(self._given, "train.lr") or self._begun:
+        if is_set(self._given, "train.lr") or self._begun:
             return self.config
         self._fit_server(workers)
         if (built_in or data.regression) and not train.layerwise:
@@ -94,7 +90,7 @@ class Defaults:
     def _fit_server(self, workers: int) -> None:
         """Make each batch one update, since the default rate is meant for a whole batch."""
         own = "group", "staleness_bound", "look_ahead"
-        if not any(_is_set(self._given, f"strategy.{key}") for key in own):
+        if not any(is_set(self._given, f"strategy.{key}") for key in own):
             self._choose("strategy.staleness_policy", SPECULATE)
         if not self._speculates:
             self._choose("strategy.group", workers)
@@ -112,11 +108,11 @@ class Defaults:
         if compress.method == "none" or why_whole(parameters, ranks):
             return self.config
         fixed = "compress.density", "compress.bits", "compress.warmup_steps"
-        is_fixed = any(_is_set(self._given, key) for key in fixed)
+        is_fixed = any(is_set(self._given, key) for key in fixed)
         if self.config.strategy.name == "allreduce" and not is_fixed:
             self._choose("compress.adaptive", True)
         own = ("train.lr", "train.momentum", "train.nesterov", "compress.momentum_correction")
-        if train.optimizer == "sgd" and not any(_is_set(self._given, key) for key in own):
+        if train.optimizer == "sgd" and not any(is_set(self._given, key) for key in own):
             if compress.method in ("topk", "randomk"):
                 self._choose("compress.density", ample_density(self.config, steps))
             self._fit_momentum()
@@ -127,6 +123,7 @@ class Defaults:
     def _fit_momentum(self) -> None:
         """Momentum delays gradients as error feedback does; together they oscillate."""
         config = self.config
+        sends_largest = config.compress.method in ("topk", "scaled-topk", "threshold")
         if (most := stable_rate(config)) < math.inf:
             # A server hides staleness by looking ahead, for which it needs some momentum.
             ahead = config.strategy.get("look_ahead") and config.compress.method == "quantize"
@@ -138,23 +135,16 @@ class Defaults:
             factor = most / type(config.train).model_fields["lr"].default
             factor = min(factor, 2) if self._regression else factor
             self._choose("train.lr", _rounded(factor * config.train.lr) * (1 - momentum))
-        elif config.compress.method in (
-            "topk",
-            "scaled-topk",
-            "threshold",
-        ) and config.strategy.name in (
-            "allreduce",
-            "parameter-server",
-        ):
+        elif sends_largest and config.strategy.name in ("allreduce", "parameter-server"):
             self._choose("train.nesterov", True)
 
     def _choose(self, name: str, value: Any) -> None:
         section, key = name.split(".")
         # A table without the key, such as that of another strategy, stays as it is.
         differs = dict(getattr(self.config, section)).get(key, value) != value
-        if differs and not self._begun and not _is_set(self._given, name):
+        if differs and not self._begun and not is_set(self._given, name):
             self.chosen[name] = value
-            self.config = _with(self.config, name, value)
+            self.config = with_setting(self.config, name, value)
 
     def announce(self) -> None:
         """Log the chosen values."""
@@ -182,25 +172,14 @@ def as_started(config: Config) -> Config:
     _FORMAT.refuse_later(path)
     try:
         for name, value in _FORMAT.read(json.loads(content), path).items():
-            if not _is_set(config, name):
-                config = _with(config, name, value)
+            if not is_set(config, name):
+                config = with_setting(config, name, value)
     except (ValueError, TypeError, AttributeError) as error:
         raise ConfigError(
             f"{path} is damaged: {error}; remove it, and resume with the settings in "
             f"{path.with_name('config.toml')}"
         ) from None
     return config
-
-
-def _is_set(config: Config, name: str) -> bool:
-    section, key = name.split(".")
-    return key in getattr(config, section).model_fields_set
-
-
-def _with(config: Config, name: str, value: Any) -> Config:
-    section, key = name.split(".")
-    table = getattr(config, section).model_copy(update={key: value})
-    return config.model_copy(update={section: table})
 
 
 def _steps_needed(data: Dataset) -> int:

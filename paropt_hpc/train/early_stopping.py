@@ -3,46 +3,23 @@
 import math
 from typing import Any
 
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.train.config import EarlyStoppingConfig
+from paropt_hpc.train.evaluation import MINIMIZED
 
 
 class EarlyStopping:
-    """Watch a metric from epoch to epoch.
+    """Keeps the `best` value of a metric, and the epochs that the run has `waited` since."""
 
-    Parameters
-    ----------
-    patience : int
-        Epochs without improvement after which to stop, at least 1.
-    min_delta : float
-        By how much a value must be better than the best one so far, at least 0.
-    mode : {"min", "max"}
-        Whether smaller or larger is better.
-
-    Attributes
-    ----------
-    best : float
-        The best value so far.
-    waited : int
-        Epochs since then.
-    """
-
-    def __init__(self, patience: int, min_delta: float = 0.0, mode: str = "min") -> None:
-        if patience < 1 or not min_delta >= 0:
-            raise ConfigError(
-                f"patience must be at least 1 and min_delta at least 0, got {patience} and "
-                f"{min_delta}"
-            )
-        if mode not in ("min", "max"):
-            raise ConfigError(f"mode must be 'min' or 'max', got {mode!r}")
-        self.patience = patience
-        self.min_delta = min_delta
-        self._sign = 1.0 if mode == "min" else -1.0
+    def __init__(self, settings: EarlyStoppingConfig) -> None:
+        self._settings = settings
+        minimizes = settings.mode == "min" if settings.mode else settings.metric in MINIMIZED
+        self._sign = 1.0 if minimizes else -1.0
         self.best = self._sign * math.inf
         self.waited = 0
 
     def update(self, value: float) -> None:
         """Record the value of an epoch; NaN is no improvement."""
-        if self._sign * value < self._sign * self.best - self.min_delta:
+        if self._sign * value < self._sign * self.best - self._settings.min_delta:
             self.best, self.waited = value, 0
         else:
             self.waited += 1
@@ -50,7 +27,7 @@ class EarlyStopping:
     @property
     def stopped(self) -> bool:
         """Whether the run should end."""
-        return self.waited >= self.patience
+        return self.waited >= self._settings.patience
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state that `load_state_dict` restores."""

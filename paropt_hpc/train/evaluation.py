@@ -1,8 +1,7 @@
 """How well a model has learnt: on the test part, and beside a constant guess; exploding losses.
 
-Compares a trained model with a constant guess, so that a useless one says so. The summary gets
-``baseline_accuracy`` (the most frequent class) or ``baseline_rmse`` (the mean), and the classes
-that are ``never_predicted``. PyTorch datasets are not compared, since their labels are not at hand.
+The summary gets ``baseline_accuracy`` (the most frequent class) or ``baseline_rmse`` (the mean),
+and the classes that are ``never_predicted``, so that a useless model says so.
 """
 
 import logging
@@ -24,13 +23,10 @@ from paropt_hpc.train.step import check_finite
 
 _log = logging.getLogger(__name__)
 
-MINIMIZED = ("loss", "test_rmse")
+MINIMIZED = ("loss", "test_rmse")  # the metrics for which lower is better
 ROWS = 256  # samples that are evaluated at once
 _MAX_ENTRIES = 2**24  # of a dense batch of them
 _EXPLOSION = 3  # times the loss of an untrained model
-
-
-"""The metrics for which lower is better."""
 
 
 def batches(data: Source, rows: NDArray[np.int64]) -> Iterator[Batch]:
@@ -53,12 +49,7 @@ def regression_figures(
 ) -> dict[str, float]:
     """Return ``test_rmse``, in the units of the file, and ``test_r2``; collective.
 
-    Parameters
-    ----------
-    part : iterable of Batch
-        This rank's share of the test samples.
-    deviation : float
-        By which the targets have been divided.
+    `part` is this rank's share of the test samples, whose targets were divided by `deviation`.
     """
     sums = np.zeros(4)
     for batch in part:
@@ -101,19 +92,8 @@ def check_metric(key: str, metric: str | None, regression: bool) -> None:
 class LossWatch:
     """Warns once of a loss that is finite, but far above that of the untrained model.
 
-    Parameters
-    ----------
-    initial : float
-        Mean loss at the initial parameters.
-    classes : int
-        Guessing has the loss log(classes); that is no explosion, also for a pretrained model.
-    remedy : str
-        For the warning; empty on ranks that stay silent.
-
-    Attributes
-    ----------
-    epoch : int
-        In which the loss has exploded, from 1; else 0.
+    Guessing has the loss log(classes); that is no explosion, also for a pretrained model. Ranks
+    without a `remedy` stay silent. `epoch` is that of the explosion, from 1, or else 0.
     """
 
     def __init__(self, initial: float, classes: int, remedy: str) -> None:

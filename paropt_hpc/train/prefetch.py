@@ -3,7 +3,7 @@
 import queue
 import threading
 from collections.abc import Iterable, Iterator
-from types import TracebackType
+from contextlib import suppress
 from typing import Generic, Self, TypeVar
 
 from paropt_hpc._util.integers import whole_numbers
@@ -44,25 +44,14 @@ class Prefetch(Generic[T]):
         self._thread.start()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._stop.set()
         while self._thread.is_alive():  # a full queue may block it
-            try:
+            with suppress(queue.Empty):
                 self._queue.get(timeout=0.01)
-            except queue.Empty:
-                continue
-        self._thread.join()
 
     def __iter__(self) -> Iterator[T]:
-        while True:
-            found = self._queue.get()
-            if found is None:
-                return
+        while (found := self._queue.get()) is not None:
             if isinstance(found, BaseException):
                 raise found
             yield found[0]

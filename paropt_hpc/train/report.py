@@ -33,13 +33,7 @@ def figures(summary: Mapping[str, Any]) -> dict[str, str]:
 
 
 def comparison(summaries: Mapping[str, Mapping[str, Any]]) -> list[list[str]]:
-    """Return a table, header first: one row per figure, one column per named run.
-
-    Raises
-    ------
-    ConfigError
-        A summary is not that of a training.
-    """
+    """Return a table, header first: one row per figure, one column per named run."""
     columns = {name: _figures_of(name, summary) for name, summary in summaries.items()}
     labels: list[str] = []
     for column in columns.values():

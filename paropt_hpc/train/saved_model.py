@@ -24,8 +24,6 @@ from paropt_hpc.train.models import Model
 from paropt_hpc.train.ragged import Ragged
 from paropt_hpc.train.stored_run import MODEL_FILE
 
-__all__ = ["MODEL_FILE"]
-
 # Names of the entries beside the parameters.
 _ABOUT, _STATE = "about", "state/"
 

@@ -58,13 +58,8 @@ class Epochs:
 class TaskIterator:
     """Yields the tasks of a rank, and sees to it that the server gets one answer for each.
 
-    Parameters
-    ----------
-    server : ParameterServer
-    flat : callable
-        Returns a context that has the parameters as one vector, and writes them back at its end.
-    after_epoch : callable
-        Collective.
+    The context `flat` has the parameters as one vector, and writes them back at its end.
+    `after_epoch` is collective.
     """
 
     def __init__(
@@ -143,10 +138,8 @@ class TaskIterator:
     def _deal(self, tasks: int, load: Callable[[int, int], tuple[Any, Any]]) -> _Loop:
         """Run a phase; `load` returns the item and the samples of a task, or None for no work."""
         server = self._server
-        if (
-            isinstance(server.optimizer, TorchOptimizer)
-            and server.sequencer.group != server.workers
-        ):
+        is_one_update = server.sequencer.group == server.workers
+        if isinstance(server.optimizer, TorchOptimizer) and not is_one_update:
             server.note_finding(Finding.GROUP)
         with self._flat() as params:
             server.begin_phase(params, range(tasks), last=True)

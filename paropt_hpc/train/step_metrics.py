@@ -11,8 +11,6 @@ from paropt_hpc.averaging.report.diagnosis import Straggler, find_straggler
 from paropt_hpc.comm import Communicator
 from paropt_hpc.train.step import Spans
 
-__all__ = ["Straggler", "find_straggler"]
-
 KINDS = ("compute", "compress", "communicate", "wait", "update")
 
 # Called on rank 0 after every step with (steps done, steps in total, last known loss).
@@ -22,17 +20,9 @@ Observer = Callable[[int, int, float], None]
 class Meter:
     """Time, traffic and losses of the steps of a run so far, on this rank.
 
-    Attributes
-    ----------
-    steps : int
-    wall_s, comm_s, wait_s : float
-        Seconds between `start` and `stop`; the part in communication; the part of that spent
-        waiting for another rank.
-    bytes_sent : int
-    losses : list of float
-        Of the steps of the current epoch, as far as ranks have exchanged them.
-    straggler : Straggler or None
-        The slowest rank, if it is much slower; of the last `gather`.
+    `wall_s` are the seconds between `start` and `stop`, `comm_s` their part in communication, and
+    `wait_s` the part of that spent waiting for another rank. `losses` are those of the current
+    epoch, as far as ranks have exchanged them. `straggler` is the result of the last `gather`.
     """
 
     def __init__(

@@ -48,20 +48,12 @@ class TorchModel(Model):
     """A PyTorch module that the training engine can train.
 
     The engine's vector has the parameters that require a gradient, shared ones once. Frozen
-    parameters and buffers stay in the module. All ranks copy both from rank 0 at the start, as with
-    ``DistributedDataParallel``, and the buffers again after every epoch.
+    parameters and buffers stay in the module, which is on the CPU. All ranks copy both from rank 0
+    at the start, as with ``DistributedDataParallel``, and the buffers again after every epoch.
 
-    Parameters
-    ----------
-    module : torch.nn.Module
-        On the CPU.
-    loss : callable
-        Takes the output and the labels, and returns the mean loss over the samples. For regression
-        both have the same shape, and the default becomes the mean squared error.
-    seed : int
-        Seed of the module's random numbers, such as those of dropout.
-    autocast : bool
-        Run the forward pass in bfloat16, by `torch.autocast`.
+    For regression, output and labels reach `loss` in the same shape, and its default becomes the
+    mean squared error. `seed` is for dropout and the like. `autocast` runs the forward pass in
+    bfloat16.
     """
 
     def __init__(

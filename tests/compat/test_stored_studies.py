@@ -15,7 +15,7 @@ from paropt_hpc.experiments import pinned_defaults
 from paropt_hpc.experiments.optimise import load_tuning, optimise
 from paropt_hpc.experiments.pinned_defaults import record_sweep
 from paropt_hpc.experiments.runner import check_settings, run_cells
-from paropt_hpc.experiments.sweep import config_of, has_fixed_defaults, load_sweep
+from paropt_hpc.experiments.sweep import config_of, load_sweep
 from paropt_hpc.train import defaults, load_config, train
 from paropt_hpc.train.config import stored_config
 
@@ -102,7 +102,7 @@ def test_a_generation_that_is_not_known_is_named(text, error):
 
 def test_a_new_sweep_refuses_a_key_without_effect():
     first_run()
-    assert not has_fixed_defaults(FOLDER)
+    assert pinned_defaults.of_sweep(FOLDER) != pinned_defaults.FIXED
     BASE.write_text(IDLE)
     with pytest.raises(ConfigError, match=r"model\.hidden does nothing"):
         load_sweep(SWEEP)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from paropt_hpc.cluster import inspect, local_device, preflight
+from paropt_hpc.cluster.inspection import inspect, local_device, preflight
 from paropt_hpc.errors import ConfigError, is_on_every_rank
 
 

@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 
 from paropt_hpc import Averager, Checkpointer, minimize
-from paropt_hpc.cluster import inspection, preflight
+from paropt_hpc.cluster import inspection
+from paropt_hpc.cluster.inspection import preflight
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import DataError, DivergenceError
 from paropt_hpc.metaheuristics.islands import recording

@@ -466,7 +466,7 @@ def test_every_rank_has_its_own_gpu(slurm, folder, srun):
     (folder / "devices.py").write_text(
         "import os, sys\n"
         "from paropt_hpc.comm import world\n"
-        "from paropt_hpc.cluster import local_device\n"
+        "from paropt_hpc.cluster.inspection import local_device\n"
         "from paropt_hpc.cluster.inspection import visible_devices\n"
         "with world() as comm:\n"
         "    count = len(visible_devices(os.environ))\n"

@@ -1,11 +1,11 @@
 """``paropt run``: starts a program in a Slurm job, and sees it through to its end.
 
-`plan`, `decisions` and `job_steps` are pure: what to run, what to
-do next, and by which commands. `scontrol` asks Slurm, which alone decides what nodes belong to
-the job. `start` prepares the `loop`, and `failover` takes that over if its node
-fails. `time_limit` times the signals before the limit, and asks `handler_probe` who would handle
-them. `restart_state` carries the outcome to the next start.
-On each rank `rank_wrapper` starts the program, and `exit_records` holds how the ranks have ended.
+`plan`, `decisions` and `job_steps` are pure: what to run, what to do next, and by which commands.
+`scontrol` asks Slurm, which alone decides what nodes belong to the job. `start` prepares the
+`loop`, and `failover` takes that over if its node fails. `time_limit` times the signals before the
+limit, and asks `handler_probe` who would handle them. `restart_state` carries the outcome to the
+next start. On each rank `rank_wrapper` starts the program, and `exit_records` holds how the ranks
+have ended.
 
 Slurm waits for and usually signals only the process that it has started, so `rank_wrapper` forwards
 signals: to the command, and on to the children of shells and of processes without a handler. It

@@ -166,14 +166,6 @@ class ZeroExit(NamedTuple):
         return ZeroExit(self.signalled + gain, self.ended + gain, left)
 
 
-def next_lead(usual: int, left: float, earlier: Sequence[ZeroExit]) -> int:
-    """Return how long before the time limit to signal; 0 for no signal. See `time_limit`."""
-    if len(earlier) == 1:
-        return earlier_lead(usual, left, earlier[0])
-    late = trial_lead(left, earlier)
-    return usual if late is None else min(usual, late)
-
-
 def earlier_lead(usual: int, left: float, first: ZeroExit, factor: int = 1) -> int:
     """Return a lead that exceeds that of the `first` start by up to `factor` times.
 
@@ -247,17 +239,6 @@ def sort_exit(
     if new.is_like(saves) or _obeys(*exits):
         return [], [*saves, *exits]
     return (exits if not saves or _have_one_end(exits) else [new]), saves
-
-
-def scheduled_lead(lead: int, left: float, received: int, warning: int) -> float:
-    """Return how long before the limit the clock has stopped a program; 0 if something else has.
-
-    `left` seconds remain, and `received` is the signal to the supervisor, or 0. Slurm's `warning`
-    comes up to a minute earlier than the script has asked.
-    """
-    if not lead or not received:
-        return lead
-    return left if received == warning and left <= lead + EARLY else 0
 
 
 def standby_place(job: JobState, node: str, batch_node: str) -> int | None:

@@ -22,20 +22,15 @@ from paropt_hpc.runs import startup_markers
 
 _log = logging.getLogger(__name__)
 
-_ABORTED = "aborted"  # `comm.ending.abort` and `job_steps` make this link
+_ABORTED = "aborted"  # `comm.core.finalize.abort` and `job_steps` make this link
 _POLL = 2  # seconds between two questions to the file server
 
 
 class ExitRecords:
     """The folder for one run of the program; a context manager.
 
-    Parameters
-    ----------
-    notes : Path
-        The file of the command's notes, after which the folder is named.
-    owner : str
-        Names the start of the job and the supervising node. Folders of other owners are removed:
-        their supervisors were killed.
+    It is named after the file of the command's `notes`, and after the `owner`: the start of the job
+    and the supervising node. Folders of other owners are removed: their supervisors were killed.
     """
 
     def __init__(self, notes: Path, owner: str) -> None:

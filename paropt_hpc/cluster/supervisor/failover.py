@@ -12,13 +12,13 @@ import contextlib
 import json
 import logging
 import os
-import select
 import signal
 import subprocess
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from paropt_hpc.cluster.slurm_commands import await_lines
 from paropt_hpc.cluster.supervisor import decisions, job_steps
 from paropt_hpc.cluster.supervisor.loop import POLL, Supervisor
 from paropt_hpc.cluster.supervisor.plan import Plan, Request
@@ -57,7 +57,7 @@ def standing_by(
         stderr=subprocess.DEVNULL,
         process_group=0,
     ) as srun:
-        ready = _answers(srun, len(hosts))
+        ready = [line.split()[-1] for line in await_lines(srun, _READY, len(hosts), _PATIENCE)]
         # The step needs srun no longer. On a dying node, srun or its child would cancel it.
         with contextlib.suppress(ProcessLookupError):
             os.killpg(srun.pid, signal.SIGSTOP)
@@ -69,21 +69,6 @@ def standing_by(
         yield
     finally:  # the batch script may go on with other commands
         controller.signal("KILL", [f"{controller.job}.{step}" for step in {*ready}])
-
-
-def _answers(srun: subprocess.Popen[bytes], count: int) -> list[str]:
-    """Return the number of the step, as reported by each node that is ready in time."""
-    assert srun.stdout is not None
-    text, deadline = "", time.monotonic() + _PATIENCE
-    while True:
-        lines = text.split("\n")[:-1]  # a task prolog of the site may print as well
-        ready = [line.split()[-1] for line in lines if _READY in line]
-        left = max(0.0, deadline - time.monotonic())
-        if len(ready) >= count or not select.select([srun.stdout], [], [], left)[0]:
-            return ready
-        if not (more := os.read(srun.stdout.fileno(), 65536)):
-            return ready
-        text += more.decode(errors="replace")
 
 
 def stand_by() -> None:

@@ -37,14 +37,8 @@ def job_variables(
 ) -> dict[str, str]:
     """Return the environment that the job would have if a login node had submitted it.
 
-    Parameters
-    ----------
-    environ : mapping
-        The environment of the batch script.
-    record : mapping
-        The controller's description of the job.
-    script : str
-        The text of the batch script. What it assigns is its own.
+    `environ` is that of the batch script, and `record` the controller's description of the job.
+    What the text of the `script` assigns is its own.
     """
     dropped = {_PLUGIN} - launcher_env.own(environ).keys()
     if has_inherited_step(environ):

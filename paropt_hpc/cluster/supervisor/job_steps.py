@@ -1,9 +1,4 @@
-"""The commands and variables of job steps; pure.
-
-Keeps the status of a program under ``python -m mpi4py``. That command answers an exception with
-``MPI_Abort``, at which Slurm kills all ranks before any has exited. The job would show 137, which
-suggests a lack of memory.
-"""
+"""The commands and variables of job steps; pure."""
 
 import os
 import re
@@ -176,6 +171,9 @@ def helper_environment(environ: Mapping[str, str], hosts: Sequence[str]) -> dict
 
 def with_recorded_status(command: tuple[str, ...]) -> tuple[str, ...]:
     """Return an equivalent command that records its status before mpi4py aborts.
+
+    ``python -m mpi4py`` answers an exception with ``MPI_Abort``, at which Slurm kills all ranks
+    before any has exited. The job would show 137, which suggests a lack of memory.
 
     Other commands stay as they are. So does another Python: it may be a script that splits words.
     """

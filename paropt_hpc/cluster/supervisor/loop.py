@@ -41,6 +41,7 @@ class Supervisor:
         self, plan: Plan, controller: Controller, notes: RestartState, stop: StopRequest
     ) -> None:
         self._plan, self._controller, self._notes, self._stop = plan, controller, notes, stop
+        self._result = plan.request.result
         begun = time.monotonic()
         self._job, self._asked = controller.await_state(), time.monotonic()
         self._countdown = Countdown(plan, controller, self._job, notes.zero_exits)
@@ -71,9 +72,9 @@ class Supervisor:
                 self._explain(ending)
                 self._await_other_steps(ending)
                 if self._may_requeue and (
-                    doubt := restart_state.why_no_progress(ending, begun, self._job.log)
+                    why := restart_state.why_no_progress(ending, begun, self._job.log)
                 ):
-                    _log.warning("%s", doubt)
+                    _log.warning("%s", why)
                 break
             elif verdict is Verdict.FAILED and not ending.status:
                 _log.warning("the run has ended without %s: it is not complete", self._result)
@@ -118,10 +119,6 @@ class Supervisor:
             refusal = self._controller.requeue()
         self._requeued = not refusal
         return refusal
-
-    @property
-    def _result(self) -> str | None:
-        return self._plan.request.result
 
     @property
     def _may_requeue(self) -> bool:

@@ -1,7 +1,7 @@
 """What one start of a job tells the next, and whether another start would get any further.
 
-Signs that a job is requeued without getting further. They are reasons for a warning, and not for
-ending the job: only the program knows where it saves.
+Signs of no progress are reasons for a warning, and not for ending the job: only the program knows
+where it saves.
 """
 
 import contextlib

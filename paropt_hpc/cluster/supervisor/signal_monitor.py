@@ -9,20 +9,18 @@ if the ranks exit with status 0 or 75.
 
 import contextlib
 import logging
-import os
-import select
 import signal
 import subprocess
-import time
 from collections.abc import Sequence
 
+from paropt_hpc.cluster.slurm_commands import await_lines
 from paropt_hpc.cluster.supervisor import job_steps
 from paropt_hpc.cluster.supervisor.scontrol import WITNESS, Controller
 
 _log = logging.getLogger(__name__)
 
 _PATIENCE = 10  # seconds for the step to start, and to end
-_READY = b"the witness is ready\n"
+_READY = "the witness is ready"
 _USERS_SIGNALS = {signal.SIGHUP, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2}
 
 
@@ -74,14 +72,6 @@ class SignalMonitor:
 def _await_echo(srun: subprocess.Popen[bytes]) -> bool:
     """Wait until the step runs, so that no signal reaches the program alone; False if in vain."""
     assert srun.stdin is not None
-    assert srun.stdout is not None
-    text, deadline = b"", time.monotonic() + _PATIENCE
     with contextlib.suppress(BrokenPipeError):
-        srun.stdin.write(_READY)
-    while _READY not in text and (left := deadline - time.monotonic()) > 0:
-        if not select.select([srun.stdout], [], [], left)[0]:
-            break
-        if not (more := os.read(srun.stdout.fileno(), 65536)):
-            break
-        text += more
-    return _READY in text
+        srun.stdin.write(f"{_READY}\n".encode())
+    return bool(await_lines(srun, _READY, 1, _PATIENCE))

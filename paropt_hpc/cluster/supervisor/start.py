@@ -49,10 +49,7 @@ def missing_lines(
 ) -> Iterator[str]:
     """Yield what the batch script lacks, each with its consequence.
 
-    Parameters
-    ----------
-    in_shell : bool
-        The shell of the script has started ``paropt run`` without ``exec``.
+    `in_shell` means that its shell has started ``paropt run`` without ``exec``.
     """
     if request.once:
         if job.is_batch and job.may_requeue:
@@ -123,12 +120,8 @@ def shares_cores(
 def supervise(request: Request) -> int:
     """Run a program in the Slurm job of this process; return the exit status for the job.
 
-    That is the program's status, or 75 if it is not finished.
-
-    Raises
-    ------
-    ConfigError
-        This is not a job, or the request does not fit it.
+    That is the program's status, or 75 if it is not finished. Raise ConfigError if this is not a
+    job, or the request does not fit it.
     """
     _check(request, os.environ)
     with StopRequest() as stop, contextlib.ExitStack() as context:

@@ -1,9 +1,8 @@
 """The signals before the time limit: when they come, and how long the program takes to answer.
 
-When the signals before the time limit come in one start of a job; pure. Status 0 after a signal can
-mean that the program has saved, or that it has finished. So the next start is signaled earlier. If
-its end does not follow the signal, the third start is a trial: it gets no signal until after its
-expected end, and so its status 0 counts.
+Status 0 after a signal can mean that the program has saved, or that it has finished. So the next
+start is signaled earlier. If its end does not follow the signal, the third start is a trial: it
+gets no signal until after its expected end, and so its status 0 counts.
 """
 
 import contextlib
@@ -44,9 +43,11 @@ def make_schedule(plan: Plan, left: float, earlier: Sequence[ZeroExit]) -> Sched
     """Return the schedule of a start that has `left` seconds."""
     if (late := decisions.trial_lead(left, earlier)) is not None:
         return Schedule(min(plan.lead, late), is_trial=True, release=late)
-    if not plan.rank_warning or len(earlier) != 1:
-        return Schedule(decisions.next_lead(plan.lead, left, earlier))
+    if len(earlier) != 1:
+        return Schedule(plan.lead)
     (first,) = earlier
+    if not plan.rank_warning:
+        return Schedule(decisions.earlier_lead(plan.lead, left, first))
     shifted = decisions.earlier_lead(plan.lead, left, first, _WARNING_SHIFT)
     shift = max(0, int(shifted - first.signalled))
     if not shift:
@@ -58,15 +59,7 @@ def make_schedule(plan: Plan, left: float, earlier: Sequence[ZeroExit]) -> Sched
 
 
 class Countdown:
-    """Says which signal is due; the caller sends it.
-
-    Attributes
-    ----------
-    is_withholding : bool
-        SIGTERM is due, but no process could act on it.
-    has_warned : bool
-        The ranks have had Slurm's signal from us.
-    """
+    """Says which signal is due; the caller sends it."""
 
     def __init__(
         self, plan: Plan, controller: Controller, job: JobState, earlier: Sequence[ZeroExit]
@@ -84,8 +77,8 @@ class Countdown:
         self._probe: HandlerProbe | None = None
         self._answers: deque[float] = deque(maxlen=_KEPT_ANSWERS)
         self.schedule = make_schedule(plan, job.end - self._begun, earlier)
-        self.is_withholding = False
-        self.has_warned = False
+        self.is_withholding = False  # SIGTERM is due, but no process could act on it
+        self.has_warned = False  # the ranks have had Slurm's signal from us
 
     @contextlib.contextmanager
     def running(self, records: ExitRecords) -> Iterator[None]:
@@ -191,9 +184,8 @@ class Countdown:
         return self._limit - time.time()
 
     def _is_warning_time(self, job: JobState) -> bool:
-        number = self._plan.warning or self._plan.rank_warning
-        lead = decisions.scheduled_lead(self._plan.warning_lead, self._left, number, number)
-        return bool(lead) and job.is_running and not job.preempted
+        lead = self._plan.warning_lead
+        return bool(lead) and self._left <= lead + EARLY and job.is_running and not job.preempted
 
     def _may_requeue(self, job: JobState) -> bool:
         return not decisions.why_not_requeue(job, self._plan.request.max_restarts)

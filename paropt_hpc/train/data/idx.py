@@ -15,14 +15,7 @@ IDX_TYPES = {0x08: "u1", 0x09: "i1", 0x0B: ">i2", 0x0C: ">i4", 0x0D: ">f4", 0x0E
 
 
 def read_idx(images: str | Path, labels: str | Path) -> Samples:
-    """Return the samples of a pair of IDX files, plain or gzipped: the format of MNIST.
-
-    Returns
-    -------
-    x : ndarray, shape (samples, features)
-        The trailing axes of the images flattened.
-    y : ndarray, shape (samples,)
-    """
+    """Return flattened images (samples, features) and labels (samples,) of two IDX files."""
     return flat(images, read_idx_array(images)), read_idx_array(labels)
 
 

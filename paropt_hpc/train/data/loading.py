@@ -54,11 +54,6 @@ def load_together(comm: Communicator, config: DataConfig, seed: int, dtype: str)
     """Load data as `load_dataset` does, and log what was understood of a file; collective.
 
     The ranks share the parsing of LIBSVM text, and those of a node one copy of a table.
-
-    Raises
-    ------
-    DataError
-        On every rank.
     """
     with comm.raise_on_all_ranks():
         config = config.with_format()

@@ -84,10 +84,8 @@ def loses_digits(how: str, x: Any) -> bool:
         return False
     rows = Rows(x, dtype=np.float64)
     low, high = _extremes(rows)
-    if (
-        not np.isfinite([low, high]).all()
-        or fits_float32(low, high, 0, 1, shift=how != "max").all()
-    ):
+    fits = fits_float32(low, high, 0, 1, shift=how != "max").all()
+    if fits or not np.isfinite([low, high]).all():
         return False
     usual = np.quantile(np.abs(next(rows.blocks())), 0.9, axis=0, method="lower")
     return not is_slip(np.maximum(-low, high), usual).any()  # which is left to be refused

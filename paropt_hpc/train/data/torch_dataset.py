@@ -40,16 +40,9 @@ def adapt(found: Any, config: DataConfig, seed: int) -> Dataset:
 
 
 class Items:
-    """The samples of a data set; see `paropt_hpc.train.models.Source`.
+    """The pairs of sample and label in a data set; see `paropt_hpc.train.models.Source`.
 
     The rows of a batch seed its random transforms, so a resumed run sees the same samples.
-
-    Parameters
-    ----------
-    dataset : torch.utils.data.Dataset
-        Its items are pairs of a sample and a label.
-    seed : int
-        Seed of random transforms.
     """
 
     def __init__(self, dataset: TorchDataset, seed: int) -> None:

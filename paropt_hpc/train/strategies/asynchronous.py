@@ -31,20 +31,11 @@ class Asynchronous(Strategy):
     Task ``t`` is part ``t % workers`` of global batch ``t // workers``. In a loop of your own,
     workers call `step` as often as they like; at the end all ranks call `finish` or
     `end_epoch`. With a parameter server, prefer `Replica.batches`, which runs a phase.
-
-    Attributes
-    ----------
-    workers : int
-        Ranks 0 to ``workers - 1`` compute gradients.
-    outcome : Outcome
-        Of the last phase.
-    signal : callable
-        Called on every rank during a phase; returns the number of a signal that should end the
-        phase, or 0.
     """
 
-    workers: int
-    outcome = Outcome(0, math.nan, 0, -1)
+    workers: int  # the first so many ranks compute gradients
+    outcome = Outcome(0, math.nan, 0, -1)  # of the last phase
+    #: called on every rank during a phase; returns the number of a signal that should end it, or 0
     signal: Callable[[], int] = staticmethod(lambda: 0)
     _loss = 0.0
 
@@ -61,13 +52,7 @@ class Asynchronous(Strategy):
     def phase(self, params: Array, tasks: range, last: bool) -> Iterator[int]:
         """Yield this rank's tasks; collective, until the iterator is exhausted.
 
-        Parameters
-        ----------
-        params : ndarray, shape (n,)
-            Changed in place.
-        tasks : range of step 1
-            Each is done by one rank. A signal or a non-finite loss on any rank ends the phase
-            early; a signal does so at a multiple of `workers`.
-        last : bool
-            Whether the phase ends an epoch.
+        Each of `tasks`, a range of step 1, is done by one rank, and `params` change in place. A
+        signal or a non-finite loss on any rank ends the phase early; a signal does so at a multiple
+        of `workers`. The `last` phase ends an epoch.
         """

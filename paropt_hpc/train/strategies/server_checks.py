@@ -87,14 +87,7 @@ def checksum(vector: Array) -> int:
 
 
 class LoopChecks:
-    """The findings of one rank.
-
-    Attributes
-    ----------
-    found : Finding
-    fingerprint : (int, int) or None
-        Of the parameters and settings with which this rank has begun the phase.
-    """
+    """What one rank has `found`; `fingerprint` is of its parameters and settings in a new phase."""
 
     _of_all = Finding(0)
 

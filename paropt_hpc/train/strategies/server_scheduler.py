@@ -22,17 +22,13 @@ first), so there is no deadlock.
 With several servers, the first one decides. All ranks synchronize only after an epoch, for a
 checkpoint and after a signal.
 
-The policy ``speculate``: the updates of all-reduce, without waiting for their last gradients. At a
-tuned learning rate, training oscillates along a few sharp directions, where one step of delay ruins
+The policy ``speculate`` makes the updates of all-reduce, without waiting for their last gradients.
+At a tuned learning rate, training oscillates in a dominant subspace, where one step of delay ruins
 it. Momentum, by which DANA looks ahead (Hakimi et al., 2019), cannot predict that oscillation. But
 every worker's gradient contains it, so a part of an update's gradients predicts the update where it
-matters.
-
-Pure, like `server_scheduler`, whose terms apply. An update is *open* from the assignment of its
-first task until it is applied, which makes it *final*. `server_slice` does the arithmetic.
-
-There is no deadlock: the lowest free task is assigned first, and if no worker computes, that task
-belongs to the oldest open update, which waits for nothing.
+matters. An update is *open* from the assignment of its first task until it is applied, which makes
+it *final*. The lowest free task is assigned first. If no worker computes, that task belongs to the
+oldest open update, which waits for nothing, so there is no deadlock either.
 """
 
 from collections import Counter, deque
@@ -44,6 +40,7 @@ import numpy as np
 
 from paropt_hpc.errors import ConfigError
 
+_COUNTERS = "version", "filled", "dropped", "blocked", "synchronisations"
 POLICIES = ("drop", "wait", "sync")
 
 SPECULATE = "speculate"
@@ -81,27 +78,9 @@ class _Push(NamedTuple):
 class Sequencer:
     """Order pushes and pulls so that no gradient is applied later than the bound allows.
 
-    Parameters
-    ----------
-    workers : int
-        Number of workers.
-    bound : int
-        The largest staleness at which a gradient is applied, at least 1.
-    policy : {"drop", "wait", "sync"}
-        What to do about a gradient that is or would become too stale: discard it and repeat its
-        task; block the faster workers until the slowest has caught up; or synchronize all
-        workers, which then continue from the same version.
-    group : int
-        Number of gradients whose mean is one update.
-
-    Attributes
-    ----------
-    version, filled : int
-        Updates so far, and gradients in the current group.
-    histogram : ndarray, shape (bound + 1,), int64
-        How many gradients were applied at each staleness.
-    dropped, blocked, synchronisations : int
-        Gradients discarded, arrivals that had to wait, and synchronisations of all workers.
+    `ParameterServer` describes the arguments. `filled` counts the gradients in the current group,
+    `histogram` those applied at each staleness, `dropped` those discarded, and `blocked` the
+    arrivals that had to wait.
     """
 
     def __init__(self, workers: int, bound: int, policy: str = "drop", group: int = 1) -> None:
@@ -131,13 +110,9 @@ class Sequencer:
     def open(self, tasks: range | None, flush: bool = True) -> None:
         """Begin a phase.
 
-        Parameters
-        ----------
-        tasks : range of step 1, optional
-            Assigned one by one. Without them the workers choose their work: they start at once
-            with the common parameters, and leave when they are done.
-        flush : bool
-            Apply an incomplete group at the end, unless `stop` has ended the phase early.
+        `tasks`, a range of step 1, are assigned one by one. Without them the workers choose their
+        work: they start at once with the common parameters, and leave when they are done. `flush`
+        applies an incomplete group at the end, unless `stop` has ended the phase early.
         """
         self._tasks = tasks
         self._next = tasks.start if tasks is not None else 0
@@ -159,29 +134,13 @@ class Sequencer:
         """The number of the first task of the phase that has not been assigned."""
         return self._next
 
-    @property
-    def computing(self) -> list[int]:
-        """The workers that have parameters and owe a gradient."""
-        return sorted(self._computing)
-
     def arrive(
         self, worker: int, version: int = -1, samples: int = -1, *, more: bool = True
     ) -> list[Action]:
         """Record that a worker wants parameters or leaves, and return what the servers do.
 
-        Parameters
-        ----------
-        worker : int
-        version : int
-            The one that its gradient was computed on; -1 if it has no gradient.
-        samples : int
-            Number of samples behind its gradient.
-        more : bool
-            Whether it may push again in this phase.
-
-        Returns
-        -------
-        list of Action
+        Its gradient is of so many `samples`, and was computed on `version`; -1 if it has none.
+        `more` tells whether it may push again in this phase.
         """
         actions: list[Action] = []
         known, task = self._computing.pop(worker, (-1, -1))
@@ -275,7 +234,7 @@ class Sequencer:
             if self.policy != "drop" and not self._fits([*under_way, self.version], self.filled):
                 return
             self._parked.remove(worker)
-            task = self._take()
+            task = -1 if self._tasks is None else self._take()
             self._computing[worker] = self.version, task
             actions.append(Action(Kind.REPLY, worker, task))
 
@@ -284,8 +243,6 @@ class Sequencer:
         return self._tasks is None or bool(self._again) or self._next < self._stop
 
     def _take(self) -> int:
-        if self._tasks is None:
-            return -1
         if self._again:
             return self._again.popleft()
         self._next += 1
@@ -300,12 +257,12 @@ class Sequencer:
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the state that `load_state_dict` restores exactly."""
-        names = ("version", "filled", "dropped", "blocked", "synchronisations")
-        return {name: getattr(self, name) for name in names} | {"histogram": self.histogram.copy()}
+        counters = {name: getattr(self, name) for name in _COUNTERS}
+        return counters | {"histogram": self.histogram.copy()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state; its histogram may be that of another bound."""
-        for name in ("version", "filled", "dropped", "blocked", "synchronisations"):
+        for name in _COUNTERS:
             setattr(self, name, int(state[name]))
         counts = np.asarray(state["histogram"])
         self.histogram[:] = 0
@@ -325,15 +282,9 @@ class SpeculatingSequencer(Sequencer):
     """Keep each gradient in its own update, and answer pulls with a prediction of the open ones.
 
     Task ``t`` belongs to batch ``t // workers``, and each batch is one update. A pull waits until
-    the update before its own has half of its gradients. No update stays open after a phase.
-
-    Parameters
-    ----------
-    workers : int
-    bound : int
-        The most open updates that a pull is advanced through, at least 1.
-    synchronous_steps : int, optional
-        So many first updates are computed on final parameters, as in all-reduce.
+    the update before its own has half of its gradients, and is advanced through at most `bound`
+    open updates. The first `synchronous_steps` use final parameters. No update stays open after a
+    phase.
     """
 
     #: if False, all further updates are computed on final parameters
@@ -422,9 +373,3 @@ class SpeculatingSequencer(Sequencer):
         ):
             self._speculated = batch, missing
             actions.append(Action(Kind.SPECULATE, number=batch - self._oldest))
-
-    def _take(self) -> int:
-        if self._again:
-            return self._again.popleft()
-        self._next += 1
-        return self._next - 1

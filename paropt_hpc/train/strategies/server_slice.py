@@ -45,33 +45,15 @@ class _Group:
 class ServerSlice:
     """A server's slice of the parameters, and the gradients of the updates that are not final.
 
-    Parameters
-    ----------
-    params : ndarray, shape (n,)
-        The final parameters, changed in place.
-    optimizer : Optimizer
-    group : int
-        Number of gradients in a complete update.
-    compressor : Compressor, optional
-        Decodes the gradients.
-    clip_norm : float, optional
-        Largest norm of the mean gradient of an update.
-    whole_norm : callable
-        Turns the norm of this slice of a vector into that of all slices.
-
-    Attributes
-    ----------
-    selected : int
-        The open update to which `accept` adds, counted from the oldest.
-    speculation : ndarray or None
-        The result of the last `speculate`.
-    doubtful : bool
-        A speculation has not moved. The next update shows whether a real one would have.
-    unpredictable : bool
-        Copies of the optimizer do not work, as if it kept the vector of its first call.
+    `params` are the final parameters, changed in place. An update is complete with `group`
+    gradients, which `compressor` decodes. `whole_norm` turns the norm of this slice of a vector
+    into that of all slices, for `clip_norm`.
     """
 
-    doubtful = unpredictable = False
+    #: a speculation has not moved; the next update shows whether a real one would have
+    doubtful = False
+    #: copies of the optimizer do not work, as if it kept the vector of its first call
+    unpredictable = False
 
     def __init__(
         self,
@@ -83,7 +65,7 @@ class ServerSlice:
         whole_norm: Callable[[float], float] = float,
     ) -> None:
         self.params = params
-        self.selected = 0
+        self.selected = 0  # the open update to which `accept` adds, counted from the oldest
         self.speculation: NDArray[Any] | None = None
         self._optimizer, self._compressor = optimizer, compressor
         self._clip_norm, self._whole_norm = clip_norm, whole_norm

@@ -47,13 +47,9 @@ def server_optimizer(optimizer: Any, scheduler: Any, servers: int) -> Optimizer:
 class TorchOptimizer(Optimizer):
     """Updates flat vectors by a PyTorch optimizer, and steps its scheduler after each update.
 
-    Attributes
-    ----------
-    tensors : list of torch.Tensor
-        The parameters, in the order of the vectors.
-    kinds : ndarray, shape (len(tensors),)
-        Whether each has no gradient, a sparse or a dense one: in the next push of a worker, and
-        in the next update of the server. PyTorch skips the first kind, with its momentum and decay.
+    `tensors` are the parameters, in the order of the vectors. `kinds` tells whether each has no
+    gradient, a sparse or a dense one: in the next push of a worker, and in the next update of the
+    server. PyTorch skips the first kind, with its momentum and decay.
     """
 
     def __init__(self, optimizer: Any, scheduler: Any) -> None:
@@ -61,10 +57,8 @@ class TorchOptimizer(Optimizer):
         _check_step("optimizer", optimizer, "use one that needs only a gradient")
         if scheduler is not None:
             _check_step("scheduler", scheduler, "leave it out, and step it between epochs")
-            if (
-                getattr(scheduler, "optimizer", optimizer).param_groups
-                is not optimizer.param_groups
-            ):
+            groups = getattr(scheduler, "optimizer", optimizer).param_groups
+            if groups is not optimizer.param_groups:
                 raise ConfigError(
                     f"the scheduler must belong to the optimizer, got a {type(scheduler).__name__} "
                     "of another one; make it from the optimizer that you pass"

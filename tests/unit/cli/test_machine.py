@@ -10,7 +10,8 @@ from command_line import command_line, lines_of
 from rich.console import Console
 
 from paropt_hpc.cli import console, machine
-from paropt_hpc.cluster import Fact, inspection
+from paropt_hpc.cluster import inspection
+from paropt_hpc.cluster.installation import Fact
 from paropt_hpc.cluster.selftest import Check
 
 
@@ -41,7 +42,7 @@ def test_info_only_checks_the_ranks_and_the_folder(paropt, monkeypatch):
 @pytest.mark.parametrize(("fault", "status"), [("", 0), ("entry [i] is wrong", 1)])
 def test_selftest_fails_if_one_check_does(paropt, monkeypatch, fault, status):
     checks = [Check("topk", "", 0.25), Check("ring", fault, 1.5), Check("gather", "", 3)]
-    monkeypatch.setattr(machine.cluster, "run_selftest", lambda comm: checks)
+    monkeypatch.setattr("paropt_hpc.cluster.selftest.run_selftest", lambda comm: checks)
     assert paropt("selftest", status).out == [
         "check result seconds",
         "topk ok 0.25",

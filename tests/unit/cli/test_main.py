@@ -124,7 +124,7 @@ def test_a_warning_for_users_is_one_line(paropt, monkeypatch):
         return []
 
     monkeypatch.setattr(machine, "world", SerialCommunicator)
-    monkeypatch.setattr(machine.cluster, "run_selftest", warn)
+    monkeypatch.setattr("paropt_hpc.cluster.selftest.run_selftest", warn)
     first, second, *_ = paropt("selftest").err
     assert first == "paropt: warning: old checkpoint"
     assert second.endswith(": RuntimeWarning: overflow")

@@ -2,9 +2,11 @@
 
 import itertools
 import math
+from types import SimpleNamespace
 
 import pytest
 
+from paropt_hpc.cluster.supervisor import time_limit
 from paropt_hpc.cluster.supervisor.decisions import (
     Action,
     Ending,
@@ -12,13 +14,13 @@ from paropt_hpc.cluster.supervisor.decisions import (
     Verdict,
     ZeroExit,
     next_action,
-    next_lead,
-    scheduled_lead,
     slurm_has_signalled,
     standby_place,
     verdict,
     why_not_requeue,
 )
+from paropt_hpc.cluster.supervisor.plan import Plan, Request
+from paropt_hpc.cluster.supervisor.time_limit import Countdown, make_schedule
 
 HOSTS = ("n1", "n2", "n3")
 JOB = JobState("RUNNING", HOSTS, start=0, end=1000)
@@ -97,6 +99,10 @@ def test_a_job_that_is_not_requeued(changes, text):
     assert why_not_requeue(JOB._replace(restarts=49, preempted=True), 50) == ""
 
 
+def next_lead(usual, left, past):
+    return make_schedule(SimpleNamespace(lead=usual, rank_warning=0), left, past).lead
+
+
 def leads(ends_before_limit, starts):
     """Return the lead of each start of a program that always ends with 0."""
     past = []
@@ -119,11 +125,13 @@ def test_the_second_signal_precedes_an_early_warning_of_slurm():
 
 
 @pytest.mark.parametrize(
-    ("lead", "left", "received", "expected"),
-    [(120, 119, 0, 120), (120, 170, 10, 170), (120, 900, 10, 0), (120, 100, 15, 0), (0, 4, 0, 0)],
+    ("lead", "left", "expected"),
+    [(120, 119, True), (120, 170, True), (120, 900, False), (0, 4, False)],
 )
-def test_whether_the_clock_has_stopped_a_program(lead, left, received, expected):
-    assert scheduled_lead(lead, left, received, warning=10) == expected
+def test_whether_a_signal_is_slurms_warning(monkeypatch, lead, left, expected):
+    monkeypatch.setattr(time_limit, "time", SimpleNamespace(time=lambda: JOB.end - left))
+    plan = Plan(Request(("true",)), 1, 1, 1, lead, (15,), 10, False, {}, warning_lead=lead)
+    assert Countdown(plan, None, JOB, []).take_warning(JOB) == expected
 
 
 def test_an_earlier_signal_leaves_time_to_work():

@@ -3,7 +3,13 @@ import math
 import pytest
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.settings import validate
+from paropt_hpc.train.config import Config, EarlyStoppingConfig
 from paropt_hpc.train.early_stopping import EarlyStopping
+
+
+def stopping(patience, **settings):
+    return EarlyStopping(EarlyStoppingConfig(metric="loss", patience=patience, **settings))
 
 
 def stopped_after(watch, values):
@@ -17,12 +23,12 @@ def stopped_after(watch, values):
 @pytest.mark.parametrize(
     ("watch", "values", "expected"),
     [
-        (EarlyStopping(2), [3.0, 2.0, 1.0, 0.5], None),
-        (EarlyStopping(2), [3.0, 3.0, 3.0, 0.5], 3),
-        (EarlyStopping(2), [3.0, 4.0, 2.0, 4.0, 4.0], 5),
-        (EarlyStopping(1, min_delta=0.5), [3.0, 2.4, 2.0], 3),  # 0.4 better is not enough
-        (EarlyStopping(2, mode="max"), [0.1, 0.2, 0.2, 0.1], 4),
-        (EarlyStopping(2), [math.nan, math.nan, 1.0], 2),
+        (stopping(2), [3.0, 2.0, 1.0, 0.5], None),
+        (stopping(2), [3.0, 3.0, 3.0, 0.5], 3),
+        (stopping(2), [3.0, 4.0, 2.0, 4.0, 4.0], 5),
+        (stopping(1, min_delta=0.5), [3.0, 2.4, 2.0], 3),  # 0.4 better is not enough
+        (stopping(2, mode="max"), [0.1, 0.2, 0.2, 0.1], 4),
+        (stopping(2), [math.nan, math.nan, 1.0], 2),
     ],
 )
 def test_stops_when_the_patience_is_exhausted(watch, values, expected):
@@ -30,12 +36,12 @@ def test_stops_when_the_patience_is_exhausted(watch, values, expected):
 
 
 def test_small_steps_that_add_up_are_an_improvement():
-    watch = EarlyStopping(3, min_delta=0.5)
+    watch = stopping(3, min_delta=0.5)
     assert stopped_after(watch, [3.0, 2.7, 2.4, 2.1, 1.8]) is None
 
 
 def test_state_comes_back():
-    watch, copy = EarlyStopping(2, mode="max"), EarlyStopping(2, mode="max")
+    watch, copy = stopping(2, mode="max"), stopping(2, mode="max")
     watch.update(0.5)
     watch.update(0.4)
     copy.load_state_dict(watch.state_dict())
@@ -44,7 +50,9 @@ def test_state_comes_back():
     assert copy.stopped
 
 
-@pytest.mark.parametrize("arguments", [(0,), (1, -0.1), (1, math.nan), (1, 0.0, "up")])
-def test_errors(arguments):
-    with pytest.raises(ConfigError, match="must be"):
-        EarlyStopping(*arguments)
+@pytest.mark.parametrize(
+    "table", [{"patience": 0}, {"min_delta": -0.1}, {"min_delta": math.nan}, {"mode": "up"}]
+)
+def test_errors(table):
+    with pytest.raises(ConfigError, match="should be"):
+        validate(Config, {"early_stopping": table}, "run.toml")

@@ -42,7 +42,7 @@ class Replay:
             else:
                 self.ended.add(worker)
         assert self.version == self.sequencer.version
-        assert sorted(self.pulled) == self.sequencer.computing
+        assert sorted(self.pulled) == sorted(self.sequencer._computing)
 
 
 cases = st.tuples(

@@ -14,8 +14,6 @@ from numpy.typing import NDArray
 
 from paropt_hpc._util.decimal_numbers import AMBIGUOUS, GROUPING, NUMBER, count_marks
 
-__all__ = ["AMBIGUOUS"]
-
 Cells = Any  # a pyarrow.Array: some rows of one column
 
 NO_TEXT = ("", "na", "n/a", "n.a.", "nan", "nat", "null", "<na>", "?", "\\n", "#n/a", "#nv")

@@ -54,13 +54,12 @@ def open_table(
     units, delimited = not config.all_rows, Delimited
     if config.rules:
         from paropt_hpc._stored.tables import GuessingDelimited as delimited
-    table = (
-        Parquet(path)
-        if name == "parquet"
-        else Workbook(path, wanted, config.sheet, units=units)
-        if name == "xlsx"
-        else delimited(path, wanted, config.encoding, setting, units=units)
-    )
+    if name == "parquet":
+        table: Table = Parquet(path)
+    elif name == "xlsx":
+        table = Workbook(path, wanted, config.sheet, units=units)
+    else:
+        table = delimited(path, wanted, config.encoding, setting, units=units)
     if (width := len(table.names)) > _WIDE:
         what = f"{path}, with {width:,} columns,"
         check_memory(_COLUMN_BYTES * width, what, "save the numbers as .npy or HDF5")

@@ -9,8 +9,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
+from paropt_hpc._util.decimal_numbers import AMBIGUOUS
 from paropt_hpc.train.data.tables.cells import (
-    AMBIGUOUS,
     NO_NUMBER,
     Cells,
     as_floats,

@@ -10,9 +10,9 @@ import numpy as np
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
+from paropt_hpc._util.decimal_numbers import AMBIGUOUS
 from paropt_hpc.errors import DataError
 from paropt_hpc.train.data.tables.cells import (
-    AMBIGUOUS,
     NO_NUMBER,
     NO_TEXT,
     SHORT_YEAR,
@@ -137,11 +137,8 @@ class ColumnReader:
             return
         if not len(text := self.text(cells).drop_null()):
             words = {*map(str.lower, as_text(cells).unique().to_pylist())}
-            if (
-                len(words) > 1
-                and not self.is_early
-                and words - {*NO_TEXT, *map(str.lower, self.missing)}
-            ):
+            meaningful = words - {*NO_TEXT, *map(str.lower, self.missing)}
+            if len(words) > 1 and meaningful and not self.is_early:
                 self.kind = "category"  # such as "none" and "unknown"
             return
         values = parse_numbers(text, self.form or ".")

@@ -60,19 +60,9 @@ def converted(
 ) -> tuple[NDArray[Any], Counter[tuple[str, float]]]:
     """Return numbers in the notation of a column, and count the others by sign and factor.
 
-    Parameters
-    ----------
-    values, signs
-        As from `parse_amounts`.
-    sign : str
-        Of the column.
-    usual : tuple
-        Lowest, mean and highest number of the column; empty if unknown.
-
-    Raises
-    ------
-    SignError
-        If a number has another currency, or may be a percentage as well as a fraction.
+    `values` and `signs` are from `parse_amounts`. The column has the `sign`, and `usual` is its
+    lowest, mean and highest number, or empty if unknown. Raise SignError if a number has another
+    currency, or may be a percentage as well as a fraction.
     """
     signs = np.full(len(values), "") if signs is None else signs
     known, counts = ~np.isnan(values), Counter[tuple[str, float]]()

@@ -49,14 +49,8 @@ class Features:
     A row has the scaled numbers and dates, then a 0 or 1 for each column with gaps, then one for
     each category. Only batches are that wide: the matrix has one number per cell.
 
-    Parameters
-    ----------
-    matrix : ndarray, shape (all rows, all columns)
-    rows : ndarray of int
-    columns : mapping
-        The columns that are used, by their place in the matrix.
-    lookups : mapping
-        For each place with categories, the index in `Column.categories` of each code, or -1.
+    `columns` are those in use, by their place in the matrix. For each place with categories,
+    `lookups` has the index in `Column.categories` of each code, or -1.
     """
 
     def __init__(

@@ -51,23 +51,7 @@ IDENTIFIER, ROW_NUMBER = "identifier or free text", "row number"
 class Selection:
     """The columns of a table: guessed from its first rows, then checked against all.
 
-    Attributes
-    ----------
-    label : ColumnReader
-    affixes : tuple of str
-        What the label's cells have before and after the number.
-    readers : list of ColumnReader
-        Of the columns that may become features.
-    left_out : dict
-        The reason, by the name of the column.
-    codes : set of str
-        Columns whose whole numbers are read as categories.
-    mixed : dict
-        For the columns of numbers that are read as categories because of words: those words.
-    categories : dict
-        What `count` has found, by the name of the column.
-    rare : dict
-        How many cells, and different values, are too rare for a category.
+    `readers` are those of the columns that may become features. The dicts and sets are by name.
     """
 
     has_earlier_rules = False  # whether an earlier release has begun the run
@@ -81,11 +65,11 @@ class Selection:
         self._table, self._config, cells = table, config, sample(table)
         readers, stated = make_readers(table, cells, config), self._stated(label)
         self.label = readers[label]
-        self.left_out: dict[str, str] = {}
-        self.codes: set[str] = set()
-        self.mixed: dict[str, set[str]] = {}
-        self.categories: dict[str, Categories] = {}
-        self.rare: dict[str, tuple[int, int]] = {}
+        self.left_out: dict[str, str] = {}  # with the reason
+        self.codes: set[str] = set()  # whole numbers that are read as categories
+        self.mixed: dict[str, set[str]] = {}  # the words that make numbers categories
+        self.categories: dict[str, Categories] = {}  # what `count` has found
+        self.rare: dict[str, tuple[int, int]] = {}  # cells and values too rare for a category
         for reader, some in zip(readers, cells, strict=True):
             reader.is_early = self.is_early
             if stated.get(reader.index) == "ignore":
@@ -200,10 +184,7 @@ class Selection:
     def revise(self, found: Scan) -> bool:
         """Change what the whole table contradicts; return whether to read it again.
 
-        Raises
-        ------
-        DataError
-            A column of numbers or dates has some other cells.
+        Raise DataError if a column of numbers or dates has some other cells.
         """
         pairs = [(self.label, found.y), *zip(self.readers, found.x.T, strict=True)]
         changed = [self._revise(reader, values, found) for reader, values in pairs]
