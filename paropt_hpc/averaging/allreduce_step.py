@@ -3,7 +3,7 @@
 import math
 from functools import partial
 from itertools import accumulate, pairwise
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
@@ -38,10 +38,6 @@ from paropt_hpc.exchange.reducer import (
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.backend import native_module
 from paropt_hpc.kernels.nonfinite import ResultCheck
-
-if TYPE_CHECKING:
-    from paropt_hpc.exchange.topk.send_log import Sent
-
 
 MAX_SHARE = 0.9  # of the dense bytes that compression may send; headers and uneven ranges add more
 
@@ -83,14 +79,9 @@ class CompressionChecks:
 
 
 class AllreduceStep:
-    """The mean over all ranks in every step.
+    """The mean over all ranks in every step, by a reducer that has not started yet.
 
-    Parameters
-    ----------
-    mean : Reducer
-        It has not started yet.
-    options : str
-        Describes the arguments, for comparisons with other ranks and with a saved state.
+    `options` describes the arguments, for comparisons with other ranks and with a saved state.
 
     Attributes
     ----------
@@ -151,7 +142,7 @@ class AllreduceStep:
         lasting = ONE_NODE if mean.is_one_node else ""  # longer arrays would end the other reasons
         options = [one for one in ("density", "bits") if one in self.passed]
         note_idle(comm, options, lasting if packing.may_grow else self.why_exact)
-        if not self.why_exact and (short := self._short_ones(specs)):
+        if not self.why_exact and (short := short_arrays.short_ones(specs)):
             packing.set_aside(arrays, list(short))
         packing.offer_padding(None if self.why_exact else mean.spread)
         exact = ExactReducer(comm, packing.planned_mean())
@@ -178,7 +169,7 @@ class AllreduceStep:
         # A float64 loss beside float32 gradients would double the memory of the copies.
         if is_exact or not self.mean.suits_deterministic_loops:
             return vector_dtype(specs.values())
-        short = self._short_ones(specs)
+        short = short_arrays.short_ones(specs)
         narrow = vector_dtype(one for i, one in enumerate(specs.values()) if i not in short)
         is_futile = self.saves_nothing(specs, narrow.itemsize) or len(short) == len(specs)
         return vector_dtype(specs.values()) if is_futile else narrow
@@ -197,14 +188,12 @@ class AllreduceStep:
 
         It goes by sizes alone, so that no other number of ranks leaves a residual for such arrays.
         """
-        if not self.compresses:
-            return False
-        exact = sum(self._short_ones(specs).values()) * short_arrays.DTYPE.itemsize
-        sent = self.mean.max_bytes(self.shapes_of(specs)) + exact
-        return bool(sent > MAX_SHARE * entries_of(specs) * itemsize)
+        return self.compresses and self.max_bytes(specs) > MAX_SHARE * entries_of(specs) * itemsize
 
-    def _short_ones(self, specs: ArraySpecs) -> dict[int, int]:
-        return short_arrays.short_ones(specs, short_arrays.MAX_ENTRIES)
+    def max_bytes(self, specs: ArraySpecs) -> int:
+        """Return the most that a compressed step sends, with the short arrays; local."""
+        exact = sum(short_arrays.short_ones(specs).values()) * short_arrays.DTYPE.itemsize
+        return int(self.mean.max_bytes(self.shapes_of(specs)) + exact)
 
     def _without_bad_steps(
         self, inner: Reducer, packing: Packing, sizes: list[int]
@@ -260,12 +249,6 @@ class AllreduceStep:
     def resharded(self, counters: State, shapes: Shapes, job: SavedJob) -> State:
         """Return this rank's state of the mean, after other ranks have saved theirs; collective."""
         return self.mean.resharded(wrappers.without_counters(counters), shapes, job)
-
-    def sent_in(self, steps: int) -> "Sent":
-        """Return what this rank has sent in the last steps of Top-k with scales, or zeros."""
-        from paropt_hpc.exchange.topk.send_log import Sent
-
-        return Sent() if self.why_exact else Sent(*self.mean.sent_in(steps))
 
     @property
     def sending(self) -> Sending:

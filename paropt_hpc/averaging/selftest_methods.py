@@ -1,6 +1,5 @@
 """The methods of `Averager` that ``paropt selftest`` checks and ``paropt bench`` times."""
 
-import logging
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -9,6 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from paropt_hpc.averaging.averager import Averager
+from paropt_hpc.averaging.checks.unused_options import silenced
 from paropt_hpc.averaging.options import with_settings
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.core.watchdog import blocking
@@ -43,12 +43,8 @@ class Method(NamedTuple):
     def started(self, comm: Communicator, arrays: Any) -> Averager:
         """Return an `Averager` without a warm-up, after a first call in place; collective."""
         average = _WithoutWarmUp(comm, **{"hierarchical": False} | self.options)
-        log = logging.getLogger(low_rank.__name__)
-        was_disabled, log.disabled = log.disabled, True  # it would announce its bits
-        try:
+        with silenced(low_rank.__name__):  # it would announce its bits
             average(arrays, out=arrays)
-        finally:
-            log.disabled = was_disabled
         return average
 
 

@@ -55,19 +55,7 @@ class Timeline:
 class Trace(Timeline):
     """Records all spans and all communication of this rank, for `write` to save.
 
-    Parameters
-    ----------
-    path : Path
-        The file.
-    comm : Communicator
-        The ranks of the run.
-    spans : Spans
-        Work of this rank other than communication.
-
-    Raises
-    ------
-    ConfigError
-        On rank 0, when the file cannot be written.
+    `spans` times the work other than communication. Rank 0 raises ConfigError for a bad `path`.
     """
 
     def __init__(self, path: Path, comm: Communicator, spans: Any) -> None:

@@ -135,10 +135,7 @@ class TrackedGossipStep(GossipStep):
         elif self._gaps is None:
             step(source, target)
         else:
-            padded, result = self._gaps.padded(source, target)
-            step(padded, result)
-            if result is padded:
-                self._gaps.write(result, target)
+            self._gaps.run(step, source, target)
 
     def finish(self, source: Vector, target: Vector) -> None:
         """Average exactly. The state stays, so the run goes on alike from either parameters."""

@@ -13,9 +13,10 @@ from paropt_hpc.averaging.arrays.specs import ArraySpecs
 from paropt_hpc.averaging.checks.compression import CompressionMonitor
 from paropt_hpc.comm.gossip.step_counts import StepCounts
 from paropt_hpc.exchange.delta.thresholds import LARGEST_ORDINARY
-from paropt_hpc.exchange.nonfinite import KEY, NonfiniteSteps
+from paropt_hpc.exchange.nonfinite import NonfiniteSteps
 from paropt_hpc.exchange.padding import PaddedLayout, Padding, places_in
 from paropt_hpc.exchange.reducer import Reducer, ReducerWrapper, State, Step
+from paropt_hpc.exchange.transient_state import BAD_STEPS
 from paropt_hpc.kernels.array_list import Vector
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.nonfinite import FINITE, NAN, ResultCheck, magnitudes, worst_entry
@@ -95,10 +96,7 @@ class WithPadding(ReducerWrapper):
 
     def average_into(self, source: Vector, target: Vector) -> None:
         """See `Reducer`."""
-        padded, result = self._gaps.padded(source, target)
-        self.inner.average_into(padded, result)
-        if result is padded:
-            self._gaps.write(result, target)
+        self._gaps.run(self.inner.average_into, source, target)
 
 
 class WithoutNonfinite(ReducerWrapper):
@@ -208,9 +206,9 @@ class WithShortArrays(ReducerWrapper):
 
 def counters_in(state: State) -> State:
     """Return the guards' part of a state, which holds for any arrays and ranks."""
-    return {KEY: state[KEY]} if KEY in state else {}
+    return {BAD_STEPS: state[BAD_STEPS]} if BAD_STEPS in state else {}
 
 
 def without_counters(state: State) -> State:
     """Return the mean's own part of a state."""
-    return {name: one for name, one in state.items() if name != KEY}
+    return {name: one for name, one in state.items() if name != BAD_STEPS}

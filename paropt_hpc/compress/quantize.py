@@ -79,26 +79,12 @@ class Quantize(Compressor):
     def compress(self, gradient: NDArray[np.float32]) -> NDArray[np.uint8]:
         """Add `gradient` to the residual, encode the sum, and keep the rounding error.
 
-        Parameters
-        ----------
-        gradient : ndarray, shape (n,), float32
-            Never modified.
-
-        Returns
-        -------
-        ndarray, shape (bytes,), uint8
-            The message: a view of a buffer that the next call overwrites.
+        The gradient is float32; otherwise see `Compressor.compress`.
         """
         return self._encode(gradient, self.residual)
 
     def encode(self, vector: NDArray[np.float32]) -> NDArray[np.uint8]:
-        """Encode a vector on its own: the residual is neither used nor changed.
-
-        Returns
-        -------
-        ndarray, shape (bytes,), uint8
-            The message: a view of a buffer that the next call overwrites.
-        """
+        """Encode a vector without using or changing the residual; see `Compressor.encode`."""
         return self._encode(vector, None)
 
     def _encode(

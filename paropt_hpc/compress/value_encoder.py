@@ -17,12 +17,8 @@ QUANTISED = tuple(kind.name.lower() for kind in ValueType if kind > ValueType.FL
 class ValueEncoder:
     """Quantises the values of messages, and returns the rounding error.
 
-    Parameters
-    ----------
-    kind : str, optional
-        One of `QUANTISED`; None for plain values.
-    seed : int
-        The seed of the random rounding of ``qsgd4``; must differ between ranks.
+    `kind` is one of `QUANTISED`, or None for plain values. The `seed` of the random rounding of
+    ``qsgd4`` must differ between ranks.
 
     Attributes
     ----------

@@ -39,16 +39,11 @@ Algorithm = Literal[
     "nccl",
 ]
 
-BUCKET_BYTES = 4 << 20
+BUCKET_BYTES = 4 << 20  # large enough for full bandwidth, small enough to overlap with computation
 
 
 class Rounding:
-    """Rounds vectors to 16-bit floats in place, and converts them back.
-
-    Parameters
-    ----------
-    dtype : {"float16", "bfloat16"}
-    """
+    """Rounds vectors to 16-bit floats in place, and converts them back."""
 
     def __init__(self, dtype: str) -> None:
         if dtype not in _DTYPES:
@@ -86,9 +81,6 @@ class Rounding:
 def _first_half(entries: Array) -> Array:
     """Return the part of a vector's memory that holds its 16-bit values, as uint16."""
     return entries.view(np.uint16)[: entries.size]
-
-
-"""Size of a bucket: large enough for full bandwidth, small enough to overlap with computation."""
 
 
 class Dense(Exchange):

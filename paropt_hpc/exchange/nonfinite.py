@@ -16,10 +16,8 @@ while, the ranks then compare their gradients before each step:
 
 from typing import Any
 
-from paropt_hpc.exchange import transient_state
+from paropt_hpc.exchange.transient_state import BAD_STEPS
 from paropt_hpc.kernels.nonfinite import FINITE, INFINITE, NAN
-
-KEY = transient_state.BAD_STEPS  # in a state
 
 _UNKNOWN = -1  # not finite; a quantizer turns an infinity into NaN
 _OUTLIER = INFINITE + 1  # not finite, and the other entries are far too large as well
@@ -98,8 +96,10 @@ class NonfiniteSteps:
     def state_dict(self) -> dict[str, Any]:
         """Return the counters, or nothing in a finite run."""
         counters = [self.alert, self._taint, self._rollbacks, self._share, self._size]
-        return {KEY: counters} if self.alert else {}
+        return {BAD_STEPS: counters} if self.alert else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the counters."""
-        self.alert, self._taint, self._rollbacks, self._share, self._size = state.get(KEY, [0] * 5)
+        self.alert, self._taint, self._rollbacks, self._share, self._size = state.get(
+            BAD_STEPS, [0] * 5
+        )

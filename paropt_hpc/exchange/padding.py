@@ -1,6 +1,6 @@
 """Pads a vector, on the host or on a GPU, so that each array begins a block of a quantizer."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, cached_property, partial
 from typing import Any
@@ -77,6 +77,13 @@ class Padding:
         room = np.zeros(self._lengths.sum(), source.dtype)
         room[self._is_entry()] = source
         return room, room
+
+    def run(self, step: Callable[[Vector, Vector], None], source: Vector, target: Vector) -> None:
+        """Take a step on both vectors with their gaps."""
+        padded, result = self.padded(source, target)
+        step(padded, result)
+        if result is padded:
+            self.write(result, target)
 
     def write(self, padded: Array, target: Array) -> None:
         """Copy a result without its gaps."""

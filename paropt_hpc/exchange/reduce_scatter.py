@@ -43,16 +43,9 @@ def reduce_at_owners(
 ) -> Sequence[Array] | None:
     """Send each range to its owner, and return the results of all owners; collective.
 
-    Parameters
-    ----------
-    peers : Peers
-        A `Communicator` if buffers are left out. That costs a small collective for the lengths.
-    ranges : sequence of arrays, uint8
-        This rank's message for each owner.
-    arrived : sequence of arrays, uint8, or None
-        A buffer for each rank's message to this one; None if their lengths are not known.
-    combine : callable
-        Gets the messages that have arrived. It may return None on all ranks, which ends the call.
+    `ranges` has this rank's bytes for each owner, and `arrived` a buffer for those of each rank.
+    If buffers are left out, `peers` must be a `Communicator`, and a small collective tells the
+    lengths. `combine` gets what has arrived. It may return None on all ranks, which ends the call.
     """
     if arrived is None:
         arrived = peers.alltoall_bytes(ranges)

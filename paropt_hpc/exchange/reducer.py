@@ -91,7 +91,7 @@ class Reducer:
         Is called as the first step in another encoding begins.
     arrays : sequence of Entries
         May be set before `start`. By default they are those of the vector.
-    spread : Spread or None
+    spread : PaddedLayout or None
         After `start`, the gaps with which a step on a GPU also accepts its vector, in place.
     """
 
@@ -157,10 +157,6 @@ class Reducer:
 
     def note_clipping(self, factor: float) -> None:
         """See `Exchange.note_clipping`."""
-
-    def sent_in(self, steps: int) -> tuple[float, ...]:
-        """Return the sums of `topk.send_log.Sent` over this rank's last steps, or none."""
-        return ()
 
     @property
     def has_residual_to_deliver(self) -> bool:

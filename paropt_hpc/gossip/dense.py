@@ -1,9 +1,8 @@
 """Gossip on uncompressed messages: the weighted sum of a vector and those of its neighbors.
 
-Gossip on uncompressed messages of the same step, which needs no reference vectors. With momentum,
-the weighted sum of `neighbor_exchange` cannot serve: it rounds even if all ranks agree, and
-momentum would turn these errors into a drift of the mean. Differences of equal values are exactly
-zero.
+With momentum, the weighted sum of `neighbor_exchange` cannot serve: it rounds even if all ranks
+agree, and momentum would turn these errors into a drift of the mean. Differences of equal values
+are exactly zero.
 """
 
 from collections.abc import Callable, Iterator

@@ -27,7 +27,7 @@ class Mixer:
 
     Attributes
     ----------
-    spread : Spread or None
+    spread : PaddedLayout or None
         The gaps with which `mix` also accepts a vector on a GPU, and then need not copy it.
     """
 

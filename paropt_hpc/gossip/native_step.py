@@ -151,15 +151,11 @@ def native_step(
     comm: Communicator, topology: Graph, steps: Sequence[Neighbors], layout: Layout
 ) -> NativeStep | None:
     """Return None where Python must take the steps, which is so on all ranks or on none."""
-    is_native = _has_native_steps(comm) and layout.dtype in FLOATS
+    is_native = has_native_steps(comm) and layout.dtype in FLOATS
     return NativeStep(comm, topology, steps, layout) if is_native else None
 
 
-def native_tracking(comm: Communicator, topology: Graph, state: State) -> NativeTracking | None:
-    """Do the same for a state on the host."""
-    return NativeTracking(comm, topology, state) if _has_native_steps(comm) else None
-
-
-def _has_native_steps(comm: Communicator) -> bool:
+def has_native_steps(comm: Communicator) -> bool:
+    """Return whether a state on the host can take native steps."""
     transport = comm.transport
     return transport.lane is not None and not transport.options.link and backend.name() == "native"

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from paropt_hpc.exchange import transient_state
 from paropt_hpc.exchange.padding import PaddedLayout
+from paropt_hpc.exchange.transient_state import GAPS_OF
 from paropt_hpc.gossip.mixer import Graph, Mixer, MixerWrapper, Params
 from paropt_hpc.gossip.native_step import as_vector, max_degree
 from paropt_hpc.kernels import backend, device
@@ -21,8 +21,6 @@ from paropt_hpc.kernels.arrays import Array, to_host
 from paropt_hpc.kernels.few_bits import ROW, nbytes
 from paropt_hpc.kernels.gpu import vector_ops
 from paropt_hpc.kernels.reference.few_bits import block_of
-
-GAPS_OF = transient_state.GAPS_OF
 
 
 class Arrays(NamedTuple):

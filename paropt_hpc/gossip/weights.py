@@ -97,7 +97,9 @@ def mixing_rule(topology: Graph, bits: int, overlap: bool, momentum: float) -> R
     """
     if not momentum:
         return Rule(*stable_factors(topology, bits, overlap), 0.0)
-    gain, share = MOMENTUM_DAMPING.get(bits, 1.0) / max(1.0, _largest_eigenvalue(topology)), 1.0
+    _, largest = _extreme_eigenvalues(topology)
+    gain = MOMENTUM_DAMPING.get(bits, 1.0) / max(1.0, largest)
+    share = 1.0
     if overlap and bits != 2:  # whose weights are weak enough, and whose copies lag anyway
         # A copy must follow faster than the momentum decays, or their two delays oscillate.
         share = max(0.5, 1 - 1.5 * (1 - momentum))
@@ -123,10 +125,6 @@ def exact_rule(topology: Graph, bits: int, overlap: bool, sizes: Sequence[int] =
         return mixing_rule(topology, bits, overlap, 1.0)
     gain = 1 / max(slowest, largest / _MAX_EXACT_EIGENVALUE)
     return Rule(gain, 1.0, 1.0, min(_MAX_RETENTION, _MAX_EXACT_PRODUCT / (gain * largest) - 2))
-
-
-def _largest_eigenvalue(topology: Graph) -> float:
-    return _extreme_eigenvalues(topology)[1]
 
 
 def _extreme_eigenvalues(topology: Graph, sizes: Sequence[int] = ()) -> tuple[float, float]:

@@ -23,7 +23,7 @@ class RealArrays:
     ----------
     active, vacant : list of int
         The leaves that have a part of the vector, and those that have always been None.
-    forms : dict
+    specs : dict
         Of the active ones.
     are_plain : bool
         Whether all are active and real.

@@ -23,10 +23,10 @@ DTYPE = np.dtype(np.float64)
 _SCALARS = {float, np.float64, np.float32, np.float16}
 
 
-def short_ones(specs: ArraySpecs, limit: int) -> dict[int, int]:
-    """Return the number of floats in each array of at most `limit` entries, by its position."""
+def short_ones(specs: ArraySpecs) -> dict[int, int]:
+    """Return the number of floats in each array of at most `MAX_ENTRIES`, by its position."""
     numbered = enumerate(specs.values())
-    return {i: one.entries for i, one in numbered if 0 < math.prod(one.shape) <= limit}
+    return {i: one.entries for i, one in numbered if 0 < math.prod(one.shape) <= MAX_ENTRIES}
 
 
 class ShortArrays:

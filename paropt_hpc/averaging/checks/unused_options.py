@@ -8,7 +8,6 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.compress.whole import MIN_ENTRIES
 from paropt_hpc.exchange.reducer import ONE_NODE
 
-LOGGER = __name__
 SAVES_NOTHING = "the arrays are so short that compression would save nothing"
 _REMEDIES = {
     ONE_NODE: "pass hierarchical=False to treat each rank as a node, or run on several nodes",
@@ -19,9 +18,9 @@ _said: set[tuple[str, str]] = set()  # options and remedies; a reason may name a
 
 
 @contextmanager
-def silenced() -> Iterator[None]:
-    """Keep these lines from a benchmark, whose options the user has not passed."""
-    log = logging.getLogger(LOGGER)
+def silenced(logger: str = __name__) -> Iterator[None]:
+    """Keep the lines of a logger from a benchmark, whose options the user has not passed."""
+    log = logging.getLogger(logger)
     was_disabled, log.disabled = log.disabled, True
     try:
         yield
@@ -41,4 +40,4 @@ def note_idle(comm: Communicator, options: Iterable[str], reason: str) -> None:
         if (option, remedy) not in _said:
             _said.add((option, remedy))
             text = "paropt: %s has no effect, because %s; %s"
-            logging.getLogger(LOGGER).warning(text, option, reason, remedy)
+            logging.getLogger(__name__).warning(text, option, reason, remedy)

@@ -5,8 +5,8 @@ rank that is bound to one core, the callback occupies the only such thread, and 
 It also copies the results. On the CPU, ours writes them to XLA's buffers, as the experimental
 `buffer_callback` does, which is not ordered.
 
-Runs the long callbacks of compiled functions in one lasting thread. XLA calls back from any thread
-of its pool, and OpenMP keeps a team of threads for each caller.
+Long callbacks run in one lasting thread, since XLA calls back from any thread of its pool, and
+OpenMP keeps a team of threads for each caller.
 """
 
 import threading

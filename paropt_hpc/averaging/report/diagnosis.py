@@ -28,14 +28,8 @@ class Straggler(NamedTuple):
 def find_straggler(seconds: list[float], steps: list[int], limit: float = 1.3) -> Straggler | None:
     """Return the rank that computes a step most slowly, if it is much slower than the others.
 
-    Parameters
-    ----------
-    seconds : list of float
-        Computing time of each rank.
-    steps : list of int
-        Steps of each rank; ranks without any, such as servers, are ignored.
-    limit : float
-        Lowest ratio of its time per step to the median of the others.
+    Each rank has computed so many `steps` in its `seconds`; those without any, such as servers, are
+    ignored. `limit` is the lowest ratio of a time per step to the median of the others.
     """
     times = {r: s / n for r, (s, n) in enumerate(zip(seconds, steps, strict=True)) if n}
     if len(times) < 2:

@@ -3,7 +3,6 @@
 from typing import Any
 
 from paropt_hpc.averaging.allreduce_step import AllreduceStep
-from paropt_hpc.averaging.arrays import short_arrays
 from paropt_hpc.averaging.engine import Engine
 from paropt_hpc.averaging.methods import METHODS
 from paropt_hpc.averaging.tracked_gossip_step import TrackedGossipStep
@@ -54,6 +53,4 @@ def share_of(engine: Engine, options: dict[str, Any]) -> float:
     itemsize = engine.packing.dtype.itemsize
     if other.saves_nothing(specs, itemsize):
         return 1.0
-    exact = sum(short_arrays.short_ones(specs, short_arrays.MAX_ENTRIES).values())
-    sent = other.mean.max_bytes(other.shapes_of(specs))
-    return (sent + exact * short_arrays.DTYPE.itemsize) / (engine.packing.size * itemsize)
+    return other.max_bytes(specs) / (engine.packing.size * itemsize)

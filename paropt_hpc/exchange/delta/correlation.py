@@ -9,7 +9,6 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.intra_node import reduce_in_node
-from paropt_hpc.exchange import transient_state
 from paropt_hpc.exchange.delta.sampling import ArrayStatistics, Rows, Sampler
 from paropt_hpc.exchange.delta.thresholds import Thresholds
 from paropt_hpc.exchange.hierarchical.layout import Nodes, leaders_of
@@ -18,12 +17,10 @@ from paropt_hpc.exchange.hierarchical.shards import on_host
 from paropt_hpc.exchange.reduce_scatter import ranges_of
 from paropt_hpc.exchange.reducer import Shapes, State
 from paropt_hpc.exchange.state_placement import on_any_rank
+from paropt_hpc.exchange.transient_state import NOISE, NOISE_SAMPLES
 from paropt_hpc.kernels import delta
 from paropt_hpc.kernels.array_list import Vector
 from paropt_hpc.kernels.arrays import Array
-
-COUNTERS = transient_state.NOISE  # the keys of its state
-SAMPLES = transient_state.NOISE_SAMPLES
 
 _UNKNOWN = -1.0  # the ratio of an array whose sample has long been zero
 _MIN_RATIO = 0.01  # so a steady array needs 0.3% of all entries to outweigh noise
@@ -294,13 +291,15 @@ class CorrelationMonitor:
         if (self.steps - 1) % self._rule.period >= self._last_unsampled:
             vectors |= {str(i): sample for i, sample in enumerate(self._samples)}
             counters["weights"] = list(self._weights)
-        return {COUNTERS: counters} | ({SAMPLES: vectors} if vectors else {})
+        return {NOISE: counters} | ({NOISE_SAMPLES: vectors} if vectors else {})
 
     def load_state_dict(self, state: State) -> None:
         """Restore a state, with its samples or without."""
         saved: State = {name: [one] * 2 for name, one in _unknown(len(self.sizes)).items()}
-        saved |= state.get(COUNTERS, {})
-        vectors = {name: np.array(on_host(one)) for name, one in state.get(SAMPLES, {}).items()}
+        saved |= state.get(NOISE, {})
+        vectors = {
+            name: np.array(on_host(one)) for name, one in state.get(NOISE_SAMPLES, {}).items()
+        }
 
         def verdict(age: int) -> _Verdict:
             fields = {name: saved[name][age] for name in _STORED if name in saved}
@@ -315,13 +314,13 @@ class CorrelationMonitor:
 
 def widened_counters(state: State, old: Shapes, new: Shapes) -> State:
     """Return a watch's state for the `new` arrays, which include the `old` ones."""
-    if not (counters := dict(state.get(COUNTERS, {}))):
+    if not (counters := dict(state.get(NOISE, {}))):
         return {}
     for field, unknown in _unknown(len(new)).items():
         if field in counters:
             verdicts = (dict(zip(old, values, strict=True)) for values in counters[field])
             counters[field] = [list(map(known.get, new, unknown)) for known in verdicts]
-    return {COUNTERS: counters}
+    return {NOISE: counters}
 
 
 def _unknown(arrays: int) -> State:

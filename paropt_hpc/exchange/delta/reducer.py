@@ -12,7 +12,6 @@ import numpy as np
 from paropt_hpc._util.pickle_hooks import renamed_attributes
 from paropt_hpc.comm import Communicator
 from paropt_hpc.compress.arithmetic import scale
-from paropt_hpc.exchange import transient_state
 from paropt_hpc.exchange.delta import correlation, references
 from paropt_hpc.exchange.delta.buffers import (
     FULL_GPU,
@@ -25,8 +24,6 @@ from paropt_hpc.exchange.delta.exact_arrays import NOTHING, ExactArrays, ExactAr
 from paropt_hpc.exchange.delta.references import ReferenceVectors, Weights
 from paropt_hpc.exchange.delta.reload_detection import Groups, ReloadDetector
 from paropt_hpc.exchange.delta.residual import (
-    COPIES,
-    OWED,
     Piece,
     add_piece,
     residual_in,
@@ -51,12 +48,11 @@ from paropt_hpc.exchange.reducer import (
     exact_mean,
 )
 from paropt_hpc.exchange.state_placement import on_any_rank
+from paropt_hpc.exchange.transient_state import CHANGES, COPIES, NOISE, OWED
 from paropt_hpc.kernels.array_list import Vector, copy_vector, is_list
 from paropt_hpc.kernels.arrays import Array, Scratch, blocks, like, namespace
 from paropt_hpc.kernels.memory import memory_of
 from paropt_hpc.kernels.reference.delta import BITS, half_of, narrow
-
-COUNTERS = transient_state.CHANGES  # in a state
 
 
 class _OpenStep(NamedTuple):
@@ -479,7 +475,7 @@ class DeltaReducer(QuantizedReducer):
             return {}
         if references := self._saved or self._reference_vectors():
             state[COPIES] = references
-        state[COUNTERS] = {
+        state[CHANGES] = {
             "why_no_room": self._why_no_room,
             "is_tainted": self._is_tainted,
             "open": self._open and list(self._open),
@@ -497,7 +493,7 @@ class DeltaReducer(QuantizedReducer):
         """See `Reducer`. On other nodes, or in another dtype, the reference vectors start anew."""
         self._reset()
         self.watch.load_state_dict(state)
-        counters = state.get(COUNTERS, {})
+        counters = state.get(CHANGES, {})
         self._is_tainted = counters.get("is_tainted", False)
         leaders = on_host(state.get("nodes", {}).get("leaders", ())).tolist()
         has_moved = leaders != leaders_of(self.comm) or bool(self.why_exact)
@@ -532,8 +528,8 @@ class DeltaReducer(QuantizedReducer):
 
     def counters(self, state: State) -> State:
         """See `Reducer`."""
-        own = {"is_tainted": state.get(COUNTERS, {}).get("is_tainted", False), "has_moved": True}
-        return {COUNTERS: own, correlation.COUNTERS: state.get(correlation.COUNTERS, {})}
+        own = {"is_tainted": state.get(CHANGES, {}).get("is_tainted", False), "has_moved": True}
+        return {CHANGES: own, NOISE: state.get(NOISE, {})}
 
     def resharded(self, counters: State, shapes: Shapes, job: SavedJob) -> State:
         """See `Reducer`. The reference vectors start anew."""

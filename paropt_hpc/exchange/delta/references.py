@@ -1,12 +1,11 @@
 """The reference vectors of one shard among its peers: their step, correction and weights.
 
-The passes of a step with references over one segment of the `pipeline`, kernel by kernel. That is
-the way of a GPU and of the reference kernels. The native ones have whole `passes`.
+A `Segment` takes the passes of a step kernel by kernel, on a GPU and for the reference kernels. The
+native kernels take whole passes.
 
-Lets the reference vectors follow a `sampling` that changes from call to call. A source arrives
-multiplied by its rank's weight, so a new weight would look like a change of the whole array. The
-ranks therefore tell each other their weights, and rescale the reference vectors. That takes a short
-all-reduce, which they give up for as long as no weight has ever changed.
+With `samples`, a source arrives multiplied by its rank's weight, so a new weight would look like a
+change of the whole array. The ranks therefore share their `Weights`, and rescale the reference
+vectors. That takes a short all-reduce, which they skip for as long as no weight has ever changed.
 """
 
 import math
@@ -310,15 +309,12 @@ class ReferenceVectors:
 
     def _send_references(self) -> None:
         for segment in self._segments:
-            self._swap(segment.entries_of(self._vectors.own.copy), segment.mirrors)
+            _swap(self._peers, segment.entries_of(self._vectors.own.copy), segment.mirrors)
 
     def _send_means(self) -> None:
         mean = self._vectors.mean
         for segment in self._segments if self._has_owners else ():
-            self._swap([mean[segment.owned]] * self._peers.size, segment.entries_of(mean))
-
-    def _swap(self, outgoing: list[Array], incoming: list[Array]) -> None:
-        self._peers.swap(*([one.view(np.uint8) for one in way] for way in (outgoing, incoming)))
+            _swap(self._peers, [mean[segment.owned]] * self._peers.size, segment.entries_of(mean))
 
     def state_dict(self) -> State:
         """Return what this rank has as a sender and as an owner, without copying it."""

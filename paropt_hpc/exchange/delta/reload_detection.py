@@ -1,11 +1,10 @@
 """Detects that averaged parameters have jumped, as they do when the ranks load other weights.
 
 Four bits miss a jump by up to a third, and in such a loop the result replaces the model. So each
-mean is compared with the one before, in `groups` of a few sampled entries. All ranks have the same
+mean is compared with the one before, in `Groups` of a few sampled entries. All ranks have the same
 mean, so they agree without a message. `paropt_hpc.kernels.reference.reload_detection` has that
 comparison.
 
-Whether the sources inherit the error of the last result, as parameters do and gradients do not.
 Deterministic gradients change smoothly and may agree on all ranks, so they look like parameters.
 But if the result replaces the model, its rounding error is a part of the next exact mean. The slope
 of a regression on that error is then near 1, and for gradients it is zero or slightly negative.
@@ -18,8 +17,8 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.exchange import transient_state
 from paropt_hpc.exchange.reducer import Entries, State
+from paropt_hpc.exchange.transient_state import JUMPS
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.array_list import Vector
 from paropt_hpc.kernels.arrays import Array
@@ -54,7 +53,6 @@ _EACH_BELOW = 0.5  # that of a single array, which may have few groups
 _MARGIN = 4.0  # standard errors
 _EXPLAINED_BELOW = 0.25  # the energy that a slope of 1 leaves over, in a group that inherits
 
-KEY = transient_state.JUMPS  # in a state
 
 _REMEMBERED = 8  # steps before the last one
 _ALIKE_BELOW = 0.1  # the variance of the sources among the ranks, over the energy of their mean
@@ -118,14 +116,9 @@ def _places_in(counts: Sequence[int], sizes: Sequence[int]) -> tuple[Array, Arra
 def forgets_errors(exact: Floats, results: Floats, jumped: Flags, owners: Array) -> bool:
     """Return whether each array that has jumped clearly does not inherit errors.
 
-    Noise hides the answer, which then is no.
-
-    Parameters
-    ----------
-    exact, results : ndarray
-        Samples of the exact and the delivered means before the jump, by step, group and entry.
-    jumped, owners : ndarray
-        For each group, whether it has jumped, and the number of its array.
+    Noise hides the answer, which then is no. `exact` and `results` are samples of the exact and the
+    delivered means before the jump, by step, group and entry. `jumped` and `owners` tell for each
+    group whether it has jumped, and the number of its array.
     """
     errors = np.where(exact != 0, results - exact, 0)
     causes = np.diff(errors[:-1], axis=0)
@@ -314,11 +307,11 @@ class ReloadDetector:
         if not self._number:
             return {}
         records = self._records[self._rows_in_use()].ravel()
-        return {KEY: {"number": self._number, "is_open": self.is_open, "records": records}}
+        return {JUMPS: {"number": self._number, "is_open": self.is_open, "records": records}}
 
     def load_state_dict(self, state: State) -> None:
         """Restore a state; without one, the watch begins anew."""
-        saved = state.get(KEY, {})
+        saved = state.get(JUMPS, {})
         self._number = saved.get("number", 0)
         self.is_open = saved.get("is_open", False)
         self._records[0] = 0

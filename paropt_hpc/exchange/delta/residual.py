@@ -13,17 +13,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.compress.arithmetic import add
-from paropt_hpc.exchange import transient_state
 from paropt_hpc.exchange.hierarchical.layout import Nodes
 from paropt_hpc.exchange.hierarchical.shards import on_host
 from paropt_hpc.exchange.reduce_scatter import shards_of
 from paropt_hpc.exchange.reducer import Shapes, State, entries_in
+from paropt_hpc.exchange.transient_state import COPIES, OWED
 from paropt_hpc.kernels.arrays import Array, namespace
 from paropt_hpc.kernels.few_bits import ROW, padded
 from paropt_hpc.kernels.reference.delta import BLOCK, widen
-
-COPIES = transient_state.COPIES  # keys of a state
-OWED = transient_state.OWED
 
 
 class Piece(NamedTuple):

@@ -1,8 +1,7 @@
 """Samples of the arrays, a few entries or sums of all, and the signs and ranges that they show.
 
-What the samples of the `correlation` watch say of an array, beside its noise: its signs and its
-range. Four bits round small entries to zero or across it. That ruins a second moment, by which a
-loop divides. And without reference vectors they compute in float32, which loses very small and very
+Four bits round small entries to zero or across it. That ruins a second moment, by which a loop
+divides. And without reference vectors they compute in float32, which loses very small and very
 large numbers.
 """
 

@@ -6,7 +6,7 @@ from paropt_hpc.comm import Communicator
 
 
 class _Given(set[str]):
-    """The methods for which a communicator has logged the hint."""
+    """The subjects on which a communicator has logged a warning."""
 
 
 def needs_hint(comm: Communicator, hierarchical: bool | None) -> bool:
@@ -14,10 +14,10 @@ def needs_hint(comm: Communicator, hierarchical: bool | None) -> bool:
     return hierarchical is None and comm.rank == 0 and 1 < comm.shape.nodes < comm.size
 
 
-def is_new(comm: Communicator, method: str) -> bool:
-    """Return True in the first call for this method and communicator."""
-    is_first = method not in (given := comm.transport.cached(_Given))
-    given.add(method)
+def is_new(comm: Communicator, subject: str) -> bool:
+    """Return True in the first call for this subject and communicator."""
+    is_first = subject not in (given := comm.transport.cached(_Given))
+    given.add(subject)
     return is_first
 
 

@@ -1,7 +1,7 @@
-"""The compressor of one shard of a node's sum, and the messages to its peers on other nodes."""
+"""The messages of one shard of a node's sum to its peers on other nodes."""
 
 from collections.abc import Sequence
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,30 +21,6 @@ _NOTHING = np.empty(0, np.uint8)
 def on_host(saved: Any) -> NDArray[Any]:
     """Return a vector of a state as NumPy's; a caller may have stored it as a list or a tensor."""
     return to_host(saved) if device.is_device(saved) else np.asarray(saved)
-
-
-class Shard(Protocol):
-    """The compressor of one rank, for its shard of a gradient."""
-
-    shares: list[slice]  # of all ranks of the node
-    needs_host: bool  # whether it takes only NumPy vectors of float32
-    delay: int  # the steps over which `add_unsent` must be spread, so that it is no outlier
-
-    @property
-    def is_warm(self) -> bool:
-        """Whether the last step came after any warm-up."""
-
-    def average(self, own: Array) -> int:
-        """Replace the shard by the mean of the peers; return the bytes sent."""
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the state, without copies."""
-
-    def load_state_dict(self, state: dict[str, Any]) -> bool:
-        """Restore a state if it fits, and return whether it does."""
-
-    def add_unsent(self, own: NDArray[np.float32]) -> None:
-        """Add what the residuals of this rank still owe to the mean."""
 
 
 class NodePeers(NodeSum):

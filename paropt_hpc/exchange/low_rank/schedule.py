@@ -4,8 +4,8 @@ Where the matrices have nearly all the directions that they may have, their othe
 delay. These then travel a step late, and at one bit the density of the warm-up falls exponentially,
 as in Y. Lin et al., "Deep gradient compression", ICLR 2018. With fewer directions both cost steps.
 
-Turns the factors by which a loop scales its gradients into the share of the residual to keep. A
-loop clips only the part of a spike that has arrived. The rest would dominate the following steps,
+`Clipping` turns the factors by which a loop scales its gradients into the share of the residual to
+keep. A loop clips only the part of a spike that has arrived. The rest would dominate later steps,
 so it must shrink alike. The usual factor does not count, since it will apply to the rest anyway.
 
 `compress_gradients` measures the factor on a sample of the gradient, after the backward pass and at

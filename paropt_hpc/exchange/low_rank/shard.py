@@ -17,7 +17,7 @@ from paropt_hpc.kernels.arrays import Array
 
 
 class LowRankShard:
-    """A `Shard` in one of `bit_budget.BITS`.
+    """Has the calls of a `QuantizedShard`, in one of `bit_budget.BITS`.
 
     With other bits, shapes or ranks, a loaded state is dropped and the warm-up restarts.
     """

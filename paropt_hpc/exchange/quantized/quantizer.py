@@ -69,21 +69,14 @@ def _with_surge(decode: Callable[..., Any], *arguments: Any, surge: float = math
 
 
 class Quantizer:
-    """The state of the mean of one vector of n entries.
+    """The state of the mean of one vector of n entries, among two `peers` or more.
 
-    Parameters
-    ----------
-    peers : Peers
-        Two ranks or more.
-    passes : Passes
-        The kernels, for the memory that the vector is in.
-    n : int
-        Entries of the vector.
-    turn : int
-        The first owner that gets a longer range, if the rows do not divide evenly.
+    `turn` is the first owner that gets a longer range, if the rows do not divide evenly.
 
     Attributes
     ----------
+    ranges : list of slice
+        The range of each owner; with two peers, only the whole vector.
     square : array
         The running second moment of the mean, equal on all ranks.
     residual, owned : array
@@ -93,36 +86,26 @@ class Quantizer:
     """
 
     def __init__(self, peers: Peers, passes: Passes, n: int, turn: int = 0) -> None:
-        self._peers = peers
+        self.peers = peers
         self._passes = passes
         self.steps = 0
-        self._ranges = shards_of(peers, padded(n), ROW, turn)
+        self.ranges = shards_of(peers, padded(n), ROW, turn)
         self.square = passes.zeros(padded(n))
         self.residual = self.owned = passes.zeros(0)
-
-    @property
-    def peers(self) -> Peers:
-        """The ranks that average this vector."""
-        return self._peers
-
-    @property
-    def ranges(self) -> list[slice]:
-        """The range of each owner; with two peers, only the whole vector."""
-        return self._ranges
 
     def prepare(self, bits: int) -> None:
         """Allocate the residuals if these bits have error feedback, else free them."""
         n = len(self.square) if bits in WITH_FEEDBACK else 0
         if len(self.residual) != n:
-            longest = max(one.stop - one.start for one in self._ranges)  # one shape on all ranks
+            longest = max(one.stop - one.start for one in self.ranges)  # one shape on all ranks
             self.residual = self._passes.zeros(n)
-            self.owned = self._passes.zeros(longest if n and len(self._ranges) > 1 else 0)
+            self.owned = self._passes.zeros(longest if n and len(self.ranges) > 1 else 0)
 
     def unsent(self) -> Array:
         """Return what this rank's residuals, which are NumPy's, still owe to the mean."""
-        found = self.residual.view(bfloat16).astype(np.float32) / self._peers.size
+        found = self.residual.view(bfloat16).astype(np.float32) / self.peers.size
         if len(self.owned):
-            owned = found[self._ranges[self._peers.rank]]
+            owned = found[self.ranges[self.peers.rank]]
             owned += self.owned[: len(owned)].view(bfloat16).astype(np.float32)
         return found
 
@@ -137,15 +120,15 @@ class QuantizedChunk(Quantizer):
             self._passes.encode(gradient, if_any(self.residual), self.square, bits, message)
 
         self.prepare(bits)
-        sizes = [nbytes(one.stop - one.start, bits) for one in self._ranges]
+        sizes = [nbytes(one.stop - one.start, bits) for one in self.ranges]
         combine = partial(self._combine, bits)
-        messages = allreduce(self._peers, sizes, self._passes.buffer, pack, combine)
+        messages = allreduce(self.peers, sizes, self._passes.buffer, pack, combine)
         self.steps += 1
         self._passes.decode(messages, self.square, bits, rate_of(self.steps), gradient, surge=SURGE)
-        return bytes_sent(self._peers, sizes)
+        return bytes_sent(self.peers, sizes)
 
     def _combine(self, bits: int, shard: int, arrived: Array, out: Array) -> None:
-        square = self.square[self._ranges[shard]]
+        square = self.square[self.ranges[shard]]
         self._passes.combine(arrived, if_any(self.owned[: len(square)]), square, bits, out)
 
 

@@ -22,7 +22,7 @@ from paropt_hpc.compress.whole import why_whole
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.hierarchical import shards
 from paropt_hpc.exchange.hierarchical.layout import Nodes, leaders_of
-from paropt_hpc.exchange.hierarchical.shards import NodePeers, Shard, on_host
+from paropt_hpc.exchange.hierarchical.shards import NodePeers, on_host
 from paropt_hpc.exchange.low_rank import bit_budget
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.exchange.low_rank.shard import LowRankShard
@@ -62,6 +62,7 @@ from paropt_hpc.kernels.reference.few_bits import block_of
 
 _MAX_FLOAT16 = 65504.0
 
+Shard = QuantizedShard | LowRankShard  # the compressor of one rank's shard
 _Matrices = Sequence[tuple[int, ...]]  # the shapes that low-rank compression goes by
 
 

@@ -33,7 +33,7 @@ from paropt_hpc.kernels.few_bits import ROW, nbytes
 
 
 class QuantizedShard(Quantizer):
-    """A `Shard` of a vector of n entries. Its first step allocates the messages.
+    """One shard of a vector of n entries. Its first step allocates the messages.
 
     Attributes
     ----------
@@ -47,8 +47,8 @@ class QuantizedShard(Quantizer):
         After `lay_out`.
     """
 
-    needs_host = False
-    delay = 1
+    needs_host = False  # whether it takes only NumPy vectors of float32
+    delay = 1  # the steps over which `add_unsent` must be spread, so that it is no outlier
 
     def __init__(
         self, comm: Communicator, nodes: Nodes, peers: Peers, n: int, bits: int, xp: Any
@@ -75,11 +75,11 @@ class QuantizedShard(Quantizer):
         """Cut a long shard into segments if it crosses a link. All peers must be on the host."""
         transport = self.comm.transport
         if transport.has_mpi and (self.comm.shape.nodes > 1 or transport.options.link):
-            self.segment_count = segment_count(len(self.square), self._peers.size)
+            self.segment_count = segment_count(len(self.square), self.peers.size)
 
     def new_buffers(self, allocate: Callable[[int, int], Array]) -> Buffers:
         """Return room for the messages, from a function like `Passes.buffer`."""
-        peers = self._peers
+        peers = self.peers
         owned = self.peer_ranges[peers.rank]
         arrived = allocate(1, peers.size * nbytes(owned.stop - owned.start, self.bits))
         sent = arrived[:0]
@@ -94,11 +94,11 @@ class QuantizedShard(Quantizer):
         self.prepare(self.bits)
         self.buffers = self.new_buffers(self._passes.buffer)
         self._segments = [
-            Layout(self.buffers, self.peer_ranges, self._peers.rank, number, self.segment_count)
+            Layout(self.buffers, self.peer_ranges, self.peers.rank, number, self.segment_count)
             for number in range(self.segment_count)
         ]
-        self.cuts = cuts_of(self.peer_ranges, self._peers.rank, self.segment_count)
-        self.pipeline = Pipeline(self.comm, self._peers, self.ranks, self._segments)
+        self.cuts = cuts_of(self.peer_ranges, self.peers.rank, self.segment_count)
+        self.pipeline = Pipeline(self.comm, self.peers, self.ranks, self._segments)
         self._laid_out_for = self.bits
 
     def native_state(self) -> tuple[Array, ...]:
@@ -165,12 +165,12 @@ class QuantizedShard(Quantizer):
         self.steps += 1
 
     def state_dict(self) -> State:
-        """See `Shard`."""
+        """Return the state, without copies."""
         vectors = {name: getattr(self, name) for name in VECTORS}
         return {"few_bits": vectors | {"ranks": self._size, "steps": self.steps}}
 
     def load_state_dict(self, state: State) -> bool:
-        """See `Shard`."""
+        """Restore a state if it fits, and return whether it does."""
         saved = state.get("few_bits")
         if not saved or int(saved["ranks"]) != self._size:
             return False
@@ -182,6 +182,6 @@ class QuantizedShard(Quantizer):
         return True
 
     def add_unsent(self, own: Array) -> None:
-        """See `Shard`."""
+        """Add what the residuals of this rank have not delivered to the mean."""
         if len(self.residual):
             own += self.unsent()[: len(own)]

@@ -106,8 +106,7 @@ def _agree(
         if comm.size == 1:
             raise
         own = np.full(_FIELDS + extra, -1)  # this rank cannot read its header
-    records = np.empty((comm.size, own.size), own.dtype)
-    comm.allgather(own, records)
+    records = schemes.gathered(comm, own)
     if (records[:, 0] < 0).any():
         with comm.raise_on_all_ranks():
             checked_header(given.message, given.dense)

@@ -52,19 +52,8 @@ def choose_scheme(load: Load, link: Link, dense_seconds: float, work: Work) -> s
     dense        the time by :class:`paropt_hpc.comm.network.cost_model.CostModel`, and ``k d``
     ===========  ==================================================================
 
-    The time to write the dense result is the same for all and left out.
-
-    Parameters
-    ----------
-    load : Load
-    link : Link
-    dense_seconds : float
-        Predicted time of an all-reduce of the whole vector.
-    work : Work
-
-    Returns
-    -------
-    {"allgather", "split", "dense"}
+    `dense_seconds` is that time of the cost model. The time to write the dense result is the same
+    for all and left out.
     """
     ranks, total = len(load.counts), int(load.nbytes.sum())
     rounds, others = math.ceil(math.log2(ranks)), (ranks - 1) / ranks
@@ -111,20 +100,10 @@ def sample_positions(count: int, samples: int) -> NDArray[np.int64]:
 
 
 def range_bounds(n: int, samples: NDArray[Any], counts: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Split [0, n) into P ranges that contain about equally many entries of all ranks.
+    """Return P + 1 bounds from 0 to n, whose ranges hold about equally many entries of all ranks.
 
-    Parameters
-    ----------
-    n : int
-    samples : ndarray, shape (P, s)
-        Row r: indices at regular positions among the entries of rank r; ignored if it has none.
-    counts : ndarray, shape (P,)
-        Number of entries of each rank.
-
-    Returns
-    -------
-    ndarray, shape (P + 1,)
-        The bounds, ascending from 0 to n.
+    Rank r has ``counts[r]`` entries. Row r of `samples` has the indices at regular positions among
+    them, and is ignored if there are none.
     """
     ranks, columns = samples.shape
     bounds = np.linspace(0, n, ranks + 1).astype(np.int64)  # equal widths without samples

@@ -17,8 +17,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from paropt_hpc._util.pickle_hooks import renamed_attributes
-from paropt_hpc.exchange import transient_state
+from paropt_hpc._util.pickle_hooks import added_attributes, renamed_attributes
 from paropt_hpc.exchange.delta import correlation
 from paropt_hpc.exchange.delta.exact_arrays import ExactArrays, ExactArraysStep, exact_part
 from paropt_hpc.exchange.delta.reducer import DeltaReducer
@@ -26,7 +25,7 @@ from paropt_hpc.exchange.delta.thresholds import Thresholds
 from paropt_hpc.exchange.hierarchical.layout import leaders_of
 from paropt_hpc.exchange.padding import DevicePadding, Padding
 from paropt_hpc.exchange.reducer import (
-    Reducer,
+    ReducerWrapper,
     SavedJob,
     Sending,
     Shapes,
@@ -35,14 +34,12 @@ from paropt_hpc.exchange.reducer import (
     entries_in,
 )
 from paropt_hpc.exchange.topk.reducer import TopKReducer
+from paropt_hpc.exchange.topk.send_log import Sent
 from paropt_hpc.exchange.topk.sender import Sender
+from paropt_hpc.exchange.transient_state import NOISE, PHASES, QUANTIZED
 from paropt_hpc.kernels.array_list import Vector
 from paropt_hpc.kernels.arrays import namespace
 from paropt_hpc.kernels.few_bits import nbytes
-
-# Keys of a state. Its other arrays are those of Top-k in either phase, so their shapes stay.
-COURSE = transient_state.PHASES
-QUANTIZED = transient_state.QUANTIZED
 
 # The quantized mean bounds only the first entry of each block. That tells of a NaN, but another
 # entry may still overflow float16.
@@ -89,10 +86,12 @@ class PhaseState:
 
 
 @renamed_attributes(_tries="_trials")
-class AdaptiveTopK(Reducer):
+@added_attributes(inner=lambda old: old._quantized or old.top_k)
+class AdaptiveTopK(ReducerWrapper):
     """Takes each step by `top_k`, or by a quantized mean with this `rule`.
 
-    That mean exists only between the trials, and Top-k's residual is zero there.
+    That mean exists only between the trials, and Top-k's residual is zero there. `inner` is the
+    one that takes the present steps.
     """
 
     has_residual = suits_deterministic_loops = True
@@ -107,6 +106,7 @@ class AdaptiveTopK(Reducer):
         self._trials = trials
         self._course = PhaseState()
         self._quantized: DeltaReducer | None = self._new_quantized()
+        self.inner = self._quantized
         self.is_one_node = self._quantized.is_one_node
         self._block = self._quantized.block
         self._counts = True  # False in a step that is rolled back
@@ -145,9 +145,11 @@ class AdaptiveTopK(Reducer):
         self._quantized.on_new_form = self.on_new_form
         self._quantized.arrays = self.arrays
         self._quantized.start(padded, dtype, xp)
+        self.inner = self._quantized
         return self._quantized
 
     def _drop_quantized(self) -> None:
+        self.inner = self.top_k
         self._quantized = None
         self._gaps = None
 
@@ -201,22 +203,19 @@ class AdaptiveTopK(Reducer):
         quantized.weight = self.weight
         if self._gaps is None or self._has_padding(target):
             quantized.average_into(source, target)
-            return
-        padded, result = self._gaps.padded(source, target)
-        quantized.average_into(padded, result)
-        if result is padded:
-            self._gaps.write(result, target)
+        else:
+            self._gaps.run(quantized.average_into, source, target)
 
     @property
     def awaits_gpu(self) -> bool:
         """See `Reducer`."""
-        return self._present.awaits_gpu
+        return self.inner.awaits_gpu
 
     def correct_last_step(self, target: Vector) -> bool:
         """See `Reducer`."""
         if not isinstance(self._gaps, DevicePadding) or self._has_padding(target):
-            return self._present.correct_last_step(target)
-        if has_amended := self._present.correct_last_step(self._gaps.vector):
+            return self.inner.correct_last_step(target)
+        if has_amended := self.inner.correct_last_step(self._gaps.vector):
             self._gaps.write(self._gaps.vector, target)
         return has_amended
 
@@ -265,10 +264,6 @@ class AdaptiveTopK(Reducer):
         self._has_just_ended = True
 
     @property
-    def _present(self) -> Reducer:
-        return self._quantized or self.top_k
-
-    @property
     def sending(self) -> Sending:
         """See `Reducer`; after `start`."""
         if self._quantized is None:
@@ -281,7 +276,7 @@ class AdaptiveTopK(Reducer):
     @property
     def ended_encoding(self) -> Sending | None:
         """See `Reducer`."""
-        return _JUST_ENDED if self._has_just_ended else self._present.ended_encoding
+        return _JUST_ENDED if self._has_just_ended else self.inner.ended_encoding
 
     def max_bytes(self, shapes: Shapes) -> int:
         """See `Reducer`."""
@@ -298,40 +293,23 @@ class AdaptiveTopK(Reducer):
 
     def note_clipping(self, factor: float) -> None:
         """See `Reducer`."""
-        self._present.note_clipping(factor)
+        self.inner.note_clipping(factor)
 
-    def sent_in(self, steps: int) -> tuple[float, ...]:
-        """See `Reducer`; it covers the present trial."""
+    def sent_in(self, steps: int) -> Sent:
+        """See `TopKReducer`; it covers the present trial."""
         return self.top_k.sent_in(steps)
-
-    @property
-    def has_residual_to_deliver(self) -> bool:
-        """See `Reducer`."""
-        return self._present.has_residual_to_deliver
-
-    def note_bad_step(self, *, is_mask: bool) -> None:
-        """See `Reducer`."""
-        self._present.note_bad_step(is_mask=is_mask)
-
-    def forget_last_step(self) -> None:
-        """See `Reducer`."""
-        self._present.forget_last_step()
-
-    def clear(self) -> None:
-        """See `Reducer`."""
-        self._present.clear()
 
     @contextmanager
     def rolled_back(self) -> Iterator[None]:
         """See `Reducer`; such a step changes no phase."""
         self._counts = False
-        with self._present.rolled_back():
+        with self.inner.rolled_back():
             yield
         self._counts = True
 
     def state_dict(self) -> State:
-        """See `Reducer`."""
-        state = self.top_k.state_dict() | {COURSE: asdict(self._course)}
+        """See `Reducer`. It has the arrays of Top-k in either phase, so their shapes stay."""
+        state = self.top_k.state_dict() | {PHASES: asdict(self._course)}
         if self._quantized is None:
             return state | self._watch.state_dict()
         if self.why_exact and not self.has_residual_to_deliver:
@@ -351,7 +329,7 @@ class AdaptiveTopK(Reducer):
 
     def widened(self, state: State, old: Shapes, new: Shapes) -> State:
         """See `Reducer`."""
-        course = {COURSE: _phase_in(state)}
+        course = {PHASES: _phase_in(state)}
         if _is_top_k(state):
             watch = correlation.widened_counters(state, old, new)
             return course | watch | self.top_k.widened(state, old, new)
@@ -361,9 +339,9 @@ class AdaptiveTopK(Reducer):
 
     def counters(self, state: State) -> State:
         """See `Reducer`."""
-        course = {COURSE: _phase_in(state) | {"unreported": 0.0}}
+        course = {PHASES: _phase_in(state) | {"unreported": 0.0}}
         if _is_top_k(state):
-            watch = {correlation.COUNTERS: state.get(correlation.COUNTERS, {})}
+            watch = {NOISE: state.get(NOISE, {})}
         else:
             watch = self._new_quantized().counters(state.get(QUANTIZED, {}))
         return self.top_k.counters(state) | course | watch
@@ -385,12 +363,12 @@ class AdaptiveTopK(Reducer):
 
 def _hand_over(old: correlation.CorrelationMonitor, new: correlation.CorrelationMonitor) -> None:
     """Continue with the verdicts. The samples cannot follow, since only one vector has gaps."""
-    new.load_state_dict({correlation.COUNTERS: old.state_dict()[correlation.COUNTERS]})
+    new.load_state_dict({NOISE: old.state_dict()[NOISE]})
 
 
 def _phase_in(state: State) -> State:
     """Return the fields of a `PhaseState`. The state of a fixed density continues as a trial."""
-    return state.get(COURSE) or {"is_top_k": "compressor" in state}
+    return state.get(PHASES) or {"is_top_k": "compressor" in state}
 
 
 def _is_top_k(state: State) -> bool:

@@ -11,14 +11,12 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.exchange import transient_state
 from paropt_hpc.exchange.delta.sampling import Sampler
 from paropt_hpc.exchange.hierarchical.shards import on_host
 from paropt_hpc.exchange.reducer import Shapes, State
+from paropt_hpc.exchange.transient_state import BOOSTS
 from paropt_hpc.kernels.array_list import Vector
 from paropt_hpc.kernels.arrays import Array, namespace
-
-KEY = transient_state.BOOSTS  # in a state
 
 _PERIOD = 32  # steps, at most, from one sample to the next
 _MIN_CHANGE = 3  # of an exponent; arrays of similar sizes keep the selection by magnitude alone
@@ -81,18 +79,18 @@ class ArrayScales:
 
     def state_dict(self) -> State:
         """Return the counters, which JSON can store."""
-        return {KEY: {"steps": self._steps, "exponents": self.exponents}}
+        return {BOOSTS: {"steps": self._steps, "exponents": self.exponents}}
 
     def load_state_dict(self, state: State) -> None:
         """Restore them; without any, no array has a factor yet."""
-        saved = state.get(KEY, {})
+        saved = state.get(BOOSTS, {})
         self._steps = saved.get("steps", 0)
         self.exponents = saved.get("exponents", [0] * len(self._sizes))
 
 
 def widened_boosts(state: State, old: Shapes, new: Shapes) -> State:
     """Return the counters for the `new` arrays, which include the `old` ones."""
-    if not state.get(KEY):
+    if not state.get(BOOSTS):
         return {}
-    known = dict(zip(old, state[KEY]["exponents"], strict=True))
-    return {KEY: {"exponents": [known.get(name, 0) for name in new]}}
+    known = dict(zip(old, state[BOOSTS]["exponents"], strict=True))
+    return {BOOSTS: {"exponents": [known.get(name, 0) for name in new]}}

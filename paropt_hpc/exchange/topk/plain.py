@@ -12,6 +12,7 @@ from paropt_hpc.exchange.reducer import Shapes, State, entries_in
 from paropt_hpc.exchange.topk import array_scales
 from paropt_hpc.exchange.topk.base import TopKBase, drop_nonfinite
 from paropt_hpc.exchange.topk.sparse_exchange import Sparse
+from paropt_hpc.exchange.transient_state import BOOSTS
 from paropt_hpc.kernels.array_list import Vector, on_vector
 from paropt_hpc.kernels.arrays import Array
 
@@ -77,7 +78,7 @@ class PlainTopKReducer(TopKBase):
 
     def load_state_dict(self, state: State) -> None:
         """See `Reducer`."""
-        self._sparse.load_state_dict({key: state[key] for key in state if key != array_scales.KEY})
+        self._sparse.load_state_dict({key: state[key] for key in state if key != BOOSTS})
         if self._factors:
             self._factors.load_state_dict(state)
 
@@ -87,4 +88,4 @@ class PlainTopKReducer(TopKBase):
 
     def counters(self, state: State) -> State:
         """See `Reducer`."""
-        return super().counters(state) | {array_scales.KEY: state.get(array_scales.KEY, {})}
+        return super().counters(state) | {BOOSTS: state.get(BOOSTS, {})}

@@ -67,7 +67,7 @@ class TopKReducer(TopKBase):
     If it is `hierarchical`, it selects from the sum of each node, and is exact on a single one.
     """
 
-    _sender: Sender  # unless the steps are exact
+    sender: Sender  # the rule of this rank, unless the steps are exact
 
     def __init__(
         self, comm: Communicator, settings: TopKSettings, hierarchical: bool | None
@@ -94,7 +94,7 @@ class TopKReducer(TopKBase):
         self._start_sender(nodes, list(map(math.prod, filled(shapes))), dtype, xp)
         self._is_on_gpu = xp is not np and comm.transport.has_mpi
         if self._is_on_gpu:
-            self._tables = Tables(self._sender, self._sent, self._members, self._local)
+            self._tables = Tables(self.sender, self._sent, self._members, self._local)
         self._plan = self._new_plan() if xp is np and native.is_available(comm) else None
         has_group = comm.transport.group is not None
         self._sums_natively = bool(self._plan and self._shared) and has_group
@@ -117,12 +117,12 @@ class TopKReducer(TopKBase):
         if self.settings.has_scales:
             scales = Scales(sizes, self._sent, shard, list(map(len, self._members)), xp)
         own = next(node for node, ranks in enumerate(self._members) if comm.rank in ranks)
-        self._sender = Sender(self.settings, residual, comm.rank, own, nodes.count, scales)
+        self.sender = Sender(self.settings, residual, comm.rank, own, nodes.count, scales)
         self._node = NodeSum(comm, nodes)
-        self._shared = NodeState(self._node, self._sender, self._shares, n) if by_nodes else None
+        self._shared = NodeState(self._node, self.sender, self._shares, n) if by_nodes else None
 
     def _new_plan(self) -> Plan:
-        sender = self._sender
+        sender = self.sender
         return Plan(
             kernels=implementation().sparse_kernels(),
             hints=np.tile(topk.Hint().words, len(sender.ranges)),
@@ -150,24 +150,19 @@ class TopKReducer(TopKBase):
             self._clipped.note(factor)
 
     def sent_in(self, steps: int) -> Sent:
-        """See `Reducer`."""
-        log = None if self.why_exact else self._sender.log
+        """Return what this rank has sent in its last steps, if it has scales."""
+        log = None if self.why_exact else self.sender.log
         return log.last(steps) if log else Sent()
-
-    @property
-    def sender(self) -> Sender:
-        """The rule of this rank, with what it knows of the last step; unless steps are exact."""
-        return self._sender
 
     def send_all_next(self) -> None:
         """Move the closed loop to its top, where a step leaves next to no residual."""
-        for level in self._sender.levels:
+        for level in self.sender.levels:
             level.height = level.top
 
     @property
     def residual(self) -> Array | None:
         """The residual of this rank alone: None once it is part of the node's."""
-        return self._sender.residual if self._shared is None else self._shared.residual
+        return self.sender.residual if self._shared is None else self._shared.residual
 
     @property
     def has_residual_to_deliver(self) -> bool:
@@ -179,17 +174,17 @@ class TopKReducer(TopKBase):
         if self.why_exact:
             return {"compressor": self._whole.state_dict()}
         if self._shared is None:
-            return {"compressor": self._sender.state_dict()} | self._sender.estimates()
-        return self._shared.state_dict() | self._sender.estimates()
+            return {"compressor": self.sender.state_dict()} | self.sender.estimates()
+        return self._shared.state_dict() | self.sender.estimates()
 
     def load_state_dict(self, state: State) -> None:
         """See `Reducer`; it takes the state of any sparse exchange."""
         if self.why_exact:
             self._whole.load_state_dict(without_shares(state)["compressor"])
             return
-        self._sender.load_estimates(state)
+        self.sender.load_estimates(state)
         if self._shared is None:
-            self._sender.load_state_dict(without_shares(state)["compressor"])
+            self.sender.load_state_dict(without_shares(state)["compressor"])
         else:
             self._shared.load_state_dict(state)
 
@@ -198,12 +193,12 @@ class TopKReducer(TopKBase):
         if self.why_exact:
             on_vector(self._deliver, source, target)
             return
-        if type(self._sender.residual) is np.ndarray:
+        if type(self.sender.residual) is np.ndarray:
             self.average(source, target, unmeasured)
         else:
             on_vector(self._average_on_gpu, source, target)
-        if self._sender.nonfinite:
-            drop_nonfinite(self._sender.residual)
+        if self.sender.nonfinite:
+            drop_nonfinite(self.sender.residual)
 
     @on_gpu_of("gradient")
     def _deliver(self, gradient: Array) -> None:
@@ -238,14 +233,14 @@ class TopKReducer(TopKBase):
                 self._step(own, target, span)
 
     def _check(self, name: str, vector: Array, length: int, *, writable: bool) -> None:
-        residual = self._sender.residual
+        residual = self.sender.residual
         if not is_list(vector):
             memory_of(residual).check_array(
                 name, vector, (residual.dtype,), writable=writable, length=length
             )
 
     def _step(self, own: Any, target: Any, span: Span) -> None:
-        sender = self._sender
+        sender = self.sender
         done = None
         if self._plan:
             rules = sender.rules()
@@ -274,7 +269,7 @@ class TopKReducer(TopKBase):
 
     def _gpu_step(self, source: Array, target: Array, span: Span) -> None:
         """Take the whole step, with the node's sum, by the communicator's route."""
-        comm, xp = self.comm, namespace(self._sender.residual)
+        comm, xp = self.comm, namespace(self.sender.residual)
         self._check("gradient", source, self._n, writable=False)
         self._check("gradient", target, self._n, writable=True)
         own, target = xp.asarray(source), xp.asarray(target)
@@ -289,13 +284,13 @@ class TopKReducer(TopKBase):
 
     def _reference_step(self, own: Array, target: Array, span: Span) -> None:
         """Do what the native step does; over gloo also on a GPU, with messages on the host."""
-        comm, sends, scales = self.comm, self._local < len(self._sent), self._sender.scales
+        comm, sends, scales = self.comm, self._local < len(self._sent), self.sender.scales
         with span("compress"):
-            parts = self._sender.to_owners(own)
+            parts = self.sender.to_owners(own)
         arrived = self._swap(parts if sends else {}) if parts else []
         try:
             with span("compress"):
-                message = to_host(self._sender.to_all(own, [like(one, own) for one in arrived]))
+                message = to_host(self.sender.to_all(own, [like(one, own) for one in arrived]))
         except MessageError:
             message = _NOTHING  # which all ranks refuse
         messages = comm.allgather_bytes(message if sends else _NOTHING)

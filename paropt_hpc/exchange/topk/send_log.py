@@ -20,7 +20,6 @@ class Sent(NamedTuple):
     selected: float = 0
     value_bits: float = 0
     bytes: float = 0
-    quantized_bytes: float = 0  # what ``method="quantized"`` would have sent
 
     def __str__(self) -> str:
         values = f" with {self.value_bits / self.selected:.2g}-bit values" if self.selected else ""
@@ -60,5 +59,4 @@ class SendLog:
             selected=float(selected.sum()),
             value_bits=float((selected * bits).sum()),
             bytes=float((totals[:, :, 3] * self._receivers).sum()),
-            quantized_bytes=len(steps) * self.quantized_bytes,
         )

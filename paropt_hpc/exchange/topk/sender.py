@@ -21,7 +21,6 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.compress.topk import warmup_density
-from paropt_hpc.exchange import transient_state
 from paropt_hpc.exchange.reduce_scatter import ranges_of
 from paropt_hpc.exchange.topk.density_control import (
     ArrayLags,
@@ -30,6 +29,7 @@ from paropt_hpc.exchange.topk.density_control import (
     levels_for,
 )
 from paropt_hpc.exchange.topk.send_log import SendLog
+from paropt_hpc.exchange.transient_state import LEVELS
 from paropt_hpc.kernels import topk, topk_message
 from paropt_hpc.kernels.arrays import Array, copied, like, namespace
 from paropt_hpc.kernels.memory import memory_of
@@ -38,7 +38,6 @@ from paropt_hpc.kernels.topk_scales import BLOCK, Blocks, borders_of
 MAX_GATHERING_NODES = 4
 OWNERS_FACTOR = 3  # on the density
 TO_OWNERS, TO_ALL = range(2)  # the stages of a step; only one with owners has the first
-LEVELS = transient_state.LEVELS
 
 _MIN_SELECTED = 1024  # entries of a message, beside which its header costs little
 _STRIDE = 0x9E3779B1  # between the seeds of different steps and ranks

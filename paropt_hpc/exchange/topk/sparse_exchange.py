@@ -99,12 +99,12 @@ class CompressorAdapter(TopKReducer):
     def start(self, shapes: Shapes, dtype: np.dtype[Any], xp: Any) -> None:
         """See `Reducer`; the vector must be long enough to be compressed."""
         super().start(shapes, dtype, xp)
-        self._top_k.residual = self._sender.residual
+        self._top_k.residual = self.sender.residual
 
     def average(self, source: Vector, target: Vector, span: Span) -> None:
         """See `TopKReducer`."""
         top_k = self._top_k
-        sender = self._sender
+        sender = self.sender
         given = top_k.density, top_k.overshoot, top_k.warmup_steps
         if given != self._given:
             self._given = given
@@ -118,18 +118,18 @@ class CompressorAdapter(TopKReducer):
     @property
     def residual(self) -> Array | None:
         """See `TopKReducer`."""
-        self._sender.residual = self._top_k.residual
+        self.sender.residual = self._top_k.residual
         return super().residual
 
     def state_dict(self) -> State:
         """See `Reducer`."""
-        self._sender.residual = self._top_k.residual
-        self._sender.load_counters(self._top_k.counters())
+        self.sender.residual = self._top_k.residual
+        self.sender.load_counters(self._top_k.counters())
         return super().state_dict()
 
     def load_state_dict(self, state: State) -> None:
         """See `Reducer`."""
-        self._sender.residual = self._top_k.residual
+        self.sender.residual = self._top_k.residual
         super().load_state_dict(state)
         self._top_k.load_counters(state["compressor"])
 
@@ -245,9 +245,6 @@ class Sparse(Exchange):
         if self._bounded_mean is not None:
             return self._bounded_mean.residual
         return self._used.residual if self._used.residual.size else None
-
-    def send(self, gradient: Array, bucket: slice) -> None:
-        """Do nothing: `finish` sends the whole gradient."""
 
     @in_step
     @on_gpu_of("gradient")

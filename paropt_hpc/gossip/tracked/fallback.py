@@ -28,18 +28,8 @@ _PLACE = "vector and shape"
 class Fallback:
     """The mean of ``method="quantized"``, or with 0 `bits` the exact one; collective.
 
-    Parameters
-    ----------
-    comm, hierarchical
-    bits : int
-        Those of the gossip, of which the mean takes at least 4.
-    arrays : sequence of Entries
-    sizes : sequence of int
-        Of the arrays with their gaps.
-    near : array
-        In the memory and the dtype of the vectors.
-    saved : dict
-        A `state_dict`, or empty.
+    It takes the `bits` of the gossip, but at least 4. `arrays`, `sizes` and `near` are as in
+    `TrackedGossip`, and `saved` is a `state_dict`, or empty.
     """
 
     def __init__(

@@ -136,17 +136,9 @@ def measured(
 ) -> tuple[Signs, Values]:
     """Return the signs of all nodes, and their mean parameters in the last step.
 
-    Parameters
-    ----------
-    gradients, params : ndarray, shape (WINDOW, entries)
-        This node's sample.
-    origin : ndarray, shape (entries,)
-        Near the parameters, and equal on all nodes. It keeps their distances from cancelling.
-    weight : float
-        This node's share of all ranks.
-    nodes : int
-    total : callable
-        Returns the sum of a vector over the nodes. It is called once.
+    `gradients` and `params` are this node's sample, of shape (WINDOW, entries), and `weight` is its
+    share of all ranks. `origin` is near the parameters and equal on all nodes, and keeps their
+    distances from cancelling. `total` returns the sum over the nodes, and is called once.
     """
     both = np.array([gradients, params - origin])
     own = np.r_[_products(*both), _mean(params * params), both.ravel()]

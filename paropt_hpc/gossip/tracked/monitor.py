@@ -1,9 +1,8 @@
 """Samples a run for `instability`, and sums the samples over the nodes by the messages of gossip.
 
-A short all-reduce between node leaders, by the messages of gossip itself. `Communicator.allreduce`
-cannot serve amid a step. Another thread may rightly be in a collective while ranks gossip. And if
-some ranks have taken fewer steps, the mean of their `finish` would meet this sum, and a mismatch of
-sizes would hide the error about the steps.
+`Communicator.allreduce` cannot serve amid a step. Another thread may rightly be in a collective
+while ranks gossip. And if some ranks have taken fewer steps, the mean of their `finish` would meet
+this sum, and a mismatch of sizes would hide the error about the steps.
 """
 
 import time
@@ -82,14 +81,7 @@ def leader_sum(
 class Monitor:
     """Measures in the steps 4, 8, 16 and every 32nd, and twice more as an overlap begins.
 
-    Parameters
-    ----------
-    node : NodeSum
-    ranges : sequence of range
-        Of the arrays in the vector.
-    gap : float
-        The second eigenvalue of the graph.
-    overlaps : bool
+    `ranges` are those of the arrays in the vector, and `gap` is the graph's second eigenvalue.
     """
 
     _past: Past

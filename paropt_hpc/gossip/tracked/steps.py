@@ -69,17 +69,8 @@ class TrackedGossip:
     All these are collective, and so is the construction. A source and a target are vectors of
     `paropt_hpc.kernels.array_list`, or one and the same array on a GPU.
 
-    Parameters
-    ----------
-    comm : Communicator
-    options : Options
-        Checked, and with the bits that are really sent.
-    near : array
-        Has the dtype of the vectors, and is where they will be.
-    arrays : sequence of Entries
-        Those that make up a vector.
-    sizes : sequence of int
-        Their entries with the gaps after them.
+    The `options` are checked, and have the bits that are really sent. A vector consists of these
+    `arrays`, which take `sizes` entries with their gaps. It has the dtype and memory of `near`.
 
     Attributes
     ----------

@@ -27,7 +27,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.gossip.neighbor_exchange import NeighborTransfer, polling_thread
 from paropt_hpc.exchange.state_placement import write
 from paropt_hpc.gossip.mixer import Graph
-from paropt_hpc.gossip.native_step import NativeTracking, native_tracking
+from paropt_hpc.gossip.native_step import NativeTracking, has_native_steps
 from paropt_hpc.kernels import device, few_bits, gradient_tracking
 from paropt_hpc.kernels.array_list import Vector, copy_vector, read_range
 from paropt_hpc.kernels.arrays import Array, aligned_zeros, to_host
@@ -78,8 +78,8 @@ class Tracker:
         self._state = State(n, bits, at, offset, smooth, update, velocity, members)
         self._trailers = [one.message[self._bytes :].view(np.int64) for one in members]
         self._native: NativeTracking | None = None
-        if not self._on_gpu:
-            self._native = native_tracking(comm, graph, self._state)
+        if not self._on_gpu and has_native_steps(comm):
+            self._native = NativeTracking(comm, graph, self._state)
         self._transfer: NeighborTransfer | None = None
         self._has_news = False  # whether the messages have not been taken in yet
         self._is_restored = False

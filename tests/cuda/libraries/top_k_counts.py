@@ -22,7 +22,7 @@ with Communicator(world, node_size=node_size) as comm:
     here, there = (Averager(comm, method="topk", warmup_steps=warmup_steps) for _ in range(2))
     for step in steps:
         for one in (here, there) if here._engine.started else ():
-            one._method.mean._sender.steps = step
+            one._method.mean.sender.steps = step
         vector.set(gradient := random.standard_normal(n, np.float32))
         with software_gpu.counted() as counts:
             there(moved, out=moved)

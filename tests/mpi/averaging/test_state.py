@@ -10,7 +10,7 @@ from whole_step import step_of
 from paropt_hpc import Averager, Checkpointer
 from paropt_hpc.averaging import state as states
 from paropt_hpc.comm import Communicator
-from paropt_hpc.exchange.topk.sender import LEVELS
+from paropt_hpc.exchange.transient_state import LEVELS
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3)]
 

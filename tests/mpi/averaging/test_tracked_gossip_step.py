@@ -121,7 +121,7 @@ def test_the_native_step_has_the_bits_of_the_reference(layout, overlap, dtype, s
 
     with on(layout) as comm:  # the same for all: another backend sums in another order
         native = result()
-        monkeypatch.setattr(tracker, "native_tracking", lambda *_: None)
+        monkeypatch.setattr(tracker, "has_native_steps", lambda _: False)
         in_python = result()
         monkeypatch.setenv("PAROPT_BACKEND", "reference")
         backend.implementation.cache_clear()
@@ -145,7 +145,7 @@ def test_a_vector_of_many_segments_has_those_bits_too(threads, hierarchical, mon
             return Loop(average, shapes=((300_001,), (33,))).run(6).bits()
 
     with monkeypatch.context() as patch:
-        patch.setattr(tracker, "native_tracking", lambda *_: None)
+        patch.setattr(tracker, "has_native_steps", lambda _: False)
         expected = result()
     native.set_openmp_threads(threads)
     try:

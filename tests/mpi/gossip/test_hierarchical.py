@@ -190,7 +190,7 @@ def test_lists_are_used_where_they_are(layout, options):
         for _ in range(2):
             of_flat(flat, out=flat), of_list(arrays, out=arrays)
         assert np.concatenate(of_list(arrays)).tobytes() == of_flat(flat).tobytes()
-    has_copy = bool(of_list._packing.room.cache_info().currsize)
+    has_copy = bool(of_list._engine.packing.room.cache_info().currsize)
     is_converted_whole = RANK == 1 and "topology" in options
     assert has_copy == is_converted_whole or layout != "pairs" or SIZE == 2
 

@@ -62,7 +62,7 @@ def test_a_mean_needs_no_memory_beside_the_pool(comm, monkeypatch, options, nccl
         there, (free, total) = cupy.asarray(here), cupy.cuda.runtime.memGetInfo()
         monkeypatch.setenv("EMULATED_GPU_MEMORY", str(total - free + 64))
         (average := Averager(comm, **options))(there, out=there)
-    assert not average._packing.is_on_host
+    assert not average._engine.packing.is_on_host
     np.testing.assert_allclose(there.get(), expected, atol=1e-6)
 
 

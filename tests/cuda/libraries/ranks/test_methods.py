@@ -143,7 +143,7 @@ def test_a_state_in_fortran_order_moves_to_a_gpu(method, nodes, caplog):
     there(moved[0], out=moved[0])
     moved.append(there(cupy.asarray(matrix(2))))
     assert_same(moved, [here(matrix(1)), here(matrix(2))])
-    assert there._packing.is_on_host == ("not C-ordered" in caplog.text) == bool(method)
+    assert there._engine.packing.is_on_host == ("not C-ordered" in caplog.text) == bool(method)
 
 
 @pytest.mark.parametrize("method", METHODS)

@@ -43,7 +43,7 @@ def same(first, second):
 
 
 def has_vector(average):
-    return bool(average._packing.room.cache_info().currsize)
+    return bool(average._engine.packing.room.cache_info().currsize)
 
 
 @pytest.mark.parametrize("dtype", ["f4", pytest.param("f8", marks=pytest.mark.medium)])

@@ -425,7 +425,7 @@ def test_a_float64_loss_stays_exact_and_widens_no_copy(comms, method):
         for step in range(36):
             _, loss = average([vector(step, 30).astype("f4"), np.array([1e50, 0.1])])
             np.testing.assert_allclose(loss, [1e50, 0.1], rtol=1e-15)
-        assert average._packing.dtype == dtype
+        assert average._engine.packing.dtype == dtype
         state = average.state_dict()
 
 

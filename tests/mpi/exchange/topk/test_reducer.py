@@ -97,7 +97,7 @@ def test_lists_and_masks_of_every_instruction_set_equal_the_reference(comm, dtyp
     def results(*, native):
         exchange = started(comm, dtype, n, native=native, **options)
         means = [mean_by(exchange, gradient(step, dtype, n)) for step in range(2)]
-        totals = exchange._bounded_mean._sender.totals  # with the bytes, and so the codec
+        totals = exchange._bounded_mean.sender.totals  # with the bytes, and so the codec
         return [one.tobytes() for one in (*means, exchange.compressor.residual, totals)]
 
     expected = results(native=False)

@@ -96,7 +96,7 @@ def test_large_tensors_are_used_where_they_are(mpi, options):
     for out in None, [torch.empty_like(one) for one in own], own:
         expected = flat(torch.cat(own))
         assert torch.equal(torch.cat(average(own, out=out)), expected)
-    assert not average._packing.room.cache_info().currsize
+    assert not average._engine.packing.room.cache_info().currsize
 
 
 def test_a_strided_tensor_of_another_device_passes_through_the_host():
