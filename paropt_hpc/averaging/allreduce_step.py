@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from paropt_hpc._util.pickle_hooks import renamed_attributes
 from paropt_hpc.averaging import unpadded_state, wrappers
 from paropt_hpc.averaging.arrays import short_arrays
 from paropt_hpc.averaging.arrays.packing import Packing
@@ -47,12 +48,13 @@ _SHORT_ARRAY = 8192  # entries, which take about as long to copy as their array 
 _NO_MODULE = "rtol needs the native module"
 
 
+@renamed_attributes(watch="monitor")
 class CompressionChecks:
     """Checks the arrays whenever an `Averager` starts; local.
 
     Attributes
     ----------
-    watch : CompressionMonitor or None
+    monitor : CompressionMonitor or None
         On rank 0, once the steps are compressed.
     sends_full_width : bool
         Whether the bytes of a mean without a compressor depend on its dtype; not with a tolerance.
@@ -61,7 +63,7 @@ class CompressionChecks:
     sends_full_width = True
 
     def __init__(self, comm: Communicator) -> None:
-        self.watch: CompressionMonitor | None = None
+        self.monitor: CompressionMonitor | None = None
         self._comm = comm
         self._has_warned = False
 
@@ -71,11 +73,11 @@ class CompressionChecks:
             self._has_warned = self._has_warned or check_widths(self._comm, packing)
 
     def around(self, guarded: Reducer, mean: Reducer, packing: Packing) -> Reducer:
-        """Return the `guarded` steps of a mean that compresses, with a watch if it needs one."""
+        """Return the `guarded` steps of a mean that compresses, with a monitor if it needs one."""
         if self._comm.rank != 0 or mean.suits_deterministic_loops:
             return guarded
-        self.watch = self.watch or CompressionMonitor(self._comm, mean.bits)
-        return WithChecks(guarded, self.watch, packing)
+        self.monitor = self.monitor or CompressionMonitor(self._comm, mean.bits)
+        return WithChecks(guarded, self.monitor, packing)
 
 
 class AllreduceStep:

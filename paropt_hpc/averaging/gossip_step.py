@@ -38,13 +38,13 @@ _OWN_MATRIX = (
 )
 
 
-def _overflow_watch(comm: Communicator) -> "OverflowCheck":
+def _overflow_check(comm: Communicator) -> "OverflowCheck":
     from paropt_hpc.gossip.checks.overflow import OverflowCheck
 
     return OverflowCheck(comm)
 
 
-@added_attributes(_overflow=lambda old: _overflow_watch(old._comm), _ranges=())
+@added_attributes(_overflow=lambda old: _overflow_check(old._comm), _ranges=())
 class GossipStep:
     """A weighted mean over the neighbors in every step.
 
@@ -83,7 +83,7 @@ class GossipStep:
         self._mixer = Mixer()
         self._steps = StepCounter()
         self._step = self._updates = 0
-        self._overflow = _overflow_watch(comm)
+        self._overflow = _overflow_check(comm)
         self._ranges: Sequence[range] = ()  # of the arrays in the vector
         sent = f"bits={bits and int(bits)}, overlap={overlap}"
         sent += "".join(f", {flag}=True" for flag in given.flags)
@@ -130,7 +130,7 @@ class GossipStep:
 
         self._mixer.load_state_dict({})  # this completes open messages
         self._mixer = Mixer()
-        self._overflow = _overflow_watch(self._comm)
+        self._overflow = _overflow_check(self._comm)
         self._steps = StepCounter()
         self._step = self._updates = 0
 

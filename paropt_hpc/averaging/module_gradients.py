@@ -85,12 +85,12 @@ class Gradients:
     def _check_tables(self, model: Any) -> None:
         """Judge by the layers what on the host is judged by the values."""
         method: Any = self._engine.method
-        watch, nn = method.checks.watch, sys.modules["torch"].nn
+        monitor, nn = method.checks.monitor, sys.modules["torch"].nn
         layers: Iterable[Any] = getattr(model, "modules", tuple)()
         tables = (one for one in layers if isinstance(one, nn.Embedding | nn.EmbeddingBag))
         has_zeros = any(one.weight.requires_grad and not one.sparse for one in tables)
-        if has_zeros and watch is not None and watch.bits == 2:
-            watch.warn(compression.NO_ZERO)
+        if has_zeros and monitor is not None and monitor.bits == 2:
+            monitor.warn(compression.NO_ZERO)
 
     def _parameters(self, model: Any, is_restored: bool) -> tuple[Structure, list[Any]]:
         engine = self._engine

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from paropt_hpc._util.pickle_hooks import renamed_attributes
 from paropt_hpc.averaging.arrays.packing import Packing
 from paropt_hpc.averaging.arrays.short_arrays import ShortArrays
 from paropt_hpc.averaging.arrays.specs import ArraySpecs
@@ -69,18 +70,19 @@ class WithExactSteps(ReducerWrapper):
             self.take_steps_by(self._exact)
 
 
+@renamed_attributes(_watch="_monitor")
 class WithChecks(ReducerWrapper):
-    """Shows a few steps to a watch, which warns of arrays that do not suit the compression."""
+    """Shows a few steps to a monitor, which warns of arrays that do not suit the compression."""
 
-    def __init__(self, inner: Reducer, watch: CompressionMonitor, packing: Packing) -> None:
+    def __init__(self, inner: Reducer, monitor: CompressionMonitor, packing: Packing) -> None:
         super().__init__(inner)
-        self._watch = watch
+        self._monitor = monitor
         self._packing = packing
 
     def average_into(self, source: Vector, target: Vector) -> None:
         """See `Reducer`."""
-        if self._watch.is_due():
-            self._watch.look(self._packing.parts_of(source))
+        if self._monitor.is_due():
+            self._monitor.look(self._packing.parts_of(source))
         self.inner.average_into(source, target)
 
 

@@ -9,18 +9,18 @@ LEVELS = "levels"  # of Top-k: lists of numbers that belong to this rank alone
 CHANGES = "changes"
 NOISE = "noise"
 PHASES = "phases"
-BOOSTS = "boosts"
+ARRAY_SCALES = "boosts"
 MASKED = "masked"  # of gossip
 #: The keys, at the top of a state, whose values JSON can store.
-COUNTERS = BAD_STEPS, LEVELS, CHANGES, NOISE, PHASES, BOOSTS, MASKED
+COUNTERS = BAD_STEPS, LEVELS, CHANGES, NOISE, PHASES, ARRAY_SCALES, MASKED
 
-COPIES = "copies"
-OWED = "owed"
+REFERENCES = "copies"
+RESIDUAL = "owed"
 NOISE_SAMPLES = "noise samples"
 JUMPS = "jumps"
 QUANTIZED = "quantized"
 #: The keys, at the top of a state, of dicts with vectors that come and go, and may be long.
-BULKY = COPIES, OWED, NOISE_SAMPLES, JUMPS, QUANTIZED
+BULKY = REFERENCES, RESIDUAL, NOISE_SAMPLES, JUMPS, QUANTIZED
 
 TRACKING = "tracking"  # gossip's dict of that kind
 GAPS_OF = "gaps of "  # in gossip, before the key of a vector; 2 bits have no code for zero

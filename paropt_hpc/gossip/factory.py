@@ -13,7 +13,7 @@ from paropt_hpc.exchange.hierarchical.advice import log_hint, needs_hint
 from paropt_hpc.exchange.hierarchical.node_sum import NodeSum
 from paropt_hpc.exchange.state_placement import stays_on_gpu
 from paropt_hpc.gossip.checks.exact_diffusion_drift import ExactDiffusionCheck
-from paropt_hpc.gossip.checks.shared_blocks import watched
+from paropt_hpc.gossip.checks.shared_blocks import with_block_check
 from paropt_hpc.gossip.dense import ListMixer, MomentumMixer, PlainMixer, ShardMixer
 from paropt_hpc.gossip.gpu import DeviceMomentumMixer, DeviceQuantizedMixer, OnGpu
 from paropt_hpc.gossip.hierarchical import (
@@ -101,7 +101,7 @@ def choose(
     if options.exact and topology.size > 1:
         mixer = ExactDiffusionCheck(mixer, comm, params, share)
     if arrays and spacing and 0 in (comm.node_ranks if nodes else [comm.rank]):
-        mixer = watched(mixer, arrays, spacing, block_of(bits))
+        mixer = with_block_check(mixer, arrays, spacing, block_of(bits))
 
     if gpu is not None:
         mixer = OnGpu(mixer, gpu)

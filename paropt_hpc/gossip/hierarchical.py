@@ -142,7 +142,7 @@ class HierarchicalMixer(MixerWrapper):
         """Keep the graph of the start."""
 
     def restart(self, params: Array) -> None:
-        """Start afresh from this rank's shard of the parameters."""
+        """Start anew from this rank's shard of the parameters."""
         self.inner.restart(params[self._shares[self._nodes.local_rank]])
 
     def state_dict(self) -> dict[str, Any]:
@@ -152,7 +152,7 @@ class HierarchicalMixer(MixerWrapper):
         return {"layout": self._nodes.checksum, self._nodes.key: self.inner.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the state of this rank's shard, or on another layout start afresh."""
+        """Restore the state of this rank's shard, or on another layout start anew."""
         self.regrouped = state.get("layout") != self._nodes.checksum
         self.inner.load_state_dict({} if self.regrouped else state.get(self._nodes.key, {}))
 

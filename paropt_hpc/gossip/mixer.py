@@ -44,7 +44,7 @@ class Mixer:
         """Raise on all ranks if `mean` must not replace the parameters; collective."""
 
     def restart(self, params: Array) -> None:
-        """Start afresh from parameters that are equal on all ranks."""
+        """Start anew from parameters that are equal on all ranks."""
         self.load_state_dict({})
 
     def state_dict(self) -> dict[str, Any]:
@@ -66,7 +66,7 @@ class WithMomentum(Mixer):
         self.velocity = zeros(params.size, params.dtype) if momentum else None
 
     def restart(self, params: Array) -> None:
-        """Start afresh, with these parameters as the public copy if there is one.
+        """Start anew, with these parameters as the public copy if there is one.
 
         With a momentum of 1 the velocity stays: it is the correction for this rank's data.
         """

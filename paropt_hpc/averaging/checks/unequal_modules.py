@@ -82,7 +82,7 @@ class Sample(NamedTuple):
     values: list[float]
     is_frozen: bool
     #: whether it may as well consist of some steps from zero
-    is_doubtful: bool
+    is_ambiguous: bool
 
 
 def initial_weights(module: Any) -> dict[str, Sample]:
@@ -92,8 +92,8 @@ def initial_weights(module: Any) -> dict[str, Sample]:
         with suppress(*_UNREADABLE):
             if not one.requires_grad or _looks_random(one):
                 is_frozen = not one.requires_grad
-                is_doubtful = not is_frozen and _may_be_a_step(one)
-                found[name] = Sample(_sampled(one).tolist(), is_frozen, is_doubtful)
+                is_ambiguous = not is_frozen and _may_be_a_step(one)
+                found[name] = Sample(_sampled(one).tolist(), is_frozen, is_ambiguous)
     return found
 
 
@@ -158,7 +158,7 @@ def check_gossip_start(comm: Communicator, own: dict[str, Sample]) -> None:
     text = json.dumps({name: one.values for name, one in own.items()}) if comm.rank == 0 else ""
     first = json.loads(comm.gather_texts(text)[0])
     unequal = [name for name, one in own.items() if _differs(one, first.get(name, []))]
-    certain = [name for name in unequal if not own[name].is_doubtful]
+    certain = [name for name in unequal if not own[name].is_ambiguous]
     for found, warning in (certain, _UNEQUAL_GOSSIP), (unequal, _UNRELATED_GOSSIP):
         if any(names := comm.gather_texts(found[0] if found else "")):
             if comm.rank == 0:

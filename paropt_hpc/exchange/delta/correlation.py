@@ -27,11 +27,11 @@ _MIN_RATIO = 0.01  # so a steady array needs 0.3% of all entries to outweigh noi
 _HIDDEN_ABOVE = 4.0  # the energy of an array, over what its sample lets one expect
 _FOLD_PERIOD = 32  # verdicts, at most, from one fold of steady arrays to the next
 _FURTHER_FOLDS = 8  # after one that has found hidden noise
-_DOUBT = 2  # windows with noise that must follow a steady one; jumps can fill one
+_CONFIRMATIONS = 2  # windows with noise that must follow a steady one; jumps can fill one
 
 
 class _Verdict(NamedTuple):
-    """What the watch knows after a window. Only the last field differs between the ranks."""
+    """What the monitor knows after a window. Only the last field differs between the ranks."""
 
     ratios: list[float]
     signs: list[int | None]  # this and the next are `ArrayStatistics`
@@ -204,7 +204,9 @@ class CorrelationMonitor:
             self.is_noise = True
         # Parameters that wander away from zero have a ratio of one over the steps.
         least = max(rule.exact_below, 2 / self.steps)
-        doubt = _DOUBT if was_calm or self.ratio < least else old.doubt - (self.ratio >= least)
+        doubt = (
+            _CONFIRMATIONS if was_calm or self.ratio < least else old.doubt - (self.ratio >= least)
+        )
         calm = 0 if self.ratio > rule.noise_above else old.calm + 1
         folds = max(old.folds, int(_is_due(calm)))
         self._verdict = old._replace(
@@ -313,7 +315,7 @@ class CorrelationMonitor:
 
 
 def widened_counters(state: State, old: Shapes, new: Shapes) -> State:
-    """Return a watch's state for the `new` arrays, which include the `old` ones."""
+    """Return a monitor's state for the `new` arrays, which include the `old` ones."""
     if not (counters := dict(state.get(NOISE, {}))):
         return {}
     for field, unknown in _unknown(len(new)).items():

@@ -12,7 +12,7 @@ from paropt_hpc.exchange.reducer import Entries, Sending, Shapes, Step
 from paropt_hpc.kernels.array_list import Vector, on_vector
 from paropt_hpc.kernels.arrays import Array, namespace
 
-_COPIES_SUFFICE_BELOW = 0.3  # the ratio of an unsigned or extreme array
+_REFERENCES_SUFFICE_BELOW = 0.3  # the ratio of an unsigned or extreme array
 _STEADY_BELOW = 0.015  # that of an array which noisy ones have outvoted
 _MAX_SHARE = 1 / 3  # of the entries; beside more, compressing the rest would save too little
 
@@ -39,24 +39,28 @@ NOTHING = ExactArrays()
 
 
 def exact_part(
-    watch: CorrelationMonitor,
+    monitor: CorrelationMonitor,
     *,
     has_references: bool,
     in_float64: bool = False,
     why_no_room: str = "",
 ) -> ExactArrays:
-    """Return what the last verdict of the watch leaves uncompressed; local.
+    """Return what the last verdict of the monitor leaves uncompressed; local.
 
     Only reference vectors `in_float64` have the range for extreme magnitudes.
     """
-    if why_no_room and not watch.has_shown_noise:
+    if why_no_room and not monitor.has_shown_noise:
         return ExactArrays((), True, f"the arrays have shown too little noise, and {why_no_room}")
-    if not (watch.has_delicate or why_no_room):
+    if not (monitor.has_delicate or why_no_room):
         return NOTHING
     reasons = {}
-    traits = zip(watch.ratios, watch.traits.unsigned, watch.traits.extreme, strict=True)
+    traits = zip(monitor.ratios, monitor.traits.unsigned, monitor.traits.extreme, strict=True)
     for array, (ratio, is_unsigned, is_extreme) in enumerate(traits):
-        if has_references and 0 <= ratio < _COPIES_SUFFICE_BELOW and (in_float64 or not is_extreme):
+        if (
+            has_references
+            and 0 <= ratio < _REFERENCES_SUFFICE_BELOW
+            and (in_float64 or not is_extreme)
+        ):
             continue
         if is_extreme:
             reasons[array] = "an array has magnitudes too extreme for 4 bits"
@@ -66,7 +70,7 @@ def exact_part(
             reasons[array] = "an array hardly changes"
     if not reasons:
         return NOTHING
-    is_whole = sum(watch.sizes[array] for array in reasons) > _MAX_SHARE * sum(watch.sizes)
+    is_whole = sum(monitor.sizes[array] for array in reasons) > _MAX_SHARE * sum(monitor.sizes)
     return ExactArrays(tuple(reasons), is_whole, ", and ".join(dict.fromkeys(reasons.values())))
 
 

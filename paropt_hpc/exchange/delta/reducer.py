@@ -48,7 +48,7 @@ from paropt_hpc.exchange.reducer import (
     exact_mean,
 )
 from paropt_hpc.exchange.state_placement import on_any_rank
-from paropt_hpc.exchange.transient_state import CHANGES, COPIES, NOISE, OWED
+from paropt_hpc.exchange.transient_state import CHANGES, NOISE, REFERENCES, RESIDUAL
 from paropt_hpc.kernels.array_list import Vector, copy_vector, is_list
 from paropt_hpc.kernels.arrays import Array, Scratch, blocks, like, namespace
 from paropt_hpc.kernels.memory import memory_of
@@ -64,22 +64,28 @@ class _OpenStep(NamedTuple):
 _ORDINARY_STEP = _OpenStep()
 
 
-@renamed_attributes(_copies="_references", _had_copies="_had_references", _owed="_residual")
+@renamed_attributes(
+    _copies="_references",
+    _had_copies="_had_references",
+    _owed="_residual",
+    watch="monitor",
+    _sparing="_exact_step",
+)
 class DeltaReducer(QuantizedReducer):
-    """Keeps reference vectors if they fit, unless its `watch` has found the arrays to be noise.
+    """Keeps reference vectors if they fit, unless its `monitor` has found the arrays to be noise.
 
     Without reference vectors, a step is that of `QuantizedReducer`, apart from its `ExactArrays`. A
-    step with them, or one that delivers what is owed, is *open* until the next one begins. Only
+    step with them, or one that delivers the residual, is *open* until the next one begins. Only
     then does it change the state, so that `forget_last_step` can undo it. If parameters jump, that
     step gets their exact mean, and the next one begins as the first did.
 
     Attributes
     ----------
-    watch : CorrelationMonitor
+    monitor : CorrelationMonitor
         After `start`. Each step feeds it.
     """
 
-    watch: correlation.CorrelationMonitor
+    monitor: correlation.CorrelationMonitor
     suits_deterministic_loops = True
     _share: QuantizedShard
     _jumps: ReloadDetector | None = None  # after `start`, if there can be reference vectors
@@ -110,8 +116,8 @@ class DeltaReducer(QuantizedReducer):
         self._shapes = shapes
         self._dtype = dtype
         self._near = xp.empty(1, np.uint8)  # a module would keep this object from being copied
-        self.watch = correlation.CorrelationMonitor(self.comm, self.rule, shapes, xp)
-        self._sparing = ExactArraysStep(self.comm, shapes, self.arrays, self._near)
+        self.monitor = correlation.CorrelationMonitor(self.comm, self.rule, shapes, xp)
+        self._exact_step = ExactArraysStep(self.comm, shapes, self.arrays, self._near)
         if not self.why_exact:
             self._why_no_room = why_too_long(self.rule, self.nodes, entries_in(shapes))
         self._jumps = None
@@ -129,16 +135,16 @@ class DeltaReducer(QuantizedReducer):
         if self.why_exact:
             self._deliver(source, target)
             return
-        watch = self.watch
+        monitor = self.monitor
         weights = self._weights
         may_have_references = self._may_have_references  # a new verdict on them holds a step later
         weight = 1.0 if self.weight is None else self.weight
         if weight != weights.last:
             weights.note(weight)
-        watch.lacks_room = bool(self._why_no_room)
-        if may_have_references and not watch.steps:
-            weights.are_shared = watch.preview(source, self.weight is not None)
-        changed_weights = watch.observe(source, weights.has_changed, weight)
+        monitor.lacks_room = bool(self._why_no_room)
+        if may_have_references and not monitor.steps:
+            weights.are_shared = monitor.preview(source, self.weight is not None)
+        changed_weights = monitor.observe(source, weights.has_changed, weight)
         exact = self._choose_encoding(may_have_references=may_have_references)
         if changed_weights is not None:
             weights.are_shared = bool(changed_weights)
@@ -148,7 +154,7 @@ class DeltaReducer(QuantizedReducer):
         if exact.is_whole:
             self._deliver(source, target)
         else:
-            self._sparing.average_into(exact, self._compress, source, target)
+            self._exact_step.average_into(exact, self._compress, source, target)
         self._peak = math.inf
 
     def _compress(self, source: Vector, target: Vector) -> None:
@@ -162,12 +168,12 @@ class DeltaReducer(QuantizedReducer):
 
     @property
     def _may_have_references(self) -> bool:
-        return not (self.watch.is_noise or self._why_no_room)
+        return not (self.monitor.is_noise or self._why_no_room)
 
     def exact_part(self, *, has_references: bool) -> ExactArrays:
         """Return what a step would not compress, by the last verdict."""
         return exact_part(
-            self.watch,
+            self.monitor,
             has_references=has_references,
             in_float64=self._dtype == np.float64,
             why_no_room=self._why_no_room,
@@ -198,7 +204,7 @@ class DeltaReducer(QuantizedReducer):
             self._references = ReferenceVectors(self._share, self._dtype, room, errors)
             self._open = _OpenStep(has_new_references=True)
             self._weights.of_copies = []
-            if self.watch.steps > 1:  # the first step has asked in its preview
+            if self.monitor.steps > 1:  # the first step has asked in its preview
                 self._weights.are_shared = on_any_rank(self.comm, self.weight is not None)
         self._had_references = self._references is not None
         self._has_moved &= self._had_references
@@ -219,7 +225,7 @@ class DeltaReducer(QuantizedReducer):
     ) -> None:
         weights = self._weights
         # The reference vectors of noise are not worth a further pass.
-        if weights.are_shared and not self.watch.ratio > self.rule.noise_above:
+        if weights.are_shared and not self.monitor.ratio > self.rule.noise_above:
             references.rescale(weights.factors(self.comm, self.nodes, self._share.ranks))
         elif weights.of_copies:
             weights.of_copies = []
@@ -278,7 +284,7 @@ class DeltaReducer(QuantizedReducer):
         self._peak = math.inf
         jumps.note_exact_mean(target)
         if self._exact.arrays:
-            self._sparing.write_means(target)
+            self._exact_step.write_means(target)
         return True
 
     def _gather(self, own: Array, target: Vector) -> None:
@@ -329,17 +335,17 @@ class DeltaReducer(QuantizedReducer):
             vector = self._with_residual(source, self._residual_vector())
             copy_vector(self.comm.allreduce(vector, "mean"), target)
 
-    def _with_residual(self, own: Vector, owed: Array) -> Vector:
+    def _with_residual(self, own: Vector, residual: Array) -> Vector:
         """Return their sum as a new vector."""
         source = copy_vector(own, np.empty(own.size, self._dtype)) if is_list(own) else own
-        return with_errors(source, like(owed, self._near))
+        return with_errors(source, like(residual, self._near))
 
     def _residual_as_error(self) -> Array:
-        """Return the error with which new reference vectors deliver what is owed."""
-        owed = self._residual_shard()
+        """Return the error with which new reference vectors deliver the residual."""
+        residual = self._residual_shard()
         error = np.zeros(self._share.square.size, half_of(self._dtype))
-        for part in blocks(owed):
-            error[: owed.size][part] = narrow(owed[part])
+        for part in blocks(residual):
+            error[: residual.size][part] = narrow(residual[part])
         return error
 
     def _residual_vector(self) -> Array:
@@ -348,12 +354,12 @@ class DeltaReducer(QuantizedReducer):
 
     def _residual_shard(self) -> Array:
         """Return this rank's shard of what the ranks of its node owe; collective over these."""
-        owed = self._residual_vector()
+        residual = self._residual_vector()
         if self._node is not None:
             node = NodeSum(self.comm, self.nodes)  # whose memory no step uses
-            owed = node.reduce_in_little_memory(owed, self._share.shares, in_place=False)
-            scale(owed, self.nodes.count / self.nodes.size)
-        return owed
+            residual = node.reduce_in_little_memory(residual, self._share.shares, in_place=False)
+            scale(residual, self.nodes.count / self.nodes.size)
+        return residual
 
     def _commit(self) -> None:
         if self._saved is not None:
@@ -379,7 +385,9 @@ class DeltaReducer(QuantizedReducer):
         errors = {name: on_host(vectors[name]) for name in ("error", "mean error")}
         del vectors
         self._free()
-        self._residual = self._residual_in(super().state_dict() | {COPIES: errors}, self._shapes)
+        self._residual = self._residual_in(
+            super().state_dict() | {REFERENCES: errors}, self._shapes
+        )
         shard = self._share
         shard.steps = 0
         if shard.square.size:
@@ -403,11 +411,11 @@ class DeltaReducer(QuantizedReducer):
 
     @property
     def _compression(self) -> Sending:
-        if self.watch.is_noise:
+        if self.monitor.is_noise:
             return Sending("quantized", "successive arrays are uncorrelated")
         if self._why_no_room:
-            return Sending("quantized", self._why_no_room, self.watch.is_steady)
-        if self.watch.is_steady:
+            return Sending("quantized", self._why_no_room, self.monitor.is_steady)
+        if self.monitor.is_steady:
             return Sending("changes", "successive arrays are correlated", needs_references=True)
         return Sending("changes", "successive arrays have not proved uncorrelated yet")
 
@@ -436,15 +444,15 @@ class DeltaReducer(QuantizedReducer):
     def forget_last_step(self) -> None:
         """See `Reducer`."""
         if self._open is not None and self._open.has_new_references:
-            if self._has_moved and self._residual is None:  # their errors have what is owed
-                references = {COPIES: self._saved or self._reference_vectors()}
+            if self._has_moved and self._residual is None:  # their errors have the residual
+                references = {REFERENCES: self._saved or self._reference_vectors()}
                 self._residual = self._residual_in(super().state_dict() | references, self._shapes)
             self._free()
         self._open = None
         if self._jumps is not None:
             self._jumps.forget_last_step()
-        if self.watch.steps:
-            self.watch.forget_last_step()
+        if self.monitor.steps:
+            self.monitor.forget_last_step()
 
     def clear(self) -> None:
         """See `Reducer`. Reference vectors stay unless they are tainted."""
@@ -460,11 +468,11 @@ class DeltaReducer(QuantizedReducer):
     def rolled_back(self) -> Iterator[None]:
         """See `Reducer`. The step delivers the small errors of the reference vectors once more."""
         self._commit()
-        owed, self._residual = self._residual, None
+        residual, self._residual = self._residual, None
         is_plain = self.sending.encoding != "changes"
         with super().rolled_back() if is_plain else nullcontext():
             yield
-        self._residual = owed
+        self._residual = residual
         self.forget_last_step()
 
     def state_dict(self) -> State:
@@ -474,7 +482,7 @@ class DeltaReducer(QuantizedReducer):
         if not (state := super().state_dict() | residual_state(self._residual)):
             return {}
         if references := self._saved or self._reference_vectors():
-            state[COPIES] = references
+            state[REFERENCES] = references
         state[CHANGES] = {
             "why_no_room": self._why_no_room,
             "is_tainted": self._is_tainted,
@@ -482,7 +490,7 @@ class DeltaReducer(QuantizedReducer):
             "has_moved": self._has_moved or bool(self.why_exact),
             "weights": asdict(self._weights),
         }
-        return state | self.watch.state_dict() | (self._jumps.state_dict() if self._jumps else {})
+        return state | self.monitor.state_dict() | (self._jumps.state_dict() if self._jumps else {})
 
     def _reference_vectors(self) -> State:
         if (references := self._references) is None:
@@ -492,16 +500,16 @@ class DeltaReducer(QuantizedReducer):
     def load_state_dict(self, state: State) -> None:
         """See `Reducer`. On other nodes, or in another dtype, the reference vectors start anew."""
         self._reset()
-        self.watch.load_state_dict(state)
+        self.monitor.load_state_dict(state)
         counters = state.get(CHANGES, {})
         self._is_tainted = counters.get("is_tainted", False)
         leaders = on_host(state.get("nodes", {}).get("leaders", ())).tolist()
         has_moved = leaders != leaders_of(self.comm) or bool(self.why_exact)
-        has_moved |= COPIES in state and state[COPIES]["copy"].dtype != self._dtype
+        has_moved |= REFERENCES in state and state[REFERENCES]["copy"].dtype != self._dtype
         self._has_moved = has_moved or counters.get(
-            "has_moved", OWED in state or not self.watch.steps
+            "has_moved", RESIDUAL in state or not self.monitor.steps
         )
-        if has_moved or OWED in state:
+        if has_moved or RESIDUAL in state:
             self._residual = self._residual_in(state, self._shapes)
         if self._jumps is not None:
             self._jumps.load_state_dict({} if has_moved else state)
@@ -511,8 +519,8 @@ class DeltaReducer(QuantizedReducer):
         self._why_no_room = counters.get("why_no_room", self._why_no_room)
         self._open = _OpenStep(*counters["open"]) if counters.get("open") else None
         self._weights = Weights(**counters.get("weights", {}))
-        if COPIES in state:
-            self._saved = dict(state[COPIES])
+        if REFERENCES in state:
+            self._saved = dict(state[REFERENCES])
             self._had_references = True
 
     def _residual_in(self, state: State, shapes: Shapes) -> list[Piece] | None:

@@ -310,7 +310,7 @@ class ReloadDetector:
         return {JUMPS: {"number": self._number, "is_open": self.is_open, "records": records}}
 
     def load_state_dict(self, state: State) -> None:
-        """Restore a state; without one, the watch begins anew."""
+        """Restore a state; without one, the detector begins anew."""
         saved = state.get(JUMPS, {})
         self._number = saved.get("number", 0)
         self.is_open = saved.get("is_open", False)

@@ -17,7 +17,7 @@ from paropt_hpc.exchange.hierarchical.layout import Nodes
 from paropt_hpc.exchange.hierarchical.shards import on_host
 from paropt_hpc.exchange.reduce_scatter import shards_of
 from paropt_hpc.exchange.reducer import Shapes, State, entries_in
-from paropt_hpc.exchange.transient_state import COPIES, OWED
+from paropt_hpc.exchange.transient_state import REFERENCES, RESIDUAL
 from paropt_hpc.kernels.arrays import Array, namespace
 from paropt_hpc.kernels.few_bits import ROW, padded
 from paropt_hpc.kernels.reference.delta import BLOCK, widen
@@ -32,13 +32,13 @@ class Piece(NamedTuple):
 
 def residual_in(state: State, shapes: Shapes, rank: int, size: int) -> list[Piece] | None:
     """Return what a state of this rank of so many owes; None if no rank's state does."""
-    if OWED in state:  # any reference vectors beside it are new, and have no errors yet
-        return [Piece(int(key.split()[1]), on_host(one)) for key, one in state[OWED].items()]
-    if COPIES not in state:
+    if RESIDUAL in state:  # any reference vectors beside it are new, and have no errors yet
+        return [Piece(int(key.split()[1]), on_host(one)) for key, one in state[RESIDUAL].items()]
+    if REFERENCES not in state:
         return None
     nodes = Nodes(on_host(state["nodes"]["leaders"]).tolist(), rank)
     shard = nodes.shard_of(entries_in(shapes))
-    errors = _errors_of(state[COPIES], nodes)[: shard.stop - shard.start]
+    errors = _errors_of(state[REFERENCES], nodes)[: shard.stop - shard.start]
     errors *= size  # the mean divides it again
     return [Piece(shard.start, errors)]
 
@@ -48,7 +48,7 @@ def residual_state(pieces: list[Piece] | None) -> State:
     if pieces is None:
         return {}
     numbered = enumerate(pieces or [Piece(0, np.zeros(0))])
-    return {OWED: {f"{number} {first}": values for number, (first, values) in numbered}}
+    return {RESIDUAL: {f"{number} {first}": values for number, (first, values) in numbered}}
 
 
 def add_piece(pieces: list[Piece], new: Piece) -> None:

@@ -20,9 +20,9 @@ from paropt_hpc.kernels.sketch import Sketch, fold
 Rows = NDArray[np.float64]  # a row for each step, and a column for each place
 
 _SAMPLED = 512  # entries, which the arrays share by their sizes
-_FEWEST = 128  # of one array, unless all would then have more than _MOST
-_MOST = 8192
-_FEWEST_OF_MANY = 16
+_MIN_SAMPLED = 128  # of one array, unless all would then exceed _MAX_SAMPLED
+_MAX_SAMPLED = 8192
+_MIN_OF_MANY = 16
 _SCATTER = 2654435761  # a prime; a small stride could meet the same column of every row
 _MIN_FOLDED = 16  # entries for each sum; the sample of a shorter array misses little
 _CHUNK_ROWS = 64  # of a fold's sums, which stay in the cache
@@ -120,7 +120,7 @@ def _chunk_length(size: int, count: int) -> int:
 
 def _sample_of(sizes: NDArray[np.int64], total: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
     """Return ascending places in the vector, and the number of the array at each."""
-    fewest = max(_FEWEST_OF_MANY, min(_FEWEST, _MOST // max(1, len(sizes))))
+    fewest = max(_MIN_OF_MANY, min(_MIN_SAMPLED, _MAX_SAMPLED // max(1, len(sizes))))
     counts = np.minimum(sizes, np.maximum(fewest, _SAMPLED * sizes // max(1, total)))
     arrays = np.arange(len(sizes)).repeat(counts)
     numbers = np.arange(len(arrays)) - (np.cumsum(counts) - counts)[arrays]
@@ -145,7 +145,7 @@ class ArrayStatistics(NamedTuple):
         return [abs(count or 0) >= _MIN_UNSIGNED for count in self.signs]
 
     @property
-    def in_doubt(self) -> list[int]:
+    def undecided(self) -> list[int]:
         """The numbers of the arrays that have not shown both signs."""
         return [array for array, count in enumerate(self.signs) if count is not None]
 
@@ -163,9 +163,9 @@ class ArrayStatistics(NamedTuple):
         rows = np.where(np.isfinite(rows), rows, 0)
         highs = sampler.by_array(np.maximum, rows).max(axis=0)
         lows = -sampler.by_array(np.minimum, rows).min(axis=0)
-        in_doubt = self.in_doubt
-        counts = sampler.by_array(np.add, abs(np.sign(rows))).sum(axis=0) if in_doubt else 0 * lows
-        for array in in_doubt if source is not None else ():
+        undecided = self.undecided
+        counts = sampler.by_array(np.add, abs(np.sign(rows))).sum(axis=0) if undecided else 0 * lows
+        for array in undecided if source is not None else ():
             at = sampler.range_of(array)
             if min(highs[array], lows[array]) <= 0 and at.stop - at.start > sampler.counts[array]:
                 high, low, counts[array] = _scanned(source, at)
@@ -174,7 +174,7 @@ class ArrayStatistics(NamedTuple):
         votes = np.where(peaks < LEAST_ORDINARY, _TINY_VOTE * (peaks > 0), 1)
         votes[peaks > LARGEST_ORDINARY] = np.inf
         signs = counts * (np.array([highs, lows]) > _NEGLIGIBLE * peaks)
-        return np.append(votes, signs[:, in_doubt])
+        return np.append(votes, signs[:, undecided])
 
     def updated(self, sums: Sums) -> "ArrayStatistics":
         """Return the traits after the evidence of all ranks. Zeros change nothing."""
@@ -182,7 +182,7 @@ class ArrayStatistics(NamedTuple):
         votes = zip(sums[:arrays].tolist(), self.extreme, strict=True)
         extreme = [not 1 <= vote < np.inf if vote else old for vote, old in votes]
         signs = self.signs.copy()
-        for array, counts in zip(self.in_doubt, sums[arrays:].reshape(2, -1).T, strict=True):
+        for array, counts in zip(self.undecided, sums[arrays:].reshape(2, -1).T, strict=True):
             old = signs[array] or 0
             positive, negative = int(counts[0]) + max(old, 0), int(counts[1]) + max(-old, 0)
             signs[array] = None if positive and negative else positive - negative

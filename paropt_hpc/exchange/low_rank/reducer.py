@@ -74,7 +74,7 @@ class LowRankChunk:
                 self._failure = error
 
     def add_unsent(self, vector: Array) -> None:
-        """Add what the residuals of this rank still owe to the mean, without late entries."""
+        """Add what the residuals of this rank have not delivered, without late entries."""
         self._arrays.add_unsent(self._peers.size, [vector])
 
     def state(self) -> dict[str, Array]:

@@ -84,7 +84,7 @@ class LowRankShard:
         return True
 
     def add_unsent(self, own: Array) -> None:
-        """Add what the residuals of this rank still owe to the mean."""
+        """Add what the residuals of this rank have not delivered."""
         if self._mean is not None:
             self._mean.add_unsent(unsent := np.zeros_like(own))
             retained = self.clipping.take()

@@ -32,7 +32,7 @@ class FewBits(Exchange):
 
     Gradients of fewer than `paropt_hpc.compress.MIN_ENTRIES` entries, and those of a single rank,
     are sent uncompressed. The state has 2 bytes per entry of a shard, and 4 with the error feedback
-    of 2 and 3 bits. On another number of ranks it starts afresh. It also does if the same ranks
+    of 2 and 3 bits. On another number of ranks it starts anew. It also does if the same ranks
     form other nodes, but the next steps then deliver the residuals.
 
     Parameters

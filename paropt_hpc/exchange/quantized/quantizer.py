@@ -102,7 +102,7 @@ class Quantizer:
             self.owned = self._passes.zeros(longest if n and len(self.ranges) > 1 else 0)
 
     def unsent(self) -> Array:
-        """Return what this rank's residuals, which are NumPy's, still owe to the mean."""
+        """Return what this rank's residuals, which are NumPy's, have not delivered."""
         found = self.residual.view(bfloat16).astype(np.float32) / self.peers.size
         if len(self.owned):
             owned = found[self.ranges[self.peers.rank]]

@@ -144,7 +144,7 @@ class QuantizedReducer(Reducer):
         self._arrange(self._leaders, xp)
 
     def _arrange(self, leaders: Sequence[int], xp: Any) -> Shard:
-        """Start afresh on these nodes; local."""
+        """Start anew on these nodes; local."""
         comm = self.comm
         nodes = self.nodes = Nodes(leaders, comm.rank)
         self._node = NodePeers(comm, nodes) if nodes.count < nodes.size else None
@@ -363,7 +363,7 @@ class QuantizedReducer(Reducer):
             self._unsent_steps = int(saved["steps"])
 
     def hand_over(self) -> None:
-        """Start afresh on the present nodes, and add the residuals to the next gradients."""
+        """Start anew on the present nodes, and add the residuals to the next gradients."""
         old = self._share
         assert old is not None
         unsent = np.zeros(self._n, np.float32)

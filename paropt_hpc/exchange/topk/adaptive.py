@@ -67,9 +67,9 @@ class TrialPhases(NamedTuple):
     lasting: int = 16
     # A loop that has long been steady is often just noisy enough to pass, and Top-k then costs many
     # steps. So its noise must last for this share of its steady steps, within limits.
-    doubt: float = 0.5
-    min_doubt: int = 16  # steps
-    max_doubt: int = 256
+    wait_share: float = 0.5
+    min_wait: int = 16  # steps
+    max_wait: int = 256
 
 
 @dataclass
@@ -85,7 +85,7 @@ class PhaseState:
     unreported: float = 0.0  # this rank's part of it since the last all-reduce
 
 
-@renamed_attributes(_tries="_trials")
+@renamed_attributes(_tries="_trials", _watch="_monitor", _course="_phase", _sparing="_exact_step")
 @added_attributes(inner=lambda old: old._quantized or old.top_k)
 class AdaptiveTopK(ReducerWrapper):
     """Takes each step by `top_k`, or by a quantized mean with this `rule`.
@@ -104,7 +104,7 @@ class AdaptiveTopK(ReducerWrapper):
         self.warm_up = trials.first_steps
         self._rule = rule
         self._trials = trials
-        self._course = PhaseState()
+        self._phase = PhaseState()
         self._quantized: DeltaReducer | None = self._new_quantized()
         self.inner = self._quantized
         self.is_one_node = self._quantized.is_one_node
@@ -118,12 +118,12 @@ class AdaptiveTopK(ReducerWrapper):
         """See `Reducer`."""
         self._shapes = shapes
         self._empty = xp.empty(0, dtype)  # unlike the module, it can be copied
-        self._course = PhaseState()
+        self._phase = PhaseState()
         self._has_just_ended = False
         self.top_k.start(shapes, dtype, xp)
         self.why_exact = self.top_k.why_exact
-        self._watch = correlation.CorrelationMonitor(self.comm, self._rule, shapes, xp)
-        self._sparing = ExactArraysStep(self.comm, shapes, self.arrays, self._empty)
+        self._monitor = correlation.CorrelationMonitor(self.comm, self._rule, shapes, xp)
+        self._exact_step = ExactArraysStep(self.comm, shapes, self.arrays, self._empty)
         nodes = len(set(leaders_of(self.comm)))
         message = nbytes(entries_in(aligned(shapes, self._block)), 4)
         self._quantized_bytes = 2 * (nodes - 1) * message  # of all ranks, in a step
@@ -164,7 +164,7 @@ class AdaptiveTopK(ReducerWrapper):
     def average_into(self, source: Vector, target: Vector) -> None:
         """See `Reducer`."""
         gaps = self._gaps
-        if self._quantized is not None and self._quantized.watch.steps % self._rule.period == 0:
+        if self._quantized is not None and self._quantized.monitor.steps % self._rule.period == 0:
             self._consider_trial(self._quantized)
         if self._quantized is not None:
             self._quantize(self._quantized, source, target)
@@ -180,17 +180,17 @@ class AdaptiveTopK(ReducerWrapper):
         if ends:
             self.top_k.send_all_next()
         if (exact := self._beside_top_k).arrays:
-            self._sparing.average_into(exact, self.top_k.average_into, source, target)
+            self._exact_step.average_into(exact, self.top_k.average_into, source, target)
         else:
             self.top_k.average_into(source, target)
         if ends:
             self._end_trial()
         elif self._counts and not self.why_exact:
-            self._course.unreported += self._excess_of(self.top_k.sender)
+            self._phase.unreported += self._excess_of(self.top_k.sender)
 
     @property
     def _beside_top_k(self) -> ExactArrays:
-        return exact_part(self._watch, has_references=False)
+        return exact_part(self._monitor, has_references=False)
 
     def _excess_of(self, sender: Sender) -> float:
         """Return this rank's part of what the last step has sent beyond a quantized one."""
@@ -220,47 +220,49 @@ class AdaptiveTopK(ReducerWrapper):
         return has_amended
 
     def _consider_trial(self, quantized: DeltaReducer) -> None:
-        """Follow the watch's latest verdict."""
-        watch = quantized.watch
-        course = self._course
+        """Follow the monitor's latest verdict."""
+        monitor = quantized.monitor
+        phase = self._phase
         trials = self._trials
-        if self.why_exact or not self._counts or math.isnan(watch.ratio):
+        if self.why_exact or not self._counts or math.isnan(monitor.ratio):
             return
-        if watch.ratio <= self._rule.noise_above:
-            course.steady += self._rule.period
-            doubt = min(max(int(trials.doubt * course.steady), trials.min_doubt), trials.max_doubt)
-            course.next_try = max(course.next_try, watch.steps + doubt)
-        elif watch.steps >= max(course.next_try, trials.first_steps) and not (
+        if monitor.ratio <= self._rule.noise_above:
+            phase.steady += self._rule.period
+            wait = min(max(int(trials.wait_share * phase.steady), trials.min_wait), trials.max_wait)
+            phase.next_try = max(phase.next_try, monitor.steps + wait)
+        elif monitor.steps >= max(phase.next_try, trials.first_steps) and not (
             quantized.has_residual_to_deliver or quantized.exact_part(has_references=False).is_whole
         ):
-            _hand_over(watch, self._watch)
-            self._watch.is_noise = True  # the quantized method would wait longer
+            _copy_counters(monitor, self._monitor)
+            self._monitor.is_noise = True  # the quantized method would wait longer
             self._drop_quantized()
-            self._course = PhaseState(True, watch.steps, course.pause, course.steady)
+            self._phase = PhaseState(True, monitor.steps, phase.pause, phase.steady)
             if self.on_new_form is not None:
                 self.on_new_form()
 
     def _must_end(self, source: Vector) -> bool:
-        """Show the next step to the watch, and return whether it is the last of Top-k."""
-        course = self._course
+        """Show the next step to the monitor, and return whether it is the last of Top-k."""
+        phase = self._phase
         weight = 1.0 if self.weight is None else self.weight
-        excess = self._watch.observe(source, course.unreported, weight)
+        excess = self._monitor.observe(source, phase.unreported, weight)
         if excess is None:
             return False
-        course.unreported = 0.0
-        course.excess = max(0.0, course.excess + excess)
-        suits = self._watch.is_noise and not self._beside_top_k.is_whole
-        return not suits or course.excess > self._trials.max_excess
+        phase.unreported = 0.0
+        phase.excess = max(0.0, phase.excess + excess)
+        suits = self._monitor.is_noise and not self._beside_top_k.is_whole
+        return not suits or phase.excess > self._trials.max_excess
 
     def _end_trial(self) -> None:
-        course = self._course
+        phase = self._phase
         trials = self._trials
-        watch = self._watch
-        has_lasted = watch.steps - course.next_try > trials.lasting * course.pause
-        pause = trials.first_pause if has_lasted else 2 * course.pause
-        self._course = PhaseState(False, watch.steps + pause, pause, course.steady, watch.is_noise)
+        monitor = self._monitor
+        has_lasted = monitor.steps - phase.next_try > trials.lasting * phase.pause
+        pause = trials.first_pause if has_lasted else 2 * phase.pause
+        self._phase = PhaseState(
+            False, monitor.steps + pause, pause, phase.steady, monitor.is_noise
+        )
         self.top_k.start(self._shapes, self._empty.dtype, namespace(self._empty))
-        _hand_over(watch, self._start_quantized().watch)
+        _copy_counters(monitor, self._start_quantized().monitor)
         self._has_just_ended = True
 
     @property
@@ -268,10 +270,10 @@ class AdaptiveTopK(ReducerWrapper):
         """See `Reducer`; after `start`."""
         if self._quantized is None:
             return self._beside_top_k._replace(is_whole=False).described(_IS_NOISE)
-        if not self._quantized.watch.is_noise:
+        if not self._quantized.monitor.is_noise:
             return self._quantized.sending
         exact = self._quantized.exact_part(has_references=False)
-        return exact.described(_SENT_MORE if self._course.has_sent_more else _WAITS)
+        return exact.described(_SENT_MORE if self._phase.has_sent_more else _WAITS)
 
     @property
     def ended_encoding(self) -> Sending | None:
@@ -289,7 +291,7 @@ class AdaptiveTopK(ReducerWrapper):
     def _peak(self, of_top_k: Callable[[], float] | None) -> float:
         if self._quantized is not None:
             return max(self._quantized.peak_finder()(), _UNSEEN)
-        return of_top_k() if of_top_k and not self._watch.has_delicate else math.inf
+        return of_top_k() if of_top_k and not self._monitor.has_delicate else math.inf
 
     def note_clipping(self, factor: float) -> None:
         """See `Reducer`."""
@@ -309,42 +311,42 @@ class AdaptiveTopK(ReducerWrapper):
 
     def state_dict(self) -> State:
         """See `Reducer`. It has the arrays of Top-k in either phase, so their shapes stay."""
-        state = self.top_k.state_dict() | {PHASES: asdict(self._course)}
+        state = self.top_k.state_dict() | {PHASES: asdict(self._phase)}
         if self._quantized is None:
-            return state | self._watch.state_dict()
+            return state | self._monitor.state_dict()
         if self.why_exact and not self.has_residual_to_deliver:
             return state
         return state | {QUANTIZED: self._quantized.state_dict()}
 
     def load_state_dict(self, state: State) -> None:
         """See `Reducer`."""
-        self._course = PhaseState(**_phase_in(state))
-        if not self._course.is_top_k:
+        self._phase = PhaseState(**_phase_in(state))
+        if not self._phase.is_top_k:
             (self._quantized or self._start_quantized()).load_state_dict(state.get(QUANTIZED, {}))
             return
         self._drop_quantized()
-        self._watch.load_state_dict(state)
-        self._watch.is_noise = True
+        self._monitor.load_state_dict(state)
+        self._monitor.is_noise = True
         self.top_k.load_state_dict(state)
 
     def widened(self, state: State, old: Shapes, new: Shapes) -> State:
         """See `Reducer`."""
-        course = {PHASES: _phase_in(state)}
+        phase = {PHASES: _phase_in(state)}
         if _is_top_k(state):
-            watch = correlation.widened_counters(state, old, new)
-            return course | watch | self.top_k.widened(state, old, new)
+            monitor = correlation.widened_counters(state, old, new)
+            return phase | monitor | self.top_k.widened(state, old, new)
         assert self._quantized is not None  # as after every `start`
         shapes = (aligned(one, self._block) for one in (old, new))
-        return course | {QUANTIZED: self._quantized.widened(state.get(QUANTIZED, {}), *shapes)}
+        return phase | {QUANTIZED: self._quantized.widened(state.get(QUANTIZED, {}), *shapes)}
 
     def counters(self, state: State) -> State:
         """See `Reducer`."""
-        course = {PHASES: _phase_in(state) | {"unreported": 0.0}}
+        phase = {PHASES: _phase_in(state) | {"unreported": 0.0}}
         if _is_top_k(state):
-            watch = {NOISE: state.get(NOISE, {})}
+            monitor = {NOISE: state.get(NOISE, {})}
         else:
-            watch = self._new_quantized().counters(state.get(QUANTIZED, {}))
-        return self.top_k.counters(state) | course | watch
+            monitor = self._new_quantized().counters(state.get(QUANTIZED, {}))
+        return self.top_k.counters(state) | phase | monitor
 
     def resharded(self, counters: State, shapes: Shapes, job: SavedJob) -> State:
         """See `Reducer`."""
@@ -361,7 +363,9 @@ class AdaptiveTopK(ReducerWrapper):
         return {"compressor": counters["compressor"], QUANTIZED: own}
 
 
-def _hand_over(old: correlation.CorrelationMonitor, new: correlation.CorrelationMonitor) -> None:
+def _copy_counters(
+    old: correlation.CorrelationMonitor, new: correlation.CorrelationMonitor
+) -> None:
     """Continue with the verdicts. The samples cannot follow, since only one vector has gaps."""
     new.load_state_dict({NOISE: old.state_dict()[NOISE]})
 

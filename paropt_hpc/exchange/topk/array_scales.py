@@ -14,7 +14,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange.delta.sampling import Sampler
 from paropt_hpc.exchange.hierarchical.shards import on_host
 from paropt_hpc.exchange.reducer import Shapes, State
-from paropt_hpc.exchange.transient_state import BOOSTS
+from paropt_hpc.exchange.transient_state import ARRAY_SCALES
 from paropt_hpc.kernels.array_list import Vector
 from paropt_hpc.kernels.arrays import Array, namespace
 
@@ -79,18 +79,18 @@ class ArrayScales:
 
     def state_dict(self) -> State:
         """Return the counters, which JSON can store."""
-        return {BOOSTS: {"steps": self._steps, "exponents": self.exponents}}
+        return {ARRAY_SCALES: {"steps": self._steps, "exponents": self.exponents}}
 
     def load_state_dict(self, state: State) -> None:
         """Restore them; without any, no array has a factor yet."""
-        saved = state.get(BOOSTS, {})
+        saved = state.get(ARRAY_SCALES, {})
         self._steps = saved.get("steps", 0)
         self.exponents = saved.get("exponents", [0] * len(self._sizes))
 
 
-def widened_boosts(state: State, old: Shapes, new: Shapes) -> State:
+def widened_scales(state: State, old: Shapes, new: Shapes) -> State:
     """Return the counters for the `new` arrays, which include the `old` ones."""
-    if not state.get(BOOSTS):
+    if not state.get(ARRAY_SCALES):
         return {}
-    known = dict(zip(old, state[BOOSTS]["exponents"], strict=True))
-    return {BOOSTS: {"exponents": [known.get(name, 0) for name in new]}}
+    known = dict(zip(old, state[ARRAY_SCALES]["exponents"], strict=True))
+    return {ARRAY_SCALES: {"exponents": [known.get(name, 0) for name in new]}}

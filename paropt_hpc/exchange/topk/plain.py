@@ -12,13 +12,13 @@ from paropt_hpc.exchange.reducer import Shapes, State, entries_in
 from paropt_hpc.exchange.topk import array_scales
 from paropt_hpc.exchange.topk.base import TopKBase, drop_nonfinite
 from paropt_hpc.exchange.topk.sparse_exchange import Sparse
-from paropt_hpc.exchange.transient_state import BOOSTS
+from paropt_hpc.exchange.transient_state import ARRAY_SCALES
 from paropt_hpc.kernels.array_list import Vector, on_vector
 from paropt_hpc.kernels.arrays import Array
 
 
 class PlainTopKReducer(TopKBase):
-    """Averages by a `TopK` without quantized values, after boosting small arrays."""
+    """Averages by a `TopK` without quantized values, after scaling up small arrays."""
 
     _factors: array_scales.ArrayScales | None = None  # after `start`
 
@@ -42,7 +42,7 @@ class PlainTopKReducer(TopKBase):
         if self._factors and not self.why_exact:
             self._factors.observe(source, self._residual)
         if self._factors and any(self._factors.exponents):
-            on_vector(partial(self._average_boosted, self._factors), source, target)
+            on_vector(partial(self._average_scaled, self._factors), source, target)
         else:
             self._sparse.average_into(source, target)
         if self._sparse.compressor.nonfinite:
@@ -54,10 +54,10 @@ class PlainTopKReducer(TopKBase):
         holder = state.get("share") or state["compressor"]
         return holder.get("residual", np.empty(0)), int(holder.get("start", 0))
 
-    def _average_boosted(self, boosts: array_scales.ArrayScales, vector: Array) -> None:
-        boosts.apply(vector, 1)
+    def _average_scaled(self, scales: array_scales.ArrayScales, vector: Array) -> None:
+        scales.apply(vector, 1)
         self._sparse.average_into(vector, vector)
-        boosts.apply(vector, -1)
+        scales.apply(vector, -1)
 
     def peak_finder(self) -> Callable[[], float] | None:
         """See `Reducer`."""
@@ -78,14 +78,14 @@ class PlainTopKReducer(TopKBase):
 
     def load_state_dict(self, state: State) -> None:
         """See `Reducer`."""
-        self._sparse.load_state_dict({key: state[key] for key in state if key != BOOSTS})
+        self._sparse.load_state_dict({key: state[key] for key in state if key != ARRAY_SCALES})
         if self._factors:
             self._factors.load_state_dict(state)
 
     def widened(self, state: State, old: Shapes, new: Shapes) -> State:
         """See `Reducer`."""
-        return super().widened(state, old, new) | array_scales.widened_boosts(state, old, new)
+        return super().widened(state, old, new) | array_scales.widened_scales(state, old, new)
 
     def counters(self, state: State) -> State:
         """See `Reducer`."""
-        return super().counters(state) | {BOOSTS: state.get(BOOSTS, {})}
+        return super().counters(state) | {ARRAY_SCALES: state.get(ARRAY_SCALES, {})}

@@ -44,10 +44,12 @@ _STRIDE = 0x9E3779B1  # between the seeds of different steps and ranks
 # A factor triples the oscillation of an entry that is sent in every step. A share of the threshold
 # leaves such large entries nearly alone. The overshoot grows with the number of senders, since the
 # mean divides it. With two stages it is applied twice.
-_PUSH_PER_NODE, _OWNERS_PUSH = 0.175, 0.55
+_OVERSHOOT_PER_NODE = 0.175
+_OWNERS_OVERSHOOT = 0.55
 SCALED_OWNERS_FACTOR = 3.75  # the shorter delay keeps that stable
 _MIN_WEIGHT = 0.02  # of a step in the running mean squares
-SCALED_RULE = f"blocks of {BLOCK}, overshoots of {_PUSH_PER_NODE} and {_OWNERS_PUSH}"  # in a state
+# A state has this text.
+SCALED_RULE = f"blocks of {BLOCK}, overshoots of {_OVERSHOOT_PER_NODE} and {_OWNERS_OVERSHOOT}"
 
 
 def message_density(density: float, nodes: int, factor: float = OWNERS_FACTOR) -> float:
@@ -86,7 +88,7 @@ class Scales:
     ----------
     borders : ndarray
         Of the blocks of all shares. No block crosses the border of a range or an array.
-    push : float
+    overshoot : float
         The share of the threshold that is added to the magnitudes, given the ranks of each node.
     """
 
@@ -94,7 +96,9 @@ class Scales:
         self, sizes: Sequence[int], shards: Sequence[slice], own: slice, ranks: list[int], xp: Any
     ) -> None:
         nodes, dilution = len(ranks), max(2, sum(ranks) / max(ranks))
-        self.push = _PUSH_PER_NODE * dilution if nodes <= MAX_GATHERING_NODES else _OWNERS_PUSH
+        self.overshoot = (
+            _OVERSHOOT_PER_NODE * dilution if nodes <= MAX_GATHERING_NODES else _OWNERS_OVERSHOOT
+        )
         ranges = [
             slice(shard.start + one.start, shard.start + one.stop)
             for shard in shards
@@ -224,7 +228,7 @@ class Sender:
         density = message_density(density, self._nodes, factor)
         # This overshoot leaves no delay. More, as in a dense warm-up, would only amplify noise.
         most = 2 / (1 + density)
-        push = min(self.scales.push, most - 1) if self.scales else 0.0
+        push = min(self.scales.overshoot, most - 1) if self.scales else 0.0
         overshoot = min(settings.overshoot, most)
         rule = topk_message.Rule(density, overshoot, settings.values, seed, push, weight)
         return rule, rule

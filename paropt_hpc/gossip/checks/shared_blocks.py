@@ -24,7 +24,7 @@ _OLD_STATE = "the loaded state keeps these blocks, so call finish() and go on wi
 _TOO_SHORT = "join short arrays of like units into longer ones, which get blocks of their own"
 
 
-def watched(mixer: Mixer, arrays: Arrays, spacing: Spacing, block: int) -> Mixer:
+def with_block_check(mixer: Mixer, arrays: Arrays, spacing: Spacing, block: int) -> Mixer:
     """Return the mixer, inside a `SharedBlockCheck` if any arrays share a block."""
     starts = np.cumsum(spacing.sizes) - spacing.sizes
     offsets = (starts + np.cumsum(spacing.gaps) - spacing.gaps) % block

@@ -185,7 +185,7 @@ def test_bad_steps_leave_no_trace(comm, where, bad, resumes):
                 spoiled.load_state_dict(spoiled.state_dict())
         given = [*arrays(step, 0.1), np.ones(1)]
         np.testing.assert_array_equal(np.hstack(spoiled(given)), np.hstack(clean(given)))
-    assert spoiled._method.mean.watch.ratio == clean._method.mean.watch.ratio
+    assert spoiled._method.mean.monitor.ratio == clean._method.mean.monitor.ratio
 
 
 def test_steps_of_nan_in_a_row_keep_the_copies(comm):
@@ -389,7 +389,7 @@ def test_the_copies_follow_changing_samples_also_after_a_resume(comm, is_pair):
         assert abs(mean - drawn(5)).max() < (1e-3 if step < 25 else 1e-10)
         if step in (3, 14):
             resumed.load_state_dict(resumed.state_dict())
-    assert average._method.mean.watch.ratio < 0.1
+    assert average._method.mean.monitor.ratio < 0.1
 
 
 def test_fixed_samples_soon_need_no_further_all_reduce(comm):

@@ -251,7 +251,7 @@ def test_it_resumes_bitwise_around_a_jump(comm, method):
         np.testing.assert_array_equal(flat(resumed.weights), flat(plain.weights))
 
 
-def test_a_checkpoint_keeps_the_watch(comm, folder):
+def test_a_checkpoint_keeps_the_detector(comm, folder):
     plain, resumed = Loop(comm).run(5), Loop(comm).run(5)
     with closing(Checkpointer(folder, resumed.average)) as checkpointer:
         checkpointer.save([0])
@@ -273,7 +273,7 @@ def unwatched(comm, monkeypatch):
     """Return an `Averager` that does not watch for jumps."""
     start, rule = DeltaReducer.start, Thresholds()
 
-    def start_without_watch(mean, *arguments):
+    def start_without_detector(mean, *arguments):
         start(mean, *arguments)
         if mean.rule is rule:
             mean._jumps = None
@@ -283,7 +283,7 @@ def unwatched(comm, monkeypatch):
             patch.setattr("paropt_hpc.averaging.methods.Thresholds", lambda: rule)
             return Averager(comm, method=method)
 
-    monkeypatch.setattr(DeltaReducer, "start", start_without_watch)
+    monkeypatch.setattr(DeltaReducer, "start", start_without_detector)
     return make
 
 
