@@ -38,7 +38,7 @@ def engine_of(form="quantized", topology=None, rank=0, algorithm="ring", **recor
         shape=Shape(6, 3, 3, 1, shares_memory=True),
         node_ranks=NODES[0],
         choice=Stub(choose=lambda _, nbytes: algorithm if nbytes == 6000 else None),
-        _transport=Stub(nodes=NODES, lane=Stub(native=Stub(has_skipped=lambda: True))),
+        transport=Stub(nodes=NODES, lane=Stub(native=Stub(has_skipped=lambda: True))),
     )
     given = Stub(topology=topology, overlap=None)
     return Stub(
