@@ -237,7 +237,6 @@ RENAMED = {
     "exchange.delta.references:Copies": "ReferenceVectors",
     "exchange.delta.reload_detection:JumpWatch": "ReloadDetector",
     "exchange.delta.thresholds:Rule": "Thresholds",
-    "exchange.hierarchical.shards:Share": "Shard",
     "exchange.low_rank.reducer:LowRankMean": "LowRankChunk",
     "exchange.low_rank.shard:LowRankShare": "LowRankShard",
     "exchange.nonfinite:BadSteps": "NonfiniteSteps",
