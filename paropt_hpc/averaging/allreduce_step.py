@@ -23,7 +23,6 @@ from paropt_hpc.averaging.checks.unused_options import SAVES_NOTHING, note_idle
 from paropt_hpc.averaging.wrappers import WithChecks
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.allreduce import tolerance
-from paropt_hpc.comm.mean_with_tolerance import mean_on_host, mean_through_host
 from paropt_hpc.compress.whole import why_whole
 from paropt_hpc.exchange.reducer import (
     ONE_NODE,
@@ -306,6 +305,8 @@ class WithinTolerance(AllreduceStep):
 
     def start(self, packing: Packing, arrays: Any, specs: ArraySpecs) -> None:
         """See `AllreduceStep`."""
+        from paropt_hpc.comm.mean_with_tolerance import mean_on_host, mean_through_host
+
         comm = self.mean.comm
         reason = why_exact(comm, packing, self._rtol)
         self.checks.sends_full_width = bool(reason)

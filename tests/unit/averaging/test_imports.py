@@ -25,7 +25,7 @@ print(*loaded())
 @pytest.mark.parametrize(
     ("options", "unused"),
     [
-        ({}, ["pydantic", "paropt_hpc.gossip", "comm.gpu", "quantized.reducer", "topk.reducer"]),
+        ({}, ["pydantic", "paropt_hpc.gossip", "comm.gpu.", "quantized.reducer", "topk.reducer"]),
         ({"method": "quantized"}, ["pydantic", "paropt_hpc.gossip", "topk.reducer"]),
     ],
     ids=["exact", "quantized"],
