@@ -11,9 +11,8 @@ __all__ = ["allow_timing_loops", "step_in_place", "tracks"]
 
 
 def allow_timing_loops() -> None:
-    """Turn off the warnings of dropped results, and of noise given to gossip, in this process."""
-    for name in "checks.unused_result", "gossiped_gradients":
-        logging.getLogger(f"paropt_hpc.averaging.{name}").setLevel(logging.ERROR)
+    """Turn off the warning of dropped results in this process."""
+    logging.getLogger("paropt_hpc.averaging.checks.unused_result").setLevel(logging.ERROR)
 
 
 def tracks(average: Any) -> bool:
