@@ -42,7 +42,7 @@ def with_fixed_defaults(config: Config) -> Config:
     """Return the settings as releases without these rules understood them."""
     if config.data.scale == "auto":
         config = with_setting(config, "data.scale", "max")
-    for key in ("group", "gamma", "mixing_momentum"):  # for others, see `with_defaults_of_then`
+    for key in ("group", "gamma", "mixing_momentum"):  # for others, see `with_stored_defaults`
         if key in dict(config.strategy):
             config = with_setting(config, f"strategy.{key}", config.strategy.get(key))
     tables = {name: getattr(config, name) for name in ("model", "train", "compress")}

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.plotting.plot_text import literal
-from paropt_hpc.plotting.plots import _figure, _name, _saved, _scale
+from paropt_hpc.plotting.plots import axis_label, axis_scale, new_figure, save_figure
 
 _MAX_CURVES, _SIDE_BY_SIDE = 11, 3
 
@@ -22,7 +22,7 @@ def plot_fit(folder: Path, fit: Mapping[str, Any]) -> Path | None:
     single = {name: one for name, one in quantities.items() if name not in curves}
     count = min(len(curves), _MAX_CURVES) + bool(single)
     rows, columns = -(-count // _SIDE_BY_SIDE), min(count, _SIDE_BY_SIDE)
-    if (figure := _figure(max(7, 5 * columns), 5.5 * rows)) is None:
+    if (figure := new_figure(max(7, 5 * columns), 5.5 * rows)) is None:
         return None
     grid = figure.add_gridspec(2 * rows, columns, height_ratios=[2, 1] * rows)
     for i in range(count):
@@ -36,7 +36,7 @@ def plot_fit(folder: Path, fit: Mapping[str, Any]) -> Path | None:
         else:
             _curve(above, below, curves[i], quantities[curves[i]])
         above.legend()
-    return _saved(figure, folder / "fit.png")
+    return save_figure(figure, folder / "fit.png")
 
 
 def _curve(above: Any, below: Any, name: str, curve: Mapping[str, Any]) -> None:
@@ -47,14 +47,14 @@ def _curve(above: Any, below: Any, name: str, curve: Mapping[str, Any]) -> None:
     order = np.arange(len(x)) if turns <= 2 and len(x) > 8 else np.argsort(x, kind="stable")
     above.errorbar(x, measured, label="measured", **points)
     above.plot(x[order], simulated[order], label="best fit", color="C1", zorder=3)
-    above.set(ylabel=_name(name), xscale=_spacing(x), yscale=_spacing(measured))
+    above.set(ylabel=axis_label(name), xscale=_spacing(x), yscale=_spacing(measured))
     below.errorbar(x, simulated - measured, **points)
     below.set(xlabel=literal(curve["abscissa"]), ylabel="fit - measured")
 
 
 def _spacing(values: Any) -> str:
     """Return a logarithmic scale if most values would be crowded at one end of a linear one."""
-    return _scale(values) if np.median(values) < 0.1 * values.max() else "linear"
+    return axis_scale(values) if np.median(values) < 0.1 * values.max() else "linear"
 
 
 def _values(above: Any, below: Any, quantities: Mapping[str, Mapping[str, Any]]) -> None:
@@ -72,9 +72,9 @@ def _values(above: Any, below: Any, quantities: Mapping[str, Mapping[str, Any]])
     places = np.arange(len(names))
     above.errorbar(places, measured, errors, fmt="o", label="measured")
     above.plot(places, simulated, "x", color="C1", markersize=9, label="best fit", zorder=3)
-    above.set(ylabel="value", yscale=_scale(measured), xlim=(-0.5, len(names) - 0.5))
+    above.set(ylabel="value", yscale=axis_scale(measured), xlim=(-0.5, len(names) - 0.5))
     percent = np.abs(measured) / 100 if measured.all() else 1.0
     below.errorbar(places, (simulated - measured) / percent, errors / percent, fmt="o")
     below.set_ylabel("fit - measured" + ", %" * bool(measured.all()))
     if len(names) <= 30:
-        below.set_xticks(places, [*map(_name, names)], rotation=90 if len(names) > 4 else 0)
+        below.set_xticks(places, [*map(axis_label, names)], rotation=90 if len(names) > 4 else 0)

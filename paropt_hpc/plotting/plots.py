@@ -35,7 +35,7 @@ _LINES = 1000  # maximum in a plot: nobody could distinguish more
 
 def plot_training(folder: Path) -> Path | None:
     """Draw ``loss.png``: loss and test accuracy, or test RMSE, of a training by epoch."""
-    if (figure := _figure(7, 6)) is None:
+    if (figure := new_figure(7, 6)) is None:
         return None
     records = read_metrics(folder)
     epochs = [record["epoch"] for record in records]
@@ -51,12 +51,12 @@ def plot_training(folder: Path) -> Path | None:
     )
     below.set(xlabel="epoch", ylabel=label)
     below.xaxis.get_major_locator().set_params(integer=True)
-    return _saved(figure, folder / "loss.png")
+    return save_figure(figure, folder / "loss.png")
 
 
 def plot_losses(runs: Mapping[str, list[dict[str, Any]]], path: Path) -> Path | None:
     """Draw the losses in the metrics of named runs against time, and against the bytes sent."""
-    if (figure := _figure(10, 4)) is None:
+    if (figure := new_figure(10, 4)) is None:
         return None
     time, sent = figure.subplots(1, 2, sharey=True)
     for records in runs.values():
@@ -68,13 +68,13 @@ def plot_losses(runs: Mapping[str, list[dict[str, Any]]], path: Path) -> Path | 
         time.set_yscale("log")
     sent.set(xlabel="megabytes that rank 0 sent", xscale="log")
     legend(time, dict(zip(time.lines, runs, strict=True)))
-    return _saved(figure, path)
+    return save_figure(figure, path)
 
 
 def plot_convergence(folder: Path) -> Path | None:
     """Draw ``convergence.png``: how a search has converged and how diverse it stayed."""
     moments = read_metrics(folder)
-    if not moments or (figure := _figure(7, 6)) is None:
+    if not moments or (figure := new_figure(7, 6)) is None:
         return None
     evaluations = [moment["evaluations"] for moment in moments]
     above, below = figure.subplots(2, sharex=True)
@@ -90,7 +90,7 @@ def plot_convergence(folder: Path) -> Path | None:
     above.legend()
     below.plot(evaluations, [moment["diversity"] for moment in moments], color="tab:green")
     below.set(xlabel="evaluations", ylabel="diversity (uniform = 1)", yscale="log")
-    return _saved(figure, folder / "convergence.png")
+    return save_figure(figure, folder / "convergence.png")
 
 
 def plot_evaluations(
@@ -103,7 +103,7 @@ def plot_evaluations(
     # A spreadsheet may have sorted the table.
     records = sorted(records, key=lambda one: (one.stage != "search", one.generation, one.number))
     done = [record for record in records if record.status == Status.OK]
-    if not done or (figure := _figure(10, 7)) is None:
+    if not done or (figure := new_figure(10, 7)) is None:
         return None
     values = np.array([record.values[: columns.outputs] for record in done])
     minimized = values * columns.signs
@@ -117,7 +117,7 @@ def plot_evaluations(
         first.set(xlabel="evaluations", ylabel="value")
         if shares:  # unknown for few evaluations
             second = figure.add_subplot(2, 3, 3)
-            second.barh(range(len(shares)), shares.values(), tick_label=[*map(_name, shares)])
+            second.barh(range(len(shares)), shares.values(), tick_label=[*map(axis_label, shares)])
             second.invert_yaxis()
             second.set_xlabel("importance")
         order = np.lexsort((minimized[:, 0], ~best))
@@ -128,19 +128,20 @@ def plot_evaluations(
         first.plot(*values[~best, :2].T, ".", color="#bbbbbb", label="evaluations")
         first.plot(*values[best, :2].T, "o", color="C1", markersize=4, label="not dominated")
         first.set(xlabel="value 1", ylabel="value 2")
-        first.set_xscale(_scale(values[:, 0]))
-    first.set_yscale(_scale(values[:, :2][:, -1]))
+        first.set_xscale(axis_scale(values[:, 0]))
+    first.set_yscale(axis_scale(values[:, :2][:, -1]))
     first.legend()
     _parallel(figure.add_subplot(2, 1, 2), columns, done, best)
-    return _saved(figure, folder / "evaluations.png")
+    return save_figure(figure, folder / "evaluations.png")
 
 
-def _name(name: str) -> str:
+def axis_label(name: str) -> str:
     """Return the name of a variable as a label that leaves room for the plot."""
     return "\n".join(map(literal, textwrap.wrap(name, 24)))
 
 
-def _scale(values: NDArray[np.float64]) -> str:
+def axis_scale(values: NDArray[np.float64]) -> str:
+    """Return a logarithmic scale for positive values that span more than two decades."""
     return "log" if values.min() > 0 and values.max() > 100 * values.min() else "linear"
 
 
@@ -155,12 +156,12 @@ def _parallel(axes: Any, columns: "Columns", done: list["Record"], best: NDArray
         shown = lines[:: -(-len(lines) // _LINES) or 1].T
         axes.plot(places, shown, ".-", color=color, linewidth=width, markersize=3)
     crowded = len(places) * max(map(len, columns.names)) > 100  # letters that fit side by side
-    axes.set_xticks(places, [*map(_name, columns.names)], rotation=90 if crowded else 0)
+    axes.set_xticks(places, [*map(axis_label, columns.names)], rotation=90 if crowded else 0)
     title = f"the best {best.sum():,} of {len(done):,} in colour"
     axes.set(ylabel="position in the range", title=title)
 
 
-def _figure(width: float, height: float) -> Any:
+def new_figure(width: float, height: float) -> Any:
     """Return an empty figure for files, size in inches; None without matplotlib."""
     try:
         from matplotlib.figure import Figure
@@ -169,7 +170,7 @@ def _figure(width: float, height: float) -> Any:
     return Figure(figsize=(width, height), layout="tight")
 
 
-def _saved(figure: Any, path: Path) -> Path:
+def save_figure(figure: Any, path: Path) -> Path:
     """Save a figure; a plot of a run goes beside a user's file of its name."""
     content = _as_png(figure)
     is_taken = path.name in plot_names(*PLOTS) and exists(path)

@@ -89,7 +89,7 @@ def check_metric(key: str, metric: str | None, regression: bool) -> None:
         )
 
 
-class LossWatch:
+class ExplosionCheck:
     """Warns once of a loss that is finite, but far above that of the untrained model.
 
     Guessing has the loss log(classes); that is no explosion, also for a pretrained model. Ranks

@@ -78,11 +78,11 @@ class ShardedSampler:
         """
         order, size = self._permutation(number), self.batch
         whole = order[: self.n // size * size].reshape(-1, size)
-        for own in whole[first:, _place(size, self._rank, self._size)]:
+        for own in whole[first:, shard_slice(size, self._rank, self._size)]:
             yield Shard(own, size)
         tail = order[whole.size :]
         if tail.size and first <= len(whole):
-            yield Shard(tail[_place(tail.size, self._rank, self._size)], tail.size)
+            yield Shard(tail[shard_slice(tail.size, self._rank, self._size)], tail.size)
 
     @whole_numbers
     def tasks(self, first: int, last: int) -> range:
@@ -98,13 +98,13 @@ class ShardedSampler:
         if epoch != self._drawn:
             self._drawn, self._order = epoch, self._permutation(epoch)
         samples = self._order[batch * self.batch : (batch + 1) * self.batch]
-        return Shard(samples[_place(samples.size, rank, self._size)], samples.size)
+        return Shard(samples[shard_slice(samples.size, rank, self._size)], samples.size)
 
     def _permutation(self, epoch: int) -> NDArray[np.int64]:
         return rng.philox(self._seed, "sampler", epoch).permutation(self.n)
 
 
-def _place(count: int, rank: int, size: int) -> slice:
+def shard_slice(count: int, rank: int, size: int) -> slice:
     """Return one of `size` parts that differ by one sample at most, the longer ones first."""
     least, longer = divmod(count, size)
     begin = rank * least + min(rank, longer)

@@ -10,10 +10,11 @@ from typing import Any
 
 from numpy.typing import NDArray
 
+from paropt_hpc._util.pickle_hooks import renamed_attributes
 from paropt_hpc._util.torch_compile import marked, uncompiled
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.train.batches import Batches, check_source, loses_features
-from paropt_hpc.train.samplers import _place
+from paropt_hpc.train.samplers import shard_slice
 from paropt_hpc.train.strategies.parameter_server import ParameterServer
 from paropt_hpc.train.strategies.server_checks import Finding
 from paropt_hpc.train.strategies.torch_optimizer import TorchOptimizer
@@ -55,6 +56,7 @@ class Epochs:
         return len(self._source)
 
 
+@renamed_attributes(_owed="_pending")
 class TaskIterator:
     """Yields the tasks of a rank, and sees to it that the server gets one answer for each.
 
@@ -70,7 +72,7 @@ class TaskIterator:
     ) -> None:
         self._server, self._flat, self._after_epoch = server, flat, after_epoch
         self._loop: weakref.ref[_Loop] | None = None  # weak, so that `break` closes it
-        self._owed: tuple[int, int] | None = None  # the samples of a task that awaits its step
+        self._pending: tuple[int, int] | None = None  # the samples of a task that awaits its step
 
     def tasks(self, steps: int) -> Epochs:
         """See `Replica.tasks`."""
@@ -90,7 +92,7 @@ class TaskIterator:
 
     def take_step(self) -> tuple[int, int] | None:
         """Note a step, and return the samples of its task, if it has one."""
-        samples, self._owed = self._owed, None
+        samples, self._pending = self._pending, None
         if id(self._server) in _dealing and samples is None:
             raise ConfigError(
                 "expected one step for each batch that the server deals out, got a second; add up "
@@ -129,7 +131,7 @@ class TaskIterator:
         def load(number: int, part: int) -> tuple[Any, tuple[int, int] | None]:
             if part >= parts[number]:
                 return None, None
-            rows = _place(size := batches.sizes[number], part, parts[number])
+            rows = shard_slice(size := batches.sizes[number], part, parts[number])
             return batches.part(number, rows), (rows.stop - rows.start, size)
 
         yield from self._deal((len(parts) - 1) * workers + parts[-1] if parts else 0, load)
@@ -146,10 +148,10 @@ class TaskIterator:
         _dealing[id(server)] = server
         try:
             while (task := server.task) is not None:
-                item, self._owed = load(*divmod(task, server.workers))
-                if self._owed is not None:
+                item, self._pending = load(*divmod(task, server.workers))
+                if self._pending is not None:
                     yield item
-                    if self._owed is None:
+                    if self._pending is None:
                         continue
                     server.note_finding(Finding.SKIPPED)
                 with self._flat() as params:
@@ -160,7 +162,7 @@ class TaskIterator:
                 return
         finally:
             del _dealing[id(server)]
-            self._owed = self._loop = None
+            self._pending = self._loop = None
         with self._flat() as params:
             server.end_phase(params)
         self._after_epoch()

@@ -21,7 +21,7 @@ from paropt_hpc.kernels.rng import philox
 from paropt_hpc.train.config import Config
 from paropt_hpc.train.losses import one_output
 from paropt_hpc.train.models import Batch, Model
-from paropt_hpc.train.torch_seeding import drawing
+from paropt_hpc.train.torch_seeding import seeded
 
 #: takes the module's output and the labels, returns the mean loss over the samples
 Loss = Callable[[Any, Tensor], Tensor]
@@ -99,7 +99,7 @@ class TorchModel(Model):
         if n == 0 and not self.collective:
             return 0.0, gradient
         self._view(params, gradient)
-        with drawing(self._first_draw + self._steps):
+        with seeded(self._first_draw + self._steps):
             output, loss = self._forward(batch)
         if not self.collective:
             self._backward(loss, ready)
@@ -164,12 +164,14 @@ class TorchModel(Model):
                 vars(layer)["reduce"] = reduce
         self._comm = comm
         self._first_draw = int(philox(self._seed, "draws", comm.rank).integers(2**62))
-        self._take_over(self._kept().values())
+        self._copy_from_rank_0(self._kept().values())
 
     def end_epoch(self) -> None:
         """Copy the buffers from rank 0; collective."""
         kept = self._kept().items()
-        self._take_over(tensor for name, tensor in kept if f"module/{name}" not in self.shared)
+        self._copy_from_rank_0(
+            tensor for name, tensor in kept if f"module/{name}" not in self.shared
+        )
 
     def state_dict(self) -> dict[str, Any]:
         """Return buffers, frozen parameters and the number of steps, no copies; local."""
@@ -192,7 +194,7 @@ class TorchModel(Model):
         state = self.module.state_dict().items()
         return {k: v for k, v in state if k not in self._trained and isinstance(v, Tensor)}
 
-    def _take_over(self, tensors: Iterable[Tensor]) -> None:
+    def _copy_from_rank_0(self, tensors: Iterable[Tensor]) -> None:
         """Overwrite tensors with those of rank 0; collective."""
         for tensor in tensors:
             in_place(tensor, lambda one: self._comm.broadcast(as_bytes(one)))

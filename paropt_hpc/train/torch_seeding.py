@@ -19,7 +19,7 @@ def seed(number: int) -> None:
 
 
 @contextmanager
-def drawing(number: int) -> Iterator[None]:
+def seeded(number: int) -> Iterator[None]:
     """Make random numbers in the block depend on `number` alone; other threads wait to enter."""
     with _lock:
         seed(number)

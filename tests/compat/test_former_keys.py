@@ -9,7 +9,7 @@ from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.experiments.optimise import load_tuning, optimise
 from paropt_hpc.experiments.pinned_defaults import record_sweep
-from paropt_hpc.experiments.runner import run_cells
+from paropt_hpc.experiments.runner import run_sweep
 from paropt_hpc.experiments.sweep import load_sweep
 from paropt_hpc.train import load_config, train
 from paropt_hpc.train.config import stored_config
@@ -116,7 +116,7 @@ def test_a_sweep_has_them_only_once_it_has_begun():
         load_sweep(FILE)
     record_sweep(FOLDER)
     states = []
-    run_cells(load_sweep(FILE), FILE, FOLDER, lambda _, state: states.append(state))
+    run_sweep(load_sweep(FILE), FILE, FOLDER, lambda _, state: states.append(state))
     assert states == ["done", "done"]
     assert stored_config(FOLDER / "wire-float16-seed-1").exchange.dtype == "float16"
 

@@ -9,7 +9,7 @@ import pytest
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.experiments.optimise import load_tuning, optimise
-from paropt_hpc.experiments.runner import run_cells
+from paropt_hpc.experiments.runner import run_sweep
 from paropt_hpc.experiments.sweep import load_sweep
 from paropt_hpc.metaheuristics.settings.config import load_search
 from paropt_hpc.runs import read_summary
@@ -81,7 +81,7 @@ def test_a_tuning_goes_on_with_the_same_columns():
 def test_a_sweep_is_completed_with_the_same_classes():
     add_a_windows_comment("sweep.toml", "fish.toml")
     shutil.rmtree(run := Path("runs/sweep/ranks-1-seed-1"))
-    run_cells(load_sweep(path := Path("sweep.toml")), path, run.parent, lambda *_: None)
+    run_sweep(load_sweep(path := Path("sweep.toml")), path, run.parent, lambda *_: None)
     assert len(load_model(run).labels) == 2
 
 

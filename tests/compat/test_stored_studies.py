@@ -14,7 +14,7 @@ from paropt_hpc.errors import ConfigError, VersionError
 from paropt_hpc.experiments import pinned_defaults
 from paropt_hpc.experiments.optimise import load_tuning, optimise
 from paropt_hpc.experiments.pinned_defaults import record_sweep
-from paropt_hpc.experiments.runner import check_settings, run_cells
+from paropt_hpc.experiments.runner import check_settings, run_sweep
 from paropt_hpc.experiments.sweep import config_of, load_sweep
 from paropt_hpc.train import defaults, load_config, train
 from paropt_hpc.train.config import stored_config
@@ -43,7 +43,7 @@ def test_the_remaining_runs_of_a_sweep_are_like_the_first():
     (FIRST / "defaults.json").unlink()
     BASE.write_text(IDLE)
     sweep, states = load_sweep(SWEEP), []
-    run_cells(sweep, SWEEP, FOLDER, lambda run, state: states.append(state))
+    run_sweep(sweep, SWEEP, FOLDER, lambda run, state: states.append(state))
     check_settings(sweep, SWEEP, FOLDER)
     assert states == ["done", "done"]
     second = stored_config(FOLDER / "ranks-1-seed-1")
@@ -84,7 +84,7 @@ def test_new_runs_follow_the_oldest_and_begun_ones_keep_their_settings(name, key
     as_of_0_6(FIRST)
     first_run(f"run.dir={FOLDER}/ranks-1-seed-1", "run.seed=1")
     SWEEP.write_text(SWEEP.read_text().replace("repeats = 2", "repeats = 3"))
-    run_cells(sweep := load_sweep(SWEEP), SWEEP, FOLDER, lambda *_: None)
+    run_sweep(sweep := load_sweep(SWEEP), SWEEP, FOLDER, lambda *_: None)
     check_settings(sweep, SWEEP, FOLDER)
     found = [stored_config(FOLDER / run.name).strategy.get(key) for run in sweep.runs()]
     assert found == [old, new, old]

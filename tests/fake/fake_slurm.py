@@ -389,8 +389,8 @@ class Slurm(Commands):
         ready = f"echo standing by in step {number};" * int(options.get("ntasks", 1))
         if code := self.site["helpers"].get(name, ready if name == "paropt-standby" else ""):
             command = ["bash", "-c", code]
-        elif name == "paropt-witness":
-            raise Failure("", self._witness(command, environ))
+        elif name == "paropt-signal-monitor":
+            raise Failure("", self._monitor(command, environ))
         elif name:
             return ""
         return os.execvpe(command[0], command, environ)
@@ -422,7 +422,7 @@ class Slurm(Commands):
         if "overlap" not in options and any("overlap" not in one["options"] for one in running):
             raise Failure(refusal + "Requested nodes are busy")
 
-    def _witness(self, command, environ):
+    def _monitor(self, command, environ):
         """Run it as a child, and return the status that srun has for its task."""
         child = os.posix_spawnp(command[0], command, environ)
         for number in signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM:

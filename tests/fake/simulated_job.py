@@ -68,7 +68,7 @@ class Start:
         self._bypasses_task = bypasses_task
         self._records = MemoryRecords()
         self._stop = SimpleNamespace(number=0)
-        self._witness = SimpleNamespace(number=0, close=lambda: None)
+        self._monitor = SimpleNamespace(number=0, close=lambda: None)
         self._saved_at = math.inf
         self._killed_at = LIMIT + KILL_WAIT
         self._status = None
@@ -76,11 +76,11 @@ class Start:
 
     def run(self, monkeypatch, notes):
         """Return the job's status, or None if it is requeued."""
-        lookout = SimpleNamespace(may_handle=self._handles, update=lambda: None, close=lambda: None)
+        probe = SimpleNamespace(may_handle=self._handles, update=lambda: None, close=lambda: None)
         for module in (loop, time_limit, stopwatch):
             monkeypatch.setattr(module, "time", self)
-        monkeypatch.setattr(time_limit, "HandlerProbe", lambda *_, **__: lookout)
-        monkeypatch.setattr(loop, "SignalMonitor", lambda *_: self._witness)
+        monkeypatch.setattr(time_limit, "HandlerProbe", lambda *_, **__: probe)
+        monkeypatch.setattr(loop, "SignalMonitor", lambda *_: self._monitor)
         monkeypatch.setattr(loop, "ExitRecords", lambda *_: contextlib.nullcontext(self._records))
         monkeypatch.setattr(loop.restart_state, "why_no_progress", lambda *_: "")
         monkeypatch.setattr(subprocess, "Popen", self._begin)
@@ -141,8 +141,8 @@ class Start:
         if self.plan.warning:
             self._stop.number = self.plan.warning
         else:
-            self._witness.number = self.plan.stop_signals[-1]
-            self._to_task(self._witness.number)
+            self._monitor.number = self.plan.stop_signals[-1]
+            self._to_task(self._monitor.number)
 
     def _handles(self, number):
         is_ready = self.now >= self.begun + self.program.startup

@@ -153,7 +153,7 @@ def test_a_stop_is_noticed_however_the_job_asks_for_gpus(slurm, folder, options)
     slurm.run("scancel", "--signal=TERM", job.number)
     assert job.end() == ("FAILED", 0), job.log()
     assert "status 0 after a signal" in job.log(), job.log()
-    assert "paropt-witness has not started" not in job.log()
+    assert "paropt-signal-monitor has not started" not in job.log()
     assert "not all nodes stand by" not in job.log()
 
 

@@ -85,9 +85,9 @@ def latest_signal(answers: Iterable[float]) -> float:
     return needed if needed > LAST_MOMENT else 0
 
 
-def slurm_has_signalled(job: JobState, witnessed: int, stop_signals: Sequence[int]) -> bool:
-    """Return whether Slurm has asked the ranks to stop; `witnessed` is a signal to all steps."""
-    return job.preempted or not job.is_running or (witnessed > 0 and witnessed in stop_signals)
+def slurm_has_signalled(job: JobState, monitored: int, stop_signals: Sequence[int]) -> bool:
+    """Return whether Slurm has asked the ranks to stop; `monitored` is a signal to all steps."""
+    return job.preempted or not job.is_running or (monitored > 0 and monitored in stop_signals)
 
 
 class Ending(NamedTuple):
@@ -223,17 +223,17 @@ def _have_one_end(exits: Sequence[ZeroExit]) -> bool:
     return False
 
 
-def sort_exit(
-    new: ZeroExit, doubtful: list[ZeroExit], saves: list[ZeroExit], restarts: int
+def classify_exit(
+    new: ZeroExit, undecided: list[ZeroExit], saves: list[ZeroExit], restarts: int
 ) -> tuple[list[ZeroExit], list[ZeroExit]]:
     """Return the starts that may have finished, and those that have obeyed, after a `new` one.
 
-    A program that obeys may yet ignore the signal in its last part. So the doubt returns if it
+    A program that obeys may yet ignore the signal in its last part. So it is checked again if it
     answers differently, and now and then. A trial could cost it a save, and needs better evidence.
     """
-    if not doubtful and new.is_like(saves) and restarts % _RECHECK:
+    if not undecided and new.is_like(saves) and restarts % _RECHECK:
         return [], saves
-    exits = [*doubtful, new][:3]
+    exits = [*undecided, new][:3]
     if len(exits) != 2:
         return exits, saves
     if new.is_like(saves) or _obeys(*exits):

@@ -1,7 +1,8 @@
 """A job step that tells whether any process of the job could act on a signal.
 
-The step is named ``paropt-lookout``, and runs `handler_scan` on every node, shortly before the time
-limit. It needs Slurm 22.05. Whatever it cannot see counts as a process that handles the signal.
+The step is named ``paropt-handler-probe``, and runs `handler_scan` on every node, shortly before
+the time limit. It needs Slurm 22.05. Whatever it cannot see counts as a process that handles the
+signal.
 """
 
 import os
@@ -14,7 +15,7 @@ from typing import NamedTuple
 
 from paropt_hpc._util.stopwatch import Stopwatch
 from paropt_hpc.cluster.supervisor import handler_scan, job_steps
-from paropt_hpc.cluster.supervisor.scontrol import LOOKOUT, Controller
+from paropt_hpc.cluster.supervisor.scontrol import HANDLER_PROBE, Controller
 
 # All in seconds.
 _PATIENCE = 5  # for the first reports, and for a new step to show its processes
@@ -49,7 +50,7 @@ class HandlerProbe:
             script = handler_scan.__file__, controller.environ["SLURM_JOB_ID"], records
             python = sys.executable, "-I", "-S"
             self._srun = subprocess.Popen(
-                [*job_steps.on_each_node(hosts, LOOKOUT), "--input=all", *python, *script],
+                [*job_steps.on_each_node(hosts, HANDLER_PROBE), "--input=all", *python, *script],
                 env=job_steps.helper_environment(controller.environ, hosts),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,

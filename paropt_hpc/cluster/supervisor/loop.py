@@ -226,7 +226,7 @@ class Supervisor:
             if command is commands[-1] and not self._has_begun:
                 self._note_begin()
             process = subprocess.Popen(command, env=environ | records.variables)
-            if status := records.status(self._watch(process, hosts, monitor, records)):
+            if status := records.status(self._wait_for(process, hosts, monitor, records)):
                 return status
         return 0
 
@@ -236,7 +236,7 @@ class Supervisor:
         )
         return by_slurm or self._countdown.has_warned or self._is_asked_to_stop()
 
-    def _watch(
+    def _wait_for(
         self,
         process: subprocess.Popen[bytes],
         hosts: tuple[str, ...],

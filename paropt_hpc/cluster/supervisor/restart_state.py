@@ -113,7 +113,7 @@ class RestartHistory:
         """Remember a start that has either saved or finished."""
         notes = self._notes
         earlier = notes.zero_exits[:-1] if self._is_trial else notes.zero_exits
-        notes.zero_exits, notes.saves = decisions.sort_exit(
+        notes.zero_exits, notes.saves = decisions.classify_exit(
             new, earlier, notes.saves, self._restarts
         )
         notes.save()

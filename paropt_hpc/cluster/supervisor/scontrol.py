@@ -13,8 +13,8 @@ from paropt_hpc.cluster import slurm_commands
 from paropt_hpc.cluster.supervisor import job_steps
 from paropt_hpc.cluster.supervisor.decisions import JobState
 
-STANDBY, WITNESS = "paropt-standby", "paropt-witness"  # names of steps
-LOOKOUT = "paropt-lookout"
+STANDBY, SIGNAL_MONITOR = "paropt-standby", "paropt-signal-monitor"  # names of steps
+HANDLER_PROBE = "paropt-handler-probe"
 _RETRY = 5  # seconds
 _MAX_PROBE = 30  # seconds for all nodes to start a task
 _OVERLAP_SINCE = 22  # the year in Slurm's version
@@ -120,7 +120,7 @@ class Controller:
             step["StepId"]
             for step in slurm_commands.records(done.stdout)
             if re.search(r"\.[0-9]+$", step.get("StepId", ""))
-            and step.get("Name") not in (STANDBY, WITNESS, LOOKOUT)
+            and step.get("Name") not in (STANDBY, SIGNAL_MONITOR, HANDLER_PROBE)
         }
 
     def hides_steps(self) -> bool:

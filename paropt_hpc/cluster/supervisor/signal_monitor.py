@@ -3,8 +3,8 @@
 ``scancel --signal``, ``#SBATCH --signal`` and a preemption reach the ranks but not the batch
 script, and the status of the ranks does not always tell.
 
-The step is named ``paropt-witness``, and needs Slurm 22.05. Without it, such a job is requeued only
-if the ranks exit with status 0 or 75.
+The step is named ``paropt-signal-monitor``, and needs Slurm 22.05. Without it, such a job is
+requeued only if the ranks exit with status 0 or 75.
 """
 
 import contextlib
@@ -15,12 +15,12 @@ from collections.abc import Sequence
 
 from paropt_hpc.cluster.slurm_commands import await_lines
 from paropt_hpc.cluster.supervisor import job_steps
-from paropt_hpc.cluster.supervisor.scontrol import WITNESS, Controller
+from paropt_hpc.cluster.supervisor.scontrol import SIGNAL_MONITOR, Controller
 
 _log = logging.getLogger(__name__)
 
 _PATIENCE = 10  # seconds for the step to start, and to end
-_READY = "the witness is ready"
+_READY = "the monitor is ready"
 _USERS_SIGNALS = {signal.SIGHUP, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2}
 
 
@@ -39,7 +39,7 @@ class SignalMonitor:
         others = " ".join(f"{one:d}" for one in sorted(_USERS_SIGNALS) if one not in stop_signals)
         echo = "sh", "-c", f"trap '' {others}; exec cat"
         self._srun = subprocess.Popen(
-            [*job_steps.on_each_node([node], WITNESS), *where, *echo],
+            [*job_steps.on_each_node([node], SIGNAL_MONITOR), *where, *echo],
             env=job_steps.helper_environment(controller.environ, hosts),
             bufsize=0,
             stdin=subprocess.PIPE,
@@ -50,7 +50,7 @@ class SignalMonitor:
             _log.warning(
                 "the step %s has not started, so status 0 after `scancel --signal` may count as "
                 "finished; give paropt run the option --result",
-                WITNESS,
+                SIGNAL_MONITOR,
             )
 
     @property

@@ -20,7 +20,7 @@ from paropt_hpc.cluster.supervisor.job_env import job_variables
 from paropt_hpc.cluster.supervisor.job_steps import with_recorded_status
 from paropt_hpc.cluster.supervisor.loop import Supervisor
 from paropt_hpc.cluster.supervisor.plan import (
-    _THREADS,
+    THREAD_VARIABLES,
     BatchScript,
     Plan,
     Request,
@@ -78,16 +78,16 @@ def missing_lines(
 
 def _threads_line(variables: Mapping[str, str], environ: Mapping[str, str]) -> str:
     """Return the numbers of threads that the program gets, and which were found in `environ`."""
-    kept = [f"{name}={variables[name]}" for name in _THREADS if environ.get(name)]
-    chosen = [f"{name}={variables[name]}" for name in _THREADS if not environ.get(name)]
+    kept = [f"{name}={variables[name]}" for name in THREAD_VARIABLES if environ.get(name)]
+    chosen = [f"{name}={variables[name]}" for name in THREAD_VARIABLES if not environ.get(name)]
     parts = (("keeping", kept), ("setting", chosen))
     return "; ".join(" ".join([verb, *values]) for verb, values in parts if values)
 
 
 def idle_cpus(variables: Mapping[str, str], cpus: int) -> str:
     """Return how many of a task's CPUs its numbers of threads leave idle; empty for none."""
-    counts = {name: _thread_count(variables[name]) or cpus for name in _THREADS}
-    if not (low := [name for name in _THREADS if counts[name] < cpus]):
+    counts = {name: _thread_count(variables[name]) or cpus for name in THREAD_VARIABLES}
+    if not (low := [name for name in THREAD_VARIABLES if counts[name] < cpus]):
         return ""
     # The others follow OMP_NUM_THREADS, unless they are set themselves.
     name = low[0]

@@ -94,9 +94,9 @@ class Countdown:
         if number and (when := records.signal_time(number)):
             self._signal_times.append(when)
 
-    def advance(self, job: JobState, records: ExitRecords, witnessed: int) -> None:
-        """Keep up with the job; `witnessed` is a signal that Slurm has sent to all steps."""
-        if witnessed and witnessed == self._plan.rank_warning and not self._signal_times:
+    def advance(self, job: JobState, records: ExitRecords, monitored: int) -> None:
+        """Keep up with the job; `monitored` is a signal that Slurm has sent to all steps."""
+        if monitored and monitored == self._plan.rank_warning and not self._signal_times:
             self._signal_times.append(time.time())  # ranks without `rank_wrapper` record nothing
         if self._has_stopped:
             return

@@ -14,7 +14,7 @@ from paropt_hpc.kernels.rng import philox
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.dataset import Dataset
 from paropt_hpc.train.models import Batch
-from paropt_hpc.train.torch_seeding import drawing
+from paropt_hpc.train.torch_seeding import seeded
 
 
 def adapt(found: Any, config: DataConfig, seed: int) -> Dataset:
@@ -56,7 +56,7 @@ class Items:
         """Fetch the samples with these indices; local."""
         if not len(rows):
             return self._none
-        with drawing(int(philox(self._seed, "items", zlib.crc32(rows.tobytes())).integers(2**62))):
+        with seeded(int(philox(self._seed, "items", zlib.crc32(rows.tobytes())).integers(2**62))):
             items = self._subset.__getitems__(rows.tolist())
         try:
             x, y = default_collate(items)

@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 _QUESTION, _ANSWER = Tag.GOSSIP_QUESTION, Tag.GOSSIP_ANSWER
 
 
-def meet(params: Array, question: Array, asking: bool) -> None:
+def average_pair(params: Array, question: Array, asking: bool) -> None:
     """Move `params` to the mean of both, in place, and overwrite `question` with the answer.
 
     Only a third of the way if this rank is `asking` as well.
@@ -227,7 +227,7 @@ class AsyncGossip(Mixing, Asynchronous):
         for asker in [a for a, request in self._questions.items() if request.Test()]:
             del self._questions[asker]
             question = like(self._buffers[asker], params)
-            meet(params, question, asking=bool(self._asked))
+            average_pair(params, question, asking=bool(self._asked))
             copy_to_host(question, self._buffers[asker])
             self._answering[asker] = mail.post(asker, _ANSWER, self._buffers[asker])
             self._moved += params.nbytes

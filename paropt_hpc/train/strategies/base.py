@@ -171,7 +171,7 @@ class Strategy(ABC):
         return merge(mean, only(states[0], self.shared))
 
 
-def optimizer_or_idle(optimizer: Optimizer | None) -> Optimizer:
+def optimizer_or_noop(optimizer: Optimizer | None) -> Optimizer:
     """Return the optimizer of a strategy that also works beside the loop's own."""
     if hasattr(optimizer, "param_groups") and not hasattr(optimizer, "update"):
         raise ConfigError(

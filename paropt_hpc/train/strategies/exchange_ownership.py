@@ -97,7 +97,7 @@ def claim_exchange(owner: Owner) -> None:
         if earlier is not owner and part in _parts(earlier):
             _hand_over(earlier)
         _owners[part] = owner
-    _watch(owner, owner.exchange, set())
+    _attach_views(owner, owner.exchange, set())
     owner._shapes = getattr(owner.exchange, "shapes", ())
 
 
@@ -130,7 +130,7 @@ def _hand_over(earlier: Owner) -> None:
     earlier._views = list(views.values())
 
 
-def _watch(owner: Owner, part: Any, visited: set[int]) -> None:
+def _attach_views(owner: Owner, part: Any, visited: set[int]) -> None:
     """Give an owner a view of each part that has copies, even if its last owner is gone."""
     visited.add(id(part))
     shared = _shared.get(id(part))
@@ -139,7 +139,7 @@ def _watch(owner: Owner, part: Any, visited: set[int]) -> None:
         owner._views = [*owner._views, _View(shared, part)]
     for value in getattr(part, "__dict__", {}).values():
         if isinstance(value, _PARTS) and id(value) not in visited:
-            _watch(owner, value, visited)
+            _attach_views(owner, value, visited)
 
 
 def _changes(part: Any, before: dict[str, Any]) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._util.pickle_hooks import renamed_attributes
 from paropt_hpc.compress import Compressor
 from paropt_hpc.kernels.arrays import Scratch, add_scaled, norm
 from paropt_hpc.train.optimizers import Optimizer
@@ -42,6 +43,7 @@ class _Group:
         return length * math.sqrt(1 - (1 - present) * min(1.0, noise))
 
 
+@renamed_attributes(doubtful="unconfirmed")
 class ServerSlice:
     """A server's slice of the parameters, and the gradients of the updates that are not final.
 
@@ -51,7 +53,7 @@ class ServerSlice:
     """
 
     #: a speculation has not moved; the next update shows whether a real one would have
-    doubtful = False
+    unconfirmed = False
     #: copies of the optimizer do not work, as if it kept the vector of its first call
     unpredictable = False
 
@@ -103,11 +105,11 @@ class ServerSlice:
         """Apply the oldest open update to the final parameters."""
         group = self._groups.pop(0)
         group.gradients, group.norm = self._complete, None  # no further one will come
-        if self.doubtful and not self.unpredictable:
+        if self.unconfirmed and not self.unpredictable:
             moved = self._predict(before := self.params.copy(), [group])
             self._apply(self._optimizer, self.params, group)
             self.unpredictable |= not moved and checksum(self.params) != checksum(before)
-            self.doubtful = False
+            self.unconfirmed = False
         else:
             self._apply(self._optimizer, self.params, group)
         if self._averages:
@@ -123,7 +125,7 @@ class ServerSlice:
             self.speculation = np.empty_like(self.params)
         self.speculation[:] = self.params
         if updates and not self.unpredictable:
-            self.doubtful |= not self._predict(self.speculation, self._groups[:updates])
+            self.unconfirmed |= not self._predict(self.speculation, self._groups[:updates])
 
     def _predict(self, vector: NDArray[Any], groups: list[_Group]) -> bool:
         """Advance a copy of the final parameters; False if a user's optimizer does not move it."""

@@ -155,7 +155,7 @@ def test_compare_has_a_column_for_each_run(paropt):
 @pytest.mark.usefixtures("finished")
 def test_compare_plots_the_metrics_of_each_run_under_its_name(paropt, monkeypatch):
     saved = MagicMock()
-    monkeypatch.setattr(plots, "_saved", saved)
+    monkeypatch.setattr(plots, "save_figure", saved)
     paropt("compare a/dense a/topk --plot out.png")
     drawn, path = saved.call_args.args
     by_time, by_bytes = ([line.get_xydata().tolist() for line in a.lines] for a in drawn.axes)
@@ -163,7 +163,7 @@ def test_compare_plots_the_metrics_of_each_run_under_its_name(paropt, monkeypatc
     assert by_time == [[[1, 3], [4, 0.02]], [[2, 20], [9, 0.5]]]
     assert by_bytes == [[[3, 3], [12, 0.02]], [[6, 20], [27, 0.5]]]
     assert [text.get_text() for text in drawn.axes[0].get_legend().texts] == ["dense", "topk"]
-    monkeypatch.setattr(plots, "_figure", lambda *size: None)
+    monkeypatch.setattr(plots, "new_figure", lambda *size: None)
     assert "--plot needs matplotlib" in paropt("compare a/topk --plot out.png", 2).err[0]
 
 

@@ -75,7 +75,7 @@ def test_only_fresh_reports_on_all_nodes_and_steps_rule_a_handler_out(
     slurm, monkeypatch, second_node, listed, seconds, may_handle
 ):
     reports = f"a prolog\n{handler_scan.MARK} 0 2 program\n{handler_scan.MARK} {second_node}"
-    slurm.configure(helpers={"paropt-lookout": f"cat <<< '{reports}'; cat"})
+    slurm.configure(helpers={"paropt-handler-probe": f"cat <<< '{reports}'; cat"})
     clock = SimpleNamespace(read=lambda: 0)
     monkeypatch.setattr(handler_probe, "Stopwatch", lambda _: clock)
     controller = SimpleNamespace(steps=lambda: listed, has_overlapping_steps=lambda: True)
@@ -86,5 +86,5 @@ def test_only_fresh_reports_on_all_nodes_and_steps_rule_a_handler_out(
         step.update(60)
         clock.read = lambda: seconds
         assert step.may_handle(signal.SIGTERM) == may_handle
-    (started,) = slurm.started("paropt-lookout")
+    (started,) = slurm.started("paropt-handler-probe")
     assert started["options"]["input"] == "all"  # each task ends with its input

@@ -9,7 +9,7 @@ import pytest
 from fake_slurm import TIMED_OUT
 
 from paropt_hpc.cluster.supervisor.decisions import JobState
-from paropt_hpc.cluster.supervisor.scontrol import WITNESS, Controller
+from paropt_hpc.cluster.supervisor.scontrol import SIGNAL_MONITOR, Controller
 from paropt_hpc.cluster.supervisor.start import shares_cores
 
 START, END = 1_700_000_000, 1_700_003_600
@@ -75,7 +75,7 @@ def test_the_script_the_nodes_and_the_settings_are_read(slurm, controller):
 
 def test_the_steps_of_the_program_are_listed_and_signalled(slurm, controller):
     signalled = []
-    slurm.steps = lambda: {"0": WITNESS, "1": "a", "2": "b"}
+    slurm.steps = lambda: {"0": SIGNAL_MONITOR, "1": "a", "2": "b"}
     slurm.signal = lambda *what: signalled.append(what)
     assert (controller.steps(), controller.hides_steps()) == ({"7.1", "7.2"}, False)
     assert controller.signal("TERM", ["7.1", "7.2"])

@@ -37,7 +37,7 @@ class SlowStart(Start):
         self._ends_at = min(LIMIT + late, self._cancelled)
         self._killed_at = self._ends_at + KILL_WAIT
         self._has_ended = False
-        self._witness.close = lambda: self.sleep(events.get("closing", 0))
+        self._monitor.close = lambda: self.sleep(events.get("closing", 0))
         self._commands = Commands()
         self._commands.job = self._job
         self._commands.steps = lambda: {"0": "program"} if self._status is None else {}
@@ -190,7 +190,7 @@ def test_a_program_that_finishes_while_slurm_is_silent_does_not_run_again(run, s
 
 
 @pytest.mark.parametrize("has_records", [False, True])
-def test_nor_does_one_whose_witness_ends_only_after_the_limit(run, monkeypatch, has_records):
+def test_nor_does_one_whose_signal_monitor_ends_only_after_the_limit(run, monkeypatch, has_records):
     monkeypatch.setattr(job_steps, "has_records", lambda *_: has_records)
     start = run(Program(400 - 7, "dies"), stalls(0), closing=10)
     assert (start.status, start.requests) == (0, 0)

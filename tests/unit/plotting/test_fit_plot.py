@@ -10,7 +10,7 @@ pytest.importorskip("matplotlib")
 
 @pytest.fixture
 def panels(tmp_path, monkeypatch):
-    monkeypatch.setattr(fit_plot, "_saved", lambda figure, path: figure.axes)
+    monkeypatch.setattr(fit_plot, "save_figure", lambda figure, path: figure.axes)
     return lambda **quantities: fit_plot.plot_fit(tmp_path, {"quantities": quantities})
 
 

@@ -18,7 +18,7 @@ SPACE = Space({"x": Real(2, 12), "y": Real(-1, 3)})
 @pytest.fixture
 def unsaved(monkeypatch):
     """Let a plot return its panels in place of a file."""
-    monkeypatch.setattr(plots, "_saved", lambda figure, path: figure.axes)
+    monkeypatch.setattr(plots, "save_figure", lambda figure, path: figure.axes)
 
 
 def write_metrics(folder, **columns):
@@ -65,7 +65,7 @@ def test_evaluations_are_drawn(tmp_path, outputs):
 
 def test_there_is_no_panel_for_an_unknown_importance(tmp_path, monkeypatch):
     drawn = []
-    monkeypatch.setattr(plots, "_saved", lambda figure, path: drawn.append(figure.axes))
+    monkeypatch.setattr(plots, "save_figure", lambda figure, path: drawn.append(figure.axes))
     records = [Record(0, np.array([0.5]), [1.0])]
     for shares in ({}, {"x": 1.0}):
         plot_evaluations(tmp_path, Columns(Space({"x": Real(0, 1)})), records, shares)
@@ -190,14 +190,14 @@ def test_a_front_has_the_first_two_objectives_with_their_own_scales(tmp_path):
     ("values", "scale"), [([51, 0.5], "log"), ([50, 0.5], "linear"), ([500, 0], "linear")]
 )
 def test_a_scale_is_logarithmic_beyond_two_decades(values, scale):
-    assert plots._scale(np.array(values)) == scale
+    assert plots.axis_scale(np.array(values)) == scale
 
 
 def test_a_plot_is_saved_without_a_warning_about_letters_that_a_font_has(tmp_path, caplog):
-    figure = plots._figure(1, 1)
+    figure = plots.new_figure(1, 1)
     figure.text(0, 0, "µ")
     path = tmp_path / "plot.png"
-    assert plots._saved(figure, path) == path
+    assert plots.save_figure(figure, path) == path
     assert path.read_bytes().startswith(PNG)
     assert "the plot lacks" not in caplog.text
 

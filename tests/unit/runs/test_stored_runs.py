@@ -15,7 +15,7 @@ from paropt_hpc import minimize
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, DataError, ParoptError, UsedFolderError
 from paropt_hpc.experiments.optimise import load_tuning, optimise
-from paropt_hpc.experiments.runner import check_settings, run_cells
+from paropt_hpc.experiments.runner import check_settings, run_sweep
 from paropt_hpc.experiments.sweep import config_of, load_sweep
 from paropt_hpc.metaheuristics.history.last_results import LastResults
 from paropt_hpc.plotting.plots import plot_training
@@ -307,7 +307,7 @@ def test_an_experiment_minds_changed_data_and_running_jobs():
     check_settings(sweep, path, RUN)
     log = put(f"{second.name}/log.txt")
     with running(RUN / second.name / ".lock"), pytest.raises(ConfigError, match="in use by"):
-        run_cells(sweep, path, RUN, lambda *_: None)
+        run_sweep(sweep, path, RUN, lambda *_: None)
     assert contents().items() >= log.items()
     write_data(last=1.0)
     with pytest.raises(DataError, match="has changed"):

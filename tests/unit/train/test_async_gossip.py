@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paropt_hpc.comm import topology
-from paropt_hpc.train.strategies.async_gossip import meet
+from paropt_hpc.train.strategies.async_gossip import average_pair
 
 GRAPHS = [
     topology.make(name, size)
@@ -26,7 +26,7 @@ def pairs_of(graph):
 def exchanged(x, asker, partner):
     x = x.copy()
     question = x[asker].copy()
-    meet(x[partner], question, asking=False)
+    average_pair(x[partner], question, asking=False)
     x[asker] += question
     return x
 
@@ -63,7 +63,7 @@ def test_the_mean_stays_if_answers_are_late(data):
             x[rank] += answers.pop(rank)
         elif rank in asked:
             partner, question = asked.pop(rank)
-            meet(x[partner], question, asking=partner in asked or partner in answers)
+            average_pair(x[partner], question, asking=partner in asked or partner in answers)
             answers[rank] = question
         else:
             partner = (rank + 1 + data.draw(st.integers(0, size - 2))) % size
@@ -87,7 +87,7 @@ def test_the_distance_also_falls_on_synchronous_ranks(size):
         questions, before = x.copy(), distance(x)
         x = x.copy()
         for asker, partner in enumerate(partners):
-            meet(x[partner % size], questions[asker], asking=True)
+            average_pair(x[partner % size], questions[asker], asking=True)
         x += questions  # the answers
         assert distance(x) < before + 1e-20  # up to rounding
     assert distance(x) < 1e-3 * distance(start)
