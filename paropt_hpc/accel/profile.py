@@ -23,7 +23,6 @@ from paropt_hpc.accel.profile_records import (
     EXACT,
     NO_SAVING,
     ROUNDED,
-    Kind,
     Records,
     Route,
     Times,
@@ -69,9 +68,7 @@ class Call:
         volume, has_saved_bytes = summed.volume(totals.sent, all_skipped - skipped)
         if summed.kind.has_tolerance:
             self._route = ROUNDED if has_saved_bytes else NO_SAVING
-        self._profile.record_sum(summed.kind, seconds, volume)
-        if trial:
-            self._profile.record_trial(summed.kind, trial, volume.scaled_to(summed.tried_bytes))
+        self._profile.record_sum(summed, seconds, volume, trial)
         totals.waiting = arrived - self._began - totals.setup
         totals.measuring = perf_counter() - arrived - seconds
 
@@ -101,19 +98,15 @@ class Profile:
             with self._lock:
                 self.records.add(call_site(), route, nbytes, totals)
 
-    def record_sum(self, kind: Kind, seconds: float, volume: Volume) -> None:
-        """Keep the time and the bytes of a sum that was taken, for the verdict."""
+    def record_sum(self, summed: Sum, seconds: float, volume: Volume, trial: Times | None) -> None:
+        """Keep the time and bytes of a sum that was taken, and of its trial, for the verdict."""
         with self._lock:
-            sums = self.records.sums[kind]
+            sums = self.records.sums[summed.kind]
             sums.seconds += seconds
             sums.volume = Volume.total([sums.volume, volume])
-
-    def record_trial(self, kind: Kind, trial: Times, volume: Volume) -> None:
-        """Keep those of a trial."""
-        with self._lock:
-            sums = self.records.sums[kind]
-            sums.trials.append(trial)
-            sums.tried = Volume.total([sums.tried, volume])
+            if trial:
+                sums.trials.append(trial)
+                sums.tried = Volume.total([sums.tried, volume.scaled_to(summed.tried_bytes)])
 
     def report(self, prefix: str = "") -> None:
         """Print the table and the verdict on rank 0."""

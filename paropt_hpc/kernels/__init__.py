@@ -1,5 +1,8 @@
 """Kernels on contiguous arrays, one module per kernel, native code or its NumPy reference.
 
+An array of a wrong dtype raises TypeError. One that is strided, misaligned, read-only, of a wrong
+length, or overlaps another raises ValueError. Nothing has been written then.
+
 A kernel runs on one OpenMP thread or on all of them. It uses all from about two million entries,
 700,000 encoded indices, or 260,000 entries of a quantized gradient: on fewer, waking threads costs
 more than it saves. `topk.select` keeps a workspace of 2k entries and 1 MB per thread.

@@ -5,8 +5,7 @@ sent yet, both in float32. A rank trains from its *anchor*, ``common - ahead * r
 the dtype of the parameters. Changes are measured from the rounded anchor, so ``common`` keeps what
 is too small for 16 bits. Every product is rounded before it is added.
 
-Top-k is exact within each block of `BLOCK` entries, and ties go to the lowest index. All functions
-raise TypeError or ValueError for an array of the wrong dtype, length or layout.
+Top-k is exact within each block of `BLOCK` entries, and ties go to the lowest index.
 """
 
 import functools

@@ -23,8 +23,7 @@ An outlier or a NaN leaves no lasting trace: its block keeps no residual, and th
 bounded factor, or not at all. A block with an entry that is not finite decodes to NaN.
 
 Residual and square are uint16 arrays with the bits of bfloat16 numbers. They start as zeros, and
-have `padded` entries. All functions raise TypeError or ValueError for an array of the wrong dtype,
-length or layout. docs/reference/message-format.md describes the bytes.
+have `padded` entries. docs/reference/message-format.md describes the bytes.
 
 References
 ----------

@@ -105,14 +105,6 @@ def encode(
     ndarray, uint8
         The encoded bytes, a view of `out` if given.
 
-    Raises
-    ------
-    TypeError
-        If an array has the wrong dtype.
-    ValueError
-        If the indices are not strictly ascending or not in [0, n), or an array is strided,
-        misaligned, read-only or too short.
-
     Notes
     -----
     Rice codes are optimal prefix codes for geometric gaps: S. W. Golomb, "Run-length encodings",

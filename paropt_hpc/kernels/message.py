@@ -142,14 +142,6 @@ def encode(
     -------
     ndarray, uint8
         The message, a view of `out` if given.
-
-    Raises
-    ------
-    TypeError
-        If an array has the wrong dtype.
-    ValueError
-        If the indices are not as above, or an array is strided,
-        misaligned, read-only or too short.
     """
     n, _ = check_counts(n)
     values = without_tensor(values)
@@ -233,8 +225,6 @@ def decode(data: Any, out: tuple[NDArray[Any], NDArray[Any]] | None = None) -> D
     ------
     MessageError
         If the bytes are not exactly one valid message.
-    TypeError, ValueError
-        If `out` does not fit, overlaps `data`, or is strided, misaligned or read-only.
     """
     memory = memory_of(data if out is None else out[0])
     data = memory.to_bytes("data", data)
@@ -265,8 +255,6 @@ def decode_add(data: Any, dense: NDArray[Any], scale: float = 1) -> None:
     MessageError
         If the bytes are not exactly one valid message, or the length or the dtype of `dense` does
         not match it. Everything is checked before the first write, so that `dense` is unchanged.
-    TypeError, ValueError
-        If `dense` has the wrong dtype, or is strided, misaligned or read-only.
     """
     memory = memory_of(dense)
     data = memory.to_bytes("data", data)
@@ -302,9 +290,6 @@ def decode_sum(
     ------
     MessageError
         As `decode_add`; `dense` is then unchanged.
-    TypeError, ValueError
-        If an array has the wrong dtype, is strided, misaligned, read-only or too short, or
-        overlaps another.
     """
     check_array("dense", dense, FLOATS, writable=True)
     if workspace is None:
@@ -344,8 +329,6 @@ def decode_merge(
     ------
     MessageError
         As `decode_add`.
-    TypeError, ValueError
-        As `decode_sum`.
     """
     n, _ = check_counts(n)
     check_array("values", workspace[1], FLOATS, writable=True)

@@ -109,11 +109,6 @@ def encode(
     Quantized
         The bytes (a view of `out` if given), and how many values saturated or are not finite.
 
-    Raises
-    ------
-    TypeError, ValueError
-        If an array has the wrong dtype, shape or layout. Nothing is written in that case.
-
     Notes
     -----
     Infinite and NaN values stay non-finite as float16 and bfloat16. With the other types all 256

@@ -19,11 +19,6 @@ def add(out: NDArray[Any], array: NDArray[Any]) -> None:
         Overwritten with the sum.
     array : ndarray, shape (n,), dtype of out
         `out` itself, or an array that does not overlap it.
-
-    Raises
-    ------
-    TypeError, ValueError
-        If an array has the wrong dtype, shape or layout, or overlaps the other in part.
     """
     memory = memory_of(out)
     view = memory.check_array("out", out, FLOATS, writable=True)
@@ -43,18 +38,12 @@ def scatter_add(
     dense : ndarray, shape (n,), float32 or float64
         Overwritten with the sum.
     indices : ndarray, shape (k,), ``index_dtype(n)``, int32 or int64
-        In any order; every occurrence of an index adds. For arrays on the GPU they must be
-        strictly ascending. Signed ones are converted in a copy.
+        In [0, n), in any order; every occurrence of an index adds. For arrays on the GPU they must
+        be strictly ascending. Signed ones are converted in a copy.
     values : ndarray, shape (k,), dtype of dense
         Added after multiplication by `scale`.
     scale : float
         Converted to the dtype of `dense`; the product is rounded before the sum.
-
-    Raises
-    ------
-    TypeError, ValueError
-        If an array has the wrong dtype, shape or layout, or an index is not in [0, n). Nothing
-        has been written then.
     """
     memory = memory_of(dense)
     view = memory.check_array("dense", dense, FLOATS, writable=True)

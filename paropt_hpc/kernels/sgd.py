@@ -48,12 +48,6 @@ def step(
         Converted to the dtype of `params`.
     nesterov : bool
         Only with a velocity.
-
-    Raises
-    ------
-    TypeError, ValueError
-        If an array has the wrong dtype, shape or layout, or overlaps another one. Nothing has been
-        written then.
     """
     if not isinstance(params, np.ndarray):
         _on_gpu(params, gradient, velocity, rate, momentum, decay, nesterov)

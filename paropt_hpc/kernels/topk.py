@@ -80,14 +80,6 @@ def select(
     Selection
         Indices, values, and the count of non-finite entries.
 
-    Raises
-    ------
-    TypeError
-        If an array has the wrong dtype.
-    ValueError
-        If k is out of range, or an array is strided, misaligned, read-only, overlapping, or of
-        the wrong length. Nothing is written in that case.
-
     Notes
     -----
     The input is read once. A sample, or the hint, gives a bound that slightly more than k entries
@@ -133,11 +125,6 @@ def threshold(
     -------
     Selection
         Indices, values, and the count of non-finite entries.
-
-    Raises
-    ------
-    TypeError, ValueError
-        As for `select`. Nothing is written in that case.
     """
     memory = memory_of(gradient)
     view = memory.check_array("gradient", gradient, ALL_FLOATS)
