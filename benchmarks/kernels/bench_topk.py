@@ -102,7 +102,7 @@ def feedback(bench: Bench, rng: np.random.Generator) -> None:
     """Time a step of a long training beside its floor, which only adds."""
     copy = copy_of(np.ones(N, np.float32))
     for density in DENSITIES:
-        step = sparse_kernels.contest(N, rng, density)
+        step = sparse_kernels.error_feedback(N, rng, density)
         for call in *step.ours.values(), *step.baselines.values():
             call()
         assert step.agree()

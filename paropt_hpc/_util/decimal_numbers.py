@@ -39,7 +39,7 @@ def count_marks(cells: Iterable[str]) -> Counter[str]:
 
 
 def decimal_marks(cells: Iterable[str]) -> str:
-    """Return the marks, of point and comma, that some cell uses beyond doubt as a decimal one."""
+    """Return the marks, of point and comma, that some cell clearly uses as a decimal one."""
     return "".join(sorted(count_marks(cells), reverse=True))
 
 

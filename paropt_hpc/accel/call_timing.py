@@ -28,7 +28,7 @@ _OTHER_SUMS = "Reduce", "Ireduce", "Reduce_init", "Iallreduce", "Allreduce_init"
 _Describe = Callable[[Any, tuple[Any, ...], dict[str, Any], Any], tuple[Route, int | None]]
 
 
-class Observer:
+class CallTimer:
     """Puts the wrapper around the methods of our classes; those of mpi4py stay as they are."""
 
     def __init__(self, profile: Profile) -> None:

@@ -61,9 +61,9 @@ def _replace(sites: RoundedSites | None, profile: Profile | None, mpi: Any) -> N
     handle_of(world)[:] = handle_of(original)
     make_constant(world, sites, profile)
     if profile is not None:
-        from paropt_hpc.accel.call_timing import Observer
+        from paropt_hpc.accel.call_timing import CallTimer
 
-        Observer(profile).install(SUBCLASSES.values())
+        CallTimer(profile).install(SUBCLASSES.values())
     # mpi4py pickles other objects with the world's handle through the original constant.
     copyreg.pickle(mpi.Intracomm, reduce_plain)
     mpi.COMM_WORLD = world

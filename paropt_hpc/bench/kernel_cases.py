@@ -109,7 +109,7 @@ class Cases(Placement):
         """Return the measurements, each a collective function of the length of the vector."""
         kernels: list[Callable[[int], None]] = [self._topk, self._indices]
         if not self._gpu:
-            kernels.insert(1, partial(self._compare, sparse_kernels.contest))
+            kernels.insert(1, partial(self._compare, sparse_kernels.error_feedback))
             cases = *CASES, *sparse_kernels.CASES, *optimizer_kernels.CASES
             kernels += [partial(self._compare, prepare) for prepare in cases]
         return kernels

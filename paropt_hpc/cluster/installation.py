@@ -14,7 +14,7 @@ from paropt_hpc.comm.core import native
 from paropt_hpc.comm.core.message_sizes import assumed_network
 from paropt_hpc.comm.core.zero_skipping import ZeroSkipping, requested_rule
 from paropt_hpc.comm.gpu import aware_mpi
-from paropt_hpc.comm.gpu.route_choice import wants_nccl
+from paropt_hpc.comm.gpu.route_choice import nccl_mode
 from paropt_hpc.errors import ConfigError, ParoptError, install_hint
 from paropt_hpc.kernels import backend, device
 from paropt_hpc.kernels.backend import import_extension
@@ -161,7 +161,7 @@ def _mpi_of_gpus() -> Fact:
     """Describe how arrays on a GPU are sent to other ranks."""
     try:
         direct, (aware, reason) = aware_mpi.through_mpi(), aware_mpi.awareness()
-        by_nccl = wants_nccl()
+        by_nccl = bool(nccl_mode())
     except ParoptError as error:
         return Fact("MPI and GPUs", str(error), False)
     except (ImportError, RuntimeError):

@@ -20,7 +20,7 @@ from paropt_hpc.comm.allreduce.dense_reducer import DenseReducer
 from paropt_hpc.comm.allreduce.tolerance import checked_rtol, rounding_for
 from paropt_hpc.comm.core.buffers import DTYPES
 from paropt_hpc.comm.core.dispatch_table import Entry
-from paropt_hpc.comm.core.mpi4py_names import op_name, spelled
+from paropt_hpc.comm.core.mpi4py_names import op_name, with_usage_hint
 from paropt_hpc.comm.core.request import Request
 from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.gossip import neighbor_exchange
@@ -61,7 +61,7 @@ class Collectives(Messages):
         self.choice = choice
         self.dense_reducer = DenseReducer(transport, choice)
 
-    @spelled
+    @with_usage_hint
     def allreduce(
         self,
         buffer: NDArray[Any],
@@ -168,7 +168,7 @@ class Collectives(Messages):
             return rounded(buffer, op, buffer if out is None else out, rounding)
         return exact(buffer, op, "auto", out)
 
-    @spelled
+    @with_usage_hint
     def iallreduce(
         self,
         buffer: NDArray[Any],
@@ -205,7 +205,7 @@ class Collectives(Messages):
             return Request()
         return self.dense_reducer.start(buffer, op_name(op, buffer), algorithm, out, rtol or 0.0)
 
-    @spelled
+    @with_usage_hint
     def reduce_scatter(
         self, buffer: NDArray[Any], out: NDArray[Any], op: str | MPI.Op = "sum"
     ) -> None:
@@ -253,7 +253,7 @@ class Collectives(Messages):
                 transport.entries.barrier()
         return np.zeros(n, kind) if lane is None else lane.empty(n, kind)
 
-    @spelled
+    @with_usage_hint
     def allgather(self, buffer: NDArray[Any], out: NDArray[Any]) -> None:
         """Give every rank the buffers of all ranks.
 
@@ -284,7 +284,7 @@ class Collectives(Messages):
         transport.finish("gather_scalars", start, *2 * (rows[0].nbytes * (self.size - 1),))
         return rows
 
-    @spelled
+    @with_usage_hint
     def gather(self, buffer: NDArray[Any], out: NDArray[Any] | None = None, root: int = 0) -> None:
         """Give one rank the buffers of all ranks.
 
@@ -300,7 +300,7 @@ class Collectives(Messages):
         if not self._fast.gather(buffer, out, root):
             data_movement.gather(self.transport, buffer, out, root)
 
-    @spelled
+    @with_usage_hint
     def scatter(self, buffer: NDArray[Any] | None, out: NDArray[Any], root: int = 0) -> None:
         """Give each rank its part of a buffer of one rank.
 
@@ -318,7 +318,7 @@ class Collectives(Messages):
         if not self._fast.scatter(buffer, out, root):
             data_movement.scatter(self.transport, buffer, out, root)
 
-    @spelled
+    @with_usage_hint
     def alltoall(
         self,
         buffer: NDArray[Any],

@@ -15,7 +15,7 @@ from paropt_hpc._util.pickle_hooks import renamed_attributes
 from paropt_hpc.comm.core import remote_errors
 from paropt_hpc.comm.core.buffers import as_bytes
 from paropt_hpc.comm.core.dispatch_table import NO_ENTRIES, Entries
-from paropt_hpc.comm.core.mpi4py_names import spelled
+from paropt_hpc.comm.core.mpi4py_names import with_usage_hint
 from paropt_hpc.comm.core.request import ReceiveRequest, Request
 from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.gossip import neighbor_exchange
@@ -126,7 +126,7 @@ class Messages:
         if self.size > 1:
             point_to_point.swap(self.transport, outgoing, incoming, operation, idle)
 
-    @spelled
+    @with_usage_hint
     def irecv(
         self, buffer: NDArray[Any], source: int | None = None, tag: int = 0
     ) -> ReceiveRequest:
@@ -162,7 +162,7 @@ class Messages:
             with self.transport.guard:  # nothing else would tell when the buffer is free
                 request.wait()
 
-    @spelled
+    @with_usage_hint
     def recv(self, buffer: NDArray[Any], source: int | None = None, tag: int = 0) -> int:
         """Receive a buffer from one rank, as :meth:`irecv`, and wait; return the sender.
 

@@ -203,7 +203,6 @@ class PythonEndpoint:
         slots = self._room(2 * len(sources) * length, buffer.dtype).reshape(2, len(sources), length)
 
         def post(at: int) -> tuple[Vector, _Messages]:
-            """Start several messages, each in pieces."""
             rows, own = slots[at // length % 2, :, : buffer.size - at], buffer[at : at + length]
             return rows, self._with_neighbors(Tag.NEIGHBORS, neighbors, own, rows)
 

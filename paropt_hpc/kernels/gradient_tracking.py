@@ -7,7 +7,7 @@ bits it has their exact values instead, and the last row is not filled up.
 The vectors are float32 or float64, on the host or on a GPU.
 """
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from paropt_hpc.kernels import few_bits
 from paropt_hpc.kernels.array_list import Vector
@@ -63,13 +63,9 @@ def track(
     If it does both, the message has the parameters with the mixing that `settle` will add. Without
     a `gradient`, the last result less the offset stands in for it. The two may be one vector.
     """
-    _kernels(state).gossip_track(state, factors, gradient, result, sends)
+    memory_of(state.at).kernels().gossip_track(state, factors, gradient, result, sends)
 
 
 def settle(state: State, params: Vector, inverse: float) -> None:
     """Add the mixing to a vector or a plain list, and take back the delay of the smoothing."""
-    _kernels(state).gossip_settle(params, state.at, state.update, inverse)
-
-
-def _kernels(state: State) -> Any:
-    return memory_of(state.at).kernels()
+    memory_of(state.at).kernels().gossip_settle(params, state.at, state.update, inverse)

@@ -20,13 +20,13 @@ import numpy as np
 
 from paropt_hpc.averaging.call_times import CALLBACK_THREAD
 from paropt_hpc.comm.core.threads import in_this_float_mode
-from paropt_hpc.comm.network.emulated_link import _Thread
+from paropt_hpc.comm.network.emulated_link import WorkerThread
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import native_module
 
 _MAX_WORK = 32  # of a kernel for one entry, in units of a simple loop
 # Callbacks that run at once get a thread each: in one queue, their order could differ by rank.
-_idle: list[_Thread] = []
+_idle: list[WorkerThread] = []
 
 _BUFFERS = "jax.experimental.buffer_callback"
 _DIFFERENTIATED = (
@@ -49,7 +49,7 @@ def run(call: Callable[[], None], entries: int) -> None:
     try:
         thread = _idle.pop()
     except IndexError:
-        thread = _Thread(CALLBACK_THREAD)
+        thread = WorkerThread(CALLBACK_THREAD)
     try:
         thread.start(in_this_float_mode(call)).result()
     finally:

@@ -17,7 +17,7 @@ from paropt_hpc.comm.core.request import Request
 from paropt_hpc.comm.core.threads import in_this_float_mode
 from paropt_hpc.comm.core.transport import GIVEN_UP, Transport
 from paropt_hpc.comm.network.cost_model import Choice
-from paropt_hpc.comm.network.emulated_link import _Thread, sleep_until
+from paropt_hpc.comm.network.emulated_link import WorkerThread, sleep_until
 from paropt_hpc.comm.transfers.data_movement import check_parts
 
 
@@ -41,7 +41,9 @@ class DenseReducer:
     def __init__(self, transport: Transport, choice: Choice) -> None:
         self._transport = transport
         self._choice = choice
-        self._paced: _Thread | None = None  # runs those in the background over an emulated link
+        self._paced: WorkerThread | None = (
+            None  # runs those in the background over an emulated link
+        )
         self._library = LibraryReducer(transport)
         self._whole = np.empty(0, dtype=np.uint8)  # scratch memory of reduce-scatters
         self._moving = 0.0  # start of the last reduction's transfer over an emulated link
@@ -137,7 +139,7 @@ class DenseReducer:
             sleep_until(link.outgoing.occupy(busy, arrived) + total - busy)
             return request
 
-        self._paced = self._paced or _Thread()
+        self._paced = self._paced or WorkerThread()
         return self._paced.start(in_this_float_mode(paced))
 
     def reduce_scatter(self, buffer: NDArray[Any], out: NDArray[Any], op: str) -> None:

@@ -62,7 +62,7 @@ def op_name(op: Any, buffer: object) -> Any:
     return op
 
 
-def spelled(method: _F) -> _F:
+def with_usage_hint(method: _F) -> _F:
     """Add our spelling to the error for arguments that do not fit a method's signature."""
 
     @wraps(method)

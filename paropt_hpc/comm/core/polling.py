@@ -141,14 +141,14 @@ def poll(
         if answer := ask():
             return answer
     most = _AWAKE + min(_SECONDS_PER_BYTE * nbytes, _MAX_IN_ADVANCE)
-    watch, awake, before, looked, moved = Stopwatch(), most, 0.0, 0.0, 0.0
-    while (waited := watch.read()) < seconds:
+    stopwatch, awake, before, looked, moved = Stopwatch(), most, 0.0, 0.0, 0.0
+    while (waited := stopwatch.read()) < seconds:
         if waited >= looked + _LOOK_SECONDS:
             looked = waited
             if look is not None:
                 look()
             elif on_look := ON_LOOK.get():
-                on_look(watch)
+                on_look(stopwatch)
         work = drive_mpi()
         awake = max(0.0, awake - min(waited - before, _MAX_SLEEP))
         awake, before = min(most, awake + _EARNED * work), waited

@@ -27,7 +27,7 @@ _remedy = ContextVar(
 
 
 class EndedMembers:
-    """Watches for members of a communicator that an uncaught exception has ended."""
+    """Looks for members of a communicator that an uncaught exception has ended."""
 
     def __init__(self, mpi_comm: "MPI.Intracomm") -> None:
         self._comm, self._due = mpi_comm, time.monotonic() + 1
@@ -66,12 +66,12 @@ def await_ranks(mpi_comm: "MPI.Intracomm", timeout: float) -> None:
     """
     seconds = max(timeout, _MIN_SECONDS) if timeout else math.inf
     request, deadline = mpi_comm.Ibarrier(), time.monotonic() + seconds
-    pause, watch, ended = 5e-5, Stopwatch(), EndedMembers(mpi_comm)
+    pause, stopwatch, ended = 5e-5, Stopwatch(), EndedMembers(mpi_comm)
     while not request.Test():
         ended.look()
         if not drive_mpi():
             time.sleep(pause := min(1.03 * pause, 1e-3))
-        may_raise = watch.read() >= seconds  # a suspension must not end the job
+        may_raise = stopwatch.read() >= seconds  # a suspension must not end the job
         if time.monotonic() > deadline and (may_raise or not is_in_pool()):
             text = (
                 f"not all {mpi_comm.Get_size()} ranks have made this call within {seconds:g} s; "

@@ -58,13 +58,13 @@ _TWO_THREADS = (
 _Kept = TypeVar("_Kept")
 
 
-class _Before(threading.local):
+class _UsageAtStart(threading.local):
     """The bytes sent and received and the seconds waited when this thread's collective began."""
 
     sent, received, waited = 0, 0, 0.0
 
 
-_before = _Before()
+_before = _UsageAtStart()
 
 
 class _BeforeSending:

@@ -38,7 +38,7 @@ class Awareness(NamedTuple):
 
 @functools.cache
 def awareness() -> Awareness:
-    """Ask the loaded MPI library; not aware when in doubt, since that would crash. Starts MPI."""
+    """Ask the loaded MPI library; not aware if unsure, since that would crash. Starts MPI."""
     name = native.library()
     switch = next((v for word, v in _SWITCHES.items() if word.lower() in name.lower()), None)
     if switch is not None:

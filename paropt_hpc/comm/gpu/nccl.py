@@ -266,7 +266,7 @@ class Nccl(Route):
             return
         if (group := self._groups.get(key := (*sends, self._peers, *receives))) is None:
             sends, receives = ([one for one in way if one[1]] for way in (sends, receives))
-            self._meet(sends, receives)
+            self._check_new_peers(sends, receives)
             if len(self._groups) >= _MAX_GROUPS:
                 self._groups.clear()
             group = self._groups[key] = self._group(sends, receives)
@@ -297,7 +297,7 @@ class Nccl(Route):
                 self._cuda.sum_rows(*entries, 0, _ONE_TERM, self.transport.size, stream)
         self._cuda.order(near.stream, stream)
 
-    def _meet(self, sends: Spans, receives: Spans) -> None:
+    def _check_new_peers(self, sends: Spans, receives: Spans) -> None:
         """Compare the sizes with new peers, for which NCCL would block without a timeout."""
         own, known = self.transport.rank, self._peers.connected
         sends = [(rank, span) for rank, span in sends if (own, rank) not in known]

@@ -45,11 +45,6 @@ def nccl_mode() -> str:
     return "" if asked == "0" else asked
 
 
-def wants_nccl() -> bool:
-    """Return whether PAROPT_NCCL asks for NCCL."""
-    return bool(nccl_mode())
-
-
 def connect(transport: Transport, near: Any) -> Route:
     """Return the route of all ranks, for the GPU of the array `near`; the first call is collective.
 

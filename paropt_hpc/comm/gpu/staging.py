@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._util.pickle_hooks import renamed_attributes
 from paropt_hpc.comm.core.watchdog import blocking
 from paropt_hpc.comm.gpu.nccl import Nccl
 from paropt_hpc.comm.gpu.route_choice import Routes, connect
@@ -117,20 +118,21 @@ def _cut(n: int, itemsize: int) -> list[slice]:
     return [slice(first, min(first + length, n)) for first in range(0, n, length)]
 
 
+@renamed_attributes(_below="_on_host", _above="_on_device")
 class Gpu:
     """Buffers of one communicator for arrays on a GPU."""
 
     def __init__(self) -> None:
         self.staging = Staging()
-        self._below = np.empty(0, np.uint8)  # pinned
-        self._above: dict[int, device.DeviceArray] = {}
+        self._on_host = np.empty(0, np.uint8)  # pinned
+        self._on_device: dict[int, device.DeviceArray] = {}
 
     def copy_to_host(self, message: Any) -> NDArray[np.uint8]:
         """Copy a message from a GPU to pinned memory, which the next call overwrites."""
         size = (view := device.view(message)).size
-        if self._below.size < size:
-            self._below = device.pinned(size + size // 2, np.uint8, view)
-        return device.as_host(message, self._below[:size])
+        if self._on_host.size < size:
+            self._on_host = device.pinned(size + size // 2, np.uint8, view)
+        return device.as_host(message, self._on_host[:size])
 
     def copy_to_device(
         self, message: NDArray[np.uint8], near: device.View, slot: int = 0
@@ -138,9 +140,9 @@ class Gpu:
         """Copy a message to the GPU of `near`; the next call for the same slot overwrites it."""
         cuda, size = device.required(), message.size
         number = cuda.device_of(near.pointer) if near.pointer else cuda.current_device()
-        kept = self._above.get(slot)  # reused, since cudaFree stalls the GPU
+        kept = self._on_device.get(slot)  # reused, since cudaFree stalls the GPU
         if kept is None or kept.size < size or kept.number != number:
-            kept = self._above[slot] = device.DeviceArray(size + size // 2, np.uint8, number)
+            kept = self._on_device[slot] = device.DeviceArray(size + size // 2, np.uint8, number)
         cuda.copy_to_device(kept.pointer, message, near.stream)
         return kept[:size]
 

@@ -117,7 +117,7 @@ def test_the_calls_of_the_library_have_their_seconds_and_shares(world, clock, ve
         Barrier = clock.slowed(lambda comm: MPI.Intracomm.Barrier(comm), [0.1, 0.2, 0.9])
         Bcast = clock.slowed(lambda comm, x: MPI.Intracomm.Bcast(comm, x), [3.0, 1.0, 0.5])
 
-    call_timing.Observer(Intracomm._call_profile).install([Observed])
+    call_timing.CallTimer(Intracomm._call_profile).install([Observed])
     for _ in range(3):
         clock.sleep(2.1)
         Observed(world).Barrier()
