@@ -34,19 +34,8 @@ class _Streak:
 class FailingRanks:
     """Counts the failures in a row of each rank, warns of a failing one, and excludes it.
 
-    Parameters
-    ----------
-    limit : int
-        Failures in a row after which a rank is excluded, if another one has succeeded meanwhile.
-    first : int
-        The number that rank 0 of these ranks has in the whole search.
-    warns : bool
-        Whether this rank logs the warnings.
-
-    Attributes
-    ----------
-    excluded : set of int
-        The ranks that should get no more points; never all.
+    That happens after `limit` failures, if another rank has succeeded meanwhile; so never are all
+    ranks `excluded`. `first` is the number that rank 0 of these ranks has in the whole search.
     """
 
     def __init__(self, limit: int, first: int = 0, *, warns: bool = True) -> None:

@@ -30,17 +30,8 @@ def short_text(value: float) -> str:
 class Rounding:
     """Turns a number between two bounds into the one that a placeholder writes for it.
 
-    Parameters
-    ----------
-    spec : str
-        The format of the placeholder, such as ``12.4e``; empty for a plain one.
-    low, high : float
-        The results stay between them. A format that has no number there counts as none.
-
-    Attributes
-    ----------
-    count : float
-        How many results there are, if the format has a fixed number of decimals; else infinite.
+    `spec` is its format, such as ``12.4e``; an empty one, or one without a number between the
+    bounds, means a plain placeholder. The `count` of results is finite only with fixed decimals.
     """
 
     def __init__(self, spec: str, low: float, high: float) -> None:

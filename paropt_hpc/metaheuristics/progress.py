@@ -212,16 +212,7 @@ class Clock:
 
 
 def summary_of(outcome: Outcome, space: Space, ranks: int, before: int = 0) -> dict[str, Any]:
-    """Return an outcome as plain values, for ``summary.json`` and for display.
-
-    Parameters
-    ----------
-    outcome : Outcome
-    space : Space
-    ranks : int
-    before : int
-        Evaluations before the run was resumed.
-    """
+    """Return an outcome for ``summary.json``; a resumed run has had evaluations `before`."""
     best = None if outcome.best_x is None else space.decode(outcome.best_x)
     front = None
     if outcome.front is not None:

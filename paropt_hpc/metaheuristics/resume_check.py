@@ -11,16 +11,9 @@ from paropt_hpc.errors import ConfigError
 def check_unchanged(
     before: Mapping[str, Any], now: Mapping[str, Any], defaults: Mapping[str, Any], place: Path
 ) -> None:
-    """Raise ConfigError with the first setting that differs.
+    """Raise ConfigError with the first setting that differs from those saved in `place`.
 
-    Parameters
-    ----------
-    before, now : mapping
-        Names and JSON values.
-    defaults : mapping
-        The values of settings that the release which saved `before` did not have.
-    place : Path
-        Where `before` is saved.
+    `defaults` has the JSON values of settings that the release which saved `before` did not have.
     """
     now = json.loads(json.dumps(dict(now)))
     for name in {**now, **before}:

@@ -38,12 +38,7 @@ def earlier_files(names: str | Sequence[str]) -> list[Path]:
 def read_earlier(file: Path, columns: Columns, run: SearchRunConfig | None = None) -> list[Record]:
     """Return the successful evaluations in a table whose points belong to the space.
 
-    It needs a column for each variable and each value; all others may be missing.
-
-    Raises
-    ------
-    DataError
-        If a column is missing or a cell is invalid; it names the line.
+    It needs a column for each variable and each value. Raises DataError with the faulty line.
     """
     reader, space = _reader(file, columns, run or SearchRunConfig()), columns.space
     reader.require()

@@ -5,11 +5,10 @@ accepted, and else shrinks and turns around (H. H. Rosenbrock, "An automatic met
 greatest or least value of a function", Computer Journal 3, 1960). All other moves are *wide*: they
 do not adapt, so only their rises tell whether a chain is hot.
 
-The moves of one shared chain among numbers, choices and bits. *Wide* and *narrow* moves change one
-variable, as above. Valleys and constraints that do not follow the axes need two more
-kinds: one changes a *pair* of variables, and one goes *along* the direction from an earlier point
-of the chain, like the pattern move of R. Hooke and T. A. Jeeves, "Direct search solution of
-numerical and statistical problems", Journal of the ACM 8, 1961.
+One shared chain has two more kinds, for valleys and constraints that do not follow the axes. One
+changes a *pair* of variables, and one goes *along* the direction from an earlier point of the
+chain, like the pattern move of R. Hooke and T. A. Jeeves, "Direct search solution of numerical and
+statistical problems", Journal of the ACM 8, 1961.
 """
 
 from typing import NamedTuple

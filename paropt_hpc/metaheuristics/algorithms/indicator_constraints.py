@@ -5,10 +5,9 @@ a value of a switch has been in no feasible point, its samples try bounds at ran
 the value *holds* a real on a bound, until a feasible point with that value has it anywhere else.
 Bits that switch nothing soon hold nothing, and leave the samples as they are.
 
-Flips a bit together with the numbers that a constraint ties to it, wherever those must go. Once a
-distribution has narrowed, a flip alone is infeasible, or gains nothing. So each value of a switch
-keeps its best point, its *rival*, and some generations breed these instead of sampling. That begins
-when a probe has shown that the switches change the violation.
+Other constraints tie numbers to a bit without a bound. Once a distribution has narrowed, a flip
+alone is then infeasible, or gains nothing. So if a probe shows that switches change the violation,
+each value keeps its best point, its *rival*, and some generations breed these instead of sampling.
 """
 
 import math

@@ -150,17 +150,10 @@ class InitialGuessRule:
         return float(lead) / size if size else math.inf
 
     def has_stalled(self, samples: Samples, best: Rows, recent: Rows, window: int) -> bool:
-        """Return whether the narrow leg should give way.
+        """Return whether the narrow leg should give way; `best` is the best score so far.
 
-        Parameters
-        ----------
-        samples : Samples
-        best : ndarray, shape (2,)
-            The best score so far.
-        recent : ndarray, shape (2, generations)
-            The best and the median key of the last generations; NaN before the first one.
-        window : int
-            Generations in which a run should make progress.
+        `recent`, shape (2, generations), has the best and the median key of the last generations,
+        and NaN before the first. A run should make progress within `window` generations.
         """
         if self.is_holding and samples.sigma < _MIN_HOLD * self.wide_sigma:
             return True

@@ -71,19 +71,9 @@ def refine_many(
 ) -> tuple[Minimum | None, bool]:
     """Refine one point after another; return the lowest minimum, and whether it is confirmed.
 
-    Parameters
-    ----------
-    residuals : Residuals
-    starts : sequence of ndarray
-        Rows to refine first.
-    points : iterator of ndarray
-        Endless rows that fill the space. Before each further start some of them are evaluated,
-        and the best one so far is refined.
-    needed : callable
-        Returns how many further starts must confirm a minimum, given whether it is below one of
-        `starts`.
-    poor : float
-        Above this misfit they must end at the same point, not only at the same misfit.
+    After `starts`, each further start is the best one so far of the endless `points`, which fill
+    the space. `needed` returns how many must confirm a minimum, given whether it is below one of
+    `starts`. Above the misfit `poor` they must end at the same point, not only at the same misfit.
     """
     differences = Differences(residuals)
     best: Minimum | None = None

@@ -35,15 +35,7 @@ _INSIDE = 0.9  # share of the way to a far bound that one step may take
 
 
 class LinearModel:
-    """Residuals ``r + matrix @ step``, for steps between two corners.
-
-    Parameters
-    ----------
-    matrix : ndarray, shape (n, k)
-    r : ndarray, shape (n,)
-    low, high : ndarray, shape (k,)
-        At most and at least 0.
-    """
+    """Residuals ``r + matrix @ step``, of shape (n, k), for ``low <= step <= high`` around 0."""
 
     def __init__(self, matrix: Rows, r: Rows, low: Rows, high: Rows) -> None:
         self._matrix, self._r, self._low, self._high = matrix, r, low, high

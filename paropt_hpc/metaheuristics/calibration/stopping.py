@@ -45,13 +45,7 @@ def ending_of(minimum: Minimum | None, confirmed: bool, limit: str, remedy: str)
 
 
 class Confirmations:
-    """Judges a minimum by what it leaves unexplained.
-
-    Attributes
-    ----------
-    poor : float
-        The misfit of a fit that leaves a tenth of the measurements' variance.
-    """
+    """Judges a minimum by what it leaves unexplained; the misfit `poor` is 10 % of the variance."""
 
     def __init__(self, measurements: Measurements) -> None:
         self._quantities = measurements.quantities

@@ -28,18 +28,10 @@ _FORMAT = Format("job-checks.json")
 
 
 class JobChecks:
-    """The checks that earlier starts of this Slurm job have made; local.
+    """The checks that earlier starts of this Slurm job have made for one part of a search; local.
 
-    Parameters
-    ----------
-    folder : Path
-        The run folder.
-    part : int
-        The number of this search among those in the folder.
-    sources : sequence
-        The objective, its data and the settings that belong to it.
-    scripts : iterable of str
-        Texts that name a program and its files, whose own words may name further ones.
+    `sources` are the objective, its data and its settings. `scripts` name a program and its files,
+    whose own words may name further ones.
     """
 
     def __init__(

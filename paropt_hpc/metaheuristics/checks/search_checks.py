@@ -34,14 +34,8 @@ from paropt_hpc.runs.user_code import import_callable
 class Checks:
     """Evaluates some points outside of the budget; creation and all methods are collective.
 
-    Parameters
-    ----------
-    config, comm, columns
-        Of the search.
-    objective : Objective, optional
-        None for a training, which compares its data by itself.
-    sources : sequence, optional
-        The user's functions and their data, if the settings do not name them.
+    A training has no `objective`, and compares its data by itself. `sources` are the user's
+    functions and their data, if the settings do not name them.
     """
 
     def __init__(

@@ -19,13 +19,7 @@ class UnknownChoice(ValueError):
 
 
 class Choices:
-    """The cells of some choices.
-
-    Attributes
-    ----------
-    cells : list
-        What is written for each.
-    """
+    """The `cells` that are written for some choices, and how to read them."""
 
     def __init__(self, choices: Sequence[Any]) -> None:
         # Tables of earlier releases, and those that users write, have no apostrophes.

@@ -107,22 +107,10 @@ class Sheet(NamedTuple):
 def parse_sheet(
     content: bytes, source: str, known: Callable[[list[str]], int], words: Collection[str] = ()
 ) -> Sheet:
-    """Split a file into header and rows.
+    """Split a file, which messages call `source`, into header and rows; DataError if it is no CSV.
 
-    Parameters
-    ----------
-    content : bytes
-    source : str
-        Name of the file, for messages.
-    known : callable
-        Counts the expected names among cells. The header is the line with the most.
-    words : collection of str
-        The names and choices that the search writes to this table.
-
-    Raises
-    ------
-    DataError
-        If it is not CSV.
+    `known` counts the expected names among cells, and the header is the line with the most.
+    `words` are the names and choices that the search writes to this table.
     """
     refuse_workbook(content, source)
     encoding = encoding_of(content, _spelling_of(words, content))

@@ -102,13 +102,7 @@ class Header:
         return len(self._simplified.intersection(map(_simple, cells)))
 
     def places(self, cells: list[str]) -> list[int | None]:
-        """Return where each column is in the header of a file; None if it is missing.
-
-        Raises
-        ------
-        ValueError
-            If a column is there twice.
-        """
+        """Return where each column is in a header, or None; ValueError if one is there twice."""
         places: list[int | None] = [None] * len(self.header)
         changed = {name.casefold() for name in set(self.header).difference(self._bare)}
         renamed = any(cell.casefold() in changed for cell in [*cells, *map(str.strip, cells)])
@@ -175,20 +169,7 @@ class Layout:
 
 
 class Reader:
-    """Interprets the rows of a file; all methods raise DataError with file, line and column.
-
-    Parameters
-    ----------
-    columns : Header
-    sheet : Sheet
-    source : str
-        Name of the file, for messages.
-
-    Attributes
-    ----------
-    extras : dict of str to int
-        The column of each key of the extras.
-    """
+    """Interprets the rows of a file; all methods raise DataError with `source`, line and column."""
 
     def __init__(self, columns: Header, sheet: Sheet, source: str) -> None:
         self.columns, self.sheet, self.source = columns, sheet, source
@@ -197,7 +178,7 @@ class Reader:
         except ValueError as error:
             raise self.fault(Row(len(sheet.head.splitlines()), [], ""), str(error)) from None
         self._ours = {place: i for i, place in enumerate(self.places) if place is not None}
-        self.extras: dict[str, int] = {}
+        self.extras: dict[str, int] = {}  # the column of each key of the extras
         point = zip(self.places[columns.point], columns.space.kinds, strict=True)
         numeric = [place for place, kind in point if kind == "real"]
         numeric += [*self.places[columns.values], self.places[-1]]

@@ -41,15 +41,9 @@ SIMULATED = "simulated.jsonl"
 
 
 class Table:
-    """Reads all files of a table, and appends to one; local. Methods raise DataError.
+    """Reads all `table_files` of a table, and appends to `path`; local. Methods raise DataError.
 
-    Parameters
-    ----------
-    columns : Columns
-    path : Path
-        The file for new records, see `table_files`.
-    is_shared : bool
-        Whether other processes of this machine append to that file too.
+    The file `is_shared` if other processes of this machine append to it too.
     """
 
     _locks = _is_full = False

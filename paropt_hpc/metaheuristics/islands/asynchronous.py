@@ -1,14 +1,12 @@
 """Asynchronous islands: their migration and its log, their pace, and their own checkpoints.
 
-Each group of ranks advances its islands round by round. After a round an island sends its emigrants
-and admits the immigrants that have arrived, without waiting. The result thus depends on the speed
-of the ranks. The log records which emigrants each island admitted in which round, and after how
-many rounds it ended. A replay waits for exactly these emigrants, so its result is bit-identical on
-any number of ranks.
+After each round an island sends its emigrants and admits the immigrants that have arrived, without
+waiting. The result thus depends on the speed of the ranks. The log records which emigrants each
+island admitted in which round, and after how many rounds it ended. A replay waits for exactly these
+emigrants, so its result is bit-identical on any number of ranks.
 
-Checkpoints of asynchronous islands: each saves its own, so that none waits for another. An island
-saves after it has admitted immigrants. The round that follows depends on nothing else, so a resumed
-island asks for the same points, and finds their values in the table of evaluations.
+An island saves after it has admitted immigrants. The next round depends on nothing else, so a
+resumed island asks for the same points, and finds their values in the table of evaluations.
 """
 
 import json

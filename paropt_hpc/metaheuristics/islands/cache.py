@@ -43,17 +43,10 @@ class Cost:
 
 
 class Cache:
-    """Status and values by point, the same on all ranks of a group.
+    """Status and values by point, the same on all ranks of a group; a `generation` counts rows.
 
-    Parameters
-    ----------
-    space : Space
-    objective : Objective
-    generation : int
-        Rows of a generation.
-    bound : int
-        How many of the latest points it keeps, if the space has a real variable; otherwise all.
-        A count, unlike a time, leaves the results the same on all machines.
+    It keeps the latest `bound` points if the space has a real variable, and otherwise all. A count,
+    unlike a time, leaves the results the same on all machines.
     """
 
     _bound: int | None = None

@@ -140,15 +140,7 @@ def unpacked_emigrants(numbers: Rows) -> list[Emigration]:
 
 
 def between_groups(topology: Topology, groups: Sequence[int]) -> Topology:
-    """Return the topology of groups of islands: which group sends to which.
-
-    Parameters
-    ----------
-    topology : Topology
-        Of the islands.
-    groups : sequence of int
-        The group of each island.
-    """
+    """Return which group sends to which, from the topology and the group of each island."""
     steps = (
         {
             (groups[source], group)

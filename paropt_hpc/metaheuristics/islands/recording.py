@@ -53,21 +53,8 @@ _ROUNDING = 1e-8  # share by which a spreadsheet may have changed a point
 class EvaluationTable:
     """Saves the evaluations of a search. The constructor and :meth:`close` are collective.
 
-    Parameters
-    ----------
-    folder : Path
-        Where the files are, the same on all ranks.
-    comm : Communicator
-    space : Space
-    objective : Objective
-        Its number of values determines the columns.
-    always : bool
-        Save every evaluation. Otherwise stop after about a thousand if they take less than 100 us
-        on average.
-    done : mapping of int to int, optional
-        For a resumed run: the number of evaluations of each island in the checkpoint.
-    columns : Columns, optional
-        Default: those of space and objective.
+    Unless `always`, it stops after about a thousand if they take less than 100 us on average. A
+    resumed run has `done` evaluations of each island in its checkpoint.
 
     Attributes
     ----------
@@ -174,15 +161,7 @@ class EvaluationTable:
         return from_columns(columns, status, texts, seconds, objective, extras)
 
     def judge(self, seconds: float, count: int) -> None:
-        """Stop saving evaluations if they are too short.
-
-        Parameters
-        ----------
-        seconds : float
-            Duration of the last generation, summed over all ranks; the same on all ranks.
-        count : int
-            Number of its evaluations.
-        """
+        """Stop saving if evaluations are too short; all ranks pass the sums of a generation."""
         self._cost.add(seconds, count)
         self.keeps = self._always or not self._cost.is_cheap
 

@@ -21,20 +21,11 @@ def run_in_threads(
     take: Callable[[int, T], bool],
     abort: Callable[[], None],
 ) -> None:
-    """Start the calls in their order, and wait for all that have started.
+    """Start the calls in their order, each in a copy of the context; wait for the started ones.
 
-    Parameters
-    ----------
-    calls : sequence of callable
-        Each runs in a copy of the caller's context.
-    threads : int
-        Calls that run at the same time.
-    take : callable
-        Gets the index and result of each call as it ends, in the caller's thread. If it returns
-        False, no further call starts.
-    abort : callable
-        Ends the running calls after Ctrl-C. It is repeated while any runs, since a call may not yet
-        have started what there is to end.
+    `take` gets the index and result of each as it ends, in the caller's thread. If it returns
+    False, no further call starts. `abort` ends the running calls after Ctrl-C. It is repeated while
+    any runs, since a call may not yet have started what there is to end.
     """
     waiting = deque((index, copy_context()) for index in range(len(calls)))
     ended: SimpleQueue[tuple[int, T] | BaseException | None] = SimpleQueue()

@@ -1,4 +1,4 @@
-"""What objectives and their results tell a `AdaptiveTimeout` about the length of evaluations."""
+"""What objectives and their results tell an `AdaptiveTimeout` about the length of evaluations."""
 
 from numbers import Real
 from typing import Any

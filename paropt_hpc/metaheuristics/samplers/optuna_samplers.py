@@ -40,14 +40,9 @@ def _optuna() -> ModuleType:
 
 @added_attributes(_raw=lambda _: [])
 class Distributions:
-    """A space in Optuna's terms: a distribution for each column.
+    """A space in Optuna's terms: a distribution for each column; ConfigError for a permutation.
 
     With `for_model` a variable on the scale asinh, which Optuna lacks, is given by its column.
-
-    Raises
-    ------
-    ConfigError
-        If there is a permutation, which Optuna does not support.
     """
 
     def __init__(self, space: Space, *, for_model: bool = False) -> None:

@@ -1,7 +1,7 @@
-"""TPE finds a good region, and CMA-ES refines its best point, or short steps an unbeaten start.
+"""TPE finds a good region, and CMA-ES refines its best point.
 
-Ever shorter steps around a start that the exploration has not beaten; see ``keep_start``. The step
-of a probe follows from its number, so any number of them may run at a time.
+With ``keep_start``, ever shorter *probes* go around a start that the exploration has not beaten.
+The step of a probe follows from its number, so any number of them may run at a time.
 """
 
 import math

@@ -1,8 +1,7 @@
-"""SciPy's constraints as one violation, and the check for a search that an equality holds fast.
+"""SciPy's constraints as one violation, and the check for a search that an equality holds in place.
 
-Notices that an equality constraint has held a search of `minimize` in place. The first feasible
-points outrank all others, and a step from them is hardly ever feasible. Polishing makes up for
-that, but only among the real variables of one objective without noise.
+The first feasible points outrank all others, and a step from them is hardly ever feasible.
+Polishing makes up for that, but only among the real variables of one objective without noise.
 """
 
 import logging
@@ -34,19 +33,10 @@ _STUCK = "with an equality, the discrete variables are stuck at their first feas
 
 
 class SciPyConstraints:
-    """Some constraints ``lb <= g(x) <= ub``.
+    """One or several constraints ``lb <= g(x) <= ub``.
 
-    Parameters
-    ----------
-    given : constraint or sequence of them
-    space : Space
-
-    Attributes
-    ----------
-    sizes : list of int
-        The components of each constraint; empty until they have been evaluated.
-    seconds, calls
-        Of the evaluations in this process.
+    `sizes` has the components of each, once they have been evaluated. `seconds` and `calls` count
+    the evaluations in this process.
     """
 
     def __init__(self, given: Any, space: Space) -> None:
@@ -97,11 +87,7 @@ class SciPyConstraints:
     def excesses(self, call: Callable[[int], Any], vector: Rows) -> list[Rows]:
         """Return by how much each component of each constraint is violated.
 
-        Parameters
-        ----------
-        call : callable
-            Returns the value of the nonlinear constraint with this index.
-        vector : ndarray, shape (n,), or (n, m) for m points at once
+        `call` returns the nonlinear constraint of an index at `vector`, shape (n,) or (n, m).
         """
         begun = time.perf_counter()
         excesses = [

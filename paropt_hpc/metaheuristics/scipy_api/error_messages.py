@@ -1,7 +1,6 @@
 """Explains errors and stalls of a search to the caller of `minimize`, who has no settings.
 
-Explains a search that stands still, since its function waits in a collective. The ranks call the
-function unequally often, so one of its collectives finds no partner.
+The ranks call the function unequally often, so a collective in it finds no partner, and stalls.
 """
 
 import logging

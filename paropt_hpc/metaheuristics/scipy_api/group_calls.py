@@ -51,13 +51,8 @@ class _Report(NamedTuple):
 class GroupCalls:
     """One rank's part in its group's calls: the leader calls `lead`, and the others `follow`.
 
-    Parameters
-    ----------
-    group : Communicator
-        Not the solver's own, so that their messages do not mix.
-    function : UserFunction
-    rank : int
-        The number by which the user knows this rank.
+    `group` is not the solver's own communicator, so that their messages do not mix. `rank` is the
+    number by which the user knows this rank.
     """
 
     def __init__(self, group: Communicator, function: UserFunction, rank: int) -> None:

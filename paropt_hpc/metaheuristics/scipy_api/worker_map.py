@@ -1,8 +1,7 @@
 """The objective of `minimize` with `workers`: sends rows to a `map`, and passes on each result.
 
-Pairs the results of a user's `map` with their rows. A sampler calls `map` from several threads at
-once. Many pools are not made for that, and return a result to whichever call asks first. So each
-result carries its row, and is passed on to its owner.
+A sampler calls `map` from several threads at once. Many pools then return a result to whichever
+call asks first. So each result carries its row, and is passed on to its owner.
 """
 
 import threading

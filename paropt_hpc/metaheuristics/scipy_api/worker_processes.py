@@ -1,8 +1,7 @@
 """The processes that `minimize` forks to evaluate rows, and the explanation if they are stuck.
 
-Explains forked workers that return nothing, since they wait for threads of their parent. A fork
-copies the calling thread alone. A runtime that has started a pool of threads before, such as JAX or
-GNU OpenMP, then hands its work to threads that do not exist.
+A fork copies the calling thread alone. A runtime that has started a pool of threads before, such as
+JAX or GNU OpenMP, then hands its work to threads that do not exist.
 """
 
 import logging
@@ -94,12 +93,7 @@ def _end_with_parent() -> None:
 class WatchedPool:
     """Evaluates rows in a pool that has not forked yet, and warns once if it seems stuck.
 
-    Parameters
-    ----------
-    pool : ProcessPoolExecutor
-    workers : int
-    has_called : callable
-        Returns whether a result has taken a call of the user's function.
+    `has_called` returns whether a result has taken a call of the user's function.
     """
 
     def __init__(

@@ -601,13 +601,7 @@ class SearchConfig(Section):
 
 
 def load_search(path: Path, assignments: Iterable[str] = ()) -> SearchConfig:
-    """Read the settings of a search, and apply ``section.key=value`` assignments; local.
-
-    Raises
-    ------
-    ConfigError
-        With the key, the expected and the actual value.
-    """
+    """Read settings, and apply ``section.key=value`` assignments; local. Raises ConfigError."""
     return load(SearchConfig, path, assignments).resolved(Path("runs") / path.stem)
 
 

@@ -122,21 +122,10 @@ def build_space(variables: dict[str, VariableConfig]) -> Space:
 
 
 def guess_row(space: Space, guess: Any, setting: str) -> Rows:
-    """Return the row of a starting guess.
+    """Return the row of a guess, which messages call `setting`; ConfigError if it is no point.
 
-    Parameters
-    ----------
-    space : Space
-    guess : mapping or array_like
-        Values by name, where a variable that is left out starts at its centre; or a vector as
-        `Space.vectors` returns it, with or without the fixed variables.
-    setting : str
-        Its name, for messages.
-
-    Raises
-    ------
-    ConfigError
-        If it is no point of the space.
+    It has values by name, where a variable that is left out starts at its centre; or it is a vector
+    as `Space.vectors` returns it, with or without the fixed variables.
     """
     vector = space.vectors((space.lower + space.upper) / 2, fixed=False)
     named = guess if isinstance(guess, Mapping) else _by_name(space, guess, setting)

@@ -68,16 +68,7 @@ BatchObserver = Callable[[list[Record], int, int], object]
 
 
 class Workers:
-    """The dispatcher's view of its workers: which are free, what the others do, and who is silent.
-
-    Attributes
-    ----------
-    idle : deque of int
-    running : dict
-        The number and the row of each busy worker.
-    signal : int
-        The signal that has stopped one of them; 0 for none.
-    """
+    """The dispatcher's view of its workers: which are free, what others do, and who is silent."""
 
     def __init__(
         self,
@@ -93,8 +84,8 @@ class Workers:
         self._unpack = Struct(f"{HEADER.format}{sampler.outputs + sampler.constrained}d").unpack
         self._failing = FailingRanks(max_failures)
         self.idle = deque(range(len(channel.ranks)))
-        self.running: dict[int, tuple[int, Rows]] = {}
-        self.signal = 0
+        self.running: dict[int, tuple[int, Rows]] = {}  # number and row of each busy worker
+        self.signal = 0  # that has stopped one of them
         self._timeout, self._longest = patience.seconds, 0.0  # workers wait as long for this rank
         self._stopwatch = Stopwatch(max_interval=1.25)  # `listen` waits for a second
         self._heard: dict[int, float] = {}  # its reading at each busy worker's last message
@@ -234,11 +225,7 @@ class Dispatcher:
     """Suggests, prunes and records; on rank 0. See `run_trials` for the parameters.
 
     Its work for an evaluation grows neither with the workers nor with the length of the search.
-
-    Attributes
-    ----------
-    signal : int
-        Number of the signal that has ended the search; 0 for none.
+    `signal` is the one that has ended the search, or 0.
     """
 
     def __init__(

@@ -81,19 +81,8 @@ class _TrustRegion:
 class Suggestions:
     """Numbers the points of a sampler, and tells it their results; local.
 
-    Parameters
-    ----------
-    sampler : Sampler
-    problem : Problem
-    numbers : iterator of int
-        Of the evaluations that are left, ascending and endless.
-    evaluations : int or None
-        The budget: all numbers are below it, but for the points that the problem rejects.
-
-    Attributes
-    ----------
-    exhausted : bool
-        Whether all points of the space have been handed out.
+    The `numbers` of the evaluations that are left ascend without end. All that it uses are below
+    the budget of `evaluations`, but for the points that the problem rejects.
     """
 
     def __init__(
@@ -107,7 +96,7 @@ class Suggestions:
         self._limit, self._evaluations, self._rejected = own, evaluations or math.inf, 0
         self._end = min(own, self._evaluations)  # of the numbers
         self._seen: dict[int, None] = {}  # the oldest first
-        self.exhausted = False
+        self.exhausted = False  # whether all points of the space have been handed out
         self._is_maximized = bool((problem.columns.signs < 0).any())
         has_start = problem.guess is not None or problem.earlier
         self._leash = _TrustRegion(problem) if has_start and sampler.follows_start else None

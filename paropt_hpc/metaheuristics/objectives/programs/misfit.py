@@ -28,34 +28,13 @@ class Quantity(NamedTuple):
 
 
 class Measurements:
-    """The values of all quantities as one vector.
+    """The `values` and `uncertainties` of all quantities as vectors; ConfigError or DataError.
 
     The *residual* of a value is simulated minus measured, divided by its uncertainty, so it has no
     unit. The *misfit* is the sum of the squared residuals.
 
-    Parameters
-    ----------
-    tables : mapping of str to MeasuredConfig
-    output : str, optional
-        The file of the quantities that name none; default: standard output.
-    comma : {"decimal", "thousands", "separator"}, optional
-        In the output.
-    is_paired : bool
-        Whether a resumed search has values already, so that its columns are not in doubt.
-    has_earlier_rules : bool
-        As for `read_measured`.
-
-    Attributes
-    ----------
-    quantities : list of Quantity
-    warnings : list of str
-        Of columns that no quantity uses.
-    values, uncertainties : ndarray, shape (n,)
-        Where no uncertainty is given, it is `Measured.assumed_uncertainty`.
-
-    Raises
-    ------
-    ConfigError, DataError
+    `output` is the file of the quantities that name none, by default standard output. A resumed
+    search `is_paired` if it has values already, so that its columns are known to be right.
     """
 
     def __init__(
@@ -85,6 +64,7 @@ class Measurements:
             path = None if file is None else normal(file)
             counterpart = SimulatedValueReader(measured, about, comma)
             self.quantities.append(Quantity(measured, counterpart, path, part))
+        #: of columns that no quantity uses
         self.warnings = [*_unused_columns(self.quantities, files)]
         self.values = np.concatenate([one.measured.y for one in self.quantities])
         self.uncertainties = np.concatenate([self._uncertainty(one) for one in self.quantities])

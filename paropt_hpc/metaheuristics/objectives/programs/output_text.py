@@ -80,12 +80,8 @@ class Number(NamedTuple):
 def numbers_in(line: str, comma: Comma | None = None) -> list[Number]:
     """Return the numbers and the unclear words of a line.
 
-    Parameters
-    ----------
-    line : str
-    comma : {"decimal", "thousands", "separator"}, optional
-        What a comma between digits means. By default it separates numbers, unless the word could
-        also be a single number; then that is unclear.
+    By default a comma between digits separates numbers, unless the word could also be a single
+    number; then that is unclear.
 
     Examples
     --------

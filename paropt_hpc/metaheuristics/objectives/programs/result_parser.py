@@ -38,16 +38,8 @@ _CSV_HEADER = re.compile(r"[^\d,;\t][^,;\t]*+(?>,[^\d\s,;][^,;\t]*+)++")
 def json_value(lines: Iterable[str], key: str) -> tuple[Any, str] | None:
     """Return the value of a key such as ``fit.errors[-1]``, and the last object that has it.
 
-    Parameters
-    ----------
-    lines : iterable of str
-        Last first.
-    key : str
-
-    Raises
-    ------
-    ValueError
-        If an object that may have the key is invalid: an earlier one must not replace it.
+    The `lines` come last first. Raises ValueError if an object that may have the key is invalid:
+    an earlier one must not replace it.
     """
     path = re.sub(r"\[(-?\d+)\]", r".\1", key)
     for text in _objects(lines):
@@ -153,13 +145,7 @@ class ResultReader:
             _check_pattern(key, self._count, table)
 
     def read(self, file: BinaryIO, source: str) -> Reading:
-        """Return the result in a file, which messages call `source`.
-
-        Raises
-        ------
-        RuntimeError
-            With the line, if the result is missing or unclear.
-        """
+        """Return the result in `source`; RuntimeError with the line if it is missing or unclear."""
         by_key = {"label": self._labelled, "pattern": self._matched, "json_key": self._of_json}
         reading = Reading([], [], source)
         for key in self._keys:

@@ -21,13 +21,8 @@ _AWK = ("print", "next", "exit", "getline")
 class Template:
     """A text with placeholders for some names.
 
-    Parameters
-    ----------
-    text : str
-    names : collection of str
-    doubled : bool
-        Whether ``{{`` and ``}}`` stand for single braces, as in `str.format`, provided that all
-        braces of the text are doubled or belong to placeholders.
+    With `doubled`, ``{{`` and ``}}`` stand for single braces, as in `str.format`, provided that all
+    braces of the text are doubled or belong to placeholders.
 
     Attributes
     ----------
