@@ -1,6 +1,5 @@
 """Counts the points that miss the constraints, for which `minimize` does not call its function."""
 
-import json
 from collections.abc import Iterable
 
 import numpy as np
@@ -9,6 +8,7 @@ from numpy.typing import NDArray
 from paropt_hpc.comm import Communicator
 from paropt_hpc.metaheuristics.history.record import Record
 from paropt_hpc.metaheuristics.objectives.evaluation import Results, Status
+from paropt_hpc.metaheuristics.problem import gather_json
 
 #: The cause of a failure that also counts, since it has come before the function. Tables keep it.
 NOT_FINITE = "a constraint returned NaN or infinity"
@@ -26,6 +26,6 @@ def infeasible_rows(results: Results, comm: Communicator) -> NDArray[np.bool_] |
     infeasible = results.violation > 0
     if ((results.status == Status.NAN) | (results.status == Status.INFINITE)).any():
         own = [row for row, cause in results.texts.items() if cause == NOT_FINITE]
-        for text in comm.gather_texts(json.dumps(own)):
-            infeasible[json.loads(text)] = True
+        for rows in gather_json(comm, own):
+            infeasible[rows] = True
     return infeasible

@@ -51,8 +51,6 @@ from paropt_hpc.runs import check_agreement
 from paropt_hpc.runs.file_system_pauses import outlasting_pauses
 from paropt_hpc.runs.file_waits import waiting_for_files
 
-__all__ = ["minimise", "sample", "search"]
-
 _REJECTIONS = 5  # points that linear constraints may reject for each call of the budget
 
 
@@ -288,9 +286,8 @@ def with_schedule(
         if config.run.parallel and "starts" in unset and isinstance(chains, int):
             # So few chains may all start in the wrong region, just as those without `parallel`.
             parts = given, space, config.limits(), config.islands.count
-            if (
-                starts := fitted_options({"population", "starts"}, *parts).get("starts", 0)
-            ) > chains:
+            starts = fitted_options({"population", "starts"}, *parts).get("starts", 0)
+            if starts > chains:
                 options["starts"] = starts
     return config.model_copy(update={"algorithm": config.algorithm.model_copy(update=options)})
 

@@ -5,6 +5,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -62,8 +63,7 @@ def point_keys(space: Space, rows: Rows) -> list[bytes]:
     vectors = np.add(space.vectors(rows, fixed=False), 0.0, order="C")  # without -0.0
     # Multilinear hashing: two points share a key with a probability below 2**-66.
     sums = vectors.view(np.uint32).dot(_multipliers(space.dimension).T)
-    keys: list[bytes] = sums.view("V16").ravel().tolist()
-    return keys
+    return sums.view("V16").ravel().tolist()
 
 
 @lru_cache(4)
@@ -74,6 +74,16 @@ def _multipliers(dimension: int) -> NDArray[np.uint64]:
 def rows_of(records: Sequence[Record], space: Space) -> Rows:
     """Return the rows of records, shape (len(records), dimension)."""
     return np.array([record.row for record in records]).reshape(-1, space.dimension)
+
+
+def gather_json(comm: Communicator, value: object) -> list[Any]:
+    """Return the JSON value of every rank; collective."""
+    return [json.loads(text) for text in comm.gather_texts(json.dumps(value))]
+
+
+def broadcast_json(comm: Communicator, value: object) -> Any:
+    """Return the JSON value of rank 0; collective."""
+    return json.loads(comm.gather_texts(json.dumps(value))[0])
 
 
 def broadcast_records(comm: Communicator, records: Sequence[Record]) -> list[Record]:

@@ -97,8 +97,7 @@ def needs_asinh(variable: object) -> bool:
 def _to_12_digits(values: Rows) -> Rows:
     """Round positive numbers, so that they survive encoding and decoding by logarithms."""
     scale = 10.0 ** np.minimum(11 - np.floor(np.log10(values)), 300)
-    rounded: Rows = np.rint(values * scale) / scale
-    return rounded
+    return np.rint(values * scale) / scale
 
 
 @whole_numbers

@@ -10,7 +10,7 @@ import torch.distributed as dist
 
 from paropt_hpc._util.launcher_env import LAUNCHERS
 from paropt_hpc.errors import MPINotFoundError
-from paropt_hpc.metaheuristics.objectives.isolated import without_launcher
+from paropt_hpc.metaheuristics.objectives.environment import without_launcher
 from paropt_hpc.torch import autoload
 from paropt_hpc.torch.backend import abort, launcher, rendezvous
 from paropt_hpc.torch.integrations.sync_driver import check_processes

@@ -4,7 +4,7 @@ import pytest
 
 from paropt_hpc._util import launcher_env
 from paropt_hpc.comm import launcher
-from paropt_hpc.metaheuristics.objectives.isolated import without_launcher
+from paropt_hpc.metaheuristics.objectives.environment import without_launcher
 from paropt_hpc.torch.backend.launcher import ranks
 
 JSRUN = {"RANK": "5", "SIZE": "8", "LOCAL_RANK": "1", "LOCAL_SIZE": "4"}

@@ -15,11 +15,11 @@ import numpy as np
 
 from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.algorithms.algorithm import (
     Array,
     PopulationAlgorithm,
     Rows,
+    one_of,
     register,
 )
 from paropt_hpc.metaheuristics.algorithms.annealing_moves import FIRST_STEP, ChainMoves
@@ -220,8 +220,7 @@ class SimulatedAnnealing(_Chains):
         if starts is not None and not 1 <= population <= starts:
             raise ConfigError(f"population must be from 1 to starts, {starts}, got {population}")
         super().__init__(space, seed=seed, population=starts or population, constraints=constraints)
-        if cooling not in COOLINGS:
-            raise ConfigError(f"cooling must be one of {', '.join(COOLINGS)}, got {cooling!r}")
+        one_of("cooling", cooling, COOLINGS)
         if steps < 1:
             raise ConfigError(f"steps must be at least 1, got {steps}")
         for name, value in (("start", start_temperature), ("end", end_temperature)):
@@ -492,7 +491,7 @@ class ParallelTempering(_Chains):
     def _after(self, accepted: Array) -> None:
         if self.generation % self._every:
             return
-        rng = philox(self.seed, f"{self.name} exchange", self.generation)
+        rng = self._rng("exchange")
         odd = self.generation // self._every % 2 == 1
         source = exchange(self._keys(), self._temperature, odd, rng)
         self._x, self._f = self._x[source], self._f[source]

@@ -305,8 +305,7 @@ class BoxCMAES(IpopCMAES):
         z -= 1.0
         # This ratio is 1 without correlations.
         damping = max(1, 2 * greatest(self._spread() / self._root().diagonal()) ** 2 - 1.5)
-        factors: Rows = np.exp(weights.dot(z) * (self._diagonal_rate / (2 * damping)))
-        return factors
+        return np.exp(weights.dot(z) * (self._diagonal_rate / (2 * damping)))
 
     def _least_deviation(self) -> Rows:
         """Return the least standard deviation of each column in the unit cube; 0 if it is real."""

@@ -17,6 +17,7 @@ from paropt_hpc.metaheuristics.algorithms.algorithm import (
     PopulationAlgorithm,
     Rows,
     numbers,
+    one_of,
     register,
 )
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
@@ -75,8 +76,8 @@ class ClassicDE(PopulationAlgorithm):
         init: ArrayLike = "latinhypercube",
         constraints: Constraints | None = None,
     ) -> None:
-        if not callable(strategy) and strategy not in _STRATEGIES:
-            raise ConfigError(f"strategy must be one of {', '.join(_STRATEGIES)}, got {strategy!r}")
+        if not callable(strategy):
+            one_of("strategy", strategy, _STRATEGIES)
         weights = numbers("mutation", mutation).ravel()
         if len(weights) not in (1, 2) or weights.min() < 0 or weights.max() >= 2:
             raise ConfigError(f"mutation must be one or two numbers in [0, 2), got {mutation!r}")
@@ -163,13 +164,7 @@ def _rows(space: Space, vectors: Rows, what: str) -> Rows:
     lower, upper = space.vectors(np.array([space.lower, space.upper]))
     if vectors.ndim != 2 or vectors.shape[1] != len(lower):
         raise ConfigError(f"{what} must have shape (members, {len(lower)}), got {vectors.shape}")
-    searched = [
-        np.full(np.size(space.fixed[name]), False)
-        if name in space.fixed
-        else np.full(len(space.lower[space.columns[name]]), True)
-        for name in space.names
-    ]
-    is_searched = np.concatenate(searched)
+    is_searched = np.insert(np.ones(space.dimension, bool), space.fixed_numbers[0], False)
     clipped = np.clip(vectors, lower, upper)[:, is_searched]
     for name, variable in space.variables.items():
         if isinstance(variable, Permutation):  # only its order counts, which clipping would lose

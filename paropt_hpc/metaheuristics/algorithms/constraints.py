@@ -12,8 +12,8 @@ from numpy.typing import NDArray
 
 from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics.space import Rows
 
-Rows = NDArray[np.float64]
 _INFEASIBLE = 1e300  # above all values of objectives
 
 

@@ -11,7 +11,12 @@ import numpy as np
 from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
-from paropt_hpc.metaheuristics.algorithms.algorithm import PopulationAlgorithm, Rows, register
+from paropt_hpc.metaheuristics.algorithms.algorithm import (
+    PopulationAlgorithm,
+    Rows,
+    one_of,
+    register,
+)
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.space import Space
 
@@ -67,8 +72,7 @@ class DifferentialEvolution(PopulationAlgorithm):
         constraints: Constraints | None = None,
     ) -> None:
         super().__init__(space, seed=seed, population=population, constraints=constraints)
-        if mutation not in MUTATIONS:
-            raise ConfigError(f"mutation must be one of {', '.join(MUTATIONS)}, got {mutation!r}")
+        one_of("mutation", mutation, MUTATIONS)
         if weight is not None and not 0 < weight <= 2:
             raise ConfigError(f"weight must be in (0, 2], got {weight}")
         if crossover is not None and not 0 <= crossover <= 1:
@@ -124,7 +128,7 @@ class DifferentialEvolution(PopulationAlgorithm):
         return self._is_plain(objective)
 
     def _run_kernel(self, objective: int, generations: int, best: tuple[Rows, Rows, float]) -> int:
-        done: int = implementation().de_run(
+        return implementation().de_run(
             self.space.lower,
             self.space.upper,
             self._mutation,
@@ -141,7 +145,6 @@ class DifferentialEvolution(PopulationAlgorithm):
             np.empty(self._size),
             best,
         )
-        return done
 
 
 @register("jde")

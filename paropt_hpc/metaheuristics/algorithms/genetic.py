@@ -8,7 +8,7 @@ crossover and mutate to random values. Permutations use the operators of
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any
 
 import numpy as np
 
@@ -21,6 +21,7 @@ from paropt_hpc.metaheuristics.algorithms.algorithm import (
     PopulationAlgorithm,
     Rows,
     blocks,
+    one_of,
     register,
 )
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
@@ -79,7 +80,6 @@ class Genetic(PopulationAlgorithm):
         For permutations: ``ox``, ``pmx`` or ``edge``; ``swap``, ``inversion`` or ``insertion``.
     """
 
-    _state: ClassVar[dict[str, str]] = PopulationAlgorithm._state
     # A user's operators of whole points, each with its rate.
     _own_crossover: tuple[UserOperator, float] | None = None
     _own_mutation: tuple[UserOperator, float] | None = None
@@ -106,8 +106,8 @@ class Genetic(PopulationAlgorithm):
         constraints: Constraints | None = None,
     ) -> None:
         super().__init__(space, seed=seed, population=population, constraints=constraints)
-        self._selection = _choice("selection", selection, SELECTIONS)
-        self._truncation = _choice("survival", survival, SURVIVALS) == "truncation"
+        self._selection = one_of("selection", selection, SELECTIONS)
+        self._truncation = one_of("survival", survival, SURVIVALS) == "truncation"
         if is_own(crossover):
             rate = _rate("crossover_rate", crossover_rate)
             self._own_crossover = UserOperator("crossover", crossover, space, 2), rate
@@ -116,8 +116,8 @@ class Genetic(PopulationAlgorithm):
             rate = _rate("mutation_rate", 1.0 if mutation_rate is None else mutation_rate)
             self._own_mutation = UserOperator("mutation", mutation, space), rate
             mutation, mutation_rate = MUTATION_STEPS[0], 0.0
-        kind = CROSSOVERS.index(_choice("crossover", crossover, CROSSOVERS))
-        step = MUTATION_STEPS.index(_choice("mutation", mutation, MUTATION_STEPS))
+        kind = CROSSOVERS.index(one_of("crossover", crossover, CROSSOVERS))
+        step = MUTATION_STEPS.index(one_of("mutation", mutation, MUTATION_STEPS))
         if not 0 <= elite < population:
             raise ConfigError(f"elite must be in [0, {population - 1}], got {elite}")
         if tournament < 1:
@@ -145,7 +145,7 @@ class Genetic(PopulationAlgorithm):
         """Return the crossover or the mutation of permutations."""
         option = f"order_{kind}"
         if not is_own(value):
-            return known[_choice(option, value, tuple(known))]
+            return known[one_of(option, value, known)]
         orders = [one for one in self.space.variables.values() if isinstance(one, Permutation)]
         if not orders or getattr(self, f"_own_{kind}"):
             reason = f"{kind} is a function too" if orders else "there is no permutation"
@@ -277,15 +277,11 @@ class Genetic(PopulationAlgorithm):
             return
         self.constraints.adapt(f, violation)
         if violation is None and self._violation is None:
-            keys = self._f
-            theirs = f
-        else:
-            self._violation = np.zeros(self._size) if self._violation is None else self._violation
-            keys = self._keys().copy()
-            theirs = self.constraints.key(f, violation)
-        if self._violation is None:
-            self._survive(self._x, keys, x, theirs)
+            self._survive(self._x, self._f, x, f)
             return
+        self._violation = np.zeros(self._size) if self._violation is None else self._violation
+        keys = self._keys().copy()
+        theirs = self.constraints.key(f, violation)
         # Violations must move with the rows, so the kernel gets child indices instead of rows.
         child = np.full((self._size, 1), -1.0)
         self._survive(child, keys, np.arange(len(f), dtype=np.float64)[:, None], theirs)
@@ -315,7 +311,7 @@ class Genetic(PopulationAlgorithm):
         return len(self._child)
 
     def _run_kernel(self, objective: int, generations: int, best: tuple[Rows, Rows, float]) -> int:
-        done: int = implementation().ga_run(
+        return implementation().ga_run(
             self.space.lower,
             self.space.upper,
             self._elite,
@@ -335,17 +331,10 @@ class Genetic(PopulationAlgorithm):
             *self._scratch,
             best,
         )
-        return done
 
 
 def _call_by_size(operators: Mapping[int, UserOperator], order: Array, *others: Any) -> Rows:
     return operators[len(order)](order, *others)
-
-
-def _choice(name: str, value: object, choices: tuple[str, ...]) -> str:
-    if value not in choices:
-        raise ConfigError(f"{name} must be one of {', '.join(choices)}, got {value!r}")
-    return str(value)
 
 
 def _rate(name: str, value: float) -> float:

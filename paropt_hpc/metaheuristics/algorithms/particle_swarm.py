@@ -18,6 +18,7 @@ from paropt_hpc.metaheuristics.algorithms.algorithm import (
     PopulationAlgorithm,
     Rows,
     blocks,
+    one_of,
     register,
 )
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
@@ -52,10 +53,7 @@ def neighbours(neighbourhood: str, count: int) -> NDArray[np.uint32]:
     A particle has 2 neighbours in the ring, 4 in the von Neumann grid; J. Kennedy and R. Mendes,
     "Population structure and particle swarm performance", CEC 2002.
     """
-    if neighbourhood not in NEIGHBOURHOODS:
-        raise ConfigError(
-            f"neighbourhood must be one of {', '.join(NEIGHBOURHOODS)}, got {neighbourhood!r}"
-        )
+    one_of("neighbourhood", neighbourhood, NEIGHBOURHOODS)
     me = np.arange(count)
     if neighbourhood == "global":
         known = np.empty((count, 0), np.int64)
@@ -168,8 +166,7 @@ class ParticleSwarm(_Swarm):
     ) -> None:
         coefficients = float(inertia), float(own), float(social)
         super().__init__(space, seed, population, neighbourhood, coefficients, constraints)
-        if bounds not in BOUNDS:
-            raise ConfigError(f"bounds must be one of {', '.join(BOUNDS)}, got {bounds!r}")
+        one_of("bounds", bounds, BOUNDS)
         if not speed_limit > 0:
             raise ConfigError(f"speed_limit must be above 0, got {speed_limit}")
         self._bounds = BOUNDS.index(bounds)
@@ -199,7 +196,7 @@ class ParticleSwarm(_Swarm):
         return self._is_plain(objective)
 
     def _run_kernel(self, objective: int, generations: int, best: tuple[Rows, Rows, float]) -> int:
-        done: int = implementation().swarm_run(
+        return implementation().swarm_run(
             self.space.lower,
             self.space.upper,
             self._neighbours,
@@ -218,7 +215,6 @@ class ParticleSwarm(_Swarm):
             self._guide,
             best,
         )
-        return done
 
 
 @register("binary-pso")

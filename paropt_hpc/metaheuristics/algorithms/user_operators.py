@@ -92,8 +92,7 @@ class UserOperator:
     def __call__(self, *arguments: Any) -> Rows:
         """Return a new row for single rows, which the generator follows."""
         *rows, rng = arguments
-        child: Rows = self.apply(rng, *(row[None] for row in rows))[0]
-        return child
+        return self.apply(rng, *(row[None] for row in rows))[0]
 
     def _call(self, points: tuple[Array, ...], rng: np.random.Generator) -> tuple[Array, Any]:
         """Return the new point, and what the function has returned."""
@@ -225,5 +224,4 @@ def _copy(to: Array, source: Array) -> None:
 @lru_cache(maxsize=16)
 def _compiled(loop_of: Operator, move: Operator) -> Operator:
     njit = importlib.import_module("numba").njit
-    loop: Operator = njit(loop_of(move, njit(_copy, inline="always")))
-    return loop
+    return njit(loop_of(move, njit(_copy, inline="always")))

@@ -23,8 +23,6 @@ from paropt_hpc.metaheuristics.calibration.levenberg_marquardt import LevenbergM
 from paropt_hpc.metaheuristics.calibration.residuals import BudgetSpent, Residuals
 from paropt_hpc.metaheuristics.space import Rows, Space
 
-__all__ = ["Minimum"]
-
 _SAME = 1e-3  # share of the misfit below which another minimum is no better
 _ENOUGH = 3  # confirmations, if the budget allows no more
 _DECADES = 9  # below its bound, in which a variable is sought if the fit is poor

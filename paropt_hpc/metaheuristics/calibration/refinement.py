@@ -2,7 +2,6 @@
 
 import contextlib
 import itertools
-import json
 import math
 import time
 from collections.abc import Callable
@@ -23,11 +22,11 @@ from paropt_hpc.metaheuristics.calibration.simulations import Simulations
 from paropt_hpc.metaheuristics.calibration.stopping import Confirmations, Ending, ending_of
 from paropt_hpc.metaheuristics.history.record import Record
 from paropt_hpc.metaheuristics.history.table import Table
-from paropt_hpc.metaheuristics.objectives.evaluation import Rows, Scalar
+from paropt_hpc.metaheuristics.objectives.evaluation import Rows, Scalar, Tally
 from paropt_hpc.metaheuristics.objectives.programs.misfit import Measurements
 from paropt_hpc.metaheuristics.objectives.programs.program import Program
 from paropt_hpc.metaheuristics.objectives.timeouts import allowed_seconds
-from paropt_hpc.metaheuristics.problem import Problem, broadcast_records
+from paropt_hpc.metaheuristics.problem import Problem, broadcast_json, broadcast_records
 from paropt_hpc.metaheuristics.progress import Moment, Outcome, count_failures, is_constant, plain
 from paropt_hpc.metaheuristics.samplers.sequences import Halton
 from paropt_hpc.metaheuristics.settings.config import SearchConfig
@@ -81,7 +80,7 @@ class Calibration:
             simulations = Simulations(self.comm, self._simulate, self._measurements, request)
             records, news = simulations.led_by(lambda: self._lead(simulations, before)) or ([], {})
         records = broadcast_records(self.comm, records)
-        news = json.loads(self.comm.gather_texts(json.dumps(news))[0])
+        news = broadcast_json(self.comm, news)
         outcome = self._outcome(before, records, news)
         if simulations.signal:
             where = f"after {outcome.evaluations} evaluations"
@@ -111,13 +110,13 @@ class Calibration:
         self, simulations: Simulations, before: Outcome
     ) -> tuple[list[Record], dict[str, Any]]:
         columns = self.problem.columns
+        doubts_names = self.problem.doubts_names and before.best_x is None
         history = History(
             columns.space, self._measurements, simulations, self._budget(before),
             None if self.table is None else Table(columns, self.table),
-            first=before.evaluations + (before.generations > 0),  # islands count from 1
-            max_failures=self.config.run.max_failures,
+            Tally(self.config.run.max_failures, doubts_names=doubts_names),
+            number=before.evaluations + (before.generations > 0),  # islands count from 1
             exact=self.config.algorithm.is_least_squares,
-            doubts_names=self.problem.doubts_names and before.best_x is None,
         )  # fmt: skip
         history.observer = lambda: self._tell(history, before)
         resumed = len(history.records)

@@ -104,8 +104,7 @@ class Comparison:
 
     @property
     def _far(self) -> Rows:
-        row: Rows = self.space.sample(1, philox(0, "another point"))[0]
-        return row
+        return self.space.sample(1, philox(0, "another point"))[0]
 
     def _other(self, row: Rows) -> Rows:
         return row + _STEP * self._is_real * (self._far - row) if self._is_real.any() else self._far
@@ -135,8 +134,7 @@ class Comparison:
 
 def _range(values: Rows) -> Rows:
     """Return the range along the first axis, without the failures."""
-    ranges: Rows = np.fmax.reduce(values) - np.fmin.reduce(values)
-    return ranges
+    return np.fmax.reduce(values) - np.fmin.reduce(values)
 
 
 def _is_above_noise(gaps: Rows, rounds: list[Rows]) -> Any:

@@ -1,6 +1,5 @@
 """The checks of one search, in the order in which it needs them."""
 
-import json
 import os
 import time
 from collections.abc import Callable, Sequence
@@ -23,6 +22,7 @@ from paropt_hpc.metaheuristics.failing_ranks import GROUPS
 from paropt_hpc.metaheuristics.history.record import Columns, Record, latest, table_files
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective
 from paropt_hpc.metaheuristics.objectives.timeouts import SLOW_CALL
+from paropt_hpc.metaheuristics.problem import broadcast_json
 from paropt_hpc.metaheuristics.progress import Outcome
 from paropt_hpc.metaheuristics.settings.config import SearchConfig
 from paropt_hpc.metaheuristics.space import Rows
@@ -72,8 +72,7 @@ class Checks:
                 sources = *self._sources, settings, config.run.earlier
                 self._job = JobChecks(config.folder, config.run.part, sources, _scripts_of(config))
                 passed = self._job.passed() if config.run.resume else None
-        found: dict[str, Any] | None = json.loads(comm.gather_texts(json.dumps(passed))[0])
-        return found
+        return broadcast_json(comm, passed)
 
     def independent_noise(self) -> AbstractContextManager[None]:
         """Return a context in which the ranks of a noisy search draw different numbers."""

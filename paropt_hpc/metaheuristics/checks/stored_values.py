@@ -128,17 +128,15 @@ def _scales(columns: Columns, done: list[Record], best: Record) -> tuple[Record,
     near = distances[is_near].max(axis=0, initial=_NEGLIGIBLE)
     slack = ROUNDING * np.abs(best.values) + np.minimum(_NEGLIGIBLE * spread, near)
     far = done[int(distances[:_FIRST, 0].argmax())]
-    return replace(best, values=slack.tolist()), replace(
-        far, values=distances[:_FIRST].max(axis=0).tolist()
-    )
+    ranges = distances[:_FIRST].max(axis=0)
+    return replace(best, values=slack.tolist()), replace(far, values=ranges.tolist())
 
 
 def _new_values(probe: Probe, stored: Record, slack: Rows, far: Record) -> list[float] | None:
     """Return other values that a point has repeatably; none if it fails, and None if it holds."""
 
     def evaluate(row: Rows = stored.row) -> Rows:  # rank 0 may only hand out points
-        values: Rows = probe(row, [probe.comm.size - 1])[0]
-        return values
+        return probe(row, [probe.comm.size - 1])[0]
 
     values = evaluate()
     if np.isnan(values).any() and np.isnan(values := evaluate()).any():

@@ -13,6 +13,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -34,31 +35,22 @@ class _Note(BaseModel):
     x: str
 
 
+@dataclass(eq=False)
 class NotedCalls:
-    """Keeps a note during each call of a function that has not proved quick; on a group's leader.
+    """Keeps a note during each call of a function that has not proved quick; on a leader."""
 
-    Parameters
-    ----------
-    call : callable
-        Takes the index of a constraint, or None for the objective, and rows.
-    describe : callable
-        Returns the points of rows as text.
-    folder : Path
-    ranks : sequence of int
-        The members of the group.
-    """
+    #: takes the index of a constraint, or None for the objective, and rows
+    call: Callable[[int | None, Rows], Any]
+    #: returns the points of rows as text
+    describe: Callable[[Rows], str]
+    folder: Path
+    #: the members of the group
+    ranks: Sequence[int]
 
-    def __init__(
-        self,
-        call: Callable[[int | None, Rows], Any],
-        describe: Callable[[Rows], str],
-        folder: Path,
-        ranks: Sequence[int],
-    ) -> None:
-        self._call = call
-        self._describe = describe
-        self._ranks = sorted(ranks)
-        self._path = folder.absolute() / _NAME.format(min(ranks))  # a solver may change directory
+    def __post_init__(self) -> None:
+        self.ranks = sorted(self.ranks)
+        # Absolute, since a solver may change directory.
+        self._path = self.folder.absolute() / _NAME.format(self.ranks[0])
         self._notes_all = False
         with suppress(OSError):
             self._notes_all = self._path.exists()  # the last job has ended amid its search
@@ -74,7 +66,7 @@ class NotedCalls:
         is_quick = self._seconds[constraint] < calls * SLOW_CALL
         if is_quick and calls >= self._noted_until[constraint] and not self._notes_all:
             return self._timed(constraint, rows)
-        self._write(json.dumps({"ranks": self._ranks, "x": self._describe(rows)}))
+        self._write(json.dumps({"ranks": self.ranks, "x": self.describe(rows)}))
         try:
             return self._timed(constraint, rows)
         finally:
@@ -99,7 +91,7 @@ class NotedCalls:
 
     def _timed(self, constraint: int | None, rows: Rows) -> Any:
         begun = time.perf_counter()
-        value = self._call(constraint, rows)
+        value = self.call(constraint, rows)
         seconds = time.perf_counter() - begun
         self._seconds[constraint] += seconds
         self._calls[constraint] += 1

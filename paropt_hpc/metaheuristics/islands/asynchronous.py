@@ -13,7 +13,7 @@ import json
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -40,6 +40,7 @@ from paropt_hpc.metaheuristics.islands.migration import (
 )
 from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
 from paropt_hpc.metaheuristics.objectives.timeouts import allowed_seconds
+from paropt_hpc.metaheuristics.problem import gather_json
 from paropt_hpc.runs import Checkpoint, Checkpoints, SavePolicy, write_atomically
 from paropt_hpc.runs.file_waits import waiting_for_files
 from paropt_hpc.runs.formats import Format
@@ -133,64 +134,49 @@ def shared(group: Communicator, emigrations: list[Emigration]) -> list[Emigratio
     return unpacked_emigrants(first.copy().view(np.float64))
 
 
+@dataclass(eq=False)
 class AsyncMigration:
-    """Runs the islands of a group asynchronously; the constructor is collective.
+    """Runs the islands of a group asynchronously; creation is collective."""
 
-    Parameters
-    ----------
-    comm, group : Communicator
-        All ranks, and those that share this rank's islands.
-    owners : sequence of int
-        The rank that receives the messages for each island.
-    replay : MigrationLog, optional
-        The run to repeat.
-    save : callable, optional
-        Called with an island before each of its rounds but the first.
-    """
+    comm: Communicator
+    #: the ranks that share this rank's islands
+    group: Communicator
+    #: the rank that receives the messages for each island
+    owners: list[int]
+    migration: Migration
+    topology: Topology
+    evaluator: Evaluator
+    budget: Budget
+    #: the run to repeat
+    replay: MigrationLog | None
+    #: called with an island before each of its rounds but the first
+    save: Callable[[Island], None] | None
 
-    def __init__(
-        self,
-        comm: Communicator,
-        group: Communicator,
-        owners: list[int],
-        migration: Migration,
-        topology: Topology,
-        replay: MigrationLog | None,
-        save: Callable[[Island], None] | None = None,
-    ) -> None:
-        self._save = save
+    def __post_init__(self) -> None:
         self._first: dict[int, int] = {}  # the round in which each island starts or resumes
-        self.comm, self.group, self.owners = comm, group, owners
-        self.migration, self.topology = migration, topology
-        self.replay = replay
         self.arrivals: list[Arrival] = []
         self.rounds: dict[int, int] = {}
         self.over = False
-        self._inbox = Inbox(comm)
-        self._patience = AdaptiveTimeout(comm)
-        self._posted = np.zeros(comm.size)
+        self._inbox = Inbox(self.comm)
+        self._patience = AdaptiveTimeout(self.comm)
+        self._posted = np.zeros(self.comm.size)
         self._taken = 0
         self._waiting: dict[int, list[Emigration]] = defaultdict(list)
         self._expected: dict[tuple[int, int], list[Arrival]] = defaultdict(list)
         self._wanted: set[tuple[int, int, int]] = set()
-        for arrival in replay.arrivals if replay else ():
+        for arrival in self.replay.arrivals if self.replay else ():
             self._expected[arrival.island, arrival.round].append(arrival)
             self._wanted.add((arrival.island, arrival.source, arrival.source_round))
 
     def run(
-        self,
-        islands: list[Island],
-        evaluator: Evaluator,
-        budget: Budget,
-        should_stop: Callable[[], bool],
-        report: Callable[[], None],
+        self, islands: list[Island], should_stop: Callable[[], bool], report: Callable[[], None]
     ) -> None:
         """Advance this group's islands until they end; collective over the group.
 
         After an error the other groups stop as well.
         """
         try:
-            self._run(islands, evaluator, budget, should_stop, report)
+            self._run(islands, should_stop, report)
         except Exception:
             self._stop_all()
             raise
@@ -198,81 +184,64 @@ class AsyncMigration:
     def log(self, generations: list[int]) -> MigrationLog:
         """Return the log of all ranks; collective."""
         own = [self.arrivals, list(self.rounds.items())] if self.group.rank == 0 else [[], []]
-        gathered = [json.loads(text) for text in self.comm.gather_texts(json.dumps(own))]
+        gathered = gather_json(self.comm, own)
         arrivals = [Arrival(*values) for listed, _ in gathered for values in listed]
         rounds = dict(pair for _, listed in gathered for pair in listed)
         arrivals.sort(key=lambda arrival: arrival[:2])  # stable: keeps the order of arrival
         return MigrationLog(arrivals, [rounds[i] for i in sorted(rounds)], generations)
 
     def _run(
-        self,
-        islands: list[Island],
-        evaluator: Evaluator,
-        budget: Budget,
-        should_stop: Callable[[], bool],
-        report: Callable[[], None],
+        self, islands: list[Island], should_stop: Callable[[], bool], report: Callable[[], None]
     ) -> None:
-        if self._save is not None:
+        if self.save is not None:
             interval = self.migration.interval
             self._first = {one.number: one.algorithm.generation // interval for one in islands}
-        rounds = self.rounds = {one.number: self._first.get(one.number, 0) for one in islands}
+        self.rounds = {one.number: self._first.get(one.number, 0) for one in islands}
         log = self.replay
         left = [i for i in islands if log is None or log.rounds[i.number] > 0]
         while left and not self.over:
-            ready = [island for island in left if self._ready(island.number, rounds)]
+            ready = [island for island in left if self._ready(island.number)]
             if not ready:
                 self._wait()
                 continue
             for island in ready:
                 if any(one.stopped for one in islands) and island.algorithm.generation and not log:
                     continue
-                if self._round(island, rounds, evaluator, budget, should_stop):
+                if self._round(island, should_stop):
                     left.remove(island)
             report()
 
-    def _round(
-        self,
-        island: Island,
-        rounds: dict[int, int],
-        evaluator: Evaluator,
-        budget: Budget,
-        should_stop: Callable[[], bool],
-    ) -> bool:
+    def _round(self, island: Island, should_stop: Callable[[], bool]) -> bool:
         """Do one round of an island; return whether it was its last."""
-        number = island.number
+        number, rounds, budget = island.number, self.rounds, self.budget
         if rounds[number] != self._first.get(number):  # or it would leave its saved course
             self._take_in(island, rounds[number])
-            if self._save is not None:
-                self._save(island)
+            if self.save is not None:
+                self.save(island)
         until = (rounds[number] + 1) * self.migration.interval
         log = self.replay
         if log is not None:
             budget = replace(budget, generations=max(1, log.generations[number]))
         pace = Pace([island])
-        island.advance(evaluator, until, budget, should_stop)
+        island.advance(self.evaluator, until, budget, should_stop)
         self._patience.learn(pace.full_seconds())
         points = self.migration.interval * island.algorithm.population_size * len(self.owners)
-        self._patience.allow(allowed_seconds(evaluator.objective) * points)
+        self._patience.allow(allowed_seconds(self.evaluator.objective) * points)
         rounds[number] += 1
         ended = island.stopped or island.finished(budget)
         if log is not None:
             ended = island.stopped or rounds[number] == log.rounds[number]
         self._send(island, rounds[number])
-        if island.stopped or (self.replay is None and self._reached(island, budget)):
+        if island.stopped or (self.replay is None and island.has_reached(budget.target)):
             self._stop_all()
         return ended
 
-    @staticmethod
-    def _reached(island: Island, budget: Budget) -> bool:
-        a = island.algorithm
-        return budget.target is not None and a.best_violation == 0 and a.best_f <= budget.target
-
-    def _ready(self, island: int, rounds: dict[int, int]) -> bool:
+    def _ready(self, island: int) -> bool:
         """Return whether all immigrants that a replay needs for the next round have arrived."""
         if self.replay is None:
             return True
         here = {(emigration.source, emigration.round) for emigration in self._waiting[island]}
-        wanted = self._expected.get((island, rounds[island]), ())
+        wanted = self._expected.get((island, self.rounds[island]), ())
         ready = all((arrival.source, arrival.source_round) in here for arrival in wanted)
         return bool(self._agreed(float(ready)))
 
@@ -306,10 +275,8 @@ class AsyncMigration:
             return
         for target in self.topology.neighbors(number, round_ - 1).targets:
             if self.replay is not None or self._inbox.unsent < _MAX_UNSENT:
-                self._post(
-                    self.owners[target],
-                    packed_emigrants(Emigration(target, number, round_, leaving)),
-                )
+                emigration = Emigration(target, number, round_, leaving)
+                self._post(self.owners[target], packed_emigrants(emigration))
 
     def _stop_all(self) -> None:
         self.over = True

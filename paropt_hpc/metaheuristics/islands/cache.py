@@ -3,7 +3,6 @@
 The algorithm gets the same values as without the cache, so it takes the same way.
 """
 
-import json
 from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import compress, islice
@@ -20,7 +19,7 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
     Status,
     from_columns,
 )
-from paropt_hpc.metaheuristics.problem import MIN_KNOWN, point_keys, rows_of, surplus
+from paropt_hpc.metaheuristics.problem import MIN_KNOWN, gather_json, point_keys, rows_of, surplus
 from paropt_hpc.metaheuristics.space import Rows, Space
 
 _CHEAP = 1e-4  # seconds; keeping shorter evaluations takes more than a tenth of their time
@@ -131,7 +130,7 @@ class Cache:
         if sends and not self.cost.is_cheap:
             own = {key.hex(): self._known[key].hex() for key in self._new if key in self._known}
         self._new.clear()
-        parts = [json.loads(text) for text in comm.gather_texts(json.dumps(own))]
+        parts = gather_json(comm, own)
         self._exchanges = any(part is not None for part in parts)
         for part in filter(None, parts):
             self._known.update((bytes.fromhex(k), bytes.fromhex(v)) for k, v in part.items())
@@ -141,5 +140,4 @@ def _packed(status: ArrayLike, values: Rows) -> list[bytes]:
     """Return status and values of each row as bytes, which are smaller and quicker than lists."""
     lines = np.empty((len(values), 1 + values.shape[1]))
     lines[:, 0], lines[:, 1:] = status, values
-    packed: list[bytes] = lines.view(f"V{8 * lines.shape[1]}").ravel().tolist()
-    return packed
+    return lines.view(f"V{8 * lines.shape[1]}").ravel().tolist()

@@ -248,8 +248,7 @@ class RowSplit(Local):
         works = np.ones(self.comm.size, np.int64)
         works[[*self._excluded]] = 0
         ends = m * np.cumsum(works) // int(works.sum())
-        counts: NDArray[np.int64] = ends - np.append(0, ends[:-1])
-        return counts
+        return ends - np.append(0, ends[:-1])
 
     def _joined(
         self, packets: Rows, own: Results, first: int, counts: NDArray[np.int64]

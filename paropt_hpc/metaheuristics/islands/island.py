@@ -37,8 +37,6 @@ from paropt_hpc.metaheuristics.objectives.timeouts import feasible_successes
 from paropt_hpc.metaheuristics.pareto_front import Front
 from paropt_hpc.metaheuristics.problem import Problem, point_keys, rows_of
 
-__all__ = ["Budget"]
-
 Mask = NDArray[np.bool_]
 _SAMPLE = 256  # rows from which diversity is estimated
 _MAX_IDLE = 5000  # known points in a row, after which an exact budget is left unspent
@@ -171,12 +169,13 @@ class Island:
             or self.has_rejected_too_many
             or self._finds_nothing_new(budget)
             or (budget.generations is not None and algorithm.generation >= budget.generations)
-            or (
-                budget.target is not None
-                and algorithm.best_violation == 0
-                and algorithm.best_f <= budget.target
-            )
+            or self.has_reached(budget.target)
         )
+
+    def has_reached(self, target: float | None) -> bool:
+        """Return whether a feasible point is at least as good as a target."""
+        algorithm = self.algorithm
+        return target is not None and algorithm.best_violation == 0 and algorithm.best_f <= target
 
     @property
     def _spent(self) -> int:
@@ -204,9 +203,8 @@ class Island:
 
     def _affordable(self, keys: list[bytes], is_rejected: Mask) -> int:
         """Return how many rows of a generation the budget allows."""
-        if not self._exact or self.share is None:
-            return len(is_rejected)
-        if (left := self.share - self._spent) >= len(is_rejected):
+        left = self.share - self._spent if self._exact and self.share is not None else math.inf
+        if left >= len(is_rejected):
             return len(is_rejected)
         are_new = self.cache.are_new(keys) if self.cache and keys else True
         return int(np.searchsorted(np.cumsum(~is_rejected & are_new), left, "right"))

@@ -8,7 +8,7 @@ migrations.
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import cycle
-from typing import Any, Literal, NamedTuple, Self
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,6 +25,7 @@ from paropt_hpc.metaheuristics.algorithms.algorithm import (
     blocks,
     listed_names,
     make,
+    one_of,
 )
 from paropt_hpc.metaheuristics.algorithms.nsga2 import non_dominated_ranks
 from paropt_hpc.metaheuristics.schedules import own_options
@@ -70,16 +71,10 @@ class Migration:
                 "interval and size of a migration must be at least 1, "
                 f"got {self.interval} and {self.size}"
             )
-        if isinstance(self.topology, str) and self.topology not in topologies.TOPOLOGIES:
-            raise ConfigError(
-                f"topology must be one of {', '.join(topologies.TOPOLOGIES)}, got {self.topology!r}"
-            )
-        for name, value, known in (
-            ("selection", self.selection, _SELECTIONS),
-            ("replacement", self.replacement, _REPLACEMENTS),
-        ):
-            if value not in known:
-                raise ConfigError(f"{name} must be one of {', '.join(known)}, got {value!r}")
+        if isinstance(self.topology, str):
+            one_of("topology", self.topology, topologies.TOPOLOGIES)
+        one_of("selection", self.selection, _SELECTIONS)
+        one_of("replacement", self.replacement, _REPLACEMENTS)
 
     def between(self, islands: int) -> Topology:
         """Return the topology for a number of islands."""
@@ -99,11 +94,6 @@ class Migrants(NamedTuple):
     x: Rows
     #: shape (n,) or (n, objectives), float64, finite
     f: Rows
-
-    @classmethod
-    def none(cls, dimension: int) -> Self:
-        """Return an empty set."""
-        return cls(np.empty((0, dimension)), np.empty(0))
 
 
 class Emigration(NamedTuple):
@@ -200,7 +190,7 @@ def emigrants(algorithm: Algorithm, migration: Migration, rng: np.random.Generat
     members = fit_members(algorithm)
     count = min(migration.size, max(1, len(f) // 2), len(members))
     if count == 0:
-        return Migrants.none(x.shape[1])
+        return Migrants(np.empty((0, x.shape[1])), np.empty(0))
     chosen = _select(members, f, count, migration.selection, rng)
     return Migrants(x[chosen], f[chosen])
 
@@ -219,14 +209,12 @@ def _select(
     members: Places, f: Rows, count: int, selection: str, rng: np.random.Generator
 ) -> Places:
     if selection == "random":
-        anyone: Places = rng.choice(members, count, replace=False)
-        return anyone
+        return rng.choice(members, count, replace=False)
     if selection == "tournament":
         pairs: Places = rng.choice(members, (2, count))
         first, second = pairs
         wins = f[first] <= f[second]
-        winners: Places = np.where(wins if wins.ndim == 1 else wins.all(axis=1), first, second)
-        return winners
+        return np.where(wins if wins.ndim == 1 else wins.all(axis=1), first, second)
     if f.ndim > 1:  # of several objectives: random members of the first front
         members = members[non_dominated_ranks(f[members]) == 0]
         return _select(members, f[:, 0], min(count, len(members)), "random", rng)

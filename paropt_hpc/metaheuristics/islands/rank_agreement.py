@@ -6,7 +6,6 @@ after the population has grown. Once they have differed, the ranks compare in ev
 take the rows and the state of the first one.
 """
 
-import json
 import math
 import zlib
 from collections.abc import Iterable, Mapping
@@ -19,6 +18,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import EvaluationError
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows, own_state
 from paropt_hpc.metaheuristics.islands.evaluators import DIFFERENT_POPULATIONS
+from paropt_hpc.metaheuristics.problem import broadcast_json
 
 _CHECKS = 5  # generations
 
@@ -86,7 +86,7 @@ def _of_first_rank(comm: Communicator, values: Mapping[str, Any]) -> dict[str, A
     """Return the arrays and numbers of the first rank; there they are the same objects."""
     arrays = {name: np.asarray(one, order="C") for name, one in values.items() if not comm.rank}
     layout = {name: (one.dtype.str, one.shape) for name, one in arrays.items()}
-    layout = json.loads(comm.gather_texts(json.dumps(layout))[0])
+    layout = broadcast_json(comm, layout)
     sizes = [np.dtype(dtype).itemsize * math.prod(shape) for dtype, shape in layout.values()]
     if not comm.rank:
         comm.broadcast(np.concatenate([one.ravel().view(np.uint8) for one in arrays.values()]))

@@ -236,15 +236,8 @@ class EvaluationTable:
 
         known = np.full(places[-1] + 1, SKIPPED, np.uint8)
 
-        def keep(
-            i: int,
-            values: Any,
-            status: int,
-            cause: str,
-            seconds: float,
-            extras: Extras | None = None,
-        ) -> bool:
-            self._keep(x[i], places[i], values, status, cause, seconds, extras)
+        def keep(i: int, values: Any, status: int, cause: str, seconds: float, *own: Any) -> bool:
+            self._keep(x[i], places[i], values, status, cause, seconds, *own)
             self._flush_if_due(seconds)
             known[places[i]] = status
             return not (self.stops() or (status and self.tally.is_exhausted_by(known)))
@@ -264,7 +257,7 @@ class EvaluationTable:
         status: int,
         cause: str,
         seconds: float,
-        extras: Extras | None,
+        extras: Extras | None = None,
     ) -> None:
         values = values.tolist()
         values = [] if status else values if isinstance(values, list) else [values]

@@ -8,14 +8,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import numpy as np
-from numpy.typing import NDArray
 
 from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
-from paropt_hpc.metaheuristics.space import Real, Space
-
-Rows = NDArray[np.float64]
+from paropt_hpc.metaheuristics.space import Real, Rows, Space
 
 
 @dataclass(frozen=True)
@@ -58,22 +55,19 @@ class Function:
 
 def _griewank(x: Rows) -> Rows:
     j = np.sqrt(np.arange(1, x.shape[1] + 1))
-    value: Rows = (x * x).sum(axis=1) / 4000 - np.cos(x / j).prod(axis=1) + 1
-    return value
+    return (x * x).sum(axis=1) / 4000 - np.cos(x / j).prod(axis=1) + 1
 
 
 def _schwefel(x: Rows) -> Rows:
     offset = 418.9828872724339  # the value of the minimum, at 420.96874635998202
-    value: Rows = offset * x.shape[1] - (x * np.sin(np.sqrt(np.abs(x)))).sum(axis=1)
-    return value
+    return offset * x.shape[1] - (x * np.sin(np.sqrt(np.abs(x)))).sum(axis=1)
 
 
 def _levy(x: Rows) -> Rows:
     w = 1 + (x - 1) / 4
     inner = (w[:, :-1] - 1) ** 2 * (1 + 10 * np.sin(np.pi * w[:, :-1] + 1) ** 2)
     last = (w[:, -1] - 1) ** 2 * (1 + np.sin(2 * np.pi * w[:, -1]) ** 2)
-    value: Rows = np.sin(np.pi * w[:, 0]) ** 2 + inner.sum(axis=1) + last
-    return value
+    return np.sin(np.pi * w[:, 0]) ** 2 + inner.sum(axis=1) + last
 
 
 FUNCTIONS = {

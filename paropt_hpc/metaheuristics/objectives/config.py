@@ -30,14 +30,8 @@ _OF_OBJECTIVE = {
 def idle_setting(section: Section, known: Sequence[str]) -> str | None:
     """Return a setting that was changed but is not in `known`, so that it has no effect."""
     fields = type(section).model_fields
-    return next(
-        (
-            name
-            for name in fields
-            if name not in known and getattr(section, name) != fields[name].default
-        ),
-        None,
-    )
+    changed = (name for name, one in fields.items() if getattr(section, name) != one.default)
+    return next((name for name in changed if name not in known), None)
 
 
 class ObjectiveConfig(ProgramConfig):

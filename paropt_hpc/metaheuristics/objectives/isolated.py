@@ -17,8 +17,6 @@ from paropt_hpc.metaheuristics.objectives.environment import without_launcher
 from paropt_hpc.metaheuristics.objectives.evaluation_number import numbered, running_number
 from paropt_hpc.metaheuristics.objectives.failure_log import Cause, trace_of
 
-__all__ = ["without_launcher"]
-
 _START = 60.0  # seconds for the start of the process and the import of the function
 
 

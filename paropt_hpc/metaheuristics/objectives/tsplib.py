@@ -13,15 +13,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
-from numpy.typing import NDArray
 
 from paropt_hpc._util import nfs
 from paropt_hpc._util.text_decoding import decode
 from paropt_hpc.errors import DataError
-from paropt_hpc.metaheuristics.space import Permutation, Space
+from paropt_hpc.metaheuristics.space import Permutation, Rows, Space
 from paropt_hpc.runs.memory_check import check_memory, check_memory_of_node
 
-Rows = NDArray[np.float64]
 Lines = list[tuple[int, str]]  # number and text
 _KEYWORD = re.compile(r"([A-Za-z]\w*)\s*(:?)\s*(.*)")
 _NEEDED = ("TYPE", "DIMENSION", "EDGE_WEIGHT_TYPE", "EDGE_WEIGHT_FORMAT")
@@ -48,8 +46,7 @@ class Tour:
     def __call__(self, rows: Rows) -> Rows:
         """Return the lengths of tours."""
         tours = self.space.decode_batch(rows)
-        lengths: Rows = self.distances[tours, np.roll(tours, -1, axis=1)].sum(axis=1)
-        return lengths
+        return self.distances[tours, np.roll(tours, -1, axis=1)].sum(axis=1)
 
 
 def read_tsplib(path: str | Path) -> Tour:

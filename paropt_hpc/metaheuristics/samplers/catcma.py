@@ -10,17 +10,15 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.history.record import Record, best_of
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler, register_sampler
-from paropt_hpc.metaheuristics.space import Space
+from paropt_hpc.metaheuristics.space import Rows, Space
 from paropt_hpc.runs.memory_check import check_memory
 
-Rows = NDArray[np.float64]
 _MAX_VALUES = 1000  # an integer with more values is searched as a real number
 
 

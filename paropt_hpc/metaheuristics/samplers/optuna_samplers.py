@@ -8,20 +8,27 @@ from types import ModuleType
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from paropt_hpc._util.affinity import loading_openmp
 from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc._util.pickle_hooks import added_attributes
 from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.kernels.rng import philox
+from paropt_hpc.metaheuristics.algorithms.algorithm import one_of
 from paropt_hpc.metaheuristics.algorithms.nsga2 import best_first
 from paropt_hpc.metaheuristics.history.record import Columns, Record
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler, register_sampler
-from paropt_hpc.metaheuristics.space import Categorical, Integer, Permutation, Real, Space, Variable
+from paropt_hpc.metaheuristics.space import (
+    Categorical,
+    Integer,
+    Permutation,
+    Real,
+    Rows,
+    Space,
+    Variable,
+)
 
-Rows = NDArray[np.float64]
 PRUNERS = ("median", "asha", "hyperband")
 _PLAIN = (str, int, float, bool, type(None))  # types of choices that Optuna supports
 _MIN_POINTS, _MAX_POINTS = 10, 2000  # fewest that `importance` needs, most that it uses
@@ -283,8 +290,7 @@ class Pruner:
 
     @whole_numbers
     def __init__(self, name: str, first: int = 1, factor: int = 3) -> None:
-        if name not in PRUNERS:
-            raise ConfigError(f"pruner must be one of {', '.join(PRUNERS)}, got {name!r}")
+        one_of("pruner", name, PRUNERS)
         if first < 1 or factor < 2:
             raise ConfigError(
                 f"first must be at least 1 and factor at least 2, got {first} and {factor}"

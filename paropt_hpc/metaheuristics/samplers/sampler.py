@@ -11,16 +11,14 @@ from itertools import takewhile
 from typing import Any, ClassVar, TypeVar
 
 import numpy as np
-from numpy.typing import NDArray
 
 from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.algorithms.algorithm import checked_options
 from paropt_hpc.metaheuristics.history.record import Record
-from paropt_hpc.metaheuristics.space import Space
+from paropt_hpc.metaheuristics.space import Rows, Space
 
-Rows = NDArray[np.float64]
 _MAX_POPULATION = 1_000_000
 #: the `Sampler.max_batch` of those that take microseconds for a point
 MAX_BATCH = 256

@@ -20,9 +20,8 @@ from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.kernels.rng import shared_philox
 from paropt_hpc.metaheuristics.history.record import Record
 from paropt_hpc.metaheuristics.samplers.sampler import MAX_BATCH, Sampler, register_sampler
-from paropt_hpc.metaheuristics.space import Binary, Categorical, Permutation, Variable
+from paropt_hpc.metaheuristics.space import Binary, Categorical, Permutation, Rows, Variable
 
-Rows = NDArray[np.float64]
 _LOG = logging.getLogger(__name__)
 _MAX_AXIS, _MAX_GRID = 10**6, 10**9  # values of a variable, points of a grid
 

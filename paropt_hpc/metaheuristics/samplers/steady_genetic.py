@@ -26,8 +26,8 @@ from paropt_hpc.metaheuristics.samplers.sampler import (
     as_bytes,
     register_sampler,
 )
+from paropt_hpc.metaheuristics.space import Rows
 
-Rows = NDArray[np.float64]
 _ATTEMPTS = 10  # to create a child that is not yet a member
 # Stronger selection than in `ga`, and children farther from their parents. With the settings of
 # `ga`, and 32 evaluations running, the search finds no more than NSGA-II with as many evaluations.

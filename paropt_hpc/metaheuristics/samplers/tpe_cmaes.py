@@ -40,8 +40,7 @@ class Probes:
 
     def share(self, row: Rows) -> Rows:
         """Return a row as shares of the ranges."""
-        share: Rows = (row - self.space.lower) / (self.space.upper - self.space.lower)
-        return share
+        return (row - self.space.lower) / (self.space.upper - self.space.lower)
 
     def distance(self, row: Rows, other: Rows) -> float:
         """Return the step size at which one row is a typical sample around the other."""
@@ -64,8 +63,7 @@ class Probes:
             return None
         step = self.sigma / 2 ** self._halvings(number)
         point = self.share(anchor) + step * rng.standard_normal(len(anchor))
-        reflected: Rows = np.abs(point - 2 * np.rint(point / 2))
-        return reflected
+        return np.abs(point - 2 * np.rint(point / 2))
 
     def note(self, record: Record) -> float | None:
         """Note any result; return the length of its step if it improves on the anchor."""
@@ -164,12 +162,9 @@ class Refining(Parzen):
             middle = (low + span / 2) if best is None else best.row
             if best is None and probes and probes.guess is not None:  # it is still running
                 middle = probes.guess
-            self._cma = self._new_cma((middle - low) / span)
+            self._cma = self.__cma_at((middle - low) / span, self.sigma)
         self._cma.reseed_rng(int(rng.integers(2**32)))
         return np.asarray(self._cma.ask())
-
-    def _new_cma(self, start: Rows) -> Any:
-        return self.__cma_at(start, self.sigma)
 
     def __cma_at(self, start: Rows, sigma: float) -> Any:
         try:

@@ -1,6 +1,5 @@
 """Runs the search of `minimize`, and turns its outcome into a result as SciPy has it."""
 
-import json
 import logging
 import math
 import zlib
@@ -20,6 +19,7 @@ from paropt_hpc.metaheuristics.history.table import has_values
 from paropt_hpc.metaheuristics.minimise import Given, search
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.objectives.failure_log import MAX_DETECTED, FailureLog
+from paropt_hpc.metaheuristics.problem import broadcast_json, gather_json
 from paropt_hpc.metaheuristics.progress import Outcome, Standing
 from paropt_hpc.metaheuristics.scipy_api.callbacks import Callbacks
 from paropt_hpc.metaheuristics.scipy_api.constraint_results import constraint_fields
@@ -209,14 +209,14 @@ class Call:
         constraints = self.function.constraints
         if not constraints:
             return []
-        seen = map(json.loads, self.comm.gather_texts(json.dumps(constraints.sizes)))
+        seen = gather_json(self.comm, constraints.sizes)
         constraints.sizes = next(filter(None, seen), [])
         own = self.watch.excesses(outcome) if self.comm.rank == 0 else []
         if any(hasattr(one, "fun") for one in constraints.each):
             self._notes.constraint_sizes = constraints.sizes
         with AdaptiveTimeout(self.comm).waiting():
-            text = self.comm.gather_texts(json.dumps([one.tolist() for one in own]))[0]
-        return [np.array(one, np.float64) for one in json.loads(text)]
+            excesses = broadcast_json(self.comm, [one.tolist() for one in own])
+        return [np.array(one, np.float64) for one in excesses]
 
     def _read_notes(self) -> None:
         run, text = self.settings["run"], ""
@@ -308,9 +308,8 @@ class Call:
         config = validate(SearchConfig, settings, "minimize")
         budget = config.budget
         total = budget.evaluations
-        if (
-            total is None and budget.seconds is None
-        ):  # it follows from `parallel`, also with a target
+        # The default follows from `parallel`, also with a target.
+        if total is None and budget.seconds is None:
             config = self._resolved(config.model_copy(update={"budget": BudgetConfig()}))
             total = config.budget.evaluations
         limits: dict[str, float] = {}

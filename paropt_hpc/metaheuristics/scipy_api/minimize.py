@@ -47,8 +47,6 @@ from paropt_hpc.settings import validate
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-__all__ = ["OptimizeResult"]
-
 _MEMBERS = 15  # for each variable, in a generation of SciPy
 _MAXITER, _TOL = 1000, 0.01  # SciPy's defaults
 _CLASSIC = "classic-de"

@@ -1,6 +1,5 @@
 """`minimize` with `group`: the first ranks of the groups search, and all ranks evaluate."""
 
-import json
 import sys
 import zlib
 from collections.abc import Callable
@@ -13,6 +12,7 @@ from paropt_hpc.comm.network.node_layout import ranks_text
 from paropt_hpc.errors import ConfigError, is_on_every_rank
 from paropt_hpc.metaheuristics.failing_ranks import GROUPS
 from paropt_hpc.metaheuristics.history.running_points import NotedCalls
+from paropt_hpc.metaheuristics.problem import gather_json
 from paropt_hpc.metaheuristics.scipy_api.group_calls import GroupCalls
 from paropt_hpc.metaheuristics.scipy_api.sigterm import handling_sigterm
 from paropt_hpc.metaheuristics.scipy_api.user_function import UserFunction
@@ -111,7 +111,7 @@ def search_in_groups(
 def _with_named_groups(
     search: Callable[[Communicator], _T], leaders: Communicator, members: list[int]
 ) -> _T:
-    token = GROUPS.set([json.loads(text) for text in leaders.gather_texts(json.dumps(members))])
+    token = GROUPS.set(gather_json(leaders, members))
     try:
         return search(leaders)
     finally:

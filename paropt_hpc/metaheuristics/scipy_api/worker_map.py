@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import BrokenExecutor
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -132,41 +133,26 @@ def answer_to(objective: Objective, constraints: SciPyConstraints, row: Rows) ->
     return answer
 
 
+@dataclass(eq=False)
 class MappedObjective:
-    """An objective that hands each row to a worker.
+    """An objective that hands each row to a worker, which calls `single`."""
 
-    Parameters
-    ----------
-    single : Objective
-        What the workers call.
-    map_rows : callable
-    count : callable
-        Gets each row, shape (1, d), with its results; one thread at a time.
-    workers : int
-    kill : callable, optional
-        Ends the workers.
-    """
-
-    repeatable = False
+    single: Objective
+    map_rows: MapRows
+    #: gets each row, shape (1, d), with its results; one thread at a time
+    count: Callable[[Rows, Results], None]
+    workers: int
+    #: ends the workers
+    kill: Callable[[], None] | None = None
     #: see `Scalar.observer`
     observer: Callable[..., bool] | None = None
     has_observer = True
+    repeatable = False
 
-    def __init__(
-        self,
-        single: Objective,
-        map_rows: MapRows,
-        count: Callable[[Rows, Results], None],
-        workers: int,
-        kill: Callable[[], None] | None = None,
-    ) -> None:
-        self.outputs = single.outputs
-        self.constrained = single.constrained
-        self.workers = workers
-        self.kill = kill
-        self.seconds_allowed = allowed_seconds(single)
-        self._map = map_rows
-        self._count = count
+    def __post_init__(self) -> None:
+        self.outputs = self.single.outputs
+        self.constrained = self.single.constrained
+        self.seconds_allowed = allowed_seconds(self.single)
         self._counting = threading.Lock()
 
     def __call__(self, x: Rows) -> Results:
@@ -189,7 +175,7 @@ class MappedObjective:
             if own := [*(one.extras or {}).values()]:
                 extras[i] = own[0]
             with self._counting:
-                self._count(x[i : i + 1], one)
+                self.count(x[i : i + 1], one)
             if self.observer is not None:
                 goes_on &= self.observer(i, columns[i], code, text, one.seconds, *own)
         return from_columns(columns, status, dict(sorted(texts.items())), seconds, self, extras)
@@ -199,7 +185,7 @@ class MappedObjective:
         rows = [with_number(row, number_of(i)) for i, row in enumerate(x[:, None])]
         missing = set(range(len(x)))
         try:
-            for i, results in self._map(rows, may_start):
+            for i, results in self.map_rows(rows, may_start):
                 missing.remove(i)
                 yield i, results
         except BrokenExecutor:

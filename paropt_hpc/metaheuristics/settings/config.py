@@ -409,11 +409,6 @@ class SearchConfig(Section):
     def _with(self, algorithm: dict[str, Any]) -> "SearchConfig":
         return validate(SearchConfig, self.model_dump() | {"algorithm": algorithm}, "the search")
 
-    def build_sampler(self) -> tuple[Objective | None, Sampler]:
-        """Return the objective, None for a training, and the sampler; local."""
-        objective, space = self.objective_and_space()
-        return objective, self._sampler(space)
-
     def objective_and_space(self) -> tuple[Objective | None, Space]:
         """Return the objective, None for a training, and the space; local."""
         return self.build_objective() if self.objective.train is None else (None, self._space())
@@ -452,11 +447,6 @@ class SearchConfig(Section):
         if not np.isinf(space.levels).any():
             raise ConfigError(f"{LEAST_SQUARES!r} needs a real variable without step; use 'auto'")
         return "halton"
-
-    def build(self) -> tuple[Objective, list[Algorithm]]:
-        """Return the objective and an algorithm for each island; local."""
-        objective, space = self.build_objective()
-        return objective, self._islands(objective, space, self.budget.evaluations)
 
     def _islands(
         self,
@@ -579,8 +569,7 @@ class SearchConfig(Section):
         start = (self.algorithm.model_extra or {}).get("start", {})
         if isinstance(start, dict):
             return guess_row(space, start, "algorithm.start")
-        rows: Rows = np.reshape(self._first_mean(space, start), (-1, space.dimension)).mean(axis=0)
-        return rows
+        return np.reshape(self._first_mean(space, start), (-1, space.dimension)).mean(axis=0)
 
     def build_objective(self) -> tuple[Objective, Space]:
         """Return the objective, unless it is a training, and the space; local."""

@@ -431,10 +431,8 @@ class Dispatcher:
 
     def _recover(self, last: LastResults) -> None:
         """Add the results that have not reached rank 0 of a killed search."""
-        done, snapped = (
-            {record.number for record in self.table.records},
-            self._sampler.space.snapped,
-        )
+        done = {record.number for record in self.table.records}
+        snapped = self._sampler.space.snapped
         with self._saver:
             self._keep([
                 record_of(number, snapped(np.array(row)), fields)

@@ -39,36 +39,25 @@ class Listed(Sampler):
         """Do nothing: the points are fixed."""
 
 
+@dataclass(eq=False)
 class Repeats:
-    """Decides which points to repeat; every rank decides the same.
+    """Decides which points to repeat; every rank decides the same."""
 
-    Parameters
-    ----------
-    columns : Columns
-    done : sequence of Record
-        Repeats of the run that this one resumes; they are not made again.
-    evaluate : callable
-        Takes rows, their stage and their first number, and returns their records; collective.
-    ranks : int
-        How many evaluate, and so might draw the same noise.
-    """
+    columns: Columns
+    #: the repeats of the run that this one resumes, which are not made again
+    done: Sequence[Record]
+    #: takes rows, their stage and their first number, and returns their records; collective
+    evaluate: Callable[[list[Rows], str, int], list[Record]]
+    #: how many evaluate, and so might draw the same noise
+    ranks: int = 1
 
-    def __init__(
-        self,
-        columns: Columns,
-        done: Sequence[Record],
-        evaluate: Callable[[list[Rows], str, int], list[Record]],
-        ranks: int = 1,
-    ) -> None:
-        self._columns = columns
-        self._evaluate = evaluate
-        self._ranks = ranks
-        self._records = list(done)
-        self._number = max((record.number + 1 for record in done), default=0)
+    def __post_init__(self) -> None:
+        self._records = list(self.done)
+        self._number = max((record.number + 1 for record in self.done), default=0)
 
     def candidates(self, found: Sequence[Record]) -> list[Record]:
         """Return the points that `settle` can select, each with its mean."""
-        return self._ranked(found)[:_MAX_CANDIDATES] if self._columns.outputs == 1 else []
+        return self._ranked(found)[:_MAX_CANDIDATES] if self.columns.outputs == 1 else []
 
     def settle(self, outcome: Outcome, found: Sequence[Record], count: int) -> Outcome:
         """Return the outcome of a search after `count` repeats of the best that it has `found`."""
@@ -81,7 +70,7 @@ class Repeats:
             outcome = self._settle_best(outcome, best, count - spent)
         outcome = replace(outcome, evaluations=outcome.evaluations + len(self._records))
         infeasible = outcome.infeasible_count
-        infeasible += infeasible_records(self._records, self._columns.outputs)
+        infeasible += infeasible_records(self._records, self.columns.outputs)
         return count_failures(replace(outcome, infeasible_count=infeasible), self._records)
 
     def _select(self, ranked: list[Record], count: int) -> tuple[Rows, int]:
@@ -105,7 +94,7 @@ class Repeats:
         value, *violation = mean.values
         return replace(
             outcome, best_x=row, best_f=value, best_violation=sum(violation, 0.0),
-            errors=_error(draws, self._ranks)[None, :1], repeats=len(draws),
+            errors=_error(draws, self.ranks)[None, :1], repeats=len(draws),
             extras=[mean.extras] if mean.extras else (),
         )  # fmt: skip
 
@@ -118,9 +107,9 @@ class Repeats:
         chosen = [points[round(i)] for i in np.linspace(0, len(points) - 1, size)]
         groups = [group for group in self._draw(chosen, "estimate", count // size) if group]
         means = {group[0].row.tobytes(): _mean(group) for group in groups}
-        front = pareto_front([*means.values()], self._columns)
-        known = {group[0].row.tobytes(): _error(group, self._ranks) for group in groups}
-        errors = np.array([known[row.tobytes()][: self._columns.outputs] for row in front[0]])
+        front = pareto_front([*means.values()], self.columns)
+        known = {group[0].row.tobytes(): _error(group, self.ranks) for group in groups}
+        errors = np.array([known[row.tobytes()][: self.columns.outputs] for row in front[0]])
         extras = [means[row.tobytes()].extras or {} for row in front[0]]
         outcome = replace(outcome, extras=extras if any(extras) else ())
         return replace(outcome, front=front, errors=errors, repeats=count // size)
@@ -134,25 +123,25 @@ class Repeats:
 
         pairs = zip(rows, draws(), strict=True)
         if missing := [row for row, group in pairs for _ in range(count - len(group))]:
-            self._records += self._evaluate(missing, stage, self._number)
+            self._records += self.evaluate(missing, stage, self._number)
             self._number += len(missing)
         return [[one for one in group if one.values] for group in draws()]
 
     def _ranked(self, records: Sequence[Record]) -> list[Record]:
         """Return each point with its mean, the best first."""
         groups = self._by_point([one for one in records if one.values]).values()
-        return sorted(map(_mean, groups), key=self._columns.rank)
+        return sorted(map(_mean, groups), key=self.columns.rank)
 
     def _by_point(self, records: list[Record]) -> dict[bytes, list[Record]]:
         ordered = sorted(records, key=lambda one: one.number)
         groups: dict[bytes, list[Record]] = {}
-        keys = self._keys(rows_of(ordered, self._columns.space))
+        keys = self._keys(rows_of(ordered, self.columns.space))
         for key, record in zip(keys, ordered, strict=True):
             groups.setdefault(key, []).append(record)
         return groups
 
     def _keys(self, rows: Rows) -> list[bytes]:
-        return point_keys(self._columns.space, rows)
+        return point_keys(self.columns.space, rows)
 
 
 def _mean(draws: list[Record]) -> Record:
@@ -169,5 +158,4 @@ def _error(draws: list[Record], ranks: int) -> Rows:
     # Ranks with one seed repeat each other's draws, if the generator is out of our reach.
     if not all(map(is_coarse, (values - values[0]).ravel().tolist())):
         count = max(len(np.unique(values, axis=0)), count / ranks)
-    error: Rows = values.std(axis=0, ddof=1) / math.sqrt(count)
-    return error
+    return values.std(axis=0, ddof=1) / math.sqrt(count)

@@ -124,13 +124,7 @@ def longest_silence(deadline: float) -> float:
 class TrialRunner:
     """Runs the trials of a group of ranks, one after the other; all methods are collective.
 
-    Parameters
-    ----------
-    objective : callable
-    sampler : Sampler
-    group : Communicator
-    ask, send_heartbeat : callable
-        Serve `Trial.report` and `Trial.send_heartbeat`.
+    `ask` and `send_heartbeat` serve `Trial.report` and `Trial.send_heartbeat`.
     """
 
     def __init__(

@@ -75,7 +75,8 @@ def test_a_resumed_search_keeps_its_schedule_or_its_lack_of_one(name, first, tmp
     saved = load_saved(tmp_path).algorithm
     assert bool(saved.options()) == ("evaluations" in first)
     resumed = run(name, {"evaluations": 120}, run=folder)
-    _, (whole,) = settings(saved.model_dump(), first).build()
+    config = settings(saved.model_dump(), first)
+    (whole,) = config.build_method(*config.objective_and_space(), exact_budget=False)
     while whole.evaluations < 120:
         whole._paropt_fit_to_budget(120, 120 - whole.evaluations)
         whole.tell(x := whole.ask(), (x**2).sum(axis=1))

@@ -8,10 +8,10 @@ from typing import NamedTuple
 import numpy as np
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics.number_format import Comma
 from paropt_hpc.metaheuristics.objectives.measured_config import MeasuredConfig
 from paropt_hpc.metaheuristics.objectives.programs.input_deck import is_inside, normal
 from paropt_hpc.metaheuristics.objectives.programs.measured_quantity import Measured, read_measured
-from paropt_hpc.metaheuristics.objectives.programs.output_text import Comma
 from paropt_hpc.metaheuristics.objectives.programs.simulated_values import SimulatedValueReader
 from paropt_hpc.metaheuristics.space import Rows
 

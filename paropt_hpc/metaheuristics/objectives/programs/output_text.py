@@ -15,8 +15,6 @@ from typing import BinaryIO, NamedTuple
 from paropt_hpc._util.text_decoding import decode, encoding_of
 from paropt_hpc.metaheuristics.number_format import Comma
 
-__all__ = ["Comma"]
-
 _DIGITS = r"(?:[0-9]++(?>\.[0-9]*+)?+|\.[0-9]++)"
 _EXPONENT = r"(?:[eEdDqQ][-+]?[0-9]++)"
 # Fortran drops the letter from an exponent of three digits: 0.1234567-100.

@@ -8,9 +8,9 @@ from functools import lru_cache
 from typing import Any, BinaryIO, NamedTuple, get_args
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics.number_format import Comma
 from paropt_hpc.metaheuristics.objectives.programs.output_tables import find_columns
 from paropt_hpc.metaheuristics.objectives.programs.output_text import (
-    Comma,
     Number,
     excerpt,
     lines_backwards,

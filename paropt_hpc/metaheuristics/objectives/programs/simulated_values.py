@@ -8,6 +8,7 @@ from typing import BinaryIO, NamedTuple
 import numpy as np
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics.number_format import Comma
 from paropt_hpc.metaheuristics.objectives.errors import MissingOutput
 from paropt_hpc.metaheuristics.objectives.measured_config import MeasuredConfig
 from paropt_hpc.metaheuristics.objectives.programs.measured_quantity import Measured
@@ -18,7 +19,6 @@ from paropt_hpc.metaheuristics.objectives.programs.output_tables import (
     number_in_row,
 )
 from paropt_hpc.metaheuristics.objectives.programs.output_text import (
-    Comma,
     excerpt,
     lines_backwards,
     lines_forwards,
