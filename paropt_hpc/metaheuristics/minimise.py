@@ -32,7 +32,7 @@ from paropt_hpc.metaheuristics.objectives.failure_log import (
     FailureLog,
 )
 from paropt_hpc.metaheuristics.problem import MIN_KNOWN, Problem, broadcast_records
-from paropt_hpc.metaheuristics.progress import Moment, Outcome, Watch, summary_of
+from paropt_hpc.metaheuristics.progress import Moment, Monitor, Outcome, summary_of
 from paropt_hpc.metaheuristics.run import Ended, Observer, Run
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
 from paropt_hpc.metaheuristics.schedules import (
@@ -130,7 +130,7 @@ def search(
     training: TrialObjective | None = None,
     facts: Mapping[str, Any] | None = None,
     given: Given | None = None,
-    watch: Watch | None = None,
+    monitor: Monitor | None = None,
     objects: Mapping[str, Any] | None = None,
     log: FailureLog | None = None,
 ) -> tuple[Outcome, dict[str, Any]]:
@@ -147,7 +147,7 @@ def search(
         config = config.resolved()
         objective, space, guess = given[:3] if given else (*config.objective_and_space(), None)
         guess = config.guess(space) if guess is None else guess
-        traits = config.traits(space, tolerance=getattr(watch, "has_tolerance", False))
+        traits = config.traits(space, tolerance=getattr(monitor, "has_tolerance", False))
     with waiting_for_files(comm, resumed), comm.raise_on_all_ranks():
         config = _with_start_rule(config, has_guess=guess is not None, is_call=given is not None)
         config = with_schedule(config, space, needs_spread=traits.has_tolerance)
@@ -178,9 +178,11 @@ def search(
         problem = _problem(config, comm, columns, guess, tables, checks, given)
         # Whoever sets this limit has said how long to try.
         if measurements and config.run.max_failures == type(config.run)().max_failures:
-            problem = replace(problem, doubts_names=not (measurements.is_paired or problem.earlier))
-        log.doubts_outputs &= not problem.earlier
-        run = Run(config, comm, problem, budget, folder, observer, checks, watch)
+            problem = replace(
+                problem, verifies_names=not (measurements.is_paired or problem.earlier)
+            )
+        log.detects_outputs &= not problem.earlier
+        run = Run(config, comm, problem, budget, folder, observer, checks, monitor)
         ended = _schedule(run, method, objective, training)
         outcome = checks.result(ended.outcome)
         if given is None and traits.has_only_target:  # `minimize` polishes first

@@ -38,7 +38,7 @@ class Moment(NamedTuple):
     diversity: float
 
 
-class Standing(NamedTuple):
+class Snapshot(NamedTuple):
     """Where a search stands after a generation, or with a sampler after an evaluation."""
 
     generation: int
@@ -63,7 +63,7 @@ class Standing(NamedTuple):
         return _is_feasible(self)
 
 
-class Watch(Protocol):
+class Monitor(Protocol):
     """Follows a search on rank 0, and may end it."""
 
     @property
@@ -71,7 +71,7 @@ class Watch(Protocol):
         """Whether it needs further calls."""
         ...
 
-    def __call__(self, standing: Standing) -> str:
+    def __call__(self, snapshot: Snapshot) -> str:
         """Return why the search should end; empty if it should go on."""
         ...
 
@@ -94,7 +94,7 @@ class Outcome:
     #: failed evaluations by cause
     failures: dict[str, int]
     #: "evaluations", "generations", "target", "seconds", "convergence", "exhausted", "rejections",
-    #: or a `Watch`'s reason; of a fit also "failures" and "no progress"
+    #: or a `Monitor`'s reason; of a fit also "failures" and "no progress"
     reason: str
     seconds: float
     history: list[Moment]
@@ -162,7 +162,7 @@ class Outcome:
         return replace(self, flaw=f"{text}; {remedy}")
 
 
-def _is_feasible(found: Outcome | Standing) -> bool:
+def _is_feasible(found: Outcome | Snapshot) -> bool:
     if found.front is not None:
         return len(found.front[0]) > 0
     return found.best_x is not None and not found.best_violation

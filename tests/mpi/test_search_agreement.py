@@ -46,14 +46,14 @@ def test_an_override_of_state_dict_needs_no_argument(comm, folder):
         def state_dict(self):
             return super().state_dict() | {"note": 1}
 
-    class Watch:
+    class Monitor:
         is_active = True
 
-        def __call__(self, standing):
+        def __call__(self, snapshot):
             return ""
 
     def best_of(kind):
-        keys = {"checkpoints": Checkpoints(folder / kind.__name__, comm), "watch": Watch()}
+        keys = {"checkpoints": Checkpoints(folder / kind.__name__, comm), "monitor": Monitor()}
         return Search(comm, kind(SPACE), Scalar(bowl)).run(Budget(50), **keys).best_f
 
     assert best_of(Noting) == best_of(CMAES)

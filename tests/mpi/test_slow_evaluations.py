@@ -98,7 +98,7 @@ def test_no_rank_has_a_timeout_during_the_users_own_polishing(comm, monkeypatch)
         seen.append(comm.timeout)
 
     seen, before, serve = [], comm.timeout, polishing._WorkerPool.serve
-    monkeypatch.setattr(polishing._WorkerPool, "serve", lambda crew: note() or serve(crew))
+    monkeypatch.setattr(polishing._WorkerPool, "serve", lambda pool: note() or serve(pool))
     minimize(sum, BOX, None, 20, polish=note, comm=comm)
     assert (seen, comm.timeout) == ([math.inf], before)
 

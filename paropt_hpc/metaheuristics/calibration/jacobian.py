@@ -24,12 +24,12 @@ _PROBE = 3e-7  # of its size: too short for curvature, but a float32 follows it
 _UNEVEN = 2.618  # ratio of two steps, whose rounding errors must not cancel
 _MAX_STEP = 0.1  # of its range
 _ZERO = 1e-12  # share of its range below which a value tells no size
-ROUGH = 0.3  # doubt of a derivative that is worth a warning
+ROUGH = 0.3  # relative error of a derivative that is worth a warning
 _SMOOTH = 0.05  # share by which the slopes on both sides of a point may differ
-_DOUBT = 12**0.5  # of a central difference, in units of its error by noise
+_ERROR_RATIO = 12**0.5  # of a central difference's estimated error to its error by noise
 _JUMP = 30  # ratio of the slopes on both sides that no curvature explains
 _EXACT = 1e-8  # share of a slope that differences of doubles cannot resolve
-_ONE_SIDED = 0.005  # the doubt that is assumed without a second slope
+_ONE_SIDED = 0.005  # the error that is assumed without a second slope
 
 
 class Jacobian(NamedTuple):
@@ -38,7 +38,7 @@ class Jacobian(NamedTuple):
     #: shape (n, k)
     matrix: Rows
     #: shape (k,): the share by which two estimates of each column differ
-    doubt: Rows
+    relative_error: Rows
     #: the length of the error of the residuals themselves
     noise: float = 0.0
     #: whether a column is unknown, since the program has failed on both sides
@@ -46,18 +46,18 @@ class Jacobian(NamedTuple):
 
     @property
     def is_singular(self) -> bool:
-        """Whether the doubts hide a direction, although its variables have an effect."""
+        """Whether the errors hide a direction, although its variables have an effect."""
         return len(self.resolved()[1]) < min(self.matrix.any(axis=0).sum(), len(self.matrix))
 
     def resolved(self) -> tuple[Rows, Rows, Rows, Rows]:
         """Return the SVD of the columns at length 1, and their lengths.
 
-        It lacks the directions whose effect is within the doubts.
+        It lacks the directions whose effect is within the errors.
         """
         lengths = _lengths(self.matrix)
         lengths[lengths == 0] = 1
         u, singular, vt = np.linalg.svd(self.matrix / lengths, full_matrices=False)
-        noise = np.linalg.norm(vt * np.minimum(self.doubt, 0.1), axis=1) * 2 / _DOUBT
+        noise = np.linalg.norm(vt * np.minimum(self.relative_error, 0.1), axis=1) * 2 / _ERROR_RATIO
         seen = singular > np.maximum(noise, _EXACT)
         return u[:, seen], singular[seen], vt[seen], lengths
 
@@ -111,7 +111,7 @@ class Differences:
     def use_central_differences(self, *, has_stalled: bool) -> bool:
         """Take longer steps to both sides until the next start; return whether that is new.
 
-        After a stall the noise is in doubt: the error of a solver may jump, and be smooth between.
+        After a stall the noise is uncertain: the error of a solver may jump, and be smooth between.
         """
         is_new = not self._is_careful or (has_stalled and not self._shortest)
         self._is_careful, self._shortest = True, max(self._shortest, _STEP * has_stalled)
@@ -163,26 +163,26 @@ class Differences:
         first, everything = self.steps(row), np.ones(len(self.columns), bool)
         self._rounding, self._is_answered = self._residuals.rounding(row), ~everything
         steps, base = first.copy(), self.nearby(row)
-        matrix, doubt = self._both_sides(row, r, steps, everything)
+        matrix, error = self._both_sides(row, r, steps, everything)
         with suppress(BudgetSpent):
             for factor in (1, 10, 100, 0.1):
                 tried = self._times(base, factor) if factor != 1 else base
-                rough = (doubt > _SMOOTH) & (tried != steps)
-                rough &= self._may_grow(steps) if factor >= 1 else doubt < np.inf
-                slopes, doubts = self._both_sides(row, r, tried, rough)
-                better = doubts < doubt[rough] / 2
+                rough = (error > _SMOOTH) & (tried != steps)
+                rough &= self._may_grow(steps) if factor >= 1 else error < np.inf
+                slopes, errors = self._both_sides(row, r, tried, rough)
+                better = errors < error[rough] / 2
                 at = np.flatnonzero(rough)[better]
-                matrix[:, at], doubt[at], steps[at] = slopes[:, better], doubts[better], tried[at]
+                matrix[:, at], error[at], steps[at] = slopes[:, better], errors[better], tried[at]
         size, lengthened = np.abs(row[self.columns]), first > self._shares * self.sizes(row)
         changed = (steps > first) | ((steps < first) & lengthened)
         self._learn(row, steps, changed)
         smaller = (steps < first) & ~changed & ~self._log & (size < self._floor)
         self._floor = np.where(smaller, np.maximum(size, _STEP * self._floor), self._floor)
-        jacobian = self._jacobian(matrix, np.where(doubt < np.inf, doubt, 0))
+        jacobian = self._jacobian(matrix, np.where(error < np.inf, error, 0))
         return jacobian, bool((changed | smaller).any())
 
     def checked(self, row: Rows, r: Rows, jacobian: Jacobian) -> Jacobian:
-        """Return a central Jacobian with the doubts that a second one leaves; raises `BudgetSpent`.
+        """Return a central Jacobian with the errors that a second one leaves; raises `BudgetSpent`.
 
         The slopes on both sides differ by the curvature too, which does no harm to their mean.
         """
@@ -190,12 +190,14 @@ class Differences:
         steps *= np.where(self._may_grow(_UNEVEN * steps), _UNEVEN, 1 / (_UNEVEN - 1))
         other, _ = self._both_sides(row, r, steps, np.ones(len(steps), bool))
         with np.errstate(divide="ignore", invalid="ignore"):
-            doubt = _lengths(other - jacobian.matrix) / _lengths(jacobian.matrix)
-        return jacobian._replace(doubt=np.fmin(jacobian.doubt, _DOUBT * doubt))
+            error = _lengths(other - jacobian.matrix) / _lengths(jacobian.matrix)
+        return jacobian._replace(
+            relative_error=np.fmin(jacobian.relative_error, _ERROR_RATIO * error)
+        )
 
-    def _jacobian(self, matrix: Rows, doubt: Rows) -> Jacobian:
+    def _jacobian(self, matrix: Rows, error: Rows) -> Jacobian:
         noise = (self._excess or 1.0) * self._printed_noise(matrix)
-        return Jacobian(matrix, doubt, noise, not self._is_answered.all())
+        return Jacobian(matrix, error, noise, not self._is_answered.all())
 
     def _printed_noise(self, matrix: Rows) -> float:
         """Return the error by printed digits; a constant such as 100 only seems to have few."""
@@ -246,7 +248,7 @@ class Differences:
         return np.nan_to_num(slopes)
 
     def _both_sides(self, row: Rows, r: Rows, steps: Rows, chosen: Mask) -> tuple[Rows, Rows]:
-        """Return slopes of parabolas through three points, and their doubts; infinite if flat."""
+        """Return slopes of parabolas through three points, and their errors; infinite if flat."""
         at, near = np.flatnonzero(chosen), self._inwards(row, steps)
         opposite = row[self.columns] - near
         far = np.where((self._low <= opposite) & (opposite <= self._high), -near, 2 * near)
@@ -254,13 +256,13 @@ class Differences:
         (one, other), (a, b) = np.split(slopes, 2, axis=1), np.split(shifts, 2)
         with np.errstate(divide="ignore", invalid="ignore"):
             matrix = (b * one - a * other) / (b - a)
-            doubt = _lengths(one - other) / _lengths(matrix)
+            error = _lengths(one - other) / _lengths(matrix)
         # Beyond a jump, as where a solver diverges, the output is as useless as a failure.
         gentle, steep = np.sort([_lengths(one), _lengths(other)], axis=0)
         single = ~np.isfinite(matrix).all(axis=0) | ((gentle > 0) & (steep > _JUMP * gentle))
         matrix[:, single] = np.nan_to_num(np.where(_lengths(one) == gentle, one, other))[:, single]
-        doubt[single] = _ONE_SIDED
-        return matrix, np.where(matrix.any(axis=0), doubt, np.inf)
+        error[single] = _ONE_SIDED
+        return matrix, np.where(matrix.any(axis=0), error, np.inf)
 
     def _slopes(self, row: Rows, r: Rows, at: NDArray[np.intp], shifts: Rows) -> tuple[Rows, Rows]:
         """Shift one real column in each of some copies of a row; return slopes and true shifts."""

@@ -230,7 +230,7 @@ class LevenbergMarquardt:
         jacobian, was_rough = minimum.jacobian, False
         with suppress(BudgetSpent):
             jacobian, was_rough = differences.central(minimum.row, minimum.residuals)
-            if jacobian.is_singular or jacobian.doubt.max() > ROUGH:
+            if jacobian.is_singular or jacobian.relative_error.max() > ROUGH:
                 jacobian = differences.checked(minimum.row, minimum.residuals, jacobian)
         if jacobian is None:
             return True

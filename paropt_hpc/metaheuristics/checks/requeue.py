@@ -1,8 +1,8 @@
 """``job-checks.json``: lets a requeued job skip the checks, if nothing has changed since then.
 
 An evaluation may take a good part of a job's time limit. What a function or a program reads is
-unknown, so all files count that its code, its arguments or its scripts name. A doubt costs only
-the checks.
+unknown, so all files count that its code, its arguments or its scripts name. A false alarm costs
+only the checks.
 """
 
 import json

@@ -79,7 +79,7 @@ class FailureLog:
 
     #: Whether the search will begin anew if the function returns another number of values. That
     #: is then no failure.
-    doubts_outputs = False
+    detects_outputs = False
     #: the first such number that the function has returned; 0 if none
     outputs = 0
     #: whether the last value of an evaluation is its violation of the constraints
@@ -119,7 +119,7 @@ class FailureLog:
         self._known.add(kind)
         if cause is not None:
             cause = self._causes.get(kind, cause)
-            is_too_many = self.doubts_outputs and getattr(cause, "numbers", 0) > MAX_DETECTED
+            is_too_many = self.detects_outputs and getattr(cause, "numbers", 0) > MAX_DETECTED
             course = _TOO_MANY if is_too_many else self._course
             origin = self._origin(getattr(cause, "trace", ""))
             _log.warning("an evaluation has failed (%s)%s%s", cause, course, origin)
@@ -133,7 +133,7 @@ class FailureLog:
         return trace and f"\n{trace}"
 
     def _shows_outputs(self, cause: str | None) -> bool:
-        return self.doubts_outputs and 0 < getattr(cause, "numbers", 0) <= MAX_DETECTED
+        return self.detects_outputs and 0 < getattr(cause, "numbers", 0) <= MAX_DETECTED
 
 
 class BriefFailureLog(FailureLog):

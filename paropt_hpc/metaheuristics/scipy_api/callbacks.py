@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from paropt_hpc.metaheuristics.progress import Standing
+from paropt_hpc.metaheuristics.progress import Snapshot
 from paropt_hpc.metaheuristics.scipy_api.constraint_results import BestExcesses, constraint_fields
 
 _TOL = 0.01  # SciPy's default
@@ -21,10 +21,10 @@ _FLAT = 1e-3  # share of their distance to the best value by which penalties may
 
 @dataclass
 class Callbacks:
-    """The `Watch` of `minimize`."""
+    """The `Monitor` of `minimize`."""
 
     #: returns the intermediate result, as the user sees it
-    describe: Callable[[Standing], Any]
+    describe: Callable[[Snapshot], Any]
     #: returns by how much its best point violates each constraint, which may take a simulation
     excesses: BestExcesses
     callback: Callable[..., Any] | None
@@ -32,7 +32,7 @@ class Callbacks:
     tol: float | None
     atol: float | None
     #: whether to stop if the function returns another number of values than is assumed
-    doubts_outputs: bool
+    detects_outputs: bool
     #: whether `tol`, `atol` or `maxiter` asks for convergence, and no generation has shown it
     is_unconverged: bool = False
     _first_spread: float = math.inf
@@ -62,41 +62,41 @@ class Callbacks:
     def is_active(self) -> bool:
         """Whether it needs further calls."""
         judges = self.has_tolerance or self.is_unconverged
-        return self.callback is not None or self.disp or judges or self.doubts_outputs
+        return self.callback is not None or self.disp or judges or self.detects_outputs
 
-    def __call__(self, standing: Standing) -> str:
+    def __call__(self, snapshot: Snapshot) -> str:
         """Return why the search should end; empty if it should go on."""
-        if self.doubts_outputs and standing.is_feasible:
-            self.doubts_outputs = False
-        elif self.doubts_outputs and standing.has_wrong_shapes and self.returned_outputs():
+        if self.detects_outputs and snapshot.is_feasible:
+            self.detects_outputs = False
+        elif self.detects_outputs and snapshot.has_wrong_shapes and self.returned_outputs():
             return "shape"
-        has_point = standing.best_x is not None or standing.is_feasible
+        has_point = snapshot.best_x is not None or snapshot.is_feasible
         if not has_point or not self.is_active:
             return ""
         members = 2 if self.has_tolerance else _MIN_MEMBERS
-        spread, size = _spread(standing, members)
+        spread, size = _spread(snapshot, members)
         tol = _TOL if self.tol is None else self.tol
-        if (self.callback is not None or self.disp) and self._reports(standing, tol, spread, size):
+        if (self.callback is not None or self.disp) and self._reports(snapshot, tol, spread, size):
             return "callback"
         # The values of CMA-ES lie close together even while it moves along a valley.
-        has_converged = max(spread, _CALM * standing.gain) <= (self.atol or 0) + tol * size
+        has_converged = max(spread, _CALM * snapshot.gain) <= (self.atol or 0) + tol * size
         is_first = self._first_spread == math.inf
         if is_first:
-            self._first_spread = min(spread, _spread(standing._replace(judged=None), members)[0])
+            self._first_spread = min(spread, _spread(snapshot._replace(judged=None), members)[0])
         has_collapsed = not is_first and spread <= _COLLAPSED * self._first_spread
         if self.tol is None and self.atol is None:
             self.is_unconverged &= is_first or not (has_converged or has_collapsed)
             return ""
-        is_zero = not self.atol and abs(standing.best_f) <= _COLLAPSED * min(1, self._first_spread)
+        is_zero = not self.atol and abs(snapshot.best_f) <= _COLLAPSED * min(1, self._first_spread)
         self.is_unconverged &= not (has_converged or (has_collapsed and is_zero))
         return "convergence" if has_converged else ""
 
-    def _reports(self, standing: Standing, tol: float, spread: float, size: float) -> bool:
+    def _reports(self, snapshot: Snapshot, tol: float, spread: float, size: float) -> bool:
         """Show the intermediate result to the user; return whether the callback asks to stop."""
-        result, eps = self.describe(standing), float(np.finfo(float).eps)
+        result, eps = self.describe(snapshot), float(np.finfo(float).eps)
         result["convergence"] = tol / (spread / (size + eps) + eps)
         if self._takes_result:
-            result |= constraint_fields(self.excesses(standing))
+            result |= constraint_fields(self.excesses(snapshot))
         if self.disp:
             print(f"minimize step {result.nit}: f(x)= {result.fun}")
         return self._asks_to_stop(result)
@@ -114,14 +114,14 @@ class Callbacks:
             return True
 
 
-def _spread(standing: Standing, members: int) -> tuple[float, float]:
+def _spread(snapshot: Snapshot, members: int) -> tuple[float, float]:
     """Return deviation and size of a generation's values; infinite and 0 if they tell nothing."""
-    values = np.array([math.inf]) if standing.population is None else standing.population[1]
-    values = values if standing.judged is None else standing.judged
+    values = np.array([math.inf]) if snapshot.population is None else snapshot.population[1]
+    values = values if snapshot.judged is None else snapshot.judged
     if values.ndim != 1 or len(values) < members or not np.isfinite(values).all():
         return math.inf, 0.0
     mean = float(np.add.reduce(values)) / len(values)
     spread = math.sqrt(np.add.reduce((values - mean) ** 2) / len(values))
-    distance = abs(mean - standing.best_f)
-    are_penalties = spread < _FLAT * distance and not math.isclose(mean, standing.best_f)
+    distance = abs(mean - snapshot.best_f)
+    are_penalties = spread < _FLAT * distance and not math.isclose(mean, snapshot.best_f)
     return (math.inf, 0.0) if are_penalties else (spread, abs(mean))

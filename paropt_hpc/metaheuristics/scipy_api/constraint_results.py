@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.errors import EvaluationError
-from paropt_hpc.metaheuristics.progress import Outcome, Standing
+from paropt_hpc.metaheuristics.progress import Outcome, Snapshot
 from paropt_hpc.metaheuristics.scipy_api.user_function import UserFunction
 from paropt_hpc.metaheuristics.space import Rows
 
@@ -26,7 +26,7 @@ class BestExcesses:
         self._row = b""
         self._excesses: list[Rows] = []
 
-    def __call__(self, found: Outcome | Standing) -> list[Rows]:
+    def __call__(self, found: Outcome | Snapshot) -> list[Rows]:
         """Return by how much the best point exceeds each constraint."""
         constraints, violation = self._function.constraints, float(found.best_violation)
         if not constraints or found.front is not None or found.best_x is None:

@@ -20,7 +20,7 @@ from paropt_hpc.metaheuristics.minimise import Given, search
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.objectives.failure_log import MAX_DETECTED, FailureLog
 from paropt_hpc.metaheuristics.problem import broadcast_json, gather_json
-from paropt_hpc.metaheuristics.progress import Outcome, Standing
+from paropt_hpc.metaheuristics.progress import Outcome, Snapshot
 from paropt_hpc.metaheuristics.scipy_api.callbacks import Callbacks
 from paropt_hpc.metaheuristics.scipy_api.constraint_results import constraint_fields
 from paropt_hpc.metaheuristics.scipy_api.constraints import (
@@ -103,7 +103,7 @@ class Call:
     settings: dict[str, Any]
     guess: Rows | None
     workers: Any
-    watch: Callbacks
+    monitor: Callbacks
     comm: Communicator
     #: options of the algorithm that the settings hold only as text
     objects: dict[str, Any]
@@ -166,7 +166,7 @@ class Call:
         return self._notes.is_stuck
 
     def _has_met_tol(self, outcome: Outcome) -> bool:
-        return self.watch.has_tolerance and outcome.reason == "convergence"
+        return self.monitor.has_tolerance and outcome.reason == "convergence"
 
     def _remedy(self, config: SearchConfig) -> str:
         """Return what may reach a target that the default budget has missed."""
@@ -176,7 +176,7 @@ class Call:
 
     def _search_for_any_outputs(self, outputs: int, polish: Any) -> tuple[SearchConfig, Outcome]:
         config, outcome = self._search(outputs, polish)
-        returned = int(self.comm.gather_scalars(self.watch.returned_outputs())[0])
+        returned = int(self.comm.gather_scalars(self.monitor.returned_outputs())[0])
         if (
             outcome.reason == "shape"
             and returned <= MAX_DETECTED
@@ -187,7 +187,7 @@ class Call:
             self._write_notes()
             if isinstance(notes := self.function.call_in_group, NotedCalls):
                 notes.close()  # or the next search would take the open file for that of a crash
-            self.watch.doubts_outputs = False
+            self.monitor.detects_outputs = False
             self.settings["run"] |= {"resume": False, "overwrite": True}
             if seconds := self.settings["budget"]["seconds"]:
                 spent = float(self.comm.gather_scalars(outcome.seconds).max())
@@ -211,7 +211,7 @@ class Call:
             return []
         seen = gather_json(self.comm, constraints.sizes)
         constraints.sizes = next(filter(None, seen), [])
-        own = self.watch.excesses(outcome) if self.comm.rank == 0 else []
+        own = self.monitor.excesses(outcome) if self.comm.rank == 0 else []
         if any(hasattr(one, "fun") for one in constraints.each):
             self._notes.constraint_sizes = constraints.sizes
         with AdaptiveTimeout(self.comm).waiting():
@@ -237,7 +237,7 @@ class Call:
 
     def _is_cut_short(self, config: SearchConfig, outcome: Outcome) -> bool:
         """Return whether the budget has come before the convergence that the call asks for."""
-        is_unconverged = self.comm.gather_scalars(int(self.watch.is_unconverged))[0]
+        is_unconverged = self.comm.gather_scalars(int(self.monitor.is_unconverged))[0]
         has_spread = outcome.front is None and not config.algorithm.is_sampler
         return bool(is_unconverged and has_spread and outcome.reason in _BUDGETS)
 
@@ -261,7 +261,7 @@ class Call:
                 )
             if not config.folder:
                 objective = held.enter_context(ending_at_sigterm(objective))
-            self.watch.members = self._members(config)
+            self.monitor.members = self._members(config)
             rejects = function.rejects if function.skips and function.constraints.linear else None
             skips = function.skips and bool(function.constraints)
             given = Given(objective, function.space, self.guess, function.sources, skips, rejects)
@@ -272,7 +272,7 @@ class Call:
                     self.comm,
                     facts=facts,
                     given=given,
-                    watch=self.watch,
+                    monitor=self.monitor,
                     objects=self.objects,
                     log=self._failures,
                 )
@@ -296,12 +296,12 @@ class Call:
             )
         function.retries = about.retries
         function.time_limit = about.time_limit
-        function.doubts_outputs = self.watch.doubts_outputs
+        function.detects_outputs = self.monitor.detects_outputs
         limit = f"max_failures={config.run.max_failures}"
         log = self._failures = self._failures or FailureLog(limit, self.comm.rank)
-        log.doubts_outputs = self.watch.doubts_outputs
+        log.detects_outputs = self.monitor.detects_outputs
         log.is_constrained = about.constrained
-        self.watch.returned_outputs = lambda: log.outputs
+        self.monitor.returned_outputs = lambda: log.outputs
 
     def _config(self, settings: dict[str, Any], *, polishes: bool) -> SearchConfig:
         """Return the settings of a search, which leaves a tenth of each limit for polishing."""
@@ -326,7 +326,7 @@ class Call:
         return self._resolved(limited.resolved_from(config))
 
     def _resolved(self, config: SearchConfig) -> SearchConfig:
-        return config.resolved(samplers=False, tolerance=self.watch.has_tolerance)
+        return config.resolved(samplers=False, tolerance=self.monitor.has_tolerance)
 
     def _at_once(self, config: SearchConfig) -> int | None:
         """Return this rank's share of `parallel` if threads call the workers, as for a sampler."""
@@ -371,7 +371,7 @@ def _facts(function: UserFunction) -> dict[str, int]:
     return facts
 
 
-def described(function: UserFunction, found: Outcome | Standing) -> OptimizeResult:
+def described(function: UserFunction, found: Outcome | Snapshot) -> OptimizeResult:
     """Return the best point or the front, and during the search also the population."""
 
     def points(rows: Rows) -> Any:
@@ -385,7 +385,7 @@ def described(function: UserFunction, found: Outcome | Standing) -> OptimizeResu
         result = OptimizeResult(x=function.point(found.best_x), fun=found.best_f)
         if found.best_violation and function.skips:
             result["fun"] = math.inf
-    if isinstance(found, Standing):
+    if isinstance(found, Snapshot):
         result |= {"nit": found.generation or found.evaluations, "nfev": found.evaluations}
         result |= {"success": found.is_feasible, "message": "in progress"}
         if found.population is not None:

@@ -341,16 +341,16 @@ def minimize(
             guess = None if x0 is None else guess_row(space, x0, "x0")
             given_outputs, outputs = outputs, outputs or known_outputs(settings)
             describe = partial(described, function)
-            watch = Callbacks(
+            monitor = Callbacks(
                 describe,
                 BestExcesses(function),
                 callback,
                 disp,
                 tol,
                 atol,
-                doubts_outputs=outputs is None,
+                detects_outputs=outputs is None,
             )
-            watch.is_unconverged = (tol, atol) != (None, None) or (
+            monitor.is_unconverged = (tol, atol) != (None, None) or (
                 maxiter is not None and not noisy
             )
             objects |= {"strategy": strategy} if callable(strategy) else {}
@@ -365,12 +365,12 @@ def minimize(
                 agreed["strategy (it must draw only from rng)"] = _trial(strategy, space)
         check_agreement(ranks, agreed)
         outputs = int(ranks.gather_scalars(outputs or 0)[0]) or None  # only rank 0 needs the folder
-        watch.doubts_outputs = outputs is None
+        monitor.detects_outputs = outputs is None
 
         def search(among: Communicator) -> tuple[Outcome, dict[str, Any]]:
             has_groups = bool(group_ranks)
             call = Call(
-                function, settings, guess, workers, watch, among, objects, has_default_budget,
+                function, settings, guess, workers, monitor, among, objects, has_default_budget,
             )  # fmt: skip
             with explaining_stalls(function, among, forks=workers != 1, has_groups=has_groups):
                 return call.run(outputs or 1 + (method == "nsga2"), polish)

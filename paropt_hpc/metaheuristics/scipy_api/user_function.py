@@ -79,7 +79,7 @@ class UserFunction:
     retries: int = 0
     time_limit: float | None = None
     #: whether `outputs` is only a guess
-    doubts_outputs: bool = False
+    detects_outputs: bool = False
     #: of this rank, if an equality may hold discrete variables in place
     feasible: FeasibleValues | None = None
     #: on the leader of a group: runs `call_here` on all its ranks
@@ -348,7 +348,7 @@ class _RowByRow(Scalar):
         self._user = user
 
     def _again(self, row: Rows, attempt: Attempt) -> Attempt:
-        if attempt[1] == Status.SHAPE and self._user.doubts_outputs:
+        if attempt[1] == Status.SHAPE and self._user.detects_outputs:
             return attempt
         return super()._again(row, attempt)
 

@@ -43,7 +43,7 @@ class Failures:
         if (
             any(map(_STATUS, records))
             or (self._skips and self._in_a_row)
-            or (log and log.doubts_outputs)
+            or (log and log.detects_outputs)
         ):
             for later, record in enumerate(records, 1 - len(records)):
                 self._add_one(record, running - later)
@@ -67,7 +67,7 @@ class Failures:
             self._count(record)
         else:
             if log and not (log.is_constrained and any(record.values[-1:])):
-                log.doubts_outputs = False  # the point is feasible
+                log.detects_outputs = False  # the point is feasible
             self._add_successes(1)
         if log:  # also from a failure that is held back
             log.outputs = log.outputs or getattr(record.cause, "numbers", 0)

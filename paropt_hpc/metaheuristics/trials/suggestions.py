@@ -21,7 +21,7 @@ _MAX_DRAWS = 5_000_000  # without a new point, after which the space counts as e
 _NEARER, _FARTHER = 0.8, 1.5  # after a point on a plateau and off it: a third is off it in the end
 _NEAR = 0.5  # so that a few failures change nothing
 _AHEAD = 1024  # numbers of evaluations that are listed at a time
-_FEW = 4  # running evaluations, beyond which each moves the leash less: its effect shows later
+_FEW = 4  # running evaluations, beyond which each moves the region less: its effect shows later
 
 
 class Points(NamedTuple):
@@ -49,7 +49,7 @@ class _TrustRegion:
         self._worst = [-math.inf, 0.0]  # value and violation
 
     def tell(self, records: Sequence[Record], running: int) -> None:
-        """Shorten or lengthen the leash by minimized records."""
+        """Shrink or widen the region by minimized records."""
         power = _FEW / max(_FEW, running)
         nearer, farther = _NEARER**power, _FARTHER**power
         best = self._best and [*self._best.values, 0.0][:2]
@@ -72,7 +72,7 @@ class _TrustRegion:
         return bool(on_plateau(f, violation, best[0], best[1])[1])
 
     def pulled(self, rows: Rows) -> Rows:
-        """Return suggestions within the leash."""
+        """Return suggestions within the region."""
         if self._best is None or self._length >= _NEAR:
             return rows
         return contracted(self._space, rows, self._best.row, self._length)
@@ -99,7 +99,7 @@ class Suggestions:
         self.exhausted = False  # whether all points of the space have been handed out
         self._is_maximized = bool((problem.columns.signs < 0).any())
         has_start = problem.guess is not None or problem.earlier
-        self._leash = _TrustRegion(problem) if has_start and sampler.follows_start else None
+        self._region = _TrustRegion(problem) if has_start and sampler.follows_start else None
         self.exclude(problem.earlier)
         if problem.guess is not None:
             sampler.start_from(problem.guess)
@@ -128,8 +128,8 @@ class Suggestions:
         if self._is_maximized:
             records = [*map(problem.columns.minimized, records)]
         self._sampler.tell_batch(records)
-        if self._leash is not None:
-            self._leash.tell(records, running)
+        if self._region is not None:
+            self._region.tell(records, running)
 
     def take(self, count: int) -> Points:
         """Return up to `count` points; none if `spent`, or if the sampler waits for results."""
@@ -161,7 +161,7 @@ class Suggestions:
         if self._offset:
             numbers = [number - self._offset for number in numbers]
         rows, snapped = self._sampler.suggest_batch(numbers)
-        if self._leash is None or (pulled := self._leash.pulled(rows)) is rows:
+        if self._region is None or (pulled := self._region.pulled(rows)) is rows:
             return rows, snapped
         return pulled, self._space.snapped(pulled)
 

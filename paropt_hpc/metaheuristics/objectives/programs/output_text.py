@@ -72,7 +72,7 @@ class Number(NamedTuple):
     word: str
     value: float = math.nan
     #: why the word is unclear, to follow it in a message; empty for a number
-    doubt: str = ""
+    fault: str = ""
 
 
 def numbers_in(line: str, comma: Comma | None = None) -> list[Number]:
@@ -136,10 +136,10 @@ def _split_at_commas(word: str, comma: Comma | None) -> Iterator[Number]:
     elif comma in ("decimal", "thousands") and (
         decimal or grouped or (comma == "decimal" and _THOUSANDS.fullmatch(word.replace(".", ",")))
     ):
-        yield Number(word, doubt=f"is ambiguous with objective.comma = {comma!r}")
+        yield Number(word, fault=f"is ambiguous with objective.comma = {comma!r}")
     elif comma is None and (decimal or grouped):
         remedy = "set objective.comma to 'decimal', 'thousands' or 'separator'"
-        yield Number(word, doubt=f"is ambiguous; {remedy}")
+        yield Number(word, fault=f"is ambiguous; {remedy}")
     else:
         for field in word.split(","):
             yield from _read(field)
@@ -148,9 +148,9 @@ def _split_at_commas(word: str, comma: Comma | None) -> Iterator[Number]:
 def _read(word: str) -> list[Number]:
     """Return the numbers of a word without commas: several, if columns of fixed width touch."""
     if word.startswith("***"):
-        overflow = Number(word, doubt="stands for a number that is too wide for its format")
+        overflow = Number(word, fault="stands for a number that is too wide for its format")
         return [overflow] if len(word) <= _MAX_FIELD else []
-    unclear = [Number(word, doubt="is no plain number; select one by objective.label or pattern")]
+    unclear = [Number(word, fault="is no plain number; select one by objective.label or pattern")]
     if "\ufffd" in word:
         return unclear
     if touching := _TOUCHES_LABEL.fullmatch(word):

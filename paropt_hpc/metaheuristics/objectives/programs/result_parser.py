@@ -173,8 +173,8 @@ class ResultReader:
 
     def _fault(self, numbers: list[Number], key: str) -> str:
         for number in numbers:
-            if number.doubt:
-                return f"{excerpt(number.word)!r} {number.doubt}"
+            if number.fault:
+                return f"{excerpt(number.word)!r} {number.fault}"
         if len(numbers) != self._count:
             return f"{self._table}.{self.rule} = {key!r} does not select {self._wanted}"
         return ""
@@ -197,10 +197,10 @@ class ResultReader:
             if len(found) < self._count and not any("*" in number.word for number in found):
                 continue
             if in_table and line.rstrip().endswith(",") and found[-1].word.isdecimal():
-                return [Number(",", doubt="is followed by an empty cell")], line
+                return [Number(",", fault="is followed by an empty cell")], line
             if lacking and found[-1].word.isdecimal():  # as in "step 12 misfit NA"
-                doubt = "suggests a missing result; otherwise set objective.label"
-                return [Number(lacking[0], doubt=doubt)], lacking.string
+                fault = "suggests a missing result; otherwise set objective.label"
+                return [Number(lacking[0], fault=fault)], lacking.string
             return found[-self._count :], line
         return None
 
@@ -213,7 +213,7 @@ class ResultReader:
                     return self._leading(below), f"{line} {below.strip()}"
                 found = [numbers for rest in rests if (numbers := self._leading(rest))]
                 if len(found) > 1:
-                    return [Number(label, doubt="labels several numbers; lengthen it")], line
+                    return [Number(label, fault="labels several numbers; lengthen it")], line
                 return (found[0][: self._count], line) if found else self._below(file, label, line)
             below = line
         return None
@@ -224,8 +224,8 @@ class ResultReader:
         if found is None or found.header != line.strip() or self._count > 1:
             return [], line
         value = found.points[-1].y
-        doubt = "has no number in this row" * math.isnan(value)
-        return [Number(label, value, doubt)], " ".join(found.last.split())
+        fault = "has no number in this row" * math.isnan(value)
+        return [Number(label, value, fault)], " ".join(found.last.split())
 
     def number_after(self, label: str, line: str) -> float | None:
         """Return the number that a label has in a line, NaN if it is unclear; None without one."""
@@ -238,7 +238,7 @@ class ResultReader:
         """Return the numbers of a text that starts with one: not "failed after 12 steps"."""
         first = re.split(r"[\s,;:=(|]", text.strip(), maxsplit=1)[0]
         found = numbers_in(first)
-        return found if not found or found[0].doubt else self._numbers(text)
+        return found if not found or found[0].fault else self._numbers(text)
 
     def _matched(self, file: BinaryIO, pattern: str) -> tuple[list[Number], str] | None:
         compiled = re.compile(pattern)
@@ -249,7 +249,7 @@ class ResultReader:
         found = []
         for group in range(1, compiled.groups + 1) or [0]:
             if match[group] and _cuts_number(match, group, self._comma):
-                return [Number(match[group], doubt=r"is part of a number; try (\S+)")], line
+                return [Number(match[group], fault=r"is part of a number; try (\S+)")], line
             found += numbers_in(match[group] or "", self._comma)
         return found, line
 
@@ -260,7 +260,7 @@ class ResultReader:
         numbers = []
         for one in value if isinstance(value, list) else [value]:
             read = self._leading(str(one)) if isinstance(one, float | str) else []
-            numbers += read or [Number(json.dumps(one), doubt="is no number")]
+            numbers += read or [Number(json.dumps(one), fault="is no number")]
         return numbers, " ".join(excerpt(text).split())
 
 
