@@ -2,6 +2,9 @@
 
 If one rank raises and the others continue to the next collective, they wait there for ever. So the
 ranks exchange their exceptions as numbers and texts, and then all raise.
+
+Between the collectives of a step, an exception is harmless if nothing has been sent yet, or if all
+ranks raise within two seconds. An exception in ``wait()`` leaves its request intact.
 """
 
 from __future__ import annotations

@@ -2,6 +2,11 @@
 
 Open MPI, MPICH and MVAPICH-Plus report whether they were built with CUDA. Open MPI also needs
 ``opal_cuda_support``, and UCX its CUDA transport. For the other libraries, a variable decides.
+
+A CUDA-aware MPI can share only memory from ``cudaMalloc`` between the ranks of a node. Other
+memory, such as that of PyTorch's ``expandable_segments:True`` or CuPy's ``MemoryAsyncPool``, goes
+through a buffer on the GPU. That costs one copy of each message, and memory for the messages that
+travel at once. If the GPU has no room for the buffer, the messages go through pinned memory.
 """
 
 from __future__ import annotations

@@ -7,6 +7,10 @@ are two, also over NVLink. So the GPUs of a node sum and gather on a communicato
 Python's garbage collector pauses while NCCL's kernels are awaited or aborted. Freeing GPU memory
 waits for the kernels of a failed group. The collector may hold the GIL meanwhile, so that no thread
 could abort them.
+
+NCCL gives a communicator that spans nodes only the few channels that the network needs, also over
+NVLink. So the GPUs of a node create a second one at their first sum, if all of them have the
+memory. Both use one stream, and both are polled for errors.
 """
 
 import ctypes

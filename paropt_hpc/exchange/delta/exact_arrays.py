@@ -1,4 +1,21 @@
-"""The arrays that 4 bits or Top-k would ruin, and a step in which these get their exact mean."""
+"""The arrays that 4 bits or Top-k would ruin, and a step in which these get their exact mean.
+
+These arrays are exact, by the ratio of ``correlation``:
+
+- All, if there is no room for reference vectors: from call 1, until the ratio exceeds 0.1, or 0.25
+  in call 8. Once the arrays have been steady, that must hold twice in a row. A jump does not count
+  as noise.
+- One that has only ever had one sign, such as a second moment: from call 8, if its ratio exceeds
+  0.3 or there are no reference vectors. A negative one is also exact in calls 1 to 7, since
+  reference vectors keep only positive signs.
+- One whose largest entries lie outside 1e-28 to 1e22: from call 1 in float32 or bfloat16, if it
+  begins so. Otherwise from the next decision, except in float64 with reference vectors and a ratio
+  below 0.3.
+- One with a ratio below 0.015 beside noisy ones, if there is no room: from call 8.
+
+Where a sample shows only one sign or only zeros, a rank scans that array, at intervals that grow to
+256 steps.
+"""
 
 import math
 from collections.abc import Sequence

@@ -1,4 +1,9 @@
-"""The mean that sends deltas while the arrays have little noise, and else the arrays."""
+"""The mean that sends deltas while the arrays have little noise, and else the arrays.
+
+A saved state has only a rank's own reference vectors, so the first step after loading it sends
+these uncompressed. On other ranks or nodes, or after an array has appeared in place of ``None``,
+the reference vectors start anew: one step sends them uncompressed, and delivers the old errors.
+"""
 
 import math
 from collections.abc import Callable, Iterator

@@ -6,6 +6,25 @@ native kernels take whole passes.
 With `samples`, a source arrives multiplied by its rank's weight, so a new weight would look like a
 change of the whole array. The ranks therefore share their `Weights`, and rescale the reference
 vectors. That takes a short all-reduce, which they skip for as long as no weight has ever changed.
+
+Why a step has its rules:
+
+- The rounding error is added to the next step. In an ill-posed problem, it would otherwise gather
+  in directions that the data do not correct. After a sudden large value, the error is dropped
+  instead, so that it does not disturb the smaller steps that follow. It is always kept while a
+  rank's arrays are near the previous results and these move slowly, as parameters do.
+- Zeros stay zeros, because one of the 4-bit codes sets an entry to zero. A whole block of zeros
+  keeps its reference values and its error, so a loop may update only some of its arrays in each
+  call.
+- A positive entry stays positive in a block without a negative one, since a multiplicative update
+  could never recover from a zero. In such a block, the codes that would lead below zero stand for
+  1/4, 1/16 and so on of the quantizer's step size, and a small entry takes the nearest. Rounding it
+  up to a whole step size would inflate the array's sum, and rounding it almost to zero would ruin
+  an update that divides by it.
+- New reference vectors are initialized by three extra messages before their first step, whose
+  result then has about four correct digits.
+- The reference vectors and a node's sum are float64 if any long array is, so a loop in float64
+  converges as far as with exact means.
 """
 
 import math

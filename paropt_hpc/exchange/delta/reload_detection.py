@@ -9,6 +9,18 @@ Deterministic gradients change smoothly and may agree on all ranks, so they look
 But if the result replaces the model, its rounding error is a part of the next exact mean. The slope
 of a regression on that error is then near 1, and for gradients it is zero or slightly negative.
 Second differences remove the drift, which is much larger than the error.
+
+A group has *jumped* if it has changed by at least a tenth of its norm, and by four times as much as
+in recent calls. The ranks then vote on whether the arrays are parameters, that is, whether their
+inputs have been near the previous results, or now nearly agree. If so, they repeat the mean
+uncompressed, and the next call initializes new reference vectors. That costs the bytes of 11
+ordinary calls.
+
+Deterministic gradients that nearly agree on all ranks pass this vote too. So the ranks first
+average their samples of the last eight calls exactly. If the samples clearly show no inherited
+error, the call keeps its result, and the next 64 calls do not look for jumps. A program that
+averages first gradients and then parameters should therefore use an ``Averager`` for each. Before
+call 6, or if noise hides the answer, the ranks repeat the mean.
 """
 
 from collections.abc import Sequence

@@ -6,6 +6,10 @@ does, or if Top-k sends more than quantization. Its last step sends all entries 
 delivers the residual. Each further trial waits twice as long.
 
 The ranks add their bytes in the all-reduce of the `CorrelationMonitor`, so they all decide alike.
+
+The level does not rise further once it sends more than quantization. If the lag is still too high
+at that level, the bytes of its steps count twice toward that limit, because the next level would
+need about twice as many.
 """
 
 import math

@@ -7,6 +7,18 @@ DoubleSqueeze [1]_. Both take three times the density, which costs five nodes ab
 gathering. An entry passes through two residuals, but the tripled density cuts each delay to a
 third. With scales, the factor is 3.75. That is the fixed rule; `levels` has the closed loop.
 
+- The sender divides each block of an array by a scale before it selects. If r is the block's
+  running RMS over that of all blocks, the scale is the smaller of √r and 3r. The square root
+  approximates Adam's scaling. The bound 3r keeps blocks with tiny gradients from starving.
+- It adds at most a tenth of the threshold to each magnitude, and the residual takes the excess
+  back. This *overshoot* anticipates the next gradients. At a fixed density it is 0.35 to 0.7 times
+  the threshold. That helps SGD, but inflates Adam's second moment, which can halve its effective
+  rate. In ``Sparse`` with ``TopK``, values are multiplied by 1.5 instead, which amplifies
+  oscillations.
+- The indices travel as a bitmap where that makes a message of scattered entries at most a tenth
+  longer than Rice codes do. Vector instructions can then use the bitmap as a mask to pack and
+  unpack the values.
+
 References
 ----------
 .. [1] H. Tang et al., "DoubleSqueeze: parallel stochastic gradient descent with double-pass
