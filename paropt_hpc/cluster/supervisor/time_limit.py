@@ -3,6 +3,29 @@
 Status 0 after a signal can mean that the program has saved, or that it has finished. So the next
 start is signaled earlier. If its end does not follow the signal, the third start is a trial: it
 gets no signal until after its expected end, and so its status 0 counts.
+
+If the program is still running 5 s before the limit, ``paropt run`` requeues the job. If the limit
+passes first, Slurm must accept that request within its ``KillWait``, by default 30 s.
+
+If the batch script takes so long to reach ``paropt run`` that the signal is already due, the
+program cannot start. After two such starts in a row, the job ends with status 75.
+
+If no process of the job catches or blocks SIGTERM, the early signal could only kill the program. So
+while the job can be requeued, ``paropt run`` withholds the signal until a process can handle it, or
+until 5 s before the limit. If Slurm's controller has been slow to answer, it stops waiting earlier,
+to leave time for the requeue. If it cannot inspect every process, it sends the signal on time.
+
+The steps after status 0 are these:
+
+1. ``paropt run`` requeues the job, and signals the second start earlier. Its own SIGTERM comes
+   twice as long before the limit. The signal of ``#SBATCH --signal`` comes five times as long
+   before it, or twice as long if that line has ``B:``. The signal moves at most halfway toward the
+   start of the program.
+2. If the program now ends earlier too, it has obeyed the signal, and the next starts get it at the
+   usual time. The test is repeated at every eighth restart, and whenever the program takes an
+   unusually long or short time to exit.
+3. If the program ends at the same point as before, it has probably finished. A third start then
+   lets it run to its end without the signal.
 """
 
 import contextlib

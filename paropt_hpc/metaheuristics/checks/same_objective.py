@@ -3,6 +3,16 @@
 Their data may differ, or the function may combine the points of all ranks by a collective. A
 checksum costs no evaluation, but proves nothing: ranks may differ in a scratch folder or a random
 generator. So it only decides whether values are compared.
+
+The ranks compare a checksum of the Python code and the data that it can reach, and of the first 16
+files that these name. If that differs, each rank evaluates the guess or one random point before the
+search, outside the budget. A function that can reach a communicator gets a second call, which shows
+a collective. If the values differ clearly, and further calls rule out noise, the search raises
+``EvaluationError``.
+
+The best point is compared too if the function is cheap, or if the first point may have hidden a
+difference, as a penalty does. A difference then makes ``success`` false. This holds for
+``minimize`` and for the functions of settings files, but not with ``noisy``.
 """
 
 import os

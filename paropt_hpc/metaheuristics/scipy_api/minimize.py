@@ -1,4 +1,38 @@
-"""`minimize`: a search in one call, as in SciPy."""
+"""`minimize`: a search in one call, as in SciPy.
+
+A point that violates ``constraints`` has the status ``infeasible`` in the table. Nonlinear
+constraints run even where a linear one rejects it. For a sampler that is not ``steady-``, rejected
+points end the search at five times the budget, whatever the number of variables.
+
+If the range of a real exceeds 1e12, and 1e12 times its distance from 0, the search uses a scale
+that is linear from -1 to 1 and a root of x beyond, so the optimum may be small or large. It stays
+linear if the guess is at least a millionth of the range. ``Real(..., asinh=True)`` or ``False``
+overrides this choice.
+
+Stored values are checked by evaluating the best point again. The objective has changed if two new
+values agree with each other and not with the stored one, beyond rounding. Values that may agree by
+chance, such as counts, must agree 16 times. A job that Slurm has requeued skips the check if its
+code, its arguments and its input files are unchanged. Input files are those that the function, the
+command or its scripts name, directly or by their folder. With ``noisy``, the generators of a
+``group`` are left alone, and equal draws count once.
+
+If the function returns a dict, the ``summary.json`` of a settings file has its further entries as
+``best_extras``, or as ``extras`` of each point of the front. The rarer cases are:
+
+- several objectives: ``"value"`` is their list, and ``result.extras`` has a dict for each point of
+  the front.
+- ``vectorized=True``: an entry has an element for each point, or a single one for all.
+- ``noisy=True``: the result has the mean of each number over the repeats, and the text of the first
+  repeat.
+- keys that differ between calls: a new key adds a column, up to 1,000. A missing entry or ``None``
+  leaves its cell empty.
+- a key that is the name of another column: its column gets the prefix ``extra.``, as in
+  ``extra.status``.
+- text that a spreadsheet would convert, such as ``007``: its cell starts with an apostrophe.
+- any other type, such as a list: it becomes text. Text is cut at 32,000 characters.
+- ``"value"`` is missing or NaN: the evaluation fails, and its row keeps the other entries.
+- the best point comes from ``earlier``: it has its entries if that is a run folder.
+"""
 
 import os
 import re
