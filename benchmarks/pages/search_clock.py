@@ -9,7 +9,7 @@ from matplotlib.figure import Figure
 _LINES = {
     "scipy": ("SciPy's DE with workers", "tab:gray", "s--"),
     "pycma": ("pycma, population as with parallel", "tab:purple", "s--"),
-    "default": ("minimize", "tab:green", "o-"),
+    "default": ("minimize, ipop-cmaes", "tab:green", "o-"),
     "parallel": ("minimize, parallel", "tab:blue", "o-"),
     "asynchronous": ("minimize, parallel and asynchronous", "tab:orange", "o-"),
 }

@@ -23,7 +23,8 @@ from search import simulated_clock as clock
 from search.bench_bbob import TARGETS, import_from
 from search.simulated_clock import BOUND, VARIABLES, Course, Generations, Task
 
-RANKS, COMPARED, EXAMPLE = (1, 16, 128, 1024), 128, 16
+RANKS = 1, 16, 128, 1024
+COMPARED = 128
 _LIMIT = 200_000  # mean evaluations
 _MAXITER = 1000  # SciPy's default
 Case = tuple[str, str, int, list[Course]]  # solver, durations, ranks
@@ -92,8 +93,9 @@ def of_table(instance: int) -> Iterator[Case]:
     """Yield our searches on many ranks."""
     for durations in clock.FAILING, clock.SLOW:
         tasks = tasks_of(instance, durations)
-        for name, size in ("default", None), ("parallel", COMPARED):
-            courses = [clock.waiting(one, clock.generations(one, size), COMPARED) for one in tasks]
+        for name, size, method in ("default", None, "ipop-cmaes"), ("parallel", COMPARED, "auto"):
+            search = partial(clock.generations, parallel=size, name=method)
+            courses = [clock.waiting(one, search(one), COMPARED) for one in tasks]
             yield name, durations, COMPARED, courses
         courses = [clock.asynchronous(task, COMPARED) for task in tasks]
         yield "asynchronous", durations, COMPARED, courses
@@ -105,19 +107,6 @@ def of_table(instance: int) -> Iterator[Case]:
         yield from timed("parallel", partial(clock.generations, parallel=ranks), tasks, (ranks,))
     courses = [clock.asynchronous(task, COMPARED) for task in tasks]
     yield "asynchronous", clock.LOG_NORMAL, COMPARED, courses
-
-
-def of_example(instance: int) -> Iterator[Case]:
-    """Yield the README's call, with and without `parallel`; 24 seeds take the functions' place."""
-
-    def sphere(x: np.ndarray) -> np.ndarray:
-        return ((x - 1) ** 2).sum(axis=-1)
-
-    for durations in clock.CONSTANT, clock.LOG_NORMAL, clock.SLOW, clock.FAILING:
-        tasks = [Task(sphere, 1.0, durations, 100 * instance + seed, 3) for seed in range(24)]
-        for name, size in ("example default", None), ("example parallel", EXAMPLE):
-            courses = [clock.waiting(one, clock.generations(one, size), EXAMPLE) for one in tasks]
-            yield name, durations, EXAMPLE, courses
 
 
 def of_chart(instance: int) -> Iterator[Case]:
@@ -146,7 +135,7 @@ def main() -> None:
     old = [row for row in old if row["solver"] not in options.only]
     if options.baselines:
         import_from(options.baselines)
-    parts = [*itertools.product([of_table, of_example], options.instances)]
+    parts = [(of_table, instance) for instance in options.instances]
     parts.append((of_chart, options.instances[0]))
     for cases_of, instance in parts:
         for solver, durations, ranks, courses in cases_of(instance):
