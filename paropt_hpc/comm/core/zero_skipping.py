@@ -2,6 +2,13 @@
 
 Only segments from 16 KiB to 2.5 MB are packed, which keeps the buffers below 16 MB. Nodes of
 several ranks divide an array into many short segments, so over TCP they pack from 2 KiB on.
+
+Before a segment of a reduction leaves its node, the sender samples some of its words. If at least a
+third are zero, it *packs* the segment: it sends two levels of bitmaps and the nonzero words, in the
+format of ``csrc/kernels/index_encoding/zero_codec.hpp``. The receiver recognizes that message by
+its length and header, and restores the segment, so the ranks need no agreement. An RDMA fabric
+moves bytes about as fast as a core packs them. A segment is therefore packed for a fabric only if
+seven in eight of its cache lines hold nothing but zeros.
 """
 
 import os
