@@ -100,28 +100,6 @@ def minimise(
     return search(config, comm, observer)[1]
 
 
-def sample(
-    config: SearchConfig,
-    comm: Communicator,
-    observer: Observer | None = None,
-    *,
-    training: TrialObjective | None = None,
-    facts: Mapping[str, Any] | None = None,
-) -> dict[str, Any]:
-    """Run a search whose evaluations may be trainings; otherwise as `minimise`.
-
-    Parameters
-    ----------
-    config, comm, observer
-        See `minimise`.
-    training : callable, optional
-        The objective, if ``objective.train`` is set.
-    facts : mapping, optional
-        Names and values, besides the settings, that must not change when the search is resumed.
-    """
-    return search(config, comm, observer, training=training, facts=facts)[1]
-
-
 def search(
     config: SearchConfig,
     comm: Communicator,
@@ -134,11 +112,12 @@ def search(
     objects: Mapping[str, Any] | None = None,
     log: FailureLog | None = None,
 ) -> tuple[Outcome, dict[str, Any]]:
-    """Run a search as `sample` does, and return its outcome with the summary.
+    """Run a search as `minimise` does, and return its outcome with the summary.
 
-    Objective, space and starting guess may be `given` as objects; then the budget is exact.
-    `objects` are options of a population algorithm that settings cannot hold, such as functions.
-    Several searches that share a `log` warn of each kind of failure only once.
+    `training` is the objective if ``objective.train`` is set. Besides the settings, `facts` must
+    not change when the search is resumed. Objective, space and starting guess may be `given` as
+    objects; then the budget is exact. `objects` are options of a population algorithm that settings
+    cannot hold. Several searches that share a `log` warn of each kind of failure only once.
     """
     check_agreement(comm, config.model_dump(mode="json"))
     # All that can be refused comes before the folder, whose results may be overwritten.
@@ -178,9 +157,7 @@ def search(
         problem = _problem(config, comm, columns, guess, tables, checks, given)
         # Whoever sets this limit has said how long to try.
         if measurements and config.run.max_failures == type(config.run)().max_failures:
-            problem = replace(
-                problem, verifies_names=not (measurements.is_paired or problem.earlier)
-            )
+            problem = replace(problem, doubts_names=not (measurements.is_paired or problem.earlier))
         log.detects_outputs &= not problem.earlier
         run = Run(config, comm, problem, budget, folder, observer, checks, monitor)
         ended = _schedule(run, method, objective, training)

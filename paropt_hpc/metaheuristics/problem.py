@@ -11,7 +11,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc._util.integers import whole_numbers
-from paropt_hpc._util.pickle_hooks import renamed_attributes
 from paropt_hpc.comm import Communicator
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.history.record import Columns, Record
@@ -22,7 +21,6 @@ MIN_KNOWN = 1_000_000
 _SLACK = 1 / 16  # share by which it exceeds its bound, so that it seldom has to forget
 
 
-@renamed_attributes(doubts_names="verifies_names")
 @whole_numbers
 @dataclass(frozen=True)
 class Problem:
@@ -39,7 +37,7 @@ class Problem:
     #: for one island: the budget counts only calls of the objective, and may end a generation
     exact_budget: bool = False
     #: of a calibration: end if the whole first batch of outputs lacks the measured quantities
-    verifies_names: bool = False
+    doubts_names: bool = False
     #: how many of the latest points are not evaluated again, if a variable is real
     max_known: int = MIN_KNOWN
     #: returns which rows a linear constraint rejects; these do not spend an exact budget

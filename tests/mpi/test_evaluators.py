@@ -129,7 +129,7 @@ def test_a_stream_of_a_million_rows_stays_small(comm, report_faults):
     if comm.rank == 0:
         if (done, checksum) != (total, total * (total - 1) / 2):
             faults.append(f"{done} rows, sum {checksum}")
-        if furthest > 4096 * (2 * comm.size + 1) + 2 * block:
+        if furthest > 4096 * (2 * comm.size + 1) + 2 * block or manager.most_pending > furthest:
             faults.append(f"{furthest} rows pending")
     elif done:
         faults.append("rows on a rank that serves")

@@ -53,7 +53,7 @@ def test_an_override_of_state_dict_needs_no_argument(comm, folder):
             return ""
 
     def best_of(kind):
-        keys = {"checkpoints": Checkpoints(folder / kind.__name__, comm), "monitor": Monitor()}
+        keys = {"checkpoints": Checkpoints(folder / kind.__name__, comm), "watch": Monitor()}
         return Search(comm, kind(SPACE), Scalar(bowl)).run(Budget(50), **keys).best_f
 
     assert best_of(Noting) == best_of(CMAES)

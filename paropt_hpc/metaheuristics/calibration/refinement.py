@@ -110,11 +110,11 @@ class Calibration:
         self, simulations: Simulations, before: Outcome
     ) -> tuple[list[Record], dict[str, Any]]:
         columns = self.problem.columns
-        verifies_names = self.problem.verifies_names and before.best_x is None
+        doubts_names = self.problem.doubts_names and before.best_x is None
         history = History(
             columns.space, self._measurements, simulations, self._budget(before),
             None if self.table is None else Table(columns, self.table),
-            Tally(self.config.run.max_failures, verifies_names=verifies_names),
+            Tally(self.config.run.max_failures, doubts_names=doubts_names),
             number=before.evaluations + (before.generations > 0),  # islands count from 1
             exact=self.config.algorithm.is_least_squares,
         )  # fmt: skip

@@ -12,7 +12,7 @@ import numpy as np
 
 from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.metaheuristics.history.csv_cells import Choices
-from paropt_hpc.metaheuristics.history.csv_dialect import Dialect, Row, as_text
+from paropt_hpc.metaheuristics.history.csv_dialect import Dialect, Row, Sheet, as_text
 from paropt_hpc.metaheuristics.history.csv_rows import Header, Reader, read_bytes
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.objectives.extra_outputs import Extras
@@ -194,6 +194,12 @@ class Columns(Header):
         if self._reports:  # only populations repeat a success, if a resumed run takes another way
             _check_unique(reader, rows, records)
         return reader, records
+
+    def record(self, line: list[str]) -> Record:
+        """Return the record in a line, whose cells are in the order of `header`."""
+        row = Row(1, line, "")
+        reader = Reader(self, Sheet(Dialect(), "", self.header, [row], None), "the table")
+        return Record(row=reader.points([row])[0], **reader.fields(row))
 
 
 class _Seconds(float):

@@ -103,6 +103,7 @@ class ManagerWorker(Local):
         self._split = RowSplit(comm, self.objective)
         self._cheap = False  # whether to split the next population; the same on all ranks
         self._stop = False  # whether any rank has requested a stop
+        self.most_pending = 0  # largest number of rows in flight so far
 
     def evaluate(self, x: Rows, stop: bool = False) -> Results:
         """Return the results of all rows on every rank; collective.
@@ -263,6 +264,7 @@ class ManagerWorker(Local):
                 limit = self.__timeout(sum(chunks))
                 message = _packed(first, len(rows), rows.shape[1], limit, rows)
                 self._inbox.post(worker, message)
+                self.most_pending = max(self.most_pending, out)
 
     def __timeout(self, queued: int) -> float:
         """Return the seconds to wait for a rank, which has its share or so many `queued` rows."""

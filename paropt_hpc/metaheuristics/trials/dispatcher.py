@@ -243,7 +243,7 @@ class Dispatcher:
         should_end: Callable[[], bool] | None = None,
         at_once: int | None = None,
     ) -> None:
-        self._tally = Tally(max_failures, verifies_names=problem.verifies_names)
+        self._tally = Tally(max_failures, doubts_names=problem.doubts_names)
         # A guess that is still running may show the only region in which the objective works.
         waits = problem.guess is not None and sampler.follows_start and not table.records
         spare = _FIRST_FAILURES * budget.evaluations if waits and budget.evaluations else math.inf

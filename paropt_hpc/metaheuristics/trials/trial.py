@@ -61,13 +61,13 @@ class Trial:
         params: Any,
         comm: AnyCommunicator,
         ask: Callable[[int, float], int],
-        send_heartbeat: Callable[[], int] = lambda: 0,
+        show_life: Callable[[], int] = lambda: 0,
     ) -> None:
         comm = as_communicator(comm)
         self.number, self.row, self.params, self.comm = number, row, params, comm
         self.reports: list[tuple[int, float]] = []
         self._ask = ask
-        self._send_heartbeat = send_heartbeat
+        self._show_life = show_life
 
     def report(self, step: int, value: float) -> None:
         """Report an intermediate value; collective over `comm`.
@@ -97,7 +97,7 @@ class Trial:
         if answer != CONTINUE:
             raise stopped(answer, f"in evaluation {self.number}", None)
 
-    def send_heartbeat(self) -> int:
+    def show_life(self) -> int:
         """Report that this evaluation is still running; local, and cheap enough for every step.
 
         If such reports stop, the search ends with an error at the deadline.
@@ -107,7 +107,7 @@ class Trial:
         int
             The number of a signal that has requested a stop; 0 for none.
         """
-        return self._send_heartbeat()
+        return self._show_life()
 
 
 TrialObjective = Callable[[Trial], Any]
@@ -124,7 +124,7 @@ def longest_silence(deadline: float) -> float:
 class TrialRunner:
     """Runs the trials of a group of ranks, one after the other; all methods are collective.
 
-    `ask` and `send_heartbeat` serve `Trial.report` and `Trial.send_heartbeat`.
+    `ask` and `send_heartbeat` serve `Trial.report` and `Trial.show_life`.
     """
 
     def __init__(

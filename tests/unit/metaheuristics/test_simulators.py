@@ -49,7 +49,7 @@ def test_the_constants_of_a_metal_are_recovered(monkeypatch):
     program = config.build_objective()[0].function
     y, sigma = program.measurements.values, program.measurements.uncertainties
     shares, covariance = curve_fit(
-        lambda _, *shares: program.simulate_with_errors(true * shares)[0], None, y, np.ones(4),
-        sigma, True, method="trf", diff_step=5e-4, xtol=1e-5,
+        lambda _, *shares: program.simulate(true * shares), None, y, np.ones(4), sigma, True,
+        method="trf", diff_step=5e-4, xtol=1e-5,
     )  # fmt: skip
     check(summary, shares * true, covariance * np.outer(true, true))

@@ -1,5 +1,3 @@
-from pathlib import Path
-
 import numpy as np
 import pytest
 
@@ -19,7 +17,6 @@ from paropt_hpc.metaheuristics import (
     TrialTable,
     importance,
 )
-from paropt_hpc.metaheuristics.history.csv_dialect import Dialect
 from paropt_hpc.metaheuristics.history.last_results import LastResults
 from paropt_hpc.metaheuristics.history.record import best_of
 from paropt_hpc.metaheuristics.history.table import Table
@@ -78,8 +75,8 @@ def test_every_kind_of_variable_comes_back():
     columns = Columns(space)
     for point in space.sample(50, np.random.default_rng(0)):
         before = space.encode(space.decode(point))
-        text = Dialect().lines([columns.header, *columns.lines([Record(3, before, [1.5])])])
-        (again,) = columns.parse(text.encode(), Path("evaluations.csv"))[1].values()
+        (line,) = columns.lines([Record(3, before, [1.5])])
+        again = columns.record([str(cell) for cell in line])
         np.testing.assert_array_equal(again.row, before)
         assert str(space.decode(again.row)) == str(space.decode(point))
 
