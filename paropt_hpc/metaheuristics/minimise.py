@@ -122,18 +122,17 @@ def search(
     check_agreement(comm, config.model_dump(mode="json"))
     # All that can be refused comes before the folder, whose results may be overwritten.
     resumed = config.folder if config.run.resume else None
+    is_call = given is not None
     with waiting_for_files(comm, resumed), comm.raise_on_all_ranks():
         config = config.resolved()
         objective, space, guess = given[:3] if given else (*config.objective_and_space(), None)
         guess = config.guess(space) if guess is None else guess
         traits = config.traits(space, tolerance=getattr(monitor, "has_tolerance", False))
     with waiting_for_files(comm, resumed), comm.raise_on_all_ranks():
-        config = _with_start_rule(config, has_guess=guess is not None, is_call=given is not None)
+        config = _with_start_rule(config, has_guess=guess is not None, is_call=is_call)
         config = with_schedule(config, space, needs_spread=traits.has_tolerance)
     with comm.raise_on_all_ranks():
-        method = config.build_method(
-            objective, space, exact_budget=given is not None, objects=objects
-        )
+        method = config.build_method(objective, space, exact_budget=is_call, objects=objects)
         limit = method.limit if isinstance(method, Sampler) else None
         budget = config.limits(limit and limit + (guess is not None))
         columns = config.columns(space)
