@@ -35,7 +35,7 @@ def quantized(old: dict[str, Any]) -> dict[str, Any]:
 
 
 def by_exchange(old: dict[str, Any]) -> dict[str, Any]:
-    """Convert the attributes of a `AllreduceStep` up to 0.11.0, which kept a public exchange."""
+    """Convert the attributes of an `AllreduceStep` up to 0.11.0, which kept a public exchange."""
     part = old["part"]
     given: dict[str, Any] = {"hierarchical": old.get("_is_exact") or None}
     if top_k := getattr(part, "compressor", None):

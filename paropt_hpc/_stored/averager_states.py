@@ -19,10 +19,10 @@ def saved_shapes(specs: ArraySpecs, method: AllreduceStep) -> Shapes:
 
 
 def clear(square: Array, old: Shapes, new: Shapes) -> None:
-    """Let the rows of the `new` arrays start afresh that have entries of a shared `old` row.
+    """Reset the rows of the `new` arrays that have entries of a shared `old` row.
 
-    There, the square of a small array is that of its large neighbor, and would keep the array from
-    learning for thousands of steps.
+    There, the second moment of a small array is that of its large neighbor, and would keep the
+    array from learning for thousands of steps.
     """
     places = dict(zip(new, accumulate(map(math.prod, new.values()), initial=0), strict=False))
     borders = list(accumulate(map(math.prod, old.values()), initial=0))

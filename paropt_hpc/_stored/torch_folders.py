@@ -18,7 +18,7 @@ from paropt_hpc.runs.files import remove
 from paropt_hpc.torch.checksums import Archive, verify_together
 from paropt_hpc.torch.periodic_sync.state import files
 from paropt_hpc.torch.periodic_sync.state.layout import FORMAT
-from paropt_hpc.torch.periodic_sync.state.saved import Saved
+from paropt_hpc.torch.periodic_sync.state.record import Saved
 
 _SUBFOLDER = re.compile(r"periodic-sync-[0-9a-f]{32}")
 _CLAIM = re.compile(rf"\.{_SUBFOLDER.pattern}\.(claim|pending)")

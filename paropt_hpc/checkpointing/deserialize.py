@@ -165,11 +165,8 @@ def _named_tuple(leaf: Leaf) -> Any:
 class InPlace:
     """Sets each object once. Its other places get new objects, unless they still share it.
 
-    Parameters
-    ----------
-    holders : set of str
-        The result of `places_of` when the state was saved. Without one of them, the first place
-        has the object, and shares it with those that have equal values.
+    `holders` is the result of `places_of` when the state was saved. Without one of them, the first
+    place has the object, and shares it with those that have equal values.
     """
 
     def __init__(self, holders: Container[str] = ()) -> None:
@@ -177,7 +174,7 @@ class InPlace:
         self._places: defaultdict[int, dict[str, Callable[[], Leaf]]] = defaultdict(dict)
 
     def plan(self, node: Node, leaf: Callable[[], Leaf]) -> Callable[[], Any]:
-        """Return a function that revives a leaf; call it after all places have been planned."""
+        """Return a function that loads a leaf; call that after all places have been planned."""
         if not _is_set_in_place(node.value):
             return lambda: deserialized(leaf(), node.value)
         self._places[id(node.value)][node.name] = leaf

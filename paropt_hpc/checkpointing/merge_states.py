@@ -15,29 +15,17 @@ from paropt_hpc.runs.residual_resharding import inherited_ranks
 class Merger:
     """Compares the leaves of the `saved` ranks, which `read` returns, and the `new`; collective.
 
-    Attributes
-    ----------
-    saved : int
-        The number of saved ranks.
-    leaves : dict
-        Those of the saved rank 0.
-    differing : set of str
-        The names whose values differed among the saved ranks. One saved rank cannot show that. Then
-        those of `varying` stand in that are discrete or divided.
-    varying : set of str
-        Those whose new values differ among the present ranks.
-    ragged : set of str
-        Those whose shapes or keys differed among the saved ranks, or which some of them lacked.
-    further : set of str
-        Those of them that rank 0 lacked.
-    reshaped : set of str
-        The arrays and lists that some rank now gives in a shape which the saved run has not had.
-    divided : set of str
-        Those of them whose entries have the same total over the ranks as before.
-    nearly_divided : set of str
-        Likewise, but for a remainder that the ranks drop.
-    refilled : set of str
-        The names of which the new ranks have at least half as many entries, unlike of a history.
+    Its `leaves` are those of the saved rank 0. Its other attributes are sets of their names:
+
+    - `differing`: the values differed among the saved ranks. One saved rank cannot show that. Then
+      those of `varying` stand in that are discrete or divided.
+    - `varying`: the new values differ among the present ranks.
+    - `ragged`: the shapes or keys differed among the saved ranks, or some ranks lacked them. Those
+      that rank 0 lacked are also `further`.
+    - `reshaped`: some rank now gives an array or a list in a shape that the saved run has not had.
+      It is `divided` if its entries have the same total over the ranks as before, and
+      `nearly_divided` if they do but for a remainder that the ranks drop.
+    - `refilled`: the new ranks have at least half as many entries, unlike of a history.
     """
 
     def __init__(
@@ -64,7 +52,7 @@ class Merger:
         is_remainder = surplus < max(saved, comm.size)
         self.nearly_divided = self.reshaped & set(compress(self.leaves, is_remainder))
         if saved == 1:
-            parts = {one for name in self.nearly_divided for one in below(self.leaves, name)}
+            parts = self.within(self.nearly_divided)
             self.differing = {
                 name for name in self.varying if name in parts or self.leaves[name].is_discrete
             }
@@ -95,6 +83,10 @@ class Merger:
         own = np.array([_fingerprint(new.get(name)) for name in self.leaves], float)
         highest, negated_lowest = np.split(self._comm.allreduce(np.append(own, -own), "max"), 2)
         return set(compress(self.leaves, highest != -negated_lowest))
+
+    def within(self, tops: Iterable[str]) -> set[str]:
+        """Return these names, and those of all that they contain on the saved rank 0; local."""
+        return {name for top in tops if top in self.leaves for name in below(self.leaves, top)}
 
     def averaged(self, kept: Container[str]) -> list[str]:
         """Return the floating-point arrays of one shape that differed, but `kept`; local."""

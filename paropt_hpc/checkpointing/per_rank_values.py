@@ -1,6 +1,6 @@
 """What belongs to a rank, and so must not be copied to others: generators, orders and shards."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -11,7 +11,7 @@ from paropt_hpc.checkpointing.pytree import Node
 from paropt_hpc.checkpointing.serialize import Leaf, Leaves, below
 
 _MIN_ORDER = 8  # items; a shorter list may be a record, such as [epoch, seed, offset]
-_TORCH_STATES = (5056,), (16,)  # the bytes of a generator on the host, and on a GPU
+TORCH_STATES = (5056,), (16,)  # the bytes of a generator on the host, and on a GPU
 _TWISTER_WORDS = 625
 
 
@@ -26,7 +26,7 @@ def is_generator_state(value: Any) -> bool:
             return len(words) == _TWISTER_WORDS
         case Mapping():
             return "bit_generator" in value and "state" in value
-    return is_tensor(value) and str(value.dtype) == "torch.uint8" and value.shape in _TORCH_STATES
+    return is_tensor(value) and str(value.dtype) == "torch.uint8" and value.shape in TORCH_STATES
 
 
 def shards(merger: Merger, gossips: bool) -> set[str]:
@@ -48,7 +48,7 @@ def own_names(merger: Merger, gossips: bool) -> set[str]:
     """Return the shards and generators, which keep their new values; the same on all ranks."""
     found = shards(merger, gossips)
     for name, leaf in merger.leaves.items():
-        if leaf.kind in ("generator", "key"):
+        if leaf.is_generator:
             is_own = name in merger.differing or name in merger.varying
         else:
             # Gossip's parameters differ too, but must keep their shapes.
@@ -112,11 +112,6 @@ def whole_lists(merger: Merger, is_taken: Callable[[str], bool], name: str = "st
     return {one for child in children for one in whole_lists(merger, is_taken, child)}
 
 
-def within(merger: Merger, tops: Iterable[str]) -> set[str]:
-    """Return these names, and those of all that they contain on the saved rank 0."""
-    return {name for top in tops if top in merger.leaves for name in below(merger.leaves, top)}
-
-
 def differing_leaves(merger: Merger, name: str) -> list[Leaf]:
     """Return the values in a container that have differed between the saved ranks."""
     leaves = (merger.leaves[one] for one in below(merger.leaves, name) if one in merger.differing)
@@ -132,10 +127,8 @@ def _is_divided_list(merger: Merger, name: str, gossips: bool) -> bool:
     items = {one: leaf for one, leaf in items.items() if not leaf.is_container}
     if floats := {one for one, leaf in items.items() if leaf.is_floating}:
         return floats <= merger.differing and not gossips  # or it may be another model
-    is_discrete = all(leaf.is_discrete for leaf in items.values())
-    return (is_discrete and _is_divided_order(merger, name)) or not merger.differing.isdisjoint(
-        items
-    )
+    is_order = all(leaf.is_discrete for leaf in items.values()) and _is_divided_order(merger, name)
+    return is_order or not merger.differing.isdisjoint(items)
 
 
 def _is_divided_order(merger: Merger, name: str) -> bool:

@@ -34,24 +34,14 @@ _MAX_SPELLED_OUT = 100
 
 @dataclass
 class Node:
-    """A value in a state.
-
-    Attributes
-    ----------
-    kind : str
-        "list", "tuple", "dict", or "tree" for an object that only JAX takes apart. A leaf has none.
-    rebuild : callable
-        Returns such a container with other items, which it takes as a dict by key or position.
-    is_function : bool
-        Whether it is a function inside a tree of JAX. A checkpoint has None in its place.
-    """
+    """A value in a state."""
 
     name: str
     value: Any
-    kind: str = ""
+    kind: str = ""  # of a container: "list", "tuple", "dict", or "tree" if only JAX takes it apart
     children: dict[Any, "Node"] = field(default_factory=dict)
-    rebuild: Callable[[dict[Any, Any]], Any] = dict
-    is_function: bool = False
+    rebuild: Callable[[dict[Any, Any]], Any] = dict  # such a container, from items by key or place
+    is_function: bool = False  # inside a tree of JAX; a checkpoint has None in its place
 
     @property
     def origin(self) -> str:

@@ -208,12 +208,7 @@ def _for_npy(entries: Array, leaf: Leaf) -> Array:
 class RankFiles:
     """Reads the files of a checkpoint whose checksums are right; local.
 
-    Parameters
-    ----------
-    files : OpenFiles
-        Opens them.
-    revisited : container of int, optional
-        The saved ranks whose files are worth keeping open, besides rank 0. By default all are.
+    It keeps those of rank 0 and of the `revisited` ranks open, by default all.
     """
 
     def __init__(

@@ -16,30 +16,11 @@ from paropt_hpc.errors import ConfigError
 
 
 class Conversion:
-    """Matches a result with the given state, before anything is changed; local.
+    """Matches a result with the given state before anything is changed, or raises ConfigError.
 
-    Shapes, lengths and keys are the result's, since only the user knows how a state divides.
-
-    Parameters
-    ----------
-    result, given : Node
-        What the function has returned, and the new state.
-    changed : set of str
-        The places whose form the saved loop has changed, and which may thus hold anything.
-    in_place : InPlace
-        Sets the parameters and generators of `given`.
-    adopt : callable
-        Returns the value for a part of the result that has no counterpart in `given`.
-
-    Attributes
-    ----------
-    make : callable
-        Returns the state.
-
-    Raises
-    ------
-    ConfigError
-        If the result does not fit the containers, or has a value that cannot be saved.
+    Shapes, lengths and keys are the result's, since only the user knows how a state divides. The
+    places whose form the saved loop has `changed` may hold anything. `adopt` returns the value for
+    a part of the result that has no counterpart in `given`. `make` then returns the state; local.
     """
 
     def __init__(

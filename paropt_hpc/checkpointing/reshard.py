@@ -19,14 +19,8 @@ _EMPTY = f"{_CONTAINER}nothing"
 class ReshardRules:
     """The rules that `Checkpointer.restore` describes; collective unless noted.
 
-    Parameters
-    ----------
-    given, new : Node and dict
-        The state of the new run, and its leaves.
-    gossips : bool
-        Whether the new run does.
-    losses : Losses, optional
-        Judges what must not be lost. Without it, nothing is refused.
+    `new` has the leaves of the `given` state, and `gossips` tells whether the new run does.
+    Without `losses`, nothing is refused.
     """
 
     def __init__(
@@ -47,9 +41,8 @@ class ReshardRules:
         self._is_reader = given.value is None
         self._continues = merger.saved == 1 and comm.rank == 0
         # A single saved rank is judged by the new values, which gossip may let differ.
-        self._own = per_rank_values.own_names(
-            merger, run.gossiped or (merger.saved == 1 and gossips)
-        )
+        may_differ = run.gossiped or (merger.saved == 1 and gossips)
+        self._own = per_rank_values.own_names(merger, may_differ)
         self._losses = losses
         if losses and not run.gossiped:
             self._own |= losses.constants()
@@ -57,12 +50,10 @@ class ReshardRules:
         # What this rank takes from the saved rank of its number, rather than from rank 0.
         self._handed_out = set(per_rank_values.made_by_ranks(merger, new))
         self._made = self._made_by_the_loop()
-        self._in_handed_out = per_rank_values.within(
-            merger, () if self._is_reader else self._handed_out
-        )
+        self._in_handed_out = merger.within(() if self._is_reader else self._handed_out)
         self._whole = union(comm, per_rank_values.whole_lists(merger, self._is_taken))
         self._grown = {name for name in self._whole if merger.leaves[name].first_form}
-        self._in_grown_lists = per_rank_values.within(merger, self._grown) - self._grown
+        self._in_grown_lists = merger.within(self._grown) - self._grown
 
     def saved_leaves(self, read: Callable[[int], Leaves]) -> Leaves:
         """Return the leaves that this rank takes, but for means; local, and before `keeps`."""
@@ -70,9 +61,7 @@ class ReshardRules:
         saved = self._saved = dict(merger.leaves)
         inherited = read(self._comm.rank % merger.saved) if self._handed_out else {}
         # If added items are handed out, so are those that their list has begun with.
-        lists = {
-            one for one in self._grown if self._handed_out & per_rank_values.within(merger, [one])
-        }
+        lists = {one for one in self._grown if self._handed_out & merger.within([one])}
         for top in (self._handed_out | lists) & inherited.keys():
             saved |= {name: inherited[name] for name in below(inherited, top)}
         for name in lists:
@@ -93,9 +82,7 @@ class ReshardRules:
         # Without new shapes nothing tells a shard from a model, and only gossip's models differ.
         if self._is_reader and self._comm.size == 1 and not self._run.gossiped:
             return set()
-        return set(
-            self._merger.averaged(self._own | per_rank_values.within(self._merger, self._whole))
-        )
+        return set(self._merger.averaged(self._own | self._merger.within(self._whole)))
 
     def lost(self, fates: ReshardReport, headers: list[dict[str, Any]]) -> set[str]:
         """Return the values of single ranks that these `fates` would lose or blend."""
@@ -109,7 +96,7 @@ class ReshardRules:
         is_training = run.averagers or losses.has_common_model()
         if not (is_training or losses.are_replicas(averaged - apart)):
             return losses.of_a_simulation(reset)
-        inside = per_rank_values.within(merger, self._whole | reset)
+        inside = merger.within(self._whole | reset)
         parents = inside | merger.further
         ragged = {
             name
@@ -124,7 +111,7 @@ class ReshardRules:
         merger = self._merger
         kept = list(kept)
         unused = {one.name for node in kept for one in node.walk()}
-        unused |= per_rank_values.within(merger, (node.name for node in kept))
+        unused |= merger.within(node.name for node in kept)
         if self._continues:  # the added ranks keep more
             kept += per_rank_values.own_values(merger, self._given)
         reset = union(self._comm, (node.name for node in kept))
@@ -147,7 +134,7 @@ class ReshardRules:
             for name, leaf in leaves.items()
             if leaf.first_form == _EMPTY or leaf.first_form.startswith("shape")
         ]
-        return per_rank_values.within(self._merger, tops)
+        return self._merger.within(tops)
 
     def _is_taken(self, name: str) -> bool:
         """Return whether the length or some items of a list are those of one saved rank."""
@@ -164,7 +151,5 @@ class ReshardRules:
     def _follows_its_list(self, node: Node) -> bool:
         """Return whether the saved item can stand for one that the list has begun with."""
         saved = self._saved[node.name]
-        is_generator = saved.kind in ("generator", "key") or per_rank_values.is_generator_state(
-            node.value
-        )
+        is_generator = saved.is_generator or per_rank_values.is_generator_state(node.value)
         return not is_generator and saved.has_had(self._new[node.name].form)

@@ -13,7 +13,7 @@ import numpy as np
 
 from paropt_hpc.averaging.state import outline
 from paropt_hpc.checkpointing.merge_states import Merger, union
-from paropt_hpc.checkpointing.per_rank_values import is_generator_state
+from paropt_hpc.checkpointing.per_rank_values import TORCH_STATES, is_generator_state
 from paropt_hpc.checkpointing.pytree import listed, parent_of
 from paropt_hpc.checkpointing.restoring import Builder
 from paropt_hpc.checkpointing.serialize import Leaf, Leaves, below, described
@@ -47,14 +47,7 @@ def refusal(names: Iterable[str], saved: int, size: int, remedy: str) -> Excepti
 class ReshardLosses:
     """Judges the states of the saved ranks, of which each rank reads a share; collective.
 
-    Parameters
-    ----------
-    read : callable
-        Returns the leaves of a saved rank.
-    new : dict
-        The leaves of the new run.
-    starts : callable
-        Returns what a saved rank has begun with; None if that is unknown.
+    For a saved rank, `read` returns its leaves, and `starts` what it began with if that is known.
     """
 
     def __init__(
@@ -179,11 +172,11 @@ def _changed(leaves: Leaves, starts: Starts | None, name: str) -> Iterator[str]:
 
 def _is_generator(leaves: Leaves, name: str) -> bool:
     leaf = leaves[name]
-    if leaf.kind in ("generator", "key"):
+    if leaf.is_generator:
         return True
     if leaf.kind == "array":  # a key of JAX, or the state of a generator of PyTorch
         is_key = leaf.dtype == "uint32" and leaf.shape == (2,)
-        return is_key or (leaf.dtype == "uint8" and leaf.shape in ((5056,), (16,)))
+        return is_key or (leaf.dtype == "uint8" and leaf.shape in TORCH_STATES)
     if leaf.kind == "dict":
         return f"{name}['bit_generator']" in leaves
     first = leaves.get(leaf.children[0]) if leaf.is_container and leaf.size in (3, 5) else None

@@ -4,6 +4,7 @@ import json
 import logging
 import os
 import re
+import sys
 from collections import Counter
 from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -22,59 +23,42 @@ _MAX_NUMBERS = 8  # a longer list of numbers is named as a whole
 
 @dataclass
 class ReshardReport:
-    """The names of the values that do not return as each rank has saved them.
+    """The names of the values that do not return as each rank has saved them."""
 
-    Attributes
-    ----------
-    reset : set of str
-        They keep the values of the new run.
-    averaged : set of str
-        They take their mean.
-    mixed : set of str
-        Those of `averaged` that gossip has mixed, and whose mean thus needs no warning.
-    taken : set of str
-        They come from one saved rank.
-    repeated : set of str
-        Added ranks have copies of them, although each rank should have its own.
-    """
-
-    reset: set[str] = field(default_factory=set)
+    reset: set[str] = field(default_factory=set)  # to the values of the new run
     averaged: set[str] = field(default_factory=set)
-    mixed: set[str] = field(default_factory=set)
-    taken: set[str] = field(default_factory=set)
-    repeated: set[str] = field(default_factory=set)
+    mixed: set[str] = field(default_factory=set)  # by gossip, so their mean needs no warning
+    taken: set[str] = field(default_factory=set)  # from one saved rank
+    repeated: set[str] = field(default_factory=set)  # on added ranks, which should have their own
 
     def __bool__(self) -> bool:
         """Return whether the restored state lacks something that the checkpoint has."""
         return bool(self.reset or self.averaged or self.taken or self.repeated)
 
-    def lines(self) -> list[str]:
-        """Return a line of a warning for each fate that some value has met."""
+    def matters_to_reader(self, leaves: Leaves) -> bool:
+        """Return whether more than generators is concerned, which are no part of a result."""
+        generators = {name for name, leaf in leaves.items() if leaf.is_generator}
+        named = self.reset | (self.averaged - self.mixed) | self.taken | self.repeated
+        return not named <= generators
+
+    def announce(self, saved_ranks: int, remedy: str, place: object) -> None:
+        """Name them all, with what to do and the `place` where the checkpoint will stay."""
         groups = {
             "these belonged to single ranks, and keep their new values:": self.reset,
             "these differed, and now all ranks have their mean:": self.averaged - self.mixed,
             "these differed, and each rank has the value of one saved rank:": self.taken,
             "the added ranks repeat others in": self.repeated,
         }
-        return [f"{text} {all_listed(names)}" for text, names in groups.items() if names]
-
-    def matter_to_a_reader(self, leaves: Leaves) -> bool:
-        """Return whether more than generators is concerned, which are no part of a result."""
-        generators = {name for name, leaf in leaves.items() if leaf.kind in ("generator", "key")}
-        named = self.reset | (self.averaged - self.mixed) | self.taken | self.repeated
-        return not named <= generators
-
-    def warn(self, saved_ranks: int, remedy: str, place: object) -> None:
-        """Name them all, with what to do and the `place` where the checkpoint will stay."""
-        logging.getLogger(__name__).warning(
-            "paropt: some values do not return as %d rank(s) have saved them:\n  %s\n"
-            "If that is wrong for one of them, %s. If this run saves, the checkpoint stays in %s"
-            "\nOnce it has saved, first copy that folder, and work with the copy instead",
-            saved_ranks,
-            "\n  ".join(self.lines()),
-            remedy,
-            place,
-        )
+        if lines := [f"{text} {all_listed(names)}" for text, names in groups.items() if names]:
+            logging.getLogger(__name__).warning(
+                "paropt: some values do not return as %d rank(s) have saved them:\n  %s\n"
+                "If that is wrong for one of them, %s. If this run saves, the checkpoint stays in "
+                "%s\nOnce it has saved, first copy that folder, and work with the copy instead",
+                *(saved_ranks, "\n  ".join(lines), remedy, place),
+            )
+        else:
+            text = f"if this run saves, the states of {saved_ranks} rank(s) stay in {place}"
+            print(text, file=sys.stderr, flush=True)
 
 
 def warn_of_copies(names: set[str]) -> None:

@@ -20,22 +20,12 @@ Make = Callable[[], Any]
 class Builder:
     """Builds saved values for which the new run has nothing but a placeholder; local.
 
-    Parameters
-    ----------
-    saved : dict
-        The leaves of the checkpoint.
-    given : Node, optional
-        The new state, whose objects are patterns for saved ones. Without it, containers are plain.
-
-    Attributes
-    ----------
-    simplified : set of str
-        The containers that have lost their class, or that of a key.
+    The objects of the `given` state are patterns for saved ones. Without it, containers are plain.
     """
 
     def __init__(self, saved: Leaves, given: Node | None) -> None:
         self.saved = saved
-        self.simplified: set[str] = set()
+        self.simplified: set[str] = set()  # containers that have lost their class, or that of a key
         self._is_plain = given is None
         self._patterns = [node for node in given.walk() if node.kind] if given else []
 
@@ -83,36 +73,11 @@ class Builder:
 
 
 class Plan:
-    """Matches a new run's state with the saved one, before anything is changed; local.
+    """Matches a new run's state with the saved one before anything is changed; local.
 
-    Parameters
-    ----------
-    builder : Builder
-        Has the saved leaves, which may be replaced until `make` is called.
-    given : Node
-        The new state.
-    new : dict
-        Its leaves.
-    knows_start : bool
-        Whether the checkpoint tells what its run began with.
-    keeps : callable
-        Tells whether a node keeps its new value.
-    ragged : set of str
-        The names that some saved ranks lacked, or had with other keys.
-    holders : set of str
-        As for `InPlace`.
-
-    Attributes
-    ----------
-    make : callable
-        Returns the restored state.
-    kept : list of Node
-        What it leaves as it was given.
-
-    Raises
-    ------
-    ConfigError
-        If the states do not match.
+    It raises ConfigError, or else `make` returns the restored state. Until then the leaves of the
+    `builder` may be replaced. `keeps` tells whether a node keeps its new value, and `kept` lists
+    those that do. For `knows_start`, `ragged` and `holders`, see `RunInfo`, `Merger` and `InPlace`.
     """
 
     def __init__(

@@ -5,7 +5,6 @@ Nothing refuses to load, since people chain jobs through one folder on purpose.
 
 import hashlib
 import json
-import logging
 import os
 import sys
 from pathlib import Path
@@ -77,22 +76,3 @@ def other_run(saved: Any, own: dict[str, Any]) -> str:
 def has_other_arguments(saved: Any, own: dict[str, Any]) -> bool:
     """Return whether the `saved` writer is this very script, but with other arguments."""
     return _OTHER_ARGUMENTS in other_run(saved, own)
-
-
-def warn_of_other_run(folder: object, run: str, place: Path) -> None:
-    """Warn that this run resumes what another has written."""
-    logging.getLogger(__name__).warning(
-        "paropt: the checkpoint in %s is that of another run, %s; use another folder to start "
-        "afresh. If this run saves, that checkpoint stays in %s",
-        *(folder, run, place),
-    )
-
-
-def warn_of_other_class(folder: object, name: str) -> None:
-    """Warn of a checkpoint that only the class with this name loads."""
-    logging.getLogger(__name__).warning(
-        "paropt: %s has a checkpoint of %s, which this class neither loads nor removes; resume "
-        "with that class, or use another folder",
-        folder,
-        name,
-    )

@@ -1,8 +1,4 @@
-"""An array, number or random generator of any library as JSON and bytes, with dtype and layout.
-
-A dtype as text, and the fields of structured arrays. NumPy's own ``descr`` loses the alignment and
-bfloat16, and refuses fields that are out of order.
-"""
+"""An array, number or random generator of any library as JSON and bytes, with dtype and layout."""
 
 import hashlib
 import json
@@ -101,7 +97,10 @@ def _is_packed(shape: Sequence[int], strides: Sequence[float], order: Sequence[i
 
 
 def to_text(dtype: np.dtype[Any]) -> str:
-    """Return the name of a plain dtype, and JSON for a structured one."""
+    """Return the name of a plain dtype, and JSON for a structured one.
+
+    NumPy's own ``descr`` loses the alignment and bfloat16, and refuses fields out of order.
+    """
     return _name(dtype) if dtype.names is None else json.dumps(_description(dtype))
 
 
@@ -151,8 +150,7 @@ def _built(description: Any) -> np.dtype[Any]:
             description = _built(base), tuple(shape)
         case {"formats": formats}:
             description = {**description, "formats": list(map(_built, formats))}
-    dtype: np.dtype[Any] = np.dtype(description)
-    return dtype
+    return np.dtype(description)
 
 
 class Leaf(NamedTuple):
@@ -190,6 +188,11 @@ class Leaf(NamedTuple):
             return not isinstance(self.load(), float)
         if self.kind in ("array", "scalar"):
             return not self._replace(kind="array").is_floating
+        return self.is_generator
+
+    @property
+    def is_generator(self) -> bool:
+        """Whether it is a random generator of NumPy, or a typed key of JAX."""
         return self.kind in ("generator", "key")
 
     @property

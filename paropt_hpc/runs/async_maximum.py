@@ -15,11 +15,6 @@ class AsyncMaximum(AsyncResults):
 
     Every rank calls `send` equally often, and takes the results in order when they have arrived.
     Unlike `Communicator.iallreduce`, it needs no thread and never blocks.
-
-    Attributes
-    ----------
-    taken : int
-        Number of results taken so far.
     """
 
     def __init__(self, comm: Communicator) -> None:

@@ -41,22 +41,18 @@ def is_passing(error: BaseException) -> bool:
     return isinstance(error, OSError) and errno.errorcode.get(error.errno or 0) in _PASSING
 
 
+def os_error_of(error: BaseException) -> BaseException | None:
+    """Return an OSError itself, or the one for which `retrying` has raised FileSystemError."""
+    return error if isinstance(error, OSError) else error.__cause__
+
+
 def retrying(work: Callable[[], _T], path: Path, action: str = "read") -> _T:
     """Return the result of `work`, and repeat it after errors that may pass.
 
-    Parameters
-    ----------
-    work : callable
-        Opens its files itself, is safe to repeat, and calls no collective.
-    path, action
-        For messages, as in "cannot read PATH".
-
-    Raises
-    ------
-    FileSystemError
-        At once for an error that stays, such as of permissions or a quota, and for others after as
-        long as the ranks outlast a pause. Errors of `MISSING`, and all that do not come from the
-        operating system, are raised as they are.
+    `work` opens its files itself, is safe to repeat, and calls no collective. An error that stays,
+    such as of permissions or a quota, becomes a FileSystemError at once: "cannot ACTION PATH".
+    Others do after as long as the ranks outlast a pause. Errors of `MISSING`, and all that do not
+    come from the operating system, are raised as they are.
     """
     waited, pause = 0.0, _FIRST_PAUSE
     while True:

@@ -9,7 +9,7 @@ from typing import BinaryIO
 from uuid import uuid4
 
 from paropt_hpc.errors import ConfigError, FileSystemError
-from paropt_hpc.runs.file_errors import is_dir, retrying
+from paropt_hpc.runs.file_errors import is_dir, os_error_of, retrying
 
 
 @contextmanager
@@ -18,12 +18,7 @@ def replacing(path: Path) -> Iterator[BinaryIO]:
 
     It is written beside `path`, flushed to the disk and renamed. So after a crash, a full disk or
     a kill there is the old file or the new one, never a part. Concurrent writers do not disturb
-    each other: the last one wins.
-
-    Raises
-    ------
-    DataError
-        The file cannot be written, for instance because the disk is full; `path` is unchanged.
+    each other: the last one wins. If it cannot be written, DataError is raised.
     """
     with _reporting(path), _replacing(path) as file:
         yield file
@@ -46,13 +41,7 @@ def write_atomically(path: Path, text: str) -> None:
 
 
 def append(path: Path, text: str) -> None:
-    """Append whole lines to a file that has no other writer, by a single write.
-
-    Raises
-    ------
-    DataError
-        The text cannot be written; the file may contain a part of it.
-    """
+    """Append whole lines to a file with no other writer; after a DataError it may have a part."""
     content = text.encode()
     end: int | None = None
 
@@ -108,8 +97,7 @@ def _reporting(path: Path) -> Iterator[None]:
     try:
         yield
     except (OSError, FileSystemError) as error:
-        cause = error if isinstance(error, OSError) else error.__cause__
-        if not isinstance(cause, OSError):
+        if not isinstance(cause := os_error_of(error), OSError):
             raise
         raise FileSystemError(
             f"cannot write {path}: {cause.strerror}; what was there before is unchanged"

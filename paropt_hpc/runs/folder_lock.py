@@ -296,26 +296,14 @@ class _User:
 
 
 class FolderLock(_User):
-    """Keeps other jobs out of a run folder, from any host, until it is closed.
+    """Keeps other jobs out of an existing folder, from any host, until it is closed.
 
-    It is an advisory lock of the operating system on the file ``.lock``, which is released when the
-    process ends in any way. The file contains the names of host and job. A requeued job takes over
-    the lock of its earlier start. On a file system whose locks hold only within a node, a job on
-    another node is not refused; the first job then stops before its next checkpoint.
+    It is an advisory lock of the operating system, which is released when the process ends in any
+    way. Jobs that use separate parts of a folder each give its file another `name`. A requeued job
+    takes over the lock of its earlier start. Where locks hold only within a node, a job on another
+    node is not refused; the first job then stops before its next checkpoint.
 
-    Parameters
-    ----------
-    folder : Path
-        Must exist.
-    name : str, optional
-        Of the file, for folders of which several jobs use separate parts.
-
-    Raises
-    ------
-    ConfigError
-        Another running job uses the folder; the message names its host and job.
-    DataError
-        The file cannot be written.
+    It raises ConfigError with the host and job of a holder, and DataError if it cannot write.
     """
 
     def __init__(self, folder: Path, name: str = ".lock") -> None:

@@ -14,20 +14,11 @@ Content = dict[str, Any]
 
 @dataclass(frozen=True)
 class Format:
-    """A kind of stored data. The module that writes it defines it, once.
+    """A kind of stored data. The module that writes it defines it, once."""
 
-    Parameters
-    ----------
-    name : str
-        For messages, such as ``"checkpoint"``.
-    version : int
-        The version that this release writes. Data without a version has version 1.
-    migrations : mapping
-        For each earlier version, the function that returns its content in the next version.
-    """
-
-    name: str
-    version: int = 1
+    name: str  # for messages
+    version: int = 1  # that this release writes; data without one has version 1
+    #: For each earlier version, the function that returns its content in the next version.
     migrations: Mapping[int, Callable[[Content], Content]] = field(default_factory=dict)
 
     def check(self, version: object, source: object) -> None:

@@ -15,12 +15,9 @@ _log = logging.getLogger(__name__)
 
 
 def check_memory(nbytes: float, what: str, remedy: str, ranks: int = 1) -> None:
-    """Check that each of `ranks` processes of this node can have `nbytes` for `what`; local.
+    """Raise ConfigError unless each of `ranks` processes of this node can have `nbytes`; local.
 
-    Raises
-    ------
-    ConfigError
-        If that exceeds the memory of the node, of the job or container, or ``ulimit -v``.
+    The limit is the memory of the node, of the job or container, or ``ulimit -v``.
     """
     limit = process_limit(ranks)
     if nbytes > limit:

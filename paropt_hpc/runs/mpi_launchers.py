@@ -62,12 +62,7 @@ class Library(NamedTuple):
 def find_library(words: Sequence[str], files: Mapping[Path, Path]) -> Library | None:
     """Return the library of the first MPI program that a command, or a script of it, names.
 
-    Parameters
-    ----------
-    words : sequence of str
-        The command.
-    files : mapping of Path to Path
-        The originals of the files in the folder in which it runs.
+    `files` has the originals of the files in the folder in which the command runs.
     """
     programs = [*itertools.islice(_programs(words, files, set()), _MAX_PROGRAMS)]
     for program in programs:
@@ -126,13 +121,7 @@ def _programs(words: Sequence[str], files: Mapping[Path, Path], seen: set[Path])
 
 
 def mpiexec_for(library: Library | None, given: str | None) -> list[str]:
-    """Return the launcher of a program, outside of Slurm; `given` is ``objective.launcher``.
-
-    Raises
-    ------
-    ConfigError
-        If the given one belongs to another library, or if none is found.
-    """
+    """Return the launcher of a program, outside of Slurm; `given` is ``objective.launcher``."""
     if given is not None:
         words = _words(given)
         if library and (family := _family_of(words)) not in (None, library.family):

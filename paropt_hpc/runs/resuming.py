@@ -32,16 +32,9 @@ def how_to_resume() -> str:
 
 
 def stopped(number: int, where: str, checkpoints: Path | None) -> StoppedError:
-    """Return the error that every rank must raise to end a run after a signal.
+    """Return the error that every rank must raise to end a run after the signal with this number.
 
-    Parameters
-    ----------
-    number : int
-        Of the signal.
-    where : str
-        How far the run has come, such as ``at step 71``.
-    checkpoints : Path, optional
-        The folder in which it is saved.
+    `where` tells how far the run has come, such as ``at step 71``.
     """
     by = "Ctrl-C" if number == signal.SIGINT else signal.Signals(number).name
     place = "there is no checkpoint"

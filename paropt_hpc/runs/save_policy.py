@@ -6,18 +6,10 @@ from contextlib import contextmanager
 
 
 class SavePolicy:
-    """Spreads checkpoints so that they take a small share of the time; local.
+    """Spreads checkpoints so that they take at most a `share` of the time; local.
 
-    Clocks differ, so only one rank may read :attr:`due` and must inform the others. Results do not
-    depend on when a run is saved.
-
-    Parameters
-    ----------
-    share : float
-        Largest share of the run's time for saving. The first checkpoint, whose cost is not known
-        yet, is exempt.
-    interval : float
-        Shortest time between two checkpoints, and before the first one, in seconds.
+    The first one, whose cost is not known yet, is exempt. At least `interval` seconds pass before
+    each. Clocks differ, so only one rank may read `due`, and must inform the others.
     """
 
     def __init__(self, share: float = 0.01, interval: float = 30.0) -> None:

@@ -15,21 +15,10 @@ from paropt_hpc.runs.versions import COMMIT, commits_differ
 
 
 def check_agreement(comm: Communicator, facts: Mapping[str, Any]) -> None:
-    """Raise unless the facts are the same on all ranks; collective.
+    """Raise ConfigError on every rank unless all have the same facts and package; collective.
 
     Otherwise a settings file that was edited while a job started, or another installation on one
-    node, would silently give a wrong result.
-
-    Parameters
-    ----------
-    facts : mapping
-        Settings, in tables or not, and figures of the data: names and JSON values. The version of
-        the package is compared as well, and its commit where that is known.
-
-    Raises
-    ------
-    ConfigError
-        On every rank, with the first fact that differs, its values and the ranks that have them.
+    node, would silently give a wrong result. The facts are JSON values, in tables or not.
     """
     own = {"paropt-hpc": __version__, COMMIT: commit()} | flatten(dict(facts))
     text = json.dumps(own, sort_keys=True, default=str)

@@ -102,22 +102,11 @@ def parse_table(text: str, wanted: Collection[str] = (), source: str = "the text
     """Split a table into names, units and rows.
 
     Commas, semicolons, tabs, bars or runs of spaces separate the columns. The header may be a
-    comment, may lack the row names as in R, and may have any text above and units below it.
+    comment, may lack the row names as in R, and may have any text above and units below it. It is
+    the first line with most of the `wanted` names. They need not exist: ask `TextTable.find`.
 
-    Parameters
-    ----------
-    text : str
-    wanted : collection of str
-        Names of columns. The header is the first line with most of them, anywhere in the text.
-        They need not exist: ask `TextTable.find`.
-    source : str
-        Name of the text, for messages.
-
-    Raises
-    ------
-    DataError
-        If the text is empty, is past the limits of `_util.table_layout`, or has stray quotation
-        marks.
+    A DataError names the `source` of a text that is empty, is past the limits of
+    `_util.table_layout`, or has stray quotation marks.
     """
     lines = io.StringIO(text.removeprefix("\ufeff"), newline="").readlines()
     if not any(map(str.strip, lines)):

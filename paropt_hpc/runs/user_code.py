@@ -1,4 +1,7 @@
-"""Import user modules and functions that settings name."""
+"""Imports the user's modules and functions that settings name; local.
+
+Failures are ConfigErrors, which name the `key` of the setting.
+"""
 
 import importlib
 import inspect
@@ -12,21 +15,10 @@ from paropt_hpc.errors import ConfigError
 
 
 def import_module(key: str, name: str) -> ModuleType:
-    """Import the module that a setting names; local.
+    """Import a module, and search the current folder after the usual path.
 
-    The current folder is searched after the usual path. It stays at the end of ``sys.path``, so
-    that the module's later imports work, and its files hide no installed package.
-
-    Parameters
-    ----------
-    key : str
-        Of the setting, for error messages.
-    name : str
-
-    Raises
-    ------
-    ConfigError
-        It cannot be imported.
+    That stays at the end of ``sys.path``, so that the module's later imports work, and its files
+    hide no installed package.
     """
     folder = str(Path.cwd())
     if folder not in sys.path:
@@ -41,20 +33,7 @@ def import_module(key: str, name: str) -> ModuleType:
 
 
 def import_callable(key: str, name: str) -> Callable[..., Any]:
-    """Import the callable that a setting names, as `import_module` does; local.
-
-    Parameters
-    ----------
-    key : str
-        Of the setting, for error messages.
-    name : str
-        ``module:callable``, also a callable inside a class: ``module:Class.method``.
-
-    Raises
-    ------
-    ConfigError
-        There is no such module or callable.
-    """
+    """Import ``module:callable`` or ``module:Class.method``."""
     module_name, _, path = name.partition(":")
     if not (module_name and path):
         raise ConfigError(f"{key} must have the form module:callable, got {name!r}")
@@ -72,13 +51,7 @@ def import_callable(key: str, name: str) -> Callable[..., Any]:
 
 
 def call(key: str, name: str, **arguments: Any) -> Any:
-    """Import the callable that a setting names, and return what it returns.
-
-    Raises
-    ------
-    ConfigError
-        As `import_callable`, or it does not take the arguments. Its own exceptions are not changed.
-    """
+    """Import a callable, and return what it returns; its own exceptions are not changed."""
     function = import_callable(key, name)
     try:
         inspect.signature(function).bind(**arguments)

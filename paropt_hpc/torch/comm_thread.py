@@ -18,7 +18,8 @@ from paropt_hpc.torch.gloo import GlooCommunicator
 
 _log = logging.getLogger(__name__)
 
-_PATIENCE_SECONDS, _YIELD_SECONDS = 60.0, 0.002
+_NOTICE_SECONDS = 60.0
+_YIELD_SECONDS = 0.002
 _EXIT_SECONDS = 10.0  # for the last transfer, whose result this rank does not need
 
 
@@ -71,9 +72,7 @@ class CommThread:
         transfer = self._last if transfer is None else transfer
         self.hurry(transfer, True)
         try:
-            late = isinstance(transfer, work.Started) and not transfer.ends_within(
-                _PATIENCE_SECONDS
-            )
+            late = isinstance(transfer, work.Started) and not transfer.ends_within(_NOTICE_SECONDS)
             if late and self._operation == "PeriodicSync":
                 _log.warning(
                     "PeriodicSync has waited a minute for other ranks; one that runs out of "
@@ -133,7 +132,7 @@ def _mpi_allows_threads() -> bool:
 
 
 class _Shared:
-    """Communicators and links for reuse: MPI has few, and a program may want many teams."""
+    """Communicators and threads for reuse: MPI has few, and a program may want many groups."""
 
     def __init__(self) -> None:
         self._world: weakref.ref[dist.ProcessGroup] | None = None

@@ -30,9 +30,10 @@ class Connection:
     comm: Communicator
     sequence: work.Sequence
 
-    def rank(self) -> int:
-        """Return the rank in the group."""
-        return self.comm.rank
+    def when_idle(self) -> Communicator:
+        """Return the communicator, once the script's own collectives on it have ended."""
+        self.sequence.run(lambda: None)
+        return self.comm
 
 
 _opened: weakref.WeakKeyDictionary[dist.ProcessGroup, Connection] = weakref.WeakKeyDictionary()

@@ -10,6 +10,7 @@ from torch.optim import AdamW, Optimizer
 from torch.optim.adamw import adamw as adamw_update
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.torch.optimizers import parameters_of
 
 _QUINTIC = (3.4445, -4.7750, 2.0315)
 _ITERATIONS = 5
@@ -98,7 +99,7 @@ class Muon(Optimizer):
         weight_decay: float = 0.1,
     ) -> None:
         super().__init__(params, {"lr": lr, "momentum": momentum, "weight_decay": weight_decay})
-        for param in (param for group in self.param_groups for param in group["params"]):
+        for param in parameters_of(self):
             if param.ndim < 2:
                 raise ValueError(
                     f"Muon takes matrices, got a parameter of shape {tuple(param.shape)}; leave it "

@@ -151,8 +151,7 @@ def register(create: Callable[..., dist.ProcessGroup]) -> None:
 
 def rendezvous_handlers() -> dict[str, Any]:
     """Return torch's handlers by scheme; it has no public way to replace one."""
-    handlers: dict[str, Any] = sys.modules["torch.distributed.rendezvous"]._rendezvous_handlers
-    return handlers
+    return sys.modules["torch.distributed.rendezvous"]._rendezvous_handlers
 
 
 # ---- what torch does not pass to a backend --------------------------------------------------
@@ -264,16 +263,14 @@ def store_of(group: dist.ProcessGroup) -> Store:
 
 def options_class(collective: str) -> type:
     """Return the class of a collective's options; `torch.distributed` lacks some of them."""
-    kind: type = getattr(torch._C._distributed_c10d, f"{collective}Options")
-    return kind
+    return getattr(torch._C._distributed_c10d, f"{collective}Options")
 
 
 def timeout_of(group: dist.ProcessGroup) -> timedelta:
     """Return the timeout of a group of gloo or NCCL; torch's default for other backends."""
-    timeout: timedelta = dist.constants.default_pg_timeout
     with contextlib.suppress(AttributeError, IndexError, RuntimeError):
-        timeout = backend_of(group, group._device_types[0]).options._timeout
-    return timeout
+        return backend_of(group, group._device_types[0]).options._timeout
+    return dist.constants.default_pg_timeout
 
 
 def set_timeout(group: Any, device: torch.device, timeout: timedelta) -> None:
@@ -305,8 +302,7 @@ def coalesced(group: Any, device: torch.device, calls: list[Callable[[], Work]])
     group._start_coalescing(device)
     for call in calls:
         call()
-    work: Work = group._end_coalescing(device)
-    return work
+    return group._end_coalescing(device)
 
 
 class GroupMethods:

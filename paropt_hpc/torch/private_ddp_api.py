@@ -17,13 +17,7 @@ _DEFAULT_BUCKET_BYTES = 25 << 20
 
 
 def dense_parameters(ddp: Any) -> list[Tensor]:
-    """Return the parameters whose gradients DDP averages and are not sparse.
-
-    Raises
-    ------
-    ConfigError
-        DDP cannot take our hook, or was made for other parameters than are trained now.
-    """
+    """Return the parameters that DDP averages, but sparse ones; raise if it cannot take a hook."""
     facts = ddp._get_ddp_logging_data()
     if hook := facts.get("comm_hook"):
         raise ConfigError(

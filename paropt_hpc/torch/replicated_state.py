@@ -14,19 +14,19 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.errors import ConfigError, DataError
+from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch import rng_state
 from paropt_hpc.torch.compression import GradientCompression
 from paropt_hpc.torch.connection import Connection
+from paropt_hpc.torch.optimizers import is_zero, parameters_of
 from paropt_hpc.torch.periodic_sync.checks import finiteness, watchdog
 from paropt_hpc.torch.periodic_sync.collective import Flag
 from paropt_hpc.torch.periodic_sync.state import resuming
 from paropt_hpc.torch.periodic_sync.state.folder import Folders
-from paropt_hpc.torch.periodic_sync.state.saved import Saved
+from paropt_hpc.torch.periodic_sync.state.record import Saved
 from paropt_hpc.torch.periodic_sync.state.validation import NOT_SAVED
 from paropt_hpc.torch.periodic_sync.sync import CheckpointHooks
 from paropt_hpc.torch.reshard import Objects, fingerprint, of_averagers
-from paropt_hpc.torch.zero_redundancy import is_zero
 
 _log = logging.getLogger(__name__)
 
@@ -56,7 +56,7 @@ class Replicated:
         """Return what a `Checkpointer` needs beside the other members."""
         folder_at = partial(self._folders.at, self._ranks.comm)
         set_account = partial(setattr, self, "_account")
-        return CheckpointHooks(self._all_ranks, self._agree, folder_at, set_account)
+        return CheckpointHooks(self._ranks.when_idle, self._agree, folder_at, set_account)
 
     def replicas(self, others: Mapping[str, Stateful]) -> set[str]:
         """Return the objects that DDP keeps equal, but for buffers, and ZeRO's optimizers."""
@@ -69,7 +69,7 @@ class Replicated:
         return models.keys() | {
             name
             for name, one in others.items()
-            if isinstance(one, Optimizer) and (is_zero(one) or _parameters_of(one) <= common)
+            if isinstance(one, Optimizer) and (is_zero(one) or set(parameters_of(one)) <= common)
         }
 
     def step(self) -> None:
@@ -85,7 +85,7 @@ class Replicated:
 
     def save(self, path: Path, /, **others: Stateful) -> None:
         """Write a checkpoint; collective."""
-        comm = self._all_ranks()
+        comm = self._ranks.when_idle()
         with comm.raise_on_all_ranks():
             own = self._finiteness.bad_parameter() or self._finiteness.bad_untrained()
             for name, one in others.items():
@@ -94,12 +94,7 @@ class Replicated:
                     own = own or finiteness.bad_entry(name, list(states.values()))
         finiteness.check_all(comm, own, NOT_SAVED)
         folder = self._folders.to_write(comm, path)
-        if folder.has_other_arguments(self.steps):
-            with comm.raise_on_all_ranks():
-                # A script that never calls `step` shows its work only in its values.
-                has_changed = not self.steps and fingerprint(others) != self._restored
-            if not comm.gather_scalars(has_changed).any():
-                raise folder.stale_result()
+        folder.refuse_stale_result(self.steps, lambda: fingerprint(others) != self._restored)
         with comm.raise_on_all_ranks():
             record = {"steps": self.steps, "roles": [0] * comm.size}
             record |= resuming.extras(others, self._device)
@@ -108,7 +103,7 @@ class Replicated:
 
     def load(self, path: Path, /, *, missing_ok: bool, **others: Stateful) -> int:
         """Restore the checkpoint if there is one, and return the steps; collective."""
-        comm = self._all_ranks()
+        comm = self._ranks.when_idle()
         folder = self._folders.at(comm, path)
         folder.read(partial(self._load, comm, path, others))
         if not self.steps and folder.has_other_arguments(0):
@@ -122,8 +117,7 @@ class Replicated:
         ranks = len(saved.roles)
         with comm.raise_on_all_ranks():
             own = _record_for(comm, saved, others)
-            if missing := others.keys() - own["others"].keys():
-                raise DataError(f"{path} has no {min(missing)}; name the objects that were saved")
+            resuming.check_saved(path, own, others)
         plain = {k: one for k, one in others.items() if not isinstance(one, GradientCompression)}
         account = self._account or resuming.LoadReport()
         account.saved = saved
@@ -148,15 +142,7 @@ class Replicated:
         return model.process_group.size() == self._ranks.comm.size and not has_own
 
     def _agree(self, request: Flag) -> Flag:
-        return Flag(int(self._all_ranks().gather_scalars(int(request)).max()))
-
-    def _all_ranks(self) -> Communicator:
-        self._ranks.sequence.run(lambda: None)
-        return self._ranks.comm
-
-
-def _parameters_of(optimizer: Optimizer) -> set[torch.Tensor]:
-    return {param for group in optimizer.param_groups for param in group["params"]}
+        return Flag(int(self._ranks.when_idle().gather_scalars(int(request)).max()))
 
 
 def _record_for(comm: Communicator, saved: Saved, others: Mapping[str, Stateful]) -> dict[str, Any]:

@@ -14,19 +14,14 @@ from paropt_hpc.checkpointing import per_rank_values, reshard_report
 from paropt_hpc.checkpointing.averager_states import base_states, gossips, state_for
 from paropt_hpc.checkpointing.deserialize import deserialized
 from paropt_hpc.checkpointing.merge_states import Merger, union
-from paropt_hpc.checkpointing.per_rank_values import (
-    is_generator_state,
-    is_own_value,
-    own_values,
-    within,
-)
+from paropt_hpc.checkpointing.per_rank_values import is_generator_state, is_own_value, own_values
 from paropt_hpc.checkpointing.pytree import Node, tree_of
 from paropt_hpc.checkpointing.reshard_losses import ReshardLosses, refusal, starts_of
 from paropt_hpc.checkpointing.reshard_report import ReshardReport, differing_values, mixed_by_gossip
 from paropt_hpc.checkpointing.serialize import Leaf, Leaves
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.torch.zero_redundancy import is_zero
+from paropt_hpc.torch.optimizers import is_zero
 
 States = dict[str, Any]  # by the name of the object
 Read = Callable[[int], Mapping[str, Any]]  # returns the record of a saved rank
@@ -46,12 +41,7 @@ def of_averagers(comm: Communicator, saved: int, read: Read, others: Mapping[str
 class Objects:
     """The objects of a `Checkpointer`, and what so many ranks have `saved` of them; collective.
 
-    Parameters
-    ----------
-    read : callable
-        Returns the record of a saved rank.
-    fates : ReshardReport
-        Gets the names of the values that do not return as they were saved; complete on rank 0.
+    `fates` gets the values that do not return as they were saved; it is complete on rank 0.
     """
 
     def __init__(
@@ -163,7 +153,7 @@ class Objects:
         objects = {name for name in plain if _would_mix(merger, name, shards)}
         lists, ragged = _whole_lists(merger, plain, new)
         lists = union(comm, lists)
-        means = merger.means(merger.averaged(divided | within(merger, objects | lists | ragged)))
+        means = merger.means(merger.averaged(divided | merger.within(objects | lists | ragged)))
 
         def are_outside(nodes: list[Node], tops: set[str]) -> list[Node]:
             inside = {one.name for top in new.walk() if top.name in tops for one in top.walk()}
@@ -188,9 +178,7 @@ def differing_tensors(comm: Communicator, others: Mapping[str, Any]) -> set[str]
     """Return the arrays of these objects that differ between the ranks, but not gossip's."""
     with comm.raise_on_all_ranks():
         averagers = [name for name, one in others.items() if isinstance(one, Averager)]
-        tree = _new_states(others, others.keys() - averagers)
-        generators = {leaf.name for one in _generators(tree) for leaf in one.leaves()}
-        leaves = _described(one for one in tree.leaves() if one.name not in generators)
+        leaves = _described(_without_generators(_new_states(others, others.keys() - averagers)))
         headers = [one.value for one in base_states(_new_states(others, averagers))]
     return reshard_report.differing_arrays(comm, leaves) - mixed_by_gossip(leaves, headers)
 
@@ -202,9 +190,12 @@ def fingerprint(others: Mapping[str, Any]) -> str:
 
 def _has_arrays(state: Any) -> bool:
     """Return whether it has any besides the state of a generator."""
-    tree = tree_of(state)
+    return any(getattr(one.value, "ndim", 0) for one in _without_generators(tree_of(state)))
+
+
+def _without_generators(tree: Node) -> list[Node]:
     skipped = {leaf.name for one in _generators(tree) for leaf in one.leaves()}
-    return any(getattr(one.value, "ndim", 0) for one in tree.leaves() if one.name not in skipped)
+    return [one for one in tree.leaves() if one.name not in skipped]
 
 
 def _is_replica(one: Any) -> bool:
@@ -231,8 +222,8 @@ def _belonging_to_ranks(
 
 def _would_mix(merger: Merger, name: str, shards: set[str]) -> bool:
     """Return whether an object has shards, and further values that differed between the ranks."""
-    names = within(merger, [name])
-    rest = names - within(merger, shards & names)
+    names = merger.within([name])
+    rest = names - merger.within(shards & names)
     differing = (one for one in rest & merger.differing if not merger.leaves[one].is_container)
     return rest != names and bool(any(differing) or rest & merger.ragged)
 

@@ -1,7 +1,5 @@
 """When one rank fails, all ranks end."""
 
-from __future__ import annotations
-
 import functools
 import os
 import re

@@ -1,7 +1,5 @@
 """Creates process groups for ``init_process_group("paropt")`` and ``new_group``."""
 
-from __future__ import annotations
-
 import atexit
 import functools
 import os
@@ -33,12 +31,8 @@ _all_ranks: list[Communicator] = []
 def create(options: Any, backend_options: Any = None) -> ParoptProcessGroup:
     """Create the process group of some ranks; collective over these ranks.
 
-    Parameters
-    ----------
-    options : object
-        What torch passes to a backend. Its list of ranks is empty for the group of all ranks.
-    backend_options : object, optional
-        The script's ``pg_options``, for the backends of other devices.
+    The list of ranks in torch's `options` is empty for the group of all ranks. `backend_options`
+    are the script's ``pg_options``, for the backends of other devices.
     """
     ranks = list(options.global_ranks_in_group)
     if not _all_ranks:

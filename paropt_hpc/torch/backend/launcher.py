@@ -4,8 +4,6 @@ Most training scripts read these variables, which torchrun sets, before they cal
 ``init_process_group``. Without them they train on a single process.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Mapping
@@ -16,20 +14,7 @@ _FIRST_PORT, _PORTS = 20000, 10000  # below those that Linux hands out by itself
 
 
 def ranks(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return torch's variables for this process; empty unless a launcher tells rank and size.
-
-    Local; does not need MPI.
-
-    Parameters
-    ----------
-    environ : mapping
-        As ``os.environ``.
-
-    Returns
-    -------
-    dict
-        RANK and WORLD_SIZE; LOCAL_RANK and LOCAL_WORLD_SIZE if the launcher provides them.
-    """
+    """Return torch's variables for this process, without MPI; none unless a launcher sets them."""
     launcher = launcher_env.find(environ)
     if launcher is None or (size := launcher_env.number(environ, [launcher.size])) is None:
         return {}

@@ -13,19 +13,11 @@ from paropt_hpc.torch import private_api
 
 
 class OtherDevices:
-    """The groups of the same ranks as one of ours; none until `connect`.
-
-    Attributes
-    ----------
-    groups : dict
-        By type of device.
-    bound : torch.device or None
-        The ``device_id`` that the script has passed.
-    """
+    """The groups of the same ranks as one of ours; none until `connect`."""
 
     def __init__(self) -> None:
-        self.groups: dict[str, dist.ProcessGroup] = {}
-        self.bound: torch.device | None = None
+        self.groups: dict[str, dist.ProcessGroup] = {}  # by type of device
+        self.bound: torch.device | None = None  # the script's `device_id`
         self._faults: dict[str, Exception] = {}
         self._batch: object = None
         self._held: list[Callable[[], private_api.Work]] = []

@@ -57,15 +57,7 @@ def is_full_form(name: str, arguments: Sequence[Any]) -> bool:
 
 
 def full_form(name: str, arguments: Sequence[Any], named: dict[str, Any]) -> tuple[Any, ...]:
-    """Return the arguments of a collective as `torch.distributed` passes them.
-
-    The tensors are then in lists, and the last argument has the options.
-
-    Raises
-    ------
-    TypeError
-        The call fits no overload.
-    """
+    """Return the arguments as `torch.distributed` passes them: tensors in lists, then options."""
     kind, depths = _FORMS[name]
     given, named = list(arguments[: len(depths)]), dict(named)
     for place in range(len(given), len(depths)):

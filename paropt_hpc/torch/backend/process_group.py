@@ -51,8 +51,7 @@ def _collective(operation: Callable[..., None], name: str = "") -> Callable[...,
         if tensor is None:  # `gather` has a result on one rank only
             tensor = _first(arguments[1])
         if isinstance(tensor, torch.Tensor) and not tensor.is_cpu:
-            other: work.Work = getattr(self.elsewhere(tensor.device), name)(*arguments)
-            return other
+            return getattr(self.elsewhere(tensor.device), name)(*arguments)
         if getattr(arguments[-1], "asyncOp", True):
             posted = self.sequence.post(self.comm, start, arguments, result) if start else None
             return posted or self.sequence.start(
@@ -77,17 +76,7 @@ def _first(tensors: Any) -> Any:
 
 
 class ParoptProcessGroup(private_api.GroupMethods, dist.ProcessGroup):
-    """A process group of torch, on top of a communicator.
-
-    Parameters
-    ----------
-    comm : Communicator
-        The ranks in torch's order. No other group may use it.
-    store : torch.distributed.Store
-        The store that torch has created for the group.
-    sequence : paropt_hpc.torch.backend.work.Sequence
-        Runs the collectives in order.
-    """
+    """A process group of torch, on a communicator in torch's order that no other group uses."""
 
     # Torch reads these attributes.
     supports_splitting = False
@@ -104,7 +93,7 @@ class ParoptProcessGroup(private_api.GroupMethods, dist.ProcessGroup):
     # ---- collectives, by torch's names ------------------------------------------------------
 
     @_collective
-    def allreduce(self, tensors: list[torch.Tensor], options: Any = None) -> None:
+    def allreduce(self, tensors: list[torch.Tensor], options: Any) -> None:
         """Reduce each tensor over all ranks, in place."""
         operation = _operation(options)
         for tensor in tensors:
@@ -122,22 +111,19 @@ class ParoptProcessGroup(private_api.GroupMethods, dist.ProcessGroup):
         )
 
     @_collective
-    def broadcast(self, tensors: list[torch.Tensor], options: Any = None) -> None:
+    def broadcast(self, tensors: list[torch.Tensor], options: Any) -> None:
         """Overwrite the tensors of all ranks with those of one."""
-        root = 0 if options is None else options.rootRank
         for tensor in tensors:
-            in_place(tensor, lambda whole: self.comm.broadcast(as_bytes(whole), root))
+            in_place(tensor, lambda whole: self.comm.broadcast(as_bytes(whole), options.rootRank))
 
     @_collective
     def allgather(
-        self, outputs: list[list[torch.Tensor]], inputs: list[torch.Tensor], options: Any = None
+        self, outputs: list[list[torch.Tensor]], inputs: list[torch.Tensor], options: Any
     ) -> None:
         """Gather the tensors of all ranks on every rank."""
         for parts, own in zip(outputs, inputs, strict=True):
             if len({part.numel() for part in parts}) == 1:
-                rows = own.new_empty((self.comm.size, own.numel()))
-                self._gather(rows, own)
-                _scatter_rows(rows, parts)
+                self._gather_into(parts, own)
             else:  # lengths that differ from rank to rank
                 messages = self.comm.allgather_bytes(as_bytes(own.contiguous()))
                 for part, message in zip(parts, messages, strict=True):
@@ -145,24 +131,20 @@ class ParoptProcessGroup(private_api.GroupMethods, dist.ProcessGroup):
 
     @_collective
     def allgather_coalesced(
-        self, outputs: list[list[torch.Tensor]], inputs: list[torch.Tensor], options: Any = None
+        self, outputs: list[list[torch.Tensor]], inputs: list[torch.Tensor], options: Any
     ) -> None:
         """Run `allgather` for several tensors; ``outputs[rank]`` holds those of one rank."""
         for number, own in enumerate(inputs):
-            rows = own.new_empty((self.comm.size, own.numel()))
-            self._gather(rows, own)
-            _scatter_rows(rows, [tensors[number] for tensors in outputs])
+            self._gather_into([tensors[number] for tensors in outputs], own)
 
     @_collective
-    def all_gather_single(
-        self, output: torch.Tensor, own: torch.Tensor, options: Any = None
-    ) -> None:
+    def all_gather_single(self, output: torch.Tensor, own: torch.Tensor, options: Any) -> None:
         """Concatenate the tensors of all ranks on every rank; `own` may be a part of `output`."""
         in_place(output, lambda whole: self._gather(whole, own))
 
     @_collective
     def all_gather_single_coalesced(
-        self, outputs: list[torch.Tensor], inputs: list[torch.Tensor], options: Any = None
+        self, outputs: list[torch.Tensor], inputs: list[torch.Tensor], options: Any
     ) -> None:
         """Run `all_gather_single` for several tensors."""
         for output, own in zip(outputs, inputs, strict=True):
@@ -170,7 +152,7 @@ class ParoptProcessGroup(private_api.GroupMethods, dist.ProcessGroup):
 
     @_collective
     def reduce_scatter(
-        self, outputs: list[torch.Tensor], inputs: list[list[torch.Tensor]], options: Any = None
+        self, outputs: list[torch.Tensor], inputs: list[list[torch.Tensor]], options: Any
     ) -> None:
         """Reduce one tensor per rank; each rank gets the result of its own."""
         operation = _operation(options)
@@ -186,14 +168,14 @@ class ParoptProcessGroup(private_api.GroupMethods, dist.ProcessGroup):
 
     @_collective
     def reduce_scatter_single(
-        self, output: torch.Tensor, source: torch.Tensor, options: Any = None
+        self, output: torch.Tensor, source: torch.Tensor, options: Any
     ) -> None:
         """Reduce a tensor over all ranks; each rank gets its part of the result."""
         self._reduce_part(output, source, _operation(options))
 
     @_collective
     def reduce_scatter_single_coalesced(
-        self, outputs: list[torch.Tensor], sources: list[torch.Tensor], options: Any = None
+        self, outputs: list[torch.Tensor], sources: list[torch.Tensor], options: Any
     ) -> None:
         """Run `reduce_scatter_single` for several tensors."""
         for output, source in zip(outputs, sources, strict=True):
@@ -204,9 +186,9 @@ class ParoptProcessGroup(private_api.GroupMethods, dist.ProcessGroup):
         self,
         output: torch.Tensor,
         source: torch.Tensor,
-        output_splits: Sequence[int] = (),
-        source_splits: Sequence[int] = (),
-        options: Any = None,
+        output_splits: Sequence[int],
+        source_splits: Sequence[int],
+        options: Any,
     ) -> None:
         """Send every rank a part of a tensor: the rows of its split, by default equally many."""
         receive = byte_counts(output, output_splits, self.comm.size)
@@ -216,7 +198,7 @@ class ParoptProcessGroup(private_api.GroupMethods, dist.ProcessGroup):
 
     @_collective
     def alltoall(
-        self, outputs: list[torch.Tensor], inputs: list[torch.Tensor], options: Any = None
+        self, outputs: list[torch.Tensor], inputs: list[torch.Tensor], options: Any
     ) -> None:
         """Send one tensor to each rank, and receive one from each."""
         own = np.concatenate([as_bytes(tensor.contiguous()) for tensor in inputs])
@@ -233,12 +215,10 @@ class ParoptProcessGroup(private_api.GroupMethods, dist.ProcessGroup):
     ) -> None:
         """Gather the tensors of all ranks on one rank."""
         own, root = inputs[0], options.rootRank
-        if self.comm.rank != root:
-            self.comm.gather(as_bytes(own.contiguous()), None, root)
-            return
-        rows = own.new_empty((self.comm.size, own.numel()))
-        self.comm.gather(as_bytes(own.contiguous()), as_bytes(rows), root)
-        _scatter_rows(rows, outputs[0])
+        rows = own.new_empty((self.comm.size, own.numel())) if self.comm.rank == root else None
+        self.comm.gather(as_bytes(own.contiguous()), None if rows is None else as_bytes(rows), root)
+        if rows is not None:
+            _scatter_rows(rows, outputs[0])
 
     @_collective
     def gather_single(self, output: torch.Tensor, own: torch.Tensor, options: Any) -> None:
@@ -351,6 +331,10 @@ class ParoptProcessGroup(private_api.GroupMethods, dist.ProcessGroup):
         """Gather into a contiguous tensor."""
         self.comm.allgather(as_bytes(own.contiguous()), as_bytes(output))
 
+    def _gather_into(self, parts: Sequence[torch.Tensor], own: torch.Tensor) -> None:
+        self._gather(rows := own.new_empty((self.comm.size, own.numel())), own)
+        _scatter_rows(rows, parts)
+
     def _reduce_part(self, output: torch.Tensor, source: torch.Tensor, operation: str) -> None:
         """Reduce `source` over all ranks, and write this rank's part into `output`."""
         if output.is_complex():
@@ -457,8 +441,6 @@ def paropt_group(group: dist.ProcessGroup | None = None) -> ParoptProcessGroup:
 
 
 def _operation(options: Any) -> str:
-    if options is None:
-        return "sum"
     operation = native_requests.OPERATIONS.get(hash(options.reduceOp))
     if operation is None:
         raise RuntimeError(

@@ -56,12 +56,7 @@ def by_launcher(
 ) -> Iterator[tuple[dist.Store, int, int]]:
     """Handle ``env://`` if ``MASTER_ADDR`` is not set; collective over all ranks.
 
-    Parameters
-    ----------
-    url : str
-        Contains rank and world_size if the script passes them to ``init_process_group``.
-    by_address : callable
-        Torch's own handler of ``env://``.
+    The `url` has rank and world_size if the script passes them. `by_address` is torch's handler.
     """
     query = dict(parse_qsl(urlparse(url).query))
     backend = private_api.requested_backend()
@@ -118,13 +113,7 @@ _alive: list[LazyStore] = []
 class LazyStore(dist.Store):
     """A store that connects at its first use.
 
-    Only other backends than paropt use it. So the ranks of a large job do not all connect to rank 0
-    at the start.
-
-    Parameters
-    ----------
-    connect : callable
-        Returns the connected store.
+    Only other backends use it. So the ranks of a large job do not all connect to rank 0 at once.
     """
 
     def __init__(self, connect: Callable[[], dist.Store]) -> None:

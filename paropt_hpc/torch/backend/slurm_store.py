@@ -4,8 +4,6 @@ Torch opens the store on rank 0, and no variable tells the other tasks where tha
 on the first node: Slurm may number the tasks by switch or by a host file, yet sorts the node list.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from datetime import timedelta
@@ -21,10 +19,8 @@ def swaps_role(environ: Mapping[str, str], rank: int) -> bool:
     """Return whether this task must open the store in place of rank 0, or is that rank; local."""
     if not launcher_env.is_srun(environ) or "TORCHELASTIC_RUN_ID" in environ:
         return False
-    from paropt_hpc._util.launcher_env import hosts_in
-
     here, named = environ.get("SLURMD_NODENAME"), environ.get("MASTER_ADDR")
-    are_nodes = {here, named} <= hosts_in(environ.get("SLURM_STEP_NODELIST", ""))
+    are_nodes = {here, named} <= launcher_env.hosts_in(environ.get("SLURM_STEP_NODELIST", ""))
     if not (are_nodes and environ.get("MASTER_PORT") and "SLURM_LOCALID" in environ):
         return False
     is_server = here == named and environ["SLURM_LOCALID"] == "0"

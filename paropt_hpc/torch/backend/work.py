@@ -50,7 +50,25 @@ def as_torch(error: Exception) -> Exception:
     return error
 
 
-class Done(Work):
+class _Operation(Work):
+    """What all operations have in common."""
+
+    _result: Any
+
+    def result(self) -> Any:
+        """Return the tensors that are written or sent."""
+        return self._result
+
+    def is_success(self) -> bool:
+        """Return whether it has ended without an error."""
+        return self.is_completed() and self.exception() is None
+
+    def exception(self) -> Exception | None:
+        """Return the error of the operation; None if there is none yet, or a call raises it."""
+        return None
+
+
+class Done(_Operation):
     """An operation that had finished when its call returned."""
 
     def __init__(self, result: Any) -> None:
@@ -65,17 +83,6 @@ class Done(Work):
         """Return True."""
         return True
 
-    def is_success(self) -> bool:
-        """Return True: the call itself raises errors."""
-        return True
-
-    def exception(self) -> None:
-        """Return None: the call itself raises errors."""
-
-    def result(self) -> Any:
-        """Return the tensors that were written."""
-        return self._result
-
     def get_future(self) -> Future:
         """Return a future that is complete."""
         future = Future()
@@ -83,7 +90,7 @@ class Done(Work):
         return future
 
 
-class Started(Work):
+class Started(_Operation):
     """A collective that runs on the group's thread."""
 
     _shares_core = False
@@ -139,17 +146,9 @@ class Started(Work):
         self._polled = time.perf_counter()
         return not self._running.locked()
 
-    def is_success(self) -> bool:
-        """Return whether it has ended without an error."""
-        return self.is_completed() and self._error is None
-
     def exception(self) -> Exception | None:
         """Return the error of the collective; None if there is none yet."""
         return self._error
-
-    def result(self) -> Any:
-        """Return the tensors that are written."""
-        return self._result
 
     def get_future(self) -> Future:
         """Return a future with the same result or error."""
@@ -164,12 +163,11 @@ class Started(Work):
         return self._result
 
 
-class _Posted(Work):
+class _Posted(_Operation):
     """A collective that is a native request; `Sequence.post` sets the attributes."""
 
     _sequence: Sequence
     _request: Any
-    _result: Any
     _futures: list[Future]  # that are not complete yet
 
     def wait(self, timeout: timedelta = _NO_LIMIT) -> bool:
@@ -186,10 +184,6 @@ class _Posted(Work):
         """Return whether it has ended, or a rank has failed."""
         return self._request.done() or self._sequence.has_lost_a_rank()
 
-    def is_success(self) -> bool:
-        """Return whether it has ended without an error."""
-        return self.is_completed() and self.exception() is None
-
     def exception(self) -> Exception | None:
         """Return the error of the collective; None if there is none yet."""
         try:
@@ -198,10 +192,6 @@ class _Posted(Work):
         except Exception as error:
             return error
         return None
-
-    def result(self) -> Any:
-        """Return the tensors that are written."""
-        return self._result
 
     def get_future(self) -> Future:
         """Return a future with the same result or error."""
@@ -226,13 +216,7 @@ class Threads(enum.Enum):
 
 
 class Sequence:
-    """Runs the collectives of one group, one after the other.
-
-    Parameters
-    ----------
-    threads : Threads
-        How asynchronous collectives run.
-    """
+    """Runs the collectives of one group, one after the other."""
 
     def __init__(self, threads: Threads) -> None:
         self._threads = threads
@@ -354,16 +338,8 @@ class Sequence:
             del work  # frees its tensors before the next one arrives
 
 
-class Message(MessageMethods, Work):
-    """A message between two ranks.
-
-    Parameters
-    ----------
-    request : paropt_hpc.comm.core.request.Request
-    result : list of Tensor
-    arrived : callable, optional
-        Called once when the message has arrived.
-    """
+class Message(MessageMethods, _Operation):
+    """A message between two ranks; `arrived` is called once at its end."""
 
     def __init__(
         self, request: Any, result: Any, arrived: Callable[[], object] | None = None
@@ -390,24 +366,12 @@ class Message(MessageMethods, Work):
         """Return whether it has ended."""
         return bool(self._request.done()) and self.wait()
 
-    is_success = is_completed
-
-    def result(self) -> Any:
-        """Return the tensors that are sent or received."""
-        return self._result
-
     def source_rank(self) -> int:
         """Return the rank of the sender in the group."""
         return int(self._request.source)
 
     def get_future(self) -> Future:
         """Return a future; a new thread waits for the message and completes it."""
-        ended = Future()
-
-        def outcome(_: Future) -> Any:
-            self.wait()
-            return self._result
-
-        future = ended.then(outcome)
+        future = (ended := Future()).then(lambda _: self.wait() and self._result)
         threading.Thread(target=ended.set_result, args=(None,), daemon=True).start()
         return future

@@ -1,14 +1,12 @@
 """`compress_gradients`: DDP's loss with gradients in a few bits.
 
 `ddp` or `hsdp` hands each of a gradient's `chunks` to the `chunk_reducer`. Its compressor,
-`quantizer` or `low_rank`, makes a `Job` of the chunk for one of the `streams`. The lane sums the
-chunk inside the node, and averages it between the nodes by the compressor's part of
-`paropt_hpc.exchange`.
+`quantizer` or `low_rank`, makes a `Job` of the chunk for a lane of `streams`. The lane sums the
+chunk inside the node, and averages it between the nodes by `paropt_hpc.exchange`.
 
 Beside that path, `auto_bits` times the first steps for ``"auto"``, and `checks` reports other
 traffic. `state` saves and loads. The gradients of Muon's matrices pass through `whitening`. On a
-GPU, `gpu` chooses between `plain_torch` and the CUDA kernels, which are built, or compiled by
-`paropt_hpc.kernels.nvrtc`.
+GPU, `gpu` chooses between `plain_torch` and the CUDA kernels.
 """
 
 from torch import nn
@@ -119,7 +117,7 @@ def compress_gradients(
         )
     if (wrapper := wrapper_in(model)) is not None:
         return ddp.attach(wrapper, bits, start_steps)
-    if sharded := hsdp.sharded_modules(model):
+    if sharded := private_ddp_api.fsdp_parameter_groups(model):
         return hsdp.attach(model, sharded, bits)
     if other := private_ddp_api.other_wrapper(model):
         raise ConfigError(_OTHER_WRAPPERS[other])

@@ -1,11 +1,9 @@
 """``bits="auto"``: times a few steps and the link, watches for zeros, and agrees on the bits.
 
-Keeps ``bits="auto"`` open while only the zeros of the gradients speak for an exact sum. They may
-fill up later, as when the body of a model thaws. So a *look* samples one step now and then, and the
-next step prices its zeros with the timings of the trial.
-
-FSDP2 leaves frozen modules out, where DDP sends zeros. If the rest was too small to be compressed,
-there are no timings, and the looks wait for gradients on which a trial can run.
+The choice stays open while only the zeros of the gradients speak for an exact sum. They may fill up
+later, as when the body of a model is unfrozen. So a *look* samples one step now and then, and the
+next step prices its zeros with the timings of the trial. FSDP2 leaves frozen modules out. If the
+rest was too small to be compressed, the looks wait for gradients on which a trial can run.
 """
 
 import contextlib
@@ -43,9 +41,7 @@ _MIN_GAIN = 1.1  # a smaller one is within the error of the prediction
 _PAUSES = 64, 7, 18, 11, 20, 13, 16, 21
 _TIMINGS = "compute", "window", "passes", "entries", "itemsize", "bandwidth", "latency", "parts"
 _NO_TIMINGS = (0.0,) * len(_TIMINGS)
-NUMBERS = 3 + len(
-    _TIMINGS
-)  # of a state, none negative, so that a maximum hands them to added ranks
+NUMBERS = 3 + len(_TIMINGS)  # of a state, none negative, so a maximum hands them to added ranks
 
 
 class Clock:
@@ -75,14 +71,9 @@ class BitsTuner:
     """The times of the first steps on this rank.
 
     In these steps no exchange overlaps the backward pass. It would lengthen the computation: by
-    its share of a core, or by filling the queue of a GPU until the host blocks.
-
-    Attributes
-    ----------
-    overlaps : bool
-        Whether exchanges will overlap it afterwards.
-    zeros : list of list of Sample
-        Of the gradients of each of its last steps, if an exact sum would skip their zeros.
+    its share of a core, or by filling the queue of a GPU until the host blocks. `overlaps` tells
+    whether exchanges will afterwards. `zeros` has samples of the gradients of each of the last
+    steps, if an exact sum would skip their zeros.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -240,42 +231,26 @@ def _ms(seconds: float) -> str:
 class ZeroMonitor:
     """When to look, and what the last looks have found; local.
 
-    Parameters
-    ----------
-    timings : sequence of float, optional
-        From `timings_of`, and equal on all ranks.
-    wait : int, optional
-        The steps that begin before the next look is judged.
-    dense : int
-        The looks in a row that have called for compression.
-
-    Attributes
-    ----------
-    zeros : list of Sample
-        Of the open look.
-    has_gradients : bool
-        Whether that has met any that could be compressed.
-    was_exacting : bool
-        Whether an optimizer needed 8 bits when the loaded state was saved.
+    `timings` come from `timings_of`, and are equal on all ranks.
     """
 
-    def __init__(
-        self, timings: Sequence[float] = _NO_TIMINGS, wait: int = 0, dense: int = 0
-    ) -> None:
+    def __init__(self, timings: Sequence[float] = _NO_TIMINGS) -> None:
         self._timings = list(timings)
-        self._wait = wait or _PAUSES[0]
-        self._dense = dense
-        self.zeros: list[Sample] = []
-        self.has_gradients = False
-        self.was_exacting = False
+        self._wait = _PAUSES[0]  # the steps that begin before the next look is judged
+        self._dense = 0  # the looks in a row that have called for compression
+        self.zeros: list[Sample] = []  # of the open look
+        self.has_gradients = False  # whether that has met any that could be compressed
+        self.needed_8_bits = False  # whether an optimizer did when the loaded state was saved
 
     @classmethod
     def from_numbers(cls, numbers: Sequence[float]) -> "ZeroMonitor":
-        """Return a watch that continues from the "numbers" of a state."""
-        wait, dense, was_exacting, *timings = numbers
-        watch = cls(timings, int(wait), int(dense))
-        watch.was_exacting = bool(was_exacting)
-        return watch
+        """Return a monitor that continues from the "numbers" of a state."""
+        wait, dense, needed_8_bits, *timings = numbers
+        monitor = cls(timings)
+        monitor._wait = int(wait) or monitor._wait
+        monitor._dense = int(dense)
+        monitor.needed_8_bits = bool(needed_8_bits)
+        return monitor
 
     def costs(self, nodes: int) -> Costs | None:
         """Return the costs of the trial, if any; the run may have resumed on other nodes since."""

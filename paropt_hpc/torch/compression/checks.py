@@ -22,22 +22,8 @@ _REPEATS = 3  # steps in a row with that many; a scaler skips some steps
 class Advisor:
     """Watches the training of some parameters.
 
-    Parameters
-    ----------
-    params : callable
-        Returns the parameters.
-    no_sync : str
-        Tells how to accumulate gradients with a single exchange.
-    buffers : mapping
-        The bytes of each buffer that is broadcast in every step, by its name.
-    option : str
-        The argument of DDP that stops this.
-    model : torch.nn.Module, optional
-
-    Attributes
-    ----------
-    knows_optimizers : bool
-        Whether it has seen a step on these parameters; it cannot on copies of them.
+    `no_sync` tells how to accumulate gradients with a single exchange. `buffers` has the bytes of
+    those that DDP broadcasts in every step, and `option` names its argument that stops this.
     """
 
     def __init__(
@@ -59,7 +45,7 @@ class Advisor:
         self._examined = weakref.WeakKeyDictionary[Optimizer, int]()  # with so many groups
         self._lbfgs = self._muon = ""  # the names of such optimizers
         self._said: set[str] = set()
-        self.knows_optimizers = False
+        self.knows_optimizers = False  # whether it has seen a step on them, and not on copies
         optimizer_hooks.watch(self)
 
     def note(self, optimizer: Optimizer) -> None:

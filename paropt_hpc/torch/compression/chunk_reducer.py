@@ -34,29 +34,19 @@ from paropt_hpc.torch.streams import on_autograd_thread
 class ChunkReducer:
     """The lanes, the compressors and the bits of one model.
 
-    Attributes
-    ----------
-    chunks : list of Chunk
-        Whoever hands over the gradients sets them before the first step.
-    unpadded_chunks : callable
-        Returns those of a state that release 0.4.0 has stored for the same model.
-    trial : Trial or None
-        While ``"auto"`` has not chosen the bits.
-    zero_watch : ZeroMonitor or None
-        While ``"auto"`` sends whole gradients only because of their zeros.
-    resume : callable or None
-        Is called once, at the start of the next step.
+    Whoever hands over the gradients sets `chunks` before the first step, and `unpadded_chunks`,
+    which returns those of a state that release 0.4.0 has stored for the same model.
     """
 
     def __init__(self, ranks: Ranks, device: torch.device, bits: Any, start_steps: int) -> None:
         self.ranks, self.device, self._start_steps = ranks, device, start_steps
-        self.trial = BitsTuner(device) if bits == "auto" else None
+        self.trial = BitsTuner(device) if bits == "auto" else None  # until it has chosen
         self.bits: float = auto_bits.BITS if self.trial else bits
-        self.zero_watch: ZeroMonitor | None = None
+        self.zero_watch: ZeroMonitor | None = None  # while only zeros keep "auto" at 32 bits
         self.lanes: list[Lane] = []
         self.chunks: list[Chunk] = []
         self.unpadded_chunks: Callable[[], list[Chunk]] = list
-        self.resume: Callable[[], None] | None = None
+        self.resume: Callable[[], None] | None = None  # called once, at the start of the next step
         self._itemsizes: dict[str, int] = {}  # of the chunks that have been sent
         self._round_alike, self._has_kernels = True, False
         self._make_compressors({}, Operations(), {})
@@ -136,7 +126,7 @@ class ChunkReducer:
     def needs_8_bits(self) -> bool:
         """Return whether an optimizer needs 8 bits; after a resume, the state may have to tell."""
         if self.zero_watch and not self._advisor.knows_optimizers:
-            return self.zero_watch.was_exacting
+            return self.zero_watch.needed_8_bits
         return bool(self._advisor.why_8_bits(whitens=self._whitens()))
 
     def settle(self) -> None:

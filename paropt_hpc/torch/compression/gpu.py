@@ -13,7 +13,6 @@ import functools
 import os
 from typing import Any
 
-import numpy as np
 import torch
 
 from paropt_hpc.comm import Communicator
@@ -30,13 +29,7 @@ from paropt_hpc.torch.streams import streams_of
 
 
 def passes_for(device: torch.device, comm: Communicator) -> tuple[TorchPasses, str]:
-    """Return the passes of one kind for all ranks, and a line that says which; collective.
-
-    Raises
-    ------
-    ParoptError
-        On all ranks, if the check has left a GPU unusable.
-    """
+    """Return the passes of one kind for all ranks, and a line that says which; collective."""
     with comm.raise_on_all_ranks():
         reason = _why_not(device)
         try:
@@ -45,8 +38,7 @@ def passes_for(device: torch.device, comm: Communicator) -> tuple[TorchPasses, s
         except Exception as error:  # whatever it is, plain PyTorch can do the work
             reason = f"our CUDA kernels fail here: {' '.join(str(error).split())[:300]}"
             _check_alive(device, reason)
-    gathered = comm.allgather_bytes(np.frombuffer(reason.encode(), np.uint8))
-    reasons = [bytes(one).decode() for one in gathered]
+    reasons = comm.gather_texts(reason)
     if not any(reasons):
         return passes, f"our CUDA kernels encode the gradients ({origin}); {SWITCH_OFF}"
     rank, reason = next((rank, one) for rank, one in enumerate(reasons) if one)

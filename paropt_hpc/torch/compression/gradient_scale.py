@@ -6,19 +6,14 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from paropt_hpc.torch.optimizers import parameters_of
 from paropt_hpc.torch.private_api import copy_each
 
 _PARAMETERS, _ENTRIES = 8, 256  # several, since some may be unused or have few nonzero entries
 
 
 class Samples:
-    """Some entries of the last mean gradient, as they have arrived.
-
-    Attributes
-    ----------
-    params : dict
-        The sampled parameters by name, spread evenly over the model.
-    """
+    """Some entries of the last mean gradient, of `params` that are spread over the model."""
 
     def __init__(self, params: Mapping[str, Tensor], device: torch.device) -> None:
         names = [name for name, one in params.items() if one.numel()]
@@ -36,7 +31,7 @@ class Samples:
 
     def names_in(self, optimizer: Optimizer) -> list[str]:
         """Return those of `params` that an optimizer updates."""
-        own = {id(one) for group in optimizer.param_groups for one in group["params"]}
+        own = set(map(id, parameters_of(optimizer)))
         return [name for name, one in self.params.items() if id(one) in own]
 
     def factor(self, names: list[str]) -> Tensor | None:

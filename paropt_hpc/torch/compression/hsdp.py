@@ -27,11 +27,6 @@ from paropt_hpc.torch.compression.state import GradientCompression
 _NO_SYNC = "before each, call model.set_requires_all_reduce(is_last) with True only for the last"
 
 
-def sharded_modules(model: nn.Module) -> dict[str, Any]:
-    """Return FSDP2's groups of parameters by the name of their module."""
-    return private_ddp_api.fsdp_parameter_groups(model)
-
-
 def attach(model: nn.Module, sharded: dict[str, Any], bits: Any) -> GradientCompression:
     """Replace the all-reduce of all replicated modules; collective."""
     replicated = {name: one for name, one in sharded.items() if private_ddp_api.replicas_of(one)}

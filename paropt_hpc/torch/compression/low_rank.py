@@ -22,13 +22,8 @@ class LowRankTopK:
     """Sends the low-rank component of each matrix at once, and the rest by Top-k.
 
     A matrix cannot be divided among the ranks of a node, so they take turns with whole chunks.
-
-    Attributes
-    ----------
-    shapes : dict
-        Of the parameters, by name, with the dimensions in the order in which they lie in memory.
-    holds : bool
-        Whether DDP discards the gradients of parameters that no rank has used.
+    `shapes` have their dimensions in the order in memory. `holds` tells whether DDP discards the
+    gradients of parameters that no rank has used.
     """
 
     def __init__(

@@ -1,11 +1,8 @@
 """Quantization, low-rank compression and whitening in plain PyTorch, for any device.
 
-Each takes a fixed number of operations, and none makes the host wait. The bits are those of the
+Each takes a fixed number of operations, and none makes the host wait: all matrices of one shape,
+and all blocks of a range, go through an operation together. Quantization has the bits of the
 reference, except that an owner may add more than two messages in another order.
-
-The operations of `paropt_hpc.exchange.low_rank` and of whitening in PyTorch, for any device. All
-matrices of one shape, and all blocks of a range, go through each operation together. None makes the
-host wait.
 """
 
 import functools

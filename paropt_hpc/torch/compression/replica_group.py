@@ -14,23 +14,10 @@ _log = logging.getLogger(__name__)
 
 
 class Ranks:
-    """The ranks that average with each other; creation is collective.
+    """The `group` of replicas that average with each other; creation is collective.
 
-    Parameters
-    ----------
-    group : ProcessGroup
-        The replicas of this rank's parameters.
-    agreeing : ProcessGroup, optional
-        All ranks that must choose the same bits, if they are more.
-
-    Attributes
-    ----------
-    speaks : bool
-        Whether this rank prints.
-    are_all : bool
-        Whether all ranks of the job agree with these.
-    elsewhere : set of int
-        The ranks of the job that are known to be on other nodes.
+    `agreeing` has all ranks that must choose the same bits, if they are more, and `are_all` tells
+    whether that is the whole job. The job's ranks `elsewhere` are known to be on other nodes.
     """
 
     def __init__(self, group: dist.ProcessGroup, agreeing: dist.ProcessGroup | None) -> None:
@@ -38,7 +25,7 @@ class Ranks:
         self._agreeing = self._replicas if agreeing is None else connect(agreeing)
         self.group, self.nodes = group, Nodes(self.replicas())
         self.members = dist.get_process_group_ranks(group)
-        self.speaks = self._agreeing.rank() == 0
+        self.speaks = self._agreeing.comm.rank == 0
         self.are_all = self._agreeing.comm.size == dist.get_world_size()
         known = dist.get_process_group_ranks(group if agreeing is None else agreeing)
         nodes = self.nodes if agreeing is None else Nodes(self.agreeing())
@@ -46,19 +33,18 @@ class Ranks:
 
     def replicas(self) -> Communicator:
         """Return the communicator of the group, once it is free."""
-        self._wait()
-        return self._replicas.comm
+        self._agreeing.when_idle()
+        return self._replicas.when_idle()
 
     def agreeing(self) -> Communicator:
         """Return the communicator of all that must agree, once it is free."""
-        self._wait()
-        return self._agreeing.comm
+        self._replicas.when_idle()
+        return self._agreeing.when_idle()
 
     def largest(self, values: Sequence[float]) -> list[float]:
         """Return the largest of each value on any rank; collective."""
         self.agreeing().allreduce(largest := np.array(values, np.float64), "max")
-        found: list[float] = largest.tolist()
-        return found
+        return largest.tolist()
 
     def layout(self) -> list[int]:
         """Return numbers that differ if a state was saved by other ranks or nodes; local."""
@@ -68,8 +54,3 @@ class Ranks:
         """Print a line on the first rank."""
         if self.speaks:
             _log.warning("compress_gradients: %s", text)
-
-    def _wait(self) -> None:
-        """Wait for the script's own collectives, which may use the same communicators."""
-        for connection in self._replicas, self._agreeing:
-            connection.sequence.run(lambda: None)

@@ -1,7 +1,7 @@
 """What `compress_gradients` returns: the counters, and a state that also fits other chunks.
 
-Carries a stored state over to other chunks, parameter by parameter. A state has other chunks if the
-script has changed the size of DDP's buckets, or if release 0.4.0 has stored it.
+A state has other chunks if the script has changed the size of DDP's buckets, or if release 0.4.0
+has stored it. It is then carried over parameter by parameter.
 """
 
 import numbers
@@ -34,24 +34,12 @@ from paropt_hpc.torch.private_api import keys_being_loaded
 # Version 1 does not say which pieces its chunks have; they follow from the model.
 # Version 2 has no late or held entries below 2 bits.
 # Version 3 has no watch on the zeros, so its choice of bits is final.
-_MIGRATIONS = {
-    1: lambda record: record | {"pieces": None},
-    2: lambda record: record,
-    3: lambda record: record,
-}
+_MIGRATIONS: dict[int, Any] = {1: lambda record: record | {"pieces": None}, 2: dict, 3: dict}
 _FORMAT = Format("state of compress_gradients", 4, _MIGRATIONS)
 
 
 class ByParameter:
-    """The second moments and residuals of a node, for each parameter.
-
-    Parameters
-    ----------
-    lane : Lane
-        Knows this rank's share of a chunk, and its place among its peers.
-    node : Communicator
-        The ranks of this node, which hold the other shares.
-    """
+    """The second moments and residuals of a `node`, whose ranks each have a shard of a chunk."""
 
     def __init__(self, lane: Lane, node: Communicator) -> None:
         self._lane, self._node = lane, node
@@ -74,7 +62,7 @@ class ByParameter:
                 self._vectors[piece.parameter][:, piece.start :][:, : entries.shape[1]] = entries
 
     def written(self, chunk: Chunk) -> dict[str, Any]:
-        """Return this rank's state for a chunk; entries that were not stored start afresh."""
+        """Return this rank's state for a chunk; entries that were not stored are zero."""
         vectors, at = torch.zeros(2, chunk.entries, dtype=torch.bfloat16, device="cpu"), 0
         for name, start, stop in chunk.pieces:
             found = self._vectors.get(name, vectors[:, :0])[:, start : padded(stop)]
@@ -154,10 +142,8 @@ class GradientCompression:
         ranks = Ranks(group, agreeing)
         agreed = {"the bits of compress_gradients": str(bits), "its start_steps": str(start_steps)}
         check_agreement(ranks.agreeing(), agreed)
-        self.averager, self._automatic = (
-            ChunkReducer(ranks, device, bits, start_steps),
-            bits == "auto",
-        )
+        self.averager = ChunkReducer(ranks, device, bits, start_steps)
+        self._automatic = bits == "auto"
         self.bytes_sent, self.seconds_waited = 0, 0.0
         self._key = f"rank{dist.get_rank()}"  # a script may save after destroying its group
         self._assigned = False  # whether the script has set the bits since the call
@@ -227,7 +213,7 @@ class GradientCompression:
         return (record.get("bits") or 0) if self._automatic or record.get("assigned") else 0
 
     def _take_over(self) -> None:
-        """Continue from the loaded state if all ranks have theirs, else afresh; collective."""
+        """Continue from the loaded state if all ranks have theirs, else from zero; collective."""
         averager, ranks = self.averager, self.averager.ranks
         record, self._loaded = self._loaded, {}
         own = not self._fits(record), bool(record), self._bits_of(record), record.get("assigned", 0)

@@ -280,10 +280,9 @@ def _subgroup(group: dist.ProcessGroup, labels: Sequence[int]) -> dist.ProcessGr
 def new_group(ranks: list[int], like: dist.ProcessGroup, *, local: bool) -> dist.ProcessGroup:
     """Return a group with the backend of another; with `local`, only its members call this."""
     with without_splitting():
-        made: dist.ProcessGroup = dist.new_group(
+        return dist.new_group(
             ranks, timeout_of(like), dist.get_backend(like), use_local_synchronization=local
         )
-    return made
 
 
 def is_host(device: torch.device) -> bool:

@@ -7,10 +7,6 @@ mean by the inverse of that. Only the strongest directions are tracked, by subsp
 on the mean gradients. All ranks have those, so nothing more is sent; but they must compute bitwise
 identical bases, since each restores the mean by its own, and a difference would grow.
 
-Finds the matrices that Muon trains, and keeps a `Whitener` for each. `compress_gradients` is not
-shown the optimizers, which may not exist yet. So it watches all of them until the first has
-stepped.
-
 References
 ----------
 .. [1] V. Gupta, T. Koren and Y. Singer, "Shampoo: Preconditioned stochastic tensor optimization",
@@ -101,11 +97,10 @@ class _Side:
 
 
 class MuonMatrices:
-    """Of the parameters of one model, by name.
+    """Finds the matrices of a model that Muon trains, and keeps `whiteners` by their names.
 
-    Attributes
-    ----------
-    whiteners : dict
+    `compress_gradients` is not shown the optimizers, which may not exist yet. So this watches all
+    of them until the first has stepped.
     """
 
     def __init__(self, params: Mapping[str, Tensor], ops: Operations) -> None:

@@ -1,8 +1,7 @@
 """The collectives that exchanges, hooks and `PeriodicSync` use, over gloo.
 
-The dense all-reduce: each rank reduces one chunk of all vectors, and the results are gathered. A
-sum of floats depends on its order. So the terms are added as the algorithm would add them that runs
-over MPI, and not by gloo's own all-reduce.
+In an all-reduce, each rank reduces one chunk of all vectors, and the results are gathered. A sum of
+floats depends on its order, so the terms are added as over MPI, and not by gloo's own all-reduce.
 """
 
 import functools

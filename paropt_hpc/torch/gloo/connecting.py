@@ -3,10 +3,6 @@
 Left to itself, gloo listens where the host name resolves. On Debian and Ubuntu that is 127.0.1.1,
 which NCCL never uses, so a job may run until it first needs gloo. One rank would then fail, and the
 others wait. Here the hosts first try each other's addresses, and all ranks learn of any failure.
-
-The network addresses of this host, in the order in which gloo should try them. The host name's
-address comes first, then the interfaces of ``NCCL_SOCKET_IFNAME``, then the route to
-``MASTER_ADDR``, and then all others.
 """
 
 import contextlib
@@ -173,21 +169,10 @@ class _Ranks(NamedTuple):
 
 
 def connect(store: Store, rank: int, size: int, limit: timedelta, address: str | None) -> Connected:
-    """Connect the ranks that pass the same `store`; collective over them only.
+    """Connect the ranks that pass the same `store`, or raise RankFailed on all of them.
 
-    Parameters
-    ----------
-    store : torch.distributed.Store
-    rank, size : int
-    limit : timedelta
-        How long to wait for the other ranks.
-    address : str or None
-        That of an earlier connection among these ranks, or None on all of them to search for one.
-
-    Raises
-    ------
-    RankFailed
-        On all ranks that have made the call.
+    `limit` bounds the wait for the others. `address` is that of an earlier connection among these
+    ranks, or None on all of them to search for one.
     """
     try:
         # torchrun's store outlives groups and restarts, and keeps their addresses.

@@ -31,12 +31,7 @@ _NOTHING = np.empty(0, np.uint8)
 class GlooTransport(Transport):
     """Connects the ranks that pass the same `store`; collective over them only.
 
-    Attributes
-    ----------
-    store : torch.distributed.Store
-        A part of the given store that no earlier transport has used.
-    address : str
-        Where this rank listens. A transport among some of these ranks takes it, to skip the search.
+    A transport among some of these ranks takes its `address`, to skip the search.
     """
 
     operation = "connect"

@@ -32,17 +32,12 @@ class Backward:
 
     After an overflow on any rank, all ranks get NaN, so that a ``GradScaler`` skips the step. The
     parts that were sent before it roll back: their gradients may be finite, but are as wrong.
-
-    Attributes
-    ----------
-    index : int
-        Of the last bucket.
     """
 
     def __init__(
         self, plan: Plan, sequence: work.Sequence, part_for: Callable[[dict[str, Tensor]], Part]
     ) -> None:
-        self.index = -1
+        self.index = -1  # of the last bucket
         self._plan, self._sequence, self._part_for = plan, sequence, part_for
         self._seen: set[str] = set()
         self._unsent: dict[str, Tensor] = {}

@@ -1,8 +1,8 @@
 """Which parameters are compressed together, and their gradients as one compressed vector.
 
-Which parameters are compressed together. A new DDP has other buckets in its first step than later,
-and the result of compression depends on them. So a hook has parts of its own that never change.
-They predict DDP's final buckets; where the prediction is wrong, it costs a copy of the gradients.
+A new DDP has other buckets in its first step than later, and the result of compression depends on
+them. So a hook has parts of its own that never change. They predict DDP's final buckets; where the
+prediction is wrong, it costs a copy of the gradients.
 """
 
 import gc
@@ -20,12 +20,9 @@ from paropt_hpc.kernels import device
 from paropt_hpc.torch.hooks.devices import as_array
 from paropt_hpc.torch.private_api import hook_states
 
-Vectors = dict[str, Tensor]
+Vectors = dict[str, Tensor]  # what a compressor keeps, if anything: "residual" and "velocity"
 
 _FIRST_BYTES, _BYTES = 1 << 20, 25 << 20  # DDP's default sizes of buckets
-
-
-"""What a compressor keeps for each entry, if anything: ``"residual"`` and ``"velocity"``."""
 
 
 def wide(dtype: torch.dtype) -> torch.dtype:
@@ -119,20 +116,10 @@ def _adjacent(vectors: list[Tensor]) -> bool:
 
 
 class Plan:
-    """The trained parameters of a model, with or without DDP around it.
+    """The `trained` parameters of a model, with or without DDP around it.
 
-    `bucket_bytes` replaces the size that DDP names for its buckets.
-
-    Attributes
-    ----------
-    names : dict
-        The name of each parameter, frozen ones included.
-    trained : dict
-        The other parameters, by name.
-    parts : list of list of str
-        Their names, in groups of one dtype and device.
-    skips_buckets : bool
-        Whether DDP may leave buckets out, so that none can wait for a later one.
+    `parts` has their names in groups of one dtype and device, and `names` also covers frozen ones.
+    If DDP `skips_buckets`, none can wait for a later one. `bucket_bytes` replaces DDP's size.
     """
 
     def __init__(self, model: nn.Module, bucket_bytes: int | None = None) -> None:

@@ -49,12 +49,14 @@ def compress_gradients(
     accelerator.register_load_state_pre_hook(
         lambda _, path: models.load(Path(path, compression.FOLDER))
     )
+    _add_to_log(accelerator, models.metrics)
+    return models
 
+
+def _add_to_log(accelerator: Accelerator, metrics: Call) -> None:
     @around(accelerator, "log")
     def _(log: Call, values: dict[str, Any], *args: Any, **kwargs: Any) -> None:
-        log({**values, **models.metrics()}, *args, **kwargs)
-
-    return models
+        log({**values, **metrics()}, *args, **kwargs)
 
 
 def compress_prepared(
@@ -103,22 +105,14 @@ def use_periodic_sync(accelerator: Accelerator, **options: Any) -> Driver:
     )
     _follow_training(accelerator, driver)
     _follow_checkpoints(accelerator, driver)
+    _add_to_log(accelerator, driver.metrics)
+    for name in "free_memory", "end_training":
 
-    @around(accelerator, "log")
-    def _(log: Call, values: dict[str, Any], *args: Any, **kwargs: Any) -> None:
-        log({**values, **driver.metrics()}, *args, **kwargs)
-
-    @around(accelerator, "free_memory")
-    def _(free: Call, *objects: object) -> Any:
-        driver.finish()
-        driver.clear()
-        return free(*objects)
-
-    @around(accelerator, "end_training")
-    def _(end: Call) -> None:
-        driver.finish()
-        driver.clear()
-        end()
+        @around(accelerator, name)
+        def _(end: Call, *objects: object) -> Any:
+            driver.finish()
+            driver.clear()
+            return end(*objects)
 
     return driver
 

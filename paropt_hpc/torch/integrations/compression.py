@@ -67,7 +67,7 @@ class Compression:
         }
 
     def save(self, folder: Path) -> None:
-        """Write this rank's file; local. Ranks whose files do not fit together start afresh."""
+        """Write this rank's file; local. Ranks whose files do not fit together start from zero."""
         if self.states:
             retrying(partial(folder.mkdir, parents=True, exist_ok=True), folder, "write in")
             saved = [state.state_dict() for state in self.states]
@@ -77,9 +77,8 @@ class Compression:
         """Read this rank's file, if there is one; call it on all ranks."""
         if not self.states:
             return
-        ranks = connect()
-        ranks.sequence.run(lambda: None)
-        with waiting_for_files(ranks.comm, folder), ranks.comm.raise_on_all_ranks():
+        comm = connect().when_idle()
+        with waiting_for_files(comm, folder), comm.raise_on_all_ranks():
             saved = _read(folder)
         for number, state in enumerate(self.states):
             state.load_state_dict(saved[number] if number < len(saved) else {})

@@ -15,6 +15,7 @@ from paropt_hpc.torch.integrations.compression import FOLDER, Compression
 from paropt_hpc.torch.integrations.sync_driver import Call, Driver, around, check_processes
 from paropt_hpc.torch.periodic_sync import node_group
 from paropt_hpc.torch.periodic_sync.checks.error_hints import in_framework
+from paropt_hpc.torch.periodic_sync.state.folder import discard
 
 __all__ = ["compress_gradients", "use_periodic_sync"]
 
@@ -192,9 +193,7 @@ def _resolved(checkpoint: str | Path) -> str | Path:
 
 def _follow_trainer(trainer: Trainer, driver: Driver) -> None:
     strategy = trainer.strategy
-    trainer.callbacks.insert(
-        0, _Callback(driver, _Termination(trainer))
-    )  # the others see equal ranks
+    trainer.callbacks.insert(0, _Callback(driver, _Termination(trainer)))  # others see equal ranks
 
     @around(strategy, "setup")
     def _(setup: Call, trainer: Trainer) -> None:
@@ -211,7 +210,7 @@ def _follow_trainer(trainer: Trainer, driver: Driver) -> None:
     ) -> None:
         driver.before_saving()
         save(filepath, weights_only, *args, **kwargs)
-        (driver.discard if weights_only else driver.save)(_beside(filepath))
+        (discard if weights_only else driver.save)(_beside(filepath))
 
     @around(trainer.fit_loop, "on_run_end")
     def _(end: Call) -> None:
@@ -226,7 +225,7 @@ def _follow_trainer(trainer: Trainer, driver: Driver) -> None:
     @around(strategy, "remove_checkpoint")
     def _(remove: Call, filepath: str) -> None:
         remove(filepath)
-        driver.discard(_beside(filepath))
+        discard(_beside(filepath))
 
 
 class _Termination:
@@ -339,7 +338,7 @@ def _follow_fabric_checkpoints(strategy: Any, driver: Driver) -> None:
         driver.before_saving(export=True)
         save(path, state, *args, **kwargs)
         strategy.barrier()  # if rank 0 fails, the checkpoint before keeps its states
-        (driver.save if resumes(state) else driver.discard)(_beside(path))
+        (driver.save if resumes(state) else discard)(_beside(path))
 
     @around(strategy, "load_checkpoint")
     def _(load: Call, path: str, state: Any = None, *args: Any, **kwargs: Any) -> Any:

@@ -13,13 +13,14 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 from torch.optim import Optimizer
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.runs.file_errors import exists
 from paropt_hpc.torch.backend import launcher
 from paropt_hpc.torch.hooks.parameter_groups import wrapper_in
+from paropt_hpc.torch.optimizers import parameters_of
 from paropt_hpc.torch.periodic_sync import PeriodicSync, Report
 from paropt_hpc.torch.periodic_sync.checks.error_hints import Remedies
 from paropt_hpc.torch.periodic_sync.checks.watchdog import Watchdog
@@ -53,8 +54,8 @@ class Stages:
         """Note what the framework has prepared."""
         for model in models:
             model.register_forward_pre_hook(_Wakes(self))
-        if new := set().union(*map(_parameters, set(optimizers) - self._used)):
-            self._replaced |= {one for one in self._used if _parameters(one) & new}
+        if new := set(parameters_of(*(set(optimizers) - self._used))):
+            self._replaced |= {one for one in self._used if new.intersection(parameters_of(one))}
             self._idle = self._used - self._replaced
 
     def note_step(self, optimizer: Optimizer) -> None:
@@ -67,7 +68,7 @@ class Stages:
         """Note that a model runs with gradients."""
         if self._idle:
             params = set(model.parameters())
-            self._idle = {one for one in self._idle if not _parameters(one) & params}
+            self._idle = {one for one in self._idle if params.isdisjoint(parameters_of(one))}
 
     def retired(self) -> set[Optimizer]:
         """Return the optimizers that a step does not wait for."""
@@ -85,10 +86,6 @@ class _Wakes(UnpicklesAsNothing):
     def _note(self, model: nn.Module) -> None:
         if torch.is_grad_enabled() and (stages := self._stages()) is not None:
             stages.note_forward(model)
-
-
-def _parameters(optimizer: Optimizer) -> set[Tensor]:
-    return {param for group in optimizer.param_groups for param in group["params"]}
 
 
 def around(owner: object, name: str) -> Callable[[Call], None]:
@@ -270,16 +267,12 @@ class Driver:
         if self._sync is not None:
             self._sync.check_finite()
 
-    def discard(self, folder: Path) -> None:
-        """Remove a state whose checkpoint is overwritten or removed; local."""
-        discard(folder)
-
     def save(self, folder: Path) -> None:
         """Save what the checkpoint of the framework lacks: the state of each rank."""
         if self._sync is not None and self._sync.exchanges:
             self._sync.write(folder, self)
         else:
-            self.discard(folder)
+            discard(folder)
 
     def load(self, folder: Path) -> None:
         """Load the state of each rank, after the framework has loaded that of rank 0."""
@@ -307,8 +300,7 @@ def _unwrapped(optimizer: Any) -> Optimizer:
     """Return the optimizer that the user has given to accelerate; it may wrap another itself."""
     while type(optimizer).__module__.startswith("accelerate."):
         optimizer = optimizer.optimizer
-    found: Optimizer = optimizer
-    return found
+    return optimizer
 
 
 def _is_trained(model: nn.Module) -> bool:

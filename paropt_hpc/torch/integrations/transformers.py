@@ -56,13 +56,16 @@ def compress_gradients(
         if checkpoint is not None:
             models.load(Path(checkpoint, compression.FOLDER))
 
+    _add_to_log(trainer, models.metrics)
+    return models
+
+
+def _add_to_log(trainer: Trainer, metrics: Call) -> None:
     @around(trainer, "log")
     def _(log: Call, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
         if logs.keys() & {"loss", "train_loss"}:
-            logs.update(models.metrics())
+            logs.update(metrics())
         log(logs, *args, **kwargs)
-
-    return models
 
 
 def use_periodic_sync(trainer: Trainer, **options: Any) -> Driver:
@@ -107,12 +110,7 @@ def use_periodic_sync(trainer: Trainer, **options: Any) -> Driver:
             driver.synchronize()
             return call(*args, **kwargs)
 
-    @around(trainer, "log")
-    def _(log: Call, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
-        if logs.keys() & {"loss", "train_loss"}:
-            logs.update(driver.metrics())
-        log(logs, *args, **kwargs)
-
+    _add_to_log(trainer, driver.metrics)
     return driver
 
 

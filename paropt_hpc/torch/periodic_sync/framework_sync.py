@@ -26,8 +26,7 @@ from paropt_hpc.torch.periodic_sync.settings import DENSITY
 from paropt_hpc.torch.periodic_sync.state import resuming
 from paropt_hpc.torch.periodic_sync.state.checkpoint_match import belongs
 from paropt_hpc.torch.periodic_sync.state.folder import RecordFolder
-from paropt_hpc.torch.periodic_sync.state.record import Record
-from paropt_hpc.torch.periodic_sync.state.saved import Saved
+from paropt_hpc.torch.periodic_sync.state.record import Record, Saved
 from paropt_hpc.torch.periodic_sync.sync import PeriodicSync
 from paropt_hpc.torch.periodic_sync.tensors import checksums
 from paropt_hpc.train.compression_delay import MAX_WAIT_LOCAL, describe_waiting
@@ -69,7 +68,7 @@ class ManagedSync(PeriodicSync):
 
     def expect(self, total_steps: int) -> None:
         """Warn if changes are sent too late for a run of this length; local."""
-        if self._rounds and self._ranks.rank() == 0:
+        if self._rounds and self._ranks.comm.rank == 0:
             describe_waiting(self.local_steps, self._rounds.scheme.density, total_steps)
 
     def expect_saves(self) -> None:
@@ -128,7 +127,7 @@ class ManagedSync(PeriodicSync):
             final, state, pauses = self._unfinished
             earlier = state | {"final": final[: len(self._replica.params)]}
         with self._working():
-            comm, records = self._all_ranks(), self._records
+            comm, records = self._ranks.when_idle(), self._records
             with comm.raise_on_all_ranks():
                 record = records.collect(self.steps, lasting=False) | earlier
                 record |= resuming.extras(
@@ -144,12 +143,12 @@ class ManagedSync(PeriodicSync):
     def read(self, folder: Path, framework: Stateful) -> str:
         """Load what `write` has saved with the present weights; else return why not."""
         with self._working():
-            place = RecordFolder(str(folder), self._all_ranks())
+            place = RecordFolder(str(folder), self._ranks.when_idle())
             why = place.read(partial(self.__read, folder, framework))
         return "is missing" if why is None else why
 
     def __read(self, folder: Path, framework: Stateful, saved: Saved) -> str:
-        comm = self._all_ranks()
+        comm = self._ranks.when_idle()
         with comm.raise_on_all_ranks():
             fits = comm.rank > 0 or belongs(saved.read(0), self._replica, self._records)
         if not comm.gather_scalars(fits).all():

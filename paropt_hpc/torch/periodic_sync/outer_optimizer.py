@@ -28,13 +28,7 @@ from paropt_hpc.torch import private_api
 from paropt_hpc.torch.periodic_sync import kernel_calls
 from paropt_hpc.torch.periodic_sync.device import transfers
 from paropt_hpc.torch.periodic_sync.fragments import Extent, Segment, cut
-from paropt_hpc.torch.periodic_sync.kernel_calls import (
-    Bytes,
-    Places,
-    Visit,
-    staged,
-    without_minus_infinity,
-)
+from paropt_hpc.torch.periodic_sync.kernel_calls import Bytes, Places, Visit, staged
 from paropt_hpc.torch.periodic_sync.settings import Settings
 from paropt_hpc.torch.periodic_sync.tensors import local
 
@@ -51,13 +45,7 @@ def empty(n: int, dtype: torch.dtype, device: torch.device) -> Tensor:
 
 
 class CopyOnKeep:
-    """A vector on the host that a caller may keep, and that is copied only if it does.
-
-    Attributes
-    ----------
-    tensor : Tensor
-        For the caller; it shares the memory of the vector.
-    """
+    """A vector on the host, whose memory `tensor` shares; copied only if the caller keeps that."""
 
     def __init__(self, vector: Tensor) -> None:
         array = vector.numpy()  # it lives as long as any view of the caller's tensor
@@ -80,15 +68,9 @@ class CopyOnKeep:
 class OuterOptimizer:
     """The common parameters, residual and outer momentum of some tensors.
 
-    Attributes
-    ----------
-    vectors : dict of Tensor
-        ``common``, and where they are needed ``residual``, ``momentum`` and the bytes of the
-        ``snapshot`` of the fragment under way.
-    ahead : list of float
-        For each fragment, the share of the residual that the parameters contain.
-    written : set of int
-        Numbers of the tensors that have been changed; the caller clears it.
+    `vectors` has ``common``, and where they are needed ``residual``, ``momentum`` and the bytes of
+    the ``snapshot`` of the fragment under way. For each fragment, `ahead` has the share of the
+    residual that the parameters contain.
     """
 
     def __init__(
@@ -100,7 +82,7 @@ class OuterOptimizer:
     ) -> None:
         self.params, self.settings = params, settings
         self._extents = extents
-        self.written: set[int] = set()
+        self.written: set[int] = set()  # the tensors that have been changed; the caller clears it
         self._offsets = [0, *itertools.accumulate(extent.size for extent in extents)]
         self._lent: dict[str, CopyOnKeep] = {}
         self._damaged = False
@@ -108,9 +90,8 @@ class OuterOptimizer:
         wide = any(param.dtype is torch.float64 for param in params)
         common = empty(self._offsets[-1], torch.float64 if wide else torch.float32, device)
         self.vectors, self.device = {"common": common}, common.device
-        self._passes = (
-            kernel_calls.Fused() if kernel_calls.is_fused(common) else kernel_calls.Plain()
-        )
+        is_fused = kernel_calls.is_fused(common)
+        self._passes = kernel_calls.Fused() if is_fused else kernel_calls.Plain()
         for number, param in enumerate(params):
             self.of("common", number).copy_(local(param))
         if settings.outer_momentum:
@@ -238,11 +219,9 @@ class OuterOptimizer:
         for segments, ahead in zip(self.fragments, self.ahead, strict=True):
             own = (segment for segment in segments if segment.tensor == tensor)
             for segment, arrays in self._visit(own, writes=False):
-                where = (
-                    kernel_calls.anchor(arrays, ahead) != arrays.params
-                    if moved_only
-                    else slice(None)
-                )
+                where: Tensor | slice = slice(None)
+                if moved_only:
+                    where = kernel_calls.anchor(arrays, ahead) != arrays.params
                 place = unsent.view(-1).narrow(0, segment.start, segment.size)
                 place[where] = (ahead - self.settings.outer_lr) * arrays.residual[where]
                 arrays.common[where] = arrays.params[where].to(arrays.common.dtype)
@@ -278,7 +257,7 @@ class OuterOptimizer:
         return {name: loan.tensor for name, loan in self._lent.items()}
 
     def reclaim(self, *, overwritten: bool = False) -> None:
-        """End all loans; with `overwritten` the values of the vectors do not matter."""
+        """Stop sharing memory with `lend`'s result; with `overwritten` no values matter."""
         self._damaged |= any(loan.was_overwritten() for loan in self._lent.values())
         if self._damaged and not overwritten:
             raise DataError(
@@ -331,7 +310,7 @@ class OuterOptimizer:
         masked = self.masked()
         for segment, arrays in visit:
             if segment.tensor in masked:
-                with without_minus_infinity(arrays, writes=writes) as finite:
+                with kernel_calls.without_minus_infinity(arrays, writes=writes) as finite:
                     yield segment, finite
             else:
                 yield segment, arrays

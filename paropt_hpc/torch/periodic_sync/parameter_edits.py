@@ -87,18 +87,10 @@ def _spread_over(tensor: Tensor) -> Tensor:
 class Edits:
     """Tells new weights from training.
 
-    Attributes
-    ----------
-    bounds : dict
-        Least and largest value of the tensors that were edited after their last optimizer step.
-    overwritten : dict
-        The tensors that ranks overwrite with different values, and the steps until that expires.
-    optimized : bool
-        Whether optimizers do the training, and not changes by hand.
-    sample : Tensor
-        Of the parameters, at the last `accept` or `replaced`.
-    suspected : bool or None
-        Whether a look at the device since `accept` has shown an edit; None without a look.
+    `sample` is that of the last `accept` or `replaced`. `optimized` tells whether optimizers do the
+    training, and not changes by hand. `bounds` has the least and the largest value of the tensors
+    that were edited after their last optimizer step. `overwritten` has those that ranks overwrite
+    with different values, and the steps until that expires.
     """
 
     def __init__(self, model: nn.Module, params: Sequence[Tensor]) -> None:
@@ -122,7 +114,7 @@ class Edits:
         """Take the present parameters for unedited."""
         self.sample = self._sample.take()
         self._values = self.sample if self._unseen is None else self.sample - self._unseen
-        self.suspected: bool | None = None
+        self.suspected: bool | None = None  # whether a look at the device, if any, shows an edit
         self._versions = [private_api.version(param) for param in self._params]
         self._counts = [_loads[layer] for layer in self._layers]
 

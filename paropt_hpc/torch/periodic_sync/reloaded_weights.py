@@ -1,4 +1,4 @@
-"""Tensors with new weights start afresh; compressed like a change, they would be destroyed.
+"""Tensors with new weights restart; compressed like a change, they would be destroyed.
 
 A rank restarts a tensor alone and announces a checksum in its next header. If all ranks did the
 same, no weight is sent. Otherwise they `repair` the tensor together.
@@ -18,11 +18,8 @@ from paropt_hpc.torch.periodic_sync.tensors import checksum, copy_from, digest, 
 class Restarts:
     """The restarts of this rank that the others have not confirmed yet.
 
-    Attributes
-    ----------
-    pending : dict
-        By tensor: whether it was ``loaded``, its ``checksum``, whether that is ``announced``, and
-        what was ``unsent``, which still counts if the new values turn out to be training.
+    `pending` has for each tensor whether it was ``loaded``, its ``checksum``, whether that is
+    ``announced``, and what was ``unsent``, which counts if the new values turn out to be training.
     """
 
     def __init__(self, outer: OuterOptimizer) -> None:

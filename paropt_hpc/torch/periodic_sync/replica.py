@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch import private_api
+from paropt_hpc.torch.optimizers import parameters_of
 from paropt_hpc.torch.periodic_sync.checks.error_hints import Remedies
 from paropt_hpc.torch.periodic_sync.checks.finiteness import Finiteness
 from paropt_hpc.torch.periodic_sync.device import transfers
@@ -37,23 +38,12 @@ def _unwrapped(model: nn.Module) -> tuple[dist.ProcessGroup | None, nn.Module]:
     return None, model
 
 
-def innermost(optimizer: Optimizer) -> Optimizer:
-    """Return the optimizer inside the wrappers of frameworks."""
-    inner = getattr(optimizer, "optimizer", None)
-    return innermost(inner) if isinstance(inner, Optimizer) else optimizer
-
-
 class Replica:
     """A model and its optimizers, without the wrappers of DDP and ``torch.compile``.
 
-    Attributes
-    ----------
-    params : list of Tensor
-        The trained parameters, shared ones once.
-    outside : list of Tensor
-        Parameters of the optimizers that are not in the model, such as those of a loss.
-    group : torch.distributed.ProcessGroup or None
-        The ranks that train as one, by DDP or, if `sharded`, by FSDP2.
+    `params` are the trained parameters, shared ones once. Those `outside` belong to the optimizers
+    but not to the model, such as those of a loss. The ranks of `group` train as one, by DDP or, if
+    `sharded`, by FSDP2.
     """
 
     def __init__(
@@ -96,7 +86,7 @@ class Replica:
             )
         if trains and any(
             param.requires_grad and param not in self._kinds
-            for param in [*present, *self._optimized()]
+            for param in [*present, *parameters_of(*self.optimizers)]
         ):
             raise ConfigError(
                 "the model trains parameters that were frozen or missing when PeriodicSync was "
@@ -145,16 +135,8 @@ class Replica:
             self._buffers[name] = buffers[name].clone(), number
         return digest([self._buffers[name][1] for name in buffers])
 
-    def _optimized(self) -> list[Tensor]:
-        return [
-            param
-            for one in self.optimizers
-            for group in one.param_groups
-            for param in group["params"]
-        ]
-
     def _parameters(self) -> list[Tensor]:
-        return list(dict.fromkeys([*self.model.parameters(), *self._optimized()]))
+        return list(dict.fromkeys([*self.model.parameters(), *parameters_of(*self.optimizers)]))
 
     def _reshard(self) -> None:
         # After a forward pass alone FSDP2 may keep whole parameters, which would become stale.

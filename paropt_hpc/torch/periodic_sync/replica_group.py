@@ -21,7 +21,7 @@ from paropt_hpc.torch.periodic_sync.parameter_edits import Sample
 from paropt_hpc.torch.periodic_sync.replica import Replica
 
 FOLLOWER = -1
-"""The role of a rank that copies the first of its team; that of any other is its shard."""
+"""The role of a rank that copies the first of its group; that of any other is its shard."""
 
 
 def node_group() -> dist.ProcessGroup:
@@ -39,17 +39,8 @@ def node_group() -> dist.ProcessGroup:
 class ReplicaGroup:
     """The place of this rank among all ranks; creation and methods are collective.
 
-    Attributes
-    ----------
-    comm, peers : Communicator
-        The ranks of this group, and those with the same place in all groups.
-    number, count : int
-        Of this group, and of all groups.
-    role : int
-    roles : list of int
-        Of this rank, and of all.
-    link : Link or None
-        To the peers; None if this rank exchanges nothing.
+    Its group has the `number` among `count` groups, and the communicator `comm`. The `peers` have
+    the same place in all groups, and `link` leads to them unless this rank exchanges nothing.
     """
 
     def __init__(self, everybody: Communicator, replica: Replica) -> None:

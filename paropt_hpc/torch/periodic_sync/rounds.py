@@ -15,7 +15,7 @@ from paropt_hpc.torch.periodic_sync.collective import Flag, Header, PendingColle
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
 from paropt_hpc.torch.periodic_sync.parameter_edits import Edits
 from paropt_hpc.torch.periodic_sync.reloaded_weights import Restarts
-from paropt_hpc.torch.periodic_sync.replica import Replica, innermost
+from paropt_hpc.torch.periodic_sync.replica import Replica
 from paropt_hpc.torch.periodic_sync.report import Meter
 from paropt_hpc.torch.periodic_sync.schemes import Scheme
 from paropt_hpc.torch.periodic_sync.tensors import digest, equalize, gathered
@@ -39,27 +39,19 @@ class Progress:
 
 
 class Rounds:
-    """The exchange of one rank with its peers; collective unless noted otherwise.
-
-    Attributes
-    ----------
-    pending : PendingCollective or None
-        The collective that the next step applies.
-    """
+    """The exchange of one rank with its peers; collective unless noted otherwise."""
 
     def __init__(
         self, replica: Replica, outer: OuterOptimizer, meter: Meter, scheme: Scheme, lag: float
     ) -> None:
         self.replica, self.outer, self.meter, self.scheme = replica, outer, meter, scheme
         self.edits, self.restarts = Edits(replica.model, replica.params), Restarts(outer)
-        masters = MasterWeights(
-            list(map(innermost, replica.optimizers)), replica.params, self.edits
-        )
+        masters = MasterWeights(replica.optimizers, replica.params, self.edits)
         self.sketch = Sketch(
             self.edits.sample, lag, masters, replica.remedies, speaks=meter.link.rank == 0
         )
         self.progress = Progress()
-        self.pending: PendingCollective | None = None
+        self.pending: PendingCollective | None = None  # the next step applies it
         self._request = self._heard = Flag.NONE  # of this rank, and of any peer
         self._uneven = 0  # collectives in a row in which only some peers had batches left
         self._own: Tensor | None = None  # this rank's model before a pause

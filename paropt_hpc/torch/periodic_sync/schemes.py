@@ -7,8 +7,9 @@ References
 
 import contextlib
 import functools
+from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 import torch
@@ -28,56 +29,66 @@ from paropt_hpc.train.strategies.outer_step import average_changes
 _TREND_ENTRIES = 1 << 14  # each round looks at so many, since none knows that it is the last
 
 
-class Scheme(Protocol):
+class Scheme(ABC):
     """Decides when a collective starts, what it carries, and what its arrival changes."""
 
     density: float  # share of the entries that a round sends
     overlaps: bool  # whether a collective travels while the next step computes
-    trend: list[float]  # the `final_residuals.products` of the latest progress and the residual
+    trend = flushing.NO_TREND  # the `products` of the latest progress and the residual
 
     def step_bytes(self) -> float | None:
         """Return what this rank sends in a step, on average, if sizes alone decide that."""
+        return None
 
+    @abstractmethod
     def is_due(self, steps: int, local_steps: int) -> bool:
         """Return whether a collective starts, so many steps after the last; none is under way."""
 
     def start(self, pending: PendingCollective, header: Header, seed: int) -> None:
         """Start a collective; with `Flag.EMPTY` in the header it carries no change."""
+        self.start_without_changes(pending, header)
 
+    @abstractmethod
     def start_without_changes(self, pending: PendingCollective, header: Header) -> None:
         """Start one that other ranks can take for theirs, and leave the state as it is."""
 
+    @abstractmethod
     def apply(self, pending: PendingCollective) -> None:
         """Move the common parameters after a collective has arrived."""
 
     def has_unsent_steps(self) -> bool:
         """Return whether the last collective may have left progress outside the residual."""
+        return True
 
     def measure_trend(self) -> None:
-        """Bring `trend` up to date."""
+        """Bring `trend` up to date, unless each round does."""
+        return
 
+    @abstractmethod
     def finish_round(self, exchange: Callable[[Flag, bool], object], flush: bool) -> None:
         """Send all progress, and with `flush` the residual; `exchange` is one collective."""
 
     def absorb(self) -> None:
-        """Move the progress since the last collective into the residual, and settle."""
+        """Move any progress since the last collective into the residual, and settle."""
+        return
 
     def state_dict(self) -> dict[str, Any] | None:
         """Return what the outer optimizer does not hold."""
+        return None
 
     def load_state_dict(self, state: dict[str, Any] | None) -> None:
         """Restore it; it may be that of another scheme."""
+        return
 
 
-class Streaming:
-    """A `Scheme`."""
+class Streaming(Scheme):
+    """Sends one fragment in each step."""
 
     overlaps = True
 
     def __init__(self, outer: OuterOptimizer, meter: Meter) -> None:
         self._outer, self._meter = outer, meter
         self.density = outer.settings.kept / BLOCK
-        self.trend = flushing.NO_TREND
 
     def step_bytes(self) -> float:
         """Return the mean over the fragments and the peers."""
@@ -134,10 +145,6 @@ class Streaming:
         """Apply the messages."""
         pending.apply(self._outer)
 
-    def has_unsent_steps(self) -> bool:
-        """Return True: the other fragments have."""
-        return True
-
     def measure_trend(self) -> None:
         """Compare the residual with the progress of each fragment since it was last sent."""
         vectors = self._outer.vectors
@@ -156,20 +163,14 @@ class Streaming:
         self._outer.absorb()
         self._outer.settle()
 
-    def state_dict(self) -> None:
-        """Return nothing."""
-
-    def load_state_dict(self, state: dict[str, Any] | None) -> None:
-        """Do nothing."""
-
 
 def _as_tensor(array: Any) -> torch.Tensor:
     """PyTorch cannot unpickle uint16. `FewBits` loads int16 with the same bits."""
     return torch.as_tensor(array.view("i2") if array.dtype == "u2" else array)
 
 
-class Averaging:
-    """A `Scheme` around an exchange, which holds the residual; creation is collective."""
+class Averaging(Scheme):
+    """Averages all at once by an exchange, which holds the residual; creation is collective."""
 
     overlaps = False
 
@@ -178,22 +179,14 @@ class Averaging:
         self._changes = torch.empty_like(outer.vectors["common"])
         exchange.start(len(self._changes), as_array(self._changes).dtype)
         self.density = exchange.density
-        self.trend = flushing.NO_TREND
         self._share_residual()
-
-    def step_bytes(self) -> None:
-        """Return nothing: the exchange decides."""
 
     def is_due(self, steps: int, local_steps: int) -> bool:
         """Return whether the round is over."""
         return steps >= local_steps
 
-    def start(self, pending: PendingCollective, header: Header, seed: int) -> None:
-        """Start to send the header alone; `apply` sends the changes."""
-        self.start_without_changes(pending, header)
-
     def start_without_changes(self, pending: PendingCollective, header: Header) -> None:
-        """Start to send the header."""
+        """Start to send the header alone; `apply` sends any changes."""
         self._meter.bytes_sent += pending.send_to_all(self._meter.link, header)
 
     def apply(self, pending: PendingCollective) -> None:
@@ -212,9 +205,6 @@ class Averaging:
         """Return whether parameters have changed since."""
         return bool(self._outer.moved())
 
-    def measure_trend(self) -> None:
-        """Do nothing: each round has."""
-
     def finish_round(self, exchange: Callable[[Flag, bool], object], flush: bool) -> None:
         """Apply the residuals of all ranks, whole, if they are to be flushed; collective."""
         if flush and (residual := self._outer.vectors.get("residual")) is not None:
@@ -222,9 +212,6 @@ class Averaging:
                 comm.allreduce(as_array(self._changes.copy_(residual)), "mean")
                 residual.zero_()
                 self._outer.move(self._changes)
-
-    def absorb(self) -> None:
-        """Do nothing: the last collective has taken all."""
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the exchange as tensors, without copies."""

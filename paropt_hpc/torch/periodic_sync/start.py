@@ -8,17 +8,16 @@ from torch import Tensor
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, on_every_rank
-from paropt_hpc.exchange import Exchange
 from paropt_hpc.runs import check_agreement
-from paropt_hpc.torch.comm_thread import CommThread
+from paropt_hpc.torch.optimizers import innermost
 from paropt_hpc.torch.periodic_sync.device.transfers import HOST
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
 from paropt_hpc.torch.periodic_sync.pytree import leaves
-from paropt_hpc.torch.periodic_sync.replica import Replica, innermost
+from paropt_hpc.torch.periodic_sync.replica import Replica
 from paropt_hpc.torch.periodic_sync.replica_group import ReplicaGroup
 from paropt_hpc.torch.periodic_sync.report import Meter, first_line
 from paropt_hpc.torch.periodic_sync.rounds import Rounds
-from paropt_hpc.torch.periodic_sync.schemes import Averaging, Scheme, Streaming
+from paropt_hpc.torch.periodic_sync.schemes import Averaging, Streaming
 from paropt_hpc.torch.periodic_sync.settings import Arguments
 from paropt_hpc.torch.periodic_sync.tensors import digest, equalize, local
 from paropt_hpc.train.compression_delay import describe_waiting
@@ -62,7 +61,10 @@ def start(
     place = HOST if exchange else torch.device(device or _place_of_state(replica))
     settings = arguments.completed(entries, group.count)
     outer = OuterOptimizer(replica.params, replica.extents, settings, place)
-    rounds = _rounds(replica, outer, group.link, exchange, arguments.local_steps)
+    meter = Meter(group.link)
+    scheme = Streaming(outer, meter) if exchange is None else Averaging(outer, meter, exchange)
+    lag = arguments.local_steps * (1 + settings.ahead**2 / scheme.density)
+    rounds = Rounds(replica, outer, meter, scheme, lag)
     if everybody.rank == 0:
         _announce(rounds, arguments)
     return group, rounds
@@ -71,21 +73,6 @@ def start(
 def ddp_bytes(replica: Replica, peers: int) -> int:
     """Return what a ring all-reduce of this rank's gradients among its peers sends in a step."""
     return 2 * (peers - 1) * sum(local(param).nbytes for param in replica.params) // peers
-
-
-def _rounds(
-    replica: Replica,
-    outer: OuterOptimizer,
-    link: CommThread,
-    exchange: Exchange | None,
-    local_steps: int,
-) -> Rounds:
-    meter = Meter(link)
-    scheme: Scheme = (
-        Streaming(outer, meter) if exchange is None else Averaging(outer, meter, exchange)
-    )
-    lag = local_steps * (1 + outer.settings.ahead**2 / scheme.density)
-    return Rounds(replica, outer, meter, scheme, lag)
 
 
 def _announce(rounds: Rounds, arguments: Arguments) -> None:

@@ -11,9 +11,9 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from paropt_hpc.torch import private_api
+from paropt_hpc.torch.optimizers import innermost, parameters_of
 from paropt_hpc.torch.periodic_sync.checks.watchdog import Watchdog
 from paropt_hpc.torch.periodic_sync.parameter_edits import UnpicklesAsNothing
-from paropt_hpc.torch.periodic_sync.replica import innermost
 from paropt_hpc.torch.periodic_sync.rounds import Rounds
 from paropt_hpc.torch.periodic_sync.tensors import is_capturing
 
@@ -62,7 +62,7 @@ class Steps:
 
     def report(self, optimizer: Optimizer, before: bool) -> None:
         """Note the beginning or the end of a step."""
-        params = [param for group in optimizer.param_groups for param in group["params"]]
+        params = parameters_of(optimizer)
         if params and is_capturing(params[0]):
             if self.rounds:  # no hook runs when a CUDA graph replays the step
                 self.rounds.edits.expect_no_optimizer()

@@ -4,7 +4,7 @@ import contextlib
 import math
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import cached_property, partial
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -187,10 +187,11 @@ class PeriodicSync:
         self._replica = Replica(model, optimizers, self._remedies)
         with self._working():
             self._group, self._rounds = start(
-                self._all_ranks(), self._replica, arguments, state_device
+                self._ranks.when_idle(), self._replica, arguments, state_device
             )
         self._records = Records(self._replica, self._group, self._rounds, arguments, save_frozen)
         self._layout = Layout(self._records, self._rounds)
+        self._folders = Folders()
         self._fitness = StateValidator(self._replica, self._group, self._rounds, self._records)
         self._start_guards(list(model) if isinstance(model, Models) else [model], group)
 
@@ -306,7 +307,7 @@ class PeriodicSync:
         """
         self._check_fit_to_save(others)
         with self._working():
-            comm = self._all_ranks()
+            comm = self._ranks.when_idle()
             place = self._folders.to_write(comm, folder)
             resuming.save(comm, self._records, place, self.steps, others)
 
@@ -339,7 +340,7 @@ class PeriodicSync:
             The checkpoint is missing, damaged or of another model; nothing has changed.
         """
         with self._working():
-            comm = self._all_ranks()
+            comm = self._ranks.when_idle()
             with comm.raise_on_all_ranks():
                 self._fitness.expect_saves()
                 resuming.check_stateful(others)
@@ -364,23 +365,16 @@ class PeriodicSync:
             returned.
         """
         with self._working():
-            self._fitness.check_state_dict(self._all_ranks)
-            return self._layout.arrange(
-                self._records.collect(self.steps, lasting=True), self._ranks.rank()
-            )
+            self._fitness.check_state_dict(self._ranks.when_idle)
+            record = self._records.collect(self.steps, lasting=True)
+            return self._layout.arrange(record, self._ranks.comm.rank)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a state that the same rank of as many has saved; every rank loads its own."""
         with self._working():
-            record = self._records.check(
-                record_of(state, self._ranks.rank(), roles=self._group.roles)
-            )
-            self._records.restore(record)
+            record = record_of(state, self._ranks.comm.rank, roles=self._group.roles)
+            self._records.restore(self._records.check(record))
         self.steps = record["steps"]
-
-    @cached_property
-    def _folders(self) -> Folders:
-        return Folders()
 
     def _agree(self, request: Flag) -> Flag:
         """Return the request of any rank on all, some steps later, without waiting for the link."""
@@ -392,11 +386,6 @@ class PeriodicSync:
         if self._group.count == 1:
             return request
         return of_group(self._rounds.agree(request) if self._rounds else Flag.NONE)
-
-    def _all_ranks(self) -> Communicator:
-        """Return the communicator of the group, once the user's collectives on it have ended."""
-        self._ranks.sequence.run(lambda: None)
-        return self._ranks.comm
 
     @contextlib.contextmanager
     def _working(self, *, trains: bool = False) -> Iterator[None]:
@@ -433,7 +422,7 @@ class PeriodicSync:
     def _check_fit_to_save(self, others: Mapping[str, object]) -> None:
         self._check_all_pause()
         with self._working():
-            self._fitness.check_all(self._all_ranks(), others)
+            self._fitness.check_all(self._ranks.when_idle(), others)
 
     def _check_alone(self) -> None:
         """Look for divergence where no exchange does."""
@@ -456,7 +445,7 @@ def checkpoint_hooks(sync: PeriodicSync) -> CheckpointHooks:
     """Tell it that saves will follow, and return its hooks."""
     sync._fitness.expect_saves()
     return CheckpointHooks(
-        sync._all_ranks,
+        sync._ranks.when_idle,
         sync._agree,
         partial(sync._folders.at, sync._ranks.comm),
         partial(setattr, sync, "_account"),

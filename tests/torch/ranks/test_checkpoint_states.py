@@ -20,6 +20,7 @@ from paropt_hpc.checkpointing import triggers
 from paropt_hpc.errors import DataError, DivergenceError
 from paropt_hpc.runs import checksums
 from paropt_hpc.torch import Checkpointer, PeriodicSync
+from paropt_hpc.torch.connection import Connection
 
 WORLD = MPI.COMM_WORLD
 
@@ -50,7 +51,7 @@ def on_ranks(folder, monkeypatch):
     """Return a function that makes a Checkpointer for some of the ranks."""
 
     def make(comm, **others):
-        ranks = SimpleNamespace(comm=comm, sequence=SimpleNamespace(run=lambda call: call()))
+        ranks = Connection(comm, SimpleNamespace(run=lambda call: call()))
         monkeypatch.setattr("paropt_hpc.torch.checkpointer.connect", lambda: ranks)
         return closed(folder, **others)
 

@@ -14,6 +14,7 @@ from paropt_hpc import Averager
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.exchange import Dense
 from paropt_hpc.torch import Checkpointer, PeriodicSync
+from paropt_hpc.torch.connection import Connection
 
 WAYS = ["ddp", "streaming", "dense", "one team", "pairs"]
 
@@ -123,7 +124,7 @@ def test_wrong_arguments(folder):
 
 def with_averager(comm, folder, monkeypatch, options):
     """Return a Checkpointer on some ranks, and its objects."""
-    ranks = SimpleNamespace(comm=comm, sequence=SimpleNamespace(run=lambda call: call()))
+    ranks = Connection(comm, SimpleNamespace(run=lambda call: call()))
     monkeypatch.setattr("paropt_hpc.torch.checkpointer.connect", lambda: ranks)
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(80, 80), torch.nn.BatchNorm1d(80))

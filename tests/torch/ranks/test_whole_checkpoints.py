@@ -28,6 +28,7 @@ from paropt_hpc import Averager
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.runs import folder_lock
 from paropt_hpc.torch import Checkpointer
+from paropt_hpc.torch.connection import Connection
 from paropt_hpc.torch.periodic_sync.state.folder import discard
 
 pytestmark = pytest.mark.mpi(min_size=2)
@@ -59,7 +60,7 @@ def loaded(folder, **others):
 
 
 def only_on(comm, monkeypatch):
-    ranks = SimpleNamespace(comm=comm, sequence=SimpleNamespace(run=lambda call: call()))
+    ranks = Connection(comm, SimpleNamespace(run=lambda call: call()))
     monkeypatch.setattr("paropt_hpc.torch.checkpointer.connect", lambda: ranks)
 
 

@@ -212,10 +212,8 @@ class CudaCodec:
         arrays, empty, launch = self._arrays, self._ops.empty, self._ops.launch
         is_late, (small, _, flags, entries) = not now[0].bounds[-1][-1], arrays.layout.lengths()
         sparse = empty(entries) if late or not is_late else None
-        sums, workspace = (
-            (empty(small), arrays.summed, empty(flags), sparse),
-            empty(self._workspace),
-        )
+        sums = empty(small), arrays.summed, empty(flags), sparse
+        workspace = empty(self._workspace)
         for messages in (now, late) if late and is_late else (now,):
             self._sum(*messages, sums)
         self._ops.require(self._intact, DAMAGED)

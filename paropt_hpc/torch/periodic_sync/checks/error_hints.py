@@ -1,4 +1,4 @@
-"""What a user can do about the faults that the guards find, in the words of their framework."""
+"""What a user can do about the faults that the checks find, in the words of their framework."""
 
 from typing import NamedTuple
 

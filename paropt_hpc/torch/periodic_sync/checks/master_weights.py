@@ -15,10 +15,10 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from paropt_hpc.torch import private_api
+from paropt_hpc.torch.optimizers import innermost, is_zero, parameters_of
 from paropt_hpc.torch.periodic_sync.parameter_edits import Edits
 from paropt_hpc.torch.periodic_sync.tensors import FLOATS, address, local
-from paropt_hpc.torch.zero_redundancy import is_zero
+from paropt_hpc.torch.private_api import takes_step_hooks
 
 PROVEN = 2.0  # in place of a share, which is at most 1
 
@@ -38,7 +38,7 @@ class MasterWeights:
     ) -> None:
         # ZeRO would broadcast the changed weight of a trial to ranks that do not take it back.
         self._optimizers = [
-            one for one in optimizers if private_api.takes_step_hooks(one) and not is_zero(one)
+            one for one in map(innermost, optimizers) if takes_step_hooks(one) and not is_zero(one)
         ]
         self._param, self._edits = max(params, key=lambda one: one.numel()), edits
         self._trial: _Trial | None = None
@@ -105,7 +105,7 @@ class _Trial:
         self.has_run = True
         stale = set(map(id, _copies(optimizer, self._param, self._before_arrival)))
         # What an optimizer lists as a parameter gets arrivals of its own.
-        if stale - {id(one) for group in optimizer.param_groups for one in group["params"]}:
+        if stale - set(map(id, parameters_of(optimizer))):
             position = torch.unravel_index(values.abs().argmax(), values.shape)
             self._halved = position, values[position].clone()
             values[position] /= 2

@@ -44,13 +44,6 @@ class Sketch:
     """Makes the sketches of one rank, and reads those of all its peers.
 
     `lag` is the number of its own steps that a rank's parameters are ahead of the others.
-
-    Attributes
-    ----------
-    distance : float
-        Between two peers in the last steps, over the norm of the parameters.
-    common_differs : bool
-        Whether the peers' common parameters differed in the last collective.
     """
 
     def __init__(
@@ -62,7 +55,8 @@ class Sketch:
         *,
         speaks: bool,
     ) -> None:
-        self.distance, self.common_differs = 0.0, False
+        self.distance = 0.0  # between two peers in the last steps, over the norm of the parameters
+        self.common_differs = False  # whether the common parameters did in the last collective
         self._first = self._sample = sample.float()
         bits = np.random.Generator(np.random.Philox(0)).integers(2, size=len(sample) + _SHIFTS)
         (self._signs,) = transfers.moved([torch.from_numpy(2 * bits - 1).float()], sample.device)

@@ -75,7 +75,7 @@ class Watchdog:
         if not ever_exchanged and (steps > 1 or self._has_changed() or self._changes):
             self._warn_once(max([steps, *self._passes.values()]))
         self._reset()
-        _unequal.pop(self._key, None)
+        self.expect_unequal_end()
 
     def after_step(self, optimizer: object) -> None:
         """Note the step of an optimizer."""

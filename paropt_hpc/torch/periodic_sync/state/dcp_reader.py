@@ -27,8 +27,7 @@ from paropt_hpc.torch.periodic_sync.pytree import KeyPath, get
 from paropt_hpc.torch.periodic_sync.replica_group import FOLLOWER
 from paropt_hpc.torch.periodic_sync.state import files
 from paropt_hpc.torch.periodic_sync.state.layout import record_of
-from paropt_hpc.torch.periodic_sync.state.record import Record
-from paropt_hpc.torch.periodic_sync.state.saved import Saved
+from paropt_hpc.torch.periodic_sync.state.record import Record, Saved
 
 METADATA = ".metadata"
 _MARK = ("optimizer", "param_groups", 0, "params")  # a key that each rank has

@@ -22,7 +22,7 @@ def collect(rounds: Rounds, *, lasting: bool) -> dict[str, Any]:
     pending, outer, exchange = rounds.arrived(), rounds.outer, rounds.scheme.state_dict()
     # A loader asks for a state to overwrite, also after a failure.
     outer.reclaim(overwritten=lasting)
-    lends = lasting and exchange is None  # an exchange shares the residual, and knows no loan
+    lends = lasting and exchange is None  # an exchange would write into the shared residual
     vectors = outer.lend() if lends else outer.vectors
     state = {
         "settings": tuple(outer.settings),
@@ -47,13 +47,12 @@ def restore(rounds: Rounds, state: dict[str, Any]) -> None:
     rounds.scheme.load_state_dict(state["exchange"])
     rounds.scheme.trend = state.get("trend", NO_TREND)
     outer, saved = rounds.outer, Settings(*state["settings"])
-    if "residual" in state["vectors"] and "residual" not in outer.vectors:
-        continue_from(rounds, landed(rounds.replica, state))
-    elif saved._replace(fragments=outer.settings.fragments) == outer.settings:
+    fits = "residual" in outer.vectors or "residual" not in state["vectors"]
+    if fits and saved._replace(fragments=outer.settings.fragments) == outer.settings:
         outer.cut_into(saved.fragments)  # the next step follows `local_steps` again
         outer.load(state["vectors"], state["ahead"])
         rounds.pending = state["flight"] and PendingCollective.from_state(state["flight"])
-    elif not saved.streams:  # nothing is under way, so the parameters can stay
+    elif fits and not saved.streams:  # nothing is under way, so the parameters can stay
         outer.load(state["vectors"], state["ahead"] * len(outer.fragments))
     else:
         continue_from(rounds, landed(rounds.replica, state))

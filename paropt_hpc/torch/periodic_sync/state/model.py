@@ -38,15 +38,7 @@ def sharded_like(value: Any, like: Any) -> Any:
 
 
 class ModelState:
-    """Saves and restores the tensors of a model.
-
-    Attributes
-    ----------
-    base : dict
-        Checksums at the start of the frozen parameters that are saved only if they have changed.
-    """
-
-    _stores_frozen = False
+    """Saves and restores the tensors of a model."""
 
     def __init__(self, replica: Replica, save_frozen: bool | None) -> None:
         self._replica = replica
@@ -57,7 +49,7 @@ class ModelState:
         named = named_parameters(replica.model)
         self._frozen = {name: param for name, param in named.items() if param in frozen}
         base = {} if save_frozen else self._frozen | self._companions()
-        self.base = _checksums(base)
+        self.base = _checksums(base)  # these are saved only if they have changed since
 
     def frozen(self) -> dict[str, Tensor]:
         """Return this rank's frozen tensors, unless the user wants them left out; no copies."""

@@ -15,11 +15,11 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from paropt_hpc.errors import DataError
+from paropt_hpc.torch.optimizers import innermost, is_zero, parameters_of, state_of
 from paropt_hpc.torch.periodic_sync.pytree import converted, rekeyed
-from paropt_hpc.torch.periodic_sync.replica import Replica, innermost
+from paropt_hpc.torch.periodic_sync.replica import Replica
 from paropt_hpc.torch.periodic_sync.state.model import named_parameters, sharded_like
 from paropt_hpc.torch.periodic_sync.tensors import local
-from paropt_hpc.torch.zero_redundancy import is_zero, state_of
 
 _PARAMETER = "parameter"
 
@@ -112,9 +112,8 @@ class OptimizerState:
         }
         found = []
         for optimizer in self._replica.optimizers:
-            params = [param for group in optimizer.param_groups for param in group["params"]]
             own = {}
-            for param in params:
+            for param in parameters_of(optimizer):
                 own[names.setdefault(param, f"#{len(names)}")] = param
                 names[param] += "#"
             found.append((optimizer, own))

@@ -1,7 +1,8 @@
 """Collects the record of a rank, and restores it: on the same ranks, or on fewer or more."""
 
 import copy
-from typing import Any
+from collections.abc import Callable, Collection
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -22,6 +23,22 @@ from paropt_hpc.torch.periodic_sync.state.optimizers import OptimizerState
 from paropt_hpc.torch.periodic_sync.tensors import equalize
 
 Record = dict[str, Any]
+
+
+class Saved(NamedTuple):
+    """What a reader needs of a checkpoint in any format, whose checksums are right."""
+
+    roles: list[int]
+    read: Callable[[int], Record]  # the record of a rank
+    replicas: Collection[str] = ()  # the caller's objects that any rank can take from rank 0
+
+    def read_distinct(self, rank: int) -> Record:
+        """Return a record in which only rank 0 has the `replicas`."""
+        record = self.read(rank)
+        if rank and self.replicas:
+            others = record["others"].items()
+            record["others"] = {name: one for name, one in others if name not in self.replicas}
+        return record
 
 
 def check_roles(then: list[int], now: list[int]) -> None:
@@ -57,12 +74,10 @@ class Records:
     ) -> None:
         self.model, self.optimizers = ModelState(replica, save_frozen), OptimizerState(replica)
         self.roles, self.device = group.roles, replica.params[0].device
-        self._replica, self._group, self._rounds, self._arguments = (
-            replica,
-            group,
-            rounds,
-            arguments,
-        )
+        self._replica = replica
+        self._group = group
+        self._rounds = rounds
+        self._arguments = arguments
 
     def collect(self, steps: int, *, lasting: bool, with_frozen: bool = False) -> Record:
         """Return the record of this rank; if `lasting`, one that further steps do not change."""
@@ -143,12 +158,8 @@ class Records:
         replica, group = self._replica, self._group
         if total == 1:
             self.model.restore(records[0])
-            return OuterOptimizer(
-                replica.params,
-                replica.extents,
-                self._arguments.for_exchange(1),
-                torch.device("cpu"),
-            )
+            settings = self._arguments.for_exchange(1)
+            return OuterOptimizer(replica.params, replica.extents, settings, torch.device("cpu"))
         unsent = torch.zeros_like(records[0]["outer"]["vectors"]["common"])
         for record in reversed(records):
             self.model.restore(record)

@@ -13,12 +13,11 @@ from paropt_hpc.checkpointing.reshard_report import ReshardReport, warn_of_copie
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.torch import rng_state
+from paropt_hpc.torch.optimizers import is_zero, state_of
 from paropt_hpc.torch.periodic_sync.state.deduplication import Tensors, is_plain
 from paropt_hpc.torch.periodic_sync.state.folder import RecordFolder
-from paropt_hpc.torch.periodic_sync.state.record import Record, Records
-from paropt_hpc.torch.periodic_sync.state.saved import Saved
+from paropt_hpc.torch.periodic_sync.state.record import Record, Records, Saved
 from paropt_hpc.torch.reshard import Objects, of_averagers
-from paropt_hpc.torch.zero_redundancy import is_zero, state_of
 
 
 @dataclass
@@ -37,8 +36,7 @@ def save(
     others: Mapping[str, Stateful],
 ) -> None:
     """Write a checkpoint; collective."""
-    if folder.has_other_arguments(steps):
-        raise folder.stale_result()
+    folder.refuse_stale_result(steps)
     with comm.raise_on_all_ranks():
         check_stateful(others)
         record = records.collect(steps, lasting=False, with_frozen=True)
@@ -65,8 +63,7 @@ def load(
         ranks, total = records.sources(saved.roles)
         found = [records.check(saved.read(rank)) for rank in ([comm.rank] if same else ranks)]
         own = found[0]
-        if missing := others.keys() - own.get("others", {}).keys():
-            raise DataError(f"{path} has no {min(missing)}; name the objects that were saved")
+        check_saved(path, own, others)
         if not same and records.optimizers.are_sharded():
             for rank in range(len(saved.roles)):  # each has the state of some parameters
                 states = saved.read(rank)["optimizer"]["state"]
@@ -138,6 +135,12 @@ def restore_extras(own: Record, others: Mapping[str, Stateful], device: torch.de
     for name, other in others.items():
         other.load_state_dict(copy.deepcopy(own["others"][name]))
     rng_state.restore(own.get("random", {}), device)
+
+
+def check_saved(path: object, record: Record, others: Mapping[str, object]) -> None:
+    """Raise DataError for an object that a record lacks."""
+    if missing := others.keys() - record.get("others", {}).keys():
+        raise DataError(f"{path} has no {min(missing)}; name the objects that were saved")
 
 
 def check_stateful(others: Mapping[str, object]) -> None:

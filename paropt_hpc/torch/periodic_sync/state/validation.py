@@ -28,19 +28,14 @@ NOT_SAVED = (
 
 
 class StateValidator:
-    """The checks of one rank before a checkpoint.
-
-    Attributes
-    ----------
-    has_raised : bool
-        Whether the script has got a DivergenceError since the state was last found finite.
-    """
+    """The checks of one rank before a checkpoint."""
 
     def __init__(
         self, replica: Replica, group: ReplicaGroup, rounds: Rounds | None, records: Records
     ) -> None:
         self._replica, self._group, self._rounds, self._records = replica, group, rounds, records
-        self.has_raised = self._saves = self._warned = False
+        self.has_raised = False  # a DivergenceError, since the state was last found finite
+        self._saves = self._warned = False
         self._steps, self._has_seen_state = 0, False
         self._check_optimizers()
 
