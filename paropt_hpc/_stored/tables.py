@@ -41,7 +41,7 @@ class GuessingDelimited(Delimited):
 
 
 class DroppingSelection(Selection):
-    """Leaves out the columns that are in doubt."""
+    """Leaves out the ambiguous columns."""
 
     has_earlier_rules = True
 

@@ -178,9 +178,9 @@ class InPlace:
         if not _is_set_in_place(node.value):
             return lambda: deserialized(leaf(), node.value)
         self._places[id(node.value)][node.name] = leaf
-        return partial(self._revived, node)
+        return partial(self._deserialized, node)
 
-    def _revived(self, node: Node) -> Any:
+    def _deserialized(self, node: Node) -> Any:
         places = self._places[id(node.value)]
         holders = [name for name in places if name in self._holders] or list(places)
         own, first = places[node.name](), places[holders[0]]()

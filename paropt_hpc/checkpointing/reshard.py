@@ -84,14 +84,14 @@ class ReshardRules:
             return set()
         return set(self._merger.averaged(self._own | self._merger.within(self._whole)))
 
-    def lost(self, fates: ReshardReport, headers: list[dict[str, Any]]) -> set[str]:
-        """Return the values of single ranks that these `fates` would lose or blend."""
+    def lost(self, report: ReshardReport, headers: list[dict[str, Any]]) -> set[str]:
+        """Return the values of single ranks that would be lost or blended, by this `report`."""
         merger, run, losses = self._merger, self._run, self._losses
         if losses is None:
             return set()
         # A single saved rank continues as rank 0, but for its shards.
-        reset = fates.reset & self._own if merger.saved == 1 else fates.reset
-        averaged = union(self._comm, fates.averaged)
+        reset = report.reset & self._own if merger.saved == 1 else report.reset
+        averaged = union(self._comm, report.averaged)
         apart = set() if run.gossiped else losses.begun_apart(averaged, headers)
         is_training = run.averagers or losses.has_common_model()
         if not (is_training or losses.are_replicas(averaged - apart)):
@@ -106,7 +106,7 @@ class ReshardRules:
         }
         return apart | losses.of_shards(reset | ragged)
 
-    def fates(self, kept: Iterable[Node], means: set[str]) -> ReshardReport:
+    def report(self, kept: Iterable[Node], means: set[str]) -> ReshardReport:
         """Return what has become of the values, if this rank has kept these nodes."""
         merger = self._merger
         kept = list(kept)

@@ -154,7 +154,7 @@ class _Shared:
 
     def split(
         self,
-        everybody: Communicator,
+        all_ranks: Communicator,
         colors: tuple[int, ...],
         keys: tuple[int, ...],
         purpose: str = "",
@@ -162,8 +162,8 @@ class _Shared:
         """Return the communicator of the ranks that have the color of this one, for a purpose."""
         if len(set(colors)) == len(colors):
             return SerialCommunicator()
-        if (key := (everybody, colors, keys, purpose)) not in self._comms:
-            self._comms[key] = everybody.split(colors[everybody.rank], keys[everybody.rank])
+        if (key := (all_ranks, colors, keys, purpose)) not in self._comms:
+            self._comms[key] = all_ranks.split(colors[all_ranks.rank], keys[all_ranks.rank])
             interrupt_at_exit(self._comms[key])
         return self._comms[key]
 

@@ -26,7 +26,7 @@ from paropt_hpc.torch.periodic_sync.state.folder import Folders
 from paropt_hpc.torch.periodic_sync.state.record import Saved
 from paropt_hpc.torch.periodic_sync.state.validation import NOT_SAVED
 from paropt_hpc.torch.periodic_sync.sync import CheckpointHooks
-from paropt_hpc.torch.reshard import Objects, fingerprint, of_averagers
+from paropt_hpc.torch.reshard import Resharder, fingerprint, of_averagers
 
 _log = logging.getLogger(__name__)
 
@@ -34,7 +34,7 @@ _log = logging.getLogger(__name__)
 class Replicated:
     """Stands in for `PeriodicSync` where ranks take each step together on whole models."""
 
-    _account: resuming.LoadReport | None = None
+    _load_report: resuming.LoadReport | None = None
     _restored = ""  # the fingerprint of another run's checkpoint of step 0
 
     def __init__(self, others: Mapping[str, Stateful], ranks: Connection) -> None:
@@ -55,8 +55,8 @@ class Replicated:
     def hooks(self) -> CheckpointHooks:
         """Return what a `Checkpointer` needs beside the other members."""
         folder_at = partial(self._folders.at, self._ranks.comm)
-        set_account = partial(setattr, self, "_account")
-        return CheckpointHooks(self._ranks.when_idle, self._agree, folder_at, set_account)
+        set_load_report = partial(setattr, self, "_load_report")
+        return CheckpointHooks(self._ranks.when_idle, self._agree, folder_at, set_load_report)
 
     def replicas(self, others: Mapping[str, Stateful]) -> set[str]:
         """Return the objects that DDP keeps equal, but for buffers, and ZeRO's optimizers."""
@@ -119,14 +119,14 @@ class Replicated:
             own = _record_for(comm, saved, others)
             resuming.check_saved(path, own, others)
         plain = {k: one for k, one in others.items() if not isinstance(one, GradientCompression)}
-        account = self._account or resuming.LoadReport()
-        account.saved = saved
-        objects = Objects(comm, ranks, saved.read_distinct, plain, account.fates)
+        loaded = self._load_report or resuming.LoadReport()
+        loaded.saved = saved
+        objects = Resharder(comm, ranks, saved.read_distinct, plain, loaded.report)
         own["others"] |= objects.merged(own["others"])
         own["others"] |= of_averagers(comm, ranks, saved.read, others)
         if ranks != comm.size:
             own["random"] = rng_state.for_other_ranks(
-                comm, ranks, saved.read, self._device, account.fates
+                comm, ranks, saved.read, self._device, loaded.report
             )
         with comm.raise_on_all_ranks():
             resuming.restore_extras(own, others, self._device)

@@ -38,10 +38,10 @@ def of_averagers(comm: Communicator, saved: int, read: Read, others: Mapping[str
     return {name: state_for(others[name], comm, saved, partial(state, name)) for name in names}
 
 
-class Objects:
+class Resharder:
     """The objects of a `Checkpointer`, and what so many ranks have `saved` of them; collective.
 
-    `fates` gets the values that do not return as they were saved; it is complete on rank 0.
+    `report` gets the values that do not return as they were saved; it is complete on rank 0.
     """
 
     def __init__(
@@ -50,13 +50,13 @@ class Objects:
         saved: int,
         read: Read,
         others: Mapping[str, Any],
-        fates: ReshardReport,
+        report: ReshardReport,
     ) -> None:
         self._comm = comm
         self._saved = saved
         self._read = read
         self._others = others
-        self._fates = fates
+        self._report = report
         # Each has rules of its own for other ranks.
         apart = {name for name, one in others.items() if isinstance(one, Averager) or is_zero(one)}
         self._names = sorted(others.keys() - apart)
@@ -83,7 +83,7 @@ class Objects:
             new = _new_states(self._others, self._names)
             first = self._read(0)["others"]
         merger = self._merger(first, self._names, new)
-        self._fates.mixed = mixed_by_gossip(merger.leaves, headers)
+        self._report.mixed = mixed_by_gossip(merger.leaves, headers)
         return dict(taken.replaced(self._replacements(merger, taken, new, gossiped)))
 
     def name_differing_values(self) -> None:
@@ -94,7 +94,9 @@ class Objects:
             # The new values tell what is a shard, and what one rank would have had apart.
             asked = [name for name in names if self._saved == 1 or _has_arrays(last[name])]
             new = _new_states(self._others, asked)
-        self._fates.taken |= set(differing_values(self._merger({}, names, new), self._fates.reset))
+        self._report.taken |= set(
+            differing_values(self._merger({}, names, new), self._report.reset)
+        )
 
     def with_new_generators(self, own: States) -> States:
         """Return the states in which an added rank keeps its own generators."""
@@ -105,7 +107,7 @@ class Objects:
             names = [name for name in self._others if _generators(tree_of(own[name]))]
             new = _generators(_new_states(self._others, names))
             taken = tree_of({name: own[name] for name in names})
-        self._fates.repeated |= _names(_generators(taken)) - _names(new)
+        self._report.repeated |= _names(_generators(taken)) - _names(new)
         if not comm.gather_scalars(len(new)).any():
             return {}
 
@@ -117,7 +119,7 @@ class Objects:
 
         merger = Merger(comm, self._saved, read, leaves(new))
         values = {one.name: one.value for one in new if is_own_value(merger, one)}
-        self._fates.reset |= values.keys()
+        self._report.reset |= values.keys()
         return {} if comm.rank < self._saved else dict(taken.replaced(values))
 
     def _merger(self, first: States, names: list[str], new: Node) -> Merger:
@@ -164,11 +166,13 @@ class Objects:
         loose = _names(are_outside(of_added, lists)) | lists
         of_added = [one for one in of_added if one.name in loose or is_generator_state(one.value)]
 
-        fates = self._fates
-        fates.reset |= union(comm, _names(of_all + of_added))
-        fates.averaged |= means.keys()
-        fates.taken |= objects | set(differing_values(merger, fates.reset | fates.averaged, lists))
-        fates.repeated |= objects if comm.size > self._saved else set()
+        report = self._report
+        report.reset |= union(comm, _names(of_all + of_added))
+        report.averaged |= means.keys()
+        report.taken |= objects | set(
+            differing_values(merger, report.reset | report.averaged, lists)
+        )
+        report.repeated |= objects if comm.size > self._saved else set()
         values = {one.name: one.value for one in of_all + of_added * (comm.rank >= self._saved)}
         leaves = [one for one in taken.leaves() if one.name in means]
         return values | {one.name: deserialized(means[one.name], one.value) for one in leaves}

@@ -36,7 +36,7 @@ def for_other_ranks(
     saved: int,
     read: Callable[[int], Mapping[str, Any]],
     device: torch.device,
-    fates: ReshardReport,
+    report: ReshardReport,
 ) -> States:
     """Return the states that this rank continues; collective.
 
@@ -56,7 +56,7 @@ def for_other_ranks(
         if len(digests) > 1 or comm.size == 1:
             continues = comm.rank < saved
         elif not (continues := was_common) and digests != {_digest(None)}:
-            fates.reset.add(f"PyTorch's global generator on the {kind}")
+            report.reset.add(f"PyTorch's global generator on the {kind}")
         if continues and kind in shares[0]:
             found[kind] = shares[0][kind]
     return found

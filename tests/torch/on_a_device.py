@@ -15,7 +15,7 @@ sys.path.insert(0, str(Path(sys.argv[1], "fake")))
 from stand_in import DEVICE, counts
 
 from paropt_hpc.torch.compression import GradientCompression, ddp
-from paropt_hpc.torch.compression.checks import Advisor
+from paropt_hpc.torch.compression.checks import TrainingChecks
 from paropt_hpc.torch.compression.chunks import cut
 
 
@@ -34,7 +34,7 @@ def train(device, bits, tensors, steps=4):
     params = {torch.empty(20, 600 // tensors): str(number) for number in range(tensors)}
     state = GradientCompression(dist.group.WORLD, device, bits, start_steps=1)
     averager, named = state.averager, {name: one for one, name in params.items() if bits < 2}
-    assert averager.open(Advisor(averager.ranks, lambda: list(params), ""), named)
+    assert averager.open(TrainingChecks(averager.ranks, lambda: list(params), ""), named)
     averager.chunks = cut([{name: param.numel() for param, name in params.items()}])
     reducer, means = ddp.Reducer(state, params), []
     for step in range(steps):
@@ -53,7 +53,7 @@ def after_a_clipped_spike():
     param = torch.zeros(20, 600).to(DEVICE)
     state = GradientCompression(dist.group.WORLD, DEVICE, 1, start_steps=1)
     averager, optimizer = state.averager, torch.optim.SGD([param], foreach=False)
-    assert averager.open(Advisor(averager.ranks, lambda: [param], ""), {"0": param})
+    assert averager.open(TrainingChecks(averager.ranks, lambda: [param], ""), {"0": param})
     averager.chunks = cut([{"0": param.numel()}])
     reducer, norms = ddp.Reducer(state, {param: "0"}), []
     torch.manual_seed(dist.get_rank())

@@ -69,8 +69,8 @@ def test_the_state_leaves_a_device_that_lacks_room(monkeypatch, caplog):
 
 def test_only_the_vectors_that_a_caller_keeps_are_copied():
     rule = rule_of([torch.ones(5000)], 2)
-    residual, kept = rule.vectors["residual"], rule.lend()["common"][:9].detach()
-    rule.reclaim()
+    residual, kept = rule.vectors["residual"], rule.export()["common"][:9].detach()
+    rule.end_export()
     rule.vectors["common"].zero_()
     assert kept.all()
     assert rule.vectors["residual"] is residual

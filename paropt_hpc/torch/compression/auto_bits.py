@@ -153,7 +153,7 @@ def zeros_of(gradients: Tensor, group: dist.ProcessGroup, seed: int) -> list[Sam
     return [sample_of(as_array(gradients), seed)] if _may_skip_zeros(gradients, group) else []
 
 
-def time_link(everybody: Communicator, lane: Lane, device: torch.device) -> tuple[float, float]:
+def time_link(all_ranks: Communicator, lane: Lane, device: torch.device) -> tuple[float, float]:
     """Return latency and bandwidth of a rank while all send to their peers; collective."""
     nodes = lane.nodes
 
@@ -161,12 +161,12 @@ def time_link(everybody: Communicator, lane: Lane, device: torch.device) -> tupl
         each = total // (nodes.count - 1)
         buffers = torch.ones(1 + nodes.count, each, dtype=torch.uint8, device=device)
         own, *incoming = map(lane.view, buffers)
-        everybody.barrier()
+        all_ranks.barrier()
         began = time.perf_counter()
         if nodes.local_rank < nodes.shares:
             lane.start(lambda: lane.peers.swap([own] * nodes.count, incoming))
             lane.wait()
-        return float(everybody.gather_scalars(time.perf_counter() - began).max())
+        return float(all_ranks.gather_scalars(time.perf_counter() - began).max())
 
     latency = min(seconds(16 * lane.nodes.count) for _ in range(3))
     for total in _PROBE_BYTES:

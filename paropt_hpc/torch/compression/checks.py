@@ -19,7 +19,7 @@ _MIN_ACCUMULATED = 3  # passes for one step, from which the needless ones outwei
 _REPEATS = 3  # steps in a row with that many; a scaler skips some steps
 
 
-class Advisor:
+class TrainingChecks:
     """Watches the training of some parameters.
 
     `no_sync` tells how to accumulate gradients with a single exchange. `buffers` has the bytes of
@@ -46,7 +46,7 @@ class Advisor:
         self._lbfgs = self._muon = ""  # the names of such optimizers
         self._said: set[str] = set()
         self.knows_optimizers = False  # whether it has seen a step on them, and not on copies
-        optimizer_hooks.watch(self)
+        optimizer_hooks.register(self)
 
     def note(self, optimizer: Optimizer) -> None:
         """Note the step of any optimizer."""

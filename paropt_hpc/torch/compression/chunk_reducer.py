@@ -18,7 +18,7 @@ from paropt_hpc.exchange.quantized.quantizer import Passes, UncheckedPasses
 from paropt_hpc.torch.backend.process_group import ParoptProcessGroup
 from paropt_hpc.torch.compression import auto_bits, gpu, optimizer_hooks, streams
 from paropt_hpc.torch.compression.auto_bits import BitsTuner, ZeroMonitor, timings_of
-from paropt_hpc.torch.compression.checks import Advisor
+from paropt_hpc.torch.compression.checks import TrainingChecks
 from paropt_hpc.torch.compression.chunks import Chunk, cut
 from paropt_hpc.torch.compression.cuda.codec import KernelOperations
 from paropt_hpc.torch.compression.gradient_scale import Samples
@@ -42,7 +42,7 @@ class ChunkReducer:
         self.ranks, self.device, self._start_steps = ranks, device, start_steps
         self.trial = BitsTuner(device) if bits == "auto" else None  # until it has chosen
         self.bits: float = auto_bits.BITS if self.trial else bits
-        self.zero_watch: ZeroMonitor | None = None  # while only zeros keep "auto" at 32 bits
+        self.zero_monitor: ZeroMonitor | None = None  # while only zeros keep "auto" at 32 bits
         self.lanes: list[Lane] = []
         self.chunks: list[Chunk] = []
         self.unpadded_chunks: Callable[[], list[Chunk]] = list
@@ -68,15 +68,17 @@ class ChunkReducer:
     @property
     def sampler(self) -> BitsTuner | ZeroMonitor | None:
         """The one that wants to see the zeros of this step's gradients."""
-        watch = self.zero_watch
-        return watch if watch and watch.is_looking else self.timing
+        monitor = self.zero_monitor
+        return monitor if monitor and monitor.is_looking else self.timing
 
-    def open(self, advisor: Advisor, matrices: Mapping[str, Tensor], why_not: str = "") -> bool:
+    def open(
+        self, checks: TrainingChecks, matrices: Mapping[str, Tensor], why_not: str = ""
+    ) -> bool:
         """Make the lanes and return True, unless gradients stay uncompressed; collective.
 
         `matrices` are the parameters by name, if each rank has their whole gradients.
         """
-        ranks, self._advisor = self.ranks, advisor
+        ranks, self._checks = self.ranks, checks
         self._make_compressors({}, Operations(), matrices)
         if not why_not:
             self.check(self.bits)
@@ -93,9 +95,9 @@ class ChunkReducer:
             )
         else:
             self._open_device(matrices)
-        advisor.check_bits(self.bits, whitens=self._whitens())
+        checks.check_bits(self.bits, whitens=self._whitens())
         self.samples = Samples(matrices, self.device)
-        optimizer_hooks.watch(self)
+        optimizer_hooks.register(self)
         return True
 
     def note(self, optimizer: Optimizer) -> Callable[[], None] | None:
@@ -125,9 +127,9 @@ class ChunkReducer:
 
     def needs_8_bits(self) -> bool:
         """Return whether an optimizer needs 8 bits; after a resume, the state may have to tell."""
-        if self.zero_watch and not self._advisor.knows_optimizers:
-            return self.zero_watch.needed_8_bits
-        return bool(self._advisor.why_8_bits(whitens=self._whitens()))
+        if self.zero_monitor and not self._checks.knows_optimizers:
+            return self.zero_monitor.needed_8_bits
+        return bool(self._checks.why_8_bits(whitens=self._whitens()))
 
     def settle(self) -> None:
         """Wait for the Top-k entries that travel between two steps; all ranks have started them."""
@@ -139,7 +141,7 @@ class ChunkReducer:
         self.check(bits)
         self.settle()
         old, self.bits, self.trial = self.compressor, bits, None
-        self.zero_watch = None
+        self.zero_monitor = None
         if bits == WHOLE or self.compressor is not old:
             old.load_state_dict({})  # frees the memory
 
@@ -154,13 +156,13 @@ class ChunkReducer:
             resume, self.resume = self.resume, None
             resume()
         self.compressor.begin_step(self.chunks, self.bits)
-        if self.zero_watch is not None and self.zero_watch.begin_step():
-            self._reconsider(self.zero_watch)
+        if self.zero_monitor is not None and self.zero_monitor.begin_step():
+            self._reconsider(self.zero_monitor)
         if self.trial is not None and self.trial.begin_step():
             self._choose(self.trial)
-        self._advisor.begin_step(self._bytes_of_node)
+        self._checks.begin_step(self._bytes_of_node)
         if self.trial is None and self.bits not in EXACTING_STEPS:
-            self._advisor.check_bits(self.bits, whitens=self._whitens())
+            self._checks.check_bits(self.bits, whitens=self._whitens())
 
     def lane_of(self, chunk: Chunk) -> Lane:
         """Return the lane that averages a chunk."""
@@ -230,9 +232,9 @@ class ChunkReducer:
         sent = [(entries, itemsize) for entries, itemsize in sizes if itemsize]
         if not self.ranks.largest([bool(sent)])[0]:  # all modules are too small
             self.use(WHOLE)
-            self.zero_watch = ZeroMonitor() if self.ranks.are_all else None
+            self.zero_monitor = ZeroMonitor() if self.ranks.are_all else None
             return
-        steps, knows = self._steps(), self._advisor.knows_optimizers
+        steps, knows = self._steps(), self._checks.knows_optimizers
         if self.timing is None:
             self.use(max(auto_bits.BITS, min(steps)))
             self.ranks.say(auto_bits.choice(self.bits, steps[self.bits], knows_optimizers=knows))
@@ -240,8 +242,8 @@ class ChunkReducer:
         costs = self._costs(timed, sent, steps)
         self.use(self._best(costs))
         if self.bits == WHOLE and self._best(costs._replace(whole_share=1)) != WHOLE:
-            self.zero_watch = ZeroMonitor(self.ranks.largest(timings_of(costs)))
-        is_final = self.zero_watch is None
+            self.zero_monitor = ZeroMonitor(self.ranks.largest(timings_of(costs)))
+        is_final = self.zero_monitor is None
         self.ranks.say(
             auto_bits.explanation(costs, self.bits, knows_optimizers=knows, is_final=is_final)
         )
@@ -264,20 +266,20 @@ class ChunkReducer:
         """Return the harmless bits that reach a loss soonest, as rank 0 sees it; collective."""
         return int(self.ranks.agreeing().gather_scalars(costs.best(costs.harmless()))[0])
 
-    def _reconsider(self, watch: ZeroMonitor) -> None:
+    def _reconsider(self, monitor: ZeroMonitor) -> None:
         """Judge a look, and compress if the gradients have become dense for good; collective."""
-        has_gradients = bool(self.ranks.largest([watch.has_gradients])[0])
-        if (costs := watch.costs(self.ranks.nodes.count)) is None:
-            if watch.end_look(is_dense=has_gradients):
+        has_gradients = bool(self.ranks.largest([monitor.has_gradients])[0])
+        if (costs := monitor.costs(self.ranks.nodes.count)) is None:
+            if monitor.end_look(is_dense=has_gradients):
                 self.use(auto_bits.BITS)
                 self.trial = BitsTuner(self.device)
                 self.trial.overlaps = not streams.is_host(self.device)  # as always with FSDP2
             return
         steps = self._steps()
-        bits = self._best(costs._replace(steps=steps, whole_share=self._whole_share(watch.zeros)))
-        if watch.end_look(is_dense=has_gradients and bits != WHOLE):
+        bits = self._best(costs._replace(steps=steps, whole_share=self._whole_share(monitor.zeros)))
+        if monitor.end_look(is_dense=has_gradients and bits != WHOLE):
             self.use(bits)
             line = auto_bits.choice(
-                bits, steps[bits], knows_optimizers=self._advisor.knows_optimizers
+                bits, steps[bits], knows_optimizers=self._checks.knows_optimizers
             )
             self.ranks.say(f"the gradients have become dense; now {line}")

@@ -23,7 +23,7 @@ from paropt_hpc.compress import why_whole
 from paropt_hpc.exchange.choose_bits import WHOLE
 from paropt_hpc.torch import private_ddp_api
 from paropt_hpc.torch.backend.work import as_torch
-from paropt_hpc.torch.compression.checks import Advisor
+from paropt_hpc.torch.compression.checks import TrainingChecks
 from paropt_hpc.torch.compression.chunks import (
     MAX_ENTRIES,
     Chunk,
@@ -58,9 +58,9 @@ def attach(ddp: DistributedDataParallel, bits: Any, start_steps: int) -> Gradien
     averager, given = state.averager, Plan(ddp)
     names = given.names
     buffers = private_ddp_api.broadcast_buffers(ddp)
-    advisor = Advisor(averager.ranks, lambda: dense, _NO_SYNC, *buffers, ddp.module)
+    checks = TrainingChecks(averager.ranks, lambda: dense, _NO_SYNC, *buffers, ddp.module)
     too_small = why_whole(sum(one.numel() for one in dense), 2)
-    if averager.open(advisor, {names[one]: one for one in dense}, too_small):
+    if averager.open(checks, {names[one]: one for one in dense}, too_small):
         averager.top_k.holds = ddp.find_unused_parameters
         is_default = private_ddp_api.has_default_buckets(ddp)
         averager.unpadded_chunks = functools.partial(

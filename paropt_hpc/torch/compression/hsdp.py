@@ -19,7 +19,7 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.choose_bits import WHOLE
 from paropt_hpc.torch import private_ddp_api
 from paropt_hpc.torch.compression import streams
-from paropt_hpc.torch.compression.checks import Advisor
+from paropt_hpc.torch.compression.checks import TrainingChecks
 from paropt_hpc.torch.compression.chunks import MAX_ENTRIES, Chunk, Piece, cut
 from paropt_hpc.torch.compression.ddp import DTYPES
 from paropt_hpc.torch.compression.state import GradientCompression
@@ -45,10 +45,10 @@ def attach(model: nn.Module, sharded: dict[str, Any], bits: Any) -> GradientComp
     whole_job = max(one.parameter.device_mesh.size() for one in shards) == dist.get_world_size()
     state = GradientCompression(group, first.device, bits, dist.group.WORLD if whole_job else None)
     averager = state.averager
-    advisor = Advisor(
+    checks = TrainingChecks(
         averager.ranks, lambda: [one.parameter for one in shards], _NO_SYNC, model=model
     )
-    if averager.open(advisor, {}):
+    if averager.open(checks, {}):
         if averager.trial is not None:
             averager.trial.overlaps = not streams.is_host(first.device)
         alone = streams.new_group([dist.get_rank()], like=group, local=True)

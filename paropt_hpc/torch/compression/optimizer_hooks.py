@@ -1,4 +1,4 @@
-"""Shows the steps of all optimizers to those who watch: `compress_gradients` is given none."""
+"""Shows the steps of all optimizers to observers: `compress_gradients` is given none."""
 
 import functools
 import inspect
@@ -13,7 +13,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from paropt_hpc.torch.private_api import follow_step_pre_hooks
 
 
-class Watcher(Protocol):
+class Observer(Protocol):
     """Wants to know of the steps of optimizers."""
 
     def note(self, optimizer: Optimizer) -> Callable[[], None] | None:
@@ -24,13 +24,13 @@ class Watcher(Protocol):
         """
 
 
-_watchers: weakref.WeakSet[Watcher] = weakref.WeakSet()
+_observers: weakref.WeakSet[Observer] = weakref.WeakSet()
 
 
-def watch(watcher: Watcher) -> None:
-    """Show all later steps to a watcher, for as long as it lives."""
+def register(observer: Observer) -> None:
+    """Show all later steps to an observer, for as long as it lives."""
     _install_hook()
-    _watchers.add(watcher)
+    _observers.add(observer)
 
 
 def is_muon(optimizer: Optimizer, group: dict[str, Any]) -> bool:
@@ -63,8 +63,8 @@ def _install_hook() -> None:
 def _before_step(
     optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    for watcher in list(_watchers):
-        if call := watcher.note(optimizer):
+    for observer in list(_observers):
+        if call := observer.note(optimizer):
             call()
             if kwargs.get("closure") is not None:
                 kwargs = kwargs | {"closure": _followed_by(kwargs["closure"], call)}

@@ -33,7 +33,7 @@ from paropt_hpc.torch.private_api import keys_being_loaded
 
 # Version 1 does not say which pieces its chunks have; they follow from the model.
 # Version 2 has no late or held entries below 2 bits.
-# Version 3 has no watch on the zeros, so its choice of bits is final.
+# Version 3 does not monitor the zeros, so its choice of bits is final.
 _MIGRATIONS: dict[int, Any] = {1: lambda record: record | {"pieces": None}, 2: dict, 3: dict}
 _FORMAT = Format("state of compress_gradients", 4, _MIGRATIONS)
 
@@ -117,7 +117,7 @@ class GradientCompression:
 
     Every rank saves and loads its own, by ``torch.distributed.checkpoint``, by `Checkpointer`, or
     as a ``state_dict``. The same ranks then continue to the bit. Without it, or on other ranks,
-    the state starts afresh, as in the first step of a run.
+    the state starts anew, as in the first step of a run.
 
     Attributes
     ----------
@@ -181,14 +181,14 @@ class GradientCompression:
             return {}  # torch.distributed.checkpoint would demand a key that fewer ranks lack
         averager = self.averager
         averager.settle()
-        watch = averager.zero_watch
+        monitor = averager.zero_monitor
         record = self._loaded or {
             "bits": None if averager.trial or not averager.lanes else self.bits,
             "assigned": self._assigned,
             "layout": averager.ranks.layout(),
             "counters": (self.bytes_sent, self.seconds_waited),
             "pieces": _described(averager.chunks),
-            "zero watch": watch and watch.state_dict(needs_8_bits=averager.needs_8_bits()),
+            "zero watch": monitor and monitor.state_dict(needs_8_bits=averager.needs_8_bits()),
             **averager.compressor.state_dict(),
         }
         # torch.distributed.checkpoint stores a tuple whole, so its content may change.
@@ -224,7 +224,7 @@ class GradientCompression:
             averager.use(check_bits(bits if bits < 1 else int(bits)))
             self._assigned = bool(assigned)
             if bits == WHOLE and not assigned and ranks.are_all:
-                self.__resume_watch(record.get("zero watch"), fits=not lacks)
+                self.__resume_monitor(record.get("zero watch"), fits=not lacks)
             if averager.bits < auto_bits.BITS and not assigned:
                 noise = " and noise in gradients that are zero" * (averager.bits == 2)
                 ranks.say(
@@ -233,16 +233,16 @@ class GradientCompression:
                 )
         averager.load_state_dict({} if lacks else self._in_current_chunks(record))
 
-    def __resume_watch(self, state: dict[str, Any] | None, *, fits: bool) -> None:
+    def __resume_monitor(self, state: dict[str, Any] | None, *, fits: bool) -> None:
         """Keep looking at the zeros if the saved run did, also on added ranks; collective."""
         own = state["numbers"] if state else [0] * auto_bits.NUMBERS
         lacks, *numbers = self.averager.ranks.largest([not state, *own])
         if any(numbers):
-            watch = self.averager.zero_watch = auto_bits.ZeroMonitor.from_numbers(numbers)
+            monitor = self.averager.zero_monitor = auto_bits.ZeroMonitor.from_numbers(numbers)
             if state and fits and not lacks:
-                watch.load_look(state)
+                monitor.load_look(state)
             else:
-                watch.repeat_look()
+                monitor.repeat_look()
 
     def _fits(self, record: dict[str, Any]) -> bool:
         """Return whether the replicas have loaded states that belong together; collective.

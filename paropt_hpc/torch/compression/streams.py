@@ -122,12 +122,12 @@ def _padded(pieces: list[Any], padding: Any) -> list[Any]:
 class HostLane(Lane):
     """A thread that runs the fused kernels, and sends over MPI or gloo."""
 
-    def __init__(self, everybody: Communicator, nodes: Nodes, number: int) -> None:
+    def __init__(self, all_ranks: Communicator, nodes: Nodes, number: int) -> None:
         super().__init__(nodes)
         purpose = f"gradients {number}"
-        self._node = shared.split(everybody, nodes.leaders, nodes.local_ranks, purpose)
-        peers = shared.split(everybody, nodes.local_ranks, nodes.leaders, purpose)
-        self._node.timeout = peers.timeout = everybody.timeout
+        self._node = shared.split(all_ranks, nodes.leaders, nodes.local_ranks, purpose)
+        peers = shared.split(all_ranks, nodes.local_ranks, nodes.leaders, purpose)
+        self._node.timeout = peers.timeout = all_ranks.timeout
         self.peers = self._link = shared.link(peers, "compress_gradients", _POLL_SECONDS)
 
     def average(self, job: Job) -> int:
@@ -290,7 +290,7 @@ def is_host(device: torch.device) -> bool:
     return device.type == "cpu"
 
 
-def host_lanes(everybody: Communicator, nodes: Nodes) -> list[Lane]:
+def host_lanes(all_ranks: Communicator, nodes: Nodes) -> list[Lane]:
     """Return the lanes of a model on the host; collective."""
     shared.forget_destroyed()
-    return [HostLane(everybody, nodes, number) for number in range(_HOST_LANES)]
+    return [HostLane(all_ranks, nodes, number) for number in range(_HOST_LANES)]

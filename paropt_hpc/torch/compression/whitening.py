@@ -110,7 +110,7 @@ class MuonMatrices:
         self._seen: dict[str, bool] | None = None  # None once the ranks have decided
         self.whiteners: dict[str, Whitener] = {}
         self.load_state_dict({})
-        optimizer_hooks.watch(self)
+        optimizer_hooks.register(self)
 
     @property
     def is_searching(self) -> bool:

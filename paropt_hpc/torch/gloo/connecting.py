@@ -177,9 +177,9 @@ def connect(store: Store, rank: int, size: int, limit: timedelta, address: str |
     try:
         # torchrun's store outlives groups and restarts, and keeps their addresses.
         ranks = _Ranks(PrefixStore(f"paropt/{store.add(_COUNTER, 0)}", store), rank, size, limit)
-        address, doubt = _search(ranks) if address is None else (address, "")
+        address, obstacle = _search(ranks) if address is None else (address, "")
         # The probes may be too strict, since gloo needs only one direction between two ranks.
-        gloo, fault = _open(ranks, address, _BRIEFLY if doubt else limit)
+        gloo, fault = _open(ranks, address, _BRIEFLY if obstacle else limit)
         faults = ranks.gather("faults", fault)
         if rank == 0:
             store.add(_COUNTER, 1)
@@ -190,7 +190,7 @@ def connect(store: Store, rank: int, size: int, limit: timedelta, address: str |
     if any(faults):
         with contextlib.suppress(RuntimeError):  # the store may end with the first rank that raises
             ranks._replace(limit=_BRIEFLY).gather("informed", True)
-        cause = doubt or next(filter(None, faults))
+        cause = obstacle or next(filter(None, faults))
         raise RankFailed(f"the {size} ranks could not connect by gloo: {cause}; {_REMEDY}")
     return Connected(gloo, ranks.store, address)
 

@@ -22,7 +22,7 @@ from paropt_hpc.torch.backend import launcher
 from paropt_hpc.torch.hooks.parameter_groups import wrapper_in
 from paropt_hpc.torch.optimizers import parameters_of
 from paropt_hpc.torch.periodic_sync import PeriodicSync, Report
-from paropt_hpc.torch.periodic_sync.checks.error_hints import Remedies
+from paropt_hpc.torch.periodic_sync.checks.error_hints import ErrorHints
 from paropt_hpc.torch.periodic_sync.checks.watchdog import Watchdog
 from paropt_hpc.torch.periodic_sync.framework_sync import ManagedSync
 from paropt_hpc.torch.periodic_sync.parameter_edits import UnpicklesAsNothing
@@ -38,7 +38,7 @@ _AT_EVALUATION, _AT_EXPORT = 0.5, 0.2
 _MAX_REPEATS = 8  # steps of one optimizer after which the others count as unused
 
 
-class Stages:
+class UsedOptimizers:
     """An optimizer retires when another is prepared after it has been used.
 
     It returns with its next step. Unless the new one has taken its parameters over, it returns
@@ -53,7 +53,7 @@ class Stages:
     def add(self, models: Iterable[nn.Module], optimizers: Iterable[Optimizer]) -> None:
         """Note what the framework has prepared."""
         for model in models:
-            model.register_forward_pre_hook(_Wakes(self))
+            model.register_forward_pre_hook(_ForwardHook(self))
         if new := set(parameters_of(*(set(optimizers) - self._used))):
             self._replaced |= {one for one in self._used if new.intersection(parameters_of(one))}
             self._idle = self._used - self._replaced
@@ -75,17 +75,17 @@ class Stages:
         return self._replaced | self._idle
 
 
-class _Wakes(UnpicklesAsNothing):
-    def __init__(self, stages: Stages) -> None:
-        self._stages = weakref.ref(stages)
+class _ForwardHook(UnpicklesAsNothing):
+    def __init__(self, in_use: UsedOptimizers) -> None:
+        self._in_use = weakref.ref(in_use)
         self._eagerly = torch.compiler.disable(self._note)  # a compiled model would trace it
 
     def __call__(self, model: nn.Module, _: object) -> None:
         self._eagerly(model)
 
     def _note(self, model: nn.Module) -> None:
-        if torch.is_grad_enabled() and (stages := self._stages()) is not None:
-            stages.note_forward(model)
+        if torch.is_grad_enabled() and (in_use := self._in_use()) is not None:
+            in_use.note_forward(model)
 
 
 def around(owner: object, name: str) -> Callable[[Call], None]:
@@ -123,7 +123,7 @@ class Driver:
     """
 
     def __init__(
-        self, framework: Any, options: dict[str, Any], remedies: Remedies, *, knows_end: bool
+        self, framework: Any, options: dict[str, Any], remedies: ErrorHints, *, knows_end: bool
     ) -> None:
         known = inspect.signature(PeriodicSync).parameters.keys() - {"model", "optimizer", "group"}
         if unknown := options.keys() - known:
@@ -142,7 +142,7 @@ class Driver:
         self._models: list[nn.Module] = []
         self._optimizers: list[Optimizer] = []
         self._stepped: collections.Counter[Optimizer] = collections.Counter()
-        self._stages = Stages()
+        self._in_use = UsedOptimizers()
         self._without_optimizer: Watchdog | None = None
         self._report = self._earlier = Report(0, 0, 0, 0.0, 0.0)
 
@@ -187,7 +187,7 @@ class Driver:
         self._sync = self._without_optimizer = None
         self._models = list(dict.fromkeys(self._models + models))
         self._optimizers = list(dict.fromkeys(self._optimizers + optimizers))
-        self._stages.add(models, optimizers)
+        self._in_use.add(models, optimizers)
         if self._models and dist.is_initialized():
             self._start()
 
@@ -217,7 +217,7 @@ class Driver:
         """Forget models and optimizers, and free the state; local."""
         self.report()
         self._sync = self._without_optimizer = None
-        self._models, self._optimizers, self._stages = [], [], Stages()
+        self._models, self._optimizers, self._in_use = [], [], UsedOptimizers()
         self._stepped.clear()
 
     def step(self) -> None:
@@ -235,8 +235,8 @@ class Driver:
         """
         optimizer = _unwrapped(optimizer)
         self._stepped[optimizer] += 1
-        self._stages.note_step(optimizer)
-        awaited = set(self._optimizers) - self._stages.retired()
+        self._in_use.note_step(optimizer)
+        awaited = set(self._optimizers) - self._in_use.retired()
         if awaited <= self._stepped.keys() or self._stepped[optimizer] == _MAX_REPEATS:
             self.step()
         return not self._stepped

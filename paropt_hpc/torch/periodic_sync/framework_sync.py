@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.distributed.checkpoint.stateful import Stateful
 from torch.optim import Optimizer
 
-from paropt_hpc.torch.periodic_sync.checks.error_hints import Remedies
+from paropt_hpc.torch.periodic_sync.checks.error_hints import ErrorHints
 from paropt_hpc.torch.periodic_sync.collective import Flag
 from paropt_hpc.torch.periodic_sync.pytree import converted
 from paropt_hpc.torch.periodic_sync.settings import DENSITY
@@ -52,7 +52,11 @@ class ManagedSync(PeriodicSync):
     """For ranks that all take the same steps; methods are collective."""
 
     def __init__(
-        self, model: nn.Module, optimizers: Iterable[Optimizer], remedies: Remedies, **options: Any
+        self,
+        model: nn.Module,
+        optimizers: Iterable[Optimizer],
+        remedies: ErrorHints,
+        **options: Any,
     ) -> None:
         self._remedies = remedies
         super().__init__(model, optimizers, **options)
@@ -74,7 +78,7 @@ class ManagedSync(PeriodicSync):
     def expect_saves(self) -> None:
         """Refuse optimizers that could not be resumed, as early as possible; local."""
         if self.exchanges:
-            self._fitness.expect_saves()
+            self._validator.expect_saves()
 
     def has_missed_steps(self) -> bool:
         """Return whether the model has trained since the last `step`; local."""

@@ -84,7 +84,7 @@ class OuterOptimizer:
         self._extents = extents
         self.written: set[int] = set()  # the tensors that have been changed; the caller clears it
         self._offsets = [0, *itertools.accumulate(extent.size for extent in extents)]
-        self._lent: dict[str, CopyOnKeep] = {}
+        self._exported: dict[str, CopyOnKeep] = {}
         self._damaged = False
         self._masked: dict[int, int] | None = None
         wide = any(param.dtype is torch.float64 for param in params)
@@ -249,28 +249,28 @@ class OuterOptimizer:
             self._masked = {at: int(n) for at, n in enumerate(transfers.to_host(counts)) if n}
         return self._masked
 
-    def lend(self) -> dict[str, Tensor]:
-        """Return the vectors for the caller to keep; call `reclaim` before they change again."""
+    def export(self) -> dict[str, Tensor]:
+        """Return the vectors for the caller to keep; call `end_export` before they change again."""
         if self.device != transfers.HOST:  # a second state might not fit on the device
             return {name: vector.cpu() for name, vector in self.vectors.items()}
-        self._lent = {name: CopyOnKeep(vector) for name, vector in self.vectors.items()}
-        return {name: loan.tensor for name, loan in self._lent.items()}
+        self._exported = {name: CopyOnKeep(vector) for name, vector in self.vectors.items()}
+        return {name: one.tensor for name, one in self._exported.items()}
 
-    def reclaim(self, *, overwritten: bool = False) -> None:
-        """Stop sharing memory with `lend`'s result; with `overwritten` no values matter."""
-        self._damaged |= any(loan.was_overwritten() for loan in self._lent.values())
+    def end_export(self, *, overwritten: bool = False) -> None:
+        """Stop sharing memory with `export`'s result; with `overwritten` no values matter."""
+        self._damaged |= any(one.was_overwritten() for one in self._exported.values())
         if self._damaged and not overwritten:
             raise DataError(
                 "the result of state_dict() was overwritten but not loaded; load a checkpoint, "
                 "or create a new PeriodicSync"
             )
-        for name in list(self._lent):
+        for name in list(self._exported):
             self._views.clear()
-            self.vectors[name] = self._lent.pop(name).end()
+            self.vectors[name] = self._exported.pop(name).end()
 
     def load(self, vectors: dict[str, Any], ahead: Sequence[float]) -> None:
         """Copy saved vectors; those that are missing become zero."""
-        self.reclaim(overwritten=True)
+        self.end_export(overwritten=True)
         for name, vector in self.vectors.items():
             vector.copy_(vectors[name]) if name in vectors else vector.zero_()
         self.ahead, self._damaged, self._masked = list(ahead), False, None

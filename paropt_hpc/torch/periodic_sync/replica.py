@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch import private_api
 from paropt_hpc.torch.optimizers import parameters_of
-from paropt_hpc.torch.periodic_sync.checks.error_hints import Remedies
+from paropt_hpc.torch.periodic_sync.checks.error_hints import ErrorHints
 from paropt_hpc.torch.periodic_sync.checks.finiteness import Finiteness
 from paropt_hpc.torch.periodic_sync.device import transfers
 from paropt_hpc.torch.periodic_sync.fragments import Extent
@@ -47,7 +47,7 @@ class Replica:
     """
 
     def __init__(
-        self, model: nn.Module, optimizers: Sequence[Optimizer], remedies: Remedies
+        self, model: nn.Module, optimizers: Sequence[Optimizer], remedies: ErrorHints
     ) -> None:
         self.remedies = remedies
         self.group, model = _unwrapped(model)

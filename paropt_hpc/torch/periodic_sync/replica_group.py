@@ -43,22 +43,22 @@ class ReplicaGroup:
     the same place in all groups, and `link` leads to them unless this rank exchanges nothing.
     """
 
-    def __init__(self, everybody: Communicator, replica: Replica) -> None:
+    def __init__(self, all_ranks: Communicator, replica: Replica) -> None:
         group = replica.group
         members = [dist.get_rank()] if group is None else dist.get_process_group_ranks(group)
         own = members[0], members.index(dist.get_rank()), len(members)
         firsts, places, sizes = zip(
-            *everybody.gather_vectors(own).astype(int).tolist(), strict=True
+            *all_ranks.gather_vectors(own).astype(int).tolist(), strict=True
         )
-        _check_groups(everybody, replica, firsts, sizes)
+        _check_groups(all_ranks, replica, firsts, sizes)
         self.number, self.count = sorted(set(firsts)).index(members[0]), len(set(firsts))
         self.roles = [place if replica.sharded or place == 0 else FOLLOWER for place in places]
-        self.role = self.roles[everybody.rank]
+        self.role = self.roles[all_ranks.rank]
         shared.forget_destroyed()
-        self.comm = shared.split(everybody, firsts, places)
-        self.peers = shared.split(everybody, places, firsts)
+        self.comm = shared.split(all_ranks, firsts, places)
+        self.peers = shared.split(all_ranks, places, firsts)
         self.link = shared.link(self.peers) if self.role != FOLLOWER and self.count > 1 else None
-        self.comm.timeout = self.peers.timeout = everybody.timeout
+        self.comm.timeout = self.peers.timeout = all_ranks.timeout
         self._replica, self._sample = replica, Sample(replica.params)
         self._follows = self.comm.size > 1 and self.count > 1 and not replica.sharded
 
@@ -89,10 +89,10 @@ class ReplicaGroup:
 
 
 def _check_groups(
-    everybody: Communicator, replica: Replica, firsts: tuple[int, ...], sizes: tuple[int, ...]
+    all_ranks: Communicator, replica: Replica, firsts: tuple[int, ...], sizes: tuple[int, ...]
 ) -> None:
     text = ""
-    if len(set(firsts)) == 1 < everybody.shape.nodes:
+    if len(set(firsts)) == 1 < all_ranks.shape.nodes:
         text = (
             "fully_shard over all ranks sends whole gradients between nodes; pass it "
             "mesh=DeviceMesh.from_group(node_group(), device_type)"

@@ -235,7 +235,7 @@ class Rounds:
         self.edits.accept()  # the step may call that of a base class, which reports again
 
     def _notice_edits(self) -> None:
-        self.outer.reclaim()
+        self.outer.end_export()
         replaced = self.edits.replaced()
         if replaced:
             self._own = None

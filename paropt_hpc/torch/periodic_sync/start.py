@@ -30,16 +30,16 @@ _ROOM = 33
 
 
 def start(
-    everybody: Communicator,
+    all_ranks: Communicator,
     replica: Replica,
     arguments: Arguments,
     device: str | torch.device | None,
 ) -> tuple[ReplicaGroup, Rounds | None]:
     """Return the group of this rank, and its rounds if it exchanges with others; collective."""
-    check_agreement(everybody, {})
+    check_agreement(all_ranks, {})
     entries = sum(extent.whole for extent in replica.extents)
-    own = arguments.local_steps, arguments.completed(entries, everybody.size), replica.description()
-    if len(set(everybody.gather_scalars(digest(own)))) > 1:
+    own = arguments.local_steps, arguments.completed(entries, all_ranks.size), replica.description()
+    if len(set(all_ranks.gather_scalars(digest(own)))) > 1:
         raise on_every_rank(
             ConfigError("the ranks have different models or settings; make them equal")
         )
@@ -47,7 +47,7 @@ def start(
         raise ConfigError(
             f"an exchange works on the host, got state_device={device}; leave one out"
         )
-    group, tensors = ReplicaGroup(everybody, replica), replica.trained() | replica.untrained()
+    group, tensors = ReplicaGroup(all_ranks, replica), replica.trained() | replica.untrained()
     if group.link is not None:
         group.link.wait()
         equalize(group.peers, tensors, replica.caches())
@@ -65,7 +65,7 @@ def start(
     scheme = Streaming(outer, meter) if exchange is None else Averaging(outer, meter, exchange)
     lag = arguments.local_steps * (1 + settings.ahead**2 / scheme.density)
     rounds = Rounds(replica, outer, meter, scheme, lag)
-    if everybody.rank == 0:
+    if all_ranks.rank == 0:
         _announce(rounds, arguments)
     return group, rounds
 

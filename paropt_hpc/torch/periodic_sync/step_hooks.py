@@ -18,10 +18,10 @@ from paropt_hpc.torch.periodic_sync.rounds import Rounds
 from paropt_hpc.torch.periodic_sync.tensors import is_capturing
 
 # An optimizer reports to its latest watcher only, and does not keep it alive.
-_watchers: weakref.WeakKeyDictionary[Optimizer, "weakref.ref[Steps]"] = weakref.WeakKeyDictionary()
+_watchers = weakref.WeakKeyDictionary[Optimizer, "weakref.ref[StepHooks]"]()
 
 
-class Steps:
+class StepHooks:
     """Watches the optimizers of a rank whose replica group has peers; not every rank has rounds."""
 
     def __init__(
@@ -88,7 +88,7 @@ def _remove(handles: list[RemovableHandle]) -> None:
 class _BeforeForward(UnpicklesAsNothing):
     """Looks for edits on a device now, while its queue is empty, and not in the optimizer."""
 
-    def __init__(self, steps: Steps) -> None:
+    def __init__(self, steps: StepHooks) -> None:
         self._steps = weakref.ref(steps)
 
     def __call__(self, *_: object) -> None:

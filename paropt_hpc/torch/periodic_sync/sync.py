@@ -27,7 +27,7 @@ from paropt_hpc.exchange import Exchange
 from paropt_hpc.torch.backend.work import as_torch
 from paropt_hpc.torch.connection import connect
 from paropt_hpc.torch.periodic_sync.checks import finiteness
-from paropt_hpc.torch.periodic_sync.checks.error_hints import Remedies
+from paropt_hpc.torch.periodic_sync.checks.error_hints import ErrorHints
 from paropt_hpc.torch.periodic_sync.checks.hidden_traffic import HiddenDDP, HiddenTraffic
 from paropt_hpc.torch.periodic_sync.checks.watchdog import Watchdog
 from paropt_hpc.torch.periodic_sync.collective import Flag
@@ -40,7 +40,7 @@ from paropt_hpc.torch.periodic_sync.state.folder import Folders, RecordFolder
 from paropt_hpc.torch.periodic_sync.state.layout import Layout, record_of
 from paropt_hpc.torch.periodic_sync.state.record import Records
 from paropt_hpc.torch.periodic_sync.state.validation import StateValidator
-from paropt_hpc.torch.periodic_sync.step_hooks import Steps
+from paropt_hpc.torch.periodic_sync.step_hooks import StepHooks
 
 
 class PeriodicSync:
@@ -155,9 +155,9 @@ class PeriodicSync:
         print(sync.report())
     """
 
-    _remedies = Remedies()
+    _remedies = ErrorHints()
 
-    _account: resuming.LoadReport | None = None  # set while a Checkpointer loads
+    _load_report: resuming.LoadReport | None = None  # set while a Checkpointer loads
 
     @whole_numbers
     def __init__(
@@ -192,15 +192,15 @@ class PeriodicSync:
         self._records = Records(self._replica, self._group, self._rounds, arguments, save_frozen)
         self._layout = Layout(self._records, self._rounds)
         self._folders = Folders()
-        self._fitness = StateValidator(self._replica, self._group, self._rounds, self._records)
-        self._start_guards(list(model) if isinstance(model, Models) else [model], group)
+        self._validator = StateValidator(self._replica, self._group, self._rounds, self._records)
+        self._start_checks(list(model) if isinstance(model, Models) else [model], group)
 
-    def _start_guards(self, models: list[nn.Module], group: dist.ProcessGroup | None) -> None:
+    def _start_checks(self, models: list[nn.Module], group: dist.ProcessGroup | None) -> None:
         replica, comm = self._replica, self._ranks.comm
         self._watchdog = self._hooks = self._hidden = self._traffic = None
         if self._group.count > 1:
             self._watchdog = Watchdog(replica.params, self._remedies)
-            self._hooks = Steps(models, replica.optimizers, self._rounds, self._watchdog)
+            self._hooks = StepHooks(models, replica.optimizers, self._rounds, self._watchdog)
         if comm.shape.nodes > 1:
             ranks = dist.get_process_group_ranks(dist.group.WORLD if group is None else group)
             self._hidden = HiddenDDP(replica.params, ranks)
@@ -228,7 +228,7 @@ class PeriodicSync:
                 self._rounds.step(math.ceil(self.local_steps))
             elif self.steps % self.local_steps < 1:
                 self._check_alone()
-        self._fitness.after_step()
+        self._validator.after_step()
         if self._traffic:
             self._traffic.step(self.bytes_sent)
 
@@ -342,10 +342,10 @@ class PeriodicSync:
         with self._working():
             comm = self._ranks.when_idle()
             with comm.raise_on_all_ranks():
-                self._fitness.expect_saves()
+                self._validator.expect_saves()
                 resuming.check_stateful(others)
             load = partial(resuming.load, comm, self._records, folder, others)
-            steps = self._folders.at(comm, folder).read(partial(load, account=self._account))
+            steps = self._folders.at(comm, folder).read(partial(load, account=self._load_report))
         if steps is not None:
             self.steps = steps
         elif not missing_ok:
@@ -365,7 +365,7 @@ class PeriodicSync:
             returned.
         """
         with self._working():
-            self._fitness.check_state_dict(self._ranks.when_idle)
+            self._validator.check_state_dict(self._ranks.when_idle)
             record = self._records.collect(self.steps, lasting=True)
             return self._layout.arrange(record, self._ranks.comm.rank)
 
@@ -397,7 +397,7 @@ class PeriodicSync:
             except (CollectiveTimeout, RankFailed) as error:
                 raise as_torch(error) from error
             except DivergenceError:
-                self._fitness.has_raised = True
+                self._validator.has_raised = True
                 raise
 
     @contextlib.contextmanager
@@ -422,7 +422,7 @@ class PeriodicSync:
     def _check_fit_to_save(self, others: Mapping[str, object]) -> None:
         self._check_all_pause()
         with self._working():
-            self._fitness.check_all(self._ranks.when_idle(), others)
+            self._validator.check_all(self._ranks.when_idle(), others)
 
     def _check_alone(self) -> None:
         """Look for divergence where no exchange does."""
@@ -433,22 +433,24 @@ class PeriodicSync:
 class CheckpointHooks(NamedTuple):
     """What a `Checkpointer` needs of a training, beside its ``steps``, ``save`` and ``load``."""
 
-    everybody: Callable[[], Communicator]  # once the user's collectives on it have ended
+    all_ranks: Callable[[], Communicator]  # once the user's collectives on it have ended
     agree: Callable[[Flag], Flag]
     folder_at: Callable[[Path], RecordFolder]
-    set_account: Callable[[resuming.LoadReport | None], None]  # in which loads note what they do
+    set_load_report: Callable[
+        [resuming.LoadReport | None], None
+    ]  # in which loads note what they do
     frozen: Callable[[], dict[Any, torch.Tensor]] = dict
     expect_stop: Callable[[], object] = bool
 
 
 def checkpoint_hooks(sync: PeriodicSync) -> CheckpointHooks:
     """Tell it that saves will follow, and return its hooks."""
-    sync._fitness.expect_saves()
+    sync._validator.expect_saves()
     return CheckpointHooks(
         sync._ranks.when_idle,
         sync._agree,
         partial(sync._folders.at, sync._ranks.comm),
-        partial(setattr, sync, "_account"),
+        partial(setattr, sync, "_load_report"),
         partial(resuming.frozen_in, sync._records),
         sync._watchdog.expect_unequal_end if sync._watchdog else bool,
     )

@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 
-class Remedies(NamedTuple):
+class ErrorHints(NamedTuple):
     """Each completes a message; the defaults are for a loop of one's own."""
 
     no_exchange: str = "call sync.step() after each optimizer.step()"
@@ -12,7 +12,7 @@ class Remedies(NamedTuple):
     few_bits: str = "compress_gradients(DistributedDataParallel(model)) in place of PeriodicSync"
 
 
-def in_framework(name: str, *remedies: str) -> Remedies:
+def in_framework(name: str, *remedies: str) -> ErrorHints:
     """Return the first three remedies, and the last for the object of this `name`."""
     few_bits = f"compress_gradients({name}) in place of use_periodic_sync"
-    return Remedies(*remedies)._replace(few_bits=few_bits)
+    return ErrorHints(*remedies)._replace(few_bits=few_bits)

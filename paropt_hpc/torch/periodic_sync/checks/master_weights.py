@@ -2,7 +2,7 @@
 
 Right programs take arrivals back too: an arrival removes a part of a rank's own steps, which
 momentum, unequal data or an oscillation then repeat. So that only raises a suspicion, which a
-`_Trial` settles. A copy that is out of sight shows in steps far longer than the usual ones.
+`_Probe` settles. A copy that is out of sight shows in steps far longer than the usual ones.
 All entries count alike, since a loop may rightly overwrite or mask some of its parameters.
 """
 
@@ -41,7 +41,7 @@ class MasterWeights:
             one for one in map(innermost, optimizers) if takes_step_hooks(one) and not is_zero(one)
         ]
         self._param, self._edits = max(params, key=lambda one: one.numel()), edits
-        self._trial: _Trial | None = None
+        self._trial: _Probe | None = None
         self._trials_left = _TRIALS
         self._is_suspect = self._is_proven = False
 
@@ -53,7 +53,7 @@ class MasterWeights:
             self._is_proven |= trial.has_overwritten
         self._trial = None
         if self._is_suspect and self._trials_left and not self._is_proven and self._holder:
-            self._trial = _Trial(self._holder, self._param, self._edits)
+            self._trial = _Probe(self._holder, self._param, self._edits)
 
     def share_undone(self, arrival: Tensor, step: Tensor, last_step: Tensor) -> Tensor:
         """Return the share of a far arrival that the next step has undone, `PROVEN`, or NaN."""
@@ -73,7 +73,7 @@ class MasterWeights:
         return next((one for one in self._optimizers if _copies(one, self._param, values)), None)
 
 
-class _Trial:
+class _Probe:
     """Halves one weight during a step whose optimizer has not yet copied the last arrival.
 
     An optimizer that reads the parameters goes on from the halved weight. One that writes its copy

@@ -22,7 +22,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from paropt_hpc.errors import ConfigError, on_every_rank
-from paropt_hpc.torch.periodic_sync.checks.error_hints import Remedies
+from paropt_hpc.torch.periodic_sync.checks.error_hints import ErrorHints
 from paropt_hpc.torch.periodic_sync.checks.master_weights import PROVEN, MasterWeights
 from paropt_hpc.torch.periodic_sync.device import transfers
 
@@ -51,7 +51,7 @@ class Sketch:
         sample: Tensor,
         lag: float,
         masters: MasterWeights,
-        remedies: Remedies,
+        remedies: ErrorHints,
         *,
         speaks: bool,
     ) -> None:

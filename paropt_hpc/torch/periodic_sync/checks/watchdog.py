@@ -18,7 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.torch.periodic_sync.checks.error_hints import Remedies
+from paropt_hpc.torch.periodic_sync.checks.error_hints import ErrorHints
 from paropt_hpc.torch.periodic_sync.parameter_edits import Sample
 from paropt_hpc.torch.periodic_sync.tensors import is_capturing
 
@@ -41,7 +41,7 @@ class Watchdog:
     """
 
     def __init__(
-        self, params: Sequence[Tensor], remedies: Remedies, *, strict: bool = False
+        self, params: Sequence[Tensor], remedies: ErrorHints, *, strict: bool = False
     ) -> None:
         self._sample, self._remedies, self._strict = Sample(params), remedies, strict
         self._speaks, self._key, self._warned = dist.get_rank() == 0, id(params[0]), False

@@ -21,9 +21,9 @@ def collect(rounds: Rounds, *, lasting: bool) -> dict[str, Any]:
     """Return the state; if `lasting`, one that further steps do not change."""
     pending, outer, exchange = rounds.arrived(), rounds.outer, rounds.scheme.state_dict()
     # A loader asks for a state to overwrite, also after a failure.
-    outer.reclaim(overwritten=lasting)
-    lends = lasting and exchange is None  # an exchange would write into the shared residual
-    vectors = outer.lend() if lends else outer.vectors
+    outer.end_export(overwritten=lasting)
+    exports = lasting and exchange is None  # an exchange would write into the shared residual
+    vectors = outer.export() if exports else outer.vectors
     state = {
         "settings": tuple(outer.settings),
         "vectors": {name: one for name, one in vectors.items() if pending or name != "snapshot"},
@@ -35,7 +35,7 @@ def collect(rounds: Rounds, *, lasting: bool) -> dict[str, Any]:
         "exchange": exchange,
         "trend": list(rounds.scheme.trend),
     }
-    return copy.deepcopy(state) if lasting and not lends else state
+    return copy.deepcopy(state) if lasting and not exports else state
 
 
 def restore(rounds: Rounds, state: dict[str, Any]) -> None:
@@ -55,11 +55,11 @@ def restore(rounds: Rounds, state: dict[str, Any]) -> None:
     elif fits and not saved.streams:  # nothing is under way, so the parameters can stay
         outer.load(state["vectors"], state["ahead"] * len(outer.fragments))
     else:
-        continue_from(rounds, landed(rounds.replica, state))
+        continue_from(rounds, with_all_applied(rounds.replica, state))
     rounds.edits.load_state_dict(state["edits"])
 
 
-def landed(replica: Replica, state: dict[str, Any]) -> OuterOptimizer:
+def with_all_applied(replica: Replica, state: dict[str, Any]) -> OuterOptimizer:
     """Return a saved optimizer with its messages applied, and all that is unsent in its residual.
 
     The model must hold the parameters that were saved with it; they are changed.
@@ -75,7 +75,7 @@ def landed(replica: Replica, state: dict[str, Any]) -> OuterOptimizer:
 
 
 def continue_from(rounds: Rounds, saved: OuterOptimizer) -> None:
-    """Take over the vectors of a `landed` optimizer that has other settings."""
+    """Take over the vectors of a result of `with_all_applied` that has other settings."""
     outer = rounds.outer
     saved.vectors.pop("snapshot", None)
     outer.load(saved.vectors, [0.0] * len(outer.fragments))

@@ -163,7 +163,7 @@ class Records:
         unsent = torch.zeros_like(records[0]["outer"]["vectors"]["common"])
         for record in reversed(records):
             self.model.restore(record)
-            merged = exchange_state.landed(replica, record["outer"])
+            merged = exchange_state.with_all_applied(replica, record["outer"])
             if group.number < total:  # further groups only repeat a record
                 unsent += merged.vectors["residual"]
         group.peers.allreduce(as_array(unsent))

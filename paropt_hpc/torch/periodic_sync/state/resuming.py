@@ -17,7 +17,7 @@ from paropt_hpc.torch.optimizers import is_zero, state_of
 from paropt_hpc.torch.periodic_sync.state.deduplication import Tensors, is_plain
 from paropt_hpc.torch.periodic_sync.state.folder import RecordFolder
 from paropt_hpc.torch.periodic_sync.state.record import Record, Records, Saved
-from paropt_hpc.torch.reshard import Objects, of_averagers
+from paropt_hpc.torch.reshard import Resharder, of_averagers
 
 
 @dataclass
@@ -25,7 +25,7 @@ class LoadReport:
     """What a load has found and done, for a `Checkpointer` to tell the user."""
 
     saved: Saved | None = None
-    fates: ReshardReport = field(default_factory=ReshardReport)
+    report: ReshardReport = field(default_factory=ReshardReport)
 
 
 def save(
@@ -51,11 +51,11 @@ def load(
     path: object,
     others: Mapping[str, Stateful],
     saved: Saved,
-    account: LoadReport | None = None,
+    loaded: LoadReport | None = None,
 ) -> int:
     """Restore a checkpoint and return its steps; collective.
 
-    Nothing changes until every rank has read and checked its records. An `account` is filled in, in
+    Nothing changes until every rank has read and checked its records. `loaded` is filled in, in
     place of a warning.
     """
     same = saved.roles == records.roles
@@ -71,18 +71,18 @@ def load(
         states = own.get("others", {})
         if not same:
             join_shares(saved, states, others)
-    fates = account.fates if account else ReshardReport()
-    objects = Objects(comm, len(saved.roles), saved.read, others, fates)
+    report = loaded.report if loaded else ReshardReport()
+    objects = Resharder(comm, len(saved.roles), saved.read, others, report)
     states |= objects.with_new_generators(states)
     if not same:
         objects.name_differing_values()
-    if account:
-        account.saved = saved
+    if loaded:
+        loaded.saved = saved
         if not same and total > 1:
-            fates.averaged.add("the model of PeriodicSync")
-            fates.taken.add("the optimizers of PeriodicSync")
+            report.averaged.add("the model of PeriodicSync")
+            report.taken.add("the optimizers of PeriodicSync")
     elif comm.rank == 0:
-        warn_of_copies(fates.repeated)
+        warn_of_copies(report.repeated)
     states |= of_averagers(comm, len(saved.roles), saved.read, others)
     if same:
         records.restore(own)
@@ -90,7 +90,7 @@ def load(
         records.merge(found, total)
     if not same and "random" in own:  # a folder of torch.distributed.checkpoint has none
         own["random"] = rng_state.for_other_ranks(
-            comm, len(saved.roles), saved.read, records.device, fates
+            comm, len(saved.roles), saved.read, records.device, report
         )
     restore_extras(own, others, records.device)
     return int(own["steps"])

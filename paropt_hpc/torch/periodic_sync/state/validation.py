@@ -39,17 +39,17 @@ class StateValidator:
         self._steps, self._has_seen_state = 0, False
         self._check_optimizers()
 
-    def check_all(self, everybody: Communicator, others: Mapping[str, object]) -> None:
+    def check_all(self, all_ranks: Communicator, others: Mapping[str, object]) -> None:
         """Raise DivergenceError unless the state of every rank is finite; collective."""
-        with everybody.raise_on_all_ranks():
+        with all_ranks.raise_on_all_ranks():
             own = self._bad_tensor() or finiteness.bad_module(others)
-        finiteness.check_all(everybody, own, NOT_SAVED)
+        finiteness.check_all(all_ranks, own, NOT_SAVED)
 
-    def check_state_dict(self, everybody: Callable[[], Communicator]) -> None:
+    def check_state_dict(self, all_ranks: Callable[[], Communicator]) -> None:
         """Check as much as the caller of ``state_dict``, which is local, allows."""
         call, ranks = private_api.checkpoint_call()
         if call == "save" and ranks == len(self._group.roles):
-            self.check_all(everybody(), {})
+            self.check_all(all_ranks(), {})
         elif call != "load" and (place := self._known_fault()):
             error = finiteness.divergence([place], NOT_SAVED)
             if call == "save" or not self.has_raised:

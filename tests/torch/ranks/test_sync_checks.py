@@ -18,7 +18,7 @@ from paropt_hpc.errors import ConfigError, DataError, DivergenceError
 from paropt_hpc.exchange import Dense
 from paropt_hpc.torch import Checkpointer, largest_changes
 from paropt_hpc.torch.periodic_sync.checks import watchdog
-from paropt_hpc.torch.periodic_sync.step_hooks import Steps
+from paropt_hpc.torch.periodic_sync.step_hooks import StepHooks
 
 pytestmark = pytest.mark.mpi(min_size=2)
 
@@ -202,7 +202,7 @@ def test_a_run_that_ends_with_unequal_ranks_says_so(caplog, monkeypatch, folder)
 
 
 def test_the_guards_leave_a_model_fit_for_conversion_and_export(monkeypatch):
-    monkeypatch.setattr(Steps, "_looks_in_forward_passes", staticmethod(lambda _: True))
+    monkeypatch.setattr(StepHooks, "_looks_in_forward_passes", staticmethod(lambda _: True))
     run = Run(small()).train(2)
     copies = {name: one.clone() for name, one in run.model.named_parameters()}
     torch.func.functional_call(run.model, copies, torch.ones(8))
