@@ -229,6 +229,7 @@ RENAMED = {
     "checkpointing.mapped_files:MappedParts": "MappedFiles",
     "checkpointing.rank_files:Parts": "RankFiles",
     "checkpointing.rank_files:Run": "RunInfo",
+    "checkpointing.reshard_report:Fates": "ReshardReport",
     "comm.adaptive_timeout:Patience": "AdaptiveTimeout",
     "comm.core.zero_skipping:Skipping": "ZeroSkipping",
     "comm.python_endpoint:Reference": "PythonEndpoint",

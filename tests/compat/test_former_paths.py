@@ -3,6 +3,7 @@
 import pickle
 import subprocess
 import sys
+from contextlib import closing
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -10,7 +11,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from paropt_hpc import Averager, Checkpointer
 from paropt_hpc._stored import pickles
+from paropt_hpc.comm import SerialCommunicator
+from paropt_hpc.runs import Checkpoint
 from paropt_hpc.train import load_config
 from paropt_hpc.train.build import build_model
 
@@ -51,6 +55,27 @@ def unpickled(path):
 
 def test_every_former_class_is_found():
     assert all(callable(unpickled(path)) for path in pickles.CLASSES)
+
+
+def test_every_renamed_class_exists():
+    for old, new in pickles.RENAMED.items():
+        assert hasattr(import_module(f"paropt_hpc.{old.partition(':')[0]}"), new), old
+
+
+def test_a_pickled_reader_keeps_the_checkpoint_that_it_has_read(tmp_path):
+    folder = tmp_path / "kept-step-00000001"
+    with closing(Checkpointer(folder, Averager(SerialCommunicator()))) as reader:
+        reader.step(reader.restore(np.ones(3)))
+        reader.save()
+        reader.restore(None)
+    old = vars(vars(reader)["_Checkpointer__folder"])  # as 0.16.0 has it
+    old["_found"] = Checkpoint(old.pop("found").source, 1, {}, 1, {})
+    stored = pickle.dumps(reader, 0).replace(b"reshard_report\nReshardReport", b"fates\nFates")
+    assert b"Fates" in stored
+    with closing(pickle.loads(stored)) as loaded:
+        loaded.step(np.zeros(3))
+        loaded.save()
+    assert Checkpointer.read_ranks(folder / folder.name)[0].tolist() == [1, 1, 1]
 
 
 def test_every_former_module_leads_to_one_of_today_and_hides_no_name():
