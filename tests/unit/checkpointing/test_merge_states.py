@@ -120,14 +120,14 @@ def test_only_a_long_list_of_numbers_is_named_as_a_whole():
 
 
 @pytest.mark.parametrize("fate", ["reset", "averaged", "taken", "repeated"])
-def test_any_fate_counts_and_matters_to_a_reader_unless_it_is_a_generators(fate):
+def test_any_change_counts_and_matters_to_a_reader_unless_it_is_a_generators(fate):
     leaves = tree_of([np.random.default_rng(1), np.ones(2)]).described()
     generator, array = (
         reshard_report.ReshardReport(**{fate: {name}}) for name in ("state[0]", "state[1]")
     )
     assert generator
-    assert not generator.matter_to_a_reader(leaves)
-    assert array.matter_to_a_reader(leaves)
+    assert not generator.matters_to_reader(leaves)
+    assert array.matters_to_reader(leaves)
 
 
 def test_the_warning_has_each_value_under_its_fate(tmp_path, caplog):
