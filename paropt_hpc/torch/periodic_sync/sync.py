@@ -345,7 +345,7 @@ class PeriodicSync:
                 self._validator.expect_saves()
                 resuming.check_stateful(others)
             load = partial(resuming.load, comm, self._records, folder, others)
-            steps = self._folders.at(comm, folder).read(partial(load, account=self._load_report))
+            steps = self._folders.at(comm, folder).read(partial(load, loaded=self._load_report))
         if steps is not None:
             self.steps = steps
         elif not missing_ok:
