@@ -44,7 +44,7 @@ _BY_FOLDER = {
     "shrinking>reshard_report trees>pytree vote>triggers writers>run_identity",
     ("cluster", "cluster"): "directives>sbatch_options environment>installation "
     "site_options>sbatch_options",
-    ("comm", "comm"): "_adoption>from_mpi4py _async_results _gpu_context "
+    ("comm", "comm"): "_adoption>from_mpi4py _gpu_context "
     "_mixing_matrices>topology _node>intra_node _reference>python_endpoint _refusal>rank_errors "
     "_tolerance>mean_with_tolerance _zero_estimate clocks>clock_offsets measure>tune_allreduce "
     "patience>adaptive_timeout",

@@ -9,9 +9,9 @@ from typing import Annotated
 
 import typer
 
+from paropt_hpc._util import launcher_env
 from paropt_hpc.cli import console
 from paropt_hpc.cli.options import Decimal, Sheet
-from paropt_hpc.comm.launcher import launched_rank
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.runs import replacing
 from paropt_hpc.runs.memory_check import holding
@@ -41,7 +41,7 @@ def predict_command(
 
     Prints the table as CSV, with the predicted label in an extra column.
     """
-    if launched_rank(os.environ) > 0:
+    if launcher_env.rank(os.environ):
         return  # once is enough
     if output is not None:
         _check_new(output)

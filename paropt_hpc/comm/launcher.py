@@ -10,7 +10,6 @@ import os
 import shlex
 import shutil
 import sys
-from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
 
@@ -41,7 +40,7 @@ def world() -> Communicator:
         Several processes were started, but MPI has one rank in each: the launcher belongs to
         another MPI. Or ``paropt_hpc._mpi`` was built against another one.
     """
-    size, variable = launched_size(os.environ)
+    size, variable = launcher_env.least_size(os.environ)
     try:
         from mpi4py import MPI
     except (ImportError, RuntimeError) as error:
@@ -77,34 +76,6 @@ def _warn_once(text: str) -> None:
 def _mismatch(world_size: int) -> str:
     """Return cause and remedy if the launcher has started several processes and MPI sees one."""
     return "" if world_size > 1 else launcher_env.why_alone(os.environ, native.library())
-
-
-def launched_size(environ: Mapping[str, str]) -> tuple[int, str]:
-    """Return a lower bound of the number of processes started by a launcher, and its source.
-
-    Local; does not need MPI.
-
-    Parameters
-    ----------
-    environ : mapping
-        Environment variables, as ``os.environ``.
-
-    Returns
-    -------
-    size : int
-        1 without a launcher.
-    variable : str
-        The environment variable that gives the size; empty without a launcher.
-    """
-    return launcher_env.least_size(environ)
-
-
-def launched_rank(environ: Mapping[str, str]) -> int:
-    """Return the rank that the launcher gave to this process; 0 without a launcher.
-
-    Local; does not need MPI. Use it for work that only one process may do before MPI starts.
-    """
-    return launcher_env.rank(environ) or 0
 
 
 def local_device(comm: AnyCommunicator, count: int) -> int:

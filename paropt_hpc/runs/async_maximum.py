@@ -1,16 +1,17 @@
 """Flags that reach all ranks without making one wait."""
 
+from collections import deque
 from collections.abc import Sequence
 from importlib import import_module
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.async_results import AsyncResults
 
 
-class AsyncMaximum(AsyncResults):
+class AsyncMaximum:
     """A sequence of non-blocking maxima of integers; collective.
 
     Every rank calls `send` equally often, and takes the results in order when they have arrived.
@@ -18,8 +19,21 @@ class AsyncMaximum(AsyncResults):
     """
 
     def __init__(self, comm: Communicator) -> None:
-        super().__init__(comm)
+        self._comm = comm
+        # The request, or None on a single rank; the send buffer, which MPI still reads; the result.
+        self._pending: deque[tuple[Any, NDArray[Any], NDArray[Any]]] = deque()
+        self.taken = 0
         self._max: Any = import_module("mpi4py.MPI").MAX if comm.size > 1 else None
+
+    @property
+    def pending(self) -> int:
+        """Number of results that have not been taken yet."""
+        return len(self._pending)
+
+    def arrived(self) -> bool:
+        """Return whether the oldest result has arrived."""
+        request = self._pending[0][0]
+        return request is None or bool(request.Test())
 
     def send(self, numbers: Sequence[int]) -> None:
         """Begin the reduction of the next numbers."""

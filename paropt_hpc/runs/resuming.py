@@ -8,8 +8,8 @@ import sys
 from pathlib import Path
 from typing import NoReturn
 
+from paropt_hpc._util.launcher_env import least_size
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.launcher import launched_size
 from paropt_hpc.errors import StoppedError, on_every_rank
 
 
@@ -25,7 +25,7 @@ def how_to_resume() -> str:
     if program.name != "paropt" and program.parent.name != "paropt_hpc":
         return "to resume, start the same program with run.resume = true"
     given = [argument for argument in sys.argv[1:] if argument != "--resume"]
-    size, variable = launched_size(os.environ)
+    size, variable = least_size(os.environ)
     launcher = "srun" if variable.startswith("SLURM") else "mpiexec"
     ranks = [launcher, "-n", str(size)] if size > 1 else []
     return f"to resume: {shlex.join([*ranks, 'paropt', *given, '--resume'])}"

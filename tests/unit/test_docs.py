@@ -58,10 +58,10 @@ SHORT = {
 RUNNER = """
 import json, os, sys
 from paropt_hpc.cli import main
-from paropt_hpc.comm.launcher import launched_rank
+from paropt_hpc._util import launcher_env
 for folder, arguments in json.loads(sys.argv[1]):
     os.chdir(folder)
-    if launched_rank(os.environ) == 0:
+    if not launcher_env.rank(os.environ):
         print("$ paropt", *arguments, file=sys.stderr, flush=True)
     try:
         main(arguments)

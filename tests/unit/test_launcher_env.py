@@ -15,7 +15,7 @@ PALS = {"PALS_RANKID": "5", "PALS_LOCAL_RANKID": "1", "PALS_LOCAL_SIZE": "4"}
 @pytest.mark.parametrize("environ", [JSRUN, PALS | {"PMI_RANK": "5", "PMI_SIZE": "8"}])
 def test_a_launcher_that_tells_everything(environ):
     assert [*ranks(environ).values()] == ["5", "8", "1", "4"]
-    assert (launcher.launched_rank(environ), launcher.launched_size(environ)[0]) == (5, 8)
+    assert (launcher_env.rank(environ) or 0, launcher_env.least_size(environ)[0]) == (5, 8)
     assert launcher_env.find(without_launcher(environ)) is None
 
 
@@ -24,7 +24,7 @@ def test_a_missing_size_is_not_guessed(environ):
     environ = environ | {"SLURM_PROCID": "0"}
     assert ranks(environ) == {}
     assert launcher_env.find(environ).size == ""
-    assert launcher.launched_rank(environ) == 5
+    assert launcher_env.rank(environ) == 5
 
 
 @pytest.mark.parametrize(

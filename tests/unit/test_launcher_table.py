@@ -16,7 +16,6 @@ import pytest
 
 from paropt_hpc._util import launcher_env
 from paropt_hpc._util.mpi_import import _is_launched
-from paropt_hpc.comm.launcher import launched_rank, launched_size
 from paropt_hpc.torch.backend.launcher import ranks
 
 
@@ -130,7 +129,7 @@ CALLERS = [{}, batch({}), *map(batch, shells("6.0")), *shells("7.0")]
 
 def assert_place(environ, at, is_srun, told=4):
     assert [*map(int, ranks(environ).values())][:told] == [*at[:told]], environ
-    assert (launched_rank(environ), launched_size(environ)[0]) == at[:2], environ
+    assert (launcher_env.rank(environ) or 0, launcher_env.least_size(environ)[0]) == at[:2], environ
     assert launcher_env.is_srun(environ) == is_srun, environ
 
 
@@ -192,7 +191,9 @@ def test_a_batch_script_has_no_launcher(plugin):
     for at, node in shells:
         environ = batch(task({}, plugin, at, "6.0"), node)
         assert launcher_env.find(environ) is None, environ
-        assert (launched_rank(environ), launched_size(environ)[0]) == (0, 1), environ
+        assert (launcher_env.rank(environ) or 0, launcher_env.least_size(environ)[0]) == (0, 1), (
+            environ
+        )
         assert not _is_launched(environ), environ
         assert "SLURM_MPI_TYPE" not in launcher_env.own(environ)
 

@@ -15,7 +15,7 @@ from urllib.parse import parse_qsl, urlparse
 import torch.distributed as dist
 
 from paropt_hpc import comm
-from paropt_hpc.comm.launcher import launched_rank, launched_size
+from paropt_hpc._util import launcher_env
 from paropt_hpc.errors import MPIMismatchError, MPINotFoundError
 from paropt_hpc.torch import private_api
 from paropt_hpc.torch.backend import launcher, timeouts
@@ -41,8 +41,8 @@ def wait_for_all_ranks(timeout: timedelta) -> comm.Communicator:
     if job.cache_info().currsize:
         return job()
     with timeouts.deadline(timeouts.seconds(timeout)), contextlib.ExitStack() as stack:
-        if "mpi4py.MPI" not in sys.modules and launched_size(os.environ)[0] > 1:
-            rank = launched_rank(os.environ)
+        if "mpi4py.MPI" not in sys.modules and launcher_env.least_size(os.environ)[0] > 1:
+            rank = launcher_env.rank(os.environ) or 0
             missing = f"rank {rank} is starting MPI; missing: the ranks that do not say so"
             stack.enter_context(timeouts.reminder(missing))
         return job()

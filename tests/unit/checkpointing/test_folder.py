@@ -265,7 +265,7 @@ def test_only_a_part_of_a_job_is_advised_about_groups(
         raise kind("in use; by job 7; wait")
 
     monkeypatch.setattr(folders, "FolderLock", refuse)
-    monkeypatch.setattr(folders, "launched_size", lambda _: (launched, "PMI_SIZE"))
+    monkeypatch.setattr(folders, "least_size", lambda _: (launched, "PMI_SIZE"))
     with pytest.raises(ConfigError, match=f"^in use; by job 7; {remedy}"):
         folders.Folder(str(tmp_path), SerialCommunicator()).lock()
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from paropt_hpc.comm.launcher import launched_size
+from paropt_hpc._util.launcher_env import least_size
 
 pytestmark = [pytest.mark.launching, pytest.mark.lowest]
 
@@ -46,8 +46,8 @@ sys.meta_path.insert(0, NoLibrary())
         ({"PMI_SIZE": "many"}, 1, ""),
     ],
 )
-def test_launched_size(environ, size, variable):
-    assert launched_size(environ) == (size, variable)
+def test_least_size(environ, size, variable):
+    assert least_size(environ) == (size, variable)
 
 
 @pytest.mark.medium

@@ -19,7 +19,7 @@ def outside_a_batch_job(monkeypatch):
 )
 def test_the_command_that_resumes_a_run(monkeypatch, program, launch, prefix):
     monkeypatch.setattr(sys, "argv", [program, "train", "--resume", "my run.toml"])
-    monkeypatch.setattr(resuming, "launched_size", lambda _: launch)
+    monkeypatch.setattr(resuming, "least_size", lambda _: launch)
     assert resuming.how_to_resume() == f"to resume: {prefix}paropt train 'my run.toml' --resume"
 
 
