@@ -299,6 +299,7 @@ CLASSES = {
     "_compat.strategies:_HeavyBall": "train.strategies.outer_step:OuterStep",
     "_compat.sweeps:Matrix": "experiments.sweep:Sweep",
     "averaging.gossiped_gradients:GradientWatch": "_stored.pickles:Dropped",
+    "comm.gossip.neighbor_exchange:_Workspace": "_stored.pickles:Dropped",
     "comm.neighbor_exchange:_Workspace": "_stored.pickles:Dropped",
     "comm.point_to_point:_UnderWay": "_stored.pickles:Dropped",
     "exchange._by_nodes:ByNodes": "exchange.quantized.few_bits_exchange:FewBits",
