@@ -74,7 +74,7 @@ PARTS = {
         ],
     },
     "charts": {
-        "plotting/*.py bench/chart.py experiments/charts.py": [
+        "plotting/*.py bench/chart.py": [
             (0, "unit/plotting unit/bench unit/experiments"),
         ],
     },

@@ -48,7 +48,7 @@ _BY_FOLDER = {
     "_mixing_matrices>topology _node>intra_node _reference>python_endpoint _refusal>rank_errors "
     "_tolerance>mean_with_tolerance _zero_estimate clocks>clock_offsets measure>tune_allreduce "
     "patience>adaptive_timeout",
-    ("comm", "comm.allreduce"): "dense_reducer library_reduce",
+    ("comm", "comm.allreduce"): "dense_reducer library_reduce>dense_reducer",
     ("comm", "comm.core"): "failures>remote_errors lanes>native_endpoint long_waits>polling "
     "polling request transport",
     ("comm", "comm.gossip"): "_neighbor_transfer>neighbor_exchange neighbor_exchange",
@@ -56,10 +56,11 @@ _BY_FOLDER = {
     ("comm", "comm.network"): "cost_model emulated_link layout>node_layout pacing>emulated_link "
     "traffic",
     ("comm", "comm.transfers"): "point_to_point",
+    ("comm.allreduce", "comm.allreduce"): "library_reduce>dense_reducer",
     ("comm.core", "comm.core"): "_array_order>buffers _arrival>startup_barrier "
     "_duplex>message_sizes _entries>dispatch_table _fragments>message_sizes _network>fabric "
     "_rdma_ports>fabric _skipping>zero_skipping _spelling>mpi4py_names _tags _threads "
-    "_totals>traffic_totals _watchdog agreement>remote_errors ending>finalize "
+    "_totals>native_endpoint _watchdog agreement>remote_errors ending>finalize "
     "failures>remote_errors lanes>native_endpoint long_waits>polling",
     ("comm.gossip", "comm.gossip"): "_neighbor_transfer>neighbor_exchange _step_counts",
     ("comm.gpu", "comm.gpu"): "_collector>nccl_communicators _device_transport>route_choice _nccl "
@@ -71,8 +72,8 @@ _BY_FOLDER = {
     ("exchange", "exchange"): "_bad_steps>nonfinite _dense_mean>reducer _direct>reducer "
     "_gaps>padding _mean>reducer _spread>padding _transient>transient_state "
     "few_bits_cost>choose_bits owners>reduce_scatter placement>state_placement rounding>dense",
-    ("exchange", "exchange.hierarchical"): "_by_nodes>shards _link_hint>advice _node_peers>shards "
-    "_nodes>layout",
+    ("exchange", "exchange.hierarchical"): "_by_nodes>node_sum _link_hint>layout "
+    "_node_peers>node_sum _nodes>layout",
     ("exchange", "exchange.quantized"): "_quantized_mean>reducer few_bits>few_bits_exchange",
     ("exchange", "exchange.sparse_sum"): "_sparse_device>gpu _sparse_native>native "
     "_sparse_reference>python_allreduce sparse_ranges>ranges sparse_schemes>schemes",
@@ -81,8 +82,8 @@ _BY_FOLDER = {
     ("exchange.changes", "exchange.delta"): "copies>references mean>reducer noise>correlation "
     "owed>residual rule>thresholds segments>references",
     ("exchange.low_rank", "exchange.low_rank"): "_clipping>schedule exchange>shard mean>reducer "
-    "plan>bit_budget rehearsal>dry_run streams>message_parts",
-    ("exchange.nodes", "exchange.hierarchical"): "layout link_hint>advice node_sum shares>shards",
+    "plan>bit_budget rehearsal>reducer streams>codec",
+    ("exchange.nodes", "exchange.hierarchical"): "layout link_hint>layout node_sum shares>node_sum",
     ("exchange.quantized", "exchange.quantized"): "device>nccl_step for_sparse>fixed_format "
     "mean>reducer native>native_step passes>pipeline share>shard values>quantizer",
     ("exchange.quantized.changes", "exchange.delta"): "copies>references correction>references "
@@ -93,8 +94,9 @@ _BY_FOLDER = {
     "levels>density_control log>send_log mean>reducer phases>adaptive sender "
     "settings>density_control",
     ("exchange.top_k", "exchange.low_rank"): "_clipping>schedule codec exchange>shard matrices "
-    "mean>reducer operations plan>bit_budget rehearsal>dry_run schedule streams>message_parts",
-    ("experiments", "experiments"): "_generations>pinned_defaults _jobs>batch_jobs "
+    "mean>reducer operations plan>bit_budget rehearsal>reducer schedule streams>codec",
+    ("experiments", "cli"): "_jobs>submit_training",
+    ("experiments", "experiments"): "_generations>pinned_defaults charts>report_pages "
     "pages>report_pages verdicts>diagnosis",
     ("gossip", "gossip"): "aligned>padding by_nodes>hierarchical choice>factory on_device>gpu "
     "plain>dense public_copies>quantized uncompressed>dense",
@@ -104,7 +106,7 @@ _BY_FOLDER = {
     ("kernels", "kernels"): "_aligned>arrays _array_list _changes>delta _finite>nonfinite "
     "_folds>sketch _gossip _ordering>index_sorting _topk_message _topk_scales "
     "mapped>mapped_memory",
-    ("kernels", "kernels.gpu"): "_cuda_changes>delta _cuda_deferred>topk_async "
+    ("kernels", "kernels.gpu"): "_cuda_changes>module _cuda_deferred>topk_async "
     "_cuda_queries>driver _cuda_ranges>topk_async _cuda_vectors>vector_ops cuda>module "
     "cuda_driver>driver",
     ("kernels", "kernels.reference"): "reference_block_sync>block_sync",
@@ -121,13 +123,13 @@ _BY_FOLDER = {
     ("metaheuristics", "metaheuristics.settings"): "_parallel>parallelism "
     "_traits>default_algorithm config default_algorithm sections variable_config>variables",
     ("metaheuristics.algorithms", "metaheuristics.algorithms"): "_box_cmaes "
-    "_built_in_moves>annealing_moves _chain_moves>annealing_moves _choices>categorical "
-    "_eigen_swarm _fresh_genetic _lattice>fresh_genetic _number_moves>annealing_moves "
-    "_own_move>user_operators _own_operators>user_operators _rivals>indicator_constraints "
-    "_start_rule>initial_guess _steering>temperature _switches>indicator_constraints "
-    "_thermostat>temperature success_history>lshade",
-    ("metaheuristics.calibration", "metaheuristics.calibration"): "_confirmations>stopping "
-    "_descent>levenberg_marquardt _ending>stopping _linear_model>levenberg_marquardt "
+    "_built_in_moves>annealing_moves _chain_moves>annealing_moves _choices>box_cmaes _eigen_swarm "
+    "_fresh_genetic _lattice>fresh_genetic _number_moves>annealing_moves _own_move>user_operators "
+    "_own_operators>user_operators _rivals>indicator_constraints _start_rule>initial_guess "
+    "_steering>temperature _switches>indicator_constraints _thermostat>temperature "
+    "success_history>lshade",
+    ("metaheuristics.calibration", "metaheuristics.calibration"): "_confirmations>refinement "
+    "_descent>levenberg_marquardt _ending>refinement _linear_model>levenberg_marquardt "
     "differences>jacobian stage>refinement standard_errors>report",
     ("metaheuristics.islands", "metaheuristics.islands"): "_agreement>rank_agreement "
     "_divided_rows>evaluators _pace>asynchronous level>constant_objective manager>manager_worker "
@@ -150,51 +152,51 @@ _BY_FOLDER = {
     "_steady_swarm refining>tpe_cmaes steady_state>steady_genetic",
     ("metaheuristics.scipy_api", "metaheuristics.scipy_api"): "_equalities>constraints "
     "_excesses>constraint_results _group_calls _groups>rank_groups _mapped>worker_map "
-    "_mapped_rows>worker_map _notes>resume_state _stalls>error_messages "
-    "_stuck_workers>worker_processes _tasks>worker_map _termination>sigterm "
-    "_wording>error_messages _worker>worker_processes bounds>arguments call>driver "
-    "one_call>minimize scipy_arguments>arguments scipy_constraints>constraints",
+    "_mapped_rows>worker_map _notes>driver _stalls>error_messages _stuck_workers>worker_processes "
+    "_tasks>worker_map _termination>sigterm _wording>error_messages _worker>worker_processes "
+    "bounds>arguments call>driver one_call>minimize scipy_arguments>arguments "
+    "scipy_constraints>constraints",
     ("metaheuristics.trials", "metaheuristics.trials"): "_failures",
     ("runs", "_util"): "text_layout>table_layout text_numbers>decimal_numbers",
-    ("runs", "runs"): "_async_maximum _file_waits _memory>memory_check "
-    "_resharding>residual_resharding _sharing>shared_folder_check _workers>worker_processes "
-    "agreement>startup_checks milestones>startup_markers mpi_programs>mpi_launchers "
-    "text_tables>table_reader",
+    ("runs", "runs"): "_async_maximum _file_waits _memory>memory_check _resharding>checkpoint "
+    "_sharing>shared_folder_check _workers>worker_processes agreement>startup_checks "
+    "milestones>startup_markers mpi_programs>mpi_launchers text_tables>table_reader",
     ("torch", "torch"): "_averagers>reshard _checksums _generators>rng_state _private>private_api "
     "_private_ddp>private_ddp_api link>comm_thread tested>version_check traffic>traffic_check",
     ("torch", "train"): "draws>torch_seeding model>torch_model",
     ("torch", "train.data"): "data>torch_dataset",
     ("torch.block_records", "torch.block_topk_codec"): "records>blocks values>value_codecs",
-    ("torch.compression", "torch.compression"): "_samples>gradient_scale advice>checks "
+    ("torch.compression", "torch.compression"): "_samples>chunk_reducer advice>checks "
     "averager>chunk_reducer buckets>chunks lanes>streams migration>state muon_matrices>whitening "
     "operations>plain_torch optimizers>optimizer_hooks passes>plain_torch ranks>replica_group "
     "top_k>low_rank trial>auto_bits zero_watch>auto_bits",
     ("torch.compression.cuda", "torch.compression.cuda"): "passes>launch tables>codec",
-    ("torch.hooks", "torch.hooks"): "part>parameter_groups plan>parameter_groups "
-    "residuals>saved_state stored>saved_state",
+    ("torch.hooks", "torch.hooks"): "devices>parameter_groups methods>state part>parameter_groups "
+    "plan>parameter_groups residuals>saved_state stored>saved_state",
     ("torch.periodic_sync", "torch.periodic_sync"): "averaging>schemes edits>parameter_edits "
     "flush>final_residuals managed>framework_sync meter>report passes>kernel_calls "
     "restarts>reloaded_weights scheme>schemes staging>kernel_calls steps>step_hooks "
     "streaming>schemes trees>pytree vectors>outer_optimizer",
     ("torch.periodic_sync.device", "torch.periodic_sync.device"): "bus>transfers",
     ("torch.periodic_sync.guards", "torch.periodic_sync.checks"): "finiteness "
-    "hidden_ddp>hidden_traffic remedies>error_hints sketch traffic>hidden_traffic watchdog",
-    ("torch.periodic_sync.state", "torch.periodic_sync.state"): "belonging>checkpoint_match "
-    "fitness>validation outer>exchange_state",
+    "hidden_ddp>hidden_traffic remedies>watchdog sketch traffic>hidden_traffic watchdog",
+    ("torch.periodic_sync.state", "torch.periodic_sync"): "belonging>framework_sync",
+    ("torch.periodic_sync.state", "torch.periodic_sync.state"): "fitness>validation outer>record",
     ("train", "averaging"): "trace>timeline",
     ("train", "train"): "_batches _dealing>server_tasks _loop_warnings>loop_checks "
-    "_objects>object_messages baseline>evaluation delay>compression_delay meter>step_metrics "
-    "optimisation>train_section trained>saved_model",
+    "_objects>object_messages baseline>evaluation delay>compression_delay losses>models "
+    "meter>step_metrics optimisation>train_section trained>saved_model",
     ("train", "train.strategies"): "allreduce async_gossip asynchronous gossip local_sgd "
     "outer_step parameter_server sequencer>server_scheduler",
     ("train._averager", "averaging"): "agreement averager engine gradients>module_gradients "
     "methods>allreduce_step state",
     ("train._averager", "averaging.arrays"): "complex_leaves>leaves forms>specs leaves "
     "on_device>gpu_packing packing slots>real_arrays structure>pytree",
-    ("train.data", "train.data"): "arrays>preprocessing shared>shared_memory",
-    ("train.data.tables", "train.data.tables"): "alike>column_batches "
+    ("train.data", "train.data"): "arrays>preprocessing npy>numpy_files npz>numpy_files "
+    "samples>dataset shared>shared_memory",
+    ("train.data.tables", "train.data.tables"): "alike>column_batches identifiers>selection "
     "notation>currency_and_percent pieces>chunks stacked>column_survey totals>non_data_rows "
-    "unusual>drift",
+    "unusual>prediction",
     ("train.strategies", "gossip"): "_exact_mixing>dense _mixing_weights>mixer _native_step "
     "_node_gossip>hierarchical _public_copies>quantized",
     ("train.strategies", "train.strategies"): "_ownership>exchange_ownership _server_slice "
@@ -279,7 +281,7 @@ RENAMED = {
     "metaheuristics.objectives.programs.error_patterns:Complaints": "ErrorPatterns",
     "metaheuristics.objectives.programs.simulated_values:Counterpart": "SimulatedValueReader",
     "metaheuristics.samplers.steady_cmaes:_Calm": "_ForNoise",
-    "metaheuristics.scipy_api.resume_state:Notes": "ResumeState",
+    "metaheuristics.scipy_api.driver:Notes": "ResumeState",
     "metaheuristics.scipy_api.worker_map:Mapped": "MappedObjective",
     "torch.comm_thread:Link": "CommThread",
     "torch.compression.auto_bits:Trial": "BitsTuner",
@@ -289,7 +291,7 @@ RENAMED = {
     "torch.periodic_sync.outer_optimizer:Loan": "CopyOnKeep",
     "torch.periodic_sync.state.validation:Fitness": "StateValidator",
     "train.data.tables.column_batches:Together": "ColumnGroup",
-    "train.data.tables.drift:Unusual": "DriftCounter",
+    "train.data.tables.prediction:Unusual": "DriftCounter",
     "train.server_tasks:Dealer": "TaskIterator",
     "train.strategies.server_checks:LoopWatch": "LoopChecks",
 }

@@ -23,9 +23,15 @@ from paropt_hpc.train.data.tables.cells import (
 )
 from paropt_hpc.train.data.tables.columns import FEW, ColumnReader
 from paropt_hpc.train.data.tables.delimited import Delimited
-from paropt_hpc.train.data.tables.identifiers import CODE_NAMES, counts_up, is_serial
 from paropt_hpc.train.data.tables.scan import Scan
-from paropt_hpc.train.data.tables.selection import IDENTIFIER, MAX_CATEGORIES, Selection
+from paropt_hpc.train.data.tables.selection import (
+    CODE_NAMES,
+    IDENTIFIER,
+    MAX_CATEGORIES,
+    Selection,
+    counts_up,
+    is_serial,
+)
 
 _AXIS = re.compile(
     r"(?i)([a-z]\d*$|time|day|week|month|year|hour|min|sec|step|age|cycle"

@@ -8,7 +8,7 @@ from time import perf_counter
 from typing import Any
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.core.traffic_totals import Totals
+from paropt_hpc.comm.core.native_endpoint import Totals
 from paropt_hpc.comm.network.emulated_link import delays
 
 CALLBACK_THREAD = "paropt-callback"  # the name of a thread that JAX waits for

@@ -15,7 +15,7 @@ def cut(state: State, mean: Reducer, shapes: Shapes) -> State:
     """Change a new state of a mean into one for these `shapes`, which have no gaps; local."""
     if not mean.compresses:
         return state
-    from paropt_hpc.exchange.hierarchical.shards import on_host
+    from paropt_hpc.exchange.hierarchical.node_sum import on_host
     from paropt_hpc.exchange.quantized.quantizer import VECTORS
     from paropt_hpc.exchange.quantized.reducer import QuantizedReducer, quantizer_in
 
@@ -35,7 +35,7 @@ def restored(state: State) -> State:
     """Undo `cut` in any new state."""
     if KEY not in state:
         return state
-    from paropt_hpc.exchange.hierarchical.shards import on_host
+    from paropt_hpc.exchange.hierarchical.node_sum import on_host
     from paropt_hpc.exchange.quantized.quantizer import VECTORS
     from paropt_hpc.exchange.quantized.reducer import quantizer_in
 

@@ -14,7 +14,7 @@ from paropt_hpc.averaging.gossip_step import GossipStep
 from paropt_hpc.checkpointing.pytree import Node, tree_of
 from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange.reducer import SavedJob
-from paropt_hpc.runs.residual_resharding import inherited_ranks
+from paropt_hpc.runs.checkpoint import inherited_ranks
 
 State = dict[str, Any]
 Read = Callable[[int], State]  # returns the state of a saved rank

@@ -9,7 +9,7 @@ import numpy as np
 
 from paropt_hpc.checkpointing.serialize import Leaf, Leaves, below
 from paropt_hpc.comm import Communicator
-from paropt_hpc.runs.residual_resharding import inherited_ranks
+from paropt_hpc.runs.checkpoint import inherited_ranks
 
 
 class Merger:

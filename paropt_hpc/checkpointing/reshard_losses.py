@@ -19,7 +19,7 @@ from paropt_hpc.checkpointing.restoring import Builder
 from paropt_hpc.checkpointing.serialize import Leaf, Leaves, below, described
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, on_every_rank
-from paropt_hpc.runs.residual_resharding import inherited_ranks
+from paropt_hpc.runs.checkpoint import inherited_ranks
 
 Starts = dict[str, str]  # the digest of each value with which a rank's run began
 

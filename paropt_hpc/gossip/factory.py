@@ -9,7 +9,7 @@ from paropt_hpc.comm.gossip.neighbor_exchange import is_periodic
 from paropt_hpc.comm.gpu import sums
 from paropt_hpc.comm.intra_node import nodes_of
 from paropt_hpc.compress.whole import why_whole
-from paropt_hpc.exchange.hierarchical.advice import log_hint, needs_hint
+from paropt_hpc.exchange.hierarchical.layout import log_hint, needs_hint
 from paropt_hpc.exchange.hierarchical.node_sum import NodeSum
 from paropt_hpc.exchange.state_placement import stays_on_gpu
 from paropt_hpc.gossip.checks.exact_diffusion_drift import ExactDiffusionCheck

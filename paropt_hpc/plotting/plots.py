@@ -1,9 +1,11 @@
-"""Plots of trainings, searches and tunings, from their run folders.
+"""Plots of trainings, searches, calibrations and tunings, from their run folders.
 
-Each function returns the path of its PNG, or None without matplotlib or with nothing to draw.
+Each ``plot_*`` returns the path of its PNG, or None without matplotlib or with nothing to draw.
 """
 
 import io
+import logging
+import re
 import textwrap
 import warnings
 from collections.abc import Mapping
@@ -13,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.plotting.plot_text import MISSING_GLYPH, add_fonts, legend, literal
 from paropt_hpc.runs import read_metrics
 from paropt_hpc.runs.file_errors import exists, is_file
 from paropt_hpc.runs.files import replace_file
@@ -31,6 +32,45 @@ if TYPE_CHECKING:
 
 
 _LINES = 1000  # maximum in a plot: nobody could distinguish more
+
+#: matplotlib's warnings, one for each character
+MISSING_GLYPH = "Glyph .* missing|Matplotlib currently does not support"
+
+_MAX_CURVES, _SIDE_BY_SIDE = 11, 3
+
+
+def literal(text: str) -> str:
+    """Return a text that is drawn as it is, not as a formula."""
+    return re.sub(r"[\x00-\x1f]", " ", text).replace("$", r"\$")
+
+
+def legend(axes: Any, lines: dict[Any, str], **options: Any) -> None:
+    """Draw a legend with the names of lines, also those that start with an underscore."""
+    drawn = axes.legend(list(lines), ["name"] * len(lines), **options)
+    for text, name in zip(drawn.get_texts(), lines.values(), strict=True):
+        text.set_text(literal(name))
+
+
+def add_fonts(figure: Any) -> None:
+    """Give the texts of a figure installed fonts for the characters that the default lacks."""
+    from matplotlib import font_manager
+    from matplotlib.text import Text
+
+    texts = [text for text in figure.findobj(Text) if not text.get_text().isascii()]
+    missing = {ord(letter) for text in texts for letter in text.get_text() if letter.isprintable()}
+    default = font_manager.findfont(font_manager.FontProperties())
+    installed = sorted(font_manager.fontManager.ttflist, key=lambda font: font.fname != default)
+    families = []
+    for font in installed:
+        if missing and (font.style, font.weight) == ("normal", 400) and "Resort" not in font.name:
+            has = missing & font_manager.get_font(font.fname).get_charmap().keys()
+            families += [font.name] * bool(has)
+            missing -= has
+    for text in texts:
+        text.set_fontfamily([*text.get_fontfamily(), *families])
+    if missing:
+        letters = "".join(map(chr, sorted(missing)))
+        logging.getLogger(__name__).warning("the plot lacks %s: no installed font has it", letters)
 
 
 def plot_training(folder: Path) -> Path | None:
@@ -195,3 +235,71 @@ def _is_unmarked_plot(path: Path, new: bytes) -> bool:
     old = head(path) if is_file(path) else b""
     resolution = new[new.index(b"pHYs") :][:12]
     return old[:24] == new[:24] and resolution in old and b"Software\0Matplotlib" in old
+
+
+def plot_fit(folder: Path, fit: Mapping[str, Any]) -> Path | None:
+    """Draw ``fit.png`` from the entry ``fit`` of a summary; None without matplotlib.
+
+    It has a panel for each curve, and one for all single values.
+    """
+    quantities = fit["quantities"]
+    curves = [name for name, one in quantities.items() if len(one["x"] or ()) > 1]
+    single = {name: one for name, one in quantities.items() if name not in curves}
+    count = min(len(curves), _MAX_CURVES) + bool(single)
+    rows, columns = -(-count // _SIDE_BY_SIDE), min(count, _SIDE_BY_SIDE)
+    if (figure := new_figure(max(7, 5 * columns), 5.5 * rows)) is None:
+        return None
+    grid = figure.add_gridspec(2 * rows, columns, height_ratios=[2, 1] * rows)
+    for i in range(count):
+        row, column = divmod(i, columns)
+        above = figure.add_subplot(grid[2 * row, column])
+        below = figure.add_subplot(grid[2 * row + 1, column], sharex=above)
+        above.tick_params(labelbottom=False)
+        below.axhline(0, color="C1", linewidth=1)
+        if single and i == count - 1:
+            _values(above, below, single)
+        else:
+            _curve(above, below, curves[i], quantities[curves[i]])
+        above.legend()
+    return save_figure(figure, folder / "fit.png")
+
+
+def _curve(above: Any, below: Any, name: str, curve: Mapping[str, Any]) -> None:
+    x, measured, simulated = (np.array(curve[key]) for key in ("x", "measured", "simulated"))
+    points = {"yerr": curve["uncertainty"], "fmt": "o", "markersize": 4 if len(x) < 100 else 1.5}
+    # Where the abscissae turn back once or twice, they are a loop and stay in their order.
+    turns = np.count_nonzero(np.diff(np.sign(np.diff(x)[np.diff(x) != 0])))
+    order = np.arange(len(x)) if turns <= 2 and len(x) > 8 else np.argsort(x, kind="stable")
+    above.errorbar(x, measured, label="measured", **points)
+    above.plot(x[order], simulated[order], label="best fit", color="C1", zorder=3)
+    above.set(ylabel=axis_label(name), xscale=_spacing(x), yscale=_spacing(measured))
+    below.errorbar(x, simulated - measured, **points)
+    below.set(xlabel=literal(curve["abscissa"]), ylabel="fit - measured")
+
+
+def _spacing(values: Any) -> str:
+    """Return a logarithmic scale if most values would be crowded at one end of a linear one."""
+    return axis_scale(values) if np.median(values) < 0.1 * values.max() else "linear"
+
+
+def _values(above: Any, below: Any, quantities: Mapping[str, Mapping[str, Any]]) -> None:
+    """Draw values of any units side by side, with their differences in per cent."""
+    names = [
+        f"{name} {i + 1}" if one["labels"] is None else one["labels"][i]
+        for name, one in quantities.items()
+        for i in range(len(one["measured"]))
+    ]
+    names = [name.removesuffix(" 1") if name[:-1] + "2" not in names else name for name in names]
+    measured, simulated, errors = (
+        np.concatenate([one[key] or [0] * len(one["measured"]) for one in quantities.values()])
+        for key in ("measured", "simulated", "uncertainty")
+    )
+    places = np.arange(len(names))
+    above.errorbar(places, measured, errors, fmt="o", label="measured")
+    above.plot(places, simulated, "x", color="C1", markersize=9, label="best fit", zorder=3)
+    above.set(ylabel="value", yscale=axis_scale(measured), xlim=(-0.5, len(names) - 0.5))
+    percent = np.abs(measured) / 100 if measured.all() else 1.0
+    below.errorbar(places, (simulated - measured) / percent, errors / percent, fmt="o")
+    below.set_ylabel("fit - measured" + ", %" * bool(measured.all()))
+    if len(names) <= 30:
+        below.set_xticks(places, [*map(axis_label, names)], rotation=90 if len(names) > 4 else 0)

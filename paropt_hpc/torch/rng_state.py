@@ -10,7 +10,7 @@ from torch import Tensor
 from paropt_hpc.checkpointing.merge_states import union
 from paropt_hpc.checkpointing.reshard_report import ReshardReport
 from paropt_hpc.comm import Communicator
-from paropt_hpc.runs.residual_resharding import inherited_ranks
+from paropt_hpc.runs.checkpoint import inherited_ranks
 
 States = dict[str, Tensor]  # by the type of the device
 

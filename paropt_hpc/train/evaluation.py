@@ -17,8 +17,7 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.arrays import Array, to_host
 from paropt_hpc.train.data import Dataset
 from paropt_hpc.train.data.labels import listed
-from paropt_hpc.train.losses import one_output
-from paropt_hpc.train.models import Batch, Model, Source
+from paropt_hpc.train.models import Batch, Model, Source, one_output
 from paropt_hpc.train.step import check_finite
 
 _log = logging.getLogger(__name__)

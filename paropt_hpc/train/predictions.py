@@ -14,13 +14,12 @@ from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.settings import validate
 from paropt_hpc.train.data import libsvm
 from paropt_hpc.train.data.config import DataConfig
+from paropt_hpc.train.data.dataset import check_numbers
 from paropt_hpc.train.data.files import TABLES, detect_format, require
 from paropt_hpc.train.data.hdf5 import open_hdf5_samples
 from paropt_hpc.train.data.idx import read_idx_array
-from paropt_hpc.train.data.npy import open_npy
-from paropt_hpc.train.data.npz import read_npz_samples
+from paropt_hpc.train.data.numpy_files import open_npy, read_npz_samples
 from paropt_hpc.train.data.rows import SparseMatrix
-from paropt_hpc.train.data.samples import check_numbers
 from paropt_hpc.train.saved_model import TrainedModel
 
 _log = logging.getLogger(__name__)

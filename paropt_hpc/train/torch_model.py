@@ -19,8 +19,7 @@ from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.exchange.exchange import Span
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.train.config import Config
-from paropt_hpc.train.losses import one_output
-from paropt_hpc.train.models import Batch, Model
+from paropt_hpc.train.models import Batch, Model, one_output
 from paropt_hpc.train.torch_seeding import seeded
 
 #: takes the module's output and the labels, returns the mean loss over the samples

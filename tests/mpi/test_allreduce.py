@@ -9,7 +9,7 @@ import pytest
 from mpi4py import MPI
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.allreduce.library_reduce import ALL_DTYPES, has_kernel
+from paropt_hpc.comm.allreduce.dense_reducer import ALL_DTYPES, has_kernel
 from paropt_hpc.comm.allreduce.ring_allreduce import OPS
 from paropt_hpc.comm.core import native
 from paropt_hpc.comm.core.buffers import DTYPES

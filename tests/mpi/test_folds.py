@@ -11,7 +11,7 @@ from mpi4py import MPI
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.allreduce.library_reduce import ALL_DTYPES, LibraryReducer
+from paropt_hpc.comm.allreduce.dense_reducer import ALL_DTYPES, LibraryReducer
 from paropt_hpc.comm.core import native
 from paropt_hpc.errors import CollectiveMismatch
 

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.allreduce.library_reduce import ALL_DTYPES, ALL_OPS
+from paropt_hpc.comm.allreduce.dense_reducer import ALL_DTYPES, ALL_OPS
 
 pytestmark = [
     pytest.mark.mpi,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import atexit
 import warnings
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import cache
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -27,6 +27,7 @@ from paropt_hpc.comm.core.zero_skipping import min_segment, skipping_rule
 from paropt_hpc.comm.gpu_context import find_driver
 from paropt_hpc.comm.network.emulated_link import EmulatedLink
 from paropt_hpc.comm.network.node_layout import Layout
+from paropt_hpc.comm.network.traffic import Traffic
 from paropt_hpc.kernels import device
 
 if TYPE_CHECKING:
@@ -66,6 +67,9 @@ OPERATIONS = (
     "another collective",
 )
 """Names of the operations; the first are those of ``csrc/bindings/mpi_endpoint.hpp``."""
+
+# The seconds waited, the bytes sent, the seconds in the timed operations, and the calls.
+Sums = tuple[float, int, float, int]
 
 
 class LaneOptions(NamedTuple):
@@ -197,3 +201,35 @@ def warn_of_private_memory(fault: str) -> None:
         "Raise --shm-size of the container, or start all ranks of a node in one container",
         stacklevel=2,
     )
+
+
+class Totals:
+    """Adds the native counters, without taking them, to sums that it keeps of Python's."""
+
+    def __init__(self, timed: Collection[str]) -> None:
+        self._timed = timed
+        self._mask = sum(1 << code for code, name in enumerate(OPERATIONS) if name in timed)
+        self._sums: Sums = 0.0, 0, 0.0, 0
+        self._changes = -1  # of the traffic, when it had these sums
+
+    def of(self, transport: Any) -> Sums:
+        """Return those of a `Transport`, which must be the same in all calls."""
+        traffic = transport.recorded
+        if traffic.revision != self._changes:
+            self._changes = traffic.revision
+            self._sums = self._summed(traffic)
+        waiting, sent, seconds, calls = transport.endpoint.untaken_traffic(self._mask)
+        sums = self._sums
+        return waiting + sums[0], sent + sums[1], seconds + sums[2], calls + sums[3]
+
+    def _summed(self, traffic: Traffic) -> Sums:
+        waiting = seconds = 0.0
+        sent = calls = 0
+        # Its properties would make a call for each counter, and another thread may add one.
+        for name, counter in traffic.operations.copy().items():
+            waiting += counter.waiting
+            sent += counter.bytes_sent
+            calls += counter.calls
+            if name in self._timed:
+                seconds += counter.seconds
+        return waiting, sent, seconds, calls

@@ -13,7 +13,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange.delta.residual import with_errors
 from paropt_hpc.exchange.delta.thresholds import Thresholds
 from paropt_hpc.exchange.hierarchical.layout import Nodes
-from paropt_hpc.exchange.hierarchical.shards import on_host
+from paropt_hpc.exchange.hierarchical.node_sum import on_host
 from paropt_hpc.exchange.quantized.shard import QuantizedShard
 from paropt_hpc.exchange.reducer import State
 from paropt_hpc.exchange.state_placement import on_any_rank

@@ -12,8 +12,7 @@ from paropt_hpc.comm.intra_node import reduce_in_node
 from paropt_hpc.exchange.delta.sampling import ArrayStatistics, Rows, Sampler
 from paropt_hpc.exchange.delta.thresholds import Thresholds
 from paropt_hpc.exchange.hierarchical.layout import Nodes, leaders_of
-from paropt_hpc.exchange.hierarchical.node_sum import NodeSum
-from paropt_hpc.exchange.hierarchical.shards import on_host
+from paropt_hpc.exchange.hierarchical.node_sum import NodeSum, on_host
 from paropt_hpc.exchange.reduce_scatter import ranges_of
 from paropt_hpc.exchange.reducer import Shapes, State
 from paropt_hpc.exchange.state_placement import on_any_rank

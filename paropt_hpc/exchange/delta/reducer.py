@@ -39,8 +39,7 @@ from paropt_hpc.exchange.delta.residual import (
 )
 from paropt_hpc.exchange.delta.thresholds import Thresholds
 from paropt_hpc.exchange.hierarchical.layout import leaders_of
-from paropt_hpc.exchange.hierarchical.node_sum import NodeSum
-from paropt_hpc.exchange.hierarchical.shards import on_host
+from paropt_hpc.exchange.hierarchical.node_sum import NodeSum, on_host
 from paropt_hpc.exchange.quantized.reducer import QuantizedReducer
 from paropt_hpc.exchange.quantized.shard import QuantizedShard
 from paropt_hpc.exchange.reducer import (

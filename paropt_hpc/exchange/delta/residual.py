@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.compress.arithmetic import add
 from paropt_hpc.exchange.hierarchical.layout import Nodes
-from paropt_hpc.exchange.hierarchical.shards import on_host
+from paropt_hpc.exchange.hierarchical.node_sum import on_host
 from paropt_hpc.exchange.reduce_scatter import shards_of
 from paropt_hpc.exchange.reducer import Shapes, State, entries_in
 from paropt_hpc.exchange.transient_state import REFERENCES, RESIDUAL

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.exchange.delta.thresholds import LARGEST_ORDINARY, LEAST_ORDINARY
-from paropt_hpc.exchange.hierarchical.shards import on_host
+from paropt_hpc.exchange.hierarchical.node_sum import on_host
 from paropt_hpc.kernels.array_list import Vector, read_range
 from paropt_hpc.kernels.arrays import Array, namespace
 from paropt_hpc.kernels.sketch import Sketch, fold

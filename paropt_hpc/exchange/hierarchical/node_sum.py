@@ -1,10 +1,11 @@
-"""The sum of a vector over the ranks of a node, of which each rank gets one shard."""
+"""The sum of a vector over the ranks of a node, of which each rank sends one shard to its peers."""
 
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.intra_node import gather_arrays, gather_in_node, reduce_arrays, reduce_in_node
@@ -13,12 +14,18 @@ from paropt_hpc.exchange.hierarchical.layout import Nodes
 from paropt_hpc.exchange.reduce_scatter import ranges_of
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.array_list import Vector, copy_vector, is_list
-from paropt_hpc.kernels.arrays import Array, Scratch
+from paropt_hpc.kernels.arrays import (
+    Array,
+    Scratch,
+    to_host,
+)
 from paropt_hpc.kernels.few_bits import ROW
 
 _TIMED_OUT = "its exchange timed out: "
 _SHORT_SUM = 1 << 16  # entries, which take about as long to add as a further collective
 _GRACE_SECONDS = 1.5  # in which `Communicator.interrupt` reaches all ranks
+
+_NOTHING = np.empty(0, np.uint8)
 
 
 class NodeSum:
@@ -125,3 +132,27 @@ def are_even(shards: Sequence[slice]) -> bool:
     lengths = [one.stop - one.start for one in shards]
     busiest = max(lengths) * len(lengths)  # the entries that one rank would read
     return busiest <= max(3 * sum(lengths), ROW * len(lengths), _SHORT_SUM)
+
+
+def on_host(saved: Any) -> NDArray[Any]:
+    """Return a vector of a state as NumPy's; a caller may have stored it as a list or a tensor."""
+    return to_host(saved) if device.is_device(saved) else np.asarray(saved)
+
+
+class NodePeers(NodeSum):
+    """Adds the messages to this rank's peers in the other nodes, as `reduce_scatter.Peers`."""
+
+    def __init__(self, comm: Communicator, nodes: Nodes) -> None:
+        super().__init__(comm, nodes)
+        self._ranks = nodes.alike(nodes.local_ranks)
+        self.rank, self.size = self._ranks.index(comm.rank), len(self._ranks)
+
+    def swap(self, outgoing: Sequence[Array], incoming: Sequence[Array]) -> None:
+        """Send bytes to each peer, and fill a buffer from each; collective over the peers."""
+        nothing = device.vector(incoming[0])[:0] if device.is_device(incoming[0]) else _NOTHING
+        sent: list[Array] = [nothing] * self.comm.size
+        filled = sent.copy()
+        for rank, one, other in zip(self._ranks, outgoing, incoming, strict=True):
+            sent[rank], filled[rank] = one, other
+        with self.outlasting(stages=1):
+            self.comm.swap(sent, filled)

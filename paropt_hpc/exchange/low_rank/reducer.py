@@ -3,14 +3,16 @@
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from itertools import count
 
 import numpy as np
 
 from paropt_hpc.exchange import reduce_scatter
+from paropt_hpc.exchange.low_rank import bit_budget
 from paropt_hpc.exchange.low_rank.bit_budget import Layout
 from paropt_hpc.exchange.low_rank.codec import Codec, Format, Messages
 from paropt_hpc.exchange.low_rank.operations import Operations
-from paropt_hpc.exchange.low_rank.schedule import SUBSPACE_RATE, Step
+from paropt_hpc.exchange.low_rank.schedule import SUBSPACE_RATE, Schedule, Step
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.block_sync import Code
 from paropt_hpc.kernels.quantize import ValueType
@@ -142,3 +144,20 @@ class LowRankChunk:
 def is_shared(name: str) -> bool:
     """Return whether an array of the state is equal on all peers."""
     return not name.endswith(("residual", "coefficients", "usual"))
+
+
+class Mirror:
+    """A second rank that has the same gradients."""
+
+    rank, size = 0, 2
+
+    def swap(self, outgoing: Sequence[Array], incoming: Sequence[Array]) -> None:
+        """Return the message."""
+        incoming[1][:] = outgoing[1]
+
+
+def dry_run(ops: Operations, shapes: Sequence[tuple[int, ...]]) -> Callable[[Array], object]:
+    """Return a function that takes a gradient of these shapes through the next step."""
+    layout = bit_budget.layout_of(bit_budget.consecutive(shapes), 1)
+    mean, steps = LowRankChunk(Mirror(), ops, layout), map(Schedule([layout], 1, 0).step, count(1))
+    return lambda gradient: mean.average([gradient], next(steps))

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.exchange.hierarchical.layout import Nodes
-from paropt_hpc.exchange.hierarchical.shards import on_host
+from paropt_hpc.exchange.hierarchical.node_sum import on_host
 from paropt_hpc.exchange.low_rank import bit_budget
 from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.exchange.low_rank.reducer import LowRankChunk

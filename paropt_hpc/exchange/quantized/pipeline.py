@@ -19,7 +19,7 @@ import numpy as np
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.core.tags import Tag
 from paropt_hpc.comm.transfers.point_to_point import Addressed, Message, post
-from paropt_hpc.exchange.hierarchical.shards import NodePeers
+from paropt_hpc.exchange.hierarchical.node_sum import NodePeers
 from paropt_hpc.exchange.reduce_scatter import Peers, cut, ranges_of
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.backend import implementation

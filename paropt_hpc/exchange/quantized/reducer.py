@@ -20,9 +20,9 @@ from paropt_hpc.comm.gpu.route_choice import agreed_route
 from paropt_hpc.compress.arithmetic import scale
 from paropt_hpc.compress.whole import why_whole
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange.hierarchical import shards
+from paropt_hpc.exchange.hierarchical import node_sum
 from paropt_hpc.exchange.hierarchical.layout import Nodes, leaders_of
-from paropt_hpc.exchange.hierarchical.shards import NodePeers, on_host
+from paropt_hpc.exchange.hierarchical.node_sum import NodePeers, on_host
 from paropt_hpc.exchange.low_rank import bit_budget
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.exchange.low_rank.shard import LowRankShard
@@ -347,7 +347,7 @@ class QuantizedReducer(Reducer):
         has_moved = leaders != self._leaders
         shard = self._arrange(leaders, np if has_moved else self._xp)
         if self.nodes.key not in state and any(key.startswith("share ") for key in state):
-            logging.getLogger(shards.__name__).warning(
+            logging.getLogger(node_sum.__name__).warning(
                 "rank %d has loaded the compression state of another local rank, so its share of "
                 "the gradient starts afresh; save and load the state on every rank",
                 self.comm.rank,

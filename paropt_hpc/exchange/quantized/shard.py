@@ -6,7 +6,7 @@ from typing import Any
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange.hierarchical.layout import Nodes
-from paropt_hpc.exchange.hierarchical.shards import on_host
+from paropt_hpc.exchange.hierarchical.node_sum import on_host
 from paropt_hpc.exchange.quantized.pipeline import (
     Buffers,
     Layout,

@@ -1,5 +1,6 @@
 """The mean of a density without `bits`: Top-k that sends whole values, by `Sparse`."""
 
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -8,19 +9,101 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.compress import TopK
+from paropt_hpc.exchange.delta.sampling import Sampler
+from paropt_hpc.exchange.hierarchical.node_sum import on_host
 from paropt_hpc.exchange.reducer import Shapes, State, entries_in
-from paropt_hpc.exchange.topk import array_scales
 from paropt_hpc.exchange.topk.base import TopKBase, drop_nonfinite
 from paropt_hpc.exchange.topk.sparse_exchange import Sparse
 from paropt_hpc.exchange.transient_state import ARRAY_SCALES
 from paropt_hpc.kernels.array_list import Vector, on_vector
-from paropt_hpc.kernels.arrays import Array
+from paropt_hpc.kernels.arrays import Array, namespace
+
+_PERIOD = 32  # steps, at most, from one sample to the next
+_MIN_CHANGE = 3  # of an exponent; arrays of similar sizes keep the selection by magnitude alone
+_MAX_EXPONENT = 60  # so that a sudden gradient of an ordinary size does not overflow float32
+
+
+class ArrayScales:
+    """The exponents for arrays with these `shapes` in the module `xp`; equal on all ranks.
+
+    Such an array is multiplied by a power of two before the selection, and its mean is divided
+    again, which changes no digit. The ranks agree on the powers from a sample, in a few steps.
+    """
+
+    exponents: list[int]
+    _steps: int
+
+    def __init__(self, comm: Communicator, shapes: Shapes, density: float, xp: Any) -> None:
+        self._comm = comm
+        self._density = density
+        self._sizes = [math.prod(shape) for shape in shapes.values()]
+        self._sampler = Sampler(self._sizes, xp)
+        self.load_state_dict({})
+
+    def observe(self, source: Vector, residual: Callable[[], tuple[Array, int]]) -> None:
+        """Count a step, and adapt the exponents if that is due; collective.
+
+        `residual` returns the vector that must follow them, and the number of its first entry.
+        """
+        self._steps += 1
+        is_due = self._steps.bit_count() == 1 or self._steps % _PERIOD == 0
+        if is_due and len(self._sizes) > 1:
+            changes = self._wanted(source) - self.exponents
+            changes[abs(changes) < _MIN_CHANGE] = 0
+            self._multiply(changes.tolist(), *residual())
+            self.exponents = (self.exponents + changes).tolist()
+
+    @np.errstate(all="ignore")
+    def _wanted(self, source: Vector) -> Array:
+        """Return what would bring each array to the magnitude of those that are selected."""
+        sampler = self._sampler
+        sample = abs(on_host(source.take(sampler.places)).astype(np.float64))
+        sample[~np.isfinite(sample)] = 0
+        own = sampler.by_array(np.add, np.array([sample, sample > 0]))
+        totals, counts = self._comm.allreduce(own.ravel()).reshape(2, -1)
+        magnitudes = np.where(counts > 0, totals / counts, 0)
+        order = np.argsort(-magnitudes, kind="stable")
+        entries = (self._sizes * counts / np.maximum(sampler.counts, 1))[order].cumsum()
+        rival = magnitudes[order[entries.searchsorted(self._density * entries[-1])]]
+        # Unlike a logarithm, this is exact on any processor.
+        exponents = np.frexp(rival / magnitudes)[1] - 1
+        return np.where(counts > 0, exponents.clip(0, _MAX_EXPONENT), self.exponents)
+
+    def apply(self, vector: Array, sign: int) -> None:
+        """Multiply the arrays by their factors, or with a `sign` of -1 divide them."""
+        self._multiply([sign * one for one in self.exponents], vector, 0)
+
+    @np.errstate(over="ignore")
+    def _multiply(self, exponents: list[int], vector: Array, first: int) -> None:
+        for array, exponent in enumerate(exponents):
+            if exponent:
+                at = self._sampler.range_of(array)
+                entries = namespace(self._sampler.places).asarray(vector)
+                entries[max(at.start - first, 0) : max(at.stop - first, 0)] *= 2.0**exponent
+
+    def state_dict(self) -> State:
+        """Return the counters, which JSON can store."""
+        return {ARRAY_SCALES: {"steps": self._steps, "exponents": self.exponents}}
+
+    def load_state_dict(self, state: State) -> None:
+        """Restore them; without any, no array has a factor yet."""
+        saved = state.get(ARRAY_SCALES, {})
+        self._steps = saved.get("steps", 0)
+        self.exponents = saved.get("exponents", [0] * len(self._sizes))
+
+
+def widened_scales(state: State, old: Shapes, new: Shapes) -> State:
+    """Return the counters for the `new` arrays, which include the `old` ones."""
+    if not state.get(ARRAY_SCALES):
+        return {}
+    known = dict(zip(old, state[ARRAY_SCALES]["exponents"], strict=True))
+    return {ARRAY_SCALES: {"exponents": [known.get(name, 0) for name in new]}}
 
 
 class PlainTopKReducer(TopKBase):
     """Averages by a `TopK` without quantized values, after scaling up small arrays."""
 
-    _factors: array_scales.ArrayScales | None = None  # after `start`
+    _factors: ArrayScales | None = None  # after `start`
 
     def __init__(self, comm: Communicator, top_k: TopK, hierarchical: bool | None) -> None:
         self.comm = comm
@@ -33,9 +116,7 @@ class PlainTopKReducer(TopKBase):
         """See `Reducer`."""
         self._sparse.start(entries_in(shapes), dtype, xp)
         self.why_exact = self._sparse.sent_whole
-        self._factors = array_scales.ArrayScales(
-            self.comm, shapes, self._sparse.compressor.density, xp
-        )
+        self._factors = ArrayScales(self.comm, shapes, self._sparse.compressor.density, xp)
 
     def average_into(self, source: Vector, target: Vector) -> None:
         """See `Reducer`."""
@@ -54,7 +135,7 @@ class PlainTopKReducer(TopKBase):
         holder = state.get("share") or state["compressor"]
         return holder.get("residual", np.empty(0)), int(holder.get("start", 0))
 
-    def _average_scaled(self, scales: array_scales.ArrayScales, vector: Array) -> None:
+    def _average_scaled(self, scales: ArrayScales, vector: Array) -> None:
         scales.apply(vector, 1)
         self._sparse.average_into(vector, vector)
         scales.apply(vector, -1)
@@ -84,7 +165,7 @@ class PlainTopKReducer(TopKBase):
 
     def widened(self, state: State, old: Shapes, new: Shapes) -> State:
         """See `Reducer`."""
-        return super().widened(state, old, new) | array_scales.widened_scales(state, old, new)
+        return super().widened(state, old, new) | widened_scales(state, old, new)
 
     def counters(self, state: State) -> State:
         """See `Reducer`."""

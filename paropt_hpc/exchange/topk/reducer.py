@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.core.transport import before_sending
@@ -16,8 +17,7 @@ from paropt_hpc.comm.intra_node import nodes_of
 from paropt_hpc.compress import TopK, Whole, why_whole
 from paropt_hpc.errors import MessageError, on_every_rank
 from paropt_hpc.exchange.exchange import Span, unmeasured
-from paropt_hpc.exchange.hierarchical.advice import log_hint, needs_hint
-from paropt_hpc.exchange.hierarchical.layout import Nodes, leaders_of
+from paropt_hpc.exchange.hierarchical.layout import Nodes, leaders_of, log_hint, needs_hint
 from paropt_hpc.exchange.hierarchical.node_sum import NodeSum
 from paropt_hpc.exchange.reduce_scatter import ranges_of
 from paropt_hpc.exchange.reducer import ONE_NODE, ClippedSteps, Shapes, State, entries_in, filled
@@ -27,7 +27,6 @@ from paropt_hpc.exchange.state_placement import common_module
 from paropt_hpc.exchange.topk.base import TopKBase, drop_nonfinite, without_shares
 from paropt_hpc.exchange.topk.density_control import TopKSettings
 from paropt_hpc.exchange.topk.gpu import Tables
-from paropt_hpc.exchange.topk.node_state import NodeState
 from paropt_hpc.exchange.topk.send_log import Sent
 from paropt_hpc.exchange.topk.sender import (
     Scales,
@@ -39,12 +38,65 @@ from paropt_hpc.exchange.topk.sender import (
 )
 from paropt_hpc.kernels import topk
 from paropt_hpc.kernels.array_list import Vector, copy_vector, is_list, on_vector
-from paropt_hpc.kernels.arrays import Array, aligned_zeros, like, namespace, on_gpu_of, to_host
+from paropt_hpc.kernels.arrays import (
+    Array,
+    aligned_zeros,
+    copied,
+    like,
+    namespace,
+    on_gpu_of,
+    placed,
+    to_host,
+)
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.memory import FLOATS, memory_of
 from paropt_hpc.kernels.message import max_bytes
 
 _NOTHING = np.empty(0, np.uint8)
+
+
+class NodeState:
+    """Saves and loads a sender whose residual covers this rank's shard of `n` entries.
+
+    Attributes
+    ----------
+    loaded : dict
+        A state of any layout, which the next step must `distribute`; else empty.
+    """
+
+    def __init__(self, node: NodeSum, sender: Sender, shards: list[slice], n: int) -> None:
+        self._node, self._sender, self._shares, self._n = node, sender, shards, n
+        self.loaded: dict[str, Any] = {}
+
+    @property
+    def residual(self) -> NDArray[Any] | None:
+        """The residual of this rank alone: None once it is part of the node's."""
+        return self.loaded.get("compressor", {}).get("residual")
+
+    def distribute(self) -> None:
+        """Sum the loaded residuals over the node. On the same layout that only adds zeros."""
+        saved = without_shares(placed(self.loaded, to_host))["compressor"]
+        own = self._sender.residual
+        whole = saved["residual"] if "residual" in saved else np.zeros(self._n, own.dtype)
+        whole = np.asarray(whole, own.dtype).reshape(self._n)  # `loaded` is a copy
+        saved["residual"] = like(self._node.reduce(whole, self._shares), own)
+        self._sender.load_state_dict(saved)
+        self.loaded = {}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of this rank, without copies; local."""
+        if self.loaded:
+            return self.loaded
+        nodes, counters = self._node.nodes, self._sender.state_dict()
+        shard = {"residual": counters.pop("residual")}
+        start = self._shares[nodes.local_rank].start
+        shard |= {"start": start, "entries": self._n, "layout": nodes.checksum}
+        return {"compressor": counters, "share": shard}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the state of any sparse exchange; local, but every rank must load one."""
+        self._sender.load_counters(state["compressor"])
+        self.loaded = placed(state, copied)
 
 
 class Plan(NamedTuple):

@@ -29,8 +29,7 @@ from paropt_hpc.compress.scaled_topk import ScaledTopK
 from paropt_hpc.compress.topk import try_compress_pieces
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig, Span
-from paropt_hpc.exchange.hierarchical.advice import needs_hint
-from paropt_hpc.exchange.hierarchical.layout import leaders_of
+from paropt_hpc.exchange.hierarchical.layout import leaders_of, needs_hint
 from paropt_hpc.exchange.quantized.fixed_format import FixedFormatMean
 from paropt_hpc.exchange.reducer import ONE_NODE, Shapes, State
 from paropt_hpc.exchange.sparse_sum import native, python_allreduce

@@ -31,8 +31,8 @@ from numpy.typing import ArrayLike, NDArray
 
 from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc._util.pickle_hooks import renamed_attributes
+from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.algorithms.algorithm import Rows, blocks, greatest, least, register
-from paropt_hpc.metaheuristics.algorithms.categorical import CHOICES, Choices
 from paropt_hpc.metaheuristics.algorithms.cma_es import IpopCMAES, _Rates
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.algorithms.indicator_constraints import (
@@ -58,6 +58,45 @@ _SMALL = 12  # mu_eff of a small population, which has up to about 40 samples
 _CHOICE_RATE = 0.07  # learning rate of the choices, times the root of mu_eff
 _RIVAL_SIGMA = 0.03  # of a run that starts at the child of a rival
 _UNTIED = -1  # the pause until a probe finds that the switches change the violation
+
+CHOICES = ("binary", "categorical")
+_MARGIN = 0.25  # choices of a sample that are drawn uniformly
+
+
+class Choices:
+    """Draws and counts the choices of a space, by tables of shape (choices, most values).
+
+    The probabilities follow the best samples, and keep a margin, so that no value dies out (R.
+    Hamano et al., "CatCMA: stochastic optimization for mixed-category problems", GECCO 2024).
+    """
+
+    def __init__(self, space: Space) -> None:
+        self.columns = np.isin(space.kinds, CHOICES)
+        if self.columns.all():
+            raise ConfigError("learn_choices needs a number too, got only choices; use 'fresh-ga'")
+        #: the space of the other variables
+        self.numbers = Space(
+            {k: one for k, one in space.variables.items() if one.kind not in CHOICES}
+        )
+        self._levels = levels = space.levels[self.columns]
+        self.uniform: Rows = (np.arange(levels.max()) < levels[:, None]) / levels[:, None]
+
+    def completed(self, numbers: Rows, table: Rows, rng: np.random.Generator) -> Rows:
+        """Return whole rows: these numbers, and choices that are drawn from a table."""
+        count, rows = len(numbers), np.empty((len(numbers), len(self.columns)))
+        ends = (table + _MARGIN / len(table) * (self.uniform - table)).cumsum(axis=1)
+        # Stratified, so that no value gains merely by being drawn more often.
+        draws = rng.permuted(np.arange(count) + rng.random((len(table), 1)), axis=1) / count
+        picks = np.transpose([*map(np.searchsorted, ends, draws)])
+        rows[:, ~self.columns], rows[:, self.columns] = numbers, np.minimum(picks, self._levels - 1)
+        return rows
+
+    def moved(self, table: Rows, rows: Rows, weights: Rows) -> Rows:
+        """Return a table that has moved toward each row by its weight."""
+        picks = np.clip(rows[:, self.columns] + 0.5, 0, self._levels - 1).astype(np.intp)
+        table = (1 - weights.sum()) * table
+        np.add.at(table, (np.arange(len(table)), picks), weights[:, None])
+        return table
 
 
 @renamed_attributes(

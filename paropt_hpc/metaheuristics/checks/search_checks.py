@@ -1,10 +1,13 @@
 """The checks of one search, in the order in which it needs them."""
 
+import json
 import os
+import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -13,9 +16,15 @@ import numpy as np
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, EvaluationError, on_every_rank
 from paropt_hpc.kernels.rng import philox
+from paropt_hpc.metaheuristics.checks.dependencies import (
+    MAX_FILES,
+    checksum,
+    inputs,
+    reachable,
+    signature,
+)
 from paropt_hpc.metaheuristics.checks.probe import Probe
 from paropt_hpc.metaheuristics.checks.random_generators import separate_noise
-from paropt_hpc.metaheuristics.checks.requeue import JobChecks
 from paropt_hpc.metaheuristics.checks.same_objective import Comparison, may_communicate, may_differ
 from paropt_hpc.metaheuristics.checks.stored_values import check_earlier, check_resumed
 from paropt_hpc.metaheuristics.failing_ranks import GROUPS
@@ -26,9 +35,57 @@ from paropt_hpc.metaheuristics.problem import broadcast_json
 from paropt_hpc.metaheuristics.progress import Outcome
 from paropt_hpc.metaheuristics.settings.config import SearchConfig
 from paropt_hpc.metaheuristics.space import Rows
-from paropt_hpc.runs import read_summary
+from paropt_hpc.runs import read_summary, write_atomically
 from paropt_hpc.runs.file_waits import waiting_for_files
+from paropt_hpc.runs.formats import Format
 from paropt_hpc.runs.user_code import import_callable
+
+_FORMAT = Format("job-checks.json")
+
+
+class JobChecks:
+    """The checks that earlier starts of this Slurm job have made for one part of a search; local.
+
+    An evaluation may take a good part of a job's time limit. What a function or a program reads is
+    unknown, so all files count that its code, its arguments or its scripts name. A false alarm
+    costs only the checks.
+
+    `sources` are the objective, its data and its settings. `scripts` name a program and its files,
+    whose own words may name further ones.
+    """
+
+    def __init__(
+        self, folder: Path, part: int, sources: Sequence[Any], scripts: Iterable[str]
+    ) -> None:
+        self._path = folder / (f"job-checks-{part}.json" if part else _FORMAT.name)
+        arguments = [word for word in sys.argv[1:] if word != "--resume"]
+        found = [*reachable(*sources, arguments, is_whole=True)]
+        self._job = {"job": os.environ["SLURM_JOB_ID"], "code": checksum(found)}
+        # After the loss of a node, `paropt run` starts the program again without a requeue.
+        self._start = [os.environ.get(f"SLURM_{one}") for one in ("RESTART_COUNT", "JOB_NODELIST")]
+        names = [one for one in found if isinstance(one, str)]
+        files = [*islice(inputs(names, scripts, folder), MAX_FILES + 1)]
+        self._is_complete = len(files) <= MAX_FILES
+        # An empty file is rather a log that the objective is about to write.
+        self._files = {str(one): mark for one in files if (mark := signature(one))}
+
+    def passed(self) -> dict[str, Any] | None:
+        """Return what `save` has got before a requeue; None if anything has changed."""
+        with suppress(OSError, ValueError, LookupError, TypeError):
+            stored = _FORMAT.read(json.loads(self._path.read_bytes()), self._path)
+            is_requeued = self._job.items() <= stored.items() and stored["start"] != self._start
+            files = dict(stored["files"]).items()
+            if is_requeued and all(signature(Path(name)) == mark for name, mark in files):
+                return dict(stored["results"])
+        return None
+
+    def save(self, results: dict[str, Any]) -> None:
+        """Note that the checks have passed, with their results as JSON values."""
+        if not self._is_complete:
+            self._path.unlink(missing_ok=True)
+            return
+        content = self._job | {"start": self._start, "files": self._files, "results": results}
+        write_atomically(self._path, json.dumps(_FORMAT.stamped(content), indent=1) + "\n")
 
 
 class Checks:

@@ -1,5 +1,6 @@
 """Runs the search of `minimize`, and turns its outcome into a result as SciPy has it."""
 
+import json
 import logging
 import math
 import zlib
@@ -10,10 +11,11 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from pydantic import BaseModel, NonNegativeInt
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.adaptive_timeout import AdaptiveTimeout
-from paropt_hpc.errors import ConfigError, EvaluationError, on_every_rank
+from paropt_hpc.errors import ConfigError, EvaluationError, VersionError, on_every_rank
 from paropt_hpc.metaheuristics.history.running_points import NotedCalls
 from paropt_hpc.metaheuristics.history.table import has_values
 from paropt_hpc.metaheuristics.minimise import Given, search
@@ -29,7 +31,6 @@ from paropt_hpc.metaheuristics.scipy_api.constraints import (
     why_no_success,
 )
 from paropt_hpc.metaheuristics.scipy_api.polishing import polished
-from paropt_hpc.metaheuristics.scipy_api.resume_state import ResumeState, read_notes, write_notes
 from paropt_hpc.metaheuristics.scipy_api.sigterm import ending_at_sigterm
 from paropt_hpc.metaheuristics.scipy_api.user_function import UserFunction
 from paropt_hpc.metaheuristics.settings.config import SearchConfig, load_saved
@@ -37,7 +38,11 @@ from paropt_hpc.metaheuristics.settings.default_algorithm import replaces_ga
 from paropt_hpc.metaheuristics.settings.parallelism import Sizes
 from paropt_hpc.metaheuristics.settings.sections import BudgetConfig
 from paropt_hpc.metaheuristics.space import Rows
+from paropt_hpc.runs import write_atomically
+from paropt_hpc.runs.file_errors import read_if_exists
 from paropt_hpc.runs.file_waits import waiting_for_files
+from paropt_hpc.runs.formats import Format
+from paropt_hpc.runs.overwrite_check import is_ours
 from paropt_hpc.settings import validate
 
 _log = logging.getLogger(__name__)
@@ -55,6 +60,41 @@ _MESSAGES = {
     "convergence": "the algorithm has converged",
     "exhausted": "all points have been evaluated",
 }
+
+_FORMAT = Format("minimize.json")
+
+
+class ResumeState(BaseModel):
+    """The content of the file, which most searches do not need."""
+
+    #: evaluations that have shown how many objectives there are, and the calls of f among them
+    discarded_evaluations: NonNegativeInt = 0
+    discarded_calls: NonNegativeInt = 0
+    #: the components of each constraint
+    constraint_sizes: list[NonNegativeInt] = []
+    #: whether an equality has held the discrete variables in place
+    is_stuck: bool = False
+
+
+def read_notes(folder: Path) -> ResumeState:
+    """Return the notes in a run folder; a search can go on without them."""
+    path = folder / _FORMAT.name
+    if (content := read_if_exists(path)) is None:
+        return ResumeState()
+    try:
+        return ResumeState(**_FORMAT.read(json.loads(content), path))
+    except VersionError:
+        raise
+    except (ValueError, TypeError):
+        _log.warning("%s is damaged and is ignored, so nfev may lack the first generation", path)
+    return ResumeState()
+
+
+def write_notes(folder: Path, notes: ResumeState) -> None:
+    """Save the notes, unless there is nothing to note or to replace, or the file is the user's."""
+    path = folder / _FORMAT.name
+    if is_ours(path) or (notes != ResumeState() and not read_if_exists(path)):
+        write_atomically(path, json.dumps(_FORMAT.stamped(notes.model_dump()), indent=1) + "\n")
 
 
 class OptimizeResult(dict[str, Any]):

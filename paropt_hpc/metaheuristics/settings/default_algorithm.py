@@ -36,8 +36,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from paropt_hpc.errors import install_hint
-from paropt_hpc.metaheuristics.algorithms.box_cmaes import MAX_FULL
-from paropt_hpc.metaheuristics.algorithms.categorical import CHOICES
+from paropt_hpc.metaheuristics.algorithms.box_cmaes import CHOICES, MAX_FULL
 from paropt_hpc.metaheuristics.algorithms.user_operators import is_own
 from paropt_hpc.metaheuristics.objectives.config import ObjectiveConfig
 from paropt_hpc.metaheuristics.schedules import FEW, exploration

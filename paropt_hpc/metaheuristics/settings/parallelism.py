@@ -18,7 +18,7 @@ from paropt_hpc.metaheuristics.algorithms.algorithm import (
     make,
     parameters_of,
 )
-from paropt_hpc.metaheuristics.algorithms.categorical import CHOICES
+from paropt_hpc.metaheuristics.algorithms.box_cmaes import CHOICES
 from paropt_hpc.metaheuristics.algorithms.shared_annealing import (
     _OWN_TRIALS,
     _TRIALS,

@@ -8,7 +8,12 @@
 Entries that are not sent stay in a residual, which is added to the next gradient.
 """
 
-from paropt_hpc.torch.hooks.methods import QuantizeState, TopKState, quantize_hook, topk_hook
-from paropt_hpc.torch.hooks.state import CompressionState
+from paropt_hpc.torch.hooks.state import (
+    CompressionState,
+    QuantizeState,
+    TopKState,
+    quantize_hook,
+    topk_hook,
+)
 
 __all__ = ["CompressionState", "QuantizeState", "TopKState", "quantize_hook", "topk_hook"]

@@ -9,8 +9,7 @@ from torch.futures import Future
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch.backend import work
-from paropt_hpc.torch.hooks.devices import working_on
-from paropt_hpc.torch.hooks.parameter_groups import Part, Plan
+from paropt_hpc.torch.hooks.parameter_groups import Part, Plan, working_on
 from paropt_hpc.torch.private_api import GradBucket
 
 

@@ -5,10 +5,13 @@ them. So a hook has parts of its own that never change. They predict DDP's final
 prediction is wrong, it costs a copy of the gradients.
 """
 
+import contextlib
 import gc
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from itertools import accumulate, pairwise
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -17,12 +20,38 @@ from torch.nn.parallel import DistributedDataParallel
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import Sparse
 from paropt_hpc.kernels import device
-from paropt_hpc.torch.hooks.devices import as_array
 from paropt_hpc.torch.private_api import hook_states
 
 Vectors = dict[str, Tensor]  # what a compressor keeps, if anything: "residual" and "velocity"
 
 _FIRST_BYTES, _BYTES = 1 << 20, 25 << 20  # DDP's default sizes of buckets
+
+
+def as_array(tensor: torch.Tensor) -> Any:
+    """View a tensor as an array on the same device."""
+    return tensor.numpy() if tensor.is_cpu else device.cupy().asarray(tensor)
+
+
+@dataclass
+class _Stream:
+    """The CUDA stream protocol, which the streams of PyTorch 2.8 lack."""
+
+    handle: int
+
+    def __cuda_stream__(self) -> tuple[int, int]:
+        return 0, self.handle
+
+
+@contextlib.contextmanager
+def working_on(place: torch.device) -> Iterator[None]:
+    """Run kernels on a device's current stream in torch, after the work that fills a bucket."""
+    if place.type == "cpu":
+        yield
+        return
+    cuda, handle = device.cupy().cuda, torch.cuda.current_stream(place).cuda_stream
+    wrap = getattr(cuda.Stream, "from_external", None)  # from CuPy 14 on
+    with cuda.Device(place.index), wrap(_Stream(handle)) if wrap else cuda.ExternalStream(handle):
+        yield
 
 
 def wide(dtype: torch.dtype) -> torch.dtype:

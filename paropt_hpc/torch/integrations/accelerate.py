@@ -12,7 +12,7 @@ from paropt_hpc.torch.integrations import compression
 from paropt_hpc.torch.integrations.compression import Compression
 from paropt_hpc.torch.integrations.sync_driver import Call, Driver, around, check_processes
 from paropt_hpc.torch.periodic_sync import node_group
-from paropt_hpc.torch.periodic_sync.checks.error_hints import in_framework
+from paropt_hpc.torch.periodic_sync.checks.watchdog import in_framework
 
 __all__ = ["compress_gradients", "use_periodic_sync"]
 

@@ -14,7 +14,7 @@ from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.torch.integrations.compression import FOLDER, Compression
 from paropt_hpc.torch.integrations.sync_driver import Call, Driver, around, check_processes
 from paropt_hpc.torch.periodic_sync import node_group
-from paropt_hpc.torch.periodic_sync.checks.error_hints import in_framework
+from paropt_hpc.torch.periodic_sync.checks.watchdog import in_framework
 from paropt_hpc.torch.periodic_sync.state.folder import discard
 
 __all__ = ["compress_gradients", "use_periodic_sync"]

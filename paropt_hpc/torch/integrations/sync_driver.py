@@ -22,8 +22,7 @@ from paropt_hpc.torch.backend import launcher
 from paropt_hpc.torch.hooks.parameter_groups import wrapper_in
 from paropt_hpc.torch.optimizers import parameters_of
 from paropt_hpc.torch.periodic_sync import PeriodicSync, Report
-from paropt_hpc.torch.periodic_sync.checks.error_hints import ErrorHints
-from paropt_hpc.torch.periodic_sync.checks.watchdog import Watchdog
+from paropt_hpc.torch.periodic_sync.checks.watchdog import ErrorHints, Watchdog
 from paropt_hpc.torch.periodic_sync.framework_sync import ManagedSync
 from paropt_hpc.torch.periodic_sync.parameter_edits import UnpicklesAsNothing
 from paropt_hpc.torch.periodic_sync.replica import Models

@@ -10,7 +10,7 @@ from paropt_hpc.torch.integrations import compression
 from paropt_hpc.torch.integrations.accelerate import FOLDER, compress_prepared, keep_ddp_in_nodes
 from paropt_hpc.torch.integrations.compression import Compression
 from paropt_hpc.torch.integrations.sync_driver import Call, Driver, around
-from paropt_hpc.torch.periodic_sync.checks.error_hints import in_framework
+from paropt_hpc.torch.periodic_sync.checks.watchdog import in_framework
 
 __all__ = ["compress_gradients", "use_periodic_sync"]
 

@@ -15,8 +15,8 @@ from torch.optim import Optimizer
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch import private_api
 from paropt_hpc.torch.optimizers import parameters_of
-from paropt_hpc.torch.periodic_sync.checks.error_hints import ErrorHints
 from paropt_hpc.torch.periodic_sync.checks.finiteness import Finiteness
+from paropt_hpc.torch.periodic_sync.checks.watchdog import ErrorHints
 from paropt_hpc.torch.periodic_sync.device import transfers
 from paropt_hpc.torch.periodic_sync.fragments import Extent
 from paropt_hpc.torch.periodic_sync.tensors import FLOATS, checksums, digest, local

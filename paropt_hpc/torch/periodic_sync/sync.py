@@ -27,9 +27,8 @@ from paropt_hpc.exchange import Exchange
 from paropt_hpc.torch.backend.work import as_torch
 from paropt_hpc.torch.connection import connect
 from paropt_hpc.torch.periodic_sync.checks import finiteness
-from paropt_hpc.torch.periodic_sync.checks.error_hints import ErrorHints
 from paropt_hpc.torch.periodic_sync.checks.hidden_traffic import HiddenDDP, HiddenTraffic
-from paropt_hpc.torch.periodic_sync.checks.watchdog import Watchdog
+from paropt_hpc.torch.periodic_sync.checks.watchdog import ErrorHints, Watchdog
 from paropt_hpc.torch.periodic_sync.collective import Flag
 from paropt_hpc.torch.periodic_sync.replica import Models, Replica
 from paropt_hpc.torch.periodic_sync.report import Report

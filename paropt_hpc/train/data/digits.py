@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import DataError, install_hint
-from paropt_hpc.train.data.samples import Samples
+from paropt_hpc.train.data.dataset import Samples
 
 
 def read_digits() -> Samples:

@@ -7,8 +7,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import DataError
+from paropt_hpc.train.data.dataset import Samples, flat
 from paropt_hpc.train.data.files import opened
-from paropt_hpc.train.data.samples import Samples, flat
 
 # IDX type codes (third byte of the magic number), big-endian.
 IDX_TYPES = {0x08: "u1", 0x09: "i1", 0x0B: ">i2", 0x0C: ">i4", 0x0D: ">f4", 0x0E: ">f8"}

@@ -13,15 +13,13 @@ from paropt_hpc.errors import DataError
 from paropt_hpc.runs.memory_check import check_memory, holding
 from paropt_hpc.train.data import libsvm
 from paropt_hpc.train.data.config import DataConfig
-from paropt_hpc.train.data.dataset import Dataset
+from paropt_hpc.train.data.dataset import Dataset, Samples, flat
 from paropt_hpc.train.data.digits import read_digits
 from paropt_hpc.train.data.files import ON_DISK, TABLES, existing, require
 from paropt_hpc.train.data.hdf5 import open_hdf5
 from paropt_hpc.train.data.idx import read_idx
-from paropt_hpc.train.data.npy import read_npy
-from paropt_hpc.train.data.npz import read_npz_parts
+from paropt_hpc.train.data.numpy_files import read_npy, read_npz_parts
 from paropt_hpc.train.data.preprocessing import prepare
-from paropt_hpc.train.data.samples import Samples, flat
 from paropt_hpc.train.data.shared_memory import Store, once_per_node
 from paropt_hpc.train.factories import is_from_torch, make
 

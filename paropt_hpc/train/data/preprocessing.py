@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 from paropt_hpc.errors import DataError
 from paropt_hpc.runs.memory_check import check_memory
 from paropt_hpc.train.data.config import DataConfig
-from paropt_hpc.train.data.dataset import Dataset
+from paropt_hpc.train.data.dataset import Dataset, Samples, check_numbers
 from paropt_hpc.train.data.labels import (
     checked_labels,
     describe_task,
@@ -18,7 +18,6 @@ from paropt_hpc.train.data.labels import (
     split,
 )
 from paropt_hpc.train.data.rows import Rows, SparseMatrix
-from paropt_hpc.train.data.samples import Samples, check_numbers
 from paropt_hpc.train.data.scaling import UNSCALED, loses_digits, measure_precisely, measure_scale
 from paropt_hpc.train.models import Batch
 from paropt_hpc.train.ragged import Ragged, bucket_edges

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch.distributed as dist
 
-from paropt_hpc.comm.allreduce.library_reduce import ALL_DTYPES
+from paropt_hpc.comm.allreduce.dense_reducer import ALL_DTYPES
 from paropt_hpc.torch.connection import connect
 from paropt_hpc.torch.gloo import GlooCommunicator
 

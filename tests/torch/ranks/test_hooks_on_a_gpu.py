@@ -13,7 +13,7 @@ from paropt_hpc.compress import TopK
 from paropt_hpc.exchange import Sparse
 from paropt_hpc.torch.connection import connect
 from paropt_hpc.torch.gloo import GlooCommunicator
-from paropt_hpc.torch.hooks import devices, parameter_groups
+from paropt_hpc.torch.hooks import parameter_groups
 
 
 @pytest.mark.parametrize("version", [13, 14])
@@ -33,7 +33,7 @@ def test_kernels_run_on_the_device_and_stream_of_the_bucket(monkeypatch, version
         cuda.Stream.from_external = lambda stream: using(stream.__cuda_stream__()[1])
     streams = {torch.device("cuda:1"): SimpleNamespace(cuda_stream=77)}
     monkeypatch.setattr(torch.cuda, "current_stream", streams.get)
-    with devices.working_on(torch.device("cuda:1")):
+    with parameter_groups.working_on(torch.device("cuda:1")):
         assert entered == [1, 77]
 
 

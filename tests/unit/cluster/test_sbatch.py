@@ -11,6 +11,7 @@ import pytest
 from generators.slurm_templates import examples
 
 from paropt_hpc.cli.machine import show_facts
+from paropt_hpc.cli.submit_training import purpose
 from paropt_hpc.cluster import installation, sbatch
 from paropt_hpc.cluster.sbatch import (
     Array,
@@ -22,7 +23,6 @@ from paropt_hpc.cluster.sbatch import (
 )
 from paropt_hpc.cluster.sbatch_options import directives
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.experiments.batch_jobs import purpose
 
 ROOT = Path(__file__).parents[3]
 RECORDED = ROOT / "tests" / "fixture" / "slurm"

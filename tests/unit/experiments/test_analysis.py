@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 from markdown_it import MarkdownIt
 
-from paropt_hpc.experiments import charts, report_pages
+from paropt_hpc.experiments import report_pages
 from paropt_hpc.experiments.analysis import analyse
 from paropt_hpc.experiments.diagnosis import verdicts
 from paropt_hpc.experiments.report_pages import HEADER, markdown, overview, table, write_report
@@ -328,8 +328,8 @@ def panels(monkeypatch):
         plot(axes)
         return axes
 
-    monkeypatch.setattr(charts, "_svg", axes_of)
-    return charts.draw
+    monkeypatch.setattr(report_pages, "_svg", axes_of)
+    return report_pages.draw
 
 
 def legend_of(axes):
@@ -369,13 +369,13 @@ def test_a_speedup_is_drawn_only_for_several_numbers_of_ranks(
     experiment, monkeypatch, ranks, count
 ):
     pytest.importorskip("matplotlib")
-    monkeypatch.setattr(charts, "_svg", lambda plot: "")
-    assert len(charts.draw(experiment({("top-k", n): (10, 2.0) for n in ranks}))) == count
+    monkeypatch.setattr(report_pages, "_svg", lambda plot: "")
+    assert len(report_pages.draw(experiment({("top-k", n): (10, 2.0) for n in ranks}))) == count
 
 
 def test_a_plot_takes_the_text_color_of_the_page():
     pytest.importorskip("matplotlib")
-    svg = charts._svg(lambda axes: axes.set(title="#000000", xticks=[], yticks=[]))
+    svg = report_pages._svg(lambda axes: axes.set(title="#000000", xticks=[], yticks=[]))
     assert svg.startswith("<svg")
     assert svg.count("#000000") == svg.count(">#000000</text>") == 1
     assert svg.count('<text fill="currentColor"') == 1

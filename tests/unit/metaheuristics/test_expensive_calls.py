@@ -17,7 +17,7 @@ import paropt_hpc
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import StoppedError, VersionError
 from paropt_hpc.metaheuristics import Isolated, Scalar, Status, evaluation_name
-from paropt_hpc.metaheuristics.scipy_api.resume_state import ResumeState, read_notes
+from paropt_hpc.metaheuristics.scipy_api.driver import ResumeState, read_notes
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 minimize = partial(

@@ -3,15 +3,15 @@
 import numpy as np
 import pytest
 
-from paropt_hpc.plotting import fit_plot
+from paropt_hpc.plotting import plots
 
 pytest.importorskip("matplotlib")
 
 
 @pytest.fixture
 def panels(tmp_path, monkeypatch):
-    monkeypatch.setattr(fit_plot, "save_figure", lambda figure, path: figure.axes)
-    return lambda **quantities: fit_plot.plot_fit(tmp_path, {"quantities": quantities})
+    monkeypatch.setattr(plots, "save_figure", lambda figure, path: figure.axes)
+    return lambda **quantities: plots.plot_fit(tmp_path, {"quantities": quantities})
 
 
 def quantity(measured, simulated, x=None, uncertainty=None, labels=None):
@@ -54,7 +54,7 @@ def test_a_loop_stays_in_its_order(panels, x, is_loop):
 
 @pytest.mark.parametrize(("middle", "scale"), [(99, "log"), (100, "linear")])
 def test_only_crowded_values_get_a_logarithmic_scale(middle, scale):
-    assert fit_plot._spacing(np.array([1, 1000, middle])) == scale
+    assert plots._spacing(np.array([1, 1000, middle])) == scale
 
 
 def test_single_values_share_a_panel_with_differences_in_per_cent(panels):
@@ -80,7 +80,7 @@ def test_beside_a_measured_zero_the_differences_are_absolute(panels):
 
 
 def test_the_first_curves_fill_rows_of_three_and_single_values_come_last(panels, monkeypatch):
-    monkeypatch.setattr(fit_plot, "_MAX_CURVES", 3)
+    monkeypatch.setattr(plots, "_MAX_CURVES", 3)
     curves = {name: quantity([n, 9], [n, 8], [1, 2]) for n, name in enumerate("abcd")}
     axes = panels(mass=quantity([7], [6]), **curves)
     assert [panel.get_ylabel() for panel in axes[::2]] == ["a", "b", "c", "value"]

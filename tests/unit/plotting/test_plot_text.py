@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from paropt_hpc.plotting.plot_text import add_fonts, literal
+from paropt_hpc.plotting.plots import add_fonts, literal
 
 font_manager = pytest.importorskip("matplotlib.font_manager")
 figures = pytest.importorskip("matplotlib.figure")

@@ -9,7 +9,7 @@ from paropt_hpc.errors import DataError
 from paropt_hpc.train import load_dataset, read_libsvm
 from paropt_hpc.train.config import DataConfig
 from paropt_hpc.train.data import read_digits, read_idx
-from paropt_hpc.train.data.npz import read_npz_parts
+from paropt_hpc.train.data.numpy_files import read_npz_parts
 
 LIBSVM = "1 1:0.5 3:2\n0 2:-1e3  # a comment\n\n1\n0 4:1\n"
 

@@ -2,6 +2,6 @@
 
 ``sketch`` sees ranks that drift apart, ``master_weights`` one cause of that, ``watchdog``
 parameters that change without an exchange, ``finiteness`` a state that must not be saved, and
-``hidden_traffic`` what else crosses the network. ``error_hints`` has their advice in the words of
+``hidden_traffic`` what else crosses the network. ``ErrorHints`` has their advice in the words of
 each framework.
 """

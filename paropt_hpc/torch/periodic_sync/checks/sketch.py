@@ -22,8 +22,8 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from paropt_hpc.errors import ConfigError, on_every_rank
-from paropt_hpc.torch.periodic_sync.checks.error_hints import ErrorHints
 from paropt_hpc.torch.periodic_sync.checks.master_weights import PROVEN, MasterWeights
+from paropt_hpc.torch.periodic_sync.checks.watchdog import ErrorHints
 from paropt_hpc.torch.periodic_sync.device import transfers
 
 _log = logging.getLogger(__name__)

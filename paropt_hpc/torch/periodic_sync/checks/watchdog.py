@@ -12,13 +12,13 @@ import sys
 import warnings
 import weakref
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.torch.periodic_sync.checks.error_hints import ErrorHints
 from paropt_hpc.torch.periodic_sync.parameter_edits import Sample
 from paropt_hpc.torch.periodic_sync.tensors import is_capturing
 
@@ -32,6 +32,21 @@ _FIRST_LOOK, _SECOND_LOOK = 2, 8
 # Both by the id of a parameter: a weak reference to it would keep PyTorch from swapping it.
 _latest: "weakref.WeakValueDictionary[int, Watchdog]" = weakref.WeakValueDictionary()
 _unequal: dict[int, str] = {}  # remedies for the trainings whose ranks differ now
+
+
+class ErrorHints(NamedTuple):
+    """Each completes a message; the defaults are for a loop of one's own."""
+
+    no_exchange: str = "call sync.step() after each optimizer.step()"
+    unequal_end: str = "call sync.synchronize() on all ranks after the last step"
+    unfrozen: str = "call synchronize() before such a change, and create a new one after it"
+    few_bits: str = "compress_gradients(DistributedDataParallel(model)) in place of PeriodicSync"
+
+
+def in_framework(name: str, *remedies: str) -> ErrorHints:
+    """Return the first three remedies, and the last for the object of this `name`."""
+    few_bits = f"compress_gradients({name}) in place of use_periodic_sync"
+    return ErrorHints(*remedies)._replace(few_bits=few_bits)
 
 
 class Watchdog:

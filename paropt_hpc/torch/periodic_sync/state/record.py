@@ -1,6 +1,7 @@
 """Collects the record of a rank, and restores it: on the same ranks, or on fewer or more."""
 
 import copy
+import dataclasses
 from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
 
@@ -11,18 +12,88 @@ from torch.utils._pytree import tree_leaves
 from paropt_hpc._util.tensors import as_array
 from paropt_hpc.errors import DataError
 from paropt_hpc.runs.file_waits import MAX_PAUSE
+from paropt_hpc.torch.periodic_sync.collective import PendingCollective
+from paropt_hpc.torch.periodic_sync.device.transfers import HOST
 from paropt_hpc.torch.periodic_sync.final_residuals import NO_TREND
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
+from paropt_hpc.torch.periodic_sync.pytree import converted
 from paropt_hpc.torch.periodic_sync.replica import Replica
 from paropt_hpc.torch.periodic_sync.replica_group import FOLLOWER, ReplicaGroup
 from paropt_hpc.torch.periodic_sync.rounds import Progress, Rounds
-from paropt_hpc.torch.periodic_sync.settings import Arguments
-from paropt_hpc.torch.periodic_sync.state import exchange_state
+from paropt_hpc.torch.periodic_sync.settings import Arguments, Settings
 from paropt_hpc.torch.periodic_sync.state.model import ModelState
 from paropt_hpc.torch.periodic_sync.state.optimizers import OptimizerState
 from paropt_hpc.torch.periodic_sync.tensors import equalize
 
 Record = dict[str, Any]
+
+
+def _collect_exchange(rounds: Rounds, *, lasting: bool) -> dict[str, Any]:
+    """Return the state; if `lasting`, one that further steps do not change."""
+    pending, outer, exchange = rounds.arrived(), rounds.outer, rounds.scheme.state_dict()
+    # A loader asks for a state to overwrite, also after a failure.
+    outer.end_export(overwritten=lasting)
+    exports = lasting and exchange is None  # an exchange would write into the shared residual
+    vectors = outer.export() if exports else outer.vectors
+    state = {
+        "settings": tuple(outer.settings),
+        "vectors": {name: one for name, one in vectors.items() if pending or name != "snapshot"},
+        "ahead": list(outer.ahead),
+        "progress": dataclasses.asdict(rounds.progress),
+        "flight": pending and pending.state_dict(),
+        "restarts": dict(rounds.restarts.pending),
+        "edits": rounds.edits.state_dict(),
+        "exchange": exchange,
+        "trend": list(rounds.scheme.trend),
+    }
+    return copy.deepcopy(state) if lasting and not exports else state
+
+
+def _restore_exchange(rounds: Rounds, state: dict[str, Any]) -> None:
+    """Continue from the state of the same rank, whose model is loaded."""
+    rounds.arrived()
+    rounds.pending = None
+    rounds.progress = Progress(**state["progress"])
+    rounds.restarts.pending = converted(state["restarts"], Tensor, Tensor.cpu)
+    rounds.scheme.load_state_dict(state["exchange"])
+    rounds.scheme.trend = state.get("trend", NO_TREND)
+    outer, saved = rounds.outer, Settings(*state["settings"])
+    fits = "residual" in outer.vectors or "residual" not in state["vectors"]
+    if fits and saved._replace(fragments=outer.settings.fragments) == outer.settings:
+        outer.cut_into(saved.fragments)  # the next step follows `local_steps` again
+        outer.load(state["vectors"], state["ahead"])
+        rounds.pending = state["flight"] and PendingCollective.from_state(state["flight"])
+    elif fits and not saved.streams:  # nothing is under way, so the parameters can stay
+        outer.load(state["vectors"], state["ahead"] * len(outer.fragments))
+    else:
+        _continue_from(rounds, _with_all_applied(rounds.replica, state))
+    rounds.edits.load_state_dict(state["edits"])
+
+
+def _with_all_applied(replica: Replica, state: dict[str, Any]) -> OuterOptimizer:
+    """Return a saved optimizer with its messages applied, and all that is unsent in its residual.
+
+    The model must hold the parameters that were saved with it; they are changed.
+    """
+    outer = OuterOptimizer(replica.params, replica.extents, Settings(*state["settings"]), HOST)
+    changes = torch.empty_like(outer.vectors["common"])
+    residual = outer.vectors.setdefault("residual", torch.empty_like(changes))
+    outer.load(state["vectors"], state["ahead"])
+    if state["flight"]:
+        PendingCollective.from_state(state["flight"]).apply(outer)
+    residual.add_(outer.pseudo_gradient(changes))
+    return outer
+
+
+def _continue_from(rounds: Rounds, saved: OuterOptimizer) -> None:
+    """Take over the vectors of a result of `_with_all_applied` that has other settings."""
+    outer = rounds.outer
+    saved.vectors.pop("snapshot", None)
+    outer.load(saved.vectors, [0.0] * len(outer.fragments))
+    if "residual" in outer.vectors:
+        outer.settle(0.0 if rounds.progress.settled else outer.settings.ahead)
+    else:  # the next exchange sends it whole
+        saved.settle(1.0)
 
 
 class Saved(NamedTuple):
@@ -81,7 +152,7 @@ class Records:
 
     def collect(self, steps: int, *, lasting: bool, with_frozen: bool = False) -> Record:
         """Return the record of this rank; if `lasting`, one that further steps do not change."""
-        exchange = self._rounds and exchange_state.collect(self._rounds, lasting=lasting)
+        exchange = self._rounds and _collect_exchange(self._rounds, lasting=lasting)
         own = self.model.collect(with_frozen=with_frozen) | {"optimizer": self.optimizers.collect()}
         own = _copied(own) if lasting else own
         return own | {"steps": steps, "roles": list(self._group.roles), "outer": exchange}
@@ -117,7 +188,7 @@ class Records:
         self.model.restore(record)
         self.optimizers.restore(record["optimizer"])
         if self._rounds is not None:
-            exchange_state.restore(self._rounds, state)
+            _restore_exchange(self._rounds, state)
 
     def sources(self, roles: list[int]) -> tuple[list[int], int]:
         """Return the saved ranks that this one reads after a change of ranks, and their total."""
@@ -150,7 +221,7 @@ class Records:
             age = records[0]["outer"]["progress"].get("age", 0) if records[0]["outer"] else 0
             rounds.pending, rounds.progress, rounds.restarts.pending = None, Progress(age=age), {}
             rounds.scheme.trend = NO_TREND
-            exchange_state.continue_from(rounds, merged)
+            _continue_from(rounds, merged)
             rounds.edits.load_state_dict({})
             equalize(group.peers, self._replica.untrained(), self._replica.caches())
 
@@ -163,7 +234,7 @@ class Records:
         unsent = torch.zeros_like(records[0]["outer"]["vectors"]["common"])
         for record in reversed(records):
             self.model.restore(record)
-            merged = exchange_state.with_all_applied(replica, record["outer"])
+            merged = _with_all_applied(replica, record["outer"])
             if group.number < total:  # further groups only repeat a record
                 unsent += merged.vectors["residual"]
         group.peers.allreduce(as_array(unsent))

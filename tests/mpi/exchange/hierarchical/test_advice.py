@@ -3,7 +3,7 @@
 import pytest
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.exchange.hierarchical.advice import log_hint, needs_hint
+from paropt_hpc.exchange.hierarchical.layout import log_hint, needs_hint
 
 pytestmark = pytest.mark.ranks(2, 3, gate=(1, 4))
 

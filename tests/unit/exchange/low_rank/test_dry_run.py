@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from paropt_hpc.exchange.low_rank.dry_run import dry_run
 from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.reducer import dry_run
 
 
 def test_the_steps_deliver_a_constant_gradient():

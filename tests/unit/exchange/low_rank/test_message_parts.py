@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from paropt_hpc.exchange.low_rank.bit_budget import DENSE
-from paropt_hpc.exchange.low_rank.message_parts import Flags, Quantized, Sparse
+from paropt_hpc.exchange.low_rank.codec import Flags, Quantized, Sparse
 from paropt_hpc.exchange.low_rank.operations import Operations
 
 N, CODE = 1024, DENSE._replace(kept=64)

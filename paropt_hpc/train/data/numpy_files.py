@@ -1,4 +1,4 @@
-"""NumPy's archives of arrays."""
+"""NumPy's files: ``.npy`` with one array, which stays on disk, and ``.npz`` archives."""
 
 import zipfile
 import zlib
@@ -8,11 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.runs.memory_check import check_memory
+from paropt_hpc.train.data.dataset import Samples, flat
 from paropt_hpc.train.data.files import existing
-from paropt_hpc.train.data.samples import Samples, flat
 from paropt_hpc.train.ragged import Ragged
 
 # In lower case and without underscores, the preferred one first.
@@ -20,6 +21,23 @@ _NAMES = {
     "x": ("x", "data", "features", "images", "inputs", "arr0"),
     "y": ("y", "target", "targets", "labels", "label", "arr1"),
 }
+
+
+def open_npy(path: str | Path) -> NDArray[Any]:
+    """Map the array of an .npy file into memory, which reads rows when they are used; local."""
+    file = existing(path)
+    try:
+        return np.lib.format.open_memmap(file, mode="r")
+    except (OSError, EOFError, ValueError) as error:
+        raise DataError(f"{path} is not a complete .npy file: {error}") from None
+
+
+def read_npy(samples: str | Path, labels: str | Path) -> Samples:
+    """Map samples, shape (samples, ...), and read labels, shape (samples,), of .npy files."""
+    x = open_npy(samples)
+    if x.ndim < 2:
+        raise DataError(f"{samples}: samples must have at least 2 axes, got shape {x.shape}")
+    return x, np.array(open_npy(labels))
 
 
 def read_npz_parts(path: str | Path) -> tuple[Samples, Samples | None]:
