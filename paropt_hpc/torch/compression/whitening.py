@@ -7,6 +7,10 @@ mean by the inverse of that. Only the strongest directions are tracked, by subsp
 on the mean gradients. All ranks have those, so nothing more is sent; but they must compute bitwise
 identical bases, since each restores the mean by its own, and a difference would grow.
 
+``compress_gradients`` starts whitening automatically in the second step. It covers the matrices of
+any optimizer with "Muon" in its class name, except for parameter groups marked as not using Muon.
+It costs twelve thin matrix products and two QR decompositions per matrix and step.
+
 References
 ----------
 .. [1] V. Gupta, T. Koren and Y. Singer, "Shampoo: Preconditioned stochastic tensor optimization",
