@@ -173,10 +173,11 @@ _BY_FOLDER = {
     ("torch.compression.cuda", "torch.compression.cuda"): "passes>launch tables>codec",
     ("torch.hooks", "torch.hooks"): "devices>parameter_groups methods>state part>parameter_groups "
     "plan>parameter_groups residuals>saved_state stored>saved_state",
+    ("torch.periodic_sync", "_util"): "trees>nested",
     ("torch.periodic_sync", "torch.periodic_sync"): "averaging>schemes edits>parameter_edits "
     "flush>final_residuals managed>framework_sync meter>report passes>kernel_calls "
     "restarts>reloaded_weights scheme>schemes staging>kernel_calls steps>step_hooks "
-    "streaming>schemes trees>pytree vectors>outer_optimizer",
+    "streaming>schemes vectors>outer_optimizer",
     ("torch.periodic_sync.device", "torch.periodic_sync.device"): "bus>transfers",
     ("torch.periodic_sync.guards", "torch.periodic_sync.checks"): "finiteness "
     "hidden_ddp>hidden_traffic remedies>watchdog sketch traffic>hidden_traffic watchdog",

@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from paropt_hpc import CORES
-from paropt_hpc._util import launcher_env
+from paropt_hpc._util import launcher_env, system_files
 
 _BINDING = {"OMP_PROC_BIND", "OMP_PLACES", "GOMP_CPU_AFFINITY", "KMP_AFFINITY"}
 _PROC, _CGROUPS = Path("/proc"), Path("/sys/fs/cgroup")
@@ -120,8 +120,7 @@ def cgroups(controller: str) -> Iterator[Path]:
 def blas_threads() -> int:
     """Return the most threads that a loaded BLAS uses; 1 if none tells."""
     counts = [1]
-    maps = Path("/proc/self/maps")
-    for path in set(_BLAS.findall(os.fsdecode(maps.read_bytes()))) if maps.exists() else ():
+    for path in set(_BLAS.findall(system_files.read("/proc/self/maps"))):
         with suppress(OSError):
             library = ctypes.CDLL(path, os.RTLD_NOLOAD)
             counts += [getattr(library, name)() for name in _BLAS_GETTERS if hasattr(library, name)]

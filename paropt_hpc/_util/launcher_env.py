@@ -12,9 +12,9 @@ import itertools
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
-from pathlib import Path
 from typing import NamedTuple
+
+from paropt_hpc._util.system_files import of_process, parent_of
 
 
 class _Plugin(NamedTuple):
@@ -205,18 +205,18 @@ def _step_of_task(environ: Mapping[str, str]) -> str:
     task = environ.get("SLURM_TASK_PID", "")
     job = re.escape(environ.get("SLURM_JOB_ID", ""))
     # A site may hide the daemon's process from users, or have no cgroups.
-    title = re.match(rf"slurmstepd: \[{job}\.(\w+)", _read(_parent(task), "cmdline"))
-    match = title or re.search(rf"/job_{job}/step_(\w+)", _read(task, "cgroup"))
+    title = re.match(rf"slurmstepd: \[{job}\.(\w+)", of_process(parent_of(task), "cmdline"))
+    match = title or re.search(rf"/job_{job}/step_(\w+)", of_process(task, "cgroup"))
     return match[1] if match else ""
 
 
 def _came_with_task(name: str, environ: Mapping[str, str]) -> bool:
     """Return whether Slurm's task began with this variable, and no launcher has run since."""
     task = environ.get("SLURM_TASK_PID", "")
-    if f"{name}={environ[name]}" not in _read(task, "environ").split("\0"):
+    if f"{name}={environ[name]}" not in of_process(task, "environ").split("\0"):
         return False
     for pid in _lineage():
-        if _LAUNCHER_PROCESS.match(_read(pid, "comm")):
+        if _LAUNCHER_PROCESS.match(of_process(pid, "comm")):
             return False
         if pid == task:
             return True
@@ -224,23 +224,10 @@ def _came_with_task(name: str, environ: Mapping[str, str]) -> bool:
 
 
 def _lineage() -> Iterator[str]:
-    pid = str(os.getpid())
+    pid = os.getpid()
     while pid:
-        yield pid
-        pid = _parent(pid)
-
-
-def _parent(pid: str) -> str:
-    fields = _read(pid, "stat").rpartition(")")[2].split()
-    return fields[1] if fields else ""
-
-
-def _read(pid: str, name: str) -> str:
-    """Return a file that describes a process; empty if there is none, or it is hidden."""
-    if pid.isdecimal():
-        with suppress(OSError):
-            return os.fsdecode(Path("/proc", pid, name).read_bytes())
-    return ""
+        yield str(pid)
+        pid = parent_of(pid)
 
 
 class Launcher(NamedTuple):

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from textwrap import wrap
 
+from paropt_hpc._util.byte_sizes import bytes_text
 from paropt_hpc.accel.call_sites import Site, site_text
 from paropt_hpc.accel.profile_records import (
     TAKEN,
@@ -55,14 +56,6 @@ def _cells(key: Key, totals: Totals, run: float) -> tuple[str, ...]:
     is_taken = key.route in TAKEN
     details = (f"{totals.waiting:.3f}", bytes_text(totals.sent)) if is_taken else ("-", "-")
     return size, str(totals.calls), *times, *details, key.route.name
-
-
-def bytes_text(nbytes: float) -> str:
-    """Return a number of bytes with a decimal unit."""
-    for unit, name in (1e9, "GB"), (1e6, "MB"), (1e3, "kB"):
-        if nbytes >= unit:
-            return f"{nbytes / unit:.1f} {name}"
-    return f"{nbytes:.0f} B"
 
 
 def _aligned(rows: list[tuple[str, ...]]) -> list[str]:

@@ -3,17 +3,16 @@
 import os
 import platform
 import re
-from pathlib import Path
 
 import numpy as np
 
 from paropt_hpc import __version__
+from paropt_hpc._util import system_files
 
 
 def machine() -> dict[str, object]:
     """Return processor, cores and load of this node, and the versions of the software."""
-    info = Path("/proc/cpuinfo")
-    text = info.read_text("utf-8") if info.exists() else ""
+    text = system_files.read("/proc/cpuinfo")
     model = re.search(r"^model name\s*: (.*)", text, re.MULTILINE)
     return {
         "processor": model[1] if model else platform.processor() or platform.machine(),

@@ -1,6 +1,5 @@
 """Checks before a run: whether the ranks have what the job has requested."""
 
-import json
 import os
 import platform
 from collections import Counter
@@ -19,6 +18,7 @@ from paropt_hpc.cluster.installation import Fact
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.core import native
 from paropt_hpc.comm.from_mpi4py import AnyCommunicator, as_communicator
+from paropt_hpc.comm.json_values import gather_json
 from paropt_hpc.comm.launcher import local_device, srun_plugin
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.runs.shared_folder_check import REMEDY, blind_ranks
@@ -72,7 +72,7 @@ def inspect(comm: AnyCommunicator, folder: Path | None = None) -> list[Fact]:
         "binding": binding_advice(comm.node_size),
         "device": devices[local_device(comm, len(devices))] if devices else None,
     }
-    ranks = [json.loads(text) for text in comm.gather_texts(json.dumps(own))]
+    ranks = gather_json(comm, own)
     facts = [_world(comm), _same_versions(ranks), _cores_suffice(ranks)]
     if any(rank["device"] is not None for rank in ranks):
         facts.append(_devices(ranks))

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 import jinja2
 
+from paropt_hpc._util.byte_sizes import bytes_text
 from paropt_hpc.experiments.analysis import Analysis, Point, Spread
 from paropt_hpc.experiments.diagnosis import verdicts
 from paropt_hpc.plotting.plots import MISSING_GLYPH, legend, literal
 from paropt_hpc.runs import write_atomically
 from paropt_hpc.runs.overwrite_check import refuse_foreign
 from paropt_hpc.train.evaluation import MINIMIZED, quantity
-from paropt_hpc.train.report import data_size
 
 HEADER = (
     "run",
@@ -172,7 +172,7 @@ def _row(analysis: Analysis, point: Point) -> list[str]:
         _formatted(point.epoch_seconds, lambda value: f"{value:.3g} s"),
         _formatted(point.spread("comm_share"), lambda value: f"{value:.0%}"),
         _formatted(point.spread("comm_variation"), lambda value: f"{value:.0%}"),
-        _formatted(point.bytes_per_step, data_size),
+        _formatted(point.bytes_per_step, bytes_text),
     ]
 
 

@@ -204,7 +204,8 @@ def cupy_type() -> Any:
     return getattr(sys.modules.get("cupy._core"), "ndarray", None)
 
 
-def _is_tensor(array: Any) -> bool:
+def is_tensor(array: Any) -> bool:
+    """Return whether it is PyTorch's, on any device."""
     return isinstance(array, getattr(sys.modules.get("torch"), "Tensor", ()))
 
 
@@ -245,7 +246,7 @@ def _from_interface(array: Any) -> tuple[int | None, tuple[Any, ...]]:
     packed = strides is None or tuple(strides) == _packed(shape, dtype.itemsize)
     pointer, read_only = interface["data"]
     stream = interface.get("stream")
-    if stream is None and _is_tensor(array):  # PyTorch's interface has no stream
+    if stream is None and is_tensor(array):  # PyTorch's interface has no stream
         stream = sys.modules["torch"].cuda.current_stream(array.device).cuda_stream
     number = _named_number(array, pointer)
     if number is not None and library_of(array) == "cupy":  # its interface has the current GPU's
@@ -260,7 +261,7 @@ def _named_number(array: Any, pointer: int | None) -> int | None:
         return getattr(array.device, "id", None)
     if not pointer:
         with contextlib.suppress(AttributeError):  # only PyTorch and Numba are known
-            return array.device.index if _is_tensor(array) else array.gpu_data.context.device.id
+            return array.device.index if is_tensor(array) else array.gpu_data.context.device.id
     return None
 
 
@@ -586,7 +587,7 @@ def empty(size: int | tuple[int, ...], dtype: Any, like: Any) -> Any:
     if library == "cupy":
         with selected(view(like)):
             return cupy().empty(size, dtype)
-    if _is_tensor(like):
+    if is_tensor(like):
         torch = import_module("torch")
         return torch.empty(size, dtype=getattr(torch, dtype.name), device=like.device)
     if library == "numba":

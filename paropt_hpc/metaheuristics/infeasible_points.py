@@ -6,9 +6,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.json_values import gather_json
 from paropt_hpc.metaheuristics.history.record import Record
 from paropt_hpc.metaheuristics.objectives.evaluation import Results, Status
-from paropt_hpc.metaheuristics.problem import gather_json
 
 #: The cause of a failure that also counts, since it has come before the function. Tables keep it.
 NOT_FINITE = "a constraint returned NaN or infinity"

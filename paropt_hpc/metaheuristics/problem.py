@@ -5,7 +5,6 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -74,16 +73,6 @@ def _multipliers(dimension: int) -> NDArray[np.uint64]:
 def rows_of(records: Sequence[Record], space: Space) -> Rows:
     """Return the rows of records, shape (len(records), dimension)."""
     return np.array([record.row for record in records]).reshape(-1, space.dimension)
-
-
-def gather_json(comm: Communicator, value: object) -> list[Any]:
-    """Return the JSON value of every rank; collective."""
-    return [json.loads(text) for text in comm.gather_texts(json.dumps(value))]
-
-
-def broadcast_json(comm: Communicator, value: object) -> Any:
-    """Return the JSON value of rank 0; collective."""
-    return json.loads(comm.gather_texts(json.dumps(value))[0])
 
 
 def broadcast_records(comm: Communicator, records: Sequence[Record]) -> list[Record]:

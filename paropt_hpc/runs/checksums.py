@@ -1,6 +1,5 @@
 """Size and checksum of the files of a checkpoint, which the ranks verify together."""
 
-import json
 import re
 import zlib
 from collections.abc import Iterable
@@ -8,6 +7,7 @@ from pathlib import Path
 
 from paropt_hpc._util import nfs
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.json_values import gather_json
 from paropt_hpc.runs.file_errors import MISSING, retrying
 
 SLOW_DISK = 10e6  # bytes per second of the slowest disk that ranks wait for
@@ -69,7 +69,7 @@ def _verified(
                     changed.append(name)
             except MISSING:
                 missing.append(name)
-    return [json.loads(text) for text in comm.gather_texts(json.dumps([missing, changed]))]
+    return gather_json(comm, [missing, changed])
 
 
 def _writer(name: str) -> int:

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
+from paropt_hpc._util.byte_sizes import bytes_text
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.train.evaluation import quantity
 
@@ -26,8 +27,8 @@ def figures(summary: Mapping[str, Any]) -> dict[str, str]:
         **_split(summary),
         "time in communication": f"{summary['comm_share']:.1%}",
         "variation of that time": f"{summary['comm_variation']:.0%}",
-        "sent per rank and step": data_size(sent),
-        "dense would have sent": data_size(dense),
+        "sent per rank and step": bytes_text(sent),
+        "dense would have sent": bytes_text(dense),
         "fewer bytes than dense": f"{dense / sent:.1f}x" if sent else "-",
     }
 
@@ -89,12 +90,3 @@ def _split(summary: Mapping[str, Any]) -> dict[str, str]:
             f"{summary['straggler']} ({summary['straggler_factor']:.1f}x the others)"
         )
     return texts
-
-
-def data_size(count: float) -> str:
-    """Write a number of bytes with a decimal unit."""
-    for unit in ("B", "kB", "MB"):
-        if count < 1000:
-            return f"{count:.1f} {unit}" if unit != "B" else f"{count:.0f} B"
-        count /= 1000
-    return f"{count:.1f} GB"

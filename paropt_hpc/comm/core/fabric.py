@@ -22,6 +22,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from paropt_hpc._util import system_files
 from paropt_hpc.comm import mpich_wheel
 from paropt_hpc.comm.core import native
 
@@ -46,9 +47,9 @@ class Port(NamedTuple):
 def ports_below(devices: Path) -> list[Port]:
     """Return the active ports, and the adapters of Slingshot, which list no state or rate."""
     verbs = [
-        Port(f"{port.parent.parent.name}:{port.name}", _gigabits(_text(port / "rate")))
+        Port(f"{port.parent.parent.name}:{port.name}", _gigabits(system_files.read(port / "rate")))
         for port in _listed(devices, "infiniband/*/ports/*")
-        if "ACTIVE" in _text(port / "state")
+        if "ACTIVE" in system_files.read(port / "state")
     ]
     return verbs + [Port(adapter.name, None) for adapter in _listed(devices, "cxi/*")]
 
@@ -63,12 +64,6 @@ def _listed(devices: Path, pattern: str) -> list[Path]:
     with suppress(OSError):  # a container may hide the folder
         return sorted(devices.glob(pattern))
     return []
-
-
-def _text(file: Path) -> str:
-    with suppress(OSError):  # some drivers refuse to be read
-        return file.read_text(errors="replace")
-    return ""
 
 
 class Network(NamedTuple):

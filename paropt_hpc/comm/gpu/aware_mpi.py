@@ -18,6 +18,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from paropt_hpc._util import system_files
 from paropt_hpc.comm.core import native
 from paropt_hpc.errors import ConfigError
 
@@ -101,10 +102,7 @@ def _why_not_ucx() -> str:
 
 def _loaded(prefix: str) -> list[str]:
     """Return the paths of the libraries in this process whose names begin so."""
-    try:
-        maps = Path("/proc/self/maps").read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        return []
+    maps = system_files.read("/proc/self/maps")
     files = {line.split(maxsplit=5)[5] for line in maps.splitlines() if f"/{prefix}" in line}
     return sorted(file for file in files if Path(file).name.startswith(prefix))
 

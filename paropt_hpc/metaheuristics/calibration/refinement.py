@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.json_values import broadcast_json
 from paropt_hpc.errors import install_hint
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.calibration.history import History
@@ -27,7 +28,7 @@ from paropt_hpc.metaheuristics.objectives.evaluation import Scalar, Tally
 from paropt_hpc.metaheuristics.objectives.programs.misfit import Measurements, Quantity
 from paropt_hpc.metaheuristics.objectives.programs.program import Program
 from paropt_hpc.metaheuristics.objectives.timeouts import allowed_seconds
-from paropt_hpc.metaheuristics.problem import Problem, broadcast_json, broadcast_records
+from paropt_hpc.metaheuristics.problem import Problem, broadcast_records
 from paropt_hpc.metaheuristics.progress import Moment, Outcome, count_failures, is_constant, plain
 from paropt_hpc.metaheuristics.samplers.sequences import Halton
 from paropt_hpc.metaheuristics.settings.config import SearchConfig

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.json_values import broadcast_json
 from paropt_hpc.errors import ConfigError, EvaluationError, on_every_rank
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.checks.dependencies import (
@@ -31,7 +32,6 @@ from paropt_hpc.metaheuristics.failing_ranks import GROUPS
 from paropt_hpc.metaheuristics.history.record import Columns, Record, latest, table_files
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective
 from paropt_hpc.metaheuristics.objectives.timeouts import SLOW_CALL
-from paropt_hpc.metaheuristics.problem import broadcast_json
 from paropt_hpc.metaheuristics.progress import Outcome
 from paropt_hpc.metaheuristics.settings.config import SearchConfig
 from paropt_hpc.metaheuristics.space import Rows

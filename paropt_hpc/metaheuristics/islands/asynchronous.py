@@ -23,6 +23,7 @@ from paropt_hpc._util import nfs
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.adaptive_timeout import AdaptiveTimeout
 from paropt_hpc.comm.inbox import Inbox, Received
+from paropt_hpc.comm.json_values import gather_json
 from paropt_hpc.comm.topology import Topology
 from paropt_hpc.errors import DataError, VersionError
 from paropt_hpc.kernels.rng import philox
@@ -40,7 +41,6 @@ from paropt_hpc.metaheuristics.islands.migration import (
 )
 from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
 from paropt_hpc.metaheuristics.objectives.timeouts import allowed_seconds
-from paropt_hpc.metaheuristics.problem import gather_json
 from paropt_hpc.runs import Checkpoint, Checkpoints, SavePolicy, write_atomically
 from paropt_hpc.runs.file_waits import waiting_for_files
 from paropt_hpc.runs.formats import Format

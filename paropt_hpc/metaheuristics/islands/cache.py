@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.json_values import gather_json
 from paropt_hpc.metaheuristics.history.record import Record
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
@@ -19,7 +20,7 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
     Status,
     from_columns,
 )
-from paropt_hpc.metaheuristics.problem import MIN_KNOWN, gather_json, point_keys, rows_of, surplus
+from paropt_hpc.metaheuristics.problem import MIN_KNOWN, point_keys, rows_of, surplus
 from paropt_hpc.metaheuristics.space import Rows, Space
 
 _CHEAP = 1e-4  # seconds; keeping shorter evaluations takes more than a tenth of their time

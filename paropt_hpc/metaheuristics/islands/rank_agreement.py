@@ -15,10 +15,10 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.json_values import broadcast_json
 from paropt_hpc.errors import EvaluationError
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows, own_state
 from paropt_hpc.metaheuristics.islands.evaluators import DIFFERENT_POPULATIONS
-from paropt_hpc.metaheuristics.problem import broadcast_json
 
 _CHECKS = 5  # generations
 

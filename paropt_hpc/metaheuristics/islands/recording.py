@@ -22,7 +22,7 @@ from typing import Any, TypeGuard
 
 import numpy as np
 
-from paropt_hpc._util import nfs
+from paropt_hpc._util import nfs, system_files
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.metaheuristics.history.record import Columns, Record, table_files
@@ -286,7 +286,4 @@ def _has_observer(objective: Objective) -> TypeGuard[Scalar]:
 
 def _machine() -> str:
     """Return an ID of the machine: only ranks on the same one may append to the same file."""
-    try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="utf-8")
-    except OSError:
-        return platform.node()
+    return system_files.read("/proc/sys/kernel/random/boot_id") or platform.node()

@@ -15,13 +15,13 @@ from pydantic import BaseModel, NonNegativeInt
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.adaptive_timeout import AdaptiveTimeout
+from paropt_hpc.comm.json_values import broadcast_json, gather_json
 from paropt_hpc.errors import ConfigError, EvaluationError, VersionError, on_every_rank
 from paropt_hpc.metaheuristics.history.running_points import NotedCalls
 from paropt_hpc.metaheuristics.history.table import has_values
 from paropt_hpc.metaheuristics.minimise import Given, search
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.objectives.failure_log import MAX_DETECTED, FailureLog
-from paropt_hpc.metaheuristics.problem import broadcast_json, gather_json
 from paropt_hpc.metaheuristics.progress import Outcome, Snapshot
 from paropt_hpc.metaheuristics.scipy_api.callbacks import Callbacks
 from paropt_hpc.metaheuristics.scipy_api.constraint_results import constraint_fields

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.json_values import gather_json
 from paropt_hpc.comm.network.node_layout import ranks_text
 from paropt_hpc.errors import ConfigError, is_on_every_rank
 from paropt_hpc.metaheuristics.failing_ranks import GROUPS
 from paropt_hpc.metaheuristics.history.running_points import NotedCalls
-from paropt_hpc.metaheuristics.problem import gather_json
 from paropt_hpc.metaheuristics.scipy_api.group_calls import GroupCalls
 from paropt_hpc.metaheuristics.scipy_api.sigterm import handling_sigterm
 from paropt_hpc.metaheuristics.scipy_api.user_function import UserFunction

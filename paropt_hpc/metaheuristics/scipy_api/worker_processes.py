@@ -20,6 +20,7 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 from paropt_hpc._util.affinity import usable_cores
+from paropt_hpc._util.system_files import of_process, read
 from paropt_hpc.metaheuristics.checks.random_generators import generators_of, reseed, state_of
 from paropt_hpc.metaheuristics.objectives.evaluation import Results
 from paropt_hpc.metaheuristics.space import Rows
@@ -173,14 +174,8 @@ class WatchedPool:
 def _native_threads() -> list[str]:
     """Return the names of this process's threads that are not Python's."""
     pythons = {str(thread.native_id) for thread in threading.enumerate()}
-    return [_read(task / "comm") for task in _TASKS.glob("*") if task.name not in pythons]
+    return [read(task / "comm") for task in _TASKS.glob("*") if task.name not in pythons]
 
 
 def _waits_for_thread(process: int) -> bool:
-    return "futex" in _read(Path(f"/proc/{process}/wchan"))
-
-
-def _read(path: Path) -> str:
-    with suppress(OSError):  # the thread has ended
-        return path.read_text(encoding="utf-8", errors="replace")
-    return ""
+    return "futex" in of_process(process, "wchan")

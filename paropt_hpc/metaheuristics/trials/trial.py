@@ -1,6 +1,5 @@
 """Trials: their interface for objectives, and their evaluation."""
 
-import json
 import math
 import time
 from collections.abc import Callable
@@ -12,6 +11,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.from_mpi4py import AnyCommunicator, as_communicator
+from paropt_hpc.comm.json_values import gather_json
 from paropt_hpc.errors import CollectiveTimeout, RankFailed, StoppedError, is_on_every_rank
 from paropt_hpc.metaheuristics.history.record import Record
 from paropt_hpc.metaheuristics.objectives.evaluation import (
@@ -211,7 +211,7 @@ class TrialRunner:
         with group.patience(longest_silence(group.timeout)):
             signal, seconds, is_spoiled = group.gather_vectors(own).max(axis=0).tolist()
         if is_spoiled:
-            ranks = [*map(json.loads, group.gather_texts(json.dumps(fields_of(record))))]
+            ranks = gather_json(group, fields_of(record))
             self.close()
             fields = _first_fault(ranks) | {"reports": record.reports}
             record = record_of(record.number, record.row, fields)

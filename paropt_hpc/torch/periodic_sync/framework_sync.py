@@ -21,9 +21,9 @@ from torch.distributed.checkpoint.stateful import Stateful
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
+from paropt_hpc._util.nested import converted
 from paropt_hpc.torch.periodic_sync.checks.watchdog import ErrorHints
 from paropt_hpc.torch.periodic_sync.collective import Flag
-from paropt_hpc.torch.periodic_sync.pytree import converted
 from paropt_hpc.torch.periodic_sync.replica import Replica
 from paropt_hpc.torch.periodic_sync.settings import DENSITY
 from paropt_hpc.torch.periodic_sync.state import resuming

@@ -10,9 +10,10 @@ import torch
 
 from paropt_hpc._util.tensors import as_array
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.json_values import gather_json
 from paropt_hpc.torch.periodic_sync.collective import PendingCollective
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
-from paropt_hpc.torch.periodic_sync.tensors import checksum, copy_from, digest, gathered, local
+from paropt_hpc.torch.periodic_sync.tensors import checksum, copy_from, digest, local
 
 
 class Restarts:
@@ -68,7 +69,7 @@ class Restarts:
         """
         outer = self._outer
         own = [(number, one["loaded"]) for number, one in self.pending.items()]
-        tables = [dict(table) for table in gathered(comm, own)]
+        tables = [dict(table) for table in gather_json(comm, own)]
         by_root: dict[int | None, list[int]] = {}
         for number in sorted(set().union(*tables)):
             root = next((rank for rank, table in enumerate(tables) if table.get(number)), None)

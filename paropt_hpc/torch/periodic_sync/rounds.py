@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.json_values import gather_json
 from paropt_hpc.errors import ConfigError, DivergenceError, on_every_rank
 from paropt_hpc.torch.periodic_sync import final_residuals as flushing
 from paropt_hpc.torch.periodic_sync.checks import finiteness
@@ -18,7 +19,7 @@ from paropt_hpc.torch.periodic_sync.reloaded_weights import Restarts
 from paropt_hpc.torch.periodic_sync.replica import Replica
 from paropt_hpc.torch.periodic_sync.report import Meter
 from paropt_hpc.torch.periodic_sync.schemes import Scheme
-from paropt_hpc.torch.periodic_sync.tensors import digest, equalize, gathered
+from paropt_hpc.torch.periodic_sync.tensors import digest, equalize
 from paropt_hpc.train.compression_delay import MAX_WAIT_LOCAL
 
 _log = logging.getLogger(__name__)
@@ -207,7 +208,7 @@ class Rounds:
 
     def _keep_bounds(self, comm: Communicator) -> None:
         """Clip the common parameters where all ranks have clipped theirs to the same bound."""
-        tables = [dict(table) for table in gathered(comm, list(self.edits.bounds.items()))]
+        tables = [dict(table) for table in gather_json(comm, list(self.edits.bounds.items()))]
         for tensor in set(tables[0]).intersection(*tables):
             lows, highs = ({table[tensor][side] for table in tables} for side in (0, 1))
             common = self.outer.of("common", tensor)

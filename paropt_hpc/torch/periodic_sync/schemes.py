@@ -14,7 +14,9 @@ from typing import Any
 import numpy as np
 import torch
 
+from paropt_hpc._util.nested import converted
 from paropt_hpc._util.tensors import as_array
+from paropt_hpc.averaging.state import as_tensor
 from paropt_hpc.exchange import Exchange
 from paropt_hpc.exchange.reduce_scatter import cut
 from paropt_hpc.kernels.block_sync import BLOCK
@@ -22,7 +24,6 @@ from paropt_hpc.torch.periodic_sync import final_residuals as flushing
 from paropt_hpc.torch.periodic_sync.collective import HEADER_BYTES, Flag, Header, PendingCollective
 from paropt_hpc.torch.periodic_sync.kernel_calls import Bytes
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
-from paropt_hpc.torch.periodic_sync.pytree import converted
 from paropt_hpc.torch.periodic_sync.report import Meter
 from paropt_hpc.train.strategies.outer_step import average_changes
 
@@ -164,11 +165,6 @@ class Streaming(Scheme):
         self._outer.settle()
 
 
-def _as_tensor(array: Any) -> torch.Tensor:
-    """PyTorch cannot unpickle uint16. `FewBits` loads int16 with the same bits."""
-    return torch.as_tensor(array.view("i2") if array.dtype == "u2" else array)
-
-
 class Averaging(Scheme):
     """Averages all at once by an exchange, which holds the residual; creation is collective."""
 
@@ -219,7 +215,7 @@ class Averaging(Scheme):
         return converted(
             self._exchange.state_dict(),
             np.ndarray,
-            lambda array: residual if array is self._exchange.residual else _as_tensor(array),
+            lambda array: residual if array is self._exchange.residual else as_tensor(array),
         )
 
     def load_state_dict(self, state: dict[str, Any] | None) -> None:

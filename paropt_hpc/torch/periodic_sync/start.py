@@ -6,13 +6,13 @@ import sys
 import torch
 from torch import Tensor
 
+from paropt_hpc._util.nested import leaves
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.runs import check_agreement
 from paropt_hpc.torch.optimizers import innermost
 from paropt_hpc.torch.periodic_sync.device.transfers import HOST
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
-from paropt_hpc.torch.periodic_sync.pytree import leaves
 from paropt_hpc.torch.periodic_sync.replica import Replica
 from paropt_hpc.torch.periodic_sync.replica_group import ReplicaGroup
 from paropt_hpc.torch.periodic_sync.report import Meter, first_line

@@ -1,9 +1,7 @@
 """Tensors as bytes: their checksums, and how they become equal on all ranks."""
 
-import json
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -11,6 +9,7 @@ from torch.distributed.tensor import DTensor
 
 from paropt_hpc._util.tensors import as_bytes
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.json_values import gather_json
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch.periodic_sync.device import crc
 from paropt_hpc.torch.periodic_sync.device.transfers import bytes_of, to_host
@@ -64,11 +63,6 @@ def digest(value: object) -> int:
     return zlib.crc32(repr(value).encode())
 
 
-def gathered(comm: Communicator, value: object) -> list[Any]:
-    """Return the value of every rank, as JSON gives it back; collective."""
-    return [json.loads(text) for text in comm.gather_texts(json.dumps(value))]
-
-
 def equalize(
     comm: Communicator, tensors: Mapping[str, Tensor], caches: Collection[str] = ()
 ) -> None:
@@ -84,7 +78,7 @@ def equalize(
     }
     if len(set(comm.gather_scalars(digest(own)))) == 1:
         return
-    tables = gathered(comm, own)
+    tables = gather_json(comm, own)
     different = []
     with comm.raise_on_all_ranks():
         for name in sorted(own):

@@ -2,6 +2,7 @@
 
 import pytest
 
+from paropt_hpc._util.byte_sizes import bytes_text
 from paropt_hpc.accel.profile_records import (
     EXACT,
     MAX_ROWS,
@@ -13,7 +14,7 @@ from paropt_hpc.accel.profile_records import (
     Totals,
     Volume,
 )
-from paropt_hpc.accel.profile_report import bytes_text, table, verdict
+from paropt_hpc.accel.profile_report import table, verdict
 
 
 def test_the_busiest_rows_come_first_and_the_others_are_summed():

@@ -134,11 +134,11 @@ def test_a_warning_for_users_is_one_line(paropt, monkeypatch):
 def test_the_stream_of_the_outermost_launcher_decides_on_colors(monkeypatch, terminal):
     names = {20: "hydra_pmi_proxy", 30: "mpiexec", 40: "bash"}
     monkeypatch.setattr(console, "os", SimpleNamespace(isatty=lambda _: True, getppid=lambda: 20))
-    monkeypatch.setattr(console, "_name", names.get)
-    monkeypatch.setattr(console, "_parent", lambda process: process + 10)
+    monkeypatch.setattr(console, "of_process", lambda process, _: names[process])
+    monkeypatch.setattr(console, "parent_of", lambda process: process + 10)
     monkeypatch.setattr(console, "_is_terminal", lambda *given: given == (terminal, 2))
     assert console.on_terminal(2) == (terminal == 30)
 
 
 def test_the_parent_of_this_process_is_found():
-    assert console._parent(os.getpid()) == os.getppid()
+    assert console.parent_of(os.getpid()) == os.getppid()

@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import mpi4py
 import pytest
 
+from paropt_hpc._util import system_files
 from paropt_hpc.comm import SerialCommunicator, launcher
 from paropt_hpc.comm.core import message_sizes, native, polling
 from paropt_hpc.comm.gpu import aware_mpi
@@ -111,9 +112,9 @@ def test_one_process_is_its_own_subgroup_and_needs_no_time():
 
 
 def test_a_container_may_hide_devices_and_libraries(monkeypatch):
-    hidden = Mock(**{f"{name}.side_effect": PermissionError for name in ("glob", "read_text")})
+    hidden = Mock(**{f"{name}.side_effect": PermissionError for name in ("glob", "read_bytes")})
     monkeypatch.setattr(message_sizes, "_DEVICES", hidden)
-    monkeypatch.setattr(aware_mpi, "Path", lambda _: hidden)
+    monkeypatch.setattr(system_files, "Path", lambda _: hidden)
     assert not message_sizes.uses_fabric()
     assert aware_mpi._loaded("libc") == []
 

@@ -17,13 +17,13 @@ from torch.distributed.checkpoint.metadata import Metadata, TensorStorageMetadat
 from torch.distributed.checkpoint.planner import ReadItem
 from torch.distributed.checkpoint.state_dict_loader import load
 
+from paropt_hpc._util.nested import KeyPath, get
 from paropt_hpc.checkpointing.retention import FoundCheckpoint
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
 from paropt_hpc.runs.file_errors import raising_os_errors, read_if_exists, retrying
 from paropt_hpc.torch import private_api
 from paropt_hpc.torch.checksums import Archive, verify_together
-from paropt_hpc.torch.periodic_sync.pytree import KeyPath, get
 from paropt_hpc.torch.periodic_sync.replica_group import FOLLOWER
 from paropt_hpc.torch.periodic_sync.state import files
 from paropt_hpc.torch.periodic_sync.state.layout import record_of

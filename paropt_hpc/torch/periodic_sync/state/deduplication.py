@@ -19,12 +19,12 @@ from uuid import uuid4
 import torch
 from torch import Tensor, nn
 
+from paropt_hpc._util.nested import KeyPath
 from paropt_hpc.checkpointing.pytree import MAX_DEPTH, too_deep
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
 from paropt_hpc.runs.checksums import Facts, Files, facts_of
 from paropt_hpc.runs.file_errors import retrying, status
-from paropt_hpc.torch.periodic_sync.pytree import KeyPath
 from paropt_hpc.torch.periodic_sync.state import files
 from paropt_hpc.torch.periodic_sync.tensors import checksums
 

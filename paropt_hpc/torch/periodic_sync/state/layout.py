@@ -11,10 +11,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from paropt_hpc._util.nested import converted, get, leaves, put
 from paropt_hpc.errors import DataError
 from paropt_hpc.kernels.block_sync import BLOCK
 from paropt_hpc.runs.formats import Format
-from paropt_hpc.torch.periodic_sync.pytree import converted, get, leaves, put
 from paropt_hpc.torch.periodic_sync.rounds import Rounds
 from paropt_hpc.torch.periodic_sync.state.record import Record, Records, check_roles
 

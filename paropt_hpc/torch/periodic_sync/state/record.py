@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
+from paropt_hpc._util.nested import converted
 from paropt_hpc._util.tensors import as_array
 from paropt_hpc.errors import DataError
 from paropt_hpc.runs.file_waits import MAX_PAUSE
@@ -16,7 +17,6 @@ from paropt_hpc.torch.periodic_sync.collective import PendingCollective
 from paropt_hpc.torch.periodic_sync.device.transfers import HOST
 from paropt_hpc.torch.periodic_sync.final_residuals import NO_TREND
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
-from paropt_hpc.torch.periodic_sync.pytree import converted
 from paropt_hpc.torch.periodic_sync.replica import Replica
 from paropt_hpc.torch.periodic_sync.replica_group import FOLLOWER, ReplicaGroup
 from paropt_hpc.torch.periodic_sync.rounds import Progress, Rounds

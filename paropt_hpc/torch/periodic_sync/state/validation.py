@@ -7,12 +7,12 @@ from collections.abc import Callable, Mapping
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from paropt_hpc._util.nested import converted
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch import private_api
 from paropt_hpc.torch.periodic_sync.checks import finiteness
 from paropt_hpc.torch.periodic_sync.collective import Flag
-from paropt_hpc.torch.periodic_sync.pytree import converted
 from paropt_hpc.torch.periodic_sync.replica import Replica
 from paropt_hpc.torch.periodic_sync.replica_group import FOLLOWER, ReplicaGroup
 from paropt_hpc.torch.periodic_sync.rounds import Rounds

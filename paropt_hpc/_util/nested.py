@@ -1,7 +1,7 @@
 """States as trees of dictionaries, lists and tuples."""
 
 import copy
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 KeyPath = tuple[Any, ...]
@@ -46,7 +46,7 @@ def get(tree: Any, path: KeyPath) -> Any:
     return tree
 
 
-def put(tree: Any, path: KeyPath, value: Any) -> None:
+def put(tree: Any, path: Sequence[Any], value: Any) -> None:
     """Set the value at a path, and make the dictionaries on the way."""
     for key in path[:-1]:
         tree = tree.setdefault(key, {})
