@@ -9,9 +9,7 @@ from paropt_hpc.kernels.reference import delta as reference_delta
 from paropt_hpc.kernels.reference.delta import Senders, half_of
 
 PASSES = "encode", "combine", "decode", "apply"
-REFERENCE = SimpleNamespace(
-    **{name: getattr(reference_delta, f"delta_{name}") for name in PASSES}
-)
+REFERENCE = SimpleNamespace(**{name: getattr(reference_delta, f"delta_{name}") for name in PASSES})
 
 
 class Nodes:
