@@ -125,6 +125,8 @@ class Table:
                 folder = os.open(self.path.parent, os.O_RDONLY)
                 held.callback(os.close, folder)
                 self._locks = _lock(folder)
+                if self._locks:  # closing is not enough if an objective has forked meanwhile
+                    held.callback(fcntl.flock, folder, fcntl.LOCK_UN)
             yield
 
     def _add_lines(self, file: FileIO, records: Sequence[Record]) -> None:

@@ -1,7 +1,9 @@
 """A table is read as spreadsheets save it, or refused with its line; it never loses anything."""
 
 import csv
+import fcntl
 import io
+import os
 import re
 from pathlib import Path
 
@@ -244,3 +246,21 @@ def test_units_and_notes_without_a_name_move_no_column():
     header, *rows = text_of(RECORDS[1:]).splitlines()
     lines = [header, ",,,m/s2,,,,kg m2,,,,s", *(f"{row},seen" for row in rows)]
     assert plain(parsed("\n".join(lines).encode())) == plain(RECORDS[1:])
+
+
+def test_a_fork_during_a_write_does_not_keep_the_lock(tmp_path, monkeypatch):
+    flock, inherited = fcntl.flock, []
+
+    def flock_and_inherit(descriptor, operation):
+        flock(descriptor, operation)
+        inherited.append(os.dup(descriptor))  # shares the lock, as a forked child's copy does
+
+    monkeypatch.setattr(fcntl, "flock", flock_and_inherit)
+    Table(COLUMNS, tmp_path / "evaluations.csv", is_shared=True).append(RECORDS)
+    other = os.open(tmp_path, os.O_RDONLY)
+    try:
+        assert inherited
+        flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    finally:
+        for descriptor in other, *inherited:
+            os.close(descriptor)
