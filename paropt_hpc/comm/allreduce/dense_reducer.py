@@ -141,9 +141,7 @@ class DenseReducer:
     def __init__(self, transport: Transport, choice: Choice) -> None:
         self._transport = transport
         self._choice = choice
-        self._paced: WorkerThread | None = (
-            None  # runs those in the background over an emulated link
-        )
+        self._paced: WorkerThread | None = None  # for background calls over an emulated link
         self._library = LibraryReducer(transport)
         self._whole = np.empty(0, dtype=np.uint8)  # scratch memory of reduce-scatters
         self._moving = 0.0  # start of the last reduction's transfer over an emulated link

@@ -239,7 +239,7 @@ class Codec:
             one.update_subspace(coefficients, views, rate)
 
     def add_unsent(self, ranks: int, out: Sequence[Array]) -> None:
-        """Add what the residuals have not delivered of so many ranks."""
+        """Add what the residuals have not delivered to the mean of so many ranks."""
         own = self._by_stack(self.coefficients.values, self.flags.values, self.residual.values)
         each = zip(self.matrices, self._views(out)[0], own, strict=True)
         for one, views, (coefficients, _, residual) in each:

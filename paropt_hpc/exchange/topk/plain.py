@@ -26,8 +26,8 @@ _MAX_EXPONENT = 60  # so that a sudden gradient of an ordinary size does not ove
 class ArrayScales:
     """The exponents for arrays with these `shapes` in the module `xp`; equal on all ranks.
 
-    Such an array is multiplied by a power of two before the selection, and its mean is divided
-    again, which changes no digit. The ranks agree on the powers from a sample, in a few steps.
+    So that an array with small gradients competes in the selection, it is multiplied by a power of
+    two, and its mean is divided again, which changes no digit. The ranks agree on it by a sample.
     """
 
     exponents: list[int]

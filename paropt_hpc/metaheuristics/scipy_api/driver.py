@@ -65,7 +65,7 @@ _FORMAT = Format("minimize.json")
 
 
 class ResumeState(BaseModel):
-    """The content of the file, which most searches do not need."""
+    """``minimize.json``: what was learned by evaluations that a resume does not repeat."""
 
     #: evaluations that have shown how many objectives there are, and the calls of f among them
     discarded_evaluations: NonNegativeInt = 0

@@ -435,9 +435,7 @@ class CheckpointHooks(NamedTuple):
     all_ranks: Callable[[], Communicator]  # once the user's collectives on it have ended
     agree: Callable[[Flag], Flag]
     folder_at: Callable[[Path], RecordFolder]
-    set_load_report: Callable[
-        [resuming.LoadReport | None], None
-    ]  # in which loads note what they do
+    set_load_report: Callable[[resuming.LoadReport | None], None]  # for loads to fill in
     frozen: Callable[[], dict[Any, torch.Tensor]] = dict
     expect_stop: Callable[[], object] = bool
 

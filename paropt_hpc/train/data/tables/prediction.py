@@ -44,7 +44,7 @@ _BLOCK = 1 << 20  # cells that are compared at once
 
 
 class DriftCounter:
-    """Counts such cells in the matrices that `readers` make for `columns`."""
+    """Counts what the training lacked in new rows: gaps, categories, and numbers far outside."""
 
     def __init__(self, columns: Sequence[Column], readers: Sequence[ColumnReader]) -> None:
         self._columns, self._readers = columns, readers
