@@ -4,19 +4,8 @@ from collections import defaultdict
 from textwrap import wrap
 
 from paropt_hpc._util.byte_sizes import bytes_text
+from paropt_hpc.accel import profile_records
 from paropt_hpc.accel.call_sites import Site, site_text
-from paropt_hpc.accel.profile_records import (
-    TAKEN,
-    TRIED_RTOL,
-    Key,
-    Kind,
-    Records,
-    Route,
-    Sums,
-    Times,
-    Totals,
-    Volume,
-)
 
 _HEADS = ("call site", "size", "calls", "seconds", "share", "waiting", "sent", "route or call")
 _SHOWN_ROWS = 10
@@ -33,7 +22,7 @@ _UNLIKE = 1.25  # the ratio of the bytes that exact sums send, beyond which tria
 _SCAN = 0.01  # finding the zeros takes at least as long as sending this share of the bytes
 
 
-def table(records: Records, run: float) -> list[str]:
+def table(records: profile_records.Records, run: float) -> list[str]:
     """Return the lines for a run of so many seconds, with the busiest rows first."""
     rows = sorted(records.rows.items(), key=lambda row: -row[1].seconds)
     whole = records.whole()
@@ -43,17 +32,21 @@ def table(records: Records, run: float) -> list[str]:
     cells = [(site_text(key.site), *_cells(key, totals, run)) for key, totals in rows[:_SHOWN_ROWS]]
     others = []
     if rest := dict(rows[_SHOWN_ROWS:]):
-        figures = _cells(Key(None, Route(""), None), sum(rest.values(), Totals()), run)
+        figures = _cells(
+            profile_records.Key(None, profile_records.Route(""), None),
+            sum(rest.values(), profile_records.Totals()),
+            run,
+        )
         cells.append((f"{len(rest)} more", *figures))
         names = dict.fromkeys(key.route.name for key in rest)
         others = wrap(f"The last row has: {', '.join(names)}.", _WIDTH)
     return [title, *(_aligned([_HEADS, *cells]) if cells else []), *others, _UNSEEN]
 
 
-def _cells(key: Key, totals: Totals, run: float) -> tuple[str, ...]:
+def _cells(key: profile_records.Key, totals: profile_records.Totals, run: float) -> tuple[str, ...]:
     size = "-" if key.size_class is None else bytes_text(totals.nbytes // totals.calls)
     times = f"{totals.seconds:.3f}", f"{totals.seconds / run:.1%}"
-    is_taken = key.route in TAKEN
+    is_taken = key.route in profile_records.TAKEN
     details = (f"{totals.waiting:.3f}", bytes_text(totals.sent)) if is_taken else ("-", "-")
     return size, str(totals.calls), *times, *details, key.route.name
 
@@ -66,14 +59,14 @@ def _aligned(rows: list[tuple[str, ...]]) -> list[str]:
     ]
 
 
-def verdict(records: Records, run: float) -> list[str]:
+def verdict(records: profile_records.Records, run: float) -> list[str]:
     """Return the lines for a run of so many seconds."""
     return [*_on_zeros(records), *_on_sums(records, run), *_on_left_calls(records, run)]
 
 
-def _on_zeros(records: Records) -> list[str]:
+def _on_zeros(records: profile_records.Records) -> list[str]:
     """Give the bytes of rank 0, as the table does, unless only other ranks have had zeros."""
-    total = Volume.total([sums.volume for sums in records.sums.values()])
+    total = profile_records.Volume.total([sums.volume for sums in records.sums.values()])
     for sent, skipped, whose in (
         (total.sent, total.skipped, ""),
         (total.mean_sent, total.mean_skipped, ", as a mean over the ranks"),
@@ -84,7 +77,7 @@ def _on_zeros(records: Records) -> list[str]:
     return []
 
 
-def _on_sums(records: Records, run: float) -> list[str]:
+def _on_sums(records: profile_records.Records, run: float) -> list[str]:
     if not records.sums:
         return ["No sum was intercepted."]
     tried = {kind: sums for kind, sums in records.sums.items() if sums.trials}
@@ -103,11 +96,11 @@ def _on_sums(records: Records, run: float) -> list[str]:
     return lines
 
 
-def _estimate(kind: Kind, sums: Sums) -> Times:
+def _estimate(kind: profile_records.Kind, sums: profile_records.Sums) -> profile_records.Times:
     """Scale the trials so that the way which the program took has its real seconds."""
-    trials = Times.total(sums.trials)
+    trials = profile_records.Times.total(sums.trials)
     scale = sums.seconds / (trials.rounded if kind.has_tolerance else trials.exact)
-    times = Times(*(scale * seconds for seconds in trials))
+    times = profile_records.Times(*(scale * seconds for seconds in trials))
     if sums.volume.mean_skipped:  # our time then depends on the data, but the library's does not
         return times._replace(library=trials.library * sums.volume.nbytes / sums.tried.nbytes)
     return times
@@ -130,7 +123,10 @@ def _saving(seconds: float, run: float) -> str:
 
 
 def _on_tolerances(
-    tried: dict[Kind, Sums], estimates: dict[Kind, Times], whole: Totals, run: float
+    tried: dict[profile_records.Kind, profile_records.Sums],
+    estimates: dict[profile_records.Kind, profile_records.Times],
+    whole: profile_records.Totals,
+    run: float,
 ) -> list[str]:
     lines = []
     is_waiting = whole.waiting > max(whole.seconds / 2, _TRIFLE * run)
@@ -156,7 +152,7 @@ def _on_tolerances(
     return lines
 
 
-def _density_mismatch(kinds: list[Sums]) -> str:
+def _density_mismatch(kinds: list[profile_records.Sums]) -> str:
     """Return "sparser" or "denser" if the trials do not stand for these sums; else empty."""
     nbytes: dict[str, float] = defaultdict(float)
     for sums in (one for one in kinds if one.volume.filled < one.volume.nbytes):
@@ -171,13 +167,13 @@ def _density_mismatch(kinds: list[Sums]) -> str:
 def _on_a_new_tolerance(share: float) -> str:
     advice = "could pay" if share >= _MIN_SAVING else "would not pay"
     effect = f"may {'save' if share >= 0 else 'cost'} about {abs(share):.0%} of the run"
-    return f"A tolerance {advice}: --rtol {TRIED_RTOL} on the exact sums {effect}."
+    return f"A tolerance {advice}: --rtol {profile_records.TRIED_RTOL} on the exact sums {effect}."
 
 
-def _on_left_calls(records: Records, run: float) -> list[str]:
-    left: dict[tuple[Site | None, Route], float] = defaultdict(float)
+def _on_left_calls(records: profile_records.Records, run: float) -> list[str]:
+    left: dict[tuple[Site | None, profile_records.Route], float] = defaultdict(float)
     for key, totals in records.rows.items():
-        if key.route not in TAKEN:
+        if key.route not in profile_records.TAKEN:
             left[key.site, key.route] += totals.seconds
     if sum(left.values()) <= max(records.whole().seconds / 2, _TRIFLE * run):
         return []

@@ -24,17 +24,7 @@ from paropt_hpc.averaging.wrappers import WithChecks
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.allreduce import tolerance
 from paropt_hpc.compress.whole import why_whole
-from paropt_hpc.exchange.reducer import (
-    ONE_NODE,
-    Entries,
-    ExactReducer,
-    Reducer,
-    SavedJob,
-    Sending,
-    Shapes,
-    State,
-    Step,
-)
+from paropt_hpc.exchange import reducer
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.backend import native_module
 from paropt_hpc.kernels.nonfinite import ResultCheck
@@ -71,7 +61,9 @@ class CompressionChecks:
         if self.sends_full_width:
             self._has_warned = self._has_warned or check_widths(self._comm, packing)
 
-    def around(self, guarded: Reducer, mean: Reducer, packing: Packing) -> Reducer:
+    def around(
+        self, guarded: reducer.Reducer, mean: reducer.Reducer, packing: Packing
+    ) -> reducer.Reducer:
         """Return the `guarded` steps of a mean that compresses, with a monitor if it needs one."""
         if self._comm.rank != 0 or mean.suits_deterministic_loops:
             return guarded
@@ -104,15 +96,15 @@ class AllreduceStep:
     is_repeatable = False
     passed: tuple[str, ...] = ()
     bad_steps: wrappers.WithoutNonfinite | None = None
-    _bare_shapes: Shapes | None = None
+    _bare_shapes: reducer.Shapes | None = None
 
-    def __init__(self, mean: Reducer, options: str) -> None:
+    def __init__(self, mean: reducer.Reducer, options: str) -> None:
         self.options = options
         self.saved_options = options
         self.mean = mean
         self.checks = CompressionChecks(mean.comm)
         self._guarded = wrappers.WithStepCount(self.mean)
-        self.step: Step = self._guarded.average_into
+        self.step: reducer.Step = self._guarded.average_into
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         if "part" in state:
@@ -135,18 +127,20 @@ class AllreduceStep:
         sizes = [one.entries for one in padded.values()]
         needs_gaps = padded != specs and not is_futile and not packing.pad_to(sizes)
         mean.arrays = [
-            Entries(one.entries, dtype)
+            reducer.Entries(one.entries, dtype)
             for one, (_, dtype) in zip(specs.values(), packing.specs, strict=True)
         ]
         mean.start(real_shapes(padded), packing.dtype, packing.xp)
         self.why_exact = mean.why_exact or (SAVES_NOTHING if is_futile else "")
-        lasting = ONE_NODE if mean.is_one_node else ""  # longer arrays would end the other reasons
+        lasting = (
+            reducer.ONE_NODE if mean.is_one_node else ""
+        )  # longer arrays would end the other reasons
         options = [one for one in ("density", "bits") if one in self.passed]
         note_idle(comm, options, lasting if packing.may_grow else self.why_exact)
         if not self.why_exact and (short := short_arrays.short_ones(specs)):
             packing.set_aside(arrays, list(short))
         packing.offer_padding(None if self.why_exact else mean.spread)
-        exact = ExactReducer(comm, packing.planned_mean())
+        exact = reducer.ExactReducer(comm, packing.planned_mean())
         self._exact = wrappers.WithShortArrays(exact, packing.short) if packing.short else exact
 
         is_whole = not mean.compresses or bool(why_whole(packing.size, comm.size))
@@ -180,7 +174,7 @@ class AllreduceStep:
         is_whole = why_whole(entries_of(specs), ranks=2)  # one may inherit the residual of more
         return specs if is_whole else aligned(specs, self.mean.block)
 
-    def shapes_of(self, specs: ArraySpecs) -> Shapes:
+    def shapes_of(self, specs: ArraySpecs) -> reducer.Shapes:
         """Return the same as the mean takes them."""
         return real_shapes(self.laid_out(specs))
 
@@ -197,7 +191,7 @@ class AllreduceStep:
         return int(self.mean.max_bytes(self.shapes_of(specs)) + exact)
 
     def _without_bad_steps(
-        self, inner: Reducer, packing: Packing, sizes: list[int]
+        self, inner: reducer.Reducer, packing: Packing, sizes: list[int]
     ) -> wrappers.WithoutNonfinite:
         mean, dtypes = self.mean, [dtype for _, dtype in packing.specs]
 
@@ -224,14 +218,14 @@ class AllreduceStep:
         """Raise unless all ranks have taken equally many steps; collective."""
         self._guarded.compare()
 
-    def state_dict(self) -> State:
+    def state_dict(self) -> reducer.State:
         """Return the state of the mean and its guards, without copies."""
         state = self._guarded.state_dict()
         return (
             unpadded_state.cut(state, self.mean, self._bare_shapes) if self._bare_shapes else state
         )
 
-    def load_state_dict(self, state: State) -> None:
+    def load_state_dict(self, state: reducer.State) -> None:
         """Restore a state, after `start`."""
         self._guarded.load_state_dict(state if self.bad_steps else wrappers.without_counters(state))
 
@@ -239,22 +233,24 @@ class AllreduceStep:
         """Return whether these arrays have a state; without `specs`, whether any could."""
         return self.mean.has_state(entries_of(specs) if specs else None, ranks)
 
-    def widened(self, state: State, old: Shapes, new: ArraySpecs) -> State:
+    def widened(self, state: reducer.State, old: reducer.Shapes, new: ArraySpecs) -> reducer.State:
         """Return a state for the `new` arrays with the residual of the `old` ones; collective."""
         return wrappers.counters_in(state) | self.mean.widened(state, old, self.shapes_of(new))
 
-    def counters(self, state: State) -> State:
+    def counters(self, state: reducer.State) -> reducer.State:
         """Return what any rank's state has in common with the others; it has no arrays."""
         return wrappers.counters_in(state) | self.mean.counters(state)
 
-    def resharded(self, counters: State, shapes: Shapes, job: SavedJob) -> State:
+    def resharded(
+        self, counters: reducer.State, shapes: reducer.Shapes, job: reducer.SavedJob
+    ) -> reducer.State:
         """Return this rank's state of the mean, after other ranks have saved theirs; collective."""
         return self.mean.resharded(wrappers.without_counters(counters), shapes, job)
 
     @property
-    def sending(self) -> Sending:
+    def sending(self) -> reducer.Sending:
         """The present encoding of the steps, and its reason; after `start`."""
-        return Sending("dense", self.why_exact) if self.why_exact else self.mean.sending
+        return reducer.Sending("dense", self.why_exact) if self.why_exact else self.mean.sending
 
     @property
     def wants_padding(self) -> bool:
@@ -299,7 +295,7 @@ class WithinTolerance(AllreduceStep):
     """The exact mean with these `options`, but its steps may round."""
 
     def __init__(self, comm: Communicator, options: str, rtol: float) -> None:
-        super().__init__(ExactReducer(comm), options)
+        super().__init__(reducer.ExactReducer(comm), options)
         self.options = f"rtol={rtol!r}"  # the ranks compare these, while states have the others
         self._rtol = rtol
 
@@ -320,12 +316,12 @@ class WithinTolerance(AllreduceStep):
         rounding = tolerance.rounding_of(comm.transport, self._rtol, runs)
         assert rounding is not None
         step = mean_on_host if packing.is_on_host else mean_through_host
-        self._guarded.restart(ExactReducer(comm, partial(step, comm, rounding)))
+        self._guarded.restart(reducer.ExactReducer(comm, partial(step, comm, rounding)))
 
     @property
-    def sending(self) -> Sending:
+    def sending(self) -> reducer.Sending:
         """See `AllreduceStep`."""
-        return super().sending if self.why_exact else Sending("rounded")
+        return super().sending if self.why_exact else reducer.Sending("rounded")
 
 
 def why_exact(comm: Communicator, packing: Packing, rtol: float) -> str:

@@ -14,15 +14,8 @@ import numpy as np
 
 from paropt_hpc.averaging.arrays.axis_order import as_in_vector
 from paropt_hpc.averaging.arrays.leaves import is_jax, is_tensor
+from paropt_hpc.checkpointing import serialize
 from paropt_hpc.checkpointing.pytree import Node
-from paropt_hpc.checkpointing.serialize import (
-    GENERATORS,
-    Leaf,
-    described,
-    is_key,
-    order_of,
-    spawned,
-)
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import Array
 
@@ -32,7 +25,7 @@ _FACTORIES: dict[str, Any] = {"list": list, "dict": dict, "int": int, "float": f
 _stand_in = cache(namedtuple)
 
 
-def deserialized(leaf: Leaf, like: Any) -> Any:
+def deserialized(leaf: serialize.Leaf, like: Any) -> Any:
     """Return a value in the library and on the device of `like`, if that is an array.
 
     Otherwise the saved library decides. A generator or a ``Parameter`` is set in place. Any other
@@ -56,7 +49,7 @@ def deserialized(leaf: Leaf, like: Any) -> Any:
     return value
 
 
-def _in_saved_library(leaf: Leaf, value: Any) -> Any:
+def _in_saved_library(leaf: serialize.Leaf, value: Any) -> Any:
     if leaf.origin == "torch":
         has_gpu = import_module("torch").cuda.is_available()
         return _tensor(value).cuda() if leaf.detail == "cuda" and has_gpu else _tensor(value)
@@ -72,10 +65,10 @@ def _in_saved_library(leaf: Leaf, value: Any) -> Any:
     return value
 
 
-def _of_jax(leaf: Leaf, value: Any, like: Any) -> Any:
+def _of_jax(leaf: serialize.Leaf, value: Any, like: Any) -> Any:
     jax = sys.modules["jax"]
     if leaf.kind == "key":
-        algorithm = jax.random.key_impl(like) if is_key(like) else leaf.detail or None
+        algorithm = jax.random.key_impl(like) if serialize.is_key(like) else leaf.detail or None
         value = jax.random.wrap_key_data(value, impl=algorithm)
     return jax.device_put(value, like.sharding if like is not None and like.committed else None)
 
@@ -100,7 +93,7 @@ def _like_tensor(array: Array, like: Any) -> Any:
 
 
 def _of_cupy(array: Array) -> Any:
-    order = order_of(array)  # a copy from the host keeps only C's and Fortran's
+    order = serialize.order_of(array)  # a copy from the host keeps only C's and Fortran's
     made = import_module("cupy").asarray(as_in_vector(array, order))
     return made.transpose(np.argsort(order).tolist()) if order else made
 
@@ -109,16 +102,19 @@ def _on_gpu(array: Array, like: Any) -> Any:
     with device.on(device.gpu_of(like)):
         if device.library_of(like) == "cupy":
             return _of_cupy(array)
-        if device.library_of(like) == "numba" and array.flags.fnc and order_of(like):
+        if device.library_of(like) == "numba" and array.flags.fnc and serialize.order_of(like):
             return import_module("numba.cuda").to_device(array)
         made = device.empty(array.shape, array.dtype, like)
         device.put(array.ravel(), made)
         return made
 
 
-def _generator(leaf: Leaf, state: dict[str, Any], like: Any) -> Any:
+def _generator(leaf: serialize.Leaf, state: dict[str, Any], like: Any) -> Any:
     children = state.pop("spawned")
-    if not isinstance(like, GENERATORS) or described(like, "").form != leaf.form:
+    if (
+        not isinstance(like, serialize.GENERATORS)
+        or serialize.described(like, "").form != leaf.form
+    ):
         if leaf.dtype not in _BIT_GENERATORS:  # of another package, which takes this dict
             return state
         seeds = np.random.SeedSequence(**json.loads(leaf.detail or '{"entropy": 0}'))
@@ -126,8 +122,8 @@ def _generator(leaf: Leaf, state: dict[str, Any], like: Any) -> Any:
         if leaf.origin != "BitGenerator":
             like = (np.random.RandomState if "gauss" in state else np.random.Generator)(like)
     source = getattr(like, "bit_generator", like)
-    if children > spawned(source):
-        source.seed_seq.spawn(children - spawned(source))
+    if children > serialize.spawned(source):
+        source.seed_seq.spawn(children - serialize.spawned(source))
     if hasattr(source, "set_state"):
         source.set_state(state)
     else:
@@ -135,14 +131,14 @@ def _generator(leaf: Leaf, state: dict[str, Any], like: Any) -> Any:
     return like
 
 
-def plain_container(leaf: Leaf, items: dict[Any, Any]) -> Any:
+def plain_container(leaf: serialize.Leaf, items: dict[Any, Any]) -> Any:
     """Return a list, a tuple or a dict."""
     if leaf.kind == "list":
         return list(items.values())
     return tuple(items.values()) if leaf.kind == "tuple" else items
 
 
-def known_container(leaf: Leaf, items: dict[Any, Any]) -> Any:
+def known_container(leaf: serialize.Leaf, items: dict[Any, Any]) -> Any:
     """Return a named tuple or a dict of `collections` in its saved class; None for any other."""
     if leaf.kind == "tuple" and (leaf.detail or not items):
         return tuple.__new__(_named_tuple(leaf), items.values())
@@ -151,7 +147,7 @@ def known_container(leaf: Leaf, items: dict[Any, Any]) -> Any:
     return _DICTS[leaf.origin](items) if leaf.origin in _DICTS else None
 
 
-def _named_tuple(leaf: Leaf) -> Any:
+def _named_tuple(leaf: serialize.Leaf) -> Any:
     """Return the class if the script has imported it, or else one with the same fields."""
     module, _, name = leaf.origin.partition(":")
     fields = tuple(leaf.detail.split())
@@ -171,9 +167,9 @@ class InPlace:
 
     def __init__(self, holders: Container[str] = ()) -> None:
         self._holders = holders
-        self._places: defaultdict[int, dict[str, Callable[[], Leaf]]] = defaultdict(dict)
+        self._places: defaultdict[int, dict[str, Callable[[], serialize.Leaf]]] = defaultdict(dict)
 
-    def plan(self, node: Node, leaf: Callable[[], Leaf]) -> Callable[[], Any]:
+    def plan(self, node: Node, leaf: Callable[[], serialize.Leaf]) -> Callable[[], Any]:
         """Return a function that loads a leaf; call that after all places have been planned."""
         if not _is_set_in_place(node.value):
             return lambda: deserialized(leaf(), node.value)
@@ -207,4 +203,4 @@ def places_of(objects: Iterable[Any], tree: Node) -> list[str]:
 def _is_set_in_place(value: Any) -> bool:
     if is_tensor(value):
         return isinstance(value, sys.modules["torch"].nn.Parameter)
-    return isinstance(value, GENERATORS)
+    return isinstance(value, serialize.GENERATORS)

@@ -4,12 +4,7 @@ from collections.abc import Callable, Container
 from functools import partial
 from typing import Any
 
-from paropt_hpc.checkpointing.deserialize import (
-    InPlace,
-    deserialized,
-    known_container,
-    plain_container,
-)
+from paropt_hpc.checkpointing import deserialize
 from paropt_hpc.checkpointing.pytree import Node, PrintedKey, key_of
 from paropt_hpc.checkpointing.serialize import Leaf, Leaves, below, described, is_key
 from paropt_hpc.errors import ConfigError
@@ -35,7 +30,7 @@ class Builder:
         if pattern and pattern.is_function and leaf.value == "null":
             return pattern.value
         if not leaf.is_container:
-            return deserialized(leaf, None)
+            return deserialize.deserialized(leaf, None)
         if not (pattern and pattern.kind):
             pattern = self._pattern_for(name)
         if pattern:
@@ -43,10 +38,10 @@ class Builder:
             return pattern.rebuild({key: self.build(child, like) for (key, like), child in pairs})
         items = {self.key(child, name): self.build(child) for child in leaf.children}
         if leaf.origin and not self._is_plain:
-            if (known := known_container(leaf, items)) is not None:
+            if (known := deserialize.known_container(leaf, items)) is not None:
                 return known
             self.simplified.add(name)
-        return plain_container(leaf, items)
+        return deserialize.plain_container(leaf, items)
 
     def key(self, child: str, parent: str) -> Any:
         """Return the key of a saved item."""
@@ -96,7 +91,7 @@ class Plan:
         self._knows_start = knows_start
         self._keeps = keeps
         self._ragged = ragged
-        self._in_place = InPlace(holders)
+        self._in_place = deserialize.InPlace(holders)
         self.kept: list[Node] = []
         self.make = self._plan(given)
 

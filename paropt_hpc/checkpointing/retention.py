@@ -10,15 +10,7 @@ from typing import Any, NamedTuple
 from uuid import uuid4
 
 from paropt_hpc.errors import FileSystemError
-from paropt_hpc.runs import checkpoint_entries
-from paropt_hpc.runs.file_errors import (
-    exists,
-    is_dir,
-    is_passing,
-    listing,
-    read_if_exists,
-    retrying,
-)
+from paropt_hpc.runs import checkpoint_entries, file_errors
 
 OTHER_RUN = "other-run"  # has the latest checkpoint of another run
 _LASTING = re.compile(r"kept-step-(\d{8,})(?:-(\d+))?")
@@ -42,7 +34,7 @@ def lasting_subfolder(folder: Path, found: FoundCheckpoint) -> str:
     """Return the subfolder in which a checkpoint stays for good: a free one, unless it has it."""
     first = name = f"kept-step-{found.step:08d}"
     numbers = count(2)
-    while exists(folder / name) and not _has(folder, name, found):
+    while file_errors.exists(folder / name) and not _has(folder, name, found):
         name = f"{first}-{next(numbers)}"
     return name
 
@@ -50,8 +42,10 @@ def lasting_subfolder(folder: Path, found: FoundCheckpoint) -> str:
 def place_of_other_run(folder: Path, found: FoundCheckpoint) -> str:
     """Return `OTHER_RUN`, unless that has files of the user, or a run has worked in it."""
     place = folder / OTHER_RUN
-    is_ours = is_dir(place) and all(map(_is_replaceable, listing(place)))
-    return OTHER_RUN if is_ours or not exists(place) else lasting_subfolder(folder, found)
+    is_ours = file_errors.is_dir(place) and all(map(_is_replaceable, file_errors.listing(place)))
+    return (
+        OTHER_RUN if is_ours or not file_errors.exists(place) else lasting_subfolder(folder, found)
+    )
 
 
 def is_lasting(folder: Path, step: int) -> bool:
@@ -62,7 +56,7 @@ def is_lasting(folder: Path, step: int) -> bool:
 
 def mention(folder: Path) -> str:
     """Return the end of a line that names the newest lasting subfolder; empty without one."""
-    kept = [match for one in listing(folder) if (match := _LASTING.fullmatch(one.name))]
+    kept = [match for one in file_errors.listing(folder) if (match := _LASTING.fullmatch(one.name))]
     if not kept:
         return ""
     newest = max(kept, key=lambda match: (int(match[1]), int(match[2] or 1)))
@@ -75,7 +69,7 @@ def mention(folder: Path) -> str:
 def keep(folder: Path, found: FoundCheckpoint, subfolder: str) -> None:
     """Make a checkpoint the content of a subfolder, unless it is already; it also stays."""
     try:
-        retrying(partial(_keep, folder, found, subfolder), folder / subfolder, "write")
+        file_errors.retrying(partial(_keep, folder, found, subfolder), folder / subfolder, "write")
     except (OSError, FileSystemError) as error:
         raise FileSystemError(
             f"cannot keep the earlier checkpoint in {folder / subfolder}: "
@@ -85,7 +79,7 @@ def keep(folder: Path, found: FoundCheckpoint, subfolder: str) -> None:
 
 def remove_unfinished(folder: Path) -> None:
     """Remove what a kill amid `keep` has left; only the folder's writer may call it."""
-    for one in listing(folder):
+    for one in file_errors.listing(folder):
         if _UNFINISHED.fullmatch(one.name):
             shutil.rmtree(one, ignore_errors=True)
 
@@ -97,9 +91,9 @@ def _keep(folder: Path, found: FoundCheckpoint, subfolder: str) -> None:
     try:
         (temporary / "new").mkdir(parents=True)
         for name in found.entries:
-            if exists(folder / name):  # each node's disk may have a part
+            if file_errors.exists(folder / name):  # each node's disk may have a part
                 _link(folder / name, temporary / "new" / name)
-        if subfolder == OTHER_RUN and exists(folder / subfolder):
+        if subfolder == OTHER_RUN and file_errors.exists(folder / subfolder):
             (folder / subfolder).rename(temporary / "old")
         (temporary / "new").rename(folder / subfolder)
     finally:
@@ -107,8 +101,8 @@ def _keep(folder: Path, found: FoundCheckpoint, subfolder: str) -> None:
 
 
 def _has(folder: Path, subfolder: str, found: FoundCheckpoint) -> bool:
-    kept = read_if_exists(folder / subfolder / found.manifest)
-    return kept is not None and kept == read_if_exists(folder / found.manifest)
+    kept = file_errors.read_if_exists(folder / subfolder / found.manifest)
+    return kept is not None and kept == file_errors.read_if_exists(folder / found.manifest)
 
 
 def _is_replaceable(path: Path) -> bool:
@@ -118,14 +112,14 @@ def _is_replaceable(path: Path) -> bool:
 
 
 def _link(source: Path, target: Path) -> None:
-    if is_dir(source):
+    if file_errors.is_dir(source):
         target.mkdir()
-        for one in listing(source):
+        for one in file_errors.listing(source):
             _link(one, target / one.name)
         return
     try:
         os.link(source, target)
     except OSError as error:
-        if is_passing(error):
+        if file_errors.is_passing(error):
             raise
         shutil.copyfile(source, target)  # not every file system has hard links

@@ -12,6 +12,7 @@ from paropt_hpc.compress.whole import why_whole
 from paropt_hpc.exchange.hierarchical.layout import log_hint, needs_hint
 from paropt_hpc.exchange.hierarchical.node_sum import NodeSum
 from paropt_hpc.exchange.state_placement import stays_on_gpu
+from paropt_hpc.gossip import padding
 from paropt_hpc.gossip.checks.exact_diffusion_drift import ExactDiffusionCheck
 from paropt_hpc.gossip.checks.shared_blocks import with_block_check
 from paropt_hpc.gossip.dense import ListMixer, MomentumMixer, PlainMixer, ShardMixer
@@ -26,14 +27,6 @@ from paropt_hpc.gossip.hierarchical import (
 from paropt_hpc.gossip.mixer import Mixer
 from paropt_hpc.gossip.native_step import max_degree
 from paropt_hpc.gossip.options import Options
-from paropt_hpc.gossip.padding import (
-    Arrays,
-    DevicePaddedMixer,
-    PaddedMixer,
-    Spacing,
-    spacing_of,
-    spread_of,
-)
 from paropt_hpc.gossip.quantized import QuantizedMixer
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import Array
@@ -56,7 +49,7 @@ def choose(
     *,
     lists: bool = False,
     vectors: int = 1,
-    arrays: Arrays | None = None,
+    arrays: padding.Arrays | None = None,
 ) -> Mixer:
     """Return the mixer for checked options; collective.
 
@@ -76,7 +69,7 @@ def choose(
     spacing = None
     if arrays and bits and topology.size > 1:
         spaced = partial(
-            spacing_of, arrays, graph=topology, bits=bits, itemsize=params.dtype.itemsize
+            padding.spacing_of, arrays, graph=topology, bits=bits, itemsize=params.dtype.itemsize
         )
         spacing = spaced(share or slice(0, params.size))
     gpu = _gpu_for(comm, options, params, share, int(spacing.gaps.sum()) if spacing else 0)
@@ -113,9 +106,9 @@ def choose(
     return mixer
 
 
-def _allow_padding(mixer: Mixer, spacings: list[Spacing]) -> None:
+def _allow_padding(mixer: Mixer, spacings: list[padding.Spacing]) -> None:
     """Let a mixer on a GPU take vectors that have the gaps of all the node's shares."""
-    spread, shares = spread_of(spacings)
+    spread, shares = padding.spread_of(spacings)
     if spread.gaps.size:
         mixer.spread = spread
         if isinstance(mixer, HierarchicalMixer):
@@ -123,16 +116,16 @@ def _allow_padding(mixer: Mixer, spacings: list[Spacing]) -> None:
 
 
 def _with_padding(
-    make: Callable[[Array], Mixer], own: Array, spacing: Spacing | None, gpu: int | None
+    make: Callable[[Array], Mixer], own: Array, spacing: padding.Spacing | None, gpu: int | None
 ) -> Mixer:
     """Return a mixer for this rank's share, which `make` builds for the padded one."""
     if spacing is None or not spacing.gaps.any():
         return make(own)
     padded = spacing.padded(own)
     if gpu is None:
-        return PaddedMixer(make(padded), spacing, padded)
+        return padding.PaddedMixer(make(padded), spacing, padded)
     padded = device.to_device_like(padded, own)
-    return DevicePaddedMixer(make(padded), spacing, padded)
+    return padding.DevicePaddedMixer(make(padded), spacing, padded)
 
 
 def _gpu_for(

@@ -25,13 +25,7 @@ from types import ModuleType
 
 from numpy import dtype, ndarray
 
-from paropt_hpc._util.affinity import (
-    BLAS_TIMEOUT,
-    blas_threads,
-    cores_per_rank,
-    loading_openmp,
-    local_sizes,
-)
+from paropt_hpc._util import affinity
 from paropt_hpc._util.installed_extensions import why_unused
 from paropt_hpc.errors import ConfigError, install_hint
 
@@ -131,7 +125,7 @@ def import_extension(module: str) -> ModuleType:
     path = f"paropt_hpc.{module}"
     if module != "_native" or path in sys.modules:
         return importlib.import_module(path)
-    with loading_openmp():
+    with affinity.loading_openmp():
         _prefer_system_openmp()
         return importlib.import_module(path)
 
@@ -156,8 +150,8 @@ def native_module() -> ModuleType | None:
     except ImportError:
         return None
     # BLAS reads its variable when NumPy is imported, so it is too late to set it.
-    if BLAS_TIMEOUT[0] not in os.environ and blas_threads() > 1:
-        _native.watch_cores(max(1, cores_per_rank(max(local_sizes))))
+    if affinity.BLAS_TIMEOUT[0] not in os.environ and affinity.blas_threads() > 1:
+        _native.watch_cores(max(1, affinity.cores_per_rank(max(affinity.local_sizes))))
     return with_isa(_native)
 
 

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.from_mpi4py import AnyCommunicator, as_communicator
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics import schedules
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm
 from paropt_hpc.metaheuristics.algorithms.initial_guess import KEEP_START
 from paropt_hpc.metaheuristics.checks.search_checks import Checks
@@ -35,12 +36,6 @@ from paropt_hpc.metaheuristics.problem import MIN_KNOWN, Problem, broadcast_reco
 from paropt_hpc.metaheuristics.progress import Moment, Monitor, Outcome, summary_of
 from paropt_hpc.metaheuristics.run import Ended, Observer, Run
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
-from paropt_hpc.metaheuristics.schedules import (
-    cut_short,
-    fitted_options,
-    length_option,
-    open_options,
-)
 from paropt_hpc.metaheuristics.settings.config import SearchConfig
 from paropt_hpc.metaheuristics.settings.parallelism import PER_VARIABLE, Sizes
 from paropt_hpc.metaheuristics.settings.sections import options_of
@@ -213,12 +208,12 @@ def _warn_of_cut_schedule(run: Run, ended: Ended) -> None:
     about, outcome = run.config.algorithm, ended.outcome
     names = [about.name] if isinstance(about.name, str) else about.name
     counts = outcome.generations, outcome.evaluations // run.config.islands.count
-    if name := cut_short(names, about.model_extra or {}, *counts):
+    if name := schedules.cut_short(names, about.model_extra or {}, *counts):
         is_call = run.problem.exact_budget
         fitting = outcome.evaluations - outcome.reused * is_call + run.config.repeats
         remedy = (
             f"set {'evaluations=' if is_call else 'budget.evaluations = '}{fitting}, which fits "
-            f"into this time, and leave the option {length_option(name)} unset"
+            f"into this time, and leave the option {schedules.length_option(name)} unset"
         )
         logging.getLogger(__name__).warning(
             "%s ended %r before the end of its schedule, so the result may be poor; %s",
@@ -249,7 +244,7 @@ def with_schedule(
 ) -> SearchConfig:
     """Return settings whose algorithm fits the budget, or is that of the resumed run; local."""
     name, given = config.algorithm.name, config.algorithm.model_extra or {}
-    if not (unset := open_options([name] if isinstance(name, str) else name, given)):
+    if not (unset := schedules.open_options([name] if isinstance(name, str) else name, given)):
         return config
     if "points" in unset and not config.budget.evaluations:  # a grid needs no budget
         return config
@@ -259,12 +254,14 @@ def with_schedule(
     else:
         if needs_spread or given.get("cooling") == "adaptive":  # both compare many chains
             unset -= {"population"}
-        options = fitted_options(unset, given, space, config.limits(), config.islands.count)
+        options = schedules.fitted_options(
+            unset, given, space, config.limits(), config.islands.count
+        )
         chains = given.get("population")
         if config.run.parallel and "starts" in unset and isinstance(chains, int):
             # So few chains may all start in the wrong region, just as those without `parallel`.
             parts = given, space, config.limits(), config.islands.count
-            starts = fitted_options({"population", "starts"}, *parts).get("starts", 0)
+            starts = schedules.fitted_options({"population", "starts"}, *parts).get("starts", 0)
             if starts > chains:
                 options["starts"] = starts
     return config.model_copy(update={"algorithm": config.algorithm.model_copy(update=options)})

@@ -15,17 +15,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.runs import read_metrics
+from paropt_hpc.runs import overwrite_check, read_metrics
 from paropt_hpc.runs.file_errors import exists, is_file
 from paropt_hpc.runs.files import replace_file
-from paropt_hpc.runs.overwrite_check import (
-    PLOT_MARK,
-    PLOTS,
-    head,
-    is_ours,
-    plot_names,
-    refuse_foreign,
-)
 
 if TYPE_CHECKING:
     from paropt_hpc.metaheuristics import Columns, Record
@@ -213,10 +205,10 @@ def new_figure(width: float, height: float) -> Any:
 def save_figure(figure: Any, path: Path) -> Path:
     """Save a figure; a plot of a run goes beside a user's file of its name."""
     content = _as_png(figure)
-    is_taken = path.name in plot_names(*PLOTS) and exists(path)
-    if is_taken and not (is_ours(path) or _is_unmarked_plot(path, content)):
-        path = path.with_name(plot_names(path.stem)[1])
-        refuse_foreign(path.parent, [path.name])
+    is_taken = path.name in overwrite_check.plot_names(*overwrite_check.PLOTS) and exists(path)
+    if is_taken and not (overwrite_check.is_ours(path) or _is_unmarked_plot(path, content)):
+        path = path.with_name(overwrite_check.plot_names(path.stem)[1])
+        overwrite_check.refuse_foreign(path.parent, [path.name])
     replace_file(path, lambda file: file.write(content))
     return path
 
@@ -226,13 +218,13 @@ def _as_png(figure: Any) -> bytes:
     content = io.BytesIO()
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", MISSING_GLYPH)
-        figure.savefig(content, dpi=120, format="png", metadata=dict([PLOT_MARK]))
+        figure.savefig(content, dpi=120, format="png", metadata=dict([overwrite_check.PLOT_MARK]))
     return content.getvalue()
 
 
 def _is_unmarked_plot(path: Path, new: bytes) -> bool:
     """Know the plots of releases up to 0.16.0 by their program, size and resolution."""
-    old = head(path) if is_file(path) else b""
+    old = overwrite_check.head(path) if is_file(path) else b""
     resolution = new[new.index(b"pHYs") :][:12]
     return old[:24] == new[:24] and resolution in old and b"Software\0Matplotlib" in old
 

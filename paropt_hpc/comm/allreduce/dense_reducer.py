@@ -11,14 +11,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm.allreduce.ring_allreduce import OPS, check_op, ring_volume
 from paropt_hpc.comm.allreduce.tolerance import Rounding, latencies_of, rounding_for
-from paropt_hpc.comm.core.buffers import (
-    DTYPES,
-    as_numbers,
-    for_kernel,
-    grown,
-    in_c_order,
-    in_memory_order,
-)
+from paropt_hpc.comm.core import buffers
 from paropt_hpc.comm.core.request import Request
 from paropt_hpc.comm.core.threads import in_this_float_mode
 from paropt_hpc.comm.core.transport import GIVEN_UP, Transport
@@ -30,7 +23,10 @@ from paropt_hpc.comm.transfers.data_movement import check_parts
 ALL_OPS = (*OPS, "prod", "and", "or", "xor")
 """All reductions; the last three are bitwise, or logical for bool."""
 
-ALL_DTYPES = (*DTYPES, *map(np.dtype, ("i1", "u1", "i2", "u2", "u4", "u8", "c8", "c16", "?")))
+ALL_DTYPES = (
+    *buffers.DTYPES,
+    *map(np.dtype, ("i1", "u1", "i2", "u2", "u4", "u8", "c8", "c16", "?")),
+)
 """All dtypes that can be reduced, by our kernels or by the MPI library."""
 
 _OF_TRUTH = {"sum": "or", "max": "or", "prod": "and", "min": "and"}
@@ -39,7 +35,7 @@ _PIECE = 32 * 1024  # elements of 8 or 16 bits that are converted to 32 bits at 
 
 def has_kernel(op: str, dtype: np.dtype[Any]) -> bool:
     """Return whether our ring computes this reduction even without the native module."""
-    return op in OPS and dtype in DTYPES
+    return op in OPS and dtype in buffers.DTYPES
 
 
 class LibraryReducer:
@@ -115,7 +111,7 @@ class LibraryReducer:
     def _widened(self, piece: NDArray[Any]) -> NDArray[Any]:
         """Copy to a buffer of int32 or float32, which the next call overwrites."""
         nbytes = 4 * piece.size
-        self._wide = grown(self._wide, nbytes)
+        self._wide = buffers.grown(self._wide, nbytes)
         wide = self._wide[:nbytes].view(np.int32 if piece.dtype.kind in "iu" else np.float32)
         wide[:] = piece
         return wide
@@ -156,7 +152,7 @@ class DenseReducer:
         rtol: float = 0.0,
     ) -> None:
         """Reduce a buffer, in place or into `out`."""
-        buffer, out, store = in_c_order(buffer, out)
+        buffer, out, store = buffers.in_c_order(buffer, out)
         reduction, detail = self._begin(buffer, op, algorithm, out, rtol)
         with self._transport.collective("allreduce", detail):
             volume = self._reduce(reduction)
@@ -182,7 +178,7 @@ class DenseReducer:
     ) -> Request:
         """Begin to reduce a buffer; see :meth:`Communicator.iallreduce`."""
         transport = self._transport
-        buffer, out, store = in_c_order(buffer, out)
+        buffer, out, store = buffers.in_c_order(buffer, out)
         reduction, detail = self._begin(buffer, op, algorithm, out, rtol)
         if algorithm == "auto" and transport.endpoint.can_start(ours := self._ours(reduction)):
             reduction = reduction._replace(algorithm=ours)
@@ -244,19 +240,19 @@ class DenseReducer:
         """Reduce a buffer and keep one part; see :meth:`Communicator.reduce_scatter`."""
         transport = self._transport
         began = transport.begin()
-        buffer, out = in_memory_order(buffer, out)
-        source = as_numbers(buffer, writable=False, dtypes=ALL_DTYPES)
-        as_numbers(out, "out", dtypes=ALL_DTYPES)
+        buffer, out = buffers.in_memory_order(buffer, out)
+        source = buffers.as_numbers(buffer, writable=False, dtypes=ALL_DTYPES)
+        buffers.as_numbers(out, "out", dtypes=ALL_DTYPES)
         check_op(op, source.dtype, ALL_OPS)
         place = check_parts(transport, ("out", out), ("buffer", buffer))
-        source, out = for_kernel(source, op), for_kernel(out.reshape(-1), op)
+        source, out = buffers.for_kernel(source, op), buffers.for_kernel(out.reshape(-1), op)
         algorithm = self._chosen("auto", op, source)
         reduction = _Reduction(began, source, source, op, algorithm)
         is_counted = transport.lane is not None and algorithm != "shared"  # by its messages
         volume = 0 if is_counted else source.nbytes - place.size
         with transport.collective("reduce_scatter", f"{op} of {source.size} {source.dtype}"):
             if algorithm == "mpi":  # only its whole all-reduce has the promised bits
-                self._whole = grown(self._whole, source.nbytes)
+                self._whole = buffers.grown(self._whole, source.nbytes)
                 whole = self._whole[: source.nbytes].view(source.dtype)
                 of_library = self._reduce(reduction._replace(target=whole))
                 out[:] = np.split(whole, transport.size)[transport.rank]
@@ -370,16 +366,16 @@ def _reducible(
     buffer: NDArray[Any], out: NDArray[Any] | None, op: str
 ) -> tuple[NDArray[Any], NDArray[Any]]:
     """Check the arguments of a reduction; return its input and output as vectors."""
-    flat = as_numbers(buffer, writable=out is None, dtypes=ALL_DTYPES)
+    flat = buffers.as_numbers(buffer, writable=out is None, dtypes=ALL_DTYPES)
     check_op(op, flat.dtype, ALL_OPS)
     if out is None:
-        flat = for_kernel(flat, op)
+        flat = buffers.for_kernel(flat, op)
         return flat, flat
-    result = as_numbers(out, "out", dtypes=ALL_DTYPES)
+    result = buffers.as_numbers(out, "out", dtypes=ALL_DTYPES)
     if result.dtype != flat.dtype or out.shape != buffer.shape:
         raise ValueError(
             f"out must match buffer, {buffer.shape} {buffer.dtype}, got {out.shape} {out.dtype}"
         )
     if np.may_share_memory(flat, result) and flat.ctypes.data != result.ctypes.data:
         raise ValueError("out must be buffer itself or not overlap it; allocate it separately")
-    return for_kernel(flat, op), for_kernel(result, op)
+    return buffers.for_kernel(flat, op), buffers.for_kernel(result, op)

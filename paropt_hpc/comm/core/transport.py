@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc import errors
 from paropt_hpc._util.pickle_hooks import renamed_attributes
 from paropt_hpc.comm.core import remote_errors
 from paropt_hpc.comm.core.dispatch_table import Entries
@@ -31,20 +32,12 @@ from paropt_hpc.comm.network.cost_model import Shape
 from paropt_hpc.comm.network.emulated_link import sleep_until
 from paropt_hpc.comm.network.node_layout import lay_out
 from paropt_hpc.comm.network.traffic import Traffic
-from paropt_hpc.errors import (
-    CollectiveMismatch,
-    CollectiveTimeout,
-    ParoptError,
-    RankFailed,
-    is_on_every_rank,
-    on_every_rank,
-)
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
 
-GIVEN_UP = (CollectiveTimeout, RankFailed, KeyboardInterrupt, SystemExit)
+GIVEN_UP = (errors.CollectiveTimeout, errors.RankFailed, KeyboardInterrupt, SystemExit)
 """Exceptions that end a wait for other ranks early; signals raise the last two."""
 
 _CALL_BYTES = 96  # length of the text that ranks compare in checking mode
@@ -98,7 +91,7 @@ class _Guard(NamedTuple):
             self.transport.note_error(error)
         if self.operation and not self.transport.failed:
             self.transport.endpoint.leave()
-        elif self.operation and isinstance(error, CollectiveTimeout):
+        elif self.operation and isinstance(error, errors.CollectiveTimeout):
             _, verb, rest = str(error).partition(" did not end")  # the entry may be only a part
             error.args = (self.operation + verb + rest,) if verb else error.args
 
@@ -247,7 +240,7 @@ class Transport:
         """
         self.endpoint.beat()
         if self._has_two_threads:
-            raise RankFailed(_TWO_THREADS)
+            raise errors.RankFailed(_TWO_THREADS)
         self.look_for_failures()
         for watch in filter(None, (self.watch, self._also_watch)):
             watch()
@@ -272,7 +265,7 @@ class Transport:
         assert self._failures is not None
         try:
             self._failures.look()
-        except RankFailed:
+        except errors.RankFailed:
             self.fail()
             raise
 
@@ -304,7 +297,7 @@ class Transport:
     def barrier_before_free(self) -> None:
         """Wait for all ranks before `free`; do nothing if that is done or a collective failed."""
         if self._comm is not None and not self.failed:
-            with suppress(RankFailed), self.collective("free"):
+            with suppress(errors.RankFailed), self.collective("free"):
                 self.entries.barrier()
 
     def free(self) -> None:
@@ -387,7 +380,7 @@ class Transport:
         calls = [row.tobytes().rstrip(b"\0").decode(errors="replace") for row in rows]
         found = remote_errors.differences(calls)
         if found is not None:
-            raise on_every_rank(CollectiveMismatch(found))
+            raise errors.on_every_rank(errors.CollectiveMismatch(found))
 
     def gather_to_check(self, own: NDArray[Any]) -> NDArray[Any]:
         """As :meth:`gather_rows`, for checking mode, which leaves the counted bytes as they are."""
@@ -479,7 +472,7 @@ class Transport:
             look = partial(self.look, fault)
             if not poll(done, timeout or math.inf, look, nbytes, alert_seconds=alert_seconds):
                 late = f"{fault} within {timeout:g} s; raise PAROPT_TIMEOUT if it is only slow"
-                raise CollectiveTimeout(
+                raise errors.CollectiveTimeout(
                     late if fault else self.explain(f"{operation} did not end", peer, timeout)
                 )
         except GIVEN_UP:
@@ -532,8 +525,8 @@ class Transport:
     @staticmethod
     def may_be_out_of_step(error: BaseException) -> bool:
         """Return whether an exception amid a call may have left messages unmatched."""
-        in_step = is_on_every_rank(error) or hasattr(error, "_in_step")
-        return isinstance(error, GIVEN_UP) or not (in_step or isinstance(error, ParoptError))
+        in_step = errors.is_on_every_rank(error) or hasattr(error, "_in_step")
+        return isinstance(error, GIVEN_UP) or not (in_step or isinstance(error, errors.ParoptError))
 
     def give_up(self, error: BaseException) -> None:
         """Forbid further calls, and end the waits of the other ranks if nothing else will."""

@@ -21,25 +21,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm.core.tags import Tag
 from paropt_hpc.comm.core.transport import Transport
-from paropt_hpc.comm.gpu.nccl_communicators import (
-    Peers,
-    connecting,
-    join_all,
-    join_node,
-    may_join_node,
-    without_garbage_collection,
-)
-from paropt_hpc.comm.gpu.routes import (
-    ALIGNMENT,
-    Addressed,
-    Route,
-    Spans,
-    aligned,
-    described,
-    mismatch,
-    one_per_stream,
-    span_of,
-)
+from paropt_hpc.comm.gpu import nccl_communicators, routes
 from paropt_hpc.comm.transfers.point_to_point import Message, post
 from paropt_hpc.errors import ParoptError
 from paropt_hpc.kernels import device
@@ -72,7 +54,7 @@ class _Group(NamedTuple):
     after: list[tuple[int, int, int]]
 
 
-class Nccl(Route):
+class Nccl(routes.Route):
     """NCCL on a stream of its own on GPU `number`; creation is collective.
 
     The communicator of the node shares that stream with the one of all ranks. So the groups of both
@@ -87,8 +69,8 @@ class Nccl(Route):
     ) -> None:
         super().__init__(transport)
         self._number, self._asker = number, asker
-        self._all = join_all(transport, number, asker, remedy)
-        self._node: Peers | None = None
+        self._all = nccl_communicators.join_all(transport, number, asker, remedy)
+        self._node: nccl_communicators.Peers | None = None
         self._peers = self._all  # of the present batches
         self._may_join_node = False
         self._stream = device.Stream(number)
@@ -105,7 +87,7 @@ class Nccl(Route):
 
     def allow_node_communicator(self) -> None:
         """Let the first batch `in_node` create one, if all ranks have the memory; collective."""
-        self._may_join_node = may_join_node(self.transport, self._number)
+        self._may_join_node = nccl_communicators.may_join_node(self.transport, self._number)
 
     @contextmanager
     def in_node(self, *, may_connect: bool = True) -> Iterator[None]:
@@ -115,7 +97,7 @@ class Nccl(Route):
             is_behind_group = self._deadline is not None
             self._end_deadline()  # the wait for the node has a timeout that names the missing rank
             with self._aborting():
-                self._node = join_node(self.transport, self._number)
+                self._node = nccl_communicators.join_node(self.transport, self._number)
             if is_behind_group:
                 self._begin_deadline()
         self._peers = self._node or self._all
@@ -128,7 +110,7 @@ class Nccl(Route):
     def _comms(self) -> list[Any]:
         return [peers.comm for peers in (self._node, self._all) if peers]
 
-    def _post(self, tag: int, sends: Addressed, receives: Addressed) -> Message:
+    def _post(self, tag: int, sends: routes.Addressed, receives: routes.Addressed) -> Message:
         self._check_gpu((sends or receives)[0][1].number)
         batch, own = _Batch(self, tag, sends, receives), self.transport.rank
         pairs = {(own, rank) for rank, _ in sends} | {(rank, own) for rank, _ in receives}
@@ -142,7 +124,7 @@ class Nccl(Route):
             if self.is_planned:  # the arrays' streams wait for it, instead of the host
                 batch.compare_sizes()
                 del self._pending[batch]
-                for view in one_per_stream(data for _, data in (*sends, *receives)):
+                for view in routes.one_per_stream(data for _, data in (*sends, *receives)):
                     self._cuda.order(view.stream, self._stream.handle)
                 self._begin_deadline()
         self._thread = threading.get_ident()
@@ -155,13 +137,13 @@ class Nccl(Route):
                 f"got one on GPU {number}; use another communicator for it"
             )
 
-    def _launch(self, sends: Addressed, receives: Addressed) -> Any:
+    def _launch(self, sends: routes.Addressed, receives: routes.Addressed) -> Any:
         """Enqueue one group after the work on the arrays' streams; return an event behind it."""
         stream = self._stream.handle
-        for view in one_per_stream(data for _, data in (*sends, *receives)):
+        for view in routes.one_per_stream(data for _, data in (*sends, *receives)):
             device.order(view, stream, view.stream)
-        spans = ([(rank, span_of(data)) for rank, data in way] for way in (sends, receives))
-        with connecting(self.transport):
+        spans = ([(rank, routes.span_of(data)) for rank, data in way] for way in (sends, receives))
+        with nccl_communicators.connecting(self.transport):
             self._enqueue(self._group(*spans))
         event = self._cupy.Event(disable_timing=True)
         self._cupy.runtime.eventRecord(event.ptr, stream)
@@ -183,10 +165,12 @@ class Nccl(Route):
         for copy in group.after:
             self._cuda.copy(*copy, stream)
 
-    def _group(self, sends: Spans, receives: Spans) -> _Group:
+    def _group(self, sends: routes.Spans, receives: routes.Spans) -> _Group:
         """Give misaligned spans, which NCCL would move byte by byte, aligned copies."""
-        odd = list(dict.fromkeys(span for _, span in (*sends, *receives) if span.start % ALIGNMENT))
-        *starts, size = accumulate((aligned(len(span)) for span in odd), initial=0)
+        odd = list(
+            dict.fromkeys(span for _, span in (*sends, *receives) if span.start % routes.ALIGNMENT)
+        )
+        *starts, size = accumulate((routes.aligned(len(span)) for span in odd), initial=0)
         moved = {}
         fits = (self.is_planned and self._is_aligned) or size <= _MAX_STAGING
         if odd and fits and (memory := self._staging_of(size)):
@@ -225,7 +209,7 @@ class Nccl(Route):
     def step(self, operation: str, near: DeviceArray, *, counts: bool = True) -> Iterator[None]:
         """See `Route.step`."""
         self._operation, self._counts, self.is_planned = operation, counts, True
-        self._is_aligned = near.pointer % ALIGNMENT == 0
+        self._is_aligned = near.pointer % routes.ALIGNMENT == 0
         try:
             self._check_gpu(near.number)
             with device.on(self._number):
@@ -251,15 +235,17 @@ class Nccl(Route):
 
     def agree_in_node(self, call: str) -> None:
         """As `agree`, but the other nodes learn of a difference only when they next wait."""
-        transport, own = self.transport, described(call)
+        transport, own = self.transport, routes.described(call)
         rows = {rank: own.copy() for rank in transport.node_ranks}
         others = [(rank, row) for rank, row in rows.items() if rank != transport.rank]
         with self._aborting(), transport.announce("allreduce"):
             post(transport, Tag.NCCL_CALL, [(rank, own) for rank, _ in others], others).wait("swap")
             if any(row.tobytes() != own.tobytes() for _, row in others):
-                raise mismatch(rows)
+                raise routes.mismatch(rows)
 
-    def begin(self, operation: str, sends: Spans, receives: Spans, near: DeviceArray) -> None:
+    def begin(
+        self, operation: str, sends: routes.Spans, receives: routes.Spans, near: DeviceArray
+    ) -> None:
         """In a `step`, enqueue a group and return."""
         if not self.is_planned:
             super().begin(operation, sends, receives, near)
@@ -297,7 +283,7 @@ class Nccl(Route):
                 self._cuda.sum_rows(*entries, 0, _ONE_TERM, self.transport.size, stream)
         self._cuda.order(near.stream, stream)
 
-    def _check_new_peers(self, sends: Spans, receives: Spans) -> None:
+    def _check_new_peers(self, sends: routes.Spans, receives: routes.Spans) -> None:
         """Compare the sizes with new peers, for which NCCL would block without a timeout."""
         own, known = self.transport.rank, self._peers.connected
         sends = [(rank, span) for rank, span in sends if (own, rank) not in known]
@@ -314,7 +300,7 @@ class Nccl(Route):
     def _begin_deadline(self) -> None:
         """Behind a group, even an allocation may block if another rank has failed."""
         if self._deadline is None:
-            self._deadline = connecting(self.transport)
+            self._deadline = nccl_communicators.connecting(self.transport)
             self._deadline.__enter__()
 
     def _end_deadline(self) -> None:
@@ -375,20 +361,20 @@ class Nccl(Route):
     @contextmanager
     def _aborting(self) -> Iterator[None]:
         """Abort after an error. A peer may have died long before, so the collector pauses now."""
-        with without_garbage_collection():
+        with nccl_communicators.without_garbage_collection():
             try:
                 yield
             except BaseException as error:
                 self._abort(error)
                 raise
 
-    @without_garbage_collection()
+    @nccl_communicators.without_garbage_collection()
     def _abort(self, error: BaseException) -> None:
         """End NCCL's kernels after an error: they would spin for ever."""
         self.transport.give_up(error)
         self.close()
 
-    @without_garbage_collection()
+    @nccl_communicators.without_garbage_collection()
     def close(self, *, collective: bool = False) -> None:
         """Free NCCL's communicators. Only an abort does not wait for the other ranks."""
         if self not in _open:
@@ -396,7 +382,7 @@ class Nccl(Route):
         _open.remove(self)
         is_sound = not (self.transport.failed or self._pending)
         if is_sound and collective:
-            with device.on(self._number), connecting(self.transport):
+            with device.on(self._number), nccl_communicators.connecting(self.transport):
                 for comm in self._comms:
                     comm.destroy()
             return
@@ -412,7 +398,7 @@ class Nccl(Route):
                 thread.start()
                 threads.append(thread)
         except RuntimeError:  # Python starts no thread while it exits
-            with connecting(self.transport):
+            with nccl_communicators.connecting(self.transport):
                 self._free_together(self._comms[len(threads) :])
         _aborts.extend(threads)
         end = time.monotonic() + _ABORT_SECONDS
@@ -458,7 +444,9 @@ class _Batch(Message):
 
     must_be_completed = True  # or NCCL would be aborted at the end
 
-    def __init__(self, route: Nccl, tag: int, sends: Addressed, receives: Addressed) -> None:
+    def __init__(
+        self, route: Nccl, tag: int, sends: routes.Addressed, receives: routes.Addressed
+    ) -> None:
         self._route, transport = route, route.transport
         self._sends, self._receives = (
             [_Transfer(rank, data, np.array([len(data), -1], np.int64)) for rank, data in way]
@@ -468,7 +456,7 @@ class _Batch(Message):
         answers = _post_sizes(transport, Tag.NCCL_READY, self._receives, self._sends)
         super().__init__(transport, *offers.parts, *answers.parts)
 
-    def matching(self) -> list[Addressed]:
+    def matching(self) -> list[routes.Addressed]:
         """Wait for the peers; return the sends and the receives whose sizes they share."""
         super().complete("")
         return [
@@ -494,7 +482,7 @@ class _Batch(Message):
 
 
 @atexit.register
-@without_garbage_collection()
+@nccl_communicators.without_garbage_collection()
 def _close_all() -> None:
     """Complete what neighbors may still need, unless an exception ends the program."""
     for route in _open.copy():

@@ -17,14 +17,7 @@ import numpy as np
 from paropt_hpc._util.pickle_hooks import renamed_attributes
 from paropt_hpc.comm import Communicator
 from paropt_hpc.compress.arithmetic import scale
-from paropt_hpc.exchange.delta import correlation, references
-from paropt_hpc.exchange.delta.buffers import (
-    FULL_GPU,
-    ReferenceMemory,
-    allocate_on_all_ranks,
-    sizes_of,
-    why_too_long,
-)
+from paropt_hpc.exchange.delta import buffers, correlation, references
 from paropt_hpc.exchange.delta.exact_arrays import NOTHING, ExactArrays, ExactArraysStep, exact_part
 from paropt_hpc.exchange.delta.references import ReferenceVectors, Weights
 from paropt_hpc.exchange.delta.reload_detection import Groups, ReloadDetector
@@ -123,7 +116,7 @@ class DeltaReducer(QuantizedReducer):
         self.monitor = correlation.CorrelationMonitor(self.comm, self.rule, shapes, xp)
         self._exact_step = ExactArraysStep(self.comm, shapes, self.arrays, self._near)
         if not self.why_exact:
-            self._why_no_room = why_too_long(self.rule, self.nodes, entries_in(shapes))
+            self._why_no_room = buffers.why_too_long(self.rule, self.nodes, entries_in(shapes))
         self._jumps = None
         if not (self.why_exact or self._why_no_room):
             sizes = [math.prod(shape) for shape in shapes.values()]
@@ -215,13 +208,13 @@ class DeltaReducer(QuantizedReducer):
         if self._jumps is not None and not (follows_jump and self._had_references):
             self._jumps.load_state_dict({})
 
-    def _allocate(self, *, leaves_reserve: bool) -> ReferenceMemory | None:
+    def _allocate(self, *, leaves_reserve: bool) -> buffers.ReferenceMemory | None:
         share_bytes = self._share.square.size * self._dtype.itemsize if leaves_reserve else 0
-        room = allocate_on_all_ranks(
-            self.comm, sizes_of(self._share, self._dtype), self._near, share_bytes
+        room = buffers.allocate_on_all_ranks(
+            self.comm, buffers.sizes_of(self._share, self._dtype), self._near, share_bytes
         )
         if room is None:
-            self._why_no_room = FULL_GPU
+            self._why_no_room = buffers.FULL_GPU
         return room
 
     def _step_with_references(

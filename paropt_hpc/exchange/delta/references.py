@@ -44,15 +44,7 @@ from paropt_hpc.exchange.delta.buffers import (
     new_vectors,
 )
 from paropt_hpc.exchange.hierarchical.layout import Nodes
-from paropt_hpc.exchange.quantized.pipeline import (
-    Buffers,
-    LateBuffers,
-    Layout,
-    Pipeline,
-    cuts_of,
-    run_passes,
-    segment_count,
-)
+from paropt_hpc.exchange.quantized import pipeline
 from paropt_hpc.exchange.quantized.quantizer import SURGE, rate_of
 from paropt_hpc.exchange.quantized.shard import QuantizedShard
 from paropt_hpc.exchange.reduce_scatter import Peers, cut, ranges_of
@@ -73,7 +65,7 @@ _MIN_COSINE = 0.9
 _MIN_NORM = 1 / 3
 
 
-class Segment(Layout):
+class Segment(pipeline.Layout):
     """A layout with the reference vectors that its messages change.
 
     Attributes
@@ -91,7 +83,7 @@ class Segment(Layout):
         self._vectors = vectors
         self._has_owners = peers > 2
         record = delta.nbytes(ROW, vectors.own.copy.dtype)
-        buffers = Buffers(vectors.sent, vectors.arrived, vectors.result, record)
+        buffers = pipeline.Buffers(vectors.sent, vectors.arrived, vectors.result, record)
         super().__init__(buffers, ranges, position, number, count)
         own = vectors.own.copy[self.owned]
         at = self.in_range
@@ -166,13 +158,13 @@ class ReferenceVectors:
         ranges = quantizer.peer_ranges
         self._vectors = new_vectors(quantizer, dtype, room, saved)
         may_cut = self._is_on_host and quantizer.comm.transport.has_mpi
-        count = segment_count(n, peers.size) if may_cut else 1
+        count = pipeline.segment_count(n, peers.size) if may_cut else 1
         self._segments = [
             Segment(self._vectors, ranges, peers.rank, number, count) for number in range(count)
         ]
-        self.pipeline = Pipeline(quantizer.comm, peers, quantizer.ranks, self._segments)
-        self._cuts = cuts_of(ranges, peers.rank, count)
-        self._rooms = LateBuffers()
+        self.pipeline = pipeline.Pipeline(quantizer.comm, peers, quantizer.ranks, self._segments)
+        self._cuts = pipeline.cuts_of(ranges, peers.rank, count)
+        self._rooms = pipeline.LateBuffers()
 
     def native_state(self) -> tuple[Array, ...] | None:
         """See `quantized.native_step.NativeReferences`."""
@@ -209,7 +201,7 @@ class ReferenceVectors:
         state = self._cuts, self._native_items(), self._vectors.mean.itemsize
         passes = backend.implementation().delta_passes(source, target, *state, is_late, rate, SURGE)
         rooms = self._rooms if is_late and len(self._segments) > 1 else None
-        return run_passes(self.pipeline, passes, rooms, decodes=target is not None)
+        return pipeline.run_passes(self.pipeline, passes, rooms, decodes=target is not None)
 
     def _by_kernels(self, source: Vector, target: Vector | None, rate: float) -> float:
         self._catch_up()

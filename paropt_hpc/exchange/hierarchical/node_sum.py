@@ -12,13 +12,8 @@ from paropt_hpc.comm.intra_node import gather_arrays, gather_in_node, reduce_arr
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
 from paropt_hpc.exchange.hierarchical.layout import Nodes
 from paropt_hpc.exchange.reduce_scatter import ranges_of
-from paropt_hpc.kernels import device
+from paropt_hpc.kernels import arrays, device
 from paropt_hpc.kernels.array_list import Vector, copy_vector, is_list
-from paropt_hpc.kernels.arrays import (
-    Array,
-    Scratch,
-    to_host,
-)
 from paropt_hpc.kernels.few_bits import ROW
 
 _TIMED_OUT = "its exchange timed out: "
@@ -44,7 +39,7 @@ class NodeSum:
     """
 
     def __init__(self, comm: Communicator, nodes: Nodes) -> None:
-        self.comm, self.nodes, self._room = comm, nodes, Scratch()
+        self.comm, self.nodes, self._room = comm, nodes, arrays.Scratch()
 
     def __enter__(self) -> None:
         pass
@@ -57,7 +52,7 @@ class NodeSum:
 
     def reduce(
         self, source: Vector, shards: Sequence[slice], divisor: int = 1, *, in_place: bool = True
-    ) -> Array:
+    ) -> arrays.Array:
         """Return this rank's shard of the divided sum. A list is never changed."""
         shard = shards[self.nodes.local_rank]
         if not in_place or is_list(source):
@@ -74,7 +69,7 @@ class NodeSum:
 
     def reduce_in_little_memory(
         self, source: Vector, shards: Sequence[slice], *, in_place: bool
-    ) -> Array:
+    ) -> arrays.Array:
         """Do the same, but never in a copy of the whole vector if the node has shared memory."""
         if self.comm.transport.group is None or device.is_device(source):
             return self.reduce(source, shards, in_place=in_place)
@@ -83,7 +78,7 @@ class NodeSum:
         reduce_in_node(self.comm, source, shards)  # as the ranks that sum apart do, for any shards
         return source[shards[self.nodes.local_rank]]
 
-    def reduce_as_float32(self, source: Vector, shards: Sequence[slice]) -> Array:
+    def reduce_as_float32(self, source: Vector, shards: Sequence[slice]) -> arrays.Array:
         """Do what `reduce` does, on a source of float64 that is rounded to float32 first."""
         if are_even(shards) and self.comm.transport.group is not None:
             return self._reduce_apart(source, shards, 1, np.float32)
@@ -93,19 +88,19 @@ class NodeSum:
 
     def _reduce_apart(
         self, source: Vector, shards: Sequence[slice], divisor: int, dtype: Any
-    ) -> Array:
+    ) -> arrays.Array:
         shard = shards[self.nodes.local_rank]
         own = self.room(shard.stop - shard.start, dtype)
         reduce_arrays(self.comm, source, shards, own, divisor)
         return own
 
-    def room(self, n: int, dtype: Any) -> Array:
+    def room(self, n: int, dtype: Any) -> arrays.Array:
         """Return the memory for a sum that is not in place."""
         return self._room.take(n, dtype)
 
     def free_scratch(self) -> None:
         """Free the memory for sums that are not in place."""
-        self._room = Scratch()
+        self._room = arrays.Scratch()
 
     def gather(self, target: Vector, shards: Sequence[slice], own: Any = None) -> None:
         """Fill the target with the shards of all ranks; this rank's is there, or in `own`."""
@@ -136,7 +131,7 @@ def are_even(shards: Sequence[slice]) -> bool:
 
 def on_host(saved: Any) -> NDArray[Any]:
     """Return a vector of a state as NumPy's; a caller may have stored it as a list or a tensor."""
-    return to_host(saved) if device.is_device(saved) else np.asarray(saved)
+    return arrays.to_host(saved) if device.is_device(saved) else np.asarray(saved)
 
 
 class NodePeers(NodeSum):
@@ -147,10 +142,10 @@ class NodePeers(NodeSum):
         self._ranks = nodes.alike(nodes.local_ranks)
         self.rank, self.size = self._ranks.index(comm.rank), len(self._ranks)
 
-    def swap(self, outgoing: Sequence[Array], incoming: Sequence[Array]) -> None:
+    def swap(self, outgoing: Sequence[arrays.Array], incoming: Sequence[arrays.Array]) -> None:
         """Send bytes to each peer, and fill a buffer from each; collective over the peers."""
         nothing = device.vector(incoming[0])[:0] if device.is_device(incoming[0]) else _NOTHING
-        sent: list[Array] = [nothing] * self.comm.size
+        sent: list[arrays.Array] = [nothing] * self.comm.size
         filled = sent.copy()
         for rank, one, other in zip(self._ranks, outgoing, incoming, strict=True):
             sent[rank], filled[rank] = one, other

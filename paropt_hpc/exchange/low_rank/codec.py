@@ -15,13 +15,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from paropt_hpc.exchange.low_rank.bit_budget import (
-    CHECKSUM_BITS,
-    COEFFICIENT_BITS,
-    FLAG_WORD,
-    SMALL_BITS,
-    Layout,
-)
+from paropt_hpc.exchange.low_rank import bit_budget
 from paropt_hpc.exchange.low_rank.matrices import Matrices
 from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.exchange.reduce_scatter import cut
@@ -73,7 +67,7 @@ class Flags:
 
     def __init__(self, ops: Operations, n: int) -> None:
         self._xp, self._weights = ops.xp, ops.placed(1 << np.arange(8, dtype=np.uint8))
-        self.values, self.starts = ops.zeros(n), np.r_[0:n:FLAG_WORD, n]
+        self.values, self.starts = ops.zeros(n), np.r_[0 : n : bit_budget.FLAG_WORD, n]
 
     def nbytes(self, span: slice, _: Code) -> int:
         """Return the size of the records of a range of values."""
@@ -138,17 +132,17 @@ class Messages(NamedTuple):
 class Codec:
     """A gradient is a list of pieces that count as one vector; see `Matrices.mean` for `holds`."""
 
-    def __init__(self, ops: Operations, layout: Layout, *, holds: bool = False) -> None:
+    def __init__(self, ops: Operations, layout: bit_budget.Layout, *, holds: bool = False) -> None:
         self._ops, self.layout = ops, layout
         self.matrices = [Matrices(ops, one) for one in layout.stacks]
         small, coefficients, flags, entries = layout.lengths()
-        self.small = Quantized(ops, small, SMALL_BITS, feedback=False)
-        self.coefficients = Quantized(ops, coefficients, COEFFICIENT_BITS, feedback=True)
+        self.small = Quantized(ops, small, bit_budget.SMALL_BITS, feedback=False)
+        self.coefficients = Quantized(ops, coefficients, bit_budget.COEFFICIENT_BITS, feedback=True)
         self.flags = Flags(ops, flags)
         self.residual = Sparse(ops, [one.entries for one in layout.stacks for _ in one.starts])
         self.streams: list[Stream] = [self.small, self.coefficients, self.flags, self.residual]
         self.summed, self.held = ops.zeros(coefficients), ops.zeros(entries) if holds else None
-        self._shifts = ops.placed(np.arange(CHECKSUM_BITS))
+        self._shifts = ops.placed(np.arange(bit_budget.CHECKSUM_BITS))
         self.flagged_shares = ops.zeros(flags)  # what each range flag stands for; 0 for the others
         for one, own in zip(self.matrices, self._cut(self.flagged_shares, "flags"), strict=True):
             own[:, -len(one.shares) :] = one.shares
@@ -190,7 +184,7 @@ class Codec:
         if small:
             self.small.values[:] = xp.concatenate(small)
         bits = checksum >> self._shifts & 1
-        self.flags.values[-2 * CHECKSUM_BITS :] = xp.concatenate([bits, 1 - bits])
+        self.flags.values[-2 * bit_budget.CHECKSUM_BITS :] = xp.concatenate([bits, 1 - bits])
 
     @np.errstate(all="ignore")
     def pack(self, form: Format, owned: int | None, out: Array) -> None:
@@ -227,7 +221,7 @@ class Codec:
         held = [None] * len(sums) if self.held is None else self._cut(self.held, "entries")
         for one, views, own, kept in zip(self.matrices, matrices, sums, held, strict=True):
             one.write(one.mean(own, kept, ranks, late=is_late), views, rate)
-        ones, zeros = flags[-2 * CHECKSUM_BITS :].reshape(2, -1) > 0
+        ones, zeros = flags[-2 * bit_budget.CHECKSUM_BITS :].reshape(2, -1) > 0
         return ~(ones & zeros).any()
 
     @np.errstate(all="ignore")

@@ -45,17 +45,8 @@ from paropt_hpc.exchange.reducer import (
     widened_vector,
 )
 from paropt_hpc.exchange.state_placement import common_module
-from paropt_hpc.kernels import device
+from paropt_hpc.kernels import arrays, device
 from paropt_hpc.kernels.array_list import Vector, copy_vector, is_list, on_plain, on_vector
-from paropt_hpc.kernels.arrays import (
-    Array,
-    Scratch,
-    all_finite,
-    copy_to_device,
-    like,
-    namespace,
-    to_host,
-)
 from paropt_hpc.kernels.few_bits import BITS, nbytes, padded
 from paropt_hpc.kernels.memory import ALL_FLOATS, FLOATS, memory_of
 from paropt_hpc.kernels.reference.few_bits import block_of
@@ -89,7 +80,7 @@ class QuantizedReducer(Reducer):
     bits: Any
     start_steps = WARM_UP_STEPS
     _share: Shard | None = None  # None on a single rank, and for a short vector
-    _unsent: Array  # what each of the next `_unsent_steps` adds
+    _unsent: arrays.Array  # what each of the next `_unsent_steps` adds
     _unsent_steps = 0
     _peak = math.inf
 
@@ -148,7 +139,7 @@ class QuantizedReducer(Reducer):
         comm = self.comm
         nodes = self.nodes = Nodes(leaders, comm.rank)
         self._node = NodePeers(comm, nodes) if nodes.count < nodes.size else None
-        self._staging = Scratch()
+        self._staging = arrays.Scratch()
         self._unsent = np.empty(0, np.float32)
         self._unsent_steps = 0
         self._plan: Plan | None = None
@@ -208,31 +199,31 @@ class QuantizedReducer(Reducer):
             shard.average(own)
             node.gather(target, shard.shares, own)
 
-    def average(self, gradient: Array) -> None:
+    def average(self, gradient: arrays.Array) -> None:
         """Average any vector in place, by a copy if its dtype or device needs one; collective."""
         if self._node is not None and self._must_agree:
             self._agree_on_memory(self._node)
         assert self._share is not None
         needs_float32 = self._share.needs_host or self._node is not None
         needs_host = self._share.needs_host or (self._node is not None and self._xp is np)
-        source = vector = to_host(gradient) if needs_host else gradient
+        source = vector = arrays.to_host(gradient) if needs_host else gradient
         if self._node is not None and not needs_host:
             source = vector = self._xp.asarray(gradient)  # for the operators that Numba lacks
         if source.dtype.itemsize > 4:  # a residual is added after the rounding to float32
             needs_float32 |= self._unsent_steps > 0 or not _is_plain_float64(source)
         if needs_float32 and source.dtype != np.float32:
-            vector = self._staging.take(len(source), np.float32, namespace(source))
+            vector = self._staging.take(len(source), np.float32, arrays.namespace(source))
             with np.errstate(over="ignore"):
                 vector[:] = source
         self._average(self._share, vector)
         if vector is not source:
             if source.dtype == np.float16:  # or rounding would look like an overflow
-                namespace(vector).clip(vector, -_MAX_FLOAT16, _MAX_FLOAT16, out=vector)
+                arrays.namespace(vector).clip(vector, -_MAX_FLOAT16, _MAX_FLOAT16, out=vector)
             source[:] = vector
         if needs_host:
-            copy_to_device(source, gradient)
+            arrays.copy_to_device(source, gradient)
         elif source is not gradient and not device.is_device(gradient):
-            to_host(source, gradient)
+            arrays.to_host(source, gradient)
 
     def _agree_on_memory(self, node: NodePeers) -> None:
         """Move the state to the host unless all ranks have a GPU; collective.
@@ -246,11 +237,11 @@ class QuantizedReducer(Reducer):
             self._xp = xp
             self.load_state_dict(self.state_dict())
 
-    def _average(self, shard: Shard, vector: Array) -> None:
+    def _average(self, shard: Shard, vector: arrays.Array) -> None:
         if isinstance(shard, QuantizedShard):
             shard.bits = self.bits
         if self._unsent_steps:
-            vector += like(self._unsent.astype(vector.dtype, copy=False), vector)
+            vector += arrays.like(self._unsent.astype(vector.dtype, copy=False), vector)
         if (node := self._node) is None:
             with self._planned(shard, vector):
                 (self._plan or shard).average(vector)
@@ -264,7 +255,7 @@ class QuantizedReducer(Reducer):
             raise ValueError(f"gradient must have the shape ({self._n},), got {vector.shape}")
         self._count_unsent(vector)
 
-    def _planned(self, shard: Shard, vector: Array) -> AbstractContextManager[None]:
+    def _planned(self, shard: Shard, vector: arrays.Array) -> AbstractContextManager[None]:
         """Return the block of a step by NCCL, after making its plan; collective."""
         if self._xp is np or not isinstance(shard, QuantizedShard):
             return nullcontext()
@@ -282,12 +273,12 @@ class QuantizedReducer(Reducer):
         call = f"the mean of {self._n} entries in {shard.bits} bits"
         return planned_step(transport, route, "swap", call, device.vector(view))
 
-    def _average_exactly(self, gradient: Array) -> None:
-        gradient += like(self._unsent.astype(gradient.dtype), gradient)
+    def _average_exactly(self, gradient: arrays.Array) -> None:
+        gradient += arrays.like(self._unsent.astype(gradient.dtype), gradient)
         self._count_unsent(self.comm.allreduce(gradient, "mean"))
 
-    def _count_unsent(self, mean: Array) -> None:
-        if self._unsent_steps and all_finite(mean):
+    def _count_unsent(self, mean: arrays.Array) -> None:
+        if self._unsent_steps and arrays.all_finite(mean):
             self._unsent_steps -= 1
             if not self._unsent_steps:
                 self._unsent = np.empty(0, np.float32)
@@ -426,7 +417,9 @@ class QuantizedReducer(Reducer):
             nodes |= {"unsent": total, "steps": steps}
         return {"nodes": nodes}
 
-    def _inherit(self, total: Array, shapes: Shapes, size: int, rank: int, state: State) -> int:
+    def _inherit(
+        self, total: arrays.Array, shapes: Shapes, size: int, rank: int, state: State
+    ) -> int:
         """Add what a saved rank owes to the mean; return the steps over which to deliver it."""
         saved = state.get("nodes", {})
         if "unsent" in saved:
@@ -450,7 +443,7 @@ def quantizer_in(state: State) -> State:
     return shard.get("few_bits", {})
 
 
-def _is_plain_float64(vector: Array) -> bool:
+def _is_plain_float64(vector: arrays.Array) -> bool:
     """Return whether the kernels can read it where it is."""
     if isinstance(vector, np.ndarray):
         return bool(

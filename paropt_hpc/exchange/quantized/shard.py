@@ -7,6 +7,7 @@ from typing import Any
 from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange.hierarchical.layout import Nodes
 from paropt_hpc.exchange.hierarchical.node_sum import on_host
+from paropt_hpc.exchange.quantized import quantizer
 from paropt_hpc.exchange.quantized.pipeline import (
     Buffers,
     Layout,
@@ -14,14 +15,6 @@ from paropt_hpc.exchange.quantized.pipeline import (
     cuts_of,
     run_passes,
     segment_count,
-)
-from paropt_hpc.exchange.quantized.quantizer import (
-    SURGE,
-    VECTORS,
-    Passes,
-    Quantizer,
-    if_any,
-    rate_of,
 )
 from paropt_hpc.exchange.reduce_scatter import Peers
 from paropt_hpc.exchange.reducer import State
@@ -32,7 +25,7 @@ from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.few_bits import ROW, nbytes
 
 
-class QuantizedShard(Quantizer):
+class QuantizedShard(quantizer.Quantizer):
     """One shard of a vector of n entries. Its first step allocates the messages.
 
     Attributes
@@ -55,7 +48,7 @@ class QuantizedShard(Quantizer):
     ) -> None:
         self.shares = nodes.shards_of(n)
         own = self.shares[nodes.local_rank]
-        super().__init__(peers, Passes(xp), own.stop - own.start, nodes.local_rank)
+        super().__init__(peers, quantizer.Passes(xp), own.stop - own.start, nodes.local_rank)
         self.comm = comm
         self.bits = bits
         self.ranks = nodes.alike(nodes.local_ranks)
@@ -126,9 +119,11 @@ class QuantizedShard(Quantizer):
             self._checked_step(source, target)
             return math.inf
         self.lay_out()
-        rate = rate_of(self.steps + 1)
+        rate = quantizer.rate_of(self.steps + 1)
         state = self.native_state()
-        passes = kernels.few_bits_passes(source, target, self.cuts, state, self.bits, rate, SURGE)
+        passes = kernels.few_bits_passes(
+            source, target, self.cuts, state, self.bits, rate, quantizer.SURGE
+        )
         peak = run_passes(self.pipeline, passes)
         self.steps += 1
         return peak
@@ -138,7 +133,7 @@ class QuantizedShard(Quantizer):
         self.lay_out()
         bits = self.bits
         square = self.square
-        rate = rate_of(self.steps + 1)
+        rate = quantizer.rate_of(self.steps + 1)
         is_cut = self.segment_count > 1
 
         def encode(group: range) -> None:
@@ -151,7 +146,7 @@ class QuantizedShard(Quantizer):
 
         def combine(group: range) -> None:
             segment = self._segments[group.start]
-            residual = if_any(self.owned[segment.in_range])
+            residual = quantizer.if_any(self.owned[segment.in_range])
             few_bits.combine(
                 segment.arrived, residual, square[segment.owned], bits, segment.combined
             )
@@ -159,14 +154,14 @@ class QuantizedShard(Quantizer):
         def decode(group: range) -> None:
             for at, _, result in self._segments[group.start].runs:
                 mean = target[at] if is_cut else target
-                few_bits.decode(result, square[at], bits, rate, mean, surge=SURGE)
+                few_bits.decode(result, square[at], bits, rate, mean, surge=quantizer.SURGE)
 
         self.pipeline.run(encode, combine, decode)  # one segment at a time
         self.steps += 1
 
     def state_dict(self) -> State:
         """Return the state, without copies."""
-        vectors = {name: getattr(self, name) for name in VECTORS}
+        vectors = {name: getattr(self, name) for name in quantizer.VECTORS}
         return {"few_bits": vectors | {"ranks": self._size, "steps": self.steps}}
 
     def load_state_dict(self, state: State) -> bool:
@@ -175,7 +170,7 @@ class QuantizedShard(Quantizer):
         if not saved or int(saved["ranks"]) != self._size:
             return False
         self.steps = int(saved["steps"])
-        for name in VECTORS:
+        for name in quantizer.VECTORS:
             # With other bits, or from release 0.4.0, only one side may have residuals.
             if len(own := getattr(self, name)) and len(saved[name]):
                 own[:] = like(on_host(saved[name]), own)

@@ -19,15 +19,7 @@ from paropt_hpc.comm.gpu.collectives import allgather_bytes, planned_step
 from paropt_hpc.comm.gpu.route_choice import connect
 from paropt_hpc.comm.gpu.routes import span_of
 from paropt_hpc.errors import MessageError, on_every_rank
-from paropt_hpc.exchange.sparse_sum import ranges
-from paropt_hpc.exchange.sparse_sum.schemes import (
-    SparseResult,
-    Sum,
-    exact,
-    gathered,
-    rebalance,
-    sliceable,
-)
+from paropt_hpc.exchange.sparse_sum import ranges, schemes
 from paropt_hpc.kernels import device, quantize, reduce, topk
 from paropt_hpc.kernels import message as messages
 from paropt_hpc.kernels.gpu import topk_async
@@ -123,7 +115,7 @@ def choose_scheme(load: ranges.Load) -> str:
     return "split" if 2 * by_ranges < total else "allgather"
 
 
-def allgather(call: Sum, headers: NDArray[np.int64]) -> SparseResult:
+def allgather(call: schemes.Sum, headers: NDArray[np.int64]) -> schemes.SparseResult:
     """Gather all messages on every rank, and sum them there; collective."""
     route, near = connect(call.comm.transport, call.message), device.vector(call.message)
     device.clear(dense := call.part())
@@ -135,11 +127,11 @@ def allgather(call: Sum, headers: NDArray[np.int64]) -> SparseResult:
             MessageStep(call.comm, near).add(list(found), dense, float(call.scale))
         else:
             _add(arrived, headers, dense, call.scale)
-    return exact(call, "allgather")
+    return schemes.exact(call, "allgather")
 
 
 def _gather(
-    call: Sum, message: Any, lengths: list[int], on_host: NDArray[np.uint8] | None = None
+    call: schemes.Sum, message: Any, lengths: list[int], on_host: NDArray[np.uint8] | None = None
 ) -> list[Any]:
     """Return the messages of all ranks, on the GPU. Over gloo they pass through the host."""
     transport = call.comm.transport
@@ -157,7 +149,7 @@ def nonzero(vector: Any) -> topk.Selection:
     return topk.threshold(vector, float(np.finfo(device.view(vector).dtype).smallest_subnormal))
 
 
-def split(call: Sum, *, reselect: bool) -> SparseResult:
+def split(call: schemes.Sum, *, reselect: bool) -> schemes.SparseResult:
     """Sum one range of indices on each rank, and gather all sums or the largest; collective."""
     comm, memory = call.comm, call.memory
     with comm.raise_on_all_ranks():
@@ -174,23 +166,28 @@ def split(call: Sum, *, reselect: bool) -> SparseResult:
     if reselect:
         sums = _take_largest(call, owned, union)
     message = encoder.encode(sums.indices, sums.values, owned)
-    indices, values = encoder.dropped() if reselect else exact(call, "split")[1:3]
+    indices, values = encoder.dropped() if reselect else schemes.exact(call, "split")[1:3]
     load = sum(messages.Header(*row).k for row in headers.tolist())
-    records = gathered(comm, np.array([len(message), load, union, *messages.header(message)]))
+    records = schemes.gathered(
+        comm, np.array([len(message), load, union, *messages.header(message)])
+    )
     results = _gather(call, message, records[:, 0].tolist())
     device.clear(call.dense)
     for result, header, part in zip(results, records[:, 3:], ranges, strict=True):
         _add([result], header[None], part, call.scale)
     memory.union = float(records[:, 2].sum())
-    return SparseResult(
-        "reselect" if reselect else "split", indices, values, rebalance(memory, records[:, 1])
+    return schemes.SparseResult(
+        "reselect" if reselect else "split",
+        indices,
+        values,
+        schemes.rebalance(memory, records[:, 1]),
     )
 
 
 class _Encoder:
     """Encodes entries of ranges; for "reselect" it quantizes like the caller, and keeps errors."""
 
-    def __init__(self, call: Sum, reselect: bool) -> None:
+    def __init__(self, call: schemes.Sum, reselect: bool) -> None:
         self._call = call
         self._quantizes = reselect and call.head.value_type > quantize.ValueType.FLOAT64
         self._errors: list[tuple[Any, Any, Any]] = []
@@ -211,25 +208,25 @@ class _Encoder:
         return nonzero(self._call.dense)[:2]
 
 
-def _cut_ranges(call: Sum, indices: device.DeviceArray) -> NDArray[np.int64]:
+def _cut_ranges(call: schemes.Sum, indices: device.DeviceArray) -> NDArray[np.int64]:
     count = ranges.sample_count(call.counts)
     samples = device.vector(memory_of(call.part()).zeros(count, index_dtype(call.head.n)))
     if indices.size:
         for at, position in enumerate(ranges.sample_positions(indices.size, count).tolist()):
             device.begin_copy(indices[position : position + 1], samples[at : at + 1])
-    rows = gathered(call.comm, device.as_host(samples))
+    rows = schemes.gathered(call.comm, device.as_host(samples))
     return ranges.range_bounds(call.head.n, rows, call.counts)
 
 
 def _encode_parts(
-    call: Sum, own: messages.Decoded, ranges: Sequence[Any], encoder: _Encoder
+    call: schemes.Sum, own: messages.Decoded, ranges: Sequence[Any], encoder: _Encoder
 ) -> list[Any]:
     """Encode one message for each range. Marks find its entries, since values may be zero."""
     view = device.view(marks := device.empty(call.head.k, call.head.dtype, call.part()))
     device.required().fill(view.pointer, _MARK, view.size * view.dtype.itemsize, view.stream)
     device.clear(call.dense)
     reduce.scatter_add(call.part(), own.indices, marks)
-    parts, values = [], sliceable(own.values)
+    parts, values = [], schemes.sliceable(own.values)
     for part in ranges:
         indices = nonzero(part).indices
         parts.append(encoder.encode(indices, values[: len(indices)], part))
@@ -237,7 +234,7 @@ def _encode_parts(
     return parts
 
 
-def _send_to_owners(call: Sum, parts: Sequence[Any]) -> tuple[list[Any], NDArray[np.int64]]:
+def _send_to_owners(call: schemes.Sum, parts: Sequence[Any]) -> tuple[list[Any], NDArray[np.int64]]:
     """Return the message of each rank for the range of this one, and their headers."""
     records = np.array([(len(part), *messages.header(part)) for part in parts], np.int64)
     call.comm.swap(list(records.copy()), list(records), "alltoall")  # gloo has only this form
@@ -248,7 +245,7 @@ def _send_to_owners(call: Sum, parts: Sequence[Any]) -> tuple[list[Any], NDArray
     return arrived, records[:, 1:]
 
 
-def _take_largest(call: Sum, sums: Any, count: int) -> topk.Selection:
+def _take_largest(call: schemes.Sum, sums: Any, count: int) -> topk.Selection:
     """Remove this rank's share of the largest from the `count` sums of its range."""
     zeros = memory_of(sums).zeros(len(sums), call.head.dtype)
     return topk.select(zeros, min(call.share_of_kept, count), sums)

@@ -6,20 +6,12 @@ Only the sum of the residuals over all ranks is owed to the mean, whichever rank
 import numpy as np
 
 from paropt_hpc.comm.intra_node import reduce_in_node
+from paropt_hpc.exchange import reducer
 from paropt_hpc.exchange.reduce_scatter import ranges_of
-from paropt_hpc.exchange.reducer import (
-    Reducer,
-    SavedJob,
-    Sending,
-    Shapes,
-    State,
-    entries_in,
-    widened_vector,
-)
 from paropt_hpc.kernels.arrays import Array, like, namespace, to_host
 
 
-class TopKBase(Reducer):
+class TopKBase(reducer.Reducer):
     """A mean with the state of a sparse exchange.
 
     Attributes
@@ -29,25 +21,29 @@ class TopKBase(Reducer):
     """
 
     hierarchical: bool | None
-    sending = Sending("topk")
+    sending = reducer.Sending("topk")
     has_residual = True
 
-    def widened(self, state: State, old: Shapes, new: Shapes) -> State:
+    def widened(
+        self, state: reducer.State, old: reducer.Shapes, new: reducer.Shapes
+    ) -> reducer.State:
         """See `Reducer`; it is local."""
         saved = without_shares(state)["compressor"]
         if "residual" in saved:
-            saved["residual"] = widened_vector(saved["residual"], old, new)
+            saved["residual"] = reducer.widened_vector(saved["residual"], old, new)
         return {"compressor": saved}
 
-    def counters(self, state: State) -> State:
+    def counters(self, state: reducer.State) -> reducer.State:
         """See `Reducer`."""
         saved = state.get("compressor", {})
         return {"compressor": {name: one for name, one in saved.items() if np.isscalar(one)}}
 
-    def resharded(self, counters: State, shapes: Shapes, job: SavedJob) -> State:
+    def resharded(
+        self, counters: reducer.State, shapes: reducer.Shapes, job: reducer.SavedJob
+    ) -> reducer.State:
         """See `Reducer`."""
         comm = self.comm
-        n = entries_in(shapes)
+        n = reducer.entries_in(shapes)
         total = np.zeros(0, np.float32)
         with comm.raise_on_all_ranks():
             for number in job.inherited:
@@ -67,7 +63,7 @@ class TopKBase(Reducer):
         return counters | {"share": kept}
 
 
-def _with_residual(total: Array, n: int, state: State) -> Array:
+def _with_residual(total: Array, n: int, state: reducer.State) -> Array:
     holder = state.get("share") or state["compressor"]
     if len(residual := np.asarray(holder.get("residual", ()))):
         total = total if total.size else np.zeros(n, residual.dtype)
@@ -75,7 +71,7 @@ def _with_residual(total: Array, n: int, state: State) -> Array:
     return total
 
 
-def without_shares(state: State) -> State:
+def without_shares(state: reducer.State) -> reducer.State:
     """Return the state of a sparse exchange with whole vectors, which are 0 outside the share.
 
     Scales are left out, since the next gradient gives new ones.
@@ -91,10 +87,10 @@ def without_shares(state: State) -> State:
     return {"compressor": compressor}
 
 
-def for_resharding(states: list[State]) -> list[State]:
+def for_resharding(states: list[reducer.State]) -> list[reducer.State]:
     """Return the arguments of `Strategy.reshard` with vectors that can be added up."""
 
-    def widened(state: State) -> State:
+    def widened(state: reducer.State) -> reducer.State:
         strategy = state.get("strategy", {})  # a checkpoint leaves out what is empty
         if "exchange" not in strategy:
             return state

@@ -36,18 +36,8 @@ from paropt_hpc.exchange.topk.sender import (
     shard_count,
     write_mean,
 )
-from paropt_hpc.kernels import topk
+from paropt_hpc.kernels import arrays, topk
 from paropt_hpc.kernels.array_list import Vector, copy_vector, is_list, on_vector
-from paropt_hpc.kernels.arrays import (
-    Array,
-    aligned_zeros,
-    copied,
-    like,
-    namespace,
-    on_gpu_of,
-    placed,
-    to_host,
-)
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.memory import FLOATS, memory_of
 from paropt_hpc.kernels.message import max_bytes
@@ -75,11 +65,11 @@ class NodeState:
 
     def distribute(self) -> None:
         """Sum the loaded residuals over the node. On the same layout that only adds zeros."""
-        saved = without_shares(placed(self.loaded, to_host))["compressor"]
+        saved = without_shares(arrays.placed(self.loaded, arrays.to_host))["compressor"]
         own = self._sender.residual
         whole = saved["residual"] if "residual" in saved else np.zeros(self._n, own.dtype)
         whole = np.asarray(whole, own.dtype).reshape(self._n)  # `loaded` is a copy
-        saved["residual"] = like(self._node.reduce(whole, self._shares), own)
+        saved["residual"] = arrays.like(self._node.reduce(whole, self._shares), own)
         self._sender.load_state_dict(saved)
         self.loaded = {}
 
@@ -96,21 +86,21 @@ class NodeState:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the state of any sparse exchange; local, but every rank must load one."""
         self._sender.load_counters(state["compressor"])
-        self.loaded = placed(state, copied)
+        self.loaded = arrays.placed(state, arrays.copied)
 
 
 class Plan(NamedTuple):
     """What the native step needs beside its arguments; ``csrc/bindings/mpi_topk.hpp`` reads it."""
 
     kernels: Any
-    hints: Array  # of the selection, for each range
+    hints: arrays.Array  # of the selection, for each range
     shares: list[int]  # the borders of those that are sent
     by_nodes: bool
     has_owners: bool
-    borders: Array  # of the blocks; this and `mean_squares` are empty without scales
-    mean_squares: Array
-    block_dots: Array  # empty unless the lags of arrays count
-    totals: Array
+    borders: arrays.Array  # of the blocks; this and `mean_squares` are empty without scales
+    mean_squares: arrays.Array
+    block_dots: arrays.Array  # empty unless the lags of arrays count
+    totals: arrays.Array
 
 
 class TopKReducer(TopKBase):
@@ -163,7 +153,7 @@ class TopKReducer(TopKBase):
         self._shares = nodes.padded(self._sent)
         self._members = nodes_of(comm) if by_nodes else [(rank,) for rank in range(comm.size)]
         shard = self._shares[self._local]
-        residual = aligned_zeros(shard.stop - shard.start, dtype, xp)
+        residual = arrays.aligned_zeros(shard.stop - shard.start, dtype, xp)
         memory_of(residual).check_array("gradient", residual, FLOATS)
         scales = None
         if self.settings.has_scales:
@@ -212,7 +202,7 @@ class TopKReducer(TopKBase):
             level.height = level.top
 
     @property
-    def residual(self) -> Array | None:
+    def residual(self) -> arrays.Array | None:
         """The residual of this rank alone: None once it is part of the node's."""
         return self.sender.residual if self._shared is None else self._shared.residual
 
@@ -252,14 +242,14 @@ class TopKReducer(TopKBase):
         if self.sender.nonfinite:
             drop_nonfinite(self.sender.residual)
 
-    @on_gpu_of("gradient")
-    def _deliver(self, gradient: Array) -> None:
+    @arrays.on_gpu_of("gradient")
+    def _deliver(self, gradient: arrays.Array) -> None:
         with before_sending:
             self._whole.take(gradient)
         self.comm.allreduce(gradient, "mean")
 
-    @on_gpu_of("gradient")
-    def _average_on_gpu(self, gradient: Array) -> None:
+    @arrays.on_gpu_of("gradient")
+    def _average_on_gpu(self, gradient: arrays.Array) -> None:
         self.average(gradient, gradient, unmeasured)
 
     def average(self, source: Vector, target: Vector, span: Span) -> None:
@@ -284,7 +274,7 @@ class TopKReducer(TopKBase):
             with self._node.outlasting(stages=1):
                 self._step(own, target, span)
 
-    def _check(self, name: str, vector: Array, length: int, *, writable: bool) -> None:
+    def _check(self, name: str, vector: arrays.Array, length: int, *, writable: bool) -> None:
         residual = self.sender.residual
         if not is_list(vector):
             memory_of(residual).check_array(
@@ -303,7 +293,7 @@ class TopKReducer(TopKBase):
             self._check("gradient", own, length, writable=False)
             self._check("gradient", target, self._n, writable=True)
             if not self._plan:
-                xp = namespace(sender.residual)
+                xp = arrays.namespace(sender.residual)
                 self._reference_step(xp.asarray(own), xp.asarray(target), span)
                 return
             done = self._counted_step(arguments)
@@ -319,9 +309,9 @@ class TopKReducer(TopKBase):
         transport.finish("allgather_bytes", start, sent, received, rounds=rounds)
         return done
 
-    def _gpu_step(self, source: Array, target: Array, span: Span) -> None:
+    def _gpu_step(self, source: arrays.Array, target: arrays.Array, span: Span) -> None:
         """Take the whole step, with the node's sum, by the communicator's route."""
-        comm, xp = self.comm, namespace(self.sender.residual)
+        comm, xp = self.comm, arrays.namespace(self.sender.residual)
         self._check("gradient", source, self._n, writable=False)
         self._check("gradient", target, self._n, writable=True)
         own, target = xp.asarray(source), xp.asarray(target)
@@ -334,7 +324,7 @@ class TopKReducer(TopKBase):
                 messages = self._tables.exchange(step, own, span)
             self._tables.write_mean(step, messages, target)
 
-    def _reference_step(self, own: Array, target: Array, span: Span) -> None:
+    def _reference_step(self, own: arrays.Array, target: arrays.Array, span: Span) -> None:
         """Do what the native step does; over gloo also on a GPU, with messages on the host."""
         comm, sends, scales = self.comm, self._local < len(self._sent), self.sender.scales
         with span("compress"):
@@ -342,24 +332,26 @@ class TopKReducer(TopKBase):
         arrived = self._swap(parts if sends else {}) if parts else []
         try:
             with span("compress"):
-                message = to_host(self.sender.to_all(own, [like(one, own) for one in arrived]))
+                message = arrays.to_host(
+                    self.sender.to_all(own, [arrays.like(one, own) for one in arrived])
+                )
         except MessageError:
             message = _NOTHING  # which all ranks refuse
         messages = comm.allgather_bytes(message if sends else _NOTHING)
         try:
             for local, shard in enumerate(self._sent):
-                of_share = [like(messages[ranks[local]], own) for ranks in self._members]
+                of_share = [arrays.like(messages[ranks[local]], own) for ranks in self._members]
                 borders = borders_in(scales.borders, shard) if scales else None
                 write_mean(of_share, target[shard], comm.size, borders)
         except MessageError as error:
             raise on_every_rank(error) from None
 
-    def _swap(self, parts: dict[int, Array]) -> list[Array]:
+    def _swap(self, parts: dict[int, arrays.Array]) -> list[arrays.Array]:
         """Send messages to this rank's peers on some nodes, and return theirs; collective."""
         peers = [self._members[node][self._local] for node in parts]
         outgoing = [_NOTHING] * self.comm.size
         for peer, message in zip(peers, parts.values(), strict=True):
-            outgoing[peer] = to_host(message)
+            outgoing[peer] = arrays.to_host(message)
         arrived = self.comm.alltoall_bytes(outgoing)
         return [arrived[peer] for peer in peers]
 

@@ -12,20 +12,15 @@ from numpy.typing import ArrayLike
 
 from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import ConfigError, install_hint
-from paropt_hpc.metaheuristics.algorithms.algorithm import (
-    Array,
-    PopulationAlgorithm,
-    Rows,
-    numbers,
-    one_of,
-    register,
-)
+from paropt_hpc.metaheuristics.algorithms import algorithm
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.space import Space
 from paropt_hpc.metaheuristics.variables import Permutation
 
 # The mutants of the members x, from the best one, five different others r and the weight f.
-_MUTANTS: dict[str, Callable[[Rows, Rows, Rows, float], Rows]] = {
+_MUTANTS: dict[
+    str, Callable[[algorithm.Rows, algorithm.Rows, algorithm.Rows, float], algorithm.Rows]
+] = {
     "best1": lambda x, best, r, f: best + f * (r[0] - r[1]),
     "best2": lambda x, best, r, f: best + f * (r[0] + r[1] - r[2] - r[3]),
     "rand1": lambda x, best, r, f: r[0] + f * (r[1] - r[2]),
@@ -38,8 +33,8 @@ _INITS = ("latinhypercube", "sobol", "halton", "random")
 _MEMBERS = 15  # for each variable
 
 
-@register("classic-de")
-class ClassicDE(PopulationAlgorithm):
+@algorithm.register("classic-de")
+class ClassicDE(algorithm.PopulationAlgorithm):
     """DE as in `scipy.optimize.differential_evolution` with ``updating="deferred"``.
 
     Parameters
@@ -77,13 +72,15 @@ class ClassicDE(PopulationAlgorithm):
         constraints: Constraints | None = None,
     ) -> None:
         if not callable(strategy):
-            one_of("strategy", strategy, _STRATEGIES)
-        weights = numbers("mutation", mutation).ravel()
+            algorithm.one_of("strategy", strategy, _STRATEGIES)
+        weights = algorithm.numbers("mutation", mutation).ravel()
         if len(weights) not in (1, 2) or weights.min() < 0 or weights.max() >= 2:
             raise ConfigError(f"mutation must be one or two numbers in [0, 2), got {mutation!r}")
         if not 0 <= recombination <= 1:
             raise ConfigError(f"recombination must be in [0, 1], got {recombination}")
-        given = None if isinstance(init, str) else _rows(space, numbers("init", init), "init")
+        given = (
+            None if isinstance(init, str) else _rows(space, algorithm.numbers("init", init), "init")
+        )
         size = _MEMBERS * space.dimension if population is None else population
         size = size if given is None else len(given)
         super().__init__(space, seed=seed, population=size, constraints=constraints)
@@ -91,7 +88,7 @@ class ClassicDE(PopulationAlgorithm):
         self._weights = weights.min(), weights.max()
         self._x = np.ascontiguousarray(self._first_members(str(init)) if given is None else given)
 
-    def _first_members(self, init: str) -> Rows:
+    def _first_members(self, init: str) -> algorithm.Rows:
         if init not in _INITS:
             raise ConfigError(f"init must be one of {', '.join(_INITS)} or an array, got {init!r}")
         rng, (size, n) = self._rng("init"), self._x.shape
@@ -109,10 +106,10 @@ class ClassicDE(PopulationAlgorithm):
             unit = kind(n, seed=int(rng.integers(1 << 62))).random(1 << size.bit_length())[:size]
         return self._within_bounds(unit)
 
-    def _within_bounds(self, unit: Rows) -> Rows:
+    def _within_bounds(self, unit: algorithm.Rows) -> algorithm.Rows:
         return self.space.clip(self.space.lower + unit * (self.space.upper - self.space.lower))
 
-    def _ask(self) -> Rows:
+    def _ask(self) -> algorithm.Rows:
         if self.generation == 0:
             return self._x
         rng, x, best = self._rng("trials"), self._x, int(self._keys().argmin())
@@ -125,7 +122,7 @@ class ClassicDE(PopulationAlgorithm):
         inside = (self.space.lower <= trials) & (trials <= self.space.upper)
         return np.where(inside, trials, self._within_bounds(rng.random(x.shape)))
 
-    def _crossed(self, rng: np.random.Generator) -> Array:
+    def _crossed(self, rng: np.random.Generator) -> algorithm.Array:
         """Return which columns come from the mutants: at least one of each."""
         size, n = self._x.shape
         taken = rng.random((size, n)) < self._rate
@@ -137,18 +134,18 @@ class ClassicDE(PopulationAlgorithm):
 
     def _custom_trials(
         self, strategy: Callable[..., Any], best: int, rng: np.random.Generator
-    ) -> Rows:
+    ) -> algorithm.Rows:
         order = np.arange(self._size)
         order[[0, best]] = best, 0  # its own inverse
         members = self.space.vectors(self._x[order])
         trials = [strategy(int(place), members.copy(), rng=rng) for place in order]
         return _rows(self.space, np.array(trials, np.float64), "the trials of strategy")
 
-    def _tell(self, x: Rows, f: Rows, violation: Rows | None) -> None:
+    def _tell(self, x: algorithm.Rows, f: algorithm.Rows, violation: algorithm.Rows | None) -> None:
         self._select(x, f, violation)
 
 
-def _others(size: int, rng: np.random.Generator) -> Array:
+def _others(size: int, rng: np.random.Generator) -> algorithm.Array:
     """Return five different other members for each member, shape (5, size); of five, all."""
     steps = np.zeros((1, size), np.intp)
     for drawn in range(1, min(6, size)):
@@ -159,7 +156,7 @@ def _others(size: int, rng: np.random.Generator) -> Array:
     return (np.arange(size) + np.roll(steps, -1, axis=0)[:5]) % size
 
 
-def _rows(space: Space, vectors: Rows, what: str) -> Rows:
+def _rows(space: Space, vectors: algorithm.Rows, what: str) -> algorithm.Rows:
     """Return the rows of vectors that include the fixed variables."""
     lower, upper = space.vectors(np.array([space.lower, space.upper]))
     if vectors.ndim != 2 or vectors.shape[1] != len(lower):

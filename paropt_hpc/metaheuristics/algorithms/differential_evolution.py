@@ -11,20 +11,15 @@ import numpy as np
 from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
-from paropt_hpc.metaheuristics.algorithms.algorithm import (
-    PopulationAlgorithm,
-    Rows,
-    one_of,
-    register,
-)
+from paropt_hpc.metaheuristics.algorithms import algorithm
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.space import Space
 
 MUTATIONS = ("rand/1", "best/1", "current-to-best/1")
 
 
-@register("de")
-class DifferentialEvolution(PopulationAlgorithm):
+@algorithm.register("de")
+class DifferentialEvolution(algorithm.PopulationAlgorithm):
     """DE with binomial crossover and self-adapting F and CR.
 
     Each member has its own F and CR. A trial draws a new one of each with probability 0.1; they are
@@ -54,7 +49,7 @@ class DifferentialEvolution(PopulationAlgorithm):
     """
 
     _state: ClassVar[dict[str, str]] = {
-        **PopulationAlgorithm._state,
+        **algorithm.PopulationAlgorithm._state,
         "control": "_control",
     }
     _min_population = 4
@@ -72,7 +67,7 @@ class DifferentialEvolution(PopulationAlgorithm):
         constraints: Constraints | None = None,
     ) -> None:
         super().__init__(space, seed=seed, population=population, constraints=constraints)
-        one_of("mutation", mutation, MUTATIONS)
+        algorithm.one_of("mutation", mutation, MUTATIONS)
         if weight is not None and not 0 < weight <= 2:
             raise ConfigError(f"weight must be in (0, 2], got {weight}")
         if crossover is not None and not 0 <= crossover <= 1:
@@ -85,7 +80,7 @@ class DifferentialEvolution(PopulationAlgorithm):
         self._archive = np.empty((0, space.dimension))
         self._streams = self._key()
 
-    def _first_control(self) -> Rows:
+    def _first_control(self) -> algorithm.Rows:
         weight, crossover = self._given
         first = [[0.5 if weight is None else weight], [0.9 if crossover is None else crossover]]
         return np.full((2, self._size), first, np.float64)
@@ -98,7 +93,7 @@ class DifferentialEvolution(PopulationAlgorithm):
     def _draw_control(self, key: int) -> None:
         implementation().de_control(key, self._chances, self._control, self._drawn)
 
-    def _ask(self) -> Rows:
+    def _ask(self) -> algorithm.Rows:
         if self.generation == 0:
             return self._x
         kernel = implementation()
@@ -118,7 +113,7 @@ class DifferentialEvolution(PopulationAlgorithm):
         )
         return self._trial
 
-    def _tell(self, x: Rows, f: Rows, violation: Rows | None) -> None:
+    def _tell(self, x: algorithm.Rows, f: algorithm.Rows, violation: algorithm.Rows | None) -> None:
         survived = self.constraints.key(f, violation) <= self._keys()
         np.copyto(self._control, self._drawn, where=survived)
         self._select(x, f, violation)
@@ -127,7 +122,9 @@ class DifferentialEvolution(PopulationAlgorithm):
         """See `Algorithm.is_native`."""
         return self._is_plain(objective)
 
-    def _run_kernel(self, objective: int, generations: int, best: tuple[Rows, Rows, float]) -> int:
+    def _run_kernel(
+        self, objective: int, generations: int, best: tuple[algorithm.Rows, algorithm.Rows, float]
+    ) -> int:
         return implementation().de_run(
             self.space.lower,
             self.space.upper,
@@ -147,7 +144,7 @@ class DifferentialEvolution(PopulationAlgorithm):
         )
 
 
-@register("jde")
+@algorithm.register("jde")
 class SelfAdaptiveDE(DifferentialEvolution):
     """jDE: the method of ``de`` at its defaults, with F and CR drawn by NumPy.
 

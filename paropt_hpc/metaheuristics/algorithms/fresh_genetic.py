@@ -21,11 +21,7 @@ from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc._util.pickle_hooks import added_attributes
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics.algorithms.algorithm import (
-    Array,
-    PopulationAlgorithm,
-    register,
-)
+from paropt_hpc.metaheuristics.algorithms import algorithm
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.space import Real, Rows, Space
 
@@ -67,14 +63,14 @@ class Lattice:
         if self.count:
             self._weights = (self._levels.cumprod() // self._levels).astype(np.uint64)
 
-    def codes(self, rows: Rows) -> Array:
+    def codes(self, rows: Rows) -> algorithm.Array:
         """Return the code of each row."""
         vectors = self._space.vectors(rows, fixed=False)
         digits = np.rint((vectors - self._first) / self.step).astype(np.uint64)
         digits[:, self.is_wide] = vectors[:, self.is_wide].view(np.uint64)
         return np.asarray(digits @ self._weights)
 
-    def others(self, codes: Array, count: int, rng: np.random.Generator) -> Rows:
+    def others(self, codes: algorithm.Array, count: int, rng: np.random.Generator) -> Rows:
         """Return random rows; in a small space only those without these codes, so maybe fewer."""
         if not self.count:
             return self._space.sample(count, rng)
@@ -84,8 +80,8 @@ class Lattice:
         return self._space.rows_of(self._first + digits * self.step)
 
 
-@register("fresh-ga")
-class FreshGenetic(PopulationAlgorithm):
+@algorithm.register("fresh-ga")
+class FreshGenetic(algorithm.PopulationAlgorithm):
     """A genetic algorithm for bits, choices and integers, whose children are all new points.
 
     The best points survive. When it is trapped, it restarts with more parents; only then is the
@@ -101,7 +97,7 @@ class FreshGenetic(PopulationAlgorithm):
     """
 
     _state: ClassVar[dict[str, str]] = {
-        **PopulationAlgorithm._state,
+        **algorithm.PopulationAlgorithm._state,
         "tried": "_tried",
         "scores": "_scores",
         "growth": "_growth",
@@ -164,7 +160,7 @@ class FreshGenetic(PopulationAlgorithm):
         scores = self._scores[self._slots(x)].sum(axis=1)
         return x[np.argsort(scores, kind="stable")[: self._children]]
 
-    def _slots(self, x: Rows) -> Array:
+    def _slots(self, x: Rows) -> algorithm.Array:
         """Return the places of the bits and choices of rows in the scores."""
         return self._offsets + self.space.snapped(x)[:, ~self._is_number].astype(np.intp)
 
@@ -218,7 +214,7 @@ class FreshGenetic(PopulationAlgorithm):
         x[each, at], x[exchanges, partners[exchanges]] = new, old[exchanges]
         return space.snapped(space.rows_of(x))
 
-    def _are_known(self, codes: Array) -> Array:
+    def _are_known(self, codes: algorithm.Array) -> algorithm.Array:
         """Return which codes were tried, or repeat an earlier one of them."""
         known = np.ones(len(codes), bool)
         different, first = np.unique(codes, return_index=True)
@@ -273,7 +269,7 @@ class FreshGenetic(PopulationAlgorithm):
         x, f, _ = self._checked(x, f, None)
         self._remember(x[np.isfinite(f) & (self.space.clip(x) == x).all(axis=1)])
 
-    def _replaced(self, places: Array) -> None:
+    def _replaced(self, places: algorithm.Array) -> None:
         self._remember(self._x[places])
 
     def _contract(self) -> bool:

@@ -11,13 +11,7 @@ import numpy as np
 from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
-from paropt_hpc.metaheuristics.algorithms.algorithm import (
-    Array,
-    PopulationAlgorithm,
-    Rows,
-    register,
-    take_rows,
-)
+from paropt_hpc.metaheuristics.algorithms import algorithm
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.space import Space
 
@@ -27,8 +21,8 @@ _MANY = 100_000  # members, from which on the archive is smaller
 _EVALUATIONS_PER_MEMBER = 40  # that a restart needs to converge
 
 
-@register("lshade")
-class LSHADE(PopulationAlgorithm):
+@algorithm.register("lshade")
+class LSHADE(algorithm.PopulationAlgorithm):
     """DE/current-to-pbest/1/bin with archive and success history: L-SHADE.
 
     Parameters
@@ -51,7 +45,7 @@ class LSHADE(PopulationAlgorithm):
     """
 
     _state: ClassVar[dict[str, str]] = {
-        **PopulationAlgorithm._state,
+        **algorithm.PopulationAlgorithm._state,
         "archive": "_archive",
         "weights": "_weights",
         "rates": "_rates",
@@ -133,11 +127,14 @@ class LSHADE(PopulationAlgorithm):
         self._trial = np.empty_like(self._x)
 
     def _check_state(self, name: str, value: Any) -> None:
-        resized = name in (*PopulationAlgorithm._state, "archive")  # they shrink with the budget
+        resized = name in (
+            *algorithm.PopulationAlgorithm._state,
+            "archive",
+        )  # they shrink with the budget
         if not resized or np.shape(value)[1:] != np.shape(getattr(self, self._names()[name]))[1:]:
             super()._check_state(name, value)
 
-    def _parameters(self) -> tuple[Rows, Rows]:
+    def _parameters(self) -> tuple[algorithm.Rows, algorithm.Rows]:
         """Return F and CR of the trials, drawn around remembered ones."""
         rng = self._rng("parameters")
         slot = rng.integers(_MEMORY, size=self._size)
@@ -149,7 +146,7 @@ class LSHADE(PopulationAlgorithm):
             weight = np.where(missing, drawn, weight)
         return np.minimum(weight, 1), rate
 
-    def _ask(self) -> Rows:
+    def _ask(self) -> algorithm.Rows:
         if self._is_starting:
             return self._x
         kernel = implementation()
@@ -171,7 +168,7 @@ class LSHADE(PopulationAlgorithm):
         )
         return trial
 
-    def _tell(self, x: Rows, f: Rows, violation: Rows | None) -> None:
+    def _tell(self, x: algorithm.Rows, f: algorithm.Rows, violation: algorithm.Rows | None) -> None:
         if not self._is_starting:
             mine, theirs = self._keys(), self.constraints.key(f, violation)
             better = theirs < mine
@@ -183,7 +180,7 @@ class LSHADE(PopulationAlgorithm):
         self._select(x, f, violation)
         self._shrink(self.evaluations + len(x))
 
-    def _learn(self, better: Array, gain: Rows) -> None:
+    def _learn(self, better: algorithm.Array, gain: algorithm.Rows) -> None:
         """Store the weighted means of the successful F and CR."""
         weight, rate = self._parameters()
         share = gain[better] / gain[better].max()
@@ -196,7 +193,7 @@ class LSHADE(PopulationAlgorithm):
             self._rates[self._next] = (share @ cr**2) / (share @ cr)
         self._next = (self._next + 1) % _MEMORY
 
-    def _remember(self, replaced: Array) -> None:
+    def _remember(self, replaced: algorithm.Array) -> None:
         """Archive members that are about to be replaced, and drop random ones if it is full.
 
         In place, to save memory: the remaining rows move to the front.
@@ -210,8 +207,8 @@ class LSHADE(PopulationAlgorithm):
         if len(self._archive_buffer) < len(kept):
             self._archive_buffer = np.empty((max(most, old), self.space.dimension))
             self._archive_buffer[:old] = self._archive
-        take_rows(self._archive_buffer, stay, self._archive_buffer)
-        take_rows(self._x, added, self._archive_buffer[len(stay) :])
+        algorithm.take_rows(self._archive_buffer, stay, self._archive_buffer)
+        algorithm.take_rows(self._x, added, self._archive_buffer[len(stay) :])
         self._archive = self._archive_buffer[: len(kept)]
 
     def _shrink(self, evaluations: int) -> None:
@@ -223,7 +220,7 @@ class LSHADE(PopulationAlgorithm):
         if size >= self._size:
             return
         kept = np.sort(np.argsort(self._keys(), kind="stable")[:size])
-        take_rows(self._x, kept, self._x)  # in place, since `kept` ascends
+        algorithm.take_rows(self._x, kept, self._x)  # in place, since `kept` ascends
         self._x, self._f, self._size = self._x[:size], self._f[kept], size
         if self._violation is not None:
             self._violation = self._violation[kept]

@@ -13,14 +13,7 @@ from numpy.typing import NDArray
 from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
-from paropt_hpc.metaheuristics.algorithms.algorithm import (
-    Array,
-    PopulationAlgorithm,
-    Rows,
-    blocks,
-    one_of,
-    register,
-)
+from paropt_hpc.metaheuristics.algorithms import algorithm
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.space import Space
 
@@ -53,7 +46,7 @@ def neighbours(neighbourhood: str, count: int) -> NDArray[np.uint32]:
     A particle has 2 neighbours in the ring, 4 in the von Neumann grid; J. Kennedy and R. Mendes,
     "Population structure and particle swarm performance", CEC 2002.
     """
-    one_of("neighbourhood", neighbourhood, NEIGHBOURHOODS)
+    algorithm.one_of("neighbourhood", neighbourhood, NEIGHBOURHOODS)
     me = np.arange(count)
     if neighbourhood == "global":
         known = np.empty((count, 0), np.int64)
@@ -69,11 +62,11 @@ def neighbours(neighbourhood: str, count: int) -> NDArray[np.uint32]:
     return np.ascontiguousarray(known, np.uint32)
 
 
-class _Swarm(PopulationAlgorithm):
+class _Swarm(algorithm.PopulationAlgorithm):
     """Base class of swarms; the members are the best positions of the particles."""
 
     _state: ClassVar[dict[str, str]] = {
-        **PopulationAlgorithm._state,
+        **algorithm.PopulationAlgorithm._state,
         "positions": "_place",
         "velocities": "_velocity",
     }
@@ -96,10 +89,10 @@ class _Swarm(PopulationAlgorithm):
         self._place = self._x.copy()
         self._velocity = np.zeros_like(self._x)
 
-    def _ask(self) -> Rows:
+    def _ask(self) -> algorithm.Rows:
         return self._place
 
-    def _tell(self, x: Rows, f: Rows, violation: Rows | None) -> None:
+    def _tell(self, x: algorithm.Rows, f: algorithm.Rows, violation: algorithm.Rows | None) -> None:
         self._select(x, f, violation, strict=self.generation > 0)
         if x is not self._place:
             self._place[:] = x
@@ -108,7 +101,7 @@ class _Swarm(PopulationAlgorithm):
             return
         self._move()
 
-    def _drawn(self) -> Rows:
+    def _drawn(self) -> algorithm.Rows:
         """Return random positions."""
         return self.space.sample(self._size, self._rng("drawn"))
 
@@ -116,16 +109,16 @@ class _Swarm(PopulationAlgorithm):
         """Move the particles."""
         raise NotImplementedError
 
-    def _replaced(self, places: Array) -> None:
+    def _replaced(self, places: algorithm.Array) -> None:
         self._place[places] = self._x[places]
 
-    def _admit_earlier(self, x: Rows, f: Rows) -> None:
+    def _admit_earlier(self, x: algorithm.Rows, f: algorithm.Rows) -> None:
         positions = self._place.copy()  # the particles only remember these points
         self.inject(x, f)
         self._place = positions
 
 
-@register("pso")
+@algorithm.register("pso")
 class ParticleSwarm(_Swarm):
     """A particle swarm; its members are the best positions of the particles.
 
@@ -166,7 +159,7 @@ class ParticleSwarm(_Swarm):
     ) -> None:
         coefficients = float(inertia), float(own), float(social)
         super().__init__(space, seed, population, neighbourhood, coefficients, constraints)
-        one_of("bounds", bounds, BOUNDS)
+        algorithm.one_of("bounds", bounds, BOUNDS)
         if not speed_limit > 0:
             raise ConfigError(f"speed_limit must be above 0, got {speed_limit}")
         self._bounds = BOUNDS.index(bounds)
@@ -195,7 +188,9 @@ class ParticleSwarm(_Swarm):
         """See `Algorithm.is_native`."""
         return self._is_plain(objective)
 
-    def _run_kernel(self, objective: int, generations: int, best: tuple[Rows, Rows, float]) -> int:
+    def _run_kernel(
+        self, objective: int, generations: int, best: tuple[algorithm.Rows, algorithm.Rows, float]
+    ) -> int:
         return implementation().swarm_run(
             self.space.lower,
             self.space.upper,
@@ -217,7 +212,7 @@ class ParticleSwarm(_Swarm):
         )
 
 
-@register("binary-pso")
+@algorithm.register("binary-pso")
 class BinarySwarm(_Swarm):
     """A swarm of bit strings; a velocity is the log-odds of a 1.
 
@@ -261,7 +256,7 @@ class BinarySwarm(_Swarm):
         for rows in (self._x, self._place):
             np.rint(rows, out=rows)
 
-    def _drawn(self) -> Rows:
+    def _drawn(self) -> algorithm.Rows:
         return np.rint(super()._drawn())
 
     def _move(self) -> None:
@@ -272,7 +267,7 @@ class BinarySwarm(_Swarm):
         else:
             best = keys[self._neighbours].argmin(axis=1)
             guide = self._neighbours[np.arange(self._size), best]
-        parts = (blocks(part) for part in (self._x, guide, self._place, self._velocity))
+        parts = (algorithm.blocks(part) for part in (self._x, guide, self._place, self._velocity))
         for mine, guides, place, velocity in zip(*parts, strict=True):
             velocity *= inertia
             velocity += own * rng.random(place.shape) * (mine - place)

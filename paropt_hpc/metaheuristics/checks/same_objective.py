@@ -26,12 +26,7 @@ import numpy as np
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.network.node_layout import ranks_text
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics.checks.dependencies import (
-    checksum,
-    communicates,
-    reachable,
-    signatures,
-)
+from paropt_hpc.metaheuristics.checks import dependencies
 from paropt_hpc.metaheuristics.checks.probe import ABOVE_NOISE, ROUNDING, Probe, repeats_for
 from paropt_hpc.metaheuristics.failing_ranks import GROUPS
 from paropt_hpc.metaheuristics.space import Rows, Space
@@ -45,17 +40,19 @@ _CLEAR, _NEGLIGIBLE = 1e-2, 1e-6
 
 def may_communicate(sources: Sequence[Any]) -> bool:
     """Return whether functions or their data can reach a communicator; local."""
-    return any(map(communicates, reachable(*sources)))
+    return any(map(dependencies.communicates, dependencies.reachable(*sources)))
 
 
 def may_differ(sources: Sequence[Any], comm: Communicator, run_folder: Path | None) -> bool:
     """Return whether ranks differ in code, data or files, or groups are compared; collective."""
     if comm.size == 1:
         return False
-    found = [*reachable(*sources)]
-    files = signatures((one for one in found if isinstance(one, str)), run_folder)
+    found = [*dependencies.reachable(*sources)]
+    files = dependencies.signatures((one for one in found if isinstance(one, str)), run_folder)
     found += [str(Path.cwd()), str(files)]
-    own = checksum(comm.rank if communicates(one) else one for one in found)
+    own = dependencies.checksum(
+        comm.rank if dependencies.communicates(one) else one for one in found
+    )
     is_asked = bool(GROUPS.get()) and os.environ.get("PAROPT_CHECK", "0") not in ("", "0")
     checksums, asked = comm.gather_vectors([own, is_asked]).T
     return len({*checksums}) > 1 or bool(asked.any())

@@ -17,13 +17,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.json_values import broadcast_json
 from paropt_hpc.errors import ConfigError, EvaluationError, on_every_rank
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics.checks.dependencies import (
-    MAX_FILES,
-    checksum,
-    inputs,
-    reachable,
-    signature,
-)
+from paropt_hpc.metaheuristics.checks import dependencies
 from paropt_hpc.metaheuristics.checks.probe import Probe
 from paropt_hpc.metaheuristics.checks.random_generators import separate_noise
 from paropt_hpc.metaheuristics.checks.same_objective import Comparison, may_communicate, may_differ
@@ -59,15 +53,15 @@ class JobChecks:
     ) -> None:
         self._path = folder / (f"job-checks-{part}.json" if part else _FORMAT.name)
         arguments = [word for word in sys.argv[1:] if word != "--resume"]
-        found = [*reachable(*sources, arguments, is_whole=True)]
-        self._job = {"job": os.environ["SLURM_JOB_ID"], "code": checksum(found)}
+        found = [*dependencies.reachable(*sources, arguments, is_whole=True)]
+        self._job = {"job": os.environ["SLURM_JOB_ID"], "code": dependencies.checksum(found)}
         # After the loss of a node, `paropt run` starts the program again without a requeue.
         self._start = [os.environ.get(f"SLURM_{one}") for one in ("RESTART_COUNT", "JOB_NODELIST")]
         names = [one for one in found if isinstance(one, str)]
-        files = [*islice(inputs(names, scripts, folder), MAX_FILES + 1)]
-        self._is_complete = len(files) <= MAX_FILES
+        files = [*islice(dependencies.inputs(names, scripts, folder), dependencies.MAX_FILES + 1)]
+        self._is_complete = len(files) <= dependencies.MAX_FILES
         # An empty file is rather a log that the objective is about to write.
-        self._files = {str(one): mark for one in files if (mark := signature(one))}
+        self._files = {str(one): mark for one in files if (mark := dependencies.signature(one))}
 
     def passed(self) -> dict[str, Any] | None:
         """Return what `save` has got before a requeue; None if anything has changed."""
@@ -75,7 +69,9 @@ class JobChecks:
             stored = _FORMAT.read(json.loads(self._path.read_bytes()), self._path)
             is_requeued = self._job.items() <= stored.items() and stored["start"] != self._start
             files = dict(stored["files"]).items()
-            if is_requeued and all(signature(Path(name)) == mark for name, mark in files):
+            if is_requeued and all(
+                dependencies.signature(Path(name)) == mark for name, mark in files
+            ):
                 return dict(stored["results"])
         return None
 

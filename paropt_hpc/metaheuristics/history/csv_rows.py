@@ -23,14 +23,7 @@ import numpy as np
 from paropt_hpc._util import nfs
 from paropt_hpc._util.decimal_numbers import decimal_marks, parse_number
 from paropt_hpc.errors import DataError
-from paropt_hpc.metaheuristics.history.csv_cells import (
-    Choices,
-    Parser,
-    extra_cell,
-    parse_extra,
-    parse_whole,
-    parser_of,
-)
+from paropt_hpc.metaheuristics.history import csv_cells
 from paropt_hpc.metaheuristics.history.csv_dialect import Dialect, Row, Sheet, as_text, parse_sheet
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.objectives.extra_outputs import Extras
@@ -63,12 +56,12 @@ class Header:
         self.names = [
             column for name, one in space.variables.items() for column in _names(name, one.size)
         ]
-        self.fixed: list[Choices] = []
+        self.fixed: list[csv_cells.Choices] = []
         variables = list(self.names)
         for name, value in space.fixed.items():
             each = value.ravel().tolist() if isinstance(value, np.ndarray) else None
             variables += _names(name, None if each is None else len(each))
-            self.fixed += [Choices([one]) for one in each or [value]]
+            self.fixed += [csv_cells.Choices([one]) for one in each or [value]]
         values = ["value"] if outputs == 1 else [f"value_{i + 1}" for i in range(outputs)]
         values += ["violation"] * constrained
         after = [*values, *extra, *_LAST]
@@ -82,10 +75,12 @@ class Header:
         self.own = {name: self.header.index(name) for name in own}
 
     @cached_property
-    def parsers(self) -> list[Parser]:
+    def parsers(self) -> list[csv_cells.Parser]:
         """A parser for each column of the point."""
         variables = self.space.variables.values()
-        return [parser for one in variables for parser in [parser_of(one)] * (one.size or 1)]
+        return [
+            parser for one in variables for parser in [csv_cells.parser_of(one)] * (one.size or 1)
+        ]
 
     @cached_property
     def words(self) -> set[str]:
@@ -164,7 +159,7 @@ class Layout:
     def _filled(self, line: list[Any], extras: Extras | None) -> list[Any]:
         for key, extra in (extras or {}).items():
             if key in self.extras:
-                line[self.extras[key]] = extra_cell(extra)
+                line[self.extras[key]] = csv_cells.extra_cell(extra)
         return line
 
 
@@ -332,7 +327,9 @@ class Reader:
     def extras_in(self, row: Row) -> Extras | None:
         """Return the extras of a row."""
         cells = ((key, _unicode(_at(row, place))) for key, place in self.extras.items())
-        return {key: parse_extra(cell, self._marks) for key, cell in cells if cell} or None
+        return {
+            key: csv_cells.parse_extra(cell, self._marks) for key, cell in cells if cell
+        } or None
 
     def status(self, row: Row) -> Status:
         """Return how the evaluation has ended."""
@@ -342,7 +339,7 @@ class Reader:
         """Return the fields of a `Record`, except for its row."""
         status, own = self.status(row), self.columns.own
         fields = {
-            "number": self.parse(row, own["number"], parse_whole),
+            "number": self.parse(row, own["number"], csv_cells.parse_whole),
             "status": status,
             "values": [] if status else self.values(row),
             "cause": _unicode(self.text(row, "cause").removeprefix("'")),
@@ -401,8 +398,8 @@ def _parse_reports(cell: str, marks: str) -> list[tuple[int, float]]:
 
 
 _OPTIONAL: dict[str, Callable[[str, str], Any]] = {
-    "island": parse_whole,
-    "generation": parse_whole,
+    "island": csv_cells.parse_whole,
+    "generation": csv_cells.parse_whole,
     "seconds": parse_number,
     "reports": _parse_reports,
     "stage": _parse_stage,

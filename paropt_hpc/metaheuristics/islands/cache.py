@@ -13,13 +13,7 @@ from numpy.typing import ArrayLike
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.json_values import gather_json
 from paropt_hpc.metaheuristics.history.record import Record
-from paropt_hpc.metaheuristics.objectives.evaluation import (
-    SKIPPED,
-    Objective,
-    Results,
-    Status,
-    from_columns,
-)
+from paropt_hpc.metaheuristics.objectives import evaluation
 from paropt_hpc.metaheuristics.problem import MIN_KNOWN, point_keys, rows_of, surplus
 from paropt_hpc.metaheuristics.space import Rows, Space
 
@@ -52,7 +46,7 @@ class Cache:
     _bound: int | None = None
 
     def __init__(
-        self, space: Space, objective: Objective, generation: int, bound: int = MIN_KNOWN
+        self, space: Space, objective: evaluation.Objective, generation: int, bound: int = MIN_KNOWN
     ) -> None:
         self._bound = bound if np.isinf(space.levels).any() else None
         self._space, self._objective = space, objective
@@ -94,8 +88,8 @@ class Cache:
         return [first[key] == place and key not in self._known for place, key in enumerate(keys)]
 
     def complete(
-        self, keys: list[bytes], evaluate: Callable[[Sequence[int]], Results]
-    ) -> tuple[Results, Results, Sequence[int]]:
+        self, keys: list[bytes], evaluate: Callable[[Sequence[int]], evaluation.Results]
+    ) -> tuple[evaluation.Results, evaluation.Results, Sequence[int]]:
         """Return the results of all keys, those of the new ones, and the indices of these."""
         self._forget()
         new: Sequence[int] = range(len(keys))
@@ -107,10 +101,10 @@ class Cache:
         self.idle = 0 if new else self.idle + len(keys)
         lines, status = _packed(fresh.status, fresh.columns()), fresh.status.tobytes()
         # An objective that always fails must be called until `max_failures` ends the search.
-        if self._known or Status.OK in status:
+        if self._known or evaluation.Status.OK in status:
             ended, its_lines = new_keys, lines
-            if SKIPPED in status:
-                has_ended = (fresh.status != SKIPPED).tolist()
+            if evaluation.SKIPPED in status:
+                has_ended = (fresh.status != evaluation.SKIPPED).tolist()
                 ended, its_lines = [*compress(new_keys, has_ended)], [*compress(lines, has_ended)]
             self._known.update(zip(ended, its_lines, strict=True))
             self._new += ended
@@ -120,7 +114,7 @@ class Cache:
         joined = bytearray().join(found.get(key) or self._known[key] for key in keys)
         whole = np.frombuffer(joined).reshape(len(keys), -1)
         codes = whole[:, 0].astype(np.uint8)
-        results = from_columns(whole[:, 1:], codes, {}, fresh.seconds, self._objective)
+        results = evaluation.from_columns(whole[:, 1:], codes, {}, fresh.seconds, self._objective)
         return results._replace(stop=fresh.stop), fresh, new
 
     def exchange(self, comm: Communicator, *, sends: bool) -> None:

@@ -24,14 +24,7 @@ from paropt_hpc.metaheuristics.islands.manager_worker import ManagerWorker
 from paropt_hpc.metaheuristics.islands.migration import fit_members
 from paropt_hpc.metaheuristics.islands.rank_agreement import Agreement
 from paropt_hpc.metaheuristics.known_extra_outputs import KnownExtras
-from paropt_hpc.metaheuristics.objectives.evaluation import (
-    SKIPPED,
-    Results,
-    Status,
-    Tally,
-    Vectorised,
-    share_failures,
-)
+from paropt_hpc.metaheuristics.objectives import evaluation
 from paropt_hpc.metaheuristics.objectives.evaluation_number import numbered
 from paropt_hpc.metaheuristics.objectives.timeouts import feasible_successes
 from paropt_hpc.metaheuristics.pareto_front import Front
@@ -66,7 +59,7 @@ class Report(NamedTuple):
     due: bool = False
 
 
-_FIGURES = len(Report._fields) - 1 + len(Status)
+_FIGURES = len(Report._fields) - 1 + len(evaluation.Status)
 
 
 def packed_reports(reports: list[Report]) -> Rows:
@@ -113,7 +106,9 @@ class Island:
     _problem: Problem | None = None
     _front: Front | None = None  # of all evaluations, with several objectives
 
-    def __init__(self, number: int, algorithm: Algorithm, share: int | None, tally: Tally) -> None:
+    def __init__(
+        self, number: int, algorithm: Algorithm, share: int | None, tally: evaluation.Tally
+    ) -> None:
         self.number = number
         self.algorithm = algorithm
         self.share = share  # of the evaluations
@@ -242,7 +237,7 @@ class Island:
             x, results, fresh, rejected = self._generation(evaluator, agreement, should_stop)
             if algorithm.objectives is None:
                 self.__extend_front(x, results)
-            skipped = SKIPPED in results.status.tobytes()
+            skipped = evaluation.SKIPPED in results.status.tobytes()
             if skipped and not self.tally.is_exhausted_by(fresh.status):
                 self.stopped = True  # a resumed run evaluates the rest
                 self._leave(x, results)
@@ -253,7 +248,7 @@ class Island:
             self._tell(x, results)
             agreement.state(evaluator.comm, algorithm)
             self._level.add(x, results)
-            share_failures(evaluator.comm, fresh, are_replicated=replicates)
+            evaluation.share_failures(evaluator.comm, fresh, are_replicated=replicates)
             self._count(fresh, evaluator)
             self._rejected += rejected
             if algorithm._paropt_ends_on_repeats:
@@ -267,7 +262,7 @@ class Island:
         if self.finished(budget) and algorithm.generation < until:
             self._update_statistics(*algorithm.population())
 
-    def _count(self, fresh: Results, evaluator: Evaluator) -> None:
+    def _count(self, fresh: evaluation.Results, evaluator: Evaluator) -> None:
         """Count the evaluations of a generation; collective."""
         infeasible = None
         if self._exact and not evaluator.objective.repeatable:  # so no rank has replicated
@@ -284,17 +279,17 @@ class Island:
         front.add(x[fit], f[fit])
         return front
 
-    def __extend_front(self, x: Rows, results: Results) -> None:
+    def __extend_front(self, x: Rows, results: evaluation.Results) -> None:
         front = self._front = self._front or self.front()
         is_feasible = results.violation is None or results.violation <= 0
-        fit = np.flatnonzero((results.status == Status.OK) & is_feasible)
+        fit = np.flatnonzero((results.status == evaluation.Status.OK) & is_feasible)
         if fit.size:
             front.add(x[fit], results.f[fit])
             front.bound(self.island_count, front_size(self.algorithm))
 
     def _generation(
         self, evaluator: Evaluator, agreement: Agreement, should_stop: Callable[[], bool]
-    ) -> tuple[Rows, Results, Results, int]:
+    ) -> tuple[Rows, evaluation.Results, evaluation.Results, int]:
         """Return the next rows, their `_results`, and the count of rejected ones; collective."""
         comm = evaluator.comm
         x = self._ask(comm)
@@ -316,7 +311,7 @@ class Island:
         rejected = int(is_rejected[places].sum()) if np.count_nonzero(is_rejected) else 0
         return x, results, fresh, rejected
 
-    def __keep_extras(self, x: Rows, results: Results) -> None:
+    def __keep_extras(self, x: Rows, results: evaluation.Results) -> None:
         # In a finite space, a point that a front has dropped may well return from the cache.
         returns = self.cache is not None and self.algorithm.space.count < math.inf
         if self.extras.is_due and not (returns and self.algorithm.objectives is None):
@@ -342,10 +337,10 @@ class Island:
             return self.algorithm.ask()
         return self.algorithm._paropt_ask_together(partial(divided_rows, comm))
 
-    def _leave(self, x: Rows, results: Results) -> None:
+    def _leave(self, x: Rows, results: evaluation.Results) -> None:
         """Record the best point of an interrupted generation, for the message to the user."""
-        good = np.flatnonzero(results.status == Status.OK)
-        self.ahead = int((results.status != SKIPPED).sum())
+        good = np.flatnonzero(results.status == evaluation.Status.OK)
+        self.ahead = int((results.status != evaluation.SKIPPED).sum())
         if good.size and results.f.ndim == 1:
             violation = np.zeros(len(x)) if results.violation is None else results.violation
             first = min(good, key=lambda i: (violation[i], results.f[i]))
@@ -361,7 +356,7 @@ class Island:
         known = a.best_violation, a.best_f, a.best_x.tolist()
         return min(known, self.found or known)
 
-    def _tell(self, x: Rows, results: Results) -> None:
+    def _tell(self, x: Rows, results: evaluation.Results) -> None:
         """Update the algorithm; rows beyond an exact budget rank last, and do not count."""
         f, violation = results.f, results.violation
         if beyond := len(x) - len(f):
@@ -375,7 +370,7 @@ class Island:
 
     def _results(
         self, x: Rows, keys: list[bytes], evaluator: Evaluator, stop: bool
-    ) -> tuple[Results, Results, Sequence[int]]:
+    ) -> tuple[evaluation.Results, evaluation.Results, Sequence[int]]:
         """Return the minimised results of a generation, and results and places of its new rows."""
         places: Sequence[int] = range(len(x))
         if self.cache is None or not keys:
@@ -393,12 +388,12 @@ class Island:
 
     def _evaluated(
         self, x: Rows, evaluator: Evaluator, stop: bool, places: Sequence[int] | None = None
-    ) -> Results:
+    ) -> evaluation.Results:
         """Evaluate a generation, or its rows at `places`; if rows were skipped, the run stops."""
         x = x if places is None else x[places]
         if not len(x):
             stop = bool(evaluator.comm.gather_scalars(stop).any())
-            return Results(np.empty(0), np.empty(0, np.uint8), {}, 0.0, stop)
+            return evaluation.Results(np.empty(0), np.empty(0, np.uint8), {}, 0.0, stop)
         table, algorithm = getattr(evaluator, "table", None), self.algorithm
         if table is None:
             numbers: Sequence[int] = range(algorithm.evaluations + 1, sys.maxsize)
@@ -412,7 +407,7 @@ class Island:
         if results.violation is not None and self._problem and self._problem.columns.skips:
             skipped = int(np.count_nonzero(results.violation > 0))
         table.judge(evaluator.total, len(x) - skipped)
-        return results._replace(stop=results.stop or SKIPPED in results.status.tobytes())
+        return results._replace(stop=results.stop or evaluation.SKIPPED in results.status.tobytes())
 
     def _advance_natively(
         self, evaluator: Evaluator, until: int, budget: Budget, should_stop: Callable[[], bool]
@@ -424,7 +419,7 @@ class Island:
         if self._signs is not None or not (self.cache is None or self.cache.cost.is_cheap):
             return False
         algorithm, objective = self.algorithm, evaluator.objective
-        function = objective.function if isinstance(objective, Vectorised) else None
+        function = objective.function if isinstance(objective, evaluation.Vectorised) else None
         most = max(1, _NUMBERS // (algorithm.population_size * algorithm.space.dimension))
         most = min(most, until - algorithm.generation)
         if most < 1 or not algorithm.is_native(function) or should_stop():

@@ -28,15 +28,7 @@ from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.metaheuristics.history.record import Columns, Record, table_files
 from paropt_hpc.metaheuristics.history.table import Table, write_later
 from paropt_hpc.metaheuristics.islands.cache import Cost
-from paropt_hpc.metaheuristics.objectives.evaluation import (
-    SKIPPED,
-    Objective,
-    Results,
-    Rows,
-    Scalar,
-    Tally,
-    from_columns,
-)
+from paropt_hpc.metaheuristics.objectives import evaluation
 from paropt_hpc.metaheuristics.objectives.evaluation_number import numbered
 from paropt_hpc.metaheuristics.objectives.extra_outputs import Extras
 from paropt_hpc.metaheuristics.objectives.timeouts import WRITE_AT_ONCE
@@ -74,7 +66,7 @@ class EvaluationTable:
         folder: Path,
         comm: Communicator,
         space: Space,
-        objective: Objective,
+        objective: evaluation.Objective,
         *,
         always: bool = False,
         done: Mapping[int, int] | None = None,
@@ -88,7 +80,7 @@ class EvaluationTable:
         self._table = Table(
             self._columns, folder / name, is_shared=machines.count(machines[first]) > 1
         )
-        self._island, self._generation, self.tally = 0, 0, Tally()
+        self._island, self._generation, self.tally = 0, 0, evaluation.Tally()
         self._numbers: Sequence[int] = range(1, sys.maxsize)  # of the rows of a generation
         self._new: list[Record] = []  # not on the disk yet
         self._written = time.perf_counter()
@@ -129,7 +121,7 @@ class EvaluationTable:
         island: int,
         generation: int,
         before: int,
-        tally: Tally,
+        tally: evaluation.Tally,
         places: Sequence[int] | None = None,
     ) -> None:
         """Set the island of the next rows, their generation, and its earlier evaluations.
@@ -140,7 +132,9 @@ class EvaluationTable:
         numbers = range(before + 1, sys.maxsize)
         self._numbers = numbers if places is None else [numbers[place] for place in places]
 
-    def evaluate(self, objective: Objective, x: Rows, first: int) -> Results:
+    def evaluate(
+        self, objective: evaluation.Objective, x: evaluation.Rows, first: int
+    ) -> evaluation.Results:
         """Evaluate rows of a generation, which start at index `first` in it; local."""
         if not self.keeps or not len(x):
             with numbered(self._numbers[first:], self._island):
@@ -158,7 +152,7 @@ class EvaluationTable:
             columns[rest], status[rest] = new.columns(), new.status
             texts, seconds = {rest[i]: text for i, text in new.texts.items()}, seconds + new.seconds
             extras |= {rest[i]: one for i, one in (new.extras or {}).items()}
-        return from_columns(columns, status, texts, seconds, objective, extras)
+        return evaluation.from_columns(columns, status, texts, seconds, objective, extras)
 
     def judge(self, seconds: float, count: int) -> None:
         """Stop saving if evaluations are too short; all ranks pass the sums of a generation."""
@@ -204,7 +198,7 @@ class EvaluationTable:
                 kept = self._table.merge()
         return int(self._comm.gather_scalars(kept)[0])
 
-    def _recalled(self, x: Rows, first: int) -> dict[int, Record]:
+    def _recalled(self, x: evaluation.Rows, first: int) -> dict[int, Record]:
         """Return the records of the rows that are already in the table."""
         space, found = self._columns.space, {}
         for i, vector in enumerate(space.vectors(x, fixed=False)):
@@ -219,22 +213,24 @@ class EvaluationTable:
                 self._stale = True
         return found
 
-    def _evaluated(self, objective: Objective, x: Rows, places: Sequence[int]) -> Results:
+    def _evaluated(
+        self, objective: evaluation.Objective, x: evaluation.Rows, places: Sequence[int]
+    ) -> evaluation.Results:
         """Evaluate rows, and save each as soon as it has a result."""
         if self.stops():
-            skipped = np.full(len(x), SKIPPED, np.uint8)
-            return from_columns(self._nothing(len(x)), skipped, {}, 0.0, objective)
+            skipped = np.full(len(x), evaluation.SKIPPED, np.uint8)
+            return evaluation.from_columns(self._nothing(len(x)), skipped, {}, 0.0, objective)
         if not _has_observer(objective):
             results = objective(x)
             seconds, extras = results.seconds / len(x), results.extras or {}
             for i, values in enumerate(results.columns()):
                 outcome = values, int(results.status[i]), results.texts.get(i, "")
-                if results.status[i] != SKIPPED:
+                if results.status[i] != evaluation.SKIPPED:
                     self._keep(x[i], places[i], *outcome, seconds, extras.get(i))
             self._flush_if_due(results.seconds)
             return results
 
-        known = np.full(places[-1] + 1, SKIPPED, np.uint8)
+        known = np.full(places[-1] + 1, evaluation.SKIPPED, np.uint8)
 
         def keep(i: int, values: Any, status: int, cause: str, seconds: float, *own: Any) -> bool:
             self._keep(x[i], places[i], values, status, cause, seconds, *own)
@@ -251,7 +247,7 @@ class EvaluationTable:
 
     def _keep(
         self,
-        row: Rows,
+        row: evaluation.Rows,
         place: int,
         values: Any,
         status: int,
@@ -274,14 +270,14 @@ class EvaluationTable:
         elif self._timer is None:
             self._timer = write_later(_OVERDUE, self._write)
 
-    def _nothing(self, rows: int) -> Rows:
+    def _nothing(self, rows: int) -> evaluation.Rows:
         """Return NaN as the values of rows without a result."""
         return np.full((rows, self._columns.outputs + self._columns.constrained), np.nan)
 
 
-def _has_observer(objective: Objective) -> TypeGuard[Scalar]:
+def _has_observer(objective: evaluation.Objective) -> TypeGuard[evaluation.Scalar]:
     """Return whether an objective reports each row as a `Scalar` does."""
-    return isinstance(objective, Scalar) or hasattr(objective, "has_observer")
+    return isinstance(objective, evaluation.Scalar) or hasattr(objective, "has_observer")
 
 
 def _machine() -> str:

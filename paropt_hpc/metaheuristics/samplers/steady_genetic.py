@@ -20,12 +20,7 @@ from paropt_hpc.kernels.rng import philox, shared_philox
 from paropt_hpc.metaheuristics.algorithms.genetic import Genetic
 from paropt_hpc.metaheuristics.algorithms.nsga2 import best_first, non_dominated_ranks
 from paropt_hpc.metaheuristics.history.record import Record
-from paropt_hpc.metaheuristics.samplers.sampler import (
-    MAX_BATCH,
-    Sampler,
-    as_bytes,
-    register_sampler,
-)
+from paropt_hpc.metaheuristics.samplers import sampler
 from paropt_hpc.metaheuristics.space import Rows
 
 _ATTEMPTS = 10  # to create a child that is not yet a member
@@ -35,10 +30,10 @@ _TOURNAMENT = 4
 _CROSSOVER_INDEX = 5.0
 
 
-@register_sampler("steady-ga")
+@sampler.register_sampler("steady-ga")
 @whole_numbers
 @dataclass(kw_only=True, eq=False)
-class SteadyState(Sampler):
+class SteadyState(sampler.Sampler):
     """A steady-state genetic algorithm, for any space and one or several objectives.
 
     Parameters
@@ -54,7 +49,7 @@ class SteadyState(Sampler):
     """
 
     follows_start = True
-    max_batch = MAX_BATCH
+    max_batch = sampler.MAX_BATCH
     population: int = 32
     crossover_rate: float = 0.9
     mutation_rate: float | None = None
@@ -88,13 +83,13 @@ class SteadyState(Sampler):
         rivals = rng.integers(len(self._x), size=(count, 2, _TOURNAMENT))
         parents = rivals.min(axis=2).astype(np.uint32)
         children, left = np.empty((count, self.space.dimension)), np.arange(count)
-        members = {*as_bytes(self._x)}
+        members = {*sampler.as_bytes(self._x)}
         for attempt in range(_ATTEMPTS):
             key = implementation().generation_key(self._key, stream + attempt)
             pairs = np.empty((2 * len(left), self.space.dimension))
             self._operators.breed(self._x, parents[left].ravel(), key, pairs)
             children[left] = bred = self.space.snapped(pairs[::2])
-            if not len(left := left[[*map(members.__contains__, as_bytes(bred))]]):
+            if not len(left := left[[*map(members.__contains__, sampler.as_bytes(bred))]]):
                 break
         return children
 

@@ -50,22 +50,10 @@ from paropt_hpc.comm import Communicator, SerialCommunicator, world
 from paropt_hpc.comm.core.startup_barrier import is_in_pool
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.progress import Outcome
-from paropt_hpc.metaheuristics.scipy_api.arguments import (
-    readings_of,
-    space_of,
-    takes_scipys_order,
-    warn_of_other_readings,
-    with_scales,
-)
+from paropt_hpc.metaheuristics.scipy_api import arguments, driver
 from paropt_hpc.metaheuristics.scipy_api.callbacks import Callbacks
 from paropt_hpc.metaheuristics.scipy_api.constraint_results import BestExcesses
 from paropt_hpc.metaheuristics.scipy_api.constraints import SciPyConstraints
-from paropt_hpc.metaheuristics.scipy_api.driver import (
-    Call,
-    OptimizeResult,
-    described,
-    known_outputs,
-)
 from paropt_hpc.metaheuristics.scipy_api.error_messages import as_arguments, explaining_stalls
 from paropt_hpc.metaheuristics.scipy_api.rank_groups import members_of, search_in_groups
 from paropt_hpc.metaheuristics.scipy_api.user_function import UserFunction
@@ -88,7 +76,7 @@ _CLASSIC = "classic-de"
 PathLike = str | os.PathLike[str]
 
 
-@takes_scipys_order
+@arguments.takes_scipys_order
 @whole_numbers
 def minimize(
     f: Callable[..., Any],
@@ -133,7 +121,7 @@ def minimize(
     mutation: float | tuple[float, float] | None = None,
     recombination: float | None = None,
     init: Any = None,
-) -> OptimizeResult:
+) -> driver.OptimizeResult:
     """Minimize a function within bounds, without gradients.
 
     Under ``mpiexec`` all ranks call it, share the evaluations, and get the same result. The
@@ -320,12 +308,12 @@ def minimize(
                     "use evaluations, seconds or target"
                 )
             if ranks.rank == 0:
-                warn_of_other_readings(bounds, integrality)
-            space, takes_vectors = space_of(bounds, integrality)
-            space = with_scales(space, x0, stored.space if stored else None)
+                arguments.warn_of_other_readings(bounds, integrality)
+            space, takes_vectors = arguments.space_of(bounds, integrality)
+            space = arguments.with_scales(space, x0, stored.space if stored else None)
             objects = {key: one for key, one in dict(options or {}).items() if callable(one)}
             options = _plain(dict(options or {}) | {key: _name(objects[key]) for key in objects})
-            args, *other_args = readings_of(f, args)
+            args, *other_args = arguments.readings_of(f, args)
             function = UserFunction(
                 f, args, space, takes_vectors,
                 SciPyConstraints(constraints, space),
@@ -373,8 +361,8 @@ def minimize(
                 },
             }  # fmt: skip
             guess = None if x0 is None else guess_row(space, x0, "x0")
-            given_outputs, outputs = outputs, outputs or known_outputs(settings)
-            describe = partial(described, function)
+            given_outputs, outputs = outputs, outputs or driver.known_outputs(settings)
+            describe = partial(driver.described, function)
             monitor = Callbacks(
                 describe,
                 BestExcesses(function),
@@ -403,7 +391,7 @@ def minimize(
 
         def search(among: Communicator) -> tuple[Outcome, dict[str, Any]]:
             has_groups = bool(group_ranks)
-            call = Call(
+            call = driver.Call(
                 function, settings, guess, workers, monitor, among, objects, has_default_budget,
             )  # fmt: skip
             with explaining_stalls(function, among, forks=workers != 1, has_groups=has_groups):
@@ -414,7 +402,7 @@ def minimize(
             outcome, entries = search_in_groups(search, function, group_ranks, ranks, folder=path)
         else:
             outcome, entries = search(ranks)
-        return OptimizeResult(described(function, outcome), **entries)
+        return driver.OptimizeResult(driver.described(function, outcome), **entries)
 
 
 def _ranks(comm: Any) -> AbstractContextManager[Communicator]:

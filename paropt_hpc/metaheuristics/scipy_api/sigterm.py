@@ -17,12 +17,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.errors import StoppedError
-from paropt_hpc.metaheuristics.objectives.evaluation import (
-    SKIPPED,
-    Objective,
-    Results,
-    from_columns,
-)
+from paropt_hpc.metaheuristics.objectives import evaluation
 from paropt_hpc.metaheuristics.space import Rows
 from paropt_hpc.runs.signals import AT_SIGTERM, HEEDED, SIGNALS
 
@@ -34,7 +29,7 @@ class _Terminated(BaseException):
 class _Abandonable:
     """An objective that skips its rows from the moment of `abandon`."""
 
-    def __init__(self, objective: Objective) -> None:
+    def __init__(self, objective: evaluation.Objective) -> None:
         self._objective, self._is_running, self._is_abandoned = objective, False, False
         self.outputs, self.constrained = objective.outputs, objective.constrained
         self._main = threading.main_thread().ident
@@ -43,7 +38,7 @@ class _Abandonable:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._objective, name)
 
-    def __call__(self, x: Rows) -> Results:
+    def __call__(self, x: Rows) -> evaluation.Results:
         try:
             try:
                 # A signal handler can interrupt only the main thread.
@@ -55,7 +50,9 @@ class _Abandonable:
         except _Terminated:
             self._is_running = False
         columns = np.full((len(x), self.outputs + self.constrained), np.nan)
-        return from_columns(columns, np.full(len(x), SKIPPED, np.uint8), {}, 0.0, self._objective)
+        return evaluation.from_columns(
+            columns, np.full(len(x), evaluation.SKIPPED, np.uint8), {}, 0.0, self._objective
+        )
 
     def abandon(self) -> None:
         """Interrupt the running call, from a signal handler."""
@@ -68,7 +65,7 @@ class _Abandonable:
 
 
 @contextmanager
-def ending_at_sigterm(objective: Objective) -> Iterator[Any]:
+def ending_at_sigterm(objective: evaluation.Objective) -> Iterator[Any]:
     """Return the objective for a search that SIGTERM ends at once."""
     abandonable = _Abandonable(objective)
     with handling_sigterm(abandonable.abandon):

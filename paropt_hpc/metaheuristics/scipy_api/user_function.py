@@ -17,17 +17,7 @@ from numpy.typing import NDArray
 from paropt_hpc._util.affinity import cores_per_rank
 from paropt_hpc.errors import ConfigError, EvaluationError
 from paropt_hpc.metaheuristics.infeasible_points import NOT_FINITE
-from paropt_hpc.metaheuristics.objectives.evaluation import (
-    Attempt,
-    NotFinite,
-    Objective,
-    Results,
-    Scalar,
-    Status,
-    Vectorised,
-    checked_value,
-    wrong_result,
-)
+from paropt_hpc.metaheuristics.objectives import evaluation
 from paropt_hpc.metaheuristics.objectives.extra_outputs import (
     Batch,
     joined_result,
@@ -36,14 +26,8 @@ from paropt_hpc.metaheuristics.objectives.extra_outputs import (
 )
 from paropt_hpc.metaheuristics.objectives.failure_log import Cause
 from paropt_hpc.metaheuristics.objectives.timeouts import allowed_seconds
+from paropt_hpc.metaheuristics.scipy_api import worker_map
 from paropt_hpc.metaheuristics.scipy_api.constraints import FeasibleValues, SciPyConstraints
-from paropt_hpc.metaheuristics.scipy_api.worker_map import (
-    Answer,
-    MappedObjective,
-    MatchingMap,
-    answer_to,
-    fatal,
-)
 from paropt_hpc.metaheuristics.scipy_api.worker_processes import WatchedPool, adopt
 from paropt_hpc.metaheuristics.space import Rows, Space
 from paropt_hpc.runs.worker_processes import WORKERS
@@ -150,12 +134,14 @@ class UserFunction:
 
         is_main = threading.current_thread() is threading.main_thread()
         limit = self.time_limit if is_main else None
-        results = Scalar(attempt, retries=self.retries, time_limit=limit)(np.empty((1, 0)))
+        results = evaluation.Scalar(attempt, retries=self.retries, time_limit=limit)(
+            np.empty((1, 0))
+        )
         if results.status[0]:
             raise EvaluationError(results.texts[0])
         return returned[-1]
 
-    def single(self) -> Scalar:
+    def single(self) -> evaluation.Scalar:
         """Return an objective that calls the function row by row, in the calling process."""
         return _RowByRow(self, self._of_row)
 
@@ -171,7 +157,7 @@ class UserFunction:
     @contextmanager
     def objective(
         self, workers: Any, *, noisy: bool = False, at_once: int | None = None
-    ) -> Iterator[Objective]:
+    ) -> Iterator[evaluation.Objective]:
         """Return the objective; `workers` is a number of processes, or a function like `map`.
 
         With `at_once`, that many threads may call it.
@@ -186,10 +172,10 @@ class UserFunction:
             return
         single = self.single()
         single.traces_all = True
-        answer = partial(answer_to, single, self.constraints)
+        answer = partial(worker_map.answer_to, single, self.constraints)
         if callable(workers):
-            matching = MatchingMap(workers, answer, fatal(single, _MISSING))
-            yield MappedObjective(single, matching, self._count, at_once or 1)
+            matching = worker_map.MatchingMap(workers, answer, worker_map.fatal(single, _MISSING))
+            yield worker_map.MappedObjective(single, matching, self._count, at_once or 1)
             return
         if not isinstance(workers, int | np.integer) or not (workers > 1 or workers == -1):
             raise ConfigError(f"workers must be at least 1, -1 or like map, got {workers!r}")
@@ -207,27 +193,29 @@ class UserFunction:
                 watched = WatchedPool(pool, count, self._has_called)
                 if at_once:  # fork before these threads exist
                     pool.submit(int)
-                yield MappedObjective(single, watched, self._count, count, kill)
+                yield worker_map.MappedObjective(single, watched, self._count, count, kill)
             except BaseException:  # Ctrl-C does not reach the workers, and the pool waits for them
                 kill()
                 raise
 
-    def _count(self, rows: Rows, results: Results) -> None:
+    def _count(self, rows: Rows, results: evaluation.Results) -> None:
         """Note the evaluation of a worker."""
         self.seconds += results.seconds
         self.calls += 1
         self.note(rows, results.columns())
-        if isinstance(results, Answer) and results.sizes:
+        if isinstance(results, worker_map.Answer) and results.sizes:
             self.constraints.sizes = results.sizes
 
-    def _has_called(self, results: Results) -> bool:
+    def _has_called(self, results: evaluation.Results) -> bool:
         return not (self.skips and results.violation is not None and results.violation[0] > 0)
 
     def note(self, rows: Iterable[Rows], returned: Iterable[Any]) -> None:
         """Add evaluations to `feasible`."""
         if self.feasible is None:
             return
-        checked = (checked_value(split_result(one)[0], self.outputs + 1) for one in returned)
+        checked = (
+            evaluation.checked_value(split_result(one)[0], self.outputs + 1) for one in returned
+        )
         pairs = zip(rows, checked, strict=False)
         if feasible := [row for row, (values, status, _) in pairs if not (status or values[-1])]:
             self.feasible.add(np.array(feasible))
@@ -237,7 +225,7 @@ class UserFunction:
             return self.value(row)
         violation = sum(excess.sum() for excess in self.excesses(row))
         if self.skips and not math.isfinite(violation):
-            return [NotFinite(violation, NOT_FINITE)] * (self.outputs + 1)
+            return [evaluation.NotFinite(violation, NOT_FINITE)] * (self.outputs + 1)
         is_skipped = self.skips and violation != 0
         value, extras = split_result(np.zeros(self.outputs) if is_skipped else self.value(row))
         return joined_result(
@@ -253,7 +241,7 @@ class UserFunction:
                 if len(values) == self.outputs + 1:
                     return values
                 value = values[:-1] if np.ndim(value) else value
-        return wrong_result(value, self.outputs)
+        return evaluation.wrong_result(value, self.outputs)
 
     def _counted(self, row: Rows) -> Any:
         try:
@@ -304,7 +292,7 @@ def _listed(point: Any) -> Any:
     return point.tolist() if isinstance(point, np.ndarray | np.generic) else point
 
 
-class _AllAtOnce(Vectorised):
+class _AllAtOnce(evaluation.Vectorised):
     """An objective that reports failures as the user's functions have caused them."""
 
     def __init__(self, user: UserFunction, call: Callable[[Rows], Batch]) -> None:
@@ -314,7 +302,7 @@ class _AllAtOnce(Vectorised):
         self._call = call
         self._not_finite: set[bytes] = set()  # rows with such a violation
 
-    def __call__(self, x: Rows) -> Results:
+    def __call__(self, x: Rows) -> evaluation.Results:
         self._not_finite.clear()
         results = super().__call__(x)
         for i in results.texts:
@@ -334,10 +322,10 @@ class _AllAtOnce(Vectorised):
             return values
         with suppress(TypeError, ValueError):  # as a result of the right shape would be converted
             values = np.asarray(values, np.float64)
-        return wrong_result(values[:-1] if self.constrained else values, self.outputs)
+        return evaluation.wrong_result(values[:-1] if self.constrained else values, self.outputs)
 
 
-class _RowByRow(Scalar):
+class _RowByRow(evaluation.Scalar):
     """An objective with the retries and the time limit of a user's function."""
 
     def __init__(self, user: UserFunction, call: Callable[[Rows], Any]) -> None:
@@ -347,8 +335,8 @@ class _RowByRow(Scalar):
         )  # fmt: skip
         self._user = user
 
-    def _again(self, row: Rows, attempt: Attempt) -> Attempt:
-        if attempt[1] == Status.SHAPE and self._user.detects_outputs:
+    def _again(self, row: Rows, attempt: evaluation.Attempt) -> evaluation.Attempt:
+        if attempt[1] == evaluation.Status.SHAPE and self._user.detects_outputs:
             return attempt
         return super()._again(row, attempt)
 

@@ -40,15 +40,8 @@ from paropt_hpc.metaheuristics.algorithms.box_cmaes import CHOICES, MAX_FULL
 from paropt_hpc.metaheuristics.algorithms.user_operators import is_own
 from paropt_hpc.metaheuristics.objectives.config import ObjectiveConfig
 from paropt_hpc.metaheuristics.schedules import FEW, exploration
+from paropt_hpc.metaheuristics.settings import sections
 from paropt_hpc.metaheuristics.settings.parallelism import Sizes
-from paropt_hpc.metaheuristics.settings.sections import (
-    LEAST_SQUARES,
-    AlgorithmConfig,
-    BudgetConfig,
-    IslandsConfig,
-    SearchRunConfig,
-    options_of,
-)
 from paropt_hpc.metaheuristics.space import Space
 
 _MAX_CHOICES = 2  # for each number; with more, the genetic algorithm is better
@@ -62,10 +55,10 @@ class Traits:
 
     space: Space
     objective: ObjectiveConfig
-    algorithm: AlgorithmConfig
-    islands: IslandsConfig
-    budget: BudgetConfig
-    run: SearchRunConfig
+    algorithm: sections.AlgorithmConfig
+    islands: sections.IslandsConfig
+    budget: sections.BudgetConfig
+    run: sections.SearchRunConfig
     #: those of the budget that the algorithm may spend; 0 without a limit
     evaluations: int
     #: whether least squares can fit the objective to measurements
@@ -134,7 +127,7 @@ class Traits:
 
     def has_options_of(self, name: str) -> bool:
         """Return whether an algorithm takes all given options."""
-        return self.options <= {"start", *options_of(name)}
+        return self.options <= {"start", *sections.options_of(name)}
 
     @property
     def has_own_operators(self) -> bool:
@@ -154,7 +147,7 @@ class Traits:
 
     @property
     def _counts_generations(self) -> bool:
-        return bool(self.budget.generations) or self.islands != IslandsConfig()
+        return bool(self.budget.generations) or self.islands != sections.IslandsConfig()
 
     @property
     def is_short(self) -> bool:
@@ -217,7 +210,7 @@ def _steady_members(search: Traits) -> Settings:
 
 def _front_members(search: Traits) -> Settings:
     usual = _members(search)
-    sizes = Sizes(AlgorithmConfig(name="nsga2"), search.space, search.islands.count)
+    sizes = Sizes(sections.AlgorithmConfig(name="nsga2"), search.space, search.islands.count)
     parallel = search.run.parallel or 1
     return usual | sizes.for_front(parallel, usual.get("population"), search.budget.evaluations)
 
@@ -244,7 +237,7 @@ _RULES = (
     _Rule(_AUTO, lambda s: s.needs_sampler,
           "tpe", "trainings, pruners and run.parts need a sampler"),
     _Rule(_AUTO, lambda s: s.refines and not (s.needs_generations or s.is_discrete),
-          LEAST_SQUARES, "there are measurements, and real variables"),
+          sections.LEAST_SQUARES, "there are measurements, and real variables"),
     _Rule(_AUTO, lambda s: "move" in s.options,
           "shared-sa", "there is a move"),
     _Rule(_AUTO, lambda s: s.has_own_operators and not s.has_front,
@@ -321,11 +314,11 @@ def _faster_form(name: str, search: Traits) -> Settings | None:
     rule = next((rule for rule in _rules_for(name) if rule.applies(search)), None)
     if rule is None or rule.choice is None:
         return None
-    if not search.tuning <= {"start", *options_of(rule.choice)}:
+    if not search.tuning <= {"start", *sections.options_of(rule.choice)}:
         return None
     return {"name": rule.choice, **rule.options(search)}
 
 
-def replaces_ga(algorithm: AlgorithmConfig) -> bool:
+def replaces_ga(algorithm: sections.AlgorithmConfig) -> bool:
     """Return whether an automatic choice is a faster form of ``ga``."""
     return algorithm.name == "fresh-ga" or bool(getattr(algorithm, "learn_choices", False))

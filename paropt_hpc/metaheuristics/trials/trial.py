@@ -14,13 +14,7 @@ from paropt_hpc.comm.from_mpi4py import AnyCommunicator, as_communicator
 from paropt_hpc.comm.json_values import gather_json
 from paropt_hpc.errors import CollectiveTimeout, RankFailed, StoppedError, is_on_every_rank
 from paropt_hpc.metaheuristics.history.record import Record
-from paropt_hpc.metaheuristics.objectives.evaluation import (
-    SKIPPED,
-    Objective,
-    Status,
-    cause_of,
-    checked_value,
-)
+from paropt_hpc.metaheuristics.objectives import evaluation
 from paropt_hpc.metaheuristics.objectives.evaluation_number import numbered
 from paropt_hpc.metaheuristics.objectives.extra_outputs import split_result
 from paropt_hpc.metaheuristics.objectives.timeouts import allowed_seconds
@@ -170,10 +164,10 @@ class TrialRunner:
         """Return the result of a trial on this rank; errors of its code do not end the search."""
         comm = self._communicator()
         trial = Trial(number, row, self._space.decode(row), comm, self._ask, self._send_heartbeat)
-        record = Record(number, row.copy(), [], Status.PRUNED, reports=trial.reports)
+        record = Record(number, row.copy(), [], evaluation.Status.PRUNED, reports=trial.reports)
         try:
             value, record.extras = split_result(self._objective(trial))
-            values, record.status, record.cause = checked_value(value, self._width)
+            values, record.status, record.cause = evaluation.checked_value(value, self._width)
             record.values = [] if values is None else np.ravel(values).tolist()
         except TrialPruned:
             pass
@@ -183,7 +177,7 @@ class TrialRunner:
             (failed,) = error.args
             record.status, record.cause, record.extras = failed.status, failed.cause, failed.extras
         except (Exception, SystemExit) as error:
-            record.status, record.cause = Status.RAISED, cause_of(error)
+            record.status, record.cause = evaluation.Status.RAISED, evaluation.cause_of(error)
             if not is_on_every_rank(error):
                 comm.interrupt(record.cause)  # others may wait for this rank
         return record
@@ -239,7 +233,7 @@ class _Failed(Exception):
 class _OfRows:
     """An objective of rows as one of trials."""
 
-    def __init__(self, objective: Objective) -> None:
+    def __init__(self, objective: evaluation.Objective) -> None:
         self._objective = objective
         self.seconds_allowed = allowed_seconds(objective)
 
@@ -258,9 +252,9 @@ class _OfRows:
         except (StoppedError, CollectiveTimeout):
             raise
         except (Exception, SystemExit) as error:  # of a user's own class
-            return Record(number, row, [], Status.RAISED, cause_of(error))
+            return Record(number, row, [], evaluation.Status.RAISED, evaluation.cause_of(error))
         extras = results.extras.get(0) if results.extras else None
-        if (status := results.status.item(0)) == SKIPPED:
+        if (status := results.status.item(0)) == evaluation.SKIPPED:
             raise stopped(stop_signal(), "in an evaluation", None)
         if status:
             return Record(number, row, [], status, results.texts.get(0, ""), extras=extras)
@@ -270,6 +264,6 @@ class _OfRows:
         return Record(number, row, values, extras=extras)
 
 
-def trial_objective(objective: Objective) -> TrialObjective:
+def trial_objective(objective: evaluation.Objective) -> TrialObjective:
     """Return an objective of rows as an objective for `run_trials`."""
     return _OfRows(objective)

@@ -14,15 +14,9 @@ from torch import nn
 from torch.distributed.checkpoint.stateful import Stateful
 from torch.optim import Optimizer
 
+from paropt_hpc import errors
 from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.comm import Communicator
-from paropt_hpc.errors import (
-    CollectiveTimeout,
-    DataError,
-    DivergenceError,
-    RankFailed,
-    on_every_rank,
-)
 from paropt_hpc.exchange import Exchange
 from paropt_hpc.torch.backend.work import as_torch
 from paropt_hpc.torch.connection import connect
@@ -348,8 +342,10 @@ class PeriodicSync:
         if steps is not None:
             self.steps = steps
         elif not missing_ok:
-            raise on_every_rank(
-                DataError(f"{folder} has no checkpoint; pass missing_ok=True to start without one")
+            raise errors.on_every_rank(
+                errors.DataError(
+                    f"{folder} has no checkpoint; pass missing_ok=True to start without one"
+                )
             )
         return self.steps
 
@@ -393,9 +389,9 @@ class PeriodicSync:
             self._replica.prepare(trains=trains)
             try:
                 yield
-            except (CollectiveTimeout, RankFailed) as error:
+            except (errors.CollectiveTimeout, errors.RankFailed) as error:
                 raise as_torch(error) from error
-            except DivergenceError:
+            except errors.DivergenceError:
                 self._validator.has_raised = True
                 raise
 
@@ -426,7 +422,7 @@ class PeriodicSync:
     def _check_alone(self) -> None:
         """Look for divergence where no exchange does."""
         if self._group.count == 1 and (name := self._replica.finiteness.bad_parameter()):
-            raise on_every_rank(finiteness.divergence([name]))
+            raise errors.on_every_rank(finiteness.divergence([name]))
 
 
 class CheckpointHooks(NamedTuple):

@@ -13,18 +13,7 @@ import numpy as np
 import pyarrow as pa
 from pyarrow import csv as arrow_csv
 
-from paropt_hpc._util.table_layout import (
-    MAX_LINE,
-    SPACES,
-    check_length,
-    count_names,
-    find_layout,
-    first_lines,
-    is_comment,
-    lacks_names,
-    split_lines,
-    within_limits,
-)
+from paropt_hpc._util import table_layout
 from paropt_hpc._util.text_decoding import decode, encoding_of
 from paropt_hpc.errors import DataError
 from paropt_hpc.train.data.files import existing, opened
@@ -57,18 +46,20 @@ class Delimited(Table):
         if self._encoding == "utf-8" and b"\0" in start.partition(b"\n")[0]:
             raise DataError(f"{path} is no text file; save it as CSV, Parquet or xlsx")
         self._transcodes = bool(self._encoding != "utf-8" or re.search(rb"\r[^\r\n]", start))
-        lines = first_lines(within_limits(self._lines(), path))
+        lines = table_layout.first_lines(table_layout.within_limits(self._lines(), path))
         if any("\0" in line for line in lines):
             raise DataError(f"{path} is no text file; save it as CSV, Parquet or xlsx")
         if not any(line.strip() for line in lines):
             raise DataError(f"{path} is empty")
-        layout = find_layout(lines, count_names(wanted), units=units)
+        layout = table_layout.find_layout(lines, table_layout.count_names(wanted), units=units)
         self.separator, self.units = layout.separator, layout.units
         self.row_names = layout.row_names
         self._first, self._skipped = layout.first, layout.body
         self.decimal = None if self.separator == ";" else "."
         rows = [line[:999].split() for line in lines[layout.body :][:20] if line.strip()]
-        self._numbered = lacks_names([row[0] for row in rows if row])  # rows begin with a number
+        self._numbered = table_layout.lacks_names(
+            [row[0] for row in rows if row]
+        )  # rows begin with a number
         self._words = min(map(_count_words, rows), default=0)  # of a row
         super().__init__(path, layout.header, existing(path).stat().st_size / max(map(len, lines)))
 
@@ -103,7 +94,7 @@ class Delimited(Table):
         return content
 
     def _line(self, file: Any) -> Any:
-        check_length(line := file.readline(MAX_LINE + 1), self.path)
+        table_layout.check_length(line := file.readline(table_layout.MAX_LINE + 1), self.path)
         return line
 
     def _lines(self) -> Iterator[str]:
@@ -130,7 +121,7 @@ class Delimited(Table):
         if self._open_quote(piece) is None:
             return piece
         rest = bytearray()
-        while len(rest) < MAX_LINE and (line := self._unescaped(self._line(file))):
+        while len(rest) < table_layout.MAX_LINE and (line := self._unescaped(self._line(file))):
             rest += line
             if b'"' in line and self._open_quote(b'"' + line) is None:
                 break
@@ -139,7 +130,7 @@ class Delimited(Table):
     def _unescaped(self, content: str | bytes) -> bytes:
         """Return bytes, with the quotation marks that R has escaped written as in CSV."""
         content = _bytes(content)
-        return content.replace(b'\\"', b'""') if self.separator == SPACES else content
+        return content.replace(b'\\"', b'""') if self.separator == table_layout.SPACES else content
 
     def _single_spaced(self, line: bytes) -> bytes:
         """Return a row with one space between its cells; a comment is all in the first."""
@@ -156,8 +147,8 @@ class Delimited(Table):
         words = _count_words(cells)
         if not self._numbered:  # rows begin with a name, which may be #ff0000
             named = width == len(self.names) and cells[0][-1].isalnum() and words < width - 1
-            return is_comment(line) and not named
-        if is_comment(line):
+            return table_layout.is_comment(line) and not named
+        if table_layout.is_comment(line):
             return True
         if width != len(self.names):
             return bool(_count_words(cells[:1])) or words > self._words + 1
@@ -175,7 +166,7 @@ class Delimited(Table):
     def cells(self, piece: bytes, plain: Collection[int]) -> list[Cells]:
         """Parse a piece, the fastest way that succeeds."""
         try:
-            piece, spaced = self._utf8(piece), self.separator == SPACES
+            piece, spaced = self._utf8(piece), self.separator == table_layout.SPACES
         except DataError:
             deque(self._lines(), maxlen=0)  # raises the same with the line in the whole file
             raise
@@ -215,7 +206,7 @@ class Delimited(Table):
     def _rows(self, piece: bytes) -> list[list[str]]:
         rows: list[list[str]] = []
         try:
-            found = split_lines(io.StringIO(piece.decode(), None), self.separator)
+            found = table_layout.split_lines(io.StringIO(piece.decode(), None), self.separator)
             rows.extend(row or [""] for row in found if row or self._blank_is_row)
         except csv.Error as error:
             raise RowError(len(rows), f"{error}; check its quotation marks") from None
@@ -240,7 +231,10 @@ class Delimited(Table):
         """Read the file again up to a row, and return its line."""
         if row < 0:
             return f"{self.path}, line {self._first + 1}"
-        reader, before = split_lines(islice(self._lines(), self._skipped, None), self.separator), 0
+        reader, before = (
+            table_layout.split_lines(islice(self._lines(), self._skipped, None), self.separator),
+            0,
+        )
         with suppress(csv.Error):
             for cells in reader:
                 if (row := row - bool(cells or self._blank_is_row)) < 0:
