@@ -21,7 +21,7 @@ from harness.launching import _YIELDING, launch, slowest
 from harness.results import Result, Runs, runs_parser
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.allreduce.tolerance import block_error
+from paropt_hpc.comm.allreduce.rounded_entries import block_error
 
 RTOL = 1e-4
 POWERS = 13, 14, 15, 17, 20, 23

@@ -5,7 +5,7 @@ from functools import partial
 
 import numpy as np
 
-from paropt_hpc.comm.allreduce.tolerance import BLOCK
+from paropt_hpc.comm.allreduce.rounded_entries import BLOCK
 from paropt_hpc.kernels import backend
 
 __all__ = ["BLOCK", "passes"]

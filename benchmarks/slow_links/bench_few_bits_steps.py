@@ -34,7 +34,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from paropt_hpc.exchange.low_rank import bit_budget
-from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 from paropt_hpc.exchange.low_rank.reducer import LowRankChunk
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS, Clipping, Schedule
 from paropt_hpc.exchange.quantized.quantizer import RATE, SURGE, WITH_FEEDBACK

@@ -29,7 +29,7 @@ from slow_links.methods import SIZES, WARMUP, loss_on, schedule
 from slow_links.word_model import LSTM, words
 
 from paropt_hpc.comm import Communicator, topology
-from paropt_hpc.gossip.weights import default_momentum
+from paropt_hpc.gossip.stable_weights import default_momentum
 from paropt_hpc.kernels.arrays import clip
 from paropt_hpc.train import SGD, AdamW, Averager, Gossip
 from paropt_hpc.train.optimizers import Optimizer

@@ -7,7 +7,7 @@ import numpy as np
 from paropt_hpc.comm import topology
 from paropt_hpc.gossip.hierarchical import ShardGraph
 from paropt_hpc.gossip.options import Options
-from paropt_hpc.gossip.weights import default_momentum
+from paropt_hpc.gossip.stable_weights import default_momentum
 from paropt_hpc.kernels import few_bits, gossip
 
 

@@ -214,7 +214,7 @@ void bind_lanes(py::module_& m) {
 
 // ---- endpoints -------------------------------------------------------------------------------
 
-// paropt_hpc.comm.core.dispatch_table.Entries lists the same.
+// paropt_hpc.comm.core.native_entries.Entries lists the same.
 PyMethodDef entry_table[] = {
     entry<&CollectiveCall::allreduce, 4>("allreduce", "(buffer, op, algorithm, out)"),
     entry<&CollectiveCall::iallreduce, 4>("iallreduce", "(buffer, op, algorithm, out)"),

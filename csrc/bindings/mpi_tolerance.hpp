@@ -1,5 +1,5 @@
 // The native entries of the all-reduce with a tolerance; see mpi_call.hpp. Their last argument is a
-// paropt_hpc.comm.allreduce.tolerance.Rounding.
+// paropt_hpc.comm.allreduce.rounded_entries.Rounding.
 #pragma once
 
 #include "bindings/mpi_call.hpp"

@@ -51,15 +51,16 @@ _BY_FOLDER = {
     "patience>adaptive_timeout",
     ("comm", "comm.allreduce"): "dense_reducer library_reduce>dense_reducer",
     ("comm", "comm.core"): "failures>remote_errors lanes>native_endpoint long_waits>polling "
-    "polling request transport",
+    "polling request transport>collective_base",
     ("comm", "comm.gossip"): "_neighbor_transfer>neighbor_exchange neighbor_exchange",
     ("comm", "comm.gpu"): "gpu_allreduce>staging gpu_mpi>aware_mpi",
     ("comm", "comm.network"): "cost_model emulated_link layout>node_layout pacing>emulated_link "
     "traffic",
     ("comm", "comm.transfers"): "point_to_point",
-    ("comm.allreduce", "comm.allreduce"): "library_reduce>dense_reducer",
+    ("comm.allreduce", "comm.allreduce"): "library_reduce>dense_reducer tolerance>rounded_entries",
     ("comm.core", "comm.core"): "_array_order>buffers _arrival>startup_barrier "
-    "_duplex>message_sizes _entries>dispatch_table _fragments>message_sizes _network>fabric "
+    "transport>collective_base "
+    "_duplex>message_sizes _entries>native_entries _fragments>message_sizes _network>fabric "
     "_rdma_ports>fabric _skipping>zero_skipping _spelling>mpi4py_names _tags _threads "
     "_totals>native_endpoint _watchdog agreement>remote_errors ending>finalize "
     "failures>remote_errors lanes>native_endpoint long_waits>polling",
@@ -83,7 +84,7 @@ _BY_FOLDER = {
     ("exchange.changes", "exchange.delta"): "copies>references mean>reducer noise>correlation "
     "owed>residual rule>thresholds segments>references",
     ("exchange.low_rank", "exchange.low_rank"): "_clipping>schedule exchange>shard mean>reducer "
-    "plan>bit_budget rehearsal>reducer streams>codec",
+    "operations>numpy_backend plan>bit_budget rehearsal>reducer streams>codec",
     ("exchange.nodes", "exchange.hierarchical"): "layout link_hint>layout node_sum shares>node_sum",
     ("exchange.quantized", "exchange.quantized"): "device>nccl_step for_sparse>fixed_format "
     "mean>reducer native>native_step passes>pipeline share>shard values>quantizer",
@@ -95,12 +96,13 @@ _BY_FOLDER = {
     "levels>density_control log>send_log mean>reducer phases>adaptive sender "
     "settings>density_control",
     ("exchange.top_k", "exchange.low_rank"): "_clipping>schedule codec exchange>shard matrices "
-    "mean>reducer operations plan>bit_budget rehearsal>reducer schedule streams>codec",
+    "mean>reducer operations>numpy_backend plan>bit_budget rehearsal>reducer schedule "
+    "streams>codec",
     ("experiments", "cli"): "_jobs>submit_training",
     ("experiments", "experiments"): "_generations>pinned_defaults charts>report_pages "
     "pages>report_pages verdicts>diagnosis",
     ("gossip", "gossip"): "aligned>padding by_nodes>hierarchical choice>factory on_device>gpu "
-    "plain>dense public_copies>quantized uncompressed>dense",
+    "plain>dense public_copies>quantized uncompressed>dense weights>stable_weights",
     ("gossip", "gossip.checks"): "block_watch>shared_blocks exact_watch>exact_diffusion_drift "
     "steps>step_counts",
     ("gossip", "gossip.tracked"): "leader_sum>monitor",
@@ -178,7 +180,7 @@ _BY_FOLDER = {
     ("torch.periodic_sync", "torch.periodic_sync"): "averaging>schemes edits>parameter_edits "
     "flush>final_residuals managed>framework_sync meter>report passes>kernel_calls "
     "restarts>reloaded_weights scheme>schemes staging>kernel_calls steps>step_hooks "
-    "streaming>schemes vectors>outer_optimizer",
+    "replica>model_tensors streaming>schemes tensors>tensor_consistency vectors>outer_optimizer",
     ("torch.periodic_sync.device", "torch.periodic_sync.device"): "bus>transfers",
     ("torch.periodic_sync.guards", "torch.periodic_sync.checks"): "finiteness "
     "hidden_ddp>hidden_traffic remedies>watchdog sketch traffic>hidden_traffic watchdog",

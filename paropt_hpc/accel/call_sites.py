@@ -85,7 +85,7 @@ class RoundedSites:
         if self.only and not self._matches_on_all_ranks(comm):
             return False
         if is_naming and (site := call_site()) not in self._named:
-            from paropt_hpc.comm.allreduce.tolerance import is_rounded
+            from paropt_hpc.comm.allreduce.rounded_entries import is_rounded
 
             if is_rounded(vector.size, vector.dtype, comm.shape.nodes, self.rtol):
                 self._named.add(site)

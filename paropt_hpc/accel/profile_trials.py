@@ -20,7 +20,7 @@ from mpi4py import MPI
 
 from paropt_hpc.accel.profile_records import TRIED_RTOL, Kind, Times, Volume
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.allreduce.tolerance import BLOCK, is_rounded
+from paropt_hpc.comm.allreduce.rounded_entries import BLOCK, is_rounded
 from paropt_hpc.comm.core.zero_skipping import ZeroSkipping
 
 Spelling = Literal["buffer", "array", "tensor"]

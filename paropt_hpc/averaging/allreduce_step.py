@@ -22,7 +22,7 @@ from paropt_hpc.averaging.checks.compression import CompressionMonitor, check_wi
 from paropt_hpc.averaging.checks.unused_options import SAVES_NOTHING, note_idle
 from paropt_hpc.averaging.wrappers import WithChecks
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.allreduce import tolerance
+from paropt_hpc.comm.allreduce import rounded_entries
 from paropt_hpc.compress.whole import why_whole
 from paropt_hpc.exchange import reducer
 from paropt_hpc.kernels.arrays import Array
@@ -309,11 +309,11 @@ class WithinTolerance(AllreduceStep):
         super().start(packing, arrays, specs)
         self.why_exact = reason
         if reason == _NO_MODULE:
-            tolerance.warn_of_missing_module(comm.transport)
+            rounded_entries.warn_of_missing_module(comm.transport)
         if reason:
             return
-        runs = tolerance.runs_of(_places(packing), packing.dtype.itemsize)
-        rounding = tolerance.rounding_of(comm.transport, self._rtol, runs)
+        runs = rounded_entries.runs_of(_places(packing), packing.dtype.itemsize)
+        rounding = rounded_entries.rounding_of(comm.transport, self._rtol, runs)
         assert rounding is not None
         step = mean_on_host if packing.is_on_host else mean_through_host
         self._guarded.restart(reducer.ExactReducer(comm, partial(step, comm, rounding)))
@@ -332,8 +332,8 @@ def why_exact(comm: Communicator, packing: Packing, rtol: float) -> str:
         return "floats of 16 bits are not rounded"
     itemsize = packing.dtype.itemsize
     sizes = (end - begin for begin, end in _places(packing))
-    count = sum(size for size in sizes if size * itemsize > tolerance.SHORT_TAIL)
-    if reason := tolerance.why_exact(count, packing.dtype, comm.shape.nodes, rtol):
+    count = sum(size for size in sizes if size * itemsize > rounded_entries.SHORT_TAIL)
+    if reason := rounded_entries.why_exact(count, packing.dtype, comm.shape.nodes, rtol):
         return reason
     return "" if comm.transport.lane and native_module() else _NO_MODULE
 

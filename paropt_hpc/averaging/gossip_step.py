@@ -69,7 +69,7 @@ class GossipStep:
         from paropt_hpc.gossip.checks.step_counts import StepCounter
         from paropt_hpc.gossip.mixer import Mixer
         from paropt_hpc.gossip.options import check_topology, warn_once
-        from paropt_hpc.gossip.weights import default_momentum
+        from paropt_hpc.gossip.stable_weights import default_momentum
 
         topology, bits, overlap, momentum, hierarchical, exact, *_ = given
         check_topology(topology, comm, hierarchical)

@@ -7,7 +7,7 @@ from paropt_hpc.averaging.allreduce_step import AllreduceStep
 from paropt_hpc.averaging.gossip_step import GossipStep
 from paropt_hpc.averaging.methods import METHODS, Given, fixes_top_k, without_method
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.allreduce.tolerance import checked_rtol
+from paropt_hpc.comm.allreduce.rounded_entries import checked_rtol
 from paropt_hpc.errors import ConfigError
 
 # A default that differs from a False that a caller has given.

@@ -1,7 +1,7 @@
 """The collectives of a communicator on arrays.
 
 They behave like those of MPI with the same names, and check their arguments before anything is
-sent. All of them use :mod:`paropt_hpc.comm.core.transport`;
+sent. All of them use :mod:`paropt_hpc.comm.core.collective_base`;
 :mod:`paropt_hpc.comm.allreduce.dense_reducer` implements the dense all-reduces.
 """
 
@@ -17,12 +17,12 @@ from numpy.typing import NDArray
 from paropt_hpc._util.integers import as_int, whole_numbers
 from paropt_hpc._util.pickle_hooks import renamed_attributes
 from paropt_hpc.comm.allreduce.dense_reducer import DenseReducer
-from paropt_hpc.comm.allreduce.tolerance import checked_rtol, rounding_for
+from paropt_hpc.comm.allreduce.rounded_entries import checked_rtol, rounding_for
 from paropt_hpc.comm.core.buffers import DTYPES
-from paropt_hpc.comm.core.dispatch_table import Entry
+from paropt_hpc.comm.core.collective_base import Transport
 from paropt_hpc.comm.core.mpi4py_names import op_name, with_usage_hint
+from paropt_hpc.comm.core.native_entries import Entry
 from paropt_hpc.comm.core.request import Request
-from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.gossip import neighbor_exchange
 from paropt_hpc.comm.messages import Messages
 from paropt_hpc.comm.network.cost_model import Choice, Shape

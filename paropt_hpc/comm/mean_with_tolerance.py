@@ -4,7 +4,7 @@ from functools import partial
 
 import numpy as np
 
-from paropt_hpc.comm.allreduce.tolerance import BLOCK, Rounding, Runs
+from paropt_hpc.comm.allreduce.rounded_entries import BLOCK, Rounding, Runs
 from paropt_hpc.comm.communicator import Communicator
 from paropt_hpc.comm.gpu import collectives
 from paropt_hpc.kernels.array_list import Vector, on_vector

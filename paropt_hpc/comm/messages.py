@@ -14,10 +14,10 @@ from paropt_hpc._util.integers import as_int
 from paropt_hpc._util.pickle_hooks import renamed_attributes
 from paropt_hpc.comm.core import remote_errors
 from paropt_hpc.comm.core.buffers import as_bytes
-from paropt_hpc.comm.core.dispatch_table import NO_ENTRIES, Entries
+from paropt_hpc.comm.core.collective_base import Transport
 from paropt_hpc.comm.core.mpi4py_names import with_usage_hint
+from paropt_hpc.comm.core.native_entries import NO_ENTRIES, Entries
 from paropt_hpc.comm.core.request import ReceiveRequest, Request
-from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.gossip import neighbor_exchange
 from paropt_hpc.comm.gossip.neighbor_exchange import NeighborMessage, as_message
 from paropt_hpc.comm.topology import PushTopology, Topology

@@ -18,11 +18,11 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm.allreduce.ring_allreduce import run_reference, segment_length
 from paropt_hpc.comm.core.buffers import grown
-from paropt_hpc.comm.core.dispatch_table import Entries, Entry
+from paropt_hpc.comm.core.collective_base import Transport
 from paropt_hpc.comm.core.native_endpoint import abandoned
+from paropt_hpc.comm.core.native_entries import Entries, Entry
 from paropt_hpc.comm.core.polling import drive_mpi
 from paropt_hpc.comm.core.tags import Tag
-from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.gpu_context import in_gpu_context
 
 if TYPE_CHECKING:

@@ -7,10 +7,10 @@ from itertools import pairwise, zip_longest
 from typing import Any, TypeVar, cast
 
 from paropt_hpc.comm.communicator import Communicator
+from paropt_hpc.comm.core.collective_base import GIVEN_UP, before_sending
 from paropt_hpc.comm.core.native_endpoint import abandoned
 from paropt_hpc.comm.core.polling import poll
 from paropt_hpc.comm.core.tags import Tag
-from paropt_hpc.comm.core.transport import GIVEN_UP, before_sending
 from paropt_hpc.errors import ConfigError, on_every_rank
 
 _PATIENCE = 2.0  # seconds

@@ -17,7 +17,7 @@ from paropt_hpc.comm.network.cost_model import CostModel, Shape, stored_table
 from paropt_hpc.compress import TopK
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import Sparse
-from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 from paropt_hpc.exchange.low_rank.reducer import dry_run
 from paropt_hpc.kernels import few_bits
 from paropt_hpc.train import Config, Trainer

@@ -23,12 +23,7 @@ from paropt_hpc.runs.file_errors import exists, listing, read_if_exists
 from paropt_hpc.runs.files import writing_into
 from paropt_hpc.runs.formats import Format
 from paropt_hpc.settings import is_set, with_setting
-from paropt_hpc.train.config import (
-    DEFAULTS_FILE,
-    Config,
-    load_begun,
-    load_config,
-)
+from paropt_hpc.train.config import DEFAULTS_FILE, Config, load_begun, load_config
 
 FIXED, CURRENT = 1, 5
 RECORD = "generation of defaults"

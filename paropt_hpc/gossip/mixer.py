@@ -14,7 +14,7 @@ Params: TypeAlias = Array
 
 
 class Rule(NamedTuple):
-    """The constants of a step; `paropt_hpc.gossip.weights` explains them."""
+    """The constants of a step; `paropt_hpc.gossip.stable_weights` explains them."""
 
     gain: float
     share: float

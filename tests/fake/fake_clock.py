@@ -5,7 +5,7 @@ from numbers import Real
 
 from paropt_hpc.comm import mailbox
 from paropt_hpc.comm.allreduce import dense_reducer
-from paropt_hpc.comm.core import transport
+from paropt_hpc.comm.core import collective_base
 from paropt_hpc.comm.network import emulated_link
 
 
@@ -58,4 +58,6 @@ def link_clock(monkeypatch):
     """Return the clock of the emulated links that this rank creates from now on."""
     # The link that the process shares may be reserved until a time of the real clock.
     monkeypatch.setattr(emulated_link, "_link_of_process", emulated_link.EmulatedLink)
-    return FakeClock(monkeypatch, dense_reducer, emulated_link, mailbox, emulated_link, transport)
+    return FakeClock(
+        monkeypatch, dense_reducer, emulated_link, mailbox, emulated_link, collective_base
+    )

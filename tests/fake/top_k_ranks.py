@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 
 from paropt_hpc.exchange.low_rank import bit_budget
-from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 from paropt_hpc.exchange.low_rank.reducer import LowRankChunk
 from paropt_hpc.exchange.low_rank.schedule import Schedule
 from paropt_hpc.kernels.backend import native_module

@@ -8,7 +8,7 @@ from fake_clock import known_times, link_clock
 
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.core import transport
+from paropt_hpc.comm.core import collective_base
 from paropt_hpc.comm.network import traffic
 from paropt_hpc.comm.transfers import point_to_point
 from paropt_hpc.comm.transfers.point_to_point import Message
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.ranks(2, only=True)
 
 @pytest.fixture
 def clock(monkeypatch):
-    modules = monitor, native_step, pipeline, point_to_point, traffic, transport
+    modules = monitor, native_step, pipeline, point_to_point, traffic, collective_base
     return known_times(monkeypatch, *modules)
 
 

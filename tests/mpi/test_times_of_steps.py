@@ -15,7 +15,7 @@ from paropt_hpc.averaging import call_times, timeline
 from paropt_hpc.averaging.report import gathering
 from paropt_hpc.comm import Communicator, clock_offsets
 from paropt_hpc.comm.allreduce import dense_reducer
-from paropt_hpc.comm.core import transport
+from paropt_hpc.comm.core import collective_base
 from paropt_hpc.comm.mailbox import Mailbox
 from paropt_hpc.comm.network import traffic
 from paropt_hpc.comm.transfers import point_to_point
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.ranks(2, only=True)
 
 @pytest.fixture
 def clock(monkeypatch):
-    collectives = clock_offsets, dense_reducer, point_to_point, traffic, transport
+    collectives = clock_offsets, dense_reducer, point_to_point, traffic, collective_base
     loops = async_gossip, gathering, step_metrics, parameter_server, call_times, step
     return known_times(monkeypatch, *collectives, *loops)
 

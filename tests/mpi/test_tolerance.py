@@ -12,7 +12,7 @@ from tolerance_cases import BLOCK, KINDS, broken_rules, rows_of
 
 from paropt_hpc import _native
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.allreduce.tolerance import MIN_PER_NODE
+from paropt_hpc.comm.allreduce.rounded_entries import MIN_PER_NODE
 from paropt_hpc.comm.core import native
 from paropt_hpc.comm.core.native_endpoint import Lane
 from paropt_hpc.errors import CollectiveMismatch, CollectiveTimeout

@@ -10,11 +10,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm.allreduce.ring_allreduce import OPS, check_op, ring_volume
-from paropt_hpc.comm.allreduce.tolerance import Rounding, latencies_of, rounding_for
+from paropt_hpc.comm.allreduce.rounded_entries import Rounding, latencies_of, rounding_for
 from paropt_hpc.comm.core import buffers
+from paropt_hpc.comm.core.collective_base import GIVEN_UP, Transport
 from paropt_hpc.comm.core.request import Request
 from paropt_hpc.comm.core.threads import in_this_float_mode
-from paropt_hpc.comm.core.transport import GIVEN_UP, Transport
 from paropt_hpc.comm.core.watchdog import blocking
 from paropt_hpc.comm.network.cost_model import Choice
 from paropt_hpc.comm.network.emulated_link import WorkerThread, sleep_until

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 
 from paropt_hpc._util.stopwatch import Stopwatch
+from paropt_hpc.comm.core.collective_base import Transport
 from paropt_hpc.comm.core.finalize import abort
-from paropt_hpc.comm.core.transport import Transport
 
 _INTERVAL = 0.1  # seconds between two looks at the deadlines
 _ABORT_SECONDS = 3.0

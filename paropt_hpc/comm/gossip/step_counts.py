@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from paropt_hpc.comm.core.collective_base import Transport
 from paropt_hpc.comm.core.tags import Tag
-from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.errors import CollectiveMismatch, RankFailed
 
 _log = logging.getLogger(__name__)

@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm.allreduce.ring_allreduce import check_op, ring_volume
 from paropt_hpc.comm.core.buffers import FLOATS, numbers_on_gpu, pair_on_gpu
+from paropt_hpc.comm.core.collective_base import Transport
 from paropt_hpc.comm.core.tags import Tag
-from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.gpu import sums
 from paropt_hpc.comm.gpu.route_choice import Routes, agreed_route, connect, local_route, nccl_mode
 from paropt_hpc.comm.gpu.routes import AwareMpi, Route, bytes_of

@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc.comm.core.collective_base import Transport
 from paropt_hpc.comm.core.tags import Tag
-from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.gpu import nccl_communicators, routes
 from paropt_hpc.comm.transfers.point_to_point import Message, post
 from paropt_hpc.errors import ParoptError

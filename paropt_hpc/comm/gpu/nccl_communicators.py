@@ -26,8 +26,8 @@ from typing import Any
 
 import numpy as np
 
+from paropt_hpc.comm.core.collective_base import Transport
 from paropt_hpc.comm.core.tags import Tag
-from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.core.watchdog import creation_seconds, deadline
 from paropt_hpc.comm.transfers.point_to_point import post
 from paropt_hpc.errors import ConfigError, install_hint, on_every_rank

@@ -8,7 +8,7 @@ import os
 from functools import cache
 from typing import Any
 
-from paropt_hpc.comm.core.transport import Transport
+from paropt_hpc.comm.core.collective_base import Transport
 from paropt_hpc.comm.gpu.aware_mpi import through_mpi
 from paropt_hpc.comm.gpu.nccl import VARIABLE, Nccl
 from paropt_hpc.comm.gpu.nccl_communicators import gpu_name, without_garbage_collection

@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc.comm.core.collective_base import Transport
 from paropt_hpc.comm.core.tags import Tag
-from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.gpu_context import find_driver, lend
 from paropt_hpc.comm.transfers.point_to_point import Message, post
 from paropt_hpc.errors import CollectiveMismatch, on_every_rank

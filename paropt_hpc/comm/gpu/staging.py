@@ -25,7 +25,7 @@ from paropt_hpc.comm.gpu.routes import AwareMpi
 from paropt_hpc.kernels import device
 
 if TYPE_CHECKING:
-    from paropt_hpc.comm.core.transport import Transport
+    from paropt_hpc.comm.core.collective_base import Transport
 
 
 STAGE_BYTES = 4 << 20

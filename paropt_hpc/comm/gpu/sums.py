@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from paropt_hpc.comm.allreduce.ring_allreduce import chunk_begin, ring_volume
-from paropt_hpc.comm.core.transport import Transport
+from paropt_hpc.comm.core.collective_base import Transport
 from paropt_hpc.comm.gpu.nccl import Nccl
 from paropt_hpc.comm.gpu.route_choice import connect
 from paropt_hpc.comm.gpu.routes import ALIGNMENT, Route, aligned, span_of

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc._util.integers import as_int
 from paropt_hpc.comm.core.buffers import as_bytes, host_array, in_c_order, in_memory_order
-from paropt_hpc.comm.core.transport import Transport
+from paropt_hpc.comm.core.collective_base import Transport
 from paropt_hpc.errors import CollectiveMismatch, on_every_rank
 
 Bytes = NDArray[np.uint8]

@@ -15,10 +15,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm.core.buffers import as_bytes
+from paropt_hpc.comm.core.collective_base import Transport
 from paropt_hpc.comm.core.polling import Background
 from paropt_hpc.comm.core.request import ReceiveRequest, Request
 from paropt_hpc.comm.core.tags import Tag, last_tag
-from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.network.emulated_link import DelayedSend, send_in_this_thread, send_over
 
 Addressed = Sequence[tuple[int, NDArray[np.uint8]]]  # ranks and buffers

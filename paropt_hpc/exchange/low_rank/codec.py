@@ -17,7 +17,7 @@ import numpy as np
 
 from paropt_hpc.exchange.low_rank import bit_budget
 from paropt_hpc.exchange.low_rank.matrices import Matrices
-from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 from paropt_hpc.exchange.reduce_scatter import cut
 from paropt_hpc.kernels import backend, few_bits
 from paropt_hpc.kernels.arrays import Array

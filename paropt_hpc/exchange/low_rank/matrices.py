@@ -10,7 +10,7 @@ from functools import reduce
 import numpy as np
 
 from paropt_hpc.exchange.low_rank.bit_budget import RANGE_FLAGS, Stack
-from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.subspace import random_basis
 

@@ -11,7 +11,7 @@ from paropt_hpc.exchange import reduce_scatter
 from paropt_hpc.exchange.low_rank import bit_budget
 from paropt_hpc.exchange.low_rank.bit_budget import Layout
 from paropt_hpc.exchange.low_rank.codec import Codec, Format, Messages
-from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 from paropt_hpc.exchange.low_rank.schedule import SUBSPACE_RATE, Schedule, Step
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.block_sync import Code

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from paropt_hpc.exchange.low_rank.bit_budget import DENSE, Layout, code_for
-from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.block_sync import Code
 

@@ -9,7 +9,7 @@ import numpy as np
 from paropt_hpc.exchange.hierarchical.layout import Nodes
 from paropt_hpc.exchange.hierarchical.node_sum import on_host
 from paropt_hpc.exchange.low_rank import bit_budget
-from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 from paropt_hpc.exchange.low_rank.reducer import LowRankChunk
 from paropt_hpc.exchange.low_rank.schedule import Clipping, Schedule
 from paropt_hpc.exchange.reduce_scatter import Peers

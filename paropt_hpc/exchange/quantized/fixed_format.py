@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.core.transport import before_sending
+from paropt_hpc.comm.core.collective_base import before_sending
 from paropt_hpc.compress import Quantize
 from paropt_hpc.compress.arithmetic import add, scale
 from paropt_hpc.exchange.reduce_scatter import Combined, cut, ranges_of, reduce_at_owners

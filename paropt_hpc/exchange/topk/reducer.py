@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.core.transport import before_sending
+from paropt_hpc.comm.core.collective_base import before_sending
 from paropt_hpc.comm.intra_node import nodes_of
 from paropt_hpc.compress import TopK, Whole, why_whole
 from paropt_hpc.errors import MessageError, on_every_rank

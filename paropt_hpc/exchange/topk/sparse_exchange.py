@@ -11,8 +11,8 @@ from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc._util.pickle_hooks import added_attributes, renamed_attributes
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.core.buffers import host_array
+from paropt_hpc.comm.core.collective_base import before_sending
 from paropt_hpc.comm.core.mpi4py_names import op_name
-from paropt_hpc.comm.core.transport import before_sending
 from paropt_hpc.comm.from_mpi4py import AnyCommunicator, as_communicator
 from paropt_hpc.comm.rank_errors import in_step, note_earlier_message
 from paropt_hpc.compress import (

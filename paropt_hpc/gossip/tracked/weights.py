@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.gossip.mixer import Graph
-from paropt_hpc.gossip.weights import MOMENTUM_DAMPING, distances, eigenvalues
+from paropt_hpc.gossip.stable_weights import MOMENTUM_DAMPING, distances, eigenvalues
 
 MOMENTUM = 0.7  # of the move toward the neighbors' parameters
 LATE_SHARE = 0.3  # of the gain, if the messages are a step old; more would oscillate

@@ -46,10 +46,7 @@ from paropt_hpc.metaheuristics.settings.variables import (
     guess_row,
     mean_rows,
 )
-from paropt_hpc.metaheuristics.space import (
-    Rows,
-    Space,
-)
+from paropt_hpc.metaheuristics.space import Rows, Space
 from paropt_hpc.runs.file_errors import exists, read_if_exists
 from paropt_hpc.runs.memory_check import check_memory
 from paropt_hpc.runs.run_folder import has_earlier_rules

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from paropt_hpc._util.tensors import as_array, byte_counts
-from paropt_hpc.comm.core.transport import Transport
+from paropt_hpc.comm.core.collective_base import Transport
 
 # Keyed by hash, which is faster to get than the member of torch's enumeration.
 OPERATIONS = {

@@ -25,7 +25,7 @@ from torch.futures import Future
 
 from paropt_hpc._util.affinity import unpin
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.core.dispatch_table import NO_ENTRIES
+from paropt_hpc.comm.core.native_entries import NO_ENTRIES
 from paropt_hpc.comm.core.polling import poll
 from paropt_hpc.comm.core.threads import in_this_float_mode
 from paropt_hpc.comm.gpu_context import in_this_gpu_context

@@ -12,7 +12,7 @@ from paropt_hpc.comm.zero_estimate import Sample, sent_share
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.choose_bits import EXACTING_STEPS, MUON_STEPS, STEPS, WHOLE, Costs
 from paropt_hpc.exchange.low_rank import bit_budget
-from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 from paropt_hpc.exchange.low_rank.schedule import Schedule
 from paropt_hpc.exchange.quantized.quantizer import Passes, UncheckedPasses
 from paropt_hpc.torch.backend.process_group import ParoptProcessGroup

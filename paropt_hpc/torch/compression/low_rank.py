@@ -9,7 +9,7 @@ from torch import Tensor
 
 from paropt_hpc.exchange.choose_bits import STEPS, overhead
 from paropt_hpc.exchange.low_rank import bit_budget
-from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 from paropt_hpc.exchange.low_rank.reducer import LowRankChunk, is_shared
 from paropt_hpc.exchange.low_rank.schedule import Clipping, Schedule
 from paropt_hpc.kernels.few_bits import padded

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from paropt_hpc.exchange.low_rank.bit_budget import Stack
-from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 from paropt_hpc.exchange.quantized.quantizer import Passes
 from paropt_hpc.kernels.block_sync import Code
 from paropt_hpc.kernels.reference import few_bits as rule

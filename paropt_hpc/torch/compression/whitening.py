@@ -27,7 +27,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.subspace import random_basis
 from paropt_hpc.torch.compression import optimizer_hooks

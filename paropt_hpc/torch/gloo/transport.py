@@ -13,8 +13,8 @@ import torch
 from numpy.typing import NDArray
 
 from paropt_hpc.comm.adaptive_timeout import HOW_TO_WAIT
+from paropt_hpc.comm.core.collective_base import Transport
 from paropt_hpc.comm.core.native_endpoint import LaneOptions
-from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.network.cost_model import Shape
 from paropt_hpc.comm.python_endpoint import PythonEndpoint
 from paropt_hpc.errors import CollectiveTimeout, RankFailed

@@ -24,8 +24,8 @@ from paropt_hpc.torch.optimizers import parameters_of
 from paropt_hpc.torch.periodic_sync import PeriodicSync, Report
 from paropt_hpc.torch.periodic_sync.checks.watchdog import ErrorHints, Watchdog
 from paropt_hpc.torch.periodic_sync.framework_sync import ManagedSync
+from paropt_hpc.torch.periodic_sync.model_tensors import Models
 from paropt_hpc.torch.periodic_sync.parameter_edits import UnpicklesAsNothing
-from paropt_hpc.torch.periodic_sync.replica import Models
 from paropt_hpc.torch.periodic_sync.state.folder import discard
 
 _log = logging.getLogger(__name__)

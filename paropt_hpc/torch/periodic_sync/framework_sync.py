@@ -24,14 +24,14 @@ from torch.utils._pytree import tree_leaves
 from paropt_hpc._util.nested import converted
 from paropt_hpc.torch.periodic_sync.checks.watchdog import ErrorHints
 from paropt_hpc.torch.periodic_sync.collective import Flag
-from paropt_hpc.torch.periodic_sync.replica import Replica
+from paropt_hpc.torch.periodic_sync.model_tensors import Replica
 from paropt_hpc.torch.periodic_sync.settings import DENSITY
 from paropt_hpc.torch.periodic_sync.state import resuming
 from paropt_hpc.torch.periodic_sync.state.folder import RecordFolder
 from paropt_hpc.torch.periodic_sync.state.model import named_parameters
 from paropt_hpc.torch.periodic_sync.state.record import Record, Records, Saved
 from paropt_hpc.torch.periodic_sync.sync import PeriodicSync
-from paropt_hpc.torch.periodic_sync.tensors import checksums, local
+from paropt_hpc.torch.periodic_sync.tensor_consistency import checksums, local
 from paropt_hpc.train.compression_delay import MAX_WAIT_LOCAL, describe_waiting
 
 

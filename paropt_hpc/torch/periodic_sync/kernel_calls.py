@@ -21,7 +21,7 @@ from paropt_hpc.kernels.block_sync import Arrays, CheckedArrays, Code, Rates
 from paropt_hpc.torch.block_topk_codec import blocks
 from paropt_hpc.torch.periodic_sync.device import transfers
 from paropt_hpc.torch.periodic_sync.fragments import Segment
-from paropt_hpc.torch.periodic_sync.tensors import local
+from paropt_hpc.torch.periodic_sync.tensor_consistency import local
 
 Bytes = NDArray[np.uint8]
 Places = dict[Segment, slice]  # the bytes of each segment in a message

@@ -30,7 +30,7 @@ from paropt_hpc.torch.periodic_sync.device import transfers
 from paropt_hpc.torch.periodic_sync.fragments import Extent, Segment, cut
 from paropt_hpc.torch.periodic_sync.kernel_calls import Bytes, Places, Visit, staged
 from paropt_hpc.torch.periodic_sync.settings import Settings
-from paropt_hpc.torch.periodic_sync.tensors import local
+from paropt_hpc.torch.periodic_sync.tensor_consistency import local
 
 ALIGNMENT = 64  # bytes
 

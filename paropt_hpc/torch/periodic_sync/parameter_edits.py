@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from paropt_hpc.torch import private_api
 from paropt_hpc.torch.periodic_sync.device import transfers
-from paropt_hpc.torch.periodic_sync.tensors import address, local
+from paropt_hpc.torch.periodic_sync.tensor_consistency import address, local
 
 _SAMPLE = 64  # entries of a tensor
 _JUMP = 0.25  # of the mean magnitude of a tensor; clipping after a step changes less

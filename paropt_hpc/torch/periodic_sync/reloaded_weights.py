@@ -13,7 +13,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.json_values import gather_json
 from paropt_hpc.torch.periodic_sync.collective import PendingCollective
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
-from paropt_hpc.torch.periodic_sync.tensors import checksum, copy_from, digest, local
+from paropt_hpc.torch.periodic_sync.tensor_consistency import checksum, copy_from, digest, local
 
 
 class Restarts:

@@ -16,9 +16,9 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.torch.comm_thread import shared
 from paropt_hpc.torch.connection import connect
-from paropt_hpc.torch.periodic_sync import tensors
+from paropt_hpc.torch.periodic_sync import tensor_consistency
+from paropt_hpc.torch.periodic_sync.model_tensors import Replica
 from paropt_hpc.torch.periodic_sync.parameter_edits import Sample
-from paropt_hpc.torch.periodic_sync.replica import Replica
 
 FOLLOWER = -1
 """The role of a rank that copies the first of its group; that of any other is its shard."""
@@ -66,7 +66,7 @@ class ReplicaGroup:
         """Raise ConfigError if the ranks of a group under DDP have trained apart."""
         if self.comm.size == 1 or self._replica.sharded:
             return
-        if len(set(self.comm.gather_scalars(tensors.checksum(self._sample.take())))) > 1:
+        if len(set(self.comm.gather_scalars(tensor_consistency.checksum(self._sample.take())))) > 1:
             raise ConfigError(
                 "the ranks of one DistributedDataParallel have different parameters; run the last "
                 "backward pass of a step outside no_sync(), and load weights on all of them"
@@ -80,12 +80,14 @@ class ReplicaGroup:
             self.comm.broadcast(mask)
             send = functools.partial(dist.broadcast, group=self._replica.group, group_src=0)
             changed = [params[number] for number in np.flatnonzero(mask)]
-            tensors.broadcast(changed, send, params[0].device, is_root=self.comm.rank == 0)
+            tensor_consistency.broadcast(
+                changed, send, params[0].device, is_root=self.comm.rank == 0
+            )
 
     def equalize(self, named: Mapping[str, Tensor]) -> None:
         """Copy the tensors that are not sharded from the first rank of the group."""
         whole = {name: tensor for name, tensor in named.items() if not isinstance(tensor, DTensor)}
-        tensors.equalize(self.comm, whole, self._replica.caches())
+        tensor_consistency.equalize(self.comm, whole, self._replica.caches())
 
 
 def _check_groups(

@@ -13,13 +13,13 @@ from paropt_hpc.torch.periodic_sync.checks import finiteness
 from paropt_hpc.torch.periodic_sync.checks.master_weights import MasterWeights
 from paropt_hpc.torch.periodic_sync.checks.sketch import Sketch
 from paropt_hpc.torch.periodic_sync.collective import Flag, Header, PendingCollective
+from paropt_hpc.torch.periodic_sync.model_tensors import Replica
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
 from paropt_hpc.torch.periodic_sync.parameter_edits import Edits
 from paropt_hpc.torch.periodic_sync.reloaded_weights import Restarts
-from paropt_hpc.torch.periodic_sync.replica import Replica
 from paropt_hpc.torch.periodic_sync.report import Meter
 from paropt_hpc.torch.periodic_sync.schemes import Scheme
-from paropt_hpc.torch.periodic_sync.tensors import digest, equalize
+from paropt_hpc.torch.periodic_sync.tensor_consistency import digest, equalize
 from paropt_hpc.train.compression_delay import MAX_WAIT_LOCAL
 
 _log = logging.getLogger(__name__)

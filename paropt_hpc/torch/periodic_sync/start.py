@@ -12,14 +12,14 @@ from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.runs import check_agreement
 from paropt_hpc.torch.optimizers import innermost
 from paropt_hpc.torch.periodic_sync.device.transfers import HOST
+from paropt_hpc.torch.periodic_sync.model_tensors import Replica
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
-from paropt_hpc.torch.periodic_sync.replica import Replica
 from paropt_hpc.torch.periodic_sync.replica_group import ReplicaGroup
 from paropt_hpc.torch.periodic_sync.report import Meter, first_line
 from paropt_hpc.torch.periodic_sync.rounds import Rounds
 from paropt_hpc.torch.periodic_sync.schemes import Averaging, Streaming
 from paropt_hpc.torch.periodic_sync.settings import Arguments
-from paropt_hpc.torch.periodic_sync.tensors import digest, equalize, local
+from paropt_hpc.torch.periodic_sync.tensor_consistency import digest, equalize, local
 from paropt_hpc.train.compression_delay import describe_waiting
 from paropt_hpc.train.strategies.outer_step import check_exchange
 

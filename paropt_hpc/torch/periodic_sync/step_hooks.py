@@ -15,7 +15,7 @@ from paropt_hpc.torch.optimizers import innermost, parameters_of
 from paropt_hpc.torch.periodic_sync.checks.watchdog import Watchdog
 from paropt_hpc.torch.periodic_sync.parameter_edits import UnpicklesAsNothing
 from paropt_hpc.torch.periodic_sync.rounds import Rounds
-from paropt_hpc.torch.periodic_sync.tensors import is_capturing
+from paropt_hpc.torch.periodic_sync.tensor_consistency import is_capturing
 
 # An optimizer reports to its latest watcher only, and does not keep it alive.
 _watchers = weakref.WeakKeyDictionary[Optimizer, "weakref.ref[StepHooks]"]()

@@ -24,7 +24,7 @@ from paropt_hpc.torch.periodic_sync.checks import finiteness
 from paropt_hpc.torch.periodic_sync.checks.hidden_traffic import HiddenDDP, HiddenTraffic
 from paropt_hpc.torch.periodic_sync.checks.watchdog import ErrorHints, Watchdog
 from paropt_hpc.torch.periodic_sync.collective import Flag
-from paropt_hpc.torch.periodic_sync.replica import Models, Replica
+from paropt_hpc.torch.periodic_sync.model_tensors import Models, Replica
 from paropt_hpc.torch.periodic_sync.report import Report
 from paropt_hpc.torch.periodic_sync.settings import DENSITY, VALUES, Arguments
 from paropt_hpc.torch.periodic_sync.start import ddp_bytes, start

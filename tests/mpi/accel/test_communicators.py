@@ -15,7 +15,7 @@ from mpi4py import MPI
 
 from paropt_hpc.accel import Intracomm, buffers, communicators
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.core.transport import Transport
+from paropt_hpc.comm.core.collective_base import Transport
 from paropt_hpc.errors import ConfigError
 
 pytestmark = [

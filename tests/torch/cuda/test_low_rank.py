@@ -10,7 +10,7 @@ from top_k_ranks import MODELS, Ranks, assert_same_bits, layout_of, training
 from paropt_hpc.errors import MessageError
 from paropt_hpc.exchange.low_rank.bit_budget import DENSE, Layout, Stack
 from paropt_hpc.exchange.low_rank.codec import Codec
-from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 
 pytestmark = pytest.mark.filterwarnings("ignore:invalid value", "ignore:overflow")
 

@@ -14,7 +14,7 @@ from top_k_ranks import Peer
 from torch import nn
 from tracked_streams import Streams
 
-from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 from paropt_hpc.exchange.low_rank.reducer import LowRankChunk
 from paropt_hpc.exchange.low_rank.schedule import SEARCH_EVERY, Schedule
 from paropt_hpc.exchange.reduce_scatter import cut

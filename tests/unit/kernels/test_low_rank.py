@@ -9,7 +9,7 @@ from top_k_ranks import MODELS, assert_same_bits, layout_of, training
 
 from paropt_hpc.exchange.low_rank import bit_budget
 from paropt_hpc.exchange.low_rank.codec import Codec
-from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 from paropt_hpc.kernels import backend, subspace
 
 native = backend.native_module()

@@ -9,7 +9,7 @@ import pytest
 from top_k_ranks import layout_of
 
 from paropt_hpc import _native
-from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 from paropt_hpc.exchange.low_rank.reducer import LowRankChunk
 from paropt_hpc.exchange.low_rank.schedule import Schedule
 from paropt_hpc.exchange.quantized.quantizer import Passes, QuantizedChunk

@@ -12,7 +12,7 @@ from paropt_hpc._util.tensors import as_array
 from paropt_hpc.errors import ParoptError
 from paropt_hpc.exchange.low_rank.bit_budget import DENSE, Layout, Stack
 from paropt_hpc.exchange.low_rank.codec import Codec, Messages
-from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 from paropt_hpc.exchange.quantized.quantizer import SURGE, WITH_FEEDBACK
 from paropt_hpc.exchange.reduce_scatter import cut
 from paropt_hpc.kernels import rng

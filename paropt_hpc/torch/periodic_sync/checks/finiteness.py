@@ -12,7 +12,7 @@ from torch.utils._pytree import keystr, tree_leaves_with_path
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DivergenceError, on_every_rank
 from paropt_hpc.torch.periodic_sync.device import transfers
-from paropt_hpc.torch.periodic_sync.tensors import FLOATS, local
+from paropt_hpc.torch.periodic_sync.tensor_consistency import FLOATS, local
 
 _MAX_NAMED = 3  # ranks in a message
 

@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 
 from paropt_hpc.torch.optimizers import innermost, is_zero, parameters_of
 from paropt_hpc.torch.periodic_sync.parameter_edits import Edits
-from paropt_hpc.torch.periodic_sync.tensors import FLOATS, address, local
+from paropt_hpc.torch.periodic_sync.tensor_consistency import FLOATS, address, local
 from paropt_hpc.torch.private_api import takes_step_hooks
 
 PROVEN = 2.0  # in place of a share, which is at most 1

@@ -20,7 +20,7 @@ from torch import Tensor
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch.periodic_sync.parameter_edits import Sample
-from paropt_hpc.torch.periodic_sync.tensors import is_capturing
+from paropt_hpc.torch.periodic_sync.tensor_consistency import is_capturing
 
 _log = logging.getLogger(__name__)
 

@@ -26,7 +26,7 @@ from paropt_hpc.errors import DataError
 from paropt_hpc.runs.checksums import Facts, Files, facts_of
 from paropt_hpc.runs.file_errors import retrying, status
 from paropt_hpc.torch.periodic_sync.state import files
-from paropt_hpc.torch.periodic_sync.tensors import checksums
+from paropt_hpc.torch.periodic_sync.tensor_consistency import checksums
 
 FROZEN_FILE = re.compile(r"frozen-[0-9a-f]{32}-\d+\.pt")
 Tensors = dict[KeyPath, Tensor]

@@ -10,8 +10,8 @@ from torch.nn.parallel import DistributedDataParallel
 from paropt_hpc._util.nested import converted
 from paropt_hpc.errors import DataError
 from paropt_hpc.torch import private_api
-from paropt_hpc.torch.periodic_sync.replica import Replica
-from paropt_hpc.torch.periodic_sync.tensors import checksums, local
+from paropt_hpc.torch.periodic_sync.model_tensors import Replica
+from paropt_hpc.torch.periodic_sync.tensor_consistency import checksums, local
 
 
 def named_parameters(layer: nn.Module, prefix: str = "") -> dict[str, Tensor]:

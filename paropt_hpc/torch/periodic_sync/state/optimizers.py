@@ -17,9 +17,9 @@ from torch.optim import Optimizer
 from paropt_hpc._util.nested import converted, rekeyed
 from paropt_hpc.errors import DataError
 from paropt_hpc.torch.optimizers import innermost, is_zero, parameters_of, state_of
-from paropt_hpc.torch.periodic_sync.replica import Replica
+from paropt_hpc.torch.periodic_sync.model_tensors import Replica
 from paropt_hpc.torch.periodic_sync.state.model import named_parameters, sharded_like
-from paropt_hpc.torch.periodic_sync.tensors import local
+from paropt_hpc.torch.periodic_sync.tensor_consistency import local
 
 _PARAMETER = "parameter"
 

@@ -16,14 +16,14 @@ from paropt_hpc.runs.file_waits import MAX_PAUSE
 from paropt_hpc.torch.periodic_sync.collective import PendingCollective
 from paropt_hpc.torch.periodic_sync.device.transfers import HOST
 from paropt_hpc.torch.periodic_sync.final_residuals import NO_TREND
+from paropt_hpc.torch.periodic_sync.model_tensors import Replica
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
-from paropt_hpc.torch.periodic_sync.replica import Replica
 from paropt_hpc.torch.periodic_sync.replica_group import FOLLOWER, ReplicaGroup
 from paropt_hpc.torch.periodic_sync.rounds import Progress, Rounds
 from paropt_hpc.torch.periodic_sync.settings import Arguments, Settings
 from paropt_hpc.torch.periodic_sync.state.model import ModelState
 from paropt_hpc.torch.periodic_sync.state.optimizers import OptimizerState
-from paropt_hpc.torch.periodic_sync.tensors import equalize
+from paropt_hpc.torch.periodic_sync.tensor_consistency import equalize
 
 Record = dict[str, Any]
 

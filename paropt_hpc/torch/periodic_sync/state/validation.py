@@ -13,7 +13,7 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch import private_api
 from paropt_hpc.torch.periodic_sync.checks import finiteness
 from paropt_hpc.torch.periodic_sync.collective import Flag
-from paropt_hpc.torch.periodic_sync.replica import Replica
+from paropt_hpc.torch.periodic_sync.model_tensors import Replica
 from paropt_hpc.torch.periodic_sync.replica_group import FOLLOWER, ReplicaGroup
 from paropt_hpc.torch.periodic_sync.rounds import Rounds
 from paropt_hpc.torch.periodic_sync.state import files

@@ -10,7 +10,7 @@ from mpi4py import MPI
 
 from paropt_hpc import _native
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.core.transport import Transport
+from paropt_hpc.comm.core.collective_base import Transport
 from paropt_hpc.compress import TopK
 from paropt_hpc.compress.scaled_topk import ScaledTopK
 from paropt_hpc.errors import CollectiveTimeout, ConfigError

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 from paropt_hpc.exchange.low_rank.schedule import Clipping
 
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from top_k_ranks import layout_of
 
 from paropt_hpc.errors import CollectiveMismatch, MessageError
-from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 from paropt_hpc.exchange.low_rank.reducer import LowRankChunk, Mirror
 from paropt_hpc.exchange.low_rank.schedule import Schedule
 

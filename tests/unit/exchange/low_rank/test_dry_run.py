@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 from paropt_hpc.exchange.low_rank.reducer import dry_run
 
 

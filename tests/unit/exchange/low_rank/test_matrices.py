@@ -3,7 +3,7 @@
 import numpy as np
 
 from paropt_hpc.exchange.low_rank.matrices import IDLE_STEPS, Side
-from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 
 
 def test_a_row_is_masked_after_so_many_steps_without_a_gradient():

@@ -5,7 +5,7 @@ import pytest
 
 from paropt_hpc.exchange.low_rank.bit_budget import DENSE
 from paropt_hpc.exchange.low_rank.codec import Flags, Quantized, Sparse
-from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 
 N, CODE = 1024, DENSE._replace(kept=64)
 GIVEN = np.random.default_rng(0).standard_normal(N, "f4")

@@ -9,7 +9,7 @@ from top_k_ranks import SHAPE, Ranks, layout_of
 from paropt_hpc.errors import CollectiveMismatch
 from paropt_hpc.exchange.low_rank import bit_budget
 from paropt_hpc.exchange.low_rank.matrices import IDLE_STEPS
-from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 from paropt_hpc.exchange.low_rank.reducer import LowRankChunk, Mirror
 from paropt_hpc.exchange.low_rank.schedule import Schedule
 

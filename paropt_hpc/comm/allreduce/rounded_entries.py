@@ -19,7 +19,7 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import native_module
 
 if TYPE_CHECKING:
-    from paropt_hpc.comm.core.transport import Transport
+    from paropt_hpc.comm.core.collective_base import Transport
 
 BLOCK = 128
 MIN_PER_NODE = 4096  # real numbers; fewer are summed exactly

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from paropt_hpc.comm import topology
 from paropt_hpc.gossip.hierarchical import ShardGraph
-from paropt_hpc.gossip.weights import (
+from paropt_hpc.gossip.stable_weights import (
     default_momentum,
     exact_rule,
     mixing_rule,

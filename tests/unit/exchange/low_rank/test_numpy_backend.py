@@ -3,7 +3,7 @@
 import numpy as np
 
 from paropt_hpc.exchange.low_rank.bit_budget import DENSE
-from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 
 
 def test_spread_undoes_joined():

@@ -22,8 +22,8 @@ from numpy.typing import NDArray
 from paropt_hpc import errors
 from paropt_hpc._util.pickle_hooks import renamed_attributes
 from paropt_hpc.comm.core import remote_errors
-from paropt_hpc.comm.core.dispatch_table import Entries
 from paropt_hpc.comm.core.native_endpoint import OPERATIONS, Lane, LaneOptions, abandoned
+from paropt_hpc.comm.core.native_entries import Entries
 from paropt_hpc.comm.core.polling import ON_LOOK, LongWaits, Testable, poll
 from paropt_hpc.comm.core.remote_errors import Failures
 from paropt_hpc.comm.core.tags import Tag

@@ -19,7 +19,7 @@ from paropt_hpc.torch.periodic_sync.checks.finiteness import Finiteness
 from paropt_hpc.torch.periodic_sync.checks.watchdog import ErrorHints
 from paropt_hpc.torch.periodic_sync.device import transfers
 from paropt_hpc.torch.periodic_sync.fragments import Extent
-from paropt_hpc.torch.periodic_sync.tensors import FLOATS, checksums, digest, local
+from paropt_hpc.torch.periodic_sync.tensor_consistency import FLOATS, checksums, digest, local
 
 _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 
