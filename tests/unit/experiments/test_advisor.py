@@ -487,3 +487,10 @@ def test_sizes_and_times_have_three_digits():
     assert list(sizes) == ["999 B", "1 kB", "23.5 kB", "3.46 MB", "457 GB", "5.68 TB"]
     times = map(advisor.written_time, [12.34, 1, 0.2346, 1e-3, 34.56e-6])
     assert list(times) == ["12.3 s", "1 s", "235 ms", "1 ms", "34.6 us"]
+
+
+def test_what_rounds_to_a_thousand_takes_the_next_unit():
+    sizes = map(advisor.written_size, [999.5, 999_499, 999_500, 999_999, 10**9 - 1, 10**15 - 1])
+    assert list(sizes) == ["1 kB", "999 kB", "1 MB", "1 MB", "1 GB", "1 PB"]
+    times = map(advisor.written_time, [0.9994, 0.9995, 0.9999, 999.4e-6, 999.6e-6])
+    assert list(times) == ["999 ms", "1 s", "1 s", "999 us", "1 ms"]
