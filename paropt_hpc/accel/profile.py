@@ -17,18 +17,10 @@ from threading import RLock
 from time import perf_counter
 from typing import TYPE_CHECKING
 
+from paropt_hpc.accel import profile_records
 from paropt_hpc.accel.call_sites import call_site
 from paropt_hpc.accel.notices import has_seen_world, is_alone, is_first_rank, notify
-from paropt_hpc.accel.profile_records import (
-    EXACT,
-    NO_SAVING,
-    ROUNDED,
-    Records,
-    Route,
-    Times,
-    Totals,
-    Volume,
-)
+from paropt_hpc.accel.profile_records import Records, Route, Times, Totals, Volume
 from paropt_hpc.accel.profile_report import table, verdict
 
 if TYPE_CHECKING:
@@ -47,7 +39,7 @@ class Call:
     def __init__(self, profile: Profile) -> None:
         self._profile = profile
         self._totals = Totals(calls=1)
-        self._route = EXACT
+        self._route = profile_records.EXACT
         self._began = perf_counter()
 
     def exclude_setup(self, seconds: float) -> None:
@@ -67,7 +59,7 @@ class Call:
         totals.sent = all_sent - sent
         volume, has_saved_bytes = summed.volume(totals.sent, all_skipped - skipped)
         if summed.kind.has_tolerance:
-            self._route = ROUNDED if has_saved_bytes else NO_SAVING
+            self._route = profile_records.ROUNDED if has_saved_bytes else profile_records.NO_SAVING
         self._profile.record_sum(summed, seconds, volume, trial)
         totals.waiting = arrived - self._began - totals.setup
         totals.measuring = perf_counter() - arrived - seconds

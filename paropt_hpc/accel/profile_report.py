@@ -32,11 +32,8 @@ def table(records: profile_records.Records, run: float) -> list[str]:
     cells = [(site_text(key.site), *_cells(key, totals, run)) for key, totals in rows[:_SHOWN_ROWS]]
     others = []
     if rest := dict(rows[_SHOWN_ROWS:]):
-        figures = _cells(
-            profile_records.Key(None, profile_records.Route(""), None),
-            sum(rest.values(), profile_records.Totals()),
-            run,
-        )
+        blank = profile_records.Key(None, profile_records.Route(""), None)
+        figures = _cells(blank, sum(rest.values(), profile_records.Totals()), run)
         cells.append((f"{len(rest)} more", *figures))
         names = dict.fromkeys(key.route.name for key in rest)
         others = wrap(f"The last row has: {', '.join(names)}.", _WIDTH)

@@ -5,8 +5,6 @@ fewer zeros than the sums of the whole run, the profile gives no figure for a to
 link does not slow the library, so there the profile judges only the tolerance.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Callable

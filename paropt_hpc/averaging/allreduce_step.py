@@ -132,9 +132,8 @@ class AllreduceStep:
         ]
         mean.start(real_shapes(padded), packing.dtype, packing.xp)
         self.why_exact = mean.why_exact or (SAVES_NOTHING if is_futile else "")
-        lasting = (
-            reducer.ONE_NODE if mean.is_one_node else ""
-        )  # longer arrays would end the other reasons
+        # Longer arrays would end the other reasons.
+        lasting = reducer.ONE_NODE if mean.is_one_node else ""
         options = [one for one in ("density", "bits") if one in self.passed]
         note_idle(comm, options, lasting if packing.may_grow else self.why_exact)
         if not self.why_exact and (short := short_arrays.short_ones(specs)):

@@ -203,9 +203,8 @@ class GossipStep:
         """Return those of the arrays in a vector that may have the mixer's gaps."""
         if self._mixer.spread is None:
             return self._ranges
-        starts = places_in(
-            vector, np.array([one.start for one in self._ranges]), self._mixer.spread
-        )
+        without_gaps = np.array([one.start for one in self._ranges])
+        starts = places_in(vector, without_gaps, self._mixer.spread)
         return [range(at, at + len(one)) for at, one in zip(starts, self._ranges, strict=True)]
 
     def finish(self, source: Array, target: Array) -> None:

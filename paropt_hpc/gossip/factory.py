@@ -12,18 +12,12 @@ from paropt_hpc.compress.whole import why_whole
 from paropt_hpc.exchange.hierarchical.layout import log_hint, needs_hint
 from paropt_hpc.exchange.hierarchical.node_sum import NodeSum
 from paropt_hpc.exchange.state_placement import stays_on_gpu
-from paropt_hpc.gossip import padding
+from paropt_hpc.gossip import hierarchical, padding
 from paropt_hpc.gossip.checks.exact_diffusion_drift import ExactDiffusionCheck
 from paropt_hpc.gossip.checks.shared_blocks import with_block_check
 from paropt_hpc.gossip.dense import ListMixer, MomentumMixer, PlainMixer, ShardMixer
 from paropt_hpc.gossip.gpu import DeviceMomentumMixer, DeviceQuantizedMixer, OnGpu
-from paropt_hpc.gossip.hierarchical import (
-    HierarchicalMixer,
-    ShardGraph,
-    messages_per_link,
-    nodes_for_gossip,
-    warn_of_small_node,
-)
+from paropt_hpc.gossip.hierarchical import HierarchicalMixer, ShardGraph, nodes_for_gossip
 from paropt_hpc.gossip.mixer import Mixer
 from paropt_hpc.gossip.native_step import max_degree
 from paropt_hpc.gossip.options import Options
@@ -38,7 +32,7 @@ from paropt_hpc.kernels.reference.few_bits import block_of
 def hint_at_nodes(comm: Communicator, options: Options, size: int) -> None:
     """Say once what `hierarchical` would save, given the bytes of a message; local."""
     if needs_hint(comm, options.hierarchical) and is_periodic(options.topology):
-        by_ranks, by_nodes = messages_per_link(options.topology, nodes_of(comm))
+        by_ranks, by_nodes = hierarchical.messages_per_link(options.topology, nodes_of(comm))
         log_hint(comm, "gossip", "strategy", by_ranks * size, by_nodes * size)
 
 
@@ -57,13 +51,13 @@ def choose(
     as several arrays, and `vectors` says how many vectors a step will mix. With `arrays`, each
     gets blocks of the quantizer to itself.
     """
-    topology, overlap, hierarchical = options.topology, options.overlap, options.hierarchical
+    topology, overlap, by_nodes = options.topology, options.overlap, options.hierarchical
     bits = 0 if why_whole(params.size, comm.size) else int(options.bits or 0)
     hint_at_nodes(comm, options, nbytes(params.size, bits) if bits else params.nbytes * vectors)
-    nodes = nodes_for_gossip(comm) if hierarchical and comm.size > topology.size else None
+    nodes = nodes_for_gossip(comm) if by_nodes and comm.size > topology.size else None
     graph: Any = ShardGraph(topology, nodes_of(comm), options.is_pairwise) if nodes else topology
     if nodes and not options.is_pairwise:
-        warn_of_small_node(comm)
+        hierarchical.warn_of_small_node(comm)
     share = nodes.shard_of(params.size) if nodes else None
     options = options._replace(bits=bits)
     spacing = None

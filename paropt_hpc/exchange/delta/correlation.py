@@ -124,10 +124,8 @@ class CorrelationMonitor:
         own = unknown.updated(evidence).unfit_for_references(source.dtype)
         if on_any_rank(self._comm, fact or own != unknown):
             sums = self._comm.allreduce(np.append(evidence, fact), "sum")
-            found, fact = (
-                unknown.updated(sums[:-1]).unfit_for_references(source.dtype),
-                bool(sums[-1]),
-            )
+            found = unknown.updated(sums[:-1]).unfit_for_references(source.dtype)
+            fact = bool(sums[-1])
         self._settle(self._verdict._replace(signs=found.signs, extreme=found.extreme))
         return fact
 

@@ -17,6 +17,7 @@ import numpy as np
 from paropt_hpc._util.pickle_hooks import renamed_attributes
 from paropt_hpc.comm import Communicator
 from paropt_hpc.compress.arithmetic import scale
+from paropt_hpc.exchange import reducer
 from paropt_hpc.exchange.delta import buffers, correlation, references
 from paropt_hpc.exchange.delta.exact_arrays import NOTHING, ExactArrays, ExactArraysStep, exact_part
 from paropt_hpc.exchange.delta.references import ReferenceVectors, Weights
@@ -35,15 +36,7 @@ from paropt_hpc.exchange.hierarchical.layout import leaders_of
 from paropt_hpc.exchange.hierarchical.node_sum import NodeSum, on_host
 from paropt_hpc.exchange.quantized.reducer import QuantizedReducer
 from paropt_hpc.exchange.quantized.shard import QuantizedShard
-from paropt_hpc.exchange.reducer import (
-    Entries,
-    SavedJob,
-    Sending,
-    Shapes,
-    State,
-    entries_in,
-    exact_mean,
-)
+from paropt_hpc.exchange.reducer import Sending, Shapes, State, entries_in, exact_mean
 from paropt_hpc.exchange.state_placement import on_any_rank
 from paropt_hpc.exchange.transient_state import CHANGES, NOISE, REFERENCES, RESIDUAL
 from paropt_hpc.kernels.array_list import Vector, copy_vector, is_list
@@ -120,10 +113,9 @@ class DeltaReducer(QuantizedReducer):
         self._jumps = None
         if not (self.why_exact or self._why_no_room):
             sizes = [math.prod(shape) for shape in shapes.values()]
-            arrays = self.arrays or [Entries(size, dtype) for size in sizes]
-            self._jumps = ReloadDetector(
-                Groups(arrays, sizes, dtype, xp), is_alone=self._node is None
-            )
+            arrays = self.arrays or [reducer.Entries(size, dtype) for size in sizes]
+            groups = Groups(arrays, sizes, dtype, xp)
+            self._jumps = ReloadDetector(groups, is_alone=self._node is None)
 
     def average_into(self, source: Vector, target: Vector) -> None:
         """See `Reducer`."""
@@ -382,9 +374,8 @@ class DeltaReducer(QuantizedReducer):
         errors = {name: on_host(vectors[name]) for name in ("error", "mean error")}
         del vectors
         self._free()
-        self._residual = self._residual_in(
-            super().state_dict() | {REFERENCES: errors}, self._shapes
-        )
+        state = super().state_dict() | {REFERENCES: errors}
+        self._residual = self._residual_in(state, self._shapes)
         shard = self._share
         shard.steps = 0
         if shard.square.size:
@@ -402,9 +393,8 @@ class DeltaReducer(QuantizedReducer):
     @property
     def sending(self) -> Sending:
         """The encoding of the next step, and its reason; after `start`."""
-        return self.exact_part(has_references=self._may_have_references).described(
-            self._compression
-        )
+        exact = self.exact_part(has_references=self._may_have_references)
+        return exact.described(self._compression)
 
     @property
     def _compression(self) -> Sending:
@@ -536,7 +526,7 @@ class DeltaReducer(QuantizedReducer):
         own = {"is_tainted": state.get(CHANGES, {}).get("is_tainted", False), "has_moved": True}
         return {CHANGES: own, NOISE: state.get(NOISE, {})}
 
-    def resharded(self, counters: State, shapes: Shapes, job: SavedJob) -> State:
+    def resharded(self, counters: State, shapes: Shapes, job: reducer.SavedJob) -> State:
         """See `Reducer`. The reference vectors start anew."""
         pieces: list[Piece] = []
         with self.comm.raise_on_all_ranks():

@@ -36,13 +36,8 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.compress.arithmetic import add, scale
-from paropt_hpc.exchange.delta.buffers import (
-    ReferenceMemory,
-    Vectors,
-    add_error,
-    keep_finite,
-    new_vectors,
-)
+from paropt_hpc.exchange.delta import buffers
+from paropt_hpc.exchange.delta.buffers import ReferenceMemory, Vectors
 from paropt_hpc.exchange.hierarchical.layout import Nodes
 from paropt_hpc.exchange.quantized import pipeline
 from paropt_hpc.exchange.quantized.quantizer import SURGE, rate_of
@@ -83,8 +78,8 @@ class Segment(pipeline.Layout):
         self._vectors = vectors
         self._has_owners = peers > 2
         record = delta.nbytes(ROW, vectors.own.copy.dtype)
-        buffers = pipeline.Buffers(vectors.sent, vectors.arrived, vectors.result, record)
-        super().__init__(buffers, ranges, position, number, count)
+        messages = pipeline.Buffers(vectors.sent, vectors.arrived, vectors.result, record)
+        super().__init__(messages, ranges, position, number, count)
         own = vectors.own.copy[self.owned]
         at = self.in_range
         others = vectors.mirrors[(peers - 1) * at.start : (peers - 1) * at.stop]
@@ -156,7 +151,7 @@ class ReferenceVectors:
         self.keeps_errors = False  # in the next step; see `paropt_hpc.kernels.delta`
         self._lacks_mirrors = "copy" in saved
         ranges = quantizer.peer_ranges
-        self._vectors = new_vectors(quantizer, dtype, room, saved)
+        self._vectors = buffers.new_vectors(quantizer, dtype, room, saved)
         may_cut = self._is_on_host and quantizer.comm.transport.has_mpi
         count = pipeline.segment_count(n, peers.size) if may_cut else 1
         self._segments = [
@@ -236,7 +231,7 @@ class ReferenceVectors:
         if not vectors.sent.size:
             return math.inf
         copy_vector(source, vectors.own.copy[: source.size])
-        add_error(vectors.own.copy, vectors.own.error)
+        buffers.add_error(vectors.own.copy, vectors.own.error)
         self._send_references()
         for segment in self._segments if vectors.owner.copy.size else ():
             mean = vectors.mean[segment.owned]
@@ -249,7 +244,7 @@ class ReferenceVectors:
         rate = rate_of(self._quantizer.steps + 1)
         peak = max(segment.decode(target, rate) for segment in self._segments)
         for copy in vectors.own.copy, vectors.mirrors, vectors.mean:
-            keep_finite(copy)
+            buffers.keep_finite(copy)
         return peak
 
     @np.errstate(all="ignore")

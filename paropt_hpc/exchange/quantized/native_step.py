@@ -17,7 +17,6 @@ from paropt_hpc.exchange.hierarchical.node_sum import NodeSum, are_even
 from paropt_hpc.exchange.quantized.pipeline import Cuts, Pipeline, cuts_of
 from paropt_hpc.exchange.quantized.quantizer import SURGE, rate_of
 from paropt_hpc.exchange.quantized.shard import QuantizedShard
-from paropt_hpc.exchange.reduce_scatter import Peers
 from paropt_hpc.kernels import backend
 from paropt_hpc.kernels.array_list import Vector
 from paropt_hpc.kernels.arrays import Array
@@ -72,7 +71,6 @@ class NativeStep:
         quantizer: QuantizedShard,
     ) -> None:
         shards = nodes.shards_of(n)
-        peers: Peers = quantizer.peers
         self._transport = comm.transport
         self._link = comm.transport.options.link
         self._node = node
@@ -85,7 +83,7 @@ class NativeStep:
             kernels=backend.implementation().quantized_kernels(),
             n=n,
             own=self._share.stop - self._share.start,
-            cuts=cuts_of(quantizer.peer_ranges, peers.rank, 1),
+            cuts=cuts_of(quantizer.peer_ranges, quantizer.peers.rank, 1),
             ranks=np.array(quantizer.ranks, np.int64),
             local_size=0 if node is None else len(shards),
             shares=_borders(shards),

@@ -28,12 +28,9 @@ class Plan:
         self._route = route
         self._cuda = device.required()
         self._kept = [shard.residual, shard.square, shard.owned]
-        residual, square, owned = (
+        self._residual, self._square, self._owned = (
             device.view(one).pointer if len(one) else 0 for one in self._kept
         )
-        self._residual = residual
-        self._square = square
-        self._owned = owned
         self._stages: list[Callable[[DeviceArray], None]] = []  # between encoding and decoding
         self._layout = Layout(shard.new_buffers(self._buffer), shard.peer_ranges, self.rank, 0, 1)
         pipeline = Pipeline(shard.comm, self, shard.ranks, [self._layout])

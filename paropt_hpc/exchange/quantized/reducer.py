@@ -20,6 +20,7 @@ from paropt_hpc.comm.gpu.route_choice import agreed_route
 from paropt_hpc.compress.arithmetic import scale
 from paropt_hpc.compress.whole import why_whole
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.exchange import reducer
 from paropt_hpc.exchange.hierarchical import node_sum
 from paropt_hpc.exchange.hierarchical.layout import Nodes, leaders_of
 from paropt_hpc.exchange.hierarchical.node_sum import NodePeers, on_host
@@ -31,19 +32,7 @@ from paropt_hpc.exchange.quantized.nccl_step import Plan
 from paropt_hpc.exchange.quantized.quantizer import Passes
 from paropt_hpc.exchange.quantized.shard import QuantizedShard
 from paropt_hpc.exchange.reduce_scatter import Peers
-from paropt_hpc.exchange.reducer import (
-    ONE_NODE,
-    ClippedSteps,
-    Reducer,
-    SavedJob,
-    Sending,
-    Shapes,
-    State,
-    entries_in,
-    filled,
-    rolled_back,
-    widened_vector,
-)
+from paropt_hpc.exchange.reducer import Reducer, Sending, Shapes, State, entries_in, widened_vector
 from paropt_hpc.exchange.state_placement import common_module
 from paropt_hpc.kernels import arrays, device
 from paropt_hpc.kernels.array_list import Vector, copy_vector, is_list, on_plain, on_vector
@@ -89,7 +78,7 @@ class QuantizedReducer(Reducer):
     ) -> None:
         self.comm = comm
         self.bits = checked_bits(bits)
-        self._clipped = ClippedSteps()
+        self._clipped = reducer.ClippedSteps()
         self.is_one_node = bool(hierarchical) and comm.shape.nodes == 1
         self.has_residual = self.bits < 4
         if self.bits >= 2:
@@ -118,8 +107,8 @@ class QuantizedReducer(Reducer):
         self._share = None
         self._unsent_steps = 0
         if not (whole := why_whole(n, self.comm.size)):
-            self.allocate(n, filled(shapes), xp, is_direct=True)
-        self.why_exact = whole or (ONE_NODE if self.is_one_node else "")
+            self.allocate(n, reducer.filled(shapes), xp, is_direct=True)
+        self.why_exact = whole or (reducer.ONE_NODE if self.is_one_node else "")
 
     def allocate(self, n: int, matrices: _Matrices, xp: Any, *, is_direct: bool) -> None:
         """Start on a vector that is worth compressing; local.
@@ -370,7 +359,7 @@ class QuantizedReducer(Reducer):
         """See `Reducer`."""
         shard = self._share
         assert shard is not None
-        return rolled_back(shard.state_dict(), shard.load_state_dict)
+        return reducer.rolled_back(shard.state_dict(), shard.load_state_dict)
 
     def widened(self, state: State, old: Shapes, new: Shapes) -> State:
         """See `Reducer`. Below 2 bits, the compression warm-up finds the subspaces again."""
@@ -402,7 +391,7 @@ class QuantizedReducer(Reducer):
             found["nodes"] = nodes | {"unsent": widened_vector(nodes["unsent"], old, new)}
         return found
 
-    def resharded(self, counters: State, shapes: Shapes, job: SavedJob) -> State:
+    def resharded(self, counters: State, shapes: Shapes, job: reducer.SavedJob) -> State:
         """See `Reducer`."""
         comm = self.comm
         nodes: State = {"leaders": np.array(leaders_of(comm), np.int32)}
@@ -430,7 +419,7 @@ class QuantizedReducer(Reducer):
         ranks = nodes.alike(nodes.local_ranks)
         peers: Any = SimpleNamespace(rank=ranks.index(nodes.rank), size=len(ranks))
         # Only the compressor of that rank can interpret its residuals.
-        shard = self._new_shard(nodes, peers, total.size, filled(shapes), np)
+        shard = self._new_shard(nodes, peers, total.size, reducer.filled(shapes), np)
         if shard.load_state_dict(state.get(nodes.key, state)):
             state.clear()  # the shard has a copy
             shard.add_unsent(total[shard.shares[nodes.local_rank]])

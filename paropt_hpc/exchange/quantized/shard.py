@@ -7,15 +7,8 @@ from typing import Any
 from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange.hierarchical.layout import Nodes
 from paropt_hpc.exchange.hierarchical.node_sum import on_host
-from paropt_hpc.exchange.quantized import quantizer
-from paropt_hpc.exchange.quantized.pipeline import (
-    Buffers,
-    Layout,
-    Pipeline,
-    cuts_of,
-    run_passes,
-    segment_count,
-)
+from paropt_hpc.exchange.quantized import pipeline, quantizer
+from paropt_hpc.exchange.quantized.pipeline import Buffers, Layout, Pipeline
 from paropt_hpc.exchange.reduce_scatter import Peers
 from paropt_hpc.exchange.reducer import State
 from paropt_hpc.kernels import few_bits, reference
@@ -68,7 +61,7 @@ class QuantizedShard(quantizer.Quantizer):
         """Cut a long shard into segments if it crosses a link. All peers must be on the host."""
         transport = self.comm.transport
         if transport.has_mpi and (self.comm.shape.nodes > 1 or transport.options.link):
-            self.segment_count = segment_count(len(self.square), self.peers.size)
+            self.segment_count = pipeline.segment_count(len(self.square), self.peers.size)
 
     def new_buffers(self, allocate: Callable[[int, int], Array]) -> Buffers:
         """Return room for the messages, from a function like `Passes.buffer`."""
@@ -90,7 +83,7 @@ class QuantizedShard(quantizer.Quantizer):
             Layout(self.buffers, self.peer_ranges, self.peers.rank, number, self.segment_count)
             for number in range(self.segment_count)
         ]
-        self.cuts = cuts_of(self.peer_ranges, self.peers.rank, self.segment_count)
+        self.cuts = pipeline.cuts_of(self.peer_ranges, self.peers.rank, self.segment_count)
         self.pipeline = Pipeline(self.comm, self.peers, self.ranks, self._segments)
         self._laid_out_for = self.bits
 
@@ -124,7 +117,7 @@ class QuantizedShard(quantizer.Quantizer):
         passes = kernels.few_bits_passes(
             source, target, self.cuts, state, self.bits, rate, quantizer.SURGE
         )
-        peak = run_passes(self.pipeline, passes)
+        peak = pipeline.run_passes(self.pipeline, passes)
         self.steps += 1
         return peak
 

@@ -22,21 +22,14 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from paropt_hpc._util.pickle_hooks import added_attributes, renamed_attributes
+from paropt_hpc.exchange import reducer
 from paropt_hpc.exchange.delta import correlation
 from paropt_hpc.exchange.delta.exact_arrays import ExactArrays, ExactArraysStep, exact_part
 from paropt_hpc.exchange.delta.reducer import DeltaReducer
 from paropt_hpc.exchange.delta.thresholds import Thresholds
 from paropt_hpc.exchange.hierarchical.layout import leaders_of
 from paropt_hpc.exchange.padding import DevicePadding, Padding
-from paropt_hpc.exchange.reducer import (
-    ReducerWrapper,
-    SavedJob,
-    Sending,
-    Shapes,
-    State,
-    aligned,
-    entries_in,
-)
+from paropt_hpc.exchange.reducer import ReducerWrapper, Sending, Shapes, State, aligned
 from paropt_hpc.exchange.topk.reducer import TopKReducer
 from paropt_hpc.exchange.topk.send_log import Sent
 from paropt_hpc.exchange.topk.sender import Sender
@@ -129,7 +122,7 @@ class AdaptiveTopK(ReducerWrapper):
         self._monitor = correlation.CorrelationMonitor(self.comm, self._rule, shapes, xp)
         self._exact_step = ExactArraysStep(self.comm, shapes, self.arrays, self._empty)
         nodes = len(set(leaders_of(self.comm)))
-        message = nbytes(entries_in(aligned(shapes, self._block)), 4)
+        message = nbytes(reducer.entries_in(aligned(shapes, self._block)), 4)
         self._quantized_bytes = 2 * (nodes - 1) * message  # of all ranks, in a step
         self._start_quantized()
 
@@ -352,7 +345,7 @@ class AdaptiveTopK(ReducerWrapper):
             monitor = self._new_quantized().counters(state.get(QUANTIZED, {}))
         return self.top_k.counters(state) | phase | monitor
 
-    def resharded(self, counters: State, shapes: Shapes, job: SavedJob) -> State:
+    def resharded(self, counters: State, shapes: Shapes, job: reducer.SavedJob) -> State:
         """See `Reducer`."""
         if _is_top_k(counters):
             return self.top_k.resharded({"compressor": counters["compressor"]}, shapes, job)

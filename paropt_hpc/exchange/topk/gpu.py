@@ -80,14 +80,11 @@ class Tables:
         scales, sources = self._sender.scales, {}
         given, residual = device.view(gradient).pointer, device.view(self._sender.residual).pointer
         squares = device.view(scales.mean_squares).pointer if scales else 0
-        dots = (
-            0 if self._sender.block_dots is None else device.view(self._sender.block_dots).pointer
-        )
+        block_dots = self._sender.block_dots
+        dots = 0 if block_dots is None else device.view(block_dots).pointer
         for owner, one in enumerate(self._own):
-            at, block = (
-                self._sender.ranges[owner].start * gradient.itemsize,
-                self._first_blocks[owner],
-            )
+            at = self._sender.ranges[owner].start * gradient.itemsize
+            block = self._first_blocks[owner]
             of_blocks = squares + 8 * block, dots and dots + 16 * block
             sources[owner] = Source(one, given + at, residual + at, *of_blocks)
         return sources

@@ -34,12 +34,8 @@ import numpy as np
 
 from paropt_hpc.compress.topk import warmup_density
 from paropt_hpc.exchange.reduce_scatter import ranges_of
-from paropt_hpc.exchange.topk.density_control import (
-    ArrayLags,
-    ArrayTuning,
-    TopKSettings,
-    levels_for,
-)
+from paropt_hpc.exchange.topk import density_control
+from paropt_hpc.exchange.topk.density_control import ArrayLags, ArrayTuning, TopKSettings
 from paropt_hpc.exchange.topk.send_log import SendLog
 from paropt_hpc.exchange.transient_state import LEVELS
 from paropt_hpc.kernels import topk, topk_message
@@ -210,7 +206,9 @@ class Sender:
         owned = self.ranges[self.owned].stop - self.ranges[self.owned].start
         self.levels = []
         if settings.tuning:
-            self.levels = levels_for(settings.tuning, nodes, n, owned, settings.first_levels)
+            self.levels = density_control.levels_for(
+                settings.tuning, nodes, n, owned, settings.first_levels
+            )
         self.log = SendLog(n, owned, nodes) if scales and n else None
         self.block_dots = None
         if scales and self.levels and settings.array_tuning:

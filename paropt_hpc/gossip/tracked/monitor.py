@@ -20,15 +20,7 @@ from paropt_hpc.comm.transfers.point_to_point import post
 from paropt_hpc.exchange.hierarchical.node_sum import NodeSum
 from paropt_hpc.gossip.checks.overflow import without_metrics
 from paropt_hpc.gossip.tracked import instability
-from paropt_hpc.gossip.tracked.instability import (
-    PERIOD,
-    WINDOW,
-    Instability,
-    Limits,
-    Past,
-    Signs,
-    Values,
-)
+from paropt_hpc.gossip.tracked.instability import PERIOD, WINDOW, Instability, Past, Signs
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.array_list import Vector
 from paropt_hpc.kernels.gpu import vector_ops
@@ -109,15 +101,14 @@ class Monitor:
     def note_gradient(self, gradient: Vector | None, step: int) -> None:
         """Do the same; None counts as zeros."""
         if self.is_due(step + -step % WINDOW):
-            self._samples[0, (step - 1) % WINDOW] = (
-                0 if gradient is None else self._sample(gradient)
-            )
+            sample = 0 if gradient is None else self._sample(gradient)
+            self._samples[0, (step - 1) % WINDOW] = sample
 
     def is_due(self, step: int) -> bool:
         """Return whether this step measures."""
         return not step % PERIOD or step in self._further
 
-    def measure(self, step: int, *limits: Limits) -> list[Instability]:
+    def measure(self, step: int, *limits: instability.Limits) -> list[Instability]:
         """Return the trouble by each of the limits, the same on all ranks; collective."""
         signs, past = self._signs(step)
         return [signs.trouble(one, step, self._gap, past) for one in limits]
@@ -154,7 +145,7 @@ class Monitor:
             node.gather(values, nodes.shards_of(values.size, sender=0))
         return values
 
-    def _sample(self, vector: Vector) -> Values:
+    def _sample(self, vector: Vector) -> instability.Values:
         """Return the entries on the host, with 0 for those of a mask."""
         if device.is_device(vector):
             view = device.view(vector)

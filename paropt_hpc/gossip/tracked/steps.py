@@ -30,14 +30,9 @@ from paropt_hpc.gossip.checks.overflow import Finiteness
 from paropt_hpc.gossip.hierarchical import ShardGraph
 from paropt_hpc.gossip.native_step import as_vector, max_degree
 from paropt_hpc.gossip.options import Options
+from paropt_hpc.gossip.tracked import instability
 from paropt_hpc.gossip.tracked.fallback import Fallback
-from paropt_hpc.gossip.tracked.instability import (
-    FOR_GOSSIP,
-    FOR_OVERLAP,
-    PERIOD,
-    REASONS,
-    Instability,
-)
+from paropt_hpc.gossip.tracked.instability import PERIOD, Instability
 from paropt_hpc.gossip.tracked.monitor import Monitor
 from paropt_hpc.gossip.tracked.tracker import Tracker, state_bytes
 from paropt_hpc.gossip.tracked.weights import LATE_SHARE, Weights, weights_of
@@ -60,7 +55,7 @@ class Event(NamedTuple):
     trouble: Instability = Instability.NONE
 
     def __str__(self) -> str:
-        return f"in step {self.step}, since {REASONS[self.trouble]}"
+        return f"in step {self.step}, since {instability.REASONS[self.trouble]}"
 
 
 class TrackedGossip:
@@ -203,7 +198,9 @@ class TrackedGossip:
         if not self._monitor.is_due(step):
             return True
         _call(self.on_rare_step)
-        trouble, with_overlap = self._monitor.measure(step, FOR_GOSSIP, FOR_OVERLAP)
+        trouble, with_overlap = self._monitor.measure(
+            step, instability.FOR_GOSSIP, instability.FOR_OVERLAP
+        )
         if self._overlaps_in(step) and trouble in (Instability.OVERSHOOT, Instability.APART):
             # Late messages cause both, so ending the overlap may suffice.
             trouble = Instability.NONE

@@ -61,10 +61,8 @@ class Tracker:
         self._comm, self._neighbors = comm, graph.neighbors(comm.rank, 0)
         self._on_gpu = device.is_device(near)
         zeros: Any = memory_of(near).zeros if self._on_gpu else aligned_zeros
-        size, self._bytes = (
-            few_bits.padded(n),
-            gradient_tracking.message_bytes(n, bits, near.dtype.itemsize),
-        )
+        size = few_bits.padded(n)
+        self._bytes = gradient_tracking.message_bytes(n, bits, near.dtype.itemsize)
         members = [
             Member(
                 zeros(size, near.dtype),
