@@ -275,9 +275,6 @@ def number(environ: Mapping[str, str], names: Iterable[str]) -> int | None:
 
 def own(environ: Mapping[str, str]) -> Mapping[str, str]:
     """Return the environment without the variables that describe another process's launch."""
-    if "SLURM_JOB_ID" not in environ:
-        return environ
-
     inherited = inherited_names(environ)
     if not inherited:
         return environ

@@ -1,7 +1,5 @@
 """CPU tensors as NumPy arrays that share their memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -78,9 +78,8 @@ def plot_training(folder: Path) -> Path | None:
     key, factor, label = "test_accuracy", 100, "test accuracy, %"
     if any("test_rmse" in record for record in records):
         key, factor, label = "test_rmse", 1, "test RMSE, in the units of the label"
-    below.plot(
-        epochs, factor * np.array([one[key] for one in records], np.float64), ".-", color="C2"
-    )
+    scores = np.array([one[key] for one in records], np.float64)
+    below.plot(epochs, factor * scores, ".-", color="C2")
     below.set(xlabel="epoch", ylabel=label)
     below.xaxis.get_major_locator().set_params(integer=True)
     return save_figure(figure, folder / "loss.png")

@@ -63,9 +63,8 @@ def keeper_of(comm: Communicator, folder: Path) -> int:
                 retrying(leave_mark, own, "write")
         with comm.raise_on_all_ranks():
             if has_marked:
-                keeper = min(
-                    int(one.name.removeprefix(stem)) for one in listing(folder, f"{stem}*")
-                )
+                marks = listing(folder, f"{stem}*")
+                keeper = min(int(one.name.removeprefix(stem)) for one in marks)
     finally:
         if has_marked:
             with suppress(OSError):  # the next keeper removes it

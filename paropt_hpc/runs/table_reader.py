@@ -13,21 +13,9 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from paropt_hpc._util import nfs
+from paropt_hpc._util import nfs, table_layout
 from paropt_hpc._util.decimal_numbers import decimal_marks
-from paropt_hpc._util.table_layout import (
-    MAX_TITLE,
-    SPACES,
-    Layout,
-    count_names,
-    find_layout,
-    first_lines,
-    is_comment,
-    lacks_names,
-    name_keys,
-    split_lines,
-    within_limits,
-)
+from paropt_hpc._util.table_layout import MAX_TITLE, SPACES, Layout, name_keys
 from paropt_hpc._util.text_decoding import decode, encoding_of
 from paropt_hpc.errors import DataError
 from paropt_hpc.runs.memory_check import check_memory, holding
@@ -112,7 +100,7 @@ def parse_table(text: str, wanted: Collection[str] = (), source: str = "the text
     if not any(map(str.strip, lines)):
         raise DataError(f"{source} is empty")
     start, layout = _find_table(lines, wanted, source)
-    named = layout.hits or not lacks_names(layout.header)
+    named = layout.hits or not table_layout.lacks_names(layout.header)
     header = layout.header if named else [""] * len(layout.header)
     rows = [*_rows(lines, start + (layout.body if named else layout.first), layout, source)]
     whole = (row.cells for row in rows if len(row.cells) == len(header))
@@ -126,13 +114,14 @@ def parse_table(text: str, wanted: Collection[str] = (), source: str = "the text
 
 def _find_table(lines: Sequence[str], wanted: Collection[str], source: str) -> tuple[int, Layout]:
     """Return a layout and the line from which it counts; in a log, the table may come late."""
-    known, keys = count_names(wanted), {*name_keys(wanted)}
+    known, keys = table_layout.count_names(wanted), {*name_keys(wanted)}
     found: list[tuple[int, Layout]] = []
     for start in range(0, len(lines), MAX_TITLE // 2):
         (text,) = name_keys(["".join(lines[start : start + MAX_TITLE])])
         if found and sum(key in text for key in keys) <= found[-1][1].hits:
             continue
-        layout = find_layout(first_lines(within_limits(islice(lines, start, None), source)), known)
+        rest = table_layout.within_limits(islice(lines, start, None), source)
+        layout = table_layout.find_layout(table_layout.first_lines(rest), known)
         # At the end of these lines, no rows can show that a line is no header.
         if not found or (layout.hits > found[-1][1].hits and layout.first < MAX_TITLE):
             found.append((start, layout))
@@ -144,7 +133,7 @@ def _find_table(lines: Sequence[str], wanted: Collection[str], source: str) -> t
 def _rows(lines: Sequence[str], first: int, layout: Layout, source: str) -> Iterator[TextRow]:
     if layout.separator == SPACES:  # line by line: the rest of a log has stray quotation marks
         for number, line in enumerate(lines[first:], first + 1):
-            if line.strip() and not is_comment(line):
+            if line.strip() and not table_layout.is_comment(line):
                 yield from _split([line], number, SPACES, source)
         return
     for row in _split(lines[first:], first + 1, layout.separator, source):
@@ -153,7 +142,7 @@ def _rows(lines: Sequence[str], first: int, layout: Layout, source: str) -> Iter
 
 
 def _split(lines: Sequence[str], first: int, separator: str, source: str) -> Iterator[TextRow]:
-    reader, line = split_lines(lines, separator), first
+    reader, line = table_layout.split_lines(lines, separator), first
     try:
         for cells in reader:
             if any(cells := [cell.strip() for cell in cells]):

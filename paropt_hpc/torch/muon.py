@@ -176,9 +176,8 @@ class MuonAdamW(Optimizer):
         ]
         for name, param in model.named_parameters():
             if param.requires_grad:
-                groups[int(param in stacks) if param in hidden else -1]["params"].append(
-                    (name, param)
-                )
+                place = int(param in stacks) if param in hidden else -1
+                groups[place]["params"].append((name, param))
         defaults = {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay}
         super().__init__(
             [group for group in groups if group["params"]],

@@ -94,9 +94,8 @@ class Resharder:
             # The new values tell what is a shard, and what one rank would have had apart.
             asked = [name for name in names if self._saved == 1 or _has_arrays(last[name])]
             new = _new_states(self._others, asked)
-        self._report.taken |= set(
-            differing_values(self._merger({}, names, new), self._report.reset)
-        )
+        merger = self._merger({}, names, new)
+        self._report.taken |= set(differing_values(merger, self._report.reset))
 
     def with_new_generators(self, own: States) -> States:
         """Return the states in which an added rank keeps its own generators."""

@@ -23,16 +23,9 @@ from paropt_hpc.compress import why_whole
 from paropt_hpc.exchange.choose_bits import WHOLE
 from paropt_hpc.torch import private_ddp_api
 from paropt_hpc.torch.backend.work import as_torch
+from paropt_hpc.torch.compression import chunks
 from paropt_hpc.torch.compression.checks import TrainingChecks
-from paropt_hpc.torch.compression.chunks import (
-    MAX_ENTRIES,
-    Chunk,
-    Contents,
-    Places,
-    Run,
-    cut,
-    tapered,
-)
+from paropt_hpc.torch.compression.chunks import MAX_ENTRIES, Chunk, Contents, Places, Run
 from paropt_hpc.torch.compression.state import GradientCompression
 from paropt_hpc.torch.compression.streams import Job, Lane
 from paropt_hpc.torch.hooks.parameter_groups import Plan
@@ -106,8 +99,9 @@ def _plan_chunks(
     groups = []
     for _, alike in itertools.groupby(buckets, lambda bucket: plan.trained[bucket[0]].dtype):
         lengths = [{name: plan.entries([name]) for name in one} for one in alike]
-        groups += tapered(lengths, largest, share)
-    return cut(groups, MAX_ENTRIES if bits < 2 else largest)  # a cut matrix needs more directions
+        groups += chunks.tapered(lengths, largest, share)
+    limit = MAX_ENTRIES if bits < 2 else largest  # a cut matrix needs more directions
+    return chunks.cut(groups, limit)
 
 
 class _Bucket:

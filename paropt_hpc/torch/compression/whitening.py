@@ -134,9 +134,8 @@ class MuonMatrices:
         if self._steps > 1 and self._steps.bit_count() == 1:
             found = largest_of_ranks([self._seen.get(name, -1) for name in self._params])
             if max(found) >= 0 or self._steps == _LAST_STEP:
-                self._decide(
-                    [name for name, one in zip(self._params, found, strict=True) if one > 0]
-                )
+                names = [name for name, one in zip(self._params, found, strict=True) if one > 0]
+                self._decide(names)
 
     def note(self, optimizer: Optimizer) -> None:
         """Note which matrices an optimizer trains, and whether by Muon."""

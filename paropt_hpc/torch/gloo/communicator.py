@@ -153,9 +153,8 @@ class GlooCommunicator(Communicator):
     def split(self, color: int, key: int | None = None) -> Communicator:
         """Return a new communicator of the ranks that pass the same `color`, ordered by `key`."""
         colors, keys = self.gather_vectors([color, self.rank if key is None else key]).T
-        return self.subgroup(
-            [int(r) for r in np.argsort(keys, kind="stable") if colors[r] == color]
-        )
+        by_key = np.argsort(keys, kind="stable")
+        return self.subgroup([int(rank) for rank in by_key if colors[rank] == color])
 
     def subgroup(self, ranks: Sequence[int]) -> Communicator:
         """Return a new communicator of some ranks; collective over these ranks only."""

@@ -37,13 +37,13 @@ def compress_gradients(
     start_steps : int
         Below 2 bits, the first exchanges that send more.
     """
-    models, remedy = Compression(trainer, bits, start_steps), _ON_CPUS
-    compress_prepared(trainer.accelerator, models, remedy, only=True)
+    models = Compression(trainer, bits, start_steps)
+    compress_prepared(trainer.accelerator, models, _ON_CPUS, only=True)
 
     @around(trainer, "create_accelerator_and_postprocess")
     def _(create: Call) -> None:  # each trial of `hyperparameter_search` gets a new one
         create()
-        compress_prepared(trainer.accelerator, models, remedy, only=True)
+        compress_prepared(trainer.accelerator, models, _ON_CPUS, only=True)
 
     @around(trainer, "_save_optimizer_and_scheduler")
     def _(save: Call, output_dir: str) -> None:

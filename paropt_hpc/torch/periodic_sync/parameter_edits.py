@@ -186,11 +186,8 @@ class Edits:
         self.bounds.update(zip(numbers, (both.tolist() for both in bounds), strict=True))
 
     def _touched(self) -> list[int]:
-        return [
-            at
-            for at, param in enumerate(self._params)
-            if private_api.version(param) != self._versions[at]
-        ]
+        versions = map(private_api.version, self._params)
+        return [at for at, version in enumerate(versions) if version != self._versions[at]]
 
     def _loaded_layers(self) -> list[int]:
         return [at for at, layer in enumerate(self._layers) if _loads[layer] != self._counts[at]]

@@ -342,11 +342,8 @@ class PeriodicSync:
         if steps is not None:
             self.steps = steps
         elif not missing_ok:
-            raise errors.on_every_rank(
-                errors.DataError(
-                    f"{folder} has no checkpoint; pass missing_ok=True to start without one"
-                )
-            )
+            text = f"{folder} has no checkpoint; pass missing_ok=True to start without one"
+            raise errors.on_every_rank(errors.DataError(text))
         return self.steps
 
     def state_dict(self) -> dict[str, Any]:

@@ -85,10 +85,8 @@ def equalize(
             rows = [table.get(name, []) for table in tables]
             if all(row == rows[0] for row in rows):
                 continue
-            if (
-                all(row[:2] == rows[0][:2] for row in rows)
-                and tensors[name].layout == torch.strided
-            ):
+            is_alike = all(row[:2] == rows[0][:2] for row in rows)
+            if is_alike and tensors[name].layout == torch.strided:
                 different.append(tensors[name])
             elif name not in caches:
                 raise ConfigError(

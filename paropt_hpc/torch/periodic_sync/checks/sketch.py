@@ -122,9 +122,8 @@ class Sketch:
                 "check their memory and versions"
             )
         if all_train and np.isfinite(rows[:, :_SUMS]).all():
-            self._squares.append(
-                (2 * rows[:, :_SUMS].var(0, ddof=1).sum(), *self._own, self._steps)
-            )
+            apart = 2 * rows[:, :_SUMS].var(0, ddof=1).sum()
+            self._squares.append((apart, *self._own, self._steps))
             self._shares.extend(sorted(filter(math.isfinite, rows[:, _SUMS]))[-1:])
             self._judge(len(rows))
 

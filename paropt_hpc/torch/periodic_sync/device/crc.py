@@ -59,9 +59,8 @@ def _table(unit: int, span: int, device: torch.device) -> Tensor:
     rows = [_product(values, _shift(1)) if unit == 1 else values]
     while len(rows) < _ROW // unit:
         rows.append(_product(rows[-1], _shift(span)))
-    return transfers.moved(
-        [torch.from_numpy(np.concatenate(rows[::-1], None).view(np.int32))], device
-    )[0]
+    table = torch.from_numpy(np.concatenate(rows[::-1], None).view(np.int32))
+    return transfers.moved([table], device)[0]
 
 
 @functools.lru_cache(maxsize=1024)

@@ -63,11 +63,7 @@ class ModelState:
         same = {} if with_frozen and self._stores_frozen else _matching(self.base, model)
         for name in same:
             del model[name]
-        return {
-            "model": model,
-            "frozen": same,
-            "outside": [local(one) for one in self._replica.outside],
-        }
+        return {"model": model, "frozen": same, "outside": list(map(local, self._replica.outside))}
 
     def check(self, record: dict[str, Any]) -> None:
         """Raise DataError unless the record is one of this model."""

@@ -106,9 +106,8 @@ def frozen_among(others: Mapping[str, Stateful]) -> Tensors:
     found: Tensors = {}
     for name, model in others.items():
         params = model.parameters() if isinstance(model, nn.Module) else ()
-        if addresses := {
-            one.data_ptr() for one in params if is_plain(one) and not one.requires_grad
-        }:
+        addresses = {one.data_ptr() for one in params if is_plain(one) and not one.requires_grad}
+        if addresses:
             for key, one in model.state_dict().items():
                 if is_plain(one) and one.data_ptr() in addresses:
                     found["others", name, key] = one
