@@ -111,11 +111,8 @@ def _time_split(axes: "Axes", points: list[Point]) -> None:
 
 
 def _bytes(axes: "Axes", points: list[Point]) -> None:
-    axes.barh(
-        [literal(p.name) for p in points],
-        [p.bytes_per_step.median for p in points],
-        color=COLORS[2],
-    )
+    names = [literal(point.name) for point in points]
+    axes.barh(names, [point.bytes_per_step.median for point in points], color=COLORS[2])
     axes.invert_yaxis()
     axes.set(xlabel="bytes", xscale="symlog")
 
@@ -129,9 +126,8 @@ def _scaling(axes: "Axes", analysis: Analysis, points: list[Point]) -> None:
     lines = {axes.lines[-1]: "linear"}
     styles = zip(itertools.cycle(COLORS), itertools.cycle(MARKERS), strict=False)
     for (others, group), (color, marker) in zip(groups.items(), styles, strict=False):
-        known = [
-            (p.ranks, analysis.speedup(p).median) for p in sorted(group, key=lambda p: p.ranks)
-        ]
+        group.sort(key=lambda point: point.ranks)
+        known = [(point.ranks, analysis.speedup(point).median) for point in group]
         known = [(ranks, ratio) for ranks, ratio in known if math.isfinite(ratio)]
         if known:
             name = ", ".join(label for _, label in others) or "all"

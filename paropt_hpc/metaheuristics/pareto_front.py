@@ -57,9 +57,8 @@ class Front:
         if len(self.f) > count:
             is_tie = np.append(False, (self.f[1:] == self.f[:-1]).all(axis=1))
             order, different = np.argsort(is_tie, kind="stable"), self.f[~is_tie]
-            self._take(
-                order[_spread(different, count)] if len(different) > count else order[:count]
-            )
+            kept = order[_spread(different, count)] if len(different) > count else order[:count]
+            self._take(kept)
 
     def _take(self, places: Array) -> None:
         places = places[np.lexsort(self.f[places].T[::-1])]
@@ -100,9 +99,8 @@ def _spread(f: Rows, count: int) -> Array:
     chosen = [*dict.fromkeys(f.argmin(axis=0))][:count]
     if count * len(f) > _MAX_DISTANCES:
         rest = np.delete(np.arange(len(f)), chosen)
-        return np.append(
-            chosen, rest[np.linspace(0, len(rest) - 1, count - len(chosen), dtype=int)]
-        )
+        evenly = np.linspace(0, len(rest) - 1, count - len(chosen), dtype=int)
+        return np.append(chosen, rest[evenly])
     span = np.ptp(f / 2, axis=0)  # halves cannot overflow
     unit, distance = (f / np.where(span, span, 1)).T.copy(), np.full(len(f), np.inf)
     for i in range(count):

@@ -241,7 +241,8 @@ class Space:
 
     def _within_bounds(self, rows: Rows) -> Rows:
         """Return the vectors of rows that may lie outside the bounds."""
-        self._check_rows(rows)
+        if rows.ndim != 2 or rows.shape[1] != self.dimension:
+            raise ValueError(f"rows must have shape (m, {self.dimension}), got {rows.shape}")
         vectors = clipped(rows, self.lower, self.upper)
         self._decoder.decode(rows, vectors)
         return self._round(vectors)
@@ -324,10 +325,6 @@ class Space:
         if np.isnan(row).any():
             raise ValueError(f"value must be made of numbers, got {value!r}")
         return np.clip(row, self.lower, self.upper)
-
-    def _check_rows(self, rows: Rows) -> None:
-        if rows.ndim != 2 or rows.shape[1] != self.dimension:
-            raise ValueError(f"rows must have shape (m, {self.dimension}), got {rows.shape}")
 
 
 def _is_plain(variable: Variable) -> bool:

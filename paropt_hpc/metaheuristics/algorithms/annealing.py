@@ -15,13 +15,8 @@ import numpy as np
 
 from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.metaheuristics.algorithms.algorithm import (
-    Array,
-    PopulationAlgorithm,
-    Rows,
-    one_of,
-    register,
-)
+from paropt_hpc.metaheuristics.algorithms import algorithm
+from paropt_hpc.metaheuristics.algorithms.algorithm import Array, PopulationAlgorithm, Rows
 from paropt_hpc.metaheuristics.algorithms.annealing_moves import FIRST_STEP, ChainMoves
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.algorithms.permutations import ORDER_MUTATIONS
@@ -166,7 +161,7 @@ class _Chains(PopulationAlgorithm):
         return float(max(rises.mean(), 1e-300) / -math.log(accepted))
 
 
-@register("sa")
+@algorithm.register("sa")
 class SimulatedAnnealing(_Chains):
     """Independent chains with a common falling temperature.
 
@@ -220,7 +215,7 @@ class SimulatedAnnealing(_Chains):
         if starts is not None and not 1 <= population <= starts:
             raise ConfigError(f"population must be from 1 to starts, {starts}, got {population}")
         super().__init__(space, seed=seed, population=starts or population, constraints=constraints)
-        one_of("cooling", cooling, COOLINGS)
+        algorithm.one_of("cooling", cooling, COOLINGS)
         if steps < 1:
             raise ConfigError(f"steps must be at least 1, got {steps}")
         for name, value in (("start", start_temperature), ("end", end_temperature)):
@@ -443,7 +438,7 @@ def exchange(f: Rows, temperature: Rows, odd: bool, rng: np.random.Generator) ->
     return source
 
 
-@register("tempering")
+@algorithm.register("tempering")
 class ParallelTempering(_Chains):
     """Replicas at different temperatures that exchange their points.
 

@@ -14,13 +14,11 @@ from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.metaheuristics.algorithms import algorithm
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
-from paropt_hpc.metaheuristics.space import Space
+from paropt_hpc.metaheuristics.space import Rows, Space
 from paropt_hpc.metaheuristics.variables import Permutation
 
 # The mutants of the members x, from the best one, five different others r and the weight f.
-_MUTANTS: dict[
-    str, Callable[[algorithm.Rows, algorithm.Rows, algorithm.Rows, float], algorithm.Rows]
-] = {
+_MUTANTS: dict[str, Callable[[Rows, Rows, Rows, float], Rows]] = {
     "best1": lambda x, best, r, f: best + f * (r[0] - r[1]),
     "best2": lambda x, best, r, f: best + f * (r[0] + r[1] - r[2] - r[3]),
     "rand1": lambda x, best, r, f: r[0] + f * (r[1] - r[2]),
@@ -88,7 +86,7 @@ class ClassicDE(algorithm.PopulationAlgorithm):
         self._weights = weights.min(), weights.max()
         self._x = np.ascontiguousarray(self._first_members(str(init)) if given is None else given)
 
-    def _first_members(self, init: str) -> algorithm.Rows:
+    def _first_members(self, init: str) -> Rows:
         if init not in _INITS:
             raise ConfigError(f"init must be one of {', '.join(_INITS)} or an array, got {init!r}")
         rng, (size, n) = self._rng("init"), self._x.shape
@@ -106,10 +104,10 @@ class ClassicDE(algorithm.PopulationAlgorithm):
             unit = kind(n, seed=int(rng.integers(1 << 62))).random(1 << size.bit_length())[:size]
         return self._within_bounds(unit)
 
-    def _within_bounds(self, unit: algorithm.Rows) -> algorithm.Rows:
+    def _within_bounds(self, unit: Rows) -> Rows:
         return self.space.clip(self.space.lower + unit * (self.space.upper - self.space.lower))
 
-    def _ask(self) -> algorithm.Rows:
+    def _ask(self) -> Rows:
         if self.generation == 0:
             return self._x
         rng, x, best = self._rng("trials"), self._x, int(self._keys().argmin())
@@ -134,14 +132,14 @@ class ClassicDE(algorithm.PopulationAlgorithm):
 
     def _custom_trials(
         self, strategy: Callable[..., Any], best: int, rng: np.random.Generator
-    ) -> algorithm.Rows:
+    ) -> Rows:
         order = np.arange(self._size)
         order[[0, best]] = best, 0  # its own inverse
         members = self.space.vectors(self._x[order])
         trials = [strategy(int(place), members.copy(), rng=rng) for place in order]
         return _rows(self.space, np.array(trials, np.float64), "the trials of strategy")
 
-    def _tell(self, x: algorithm.Rows, f: algorithm.Rows, violation: algorithm.Rows | None) -> None:
+    def _tell(self, x: Rows, f: Rows, violation: Rows | None) -> None:
         self._select(x, f, violation)
 
 
@@ -156,7 +154,7 @@ def _others(size: int, rng: np.random.Generator) -> algorithm.Array:
     return (np.arange(size) + np.roll(steps, -1, axis=0)[:5]) % size
 
 
-def _rows(space: Space, vectors: algorithm.Rows, what: str) -> algorithm.Rows:
+def _rows(space: Space, vectors: Rows, what: str) -> Rows:
     """Return the rows of vectors that include the fixed variables."""
     lower, upper = space.vectors(np.array([space.lower, space.upper]))
     if vectors.ndim != 2 or vectors.shape[1] != len(lower):

@@ -13,7 +13,7 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.metaheuristics.algorithms import algorithm
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
-from paropt_hpc.metaheuristics.space import Space
+from paropt_hpc.metaheuristics.space import Rows, Space
 
 MUTATIONS = ("rand/1", "best/1", "current-to-best/1")
 
@@ -80,7 +80,7 @@ class DifferentialEvolution(algorithm.PopulationAlgorithm):
         self._archive = np.empty((0, space.dimension))
         self._streams = self._key()
 
-    def _first_control(self) -> algorithm.Rows:
+    def _first_control(self) -> Rows:
         weight, crossover = self._given
         first = [[0.5 if weight is None else weight], [0.9 if crossover is None else crossover]]
         return np.full((2, self._size), first, np.float64)
@@ -93,7 +93,7 @@ class DifferentialEvolution(algorithm.PopulationAlgorithm):
     def _draw_control(self, key: int) -> None:
         implementation().de_control(key, self._chances, self._control, self._drawn)
 
-    def _ask(self) -> algorithm.Rows:
+    def _ask(self) -> Rows:
         if self.generation == 0:
             return self._x
         kernel = implementation()
@@ -113,7 +113,7 @@ class DifferentialEvolution(algorithm.PopulationAlgorithm):
         )
         return self._trial
 
-    def _tell(self, x: algorithm.Rows, f: algorithm.Rows, violation: algorithm.Rows | None) -> None:
+    def _tell(self, x: Rows, f: Rows, violation: Rows | None) -> None:
         survived = self.constraints.key(f, violation) <= self._keys()
         np.copyto(self._control, self._drawn, where=survived)
         self._select(x, f, violation)
@@ -122,9 +122,7 @@ class DifferentialEvolution(algorithm.PopulationAlgorithm):
         """See `Algorithm.is_native`."""
         return self._is_plain(objective)
 
-    def _run_kernel(
-        self, objective: int, generations: int, best: tuple[algorithm.Rows, algorithm.Rows, float]
-    ) -> int:
+    def _run_kernel(self, objective: int, generations: int, best: tuple[Rows, Rows, float]) -> int:
         return implementation().de_run(
             self.space.lower,
             self.space.upper,

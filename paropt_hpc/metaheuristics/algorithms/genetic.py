@@ -16,14 +16,8 @@ from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics.algorithms.algorithm import (
-    Array,
-    PopulationAlgorithm,
-    Rows,
-    blocks,
-    one_of,
-    register,
-)
+from paropt_hpc.metaheuristics.algorithms import algorithm
+from paropt_hpc.metaheuristics.algorithms.algorithm import Array, PopulationAlgorithm, Rows, one_of
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.algorithms.permutations import ORDER_CROSSOVERS, ORDER_MUTATIONS
 from paropt_hpc.metaheuristics.algorithms.user_operators import Operator, UserOperator, is_own
@@ -35,7 +29,7 @@ CROSSOVERS = ("sbx", "blend")
 MUTATION_STEPS = ("polynomial", "gaussian")
 
 
-@register("ga")
+@algorithm.register("ga")
 class Genetic(PopulationAlgorithm):
     """A genetic algorithm for any space.
 
@@ -230,7 +224,7 @@ class Genetic(PopulationAlgorithm):
         """Overwrite the columns of discrete variables, for which there are no native operators."""
         m = len(child)
         crossed = rng.random(m)[(np.arange(m) // 2) * 2] < self._crossover[1]
-        parts = (blocks(part) for part in (child, parents, crossed))
+        parts = (algorithm.blocks(part) for part in (child, parents, crossed))
         for some, their_parents, crosses in zip(*parts, strict=True):
             self._vary_some(x, some, their_parents, crosses, rng)
 
@@ -290,7 +284,7 @@ class Genetic(PopulationAlgorithm):
 
     def _fill(self, gaps: Array, children: Array, x: Rows, f: Rows, violation: Rows | None) -> None:
         """Copy children into free places, in blocks to save memory."""
-        for places, chosen in zip(blocks(gaps), blocks(children), strict=True):
+        for places, chosen in zip(algorithm.blocks(gaps), algorithm.blocks(children), strict=True):
             self._x[places] = x[chosen]
         self._f[gaps] = f[children]
         if self._violation is not None:

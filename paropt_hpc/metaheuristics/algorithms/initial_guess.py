@@ -179,10 +179,8 @@ def _stagnates(recent: Rows, needed: float) -> bool:
     if not np.isfinite(recent).all():
         return False
     course, half = np.array([recent[0], recent[1] - recent[0]]), (recent.shape[1] + 1) // 2
-    (level, spread), (later_level, later_spread) = (
-        median(course[:, :half]),
-        median(course[:, half:]),
-    )
+    level, spread = median(course[:, :half])
+    later_level, later_spread = median(course[:, half:])
     return bool(level - later_level <= needed and later_spread >= _CONVERGING * spread)
 
 

@@ -13,7 +13,7 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.metaheuristics.algorithms import algorithm
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
-from paropt_hpc.metaheuristics.space import Space
+from paropt_hpc.metaheuristics.space import Rows, Space
 
 _CURRENT_TO_BEST = 2
 _MEMORY = 6  # H of the paper
@@ -127,14 +127,12 @@ class LSHADE(algorithm.PopulationAlgorithm):
         self._trial = np.empty_like(self._x)
 
     def _check_state(self, name: str, value: Any) -> None:
-        resized = name in (
-            *algorithm.PopulationAlgorithm._state,
-            "archive",
-        )  # they shrink with the budget
+        # They shrink with the budget.
+        resized = name == "archive" or name in algorithm.PopulationAlgorithm._state
         if not resized or np.shape(value)[1:] != np.shape(getattr(self, self._names()[name]))[1:]:
             super()._check_state(name, value)
 
-    def _parameters(self) -> tuple[algorithm.Rows, algorithm.Rows]:
+    def _parameters(self) -> tuple[Rows, Rows]:
         """Return F and CR of the trials, drawn around remembered ones."""
         rng = self._rng("parameters")
         slot = rng.integers(_MEMORY, size=self._size)
@@ -146,7 +144,7 @@ class LSHADE(algorithm.PopulationAlgorithm):
             weight = np.where(missing, drawn, weight)
         return np.minimum(weight, 1), rate
 
-    def _ask(self) -> algorithm.Rows:
+    def _ask(self) -> Rows:
         if self._is_starting:
             return self._x
         kernel = implementation()
@@ -168,7 +166,7 @@ class LSHADE(algorithm.PopulationAlgorithm):
         )
         return trial
 
-    def _tell(self, x: algorithm.Rows, f: algorithm.Rows, violation: algorithm.Rows | None) -> None:
+    def _tell(self, x: Rows, f: Rows, violation: Rows | None) -> None:
         if not self._is_starting:
             mine, theirs = self._keys(), self.constraints.key(f, violation)
             better = theirs < mine
@@ -180,7 +178,7 @@ class LSHADE(algorithm.PopulationAlgorithm):
         self._select(x, f, violation)
         self._shrink(self.evaluations + len(x))
 
-    def _learn(self, better: algorithm.Array, gain: algorithm.Rows) -> None:
+    def _learn(self, better: algorithm.Array, gain: Rows) -> None:
         """Store the weighted means of the successful F and CR."""
         weight, rate = self._parameters()
         share = gain[better] / gain[better].max()

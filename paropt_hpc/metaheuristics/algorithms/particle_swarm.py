@@ -15,7 +15,7 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.metaheuristics.algorithms import algorithm
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
-from paropt_hpc.metaheuristics.space import Space
+from paropt_hpc.metaheuristics.space import Rows, Space
 
 BOUNDS = ("reflect", "absorb", "periodic")
 NEIGHBOURHOODS = ("global", "ring", "von-neumann")
@@ -89,10 +89,10 @@ class _Swarm(algorithm.PopulationAlgorithm):
         self._place = self._x.copy()
         self._velocity = np.zeros_like(self._x)
 
-    def _ask(self) -> algorithm.Rows:
+    def _ask(self) -> Rows:
         return self._place
 
-    def _tell(self, x: algorithm.Rows, f: algorithm.Rows, violation: algorithm.Rows | None) -> None:
+    def _tell(self, x: Rows, f: Rows, violation: Rows | None) -> None:
         self._select(x, f, violation, strict=self.generation > 0)
         if x is not self._place:
             self._place[:] = x
@@ -101,7 +101,7 @@ class _Swarm(algorithm.PopulationAlgorithm):
             return
         self._move()
 
-    def _drawn(self) -> algorithm.Rows:
+    def _drawn(self) -> Rows:
         """Return random positions."""
         return self.space.sample(self._size, self._rng("drawn"))
 
@@ -112,7 +112,7 @@ class _Swarm(algorithm.PopulationAlgorithm):
     def _replaced(self, places: algorithm.Array) -> None:
         self._place[places] = self._x[places]
 
-    def _admit_earlier(self, x: algorithm.Rows, f: algorithm.Rows) -> None:
+    def _admit_earlier(self, x: Rows, f: Rows) -> None:
         positions = self._place.copy()  # the particles only remember these points
         self.inject(x, f)
         self._place = positions
@@ -188,9 +188,7 @@ class ParticleSwarm(_Swarm):
         """See `Algorithm.is_native`."""
         return self._is_plain(objective)
 
-    def _run_kernel(
-        self, objective: int, generations: int, best: tuple[algorithm.Rows, algorithm.Rows, float]
-    ) -> int:
+    def _run_kernel(self, objective: int, generations: int, best: tuple[Rows, Rows, float]) -> int:
         return implementation().swarm_run(
             self.space.lower,
             self.space.upper,
@@ -256,7 +254,7 @@ class BinarySwarm(_Swarm):
         for rows in (self._x, self._place):
             np.rint(rows, out=rows)
 
-    def _drawn(self) -> algorithm.Rows:
+    def _drawn(self) -> Rows:
         return np.rint(super()._drawn())
 
     def _move(self) -> None:

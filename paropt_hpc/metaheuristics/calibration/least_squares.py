@@ -139,9 +139,8 @@ def _best_unused(residuals: Residuals, points: Iterator[Rows]) -> Iterator[Rows]
             misfits = np.square(residuals(rows)).sum(axis=1)
         except BudgetSpent:
             return
-        unused += [
-            pair for pair in zip(misfits.tolist(), rows.tolist(), strict=True) if pair[0] >= 0
-        ]
+        pairs = zip(misfits.tolist(), rows.tolist(), strict=True)
+        unused += [(misfit, row) for misfit, row in pairs if misfit >= 0]
         if unused:
             unused.sort(reverse=True)
             yield np.array(unused.pop()[1])

@@ -95,10 +95,8 @@ class MigrationLog(NamedTuple):
 
     def save(self, path: Path) -> None:
         """Write the log as JSON lines: rounds and generations, then the arrivals."""
-        lines = [
-            json.dumps(_FORMAT.stamped({"rounds": self.rounds, "generations": self.generations}))
-        ]
-        lines += [json.dumps(arrival) for arrival in self.arrivals]
+        counts = _FORMAT.stamped({"rounds": self.rounds, "generations": self.generations})
+        lines = [json.dumps(line) for line in (counts, *self.arrivals)]
         write_atomically(path, "\n".join(lines) + "\n")
 
     @classmethod

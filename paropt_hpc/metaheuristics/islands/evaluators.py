@@ -19,13 +19,8 @@ from paropt_hpc.errors import ConfigError, EvaluationError, on_every_rank
 from paropt_hpc.metaheuristics.algorithms.algorithm import Array
 from paropt_hpc.metaheuristics.failing_ranks import FailingRanks
 from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
-from paropt_hpc.metaheuristics.objectives.evaluation import (
-    Objective,
-    Results,
-    Rows,
-    as_objective,
-    from_columns,
-)
+from paropt_hpc.metaheuristics.objectives import evaluation
+from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Results, Rows, from_columns
 from paropt_hpc.metaheuristics.objectives.evaluation_number import numbered_from
 from paropt_hpc.metaheuristics.objectives.timeouts import allowed_seconds, full_seconds
 
@@ -124,7 +119,7 @@ class Serial(Local):
     """
 
     def __init__(self, objective: Any) -> None:
-        self.objective = as_objective(objective)
+        self.objective = evaluation.as_objective(objective)
         self.comm: Communicator = SerialCommunicator()
 
     def evaluate(self, x: Rows, stop: bool = False) -> Results:
@@ -170,7 +165,7 @@ class RowSplit(Local):
         if replicate not in ("auto", "never", "always"):
             raise ConfigError(f"replicate must be auto, never or always, got {replicate!r}")
         self.comm = comm
-        self.objective = as_objective(objective)
+        self.objective = evaluation.as_objective(objective)
         self._width = self.objective.outputs + self.objective.constrained
         may = self.objective.repeatable and replicate != "never"
         self._may_replicate = may and comm.size > 1

@@ -20,14 +20,8 @@ from paropt_hpc.comm.inbox import Inbox, Received
 from paropt_hpc.comm.network.node_layout import ranks_text
 from paropt_hpc.errors import CollectiveTimeout, ConfigError
 from paropt_hpc.metaheuristics.islands.evaluators import Local, RowSplit, _digest
-from paropt_hpc.metaheuristics.objectives.evaluation import (
-    SKIPPED,
-    Objective,
-    Results,
-    Rows,
-    as_objective,
-    from_columns,
-)
+from paropt_hpc.metaheuristics.objectives import evaluation
+from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Results, Rows, from_columns
 from paropt_hpc.metaheuristics.objectives.extra_outputs import Extras
 from paropt_hpc.metaheuristics.objectives.failure_log import Cause, details_of
 from paropt_hpc.metaheuristics.objectives.timeouts import allowed_seconds, full_seconds
@@ -92,7 +86,7 @@ class ManagerWorker(Local):
                 f"ahead must be at least 1 and chunk_seconds above 0, got {ahead}, {chunk_seconds}"
             )
         self.comm = comm
-        self.objective: Objective = as_objective(objective)
+        self.objective: Objective = evaluation.as_objective(objective)
         self._width = self.objective.outputs + self.objective.constrained
         self._chunk_seconds = chunk_seconds
         self._ahead = ahead
@@ -126,7 +120,7 @@ class ManagerWorker(Local):
         m = len(x)
         self._stop = self._stop or stop
         values = np.full((m + 1, self._width + 1), np.nan)
-        values[:, 0] = SKIPPED
+        values[:, 0] = evaluation.SKIPPED
         feed = _Feed([x], m)
         texts: dict[int, str] = {}
         seconds = longest = 0.0

@@ -19,15 +19,8 @@ from paropt_hpc.metaheuristics.algorithms.nsga2 import best_first
 from paropt_hpc.metaheuristics.history.record import Columns, Record
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler, register_sampler
-from paropt_hpc.metaheuristics.space import (
-    Categorical,
-    Integer,
-    Permutation,
-    Real,
-    Rows,
-    Space,
-    Variable,
-)
+from paropt_hpc.metaheuristics.space import Rows, Space
+from paropt_hpc.metaheuristics.variables import Categorical, Integer, Permutation, Real, Variable
 
 PRUNERS = ("median", "asha", "hyperband")
 _PLAIN = (str, int, float, bool, type(None))  # types of choices that Optuna supports

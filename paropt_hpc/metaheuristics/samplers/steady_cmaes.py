@@ -385,6 +385,5 @@ class SteadyBoxCMAES(SteadyCMAES):
     noisy: bool = False
 
     def _new_distribution(self, **options: Any) -> _Distribution:
-        return (_ForNoise if self.noisy else _InBox)(
-            self.space, separable=self.separable, **options
-        )
+        kind = _ForNoise if self.noisy else _InBox
+        return kind(self.space, separable=self.separable, **options)

@@ -183,9 +183,7 @@ def _remedy(search: Traits) -> str | None:
     method = "shared-sa" if search.is_one_permutation else method
     if (search.algorithm.name, search.algorithm.constraints) == (method, "penalty"):
         return None
-    return (
-        "remove asynchronous, and "
-        * search.run.asynchronous
-        + f"set method={method!r} and options={{'constraints': 'penalty'}}, with which f also "
+    return "remove asynchronous, and " * search.run.asynchronous + (
+        f"set method={method!r} and options={{'constraints': 'penalty'}}, with which f also "
         "gets infeasible points"
     )

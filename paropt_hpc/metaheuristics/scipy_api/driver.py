@@ -180,11 +180,8 @@ class Call:
             )  # fmt: skip
         if is_stuck and not outcome.flaw:
             outcome = replace(outcome, flaw=why_no_success(traits))
-        if (
-            self.has_default_budget
-            and outcome.reason != "callback"
-            and not self._has_met_tol(outcome)
-        ):
+        has_met_tol = self.monitor.has_tolerance and outcome.reason == "convergence"
+        if self.has_default_budget and outcome.reason != "callback" and not has_met_tol:
             outcome = outcome.short_of(config.budget.target, sign, self._remedy(config))
         if outcome.fault and self.comm.rank == 0:
             _log.warning("%s", outcome.fault)
@@ -204,9 +201,6 @@ class Call:
         if not (is_resumed and is_stuck and 2 * calls < self._calls(outcome)):
             self._notes.is_stuck = is_stuck
         return self._notes.is_stuck
-
-    def _has_met_tol(self, outcome: Outcome) -> bool:
-        return self.monitor.has_tolerance and outcome.reason == "convergence"
 
     def _remedy(self, config: SearchConfig) -> str:
         """Return what may reach a target that the default budget has missed."""

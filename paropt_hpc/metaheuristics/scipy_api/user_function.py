@@ -17,13 +17,8 @@ from numpy.typing import NDArray
 from paropt_hpc._util.affinity import cores_per_rank
 from paropt_hpc.errors import ConfigError, EvaluationError
 from paropt_hpc.metaheuristics.infeasible_points import NOT_FINITE
-from paropt_hpc.metaheuristics.objectives import evaluation
-from paropt_hpc.metaheuristics.objectives.extra_outputs import (
-    Batch,
-    joined_result,
-    split_batch,
-    split_result,
-)
+from paropt_hpc.metaheuristics.objectives import evaluation, extra_outputs
+from paropt_hpc.metaheuristics.objectives.extra_outputs import Batch, split_batch, split_result
 from paropt_hpc.metaheuristics.objectives.failure_log import Cause
 from paropt_hpc.metaheuristics.objectives.timeouts import allowed_seconds
 from paropt_hpc.metaheuristics.scipy_api import worker_map
@@ -134,9 +129,8 @@ class UserFunction:
 
         is_main = threading.current_thread() is threading.main_thread()
         limit = self.time_limit if is_main else None
-        results = evaluation.Scalar(attempt, retries=self.retries, time_limit=limit)(
-            np.empty((1, 0))
-        )
+        scalar = evaluation.Scalar(attempt, retries=self.retries, time_limit=limit)
+        results = scalar(np.empty((1, 0)))
         if results.status[0]:
             raise EvaluationError(results.texts[0])
         return returned[-1]
@@ -228,7 +222,7 @@ class UserFunction:
             return [evaluation.NotFinite(violation, NOT_FINITE)] * (self.outputs + 1)
         is_skipped = self.skips and violation != 0
         value, extras = split_result(np.zeros(self.outputs) if is_skipped else self.value(row))
-        return joined_result(
+        return extra_outputs.joined_result(
             value if value is None else self._with_violation(value, violation), extras
         )
 

@@ -15,14 +15,8 @@ from typing import Any
 
 import numpy as np
 
-from paropt_hpc.metaheuristics.objectives.evaluation import (
-    SKIPPED,
-    Objective,
-    Results,
-    Status,
-    from_columns,
-    note_failure,
-)
+from paropt_hpc.metaheuristics.objectives import evaluation
+from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Results, Status, from_columns
 from paropt_hpc.metaheuristics.objectives.evaluation_number import Number, number_of, numbered
 from paropt_hpc.metaheuristics.objectives.timeouts import allowed_seconds
 from paropt_hpc.metaheuristics.scipy_api.constraints import SciPyConstraints
@@ -158,7 +152,7 @@ class MappedObjective:
     def __call__(self, x: Rows) -> Results:
         """Evaluate the rows by the workers."""
         columns = np.full((len(x), self.outputs + self.constrained), np.nan)
-        status = np.full(len(x), SKIPPED, np.uint8)
+        status = np.full(len(x), evaluation.SKIPPED, np.uint8)
         texts, extras, seconds, goes_on = {}, {}, 0.0, True
 
         def may_start() -> bool:
@@ -171,7 +165,7 @@ class MappedObjective:
             seconds += one.seconds
             if code:
                 texts[i] = text
-                note_failure(code, text)
+                evaluation.note_failure(code, text)
             if own := [*(one.extras or {}).values()]:
                 extras[i] = own[0]
             with self._counting:

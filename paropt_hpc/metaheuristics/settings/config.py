@@ -29,6 +29,7 @@ from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Vectorise
 from paropt_hpc.metaheuristics.objectives.measured_config import MeasuredConfig
 from paropt_hpc.metaheuristics.objectives.tsplib import Tour, read_tsplib
 from paropt_hpc.metaheuristics.samplers.sampler import SAMPLERS, Sampler, make_sampler
+from paropt_hpc.metaheuristics.settings import variables
 from paropt_hpc.metaheuristics.settings.default_algorithm import Traits, default_algorithm
 from paropt_hpc.metaheuristics.settings.parallelism import PER_VARIABLE, Sizes, asynchronous_form
 from paropt_hpc.metaheuristics.settings.sections import (
@@ -38,14 +39,7 @@ from paropt_hpc.metaheuristics.settings.sections import (
     IslandsConfig,
     SearchRunConfig,
 )
-from paropt_hpc.metaheuristics.settings.variables import (
-    MAX_VARIABLES,
-    VariableConfig,
-    build_space,
-    chosen_scales,
-    guess_row,
-    mean_rows,
-)
+from paropt_hpc.metaheuristics.settings.variables import MAX_VARIABLES, VariableConfig, build_space
 from paropt_hpc.metaheuristics.space import Rows, Space
 from paropt_hpc.runs.file_errors import exists, read_if_exists
 from paropt_hpc.runs.memory_check import check_memory
@@ -307,7 +301,7 @@ class SearchConfig(Section):
             return self
         start = (self.algorithm.model_extra or {}).get("start")
         before = stored.space if stored else None
-        scales = chosen_scales(build_space(self.space), start, before).items()
+        scales = variables.chosen_scales(build_space(self.space), start, before).items()
         scaled = {name: self.space[name].model_copy(update={"asinh": one}) for name, one in scales}
         return self.model_copy(update={"space": self.space | scaled}) if scaled else self
 
@@ -489,7 +483,7 @@ class SearchConfig(Section):
     def _first_mean(self, space: Space, start: Any) -> Any:
         """Return the option `start` of CMA-ES as rows."""
         try:
-            return mean_rows(space, start, "algorithm.start")
+            return variables.mean_rows(space, start, "algorithm.start")
         except ConfigError:
             stored = stored_search(self.folder) if self.run.resume and self.folder else None
             if stored and (stored.algorithm.model_extra or {}).get("start") == start:
@@ -559,13 +553,13 @@ class SearchConfig(Section):
     def guess(self, space: Space) -> Rows | None:
         """Return the row of the starting guess, if there is one."""
         guess = self.algorithm.guess
-        return None if guess is None else guess_row(space, guess, "algorithm.start")
+        return None if guess is None else variables.guess_row(space, guess, "algorithm.start")
 
     def first_row(self, space: Space) -> Rows:
         """Return a point to try the objective with: the start, or the centre of the space."""
         start = (self.algorithm.model_extra or {}).get("start", {})
         if isinstance(start, dict):
-            return guess_row(space, start, "algorithm.start")
+            return variables.guess_row(space, start, "algorithm.start")
         return np.reshape(self._first_mean(space, start), (-1, space.dimension)).mean(axis=0)
 
     def build_objective(self) -> tuple[Objective, Space]:

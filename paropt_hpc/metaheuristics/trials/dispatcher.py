@@ -31,31 +31,12 @@ from paropt_hpc.metaheuristics.problem import Problem
 from paropt_hpc.metaheuristics.samplers.optuna_samplers import Pruner
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
 from paropt_hpc.metaheuristics.space import Rows
+from paropt_hpc.metaheuristics.trials import messages, trial
 from paropt_hpc.metaheuristics.trials.failures import Failures
-from paropt_hpc.metaheuristics.trials.messages import (
-    ALIVE,
-    ANSWER,
-    END,
-    HEADER,
-    PAUSED,
-    REPORT,
-    RESULT,
-    SIGNAL,
-    TASK,
-    VALUES,
-    Channel,
-    Message,
-    record_of,
-)
+from paropt_hpc.metaheuristics.trials.messages import HEADER, Channel, Message, record_of
 from paropt_hpc.metaheuristics.trials.recording import Saver, TrialTable
 from paropt_hpc.metaheuristics.trials.suggestions import Points, Suggestions
-from paropt_hpc.metaheuristics.trials.trial import (
-    CONTINUE,
-    PRUNE,
-    TrialObjective,
-    TrialRunner,
-    longest_silence,
-)
+from paropt_hpc.metaheuristics.trials.trial import CONTINUE, PRUNE, TrialObjective, TrialRunner
 from paropt_hpc.runs import StopRequest
 from paropt_hpc.runs.file_system_pauses import Heartbeats, on_files, touch, watched_folder
 
@@ -124,7 +105,8 @@ class Workers:
             del workers[len(numbers) :]
         pack, timeout = HEADER.pack, self._timeout
         tasks = zip(workers, numbers, rows, strict=True)
-        self._channel.post(workers, [pack(TASK, w, n, timeout) + row for w, n, row in tasks])
+        packed = [pack(messages.TASK, w, n, timeout) + row for w, n, row in tasks]
+        self._channel.post(workers, packed)
         self.running.update(zip(workers, zip(numbers, snapped, strict=False), strict=False))
         self._heard.update(dict.fromkeys(workers, self._stopwatch.read()))
         self._failing.note_starts([*map(self._ranks.__getitem__, workers)])
@@ -137,11 +119,11 @@ class Workers:
         running, unpack, ended = self.running, self._unpack, []
         are_successes = not self._is_constrained
         for message in self._channel.take(1.0):
-            if message[0] == VALUES:
+            if message[0] == messages.VALUES:
                 _, worker, number, seconds, *values = unpack(message)
                 records.append(Record(number, running.pop(worker)[1], values, 0, "", seconds))
                 ended.append(worker)
-            elif message[0] == RESULT:
+            elif message[0] == messages.RESULT:
                 worker, fields = HEADER.unpack_from(message)[1], message[HEADER.size :]
                 records.append(record_of(*running.pop(worker), json.loads(fields.decode())))
                 ended.append(worker)
@@ -157,12 +139,12 @@ class Workers:
     def _note(self, message: Message) -> bool:
         """Note a message without a result; return whether it may need an answer."""
         kind, worker, integer, _ = HEADER.unpack(message)
-        if kind == SIGNAL:  # the trial has no result and will be repeated
+        if kind == messages.SIGNAL:  # the trial has no result and will be repeated
             self.signal = integer
             self.running.pop(worker, None)
             self._heard.pop(worker, None)
             return False
-        if kind != PAUSED:
+        if kind != messages.PAUSED:
             self._learn_duration(self._heard[worker])
         self._heard[worker] = self._stopwatch.read()
         return True
@@ -202,9 +184,9 @@ class Workers:
             return
         self._looked, now = clock, self._stopwatch.read()
         if clock > self._greeted + self._heartbeat:
-            self.tell(ALIVE, [*{*range(len(self._ranks))}.difference(self.running)])
+            self.tell(messages.ALIVE, [*{*range(len(self._ranks))}.difference(self.running)])
             self._greeted = clock
-        oldest, limit = min(self._heard.values(), default=now), longest_silence(self._timeout)
+        oldest, limit = min(self._heard.values(), default=now), trial.longest_silence(self._timeout)
         if now - oldest > limit:
             raise self._silence(min(self._heard, key=self._heard.__getitem__), now - oldest)
         if folder is not None and now - max(oldest, self._touched) > limit / 4:
@@ -296,7 +278,7 @@ class Dispatcher:
         workers = Workers(channel, self._sampler, self._tally.limit, patience, heartbeat)
         folder = watched_folder() if self.table.path is None else self.table.path.parent
         # Busy workers get these too, since their results may be waiting here.
-        send_heartbeat = partial(workers.tell, ALIVE)
+        send_heartbeat = partial(workers.tell, messages.ALIVE)
         beats = folder and Heartbeats(folder, send_heartbeat, heartbeat, patience.seconds)
         answer = partial(self._answer, workers)
         try:
@@ -312,7 +294,7 @@ class Dispatcher:
                 self._listen(workers, answer, folder)
             raise
         finally:
-            workers.tell(END)
+            workers.tell(messages.END)
 
     def so_far(self) -> str:
         """Return the state of the search in words."""
@@ -353,14 +335,14 @@ class Dispatcher:
     def _answer(self, workers: Workers, worker: int, message: Message) -> None:
         kind, _, step, value = HEADER.unpack(message)
         signal = workers.signal or self._stop_signal()
-        if kind == REPORT:
+        if kind == messages.REPORT:
             answer = PRUNE
             try:
                 answer = signal or self._decide(workers.running[worker][0], step, value)
             finally:
-                workers.tell(ANSWER, [worker], answer)
+                workers.tell(messages.ANSWER, [worker], answer)
         elif signal:
-            workers.tell(ANSWER, [worker], signal)
+            workers.tell(messages.ANSWER, [worker], signal)
 
     def _decide(self, number: int, step: int, value: float) -> int:
         """Return `PRUNE` or `CONTINUE` for a value that a trial has reported."""

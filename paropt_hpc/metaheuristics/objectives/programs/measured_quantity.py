@@ -127,9 +127,7 @@ def _from_file(
     if x is not None and x in numeric and rivals and not has_earlier_rules:
         x = sheet.abscissa(rows, x, rivals)
     filled = [i for i in range(len(sheet.table.names)) if any(_cell(row, i) for row in rows)]
-    labels = None
-    if x is not None and _has_names(rows, x):
-        labels = [_cell(row, x) for row in rows]
+    labels = [_cell(row, x) for row in rows] if x is not None and _has_names(rows, x) else None
     left_out = len(sheet.table.rows) - len(rows)
     at = None if x is None or labels else sheet.numbers(rows, x)
     return Measured(

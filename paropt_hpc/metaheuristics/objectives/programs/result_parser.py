@@ -9,16 +9,9 @@ from typing import Any, BinaryIO, NamedTuple, get_args
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.number_format import Comma
+from paropt_hpc.metaheuristics.objectives.programs import output_text
 from paropt_hpc.metaheuristics.objectives.programs.output_tables import find_columns
-from paropt_hpc.metaheuristics.objectives.programs.output_text import (
-    Number,
-    excerpt,
-    lines_backwards,
-    lines_forwards,
-    numbers_in,
-    without_frames,
-    without_uncertainties,
-)
+from paropt_hpc.metaheuristics.objectives.programs.output_text import Number, excerpt, numbers_in
 
 _MAX_OBJECT = 1 << 25  # characters
 _TOKEN = re.compile(r'"(?>[^"\\]++|\\.?)*+"?|[{}]')
@@ -180,7 +173,8 @@ class ResultReader:
         return ""
 
     def _numbers(self, text: str) -> list[Number]:
-        found = numbers_in(without_uncertainties(text) if self._count == 1 else text, self._comma)
+        bare = output_text.without_uncertainties(text) if self._count == 1 else text
+        found = numbers_in(bare, self._comma)
         if self._comma is None and len(found) == 1 < self._count:  # "3,7" if two are expected
             return numbers_in(text, "separator")
         return found
@@ -188,7 +182,7 @@ class ResultReader:
     def _last(self, file: BinaryIO) -> tuple[list[Number], str] | None:
         commas = _commas_in_header(file) if self._comma is None else None
         lacking = None
-        for line in without_frames(lines_backwards(file)):
+        for line in output_text.without_frames(output_text.lines_backwards(file)):
             lacking = lacking or _NO_VALUE.search(line)
             if not _MAY_HAVE_NUMBER.search(line):
                 continue
@@ -206,7 +200,7 @@ class ResultReader:
 
     def _labelled(self, file: BinaryIO, label: str) -> tuple[list[Number], str] | None:
         words, below, whole = label.split(), "", _whole(label)
-        for line in lines_backwards(file):
+        for line in output_text.lines_backwards(file):
             if words[0] in line and (rests := whole.split(line)[1:]):
                 rests = [_after_gap(rest) for rest in rests]
                 if rests == [""] and line.rstrip().endswith(("=", ":")):  # as MATLAB prints
@@ -220,7 +214,7 @@ class ResultReader:
 
     def _below(self, file: BinaryIO, label: str, line: str) -> tuple[list[Number], str]:
         """Return the last number of a column, if the line of a label is the header of a table."""
-        found = find_columns(lines_forwards(file), None, label, comma=self._comma)
+        found = find_columns(output_text.lines_forwards(file), None, label, comma=self._comma)
         if found is None or found.header != line.strip() or self._count > 1:
             return [], line
         value = found.points[-1].y
@@ -242,7 +236,7 @@ class ResultReader:
 
     def _matched(self, file: BinaryIO, pattern: str) -> tuple[list[Number], str] | None:
         compiled = re.compile(pattern)
-        line = next(filter(compiled.search, lines_backwards(file)), None)
+        line = next(filter(compiled.search, output_text.lines_backwards(file)), None)
         if line is None:
             return None
         *_, match = compiled.finditer(line)
@@ -254,7 +248,7 @@ class ResultReader:
         return found, line
 
     def _of_json(self, file: BinaryIO, key: str) -> tuple[list[Number], str] | None:
-        if (found := json_value(lines_backwards(file), key)) is None:
+        if (found := json_value(output_text.lines_backwards(file), key)) is None:
             return None
         value, text = found
         numbers = []
@@ -314,5 +308,5 @@ def _commas_in_header(file: BinaryIO) -> int | None:
 
 def ending(file: BinaryIO) -> str:
     """Describe the end of an output, for a message."""
-    last = next(lines_backwards(file), None)
+    last = next(output_text.lines_backwards(file), None)
     return "it is empty" if last is None else f"it ends with {excerpt(last)!r}"
