@@ -13,17 +13,12 @@ import sys
 from functools import cache
 from pathlib import Path
 
+from paropt_hpc import errors
 from paropt_hpc._util import launcher_env
 from paropt_hpc.comm.communicator import Communicator, SerialCommunicator
 from paropt_hpc.comm.core import native
 from paropt_hpc.comm.from_mpi4py import AnyCommunicator, as_communicator
-from paropt_hpc.errors import (
-    ConfigError,
-    MPIMismatchError,
-    MPINotFoundError,
-    install_hint,
-    on_every_rank,
-)
+from paropt_hpc.errors import install_hint, on_every_rank
 
 
 def world() -> Communicator:
@@ -49,7 +44,7 @@ def world() -> Communicator:
             raise
         if size > 1:
             reason = (str(error).splitlines() or [type(error).__name__])[0]
-            missing = MPINotFoundError(
+            missing = errors.MPINotFoundError(
                 f"{variable} shows that at least {size} processes were started, but mpi4py has "
                 f"no MPI library ({reason}); install one ({install_hint('mpich')}, or load your "
                 f"cluster's MPI module), or unset {variable} to run each process alone"
@@ -57,7 +52,7 @@ def world() -> Communicator:
             raise on_every_rank(missing) from error
         return SerialCommunicator()
     if text := _mismatch(MPI.COMM_WORLD.Get_size()):
-        raise on_every_rank(MPIMismatchError(text))
+        raise on_every_rank(errors.MPIMismatchError(text))
     return Communicator(MPI.COMM_WORLD)
 
 
@@ -108,7 +103,7 @@ def mpiexec() -> list[str]:
     beside = Path(sys.executable).with_name("mpiexec")  # of an MPI installed by pip
     found = str(beside) if beside.exists() else shutil.which("mpiexec")
     if found is None:
-        raise ConfigError(
+        raise errors.ConfigError(
             f"mpiexec is not on PATH: {install_hint('mpich')}, load your MPI module, "
             "or set PAROPT_MPIEXEC"
         )

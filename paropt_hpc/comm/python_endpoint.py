@@ -271,9 +271,8 @@ class _Transfer:
         if self.request and in_gpu_context(self.request.Test, self.status) and not self.sends:
             n, size = self.status.Get_elements(MPI.BYTE) // self.buffer.itemsize, self.buffer.size
             if n != size:
-                found = (
-                    f"{n} bytes" if self.buffer.itemsize == 1 else f"too few: {n} elements arrived"
-                )
+                in_bytes = self.buffer.itemsize == 1
+                found = f"{n} bytes" if in_bytes else f"too few: {n} elements arrived"
                 raise RuntimeError(
                     f"rank {self.status.source} sent {found} where {size} were expected; both "
                     "ranks must pass buffers of one size"

@@ -92,9 +92,7 @@ def _joined(comm: Communicator, samples: Sequence[Sample], counts: list[int]) ->
 
     The strata take turns in the node at which their partial sums begin.
     """
-    from paropt_hpc.comm.intra_node import nodes_of
-
-    node = next(i for i, ranks in enumerate(nodes_of(comm)) if comm.rank in ranks)
+    node = next(i for i, ranks in enumerate(comm.transport.nodes) if comm.rank in ranks)
     distances = (node - np.arange(_STRATA)) % comm.shape.nodes
     is_term = distances < np.array(counts)[:, None]
     masks = np.concatenate([one.masks for one in samples], axis=1) * is_term[..., None, None]

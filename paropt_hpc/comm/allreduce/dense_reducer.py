@@ -1,7 +1,5 @@
 """The dense all-reduces of a communicator, in the foreground and in the background."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from typing import Any, NamedTuple

@@ -3,23 +3,19 @@
 ``csrc/collectives/tolerance`` has the collective. Everything here goes by sizes alone.
 """
 
-from __future__ import annotations
-
 import math
 import warnings
 from collections.abc import Sequence
 from functools import lru_cache
 from numbers import Real
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from paropt_hpc.comm.core import native
+from paropt_hpc.comm.core.collective_base import Transport
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import native_module
-
-if TYPE_CHECKING:
-    from paropt_hpc.comm.core.collective_base import Transport
 
 BLOCK = 128
 MIN_PER_NODE = 4096  # real numbers; fewer are summed exactly

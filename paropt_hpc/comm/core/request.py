@@ -62,5 +62,4 @@ class ReceiveRequest(Request):
     @property
     def source(self) -> int | None:
         """The rank that has sent the message; None before it has arrived."""
-        source: int | None = self._message.source
-        return source
+        return self._message.source

@@ -40,9 +40,8 @@ def skipping_rule(*, is_emulated: bool) -> ZeroSkipping:
     """Return the rule for this host's network, or for an emulated link; local."""
     if (rule := requested_rule()) is not None:
         return rule
-    return (
-        ZeroSkipping.EMPTY_LINES if not is_emulated and uses_fabric() else ZeroSkipping.ZERO_WORDS
-    )
+    is_fabric = not is_emulated and uses_fabric()
+    return ZeroSkipping.EMPTY_LINES if is_fabric else ZeroSkipping.ZERO_WORDS
 
 
 def min_segment(rule: ZeroSkipping, largest_node: int) -> int:

@@ -9,8 +9,6 @@ through a buffer on the GPU. That costs one copy of each message, and memory for
 travel at once. If the GPU has no room for the buffer, the messages go through pinned memory.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import os

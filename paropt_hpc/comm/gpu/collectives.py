@@ -4,8 +4,6 @@ They send device memory by the communicator's route, or else run the collective 
 segments in pinned memory. Counters and checking mode treat each such segment as a collective.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial

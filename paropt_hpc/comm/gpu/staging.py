@@ -9,24 +9,19 @@ NCCL
     Through CuPy, if every rank has its own GPU.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc._util.pickle_hooks import renamed_attributes
+from paropt_hpc.comm.core.collective_base import Transport
 from paropt_hpc.comm.core.watchdog import blocking
 from paropt_hpc.comm.gpu.nccl import Nccl
 from paropt_hpc.comm.gpu.route_choice import Routes, connect
 from paropt_hpc.comm.gpu.routes import AwareMpi
 from paropt_hpc.kernels import device
-
-if TYPE_CHECKING:
-    from paropt_hpc.comm.core.collective_base import Transport
-
 
 STAGE_BYTES = 4 << 20
 """Size of a segment: large enough for the bandwidth of the bus, small enough to overlap copies."""

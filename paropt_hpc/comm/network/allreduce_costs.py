@@ -280,10 +280,9 @@ def _least_regret(
     for model in models:
         times = [seconds(model, name) for name in names]
         best = min(times) or 1.0  # no bytes take no time on a link without latency
+        factor = 1 if model is models[0] else weight
         for name, time in zip(names, times, strict=True):
-            regret[name] = max(
-                regret[name], 1 + (time / best - 1) * (1 if model is models[0] else weight)
-            )
+            regret[name] = max(regret[name], 1 + (time / best - 1) * factor)
     if regret.get("ring", math.inf) <= _NEAR_TIE:
         return "ring"
     return min(names, key=regret.__getitem__)

@@ -4,8 +4,6 @@ An array with a part for every rank has the parts in the order of the ranks. The
 itself is copied without MPI.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import accumulate
 from typing import Any

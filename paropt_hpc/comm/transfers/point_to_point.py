@@ -4,8 +4,6 @@ This is their way in checking mode, over an emulated link and for unusual argume
 counts in Python what the fast entries do themselves, around the same requests.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial

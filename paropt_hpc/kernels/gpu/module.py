@@ -26,9 +26,8 @@ from paropt_hpc.kernels.gpu.vector_ops import (
     unpack,
     weighted_sum,
 )
-from paropt_hpc.kernels.reference import few_bits as reference_few_bits
 from paropt_hpc.kernels.reference.delta import Senders
-from paropt_hpc.kernels.reference.few_bits import ROW
+from paropt_hpc.kernels.reference.few_bits import ROW, record_bytes
 
 __all__ = [
     "delta_apply",
@@ -149,7 +148,7 @@ def few_bits_encode(pieces: list[Any], residual: Any, square: Any, bits: int, ou
 def few_bits_combine(messages: Any, residual: Any, square: Any, bits: int, out: Any) -> None:
     """Quantise the mean of the messages plus the residual."""
     m, r, s, o = _records(messages), _optional(residual), view(square), _records(out)
-    rows = s.size // reference_few_bits.ROW
+    rows = s.size // ROW
     args = (m.pointer, m.size // o.size, r.pointer, s.pointer, rows, bits, o.pointer)
     with device.ordered(m, r, s, o) as stream:
         device.required().few_bits_combine(*args, stream)
@@ -160,7 +159,7 @@ def few_bits_decode(
 ) -> None:
     """Write the mean of the messages, and update the running square."""
     m, s, g = _records(messages), view(square), view(_only(pieces))
-    count = m.size // (s.size // reference_few_bits.ROW * reference_few_bits.record_bytes(bits))
+    count = m.size // (s.size // ROW * record_bytes(bits))
     args = (m.pointer, count, s.pointer, bits, rate, surge, g.dtype.char, g.pointer, g.size)
     with device.ordered(m, s, g) as stream:
         device.required().few_bits_decode(*args, stream)

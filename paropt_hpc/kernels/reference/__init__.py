@@ -125,8 +125,7 @@ def reach(gradient: _Array, residual: _Array | None, key: int) -> tuple[_Array, 
 def keys(array: _Array) -> _Array:
     """Return the bits without the sign as unsigned integers, which order entries by magnitude."""
     unsigned = np.dtype(f"u{array.itemsize}")
-    magnitude: _Array = array.view(unsigned) & unsigned.type(2 ** (8 * array.itemsize - 1) - 1)
-    return magnitude
+    return array.view(unsigned) & unsigned.type(2 ** (8 * array.itemsize - 1) - 1)
 
 
 def _accumulated(gradient: _Array, residual: _Array | None) -> _Array:
@@ -542,8 +541,7 @@ def _sums(magnitudes: _Array) -> _Array:
         sums += rows[:, row]
     for half in (8, 4, 2, 1):
         sums = sums[:, :half] + sums[:, half : 2 * half]
-    total: _Array = sums[:, 0]
-    return total
+    return sums[:, 0]
 
 
 def _group_sizes(count: int) -> _Array:
@@ -638,7 +636,9 @@ def parse_header(data: _Bytes, size: int) -> tuple[int, int, int, int, int, int,
 def decode_message(data: _Bytes, indices: _Array, values: _Array) -> None:
     """Decode into arrays of the sizes and dtypes that the header gives."""
     _, codec, value_type, n, k, index_bytes, checksum = read_header(data)
-    _verify_message(data, index_bytes, checksum)
+    check_checksum(_message_checksum(data), checksum)
+    if data[_HEADER.size + index_bytes : _HEADER.size + _padded(index_bytes)].any():
+        raise MessageError("padding between indices and values must be zero")
     encoded = data[_HEADER.size + _padded(index_bytes) :]
     _validate_values(encoded, value_type, k)
     decode_indices(data[_HEADER.size :][:index_bytes], n, codec, indices)
@@ -737,12 +737,6 @@ def _header_fields(data: _Bytes) -> tuple[int, ...]:
     if flags or reserved:
         raise MessageError("reserved bytes of the header must be zero")
     return version, codec, value_type, *rest
-
-
-def _verify_message(data: _Bytes, index_bytes: int, checksum: int) -> None:
-    check_checksum(_message_checksum(data), checksum)
-    if data[_HEADER.size + index_bytes : _HEADER.size + _padded(index_bytes)].any():
-        raise MessageError("padding between indices and values must be zero")
 
 
 def check_checksum(computed: int, stated: int) -> None:

@@ -166,8 +166,7 @@ def _peak(x: _Array) -> _Array:
     """Return the largest magnitude of each block, with only the upper 32 bits of a float64."""
     bits = abs(x).view(f"u{x.itemsize}").max(axis=1, keepdims=True)
     dropped = 8 * x.itemsize - 32
-    peak: _Array = (bits >> dropped << dropped).view(x.dtype)
-    return peak
+    return (bits >> dropped << dropped).view(x.dtype)
 
 
 def _restarts(whole: _Array, change: _Array) -> _Array:
@@ -175,8 +174,7 @@ def _restarts(whole: _Array, change: _Array) -> _Array:
     largest = largest_peak(whole.dtype)
     to_grid = GRID / np.maximum(np.maximum(_peak(whole), _peak(change)), 1 / largest)
     energies = [(np.trunc(x * to_grid) ** 2).sum(axis=1, keepdims=True) for x in (whole, change)]
-    found: _Array = ~(_peak(change) < largest) | (energies[0] <= energies[1])
-    return found
+    return ~(_peak(change) < largest) | (energies[0] <= energies[1])
 
 
 def _relative_sizes(square: Halves) -> Floats:
@@ -212,8 +210,7 @@ def _is_off(given: _Array, base: _Array, codes: Floats, steps: _Array) -> _Array
     """Return the positive entries that their codes miss by a factor of two, near or below zero."""
     moved = base + codes * steps
     is_small = (2 * given <= steps) | (4 * moved <= steps)
-    found: _Array = (given > 0) & is_small & ((moved > 2 * given) | (given > 2 * moved))
-    return found
+    return (given > 0) & is_small & ((moved > 2 * given) | (given > 2 * moved))
 
 
 def _floor_codes(given: _Array, base: _Array, steps: _Array) -> _Array:
@@ -237,15 +234,13 @@ def _has_floors(codes: Floats, scales: _Array) -> _Array:
     """
     is_negative = (codes < 0) & (codes > -ZERO_LEVEL)
     rules_out = np.where(np.signbit(scales), is_negative, abs(codes) == ZERO_LEVEL - 1)
-    found: _Array = (scales != 0) & ~rules_out.any(axis=1, keepdims=True)
-    return found
+    return (scales != 0) & ~rules_out.any(axis=1, keepdims=True)
 
 
 def _floors(moved: _Array, steps: _Array, restarts: _Array) -> _Array:
     """Return what these sums stand for if they are not positive."""
     depths = sum(moved < -depth * steps for depth in range(1, len(FLOORS)))
-    found: _Array = steps * np.array(FLOORS, steps.dtype)[np.where(restarts, -1, depths)]
-    return found
+    return steps * np.array(FLOORS, steps.dtype)[np.where(restarts, -1, depths)]
 
 
 def _changed(message: Bytes, square: Halves, copy: _Array) -> tuple[_Array, _Array]:

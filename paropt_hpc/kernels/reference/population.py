@@ -421,8 +421,7 @@ def _power(u: _Array, exponent: _Array | np.float32) -> _Array:
     shifted = y + np.float32(1.5 * 2**23)
     scale = (shifted.view(np.uint32) + np.uint32(127)) << np.uint32(23)
     rest = y - (shifted - np.float32(1.5 * 2**23))
-    power: _Array = _polynomial(_EXP2_SERIES, rest) * scale.view(np.float32)
-    return power
+    return _polynomial(_EXP2_SERIES, rest) * scale.view(np.float32)
 
 
 def _low_uniforms(word: NDArray[np.uint32]) -> _Array:
