@@ -126,9 +126,8 @@ class _Controller:
 
 def _elements(described: Mapping[str, str]) -> tuple[int, ...]:
     """Return the array elements of a record; pending ones share one, whose list may be cut off."""
-    return Array.parse(
-        re.sub(r",?[^,]*\.\.\..*|%.*", "", described.get("ArrayTaskId", ""))
-    ).elements
+    listed = re.sub(r",?[^,]*\.\.\..*|%.*", "", described.get("ArrayTaskId", ""))
+    return Array.parse(listed).elements
 
 
 def _show_tail(log: Path, shown: int, show: Callable[[str], None]) -> int:

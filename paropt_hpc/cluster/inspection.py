@@ -13,7 +13,6 @@ from paropt_hpc import CORES, __version__
 from paropt_hpc._util import launcher_env
 from paropt_hpc._util.affinity import binding_advice
 from paropt_hpc._util.commit import commit
-from paropt_hpc._util.launcher_env import least_size
 from paropt_hpc.cluster.installation import Fact
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.core import native
@@ -96,7 +95,7 @@ def _slurm_node(comm: Communicator, environ: Mapping[str, str]) -> str:
 def _world(comm: Communicator) -> Fact:
     expected, variable = os.environ.get(RANKS, ""), RANKS
     if not expected.isdecimal():
-        size, variable = least_size(os.environ)
+        size, variable = launcher_env.least_size(os.environ)
         expected = str(size) if variable == "SLURM_STEP_NUM_TASKS" else str(comm.size)
     if comm.size == int(expected):
         return Fact("tasks", f"{expected}, one rank each")

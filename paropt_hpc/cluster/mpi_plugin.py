@@ -130,9 +130,8 @@ def plugin_of_library() -> str | None:
 
 def default_plugin() -> str | None:
     """Return the site's ``MpiDefault``, None if Slurm does not tell it."""
-    default = re.search(
-        r"MpiDefault *= *(\w+)", slurm_commands.ask("scontrol", "show", "config").stdout
-    )
+    config = slurm_commands.ask("scontrol", "show", "config").stdout
+    default = re.search(r"MpiDefault *= *(\w+)", config)
     return default[1] if default else None
 
 

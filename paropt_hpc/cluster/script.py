@@ -79,18 +79,11 @@ class Words(NamedTuple):
 def compose(job: Job, heading: Sequence[str], words: Words) -> str:
     """Return the text of a batch script, below the comment lines of `heading`; pure."""
     comments = [f"# {line}".rstrip() for line in heading]
+    head = ["#!/usr/bin/env bash", *comments, "#", *_size(job, words)]
     site, setup, run = [*_site(job)], [*_setup(job, words)], [*_run(job, words)]
 
     def text() -> str:
-        head = [
-            "#!/usr/bin/env bash",
-            *comments,
-            "#",
-            *_size(job, words),
-            *site,
-            *_fixed(job, words),
-        ]
-        return "\n".join([*head, "", *setup, "", *run, ""])
+        return "\n".join([*head, *site, *_fixed(job, words), "", *setup, "", *run, ""])
 
     # Only as many of the user's lines are joined as the length requires.
     if text().count("\n") > _MAX_LINES and job.site:
@@ -194,9 +187,8 @@ def _run(job: Job, words: Words) -> Iterator[str]:
     )
     if kind.reason:
         yield f"# {kind.reason}"
-    supervisor = " ".join(
-        [*([] if cleans_up else ["exec"]), words.paropt, "run", *_options(job, words)]
-    )
+    start = words.paropt if cleans_up else f"exec {words.paropt}"
+    supervisor = " ".join([start, "run", *_options(job, words)])
     program = words.subject
     if kind.command:
         paropt = words.paropt if job.template == "steps" else words.rank

@@ -167,10 +167,8 @@ class TorchModel(Model):
 
     def end_epoch(self) -> None:
         """Copy the buffers from rank 0; collective."""
-        kept = self._kept().items()
-        self._copy_from_rank_0(
-            tensor for name, tensor in kept if f"module/{name}" not in self.shared
-        )
+        buffers = (one for name, one in self._kept().items() if f"module/{name}" not in self.shared)
+        self._copy_from_rank_0(buffers)
 
     def state_dict(self) -> dict[str, Any]:
         """Return buffers, frozen parameters and the number of steps, no copies; local."""

@@ -139,9 +139,7 @@ def counted_from(
     return x.widened(features or width)
 
 
-def _gathered(
-    comm: Communicator, x: SparseMatrix, y: NDArray[np.float64]
-) -> tuple[SparseMatrix, NDArray[np.float64]]:
+def _gathered(comm: Communicator, x: SparseMatrix, y: NDArray[np.float64]) -> _Parsed:
     """Return the samples of all ranks, in the order of the ranks."""
     gathered = comm.gather_vectors([len(y), x.values.size, x.shape[1]]).astype(np.int64)
     (rows, entries), features = np.cumsum(gathered[:, :2], axis=0).T, int(gathered[:, 2].max())

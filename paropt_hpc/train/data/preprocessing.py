@@ -8,15 +8,9 @@ from numpy.typing import NDArray
 
 from paropt_hpc.errors import DataError
 from paropt_hpc.runs.memory_check import check_memory
+from paropt_hpc.train.data import labels
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.dataset import Dataset, Samples, check_numbers
-from paropt_hpc.train.data.labels import (
-    checked_labels,
-    describe_task,
-    encode_labels,
-    is_regression,
-    split,
-)
 from paropt_hpc.train.data.rows import Rows, SparseMatrix
 from paropt_hpc.train.data.scaling import UNSCALED, loses_digits, measure_precisely, measure_scale
 from paropt_hpc.train.models import Batch
@@ -33,19 +27,18 @@ def prepare(
     read_as = "float64" if precise else dtype
     x, y = _checked(config, config.source, train, read_as)
     config.refuse("scale" if isinstance(x, Ragged) else "buckets", "samples of these lengths")
-    regression = is_regression(config, y)
+    regression = labels.is_regression(config, y)
     if test is None:
-        rows, test_rows = split(config, y, seed, regression)
+        rows, test_rows = labels.split(config, y, seed, regression)
         x, x_test = _part(x, rows, read_as), _part(x, test_rows, read_as)
         y, y_test = y[rows], y[test_rows]
     else:
         config.refuse("test_fraction", "data that have a test part")
-        x_test, y_test = _checked(
-            config, config.test or f"test part of {config.source}", test, read_as
-        )
+        source = config.test or f"test part of {config.source}"
+        x_test, y_test = _checked(config, source, test, read_as)
         x, x_test = _part(x, None, read_as), _part(x_test, None, read_as)
     _check_alike(x, x_test)
-    labels, scale = encode_labels(config, y, y_test, regression, dtype), None
+    encoded, scale = labels.encode_labels(config, y, y_test, regression, dtype), None
     if isinstance(x, Ragged):
         x, x_test = _bucketed(x, x_test, config.buckets)
     elif precise:
@@ -57,15 +50,15 @@ def prepare(
         _scale(x_test, scale)
     line = (
         f"{config.source}: {len(y) + len(y_test):,} rows ({len(y_test):,} for testing), "
-        f"{x.shape[1]:,} {'features' if scale else 'tokens'}; {describe_task(labels)}"
+        f"{x.shape[1]:,} {'features' if scale else 'tokens'}; {labels.describe_task(encoded)}"
     )
-    parts = Batch(x, labels.train), Batch(x_test, labels.test)
-    return Dataset(*parts, labels.classes, labels.names, scale, labels.target, description=line)
+    parts = Batch(x, encoded.train), Batch(x_test, encoded.test)
+    return Dataset(*parts, encoded.classes, encoded.names, scale, encoded.target, description=line)
 
 
 def _checked(config: DataConfig, source: str, samples: Samples, dtype: str) -> Samples:
     x, y = samples
-    y = checked_labels(config, source, y, len(x))
+    y = labels.checked_labels(config, source, y, len(x))
     if not math.prod(x.shape):
         raise DataError(f"{source} has no {'features' if len(x) else 'samples'}")
     # Unscaled data on disk starts without a pass over it.

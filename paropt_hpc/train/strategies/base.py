@@ -61,8 +61,7 @@ class Strategy(ABC):
     _offsets: GradientOffsets | None = None
 
     def __init__(self, comm: AnyCommunicator, optimizer: Optimizer) -> None:
-        comm = as_communicator(comm)
-        self.comm = comm
+        self.comm = as_communicator(comm)
         self.optimizer = optimizer
         self.span: Span = unmeasured
 

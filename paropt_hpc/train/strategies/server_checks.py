@@ -145,9 +145,8 @@ class LoopChecks:
         *columns, found = comm.gather_vectors([*(self.fingerprint or (-1, -1)), self.found]).T
         self._of_all = Finding(int(np.bitwise_or.reduce(found.astype(int))))
         if comm.rank == leader:
-            for column, finding in zip(
-                columns, (Finding.PARAMETERS, Finding.UNEQUAL_SETTINGS), strict=True
-            ):
+            findings = Finding.PARAMETERS, Finding.UNEQUAL_SETTINGS
+            for column, finding in zip(columns, findings, strict=True):
                 if len(set(column) - {-1}) > 1:
                     self.found |= finding
             self.warn(self._of_all, ends=True)

@@ -151,10 +151,8 @@ def parse_amounts(text: Cells, mark: str) -> tuple[NDArray[np.float64], NDArray[
     text = _bare(text)
     text = pc.if_else(matches(text, NUMBER[mark]), text, None)
     text = pc.replace_substring_regex(text, GROUPING[mark], "")
-    values = as_floats(
-        pc.replace_substring(pc.utf8_lower(pc.replace_substring(text, mark, ".")), "d", "e")
-    )
-    return values[places], signs
+    text = pc.utf8_lower(pc.replace_substring(text, mark, "."))
+    return as_floats(pc.replace_substring(text, "d", "e"))[places], signs
 
 
 def _bare(text: Cells) -> Cells:

@@ -95,9 +95,8 @@ def survey(columns: Sequence[Cells], missing: Sequence[str]) -> Survey:
     plain = {mark: (cells(_plain(mark)) | empty).all(axis=1) & ~only_words for mark in ".,"}
     bare = plain["."] | plain[","]
     numeric = np.ones((width, rows), bool)
-    numeric[~bare] = may_be_quantities(text.filter(np.repeat(~bare, rows))).reshape(
-        (~bare).sum(), rows
-    )
+    others = text.filter(np.repeat(~bare, rows))
+    numeric[~bare] = may_be_quantities(others).reshape((~bare).sum(), rows)
     return Survey(
         plain=plain,
         decisive=(cells("[.,]") & ~cells(AMBIGUOUS)).any(axis=1),

@@ -57,9 +57,8 @@ class Delimited(Table):
         self._first, self._skipped = layout.first, layout.body
         self.decimal = None if self.separator == ";" else "."
         rows = [line[:999].split() for line in lines[layout.body :][:20] if line.strip()]
-        self._numbered = table_layout.lacks_names(
-            [row[0] for row in rows if row]
-        )  # rows begin with a number
+        starts = [row[0] for row in rows if row]
+        self._numbered = table_layout.lacks_names(starts)  # rows begin with a number
         self._words = min(map(_count_words, rows), default=0)  # of a row
         super().__init__(path, layout.header, existing(path).stat().st_size / max(map(len, lines)))
 
@@ -231,10 +230,9 @@ class Delimited(Table):
         """Read the file again up to a row, and return its line."""
         if row < 0:
             return f"{self.path}, line {self._first + 1}"
-        reader, before = (
-            table_layout.split_lines(islice(self._lines(), self._skipped, None), self.separator),
-            0,
-        )
+        body = islice(self._lines(), self._skipped, None)
+        reader = table_layout.split_lines(body, self.separator)
+        before = 0
         with suppress(csv.Error):
             for cells in reader:
                 if (row := row - bool(cells or self._blank_is_row)) < 0:

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from paropt_hpc.errors import DataError
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.labels import listed
+from paropt_hpc.train.data.tables import report
 from paropt_hpc.train.data.tables.categories import count_words, look_up
 from paropt_hpc.train.data.tables.cells import ISO, category_key, date_orders, looks_empty, visible
 from paropt_hpc.train.data.tables.chunks import Piece, open_table, sample
@@ -26,15 +27,7 @@ from paropt_hpc.train.data.tables.columns import ColumnReader
 from paropt_hpc.train.data.tables.currency_and_percent import same_sign
 from paropt_hpc.train.data.tables.delimited import Delimited
 from paropt_hpc.train.data.tables.features import Column, Features
-from paropt_hpc.train.data.tables.report import (
-    about_signs,
-    about_units,
-    counted,
-    read_as,
-    shown,
-    some_of,
-    with_counts,
-)
+from paropt_hpc.train.data.tables.report import counted, shown, some_of, with_counts
 from paropt_hpc.train.data.tables.scan import blocks
 from paropt_hpc.train.data.tables.table import Table
 
@@ -69,7 +62,7 @@ class DriftCounter:
         gaps = zip(self._columns, self._gaps.tolist(), strict=True)
         if new := [f"{column.name} ({n:,})" for column, n in gaps if n and not column.gaps]:
             yield f"empty cells in {listed(new)} count as the mean, or no category"
-        yield from some_of(text for reader in self._readers for text in about_signs(reader))
+        yield from some_of(text for reader in self._readers for text in report.about_signs(reader))
         yield from some_of(map(self._about_range, np.flatnonzero(self._far).tolist()))
         yield from some_of(text for pair in lookups.items() for text in self._about_words(*pair))
 
@@ -100,7 +93,7 @@ class DriftCounter:
             )
         if similar:
             yield (
-                f"column {column.name!r}: read {read_as(similar)}; "
+                f"column {column.name!r}: read {report.read_as(similar)}; "
                 "a model that is trained with data.categorical tells letter case apart"
             )
 
@@ -209,7 +202,7 @@ class NewTable:
     def warn(self) -> None:
         """Warn of all that has differed from the training."""
         if self.table.units and not any(column.unit or column.sign for column in self._columns):
-            _log.warning("%s: %s", self.table.path, about_units(self.table, "--all-rows"))
+            _log.warning("%s: %s", self.table.path, report.about_units(self.table, "--all-rows"))
         for text in self._unusual.remarks(self._lookups):
             _log.warning("%s: %s", self.table.path, text)
 

@@ -57,10 +57,8 @@ def looks_like_codes(reader: ColumnReader, cells: Cells) -> bool:
     if reader.kind != "number" or reader.unit:
         return False
     may_be_padded = is_text(cells) and not (reader.looks or reader.like)
-    if not (
-        CODE_NAMES.search(reader.name)
-        or (may_be_padded and matches(cells, r"^\s*0\d\d+\s*$").any())
-    ):
+    named = CODE_NAMES.search(reader.name)
+    if not (named or (may_be_padded and matches(cells, r"^\s*0\d\d+\s*$").any())):
         return False
     text = is_text(cells)
     values = parse_numbers(reader.text(cells), reader.form or ".") if text else as_floats(cells)
@@ -379,9 +377,8 @@ class Selection:
         if not reader.overflows:
             counts = Counter(dict.fromkeys(self.count(reader, codes), 0))
             joins = dict(self.categories[reader.name].merged.keys())
-            for word, count in zip(
-                reader.codes, count_words(reader.codes, codes[rows]), strict=True
-            ):
+            in_training = count_words(reader.codes, codes[rows])
+            for word, count in zip(reader.codes, in_training, strict=True):
                 counts[joins.get(name := visible(word), name)] += count
             counts = +counts
         most, total = self._config.max_categories or MAX_CATEGORIES, counts.total()
