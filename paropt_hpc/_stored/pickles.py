@@ -20,7 +20,6 @@ _BY_FOLDER = {
     "normalisation>networks settings",
     ("_compat", "experiments"): "sweeps>sweep",
     ("_compat", "train.strategies"): "strategies>outer_step",
-    ("accel", "accel"): "naming>communicators",
     ("averaging", "averaging"): "by_exchange>allreduce_step by_gossip>gossip_step "
     "compression_checks>allreduce_step failures>loop_errors gossiped_gradients>gossip_step "
     "gradients>module_gradients guards>wrappers loop_trace>timeline recorder>call_times "

@@ -62,7 +62,7 @@ def renamed_attributes(**names: str) -> Callable[[_C], _C]:
         return kept | {new: state[old] for old, new in names.items() if old in state}
 
     def decorate(cls: _C) -> _C:
-        restore: Any = getattr(cls, "__setstate__", lambda one, state: vars(one).update(state))
+        restore: Any = getattr(cls, "__setstate__", _set_attributes)
 
         def set_state(self: object, state: dict[str, Any]) -> None:
             restore(self, renamed(state))
@@ -71,3 +71,7 @@ def renamed_attributes(**names: str) -> Callable[[_C], _C]:
         return cls
 
     return decorate
+
+
+def _set_attributes(target: Any, state: dict[str, Any]) -> None:
+    vars(target).update(state)

@@ -104,7 +104,7 @@ def planned(ranks, nodes, algorithm="ring", between="ring", rule=ZeroSkipping.ZE
         size=ranks,
         shape=Shape(ranks, nodes, ranks // nodes, 1, shares_memory=True),
         choice=SimpleNamespace(plan=plan),
-        _transport=SimpleNamespace(
+        transport=SimpleNamespace(
             options=SimpleNamespace(segment_bytes=3000, duplex_bytes=2500),
             lane=SimpleNamespace(min_packed=400, skipping=rule),
         ),

@@ -80,7 +80,7 @@ def sum_on_three_nodes(rtol, rule=ZeroSkipping.ZERO_WORDS):
         shape=Shape(12, 3, 4, 1, shares_memory=True),
         network=None,
         allreduce=lambda own, op: own / 2,
-        _transport=SimpleNamespace(lane=lane, cached=lambda make: make()),
+        transport=SimpleNamespace(lane=lane, cached=lambda make: make()),
     )
     source, out = ((np.arange(100_000) < filled).astype("f") for filled in (15_000, 45_000))
     summed = profile_trials.Sum(comm, source, out, rtol, "buffer")

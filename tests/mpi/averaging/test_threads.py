@@ -56,7 +56,7 @@ def lone_share(nodes, n):
     """Return the share of the last of some nodes, whose messages go nowhere."""
     route = SimpleNamespace(has_mpi=True, guard=nullcontext(), begin=nothing)
     route.count_start = route.count_wait = nothing
-    comm = SimpleNamespace(_transport=route, shape=SimpleNamespace(nodes=nodes))
+    comm = SimpleNamespace(transport=route, shape=SimpleNamespace(nodes=nodes))
     peers = SimpleNamespace(rank=nodes - 1, size=nodes, swap=nothing)
     share = QuantizedShard(comm, Nodes(range(nodes), nodes - 1), peers, n, 4, np)
     share.use_direct_steps()
