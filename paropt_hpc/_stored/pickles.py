@@ -199,7 +199,7 @@ _BY_FOLDER = {
     "samples>dataset shared>shared_memory",
     ("train.data.tables", "train.data.tables"): "alike>column_batches identifiers>selection "
     "notation>currency_and_percent pieces>chunks stacked>column_survey totals>non_data_rows "
-    "unusual>prediction",
+    "cells>parsing unusual>prediction",
     ("train.strategies", "gossip"): "_exact_mixing>dense _mixing_weights>mixer _native_step "
     "_node_gossip>hierarchical _public_copies>quantized",
     ("train.strategies", "train.strategies"): "_ownership>exchange_ownership _server_slice "

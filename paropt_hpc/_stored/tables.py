@@ -12,7 +12,9 @@ from numpy.typing import NDArray
 
 from paropt_hpc._stored.text_encodings import GUESSED
 from paropt_hpc.train.data.tables.categories import Categories, count_words
-from paropt_hpc.train.data.tables.cells import (
+from paropt_hpc.train.data.tables.columns import FEW, ColumnReader
+from paropt_hpc.train.data.tables.delimited import Delimited
+from paropt_hpc.train.data.tables.parsing import (
     Cells,
     as_floats,
     category_key,
@@ -21,8 +23,6 @@ from paropt_hpc.train.data.tables.cells import (
     parse_numbers,
     spelling,
 )
-from paropt_hpc.train.data.tables.columns import FEW, ColumnReader
-from paropt_hpc.train.data.tables.delimited import Delimited
 from paropt_hpc.train.data.tables.scan import Scan
 from paropt_hpc.train.data.tables.selection import (
     CODE_NAMES,

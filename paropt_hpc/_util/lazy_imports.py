@@ -5,8 +5,26 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import Any
 
+_Hooks = tuple[Callable[[str], Any], Callable[[], list[str]]]
 
-def exports(package: str, *modules: str) -> tuple[Callable[[str], Any], Callable[[], list[str]]]:
+
+def on_demand(package: str, homes: dict[str, str]) -> _Hooks:
+    """Return ``__getattr__`` and ``__dir__`` that import a name from its module, and no other.
+
+    `homes` has the names of each module, separated by spaces. A module may be relative.
+    """
+    own = vars(sys.modules[package])
+    modules = {name: module for module, names in homes.items() for name in names.split()}
+
+    def look_up(name: str) -> Any:
+        if name not in modules:
+            raise AttributeError(f"module {package!r} has no attribute {name!r}")
+        return getattr(import_module(modules[name], package), name)
+
+    return look_up, lambda: sorted({*own, *modules})
+
+
+def exports(package: str, *modules: str) -> _Hooks:
     """Return ``__getattr__`` and ``__dir__`` for `modules` of a package, and its ``__all__``.
 
     Any other name of that list loads all modules, since each may register a choice of the settings.

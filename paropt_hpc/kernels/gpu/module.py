@@ -30,10 +30,6 @@ from paropt_hpc.kernels.reference.delta import Senders
 from paropt_hpc.kernels.reference.few_bits import ROW, record_bytes
 
 __all__ = [
-    "delta_apply",
-    "delta_combine",
-    "delta_decode",
-    "delta_encode",
     "gossip_extrapolate",
     "gossip_publish",
     "gossip_pull",

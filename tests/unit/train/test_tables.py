@@ -17,7 +17,7 @@ from paropt_hpc.runs import memory_check as memory
 from paropt_hpc.train import load_dataset
 from paropt_hpc.train.config import DataConfig
 from paropt_hpc.train.data.tables import delimited
-from paropt_hpc.train.data.tables.cells import parse_dates, parse_numbers
+from paropt_hpc.train.data.tables.parsing import parse_dates, parse_numbers
 
 HEADER = ["town", "area", "sold", "price"]
 ROWS = [

@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.train.data.tables.cells import category_key, spelling, visible
 from paropt_hpc.train.data.tables.features import Column
+from paropt_hpc.train.data.tables.parsing import category_key, spelling, visible
 
 
 class Categories(NamedTuple):

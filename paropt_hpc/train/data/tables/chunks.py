@@ -16,11 +16,11 @@ from paropt_hpc.kernels import rng
 from paropt_hpc.runs.memory_check import check_memory
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.files import TABLES, detect_format
-from paropt_hpc.train.data.tables.cells import Cells
 from paropt_hpc.train.data.tables.column_survey import rows_of
 from paropt_hpc.train.data.tables.delimited import Delimited
 from paropt_hpc.train.data.tables.non_data_rows import data_rows
 from paropt_hpc.train.data.tables.parquet import Parquet
+from paropt_hpc.train.data.tables.parsing import Cells
 from paropt_hpc.train.data.tables.table import RowError, Table
 from paropt_hpc.train.data.tables.workbook import Workbook
 

@@ -14,18 +14,7 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from paropt_hpc.train.data.config import DataConfig
-from paropt_hpc.train.data.tables.cells import (
-    SHORT_YEAR,
-    Cells,
-    as_text,
-    decimal_mark,
-    in_century,
-    is_text,
-    matches,
-    negated,
-    parse_amounts,
-    parse_dates,
-)
+from paropt_hpc.train.data.tables import parsing
 from paropt_hpc.train.data.tables.column_survey import survey
 from paropt_hpc.train.data.tables.columns import ColumnReader
 from paropt_hpc.train.data.tables.table import Table
@@ -49,7 +38,9 @@ class ColumnGroup(NamedTuple):
     negated: NDArray[np.intp]
 
 
-def make_readers(table: Table, sample: list[Cells], config: DataConfig) -> list[ColumnReader]:
+def make_readers(
+    table: Table, sample: list[parsing.Cells], config: DataConfig
+) -> list[ColumnReader]:
     """Return a reader of numbers for each column, and settle the decimal mark of the table.
 
     A column whose cells leave the mark open follows the other columns.
@@ -57,7 +48,7 @@ def make_readers(table: Table, sample: list[Cells], config: DataConfig) -> list[
     readers = [
         ColumnReader(name, i, missing=config.missing or ()) for i, name in enumerate(table.names)
     ]
-    texts = [reader for reader in readers if is_text(sample[reader.index])]
+    texts = [reader for reader in readers if parsing.is_text(sample[reader.index])]
     found = survey([sample[reader.index] for reader in texts], config.missing or ())
     table.empty_words |= found.empty_words
     groups: dict[str, list[ColumnReader]] = {}
@@ -93,7 +84,7 @@ def make_readers(table: Table, sample: list[Cells], config: DataConfig) -> list[
     return readers
 
 
-def _some_cells(readers: Iterable[ColumnReader], sample: list[Cells]) -> Cells:
+def _some_cells(readers: Iterable[ColumnReader], sample: list[parsing.Cells]) -> parsing.Cells:
     """Return about a thousand cells from all over some columns."""
     first, *others = (sample[reader.index] for reader in readers)
     if not others:
@@ -102,13 +93,15 @@ def _some_cells(readers: Iterable[ColumnReader], sample: list[Cells]) -> Cells:
     return cells.take(np.linspace(0, len(cells) - 1, min(len(cells), 1009), dtype=int))
 
 
-def _set_mark(readers: list[ColumnReader], sample: list[Cells], stated: str | None) -> None:
-    mark = stated or decimal_mark(readers[0].text(_some_cells(readers, sample)).drop_null())
+def _set_mark(readers: list[ColumnReader], sample: list[parsing.Cells], stated: str | None) -> None:
+    mark = stated or parsing.decimal_mark(readers[0].text(_some_cells(readers, sample)).drop_null())
     for reader in readers:
         reader.form = mark
 
 
-def _guess_together(readers: list[ColumnReader], sample: list[Cells], mark: str | None) -> None:
+def _guess_together(
+    readers: list[ColumnReader], sample: list[parsing.Cells], mark: str | None
+) -> None:
     """Guess one notation for some columns, and offer it to those that have nothing else."""
     like = replace(readers[0], form=readers[0].form or mark)
     like.guess(cells := _some_cells(readers, sample))
@@ -126,7 +119,7 @@ def _guess_together(readers: list[ColumnReader], sample: list[Cells], mark: str 
         readers[place].usual = like.usual if like.kind == "date" else tuple(usual)
 
 
-def read_together(readers: Sequence[ColumnReader], columns: Sequence[Cells]) -> ColumnGroup:
+def read_together(readers: Sequence[ColumnReader], columns: Sequence[parsing.Cells]) -> ColumnGroup:
     """Convert columns of text whose readers have the same kind, form, unit and sign."""
     like = readers[0]
     coded = pa.concat_arrays(columns).dictionary_encode(null_encoding="encode")
@@ -135,20 +128,22 @@ def read_together(readers: Sequence[ColumnReader], columns: Sequence[Cells]) -> 
     empty = np.asarray(text.is_null())
     short = minus = np.zeros(places.shape, bool)
     if like.kind == "date":
-        values = parse_dates(text, like.form or "%d-%m", like.sign)
-        valid, short = np.isfinite(values), matches(text, SHORT_YEAR)[places]
+        values = parsing.parse_dates(text, like.form or "%d-%m", like.sign)
+        valid, short = np.isfinite(values), parsing.matches(text, parsing.SHORT_YEAR)[places]
         ends = np.array([(reader.usual[0], reader.usual[-1]) for reader in readers])
-        values = in_century(values[places], short, ends.mean(axis=1, keepdims=True))
+        values = parsing.in_century(values[places], short, ends.mean(axis=1, keepdims=True))
     else:
         values, valid = _amounts(like, text)
         values = like.without_missing(values)
-        values, minus = values[places], negated(text, values)[places]
-    words = as_text(coded.dictionary.filter(empty)).to_pylist()
+        values, minus = values[places], parsing.negated(text, values)[places]
+    words = parsing.as_text(coded.dictionary.filter(empty)).to_pylist()
     done = (valid | empty)[places].all(axis=1)
     return ColumnGroup(values, done, {*words}, short.sum(axis=1), minus.sum(axis=1))
 
 
-def _amounts(like: ColumnReader, text: Cells) -> tuple[NDArray[np.float64], NDArray[np.bool_]]:
+def _amounts(
+    like: ColumnReader, text: parsing.Cells
+) -> tuple[NDArray[np.float64], NDArray[np.bool_]]:
     """Return numbers, and which have the sign or unit of a column and no other."""
     # Without regular expressions, what is left is mostly fit for a quick cast.
     if like.unit:
@@ -157,6 +152,6 @@ def _amounts(like: ColumnReader, text: Cells) -> tuple[NDArray[np.float64], NDAr
     elif like.sign:
         bare = pc.replace_substring(text, like.sign, "", max_replacements=1)
         text = pc.if_else(pc.match_substring(text, like.sign), bare, None)
-    values, signs = parse_amounts(pc.utf8_trim_whitespace(text), like.form or ".")
+    values, signs = parsing.parse_amounts(pc.utf8_trim_whitespace(text), like.form or ".")
     valid = np.isfinite(values) & (signs is None or signs == "")
-    return values, valid if like.form else valid & ~matches(text, "[.,]")
+    return values, valid if like.form else valid & ~parsing.matches(text, "[.,]")

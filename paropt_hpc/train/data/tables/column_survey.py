@@ -10,18 +10,7 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from paropt_hpc._util.decimal_numbers import AMBIGUOUS
-from paropt_hpc.train.data.tables.cells import (
-    NO_NUMBER,
-    Cells,
-    as_floats,
-    as_text,
-    as_words,
-    is_text,
-    matches,
-    may_be_quantities,
-    without,
-    without_zeros,
-)
+from paropt_hpc.train.data.tables import parsing
 
 _SURVEYED = 1 << 18  # cells
 _MIN_ROWS = 16
@@ -49,45 +38,47 @@ class Survey(NamedTuple):
     examples: list[str]
 
 
-def rows_of(columns: Sequence[Cells], rows: NDArray[Any]) -> list[Cells]:
+def rows_of(columns: Sequence[parsing.Cells], rows: NDArray[Any]) -> list[parsing.Cells]:
     """Return some rows of all columns."""
     return [*pa.record_batch(columns, [""] * len(columns)).take(rows).columns]
 
 
-def as_rows(columns: Sequence[Cells]) -> list[list[str]]:
+def as_rows(columns: Sequence[parsing.Cells]) -> list[list[str]]:
     """Return the text of each row."""
     texts = [
-        cells if cells.type == pa.string() else pa.array(as_words(cells), pa.string())
+        cells if cells.type == pa.string() else pa.array(parsing.as_words(cells), pa.string())
         for cells in columns
     ]
     stacked = pa.concat_arrays(texts).fill_null("").to_numpy(zero_copy_only=False)
     return stacked.reshape(len(columns), -1).T.tolist()
 
 
-def filled(columns: Sequence[Cells], rows: NDArray[Any]) -> NDArray[np.intp]:
+def filled(columns: Sequence[parsing.Cells], rows: NDArray[Any]) -> NDArray[np.intp]:
     """Return how many cells of each of some rows are not empty."""
     counts = np.zeros(len(rows), np.intp)
-    by_type: dict[Any, list[Cells]] = {}
+    by_type: dict[Any, list[parsing.Cells]] = {}
     for cells in rows_of(columns, rows) if len(rows) else ():
         by_type.setdefault(cells.type, []).append(cells)
     for cells in map(pa.concat_arrays, by_type.values()):
-        known = pc.not_equal(as_text(cells), "") if is_text(cells) else cells.is_valid()
+        known = (
+            pc.not_equal(parsing.as_text(cells), "") if parsing.is_text(cells) else cells.is_valid()
+        )
         counts += np.asarray(known).reshape(-1, len(rows)).sum(axis=0)
     return counts
 
 
-def survey(columns: Sequence[Cells], missing: Sequence[str]) -> Survey:
+def survey(columns: Sequence[parsing.Cells], missing: Sequence[str]) -> Survey:
     """Look at evenly spaced rows of columns of text: all rows, unless the table is wide."""
     text = pa.concat_arrays([*columns] or [pa.array([], pa.string())])
     rows, width = len(columns[0]) if columns else 0, len(columns)
     if rows > (most := max(_MIN_ROWS, _SURVEYED // max(1, width))):
         places = np.arange(width)[:, None] * rows + np.linspace(0, rows - 1, most, dtype=int)
         text, rows = text.take(places.ravel()), most
-    written = as_text(text)
-    text = without(written, [*NO_NUMBER, *map(str.lower, missing)])
+    written = parsing.as_text(text)
+    text = parsing.without(written, [*parsing.NO_NUMBER, *map(str.lower, missing)])
 
     def cells(pattern: str) -> Any:
-        return matches(text, pattern).reshape(width, rows)
+        return parsing.matches(text, pattern).reshape(width, rows)
 
     empty = np.asarray(text.is_null()).reshape(width, rows)
     said = empty & np.asarray(pc.not_equal(written, "")).reshape(width, rows)
@@ -96,7 +87,7 @@ def survey(columns: Sequence[Cells], missing: Sequence[str]) -> Survey:
     bare = plain["."] | plain[","]
     numeric = np.ones((width, rows), bool)
     others = text.filter(np.repeat(~bare, rows))
-    numeric[~bare] = may_be_quantities(others).reshape((~bare).sum(), rows)
+    numeric[~bare] = parsing.may_be_quantities(others).reshape((~bare).sum(), rows)
     return Survey(
         plain=plain,
         decisive=(cells("[.,]") & ~cells(AMBIGUOUS)).any(axis=1),
@@ -111,19 +102,19 @@ def survey(columns: Sequence[Cells], missing: Sequence[str]) -> Survey:
     )
 
 
-def _respelt(text: Cells, width: int, rows: int) -> NDArray[np.bool_]:
-    def different(cells: Cells) -> Any:
+def _respelt(text: parsing.Cells, width: int, rows: int) -> NDArray[np.bool_]:
+    def different(cells: parsing.Cells) -> Any:
         codes = np.asarray(cells.dictionary_encode(null_encoding="encode").indices)
         return 1 + np.count_nonzero(np.diff(np.sort(codes.reshape(width, rows))), axis=1)
 
-    if (short := without_zeros(text)).equals(text):
+    if (short := parsing.without_zeros(text)).equals(text):
         return np.zeros(width, bool)
     numbers = different(short)
     return np.asarray((numbers < different(text)) & (numbers <= max(_FEW_VERSIONS, rows // 2)))
 
 
 def plain_numbers(
-    columns: Sequence[Cells], mark: str | None
+    columns: Sequence[parsing.Cells], mark: str | None
 ) -> tuple[NDArray[np.float64], NDArray[np.bool_], set[str]]:
     """Return the numbers of columns of text, one row each, and which columns have nothing else.
 
@@ -134,13 +125,13 @@ def plain_numbers(
     if mark == ".":
         with suppress(pa.ArrowInvalid):
             text[:: max(1, len(text) // 256)].cast(pa.float64())  # a cast is slow to fail
-            return as_floats(text).reshape(shape), np.ones(len(columns), bool), set()
-    text = without(written := as_text(text), NO_NUMBER)
+            return parsing.as_floats(text).reshape(shape), np.ones(len(columns), bool), set()
+    text = parsing.without(written := parsing.as_text(text), parsing.NO_NUMBER)
     words = {*written.filter(text.is_null()).unique().to_pylist()}
-    valid = matches(text, _plain(mark) if mark else r"^[-+]?\d+$")
+    valid = parsing.matches(text, _plain(mark) if mark else r"^[-+]?\d+$")
     whole = (valid | np.asarray(text.is_null())).reshape(shape).all(axis=1)
     text = pc.if_else(valid, text, None)
-    return as_floats(pc.replace_substring(text, ",", ".")).reshape(shape), whole, words
+    return parsing.as_floats(pc.replace_substring(text, ",", ".")).reshape(shape), whole, words
 
 
 def _plain(mark: str) -> str:

@@ -12,30 +12,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc._util.decimal_numbers import AMBIGUOUS
 from paropt_hpc.errors import DataError
-from paropt_hpc.train.data.tables.cells import (
-    NO_NUMBER,
-    NO_TEXT,
-    SHORT_YEAR,
-    Cells,
-    as_floats,
-    as_text,
-    as_words,
-    common_unit,
-    date_orders,
-    decimal_mark,
-    first_match,
-    in_century,
-    is_text,
-    looks_empty,
-    matches,
-    middle_of_dates,
-    negated,
-    parse_amounts,
-    parse_dates,
-    parse_numbers,
-    without,
-    zone_of,
-)
+from paropt_hpc.train.data.tables import parsing
 from paropt_hpc.train.data.tables.chunks import map_pieces
 from paropt_hpc.train.data.tables.currency_and_percent import SignError, converted, usual_sign
 from paropt_hpc.train.data.tables.table import RowError, Table
@@ -112,64 +89,72 @@ class ColumnReader:
         """Prepare for reading the file again."""
         self.codes, self.tally, self.unread, self.unread_count = {}, Tally(), [], 0
 
-    def text(self, cells: Cells) -> Cells:
+    def text(self, cells: parsing.Cells) -> parsing.Cells:
         """Return numbers or dates as text, with null for the cells that mean nothing."""
-        text = without(as_text(cells), {*NO_NUMBER, *map(str.lower, self.missing)})
+        text = parsing.without(
+            parsing.as_text(cells), {*parsing.NO_NUMBER, *map(str.lower, self.missing)}
+        )
         if self.unit and self.kind == "number":
             return pc.replace_substring_regex(text, rf"(\d)\pZ*\Q{self.unit}\E$", r"\1")
         return text
 
-    def use_unit(self, unit: str, cells: Cells) -> None:
+    def use_unit(self, unit: str, cells: parsing.Cells) -> None:
         """Read numbers without a unit, which has hidden their decimal mark so far."""
         self.unit = unit
         if unit and self.like and self.like.unit == unit:
             self.form = self.like.form
         elif unit and self.kind == "number" and self.looks != "numbers":
-            self.form = decimal_mark(self.text(cells)) or self.form
+            self.form = parsing.decimal_mark(self.text(cells)) or self.form
 
-    def guess(self, cells: Cells) -> None:
+    def guess(self, cells: parsing.Cells) -> None:
         """Choose the kind that these cells have."""
         if self.looks == "words":
             self.kind = "category"
         if self.like:
             self.kind, self.form, self.unit = self.like.kind, self.like.form, self.like.unit
-        if self.looks or self.like or not is_text(cells):
+        if self.looks or self.like or not parsing.is_text(cells):
             return
         if not len(text := self.text(cells).drop_null()):
-            words = {*map(str.lower, as_text(cells).unique().to_pylist())}
-            meaningful = words - {*NO_TEXT, *map(str.lower, self.missing)}
+            words = {*map(str.lower, parsing.as_text(cells).unique().to_pylist())}
+            meaningful = words - {*parsing.NO_TEXT, *map(str.lower, self.missing)}
             if len(words) > 1 and meaningful and not self.is_early:
                 self.kind = "category"  # such as "none" and "unknown"
             return
-        values = parse_numbers(text, self.form or ".")
+        values = parsing.parse_numbers(text, self.form or ".")
         # 3D1 is a name: Fortran writes 3.0D+01.
-        numbers = np.isfinite(values) & ~matches(text, r"\dd" if self.is_early else r"^\d+[dD]\d+$")
+        numbers = np.isfinite(values) & ~parsing.matches(
+            text, r"\dd" if self.is_early else r"^\d+[dD]\d+$"
+        )
         if numbers.mean() >= 0.5:
             return
-        if len(text.unique()) > 5 and (unit := common_unit(text)):
+        if len(text.unique()) > 5 and (unit := parsing.common_unit(text)):
             self.use_unit(unit, cells)
-        elif orders := date_orders(text):
+        elif orders := parsing.date_orders(text):
             self.kind, self.form = "date", orders[0] if len(orders) == 1 else None
         elif self.is_early or not are_measured(
             values[numbers], len(text.filter(~numbers).unique())
         ):
             self.kind = "category"
 
-    def learn_notation(self, cells: Cells) -> None:
+    def learn_notation(self, cells: parsing.Cells) -> None:
         """Take the sign of numbers, or century and time zone of dates, from these cells."""
-        if self.looks or self.is_early or not is_text(cells) or self.kind == "category":
+        if self.looks or self.is_early or not parsing.is_text(cells) or self.kind == "category":
             return
         if self.like and self.like.kind == self.kind:
             self.sign = self.like.sign
             return
         text = self.text(cells)
         if self.kind == "date":
-            days, self.sign = parse_dates(text, self.form or "%d-%m"), zone_of(text)
+            days, self.sign = parsing.parse_dates(text, self.form or "%d-%m"), parsing.zone_of(text)
             known = ~np.isnan(days)
             if known.any():
-                self.usual = (middle_of_dates(days[known], matches(text, SHORT_YEAR)[known]),) * 3
+                self.usual = (
+                    parsing.middle_of_dates(
+                        days[known], parsing.matches(text, parsing.SHORT_YEAR)[known]
+                    ),
+                ) * 3
             return
-        values, signs = parse_amounts(text, self.form or ".")
+        values, signs = parsing.parse_amounts(text, self.form or ".")
         if (known := np.isfinite(values)).any() and signs is not None:
             self.sign = usual_sign(signs[known])
             known &= signs == self.sign
@@ -179,26 +164,26 @@ class ColumnReader:
     def date_order(self, table: Table) -> str | None:
         """Read on until a date tells day from month; in a sorted table the first ones may not."""
         pieces = map_pieces(table, (), lambda piece: piece.columns[self.index].unique())
-        found = (date_orders(self.text(cells)) for _, cells in pieces)
+        found = (parsing.date_orders(self.text(cells)) for _, cells in pieces)
         return next((orders[0] for orders in found if len(orders) == 1), None)
 
-    def convert(self, cells: Cells, rows: NDArray[np.int64]) -> Converted:
+    def convert(self, cells: parsing.Cells, rows: NDArray[np.int64]) -> Converted:
         """Convert the cells of a piece, which has them in `rows`. Thread-safe."""
         if self.kind == "category":
             return self._categories(cells)
-        if self.kind == "number" and not is_text(cells):
-            return self._numbers(as_floats(cells), None, cells, rows)
+        if self.kind == "number" and not parsing.is_text(cells):
+            return self._numbers(parsing.as_floats(cells), None, cells, rows)
         text = self.text(cells)
         if self.kind == "date":
             part = self._dates(text)
             unread = np.isnan(part.values)
         else:
-            values, signs = parse_amounts(text, self._mark(text, rows))
+            values, signs = parsing.parse_amounts(text, self._mark(text, rows))
             part, unread = self._numbers(values, signs, text, rows), np.isnan(values)
-            if count := int(negated(text, part.values).sum()):
+            if count := int(parsing.negated(text, part.values).sum()):
                 part = part._replace(tally=replace(part.tally or Tally(), negated=count))
         if text.null_count:
-            found = as_text(cells.filter(text.is_null())).value_counts().to_pylist()
+            found = parsing.as_text(cells.filter(text.is_null())).value_counts().to_pylist()
             part = part._replace(tally=(tally := part.tally or Tally()))
             tally.empty.update({one["values"]: one["counts"] for one in found})
             unread &= np.asarray(text.is_valid())
@@ -206,16 +191,19 @@ class ColumnReader:
             return part
         return part._replace(words=text.filter(unread), row=int(rows[unread.argmax()]))
 
-    def with_spellings(self, part: Converted, cells: Cells) -> Converted:
+    def with_spellings(self, part: Converted, cells: parsing.Cells) -> Converted:
         """Return the converted `cells` with a count of how each is written."""
         found = self.text(cells).drop_null().value_counts().to_pylist()
         spellings = Counter({one["values"]: one["counts"] for one in found})
         return part._replace(tally=replace(part.tally or Tally(), spellings=spellings))
 
-    def _categories(self, cells: Cells) -> Converted:
+    def _categories(self, cells: parsing.Cells) -> Converted:
         coded = cells.dictionary_encode(null_encoding="encode")
         # For the few words of most columns, Python is faster than further calls of pyarrow.
-        words, indices = [*map(str.strip, as_words(coded.dictionary))], np.asarray(coded.indices)
+        words, indices = (
+            [*map(str.strip, parsing.as_words(coded.dictionary))],
+            np.asarray(coded.indices),
+        )
         known = [None if self._means_nothing(word) else word for word in words]
         if None not in known:
             return Converted(indices, known)
@@ -230,17 +218,25 @@ class ColumnReader:
             return False
         if not word or (self.missing and word.lower() in map(str.lower, self.missing)):
             return True
-        return not self.stated and (word.lower() in NO_TEXT if self.is_early else looks_empty(word))
+        return not self.stated and (
+            word.lower() in parsing.NO_TEXT if self.is_early else parsing.looks_empty(word)
+        )
 
-    def _dates(self, text: Cells) -> Converted:
-        days = parse_dates(text, self.form or "%d-%m", self.sign, fractions=not self.is_early)
-        if not self.usual or not (short := matches(text, SHORT_YEAR)).any():
+    def _dates(self, text: parsing.Cells) -> Converted:
+        days = parsing.parse_dates(
+            text, self.form or "%d-%m", self.sign, fractions=not self.is_early
+        )
+        if not self.usual or not (short := parsing.matches(text, parsing.SHORT_YEAR)).any():
             return Converted(days)
-        days = in_century(days, short, (self.usual[0] + self.usual[-1]) / 2)
+        days = parsing.in_century(days, short, (self.usual[0] + self.usual[-1]) / 2)
         return Converted(days, tally=Tally(short_years=int(short.sum())))
 
     def _numbers(
-        self, values: NDArray[Any], signs: NDArray[Any] | None, cells: Cells, rows: NDArray[Any]
+        self,
+        values: NDArray[Any],
+        signs: NDArray[Any] | None,
+        cells: parsing.Cells,
+        rows: NDArray[Any],
     ) -> Converted:
         if self.is_early and signs is not None:
             values, signs = np.where(signs == "%", values / 100, values), None
@@ -251,13 +247,13 @@ class ColumnReader:
             values, counts = converted(values, signs, self.sign, self.usual)
         except SignError as error:
             at, cause = error.args
-            cell = as_words(cells[at : at + 1])[0]
+            cell = parsing.as_words(cells[at : at + 1])[0]
             raise RowError(rows[at], f"{cell!r} in column {self.name!r} {cause}") from None
         return Converted(values, tally=Tally(signs=counts))
 
-    def _mark(self, text: Cells, rows: NDArray[np.int64]) -> str:
-        mark = self.form or decimal_mark(text)
-        if mark is None and (at := first_match(text, AMBIGUOUS)) is not None:
+    def _mark(self, text: parsing.Cells, rows: NDArray[np.int64]) -> str:
+        mark = self.form or parsing.decimal_mark(text)
+        if mark is None and (at := parsing.first_match(text, AMBIGUOUS)) is not None:
             raise RowError(
                 rows[at],
                 f"{text[at].as_py()!r} in column {self.name!r} may have decimals or thousands; "

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.train.data.tables.cells import Cells
+from paropt_hpc.train.data.tables.parsing import Cells
 
 # What each symbol may stand for.
 _CODES = {

@@ -17,7 +17,7 @@ from paropt_hpc._util import table_layout
 from paropt_hpc._util.text_decoding import decode, encoding_of
 from paropt_hpc.errors import DataError
 from paropt_hpc.train.data.files import existing, opened
-from paropt_hpc.train.data.tables.cells import NO_NUMBER, Cells
+from paropt_hpc.train.data.tables.parsing import NO_NUMBER, Cells
 from paropt_hpc.train.data.tables.table import RowError, Table
 
 PIECE_BYTES = 1 << 21

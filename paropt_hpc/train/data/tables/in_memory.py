@@ -8,7 +8,7 @@ import pyarrow as pa
 
 from paropt_hpc.errors import DataError
 from paropt_hpc.train.data.labels import listed
-from paropt_hpc.train.data.tables.cells import Cells, is_text
+from paropt_hpc.train.data.tables.parsing import Cells, is_text
 from paropt_hpc.train.data.tables.table import Table
 
 

@@ -9,18 +9,8 @@ import numpy as np
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
+from paropt_hpc.train.data.tables import parsing
 from paropt_hpc.train.data.tables.categories import is_frequent
-from paropt_hpc.train.data.tables.cells import (
-    Cells,
-    as_floats,
-    as_text,
-    category_key,
-    decimal_mark,
-    is_text,
-    matches,
-    parse_numbers,
-    spelling,
-)
 from paropt_hpc.train.data.tables.column_survey import filled
 from paropt_hpc.train.data.tables.table import Table
 
@@ -35,7 +25,7 @@ _TOTAL = re.compile(
 
 
 def data_rows(
-    table: Table, columns: list[Cells], *, last: bool
+    table: Table, columns: list[parsing.Cells], *, last: bool
 ) -> tuple[NDArray[np.bool_], Counter[str]]:
     """Return which rows of a piece are data, and count the others by their first text.
 
@@ -46,8 +36,8 @@ def data_rows(
         return keep, others
     blank = np.flatnonzero(_is_empty(columns[0]) & _is_empty(columns[-1]))
     keep[blank[filled(columns, blank) == 0]] = False
-    if is_text(columns[0]):
-        first = pc.utf8_ltrim(as_text(columns[0]), "\ufeff")
+    if parsing.is_text(columns[0]):
+        first = pc.utf8_ltrim(parsing.as_text(columns[0]), "\ufeff")
         for find in (_comments, _headers, _subtotals):
             rows = find(table, columns, first)
             rows = rows[keep[rows]]
@@ -61,20 +51,22 @@ def data_rows(
     return keep, others
 
 
-def _is_empty(cells: Cells) -> NDArray[np.bool_]:
-    return np.asarray(pc.equal(as_text(cells), "") if is_text(cells) else cells.is_null())
+def _is_empty(cells: parsing.Cells) -> NDArray[np.bool_]:
+    return np.asarray(
+        pc.equal(parsing.as_text(cells), "") if parsing.is_text(cells) else cells.is_null()
+    )
 
 
-def _comments(table: Table, columns: list[Cells], first: Cells) -> NDArray[Any]:
+def _comments(table: Table, columns: list[parsing.Cells], first: parsing.Cells) -> NDArray[Any]:
     """Return the rows that have nothing but a cell that begins with ``#``."""
     rows = np.flatnonzero(np.asarray(pc.starts_with(first, "#")))
     if len(columns) == 1:  # where every row is like that
-        return rows[matches(first.take(rows), r"^#+\s")]
+        return rows[parsing.matches(first.take(rows), r"^#+\s")]
     known = np.array([*map(_is_known, [table] * len(rows), first.take(rows).to_pylist())], bool)
     return rows[(filled(columns, rows) == 1) & ~known]
 
 
-def _headers(table: Table, columns: list[Cells], first: Cells) -> NDArray[Any]:
+def _headers(table: Table, columns: list[parsing.Cells], first: parsing.Cells) -> NDArray[Any]:
     """Return the rows that repeat the header, as in files that were joined, and its units."""
     named = np.flatnonzero(np.asarray(pc.equal(first, table.header[0])))
     if not named.size or not any(table.header) or _is_known(table, table.header[0]):
@@ -86,16 +78,18 @@ def _headers(table: Table, columns: list[Cells], first: Cells) -> NDArray[Any]:
     return np.r_[rows, _equal_to(table.units, columns, below)] if table.units else rows
 
 
-def _equal_to(texts: Sequence[str], columns: list[Cells], rows: NDArray[Any]) -> NDArray[Any]:
+def _equal_to(
+    texts: Sequence[str], columns: list[parsing.Cells], rows: NDArray[Any]
+) -> NDArray[Any]:
     for text, cells in [*zip(texts, columns, strict=True)][-3:]:
-        found = [spelling(word) for word in as_text(cells.take(rows)).to_pylist()]
+        found = [parsing.spelling(word) for word in parsing.as_text(cells.take(rows)).to_pylist()]
         rows = rows[[text in (word, word[1:-1]) for word in found]] if found else rows
     return rows
 
 
-def _subtotals(table: Table, columns: list[Cells], first: Cells) -> NDArray[Any]:
+def _subtotals(table: Table, columns: list[parsing.Cells], first: parsing.Cells) -> NDArray[Any]:
     """Return the rows that are called subtotals and either add up, or are rare and say no more."""
-    rows = np.flatnonzero(matches(first, f"(?i)^({_SUBTOTAL})"))
+    rows = np.flatnonzero(parsing.matches(first, f"(?i)^({_SUBTOTAL})"))
     texts = first.take(rows).to_pylist()
     if not texts or any(_is_known(table, text) for text in {*texts}):
         return rows[:0]
@@ -107,13 +101,13 @@ def _subtotals(table: Table, columns: list[Cells], first: Cells) -> NDArray[Any]
     ]
 
 
-def _adds_up(cells: Cells, rows: NDArray[Any]) -> bool:
+def _adds_up(cells: parsing.Cells, rows: NDArray[Any]) -> bool:
     """Return whether most of `rows` hold the sum of the rows since the one before."""
-    if is_text(cells):
-        text = as_text(cells)
-        values = parse_numbers(text, decimal_mark(text) or ".")
+    if parsing.is_text(cells):
+        text = parsing.as_text(cells)
+        values = parsing.parse_numbers(text, parsing.decimal_mark(text) or ".")
     else:
-        values = as_floats(cells)
+        values = parsing.as_floats(cells)
     values = np.nan_to_num(values.astype(np.float64), posinf=0, neginf=0)
     starts = np.r_[0, rows[:-1] + 1]
     sums = np.array([values[start:row].sum() for start, row in zip(starts, rows, strict=True)])
@@ -124,19 +118,19 @@ def _adds_up(cells: Cells, rows: NDArray[Any]) -> bool:
 
 
 def _is_known(table: Table, text: str) -> bool:
-    return category_key(text) in table.categories
+    return parsing.category_key(text) in table.categories
 
 
-def _footer(table: Table, columns: list[Cells], row: int) -> str:
+def _footer(table: Table, columns: list[parsing.Cells], row: int) -> str:
     """Return the first text of a row if that is a word for totals, or a remark and all it has."""
-    texts = enumerate(as_text(cells[row : row + 1])[0].as_py() for cells in columns)
+    texts = enumerate(parsing.as_text(cells[row : row + 1])[0].as_py() for cells in columns)
     index, text = next((pair for pair in texts if pair[1]), (0, ""))
     rows = np.array([row])
     remark = len(columns) > 1 and re.search(r"[^\W\d]{3}\W+\w", text)
     if not (_TOTAL.fullmatch(text) or (remark and filled(columns, rows)[0] == 1)):
         return ""
     # "Average" is also a category, but then other rows have it too.
-    if _is_known(table, text) or pc.equal(as_text(columns[index]), text).true_count > 1:
+    if _is_known(table, text) or pc.equal(parsing.as_text(columns[index]), text).true_count > 1:
         return ""
     # A needless prediction harms less than a missing one, so there the word does not suffice.
     if table.numeric is None or index in table.numeric or filled(columns, rows)[0] < len(columns):

@@ -9,7 +9,7 @@ from pyarrow import parquet
 
 from paropt_hpc.errors import DataError
 from paropt_hpc.train.data.files import existing
-from paropt_hpc.train.data.tables.cells import Cells, is_text
+from paropt_hpc.train.data.tables.parsing import Cells, is_text
 from paropt_hpc.train.data.tables.table import Table
 
 

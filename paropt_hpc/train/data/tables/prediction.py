@@ -20,13 +20,19 @@ from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.labels import listed
 from paropt_hpc.train.data.tables import report
 from paropt_hpc.train.data.tables.categories import count_words, look_up
-from paropt_hpc.train.data.tables.cells import ISO, category_key, date_orders, looks_empty, visible
 from paropt_hpc.train.data.tables.chunks import Piece, open_table, sample
 from paropt_hpc.train.data.tables.column_batches import make_readers
 from paropt_hpc.train.data.tables.columns import ColumnReader
 from paropt_hpc.train.data.tables.currency_and_percent import same_sign
 from paropt_hpc.train.data.tables.delimited import Delimited
 from paropt_hpc.train.data.tables.features import Column, Features
+from paropt_hpc.train.data.tables.parsing import (
+    ISO,
+    category_key,
+    date_orders,
+    looks_empty,
+    visible,
+)
 from paropt_hpc.train.data.tables.report import counted, shown, some_of, with_counts
 from paropt_hpc.train.data.tables.scan import blocks
 from paropt_hpc.train.data.tables.table import Table

@@ -7,9 +7,9 @@ import numpy as np
 import pyarrow as pa
 
 from paropt_hpc.train.data.labels import Labels, describe_task, listed
-from paropt_hpc.train.data.tables.cells import without_zeros
 from paropt_hpc.train.data.tables.columns import ColumnReader
 from paropt_hpc.train.data.tables.features import Column
+from paropt_hpc.train.data.tables.parsing import without_zeros
 from paropt_hpc.train.data.tables.scan import Scan
 from paropt_hpc.train.data.tables.selection import IDENTIFIER, ROW_NUMBER, Selection
 from paropt_hpc.train.data.tables.table import Table

@@ -11,11 +11,11 @@ from numpy.typing import NDArray
 
 from paropt_hpc.runs.memory_check import check_memory
 from paropt_hpc.train.data.shared_memory import Store
-from paropt_hpc.train.data.tables.cells import Cells, is_text
 from paropt_hpc.train.data.tables.chunks import Piece, map_pieces
 from paropt_hpc.train.data.tables.column_batches import read_together
 from paropt_hpc.train.data.tables.column_survey import plain_numbers, rows_of
 from paropt_hpc.train.data.tables.columns import ColumnReader, Converted, Tally
+from paropt_hpc.train.data.tables.parsing import Cells, is_text
 from paropt_hpc.train.data.tables.table import RowError, Table
 
 

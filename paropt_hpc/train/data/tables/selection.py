@@ -21,7 +21,12 @@ from paropt_hpc.train.data.tables.categories import (
     count_words,
     is_frequent,
 )
-from paropt_hpc.train.data.tables.cells import (
+from paropt_hpc.train.data.tables.chunks import in_threads, sample
+from paropt_hpc.train.data.tables.column_batches import make_readers
+from paropt_hpc.train.data.tables.columns import FEW, ColumnReader, are_measured
+from paropt_hpc.train.data.tables.currency_and_percent import affixes
+from paropt_hpc.train.data.tables.features import Column
+from paropt_hpc.train.data.tables.parsing import (
     NO_TEXT,
     Cells,
     as_floats,
@@ -31,11 +36,6 @@ from paropt_hpc.train.data.tables.cells import (
     parse_numbers,
     visible,
 )
-from paropt_hpc.train.data.tables.chunks import in_threads, sample
-from paropt_hpc.train.data.tables.column_batches import make_readers
-from paropt_hpc.train.data.tables.columns import FEW, ColumnReader, are_measured
-from paropt_hpc.train.data.tables.currency_and_percent import affixes
-from paropt_hpc.train.data.tables.features import Column
 from paropt_hpc.train.data.tables.scan import Extent, Scan, numbers_of
 from paropt_hpc.train.data.tables.table import RowError, Table
 

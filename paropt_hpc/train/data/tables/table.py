@@ -9,7 +9,7 @@ from typing import Any
 from paropt_hpc._util.table_layout import check_width, lacks_names, name_keys
 from paropt_hpc.errors import DataError
 from paropt_hpc.train.data.labels import listed
-from paropt_hpc.train.data.tables.cells import Cells, spelling
+from paropt_hpc.train.data.tables.parsing import Cells, spelling
 
 
 class RowError(Exception):

@@ -14,7 +14,7 @@ from paropt_hpc.errors import DataError
 from paropt_hpc.runs.memory_check import check_memory
 from paropt_hpc.train.data.files import existing, require
 from paropt_hpc.train.data.labels import listed
-from paropt_hpc.train.data.tables.cells import Cells
+from paropt_hpc.train.data.tables.parsing import Cells
 from paropt_hpc.train.data.tables.table import Table, name_key
 
 
