@@ -49,12 +49,7 @@ class Threshold(Sparsifier):
 
     @whole_numbers
     def __init__(
-        self,
-        threshold: float,
-        *,
-        momentum: float = 0.0,
-        values: str | None = None,
-        seed: int = 0,
+        self, threshold: float, *, momentum: float = 0.0, values: str | None = None, seed: int = 0
     ) -> None:
         super().__init__(momentum, values, seed)
         if not 0.0 <= threshold < float("inf"):

@@ -14,15 +14,7 @@ from paropt_hpc.kernels.backend import fast_path, implementation
 from paropt_hpc.kernels.index_sorting import as_indices
 from paropt_hpc.kernels.memory import check_counts, index_dtype, memory_of, prefix
 
-__all__ = [
-    "Codec",
-    "choose",
-    "decode",
-    "encode",
-    "max_encoded_bytes",
-    "resolve",
-    "validate",
-]
+__all__ = ["Codec", "choose", "decode", "encode", "max_encoded_bytes", "resolve", "validate"]
 
 _UINT8 = np.dtype(np.uint8)
 
@@ -131,11 +123,7 @@ def encode(
 
 
 def decode(
-    data: Any,
-    n: int,
-    k: int,
-    codec: Codec | str = Codec.RICE,
-    out: NDArray[Any] | None = None,
+    data: Any, n: int, k: int, codec: Codec | str = Codec.RICE, out: NDArray[Any] | None = None
 ) -> NDArray[Any]:
     """Decode k positions in a vector of n entries from exactly the bytes of `encode`.
 

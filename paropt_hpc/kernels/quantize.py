@@ -155,10 +155,7 @@ def encode(
 
 
 def decode(
-    data: Any,
-    value_type: ValueType | str,
-    count: int,
-    out: NDArray[np.float32] | None = None,
+    data: Any, value_type: ValueType | str, count: int, out: NDArray[np.float32] | None = None
 ) -> NDArray[np.float32]:
     """Decode `count` values from exactly the bytes of `encode`.
 

@@ -43,10 +43,7 @@ class Ragged:
     """
 
     def __init__(
-        self,
-        values: NDArray[Any],
-        offsets: NDArray[Any],
-        edges: NDArray[np.int64] | None = None,
+        self, values: NDArray[Any], offsets: NDArray[Any], edges: NDArray[np.int64] | None = None
     ) -> None:
         _check(values, offsets)
         self.values = values

@@ -201,10 +201,7 @@ def _context_switches() -> int:
 
 
 def wait_until(
-    done: Callable[[], object],
-    timeout: float,
-    fault: str,
-    look: Callable[[], None] | None = None,
+    done: Callable[[], object], timeout: float, fault: str, look: Callable[[], None] | None = None
 ) -> None:
     """Poll until `done`, or raise CollectiveTimeout after `timeout` seconds; 0 for no limit.
 

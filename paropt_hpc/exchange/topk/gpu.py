@@ -20,11 +20,7 @@ class Tables:
     """
 
     def __init__(
-        self,
-        sender: Sender,
-        shards: Sequence[slice],
-        members: Sequence[Sequence[int]],
-        local: int,
+        self, sender: Sender, shards: Sequence[slice], members: Sequence[Sequence[int]], local: int
     ) -> None:
         self._sender = sender
         borders = sender.scales.borders if sender.scales else None

@@ -242,10 +242,7 @@ class SimulatedAnnealing(_Chains):
             )
             self._step = np.full(self._x.shape, FIRST_STEP)
 
-    _state: ClassVar[dict[str, str]] = {
-        **_Chains._state,
-        "first_temperature": "_first",
-    }
+    _state: ClassVar[dict[str, str]] = {**_Chains._state, "first_temperature": "_first"}
 
     def _names(self) -> dict[str, str]:
         race = {"chains": "_chains", "raced": "_raced"} if self._starts else {}

@@ -59,11 +59,7 @@ class AntColony(Algorithm):
         Number of nearest cities that an ant considers first; without distances it considers all.
     """
 
-    _state: ClassVar[dict[str, str]] = {
-        "pheromones": "_trail",
-        "population": "_x",
-        "values": "_f",
-    }
+    _state: ClassVar[dict[str, str]] = {"pheromones": "_trail", "population": "_x", "values": "_f"}
     _all_near = False  # whether no city is nearer than another
     _divide: _Divide | None = None  # see `_paropt_ask_together`
     _paropt_ends_on_repeats = True  # a known tour takes as long to build as a new one

@@ -248,11 +248,7 @@ class SearchConfig(Section):
         return self.objective.benchmark is not None or self.objective.tsplib is not None
 
     def resolved(
-        self,
-        folder: Path | None = None,
-        *,
-        samplers: bool = True,
-        tolerance: bool = False,
+        self, folder: Path | None = None, *, samplers: bool = True, tolerance: bool = False
     ) -> "SearchConfig":
         """Return `with_algorithm` of the run that is resumed, in ``run.dir`` or else `folder`.
 

@@ -105,11 +105,7 @@ class BitsTuner:
                 self.zeros[left] += zeros_of(gradients, group, sum(map(len, self.zeros)))
 
     def costs(
-        self,
-        comm: Communicator,
-        lane: Lane,
-        codec: Passes,
-        chunks: Sequence[tuple[int, int]],
+        self, comm: Communicator, lane: Lane, codec: Passes, chunks: Sequence[tuple[int, int]]
     ) -> Costs:
         """Return the costs of the slowest rank, for chunks of (entries, itemsize); collective."""
         entries, count = sum(n for n, _ in chunks), max(1, len(chunks))

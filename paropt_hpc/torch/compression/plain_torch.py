@@ -164,10 +164,7 @@ def _quantize(
         dropped = ~known[:, :, None] | (scales < rule.MIN_FED_BACK) | (scales > rule.MAX_FED_BACK)
         residual.copy_(_narrow(errors.masked_fill_(dropped, 0)).view(-1))
     levels = codes.view(torch.int32) >> 30 if bits == 2 else codes.add_(2 ** (bits - 1)).int()
-    fields = [
-        scales.masked_fill_(~bounded, math.nan).view(len(x), -1),
-        *_packed(levels, bits),
-    ]
+    fields = [scales.masked_fill_(~bounded, math.nan).view(len(x), -1), *_packed(levels, bits)]
     torch.cat([one.view(torch.uint8) for one in fields], 1, out=out.view(len(x), -1))
 
 
