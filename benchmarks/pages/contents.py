@@ -6,7 +6,7 @@ from statistics import median
 
 from harness.layout import hardware, rate, span, wrapped
 from harness.results import ROOT, read
-from pages import inversion, kernels, loops, whole_runs
+from pages import gossip_method, inversion, kernels, loops, top_k_method, whole_runs
 
 KERNELS = "docs/benchmarks/kernels.md"
 TRAINING = "docs/benchmarks/training.md"
@@ -98,6 +98,17 @@ def cost_in_steps() -> str:
     return text
 
 
+def cost_on_larger_models() -> str:
+    """Return the worst extra steps of Top-k, and those of gossip with overlap."""
+    top_k = max(top_k_method.steps_of(*case) for case in top_k_method.SGD + top_k_method.ADAM)
+    overlap = gossip_method.steps_of(gossip_method.OVERLAPPED)
+    return (
+        f'On [larger models]({TRAINING}#top-k), `"topk"` needs up to {top_k - 1:.0%} more steps. '
+        f"On a small GPT, [gossip with `overlap`]({TRAINING}#gossip-on-a-slow-link) needs "
+        f'{overlap - 1:.0%} more than `"quantized"`.'
+    )
+
+
 def cost_in_memory() -> str:
     """Return the peak of all methods."""
     peak = max(max(row["peak"], row["jump"]) for row in read("method_memory")["rows"])
@@ -114,7 +125,8 @@ def item(text: str) -> str:
 
 def texts() -> dict[str, str]:
     """Return all texts."""
-    costs = f"**Steps.** {cost_in_steps()}", f"**Memory.** {cost_in_memory()}"
+    steps = f"**Steps.** {cost_in_steps()} {cost_on_larger_models()}"
+    costs = steps, f"**Memory.** {cost_in_memory()}"
     return {
         "performance caption": caption(),
         "minimize figure": of_minimize(),
