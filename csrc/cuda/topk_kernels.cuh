@@ -92,7 +92,7 @@ struct Search {
   __device__ const Search& mine() const { return *this; }
   __device__ T scaled(T x, std::size_t /*position*/) const { return x; }  // what is compared
   __device__ void take(Count to, I position, T x) const {
-    selected entries[to] = position;
+    selected[to] = position;
     winning_values[to] = x;
     if (residual != nullptr) residual[position] = T{};
   }
@@ -386,8 +386,7 @@ __global__ void __launch_bounds__(kThreads) histogram_kernel(Table table, unsign
   }
 }
 
-// ---- the selected entries
-// -------------------------------------------------------------------------------
+// ---- the selected entries ----------------------------------------------------------------------
 
 // The entries of a tile that may win.
 template <class T, class I>

@@ -14,8 +14,6 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from paropt_hpc._util.system_files import of_process, parent_of
-
 
 class _Plugin(NamedTuple):
     """A plugin of ``srun --mpi``."""
@@ -202,6 +200,8 @@ def _numbers(ranges: str) -> list[str]:
 
 def _step_of_task(environ: Mapping[str, str]) -> str:
     """Return the step of the process that Slurm has started, such as "batch"; empty if unknown."""
+    from paropt_hpc._util.system_files import of_process, parent_of
+
     task = environ.get("SLURM_TASK_PID", "")
     job = re.escape(environ.get("SLURM_JOB_ID", ""))
     # A site may hide the daemon's process from users, or have no cgroups.
@@ -212,6 +212,8 @@ def _step_of_task(environ: Mapping[str, str]) -> str:
 
 def _came_with_task(name: str, environ: Mapping[str, str]) -> bool:
     """Return whether Slurm's task began with this variable, and no launcher has run since."""
+    from paropt_hpc._util.system_files import of_process
+
     task = environ.get("SLURM_TASK_PID", "")
     if f"{name}={environ[name]}" not in of_process(task, "environ").split("\0"):
         return False
@@ -224,6 +226,8 @@ def _came_with_task(name: str, environ: Mapping[str, str]) -> bool:
 
 
 def _lineage() -> Iterator[str]:
+    from paropt_hpc._util.system_files import parent_of
+
     pid = os.getpid()
     while pid:
         yield str(pid)
