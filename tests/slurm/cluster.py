@@ -6,8 +6,10 @@ and jobs are those of an ordinary user, from whom the default partition is hidde
 """
 
 import contextlib
+import itertools
 import os
 import pwd
+import random
 import shutil
 import signal
 import socket
@@ -291,11 +293,16 @@ class Cluster:
 
 
 def _free_ports(count):
-    with contextlib.ExitStack() as stack:
-        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-        for each in sockets:
-            each.bind(("127.0.0.1", 0))
-        return [each.getsockname()[1] for each in sockets]
+    """Return ports below Linux's ephemeral ones, which any connection may take before a daemon."""
+    free = filter(_is_free, random.SystemRandom().sample(range(20000, 32768), 1000))
+    return list(itertools.islice(free, count))
+
+
+def _is_free(port):
+    with socket.socket() as probe, contextlib.suppress(OSError):
+        probe.bind(("127.0.0.1", port))
+        return True
+    return False
 
 
 def _until(condition, what, seconds=30, explain=lambda: "", pause=0.25):
