@@ -6,6 +6,7 @@ It works in the release's folder, whose own tests start those programs.
 import sys
 import tomllib
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 
@@ -32,3 +33,10 @@ def _any_output_of_a_tutorial(request: pytest.FixtureRequest, monkeypatch: pytes
     """Its commands must succeed, but figures and wording are those of the release."""
     if request.node.name.startswith("test_a_tutorial_prints"):
         monkeypatch.setattr(sys.modules["tutorials"], "matches", lambda *_: True)
+
+
+@pytest.fixture(autouse=True)
+def _private_import_of_a_test(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch):
+    """The tests of the simulators start their examples by a function that is private."""
+    if isinstance(getattr(request.module, "optimise", None), ModuleType):
+        monkeypatch.setattr(request.module, "optimise", request.module.optimise.optimise)
