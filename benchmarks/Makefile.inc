@@ -27,7 +27,8 @@ measure.gossip-method = $(call measure,slow_links/bench_gossip_method,gossip_met
 measure.step-threads  = $(call measure,collectives/bench_step_threads,step_threads)
 measure.minimize      = $(call measure,search/bench_metaheuristics,minimize) --minimize --repeats 5
 
-MANUAL_PARTS := tolerance dispatcher
+MANUAL_PARTS := tolerance dispatcher blas-loop
+measure.blas-loop     = $(call measure,collectives/bench_blas_loop,blas_loop)
 measure.tolerance     = $(call measure,collectives/bench_tolerance,tolerance) --again --hosts 2 && \
                         $(subst $(VENV),.venv-openmpi,$(call measure,collectives/bench_tolerance,tolerance)) --again --hosts 2
 measure.dispatcher    = $(BIN)/python -m pip --quiet install libensemble==1.6.1 && $(call measure,search/bench_dispatcher,dispatcher)
