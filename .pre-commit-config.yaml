@@ -8,19 +8,19 @@ repos:
         name: ruff check
         entry: ruff check --force-exclude --fix
         language: python
-        additional_dependencies: ["ruff==0.15.*"]
+        additional_dependencies: ["ruff==0.17.*"]
         types_or: [python, pyi]
       - id: ruff-format
         name: ruff format
         entry: ruff format --force-exclude
         language: python
-        additional_dependencies: ["ruff==0.15.*"]
+        additional_dependencies: ["ruff==0.17.*"]
         types_or: [python, pyi]
       - id: clang-format
         name: clang-format
         entry: clang-format -i
         language: python
-        additional_dependencies: ["clang-format==20.*"]
+        additional_dependencies: ["clang-format==23.*"]
         files: ^csrc/
         exclude: \.md$
       - id: codespell

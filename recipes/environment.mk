@@ -92,7 +92,7 @@ $(VENV)/.pytest: $(VENV)/.created
 	@touch $@
 
 # A new Python has only later versions. One that was asked for is not replaced.
-TORCH_VERSION := $(or $(TORCH),$(if $(LOWEST),2.8.0,2.13.0))
+TORCH_VERSION := $(or $(TORCH),$(if $(LOWEST),2.8.0,2.16.0))
 # $(call install_torch,FURTHER REQUIREMENTS)
 install_torch = $(INSTALL) torch==$(TORCH_VERSION) expecttest $(1) $(if $(TORCH)$(LOWEST),,|| { \
   echo "trying a later PyTorch than $(TORCH_VERSION)"; $(INSTALL) "torch>$(TORCH_VERSION)" expecttest $(1); })
@@ -101,7 +101,7 @@ $(VENV)/.torch: $(VENV)/.test-tools
 	@$(call install_torch)
 	@touch $@
 
-PINNED_JAX := jax==0.10.2 flax==0.12.8 equinox==0.13.8
+PINNED_JAX := jax==0.12.2 flax==0.12.13 equinox==0.13.8
 $(VENV)/.jax: $(VENV)/.test-tools
 	@echo "installing JAX, Flax and Equinox"
 	@$(INSTALL) $(PINNED_JAX)

@@ -3,7 +3,7 @@
 import logging
 import weakref
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -60,7 +60,7 @@ class SharedState:
     """Refuses replicas that take turns with one optimizer or strategy that has vectors of state."""
 
     # By the id of an optimizer; every strategy has one, if only an idle one.
-    _last: "weakref.WeakValueDictionary[int, SharedState]" = weakref.WeakValueDictionary()
+    _last: ClassVar[weakref.WeakValueDictionary[int, "SharedState"]] = weakref.WeakValueDictionary()
 
     def __init__(self, strategy: Strategy) -> None:
         self._strategy = strategy

@@ -158,8 +158,9 @@ class TrainedModel:
                     f"{tokens.dtype} up to {tokens.max(initial=0)}"
                 )
         elif "factor" in self._about and self.features:
-            if isinstance(x, Ragged) or not x.shape or math.prod(x.shape[1:]) != self.features:
-                got = "sequences of tokens" if isinstance(x, Ragged) else f"shape {x.shape}"
+            is_ragged = isinstance(x, Ragged)
+            if is_ragged or not x.shape or math.prod(x.shape[1:]) != self.features:
+                got = "sequences of tokens" if is_ragged else f"shape {x.shape}"
                 raise DataError(f"the model takes samples of {self.features} features, got {got}")
 
     def _scaled_columns(self, x: Any) -> Iterator[Any]:

@@ -115,7 +115,7 @@ def with_debian(bare: Environment, name: str, library: Path) -> Environment:
 
 @pytest.fixture(scope="module")
 def with_torch(mpich: Environment) -> Environment:
-    mpich.install("torch==2.13.0", "numba")
+    mpich.install("torch==2.16.0", "numba")
     return mpich
 
 

@@ -173,7 +173,8 @@ class Suggestions:
                 found[number] = row
                 self._see([key])
             elif self._sampler.limit is None and not self.exhausted:
-                if (other := self._instead_of(number, row)) is not None:
+                other = self._instead_of(number, row)
+                if other is not None:
                     found[number] = other
                     self._see(_keys(self._space.snapped(other[None])))
         kept = np.array([*found.values()], np.float64).reshape(-1, self._space.dimension)
