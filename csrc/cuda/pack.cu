@@ -20,14 +20,14 @@ __device__ __forceinline__ float rounded_to_odd(double x) {
   return float_of(bits_of(nearest) + (fabsf(nearest) < fabs(x) ? 1 : -1));
 }
 
-// As NumPy's astype, which takes a double to bfloat16 by way of the nearest float.
+// Rounds once, to the nearest value.
 template <class To, class From>
 __device__ __forceinline__ To converted(From x) {
   if constexpr (std::is_same_v<To, From>) {
     return x;
   } else if constexpr (sizeof(From) == 2) {
     return converted<To>(to_float(x));
-  } else if constexpr (std::is_same_v<To, Float16> && std::is_same_v<From, double>) {
+  } else if constexpr (sizeof(To) == 2 && std::is_same_v<From, double>) {
     return rounded<To>(rounded_to_odd(x));
   } else if constexpr (sizeof(To) == 2) {
     return rounded<To>(static_cast<float>(x));

@@ -43,10 +43,9 @@ inline float rounded_to_odd(double x) {
   return float_of((bits_of(near) - (std::abs(near) > std::abs(x))) | 1);
 }
 
-// Unlike NumPy's float16, the bfloat16 of ml_dtypes rounds a double twice.
 template <class S, class T>
 PAROPT_ALWAYS_INLINE void assign(S* entry, T x) {
-  if constexpr (std::is_same_v<S, Float16> && sizeof(T) == 8) {
+  if constexpr (sizeof(S) == 2 && sizeof(T) == 8) {
     entry->bits = rounded<S>(rounded_to_odd(x)).bits;
   } else if constexpr (sizeof(S) == 2) {
     entry->bits = rounded<S>(static_cast<float>(x)).bits;

@@ -90,7 +90,7 @@ def test_random_layouts(native, seeds):
 
 @pytest.mark.parametrize("dtype", ["f2", bfloat16])
 @pytest.mark.parametrize("wide", ["f4", "f8"])
-def test_values_beside_every_tie_round_as_in_numpy(dtype, wide):
+def test_values_beside_every_tie_round_to_the_nearest_even(dtype, wide):
     with np.errstate(all="ignore"):
         exact = np.arange(2**15, dtype="u2").view(dtype).astype(wide)
         exact = exact[np.isfinite(exact)]
@@ -99,7 +99,10 @@ def test_values_beside_every_tie_round_as_in_numpy(dtype, wide):
         values = np.r_[ties, np.nextafter(ties, 0), -np.nextafter(ties, np.inf)]
         arrays = [np.zeros(values.size, dtype), np.zeros(0, wide)]
         copy_vector(values, Packing(arrays, ["", ""]).pack(arrays, arrays)[1])
-        assert arrays[0].tobytes() == values.astype(dtype).tobytes()
+    # Not by `astype`: before 0.7, ml_dtypes rounds a double twice.
+    below = np.arange(ties.size)
+    expected = np.r_[below + below % 2, below, (below + 1) | 0x8000]
+    assert np.array_equal(arrays[0].view("u2"), expected)
 
 
 def test_only_overlaps_and_wide_transposed_arrays_take_room():

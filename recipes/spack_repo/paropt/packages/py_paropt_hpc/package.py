@@ -46,7 +46,7 @@ class PyParoptHpc(PythonPackage, CudaPackage):
         for arch in CudaPackage.cuda_arch_values:
             depends_on(f"py-cupy cuda_arch={arch}", when=f"+cuda cuda_arch={arch}")
 
-    conflicts("^py-ml-dtypes@0.7.0")
+    conflicts("^py-ml-dtypes@0.7.0", when="^python@:3.11")
     conflicts("^py-typer@0.26.0")
     conflicts("^py-tomlkit@0.15.0")
     conflicts("^py-tomlkit@0.15.1")
