@@ -99,6 +99,16 @@ def is_dir(path: Path) -> bool:
     return (found := status(path)) is not None and S_ISDIR(found.st_mode)
 
 
+def make_folder(path: Path, action: str = "write in") -> None:
+    """Create a folder and its parents, unless they exist; the errors are those of `retrying`."""
+    try:
+        retrying(lambda: path.mkdir(parents=True, exist_ok=True), path, action)
+    except FileSystemError as error:
+        # From Python 3.14 on, `mkdir` takes a folder that answers with an error for a file.
+        if not (isinstance(error.__cause__, FileExistsError) and is_dir(path)):
+            raise
+
+
 def listing(folder: Path, pattern: str = "*") -> list[Path]:
     """Return the entries whose names match a pattern, sorted; none if there is no such folder."""
     nfs.refresh(folder)

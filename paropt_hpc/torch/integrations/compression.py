@@ -15,7 +15,7 @@ from torch import nn
 from paropt_hpc._util import nfs
 from paropt_hpc.errors import ConfigError, DataError, FileSystemError
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
-from paropt_hpc.runs.file_errors import listing, raising_os_errors, retrying
+from paropt_hpc.runs.file_errors import listing, make_folder, raising_os_errors
 from paropt_hpc.runs.file_waits import waiting_for_files
 from paropt_hpc.runs.files import remove, replace_file
 from paropt_hpc.torch.checksums import Archive
@@ -69,7 +69,7 @@ class Compression:
     def save(self, folder: Path) -> None:
         """Write this rank's file; local. Ranks whose files do not fit together start from zero."""
         if self.states:
-            retrying(partial(folder.mkdir, parents=True, exist_ok=True), folder, "write in")
+            make_folder(folder)
             saved = [state.state_dict() for state in self.states]
             replace_file(_file_in(folder), partial(_write, saved))
 
