@@ -61,7 +61,7 @@ class OpenFiles:
                 kept[path] = descriptor
             if len(self._recent) > _RECENT:
                 del self._recent[next(iter(self._recent))]
-        return io.BufferedReader(_Cursor(descriptor))
+        return io.BufferedReader(_Cursor(descriptor), 8192)  # the default is long for a header
 
     def pin(self, path: Path) -> None:
         """Keep a file open, however few descriptors are left."""
