@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from paropt_hpc.errors import ConfigError
 
 _DEFAULT_BUCKET_BYTES = 25 << 20
+_made_for: dict[frozenset[int], int] = {}  # the number of local groups, by their ranks
 
 # ---- DistributedDataParallel ----------------------------------------------------------------
 
@@ -116,6 +117,19 @@ def without_splitting() -> Iterator[None]:
         yield
     finally:
         world.bound_device_id = device
+
+
+@contextlib.contextmanager
+def uncounted(ranks: list[int]) -> Iterator[None]:
+    """Let only these ranks make a group, without a change to the number that names later ones."""
+    # PyTorch 2.16 counts it on its members alone, and the next group of all ranks would not meet.
+    world, members = dist.distributed_c10d._world, frozenset(ranks)
+    _made_for[members] = _made_for.get(members, 0) + 1
+    count, world.group_count = world.group_count, -_made_for[members]  # for a name of its own
+    try:
+        yield
+    finally:
+        world.group_count = count
 
 
 # ---- FSDP2 ----------------------------------------------------------------------------------

@@ -7,7 +7,7 @@ import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -25,7 +25,7 @@ from paropt_hpc.torch.comm_thread import shared
 from paropt_hpc.torch.compression.chunks import MAX_ENTRIES, MAX_PIECES
 from paropt_hpc.torch.compression.plain_torch import spread
 from paropt_hpc.torch.private_api import base_of, timeout_of
-from paropt_hpc.torch.private_ddp_api import without_splitting
+from paropt_hpc.torch.private_ddp_api import uncounted, without_splitting
 from paropt_hpc.torch.streams import streams_of as streams_of
 
 _HOST_LANES = 2  # one chunk is encoded while another travels, and their latencies overlap
@@ -279,10 +279,10 @@ def _subgroup(group: dist.ProcessGroup, labels: Sequence[int]) -> dist.ProcessGr
 
 def new_group(ranks: list[int], like: dist.ProcessGroup, *, local: bool) -> dist.ProcessGroup:
     """Return a group with the backend of another; with `local`, only its members call this."""
-    with without_splitting():
-        return dist.new_group(
-            ranks, timeout_of(like), dist.get_backend(like), use_local_synchronization=local
-        )
+    timeout, backend = timeout_of(like), dist.get_backend(like)
+    with without_splitting(), uncounted(ranks) if local else contextlib.nullcontext():
+        group = dist.new_group(ranks, timeout, backend, use_local_synchronization=local)
+    return cast(dist.ProcessGroup, group)
 
 
 def is_host(device: torch.device) -> bool:

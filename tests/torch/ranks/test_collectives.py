@@ -9,6 +9,8 @@ from torch.distributed import ReduceOp
 from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
+from paropt_hpc.torch.private_ddp_api import uncounted
+
 pytestmark = pytest.mark.ranks(2, 4)
 
 INTEGERS = [torch.uint8, torch.int8, torch.int32, torch.int64]
@@ -185,7 +187,8 @@ def test_callbacks(size):
 def test_groups_created_by_their_members_only(rank, size):
     for ranks in ([0], [0, 1], [size - 1], list(range(size))):
         if rank in ranks:
-            group = dist.new_group(sorted(set(ranks)), use_local_synchronization=True)
+            with uncounted(ranks):  # or the groups of Gloo in later tests would not meet
+                group = dist.new_group(sorted(set(ranks)), use_local_synchronization=True)
             tensor = torch.ones(3)
             dist.all_reduce(tensor, group=group)
             assert tensor[0] == len(set(ranks))
