@@ -51,7 +51,7 @@ class Placement:
         self._comm, self._timer, self._gpu = comm, timer, gpu
         self._rng = np.random.default_rng(comm.rank)
 
-    def _expect(self, case: str, is_right: bool) -> None:
+    def _expect(self, case: str, is_right: bool | np.bool_) -> None:
         """Raise on all ranks if a result is wrong on one: its time would mean nothing."""
         with self._comm.raise_on_all_ranks():
             if not is_right:

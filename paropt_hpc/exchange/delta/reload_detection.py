@@ -115,7 +115,7 @@ def _places_in(counts: Sequence[int], sizes: Sequence[int]) -> tuple[Array, Arra
     They divide an array evenly, so they also find a short layer in a flat one.
     """
     entries = np.array(counts, np.int64)
-    groups = np.minimum(entries // _ENTRIES_PER_GROUP, _GROUPS * entries // max(1, entries.sum()))
+    groups = np.minimum(entries // _ENTRIES_PER_GROUP, _GROUPS * entries // max(1, sum(counts)))
     samples = GROUP * np.maximum(groups, 1) * (entries >= _MIN_ENTRIES)
     owners = np.arange(len(entries)).repeat(samples)
     numbers = np.arange(len(owners)) - (np.cumsum(samples) - samples)[owners]

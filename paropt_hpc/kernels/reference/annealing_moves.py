@@ -74,7 +74,7 @@ def _flip(x: _Indices, move: int, random: _Random) -> None:
 
 def _enter(tags: _Indices, x: _Indices) -> bool:
     entries = np.arange(len(x), dtype=np.uint64) << np.uint64(32) | x
-    hashed = int(_mix(_mix(entries).sum(keepdims=True))[0])
+    hashed = int(_mix(_mix(entries).sum(dtype=np.uint64, keepdims=True))[0])
     slot, tag = hashed % len(tags), hashed >> 32 | 1
     is_new, tags[slot] = bool(tags[slot] != tag), tag
     return is_new

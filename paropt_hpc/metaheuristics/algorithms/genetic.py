@@ -212,7 +212,7 @@ class Genetic(PopulationAlgorithm):
             finite = keys[np.isfinite(keys)]
             worst = finite.max() if finite.size else 0.0
             chance = np.where(np.isfinite(keys), worst - np.minimum(keys, worst), 0.0)
-        total = chance.sum()
+        total = float(chance.sum())
         if not 0 < total < np.inf:  # all equal, or the sum overflows
             chance = np.ones(self._size)
             total = float(self._size)

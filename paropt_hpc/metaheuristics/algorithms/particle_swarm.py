@@ -261,7 +261,7 @@ class BinarySwarm(_Swarm):
         inertia, own, social = self._coefficients
         keys, rng = self._keys(), self._rng()
         if self._neighbours.shape[1] == 0:
-            guide = np.full(self._size, keys.argmin())
+            guide: NDArray[Any] = np.full(self._size, keys.argmin())
         else:
             best = keys[self._neighbours].argmin(axis=1)
             guide = self._neighbours[np.arange(self._size), best]

@@ -47,7 +47,7 @@ class Jacobian(NamedTuple):
     @property
     def is_singular(self) -> bool:
         """Whether the errors hide a direction, although its variables have an effect."""
-        return len(self.resolved()[1]) < min(self.matrix.any(axis=0).sum(), len(self.matrix))
+        return len(self.resolved()[1]) < min(int(self.matrix.any(axis=0).sum()), len(self.matrix))
 
     def resolved(self) -> tuple[Rows, Rows, Rows, Rows]:
         """Return the SVD of the columns at length 1, and their lengths.

@@ -6,6 +6,7 @@ A *replica group* is the ranks that train as one, by DDP or FSDP2; by default ea
 
 import functools
 from collections.abc import Mapping
+from typing import cast
 
 import numpy as np
 import torch.distributed as dist
@@ -32,8 +33,7 @@ def node_group() -> dist.ProcessGroup:
     comm = connect().comm
     nodes = comm.allgather_bytes(np.array(comm.node_ranks).view(np.uint8))
     members = sorted({tuple(node.view(int).tolist()) for node in nodes})
-    group, _ = dist.new_subgroups_by_enumeration(members)
-    return group
+    return cast(dist.ProcessGroup, dist.new_subgroups_by_enumeration([*map(list, members)])[0])
 
 
 class ReplicaGroup:

@@ -82,8 +82,8 @@ def checksum(vector: Array) -> int:
     """Return the sum of a vector's words, which float64 holds exactly; -1 on a GPU."""
     if not isinstance(vector, np.ndarray):
         return -1
-    word = np.uint8 if vector.itemsize % 4 else np.uint32
-    return int(np.ascontiguousarray(vector).view(word).sum(dtype=np.uint64)) % (2**53 - 1)
+    words = np.ascontiguousarray(vector).view("u1" if vector.itemsize % 4 else "u4")
+    return int(np.sum(words, dtype=np.uint64)) % (2**53 - 1)
 
 
 class LoopChecks:
