@@ -18,7 +18,9 @@ FLOATS = [np.float32, np.float64]
 DTYPES = [*FLOATS, np.float16, ml_dtypes.bfloat16]
 # The last ones are just off a tie in 16 bits, and on it after rounding to float32.
 AWKWARD = [0.0, -0.0, np.inf, -np.inf, np.nan, 1e-40, 1e-310, 3e38, 1e300, 65520 - 1e-9]
-AWKWARD += [1 + 2**-11 + 2**-40, 1 + 3 * 2**-11 - 2**-40, 1 + 2**-8 + 2**-40]
+AWKWARD += [1 + 2**-11 + 2**-40, 1 + 3 * 2**-11 - 2**-40]
+if ml_dtypes.bfloat16(1 + 2**-8 + 2**-40) > 1:  # before 0.7 it rounds twice, and is no reference
+    AWKWARD.append(1 + 2**-8 + 2**-40)
 
 
 @np.errstate(all="ignore")

@@ -133,7 +133,7 @@ def run_at_a_terminal(script):
 def test_workers_and_the_user_s_pool_may_use_the_terminal():
     done = run_at_a_terminal("""
 import multiprocessing
-with multiprocessing.Pool(1) as pool:
+with multiprocessing.get_context("fork").Pool(1) as pool:
     print(search(lambda x: os.system("stty sane")).fun, pool.apply(os.system, ["stty sane"]))
 """)
     assert done.stdout == "0.0 0\n"
@@ -161,7 +161,7 @@ def test_workers_at_a_terminal_end_with_their_parent():
 def test_a_search_leaves_no_process_and_no_group_behind():
     script = """
 import multiprocessing
-with multiprocessing.Pool(1) as pool:
+with multiprocessing.get_context("fork").Pool(1) as pool:
     search(sum)
     print(pool.apply(os.getpgrp) == os.getpgrp())
 os.waitpid(-1, os.WNOHANG)
