@@ -52,6 +52,10 @@ def pytest_collection():
         gc.enable()
 
 
+def pytest_unconfigure():
+    gc.unfreeze()  # or Triton, which PyTorch loads, reports its objects as leaked
+
+
 @pytest.fixture(autouse=True)
 def quick_processes(request):
     """Shorten the Python processes that medium and slow tests start.
