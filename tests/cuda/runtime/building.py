@@ -28,6 +28,7 @@ CACHE = Path(os.environ.get("EMULATED_CACHE", CSRC.parent / "build/emulated/runt
 CUPY = "14.2.0"
 PACKAGES = [f"cupy-cuda13x=={CUPY}", "numba-cuda==0.30.4", "cuda-bindings==13.5.1"]
 PACKAGES += ["cuda-core==1.3.1", "cuda-pathfinder==1.10.2", "Cython==3.2.9"]
+PACKAGES += ["numpy==2.4.6"]  # numba-cuda needs row_stack, which NumPy 2.5 has removed
 FOR_REAL_GPUS = ["nvidia-cublas==13.*", "nvidia-nccl-cu13"]
 TOOLKIT = ["cuda-nvcc", "cuda-crt", "cuda-runtime", "cuda-cccl", "cuda-profiler-api", "nvvm"]
 
