@@ -2,6 +2,7 @@
 
 import os
 import platform
+import re
 import shutil
 import subprocess
 import sys
@@ -68,6 +69,11 @@ def _copy_python(prefix):
     unused = shutil.ignore_patterns("__pycache__", "test", "idlelib", "*-packages", "config-*")
     standard = sysconfig.get_path("stdlib")
     shutil.copytree(standard, prefix / "lib" / _NAME, ignore=unused, dirs_exist_ok=True)
+    # A Python of conda brings its own zlib, libffi and so on, and finds them by a relative path.
+    modules = Path(standard).glob("lib-dynload/*.so")
+    linked = subprocess.run(["ldd", *modules], capture_output=True, text=True, check=False).stdout
+    for library in set(re.findall(r"=> (\S+/lib-dynload/\S+)", linked)):
+        _copy(Path(library), prefix / "lib" / Path(library).name)
 
 
 def _copy_environment(prefix):
