@@ -57,6 +57,7 @@ def test_every_former_class_is_found():
     assert all(callable(unpickled(path)) for path in pickles.CLASSES)
 
 
+@pytest.mark.torch
 def test_every_renamed_class_exists():
     for old, new in pickles.RENAMED.items():
         assert hasattr(import_module(f"paropt_hpc.{old.partition(':')[0]}"), new), old
@@ -78,6 +79,7 @@ def test_a_pickled_reader_keeps_the_checkpoint_that_it_has_read(tmp_path):
     assert Checkpointer.read_ranks(folder / folder.name)[0].tolist() == [1, 1, 1]
 
 
+@pytest.mark.torch
 def test_every_former_module_leads_to_one_of_today_and_hides_no_name():
     for old, new in pickles.MODULES.items():
         assert find_spec(f"paropt_hpc.{new}").origin
