@@ -7,7 +7,12 @@ import pytest
 from tutorials import TUTORIALS, follow, matches
 
 NEEDS = {
-    "ddp-to-slurm": [pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(600)],
+    "ddp-to-slurm": [
+        pytest.mark.torch,
+        pytest.mark.slow,
+        pytest.mark.timeout(600),
+        pytest.mark.shutdown,  # after a shortened one, Triton prints its objects as leaked
+    ],
     "calibration": [pytest.mark.skipif(shutil.which("ngspice") is None, reason="needs ngspice")],
 }
 PAGE = """\

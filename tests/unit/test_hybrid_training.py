@@ -40,6 +40,7 @@ def train(hosts, strategy, threads, folder):
     folder.mkdir()
     (file := folder / "run.toml").write_text(SUSPENDED["settings"](strategy))
     changes = [*METHODS[strategy], f"run.dir={folder / 'run'}"]
+    changes += ["model.hidden=[1024]"]  # a node never divides a sum of up to 256 KiB among threads
     changes += ["strategy.overlap=false"] * (strategy == "gossip")
     changes += [f"train.epochs={4 if 'MNIST' in os.environ else 25}"]
     command = [sys.executable, "-c", PAROPT, "train", str(file), *(f"--set={c}" for c in changes)]
