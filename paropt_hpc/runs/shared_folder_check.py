@@ -11,7 +11,7 @@ from uuid import uuid4
 import numpy as np
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.runs.file_errors import exists, listing, retrying
+from paropt_hpc.runs.file_errors import exists, listing, make_folder, retrying
 from paropt_hpc.runs.files import remove, writing_into
 
 REMEDY = "put it on a file system that all nodes share"
@@ -49,7 +49,7 @@ def keeper_of(comm: Communicator, folder: Path) -> int:
     own, keeper = folder / f"{stem}{comm.rank}", 0
 
     def leave_mark() -> None:
-        folder.mkdir(parents=True, exist_ok=True)
+        make_folder(folder)
         own.touch()
 
     has_marked = comm.rank == 0

@@ -26,7 +26,7 @@ from paropt_hpc.metaheuristics.history.csv_rows import Layout, Reader, extras_fi
 from paropt_hpc.metaheuristics.history.last_results import LastResults
 from paropt_hpc.metaheuristics.history.record import Columns, Record, latest, table_files
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
-from paropt_hpc.runs.file_errors import retrying, status
+from paropt_hpc.runs.file_errors import make_folder, retrying, status
 from paropt_hpc.runs.files import remove, replace_file
 from paropt_hpc.runs.folder_lock import check_held
 from paropt_hpc.runs.overwrite_check import remove_own
@@ -95,7 +95,7 @@ class Table:
             nonlocal drop
             if sync:  # a user on another host may have replaced the file
                 nfs.refresh(self.path)
-            self.path.parent.mkdir(parents=True, exist_ok=True)
+            make_folder(self.path.parent)
             with ExitStack() as held:
                 with self._locked():
                     file = held.enter_context(self.path.open("a+b", buffering=0))
