@@ -1,5 +1,7 @@
 """`paropt bench` times the kernels of a GPU."""
 
+import sys
+
 import pytest
 
 from paropt_hpc.bench import run, terminal_output
@@ -14,6 +16,7 @@ def large_gpu(gpu, monkeypatch):
     """The emulated one reports too little memory for the longest vector."""
     found = [one._replace(memory=1 << 34) for one in device.devices()]
     monkeypatch.setattr(device, "devices", lambda: found)
+    monkeypatch.setitem(sys.modules, "torch", None)  # its build for CUDA cannot load there
 
 
 def test_top_k_and_indices_are_timed_on_the_gpu(large_gpu, monkeypatch):

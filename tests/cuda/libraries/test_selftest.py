@@ -36,4 +36,4 @@ def test_three_gpus_pass_on_each_route(runtime, launch, value):
     code = f"import sys, paropt_hpc.cluster.selftest; sys.modules['torch'] = None; {code}"
     done = launch("-c", code, "selftest", ranks=3, env={"PAROPT_NCCL": value, "COLUMNS": "200"})
     assert done.returncode == 0, done.stdout + done.stderr
-    assert all(f"({name})" in done.stdout for name in ("topk", "quantized", "gossip"))
+    assert all(name in done.stdout for name in ("(topk)", "(quantized)", "GPUs: 4-bit gossip"))
