@@ -95,7 +95,7 @@ class Table:
             nonlocal drop
             if sync:  # a user on another host may have replaced the file
                 nfs.refresh(self.path)
-            make_folder(self.path.parent)
+            make_folder(self.path.parent, "write the evaluations to")
             with ExitStack() as held:
                 with self._locked():
                     file = held.enter_context(self.path.open("a+b", buffering=0))
