@@ -106,7 +106,7 @@ def _handled(pids: Sequence[int], *, sees_waits: bool) -> int:
     """Sample repeatedly, since starting a thread or a child blocks all signals for a moment."""
     handled, blocked = 0, dict.fromkeys(pids, _ALL_SIGNALS)
     for _ in range(_SAMPLES):
-        for pid in filter(blocked.get, pids):
+        for pid in pids:  # one that is preempted as it enters sigwait shows nothing at first
             catches, blocks = _sample(pid, sees_waits=sees_waits)
             handled |= catches
             blocked[pid] &= blocks

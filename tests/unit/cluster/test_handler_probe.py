@@ -88,3 +88,10 @@ def test_only_fresh_reports_on_all_nodes_and_steps_rule_a_handler_out(
         assert step.may_handle(signal.SIGTERM) == may_handle
     (started,) = slurm.started("paropt-handler-probe")
     assert started["options"]["input"] == "all"  # each task ends with its input
+
+
+def test_a_program_that_is_just_entering_sigwait_counts(monkeypatch):
+    samples = iter([(0, 0)])
+    waiting = handler_scan._ALL_SIGNALS, 0
+    monkeypatch.setattr(handler_scan, "_sample", lambda *_, **__: next(samples, waiting))
+    assert rank_wrapper._has(handler_scan._handled([1], sees_waits=True), signal.SIGTERM)
