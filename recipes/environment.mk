@@ -88,7 +88,7 @@ $(VENV)/.%-tools: $(VENV)/.dependencies pyproject.toml
 	@touch $@
 
 $(VENV)/.pytest: $(VENV)/.created
-	@$(INSTALL) pytest pytest-timeout
+	@$(INSTALL) pytest pytest-timeout numpy
 	@touch $@
 
 # A new Python has only later versions. One that was asked for is not replaced.
