@@ -53,11 +53,13 @@ $(VENV)/.other-mpi: $(VENV)/.dependencies setup.py $(wildcard csrc/base/* csrc/c
 
 # The object files of `make build` are reused. The tag follows from this machine's glibc.
 # setup.py bundles libgomp itself, and says why. A machine without a CUDA toolkit gets PyPI's.
+# The linker command of conda's Python would put the path of its own libraries into the wheel.
 HAS_CUDA   = $(CUDA_HOME)$(CUDA_PATH)$(shell command -v nvcc)$(wildcard /usr/local/cuda/bin/nvcc)
 PYPI_CUDA := $(if $(HAS_CUDA)$(filter 0,$(PAROPT_BUILD_CUDA)),,$(VENV)/cuda/nvidia/cu13)
 wheel: $(VENV)/.manylinux-tools $(PYPI_CUDA)  ## build a manylinux wheel for MPICH, Open MPI and CUDA into dist/
 	@rm -rf $(VENV)/unaudited dist/paropt_hpc-*manylinux*.whl
 	@PAROPT_BUILD_CUDA=$(or $(PAROPT_BUILD_CUDA),1) $(PYPI_CUDA:%=CUDA_HOME=%) \
+	  LDSHARED="$(CC) -shared" LDCXXSHARED="$(CXX) -shared" \
 	  PAROPT_BUILD_ONLY= PAROPT_BUILD_MPI_PREFIXES=$(VENV)/mpi-prefixes \
 	  $(BIN)/python -W ignore setup.py -q build --build-base $(VENV)/build --build-lib $(VENV)/unaudited/lib \
 	  bdist_wheel --skip-build --bdist-dir $(VENV)/unaudited/tree --dist-dir $(VENV)/unaudited
