@@ -26,6 +26,7 @@ EXTRAS = "torch,finetune,data,plots"  # the README installs data and plots
 # The commands of the README that are tested elsewhere, or need a cluster.
 ELSEWHERE = r"make |sbatch |srun |export MPIR_|python3 -m venv"
 PYTEST = "-m pytest -q --no-header --strict-skips --strict-deprecations -p no:cacheprovider"
+PYTEST += " -o tmp_path_retention_count=1000"  # or the ranks would remove old folders at once
 # Prints the version of a released Python that can make an environment and build extensions.
 PROBE = """
 import ensurepip, os, sys, sysconfig, venv
