@@ -11,6 +11,7 @@ workers ignore Ctrl-C instead.
 import multiprocessing as mp
 import os
 import signal
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from multiprocessing import context, reduction, util
@@ -18,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 _GUARD = "trap '' HUP INT TERM USR1 USR2; exec >&- 2>&-; read -r _; kill -s KILL 0"
+_PRELOADED = "paropt_hpc._util.fork_server"
 
 
 class _Group:
@@ -33,7 +35,8 @@ class _Group:
     @contextmanager
     def shielding(self) -> Iterator[None]:
         """Move the daemonic children here, and those that start within the context."""
-        reduction.register(context.SpawnProcess, self._reduce)
+        for kind in context.Process, context.SpawnProcess, context.ForkServerProcess:
+            reduction.register(kind, self._reduce)
         self._users += 1
         try:
             for child in mp.active_children():
@@ -93,16 +96,19 @@ class _Group:
             os.close(self._pipe)  # or the guard would wait for this child as well
         self._users = self._guard = 0
 
-    def _reduce(self, process: context.SpawnProcess) -> Any:
+    def _reduce(self, process: mp.process.BaseProcess) -> Any:
         """Let a spawned process move while it is unpickled: after exec, its parent may not."""
         if process.daemon and self._users:
-            return _spawned, (self._leader(),), vars(process)
+            if module := sys.modules.get("multiprocessing.forkserver"):  # it starts after this
+                server = module._forkserver
+                server._preload_modules = [*dict.fromkeys([_PRELOADED, *server._preload_modules])]
+            return _spawned, (self._leader(), type(process)), vars(process)
         return process.__reduce_ex__(2)
 
 
-def _spawned(group: int) -> context.SpawnProcess:
+def _spawned(group: int, kind: type) -> object:
     _shield(group)
-    return object.__new__(context.SpawnProcess)
+    return object.__new__(kind)
 
 
 def _is_in_foreground() -> bool:

@@ -31,7 +31,8 @@ from pathlib import Path
 from paropt_hpc.torch import Checkpointer
 torch.distributed.init_process_group("gloo")
 checkpointer = Checkpointer("saved", model=torch.nn.Linear(1, 1))
-for pid in torch.utils.data.DataLoader(range(999), num_workers=1, collate_fn=lambda _: os.getpid()):
+options = dict(num_workers=1, collate_fn=lambda _: os.getpid(), multiprocessing_context="fork")
+for pid in torch.utils.data.DataLoader(range(999), **options):
     time.sleep(0.5)
     checkpointer.step()
     Path("worker").write_text(str(pid))

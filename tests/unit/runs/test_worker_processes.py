@@ -44,17 +44,21 @@ if __name__ == "__main__":
 LOADER = """
 import os, signal, time, torch
 from paropt_hpc.torch import Checkpointer
+def slowly(batch):
+    time.sleep(0.1)
+    return torch.stack(batch)
 def start():
-    data = torch.zeros(999, 1)
-    return iter(torch.utils.data.DataLoader(data, num_workers=1, multiprocessing_context={!r}))
+    options = dict(num_workers=1, collate_fn=slowly, multiprocessing_context={!r})
+    return iter(torch.utils.data.DataLoader(torch.zeros(999, 1), **options))
 if __name__ == "__main__":
     torch.distributed.init_process_group("gloo", "file://" + os.path.abspath("store"), None, 1, 0)
     early = start() if {} else None
     checkpointer = Checkpointer("saved", model=torch.nn.Linear(1, 1))
-    for step, _ in enumerate(early or start()):
+    for step, _ in enumerate(batches := early or start()):
         if step == 2:
             os.killpg(0, signal.SIGTERM)  # as torchrun does
-            time.sleep(0.5)
+            for _ in range(5):  # more than the worker has prefetched
+                next(batches)
         checkpointer.step()
 """
 
@@ -117,7 +121,10 @@ def test_a_pool_of_ranks_does_not_hang(module, pool, comm, expected):
 @pytest.mark.torch
 @pytest.mark.parametrize(
     ("method", "early"),
-    mostly_slow([("fork", False), ("fork", True), ("spawn", False)], but=[0]),
+    mostly_slow(
+        [(None, False), ("fork", False), ("fork", True), ("spawn", False), ("forkserver", False)],
+        but=[0, 1],
+    ),
 )
 def test_a_checkpointer_saves_beside_the_workers_of_a_loader(method, early):
     done = run(LOADER.format(method, early))

@@ -1,0 +1,14 @@
+"""Preloaded by Python's fork server, so that a signal for its parent's group does not end it.
+
+The workers of a ``DataLoader`` would end with it. It still ends when all its users have ended.
+"""
+
+import os
+import signal
+import sys
+from functools import partial
+
+if any("from multiprocessing.forkserver import main" in word for word in sys.orig_argv):
+    for _number in signal.SIGHUP, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2:
+        _handler = signal.signal(_number, signal.SIG_IGN)
+        os.register_at_fork(after_in_child=partial(signal.signal, _number, _handler))
