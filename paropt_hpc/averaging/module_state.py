@@ -211,7 +211,6 @@ def _is_plain(tensor: Any) -> bool:
 
 
 def _on_host(tensor: Any, dtype: Any) -> Any:
-    """Return a flat copy."""
     values = sys.modules["torch"].empty(tensor.numel(), dtype=dtype, device="cpu")
     values.view(tensor.shape).copy_(tensor.detach())
     return values

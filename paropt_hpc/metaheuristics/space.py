@@ -157,7 +157,6 @@ class Space:
         vars(self).pop("count", None)
 
     def _round(self, values: Rows) -> Rows:
-        """Round vectors in place, and return them."""
         for i, rounding in self._roundings.items():
             values[:, i] = [*map(rounding, values[:, i].tolist())]
         return values

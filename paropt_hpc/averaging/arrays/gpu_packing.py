@@ -179,7 +179,6 @@ class DevicePacking(Packing):
         return self._layout.spread if self._layout else None
 
     def _vector(self, stream: int) -> DeviceArray:
-        """Return the memory for the next call."""
         vector, length = device.vector(self._memory, stream), self._length
         return vector if length == self._capacity else vector[:length]
 

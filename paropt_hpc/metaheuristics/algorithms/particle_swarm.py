@@ -102,11 +102,9 @@ class _Swarm(algorithm.PopulationAlgorithm):
         self._move()
 
     def _drawn(self) -> Rows:
-        """Return random positions."""
         return self.space.sample(self._size, self._rng("drawn"))
 
     def _move(self) -> None:
-        """Move the particles."""
         raise NotImplementedError
 
     def _replaced(self, places: algorithm.Array) -> None:

@@ -69,7 +69,6 @@ def communicates(one: Any) -> bool:
 
 
 def _parts(one: Any, is_whole: bool) -> list[Any]:
-    """Return what an object consists of."""
     if isinstance(one, FunctionType):
         parts = [one.__closure__, one.__defaults__, one.__kwdefaults__]
         if _LIBRARY.search(one.__code__.co_filename):

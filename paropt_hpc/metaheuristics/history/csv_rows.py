@@ -412,7 +412,6 @@ def extras_file(table: Path) -> Path:
 
 
 def _extra_names(table: Path) -> dict[str, str]:
-    """Return the name of the column for each key."""
     nfs.refresh(path := extras_file(table))
     if (content := read_if_exists(path)) is None:
         return {}

@@ -133,7 +133,6 @@ class OptunaSampler(Sampler):
         self._asked: dict[int, Any] = {}  # running trials
 
     def _new_sampler(self, **options: Any) -> Any:
-        """Return Optuna's sampler."""
         raise NotImplementedError
 
     def suggest(self, number: int) -> Rows:
@@ -200,7 +199,6 @@ def _best(records: list[Record], outputs: int) -> list[Record]:
 
 
 def _finish(optuna: Any, study: Any, trial: Any, record: Record, outputs: int) -> None:
-    """Report the result of a trial to its study."""
     states = optuna.trial.TrialState
     for violation in record.values[outputs:]:
         trial.set_constraint("violation", violation)

@@ -193,7 +193,6 @@ class UserFunction:
                 raise
 
     def _count(self, rows: Rows, results: evaluation.Results) -> None:
-        """Note the evaluation of a worker."""
         self.seconds += results.seconds
         self.calls += 1
         self.note(rows, results.columns())

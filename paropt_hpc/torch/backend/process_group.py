@@ -328,7 +328,6 @@ class ParoptProcessGroup(private_api.GroupMethods, dist.ProcessGroup):
             tensor.copy_(total.coalesce())
 
     def _gather(self, output: torch.Tensor, own: torch.Tensor) -> None:
-        """Gather into a contiguous tensor."""
         self.comm.allgather(as_bytes(own.contiguous()), as_bytes(output))
 
     def _gather_into(self, parts: Sequence[torch.Tensor], own: torch.Tensor) -> None:
@@ -455,5 +454,4 @@ def _scatter_rows(rows: torch.Tensor, parts: Sequence[torch.Tensor]) -> None:
 
 
 def _write(tensor: torch.Tensor, message: Any) -> None:
-    """Overwrite a contiguous tensor with bytes."""
     as_bytes(tensor)[:] = message

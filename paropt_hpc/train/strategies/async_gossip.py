@@ -200,7 +200,6 @@ class AsyncGossip(Mixing, Asynchronous):
         return bool(signal or faulty)
 
     def _post_receives(self) -> None:
-        """Post a receive for the question of every neighbour."""
         if self._receiving or self._mail is None:
             return
         self._receiving = True
