@@ -52,7 +52,7 @@ bench-tools: build $(VENV)/.torch $(BASELINES)/.baselines
 
 # Steps to the same loss, on the data in DATA.
 convergence: build $(VENV)/.finetune-tools
-	@$(call measure,slow_links/bench_top_k_method,top_k_method) --again --data "$(or $(DATA),$(error set DATA to the folder of MNIST and the text))"
+	@$(call measure,slow_links/bench_top_k_method,top_k_method) --again --parts steps owners before after --data "$(or $(DATA),$(error set DATA to the folder of MNIST and the text))"
 	@$(call measure,slow_links/bench_loops,loops) --again --data "$(DATA)"
 	@$(call measure,slow_links/bench_steady_loops,steady_loops) --again --data "$(DATA)"
 	@$(call measure,slow_links/bench_solvers,solvers) --data "$(DATA)"

@@ -6,10 +6,9 @@ PYTHON is that of bench_bbob.py. The trajectories are from ESA's GTOP database, 
 fcmaes (D. Wolz, MIT license) implements them. FM sound is the first problem of the CEC 2011
 competition (S. Das and P. N. Suganthan), from the package minionpy.
 
-The solver "auto" is ``ipop-cmaes`` on one rank, from a start with the default's option
-`keep_start`; bench_defaults.py compares it with the default's ``box-cmaes``.
-That option was tuned on seeds below 100. Nothing is timed: in a *round*, each
-simulated rank evaluates one point.
+The solver "auto" is `minimize` with its defaults, and "box-cmaes" is the same without the option
+`keep_start`, which was tuned on seeds below 100. Nothing is timed: in a *round*, each simulated
+rank evaluates one point.
 """
 
 import contextlib
@@ -118,8 +117,7 @@ def from_a_start(name: str, start: str, solver: str, seed: int) -> float:
     problem, x0 = problem_of(name), start_of(name, start, seed)
     if solver == "Nelder-Mead":
         return problem.at(nelder_mead(problem, x0))
-    searched, settings = problem, {"x0": x0, "method": "ipop-cmaes"}
-    settings["options"] = {"keep_start": solver == "auto"}
+    searched, settings = problem, {"x0": x0, "method": solver}
     if start == "noisy":
         noise = partial(np.random.default_rng([12, seed]).normal, 0, NOISE)
         searched = problem._replace(function=lambda x: problem.function(x) + noise(len(x)))
@@ -162,7 +160,6 @@ def default(meter: Meter, seed: int) -> None:
 
     ours(
         meter.problem._replace(function=values), meter.ranks * meter.left, seed,
-        method="auto" if meter.ranks > 1 else "ipop-cmaes",
         parallel=meter.ranks if meter.ranks > 1 else None, callback=lambda *_: not meter.left,
     )  # fmt: skip
 
@@ -228,7 +225,7 @@ def of_starts() -> Cases:
     """Yield the searches from a start."""
     for start in STARTS:
         for name in BEST:
-            for solver in ("auto", "ipop-cmaes", "Nelder-Mead")[: 3 if start == "1% off" else 2]:
+            for solver in ("auto", "box-cmaes", "Nelder-Mead")[: 3 if start == "1% off" else 2]:
                 case = {"problem": name, "start": start, "ranks": 1, "solver": solver}
                 yield case, partial(from_a_start, name, start, solver)
 
