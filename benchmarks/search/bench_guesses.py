@@ -13,6 +13,7 @@ rank evaluates one point.
 
 import contextlib
 import functools
+import importlib
 import logging
 import math
 import sys
@@ -250,6 +251,8 @@ def main() -> None:
     options = parser.parse_args()
     if options.baselines:
         import_from(options.baselines)
+    # pycma imports matplotlib, which fails once minionpy's extension module is loaded.
+    importlib.import_module("cma")
     logging.disable(logging.WARNING)
     runs = Runs(options.json, again=options.again)
     for part in options.parts:
