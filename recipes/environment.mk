@@ -101,7 +101,9 @@ $(VENV)/.torch: $(VENV)/.test-tools
 	@$(call install_torch)
 	@touch $@
 
-PINNED_JAX := jax==0.12.2 flax==0.12.13 equinox==0.13.8
+# Python 3.11 gets the last versions that support it.
+PINNED_JAX := jax flax equinox==0.13.8 \
+  $(patsubst %,"%; python_version >= '3.12'",jax==0.12.2 flax==0.12.13)
 $(VENV)/.jax: $(VENV)/.test-tools
 	@echo "installing JAX, Flax and Equinox"
 	@$(INSTALL) $(PINNED_JAX)
