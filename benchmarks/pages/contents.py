@@ -18,8 +18,8 @@ def caption() -> str:
     """Return the machine of the README's timings."""
     timed = map(read, ("minimize", "demo", "embedding", "inversion"))
     return wrapped(
-        f"These figures were measured on {hardware(*timed)}, with emulated links. They cover the "
-        "programs that they name, none of which uses PyTorch."
+        f"These figures were measured on {hardware(*timed)}, with emulated or throttled links. "
+        "They cover the programs that they name, none of which uses PyTorch."
     )
 
 
@@ -50,10 +50,11 @@ def of_sums() -> str:
 
     return wrapped(
         "**Sums.** At 1 Gbit/s, `examples/embedding.py`, whose gradient is mostly zeros, runs "
-        f"{whole_runs.embedding_speedup():.1f} times as fast when the zeros are skipped. An "
+        f"[{whole_runs.embedding_speedup():.1f} times as fast]({KERNELS}#exact-sums-with-zeros) "
+        "when the zeros are skipped. An "
         f"[X-ray reconstruction]({TRAINING}#an-inversion) that rounds its sums with `rtol=1e-4` "
-        f"reaches the same misfit {inverted(1)} times as fast as with MPI's all-reduce, and at "
-        f"10 Gbit/s {inverted(10)} times."
+        f"reaches the same misfit {inverted(1)} times as fast as with MPI's all-reduce. At "
+        f"10 Gbit/s, its speedup is only {inverted(10)}."
     )
 
 
@@ -94,7 +95,7 @@ def cost_in_steps() -> str:
         f"training. The worst cases are {', '.join(others)} and {last}."
     )
     if left_out := len(runs) - len(steady):
-        text += f" In {left_out} more, even the dense runs differ too much by chance to compare."
+        text += f" These leave out {left_out} whose dense runs vary too much by chance to compare."
     return text
 
 

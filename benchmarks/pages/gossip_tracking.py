@@ -6,7 +6,6 @@ from statistics import mean
 
 from harness.layout import hardware, table, wrapped
 from harness.results import Result, read
-from pages import gossip_method
 from pages.loops import fallbacks_of
 from slow_links.bench_gossip_tracking import (
     GRADIENT_S,
@@ -39,11 +38,10 @@ def row(runs: list[Result], shards: str, method: str) -> tuple[str, ...]:
 
 
 def texts() -> dict[str, str]:
-    """Return the table, its caption, and the guide's sentence."""
+    """Return the table and its caption."""
     runs = read("gossip_tracking")["runs"]
     heads = "shards", "method", "loss", "steps", "bytes", "fallbacks", "speedup"
     rows = (row(runs, shards, method) for shards in SHARDS for method in METHODS)
-    gain, overlapped = (speedup(runs, "shuffled", one) for one in ("gossip", "gossip, overlap"))
     (timed,) = runs_of("shuffled", "gossip", "times")
     return {
         "gossip tracking": wrapped(
@@ -56,11 +54,4 @@ def texts() -> dict[str, str]:
             'mean costs `"quantized"` further latencies in each step.'
         ),
         "gossip tracking table": table(heads, rows),
-        "gossip pays": wrapped(
-            "On [8 nodes whose latency equals a step](../benchmarks/training.md#gossip-on-a-slow-"
-            f'link), gossip reaches the same loss {gain:.1f} times as fast as `"quantized"`, and '
-            f"{overlapped:.1f} times with `overlap`. For a larger model on a slower link, it "
-            f"is {gossip_method.speedup({'method': 'gossip'}):.1f} and "
-            f"{gossip_method.speedup(gossip_method.OVERLAPPED):.1f} times."
-        ),
     }

@@ -14,7 +14,8 @@ def utilizations(candidate: str, case: str = "") -> list[float]:
 def ring_table() -> str:
     """Return the utilization of our ring at its worst, and of each library at its best."""
     rows = []
-    for case in dict.fromkeys(row["case"] for row in read("ring")["rows"]):
+    cases = dict.fromkeys(row["case"] for row in read("ring")["rows"])
+    for case in (one for one in cases if one.endswith("2 hosts")):  # more would share a core
         theirs = (max(utilizations(name, case)) for name in ("mpich", "openmpi", "gloo"))
         shares = (f"{one:.0%}" for one in (min(utilizations("ring", case)), *theirs))
         timed = kernels.rows_of("ring", case).values()

@@ -3,6 +3,7 @@
 from harness.layout import hardware, table, wrapped
 from harness.results import Result, read
 from pages.accel import speedup
+from pages.whole_runs import embedding_speedup
 
 COLUMNS = {
     "own part": "one slice per rank",
@@ -42,6 +43,8 @@ def texts() -> dict[str, str]:
         "zeros example": wrapped(
             "Between two hosts at 1 Gbit/s, the loop of `examples/embedding.py` runs "
             f"{speedup(result['example']):.1f} times as fast under `paropt_hpc.accel` as under "
-            "plain mpi4py, with the same checksum. That includes the setup in its first sum."
+            "plain mpi4py, with the same checksum. That includes the setup in its first sum. "
+            "On an emulated link of that speed, it runs "
+            f"{embedding_speedup():.1f} times as fast as with `PAROPT_SKIP_ZEROS=0`."
         ),
     }

@@ -142,8 +142,9 @@ def minimize(
         A starting guess, which is evaluated first. Without `method` and `options`, a CMA-ES stays
         at it and shortens its steps while its samples are worse.
     evaluations : int, optional
-        The most calls of `f`; default: 1,000 for each variable, more with `parallel`, and no limit
-        with `seconds`. A few more calls check stored values, and ranks that may differ.
+        The most points to try, including those that nonlinear `constraints` reject; default: 1,000
+        for each variable, more with `parallel`, and no limit with `seconds`. A few more calls of
+        `f` check stored values, and ranks that may differ.
     method : str
         ``"box-cmaes"`` for numbers, ``"fresh-ga"`` for bits and choices, ``"shared-sa"`` for a
         permutation, the swarm ``"eigen-pso"``, ``"nsga2"`` for several objectives, ``"tpe-cmaes"``
