@@ -113,8 +113,12 @@ def start_from_rank_0(comm: Communicator, module: Any, params: Sequence[Any]) ->
 
 def _common_buffers(comm: Communicator, module: Any) -> list[Any]:
     """Return those that all ranks have alike. A cache may have grown with a rank's first batch."""
-    buffers = list(getattr(module, "buffers", tuple)())
-    own = dict(zip(_described(module, buffers), buffers, strict=True))
+    return common(comm, module, list(getattr(module, "buffers", tuple)()))
+
+
+def common(comm: Communicator, module: Any, tensors: Sequence[Any]) -> list[Any]:
+    """Return the tensors whose name, shape and dtype all ranks have, in one order; collective."""
+    own = dict(zip(_described(module, tensors), tensors, strict=True))
     everywhere = (text.split("\n") for text in set(comm.gather_texts("\n".join(own))))
     return [own[line] for line in sorted(set(own).intersection(*everywhere))]
 

@@ -1,9 +1,11 @@
 """`Averager.gradients` for ``method="gossip"``, on a user's arrays or on a PyTorch module."""
 
 import sys
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
+from paropt_hpc.averaging import module_state
 from paropt_hpc.averaging.arrays.pytree import Structure, structure_of
 from paropt_hpc.averaging.engine import Engine, Leaves
 from paropt_hpc.averaging.jax import jit
@@ -67,6 +69,15 @@ class TrackedGradients:
         if "jax" in sys.modules:
             jit.check_not_tracing(engine)
         return result
+
+    def begin(self, model: Any, params: Sequence[Any], *, is_restored: bool) -> None:
+        """Give a new run the model of rank 0, as DDP does; collective.
+
+        Mixing would shrink unrelated weights, and never reaches frozen ones.
+        """
+        comm = self._engine.comm
+        if not comm.gather_scalars(is_restored or self._engine.calls > 0).any():
+            module_state.start_from_rank_0(comm, model, module_state.common(comm, model, params))
 
     def of_parameters(self, tree: Any) -> None:
         """Replace the ``grad`` of these parameters of PyTorch, in their layouts; collective."""

@@ -87,7 +87,9 @@ def test_layers_of_a_rank_s_own_stay_outside_the_shared_submodule(comm):
     assert_same(model[1], head)
 
 
-@pytest.mark.parametrize("options", [{}, {"method": "topk"}, {"like": new_model()}])
+@pytest.mark.parametrize(
+    "options", [{}, {"method": "topk"}, {"method": "gossip"}, {"like": new_model()}]
+)
 def test_a_new_run_starts_from_the_model_of_rank_0(comm, options, caplog):
     model, average = with_gradients(new_model()), Averager(comm, **options)
     model.register_buffer("cache", torch.zeros(1 + comm.rank), persistent=False)
@@ -109,16 +111,34 @@ def test_expanded_buffers_become_equal_and_caches_stay(comm, finishes):
     assert model.cache.tolist() == [1] * (1 + comm.rank)
 
 
-def test_gossip_does_not_broadcast(comm):
+@pytest.mark.parametrize("as_list", [False, True])
+def test_tracked_gossip_does_not_blend_unrelated_weights(comm, as_list):
+    model, gossip = with_gradients(new_model()), Averager(comm, method="gossip")
+    given = list(model.parameters()) if as_list else model
+    gossip.gradients(given)
+    gossip(given, out=given)
+    torch.testing.assert_close(list(model.parameters()), list(new_model(0).parameters()))
+
+
+def test_tracked_gossip_leaves_frozen_parameters_of_a_rank_s_own_shape(comm):
+    model = with_gradients(new_model())
+    model.own = nn.Parameter(torch.full((1 + comm.rank,), float(comm.rank)), requires_grad=False)
+    Averager(comm, method="gossip").gradients(model)
+    assert model.own.tolist() == [comm.rank] * (1 + comm.rank)
+    assert torch.equal(model[0].weight, new_model(0)[0].weight)
+
+
+def test_plain_mixing_does_not_broadcast(comm):
     model = nn.Linear(1, 1, bias=False)
     nn.init.constant_(model.weight, comm.rank)
     Averager(comm, topology="ring")(model, out=model)
     assert WORLD.allreduce(model.weight.item()) == pytest.approx(sum(range(comm.size)))
 
 
-def test_a_loaded_state_keeps_the_models_as_they_are(comm):
-    model, average = with_gradients(new_model()), Averager(comm)
-    average.load_state_dict(Averager(comm).state_dict())
+@pytest.mark.parametrize("method", [None, "gossip"])
+def test_a_loaded_state_keeps_the_models_as_they_are(comm, method):
+    model, average = with_gradients(new_model()), Averager(comm, method=method)
+    average.load_state_dict(Averager(comm, method=method).state_dict())
     average.gradients(model)
     assert_same(model, values(new_model()))
 

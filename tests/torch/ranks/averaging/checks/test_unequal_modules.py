@@ -40,7 +40,7 @@ def test_gossip_tells_an_unequal_start_from_a_first_update(comm, start, kind, ra
             gossip.gradients(model)
         optimizer.step()
         gossip(model, out=model)
-    assert WORLD.allreduce(len(caplog.messages)) == ("unequal" in start)
+    assert WORLD.allreduce(len(caplog.messages)) == ("unequal" in start and not tracks)
     assert all("such as 2.weight" in one for one in caplog.messages)
 
 
