@@ -100,10 +100,21 @@ class _Group:
         """Let a spawned process move while it is unpickled: after exec, its parent may not."""
         if process.daemon and self._users:
             if module := sys.modules.get("multiprocessing.forkserver"):  # it starts after this
-                server = module._forkserver
-                server._preload_modules = [*dict.fromkeys([_PRELOADED, *server._preload_modules])]
+                _shield_fork_server(module._forkserver)
             return _spawned, (self._leader(), type(process)), vars(process)
         return process.__reduce_ex__(2)
+
+
+def _shield_fork_server(server: Any) -> None:
+    """Let the next process come from a server that ignores the signals for this group.
+
+    One that already runs cannot be changed, so Python is made to start another. The old one keeps
+    its pipe, since it still reports the status of its children, and ends with this process.
+    """
+    with server._lock:
+        if _PRELOADED not in server._preload_modules:
+            server._preload_modules = [_PRELOADED, *server._preload_modules]
+            server._forkserver_pid = None
 
 
 def _spawned(group: int, kind: type) -> object:

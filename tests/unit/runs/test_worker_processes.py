@@ -61,6 +61,28 @@ if __name__ == "__main__":
                 next(batches)
         checkpointer.step()
 """
+EARLIER_SERVER = """
+import multiprocessing, os, signal, sys
+def work(pipe):
+    pipe.send("ready")
+    sys.exit(pipe.recv())
+def start():
+    ours, theirs = multiprocessing.Pipe()
+    worker = multiprocessing.get_context("forkserver").Process(target=work, args=[theirs])
+    worker.daemon = True
+    worker.start()
+    ours.recv()
+    return lambda status: ours.send(status) or worker.join() or worker.exitcode
+if __name__ == "__main__":
+    from paropt_hpc.runs.worker_processes import WORKERS
+    end_early = start()
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    with WORKERS.shielding():
+        end_late = start()
+        first = end_early(3)
+        os.killpg(0, signal.SIGTERM)
+        print(first, end_late(4))
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -129,6 +151,11 @@ def test_a_pool_of_ranks_does_not_hang(module, pool, comm, expected):
 def test_a_checkpointer_saves_beside_the_workers_of_a_loader(method, early):
     done = run(LOADER.format(method, early))
     assert (done.returncode, "stopped at step 3" in done.stderr) == (75, True), done.stderr
+
+
+def test_a_worker_is_shielded_although_a_fork_server_has_run_before():
+    done = run(EARLIER_SERVER)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "3 4\n", "")
 
 
 def run_at_a_terminal(script):
