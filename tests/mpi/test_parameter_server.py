@@ -306,18 +306,22 @@ def test_a_dropped_gradient_leaves_the_residual_as_it_was(comm, world):
     strategy = ParameterServer(comm, SGD(0.1), 1, TopK(0.1))
     params, gradient = start_params(), gradient_of(0, start_params(), 0)
     strategy.start(params)
+    next(strategy.phase(params, range(100), last=True), None)  # a server returns at the end
     if comm.rank == 0:
+        world.recv(source=1)
         for _ in range(3):
             strategy.step(params, gradient)
         world.send(None, 1)
     elif comm.rank == 1:
+        world.send(None, 0)
         world.recv(source=0)
         strategy.step(params, gradient)  # three versions late
         assert not strategy.compressors[0].residual.any()
         assert not np.array_equal(params, start_params())  # it has still pulled
         strategy.step(params, gradient)
         assert strategy.compressors[0].residual.any()
-    strategy.finish(params)
+    if strategy.works:
+        strategy.end_phase(params)
     metrics = strategy.metrics(params)
     assert metrics["dropped"] == 1
     assert metrics["staleness"] == {"0": 4}

@@ -154,6 +154,21 @@ def test_an_early_worker_waits_beyond_the_timeout_and_the_rest_get_a_warning(com
     assert ["only some workers" in line for line in gathered(caplog.messages)] == [True]
 
 
+@pytest.mark.mpi(min_size=3)
+@pytest.mark.parametrize(
+    "options",
+    [{"policy": "drop"}, {"policy": "wait"}, {"policy": "sync"}, {"synchronous_steps": 0}],
+)
+def test_the_own_shard_of_a_slow_worker_counts_as_much_as_any(comm, caplog, options):
+    strategy, replica, w = served(comm, SGD(0.05), **options)
+    for _ in range(100 * strategy.works):
+        time.sleep(0.003 * (comm.rank == 0))
+        replica.step([w - (comm.rank == 0)])
+    replica.finish()
+    assert np.allclose(w, 1 / strategy.workers, atol=0.1)
+    assert not gathered(caplog.messages)
+
+
 class Wrapper(Optimizer):
     """Keeps the vector of its first call; beside a lock, all copies share it."""
 

@@ -56,8 +56,8 @@ _TEXTS = {
     Finding.NEW_PARAMETERS: "the server does not train parameters that were unfrozen or added to "
     "the optimizer after the start; make a new ParameterServer and Replica after such a change",
     Finding.FEW_WORKERS: "only some workers fill the updates, since others have finished, so the "
-    "model drifts toward the data of the slow ones; let the server deal out the batches, by "
-    "Replica.batches or Replica.tasks",
+    "model drifts toward the data of the longest shards; give all workers the same number of "
+    "steps, or let the server deal out the batches, by Replica.batches or Replica.tasks",
     Finding.NO_PREDICTION: "a copy of the optimizer does not move the parameters that it is given, "
     "so the server cannot speculate and its updates are synchronous from now on; let apply change "
     "its argument, or pass a PyTorch optimizer itself instead of wrapping it",

@@ -19,6 +19,10 @@ sorted by version, gradient i of those in flight is applied at version
 gradients in flight then stay within the bound. The oldest may always go first (earliest deadline
 first), so there is no deadlock.
 
+Without tasks, each worker has a shard of its own. A fast one would use its shard up, and leave the
+model to the data of the slow ones. So a worker waits while it leads another by more than one step.
+And nobody could repeat a dropped gradient, so ``drop`` then waits too.
+
 With several servers, the first one decides. All ranks synchronize only after an epoch, for a
 checkpoint and after a signal.
 
@@ -38,6 +42,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from paropt_hpc._util.pickle_hooks import added_attributes
 from paropt_hpc.errors import ConfigError
 
 _COUNTERS = "version", "filled", "dropped", "blocked", "synchronisations"
@@ -46,6 +51,7 @@ POLICIES = ("drop", "wait", "sync")
 SPECULATE = "speculate"
 DEFAULT_BOUND = 4  # a worker that is four times slower needs 3
 SYNCHRONOUS_STEPS = 100
+_MAX_LEAD = 1  # in steps; equally fast workers never exceed it
 _REFRESHES = 8  # of a speculation, while the gradients of one update arrive
 
 
@@ -75,6 +81,7 @@ class _Push(NamedTuple):
     samples: int
 
 
+@added_attributes(_steps=lambda old: dict.fromkeys(range(old.workers), 0))
 class Sequencer:
     """Order pushes and pulls so that no gradient is applied later than the bound allows.
 
@@ -126,6 +133,7 @@ class Sequencer:
         self._held: dict[int, _Push] = {}  # pushed, but not yet accepted
         self._parked: list[int] = []  # workers that want parameters, in order of arrival
         self._left: list[int] = []  # workers that want no more
+        self._steps = dict.fromkeys(range(self.workers), 0)  # of workers that have not left
         self._synchronising = False  # if True, no pull is answered until all are back
         self.closed = False
 
@@ -148,7 +156,10 @@ class Sequencer:
             if version != known:
                 raise ValueError(f"worker {worker} pulled version {known} and pushed {version}")
             self._held[worker] = _Push(version, task, samples)
+            self._steps[worker] += 1
         (self._parked if more else self._left).append(worker)
+        if not more:
+            del self._steps[worker]
         self._settle(actions)
         self.blocked += worker in self._held or (worker in self._parked and self._has_tasks)
         return actions
@@ -210,7 +221,7 @@ class Sequencer:
 
     def _fits_without(self, accepted: int) -> bool:
         """Return whether all others stay within the bound if this gradient is accepted first."""
-        if self.policy == "drop":
+        if self._drops:
             return True
         others = [push.version for worker, push in self._held.items() if worker != accepted]
         others += [version for version, _ in self._computing.values()]
@@ -224,19 +235,30 @@ class Sequencer:
 
     def _admit(self, actions: list[Action]) -> None:
         """Answer the pulls of workers whose next gradients would stay within the bound."""
-        for worker in list(self._parked):
+        for worker in self._in_pace():
             if worker in self._held:
                 continue
             if self._synchronising or not self._has_tasks:
                 return
             under_way = [version for version, _ in self._computing.values()]
             under_way += [push.version for push in self._held.values()]
-            if self.policy != "drop" and not self._fits([*under_way, self.version], self.filled):
+            if not self._drops and not self._fits([*under_way, self.version], self.filled):
                 return
             self._parked.remove(worker)
             task = -1 if self._tasks is None else self._take()
             self._computing[worker] = self.version, task
             actions.append(Action(Kind.REPLY, worker, task))
+
+    def _in_pace(self) -> list[int]:
+        """Return the parked workers, except for those that are ahead on their own shards."""
+        if self._tasks is not None:
+            return self._parked.copy()
+        limit = min(self._steps.values(), default=0) + _MAX_LEAD
+        return [worker for worker in self._parked if self._steps[worker] <= limit]
+
+    @property
+    def _drops(self) -> bool:
+        return self.policy == "drop" and self._tasks is not None
 
     @property
     def _has_tasks(self) -> bool:
@@ -342,12 +364,13 @@ class SpeculatingSequencer(Sequencer):
         self._oldest += 1
 
     def _admit(self, actions: list[Action]) -> None:
-        while self._parked and self._has_tasks:
+        for worker in self._in_pace():
             batch = (self._again[0] if self._again else self._next) // self.workers
-            if not self._may_begin(batch):
+            if not (self._has_tasks and self._may_begin(batch)):
                 return
             self._speculate(batch, actions)
-            worker, task = self._parked.pop(0), self._take()
+            self._parked.remove(worker)
+            task = self._take()
             self._computing[worker] = self.version, task
             actions.append(Action(Kind.REPLY, worker, task))
 

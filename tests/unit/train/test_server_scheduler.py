@@ -173,11 +173,13 @@ def test_workers_without_tasks(case, data):
         if left[worker]:
             left[worker] -= 1
             replay.push(worker)
+            assert max(left.values()) - min(left.values()) <= 2
         else:
             del replay.pulled[worker]
             replay.carry_out(replay.sequencer.arrive(worker, more=False))
     assert max(replay.applied, default=0) <= bound
     assert len(replay.applied) + replay.sequencer.dropped == 5 * workers
+    assert replay.sequencer.dropped <= max(0, workers - bound - 1)  # of the common start
     assert replay.ended == set(range(workers))
 
 

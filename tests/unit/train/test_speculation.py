@@ -150,7 +150,9 @@ def test_a_pull_waits_for_all_gradients_at_the_start_and_then_for_half():
 
 @pytest.mark.parametrize("bound", [1, 3])
 def test_the_others_wait_for_a_straggler_at_the_bound(bound):
-    server = Server(SpeculatingSequencer(4, bound, 0), None)
+    server = Server(SpeculatingSequencer(4, bound, 0), range(100))
+    for worker in range(4):
+        server.arrive(worker)
     while fast := max(server.busy):
         server.arrive(fast)
     assert server.sequencer.histogram.tolist() == [3] + bound * [4]
