@@ -100,13 +100,15 @@ def cost_in_steps() -> str:
 
 
 def cost_on_larger_models() -> str:
-    """Return the worst extra steps of Top-k, and those of gossip with overlap."""
+    """Return the worst extra steps of Top-k, and those of gossip on the small GPT."""
     top_k = max(top_k_method.steps_of(*case) for case in top_k_method.SGD + top_k_method.ADAM)
+    gossip = gossip_method.steps_of({"method": "gossip"})
     overlap = gossip_method.steps_of(gossip_method.OVERLAPPED)
     return (
         f'On [larger models]({TRAINING}#top-k), `"topk"` needs up to {top_k - 1:.0%} more steps. '
-        f"On a small GPT, [gossip with `overlap`]({TRAINING}#gossip-on-a-slow-link) needs "
-        f'{overlap - 1:.0%} more than `"quantized"`.'
+        f"On a small GPT, [gossip]({TRAINING}#gossip-on-a-slow-link) needs {gossip - 1:.0%} more "
+        f'than `"quantized"`, and {overlap - 1:.0%} more with `overlap`. These are means of three '
+        "seeds; a single run can need more."
     )
 
 
