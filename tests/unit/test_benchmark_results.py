@@ -136,6 +136,13 @@ def test_the_advisor_prices_top_k_as_measured(load):
 
 
 @pytest.mark.medium
+def test_the_advisor_prices_gossip_as_measured(load):
+    page, gossip = load("pages.gossip_method"), {"method": "gossip"}
+    assert steps_of(gossip, None) == pytest.approx(page.steps_of(gossip), rel=0.01)
+    assert steps_of(page.OVERLAPPED, None) >= page.steps_of(page.OVERLAPPED)
+
+
+@pytest.mark.medium
 def test_the_link_budget_has_the_figures_of_the_benchmarks(load):
     stored = load("slow_links.step_costs").costs(4)
     methods = runpy.run_path(BENCHMARKS.parent / "examples" / "link_budget.py")["METHODS"]
