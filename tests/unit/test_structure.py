@@ -18,7 +18,7 @@ ALLOWED |= {"_wait_in_background", "_has_succeeded", "_advance", "_advance_until
 # Other libraries have no public names for these, and classes of ours have members of those names.
 THEIRS = (
     r"(module|part|layer)\._(modules|parameters|buffers)|.*pool\._processes|accelerator\..*"
-    r"|tensor\._version|buffer\._values|.*c10d\._world|.*options\._timeout"
+    r"|tensor\._version|buffer\._values|.*c10d\._world|.*options\._timeout|server\._lock"
 )
 MIGRATED = {"algorithm._names", "algorithm._first_control"}  # to convert the algorithm's own state
 # The manual tells users to subclass these, so our own members need a prefix.
