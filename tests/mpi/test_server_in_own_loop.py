@@ -169,6 +169,24 @@ def test_the_own_shard_of_a_slow_worker_counts_as_much_as_any(comm, caplog, opti
     assert not gathered(caplog.messages)
 
 
+@pytest.mark.mpi(min_size=4)
+@pytest.mark.ranks(6)
+@pytest.mark.parametrize("options", [{}, {"compressor": TopK(1.0)}, {"clip_norm": 1e3}])
+def test_more_workers_than_the_bound_admits_may_meet_and_lose_no_gradient(comm, options):
+    strategy, replica, w = served(comm, SGD(0.1), policy="drop", bound=1, **options)
+    workers = MPI.COMM_WORLD.Split(int(strategy.works))
+    for _ in range(2):
+        for step in range(30 * strategy.works):
+            time.sleep(0.002 * (comm.rank == 0))
+            replica.step([w - (comm.rank == 0)])
+            if step % 10 == 9:
+                workers.Barrier()
+        replica.finish()
+    workers.Free()
+    assert strategy.sequencer.histogram.sum() == 60 * strategy.workers
+    assert np.allclose(w, 1 / strategy.workers, atol=0.1)
+
+
 class Wrapper(Optimizer):
     """Keeps the vector of its first call; beside a lock, all copies share it."""
 

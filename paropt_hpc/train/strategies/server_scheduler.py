@@ -21,7 +21,11 @@ first), so there is no deadlock.
 
 Without tasks, each worker has a shard of its own. A fast one would use its shard up, and leave the
 model to the data of the slow ones. So a worker waits while it leads another by more than one step.
-And nobody could repeat a dropped gradient, so ``drop`` then waits too.
+And nobody could repeat a dropped gradient, so ``drop`` then waits too. If its bound has no room for
+a gradient of every worker, it *pools* them: ``workers - 1`` gradients make ``bound`` updates, about
+as many as dropping would leave. The groups may then differ in size, but a round has ``workers``
+gradients, so each worker takes every place in turn. All workers can thus compute at once, and may
+meet after equally many steps: from the first one's pull on, each other adds at most one gradient.
 
 With several servers, the first one decides. All ranks synchronize only after an epoch, for a
 checkpoint and after a signal.
@@ -142,6 +146,11 @@ class Sequencer:
         """The number of the first task of the phase that has not been assigned."""
         return self._next
 
+    @property
+    def pools(self) -> bool:
+        """Whether, without tasks, an update may have more than `group` gradients."""
+        return self.policy == "drop" and self.workers - 1 > self.bound * self.group
+
     def arrive(
         self, worker: int, version: int = -1, samples: int = -1, *, more: bool = True
     ) -> list[Action]:
@@ -210,9 +219,17 @@ class Sequencer:
         self.histogram[self.version - push.version] += 1
         actions.append(Action(Kind.ACCEPT, worker, push.samples))
         self.filled += 1
-        if self.filled == self.group:
+        if self._version_after(self.filled) > self.version:
             self._update(actions)
         return True
+
+    def _version_after(self, filled: int) -> int:
+        """Return the version that so many gradients lead to, counted from the last update."""
+        if self._tasks is not None or not self.pools:
+            return self.version + filled // self.group
+        # Update v is complete with gradient ceil(v * (workers - 1) / bound).
+        before = -(-self.version * (self.workers - 1) // self.bound)
+        return (before + filled) * self.bound // (self.workers - 1)
 
     def _update(self, actions: list[Action]) -> None:
         actions.append(Action(Kind.UPDATE))
@@ -229,7 +246,7 @@ class Sequencer:
 
     def _fits(self, versions: Iterable[int], filled: int) -> bool:
         return all(
-            self.version + (filled + place) // self.group - version <= self.bound
+            self._version_after(filled + place) - version <= self.bound
             for place, version in enumerate(sorted(versions))
         )
 
@@ -253,7 +270,8 @@ class Sequencer:
         """Return the parked workers, except for those that are ahead on their own shards."""
         if self._tasks is not None:
             return self._parked.copy()
-        limit = min(self._steps.values(), default=0) + _MAX_LEAD
+        accepted = (steps - (worker in self._held) for worker, steps in self._steps.items())
+        limit = min(accepted, default=0) + _MAX_LEAD
         return [worker for worker in self._parked if self._steps[worker] <= limit]
 
     @property

@@ -179,8 +179,55 @@ def test_workers_without_tasks(case, data):
             replay.carry_out(replay.sequencer.arrive(worker, more=False))
     assert max(replay.applied, default=0) <= bound
     assert len(replay.applied) + replay.sequencer.dropped == 5 * workers
-    assert replay.sequencer.dropped <= max(0, workers - bound - 1)  # of the common start
+    # With other policies, the common start may exceed the bound.
+    assert replay.sequencer.dropped <= (policy != "drop") * max(0, workers - bound - 1)
     assert replay.ended == set(range(workers))
+
+
+def meet_after(replay, steps, choose):
+    """Let each worker push so often, and then stay away, as if it waited for the others."""
+    left = dict.fromkeys(replay.pulled, steps)
+    while ready := [worker for worker in sorted(replay.pulled) if left[worker]]:
+        left[worker := choose(ready)] -= 1
+        replay.push(worker)
+    assert len(replay.pulled) == replay.sequencer.workers, "a worker never gets there"
+
+
+def on_own_shards(workers, bound, group=1):
+    replay = Replay(Sequencer(workers, bound, "drop", group))
+    replay.pulled = dict.fromkeys(range(workers), (0, -1))
+    return replay
+
+
+@given(
+    case=st.tuples(st.integers(1, 16), st.integers(1, 5), st.integers(1, 3)),
+    meetings=st.lists(st.integers(1, 4), min_size=1, max_size=4),
+    random=st.randoms(use_true_random=True),
+)
+def test_workers_on_own_shards_may_meet_after_equally_many_steps(case, meetings, random):
+    workers, bound, _ = case
+    replay, speeds = on_own_shards(*case), random.choices([1, 30], k=workers)
+    for steps in meetings:
+        meet_after(
+            replay, steps, lambda ready: random.choices(ready, [speeds[w] for w in ready])[0]
+        )
+    assert len(replay.applied) == workers * sum(meetings)
+    assert max(replay.applied) <= bound
+
+
+@pytest.mark.parametrize("workers", [5, 6, 7, 15, 127])
+def test_pooled_gradients_keep_the_updates_of_the_bound_and_weigh_the_workers_alike(workers):
+    replay, weights, group = on_own_shards(workers, 4), np.zeros(workers), []
+    for _ in range(workers - 1):
+        for worker in range(workers):
+            version = replay.version
+            replay.push(worker)
+            group.append(worker)
+            if replay.version > version:
+                weights[group] += 1 / len(group)
+                group = []
+    assert replay.version == 4 * workers
+    assert np.allclose(weights, 4)
 
 
 def test_an_incomplete_group_waits_where_the_phase_does_not_end_an_epoch():
