@@ -88,6 +88,21 @@ def test_a_pull_extrapolates_the_parameters(comm, look_ahead):
     assert np.allclose(params, start_params() - 0.1 * gradient)
 
 
+@pytest.mark.mpi(min_size=4)
+@pytest.mark.ranks(6)
+def test_a_pull_looks_no_further_ahead_than_the_bound(comm):
+    strategy = ParameterServer(comm, SGD(0.1, 0.9), 1)
+    params, gradient = start_params(), np.arange(N, dtype=np.float64)
+    strategy.start(params)
+    if strategy.works:
+        strategy.step(params, gradient.copy())
+    moved = start_params() - params
+    strategy.finish(params)
+    # All gradients but one make the first update, so the last two workers pull after it.
+    pulled = comm.transport.mpi.allgather(moved)
+    assert sum(np.allclose(one, 0.1 * (1 + 1) * gradient) for one in pulled) == 2
+
+
 @pytest.mark.parametrize("policy", ["drop", "wait", "sync"])
 @pytest.mark.parametrize(("servers", "group"), [(1, 1), (2, 1), (1, 2)])
 def test_no_gradient_is_applied_beyond_the_bound(comm, policy, servers, group):
@@ -101,6 +116,9 @@ def test_no_gradient_is_applied_beyond_the_bound(comm, policy, servers, group):
     assert equal_everywhere(comm, params)
     assert max(int(at) for at in metrics["staleness"]) <= 1
     assert sum(metrics["staleness"].values()) + metrics["dropped"] == STEPS * strategy.workers
+    if policy == "drop":  # which pools the gradients of the workers' own shards
+        assert metrics["dropped"] == 0
+        group = max(group, strategy.workers - 1)
     assert metrics["version"] == -(-sum(metrics["staleness"].values()) // group)
 
 
