@@ -38,7 +38,7 @@ class PyParoptHpc(PythonPackage, CudaPackage):
         depends_on("py-rich@13.7.1:")
         depends_on("py-pydantic@2.9:")
         depends_on("py-jinja2@3.1:")
-        depends_on("py-tomlkit@0.13.2:")
+        depends_on("py-tomlkit@0.13.3:")
         depends_on("py-scikit-learn")  # the data of the examples
         depends_on("py-matplotlib")  # the chart of `paropt bench`
         depends_on("py-torch@2.8:", when="+torch")
