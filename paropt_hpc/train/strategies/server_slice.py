@@ -80,7 +80,8 @@ class ServerSlice:
     def allow_groups(self) -> None:
         """Let further updates have several gradients, even if `group` is 1."""
         if not self._averages:
-            self._averages, self._groups = True, [_Group(np.zeros_like(self.params))]
+            self._averages = True
+            self._groups = [_Group(np.zeros_like(self.params))]
 
     def accept(self, payload: NDArray[Any], samples: int, kinds: Any = 0) -> None:
         """Add a gradient to the selected update: dense, as a message, or empty for none."""
