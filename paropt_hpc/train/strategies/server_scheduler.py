@@ -39,6 +39,7 @@ it *final*. The lowest free task is assigned first. If no worker computes, that 
 oldest open update, which waits for nothing, so there is no deadlock either.
 """
 
+from bisect import bisect
 from collections import Counter, deque
 from collections.abc import Iterable
 from enum import IntEnum
@@ -245,9 +246,11 @@ class Sequencer:
         return self._fits(others, self.filled + 1)
 
     def _fits(self, versions: Iterable[int], filled: int) -> bool:
+        ordered = sorted(versions)
+        # Of the gradients of one version, the last is applied latest.
         return all(
-            self._version_after(filled + place) - version <= self.bound
-            for place, version in enumerate(sorted(versions))
+            self._version_after(filled + bisect(ordered, version) - 1) - version <= self.bound
+            for version in set(ordered)
         )
 
     def _admit(self, actions: list[Action]) -> None:
