@@ -18,8 +18,6 @@ FOLD_WORKSPACE: int  # for each array
 NEIGHBOR_WORKSPACE: int  # for each neighbor
 MEMBER_WORKSPACE: int  # for each of them, and for this rank
 # Where in the workspace a function with ``begin_`` before its name leaves 64 bits of its result.
-TOPK_NONFINITE_AT: int
-TOPK_FOUND_AT: int
 CODEC_BYTES_AT: int
 
 class PinnedMemory:
@@ -84,7 +82,7 @@ def weighted_sum(
     vectors: _Vectors, own_weight: float, neighbors: _Neighbors, workspace: int, stream: int, /
 ) -> None: ...
 def keep_finite(vectors: _Vectors, stream: int, /) -> None: ...
-def topk_workspace(type: str, wide: bool, n: int, k: int) -> int: ...
+def topk_workspace(type: str, n: int, k: int) -> int: ...
 def topk(
     type: str,
     wide: bool,
@@ -115,6 +113,9 @@ def take_at_least(
 ) -> None: ...
 def add(type: str, out: int, array: int, n: int, stream: int) -> None: ...
 def divide(type: str, values: int, divisor: float, n: int, stream: int) -> None: ...
+def flag_large(
+    type: str, values: int, n: int, stride: int, limit: float, flag: int, stream: int, /
+) -> None: ...
 def fold(
     folds: list[tuple[int, ...]],
     type: str,
@@ -240,7 +241,5 @@ def few_bits_decode(
     /,
 ) -> None: ...
 
-begin_topk = topk
-begin_count_at_least = count_at_least
 begin_scatter_add = scatter_add
 begin_encode_indices = encode_indices

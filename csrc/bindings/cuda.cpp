@@ -296,32 +296,23 @@ void low_rank_launch(const std::string& name, unsigned blocks, const std::string
   }
 }
 
-std::size_t topk_workspace(char type, bool wide, std::size_t n, std::size_t k) {
-  return with_float(type, [=](auto* t) {
-    return with_index(wide, [=](auto* i) {
-      return paropt::cuda::topk_workspace<Pointee<decltype(t)>, Pointee<decltype(i)>>(n, k);
-    });
-  });
+std::size_t topk_workspace(char type, std::size_t n, std::size_t k) {
+  return with_float(
+      type, [=](auto* t) { return paropt::cuda::topk_workspace<Pointee<decltype(t)>>(n, k); });
 }
 
-template <bool kWaits>
 std::size_t topk(char type, bool wide, Address gradient, Address residual, std::size_t n,
                  std::size_t k, Address indices, Address values, Address workspace,
                  Address stream) {
   const OnDevice device(workspace);
-  const auto s = at<CUstream_st>(stream);
-  with_float(type, [=](auto* t) {
-    with_index(wide, [=](auto* i) {
-      using T = Pointee<decltype(t)>;
-      using I = Pointee<decltype(i)>;
-      paropt::cuda::topk(at<const T>(gradient), at<T>(residual), n, k, at<I>(indices),
-                         at<T>(values), at<void>(workspace), s);
-    });
+  return with_float(type, [=](auto* t) {
+    using T = Pointee<decltype(t)>;
+    return paropt::cuda::topk(at<const T>(gradient), at<T>(residual), n, k,
+                              {at<void>(indices), wide}, at<T>(values), at<void>(workspace),
+                              at<CUstream_st>(stream));
   });
-  return kWaits ? paropt::cuda::topk_nonfinite(at<void>(workspace), s) : 0;
 }
 
-template <bool kWaits>
 std::pair<std::size_t, std::size_t> count_at_least(char type, Address gradient, Address residual,
                                                    std::size_t n, std::uint64_t key,
                                                    Address workspace, Address stream) {
@@ -329,12 +320,11 @@ std::pair<std::size_t, std::size_t> count_at_least(char type, Address gradient, 
   const auto s = at<CUstream_st>(stream);
   with_float(type, [=](auto* t) {
     using T = Pointee<decltype(t)>;
-    paropt::cuda::count_at_least<T, std::uint32_t>(at<const T>(gradient), at<T>(residual), n, key,
-                                                   at<void>(workspace), s);
+    paropt::cuda::count_at_least(at<const T>(gradient), at<T>(residual), n, key,
+                                 at<void>(workspace), s);
   });
-  if (!kWaits) return {};
-  return {paropt::cuda::reach_found(at<void>(workspace), s),
-          paropt::cuda::topk_nonfinite(at<void>(workspace), s)};
+  const auto [k, nonfinite] = paropt::cuda::reached(at<void>(workspace), s);
+  return {k, nonfinite};
 }
 
 void take_at_least(char type, bool wide, Address acc, bool clear, std::size_t n, std::uint64_t key,
@@ -342,13 +332,10 @@ void take_at_least(char type, bool wide, Address acc, bool clear, std::size_t n,
                    Address stream) {
   const OnDevice device(workspace);
   with_float(type, [=](auto* t) {
-    with_index(wide, [=](auto* i) {
-      using T = Pointee<decltype(t)>;
-      using I = Pointee<decltype(i)>;
-      paropt::cuda::take_at_least(at<const T>(acc), at<T>(clear ? acc : 0), n, key, k,
-                                  at<I>(indices), at<T>(values), at<void>(workspace),
-                                  at<CUstream_st>(stream));
-    });
+    using T = Pointee<decltype(t)>;
+    paropt::cuda::take_at_least(at<const T>(acc), at<T>(clear ? acc : 0), n, key, k,
+                                {at<void>(indices), wide}, at<T>(values), at<void>(workspace),
+                                at<CUstream_st>(stream));
   });
 }
 
@@ -367,6 +354,17 @@ void divide(char type, Address values, double divisor, std::size_t n, Address st
   with_value(type, [=](auto* t) {
     using T = Pointee<decltype(t)>;
     paropt::cuda::divide(at<T>(values), static_cast<T>(divisor), n, at<CUstream_st>(stream));
+  });
+}
+
+void flag_large(char type, Address values, std::size_t n, std::size_t stride, double limit,
+                Address flag, Address stream) {
+  if (n == 0) return;
+  const OnDevice device(values);
+  with_value(type, [=](auto* t) {
+    using T = Pointee<decltype(t)>;
+    paropt::cuda::flag_large(at<const T>(values), n, stride, static_cast<T>(limit), at<void>(flag),
+                             at<CUstream_st>(stream));
   });
 }
 
@@ -661,16 +659,13 @@ PYBIND11_MODULE(_cuda, m, py::mod_gil_not_used()) {
   m.def("copy_to_host", &copy_to_host, py::arg("array"), py::arg("address"), py::arg("stream"));
   m.def("copy", &copy, py::arg("to"), py::arg("address"), py::arg("bytes"), py::arg("stream"));
   m.def("fill", &fill, py::arg("to"), py::arg("value"), py::arg("bytes"), py::arg("stream"));
-  m.attr("TOPK_NONFINITE_AT") = paropt::cuda::kNonfiniteAt;
-  m.attr("TOPK_FOUND_AT") = paropt::cuda::kFoundAt;
   m.def("topk_workspace", &topk_workspace);
-  m.def("topk", &topk<true>);
-  m.def("begin_topk", &topk<false>);
-  m.def("count_at_least", &count_at_least<true>);
-  m.def("begin_count_at_least", &count_at_least<false>);
+  m.def("topk", &topk);
+  m.def("count_at_least", &count_at_least);
   m.def("take_at_least", &take_at_least);
   m.def("add", &add);
   m.def("divide", &divide);
+  m.def("flag_large", &flag_large);
   m.def("sum_rows", &sum_rows);
   m.attr("FOLD_WORKSPACE") = sizeof(paropt::cuda::Fold);
   m.def("fold", &fold);

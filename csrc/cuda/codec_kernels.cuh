@@ -68,18 +68,23 @@ __device__ __forceinline__ unsigned bit_length(std::uint64_t x) {
 template <class Get, class Set>
 __device__ Count scan(std::size_t size, Get get, Set set) {
   const auto add = [](Count a, Count b) { return a + b < kFar ? a + b : kFar; };
-  const std::size_t each = (size + kThreads - 1) / kThreads, begin = threadIdx.x * each;
-  const std::size_t end = begin + each < size ? begin + each : size;
-  Count mine = 0;
+  constexpr unsigned kItems = 8;  // that a thread fetches at once
+  Count total = 0;
 #pragma unroll 1
-  for (std::size_t i = begin; i < end; ++i) mine = add(mine, get(i));
-  Count total;  // of at most 2^10 * 2^41
-  Count before = block_sum_below(mine, total);
-#pragma unroll 1
-  for (std::size_t i = begin; i < end; ++i) {
-    const Count x = get(i);
-    set(i, add(before, 0));
-    before = add(before, x);
+  for (std::size_t first = 0; first < size; first += kItems * kThreads) {
+    const std::size_t begin = first + threadIdx.x * kItems;
+    Count items[kItems], mine = 0, all;  // of at most 2^13 * 2^41
+#pragma unroll
+    for (unsigned j = 0; j < kItems; ++j) items[j] = begin + j < size ? get(begin + j) : 0;
+#pragma unroll
+    for (unsigned j = 0; j < kItems; ++j) mine += items[j];
+    Count before = add(total, block_sum_below(mine, all));
+#pragma unroll
+    for (unsigned j = 0; j < kItems; ++j) {
+      if (begin + j < size) set(begin + j, before);
+      before = add(before, items[j]);
+    }
+    total = add(total, all);
   }
   return total;
 }

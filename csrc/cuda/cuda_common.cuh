@@ -9,6 +9,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <type_traits>
 
 #include "base/scalars.hpp"
 #include "cuda/warp.cuh"
@@ -22,6 +23,7 @@
 
 #include "base/common.hpp"
 #include "cuda/device.hpp"
+#include "cuda/pinned_slot.hpp"
 #endif
 
 #define CUDA_CHECK(expression) ::paropt::cuda_check((expression), #expression, __FILE__, __LINE__)
@@ -36,7 +38,8 @@ template <class T>
 struct PerRow {
   T* data;
   std::size_t each;
-  __device__ T* mine() const { return data + blockIdx.y * each; }
+  PAROPT_HOST_DEVICE T* of(unsigned row) const { return data + row * each; }
+  __device__ T* mine() const { return of(blockIdx.y); }
 };
 
 #ifndef __CUDACC_RTC__
@@ -46,20 +49,22 @@ inline void cuda_check(cudaError_t status, const char* expression, const char* f
                            ": " + cudaGetErrorString(status));
 }
 
-// One block per item, but no more blocks than the device can run at the same time.
-inline unsigned grid_for(std::size_t items) {
-  int device = 0, multiprocessors = 0;
+inline std::size_t multiprocessors() {
+  int device = 0, count = 0;
   CUDA_CHECK(cudaGetDevice(&device));
-  CUDA_CHECK(cudaDeviceGetAttribute(&multiprocessors, cudaDevAttrMultiProcessorCount, device));
-  const auto most = static_cast<std::size_t>(multiprocessors) * kBlocksPerMultiprocessor;
-  return static_cast<unsigned>(std::max<std::size_t>(1, std::min(items, most)));
+  CUDA_CHECK(cudaDeviceGetAttribute(&count, cudaDevAttrMultiProcessorCount, device));
+  return static_cast<std::size_t>(count);
 }
 
-// The same for each of several rows, which share the device.
-inline dim3 grid_for(std::size_t items, std::size_t rows) {
-  return dim3(static_cast<unsigned>(ceil_div(grid_for(items * rows), rows)),
+// One block per item in each of several rows, but no more than the device can run at the same time.
+inline dim3 grid_for(std::size_t items, std::size_t rows,
+                     unsigned resident = kBlocksPerMultiprocessor) {
+  const std::size_t most = multiprocessors() * resident / rows;
+  return dim3(static_cast<unsigned>(std::max<std::size_t>(1, std::min(items, most))),
               static_cast<unsigned>(rows));
 }
+
+inline unsigned grid_for(std::size_t items) { return grid_for(items, 1).x; }
 
 // Run a kernel with `grid` blocks of kThreads.
 template <class... P, class... A>
@@ -81,13 +86,29 @@ bool launch_named(const std::map<std::string, void (*)(Argument)>& kernels, cons
   return true;
 }
 
+// A value in pinned memory. A kernel writes it there sooner than a copy could fetch it.
+template <class T>
+class Answer {
+ public:
+  T* place() const { return static_cast<T*>(slot_.memory); }
+
+  // Return it after all work on the stream.
+  T await(cudaStream_t stream) const {
+    CUDA_CHECK(cudaStreamSynchronize(stream));
+    return *place();
+  }
+
+ private:
+  static_assert(sizeof(T) <= PinnedSlot::kBytes);
+  PinnedSlot slot_;
+};
+
 // Copy one value from the device, after all earlier work on the stream, and wait for it.
 template <class T>
 T fetch(const T* from, cudaStream_t stream) {
-  T value;
-  CUDA_CHECK(cudaMemcpyAsync(&value, from, sizeof value, cudaMemcpyDeviceToHost, stream));
-  CUDA_CHECK(cudaStreamSynchronize(stream));
-  return value;
+  const Answer<T> answer;
+  CUDA_CHECK(cudaMemcpyAsync(answer.place(), from, sizeof(T), cudaMemcpyDeviceToHost, stream));
+  return answer.await(stream);
 }
 
 // Copy a short table to a workspace, in order on the stream. The table need not outlive the call.
@@ -159,6 +180,19 @@ __device__ __forceinline__ Vector<T> load_vector(const T* x, std::size_t first, 
   for (unsigned i = 0; i < Vector<T>::kCount; ++i) {
     if (first + i < count) vector.at[i] = x[first + i];
   }
+  return vector;
+}
+
+// An aligned vector that will not be read again soon, and so should displace little in the cache.
+template <class T>
+__device__ __forceinline__ Vector<T> load_once(const T* x) {
+#ifdef __CUDA_ARCH__
+  const uint4 words = __ldcs(reinterpret_cast<const uint4*>(x));
+#else
+  const uint4 words = *reinterpret_cast<const uint4*>(x);
+#endif
+  Vector<T> vector;
+  memcpy(&vector, &words, sizeof vector);
   return vector;
 }
 

@@ -16,10 +16,11 @@ using delta::only_if;
 using few_bits_kernels::Aligned;
 using few_bits_kernels::entry_of;
 using few_bits_kernels::first_row;
+using few_bits_kernels::is_below;
 using few_bits_kernels::kEach;
+using few_bits_kernels::prefetch_row;
 using few_bits_kernels::row_step;
 using few_bits_kernels::Sizes;
-using few_bits_kernels::warp_largest;
 using Levels = few_bits_kernels::Plane<std::uint32_t, Codes::kWidth, Aligned>;
 
 constexpr unsigned kCount = delta::kBlock / kWarp;  // a lane's entries of a block
@@ -32,7 +33,7 @@ __device__ __forceinline__ std::int32_t largest_key(const T* x) {
     const unsigned next = delta::peak_key(x[k]);
     key = next > key ? next : key;
   }
-  return static_cast<std::int32_t>(warp_largest(key));
+  return static_cast<std::int32_t>(warp_max(key));
 }
 
 // The sizes of a lane's entries, with the row's largest one between 1 and 2.
@@ -248,14 +249,25 @@ __device__ __forceinline__ void mean_of_references(delta::Senders<T> senders, st
 }
 
 template <class T>
+__device__ __forceinline__ void prefetch_references(delta::Senders<T> senders, std::size_t row) {
+#pragma unroll 1
+  for (std::size_t sender = 0; sender < senders.count; ++sender) {
+    prefetch(senders.record(sender, row), Format<T>::kBytes);
+    prefetch_row(senders.copy(sender), row);
+  }
+}
+
+template <class T>
 __global__ void __launch_bounds__(kThreads, 2)
     encode_delta_kernel(const T* source, std::size_t n, delta::Encoder<T> encoder) {
   for (std::size_t row = first_row(); row * kRow < n; row += row_step()) {
     T given[kEach];
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
-      given[k] = entry_of(row, k) < n ? source[entry_of(row, k)] : 0;
+      given[k] = is_below(n, row, k) ? source[entry_of(row, k)] : 0;
     }
+    prefetch_row(encoder.copy, row);
+    prefetch_row(encoder.error, row);
     encode_row(given, RelativeSizes(Sizes(encoder.square, row)), encoder, row);
   }
 }
@@ -264,6 +276,7 @@ template <class T>
 __global__ void __launch_bounds__(kThreads, 2)
     combine_delta_kernel(delta::Senders<T> senders, delta::Encoder<T> encoder) {
   for (std::size_t row = first_row(); row < senders.rows; row += row_step()) {
+    prefetch_references(senders, row);
     const RelativeSizes sizes(Sizes(encoder.square, row));
     T mean[kEach];
     mean_of_references(senders, row, sizes, mean);
@@ -276,13 +289,14 @@ __global__ void __launch_bounds__(kThreads, 2)
     decode_delta_kernel(delta::Senders<T> senders, delta::Squares squares, T* target,
                         std::size_t n) {
   for (std::size_t row = first_row(); row < senders.rows; row += row_step()) {
+    prefetch_references(senders, row);
     const Sizes sizes(squares.before, row);
     T mean[kEach];
     float scaled[kEach];
     mean_of_references(senders, row, RelativeSizes(sizes), mean);
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
-      if (entry_of(row, k) < n) target[entry_of(row, k)] = mean[k];
+      if (is_below(n, row, k)) target[entry_of(row, k)] = mean[k];
       scaled[k] = static_cast<float>(mean[k]) / sizes.of[k];
     }
     few_bits_kernels::move_squares(scaled, sizes, squares.update, row, squares.after);
@@ -294,6 +308,8 @@ __global__ void __launch_bounds__(kThreads, 2)
     apply_delta_kernel(const std::uint8_t* message, const std::uint16_t* square, std::size_t rows,
                        T* copy) {
   for (std::size_t row = first_row(); row < rows; row += row_step()) {
+    prefetch(message + row * Format<T>::kBytes, Format<T>::kBytes);
+    prefetch_row(copy, row);
     const RelativeSizes sizes(Sizes(square, row));
     bool has_floors = false;
 #pragma unroll

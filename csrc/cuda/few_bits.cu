@@ -45,8 +45,8 @@ __device__ __forceinline__ void add_residual(float* x, const Sizes& sizes, std::
       old_peak = key > old_peak ? key : old_peak;
       new_peak = key_of(x[k]) > new_peak ? key_of(x[k]) : new_peak;
     }
-    old_peak = warp_largest(old_peak);
-    if (few_bits::is_stale<kBits>(old_peak, warp_largest(new_peak))) continue;
+    old_peak = warp_max(old_peak);
+    if (few_bits::is_stale<kBits>(old_peak, warp_max(new_peak))) continue;
 #pragma unroll
     for (unsigned k = first; k < first + kCount; ++k) x[k] = sum(k, error[k]);
   }
@@ -73,18 +73,35 @@ __device__ __forceinline__ void mean_of(Messages messages, std::size_t row, std:
   });
 }
 
+// Begin to fetch what a later turn of the warp reads of the messages and the squares.
+template <int kBits>
+__device__ __forceinline__ void prefetch_mean(Messages messages, const std::uint16_t* square,
+                                              std::size_t row, std::size_t rows) {
+  if (row >= rows) return;
+  prefetch_row(square, row);
+#pragma unroll 1
+  for (std::size_t message = 0; message < messages.count; ++message) {
+    prefetch(messages.bytes + (message * rows + row) * Layout<kBits>::kBytes, Layout<kBits>::kBytes);
+  }
+}
+
 template <int kBits, class T>
 __global__ void encode_kernel(const T* gradient, std::size_t n, std::uint16_t* residual,
                               const std::uint16_t* square, std::uint8_t* out) {
   for (std::size_t row = first_row(); row * kRow < n; row += row_step()) {
-    const Sizes sizes(square, row);
     T loaded[kEach] = {};
     float entries[kEach], x[kEach];
     // All loads come first: a division has a branch, across which the compiler moves none.
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
-      if (entry_of(row, k) < n) loaded[k] = gradient[entry_of(row, k)];
+      if (is_below(n, row, k)) loaded[k] = gradient[entry_of(row, k)];
     }
+    if (const std::size_t next = row + row_step(); next < n / kRow) {
+      prefetch_row(gradient, next);
+      prefetch_row(square, next);
+    }
+    if (residual != nullptr) prefetch_row(residual, row);
+    const Sizes sizes(square, row);
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
       entries[k] = value_of(loaded[k]);
@@ -101,6 +118,7 @@ template <int kBits>
 __global__ void combine_kernel(Messages messages, std::uint16_t* residual,
                                const std::uint16_t* square, std::size_t rows, std::uint8_t* out) {
   for (std::size_t row = first_row(); row < rows; row += row_step()) {
+    prefetch_mean<kBits>(messages, square, row + row_step(), rows);
     const Sizes sizes(square, row);
     float x[kEach];
     mean_of<kBits>(messages, row, rows, x);
@@ -126,12 +144,13 @@ __global__ void decode_kernel(Messages messages, std::uint16_t* square, Update u
                               std::size_t n) {
   const std::size_t rows = ceil_div(n, kRow);
   for (std::size_t row = first_row(); row < rows; row += row_step()) {
+    prefetch_mean<kBits>(messages, square, row + row_step(), rows);
     const Sizes sizes(square, row);
     float x[kEach];
     mean_of<kBits>(messages, row, rows, x);
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
-      if (entry_of(row, k) < n) gradient[entry_of(row, k)] = as_gradient<T>(x[k] * sizes.of[k]);
+      if (is_below(n, row, k)) gradient[entry_of(row, k)] = as_gradient<T>(x[k] * sizes.of[k]);
     }
     move_squares(x, sizes, update, row, square);
   }

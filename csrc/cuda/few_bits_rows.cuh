@@ -20,12 +20,29 @@ __device__ __forceinline__ std::size_t entry_of(std::size_t row, unsigned k) {
   return row * kRow + k * kWarp + lane_number();
 }
 
-__device__ __forceinline__ unsigned warp_largest(unsigned x) {
-  for (unsigned by = kWarp / 2; by > 0; by /= 2) {
-    const unsigned other = __shfl_xor_sync(kAllLanes, x, by);
-    x = other > x ? other : x;
-  }
-  return x;
+// Whether that entry is below n. A comparison of 64 bits for each would take four instructions.
+__device__ __forceinline__ bool is_below(std::size_t n, std::size_t row, unsigned k) {
+  const std::size_t left = n > row * kRow ? n - row * kRow : 0;
+  return k * kWarp + lane_number() < static_cast<unsigned>(left < kRow ? left : kRow);
+}
+
+// Begin to fetch a row into the cache, so that its loads wait less.
+template <class T>
+__device__ __forceinline__ void prefetch_row(const T* vector, std::size_t row) {
+  prefetch(vector + row * kRow, kRow * sizeof(T));
+}
+
+// rintf for magnitudes below 2^22, except that it never returns -0. A GPU adds eight times as fast
+// as it converts. The lowest bits of x + kRounder are those of the rounded integer.
+constexpr float kRounder = 0x1.8p23f;
+__device__ __forceinline__ float nearest(float x) { return (x + kRounder) - kRounder; }
+__device__ __forceinline__ unsigned as_integer(float whole) {
+  return bits_of(whole + kRounder) - bits_of(kRounder);
+}
+
+// The sum over a warp of whole numbers from 0 to 2^19, which is exact in any order.
+__device__ __forceinline__ float whole_sum(float x) {
+  return static_cast<float>(warp_sum(as_integer(x)));
 }
 
 // The running squares of a lane's entries, and about their roots.
@@ -41,7 +58,7 @@ struct Sizes {
       square[k] = squares[entry_of(row, k)];
       largest = square[k] > largest ? square[k] : largest;
     }
-    largest = warp_largest(largest);
+    largest = warp_max(largest);
     const unsigned floor = few_bits::floor_of(largest);
     known = largest > 0;
 #pragma unroll
@@ -58,9 +75,9 @@ __device__ __forceinline__ float total_deviation(const float* x) {
 #pragma unroll
   for (unsigned k = 0; k < kEach; ++k) {
     const float counted = x[k] == x[k] ? fminf(fabsf(x[k]), few_bits::kMaxCounted) : 0.0f;
-    total += rintf(counted * few_bits::kCountGrid);
+    total += nearest(counted * few_bits::kCountGrid);
   }
-  return warp_sum(total);
+  return whole_sum(total);
 }
 
 // Write the squares of a row after the mean x, which is in units of the sizes.
@@ -68,7 +85,6 @@ __device__ __forceinline__ void move_squares(const float* x, const Sizes& sizes,
                                              few_bits::Update update, std::size_t row,
                                              std::uint16_t* square) {
   const few_bits::Damping damping(total_deviation(x), update.surge);
-  unsigned largest = 0;
 #pragma unroll
   for (unsigned k = 0; k < kEach; ++k) {
     const float mean = x[k] * sizes.of[k], old = widen(sizes.square[k]);
@@ -76,10 +92,15 @@ __device__ __forceinline__ void move_squares(const float* x, const Sizes& sizes,
     const float entry = fminf(deviation, few_bits::kMaxDeviation) * sizes.of[k];
     const float moved = mean == mean ? old + update.rate * (entry * entry - old) : old;
     if (sizes.known) square[entry_of(row, k)] = few_bits::bounded_square(moved);
-    largest = key_of(mean) > largest ? key_of(mean) : largest;
   }
   if (sizes.known) return;
-  const std::uint16_t first = few_bits::first_square(warp_largest(largest));
+  unsigned largest = 0;
+#pragma unroll
+  for (unsigned k = 0; k < kEach; ++k) {
+    const unsigned key = key_of(x[k] * sizes.of[k]);
+    largest = key > largest ? key : largest;
+  }
+  const std::uint16_t first = few_bits::first_square(warp_max(largest));
 #pragma unroll
   for (unsigned k = 0; k < kEach; ++k) square[entry_of(row, k)] = first;
 }
@@ -152,20 +173,20 @@ __device__ __forceinline__ std::uint16_t code_block(const float* x, few_bits::Pe
   float grid[kCount], energy = 0, dot = 0;
 #pragma unroll
   for (unsigned k = 0; k < kCount; ++k) {
-    grid[k] = rintf((peak.usable ? x[k] : 0.0f) * peak.to_grid());
+    grid[k] = nearest((peak.usable ? x[k] : 0.0f) * peak.to_grid());
     energy += grid[k] * grid[k];
   }
-  energy = warp_sum(energy);
+  energy = whole_sum(energy);
 #pragma unroll
   for (unsigned k = 0; k < kCount; ++k) {
     const float entry = peak.usable ? x[k] : 0.0f;
     const float exact = entry * (Layout<kBits>::kReach / peak.value);
     codes[k] = kBits == 2
                    ? copysignf(grid[k] * grid[k] * 64 > energy ? few_bits::kLargeCode : 1.0f, entry)
-                   : rintf(lifts ? lifted(exact) : exact) + 0.0f;  // no -0
+                   : nearest(lifts ? lifted(exact) : exact);
     dot += grid[k] * codes[k];
   }
-  return peak.scale(energy, warp_sum(dot));
+  return peak.scale(energy, whole_sum(dot));
 }
 
 // Write the record of x, and call sent(k, code, scale) for each of a lane's entries.
@@ -182,7 +203,7 @@ __device__ __forceinline__ void write_row(const float* x, bool lifts, std::uint8
     for (unsigned k = first; k < first + kCount; ++k) {
       largest = key_of(x[k]) > largest ? key_of(x[k]) : largest;
     }
-    const few_bits::Peak peak(float_of(warp_largest(largest)));
+    const few_bits::Peak peak(float_of(warp_max(largest)));
     float codes[kCount];
     const std::uint16_t scale = code_block<kBits, kCount>(x + first, peak, lifts, codes);
     if (lane_number() == 0) Access::set(record, first / kCount, scale);
@@ -190,7 +211,7 @@ __device__ __forceinline__ void write_row(const float* x, bool lifts, std::uint8
     for (unsigned k = first; k < first + kCount; ++k) {
       const float code = codes[k - first];
       sent(k, code, widen(scale));
-      levels[k] = kBits == 2 ? bits_of(code) >> 30 : static_cast<int>(code) + L::kZero;
+      levels[k] = kBits == 2 ? bits_of(code) >> 30 : as_integer(code) + L::kZero;
     }
   }
   Plane<std::uint32_t, L::kWidth, Access>::write(levels, 0, record + L::kLowAt);

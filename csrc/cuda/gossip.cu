@@ -27,13 +27,13 @@ struct Row {
   __device__ __forceinline__ Row(const T* vector, std::size_t row, std::size_t n) {
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k)
-      at[k] = entry_of(row, k) < n ? vector[entry_of(row, k)] : 0;
+      at[k] = is_below(n, row, k) ? vector[entry_of(row, k)] : 0;
   }
 
   __device__ __forceinline__ void store(T* vector, std::size_t row, std::size_t n) const {
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
-      if (entry_of(row, k) < n) vector[entry_of(row, k)] = at[k];
+      if (is_below(n, row, k)) vector[entry_of(row, k)] = at[k];
     }
   }
 };
@@ -234,17 +234,28 @@ __device__ __forceinline__ void receive_row(const Tracking<T>& v, const Member* 
   }
   const T gain = v.gain, pull = v.pull, momentum = v.momentum, leak = v.leak;
   const T kept = v.smoothing, taken = 1 - v.smoothing, inverse = v.inverse;
+  // The vectors might overlap for all that the compiler knows, so it moves no load past a store.
+  Row<T> offset(v.offset, row, end), smooth(v.smooth, row, end);
 #pragma unroll
   for (unsigned k = 0; k < kEach; ++k) {
-    const std::size_t i = entry_of(row, k);
-    const T moved = v.offset[i] + gain * moves.at[k], toward = or_zero(pull * pulls.at[k]);
-    v.smooth[i] = normal_or_zero(kept * v.smooth[i] + taken * (gradient.at[k] + moved));
-    v.offset[i] = normal_or_zero(leak * moved);
-    const T drift = toward + (v.velocity[i] = normal_or_zero(momentum * (v.velocity[i] + toward)));
-    v.update[i] = drift - inverse * v.update[i];
-    params.at[k] += drift;
-    if (i < v.n) v.result[i] = v.smooth[i];
+    const T moved = offset.at[k] + gain * moves.at[k];
+    smooth.at[k] = normal_or_zero(kept * smooth.at[k] + taken * (gradient.at[k] + moved));
+    offset.at[k] = normal_or_zero(leak * moved);
   }
+  offset.store(v.offset, row, end);
+  smooth.store(v.smooth, row, end);
+  smooth.store(v.result, row, v.n);
+  Row<T> velocity(v.velocity, row, end), update(v.update, row, end);
+#pragma unroll
+  for (unsigned k = 0; k < kEach; ++k) {
+    const T toward = or_zero(pull * pulls.at[k]);
+    velocity.at[k] = normal_or_zero(momentum * (velocity.at[k] + toward));
+    const T drift = toward + velocity.at[k];
+    update.at[k] = drift - inverse * update.at[k];
+    params.at[k] += drift;
+  }
+  velocity.store(v.velocity, row, end);
+  update.store(v.update, row, end);
 }
 
 template <int kBits, class T>
@@ -275,16 +286,33 @@ __device__ __forceinline__ void send_row(const Tracking<T>& v, Member own, std::
   copy.store(static_cast<T*>(own.copy), row, end);
 }
 
+// The stages of a row wait for each other, but their loads need not.
 template <int kBits, class T>
-__global__ void __launch_bounds__(kThreads)
+__device__ __forceinline__ void prefetch_state(const Tracking<T>& v, const Member* members,
+                                               std::size_t count, std::size_t row) {
+  prefetch_row(v.offset, row);
+  if (v.result) prefetch_row(v.smooth, row), prefetch_row(v.velocity, row), prefetch_row(v.update, row);
+#pragma unroll 1
+  for (std::size_t j = 0; j < (v.result ? count : 1); ++j) {
+    prefetch_row(static_cast<const T*>(members[j].copy), row);
+    if constexpr (kBits > 0) {
+      prefetch_row(members[j].square, row);
+      if (v.result) prefetch(record_of<kBits>(members[j], row, false), 2 * Layout<kBits>::kBytes);
+    }
+  }
+}
+
+template <int kBits, class T>
+__global__ void __launch_bounds__(kThreads, 2)
     track_kernel(Tracking<T> v, const Member* members, std::size_t count) {
   for (std::size_t row = first_row(); row * kRow < v.n; row += row_step()) {
+    prefetch_state<kBits>(v, members, count, row);
     Row<T> gradient(v.gradient ? v.gradient : v.smooth, row, v.n);
     if (v.gradient == nullptr) {
       const Row<T> offset(v.offset, row, v.n);
       for (unsigned k = 0; k < kEach; ++k) gradient.at[k] -= offset.at[k];
     }
-    Row<T> params(v.at, row, v.n);
+    Row<T> params(v.at, row, v.sends ? v.n : 0);
     if (v.result) receive_row<kBits>(v, members, count, row, gradient, params);
     if (v.sends) send_row<kBits>(v, members[0], row, gradient, params);
   }
@@ -292,10 +320,16 @@ __global__ void __launch_bounds__(kThreads)
 
 template <class T>
 __global__ void __launch_bounds__(kThreads) settle_kernel(Vectors<T> v, T inverse) {
-  for (std::size_t i = grid_thread(); i < v.n; i += grid_threads()) {
-    const T step = or_zero(v.params[i] - v.own[i]);
-    v.params[i] += inverse * step + v.velocity[i];
-    v.velocity[i] = step;
+  for (std::size_t row = first_row(); row * kRow < v.n; row += row_step()) {
+    Row<T> params(v.params, row, v.n), at(v.own, row, v.n), update(v.velocity, row, v.n);
+#pragma unroll
+    for (unsigned k = 0; k < kEach; ++k) {
+      const T step = or_zero(params.at[k] - at.at[k]);
+      params.at[k] += inverse * step + update.at[k];
+      update.at[k] = step;
+    }
+    params.store(v.params, row, v.n);
+    update.store(v.velocity, row, v.n);
   }
 }
 

@@ -139,8 +139,7 @@ Work carve(Arena& arena, std::uint64_t n, std::size_t k, Codec codec) {
 Work work_in(void* workspace, std::uint64_t n, std::size_t k, Codec codec, cudaStream_t stream) {
   Arena arena(workspace);
   const Work work = carve(arena, n, k, codec);
-  CUDA_CHECK(cudaMemsetAsync(&work.state->bytes, 0, sizeof(Count), stream));
-  CUDA_CHECK(cudaMemsetAsync(&work.state->fault, 0xff, sizeof(Count), stream));
+  fill(work.state, 0xff, sizeof(State), stream);  // kNone
   return work;
 }
 
@@ -235,7 +234,7 @@ State fetch_state(const void* workspace, cudaStream_t stream) {
 
 std::uint64_t bytes_of(const void* workspace, cudaStream_t stream) {
   const State state = fetch_state(workspace, stream);
-  if (state.fault == kNone) return state.bytes;
+  if (state.fault == kNone) return state.bytes == kNone ? 0 : state.bytes;
   throw std::invalid_argument("indices must be strictly ascending and below n, entry " +
                               std::to_string(state.fault >> kFaultBits) + " is not");
 }

@@ -1,4 +1,5 @@
-// topk.hpp for arrays on the GPU: the same results, bit for bit.
+// topk.hpp for arrays on the GPU: the same results, bit for bit. All arrays and the workspace are
+// on the device, and all work is in order on `stream`.
 #pragma once
 
 #include <cuda_runtime.h>
@@ -8,30 +9,34 @@
 
 namespace paropt::cuda {
 
+// The array for the positions of the selected entries.
+struct Indices {
+  void* data;
+  bool is_wide;  // 64 bits each, or else 32
+};
+
 // Bytes of workspace for topk; aligned to 256.
-template <class T, class I>
+template <class T>
 std::size_t topk_workspace(std::size_t n, std::size_t k);
 
-// paropt::topk without its hint, in order on `stream`: returns at once. All arrays and the
-// workspace are on the device. The usual case reads the vector once.
-template <class T, class I>
-void topk(const T* gradient, T* residual, std::size_t n, std::size_t k, I* indices, T* values,
-          void* workspace, cudaStream_t stream);
+// paropt::topk without its hint. It waits, and returns the number of infinite or NaN entries of
+// acc. The usual case reads the vector once.
+template <class T>
+std::size_t topk(const T* gradient, T* residual, std::size_t n, std::size_t k, Indices indices,
+                 T* values, void* workspace, cudaStream_t stream);
 
-// Number of infinite or NaN entries of acc in the last topk with this workspace. Waits for it.
-std::size_t topk_nonfinite(const void* workspace, cudaStream_t stream);
+struct Reached {
+  std::size_t k, nonfinite;
+};
 
-// paropt::count_at_least; reach_found waits for the number k of entries that it found.
-// paropt::take_at_least then lists them. The workspace is that of topk for n and k = 0.
-template <class T, class I>
+// paropt::count_at_least; `reached` waits for its counts, and paropt::take_at_least then lists the
+// k entries. The workspace is that of topk for n and k = 0.
+template <class T>
 void count_at_least(const T* gradient, T* residual, std::size_t n, std::uint64_t bound,
                     void* workspace, cudaStream_t stream);
-std::size_t reach_found(const void* workspace, cudaStream_t stream);
-template <class T, class I>
+Reached reached(const void* workspace, cudaStream_t stream);
+template <class T>
 void take_at_least(const T* acc, T* clear, std::size_t n, std::uint64_t bound, std::size_t k,
-                   I* indices, T* values, void* workspace, cudaStream_t stream);
-
-// Where in the workspace the 64 bits are that topk_nonfinite and reach_found wait for.
-constexpr std::size_t kNonfiniteAt = 0, kFoundAt = 24;
+                   Indices indices, T* values, void* workspace, cudaStream_t stream);
 
 }  // namespace paropt::cuda

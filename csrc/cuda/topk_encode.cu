@@ -9,30 +9,32 @@
 #include "cuda/topk_kernels.cuh"
 #include "cuda/topk_layout.cuh"
 
+#ifndef __CUDACC_RTC__
+#include "cuda/topk_plan.cuh"
+#endif
+
 namespace paropt::cuda::ranges {
 
 namespace selection = topk_kernels;
 
 constexpr unsigned kChunk = 16 * kGroup;
 
-template <class Key>
-__device__ Key warp_max(Key key) {
-  for (unsigned by = kWarp / 2; by > 0; by /= 2) {
-    const Key other = __shfl_xor_sync(kAllLanes, key, by);
-    key = other > key ? other : key;
-  }
-  return key;
-}
-
 template <class T, class I>
-struct RangeSearch : selection::Search<T, I> {
+struct RangeSearch : selection::Search<T> {
   Scales scales;
 
-  static constexpr bool kDropsZeros = true;
+  static constexpr bool kDropsZeros = true, kScales = true;
   __device__ T scaled(T x, std::size_t position) const {
     return scales.exist() ? x * (1 / scales.at<T>(position)) : x;
   }
-  __device__ void take(Count to, I position, T) const { this->selected[to] = position; }
+  // That of the tile with this position; 0 unless all its entries have one scale.
+  __device__ T factor(std::size_t position) const {
+    static_assert(kScaleBlock % selection::kTile<T> == 0);
+    return scales.exist() && scales.is_uniform(position) ? 1 / scales.at<T>(position) : 0;
+  }
+  __device__ void take(Count to, std::size_t position, T) const {
+    static_cast<I*>(this->selected)[to] = static_cast<I>(position);
+  }
 };
 
 // The argument of all kernels.
@@ -43,13 +45,8 @@ struct Job {
   PerRow<Source> sources;
   PerRow<double> mean_square;
   PerRow<DotProducts> dots;  // of the scaled blocks
-  // Those of a Search.
-  PerRow<selection::State> state;
-  PerRow<std::uint32_t> bins;
-  PerRow<selection::Run> runs;
-  PerRow<selection::SelectedCounts> won_before, won;
-  PerRow<I> positions, indices;
-  PerRow<T> values;
+  selection::Room<T> room;
+  PerRow<I> indices;
   // Those of the index codec.
   PerRow<codec_kernels::State> codec;
   PerRow<std::uint16_t> entries;
@@ -60,8 +57,8 @@ struct Job {
   __device__ T* residual() const { return static_cast<T*>(source().residual); }
   __device__ Scales scales() const { return {source().blocks, source().message}; }
   __device__ bool has_one_unit() const { return sizeof(T) == 8 && !scales().exist(); }
-  __device__ selection::Rank cut() const { return state.mine()->rounds[selection::kRounds<T>]; }
-  __device__ std::size_t selected() const { return source().k - (cut().key == 0 ? cut().rank : 0); }
+  __device__ selection::Bracket cut() const { return room.state.mine()->cut; }
+  __device__ std::size_t selected() const { return source().k - (cut().first == 0 ? cut().rank : 0); }
   __device__ codec_kernels::Work work() const {
     return {codec.mine(), entries.mine(), starts.mine(), nullptr};
   }
@@ -69,11 +66,10 @@ struct Job {
   __device__ RangeSearch<T, I> mine() const {
     const Source& own = source();
     const bool is_added = scales().exist();  // by scale_kernel
-    return {{static_cast<const T*>(is_added ? own.residual : own.gradient),
-             is_added ? nullptr : residual(), own.n, own.k, ceil_div(own.n, selection::kTile<T>),
-             values.each, state.mine(), bins.mine(), runs.mine(), won_before.mine(), won.mine(),
-             positions.mine(), values.mine(), indices.mine(), nullptr},
-            scales()};
+    const auto* gradient = static_cast<const T*>(is_added ? own.residual : own.gradient);
+    auto search = room.search(blockIdx.y, gradient, is_added ? nullptr : residual(), own.n, own.k);
+    search.selected = indices.mine();
+    return {search, scales()};
   }
 };
 
@@ -82,10 +78,20 @@ struct Job {
 // Returns the sum of term(0) to term(count - 1) in thread 0. All threads of a block must call it.
 template <class Term>
 __device__ double ordered_sum(std::size_t count, Term term) {
+  constexpr unsigned kTerms = 16;  // that a thread fetches at once
   __shared__ double sums[kRangeLanes];
   for (unsigned lane = threadIdx.x; lane < kRangeLanes; lane += kThreads) {
     double sum = 0;
-    for (std::size_t i = lane; i < count; i += kRangeLanes) sum += term(i);
+    for (std::size_t first = lane; first < count; first += kTerms * kRangeLanes) {
+      double terms[kTerms];
+#pragma unroll
+      for (unsigned j = 0; j < kTerms; ++j) {
+        const std::size_t i = first + j * kRangeLanes;
+        terms[j] = term(i < count ? i : first);
+      }
+#pragma unroll
+      for (unsigned j = 0; j < kTerms; ++j) sum += first + j * kRangeLanes < count ? terms[j] : 0;
+    }
     sums[lane] = sum;
   }
   for (unsigned half = kRangeLanes / 2; half > 0; half /= 2) {
@@ -124,7 +130,7 @@ __device__ DotProducts wide_dot_products(const T* sums, const T* gradient, std::
 
 // Add the gradient to the residual, and write the scales. A warp takes a block at a time.
 template <class T, class I>
-__global__ void __launch_bounds__(kThreads, 2) scale_kernel(Job<T, I> job) {
+__global__ void __launch_bounds__(kThreads, 16 / sizeof(T)) scale_kernel(Job<T, I> job) {
   static_assert(kBlockLanes == kWarp);
   const Source source = job.source();
   const Scales scales = job.scales();
@@ -140,11 +146,19 @@ __global__ void __launch_bounds__(kThreads, 2) scale_kernel(Job<T, I> job) {
     T products = 0;
     KeyOf<T> peak = 0;
     bool has_gradient = false;
-    for (std::size_t i = first + lane_number(); i < end; i += kWarp) {
-      const T term = gradient[i];
-      const T sum = residual[i] + term;
+    constexpr unsigned kEach = kScaleBlock / kWarp;
+    const auto size = static_cast<unsigned>(end - first);
+    T terms[kEach] = {}, before[kEach] = {};
+#pragma unroll
+    for (unsigned j = 0, i = lane_number(); j < kEach; ++j, i += kWarp) {
+      if (i < size) terms[j] = gradient[first + i], before[j] = residual[first + i];
+    }
+#pragma unroll
+    for (unsigned j = 0, i = lane_number(); j < kEach; ++j, i += kWarp) {
+      if (i >= size) break;
+      const T term = terms[j], sum = before[j] + term;
       const KeyOf<T> key = key_of(finite_or_zero(sum));
-      residual[i] = sum;
+      residual[first + i] = sum;
       squares += term * term;
       products += term * sum;
       peak = key > peak ? key : peak;
@@ -214,7 +228,7 @@ __global__ void __launch_bounds__(kThreads) header_kernel(Job<T, I> job) {
     bytes = bitmap;
   }
   if (k > 0 && k == n) codec = Codec::full, bytes = 0;
-  *job.encoded.mine() = {k, bytes, static_cast<Count>(codec), job.state.mine()->nonfinite, dots};
+  *job.encoded.mine() = {k, bytes, static_cast<Count>(codec), job.room.state.mine()->nonfinite, dots};
   constexpr Count kStart = 'P' | 'R' << 8 | 'P' << 16 | 'T' << 24 | Count{kMessageVersion} << 32;
   auto* header = reinterpret_cast<Count*>(job.source().message);
   header[0] = kStart | static_cast<Count>(codec) << 40 | static_cast<Count>(job.rule.values) << 48;
@@ -249,7 +263,7 @@ __global__ void __launch_bounds__(kThreads, 2) values_kernel(Job<T, I> job) {
   const ValueType type = job.rule.values;
   const Scales scales = job.scales();
   const std::size_t k = job.encoded.mine()->k;
-  const T threshold = finite_or_zero(from_key<T>(static_cast<KeyOf<T>>(job.cut().key)));
+  const T threshold = finite_or_zero(from_key<T>(static_cast<KeyOf<T>>(job.cut().first)));
   const T push = static_cast<T>(job.rule.push) * threshold;
   const T overshoot = scales.exist() ? 1 : static_cast<T>(job.rule.overshoot);
   std::uint8_t* out = job.source().message + values_at(job.encoded.mine()->index_bytes);
@@ -305,23 +319,16 @@ struct Extent {
 template <class T, class I>
 Job<T, I> carve(Arena& arena, Extent extent, Rule rule) {
   const auto [rows, n, k, scales] = extent;
-  const std::size_t tiles = ceil_div(n, selection::kTile<T>), blocks = ceil_div(k, kIndexBlock);
-  const std::size_t pool = selection::pools<T>(n, k) ? selection::pool_size<T>(n, k) : 0;
+  const std::size_t blocks = ceil_div(k, kIndexBlock);
   Job<T, I> job = {};
   job.rule = rule;
   job.encoded = arena.take<Encoded>(rows, 1);
-  job.state = arena.take<selection::State>(rows, 1);  // from here on they begin as zeros
-  job.bins = arena.take<std::uint32_t>(rows, selection::kRounds<T> * selection::kBins);
-  job.codec = arena.take<codec_kernels::State>(rows, 1);  // these two as ones
+  job.codec = arena.take<codec_kernels::State>(rows, 1);  // these two begin as ones
   job.largest = arena.take<Count>(rows, 1);
   job.sources = arena.take<Source>(rows, 1);
   job.mean_square = arena.take<double>(rows, 1);
   job.dots = arena.take<DotProducts>(rows, scales);
-  job.runs = arena.take<selection::Run>(rows, tiles);
-  job.won_before = arena.take<selection::SelectedCounts>(rows, tiles);
-  job.won = arena.take<selection::SelectedCounts>(rows, grid_for(tiles, rows).x);
-  job.positions = arena.take<I>(rows, pool);
-  job.values = arena.take<T>(rows, pool);
+  job.room = selection::room_in<T>(arena, selection::plan_for<T>(n, k, rows), n, rows);
   job.indices = arena.take<I>(rows, k);
   job.entries = arena.take<std::uint16_t>(rows, blocks);
   job.starts = arena.take<Count>(rows, blocks);
@@ -335,24 +342,18 @@ std::size_t encode_with(const std::vector<Source>& table, Extent extent, Rule ru
   Arena arena(workspace);
   const Table job = carve<T, I>(arena, extent, rule);
   if (workspace == nullptr) return arena.used();
-  fill_between(job.state.data, job.codec.data, 0, stream);
   fill_between(job.codec.data, job.sources.data, 0xff, stream);
   upload(table, job.sources.data, stream);
   const auto [rows, n, k, scales] = extent;
-  const dim3 one = grid_for(1, rows), tiles = grid_for(job.runs.each, rows);
-  const dim3 blocks = grid_for(job.entries.each, rows);
-  if (table[0].blocks.borders != nullptr) {
+  const dim3 one = grid_for(1, rows), blocks = grid_for(job.entries.each, rows);
+  const bool has_scales = table[0].blocks.borders != nullptr;
+  if (has_scales) {
     launch(mean_square_kernel<T, I>, one, stream, job);
-    launch(scale_kernel<T, I>, tiles, stream, job);
+    launch(scale_kernel<T, I>, grid_for(ceil_div(scales, kWarps), rows), stream, job);
   }
-  const std::size_t rank = job.values.each > 0 ? selection::sample_rank<T>(n, k) : 0;
-  launch(selection::sample_kernel<T, I, Table>, one, stream, job, rank);
-  launch(selection::collect_kernel<T, I, Table>, tiles, stream, job);
-  for (unsigned round = 0; round < selection::kRounds<T>; ++round) {
-    launch(selection::histogram_kernel<T, I, Table>, tiles, stream, job, round);
-  }
-  launch(selection::count_kernel<T, I, Table>, tiles, stream, job);
-  launch(selection::write_kernel<T, I, Table>, tiles, stream, job);
+  const selection::Stages<T, Table> stages = {job, job.room, rows, stream};
+  stages.collect(!has_scales);
+  stages.finish(1, selection::kRounds<T> + 1, nullptr);  // enough for any vector
   launch(measure_kernel<T, I>, blocks, stream, job);
   launch(header_kernel<T, I>, one, stream, job);
   launch(indices_kernel<T, I>, blocks, stream, job);

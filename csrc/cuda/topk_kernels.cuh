@@ -1,537 +1,453 @@
 // Top-k in one pass over the vector, without waiting for the host in between.
 //
-// The vector is split into tiles. A sample gives a bound that slightly more than k entries probably
-// reach. One pass adds the gradient to the residual and copies the entries that reach the bound,
-// the candidates, to a pool: tiles in any order, entries in order within a tile. A radix selection
-// among the candidates finds the key of the k-th, the cut. Finally every tile counts its selected
-// entries and writes them after those of the tiles before it.
+// A sample gives a bracket of keys that probably holds the k-th one, the cut. One pass adds the
+// gradient to the residual, and copies the entries that reach the bracket, the candidates, to the
+// pool of their span. It also counts those inside the bracket in a histogram. Further histograms of
+// the candidates narrow the bracket to the cut. Finally every span counts its selected entries, and
+// writes them after those of the spans before it.
 //
-// If the bound was wrong, because fewer than k entries reach it or more than the pool can hold, the
-// kernels read the vector itself instead of the pool. That takes more passes over the vector, but
-// the result is the same. Each kernel checks which case it is.
+// A span whose pool is too small is read again, and so are all spans if the bracket was too high.
+// That takes more passes over the vector, but the result is the same. No block waits for another.
 //
 // A kernel takes a Search, or a Table whose mine() returns one for each row of the grid.
 #pragma once
 
-#include "cuda/cuda_common.cuh"
-
-#ifndef __CUDACC_RTC__
-#include <cmath>
-#endif
+#include "cuda/topk_spans.cuh"
 
 namespace paropt::cuda::topk_kernels {
 
-constexpr unsigned kVectors = 4;             // loads in flight per thread
-constexpr std::size_t kSampleBytes = 32768;  // keys of the sample; they fit into shared memory
-constexpr unsigned kDigitBits = 11;          // of a key, in one round of the selection
+constexpr unsigned kDigitBits = 11;  // of a key, in one histogram
 constexpr unsigned kBins = 1u << kDigitBits;
+constexpr unsigned kMaxGroups = 2048;  // of the sample
 
+// So many histograms find a key without a bracket. A search has room for one more.
 template <class T>
-constexpr unsigned kPerVector = Vector<T>::kCount;
-template <class T>
-constexpr std::size_t kTile = kThreads * kVectors * kPerVector<T>;
-template <class T>
-constexpr std::size_t kSample = kSampleBytes / sizeof(T) / (sizeof(T) == 2 ? 2 : 1);
-template <class T>
-constexpr unsigned kKeyBits = 8 * sizeof(T) - 1;
-template <class T>
-constexpr unsigned kRounds = (kKeyBits<T> + kDigitBits - 1) / kDigitBits;
+constexpr unsigned kRounds = (8 * sizeof(T) - 1 + kDigitBits - 1) / kDigitBits;
 
-// From this density on, a pool would cost more memory traffic than it saves.
-constexpr double kMaxShare = 0.25;
+// The cut is among the keys from `first` to `last`, and number `rank` of them from the top.
+struct Bracket {
+  Count first, last, rank;
 
-// The result of a round of the selection: the upper digits of the cut, and its rank among the keys
-// with these digits. 64 bits suffice for every type.
-struct Rank {
-  Count key, rank;
+  __device__ bool is_one_key() const { return first == last; }
+  // A histogram has the bins (key - first) >> shift.
+  __device__ unsigned shift() const {
+    const int bits = 64 - __clzll(static_cast<long long>(last - first));
+    return bits > int{kDigitBits} ? bits - kDigitBits : 0;
+  }
+  __device__ Bracket bin(unsigned number, Count rank_in_it) const {
+    const Count from = first + (Count{number} << shift()), to = from + ((Count{1} << shift()) - 1);
+    return {from, to < last ? to : last, rank_in_it};
+  }
+  template <class T>
+  __device__ Keys<T> keys() const {
+    return {static_cast<Key<T>>(first), static_cast<Key<T>>(last)};
+  }
 };
 
 struct State {
-  Count nonfinite;  // infinite or NaN entries
-  Count bound;      // key that candidates reach
-  Count strict;     // 1 if candidates must exceed it, because too many entries equal it; else 0
-  Count pooled;     // candidates, in the pool or not
-  Count ties;       // entries whose key is the bound
-  Rank rounds[8];
-
-  __device__ Count above() const { return strict ? pooled : pooled - ties; }
+  Count nonfinite;      // infinite or NaN entries
+  Count candidates;     // in the pools or not
+  Count above;          // candidates beyond the first bracket
+  Bracket brackets[7];  // of each histogram
+  Bracket cut;          // after the last one
 };
 
-struct Run {  // the candidates of a tile
-  Count offset;
-  std::uint32_t count;
+// What the host waits for.
+struct Outcome {
+  Count nonfinite;
+  bool is_complete;  // or else the histograms have been too few, and nothing is written
 };
 
-struct SelectedCounts {  // selected entries, and entries that tie for the last places
-  Count above, tied;
+// Selected entries, and entries that tie for the last places; of a span or of a block's spans.
+struct alignas(8) Tally {
+  unsigned above, tied;
+};
+
+// What the host decides from n and k.
+struct Plan {
+  unsigned span, pool;     // entries of a span, and the room for its candidates
+  unsigned groups, draws;  // of the sample, and the entries of each group
+  unsigned upper, lower;   // the ranks of the groups that give the bracket; 0 for none
+  Count least;             // no candidate has a lower key
 };
 
 // The arguments of all kernels; the pointers are to device memory.
-template <class T, class I>
+template <class T>
 struct Search {
   const T* gradient;
   T* residual;
-  std::size_t n, k, tiles, capacity;
+  std::size_t n, k;
+  Plan plan;
   State* state;
-  std::uint32_t* bins;         // kBins for each round
-  Run* runs;                   // by tile
-  SelectedCounts* won_before;  // by tile: in the earlier tiles of its block
-  SelectedCounts* won;         // by block
-  I* positions;                // the pool
+  Count* bins;  // kBins for each histogram
+  Key<T>* sample;
+  unsigned* candidates;     // by span
+  Tally *tallies, *totals;  // by span, and by kWarps spans
+  std::uint16_t* places;    // the pools
   T* values;
-  I* selected;  // the result
+  void* selected;  // the result
+  bool is_wide;    // whether its indices have 64 bits
   T* winning_values;
 
   // The vector after the first pass.
   __device__ const T* acc() const { return residual == nullptr ? gradient : residual; }
 
-  __device__ bool direct() const { return state->pooled < k || state->pooled > capacity; }
+  __device__ bool has_span(unsigned number) const { return std::size_t{number} * plan.span < n; }
+  __device__ Span span(unsigned number) const {
+    const std::size_t first = std::size_t{number} * plan.span;
+    return {first, static_cast<unsigned>(n - first < plan.span ? n - first : plan.span)};
+  }
 
   // The search of a Table may replace these.
-  static constexpr bool kDropsZeros = false;
+  static constexpr bool kDropsZeros = false, kScales = false;
   __device__ const Search& mine() const { return *this; }
   __device__ T scaled(T x, std::size_t /*position*/) const { return x; }  // what is compared
-  __device__ void take(Count to, I position, T x) const {
-    selected[to] = position;
+  __device__ void take(Count to, std::size_t position, T x) const {
+    if (is_wide) {
+      static_cast<std::uint64_t*>(selected)[to] = position;
+    } else {
+      static_cast<std::uint32_t*>(selected)[to] = static_cast<std::uint32_t>(position);
+    }
     winning_values[to] = x;
     if (residual != nullptr) residual[position] = T{};
   }
 };
 
-// ---- the bound ---------------------------------------------------------------------------------
-
-// The bin of the entry that is number `rank` from the top, and its rank in that bin. All threads of
-// a block must call it.
-__device__ inline Rank find_bin(const std::uint32_t* bins, Count rank) {
-  constexpr unsigned kEach = kBins / kThreads;
-  __shared__ Rank found;
-  // Thread 0 has the upper bins.
-  const unsigned last = kBins - 1 - threadIdx.x * kEach;
-  Count mine = 0;
-  for (unsigned i = 0; i < kEach; ++i) mine += bins[last - i];
-  Count total;
-  Count before = block_sum_below(mine, total);
-  if (before < rank && rank <= before + mine) {
-    unsigned bin = last;
-    while (before + bins[bin] < rank) before += bins[bin--];
-    found = {bin, rank - before};
-  }
-  __syncthreads();
-  const Rank result = found;
-  __syncthreads();
-  return result;
-}
-
-// Count a key in `bin`. One atomic counts all lanes with the bin of the first, for similar keys.
-__device__ inline void count_in_bin(std::uint32_t* bins, bool counts, unsigned bin) {
-  const unsigned active = __ballot_sync(kAllLanes, counts);
-  if (active == 0) return;
-  const int leader = __ffs(static_cast<int>(active)) - 1;
-  const unsigned common = __shfl_sync(kAllLanes, bin, leader);
-  const unsigned alike = __ballot_sync(kAllLanes, counts && bin == common);
-  if (static_cast<int>(lane_number()) == leader) {
-    atomicAdd(&bins[bin], static_cast<unsigned>(__popc(alike)));
-  } else if (counts && bin != common) {
-    atomicAdd(&bins[bin], 1u);
-  }
-}
-
+// The workspace of the searches of several rows, which share a plan.
 template <class T>
-__device__ unsigned digit_of(KeyOf<T> key, unsigned round) {
-  return static_cast<unsigned>(key >> (kDigitBits * (kRounds<T> - 1 - round))) & (kBins - 1);
+struct Room {
+  Plan plan;
+  PerRow<State> state;
+  PerRow<Count> bins;
+  PerRow<Key<T>> sample;
+  PerRow<unsigned> candidates;
+  PerRow<Tally> tallies, totals;
+  PerRow<std::uint16_t> places;
+  PerRow<T> values;
+
+  // It still lacks the arrays of the result.
+  PAROPT_HOST_DEVICE Search<T> search(unsigned row, const T* gradient, T* residual, std::size_t n,
+                                      std::size_t k) const {
+    return {gradient, residual, n, k, plan, state.of(row), bins.of(row), sample.of(row),
+            candidates.of(row), tallies.of(row), totals.of(row), places.of(row), values.of(row),
+            nullptr, false, nullptr};
+  }
+};
+
+// ---- histograms --------------------------------------------------------------------------------
+
+__device__ inline unsigned* shared_bins() {
+  __shared__ unsigned bins[kBins];
+  return bins;
 }
 
-// Whether the digits of a key above the digit of this round equal `upper`.
-template <class T>
-__device__ bool belongs(KeyOf<T> key, unsigned round, Count upper) {
-  const unsigned shift = kDigitBits * (kRounds<T> - round);
-  return round == 0 || static_cast<Count>(key) >> shift == upper;
+// All threads of a block must call it.
+__device__ inline unsigned* empty_bins() {
+  unsigned* const bins = shared_bins();
+  for (unsigned i = threadIdx.x; i < kBins; i += kThreads) bins[i] = 0;
+  __syncthreads();
+  return bins;
 }
 
-// The most sampled keys that may be candidates, if the one of this rank is the bound.
-PAROPT_HOST_DEVICE inline std::size_t with_ties(std::size_t rank) { return rank + rank / 2; }
+// Add the block's histogram to that of the grid. All its threads must call it.
+__device__ inline void add_bins(Count* to) {
+  const unsigned* const bins = shared_bins();
+  __syncthreads();
+  for (unsigned i = threadIdx.x; i < kBins; i += kThreads) {
+    if (bins[i] > 0) atomicAdd(&to[i], Count{bins[i]});
+  }
+}
 
-// Sample one entry at a hashed place in each of equally long strata. Neighbours would be cheaper to
-// read, but in a gradient they share a scale. The sampled key of rank `rank` becomes the bound.
-// Without a pool, no key reaches the bound. Runs in one thread block.
-template <class T, class I, class Table = Search<T, I>>
-__global__ void __launch_bounds__(kThreads) sample_kernel(Table table, std::size_t rank) {
-  const auto& search = table.mine();
-  if (search.capacity == 0 || search.n == 0) {
-    if (threadIdx.x == 0) search.state->bound = ~Count{0};
-    return;
+// A histogram, divided among the threads of a block, which all call each function.
+template <class U>
+struct Histogram {
+  static constexpr unsigned kEach = kBins / kThreads;
+  U counts[kEach], before, total;  // thread 0 has the upper bins
+
+  __device__ __forceinline__ explicit Histogram(const U* bins) {
+    U mine = 0;
+#pragma unroll
+    for (unsigned i = 0; i < kEach; ++i) mine += counts[i] = bins[top() - i];
+    before = block_sum_below(mine, total);
   }
-  __shared__ KeyOf<T> keys[kSample<T>];
-  __shared__ std::uint32_t bins[kBins];
-  const std::size_t size = kSample<T>, stratum = search.n / size;
-#pragma unroll 8
-  for (std::size_t i = threadIdx.x; i < size; i += kThreads) {
-    const std::uint64_t hash = (i + 1) * 0x9e3779b97f4a7c15;  // Fibonacci hashing
-    const std::size_t at = i * search.n / size + ((hash >> 32) * stratum >> 32);
-    const T x = search.gradient[at];
-    keys[i] =
-        key_of(search.scaled(search.residual == nullptr ? x : sum(search.residual[at], x), at));
-  }
-  Rank found = {0, rank};
-  for (unsigned round = 0; round < kRounds<T>; ++round) {
-    for (unsigned i = threadIdx.x; i < kBins; i += kThreads) bins[i] = 0;
-    __syncthreads();
-    for (std::size_t first = 0; first < size; first += kThreads) {
-      const std::size_t i = first + threadIdx.x;
-      const KeyOf<T> key = i < size ? keys[i] : 0;
-      count_in_bin(bins, i < size && belongs<T>(key, round, found.key), digit_of<T>(key, round));
+
+  static __device__ unsigned top() { return kBins - 1 - threadIdx.x * kEach; }
+
+  // The bin of the key that is number `rank` from the top, which must exist.
+  __device__ __forceinline__ Bracket narrowed(Bracket bracket, U rank) const {
+    __shared__ unsigned bin;
+    __shared__ U rank_in_it;
+    U passed = before;
+#pragma unroll
+    for (unsigned i = 0; i < kEach; ++i) {
+      if (passed < rank && rank <= passed + counts[i]) bin = top() - i, rank_in_it = rank - passed;
+      passed += counts[i];
     }
     __syncthreads();
-    const Rank bin = find_bin(bins, found.rank);
-    found = {found.key << kDigitBits | bin.key, bin.rank};
+    const Bracket result = bracket.bin(bin, rank_in_it);
+    __syncthreads();
+    return result;
   }
-  if (threadIdx.x > 0) return;
-  search.state->bound = found.key;
-  search.state->strict = rank - found.rank + bins[found.key % kBins] > with_ties(rank);
+};
+
+// ---- the bracket -------------------------------------------------------------------------------
+
+// A warp finds the largest key of a group of entries at random places. Neighbours would be cheaper
+// to read, but in a gradient they share a scale. It also clears what later kernels add to.
+template <class T, class Table>
+__global__ void __launch_bounds__(kThreads) sample_kernel(Table table) {
+  const auto& search = table.mine();
+  const Plan plan = search.plan;
+  for (unsigned i = grid_thread(); i < (kRounds<T> + 1) * kBins; i += grid_threads()) {
+    search.bins[i] = 0;
+  }
+  if (grid_thread() == 0) *search.state = {};
+  if (search.n == 0) return;
+  for (unsigned group = grid_thread() / kWarp; group < plan.groups;
+       group += grid_threads() / kWarp) {
+    constexpr unsigned kLoads = 4;
+    T x[kLoads] = {}, before[kLoads] = {};
+    std::size_t at[kLoads];
+#pragma unroll
+    for (unsigned j = 0; j < kLoads; ++j) {
+      const unsigned draw = j * kWarp + lane_number();
+      if (draw >= plan.draws) continue;
+      std::uint64_t hash = (group * plan.draws + draw + Count{1}) * 0x9e3779b97f4a7c15;
+      hash = (hash ^ hash >> 32) * 0xbf58476d1ce4e5b9;
+      at[j] = static_cast<std::size_t>(static_cast<double>(hash >> 12) * 0x1p-52 *
+                                       static_cast<double>(search.n));
+      x[j] = search.gradient[at[j]];
+      if (search.residual != nullptr) before[j] = search.residual[at[j]];
+    }
+    Key<T> largest = 0;
+#pragma unroll
+    for (unsigned j = 0; j < kLoads; ++j) {
+      if (j * kWarp + lane_number() >= plan.draws) continue;
+      const Key<T> key = key_of(search.scaled(sum(before[j], x[j]), at[j]));
+      largest = key > largest ? key : largest;
+    }
+    largest = warp_max(largest);
+    if (lane_number() == 0) search.sample[group] = largest;
+  }
+}
+
+// Two histograms of the sample give the first bracket. All threads of a block must call it.
+template <class T>
+__device__ __forceinline__ Bracket first_bracket(const Search<T>& search) {
+  constexpr unsigned kEach = kMaxGroups / kThreads;
+  const Plan& plan = search.plan;
+  if (plan.groups == 0) return {plan.least, FloatBits<T>::kMagnitude, 0};
+  Key<T> keys[kEach];
+#pragma unroll
+  for (unsigned i = 0; i < kEach; ++i) {
+    const unsigned group = i * kThreads + threadIdx.x;
+    keys[i] = group < plan.groups ? search.sample[group] : 0;
+  }
+  Bracket bracket = {0, FloatBits<T>::kMagnitude, 0};  // its rank: the groups above it
+#pragma unroll 1
+  for (unsigned round = 0; round < 2; ++round) {
+    unsigned* const bins = empty_bins();
+    const Keys<T> inside = bracket.keys<T>();
+    const unsigned shift = bracket.shift();
+#pragma unroll
+    for (unsigned i = 0; i < kEach; ++i) {
+      if (i * kThreads + threadIdx.x < plan.groups && inside.has(keys[i])) {
+        atomicAdd(&bins[(keys[i] - inside.first) >> shift], 1u);
+      }
+    }
+    __syncthreads();
+    const Histogram<unsigned> histogram(bins);
+    Bracket next = bracket;
+    if (plan.lower > 0) next.first = histogram.narrowed(bracket, plan.lower - bracket.rank).first;
+    if (plan.upper > 0) {
+      const Bracket bin = histogram.narrowed(bracket, plan.upper - bracket.rank);
+      next = {next.first, bin.last, plan.upper - bin.rank};
+    }
+    bracket = next;
+  }
+  // Zeros are never candidates, since they may be most entries. What is not finite always is one.
+  if (bracket.first > FloatBits<T>::kInfinity) bracket.first = FloatBits<T>::kInfinity;
+  if (bracket.first < plan.least) bracket.first = plan.least;
+  return {bracket.first, bracket.last < bracket.first ? bracket.first : bracket.last, 0};
 }
 
 // ---- the pass over the vector ------------------------------------------------------------------
 
-// The entries of a tile that one thread holds. A warp holds neighbouring entries: vector after
-// vector, and within a vector lane after lane.
-template <class T>
-struct Part {
-  Vector<T> vectors[kVectors];
+// Blocks on a multiprocessor. With more, registers would spill.
+template <class T, bool kAdds = false>
+constexpr unsigned kResident = sizeof(T) == 4 ? 4 - kAdds : 3 - kAdds;
 
-  static __device__ std::size_t first(std::size_t tile, unsigned vector) {
-    const unsigned row = warp_number() * kVectors + vector;
-    return tile * kTile<T> + (row * kWarp + lane_number()) * kPerVector<T>;
-  }
-
-  __device__ void load(const T* x, std::size_t tile, std::size_t n, bool aligned) {
-#pragma unroll
-    for (unsigned v = 0; v < kVectors; ++v) {
-      vectors[v] = load_vector(x, first(tile, v), n, aligned);
-    }
-  }
-
-  template <class S>
-  __device__ void scale(const S& search, std::size_t tile) {
-#pragma unroll
-    for (unsigned v = 0; v < kVectors; ++v) {
-#pragma unroll
-      for (unsigned j = 0; j < kPerVector<T>; ++j) {
-        const std::size_t at = first(tile, v) + j;
-        if (at < search.n) vectors[v].at[j] = search.scaled(vectors[v].at[j], at);
-      }
-    }
-  }
-};
-
-// acc = residual + gradient, also written to the residual.
-template <class T>
-__device__ void accumulate(Part<T>& part, T* residual, std::size_t tile, std::size_t n,
-                           bool aligned) {
-  Part<T> addend;
-  addend.load(residual, tile, n, aligned);
-#pragma unroll
-  for (unsigned v = 0; v < kVectors; ++v) {
-#pragma unroll
-    for (unsigned j = 0; j < kPerVector<T>; ++j) {
-      part.vectors[v].at[j] = sum(addend.vectors[v].at[j], part.vectors[v].at[j]);
-    }
-    store_vector(residual, Part<T>::first(tile, v), n, aligned, part.vectors[v]);
-  }
-}
-
-struct Tally {
-  unsigned hits = 0, ties = 0, nonfinite = 0;  // hits: of the warp; the others: of the lane
-};
-
-template <class T>
-__device__ bool reaches(T x, Count bound, std::size_t at, std::size_t n) {
-  return at < n && key_of(x) >= bound;
-}
-
-template <class T>
-__device__ Tally tally(const Part<T>& part, std::size_t tile, std::size_t n, Count bound,
-                       Count least) {
-  Tally result;
-#pragma unroll
-  for (unsigned v = 0; v < kVectors; ++v) {
-    const std::size_t first = Part<T>::first(tile, v);
-#pragma unroll
-    for (unsigned j = 0; j < kPerVector<T>; ++j) {
-      const T x = part.vectors[v].at[j];
-      const bool hit = reaches(x, least, first + j, n);
-      result.hits += static_cast<unsigned>(__popc(__ballot_sync(kAllLanes, hit)));
-      result.ties += first + j < n && key_of(x) == bound;
-      result.nonfinite += key_of(x) >= FloatBits<T>::kInfinity;  // beyond n there are zeros
-    }
-  }
-  return result;
-}
-
-// Write the candidates of a warp to the pool from `offset` on, in order.
-template <class T, class I>
-__device__ void move_to_pool(const Part<T>& part, std::size_t tile, std::size_t n, Count bound,
-                             Count offset, I* positions, T* values) {
-#pragma unroll
-  for (unsigned v = 0; v < kVectors; ++v) {
-    const std::size_t first = Part<T>::first(tile, v);
-    unsigned hits = 0, below = 0, all = 0;
-#pragma unroll
-    for (unsigned j = 0; j < kPerVector<T>; ++j) {
-      const bool hit = reaches(part.vectors[v].at[j], bound, first + j, n);
-      const unsigned ballot = __ballot_sync(kAllLanes, hit);
-      hits |= static_cast<unsigned>(hit) << j;
-      below += static_cast<unsigned>(__popc(ballot & lanes_below()));
-      all += static_cast<unsigned>(__popc(ballot));
-    }
-    Count to = offset + below;
-#pragma unroll
-    for (unsigned j = 0; j < kPerVector<T>; ++j) {
-      if ((hits >> j & 1) == 0) continue;
-      positions[to] = static_cast<I>(first + j);
-      values[to++] = part.vectors[v].at[j];
-    }
-    offset += all;
-  }
-}
-
-// Reserve room for the candidates of a tile and return where those of this warp go. `run` is the
-// same for all threads.
-__device__ inline Count reserve(unsigned hits, State* state, Run& run) {
-  __shared__ Run reserved;
-  unsigned total;
-  // The first lane adds the count of its warp.
-  const unsigned before = block_sum_below(lane_number() == 0 ? hits : 0u, total);
-  if (threadIdx.x == 0) reserved = {total > 0 ? atomicAdd(&state->pooled, Count{total}) : 0, total};
-  __syncthreads();
-  run = reserved;
-  return run.offset + __shfl_sync(kAllLanes, before, 0);
-}
-
-template <class T, class I, class Table = Search<T, I>>
-__global__ void __launch_bounds__(kThreads) collect_kernel(Table table) {
+template <class T, class Table, bool kAdds>
+__global__ void __launch_bounds__(kThreads, kResident<T, kAdds>) collect_kernel(Table table) {
   const auto& search = table.mine();
-  const Count bound = search.state->bound, least = bound + search.state->strict;
-  const bool aligned = vectors_fit(search.gradient) && vectors_fit(search.residual);
-  unsigned nonfinite = 0, ties = 0;
-  for (std::size_t tile = blockIdx.x; tile < search.tiles; tile += gridDim.x) {
-    Part<T> part;
-    part.load(search.gradient, tile, search.n, aligned);
-    if (search.residual != nullptr) accumulate(part, search.residual, tile, search.n, aligned);
-    part.scale(search, tile);
-    const Tally found = tally(part, tile, search.n, bound, least);
-    nonfinite += found.nonfinite;
-    ties += found.ties;
-    Run run;
-    const Count offset = reserve(found.hits, search.state, run);
-    if (threadIdx.x == 0) search.runs[tile] = run;
-    if (run.offset + run.count <= search.capacity && found.hits > 0) {
-      move_to_pool(part, tile, search.n, least, offset, search.positions, search.values);
-    }
+  const Bracket bracket = first_bracket<T>(search);
+  if (grid_thread() == 0) search.state->brackets[0] = bracket;
+  unsigned* const bins = empty_bins();
+  const Keys<T> inside = bracket.keys<T>();
+  const unsigned shift = bracket.shift(), pool = search.plan.pool;
+  unsigned nonfinite = 0, above = 0, candidates = 0;
+  for (unsigned number = grid_thread() / kWarp; search.has_span(number);
+       number += grid_threads() / kWarp) {
+    const std::size_t start = std::size_t{number} * pool;
+    const auto collect = [&](bool is_there, unsigned i, unsigned place, T x) {
+      if (!is_there) return;
+      const Key<T> key = key_of(x);
+      nonfinite += key >= FloatBits<T>::kInfinity;
+      above += key > inside.last;
+      if (key <= inside.last) atomicAdd(&bins[(key - inside.first) >> shift], 1u);
+      if (i >= pool) return;
+      search.places[start + i] = static_cast<std::uint16_t>(place);
+      search.values[start + i] = x;
+    };
+    const unsigned count =
+        read_span<kAdds>(search, search.span(number), keys_from<T>(inside.first), collect);
+    if (lane_number() == 0) search.candidates[number] = count, candidates += count;
   }
-  nonfinite = block_sum(nonfinite);
-  ties = block_sum(ties);
-  if (threadIdx.x == 0 && nonfinite > 0) atomicAdd(&search.state->nonfinite, Count{nonfinite});
-  if (threadIdx.x == 0 && ties > 0) atomicAdd(&search.state->ties, Count{ties});
+  add_bins(search.bins);
+  if (nonfinite > 0) atomicAdd(&search.state->nonfinite, Count{nonfinite});
+  const Count both = block_sum(Count{above} << 32 | candidates);
+  if (threadIdx.x > 0 || both == 0) return;
+  atomicAdd(&search.state->above, both >> 32);
+  atomicAdd(&search.state->candidates, both & 0xffffffff);
 }
 
 // ---- the cut -----------------------------------------------------------------------------------
 
-// Whether the cut is the bound, as with few distinct values. The search is then skipped.
-template <class T, class I>
-__device__ bool cut_is_bound(const Search<T, I>& search) {
-  const Count above = search.state->above();
-  return above < search.k && search.k <= above + search.state->ties;
-}
-
-// The result of the rounds before this one. Block 0 stores it for the next round.
-template <class T, class I>
-__device__ Rank rank_before(const Search<T, I>& search, unsigned round) {
-  if (round == 0) return {0, search.k};
-  const Rank before = round == 1 ? Rank{0, search.k} : search.state->rounds[round - 1];
-  const Rank bin = find_bin(search.bins + (round - 1) * kBins, before.rank);
-  const Rank rank = {before.key << kDigitBits | bin.key, bin.rank};
-  if (blockIdx.x == 0 && threadIdx.x == 0) search.state->rounds[round] = rank;
-  return rank;
-}
-
-// The key of the last selected entry, and how many entries of this key win.
-template <class T, class I>
-__device__ Rank find_threshold(const Search<T, I>& search) {
+// The bracket after so many histograms. All threads of a block must call it.
+template <class T>
+__device__ __forceinline__ Bracket bracket_after(const Search<T>& search, unsigned histograms) {
   const State& state = *search.state;
-  if (cut_is_bound(search)) return {state.bound, search.k - state.above()};
-  return rank_before(search, kRounds<T>);
+  Bracket bracket = state.brackets[histograms - 1];
+  const Count above = state.above, candidates = state.candidates;
+  const Histogram<Count> histogram(search.bins + (histograms - 1) * kBins);
+  if (histograms == 1) {
+    if (above >= search.k) return {bracket.last + 1, FloatBits<T>::kMagnitude, search.k};
+    if (candidates < search.k) return {0, bracket.first - 1, search.k - candidates};
+    bracket.rank = search.k - above;
+  }
+  return bracket.is_one_key() ? bracket : histogram.narrowed(bracket, bracket.rank);
 }
 
-// One round: count the remaining keys in bins by their next digit.
-template <class T, class I, class Table = Search<T, I>>
-__global__ void __launch_bounds__(kThreads) histogram_kernel(Table table, unsigned round) {
+// Visit the entries of a span that have one of the keys, and perhaps others; see read_span.
+template <bool kPlaces, class T, class S, class Visit>
+__device__ __forceinline__ void revisit(const S& search, unsigned number, Keys<T> keys,
+                                        Visit visit) {
+  const unsigned count = search.candidates[number];
+  if (count > search.plan.pool || keys.first < search.state->brackets[0].first) {
+    read_span<false>(search, search.span(number), keys, visit);
+  } else {
+    const std::size_t start = std::size_t{number} * search.plan.pool;
+    read_list(search.values + start, kPlaces ? search.places + start : nullptr, count, visit);
+  }
+}
+
+// Make one more histogram, unless the cut is known.
+template <class T, class Table>
+__global__ void __launch_bounds__(kThreads, kResident<T>)
+    narrow_kernel(Table table, unsigned histograms) {
   const auto& search = table.mine();
-  __shared__ std::uint32_t bins[kBins];
-  if (search.k == 0 || cut_is_bound(search)) return;
-  const Rank rank = rank_before(search, round);
-  for (unsigned i = threadIdx.x; i < kBins; i += kThreads) bins[i] = 0;
-  __syncthreads();
-  const bool direct = search.direct();
-  const std::size_t size = direct ? search.n : search.state->pooled;
-  for (std::size_t first = blockIdx.x * std::size_t{kThreads}; first < size;
-       first += grid_threads()) {
-    const std::size_t i = first + threadIdx.x;
-    KeyOf<T> key = 0;
-    if (i < size) key = key_of(direct ? search.scaled(search.acc()[i], i) : search.values[i]);
-    count_in_bin(bins, i < size && belongs<T>(key, round, rank.key), digit_of<T>(key, round));
+  if (search.k == 0) return;
+  const Bracket bracket = bracket_after<T>(search, histograms);
+  if (grid_thread() == 0) search.state->brackets[histograms] = bracket;
+  if (bracket.is_one_key()) return;
+  unsigned* const bins = empty_bins();
+  const Keys<T> inside = bracket.keys<T>();
+  const unsigned shift = bracket.shift();
+  for (unsigned number = grid_thread() / kWarp; search.has_span(number);
+       number += grid_threads() / kWarp) {
+    revisit<false>(search, number, inside, [&](bool is_there, unsigned, unsigned, T x) {
+      const Key<T> key = key_of(x);
+      if (is_there && inside.has(key)) atomicAdd(&bins[(key - inside.first) >> shift], 1u);
+    });
   }
-  __syncthreads();
-  for (unsigned i = threadIdx.x; i < kBins; i += kThreads) {
-    if (bins[i] > 0) atomicAdd(&search.bins[round * kBins + i], bins[i]);
-  }
+  add_bins(search.bins + histograms * kBins);
 }
 
 // ---- the selected entries ----------------------------------------------------------------------
 
-// The entries of a tile that may win.
-template <class T, class I>
-struct Entries {
-  const T* values;
-  const I* positions;  // null if they are all entries of the tile
-  std::size_t first, count;
-
-  __device__ Entries(const Search<T, I>& search, std::size_t tile) {
-    if (search.direct()) {
-      first = tile * kTile<T>;
-      count = search.n - first < kTile<T> ? search.n - first : kTile<T>;
-      values = search.acc() + first;
-      positions = nullptr;
-    } else {
-      first = 0;
-      count = search.runs[tile].count;
-      values = search.values + search.runs[tile].offset;
-      positions = search.positions + search.runs[tile].offset;
-    }
-  }
-
-  template <class S>
-  __device__ T value(const S& search, std::size_t i) const {
-    return positions == nullptr ? search.scaled(values[i], first + i) : values[i];
-  }
-
-  __device__ I position(std::size_t i) const {
-    return positions == nullptr ? static_cast<I>(first + i) : positions[i];
-  }
-};
-
-// A thread block works on neighbouring tiles, each of its warps on one tile at a time.
-__device__ inline std::size_t tiles_of_block(std::size_t tiles) {
-  return (tiles + gridDim.x - 1) / gridDim.x;
+template <class T, class S>
+__device__ __forceinline__ Tally tally_of(const S& search, unsigned number, Key<T> cut) {
+  unsigned both = 0;  // a span has fewer than 2^16 entries
+  revisit<false>(search, number, keys_from<T>(cut > 0 ? cut : 1),
+                 [&](bool is_there, unsigned, unsigned, T x) {
+                   const Key<T> key = key_of(x);
+                   if (is_there && key >= cut) both += key > cut ? 1 : 1u << 16;
+                 });
+  both = warp_sum(both);
+  const unsigned above = both & 0xffff;
+  return {above, cut > 0 ? both >> 16 : search.span(number).size - above};
 }
 
-template <class T, class I, class S>
-__device__ SelectedCounts count_selected(const S& search, const Entries<T, I>& entries, Count cut) {
-  unsigned above = 0, tied = 0;
-  for (std::size_t i = lane_number(); i < entries.count; i += kWarp) {
-    const Count key = key_of(entries.value(search, i));
-    above += key > cut;
-    tied += key == cut;
-  }
-  return {warp_sum(above), warp_sum(tied)};
-}
-
-template <class T, class I, class Table = Search<T, I>>
-__global__ void __launch_bounds__(kThreads) count_kernel(Table table) {
+// Without histograms, the first bracket is the cut, and all that tie with it win.
+template <class T, class Table>
+__global__ void __launch_bounds__(kThreads, kResident<T>)
+    count_kernel(Table table, unsigned histograms) {
   const auto& search = table.mine();
   if (search.k == 0) return;
-  __shared__ SelectedCounts of_warp[kWarps];
-  const Rank cut = find_threshold(search);
-  if (blockIdx.x == 0 && threadIdx.x == 0) search.state->rounds[kRounds<T>] = cut;
-  const std::size_t each = tiles_of_block(search.tiles), begin = blockIdx.x * each;
-  const std::size_t end = begin + each < search.tiles ? begin + each : search.tiles;
-  SelectedCounts before = {0, 0};
-  for (std::size_t first = begin; first < end; first += kWarps) {
-    const std::size_t tile = first + warp_number();
-    SelectedCounts mine = {0, 0};
-    if (tile < end) mine = count_selected(search, Entries<T, I>(search, tile), cut.key);
-    if (lane_number() == 0) of_warp[warp_number()] = mine;
-    __syncthreads();
-    SelectedCounts start = before;
-    for (unsigned warp = 0; warp < kWarps; ++warp) {
-      if (warp < warp_number()) {
-        start = {start.above + of_warp[warp].above, start.tied + of_warp[warp].tied};
-      }
-      before = {before.above + of_warp[warp].above, before.tied + of_warp[warp].tied};
-    }
-    if (lane_number() == 0 && tile < end) search.won_before[tile] = start;
-    __syncthreads();
-  }
-  if (threadIdx.x == 0) search.won[blockIdx.x] = before;
-}
-
-// Write the selected entries of a tile, with `before` in the tiles before it. Ties win while places
-// are left.
-template <class T, class I, class S>
-__device__ void write_selected(const S& search, const Entries<T, I>& entries, SelectedCounts before,
-                               Rank cut) {
-  for (std::size_t first = 0; first < entries.count; first += kWarp) {
-    const std::size_t i = first + lane_number();
-    const bool there = i < entries.count;
-    const T x = there ? entries.value(search, i) : T{};
-    const Count key = key_of(x);
-    const unsigned above = __ballot_sync(kAllLanes, there && key > cut.key);
-    const unsigned tied = __ballot_sync(kAllLanes, there && key == cut.key);
-    const Count ties = before.tied + static_cast<unsigned>(__popc(tied & lanes_below()));
-    const bool wins = there && (key > cut.key || (key == cut.key && ties < cut.rank));
-    if (wins) {
-      const Count to = before.above + static_cast<unsigned>(__popc(above & lanes_below())) +
-                       (ties < cut.rank ? ties : cut.rank);
-      search.take(to, entries.position(i), x);
-    }
-    before.above += static_cast<unsigned>(__popc(above));
-    before.tied += static_cast<unsigned>(__popc(tied));
+  const Bracket cut = histograms > 0 ? bracket_after<T>(search, histograms)
+                                     : Bracket{search.plan.least, search.plan.least, search.k};
+  if (grid_thread() == 0) search.state->cut = cut;
+  if (!cut.is_one_key()) return;
+  for (unsigned block = blockIdx.x; search.has_span(block * kWarps); block += gridDim.x) {
+    const unsigned number = block * kWarps + warp_number();
+    Tally own = {0, 0};
+    if (search.has_span(number)) own = tally_of<T>(search, number, static_cast<Key<T>>(cut.first));
+    if (lane_number() == 0) search.tallies[number] = own;
+    const Count both = block_sum(lane_number() == 0 ? Count{own.tied} << 32 | own.above : 0);
+    if (threadIdx.x > 0) continue;
+    search.totals[block] = {static_cast<unsigned>(both), static_cast<unsigned>(both >> 32)};
   }
 }
 
-// Four blocks per multiprocessor leave 64 registers per thread; with five some would spill.
-template <class T, class I, class Table = Search<T, I>>
-__global__ void __launch_bounds__(kThreads, 4) write_kernel(Table table) {
+// Write the selected entries of a span from `to` on; of those that tie, the first `ties`.
+template <class T, class S>
+__device__ __forceinline__ void write_span(const S& search, unsigned number, Key<T> cut, Count to,
+                                           unsigned ties) {
+  const std::size_t first = search.span(number).first;
+  unsigned tied = 0;
+  const auto write = [&](bool is_there, unsigned, unsigned place, T x) {
+    const Key<T> key = key_of(x);
+    bool wins = is_there && key > cut;
+    if (ties > 0) {
+      const unsigned alike = __ballot_sync(kAllLanes, is_there && key == cut);
+      wins |= is_there && key == cut && tied + __popc(alike & lanes_below()) < ties;
+      tied += __popc(alike);
+    }
+    const unsigned winners = __ballot_sync(kAllLanes, wins);
+    if (wins) search.take(to + __popc(winners & lanes_below()), first + place, x);
+    to += __popc(winners);
+  };
+  revisit<true>(search, number, keys_from<T>(ties > 0 ? cut : cut + 1), write);
+}
+
+// `outcome` may be null, or in pinned memory.
+template <class T, class Table>
+__global__ void __launch_bounds__(kThreads, kResident<T>)
+    write_kernel(Table table, Outcome* outcome) {
   const auto& search = table.mine();
-  if (search.k == 0) return;
-  SelectedCounts before = {0, 0};
-  for (unsigned block = threadIdx.x; block < blockIdx.x; block += kThreads) {
-    before = {before.above + search.won[block].above, before.tied + search.won[block].tied};
+  const Bracket cut = search.state->cut;
+  if (grid_thread() == 0 && outcome) *outcome = {search.state->nonfinite, cut.is_one_key()};
+  if (search.k == 0 || !cut.is_one_key()) return;
+  const Count places = search.kDropsZeros && cut.first == 0 ? 0 : cut.rank;  // for ties
+  Count above = 0, tied = 0;  // in the spans before those of the block
+  for (unsigned block = blockIdx.x, counted = 0; search.has_span(block * kWarps);
+       counted = block, block += gridDim.x) {
+    const unsigned number = block * kWarps + warp_number();
+    const Tally own = search.tallies[number];
+    Tally near = {0, 0};
+    if (lane_number() < warp_number()) near = search.tallies[block * kWarps + lane_number()];
+    Count both = 0;
+    for (unsigned i = counted + threadIdx.x; i < block; i += kThreads) {
+      both += Count{search.totals[i].tied} << 32 | search.totals[i].above;
+    }
+    both = block_sum(both);
+    above += both & 0xffffffff, tied += both >> 32;
+    const Count ties_before = tied + warp_sum(near.tied);
+    const Count taken = ties_before < places ? ties_before : places;
+    const auto ties = static_cast<unsigned>(places - taken < own.tied ? places - taken : own.tied);
+    const Count to = above + warp_sum(near.above) + taken;
+    if (own.above + ties > 0) write_span<T>(search, number, cut.keys<T>().first, to, ties);
   }
-  before = {block_sum(before.above), block_sum(before.tied)};
-  Rank cut = search.state->rounds[kRounds<T>];
-  if (search.kDropsZeros && cut.key == 0) cut.rank = 0;
-  const std::size_t each = tiles_of_block(search.tiles), begin = blockIdx.x * each;
-  const std::size_t end = begin + each < search.tiles ? begin + each : search.tiles;
-  for (std::size_t tile = begin + warp_number(); tile < end; tile += kWarps) {
-    const SelectedCounts inside = search.won_before[tile];
-    const SelectedCounts start = {before.above + inside.above, before.tied + inside.tied};
-    write_selected(search, Entries<T, I>(search, tile), start, cut);
-  }
 }
-
-// ---- the size of the pool ----------------------------------------------------------------------
-
-#ifndef __CUDACC_RTC__
-template <class T>
-bool pools(std::size_t n, std::size_t k) {
-  return n >= 4 * kSample<T> && static_cast<double>(k) < kMaxShare * static_cast<double>(n);
-}
-
-// The rank in the sample of a key that almost certainly k entries reach.
-template <class T>
-std::size_t sample_rank(std::size_t n, std::size_t k) {
-  const double expected = static_cast<double>(k) / static_cast<double>(n) * kSample<T>;
-  return static_cast<std::size_t>(expected + 4.5 * std::sqrt(expected) + 4);
-}
-
-// Room for all entries that reach that key, with five standard deviations to spare. At a low
-// density they are many times k.
-template <class T>
-std::size_t pool_size(std::size_t n, std::size_t k) {
-  const auto rank = static_cast<double>(with_ties(sample_rank<T>(n, k)));
-  return static_cast<std::size_t>(rank + 5 * std::sqrt(rank)) * ceil_div(n, kSample<T>);
-}
-
-#endif
 
 }  // namespace paropt::cuda::topk_kernels

@@ -46,10 +46,18 @@ struct Scales {
   __device__ std::uint16_t* codes() const { return reinterpret_cast<std::uint16_t*>(start + 8); }
   __device__ double* only_unit() const { return reinterpret_cast<double*>(start); }  // without them
 
+  // The first block of the kScaleBlock entries around a position, and then that of the next ones.
+  __device__ const std::size_t* blocks_near(std::size_t position) const {
+    return blocks.borders + blocks.count + 1 + position / kScaleBlock;
+  }
+  __device__ bool is_uniform(std::size_t position) const {
+    return blocks_near(position)[1] - blocks_near(position)[0] == 1;
+  }
+
   // There is a search only where an array ends.
   template <class T>
   __device__ T at(std::size_t position) const {
-    const std::size_t* near = blocks.borders + blocks.count + 1 + position / kScaleBlock;
+    const std::size_t* near = blocks_near(position);
     return scale_of<T>(codes()[last_up_to(blocks.borders, near[0], near[1], position)]);
   }
 

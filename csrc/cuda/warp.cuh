@@ -25,6 +25,19 @@ __device__ __forceinline__ std::size_t grid_threads() {
   return static_cast<std::size_t>(gridDim.x) * kThreads;
 }
 
+// Let a warp begin to fetch bytes into the cache.
+__device__ __forceinline__ void prefetch([[maybe_unused]] const void* first,
+                                         [[maybe_unused]] unsigned bytes) {
+#ifdef __CUDA_ARCH__
+  constexpr unsigned kSector = 32;
+#pragma unroll
+  for (unsigned at = 0; at < bytes; at += kWarp * kSector) {
+    const unsigned own = at + lane_number() * kSector;
+    if (own < bytes) asm volatile("prefetch.global.L2 [%0];" ::"l"(static_cast<const char*>(first) + own));
+  }
+#endif
+}
+
 // The sum over this lane and those below.
 template <class T>
 __device__ __forceinline__ T warp_sum_up_to(T x) {
@@ -40,6 +53,21 @@ __device__ __forceinline__ T warp_sum(T x) {
   for (unsigned by = kWarp / 2; by > 0; by /= 2) x += __shfl_xor_sync(kAllLanes, x, by);
   return x;
 }
+
+template <class T>
+__device__ __forceinline__ T warp_max(T x) {
+  for (unsigned by = kWarp / 2; by > 0; by /= 2) {
+    const T other = __shfl_xor_sync(kAllLanes, x, by);
+    x = other > x ? other : x;
+  }
+  return x;
+}
+
+#if defined(__CUDA_ARCH__) && __CUDA_ARCH__ >= 800  // one instruction in place of ten
+__device__ __forceinline__ unsigned warp_sum(unsigned x) { return __reduce_add_sync(kAllLanes, x); }
+__device__ __forceinline__ int warp_sum(int x) { return __reduce_add_sync(kAllLanes, x); }
+__device__ __forceinline__ unsigned warp_max(unsigned x) { return __reduce_max_sync(kAllLanes, x); }
+#endif
 
 // The sum over the threads of the block below this one; `total` is that of all. All threads must
 // call it; it synchronises them as __syncthreads does.

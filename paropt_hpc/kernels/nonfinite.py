@@ -44,6 +44,12 @@ def magnitudes(vector: Array, places: Array) -> Array:
     return np.nan_to_num(abs(values), posinf=0).reshape(places.shape)
 
 
+def flag_on_gpu(vector: Array, flag: int, limit: float = math.inf, stride: int = 1) -> None:
+    """Enqueue a kernel that sets an int64 in pinned memory to 1 if an entry counts as infinite."""
+    v = device.view(vector)
+    device.required().flag_large(v.dtype.char, v.pointer, v.size, stride, limit, flag, v.stream)
+
+
 class ResultCheck:
     """Finds out whether results are finite in the dtypes of the arrays that get them.
 
@@ -74,18 +80,15 @@ class ResultCheck:
         self._bound, self._safe = bound, min(2.0**127, *(x for _, x in self._limits)) / 2
         self.found = (device.pinned if self._is_on_gpu else np.empty)(1, np.int64)
         self.found[0] = 0
+        self._flag = self.found.ctypes.data if self._is_on_gpu else 0
         self._lowest = min(limit for _, limit in self._limits)
         self._unconfirmed: Array = None
-        if self._is_on_gpu:
-            n = sum(count for count, _ in self._limits)
-            self._room = xp.empty(
-                device.required().topk_workspace(dtype.char, n > 2**32, n, 0), "u1"
-            )
 
     def look(self, target: Array) -> None:
         """Check the result of the last step."""
         if self._is_on_gpu:
-            self._enqueue(device.view(target))
+            self.found[0] = 0
+            flag_on_gpu(target, self._flag, self._lowest, self._stride)
             self._unconfirmed = target if self._lowest < math.inf else None
         elif self._bound is None or self._bound() >= self._safe:
             self.found[0] = worst_entry(target, self._limits, self._stride)
@@ -93,14 +96,8 @@ class ResultCheck:
     def confirm(self) -> None:
         """Judge as the host does what a GPU has found, once it has ended the step.
 
-        One launch counts by the lowest limit, which the entries of a wider array may exceed.
+        One launch goes by the lowest limit, which the entries of a wider array may exceed.
         """
         target, self._unconfirmed = self._unconfirmed, None
         if target is not None and self.found[0]:
             self.found[0] = worst_entry(target, self._limits, self._stride)
-
-    def _enqueue(self, v: device.View) -> None:
-        cuda, kind, room = device.required(), v.dtype.char, self._room.data.ptr
-        limit = int(np.array(self._lowest, v.dtype).view(f"u{v.dtype.itemsize}"))
-        cuda.begin_count_at_least(kind, v.pointer, 0, v.size, limit, room, v.stream)
-        cuda.begin_copy(self.found.ctypes.data, room + cuda.TOPK_FOUND_AT, 8, v.stream)

@@ -98,13 +98,13 @@ void run_topk(std::size_t n, std::size_t k) {
   float* residual = upload(std::vector<float>(n, 0));
   auto* indices = allocate<std::uint32_t>(k);
   float* values = allocate<float>(k);
-  auto* workspace = allocate<char>(cuda::topk_workspace<float, std::uint32_t>(n, k));
-  cuda::topk(gradient, residual, n, k, indices, values, workspace, nullptr);
-  cuda::count_at_least<float, std::uint32_t>(gradient, residual, n, 0x40400000, workspace, nullptr);
-  const std::size_t found = cuda::reach_found(workspace, nullptr);
+  auto* workspace = allocate<char>(cuda::topk_workspace<float>(n, k));
+  cuda::topk(gradient, residual, n, k, {indices, false}, values, workspace, nullptr);
+  cuda::count_at_least(gradient, residual, n, 0x40400000, workspace, nullptr);
+  const std::size_t found = cuda::reached(workspace, nullptr).k;
   auto* more = allocate<std::uint32_t>(found);
-  cuda::take_at_least(residual, residual, n, 0x40400000, found, more, allocate<float>(found),
-                      workspace, nullptr);
+  cuda::take_at_least(residual, residual, n, 0x40400000, found, {more, false},
+                      allocate<float>(found), workspace, nullptr);
 }
 
 void run_codec(std::size_t n, std::size_t k, Codec codec) {

@@ -15,8 +15,8 @@ from paropt_hpc.errors import DivergenceError, on_every_rank
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.array_list import Vector, is_list, read_range
 from paropt_hpc.kernels.arrays import Array, to_host
-from paropt_hpc.kernels.memory import FLOATS, memory_of
-from paropt_hpc.kernels.nonfinite import FINITE, worst_entry
+from paropt_hpc.kernels.memory import FLOATS
+from paropt_hpc.kernels.nonfinite import FINITE, flag_on_gpu, worst_entry
 
 PAUSE = 20  # steps between two looks. A loop may undo a NaN itself, so one must be there in both.
 _MAX_METRICS = 16  # an array of at most so many entries may hold a loss or a count
@@ -36,7 +36,7 @@ def without_metrics(ranges: Sequence[range]) -> list[range]:
 class Finiteness:
     """Checks vectors without copying them from a GPU."""
 
-    _counts: Array | None = None
+    _flag: Array | None = None
 
     def holds_for(self, vector: Vector) -> bool:
         """Return whether all entries are finite."""
@@ -44,12 +44,13 @@ class Finiteness:
             return worst_entry(vector) == FINITE
         if device.gpu_of(vector) is None or vector.dtype not in FLOATS:
             return bool(np.isfinite(to_host(vector)).all())
-        if self._counts is None:
-            self._counts = device.DeviceArray(2, np.int64, device.gpu_of(vector))
-        # With a share of 0 this kernel only counts.
-        count = memory_of(vector).kernels().gossip_publish
-        count(vector, vector, 0.0, 0, self._counts.view("u1")[:0], None, 0.0, self._counts)
-        return not device.as_host(self._counts)[0]
+        view = device.view(vector)
+        if self._flag is None:
+            self._flag = device.pinned(1, np.int64, view)
+        self._flag[0] = 0
+        flag_on_gpu(view, self._flag.ctypes.data)
+        device.synchronize(view)
+        return not self._flag[0]
 
 
 class _Count(NamedTuple):

@@ -104,7 +104,7 @@ def topk(gradient: Any, residual: Any, k: int, indices: Any, values: Any, hint: 
     i, v = view(indices), view(values)
     with device.ordered(g, r, i, v) as stream:
         char, wide = g.dtype.char, _wide(i)
-        workspace = device.workspace(cuda.topk_workspace(char, wide, g.size, k), g, stream)
+        workspace = device.workspace(cuda.topk_workspace(char, g.size, k), g, stream)
         args = (g.pointer, r.pointer, g.size, k, i.pointer, v.pointer)
         return int(cuda.topk(char, wide, *args, workspace, stream))
 
@@ -115,7 +115,7 @@ def reach(gradient: Any, residual: Any, key: int) -> tuple[Any, Any, int]:
     stream, char = device.stream_of(g, r), g.dtype.char
     acc = g if residual is None else r
     wide = g.size > 2**32
-    workspace = device.workspace(cuda.topk_workspace(char, wide, g.size, 0), g, stream)
+    workspace = device.workspace(cuda.topk_workspace(char, g.size, 0), g, stream)
     k, nonfinite = cuda.count_at_least(char, g.pointer, r.pointer, g.size, key, workspace, stream)
     indices = device.empty(k, np.uint64 if wide else np.uint32, gradient)
     values = device.empty(k, g.dtype, gradient)

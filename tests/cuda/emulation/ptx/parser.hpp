@@ -185,6 +185,7 @@ class Parser {
   void expand(Words words, std::string_view text) {
     const std::string name = words[0], verb = name.substr(0, name.find('.'));
     if (verb == "membar" || verb == "fence") return;  // every access is seen at once
+    if (verb == "prefetch") return;
     if (verb == "call") return call(words);
     if (verb == "brx") return branch_by_table(words[1], tables_.at(words[2]));
     if (verb == "mov" && words.size() > 3)

@@ -1,0 +1,232 @@
+// How the kernels of Top-k read a vector: a warp takes a span of it, and waits for no other warp.
+//
+// Few entries matter, so testing the others must cost little. A warp tests a tile in registers,
+// lists the entries that pass in shared memory, and then visits those with all its lanes.
+#pragma once
+
+#include "cuda/cuda_common.cuh"
+
+namespace paropt::cuda::topk_kernels {
+
+constexpr unsigned kVectors = 4;  // of a lane, in a tile
+
+template <class T>
+constexpr unsigned kPerVector = Vector<T>::kCount;
+template <class T>
+constexpr unsigned kTile = kWarp * kVectors * kPerVector<T>;
+
+// Keys as wide as a register.
+template <class T>
+using Key = std::conditional_t<sizeof(T) == 8, Count, unsigned>;
+
+// Keys from `first` to `last`.
+template <class T>
+struct Keys {
+  Key<T> first, last;
+
+  __device__ bool has(Key<T> key) const { return key - first <= last - first; }
+};
+
+template <class T>
+__device__ Keys<T> keys_from(Count first) {
+  return {static_cast<Key<T>>(first), FloatBits<T>::kMagnitude};
+}
+
+// Entries [first, first + size) of a vector. A place counts from `first`.
+struct Span {
+  std::size_t first;
+  unsigned size;
+};
+
+// The bits of a NaN decide its rank. A GPU would drop them, so this follows x86 and ml_dtypes.
+template <class T>
+__device__ __forceinline__ T sum_as_on_host(T a, T b) {
+  using Bits = FloatBits<T>;
+  constexpr KeyOf<T> kQuiet = Bits::kInfinity | Bits::kInfinity >> 1, kSign = Bits::kMagnitude + 1;
+  T result = sum(a, b);
+  if (key_of(result) <= Bits::kInfinity) return result;
+  const T nan = key_of(a) > Bits::kInfinity ? a : b;
+  KeyOf<T> bits = kSign;
+  if (key_of(nan) > Bits::kInfinity) memcpy(&bits, &nan, sizeof bits);
+  bits = (std::is_same_v<T, BFloat16> ? bits & kSign : bits) | kQuiet;
+  memcpy(&result, &bits, sizeof bits);
+  return result;
+}
+
+// The entries of a tile that a lane holds. The tile has vector after vector, and within a vector
+// lane after lane.
+template <class T>
+struct Part {
+  Vector<T> vectors[kVectors];
+
+  static __device__ unsigned place(unsigned vector) {
+    return (vector * kWarp + lane_number()) * kPerVector<T>;
+  }
+
+  // Entries from `size` on are zero.
+  __device__ __forceinline__ void load(const T* tile, unsigned size) {
+    if (size >= kTile<T> && vectors_fit(tile)) {
+#pragma unroll
+      for (unsigned v = 0; v < kVectors; ++v) vectors[v] = load_once(tile + place(v));
+    } else {
+#pragma unroll
+      for (unsigned v = 0; v < kVectors; ++v) vectors[v] = load_vector(tile, place(v), size, false);
+    }
+  }
+
+  // Add the residual, and write the sum there too.
+  __device__ __forceinline__ void accumulate(const Part& before, T* residual, unsigned size) {
+#pragma unroll
+    for (unsigned v = 0; v < kVectors; ++v) {
+#pragma unroll
+      for (unsigned j = 0; j < kPerVector<T>; ++j) {
+        vectors[v].at[j] = sum_as_on_host(before.vectors[v].at[j], vectors[v].at[j]);
+      }
+      store_vector(residual, place(v), size, vectors_fit(residual), vectors[v]);
+    }
+  }
+
+  // A byte for each vector, with a bit for each entry that has one of the keys.
+  __device__ __forceinline__ unsigned test(Keys<T> keys) const {
+    unsigned hits = 0;
+#pragma unroll
+    for (unsigned v = 0; v < kVectors; ++v) {
+#pragma unroll
+      for (unsigned j = 0; j < kPerVector<T>; ++j) {
+        if (keys.has(key_of(vectors[v].at[j]))) hits |= 1u << (8 * v + j);
+      }
+    }
+    return hits;
+  }
+};
+
+// The shared memory of a warp: a tile, and the places of its entries that have passed the test.
+template <class T>
+struct Stage {
+  Vector<T> vectors[kVectors * kWarp];
+  std::uint16_t places[kTile<T>];
+
+  static __device__ Stage& mine() {
+    __shared__ Stage stages[kWarps];
+    return stages[warp_number()];
+  }
+
+  __device__ T& operator[](unsigned place) { return reinterpret_cast<T*>(vectors)[place]; }
+
+  __device__ __forceinline__ void put(const Part<T>& part) {
+#pragma unroll
+    for (unsigned v = 0; v < kVectors; ++v) vectors[v * kWarp + lane_number()] = part.vectors[v];
+  }
+
+  // List the places below `size` from the lanes' results of Part::test; return their number.
+  __device__ __forceinline__ unsigned list(unsigned tested, unsigned size) {
+    constexpr unsigned kEach = kVectors * kPerVector<T>, kLanes = kWarp / kVectors;
+    const unsigned first = lane_number() * kEach;
+    unsigned hits = 0;  // of kEach neighbouring entries
+#pragma unroll
+    for (unsigned v = 0; v < kVectors; ++v) {
+      const unsigned other = __shfl_sync(kAllLanes, tested, lane_number() % kLanes * kVectors + v);
+      hits |= (other >> lane_number() / kLanes * 8 & 255) << v * kPerVector<T>;
+    }
+    if (first + kEach > size) hits &= first < size ? (1u << (size - first)) - 1 : 0;
+    const unsigned end = warp_sum_up_to<unsigned>(__popc(hits));
+    for (unsigned to = end; hits != 0;) {
+      const unsigned bit = 31 - __clz(static_cast<int>(hits));
+      places[--to] = static_cast<std::uint16_t>(first + bit);
+      hits ^= 1u << bit;
+    }
+    __syncwarp();
+    return __shfl_sync(kAllLanes, end, kWarp - 1);
+  }
+};
+
+// Multiply a tile by its factor; with a factor of 0, scale each entry on its own.
+template <class T, class S>
+__device__ __forceinline__ void scale(Part<T>& part, const S& search, T factor, std::size_t first,
+                                      unsigned size) {
+  if (factor != 0) {
+#pragma unroll
+    for (unsigned v = 0; v < kVectors; ++v) {
+#pragma unroll
+      for (unsigned j = 0; j < kPerVector<T>; ++j) part.vectors[v].at[j] *= factor;
+    }
+    return;
+  }
+  Stage<T>& stage = Stage<T>::mine();
+  stage.put(part);
+  __syncwarp();
+#pragma unroll 1
+  for (unsigned i = lane_number(); i < size && i < kTile<T>; i += kWarp) {
+    stage[i] = search.scaled(stage[i], first + i);
+  }
+  __syncwarp();
+#pragma unroll
+  for (unsigned v = 0; v < kVectors; ++v) part.vectors[v] = stage.vectors[v * kWarp + lane_number()];
+}
+
+// Read a span, and call visit(is_there, number, place, x) in all lanes for up to 32 entries at a
+// time: those with one of the keys, numbered in order. Returns how many these are. With kAdds, the
+// gradient is added to the residual on the way.
+template <bool kAdds, class T, class S, class Visit>
+__device__ __forceinline__ unsigned read_span(const S& search, Span span, Keys<T> keys,
+                                              Visit visit) {
+  const T* const x = (kAdds ? search.gradient : search.acc()) + span.first;
+  Stage<T>& stage = Stage<T>::mine();
+  Part<T> part;
+  [[maybe_unused]] Part<T> before;
+  [[maybe_unused]] T factor;
+  const auto fetch = [&](unsigned at) {
+    part.load(x + at, span.size - at);
+    if constexpr (kAdds) before.load(search.residual + span.first + at, span.size - at);
+    if constexpr (S::kScales && !kAdds) factor = search.factor(span.first + at);
+  };
+  fetch(0);
+  unsigned found = 0;
+#pragma unroll 1
+  for (unsigned at = 0; at < span.size; at += kTile<T>) {
+    const unsigned left = span.size - at;
+    if constexpr (kAdds) part.accumulate(before, search.residual + span.first + at, left);
+    if constexpr (S::kScales && !kAdds) {
+      if (search.scales.exist()) scale(part, search, factor, span.first + at, left);
+    }
+    const unsigned tested = part.test(keys);
+    const bool has_hits = __any_sync(kAllLanes, tested != 0);
+    if (has_hits) stage.put(part);
+    if (left > kTile<T>) fetch(at + kTile<T>);  // under way during the visits
+    if (!has_hits) continue;
+    const unsigned count = stage.list(tested, left);
+#pragma unroll 1
+    for (unsigned first = 0; first < count; first += kWarp) {
+      const unsigned i = first + lane_number(), place = i < count ? stage.places[i] : 0;
+      visit(i < count, found + i, at + place, stage[place]);
+    }
+    found += count;
+    __syncwarp();
+  }
+  return found;
+}
+
+// The same for entries that have been listed. Without `places`, all get the place 0.
+template <class T, class Visit>
+__device__ __forceinline__ void read_list(const T* values, const std::uint16_t* places,
+                                          unsigned count, Visit visit) {
+  constexpr unsigned kLoads = sizeof(T) == 8 ? 4 : 8;  // in flight per lane
+#pragma unroll 1
+  for (unsigned first = 0; first < count; first += kLoads * kWarp) {
+    T x[kLoads] = {};
+    unsigned at[kLoads] = {};
+#pragma unroll
+    for (unsigned j = 0; j < kLoads; ++j) {
+      const unsigned i = first + j * kWarp + lane_number();
+      if (i < count) x[j] = values[i];
+      if (i < count && places != nullptr) at[j] = places[i];
+    }
+#pragma unroll
+    for (unsigned j = 0; j < kLoads; ++j) {
+      const unsigned i = first + j * kWarp + lane_number();
+      if (first + j * kWarp < count) visit(i < count, i, at[j], x[j]);
+    }
+  }
+}
+
+}  // namespace paropt::cuda::topk_kernels
