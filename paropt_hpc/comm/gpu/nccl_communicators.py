@@ -59,8 +59,12 @@ class Peers:
 
 
 def gpu_name(number: int) -> tuple[str, str]:
-    """Return what tells a GPU from all others: its host and its UUID."""
-    return platform.node(), device.required().device_info(number)[-1]
+    """Return what tells a GPU from all others for NCCL: its host and its UUID.
+
+    NCCL_HOSTID replaces the name of the host; see ``getHostHash`` in NCCL's ``src/misc/utils.cc``.
+    """
+    host = os.environ.get("NCCL_HOSTID", platform.node())
+    return host, device.required().device_info(number)[-1]
 
 
 def join_all(transport: Transport, number: int, asker: str, remedy: str) -> Peers:
@@ -77,7 +81,8 @@ def join_all(transport: Transport, number: int, asker: str, remedy: str) -> Peer
                     f"{asker} needs a GPU for every rank, but ranks {first[gpu]} and {rank} share "
                     f"one on {gpu[0]}; select a GPU on each rank before it creates arrays, as by "
                     "cupy.cuda.Device(MPI.COMM_WORLD.Split_type(MPI.COMM_TYPE_SHARED).rank).use(), "
-                    f"and start as many ranks as GPUs, or {remedy}"
+                    "and start as many ranks as GPUs; for a trial on a shared GPU, give each rank "
+                    f"another NCCL_HOSTID, or {remedy}"
                 )
             )
     nccl = device.nccl()

@@ -103,6 +103,8 @@ def _agree(transport: Transport, number: int) -> Route:
         connected.reduces = nccl[0] == "allreduce"
         connected.allow_node_communicator()
         return connected
+    if nccl[0] and transport.rank == 0:
+        _log_emulated_link()
     route = _on_mpi(transport, aware=all(aware))
     if route.is_staged and len(set(gpus)) > 1:
         _mention_nccl(transport)
@@ -119,6 +121,14 @@ def _mention_nccl(transport: Transport) -> None:
 
     if MPI.COMM_WORLD.rank == 0 and not (os.environ.get(VARIABLE) or transport.options.link):
         _log_once()
+
+
+@cache
+def _log_emulated_link() -> None:
+    logging.getLogger(__name__).warning(
+        "paropt: PAROPT_NCCL has no effect on an emulated link, where the GPUs exchange their data "
+        "through pinned buffers on the host; unset PAROPT_LINK to use NCCL"
+    )
 
 
 @cache
