@@ -17,6 +17,7 @@
 #include <vector>
 
 #include "base/common.hpp"
+#include "cuda/capture.hpp"
 #include "cuda/delta.cuh"
 #include "cuda/device.hpp"
 #include "cuda/few_bits.cuh"
@@ -56,6 +57,8 @@ class OnDevice {
   py::gil_scoped_release release_;
   CurrentDevice device_;
 };
+
+void refuse_capture(Address stream) { paropt::refuse_capture(at<void>(stream)); }
 
 Address allocate(std::size_t bytes, int device) {
   const CurrentDevice on(device);
@@ -309,6 +312,7 @@ std::size_t topk(char type, bool wide, Address gradient, Address residual, std::
                  std::size_t k, Address indices, Address values, Address workspace,
                  Address stream) {
   const OnDevice device(workspace);
+  if (kWaits) refuse_capture(stream);
   const auto s = at<CUstream_st>(stream);
   with_float(type, [=](auto* t) {
     with_index(wide, [=](auto* i) {
@@ -326,6 +330,7 @@ std::pair<std::size_t, std::size_t> count_at_least(char type, Address gradient, 
                                                    std::size_t n, std::uint64_t key,
                                                    Address workspace, Address stream) {
   const OnDevice device(workspace);
+  if (kWaits) refuse_capture(stream);
   const auto s = at<CUstream_st>(stream);
   with_float(type, [=](auto* t) {
     using T = Pointee<decltype(t)>;
@@ -401,6 +406,7 @@ template <bool kWaits>
 void scatter_add(char type, bool wide, Address dense, std::size_t n, Address indices,
                  Address values, std::size_t k, double scale, Address workspace, Address stream) {
   const OnDevice device(workspace);
+  if (kWaits) refuse_capture(stream);
   const auto s = at<CUstream_st>(stream);
   with_value(type, [=](auto* t) {
     with_index(wide, [=](auto* i) {
@@ -431,6 +437,7 @@ std::size_t codec_workspace(std::uint64_t n, std::size_t k, int codec) {
 std::uint64_t rice_bytes(bool wide, Address indices, std::size_t k, std::uint64_t n,
                          Address workspace, Address stream) {
   const OnDevice device(workspace);
+  refuse_capture(stream);
   const auto s = at<CUstream_st>(stream);
   with_index(wide, [=](auto* i) {
     using I = Pointee<decltype(i)>;
@@ -444,6 +451,7 @@ std::uint64_t encode_indices(bool wide, Address indices, std::size_t k, std::uin
                              Address out, Address workspace, Address stream) {
   const paropt::Codec c = codec_of(codec);
   const OnDevice device(workspace);
+  if (kWaits) refuse_capture(stream);
   const auto s = at<CUstream_st>(stream);
   with_index(wide, [=](auto* i) {
     using I = Pointee<decltype(i)>;
@@ -457,6 +465,7 @@ void decode_indices(bool wide, Address data, std::size_t size, std::uint64_t n, 
                     int codec, Address out, Address workspace, Address stream) {
   const paropt::Codec c = codec_of(codec);
   const OnDevice device(workspace);
+  refuse_capture(stream);
   const auto s = at<CUstream_st>(stream);
   with_index(wide, [=](auto* i) {
     using I = Pointee<decltype(i)>;
@@ -470,6 +479,7 @@ void validate_indices(Address data, std::size_t size, std::uint64_t n, std::size
                       Address workspace, Address stream) {
   const paropt::Codec c = codec_of(codec);
   const OnDevice device(workspace);
+  refuse_capture(stream);
   const auto s = at<CUstream_st>(stream);
   paropt::cuda::validate_indices(at<const std::uint8_t>(data), size, n, k, c, at<void>(workspace),
                                  s);
@@ -481,6 +491,7 @@ std::pair<std::size_t, std::size_t> quantize(Address values, Address residual, s
                                              Address workspace, Address stream) {
   const paropt::ValueType t = value_type_of(type);
   const OnDevice device(workspace);
+  refuse_capture(stream);
   const auto s = at<CUstream_st>(stream);
   paropt::cuda::quantize(t, at<const float>(values), at<float>(residual), count, seed,
                          at<std::uint8_t>(out), at<void>(workspace), s);
@@ -579,12 +590,17 @@ std::tuple<std::string, int, int, std::size_t, std::string> device_info(int devi
   return {info.name, info.major, info.minor, info.bytes, info.uuid};
 }
 
-// Pinned host memory, as a Python buffer of bytes that is freed with its last user.
+// Pinned host memory, as a Python buffer of bytes that is freed with its last user. Allocating and
+// freeing may wait for the GPU, and that for a callback which needs the GIL.
 class PinnedMemory {
  public:
-  explicit PinnedMemory(std::size_t bytes)
-      : bytes_(bytes), memory_(paropt::allocate_pinned(bytes > 0 ? bytes : 1)) {}
+  explicit PinnedMemory(std::size_t bytes) : bytes_(bytes) {
+    const py::gil_scoped_release release;
+    device_ = paropt::current_device();
+    memory_ = paropt::allocate_pinned(bytes > 0 ? bytes : 1);
+  }
   ~PinnedMemory() {
+    const py::gil_scoped_release release;
     try {
       const CurrentDevice on(device_);
       paropt::deallocate_pinned(memory_);
@@ -599,17 +615,19 @@ class PinnedMemory {
   }
 
  private:
-  int device_ = paropt::current_device();  // whose context owns the memory
+  int device_;  // whose context owns the memory
   std::size_t bytes_;
   void* memory_;
 };
 
-void translate_format_error(std::exception_ptr pointer) {
+void translate_error(std::exception_ptr pointer) {
   try {
     std::rethrow_exception(pointer);
   } catch (const paropt::FormatError& error) {
     const py::object type = py::module_::import("paropt_hpc.errors").attr("MessageError");
     py::set_error(type, error.what());
+  } catch (const paropt::CaptureError& error) {
+    py::set_error(py::module_::import("paropt_hpc.errors").attr("ConfigError"), error.what());
   }
 }
 
@@ -617,7 +635,7 @@ void translate_format_error(std::exception_ptr pointer) {
 
 PYBIND11_MODULE(_cuda, m, py::mod_gil_not_used()) {
   m.doc() = "CUDA kernels; importable without a GPU, where device_count() is 0.";
-  py::register_local_exception_translator(&translate_format_error);
+  py::register_local_exception_translator(&translate_error);
   const auto unlocked = py::call_guard<py::gil_scoped_release>();
   m.def("device_count", &paropt::device_count, unlocked,
         "Number of CUDA devices, 0 without a GPU or driver.");
@@ -653,6 +671,8 @@ PYBIND11_MODULE(_cuda, m, py::mod_gil_not_used()) {
   m.def(
       "synchronize", [](Address stream) { paropt::synchronize(at<void>(stream)); }, unlocked,
       py::arg("stream"));
+  m.def("refuse_capture", &refuse_capture, unlocked, py::arg("stream"),
+        "Raise ConfigError if a CUDA graph is capturing a stream of the current device.");
   m.def(
       "order",
       [](Address waiting, Address other) { paropt::order(at<void>(waiting), at<void>(other)); },

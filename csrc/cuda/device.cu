@@ -4,7 +4,9 @@
 
 #include <cstring>
 #include <mutex>
+#include <utility>
 
+#include "capture.hpp"
 #include "cuda_common.cuh"
 #include "device.hpp"
 
@@ -44,7 +46,21 @@ void require_context() {
   if (thread_lacks_context()) set_device(0);
 }
 
+// While it exists, this thread may allocate, free and ask for events although a stream is being
+// captured. By default such a call ruins the capture, even if Python's collector has made it.
+class BesideCaptures {
+ public:
+  BesideCaptures() { cudaThreadExchangeStreamCaptureMode(&mode_); }
+  ~BesideCaptures() { cudaThreadExchangeStreamCaptureMode(&mode_); }
+  BesideCaptures(const BesideCaptures&) = delete;
+  BesideCaptures& operator=(const BesideCaptures&) = delete;
+
+ private:
+  cudaStreamCaptureMode mode_ = cudaStreamCaptureModeRelaxed;
+};
+
 // Pinned slots for short copies to one device, used in turn. They last as long as the process.
+// A graph must not have such a copy: its replay would read what later calls have put in the slot.
 class Uploads {
  public:
   static constexpr std::size_t kSlots = 128, kSlotBytes = 8192;
@@ -54,11 +70,11 @@ class Uploads {
     if (memory_ == nullptr) memory_ = static_cast<char*>(allocate_pinned(kSlots * kSlotBytes));
     char* const slot = memory_ + next_ * kSlotBytes;
     cudaEvent_t& copied = events_[next_];
-    if (copied == nullptr) {
-      CUDA_CHECK(cudaEventCreateWithFlags(&copied, cudaEventDisableTiming));
-    } else if (cudaEventQuery(copied) != cudaSuccess) {
-      CUDA_CHECK(cudaEventSynchronize(copied));
+    if (copied != nullptr && !await(copied)) {
+      CUDA_CHECK(cudaDeviceSynchronize());  // nothing else tells that the slot has been read
+      cudaEventDestroy(std::exchange(copied, nullptr));
     }
+    if (copied == nullptr) CUDA_CHECK(cudaEventCreateWithFlags(&copied, cudaEventDisableTiming));
     std::memcpy(slot, from, bytes);
     CUDA_CHECK(cudaMemcpyAsync(to, slot, bytes, cudaMemcpyHostToDevice, stream));
     CUDA_CHECK(cudaEventRecord(copied, stream));
@@ -66,6 +82,12 @@ class Uploads {
   }
 
  private:
+  // Return false if the event has failed.
+  static bool await(cudaEvent_t event) {
+    const BesideCaptures beside;
+    return cudaEventQuery(event) == cudaSuccess || cudaEventSynchronize(event) == cudaSuccess;
+  }
+
   std::mutex mutex_;
   char* memory_ = nullptr;
   cudaEvent_t events_[kSlots] = {};
@@ -131,7 +153,20 @@ int device_of(const void* memory) {
   return attributes.device;
 }
 
+void refuse_capture(void* stream) {
+  require_context();
+  cudaStreamCaptureStatus capture = cudaStreamCaptureStatusNone;
+  const cudaError_t status = cudaStreamIsCapturing(static_cast<cudaStream_t>(stream), &capture);
+  // With this error, the default stream would wait for another one that is being captured.
+  if (status != cudaErrorStreamCaptureImplicit) CUDA_CHECK(status);
+  if (status == cudaSuccess && capture == cudaStreamCaptureStatusNone) return;
+  throw CaptureError(
+      "this call needs the host, so it must be outside a CUDA graph, but its stream is being "
+      "captured; end the capture before it, and call it after each replay");
+}
+
 void* allocate(std::size_t bytes) {
+  const BesideCaptures beside;
   void* memory = nullptr;
   CUDA_CHECK(cudaMalloc(&memory, bytes));
   return memory;
@@ -139,17 +174,22 @@ void* allocate(std::size_t bytes) {
 
 void deallocate(void* memory) {
   const CurrentDevice on(device_of(memory));
+  const BesideCaptures beside;
   CUDA_CHECK(cudaFree(memory));
 }
 
 void* allocate_pinned(std::size_t bytes) {
   require_context();
+  const BesideCaptures beside;
   void* memory = nullptr;
   CUDA_CHECK(cudaHostAlloc(&memory, bytes, cudaHostAllocPortable));
   return memory;
 }
 
-void deallocate_pinned(void* memory) { CUDA_CHECK(cudaFreeHost(memory)); }
+void deallocate_pinned(void* memory) {
+  const BesideCaptures beside;
+  CUDA_CHECK(cudaFreeHost(memory));
+}
 
 void* create_stream(int device) {
   const CurrentDevice on(device);
@@ -164,7 +204,7 @@ void destroy_stream(void* stream) {
 }
 
 void synchronize(void* stream) {
-  require_context();
+  refuse_capture(stream);
   CUDA_CHECK(cudaStreamSynchronize(static_cast<cudaStream_t>(stream)));
 }
 
@@ -187,6 +227,7 @@ void begin_copy(void* to, const void* from, std::size_t bytes, void* stream) {
 }
 
 void begin_upload(void* to, const void* from, std::size_t bytes, void* stream) {
+  refuse_capture(stream);
   static auto* const of_device = new Uploads[device_count()];
   Uploads& uploads = of_device[current_device()];
   for (std::size_t at = 0; at < bytes; at += Uploads::kSlotBytes) {
@@ -196,6 +237,7 @@ void begin_upload(void* to, const void* from, std::size_t bytes, void* stream) {
 }
 
 void copy(void* to, const void* from, std::size_t bytes, void* stream) {
+  refuse_capture(stream);
   begin_copy(to, from, bytes, stream);
   synchronize(stream);
 }

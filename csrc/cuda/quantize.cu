@@ -1,5 +1,6 @@
 // The launchers of quantize_kernels.cuh for one vector, and the decoders.
 
+#include "capture.hpp"
 #include "cuda/quantize_kernels.cuh"
 #include "quantize.cuh"
 
@@ -150,6 +151,7 @@ void validate_values(ValueType type, const std::uint8_t* data, std::size_t count
   const std::size_t bits = count * code_bits(type), spare = (8 - bits % 8) % 8;
   if (spare == 0) return;
   const std::uint8_t* codes = Values{type, data, count}.codes();
+  refuse_capture(stream);
   const std::uint8_t last = fetch(codes + bits / 8, stream);
   if (last >> (8 - spare) != 0) throw FormatError("spare bits after the values must be zero");
 }

@@ -12,7 +12,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator
 from importlib import import_module
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
 import ml_dtypes
@@ -55,6 +55,16 @@ __all__ = [
 _BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 _LIBRARIES = ("numpy", "cupy", "numba", "torch")
 _LEGACY_STREAM = 1  # CuPy's handle of the default stream
+NEEDS_MEMORY = "pass a plain array, such as the to_local() of a DTensor"
+
+
+class _Handle(int):
+    """A handle that ``is`` tells from an equal one."""
+
+
+# The default stream, for arrays of JAX. JAX orders nothing behind our kernels, and may reuse the
+# memory as soon as we return. So the host waits for kernels on such an array.
+_AWAITED_STREAM = _Handle(_LEGACY_STREAM)
 
 
 @functools.cache
@@ -209,6 +219,15 @@ def is_tensor(array: Any) -> bool:
     return isinstance(array, getattr(sys.modules.get("torch"), "Tensor", ()))
 
 
+def lacks_memory(tensor: Any) -> bool:
+    """Return whether a tensor has entries but no address, as a DTensor and other wrappers have."""
+    try:
+        start = tensor.data_ptr() - tensor.storage_offset() * tensor.element_size()
+    except RuntimeError:  # it has not even a storage
+        start = 0
+    return not start and tensor.numel() > 0
+
+
 def _detached(array: Any) -> Any:
     """Return an array of the same memory: PyTorch exports no tensor that requires a gradient."""
     return array.detach() if getattr(array, "requires_grad", False) else array
@@ -245,13 +264,23 @@ def _from_interface(array: Any) -> tuple[int | None, tuple[Any, ...]]:
     strides = interface.get("strides")
     packed = strides is None or tuple(strides) == _packed(shape, dtype.itemsize)
     pointer, read_only = interface["data"]
+    if 0 not in shape and (not pointer or (is_tensor(array) and lacks_memory(array))):
+        raise TypeError(
+            f"an array on a GPU must have memory of its own, got a {type(array).__name__} of "
+            f"shape {shape} without an address; {NEEDS_MEMORY}"
+        )
     stream = interface.get("stream")
-    if stream is None and is_tensor(array):  # PyTorch's interface has no stream
+    if stream is not None:
+        stream = int(stream)
+    elif is_tensor(array):  # PyTorch's interface has no stream
         stream = sys.modules["torch"].cuda.current_stream(array.device).cuda_stream
+    elif hasattr(array, "block_until_ready"):  # nor has JAX's, which does not wait either
+        array.block_until_ready()
+        stream = _AWAITED_STREAM
     number = _named_number(array, pointer)
     if number is not None and library_of(array) == "cupy":  # its interface has the current GPU's
         stream = sys.modules["cupy"].cuda.get_current_stream(number).ptr or _LEGACY_STREAM
-    return number, (int(pointer or 0), shape, dtype, packed, not read_only, int(stream or 0))
+    return number, (int(pointer or 0), shape, dtype, packed, not read_only, stream or 0)
 
 
 def _named_number(array: Any, pointer: int | None) -> int | None:
@@ -312,6 +341,13 @@ def synchronize(near: View) -> None:
     """Wait for the stream of an array, on its GPU: all default streams have the same handle."""
     with selected(near):
         required().synchronize(near.stream)
+
+
+def refuse_capture(near: View) -> None:
+    """Raise ConfigError if a CUDA graph is capturing the stream of an array; it cannot wait."""
+    if (module := cuda_module()) is not None and near.pointer:
+        with selected(near):
+            module.refuse_capture(near.stream)
 
 
 def order(near: View, waiting: int, other: int) -> None:
@@ -377,7 +413,7 @@ class DeviceArray:
             "data": (self._pointer, False),
             "version": 3,
             "strides": None,
-            "stream": self._stream or None,
+            "stream": int(self._stream) or _LEGACY_STREAM,  # None would say that no work is pending
         }
 
     @property
@@ -448,6 +484,16 @@ def vector(array: Any, stream: int | None = None) -> DeviceArray:
     return shared
 
 
+def as_array_of(xp: Any, array: Any) -> Any:
+    """Return ``xp.asarray(array)``, but let only the GPU wait for a vector on the stream 0."""
+    if not isinstance(array, DeviceArray) or array.stream:
+        return xp.asarray(array)
+    interface = array.__cuda_array_interface__ | {"stream": None}
+    shared = xp.asarray(SimpleNamespace(__cuda_array_interface__=interface, owner=array))
+    order(lent := view(shared), lent.stream, 0)
+    return shared
+
+
 def divide(array: Any, number: float) -> None:
     """Divide an array on a GPU in place, and wait."""
     array = _detached(array)
@@ -458,7 +504,7 @@ def divide(array: Any, number: float) -> None:
         elif hasattr(type(array), "__itruediv__"):
             array /= number
         else:
-            array = cupy().asarray(array)
+            array = as_array_of(cupy(), array)
             array /= number
         synchronize(view(array))
 
@@ -652,7 +698,7 @@ def ordered(*views: View) -> Iterator[int]:
         with selected(max(views, key=_has_entries)):
             yield stream_of(*used)
     finally:
-        if len({v.stream or _LEGACY_STREAM for v in used}) > 1:
+        if len({v.stream or _LEGACY_STREAM for v in used}) > 1 or _is_awaited(views):
             synchronize(used[0])
 
 
@@ -667,6 +713,12 @@ def joined(*views: View) -> Iterator[int]:
         yield first.stream
         for other in others:
             order(first, other, first.stream)
+        if _is_awaited(views):
+            synchronize(first)
+
+
+def _is_awaited(views: tuple[View, ...]) -> bool:
+    return any(v.stream is _AWAITED_STREAM and v.pointer for v in views)
 
 
 def _has_entries(near: View) -> bool:

@@ -18,6 +18,11 @@ def current_stream(device: torch.device) -> Any:
     return module and module.current_stream(device)
 
 
+def is_capturing(device: torch.device) -> bool:
+    """Return whether a CUDA graph is recording the work of a device, which then must not wait."""
+    return device.type == "cuda" and torch.cuda.is_current_stream_capturing()
+
+
 def on_autograd_thread(device: torch.device, function: Callable[[], int]) -> int:
     """Call a function on the thread that runs the backward passes of a device."""
     if streams_of(device) is None:

@@ -161,6 +161,9 @@ class Cuda:
         for move in queue:
             ctypes.memmove(*move)
 
+    def refuse_capture(self, stream):
+        """There are no graphs."""
+
     def begin_copy(self, to, address, nbytes, stream):
         self.queues[stream].append((to, address, nbytes))
 

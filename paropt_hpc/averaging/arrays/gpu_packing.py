@@ -226,7 +226,9 @@ class DevicePacking(Packing):
         if not (targets := sources if out is given else self._find(results, writable=True)):
             return self._pack_on_host(given, out)
         cuda, stream = device.required(), targets.streams[0]
+        cuda.refuse_capture(stream)
         for other in {*sources.streams, *targets.streams} - {stream}:
+            cuda.refuse_capture(other)
             cuda.order(stream, other)
         if self._keeps_dtypes and not copy:
             return sources, targets, lambda: cuda.synchronize(stream) or results
@@ -340,7 +342,7 @@ class DevicePacking(Packing):
                     (x.shape, x.dtype, x.is_cuda and x.is_contiguous(), x.get_device())
                     for x in arrays
                 ]
-                return [x.data_ptr() for x in arrays] if found == self._expected_tensors else []
+                return _addresses(arrays) if found == self._expected_tensors else []
         return []
 
     @cached_property
@@ -370,13 +372,20 @@ class DevicePacking(Packing):
         return working
 
     def _as_cupy(self, vector: DeviceArray) -> Array:
-        return self.xp.asarray(device.vector(vector, 0))  # CuPy would wait for a named stream
+        return device.as_array_of(self.xp, device.vector(vector, 0))
 
     def _take_back(self, working: Array, vector: DeviceArray) -> None:
         if isinstance(working, np.ndarray):
             device.put(working, vector)
         elif working is not vector:
             device.order(lent := device.view(working), vector.stream, lent.stream)
+
+
+def _addresses(tensors: list[Any]) -> list[int]:
+    """Return none if a tensor has lost its memory, as FSDP's parameters do between steps."""
+    pointers = [x.data_ptr() for x in tensors]
+    may_lack = 0 in pointers or any(map(sys.modules["torch"].Tensor.storage_offset, tensors))
+    return [] if may_lack and any(map(device.lacks_memory, tensors)) else pointers
 
 
 def placed(

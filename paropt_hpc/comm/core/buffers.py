@@ -65,6 +65,7 @@ def numbers_on_gpu(
         raise ValueError(f"{name} must be contiguous, got a strided array; pass a copy and keep it")
     if writable and not view.writable:
         raise ValueError(f"{name} must be writable, got a read-only array; pass a copy and keep it")
+    device.refuse_capture(view)
     return view
 
 
@@ -140,8 +141,10 @@ def host_array(given: Any, name: str) -> NDArray[Any]:
         if hasattr(given, "__dlpack__"):
             return np.from_dlpack(given)
     except (BufferError, RuntimeError, TypeError) as error:
+        is_wrapper = device.is_tensor(given) and given.is_cpu and device.lacks_memory(given)
+        remedy = f"; {device.NEEDS_MEMORY}" if is_wrapper else ""
         raise TypeError(
-            f"{name} must be a numpy.ndarray or in the host's memory: {error}"
+            f"{name} must be a numpy.ndarray or in the host's memory: {error}{remedy}"
         ) from None
     with suppress(TypeError):
         return np.asarray(memoryview(given))

@@ -199,6 +199,7 @@ def allgather_bytes(
     `download_if_staged`. `volume` are the bytes to count, if not all are sent between nodes.
     """
     began, own = transport.begin(), bytes_of(payload)
+    device.refuse_capture(device.view(own))
     with transport.collective("allgather_bytes"):
         messages = connect(transport, own).allgather("allgather_bytes", own, lengths, on_host)
     if volume is None:
@@ -217,6 +218,7 @@ def _checked_bytes(array: Any, name: str) -> device.DeviceArray:
     view = device.view(array)
     if view.size > 1 and not view.contiguous:
         raise ValueError(f"{name} must be contiguous, got a strided array; pass a copy and keep it")
+    device.refuse_capture(view)
     return bytes_of(array)
 
 

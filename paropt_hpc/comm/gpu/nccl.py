@@ -213,6 +213,7 @@ class Nccl(routes.Route):
         try:
             self._check_gpu(near.number)
             with device.on(self._number):
+                self._cuda.refuse_capture(near.stream)
                 yield
                 if self._deadline is not None:
                     self.wait(near)

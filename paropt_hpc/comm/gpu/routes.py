@@ -65,7 +65,8 @@ class Route(ABC):
         )
         if not (sends or receives):
             return Message(self.transport)
-        with device.selected(device.view((sends or receives)[0][1])):
+        with device.selected(near := device.view((sends or receives)[0][1])):
+            device.required().refuse_capture(near.stream)
             return self._post(tag, sends, receives)
 
     @abstractmethod

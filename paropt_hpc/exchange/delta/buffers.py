@@ -62,7 +62,7 @@ def allocate_on_all_ranks(
     block = _block_on_all(comm, total, _LEFT_FREE * _SHARES * share_bytes, device.gpu_of(near))
     if block is None:
         return None
-    memory = namespace(near).asarray(device.vector(block, 0))
+    memory = device.as_array_of(namespace(near), device.vector(block, 0))
     memory.fill(0)
     places = zip(sizes.items(), starts, lengths, strict=True)
     vectors = {name: memory[at : at + n].view(dtype) for (name, (_, dtype)), at, n in places}

@@ -28,6 +28,7 @@ from paropt_hpc.exchange.delta.correlation import CorrelationMonitor
 from paropt_hpc.exchange.reducer import Entries, Sending, Shapes, Step
 from paropt_hpc.kernels.array_list import Vector, on_vector
 from paropt_hpc.kernels.arrays import Array, namespace
+from paropt_hpc.kernels.device import as_array_of
 
 _REFERENCES_SUFFICE_BELOW = 0.3  # the ratio of an unsigned or extreme array
 _STEADY_BELOW = 0.015  # that of an array which noisy ones have outvoted
@@ -114,7 +115,7 @@ class ExactArraysStep:
 
     def _average(self, part: ExactArrays, step: Step, vector: Array) -> None:
         xp = namespace(self._near)
-        entries = xp.asarray(vector)
+        entries = as_array_of(xp, vector)
         places = [self._places[array] for array in part.arrays]
         mean = self._comm.allreduce(xp.concatenate([entries[at] for at in places]), "mean")
         self._means = []
@@ -128,4 +129,4 @@ class ExactArraysStep:
     def write_means(self, vector: Vector) -> None:
         """Write the exact means of the last step."""
         for at, mean in self._means:
-            namespace(self._near).asarray(vector)[at] = mean
+            as_array_of(namespace(self._near), vector)[at] = mean

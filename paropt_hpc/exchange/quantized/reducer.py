@@ -197,7 +197,7 @@ class QuantizedReducer(Reducer):
         needs_host = self._share.needs_host or (self._node is not None and self._xp is np)
         source = vector = arrays.to_host(gradient) if needs_host else gradient
         if self._node is not None and not needs_host:
-            source = vector = self._xp.asarray(gradient)  # for the operators that Numba lacks
+            source = vector = device.as_array_of(self._xp, gradient)  # Numba lacks the operators
         if source.dtype.itemsize > 4:  # a residual is added after the rounding to float32
             needs_float32 |= self._unsent_steps > 0 or not _is_plain_float64(source)
         if needs_float32 and source.dtype != np.float32:

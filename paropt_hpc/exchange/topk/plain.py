@@ -17,6 +17,7 @@ from paropt_hpc.exchange.topk.sparse_exchange import Sparse
 from paropt_hpc.exchange.transient_state import ARRAY_SCALES
 from paropt_hpc.kernels.array_list import Vector, on_vector
 from paropt_hpc.kernels.arrays import Array, namespace
+from paropt_hpc.kernels.device import as_array_of
 
 _PERIOD = 32  # steps, at most, from one sample to the next
 _MIN_CHANGE = 3  # of an exponent; arrays of similar sizes keep the selection by magnitude alone
@@ -78,7 +79,7 @@ class ArrayScales:
         for array, exponent in enumerate(exponents):
             if exponent:
                 at = self._sampler.range_of(array)
-                entries = namespace(self._sampler.places).asarray(vector)
+                entries = as_array_of(namespace(self._sampler.places), vector)
                 entries[max(at.start - first, 0) : max(at.stop - first, 0)] *= 2.0**exponent
 
     def state_dict(self) -> State:

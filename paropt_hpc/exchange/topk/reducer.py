@@ -39,6 +39,7 @@ from paropt_hpc.exchange.topk.sender import (
 from paropt_hpc.kernels import arrays, topk
 from paropt_hpc.kernels.array_list import Vector, copy_vector, is_list, on_vector
 from paropt_hpc.kernels.backend import implementation
+from paropt_hpc.kernels.device import as_array_of
 from paropt_hpc.kernels.memory import FLOATS, memory_of
 from paropt_hpc.kernels.message import max_bytes
 
@@ -294,7 +295,7 @@ class TopKReducer(TopKBase):
             self._check("gradient", target, self._n, writable=True)
             if not self._plan:
                 xp = arrays.namespace(sender.residual)
-                self._reference_step(xp.asarray(own), xp.asarray(target), span)
+                self._reference_step(as_array_of(xp, own), as_array_of(xp, target), span)
                 return
             done = self._counted_step(arguments)
         sender.nonfinite = done[0]
@@ -314,7 +315,7 @@ class TopKReducer(TopKBase):
         comm, xp = self.comm, arrays.namespace(self.sender.residual)
         self._check("gradient", source, self._n, writable=False)
         self._check("gradient", target, self._n, writable=True)
-        own, target = xp.asarray(source), xp.asarray(target)
+        own, target = as_array_of(xp, source), as_array_of(xp, target)
         layout = f"{len(self._members)} groups of {len(self._sent)} senders"
         call = f"Top-k with bits of {self._n} {target.dtype.name} in {layout}"
         with MessageStep.of(comm, call, target) as step:

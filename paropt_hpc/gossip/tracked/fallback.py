@@ -65,7 +65,7 @@ class Fallback:
                 mean.average_into(host, host)
         else:
             device.synchronize(device.view(target))
-            lent = self._cupy.asarray(device.vector(target, 0))
+            lent = device.as_array_of(self._cupy, device.vector(target, 0))
             mean.average_into(lent, lent)
             device.synchronize(device.view(lent))
             if mean.awaits_gpu and mean.correct_last_step(lent):

@@ -28,7 +28,7 @@ from paropt_hpc.torch.compression.streams import Job, Lane
 from paropt_hpc.torch.compression.whitening import MuonMatrices
 from paropt_hpc.torch.optimizers import parameters_of
 from paropt_hpc.torch.private_api import copy_each, removed_loss_scale
-from paropt_hpc.torch.streams import on_autograd_thread
+from paropt_hpc.torch.streams import is_capturing, on_autograd_thread
 
 _PARAMETERS, _ENTRIES = 8, 256  # several, since some may be unused or have few nonzero entries
 
@@ -218,6 +218,11 @@ class ChunkReducer:
 
     def begin_step(self) -> None:
         """Prepare a backward pass, before the first of its chunks; collective."""
+        if (self.bits != WHOLE or self.zero_monitor) and is_capturing(self.device):
+            raise ConfigError(
+                "compress_gradients needs the host in every backward pass, but a CUDA graph is "
+                "capturing this one; run it eagerly, or capture a DDP without compression"
+            )
         if self.resume is not None:
             resume, self.resume = self.resume, None
             resume()

@@ -13,6 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.kernels.device import lacks_memory
 from paropt_hpc.torch import private_api
 from paropt_hpc.torch.optimizers import parameters_of
 from paropt_hpc.torch.periodic_sync.checks.finiteness import Finiteness
@@ -169,6 +170,11 @@ def _check_trained(model: nn.Module, params: list[Tensor]) -> None:
             raise ConfigError(
                 "trained parameters must be float32, bfloat16, float16 or float64, got "
                 f"{param.dtype}; convert or freeze them"
+            )
+        if lacks_memory(own := local(param)):
+            raise ConfigError(
+                f"trained parameters must have memory of their own, got a {type(own).__name__} "
+                "without an address; train plain tensors or the DTensors of fully_shard"
             )
 
 

@@ -34,6 +34,7 @@ from paropt_hpc.torch.periodic_sync.state.layout import Layout, record_of
 from paropt_hpc.torch.periodic_sync.state.record import Records
 from paropt_hpc.torch.periodic_sync.state.validation import StateValidator
 from paropt_hpc.torch.periodic_sync.step_hooks import StepHooks
+from paropt_hpc.torch.periodic_sync.tensor_consistency import is_capturing
 
 
 class PeriodicSync:
@@ -208,7 +209,14 @@ class PeriodicSync:
         ------
         DivergenceError
             On every rank, within a round after a parameter of any has become NaN or infinite.
+        ConfigError
+            Inside the capture of a CUDA graph. Call it after each replay instead.
         """
+        if is_capturing(self._replica.params[0]):
+            raise errors.ConfigError(
+                "sync.step() must be outside a CUDA graph, but its stream is being captured; end "
+                "the capture before it, and call it after each replay"
+            )
         with self._working(trains=True), self._as_group():
             if self._hidden:
                 self._hidden.check()

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from paropt_hpc.kernels.device import NEEDS_MEMORY, lacks_memory
 from paropt_hpc.kernels.few_bits import ROW, nbytes
 from paropt_hpc.torch.compression.plain_torch import TorchPasses
 from paropt_hpc.torch.streams import current_stream
@@ -71,6 +72,11 @@ class KernelPasses(TorchPasses):
 def _described(gradient: Sequence[Tensor]) -> tuple[str, int, int]:
     """Return the type, the address and the length of a gradient in one piece."""
     (vector,) = gradient
+    if lacks_memory(vector):
+        raise TypeError(
+            f"a gradient must have memory of its own, got a {type(vector).__name__} without an "
+            f"address; {NEEDS_MEMORY}"
+        )
     return LETTERS[vector.dtype], vector.data_ptr(), len(vector)
 
 
