@@ -8,12 +8,17 @@ import pytest
 import torch
 
 from paropt_hpc import Averager
-from paropt_hpc.averaging.arrays import leaves
+from paropt_hpc.averaging.arrays import gpu_packing, leaves
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.comm.gpu.staging import Staging
+from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import state_placement
 from paropt_hpc.kernels import device
+from paropt_hpc.torch import PeriodicSync
 from paropt_hpc.torch.compression import gpu
+from paropt_hpc.torch.compression.chunk_reducer import ChunkReducer
+from paropt_hpc.torch.compression.cuda import launch
+from paropt_hpc.torch.periodic_sync import model_tensors
 
 SIDE_STREAM = 77
 
@@ -73,3 +78,71 @@ def test_nvrtc_replaces_kernels_that_were_built_for_another_gpu(monkeypatch):
         broken.append(expected)
     with pytest.raises(RuntimeError, match=r"compiled has no .* built has no"):
         choose(torch.device("cpu"))
+
+
+class Wrapper(torch.Tensor):
+    """Has a shape but no memory, as a DTensor."""
+
+    __torch_function__ = torch._C._disabled_torch_function_impl
+
+    def __new__(cls, n, offset=0):
+        return cls._make_wrapper_subclass(cls, (n,), strides=(1,), storage_offset=offset)
+
+    @classmethod
+    def __torch_dispatch__(cls, operation, types, args=(), kwargs=None):
+        assert operation is torch.ops.aten.detach.default
+        return cls(len(args[0]), args[0].storage_offset())
+
+
+def freed(offset):
+    tensor = torch.ones(4 + offset)[offset:]
+    tensor.untyped_storage().resize_(0)
+    return tensor
+
+
+@pytest.mark.usefixtures("cuda")
+@pytest.mark.parametrize("offset", [0, 8])
+@pytest.mark.parametrize(
+    "make", [lambda offset: Wrapper(4, offset), freed], ids=["wrapper", "freed"]
+)
+def test_a_tensor_without_memory_is_refused(make, offset):
+    plain, tensor = torch.ones(12)[8:], make(offset)
+    with pytest.raises(TypeError, match=r"without an address.*to_local\(\)"):
+        device.view(tensor)
+    with pytest.raises(ConfigError, match=r"arrays\[1\] must have memory.*to_local\(\)"):
+        Averager(SerialCommunicator())([plain, tensor])
+    with pytest.raises(TypeError, match="to_local"):
+        launch._described([tensor])
+    assert gpu_packing._addresses([plain, tensor]) == []
+
+
+@pytest.mark.usefixtures("cuda")
+def test_empty_tensors_and_slices_are_taken():
+    tensors = [torch.ones(0), torch.ones(12)[8:], torch.ones(4)[4:]]
+    assert [device.view(one).size for one in tensors] == [0, 4, 0]
+    assert gpu_packing._addresses(tensors) == [one.data_ptr() for one in tensors]
+
+
+def test_a_wrapper_on_the_cpu_gets_the_same_remedy():
+    with pytest.raises(TypeError, match="to_local"):
+        Averager(SerialCommunicator())(Wrapper(4))
+
+
+def test_periodic_sync_refuses_to_train_a_wrapper():
+    model = torch.nn.ParameterList([torch.nn.Parameter(Wrapper(4))])
+    with pytest.raises(ConfigError, match="got a Wrapper without an address"):
+        model_tensors.Replica(model, [], None)
+
+
+@pytest.mark.usefixtures("cuda")
+def test_a_capture_by_pytorch_is_refused(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
+    monkeypatch.setattr(torch.cuda, "is_current_stream_capturing", lambda: True)
+    with pytest.raises(ConfigError, match="outside a CUDA graph"):
+        Averager(SerialCommunicator())(torch.ones(3))
+    sync = SimpleNamespace(_replica=SimpleNamespace(params=[torch.ones(3)]))
+    with pytest.raises(ConfigError, match="outside a CUDA graph"):
+        PeriodicSync.step(sync)
+    reducer = SimpleNamespace(bits=4, device=torch.device("cuda", 0))
+    with pytest.raises(ConfigError, match="a CUDA graph is capturing"):
+        ChunkReducer.begin_step(reducer)

@@ -1,5 +1,6 @@
 """Tests with the real CuPy and Numba, which `make test-cupy` runs; see ../runtime/README.md."""
 
+import contextlib
 import gc
 import os
 import subprocess
@@ -49,6 +50,13 @@ def runtime():
 
 
 @pytest.fixture
+def counting():
+    """Return a block that yields its counts, or None on a real GPU, where only results count."""
+    gc.collect()  # see `runtime`
+    return software_gpu.counted if software_gpu.IS_ACTIVE else contextlib.nullcontext
+
+
+@pytest.fixture
 def without_cupy(monkeypatch):
     monkeypatch.setitem(sys.modules, "cupy", None)
 
@@ -58,11 +66,17 @@ def launch():
     """Return a function that runs Python with these arguments, alone or under mpiexec."""
 
     def run(*arguments, ranks=None, nodes=1, env=None):
-        added = {"EMULATED_RANKS_PER_NODE": str(ranks // nodes)} if nodes > 1 else {}
-        added |= env or {}
+        added = dict(env or {})
         if any(name.startswith("EMULATED_") for name in added):
             require_software()
+        if nodes > 1:
+            added["EMULATED_RANKS_PER_NODE"] = str(ranks // nodes)
         mpiexec = [os.environ.get("PAROPT_MPIEXEC", "mpiexec"), "-n", str(ranks)] if ranks else []
+        # Each node in software has GPUs of its own, unless EMULATED_GPUS limits them.
+        has_enough = software_gpu.IS_ACTIVE and nodes > 1 and "EMULATED_GPUS" not in os.environ
+        if ranks and ranks > device.count() and not has_enough:
+            added |= software_gpu.LOOPBACK
+            mpiexec += ["sh", "-c", 'NCCL_HOSTID=rank$$ exec "$@"', "sh"]
         command = [*mpiexec, sys.executable, *map(str, arguments)]
         return subprocess.run(
             command, env=os.environ | added, capture_output=True, text=True, timeout=600

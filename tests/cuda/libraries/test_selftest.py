@@ -31,7 +31,7 @@ def test_a_gpu_that_cannot_be_checked_is_reported(runtime, monkeypatch, caplog):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("value", ["0", "1", "allreduce"])
-def test_three_gpus_pass_on_each_route(runtime, launch, value):
+def test_three_gpus_pass_on_each_route(launch, value):
     code = "from paropt_hpc import cli, cluster; cluster.selftest.SIZES = 0, 1000; cli.main()"
     code = f"import sys, paropt_hpc.cluster.selftest; sys.modules['torch'] = None; {code}"
     done = launch("-c", code, "selftest", ranks=3, env={"PAROPT_NCCL": value, "COLUMNS": "200"})

@@ -236,7 +236,7 @@ CUresult cuEventRecord(CUevent event, CUstream stream) {
   DRIVER(record(event_of(event), stream_of(stream)));
 }
 CUresult cuEventSynchronize(CUevent event) { DRIVER(synchronize(event_of(event))); }
-CUresult cuEventQuery(CUevent event) { DRIVER(query({event_of(event).mark})); }
+CUresult cuEventQuery(CUevent event) { DRIVER(query({mark_of(event_of(event))})); }
 
 // ---- kernels; their code stays loaded, since launches may still be queued ----
 

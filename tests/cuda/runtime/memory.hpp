@@ -96,6 +96,7 @@ inline Address allocate(Allocation::Kind kind, Word size) {
   const int device = current_device();
   const bool on_device = kind == Allocation::kDevice;
   if (size == 0) return Word{0};
+  forbid_unless_relaxed();
   require(!on_device || size <= free_memory(), cudaErrorMemoryAllocation);
   char* data = new_pages(size + 1, PROT_READ | PROT_WRITE);
   std::memset(data, 0xff, size);
@@ -122,6 +123,7 @@ inline void pin(Address at, Word size) {
 // It "may perform implicit synchronization". The addresses of a GPU are not used again.
 inline void release(Allocation::Kind kind, Address at) {
   if (at == 0) return;
+  forbid_unless_relaxed();
   if (kind == Allocation::kDevice && is_managed(at)) kind = Allocation::kManaged;
   require(allocations.count(at) && allocations[at].kind == kind, cudaErrorInvalidValue,
           "no such allocation");

@@ -51,13 +51,18 @@ Communicator* join(int size, const UniqueId& id, int rank) {
                        current_device()};
   std::filesystem::create_directory(comm.folder);
   require(!exists(comm.path("gpu", rank)), kInvalidUsage, "the rank must be unique");
-  const std::string own(properties(comm.device).uuid.bytes, sizeof(cudaUUID_t));
+  // A GPU is its place on the bus and its host, whose name NCCL_HOSTID replaces. NCCL reads
+  // that only once.
+  const char* named = std::getenv("NCCL_HOSTID");
+  static const std::string host =
+      named ? named : "node " + std::to_string(setting("EMULATED_NODE"));
+  const std::string own = char(properties(comm.device).pciBusID) + host;
   publish(comm.path("gpu", rank), own);
   std::set<std::string> gpus;
   for (int other = 0; other < size; ++other) {
     block_until([&] { return exists(comm.path("gpu", other)); }, "hangs: not all ranks call it");
-    const std::string& uuid = *gpus.insert(read(comm.path("gpu", other))).first;
-    if (uuid[0] == own[0]) comm.node.push_back(other);
+    const std::string& gpu = *gpus.insert(read(comm.path("gpu", other))).first;
+    if (gpu.substr(1) == host) comm.node.push_back(other);
   }
   if (int(gpus.size()) < size) leave(comm);
   require(int(gpus.size()) == size, kInvalidUsage, "two ranks have the same GPU");

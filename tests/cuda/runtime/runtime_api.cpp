@@ -50,6 +50,16 @@ cudaPointerAttributes attributes_of(Address at) {
           found->is_visible_to(selected_device()) ? at.pointer() : nullptr};
 }
 
+bool is_ours() { return calling_module().find("paropt_hpc._cuda") != std::string::npos; }
+
+// "Any CUDA API call may block", also until a callback has run, which in Python needs the GIL. The
+// error lasts, since a destructor ignores it.
+void require_released_gil() {
+  static const auto holds = reinterpret_cast<int (*)()>(dlsym(RTLD_DEFAULT, "PyGILState_Check"));
+  if (holds == nullptr || !holds() || !is_ours()) return;
+  require(false, sticky_error = cudaErrorLaunchFailure, "may hang: the caller holds the GIL");
+}
+
 }  // namespace
 
 #define QUERY(...)                            \
@@ -59,7 +69,7 @@ cudaPointerAttributes attributes_of(Address at) {
     __VA_ARGS__;                              \
   }))
 // All other calls create a context if the thread has none.
-#define RUNTIME(...) QUERY(set_device(selected_device()); __VA_ARGS__)
+#define RUNTIME(...) QUERY(require_released_gil(); set_device(selected_device()); __VA_ARGS__)
 #define NAMED(error) \
   case error:        \
     return #error
@@ -84,6 +94,10 @@ const char* cudaGetErrorName(cudaError_t error) {
     NAMED(cudaErrorMisalignedAddress);
     NAMED(cudaErrorLaunchFailure);
     NAMED(cudaErrorNotSupported);
+    NAMED(cudaErrorStreamCaptureUnsupported);
+    NAMED(cudaErrorStreamCaptureInvalidated);
+    NAMED(cudaErrorStreamCaptureImplicit);
+    NAMED(cudaErrorCapturedEvent);
     default:
       return "unrecognized error code";
   }
@@ -175,8 +189,7 @@ cudaError_t cudaMemcpy(void* to, const void* from, size_t size, cudaMemcpyKind k
 }
 cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t size, cudaMemcpyKind kind,
                             cudaStream_t stream) {
-  RUNTIME(const bool is_ours = calling_module().find("paropt_hpc._cuda") != std::string::npos;
-          copy(to, from, size, kind, is_ours ? kUnstaged : kAsynchronous, stream));
+  RUNTIME(copy(to, from, size, kind, is_ours() ? kUnstaged : kAsynchronous, stream));
 }
 cudaError_t cudaMemcpyPeerAsync(void* to, int, const void* from, int, size_t size,
                                 cudaStream_t stream) {
@@ -202,9 +215,6 @@ cudaError_t cudaStreamQuery(cudaStream_t stream) { RUNTIME(query(contents(stream
 cudaError_t cudaStreamGetFlags(cudaStream_t stream, unsigned* flags) {
   RUNTIME(*flags = stream_of(stream).is_blocking ? cudaStreamDefault : cudaStreamNonBlocking);
 }
-cudaError_t cudaStreamIsCapturing(cudaStream_t, cudaStreamCaptureStatus* status) {
-  RUNTIME(*status = cudaStreamCaptureStatusNone);
-}
 cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned) {
   RUNTIME(wait_for(stream_of(stream), event_of(event)));
 }
@@ -217,10 +227,35 @@ cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
   RUNTIME(record(event_of(event), stream_of(stream)));
 }
 cudaError_t cudaEventSynchronize(cudaEvent_t event) { RUNTIME(synchronize(event_of(event))); }
-cudaError_t cudaEventQuery(cudaEvent_t event) { RUNTIME(query({event_of(event).mark})); }
+cudaError_t cudaEventQuery(cudaEvent_t event) { RUNTIME(query({mark_of(event_of(event))})); }
 cudaError_t cudaEventElapsedTime(float* time, cudaEvent_t start, cudaEvent_t end) {
   RUNTIME(*time = milliseconds(event_of(start), event_of(end)));
 }
+
+// ---- graphs; an executable one is the graph itself, which is never freed ----
+
+cudaError_t cudaStreamIsCapturing(cudaStream_t stream, cudaStreamCaptureStatus* status) {
+  RUNTIME(*status = capture_status(stream_of(stream)));
+}
+cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode* mode) {
+  QUERY(std::swap(*mode, capture_mode));
+}
+cudaError_t cudaStreamBeginCapture(cudaStream_t stream, cudaStreamCaptureMode mode) {
+  RUNTIME(begin_capture(stream_of(stream), mode));
+}
+cudaError_t cudaStreamEndCapture(cudaStream_t stream, cudaGraph_t* graph) {
+  RUNTIME(*graph = end_capture(stream_of(stream)));
+}
+cudaError_t cudaGraphInstantiate(cudaGraphExec_t* made, cudaGraph_t graph, unsigned long long) {
+  RUNTIME(*made = reinterpret_cast<cudaGraphExec_t>(graph));
+}
+cudaError_t cudaGraphLaunch(cudaGraphExec_t graph, cudaStream_t stream) {
+  RUNTIME(for (const Work& work : reinterpret_cast<cudaGraph_t>(graph)->work) {
+    enqueue(stream_of(stream), work);
+  });
+}
+cudaError_t cudaGraphDestroy(cudaGraph_t) { return cudaSuccess; }
+cudaError_t cudaGraphExecDestroy(cudaGraphExec_t) { return cudaSuccess; }
 
 // ---- kernels that nvcc has compiled ----
 

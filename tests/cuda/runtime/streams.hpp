@@ -30,12 +30,21 @@ struct Work {
 
 }  // namespace emulated
 
+// The captured work in the order of the calls, which fulfills all waits between its streams.
+struct CUgraph_st {
+  std::vector<emulated::Work> work;
+  emulated::Stream* origin;
+  cudaStreamCaptureMode mode;
+  bool is_invalidated = false;
+};
+
 struct CUstream_st {
   int device;
   bool is_blocking, is_legacy, is_destroyed = false;
   std::deque<emulated::Work> queue;
   emulated::Word done = 0;
   emulated::Word blocked_at = -1;  // the last copy that was counted as a wait
+  cudaGraph_t capture = nullptr;
 
   emulated::Mark end() { return {this, done + queue.size()}; }
 };
@@ -45,6 +54,7 @@ struct CUevent_st {
   unsigned flags;
   emulated::Mark mark;
   emulated::Time::time_point time;
+  cudaGraph_t capture = nullptr;  // of its last record
 };
 
 namespace emulated {
@@ -123,8 +133,75 @@ inline std::vector<Mark> implicit_waits(const Stream& stream) {
   return marks;
 }
 
+// ---- the capture of graphs ----
+
+inline thread_local cudaStreamCaptureMode capture_mode = cudaStreamCaptureModeGlobal;
+
+// An invalid call also invalidates the capture, if there is one.
+inline void forbid_in(cudaGraph_t capture, const char* rule,
+                      int status = cudaErrorStreamCaptureUnsupported) {
+  if (capture != nullptr) capture->is_invalidated = true;
+  require(capture == nullptr, status, rule);
+}
+
+// Return the capture of a blocking stream for which this one would wait, as the legacy stream.
+inline cudaGraph_t implicit_capture(const Stream& stream) {
+  for (Stream* other : streams) {
+    if (stream.is_legacy && other->device == stream.device && other->is_blocking && other->capture)
+      return other->capture;
+  }
+  return nullptr;
+}
+
+inline void forbid_implicit_capture(const Stream& stream) {
+  forbid_in(implicit_capture(stream), "the legacy stream would wait for a captured one",
+            cudaErrorStreamCaptureImplicit);
+}
+
+// For the "potentially unsafe" calls. Every capture counts as one of this thread.
+inline void forbid_unless_relaxed() {
+  for (Stream* one : streams) {
+    if (one->capture && one->capture->mode != cudaStreamCaptureModeRelaxed &&
+        capture_mode != cudaStreamCaptureModeRelaxed) {
+      forbid_in(one->capture, "only a relaxed capture allows this call");
+    }
+  }
+}
+
+inline cudaStreamCaptureStatus capture_status(const Stream& stream) {
+  require(!implicit_capture(stream), cudaErrorStreamCaptureImplicit);
+  if (stream.capture == nullptr) return cudaStreamCaptureStatusNone;
+  return stream.capture->is_invalidated ? cudaStreamCaptureStatusInvalidated
+                                        : cudaStreamCaptureStatusActive;
+}
+
+inline void begin_capture(Stream& stream, cudaStreamCaptureMode mode) {
+  require(!stream.is_legacy && !stream.capture, cudaErrorStreamCaptureUnsupported,
+          "this stream cannot begin a capture");
+  stream.capture = new CUgraph_st{{}, &stream, mode};
+}
+
+inline cudaGraph_t end_capture(Stream& stream) {
+  const cudaGraph_t graph = stream.capture;
+  require(graph && graph->origin == &stream, cudaErrorStreamCaptureUnmatched,
+          "this stream has begun no capture");
+  for (Stream* one : streams) {
+    if (one->capture == graph) one->capture = nullptr;
+  }
+  graph->origin = nullptr;
+  require(!graph->is_invalidated, cudaErrorStreamCaptureInvalidated);
+  return graph;
+}
+
+// ---- work ----
+
 inline Mark enqueue(Stream& stream, Work work = {}) {
   constexpr Word kDepth = 4096;  // bounds the memory of a program that never waits
+  forbid_implicit_capture(stream);
+  if (stream.capture != nullptr) {
+    require(!stream.capture->is_invalidated, cudaErrorStreamCaptureInvalidated);
+    return stream.capture->work.push_back(std::move(work)), Mark{};
+  }
   for (const Mark mark : implicit_waits(stream)) work.after.push_back(mark);
   stream.queue.push_back(std::move(work));
   polls = 0;
@@ -136,6 +213,8 @@ inline Mark enqueue(Stream& stream, Work work = {}) {
 
 // What the host waits for if it waits for a stream.
 inline std::vector<Mark> contents(Stream& stream) {
+  forbid_in(stream.capture, "the host cannot wait for a captured stream");
+  forbid_implicit_capture(stream);
   std::vector<Mark> marks = stream.is_legacy ? implicit_waits(stream) : std::vector<Mark>{};
   marks.push_back(stream.end());
   return marks;
@@ -156,7 +235,12 @@ inline void finish(int device) {
   }
 }
 
-inline void synchronize_device(int device) { count_wait(), finish(device), require_no_failure(); }
+inline void synchronize_device(int device) {
+  for (Stream* one : streams) {
+    if (one->device == device) forbid_in(one->capture, "a stream of this GPU is being captured");
+  }
+  count_wait(), finish(device), require_no_failure();
+}
 
 // A program that keeps asking is waiting.
 inline void query(const std::vector<Mark>& marks) {
@@ -189,13 +273,28 @@ inline void record(Event& event, Stream& stream) {
   require(event.device == stream.device, cudaErrorInvalidResourceHandle,
           "the event and the stream must be on the same GPU");
   event.mark = enqueue(stream, {[&event] { return event.time = Time::now(), true; }});
+  event.capture = stream.capture;
 }
 
 // It uses "the most recently captured state at the time of the API call", on any device.
-inline void wait_for(Stream& stream, const Event& event) { enqueue(stream, {{}, {event.mark}}); }
+// By an event of a capture, the stream joins that.
+inline void wait_for(Stream& stream, const Event& event) {
+  if (event.capture != nullptr) {
+    require(event.capture->origin && !stream.is_legacy, cudaErrorCapturedEvent,
+            "this stream cannot join the capture of the event");
+    stream.capture = event.capture;
+  }
+  enqueue(stream, {{}, {event.mark}});
+}
+
+// What the host waits for if it waits for an event.
+inline Mark mark_of(const Event& event) {
+  forbid_in(event.capture, "the event was last recorded in a capture", cudaErrorCapturedEvent);
+  return event.mark;
+}
 
 inline void synchronize(const Event& event) {
-  count_wait(), reach(event.mark), require_no_failure();
+  count_wait(), reach(mark_of(event)), require_no_failure();
 }
 
 inline float milliseconds(const Event& start, const Event& end) {

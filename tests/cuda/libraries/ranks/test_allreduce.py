@@ -48,12 +48,14 @@ def test_staged_through_the_host_in_segments(segments, comm, monkeypatch, report
 
 
 @pytest.mark.mpi(min_size=2)
-def test_staging_copies_each_entry_once_each_way(comm, runtime, monkeypatch):
+def test_staging_copies_each_entry_once_each_way(comm, counting, monkeypatch):
     monkeypatch.setattr(gpu_allreduce, "STAGE_BYTES", 256)
-    with runtime.counted() as counts:
-        comm.allreduce(array := cupy.zeros(571, np.float32))
-    assert counts.to_host == counts.to_device == array.nbytes
-    assert (counts.largest_transfer, counts.pageable) == (256, 0)
+    with counting() as counts:
+        comm.allreduce(array := cupy.ones(571, np.float32))
+    assert (array.get() == comm.size).all()
+    if counts:
+        assert counts.to_host == counts.to_device == array.nbytes
+        assert (counts.largest_transfer, counts.pageable) == (256, 0)
     assert comm.memory_bytes >= 3 * 256
 
 
@@ -114,7 +116,7 @@ def test_a_bad_variable_on_one_rank_is_an_error_on_all(comm, monkeypatch):
             comm.allreduce(cupy.zeros(3, np.float32))
 
 
-def test_nccl(comm, a_gpu_for_each_rank, report_faults):
+def test_nccl(comm, report_faults):
     faults = faults_of(comm, 50, np.float32, "mean", "nccl")
     faults += faults_of(comm, 50, np.int64, "max", "nccl", out=True)
     report_faults(faults)
@@ -132,10 +134,11 @@ def test_the_missing_nccl_is_that_of_cupys_cuda(comm, monkeypatch):
             comm.allreduce(cupy.zeros(3, np.float32), algorithm="nccl")
 
 
-def test_nccl_needs_a_gpu_for_every_rank(comm):
+def test_nccl_needs_a_gpu_for_every_rank(comm, monkeypatch):
+    monkeypatch.delenv("NCCL_HOSTID", raising=False)
     device.use(0)
     if comm.size > 1:
-        with pytest.raises(ConfigError, match="ranks 0 and 1 share one on"):
+        with pytest.raises(ConfigError, match=r"ranks 0 and 1 share one on .* NCCL_HOSTID"):
             comm.allreduce(cupy.zeros(3, np.float32), algorithm="nccl")
 
 
@@ -201,15 +204,16 @@ def test_a_sparse_sum_copies_only_messages(scheme, comm, runtime):
     assert counts.largest_transfer < 1500
 
 
-def test_a_quantised_message_is_copied_as_encoded(comm, runtime):
+def test_a_quantised_message_is_copied_as_encoded(comm, counting):
     n = 1000
     values = cupy.asarray(np.linspace(-1, 1, n, dtype=np.float32))
     data = message.encode(None, quantize.encode(values, "int8"), n)
     there = cupy.empty(n, np.float32)
-    with runtime.counted() as counts:
+    with counting() as counts:
         sparse_allreduce(comm, data, there, "allgather", op="mean")
     np.testing.assert_allclose(there.get(), values.get(), atol=1e-2)
-    assert counts.to_host < 1.5 * data.size  # with headers and flags
+    if counts:
+        assert counts.to_host < 1.5 * data.size  # with headers and flags
 
 
 @pytest.mark.parametrize("algorithm", ["ring", "mpi", "shared"])

@@ -34,7 +34,6 @@ def test_only_the_all_reduce_is_timed_and_gets_no_advice(comm):
 
 
 @pytest.mark.mpi(min_size=2)
-@pytest.mark.usefixtures("a_gpu_for_each_rank")
 @pytest.mark.parametrize(
     ("name", "sent"),
     [
@@ -54,7 +53,7 @@ def test_a_method_is_timed_on_a_list_once_it_has_settled(name, sent, world, monk
     monkeypatch.setattr(Averager, "__call__", noted)
     monkeypatch.setattr(run, "_MAX_REPEATS", 1)
     monkeypatch.setattr(methods, "_SETTLED_STEPS", 2)
-    monkeypatch.setattr(run, "local_device", lambda *_: world.rank)
+    monkeypatch.setattr(run, "local_device", lambda _, count: world.rank % count)
     with Communicator(world, node_size=1) as comm:
         measured = run.run_bench(comm, 1e-9, [name], (2,), kernels=False)
     assert [type(one) for one in calls[0]] == [cupy.ndarray] * 2

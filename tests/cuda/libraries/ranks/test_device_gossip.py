@@ -29,8 +29,8 @@ OPTIONS = [{}, {"mixing_momentum": 0.9}, {"overlap": True}, {"bits": 2}, *EXACT,
 def route(request, monkeypatch):
     monkeypatch.setenv("PAROPT_NCCL", str(int(request.param == "nccl")))
     monkeypatch.setenv("PAROPT_GPU_MPI", "0")
-    if request.param != "pinned":
-        request.getfixturevalue("a_gpu_for_each_rank" if request.param == "nccl" else "aware_mpi")
+    if request.param == "aware_mpi":
+        request.getfixturevalue("aware_mpi")
     return request.param
 
 

@@ -41,6 +41,8 @@ def sum_is_right(comm, first, calling):
     indirect=["route"],
 )
 def test_the_ring_needs_it(route, removed, comm, world, own_gpu, runtime, monkeypatch):
+    if removed == GUARD and device.count() == 1:
+        pytest.skip("expected: needs two GPUs")
     other = cupy.cuda.Device((own_gpu + 1) % device.count())
     calling = other if removed == GUARD else contextlib.nullcontext()
     assert all(world.allgather(sum_is_right(comm, 1, calling)))

@@ -49,6 +49,7 @@ def test_rank_0_says_once_that_a_loss_takes_all_through_the_host(
 
 
 def test_the_error_for_a_shared_gpu_shows_how_to_select_one(comm, monkeypatch):
+    monkeypatch.delenv("NCCL_HOSTID", raising=False)
     monkeypatch.setenv("PAROPT_NCCL", "1")
     with (
         cupy.cuda.Device(0),

@@ -48,7 +48,7 @@ def test_managed_memory_of_cupy_counts_as_that_of_the_gpu(comm, options):
     np.testing.assert_allclose(there.get(), Averager(comm, **options)(here), atol=1e-6)
 
 
-@pytest.mark.usefixtures("runtime", "a_gpu_for_each_rank")
+@pytest.mark.usefixtures("runtime")
 @pytest.mark.parametrize("nccl", ["0", "1"])
 @pytest.mark.parametrize("options", METHODS[:4], ids=str)
 def test_a_mean_needs_no_memory_beside_the_pool(comm, monkeypatch, options, nccl):

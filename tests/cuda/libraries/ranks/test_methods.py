@@ -23,7 +23,7 @@ from paropt_hpc.exchange.topk.adaptive import TrialPhases
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.gpu import topk_async
 
-pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("a_gpu_for_each_rank")]
+pytestmark = pytest.mark.mpi(min_size=2)
 
 SIZES = 3, 4001, 0, 700, 130
 METHODS = {name: {"method": name} for name in ("topk", "quantized", "gossip")} | {"plain": PLAIN}
@@ -50,6 +50,10 @@ class Tensor:
         self.is_complex, self.is_contiguous = lambda: False, lambda: True
         self.detach, self.data_ptr = lambda: self, lambda: array.data.ptr
         self.get_device = lambda: array.device.id
+        self.numel, self.element_size = lambda: array.size, lambda: array.itemsize
+
+    def storage_offset(self):
+        return 0
 
 
 @pytest.fixture(params=[cupy.asarray, cuda.to_device, Tensor], ids=["cupy", "numba", "torch"])
@@ -57,6 +61,7 @@ def put(request, monkeypatch):
     if request.param is Tensor:
         torch = SimpleNamespace(Tensor=Tensor, nn=SimpleNamespace(Parameter=Tensor))
         torch.float32, torch.strided = "float32", "strided"
+        torch.cuda = SimpleNamespace(is_initialized=lambda: True, is_current_stream_capturing=bool)
         torch.empty = lambda n, dtype, device: Tensor(cupy.empty(n, dtype))
         monkeypatch.setitem(sys.modules, "torch", torch)
     return request.param
@@ -77,7 +82,7 @@ def assert_same(got, expected):
 @pytest.mark.parametrize("route", ["nccl", "aware"])
 @pytest.mark.parametrize("method", METHODS)
 def test_the_bits_of_the_host_without_crossing_it(
-    method, route, put, nodes, runtime, request, monkeypatch
+    method, route, put, nodes, counting, request, monkeypatch
 ):
     if route == "aware":
         request.getfixturevalue("aware_mpi")
@@ -85,13 +90,14 @@ def test_the_bits_of_the_host_without_crossing_it(
     here, there = (Averager(nodes, **EARLY[method]) for _ in range(2))
     for step in range(5 if method == "gossip" else 3):  # its first four steps are exact
         moved = [*map(put, given := arrays(nodes, step))]
-        with runtime.counted() as counts:
+        with counting() as counts:
             step_of(there, moved, out=moved)
         assert_same(moved, step_of(here, given))
-    # This step of gossip copies 512 gradients and parameters, for its measurement.
-    assert counts.to_host < 1024 + 4096 * (method == "gossip")
-    assert counts.to_device < 1024 + 33_792 * (method == "gossip")  # their addresses
-    assert (method, route) != ("plain", "nccl") or counts.waits <= 3
+    if counts:
+        # This step of gossip copies 512 gradients and parameters, for its measurement.
+        assert counts.to_host < 1024 + 4096 * (method == "gossip")
+        assert counts.to_device < 1024 + 33_792 * (method == "gossip")  # their addresses
+        assert (method, route) != ("plain", "nccl") or counts.waits <= 3
 
 
 @pytest.mark.usefixtures("without_cupy")
@@ -181,7 +187,7 @@ def test_copies_go_and_return_as_on_the_host(nodes, monkeypatch):
     assert forms[:4] == ["changes", "quantized", "quantized", "changes"]
 
 
-def test_top_k_is_tried_and_left_as_on_the_host(nodes, runtime, monkeypatch):
+def test_top_k_is_tried_and_left_as_on_the_host(nodes, counting, monkeypatch):
     short = {"period": 2, "window": 2, "steady_below": 1.2}
     monkeypatch.setattr(methods, "Thresholds", lambda **given: Thresholds(**short | given))
     monkeypatch.setattr(
@@ -191,10 +197,11 @@ def test_top_k_is_tried_and_left_as_on_the_host(nodes, runtime, monkeypatch):
     forms = []
     for step in range(7):
         moved = [*map(cupy.asarray, given := arrays(nodes, min(step, 3), "f4", (4001, 100, 700)))]
-        with runtime.counted() as counts:
+        with counting() as counts:
             there(moved, out=moved)
         assert_same(moved, here(given))
-        assert not step or counts.to_host < given[0].nbytes
+        if counts:
+            assert not step or counts.to_host < given[0].nbytes
         forms.append(there._method.sending.encoding)
         if step == 3:
             np.testing.assert_equal(there.state_dict(), here.state_dict())

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from cupy.cuda import nccl
 
-pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("a_gpu_for_each_rank")]
+pytestmark = pytest.mark.mpi(min_size=2)
 
 
 def joined(world):
@@ -111,6 +111,7 @@ def test_a_cycle_of_sends_outside_a_group_hangs(ring, impatient, capfd):
     assert "hangs" in capfd.readouterr().err
 
 
+@pytest.mark.usefixtures("a_gpu_for_each_rank")
 def test_a_first_call_and_destroy_wait_for_the_peers(ring, impatient, world):
     if world.rank == 0:
         own = ring.own.data.ptr
@@ -136,6 +137,7 @@ def test_two_communicators_need_an_order(ring, implicit, world, runtime, monkeyp
     assert ("not in order with another communicator" in capfd.readouterr().err) != implicit
 
 
+@pytest.mark.usefixtures("a_gpu_for_each_rank")
 def test_buffer_and_stream_must_be_on_the_gpu_of_the_rank(ring, runtime):
     with cupy.cuda.Device(ring.next):
         foreign, stream = cupy.empty(4, "f4"), cupy.cuda.Stream()
@@ -146,6 +148,7 @@ def test_buffer_and_stream_must_be_on_the_gpu_of_the_rank(ring, runtime):
             ring.comm.send(address, 4, nccl.NCCL_FLOAT32, ring.next, 0)
 
 
+@pytest.mark.usefixtures("a_gpu_for_each_rank")
 def test_ranks_cannot_share_a_gpu(world):
     with cupy.cuda.Device(0), pytest.raises(nccl.NcclError, match="invalid usage"):
         joined(world)

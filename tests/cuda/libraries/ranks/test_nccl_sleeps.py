@@ -10,7 +10,7 @@ from paropt_hpc import Averager
 from paropt_hpc.comm.core import polling
 from paropt_hpc.comm.gpu import nccl
 
-pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("a_gpu_for_each_rank")]
+pytestmark = pytest.mark.mpi(min_size=2)
 
 
 @pytest.mark.parametrize("options", [{}, {"topology": "ring", "overlap": True}], ids=str)

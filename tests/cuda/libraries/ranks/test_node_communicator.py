@@ -16,8 +16,7 @@ from paropt_hpc.comm.gpu import nccl as _nccl
 from paropt_hpc.comm.gpu import nccl_communicators, sums
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
 
-pytestmark = [pytest.mark.mpi(min_size=3), pytest.mark.usefixtures("a_gpu_for_each_rank")]
-pytestmark += [pytest.mark.ranks(3, 4)]
+pytestmark = [pytest.mark.mpi(min_size=3), pytest.mark.ranks(3, 4)]
 
 N = 4096 + 256
 BY_NODES = [

@@ -63,12 +63,13 @@ def test_averager(options, comm):
     assert_as_on_the_host(lambda x: Averager(comm, **options)(x, out=x), comm)
 
 
-def test_the_ring_keeps_its_workspace(comm, runtime):
+def test_the_ring_keeps_its_workspace(comm, counting):
     comm.allreduce(cuda.to_device(np.ones(1001)))
     ones = cuda.to_device(np.ones(777, np.float32))
-    with runtime.counted() as counts:
+    with counting() as counts:
         comm.allreduce(ones)
-    assert counts.allocations == counts.pinned_allocations == 0
+    if counts:
+        assert counts.allocations == counts.pinned_allocations == 0
     assert (ones.copy_to_host() == comm.size).all()
 
 

@@ -11,7 +11,7 @@ from whole_step import PLAIN, step_of
 from paropt_hpc import Averager
 from paropt_hpc.errors import DivergenceError
 
-pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("a_gpu_for_each_rank")]
+pytestmark = [pytest.mark.mpi(min_size=2)]
 pytestmark += [pytest.mark.ranks(2, gate=(3, 4))]
 
 FORMS = [(1500, "f4"), (0, "f4"), ((), "f4"), (2304, "f2"), (70, "f4"), ((25, 41), "f4")]

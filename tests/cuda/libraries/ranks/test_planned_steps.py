@@ -7,6 +7,7 @@ import cupy
 import ml_dtypes
 import numpy as np
 import pytest
+import software_gpu
 from cupy.cuda import nccl
 from placed_ranks import placed
 
@@ -19,7 +20,7 @@ from paropt_hpc.errors import CollectiveMismatch, CollectiveTimeout, ConfigError
 from paropt_hpc.exchange.topk import sender as _bounded
 from paropt_hpc.kernels import device
 
-pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("a_gpu_for_each_rank")]
+pytestmark = pytest.mark.mpi(min_size=2)
 
 N = 4096 + 8 + 3 * 256  # neither the ring's chunks nor the shards of few bits are aligned
 TOP_K, BOUNDED = {"density": 0.1}, {"density": 0.04, "bits": 2}
@@ -62,40 +63,48 @@ def values(comm, n=N, dtype="f4", step=0):
     return np.random.default_rng([comm.rank, n, step]).standard_normal(n).astype(dtype)
 
 
-def counted(runtime, comm, n=N, **options):
+def counted(counting, comm, n=N, **options):
     average, gradient = Averager(comm, **options), cupy.asarray(values(comm, n))
+    on_host = Averager(comm, **options)
     for _ in range(2):
         average(gradient)
-    with runtime.counted() as counts:
+        on_host(values(comm, n))
+    with counting() as counts:
         average(gradient, out=gradient)
-        assert not runtime.pending()
-    assert counts.allocations == counts.pinned_allocations == 0
+        assert counts is None or not software_gpu.pending()
+    np.testing.assert_allclose(gradient.get(), on_host(values(comm, n)), atol=1e-5)
+    if counts:
+        assert counts.allocations == counts.pinned_allocations == 0
     return counts
 
 
 @pytest.mark.parametrize("options", METHODS[:2], ids=str)
-def test_two_groups_and_two_waits(options, comm, runtime):
-    counts = counted(runtime, comm, **options)
-    assert counts.waits <= 2
-    assert counts.nccl_groups == (1 if options and comm.size == 2 else 2)
+def test_two_groups_and_two_waits(options, comm, counting):
+    counts = counted(counting, comm, **options)
+    if counts:
+        assert counts.waits <= 2
+        assert counts.nccl_groups == (1 if options and comm.size == 2 else 2)
 
 
-def test_a_long_vector_takes_two_groups_per_segment(comm, runtime, monkeypatch):
+def test_a_long_vector_takes_two_groups_per_segment(comm, counting, monkeypatch):
     monkeypatch.setattr(sums, "SEGMENT_BYTES", limit := 512 * (comm.size - 1))
-    counts = counted(runtime, comm, n := 3 * 128 * comm.size)
+    counts = counted(counting, comm, n := 3 * 128 * comm.size)
+    if not counts:
+        return
     assert (counts.nccl_groups, counts.waits) == (6, 2)
-    vector, before = cupy.zeros(10 * n, "f4"), runtime.allocated()
+    vector, before = cupy.zeros(10 * n, "f4"), software_gpu.allocated()
     comm.allreduce(vector)
-    assert runtime.allocated() - before < limit
+    assert software_gpu.allocated() - before < limit
 
 
 @pytest.mark.mpi(min_size=3)
 @pytest.mark.parametrize("options", [{"bits": 4}, *METHODS[2:]], ids=str)
-def test_two_nodes_wait_at_most_five_times(options, world, runtime):
+def test_two_nodes_wait_at_most_five_times(options, world, counting):
     with pairs(world) as comm:
-        counts = counted(runtime, comm, **options)
-    assert counts.waits <= 5
-    assert max(counts.to_host, counts.to_device) <= 512
+        counts = counted(counting, comm, **options)
+    if counts:
+        assert counts.waits <= 5
+        assert max(counts.to_host, counts.to_device) <= 512
 
 
 @pytest.mark.parametrize("start", [0, 1])
@@ -246,6 +255,10 @@ def test_tensors_are_asked_for_their_addresses(comm, monkeypatch):
             self.is_complex = lambda: False
             self.detach, self.data_ptr = lambda: self, lambda: array.data.ptr
             self.is_contiguous, self.get_device = lambda: True, lambda: array.device.id
+            self.numel, self.element_size = lambda: array.size, lambda: array.itemsize
+
+        def storage_offset(self):
+            return 0
 
         @property
         def __cuda_array_interface__(self):
@@ -254,6 +267,7 @@ def test_tensors_are_asked_for_their_addresses(comm, monkeypatch):
 
     torch = SimpleNamespace(Tensor=Tensor, nn=SimpleNamespace(Parameter=Tensor), float32="float32")
     torch.strided, torch.empty = "strided", lambda n, dtype, device: Tensor(cupy.empty(n, dtype))
+    torch.cuda = SimpleNamespace(is_initialized=lambda: True, is_current_stream_capturing=bool)
     monkeypatch.setitem(sys.modules, "torch", torch)
     average = Averager(comm)
     for _ in range(2):
@@ -299,7 +313,7 @@ def test_nccls_own_mean_of_whole_numbers_is_rounded_once(dtype, comm, monkeypatc
 
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("dtype", ["f2", ml_dtypes.bfloat16])
-def test_nccls_sum_of_16_bits_is_added_in_float32(dtype, world, runtime, transfers, monkeypatch):
+def test_nccls_sum_of_16_bits_is_added_in_float32(dtype, world, counting, transfers, monkeypatch):
     monkeypatch.setenv("PAROPT_NCCL", "allreduce")
     monkeypatch.setattr(sums, "SEGMENT_BYTES", 4096)
     terms = np.random.default_rng(0).integers(-3000, 3000, (world.size, 2501)).astype(dtype)
@@ -308,9 +322,10 @@ def test_nccls_sum_of_16_bits_is_added_in_float32(dtype, world, runtime, transfe
         expected = terms.astype("f4").sum(0).astype(dtype)
     with placed(world, 0) as comm:
         own = device.as_device(terms[comm.rank])
-        with runtime.counted() as counts:
+        with counting() as counts:
             comm.allreduce(own)
-        assert counts.to_host < 100
+        if counts:
+            assert counts.to_host < 100
         assert device.as_host(own).tobytes() == expected.tobytes()
         assert transfers == [(n, nccl.NCCL_FLOAT32) for n in (1024, 1024, 453)]
 

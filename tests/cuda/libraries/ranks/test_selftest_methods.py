@@ -20,7 +20,6 @@ def bench(comm, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("a_gpu_for_each_rank")
 def test_one_rank_without_cupy_checks_all_kernels_of_averager(comm, monkeypatch):
     def watch(name, function):
         monkeypatch.setattr(
@@ -39,7 +38,7 @@ def test_one_rank_without_cupy_checks_all_kernels_of_averager(comm, monkeypatch)
     monkeypatch.setenv("PAROPT_NCCL", "1")
     for method in selftest_methods.methods(comm):
         selftest._averaged(method, comm, cupy.asarray)
-    not_kernels = {"create_stream", "destroy_stream", "order", "device_info"}
+    not_kernels = {"create_stream", "destroy_stream", "order", "device_info", "refuse_capture"}
     assert used - checked <= not_kernels | {"set_device", "restore_device"}
 
 

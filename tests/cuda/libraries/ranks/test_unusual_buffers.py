@@ -98,7 +98,7 @@ def test_nodes_with_their_state_on_gpus_take_a_gradient_of_the_host(world):
 
 
 @pytest.fixture
-def by_nccl(world, monkeypatch, a_gpu_for_each_rank):
+def by_nccl(world, monkeypatch):
     """A route, and a function that passes a buffer on around the ring."""
     monkeypatch.setenv(nccl.VARIABLE, "1")
     comm = Communicator(world)
@@ -114,6 +114,7 @@ def by_nccl(world, monkeypatch, a_gpu_for_each_rank):
 
 
 @pytest.mark.mpi(min_size=2)
+@pytest.mark.usefixtures("a_gpu_for_each_rank")
 def test_nccl_keeps_to_one_gpu(by_nccl, own_gpu):
     with cupy.cuda.Device((own_gpu + 1) % device.count()):
         elsewhere = filled(4, 0), filled(4, 0)

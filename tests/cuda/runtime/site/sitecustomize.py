@@ -48,5 +48,5 @@ def place_on_a_node(ranks_per_node: str) -> None:
 site.addsitedir(os.environ["GPU_TEST_PACKAGES"])  # numba-cuda has a .pth file
 if "EMULATED_LIBRARIES" in os.environ:
     load(Path(os.environ["EMULATED_LIBRARIES"]))
-    if "EMULATED_RANKS_PER_NODE" in os.environ:
-        place_on_a_node(os.environ["EMULATED_RANKS_PER_NODE"])
+if "EMULATED_RANKS_PER_NODE" in os.environ:
+    place_on_a_node(os.environ["EMULATED_RANKS_PER_NODE"])

@@ -8,6 +8,8 @@ import os
 from collections.abc import Iterator
 
 IS_ACTIVE = "EMULATED_LIBRARIES" in os.environ
+#: With these and an NCCL_HOSTID for each, ranks on one GPU reach each other by NCCL's sockets.
+LOOPBACK = {"NCCL_SOCKET_IFNAME": "lo", "NCCL_IB_DISABLE": "1"}
 _library = ctypes.CDLL("libcuda.so.1")
 
 

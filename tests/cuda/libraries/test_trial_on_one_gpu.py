@@ -1,0 +1,35 @@
+"""The manual's trial on one GPU runs as it is written."""
+
+import os
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+import software_gpu
+
+pytestmark = pytest.mark.cupy
+
+MANUAL = Path(__file__).parents[3] / "docs" / "gpu.md"
+
+
+@pytest.mark.parametrize("program", ["trial.py", pytest.param("selftest", marks=pytest.mark.slow)])
+def test_two_ranks_share_a_gpu_without_and_with_nccl(tmp_path, program):
+    section = MANUAL.read_text(encoding="utf-8").partition("### A trial on one GPU")[2]
+    source, console = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)[:2]
+    (tmp_path / "trial.py").write_text(source, encoding="utf-8")
+    commands = [line[2:] for line in console.splitlines() if program in line or "export" in line]
+    script = "\n".join(commands).replace("mpiexec", os.environ.get("PAROPT_MPIEXEC", "mpiexec"))
+    variables = os.environ | {"COLUMNS": "200"}
+    if software_gpu.IS_ACTIVE:
+        variables["EMULATED_GPUS"] = "1"
+    done = subprocess.run(
+        ["sh", "-ec", script], cwd=tmp_path, env=variables, capture_output=True, text=True
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    if program == "selftest":
+        assert done.stdout.count("GPUs: 4-bit gossip") == 2
+        assert "not checked" not in done.stderr
+    else:
+        without, with_nccl = map(float, re.findall(r"4 bits: (\S+)", done.stdout))
+        assert 0.02 < without == with_nccl < 0.3
