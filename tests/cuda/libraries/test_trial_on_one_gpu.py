@@ -3,6 +3,7 @@
 import os
 import re
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,15 @@ import software_gpu
 pytestmark = pytest.mark.cupy
 
 MANUAL = Path(__file__).parents[3] / "docs" / "gpu.md"
+# PyTorch cannot load beside the GPUs in software, and long arrays take minutes there.
+SHORT_PAROPT = f"""#!{sys.executable}
+import sys
+sys.modules["torch"] = None
+from paropt_hpc import cli
+from paropt_hpc.cluster import selftest
+selftest.SIZES = 0, 1000
+cli.main()
+"""
 
 
 @pytest.mark.parametrize("program", ["trial.py", pytest.param("selftest", marks=pytest.mark.slow)])
@@ -22,7 +32,9 @@ def test_two_ranks_share_a_gpu_without_and_with_nccl(tmp_path, program):
     script = "\n".join(commands).replace("mpiexec", os.environ.get("PAROPT_MPIEXEC", "mpiexec"))
     variables = os.environ | {"COLUMNS": "200"}
     if software_gpu.IS_ACTIVE:
-        variables["EMULATED_GPUS"] = "1"
+        (tmp_path / "paropt").write_text(SHORT_PAROPT, encoding="utf-8")
+        (tmp_path / "paropt").chmod(0o755)
+        variables |= {"EMULATED_GPUS": "1", "PATH": f"{tmp_path}{os.pathsep}{os.environ['PATH']}"}
     done = subprocess.run(
         ["sh", "-ec", script], cwd=tmp_path, env=variables, capture_output=True, text=True
     )

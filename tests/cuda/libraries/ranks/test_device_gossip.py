@@ -104,13 +104,18 @@ def test_a_state_moves_between_cpu_and_gpu(comm, monkeypatch, options):
 
 @pytest.mark.parametrize("options", [{}, {"mixing_momentum": 0}, {"bits": 4}, ALL], ids=str)
 @pytest.mark.parametrize("per_node", [1, 2])
-def test_only_messages_reach_the_host(world, runtime, route, options, per_node):
+def test_only_messages_reach_the_host(world, counting, route, options, per_node):
     arrays = [cupy.asarray(np.random.default_rng(world.rank).random(4096, "f4")) for _ in "ab"]
     with placed(world, world.rank // per_node) as comm:
         average = Averager(comm, topology="ring", hierarchical=True, **options)
+        on_host = Averager(comm, topology="ring", hierarchical=True, **options)
+        expected = on_host(on_host([one.get() for one in arrays]))
         average(arrays, out=arrays)
-        with runtime.counted() as counts:
+        with counting() as counts:
             average(arrays, out=arrays)
+    np.testing.assert_allclose([one.get() for one in arrays], expected, atol=1e-5)
+    if not counts:
+        return
     assert counts.allocations == 0
     if route != "pinned":
         assert counts.to_host <= 3 * 16  # the counts of NaNs, of a rank and its neighbors

@@ -330,7 +330,7 @@ def test_nccls_sum_of_16_bits_is_added_in_float32(dtype, world, counting, transf
         assert transfers == [(n, nccl.NCCL_FLOAT32) for n in (1024, 1024, 453)]
 
 
-def test_a_timeout_does_not_wait_for_another_communicator(world, runtime):
+def test_a_timeout_does_not_wait_for_another_communicator(world):
     comms, params = [placed(world, 0) for _ in range(2)], cupy.ones(50, "f4")
     both = [Averager(comm, topology="ring", overlap=True) for comm in comms]
     for gossip in both * (3 if world.rank == 0 else 2):
@@ -339,7 +339,7 @@ def test_a_timeout_does_not_wait_for_another_communicator(world, runtime):
         comms[0].timeout = 0.5
         with pytest.raises(CollectiveTimeout):
             both[0](params, out=params)
-        assert runtime.pending()  # the other transfer
+        assert not software_gpu.IS_ACTIVE or software_gpu.pending()  # the other transfer
     world.Barrier()
     for comm in comms:
         comm.abandon()
@@ -349,14 +349,18 @@ def test_a_timeout_does_not_wait_for_another_communicator(world, runtime):
 @pytest.mark.parametrize(
     "options", [{}, {"bits": 4}, {"bits": 4, "overlap": True}, {"exact": True}], ids=str
 )
-def test_gossip_by_nodes_waits_twice_and_asks_no_other_ranks(options, world, runtime, monkeypatch):
+def test_gossip_by_nodes_waits_twice_and_asks_no_other_ranks(options, world, counting, monkeypatch):
     with pairs(world) as comm:
         gossip = Averager(comm, topology="mesh", hierarchical=True, **options)
+        on_host = Averager(comm, topology="mesh", hierarchical=True, **options)
+        expected = [on_host(values(comm)) for _ in range(2)][-1]
         gossip(params := cupy.asarray(values(comm)))
-        with monkeypatch.context() as patch, runtime.counted() as counts:
+        with monkeypatch.context() as patch, counting() as counts:
             patch.delattr(type(comm.transport), "gather_rows")
             gossip(params, out=params)
-        assert counts.waits <= (2 if len(comm.node_ranks) > 1 else 3)
+        np.testing.assert_allclose(params.get(), expected, atol=1e-5)
+        if counts:
+            assert counts.waits <= (2 if len(comm.node_ranks) > 1 else 3)
 
 
 @pytest.mark.mpi(min_size=3)

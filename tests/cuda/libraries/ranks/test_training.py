@@ -73,9 +73,7 @@ def small_segments(monkeypatch):
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_a_run_on_a_gpu_gives_the_result_of_the_host(way, comm, request):
-    if way == "nccl":
-        request.getfixturevalue("a_gpu_for_each_rank")
+def test_a_run_on_a_gpu_gives_the_result_of_the_host(way, comm):
     there = Trainer(config_of(way, "gpu"), comm)
     found = there.run()
     assert isinstance(there.params, cupy.ndarray)
