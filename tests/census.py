@@ -50,6 +50,8 @@ def fate_of(function, outcomes):
         return RAN
     if function.startswith(ENVIRONMENTS):
         return "need Slurm or the wheel (make test-all)"
+    if function.startswith("tests/gpu/"):
+        return "need a real GPU (make test-gpu)"
     if "slow" in outcomes:
         return "are slow (make test-all)"
     return SKIPPED if "skipped" in outcomes else FORGOTTEN
@@ -57,7 +59,7 @@ def fate_of(function, outcomes):
 
 def part_of(function, outcomes):
     """Return the part of the gate that answers for a function; jobs.py divides them alike."""
-    if function.startswith(("tests/cuda/", "tests/torch/cuda/")):
+    if function.startswith(("tests/cuda/", "tests/torch/cuda/", "tests/gpu/")):
         return "gpu"
     is_marked = "torch" in outcomes and not function.startswith(("tests/mpi/", "tests/with_jax/"))
     return "torch" if is_marked or function.startswith("tests/torch/") else "core"

@@ -2,6 +2,7 @@
 
 import os
 
+import numpy as np
 import pytest
 from emulated import emulated_module
 
@@ -10,6 +11,8 @@ from paropt_hpc.kernels import backend, device
 # Below `python tests/cuda/runtime` there is CuPy, and always a GPU for the module that nvcc builds.
 WITH_CUPY = "GPU_TEST_PACKAGES" in os.environ
 collect_ignore = [] if WITH_CUPY else ["libraries"]
+if WITH_CUPY and not hasattr(np, "row_stack"):  # a machine's own numba-cuda may still need it
+    np.row_stack = np.vstack  # noqa: NPY201
 
 # GPUs in software repeat the emulation's cases on the code that nvcc makes.
 MODULES = [pytest.param("gpu", marks=pytest.mark.slow if WITH_CUPY else ())] * bool(device.count())

@@ -13,3 +13,55 @@ test-cuda test-nvcc:
 # tests/cuda/runtime installs CuPy and Numba's CUDA target into a folder that only these tests see.
 gpu-tools: build $(VENV)/.test-tools $(VENV)/.nvrtc-tools
 	@$(BIN)/python tests/cuda/runtime $(BIN)/python -c "import cupy, numba.cuda"
+
+# ---- one real GPU ---------------------------------------------------------------------------------
+
+.PHONY: test-gpu gpu-wheels rehearse-gpu a-gpu gpu-libraries
+
+# $(call check_gpu,ENVIRONMENT)
+check_gpu = PATH="$(CURDIR)/$(1)/bin:$$PATH" $(if $(filter system,$(MPI)),,PAROPT_MPIEXEC=$(CURDIR)/$(1)/bin/mpiexec) \
+  exec $(1)/bin/python tests/cuda/runtime $(CURDIR)/$(1)/bin/python tests/gpu/runner $(PARTS) \
+  $(RESULTS:%=--results %) $(LIMIT:%=--limit %) $(CORES:%=--cores %)
+# An environment of its own, since the other tests must not find CuPy.
+GPU_VENV := .venv-gpu-$(if $(WHEELS),offline,$(MPI))
+
+test-gpu: a-gpu  ## check and time everything on one real GPU; WHEELS=folder needs no network, PARTS="..." takes some
+ifdef WHEELS
+	@$(PYTHON) tests/gpu/offline.py $(WHEELS) $(GPU_VENV)
+else
+	@PAROPT_BUILD_CUDA=1 PAROPT_CUDA_ARCH=$${PAROPT_CUDA_ARCH:-native} $(MAKE) VENV=$(GPU_VENV) gpu-libraries
+endif
+	@$(GPU_VENV)/bin/python -c 'import sys; from paropt_hpc.kernels import device; sys.exit(device.why_none() or 0)'
+	@unset EMULATED_GPUS; $(call check_gpu,$(GPU_VENV))
+
+# It asks the driver itself, so that nothing is downloaded or compiled in vain.
+a-gpu:
+	@$(PYTHON) -c 'import ctypes, sys; sys.exit(ctypes.CDLL("libcuda.so.1").cuInit(0))' 2>/dev/null || { \
+	  echo "NVIDIA's driver finds no GPU here; use a node with one, or GPUs in software: make rehearse-gpu"; exit 1; }
+
+gpu-libraries:
+	@$(if $(PYPI_CUDA),$(MAKE) $(PYPI_CUDA))
+	@$(PYPI_CUDA:%=CUDA_HOME="$(CURDIR)/%") $(MAKE) build
+	@$(MAKE) $(VENV)/.gpu-libraries
+$(VENV)/.gpu-libraries: $(VENV)/.finetune-tools
+	@echo "installing CuPy, NCCL, numba-cuda and JAX for CUDA $(DRIVER_CUDA)"
+	@$(INSTALL) 'cupy-cuda$(DRIVER_CUDA)x[ctk]' nvidia-nccl-cu$(DRIVER_CUDA) \
+	  'numba-cuda[cu$(DRIVER_CUDA)]' 'jax[cuda$(DRIVER_CUDA)]' torch
+	@touch $@
+
+# An image for machine learning has the other requirements.
+gpu-wheels: FOLDER = $(or $(WHEELS),dist/gpu-wheels)
+gpu-wheels:  ## collect the wheels for `make test-gpu WHEELS=folder`; PYTHON must have the version of that machine
+	@$(if $(WHEEL)$(if $(PYPI_CUDA),,none),,$(MAKE) $(PYPI_CUDA))
+	@$(if $(WHEEL),,PAROPT_BUILD_CUDA=1 $(PYPI_CUDA:%=CUDA_HOME="$(CURDIR)/%") $(MAKE) $(VENV)/.wheel)
+	@test -z "$$(ls $(FOLDER)/*.whl 2>/dev/null)" -o -f $(FOLDER)/.collected || { \
+	  echo "$(FOLDER) has other wheels, which would be installed too; name a new folder by WHEELS="; exit 1; }
+	@mkdir -p $(FOLDER) && touch $(FOLDER)/.collected && rm -f $(FOLDER)/*.whl
+	@cp $(or $(WHEEL),$(VENV)/dist/*.whl) $(FOLDER)
+	@$(GPU_DOWNLOAD) $(MPI_WHEEL) mpi4py pydantic 'tomlkit>=0.13.3,!=0.15.0,!=0.15.1' plotext
+	@$(GPU_DOWNLOAD) --no-deps pytest-mpi
+	@du -sh $(FOLDER)
+GPU_DOWNLOAD = $(if $(WHEEL),$(PYTHON),$(BIN)/python) -m pip --quiet download --only-binary=:all: --dest $(FOLDER)
+
+rehearse-gpu: gpu-tools  ## run what `make test-gpu` can on GPUs in software
+	@export EMULATED_GPUS=$${EMULATED_GPUS:-1}; $(call check_gpu,$(VENV))

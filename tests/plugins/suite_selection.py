@@ -9,6 +9,7 @@ from suite_ranks import launched
 QUICK = "not medium and not slow"
 # All ranks of one job run these together. Any other test starts its own ranks, if it needs some.
 ON_ALL_RANKS = "tests/mpi", "tests/torch/ranks", "tests/cuda/libraries/ranks", "tests/with_jax"
+ON_ALL_RANKS += ("tests/gpu/ranks",)
 HINT = pytest.StashKey[str]()
 
 

@@ -85,11 +85,15 @@ def _descendants() -> set[int]:
     with suppress(ChildProcessError):
         while os.waitpid(-1, os.WNOHANG)[0]:
             pass
+    return descendants_of(os.getpid())
+
+
+def descendants_of(ancestor: int) -> set[int]:
     parents = {}
     for file in Path("/proc").glob("[0-9]*/stat"):
         with suppress(OSError, IndexError):  # it has ended meanwhile
             parents[int(file.parent.name)] = int(file.read_bytes().rpartition(b")")[2].split()[1])
-    found = {os.getpid()}
+    found = {ancestor}
     while children := {pid for pid, parent in parents.items() if parent in found} - found:
         found |= children
-    return found - {os.getpid()}
+    return found - {ancestor}

@@ -7,11 +7,10 @@ Every Python process below the command gets them. README.md has the rules and th
 
 import os
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent))
-
-import building
 
 from paropt_hpc.kernels import device
 
@@ -23,14 +22,19 @@ def prepended(variable: str, *folders: Path) -> str:
 def variables() -> dict[str, object]:
     """Build what is missing, and return the environment for site/sitecustomize.py."""
     real = "EMULATED_GPUS" not in os.environ and device.count() > 0
+    quiet = {"NUMBA_CUDA_LOW_OCCUPANCY_WARNINGS": 0}
+    if real and find_spec("cupy"):  # the machine's own, which needs no network
+        site = prepended("PYTHONPATH", Path(__file__).resolve().with_name("site"))
+        return quiet | {"PYTHONPATH": site, "GPU_TEST_PACKAGES": ""}
+    import building  # only this needs pybind11
+
     packages = building.installed("packages", building.PACKAGES + real * building.FOR_REAL_GPUS)
     cuda = building.toolkit()
-    common = {
+    common = quiet | {
         "PYTHONPATH": prepended("PYTHONPATH", building.HERE / "site", packages),
         "GPU_TEST_PACKAGES": packages,
         "CUDA_HOME": cuda,
         "CUDA_PATH": cuda,
-        "NUMBA_CUDA_LOW_OCCUPANCY_WARNINGS": 0,
     }
     if real:
         folders = packages.glob("nvidia/*/lib")

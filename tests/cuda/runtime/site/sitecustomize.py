@@ -45,7 +45,8 @@ def place_on_a_node(ranks_per_node: str) -> None:
             os.environ |= {"EMULATED_NODE": node, local_rank: local, local_size: ranks_per_node}
 
 
-site.addsitedir(os.environ["GPU_TEST_PACKAGES"])  # numba-cuda has a .pth file
+if os.environ["GPU_TEST_PACKAGES"]:  # empty if the machine has its own
+    site.addsitedir(os.environ["GPU_TEST_PACKAGES"])  # numba-cuda has a .pth file
 if "EMULATED_LIBRARIES" in os.environ:
     load(Path(os.environ["EMULATED_LIBRARIES"]))
     if "EMULATED_RANKS_PER_NODE" in os.environ:
