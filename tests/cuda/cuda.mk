@@ -58,7 +58,7 @@ gpu-wheels:  ## collect the wheels for `make test-gpu WHEELS=folder`; PYTHON mus
 	  echo "$(FOLDER) has other wheels, which would be installed too; name a new folder by WHEELS="; exit 1; }
 	@mkdir -p $(FOLDER) && touch $(FOLDER)/.collected && rm -f $(FOLDER)/*.whl
 	@cp $(or $(WHEEL),$(VENV)/dist/*.whl) $(FOLDER)
-	@$(GPU_DOWNLOAD) $(MPI_WHEEL) mpi4py pydantic 'tomlkit>=0.13.3,!=0.15.0,!=0.15.1' plotext
+	@$(GPU_DOWNLOAD) $(MPI_WHEEL) mpi4py pydantic 'tomlkit>=0.13.3,!=0.15.0,!=0.15.1'
 	@$(GPU_DOWNLOAD) --no-deps pytest-mpi
 	@du -sh $(FOLDER)
 GPU_DOWNLOAD = $(if $(WHEEL),$(PYTHON),$(BIN)/python) -m pip --quiet download --only-binary=:all: --dest $(FOLDER)

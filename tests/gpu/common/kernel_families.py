@@ -2,7 +2,7 @@
 
     python tests/gpu/common/kernel_families.py FAMILY
 
-The arrays come from `cudaMalloc` in their exact sizes, since a pool would hide an access beyond them.
+The arrays come from `cudaMalloc` in their exact sizes: a pool would hide an access beyond them.
 """
 
 import functools

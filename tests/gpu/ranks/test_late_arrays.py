@@ -89,6 +89,6 @@ def test_means(world, monkeypatch, nccl, late):
 def test_ranks_that_admit_to_sharing_a_gpu_are_refused_nccl(world, monkeypatch):
     monkeypatch.setenv("PAROPT_NCCL", "allreduce")
     monkeypatch.delenv("NCCL_HOSTID")
-    with Communicator(world, node_size=1) as comm:
-        with pytest.raises(ConfigError, match="a GPU for every rank"):
-            comm.allreduce(torch.ones(100_000, device="cuda"))
+    refusal = pytest.raises(ConfigError, match="a GPU for every rank")
+    with Communicator(world, node_size=1) as comm, refusal:
+        comm.allreduce(torch.ones(100_000, device="cuda"))

@@ -1,4 +1,4 @@
-"""Check and time everything on one GPU, as `make test-gpu` does; tests/cuda/README.md has the parts.
+"""Check and time everything on one GPU, as `make test-gpu` does; see tests/cuda/README.md.
 
     python tests/cuda/runtime python tests/gpu/runner [PART or CHECK]...
 
