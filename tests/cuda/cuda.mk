@@ -16,7 +16,7 @@ gpu-tools: build $(VENV)/.test-tools $(VENV)/.nvrtc-tools
 
 # ---- one real GPU ---------------------------------------------------------------------------------
 
-.PHONY: test-gpu gpu-wheels rehearse-gpu a-gpu gpu-libraries
+.PHONY: test-gpu gpu-wheels rehearse-gpu a-gpu gpu-libraries cuda-wheel
 
 # $(call check_gpu,ENVIRONMENT)
 check_gpu = PATH="$(CURDIR)/$(1)/bin:$$PATH" $(if $(filter system,$(MPI)),,PAROPT_MPIEXEC=$(CURDIR)/$(1)/bin/mpiexec) \
@@ -29,7 +29,7 @@ test-gpu: a-gpu  ## check and time everything on one real GPU; WHEELS=folder nee
 ifdef WHEELS
 	@$(PYTHON) tests/gpu/offline.py $(WHEELS) $(GPU_VENV)
 else
-	@PAROPT_BUILD_CUDA=1 PAROPT_CUDA_ARCH=$${PAROPT_CUDA_ARCH:-native} $(MAKE) VENV=$(GPU_VENV) gpu-libraries
+	@PAROPT_CUDA_ARCH=$${PAROPT_CUDA_ARCH:-native} $(MAKE) VENV=$(GPU_VENV) gpu-libraries
 endif
 	@$(GPU_VENV)/bin/python -c 'import sys; from paropt_hpc.kernels import device; sys.exit(device.why_none() or 0)'
 	@unset EMULATED_GPUS; $(call check_gpu,$(GPU_VENV))
@@ -39,29 +39,35 @@ a-gpu:
 	@$(PYTHON) -c 'import ctypes, sys; sys.exit(ctypes.CDLL("libcuda.so.1").cuInit(0))' 2>/dev/null || { \
 	  echo "NVIDIA's driver finds no GPU here; use a node with one, or GPUs in software: make rehearse-gpu"; exit 1; }
 
+# $(call with_nvcc,TARGET)
+with_nvcc = $(if $(PYPI_CUDA),$(MAKE) $(PYPI_CUDA) &&) PAROPT_BUILD_CUDA=1 $(PYPI_CUDA:%=CUDA_HOME="$(CURDIR)/%") $(MAKE) $(1)
 gpu-libraries:
-	@$(if $(PYPI_CUDA),$(MAKE) $(PYPI_CUDA))
-	@$(PYPI_CUDA:%=CUDA_HOME="$(CURDIR)/%") $(MAKE) build
+	@+$(call with_nvcc,build)
 	@$(MAKE) $(VENV)/.gpu-libraries
+# PyTorch is named so that pip keeps the versions of NVIDIA's libraries that it pins.
 $(VENV)/.gpu-libraries: $(VENV)/.finetune-tools
 	@echo "installing CuPy, NCCL, numba-cuda and JAX for CUDA $(DRIVER_CUDA)"
-	@$(INSTALL) 'cupy-cuda$(DRIVER_CUDA)x[ctk]' nvidia-nccl-cu$(DRIVER_CUDA) \
-	  'numba-cuda[cu$(DRIVER_CUDA)]' 'jax[cuda$(DRIVER_CUDA)]' torch
+	@$(INSTALL) torch 'cupy-cuda$(DRIVER_CUDA)x[ctk]' nvidia-nccl-cu$(DRIVER_CUDA) 'numba-cuda[cu$(DRIVER_CUDA)]'
+	@$(INSTALL) torch 'jax[cuda$(DRIVER_CUDA)]' || echo "JAX cannot be installed; its checks will not run"
 	@touch $@
 
-# An image for machine learning has the other requirements.
+# An image for machine learning has the other requirements. Its mpi4py may be tied to another MPI.
 gpu-wheels: FOLDER = $(or $(WHEELS),dist/gpu-wheels)
+gpu-wheels: DOWNLOAD = $(PYTHON) -m pip --quiet download --only-binary=:all: --dest $(FOLDER)
 gpu-wheels:  ## collect the wheels for `make test-gpu WHEELS=folder`; PYTHON must have the version of that machine
-	@$(if $(WHEEL)$(if $(PYPI_CUDA),,none),,$(MAKE) $(PYPI_CUDA))
-	@$(if $(WHEEL),,PAROPT_BUILD_CUDA=1 $(PYPI_CUDA:%=CUDA_HOME="$(CURDIR)/%") $(MAKE) $(VENV)/.wheel)
+	@test "$(origin WHEEL)" = undefined -o -f "$(WHEEL)" || { \
+	  echo 'WHEEL="$(WHEEL)" is no file; name one wheel, or leave WHEEL out to build one'; exit 1; }
 	@test -z "$$(ls $(FOLDER)/*.whl 2>/dev/null)" -o -f $(FOLDER)/.collected || { \
 	  echo "$(FOLDER) has other wheels, which would be installed too; name a new folder by WHEELS="; exit 1; }
+	@$(if $(WHEEL),,$(MAKE) VENV=$(WHEEL_VENV) cuda-wheel)
 	@mkdir -p $(FOLDER) && touch $(FOLDER)/.collected && rm -f $(FOLDER)/*.whl
-	@cp $(or $(WHEEL),$(VENV)/dist/*.whl) $(FOLDER)
-	@$(GPU_DOWNLOAD) $(MPI_WHEEL) mpi4py pydantic 'tomlkit>=0.13.3,!=0.15.0,!=0.15.1'
-	@$(GPU_DOWNLOAD) --no-deps pytest-mpi
+	@cp $(or $(WHEEL),$(WHEEL_VENV)/dist/*.whl) $(FOLDER)
+	@$(DOWNLOAD) $(MPI_WHEEL) mpi4py pydantic 'tomlkit>=0.13.3,!=0.15.0,!=0.15.1'
+	@$(DOWNLOAD) --no-deps pytest-mpi
 	@du -sh $(FOLDER)
-GPU_DOWNLOAD = $(if $(WHEEL),$(PYTHON),$(BIN)/python) -m pip --quiet download --only-binary=:all: --dest $(FOLDER)
+WHEEL_VENV = .venv-gpu-$(notdir $(PYTHON))-$(MPI)
+cuda-wheel:
+	@+$(call with_nvcc,$(VENV)/.wheel)
 
 rehearse-gpu: gpu-tools  ## run what `make test-gpu` can on GPUs in software
 	@export EMULATED_GPUS=$${EMULATED_GPUS:-1}; $(call check_gpu,$(VENV))

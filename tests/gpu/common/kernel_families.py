@@ -120,6 +120,9 @@ def indices():
             compare(coded, n, k, codec)
         compare(in_a_message, 9001, 1025, codec)
     compare(in_a_message, 700, 700, "auto")
+    cut_short = index_codec.encode(as_device(places(900, 99)), 900, "raw")[:-1]
+    with np.testing.assert_raises(MessageError):
+        index_codec.decode(cut_short, 900, 99, "raw")
 
 
 def quantizers():

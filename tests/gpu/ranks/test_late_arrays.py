@@ -3,6 +3,8 @@
 import contextlib
 import os
 
+os.environ["PYTORCH_CUDA_ALLOC_CONF"] = "expandable_segments:True"  # memory of `cuMemMap`
+
 import cupy
 import numpy as np
 import pytest
@@ -14,8 +16,6 @@ from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import device, topk
-
-os.environ["PYTORCH_CUDA_ALLOC_CONF"] = "expandable_segments:True"  # memory of `cuMemMap`
 
 VALUES = np.random.default_rng(0).standard_normal((2, 2, 1_500_001), "f4")  # by call and rank
 OPTIONS = [({}, 1e-6), ({"rtol": 1e-4}, 4e-4), ({"bits": 8}, 0.02), ({"method": "quantized"}, 0.4)]

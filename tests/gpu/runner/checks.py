@@ -13,7 +13,6 @@ from scheduling import Check
 TESTS = Path(__file__).resolve().parents[2]
 FAMILIES = "topk ranges indices quantize few-bits delta gossip low-rank pack sums sketch crc"
 WITHOUT_A_GPU = "test_emulation.py", "test_nvrtc.py", "test_resources.py"  # of tests/cuda
-IN_SOFTWARE = "cannot run on the GPUs in software"
 
 # For each file of tests/gpu: its seconds, and what it needs beside CuPy. "cuda" is a real GPU.
 PROGRAMS = {
@@ -49,7 +48,7 @@ def is_rehearsal() -> bool:
 def lacking(needs: str) -> str:
     """Return why a check with these needs cannot run here; empty if it can."""
     if needs and is_rehearsal():
-        return f"it {IN_SOFTWARE}"
+        return "it cannot run on the GPUs in software"
     missing = [name for name in needs.split() if name != "cuda" and not find_spec(name)]
     return f"{missing[0]} is not installed" if missing else ""
 
@@ -85,7 +84,8 @@ def cuda_tests() -> Iterator[Check]:
         source = file.read_text("utf-8")
         seconds = 5 + 3 * source.count("def test_")
         own = " ".join(re.findall(r"mark\.(?:ranks|mpi)\(.*", source))
-        for ranks in 2, *(n for n in (3, 4) if str(n) in own):
+        needs_more = re.search(r"^pytestmark.*min_size=[34]", source, re.MULTILINE)
+        for ranks in [2] * (not needs_more) + [n for n in (3, 4) if str(n) in own]:
             check = pytest(f"{stem(file)}-{ranks}", "ranks", *marked, file, ranks=ranks)
             yield check._replace(seconds=seconds if ranks == 2 else seconds / 2)
 
