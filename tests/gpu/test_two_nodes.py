@@ -32,8 +32,8 @@ def job(tmp_path_factory):
     for rank in ranks:
         with suppress(subprocess.TimeoutExpired):
             rank.wait(max(0, deadline - time.monotonic()))
-        rank.kill()
-    return [(rank.wait(), log.read_text()) for rank, log in zip(ranks, logs, strict=True)]
+        rank.terminate()
+    return [(rank.wait(10), log.read_text()) for rank, log in zip(ranks, logs, strict=True)]
 
 
 @pytest.mark.parametrize("name", CASES)

@@ -1,7 +1,9 @@
 """One of four ranks on two nodes, started as by two torchruns; see ../test_two_nodes.py."""
 
 import copy
+import faulthandler
 import functools
+import signal
 import sys
 import traceback
 from pathlib import Path
@@ -92,6 +94,7 @@ CASES = {
 }
 
 if __name__ == "__main__":
+    faulthandler.register(signal.SIGTERM, chain=True)  # says where a late rank was
     pose_as_a_host()
     if ON_GPU:
         torch.cuda.set_device(0)  # or the mesh would choose by the local rank
