@@ -7,10 +7,11 @@ Any object with ``__cuda_array_interface__`` is such an array: those of CuPy, Py
 import contextlib
 import functools
 import math
+import re
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from importlib import import_module
 from types import ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
@@ -200,13 +201,16 @@ class _Located(View):
     number: int
 
 
+_Plain = tuple[int, tuple[Any, ...]]  # the number of the GPU, and the first four fields of a `View`
+
+
 def is_device(array: Any) -> bool:
     """Return whether an object has ``__cuda_array_interface__``; False for a NumPy array."""
     if isinstance(array, np.ndarray):
         return False
-    if type(array) in (DeviceArray, cupy_type()):
+    if isinstance(array, View) or type(array) in (DeviceArray, cupy_type()) or _of_tensor(array):
         return True
-    return isinstance(array, View) or hasattr(_detached(array), "__cuda_array_interface__")
+    return hasattr(_detached(array), "__cuda_array_interface__")
 
 
 def cupy_type() -> Any:
@@ -241,17 +245,66 @@ def view(array: Any) -> View:
     if type(array) is DeviceArray:
         number = array._number
         fields = array._pointer, array.shape, array.dtype, True, True, array._stream
-    elif type(array) is cupy_type() and array.dtype.kind in "fiu" and array.size:
-        number, is_packed = array.data.device_id, array.flags.c_contiguous
-        stream = sys.modules["cupy"].cuda.get_current_stream(number).ptr or _LEGACY_STREAM
-        fields = array.data.ptr, array.shape, array.dtype, is_packed, True, stream
+    elif plain := _of_cupy(array) or _of_tensor(array):
+        number, fields = plain[0], (*plain[1], True, _current_stream(array, plain[0]))
     else:
         number, fields = _from_interface(array)
-    if number is None:
-        return View._make(fields)
+    return View._make(fields) if number is None else _located(fields, number)
+
+
+def plain_vectors(arrays: Sequence[Any]) -> list[View]:
+    """Return the views of the arrays, if all are contiguous vectors on one GPU.
+
+    The result is empty unless they have entries, and are plain arrays of either CuPy or PyTorch.
+    """
+    describe, views = _of_cupy if type(arrays[0]) is cupy_type() else _of_tensor, []
+    for array in arrays:
+        if not (plain := describe(array)):
+            return []
+        if not views:
+            number, rest = plain[0], (True, _current_stream(array, plain[0]))
+        _, shape, _, is_contiguous = fields = plain[1]
+        if plain[0] != number or len(shape) != 1 or not is_contiguous:
+            return []
+        views.append(_located(fields + rest, number))
+    return views
+
+
+def _located(fields: tuple[Any, ...], number: int) -> View:
     located = tuple.__new__(_Located, fields)
     located.number = number
     return located
+
+
+def _of_cupy(array: Any) -> _Plain | None:
+    if type(array) is not cupy_type() or array.dtype.kind not in "fiu" or not array.size:
+        return None
+    data = array.data
+    return data.device_id, (data.ptr, array.shape, array.dtype, array.flags.c_contiguous)
+
+
+def _of_tensor(array: Any) -> _Plain | None:
+    if not (is_tensor(array) and array.is_cuda):
+        return None
+    if type(array) is not (torch := sys.modules["torch"]).Tensor and type(array) is not torch.nn.Parameter:
+        return None
+    number, dtype, shape = array.get_device(), _numpy_dtype(array.dtype), tuple(array.shape)
+    if number < 0 or dtype is None or 0 in shape or lacks_memory(array):
+        return None
+    return number, (array.data_ptr(), shape, dtype, array.is_contiguous())
+
+
+@functools.cache
+def _numpy_dtype(of_torch: Any) -> np.dtype[Any] | None:
+    found = re.fullmatch(r"torch\.(bfloat16|float(?:16|32|64)|u?int(?:8|16|32|64))", str(of_torch))
+    return np.dtype(found[1]) if found else None
+
+
+def _current_stream(array: Any, number: int) -> int:
+    if type(array) is cupy_type():
+        return sys.modules["cupy"].cuda.get_current_stream(number).ptr or _LEGACY_STREAM
+    # As Triton does: the public call builds a Stream, which takes as long as a launch.
+    return sys.modules["torch"]._C._cuda_getCurrentRawStream(number)
 
 
 def _from_interface(array: Any) -> tuple[int | None, tuple[Any, ...]]:
@@ -686,13 +739,34 @@ def stream_of(*views: View) -> int:
     return stream
 
 
-@contextlib.contextmanager
-def ordered(*views: View) -> Iterator[int]:
+def ordered(*views: View) -> contextlib.AbstractContextManager[int]:
     """Yield the stream of the first array, for kernels that are in order on the streams of all.
 
     The CUDA Array Interface lets the owner of an array go on with its stream at once. So with
     several streams, this waits for the others before the block, and for the kernels after it.
     """
+    return _as_they_are(views) or _ordered(views)
+
+
+def joined(*views: View) -> contextlib.AbstractContextManager[int]:
+    """As `ordered`, but by events, so that the host does not wait."""
+    return _as_they_are(views) or _joined(views)
+
+
+def _as_they_are(views: tuple[View, ...]) -> contextlib.AbstractContextManager[int] | None:
+    """Return an empty context if the arrays have one stream, and the first is on the current GPU."""
+    first = views[0]
+    stream = first.stream or _LEGACY_STREAM
+    for one in views:
+        if one.pointer and ((one.stream or _LEGACY_STREAM) != stream or one.stream is _AWAITED_STREAM):
+            return None
+    if not first.pointer or 0 in first.shape or number_of(first) != required().current_device():
+        return None
+    return contextlib.nullcontext(first.stream)
+
+
+@contextlib.contextmanager
+def _ordered(views: tuple[View, ...]) -> Iterator[int]:
     used = [v for v in views if v.pointer]
     try:
         with selected(max(views, key=_has_entries)):
@@ -703,8 +777,7 @@ def ordered(*views: View) -> Iterator[int]:
 
 
 @contextlib.contextmanager
-def joined(*views: View) -> Iterator[int]:
-    """As `ordered`, but by events, so that the host does not wait."""
+def _joined(views: tuple[View, ...]) -> Iterator[int]:
     first = max(views, key=_has_entries)
     others = {v.stream for v in views if v.pointer}
     with selected(first):

@@ -93,12 +93,12 @@ def encode(
         Overwritten with the message.
     """
     bits = as_int(bits)
-    memory, pieces = _checked_pieces(gradient, square, writable=False)
-    _check_outputs(memory, residual, square, bits, out)
+    memory, pieces, squares = _checked_pieces(gradient, square, writable=False)
+    errors, records = _checked_outputs(memory, residual, squares, bits, out)
     for piece in pieces:
-        memory.check_separate("gradient", piece, "out", out)
-    if square.size:
-        _kernels(memory).few_bits_encode(pieces, residual, square, bits, out)
+        memory.check_separate("gradient", piece, "out", records)
+    if squares.size:
+        _kernels(memory).few_bits_encode(pieces, errors, squares, bits, records)
 
 
 def combine(messages: Array, residual: Array | None, square: Array, bits: int, out: Array) -> None:
@@ -126,12 +126,13 @@ def combine(messages: Array, residual: Array | None, square: Array, bits: int, o
     """
     bits = as_int(bits)
     memory = memory_of(square)
-    memory.check_array("square", square, _HALVES, length=padded(square.size))
-    _check_outputs(memory, residual, square, bits, out)
-    _check_messages(memory, messages, out.size)
-    memory.check_separate("messages", messages, "out", out)
-    if square.size:
-        _kernels(memory).few_bits_combine(messages, residual, square, bits, out)
+    squares = memory.check_array("square", square, _HALVES)
+    memory.check_array("square", squares, _HALVES, length=padded(squares.size))
+    errors, records = _checked_outputs(memory, residual, squares, bits, out)
+    arrived = _checked_messages(memory, messages, records.size)
+    memory.check_separate("messages", arrived, "out", records)
+    if squares.size:
+        _kernels(memory).few_bits_combine(arrived, errors, squares, bits, records)
 
 
 def decode(
@@ -169,16 +170,16 @@ def decode(
         `messages` is not one or more messages for this gradient.
     """
     bits = as_int(bits)
-    memory, pieces = _checked_pieces(gradient, square, writable=True)
-    _check_messages(memory, messages, nbytes(square.size, bits))
+    memory, pieces, squares = _checked_pieces(gradient, square, writable=True)
+    arrived = _checked_messages(memory, messages, nbytes(squares.size, bits))
     if not 0 <= rate <= 1:
         raise ValueError(f"rate must be in [0, 1], got {rate}")
     if not surge > 0:
         raise ValueError(f"surge must be positive, got {surge}")
     for piece in pieces:
-        memory.check_separate("gradient", piece, "messages", messages)
-    if square.size:
-        _kernels(memory).few_bits_decode(messages, square, bits, rate, pieces, surge)
+        memory.check_separate("gradient", piece, "messages", arrived)
+    if squares.size:
+        _kernels(memory).few_bits_decode(arrived, squares, bits, rate, pieces, surge)
 
 
 def _kernels(memory: Memory) -> Any:
@@ -186,28 +187,38 @@ def _kernels(memory: Memory) -> Any:
     return reference_few_bits if module is reference else module
 
 
-def _checked_pieces(gradient: Any, square: Array, *, writable: bool) -> tuple[Memory, list[Any]]:
-    memory = memory_of(square)
-    pieces = list(gradient) if isinstance(gradient, list | tuple) else [gradient]
+def _checked_pieces(
+    gradient: Any, square: Array, *, writable: bool
+) -> tuple[Memory, list[Any], Any]:
+    """Return the memory, and the arrays as its checks describe them; so do the next two.
+
+    Such a description does not keep an array on a GPU alive.
+    """
+    memory, pieces = memory_of(square), []
     dtypes, n = _GRADIENTS, 0
-    for piece in pieces:
-        view = memory.check_array("gradient", piece, dtypes, writable=writable)
+    for piece in gradient if isinstance(gradient, list | tuple) else [gradient]:
+        pieces.append(view := memory.check_array("gradient", piece, dtypes, writable=writable))
         dtypes, n = (view.dtype,), n + view.size
-    memory.check_array("square", square, _HALVES, writable=writable, length=padded(n))
-    return memory, pieces
+    square = memory.check_array("square", square, _HALVES, writable=writable, length=padded(n))
+    return memory, pieces, square
 
 
-def _check_outputs(
+def _checked_outputs(
     memory: Memory, residual: Array | None, square: Array, bits: int, out: Array
-) -> None:
+) -> tuple[Any, Any]:
     size = nbytes(square.size, bits)
-    memory.check_array("out", out, _BYTES, writable=True, length=size, word=_WORD)
+    out = memory.check_array("out", out, _BYTES, writable=True, length=size, word=_WORD)
     if residual is not None:
-        memory.check_array("residual", residual, _HALVES, writable=True, length=square.size)
+        residual = memory.check_array(
+            "residual", residual, _HALVES, writable=True, length=square.size
+        )
         memory.check_separate("residual", residual, "square", square)
+    return residual, out
 
 
-def _check_messages(memory: Memory, messages: Array, each: int) -> None:
-    size = memory.check_array("messages", messages, _BYTES, word=_WORD).size
+def _checked_messages(memory: Memory, messages: Array, each: int) -> Any:
+    messages = memory.check_array("messages", messages, _BYTES, word=_WORD)
+    size = messages.size
     if (size % each or not size) if each else size:
         raise MessageError(f"messages must have {each} bytes each, got {size} in all")
+    return messages

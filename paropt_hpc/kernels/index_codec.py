@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels.backend import fast_path, implementation
+from paropt_hpc.kernels.gpu.fast_path import try_decode_indices, try_encode_indices
 from paropt_hpc.kernels.index_sorting import as_indices
 from paropt_hpc.kernels.memory import check_counts, index_dtype, memory_of, prefix
 
@@ -107,6 +108,9 @@ def encode(
         assert out is not None
         if (size := native.try_encode_indices(indices, n, found, out)) is not None:
             return out[:size]
+    elif found and type(n) is int and (size := try_encode_indices(indices, n, found, out)):
+        assert out is not None
+        return out[:size]
     n, _ = check_counts(n)
     indices = as_indices(indices, n)
     memory = memory_of(indices)
@@ -153,6 +157,9 @@ def decode(
         assert out is not None
         if out.size == k and native.try_decode_indices(data, n, codec, out):
             return out
+    elif type(n) is type(k) is int and try_decode_indices(data, n, k, codec, out):
+        assert out is not None
+        return out
     n, k = check_counts(n, k)
     memory = memory_of(data if out is None else out)
     data = memory.to_bytes("data", data)

@@ -22,10 +22,10 @@ def add(out: NDArray[Any], array: NDArray[Any]) -> None:
     """
     memory = memory_of(out)
     view = memory.check_array("out", out, FLOATS, writable=True)
-    memory.check_array("array", array, (view.dtype,), length=view.size)
-    if memory.address(out) != memory.address(array):
-        memory.check_separate("out", out, "array", array)
-    memory.kernels().add(out, array)
+    addend = memory.check_array("array", array, (view.dtype,), length=view.size)
+    if memory.address(view) != memory.address(addend):
+        memory.check_separate("out", view, "array", addend)
+    memory.kernels().add(view, addend)
 
 
 def scatter_add(

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc._util.integers import whole_numbers
+from paropt_hpc.kernels.gpu import fast_path
 from paropt_hpc.kernels.memory import ALL_FLOATS, check_counts, checked_out, index_dtype, memory_of
 from paropt_hpc.kernels.rng import philox
 
@@ -87,6 +88,11 @@ def select(
     cost time, never exactness. The workspace holds 2k entries and 1 MB per thread; the calling
     thread keeps it for its next call.
     """
+    if hint is not None and not isinstance(hint, Hint):
+        raise TypeError(f"hint must be a Hint, got {type(hint).__name__}")
+    if type(gradient) is not np.ndarray and type(out) is tuple and len(out) == 2:
+        if (nonfinite := fast_path.try_topk(gradient, residual, k, *out)) is not None:
+            return Selection(*out, nonfinite)
     memory = memory_of(gradient)
     view = memory.check_array("gradient", gradient, ALL_FLOATS)
     n, k = check_counts(view.size, k)
@@ -100,8 +106,6 @@ def select(
         indices, values = checked_out(
             memory, out, n, k, dtype, gradient=gradient, residual=residual
         )
-    if hint is not None and not isinstance(hint, Hint):
-        raise TypeError(f"hint must be a Hint, got {type(hint).__name__}")
     words = None if hint is None else hint.words
     nonfinite = memory.kernels().topk(gradient, residual, k, indices, values, words)
     return Selection(indices, values, nonfinite)

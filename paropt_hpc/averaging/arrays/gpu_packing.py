@@ -26,6 +26,7 @@ Pieces = list[tuple[str, int, int]]  # type, address and entries
 
 
 _COMPRESSION_VECTORS = 4  # about: the packed one, the residual, messages and scratch memory
+_MAX_TABLES = 16  # that a layout keeps; a loop's allocator repeats a few sets of addresses
 
 
 class DeviceLayout:
@@ -57,6 +58,7 @@ class DeviceLayout:
         self._sizes = np.concatenate([spread.gaps, np.diff(cuts)])[order].tolist()
         types = [one.char for one in (*dtypes, dtype)]
         self._types = [types[array] for array in self._arrays]
+        self._known: dict[tuple[int, ...], Pieces] = {}
         self._zeros = allocate(spread.size - spread.entries, dtype)
         self._unused = allocate(self._zeros.size, dtype)
         device.put(np.zeros(self._zeros.size, dtype), self._zeros)
@@ -70,8 +72,13 @@ class DeviceLayout:
         return self._pieces([*pointers, self._unused.pointer])
 
     def _pieces(self, pointers: list[int]) -> Pieces:
-        addresses = np.array(pointers, np.int64)[self._arrays] + self._offsets
-        return list(zip(self._types, addresses.tolist(), self._sizes, strict=True))
+        if (pieces := self._known.get(key := tuple(pointers))) is None:
+            if len(self._known) >= _MAX_TABLES:
+                self._known.clear()
+            addresses = np.array(pointers, np.int64)[self._arrays] + self._offsets
+            pieces = list(zip(self._types, addresses.tolist(), self._sizes, strict=True))
+            self._known[key] = pieces
+        return pieces
 
 
 class _Located(NamedTuple):

@@ -44,6 +44,7 @@ __all__ = [
 
 _RICE, _BITMAP, _RAW, _FULL = 1, 2, 4, 5
 _HEADER_BYTES, _CHECKSUM_AT = 40, 32
+_ABSENT = View(0, (0,), np.dtype(np.uint8), True, True, 0)
 
 # These compute with numbers only, no arrays.
 max_chosen_bytes = reference.max_chosen_bytes
@@ -376,7 +377,7 @@ def _check_message(d: View, out: View) -> None:
 
 
 def _optional(array: Any) -> View:
-    return View(0, (0,), np.dtype(np.uint8), True, True, 0) if array is None else view(array)
+    return _ABSENT if array is None else view(array)
 
 
 def _wide(indices: View) -> bool:
