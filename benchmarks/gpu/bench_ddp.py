@@ -44,7 +44,9 @@ def with_hook(name: str) -> Any:
     return model
 
 
-def kernels_of(model: Any, optimizer: Any, rows: torch.Tensor, batch: int, steps: int = 4) -> Counter[str]:
+def kernels_of(
+    model: Any, optimizer: Any, rows: torch.Tensor, batch: int, steps: int = 4
+) -> Counter[str]:
     """Return the kernels' times in a training step."""
 
     def step() -> None:

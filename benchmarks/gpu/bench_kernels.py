@@ -97,7 +97,9 @@ def quantizers(x: Any) -> Iterator[Case]:
     yield Case("encode 4 bits", moved, lambda: few_bits.encode(x, None, square, 4, one))
     moved = (width + 4) * n + 2 * size
     yield Case("decode 4 bits", moved, lambda: few_bits.decode(both, square, 4, 0.02, mean))
-    yield Case("combine 4 bits", 2 * n + 3 * size, lambda: few_bits.combine(both, None, square, 4, one))
+    yield Case(
+        "combine 4 bits", 2 * n + 3 * size, lambda: few_bits.combine(both, None, square, 4, one)
+    )
 
 
 def sums(x: Any) -> Iterator[Case]:

@@ -81,7 +81,8 @@ __device__ __forceinline__ void prefetch_mean(Messages messages, const std::uint
   prefetch_row(square, row);
 #pragma unroll 1
   for (std::size_t message = 0; message < messages.count; ++message) {
-    prefetch(messages.bytes + (message * rows + row) * Layout<kBits>::kBytes, Layout<kBits>::kBytes);
+    prefetch(messages.bytes + (message * rows + row) * Layout<kBits>::kBytes,
+             Layout<kBits>::kBytes);
   }
 }
 

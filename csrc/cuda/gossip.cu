@@ -26,8 +26,7 @@ struct Row {
 
   __device__ __forceinline__ Row(const T* vector, std::size_t row, std::size_t n) {
 #pragma unroll
-    for (unsigned k = 0; k < kEach; ++k)
-      at[k] = is_below(n, row, k) ? vector[entry_of(row, k)] : 0;
+    for (unsigned k = 0; k < kEach; ++k) at[k] = is_below(n, row, k) ? vector[entry_of(row, k)] : 0;
   }
 
   __device__ __forceinline__ void store(T* vector, std::size_t row, std::size_t n) const {
@@ -209,32 +208,66 @@ __device__ __forceinline__ Row<T> read_record(const Tracking<T>& v, Member from,
   }
 }
 
-// Take in the messages of a row, and add to `params` what the mixing will.
+// Take in the changes of a row, and return what the mixing will add to the parameters.
 template <int kBits, class T>
-__device__ __forceinline__ void receive_row(const Tracking<T>& v, const Member* members,
-                                            std::size_t count, std::size_t row,
-                                            const Row<T>& gradient, Row<T>& params) {
+__device__ __forceinline__ Row<T> receive_changes(const Tracking<T>& v, const Member* members,
+                                                  std::size_t count, std::size_t row) {
   const std::size_t end = (row + 1) * kRow;
   const Row<T> own(static_cast<T*>(members[0].copy), row, end);
-  const Row<T> ours = read_record<kBits>(v, members[0], row, true);
-  Row<T> pulls(v.at, row, 0), moves(v.at, row, 0);
+  Row<T> pulls(v.at, row, 0);
 #pragma unroll 1
   for (std::size_t j = 1; j < count; ++j) {
     const Member other = members[j];
     const auto weight = static_cast<T>(other.weight);
     const Row<T> change = read_record<kBits>(v, other, row, false);
-    const Row<T> theirs = read_record<kBits>(v, other, row, true);
     Row<T> copy(static_cast<T*>(other.copy), row, end);
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
       pulls.at[k] += weight * ((copy.at[k] += change.at[k]) - own.at[k]);
-      moves.at[k] += or_zero(weight * (theirs.at[k] - ours.at[k]));
     }
     copy.store(static_cast<T*>(other.copy), row, end);
   }
-  const T gain = v.gain, pull = v.pull, momentum = v.momentum, leak = v.leak;
-  const T kept = v.smoothing, taken = 1 - v.smoothing, inverse = v.inverse;
-  // The vectors might overlap for all that the compiler knows, so it moves no load past a store.
+  const T pull = v.pull, momentum = v.momentum, inverse = v.inverse;
+  Row<T> velocity(v.velocity, row, end), update(v.update, row, end), drift(v.at, row, 0);
+#pragma unroll
+  for (unsigned k = 0; k < kEach; ++k) {
+    const T toward = or_zero(pull * pulls.at[k]);
+    velocity.at[k] = normal_or_zero(momentum * (velocity.at[k] + toward));
+    drift.at[k] = toward + velocity.at[k];
+    update.at[k] = drift.at[k] - inverse * update.at[k];
+  }
+  velocity.store(v.velocity, row, end);
+  update.store(v.update, row, end);
+  return drift;
+}
+
+// Without a gradient, the last one stands in.
+template <class T>
+__device__ __forceinline__ Row<T> gradient_of(const Tracking<T>& v, std::size_t row) {
+  Row<T> gradient(v.gradient ? v.gradient : v.smooth, row, v.n);
+  if (v.gradient != nullptr) return gradient;
+  const Row<T> offset(v.offset, row, v.n);
+  for (unsigned k = 0; k < kEach; ++k) gradient.at[k] -= offset.at[k];
+  return gradient;
+}
+
+// Take in the shifted gradients of a row, and return the gradient, which the result may replace.
+template <int kBits, class T>
+__device__ __forceinline__ Row<T> receive_gradients(const Tracking<T>& v, const Member* members,
+                                                    std::size_t count, std::size_t row) {
+  const std::size_t end = (row + 1) * kRow;
+  const Row<T> ours = read_record<kBits>(v, members[0], row, true);
+  Row<T> moves(v.at, row, 0);
+#pragma unroll 1
+  for (std::size_t j = 1; j < count; ++j) {
+    const auto weight = static_cast<T>(members[j].weight);
+    const Row<T> theirs = read_record<kBits>(v, members[j], row, true);
+#pragma unroll
+    for (unsigned k = 0; k < kEach; ++k)
+      moves.at[k] += or_zero(weight * (theirs.at[k] - ours.at[k]));
+  }
+  const T gain = v.gain, leak = v.leak, kept = v.smoothing, taken = 1 - v.smoothing;
+  const Row<T> gradient = gradient_of(v, row);
   Row<T> offset(v.offset, row, end), smooth(v.smooth, row, end);
 #pragma unroll
   for (unsigned k = 0; k < kEach; ++k) {
@@ -245,43 +278,41 @@ __device__ __forceinline__ void receive_row(const Tracking<T>& v, const Member* 
   offset.store(v.offset, row, end);
   smooth.store(v.smooth, row, end);
   smooth.store(v.result, row, v.n);
-  Row<T> velocity(v.velocity, row, end), update(v.update, row, end);
-#pragma unroll
-  for (unsigned k = 0; k < kEach; ++k) {
-    const T toward = or_zero(pull * pulls.at[k]);
-    velocity.at[k] = normal_or_zero(momentum * (velocity.at[k] + toward));
-    const T drift = toward + velocity.at[k];
-    update.at[k] = drift - inverse * update.at[k];
-    params.at[k] += drift;
-  }
-  velocity.store(v.velocity, row, end);
-  update.store(v.update, row, end);
+  return gradient;
 }
 
 template <int kBits, class T>
-__device__ __forceinline__ void send_row(const Tracking<T>& v, Member own, std::size_t row,
-                                         Row<T> shifted, Row<T> change) {
+__device__ __forceinline__ void send_gradient(const Tracking<T>& v, Member own, std::size_t row,
+                                              Row<T> shifted) {
+#pragma unroll
+  for (unsigned k = 0; k < kEach; ++k) shifted.at[k] += v.offset[entry_of(row, k)];
+  if constexpr (kBits == 0) {
+    shifted.store(values_of<T>(own, row, true, v.n), row, v.n);
+  } else {
+    float x[kEach];
+    const Sizes sizes(own.square, row);
+    for (unsigned k = 0; k < kEach; ++k) x[k] = static_cast<float>(shifted.at[k]) / sizes.of[k];
+    write_row<kBits, Aligned>(x, true, record_of<kBits>(own, row, true),
+                              [](unsigned, float, float) {});
+  }
+}
+
+template <int kBits, class T>
+__device__ __forceinline__ void send_change(const Tracking<T>& v, Member own, std::size_t row,
+                                            Row<T> change) {
   const std::size_t end = (row + 1) * kRow;
   Row<T> copy(static_cast<T*>(own.copy), row, end);
 #pragma unroll
-  for (unsigned k = 0; k < kEach; ++k) {
-    shifted.at[k] += v.offset[entry_of(row, k)];
-    change.at[k] -= copy.at[k];
-  }
+  for (unsigned k = 0; k < kEach; ++k) change.at[k] -= copy.at[k];
   if constexpr (kBits == 0) {
     for (unsigned k = 0; k < kEach; ++k) copy.at[k] += change.at[k] = or_zero(change.at[k]);
     change.store(values_of<T>(own, row, false, v.n), row, v.n);
-    shifted.store(values_of<T>(own, row, true, v.n), row, v.n);
   } else {
     float x[kEach];
     for (unsigned k = 0; k < kEach; ++k) x[k] = or_zero(static_cast<float>(change.at[k])) + 0.0f;
     write_row<kBits, Aligned>(
         x, false, record_of<kBits>(own, row, false),
         [&](unsigned k, float code, float scale) { copy.at[k] += or_zero(code * scale); });
-    const Sizes sizes(own.square, row);
-    for (unsigned k = 0; k < kEach; ++k) x[k] = static_cast<float>(shifted.at[k]) / sizes.of[k];
-    write_row<kBits, Aligned>(x, true, record_of<kBits>(own, row, true),
-                              [](unsigned, float, float) {});
   }
   copy.store(static_cast<T*>(own.copy), row, end);
 }
@@ -290,8 +321,10 @@ __device__ __forceinline__ void send_row(const Tracking<T>& v, Member own, std::
 template <int kBits, class T>
 __device__ __forceinline__ void prefetch_state(const Tracking<T>& v, const Member* members,
                                                std::size_t count, std::size_t row) {
+  if (v.gradient && row < v.n / kRow) prefetch_row(v.gradient, row);
   prefetch_row(v.offset, row);
-  if (v.result) prefetch_row(v.smooth, row), prefetch_row(v.velocity, row), prefetch_row(v.update, row);
+  if (v.result)
+    prefetch_row(v.smooth, row), prefetch_row(v.velocity, row), prefetch_row(v.update, row);
 #pragma unroll 1
   for (std::size_t j = 0; j < (v.result ? count : 1); ++j) {
     prefetch_row(static_cast<const T*>(members[j].copy), row);
@@ -307,14 +340,15 @@ __global__ void __launch_bounds__(kThreads, 2)
     track_kernel(Tracking<T> v, const Member* members, std::size_t count) {
   for (std::size_t row = first_row(); row * kRow < v.n; row += row_step()) {
     prefetch_state<kBits>(v, members, count, row);
-    Row<T> gradient(v.gradient ? v.gradient : v.smooth, row, v.n);
-    if (v.gradient == nullptr) {
-      const Row<T> offset(v.offset, row, v.n);
-      for (unsigned k = 0; k < kEach; ++k) gradient.at[k] -= offset.at[k];
-    }
     Row<T> params(v.at, row, v.sends ? v.n : 0);
-    if (v.result) receive_row<kBits>(v, members, count, row, gradient, params);
-    if (v.sends) send_row<kBits>(v, members[0], row, gradient, params);
+    if (v.result) {
+      const Row<T> drift = receive_changes<kBits>(v, members, count, row);
+      for (unsigned k = 0; k < kEach; ++k) params.at[k] += drift.at[k];
+    }
+    if (v.sends) send_change<kBits>(v, members[0], row, params);
+    const Row<T> gradient =
+        v.result ? receive_gradients<kBits>(v, members, count, row) : gradient_of(v, row);
+    if (v.sends) send_gradient<kBits>(v, members[0], row, gradient);
   }
 }
 

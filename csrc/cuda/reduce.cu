@@ -117,7 +117,8 @@ template <class T>
 void flag_large(const T* values, std::size_t n, std::size_t stride, T limit, void* flag,
                 cudaStream_t stream) {
   const std::size_t each = kThreads * kVectors * (stride == 1 ? Vector<T>::kCount : stride);
-  launch(flag_kernel<T>, grid_for(ceil_div(n, each)), stream, values, n, stride, key_of(limit), flag);
+  launch(flag_kernel<T>, grid_for(ceil_div(n, each)), stream, values, n, stride, key_of(limit),
+         flag);
 }
 
 template <class T, class I>
@@ -143,11 +144,11 @@ void check_scatter(const void* workspace, cudaStream_t stream) {
 #define PAROPT_CUDA_SCATTER(T, I)                                                       \
   template void scatter_add(T*, std::size_t, const I*, const T*, std::size_t, T, void*, \
                             cudaStream_t);
-#define PAROPT_CUDA_REDUCE(T)                                 \
-  template void add(T*, const T*, std::size_t, cudaStream_t); \
-  template void divide(T*, T, std::size_t, cudaStream_t);     \
+#define PAROPT_CUDA_REDUCE(T)                                                           \
+  template void add(T*, const T*, std::size_t, cudaStream_t);                           \
+  template void divide(T*, T, std::size_t, cudaStream_t);                               \
   template void flag_large(const T*, std::size_t, std::size_t, T, void*, cudaStream_t); \
-  PAROPT_CUDA_SCATTER(T, std::uint32_t)                       \
+  PAROPT_CUDA_SCATTER(T, std::uint32_t)                                                 \
   PAROPT_CUDA_SCATTER(T, std::uint64_t)
 PAROPT_CUDA_REDUCE(float)
 PAROPT_CUDA_REDUCE(double)

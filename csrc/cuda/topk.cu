@@ -76,11 +76,11 @@ void take_at_least(const T* acc, T* residual, std::size_t n, std::uint64_t bound
   whole.on(stream).finish(0, 0, nullptr);
 }
 
-#define PAROPT_CUDA_TOPK(T)                                                                      \
-  template std::size_t topk_workspace<T>(std::size_t, std::size_t);                              \
-  template std::size_t topk(const T*, T*, std::size_t, std::size_t, Indices, T*, void*,          \
-                            cudaStream_t);                                                       \
-  template void count_at_least(const T*, T*, std::size_t, std::uint64_t, void*, cudaStream_t);   \
+#define PAROPT_CUDA_TOPK(T)                                                                       \
+  template std::size_t topk_workspace<T>(std::size_t, std::size_t);                               \
+  template std::size_t topk(const T*, T*, std::size_t, std::size_t, Indices, T*, void*,           \
+                            cudaStream_t);                                                        \
+  template void count_at_least(const T*, T*, std::size_t, std::uint64_t, void*, cudaStream_t);    \
   template void take_at_least(const T*, T*, std::size_t, std::uint64_t, std::size_t, Indices, T*, \
                               void*, cudaStream_t);
 PAROPT_CUDA_TOPK(float)

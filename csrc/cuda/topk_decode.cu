@@ -85,7 +85,7 @@ __global__ void __launch_bounds__(kThreads) spans_kernel(Inbox inbox) {
 }
 
 // Runs in one thread block, whose first thread is the one that reports faults.
-__global__ void __launch_bounds__(kThreads) verdict_kernel(Inbox inbox) {
+__global__ void __launch_bounds__(kThreads, 2) verdict_kernel(Inbox inbox) {
   const Message m(inbox, blockIdx.y);
   if (m.has_blocks()) find_starts(m.n, m.k, m.work);
   if (m.is(Codec::bitmap) && m.fits()) rank_ones(ceil_div(m.n, 32 * kBitmapTile), m.k, m.work);

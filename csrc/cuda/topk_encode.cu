@@ -30,7 +30,8 @@ struct RangeSearch : selection::Search<T> {
   // That of the tile with this position; 0 unless all its entries have one scale.
   __device__ T factor(std::size_t position) const {
     static_assert(kScaleBlock % selection::kTile<T> == 0);
-    return scales.exist() && scales.is_uniform(position) ? 1 / scales.at<T>(position) : 0;
+    if (!scales.exist()) return 1;
+    return scales.is_uniform(position) ? 1 / scales.at<T>(position) : 0;
   }
   __device__ void take(Count to, std::size_t position, T) const {
     static_cast<I*>(this->selected)[to] = static_cast<I>(position);
@@ -58,7 +59,9 @@ struct Job {
   __device__ Scales scales() const { return {source().blocks, source().message}; }
   __device__ bool has_one_unit() const { return sizeof(T) == 8 && !scales().exist(); }
   __device__ selection::Bracket cut() const { return room.state.mine()->cut; }
-  __device__ std::size_t selected() const { return source().k - (cut().first == 0 ? cut().rank : 0); }
+  __device__ std::size_t selected() const {
+    return source().k - (cut().first == 0 ? cut().rank : 0);
+  }
   __device__ codec_kernels::Work work() const {
     return {codec.mine(), entries.mine(), starts.mine(), nullptr};
   }
@@ -130,7 +133,7 @@ __device__ DotProducts wide_dot_products(const T* sums, const T* gradient, std::
 
 // Add the gradient to the residual, and write the scales. A warp takes a block at a time.
 template <class T, class I>
-__global__ void __launch_bounds__(kThreads, 16 / sizeof(T)) scale_kernel(Job<T, I> job) {
+__global__ void __launch_bounds__(kThreads, sizeof(T) == 4 ? 3 : 2) scale_kernel(Job<T, I> job) {
   static_assert(kBlockLanes == kWarp);
   const Source source = job.source();
   const Scales scales = job.scales();
@@ -228,7 +231,8 @@ __global__ void __launch_bounds__(kThreads) header_kernel(Job<T, I> job) {
     bytes = bitmap;
   }
   if (k > 0 && k == n) codec = Codec::full, bytes = 0;
-  *job.encoded.mine() = {k, bytes, static_cast<Count>(codec), job.room.state.mine()->nonfinite, dots};
+  *job.encoded.mine() = {k, bytes, static_cast<Count>(codec), job.room.state.mine()->nonfinite,
+                         dots};
   constexpr Count kStart = 'P' | 'R' << 8 | 'P' << 16 | 'T' << 24 | Count{kMessageVersion} << 32;
   auto* header = reinterpret_cast<Count*>(job.source().message);
   header[0] = kStart | static_cast<Count>(codec) << 40 | static_cast<Count>(job.rule.values) << 48;

@@ -128,9 +128,22 @@ struct Room {
   // It still lacks the arrays of the result.
   PAROPT_HOST_DEVICE Search<T> search(unsigned row, const T* gradient, T* residual, std::size_t n,
                                       std::size_t k) const {
-    return {gradient, residual, n, k, plan, state.of(row), bins.of(row), sample.of(row),
-            candidates.of(row), tallies.of(row), totals.of(row), places.of(row), values.of(row),
-            nullptr, false, nullptr};
+    return {gradient,
+            residual,
+            n,
+            k,
+            plan,
+            state.of(row),
+            bins.of(row),
+            sample.of(row),
+            candidates.of(row),
+            tallies.of(row),
+            totals.of(row),
+            places.of(row),
+            values.of(row),
+            nullptr,
+            false,
+            nullptr};
   }
 };
 
@@ -273,9 +286,10 @@ __device__ __forceinline__ Bracket first_bracket(const Search<T>& search) {
 
 // ---- the pass over the vector ------------------------------------------------------------------
 
-// Blocks on a multiprocessor. With more, registers would spill.
-template <class T, bool kAdds = false>
-constexpr unsigned kResident = sizeof(T) == 4 ? 4 - kAdds : 3 - kAdds;
+// Blocks on a multiprocessor. With more, registers would spill; kernels that write need further
+// ones.
+template <class T, bool kWrites = false>
+constexpr unsigned kResident = (sizeof(T) == 4 ? 4 : 3) - kWrites;
 
 template <class T, class Table, bool kAdds>
 __global__ void __launch_bounds__(kThreads, kResident<T, kAdds>) collect_kernel(Table table) {
@@ -422,7 +436,7 @@ __device__ __forceinline__ void write_span(const S& search, unsigned number, Key
 
 // `outcome` may be null, or in pinned memory.
 template <class T, class Table>
-__global__ void __launch_bounds__(kThreads, kResident<T>)
+__global__ void __launch_bounds__(kThreads, kResident<T, true>)
     write_kernel(Table table, Outcome* outcome) {
   const auto& search = table.mine();
   const Bracket cut = search.state->cut;

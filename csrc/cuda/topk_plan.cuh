@@ -44,7 +44,8 @@ Plan plan_for(std::size_t n, std::size_t k, std::size_t rows = 1) {
   plan.upper = static_cast<unsigned>(std::max(mean - margin, 0.0));
   plan.lower = mean + margin < plan.groups ? static_cast<unsigned>(mean + margin) : 0;
   if (density >= kMaxPooled) return plan;
-  const double share = 1 - std::pow(1 - std::min((mean + margin) / plan.groups, 1.0), 1.0 / plan.draws);
+  const double share =
+      1 - std::pow(1 - std::min((mean + margin) / plan.groups, 1.0), 1.0 / plan.draws);
   const auto room = static_cast<std::size_t>(plan.span * std::clamp(6 * share, 1.0 / 64, 0.25));
   plan.pool = static_cast<unsigned>(ceil_div(room, kWarp) * kWarp);
   return plan;
@@ -85,7 +86,8 @@ struct Stages {
   void collect(bool adds) const {
     const std::size_t blocks = std::max<std::size_t>(room.plan.groups / kWarps, 4);
     launch(sample_kernel<T, Table>, grid_for(blocks, rows), stream, table);
-    if (adds) return launch(collect_kernel<T, Table, true>, grid(kResident<T, true>), stream, table);
+    if (adds)
+      return launch(collect_kernel<T, Table, true>, grid(kResident<T, true>), stream, table);
     launch(collect_kernel<T, Table, false>, grid(), stream, table);
   }
 
@@ -93,7 +95,7 @@ struct Stages {
   void finish(unsigned made, unsigned histograms, Outcome* outcome) const {
     for (; made < histograms; ++made) launch(narrow_kernel<T, Table>, grid(), stream, table, made);
     launch(count_kernel<T, Table>, grid(), stream, table, histograms);
-    launch(write_kernel<T, Table>, grid(), stream, table, outcome);
+    launch(write_kernel<T, Table>, grid(kResident<T, true>), stream, table, outcome);
   }
 
   dim3 grid(unsigned resident = kResident<T>) const {

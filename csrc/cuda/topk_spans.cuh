@@ -63,26 +63,34 @@ struct Part {
     return (vector * kWarp + lane_number()) * kPerVector<T>;
   }
 
-  // Entries from `size` on are zero.
-  __device__ __forceinline__ void load(const T* tile, unsigned size) {
-    if (size >= kTile<T> && vectors_fit(tile)) {
+  __device__ __forceinline__ void load(const T* tile) {
 #pragma unroll
-      for (unsigned v = 0; v < kVectors; ++v) vectors[v] = load_once(tile + place(v));
-    } else {
-#pragma unroll
-      for (unsigned v = 0; v < kVectors; ++v) vectors[v] = load_vector(tile, place(v), size, false);
-    }
+    for (unsigned v = 0; v < kVectors; ++v) vectors[v] = load_once(tile + place(v));
   }
 
-  // Add the residual, and write the sum there too.
-  __device__ __forceinline__ void accumulate(const Part& before, T* residual, unsigned size) {
+  // Add the residual, and write the sum there too. Unless that has a NaN: then return false.
+  __device__ __forceinline__ bool accumulate(const Part& before, T* residual) {
+    bool has_nan = false;
 #pragma unroll
     for (unsigned v = 0; v < kVectors; ++v) {
 #pragma unroll
       for (unsigned j = 0; j < kPerVector<T>; ++j) {
-        vectors[v].at[j] = sum_as_on_host(before.vectors[v].at[j], vectors[v].at[j]);
+        vectors[v].at[j] = sum(before.vectors[v].at[j], vectors[v].at[j]);
+        has_nan |= key_of(vectors[v].at[j]) > FloatBits<T>::kInfinity;
       }
-      store_vector(residual, place(v), size, vectors_fit(residual), vectors[v]);
+    }
+    if (__any_sync(kAllLanes, has_nan)) return false;
+#pragma unroll
+    for (unsigned v = 0; v < kVectors; ++v)
+      store_vector(residual, place(v), kTile<T>, true, vectors[v]);
+    return true;
+  }
+
+  __device__ __forceinline__ void multiply(T factor) {
+#pragma unroll
+    for (unsigned v = 0; v < kVectors; ++v) {
+#pragma unroll
+      for (unsigned j = 0; j < kPerVector<T>; ++j) vectors[v].at[j] *= factor;
     }
   }
 
@@ -140,28 +148,39 @@ struct Stage {
   }
 };
 
-// Multiply a tile by its factor; with a factor of 0, scale each entry on its own.
-template <class T, class S>
-__device__ __forceinline__ void scale(Part<T>& part, const S& search, T factor, std::size_t first,
-                                      unsigned size) {
-  if (factor != 0) {
-#pragma unroll
-    for (unsigned v = 0; v < kVectors; ++v) {
-#pragma unroll
-      for (unsigned j = 0; j < kPerVector<T>; ++j) part.vectors[v].at[j] *= factor;
-    }
-    return;
-  }
+// Read a tile entry by entry, by way of the stage. That serves an incomplete or misaligned one, a
+// sum with a NaN, and entries with several scales. Those from `size` on are zero.
+template <bool kAdds, class T, class S>
+__device__ __forceinline__ void read_singly(Part<T>& part, const S& search, std::size_t first,
+                                            unsigned size) {
+  constexpr unsigned kLoads = 8;  // in flight per lane
   Stage<T>& stage = Stage<T>::mine();
-  stage.put(part);
-  __syncwarp();
 #pragma unroll 1
-  for (unsigned i = lane_number(); i < size && i < kTile<T>; i += kWarp) {
-    stage[i] = search.scaled(stage[i], first + i);
+  for (unsigned from = lane_number(); from < kTile<T>; from += kLoads * kWarp) {
+    T x[kLoads] = {};
+    [[maybe_unused]] T before[kLoads] = {};
+#pragma unroll
+    for (unsigned j = 0, i = from; j < kLoads; ++j, i += kWarp) {
+      if (i < size) x[j] = (kAdds ? search.gradient : search.acc())[first + i];
+      if (kAdds && i < size) before[j] = search.residual[first + i];
+    }
+#pragma unroll
+    for (unsigned j = 0, i = from; j < kLoads; ++j, i += kWarp) {
+      if (kAdds && i < size) search.residual[first + i] = x[j] = sum_as_on_host(before[j], x[j]);
+      stage[i] = x[j];
+    }
+  }
+  if constexpr (S::kScales && !kAdds) {
+#pragma unroll 1
+    for (unsigned i = lane_number(); i < size && i < kTile<T>; i += kWarp) {
+      stage[i] = search.scaled(stage[i], first + i);
+    }
   }
   __syncwarp();
 #pragma unroll
-  for (unsigned v = 0; v < kVectors; ++v) part.vectors[v] = stage.vectors[v * kWarp + lane_number()];
+  for (unsigned v = 0; v < kVectors; ++v)
+    part.vectors[v] = stage.vectors[v * kWarp + lane_number()];
+  __syncwarp();
 }
 
 // Read a span, and call visit(is_there, number, place, x) in all lanes for up to 32 entries at a
@@ -171,23 +190,29 @@ template <bool kAdds, class T, class S, class Visit>
 __device__ __forceinline__ unsigned read_span(const S& search, Span span, Keys<T> keys,
                                               Visit visit) {
   const T* const x = (kAdds ? search.gradient : search.acc()) + span.first;
+  T* const residual = kAdds ? search.residual + span.first : nullptr;
   Stage<T>& stage = Stage<T>::mine();
   Part<T> part;
   [[maybe_unused]] Part<T> before;
   [[maybe_unused]] T factor;
+  bool is_loaded;
   const auto fetch = [&](unsigned at) {
-    part.load(x + at, span.size - at);
-    if constexpr (kAdds) before.load(search.residual + span.first + at, span.size - at);
-    if constexpr (S::kScales && !kAdds) factor = search.factor(span.first + at);
+    is_loaded = span.size - at >= kTile<T> && vectors_fit(x) && (!kAdds || vectors_fit(residual));
+    if (!is_loaded) return;
+    part.load(x + at);
+    if constexpr (kAdds) before.load(residual + at);
+    if constexpr (S::kScales && !kAdds) is_loaded = (factor = search.factor(span.first + at)) != 0;
   };
   fetch(0);
   unsigned found = 0;
 #pragma unroll 1
   for (unsigned at = 0; at < span.size; at += kTile<T>) {
     const unsigned left = span.size - at;
-    if constexpr (kAdds) part.accumulate(before, search.residual + span.first + at, left);
-    if constexpr (S::kScales && !kAdds) {
-      if (search.scales.exist()) scale(part, search, factor, span.first + at, left);
+    if constexpr (kAdds) is_loaded = is_loaded && part.accumulate(before, residual + at);
+    if (!is_loaded) {
+      read_singly<kAdds>(part, search, span.first + at, left);
+    } else if constexpr (S::kScales && !kAdds) {
+      if (factor != 1) part.multiply(factor);
     }
     const unsigned tested = part.test(keys);
     const bool has_hits = __any_sync(kAllLanes, tested != 0);

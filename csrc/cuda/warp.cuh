@@ -33,7 +33,8 @@ __device__ __forceinline__ void prefetch([[maybe_unused]] const void* first,
 #pragma unroll
   for (unsigned at = 0; at < bytes; at += kWarp * kSector) {
     const unsigned own = at + lane_number() * kSector;
-    if (own < bytes) asm volatile("prefetch.global.L2 [%0];" ::"l"(static_cast<const char*>(first) + own));
+    if (own < bytes)
+      asm volatile("prefetch.global.L2 [%0];" ::"l"(static_cast<const char*>(first) + own));
   }
 #endif
 }

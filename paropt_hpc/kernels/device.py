@@ -286,7 +286,10 @@ def _of_cupy(array: Any) -> _Plain | None:
 def _of_tensor(array: Any) -> _Plain | None:
     if not (is_tensor(array) and array.is_cuda):
         return None
-    if type(array) is not (torch := sys.modules["torch"]).Tensor and type(array) is not torch.nn.Parameter:
+    if (
+        type(array) is not (torch := sys.modules["torch"]).Tensor
+        and type(array) is not torch.nn.Parameter
+    ):
         return None
     number, dtype, shape = array.get_device(), _numpy_dtype(array.dtype), tuple(array.shape)
     if number < 0 or dtype is None or 0 in shape or lacks_memory(array):
@@ -758,7 +761,9 @@ def _as_they_are(views: tuple[View, ...]) -> contextlib.AbstractContextManager[i
     first = views[0]
     stream = first.stream or _LEGACY_STREAM
     for one in views:
-        if one.pointer and ((one.stream or _LEGACY_STREAM) != stream or one.stream is _AWAITED_STREAM):
+        if one.pointer and (
+            (one.stream or _LEGACY_STREAM) != stream or one.stream is _AWAITED_STREAM
+        ):
             return None
     if not first.pointer or 0 in first.shape or number_of(first) != required().current_device():
         return None
