@@ -12,14 +12,14 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-sys.path[:0] = map(str, Path(__file__).parents[:2])
+sys.path.insert(0, str(Path(__file__).parents[1]))
 
-import gpt
 import torch
 import torch.distributed as dist
-from gpu_timing import kernels_us, options_of
+from gpu import gpt
+from gpu.shared_gpu import as_nodes
+from gpu.timing import kernels_us, options_of
 from harness.results import options_parser, write
-from shared_gpu import as_nodes
 from torch.distributed.algorithms.ddp_comm_hooks import debugging_hooks, powerSGD_hook
 
 from paropt_hpc.exchange.low_rank.schedule import SEARCH_EVERY

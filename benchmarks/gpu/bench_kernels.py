@@ -11,11 +11,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-sys.path[:0] = map(str, Path(__file__).parents[:2])
+sys.path.insert(0, str(Path(__file__).parents[1]))
 
-import cub_baseline
 import numpy as np
-from gpu_timing import Call, copy_rate, kernels_us, noise, options_of, wall_us
+from gpu import cub_baseline
+from gpu.timing import Call, copy_rate, kernels_us, noise, options_of, wall_us
 from harness.results import write
 
 from paropt_hpc.kernels import device, few_bits, index_codec, message, quantize, reduce, topk
@@ -121,7 +121,7 @@ def others(x: Any) -> Iterator[Case]:
     yield Case("encode a message", 8 * k + size, lambda: message.encode(indices, values, n, room))
     yield Case("add a message", 8 * k + size, lambda: message.decode_add(sent, dense))
     for kind in "bfloat16", "int8", "qsgd4", "two_bit":
-        moved = 4 * n + len(out := quantize.encode(x, kind))
+        moved = 4 * n + len(out := quantize.encode(x, kind).data)
         yield Case(f"encode {kind}", moved, lambda k=kind, o=out: quantize.encode(x, k, out=o))
         yield Case(f"decode {kind}", moved, lambda k=kind, o=out: quantize.decode(o, k, n, dense))
 
@@ -142,8 +142,8 @@ def vectors(*, small: bool) -> Iterator[tuple[str, Any]]:
         yield "float32", noise(n, small=small)
     if small:
         return
-    import gpt
     import torch
+    from gpu import gpt
 
     yield "bfloat16", noise(IN_DETAIL, small=False).bfloat16()
     with torch.device("cuda"):

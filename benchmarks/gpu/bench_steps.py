@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-sys.path[:0] = map(str, Path(__file__).parents[:2])
+sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from gpu_timing import copy_rate, kernels_us, noise, options_of, wait
+from gpu.shared_gpu import as_nodes
+from gpu.timing import copy_rate, kernels_us, noise, options_of, wait
 from harness.results import Result, options_parser, write
-from shared_gpu import as_nodes
 
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator
@@ -50,8 +50,8 @@ class Training:
     """The first steps of GPT-2 small."""
 
     def __init__(self, dtype: str, comm: Communicator) -> None:
-        import gpt
         import torch
+        from gpu import gpt
 
         torch.manual_seed(0)
         with torch.device("cuda"):
@@ -163,7 +163,7 @@ def main() -> None:
         if comm.rank == 0:
             kernels = sum(row["kernels_us"].values())
             print(
-                f"{time.perf_counter() - began:3.0f} s: {method:9} {row['data']:17} {row['n']:7.0e}",
+                f"{time.perf_counter() - began:3.0f} s: {method:9} {loop.name:17} {row['n']:7.0e}",
                 f"{row['encoding']:9} kernels {kernels:6.0f} us =",
                 f"{kernels * rate / 2 / row['bytes']:5.1f} copies, host {row['host_us']:6.0f} us",
                 flush=True,

@@ -757,7 +757,7 @@ def joined(*views: View) -> contextlib.AbstractContextManager[int]:
 
 
 def _as_they_are(views: tuple[View, ...]) -> contextlib.AbstractContextManager[int] | None:
-    """Return an empty context if the arrays have one stream, and the first is on the current GPU."""
+    """Return an empty context if the arrays have one stream, and are on the current GPU."""
     first = views[0]
     stream = first.stream or _LEGACY_STREAM
     for one in views:

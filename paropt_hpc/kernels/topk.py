@@ -90,8 +90,9 @@ def select(
     """
     if hint is not None and not isinstance(hint, Hint):
         raise TypeError(f"hint must be a Hint, got {type(hint).__name__}")
-    if type(gradient) is not np.ndarray and type(out) is tuple and len(out) == 2:
-        if (nonfinite := fast_path.try_topk(gradient, residual, k, *out)) is not None:
+    if type(gradient) is not np.ndarray and out is not None:
+        nonfinite = fast_path.try_topk(gradient, residual, k, *out)
+        if nonfinite is not None:
             return Selection(*out, nonfinite)
     memory = memory_of(gradient)
     view = memory.check_array("gradient", gradient, ALL_FLOATS)
