@@ -16,7 +16,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 import numpy as np
 from gpu import cub_baseline
 from gpu.timing import Call, copy_rate, kernels_us, noise, options_of, wall_us
-from harness.results import write
+from harness.results import Result, write
 
 from paropt_hpc.kernels import device, few_bits, index_codec, message, quantize, reduce, topk
 
@@ -156,21 +156,30 @@ def vectors(*, small: bool) -> Iterator[tuple[str, Any]]:
     yield "GPT-2's gradient", torch.cat([one.grad.flatten() for one in model.parameters()])
 
 
+def measured(case: Case, x: Any, evict: Call, repeats: int) -> Result:
+    """Return the times of a case, and for some lengths those of its kernels."""
+
+    def before() -> None:
+        case.before()
+        evict()
+
+    row = {"case": case.name, "n": len(x), "density": case.density, "bytes": case.moved}
+    row["wall_us"] = wall_us(case.call, before, repeats)
+    return row | {"kernels_us": kernels_us(case.call, before) if 10**7 <= len(x) < 10**9 else {}}
+
+
 def main() -> None:
     """Measure all cases on the current GPU."""
     options = options_of(__doc__)
-    rate, rows = copy_rate(1 << (16 if options.small else 31)), []
-    other = noise(1 << (10 if options.small else 25), small=options.small)  # twice the cache
-    for data, x in vectors(small=options.small):
-        for case in cases_of(data, x, small=options.small):
-            before = lambda case=case: (case.before(), other.sum())  # noqa: E731
-            wall = wall_us(case.call, before, 1 if options.small else 11)
-            kernels = kernels_us(case.call, before) if 10**7 <= len(x) < 10**9 else {}
-            rows.append({"case": case.name, "data": data, "n": len(x), "density": case.density})
-            rows[-1] |= {"bytes": case.moved, "wall_us": wall, "kernels_us": kernels}
-            share, name = case.moved / wall / rate, f"{case.name} {case.density or ''}"
-            print(f"{data:16} {len(x):7.0e} {name:32} {wall:8.0f} us {share:4.0%}", flush=True)
-    write(options.json, {"gpu": device.devices()[0].name, "copy_bytes_per_us": rate, "rows": rows})
+    small, rows = options.small, []
+    rate = copy_rate(1 << (16 if small else 31))
+    other = noise(1 << (10 if small else 25), small=small)  # twice the cache
+    for data, x in vectors(small=small):
+        for case in cases_of(data, x, small=small):
+            rows.append(row := {"data": data} | measured(case, x, other.sum, 1 if small else 11))
+            share, name = case.moved / row["wall_us"] / rate, f"{case.name} {case.density or ''}"
+            print(f"{data:16} {len(x):7.0e} {name:32} {row['wall_us']:8.0f} us {share:4.0%}")
+        write(options.json, {"copy_bytes_per_us": rate, "rows": rows})
 
 
 if __name__ == "__main__":

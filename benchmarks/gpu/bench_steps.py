@@ -168,8 +168,7 @@ def main() -> None:
                 f"{kernels * rate / 2 / row['bytes']:5.1f} copies, host {row['host_us']:6.0f} us",
                 flush=True,
             )
-    if comm.rank == 0:
-        write(options.json, {"copy_bytes_per_us": rate, "rows": rows})
+            write(options.json, {"copy_bytes_per_us": rate, "rows": rows})
 
 
 if __name__ == "__main__":
