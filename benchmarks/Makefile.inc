@@ -63,7 +63,6 @@ convergence: build $(VENV)/.finetune-tools
 # follow the driver, except that PyPI's PyTorch exists only for CUDA 13.
 DRIVER_CUDA = $(shell $(BIN)/python -c 'import ctypes as c; c.CDLL("libcuda.so.1").cuDriverGetVersion(c.byref(v := c.c_int())); print(min(13, v.value // 1000))' 2>/dev/null)
 ON_GPUS     = $(MPIEXEC) -n $(or $(NP),$$($(BIN)/python -c 'from paropt_hpc.kernels import device; print(device.count())'))
-KERNEL_ARGS := --json benchmarks/results/cuda.json
 bench-gpu: export PAROPT_BUILD_CUDA = 1
 bench-gpu: export PAROPT_CUDA_ARCH ?= native
 bench-gpu: build  ## check and time Averager and the kernels on this machine's GPUs; ARGS go to paropt bench
@@ -73,7 +72,7 @@ bench-gpu: build  ## check and time Averager and the kernels on this machine's G
 	@$(ON_GPUS) $(BIN)/paropt selftest
 	@$(ON_GPUS) $(BIN)/paropt bench $(ARGS)
 	@$(INSTALL) cuda-cccl nvidia-nvcomp-cu$(DRIVER_CUDA) $(if $(filter 13,$(DRIVER_CUDA)),torch) || echo "not all baselines can be installed"
-	@$(BIN)/python benchmarks/kernels/bench_cuda.py $(KERNEL_ARGS)
+	@$(BIN)/python benchmarks/gpu/bench_kernels.py $(KERNEL_ARGS)
 	@$(if $(shell command -v compute-sanitizer),compute-sanitizer --error-exitcode 9 $(BIN)/paropt selftest)
 
 # Optimisers of other packages, in a separate environment.

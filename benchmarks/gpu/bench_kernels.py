@@ -48,6 +48,7 @@ def selections(x: Any, density: float, baselines: bool) -> Iterator[Case]:
     size = len(data := index_codec.encode(out[0], n))
     yield Case("encode indices", 4 * k + size, lambda: index_codec.encode(out[0], n, out=room))
     yield Case("decode indices", 4 * k + size, lambda: index_codec.decode(data, n, k, out=out[0]))
+    yield from nvcomp_case(out[0], 4 * k + size) if baselines else ()
     residual, start = device.empty(n, dtype, x), device.empty(n, dtype, x)
     start[: n // 2], start[n // 2 :] = x[n - n // 2 :], x[: n - n // 2]
     yield Case(
@@ -80,6 +81,17 @@ def baselines_of(x: Any, ours: Any, moved: int) -> Iterator[Case]:
         if not agrees(torch.as_tensor(select(), device=x.device)):
             raise RuntimeError("CUB has selected other entries")
         yield Case("CUB and a sort", moved, select)
+
+
+def nvcomp_case(indices: Any, moved: int) -> Iterator[Case]:
+    """Yield nvCOMP's decoding of the same indices, if that package is installed."""
+    try:
+        from nvidia import nvcomp
+    except ImportError:
+        return
+    codec = nvcomp.Codec(algorithm="Cascaded", data_type="<u4")
+    packed = codec.encode(nvcomp.as_array(device.vector(indices)))
+    yield Case("nvCOMP's decoding", moved, lambda: codec.decode(packed))
 
 
 def quantizers(x: Any) -> Iterator[Case]:

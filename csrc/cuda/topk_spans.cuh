@@ -155,6 +155,7 @@ __device__ __forceinline__ void read_singly(Part<T>& part, const S& search, std:
                                             unsigned size) {
   constexpr unsigned kLoads = 8;  // in flight per lane
   Stage<T>& stage = Stage<T>::mine();
+  __syncwarp();  // other lanes may have loaded the residual that this one overwrites
 #pragma unroll 1
   for (unsigned from = lane_number(); from < kTile<T>; from += kLoads * kWarp) {
     T x[kLoads] = {};

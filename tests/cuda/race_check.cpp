@@ -94,8 +94,10 @@ std::vector<float> normal(std::size_t n) {
 }
 
 void run_topk(std::size_t n, std::size_t k) {
+  std::vector<float> before(n, 0);
+  before[n / 2] = NAN;  // its tile is read again
   float* gradient = upload(normal(n));
-  float* residual = upload(std::vector<float>(n, 0));
+  float* residual = upload(before);
   auto* indices = allocate<std::uint32_t>(k);
   float* values = allocate<float>(k);
   auto* workspace = allocate<char>(cuda::topk_workspace<float>(n, k));
@@ -105,6 +107,7 @@ void run_topk(std::size_t n, std::size_t k) {
   auto* more = allocate<std::uint32_t>(found);
   cuda::take_at_least(residual, residual, n, 0x40400000, found, {more, false},
                       allocate<float>(found), workspace, nullptr);
+  cuda::flag_large(gradient, n, 1, 100.0f, allocate<std::uint64_t>(1), nullptr);
 }
 
 void run_codec(std::size_t n, std::size_t k, Codec codec) {

@@ -144,14 +144,14 @@ def test_missing_cuda_kernels_are_reported(monkeypatch):
 def test_the_benchmark_reports_a_missing_gpu():
     benchmarks = Path(__file__).parents[2] / "benchmarks"
     done = subprocess.run(
-        [sys.executable, "kernels/bench_cuda.py"],
+        [sys.executable, "gpu/bench_kernels.py"],
         cwd=benchmarks,
         capture_output=True,
         text=True,
         check=False,
     )
     assert done.returncode == 1
-    assert done.stdout + done.stderr == (f"bench_cuda.py needs a GPU: {device.why_none()}\n")
+    assert done.stdout + done.stderr == (f"bench_kernels.py needs a GPU: {device.why_none()}\n")
 
 
 def test_devices_are_listed(gpu):

@@ -13,6 +13,7 @@ from paropt_hpc.kernels import device, index_codec, message, quantize, reduce, r
 from paropt_hpc.kernels.device import as_device, as_host
 from paropt_hpc.kernels.gpu import module
 from paropt_hpc.kernels.index_codec import Codec
+from paropt_hpc.kernels.nonfinite import flag_on_gpu
 
 pytestmark = [pytest.mark.usefixtures("gpu"), pytest.mark.cupy]
 
@@ -117,17 +118,37 @@ def test_select_around_a_bound_that_most_entries_equal(k):
     check_select(gradient, k, gradient)
 
 
-def test_select_where_the_sample_misleads():
-    n = 40_000
-    gradient = np.random.default_rng(2).standard_normal(n).astype(np.float32)
-    strata = np.arange(8192, dtype=np.uint64)
-    hashed = (strata + 1) * np.uint64(0x9E3779B97F4A7C15) >> np.uint64(32)
-    sampled = strata * n // strata.size + (hashed * (n // strata.size) >> 32)
-    for factor in (1e3, 1e-3):
-        misleading = gradient.copy()
-        misleading[sampled] *= np.float32(factor)
-        check_select(misleading, 400)
-        check_select(misleading, 400, gradient)
+def sampled_places(n):
+    """Return more than the places of the sample, which are the first of this sequence."""
+    hashed = np.arange(1, n // 16 + 1, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15)
+    hashed = (hashed ^ hashed >> np.uint64(32)) * np.uint64(0xBF58476D1CE4E5B9)
+    return ((hashed >> np.uint64(12)) * 2.0**-52 * n).astype(int)
+
+
+@pytest.mark.parametrize("dtype", DTYPES)
+@pytest.mark.parametrize("factor", [1e3, 1e-3])
+def test_select_where_the_sample_misleads(factor, dtype):
+    gradient = np.random.default_rng(2).standard_normal(40_000)
+    misleading = gradient.copy()
+    misleading[sampled_places(gradient.size)] *= factor
+    check_select(misleading.astype(dtype), 4000)
+    check_select(misleading.astype(dtype), 4000, gradient.astype(dtype))
+
+
+@pytest.mark.parametrize("pattern", ["normal", "few values", "heavy tail", "layers"])
+def test_select_from_a_vector_with_several_spans_for_each_warp(pattern):
+    """It has the largest sample too, after which the host launches fewer histograms at first."""
+    check_select(patterns(530_001)[pattern], 5300)
+
+
+@pytest.mark.parametrize("dtype", DTYPES)
+def test_a_sum_with_a_nan_has_the_bits_of_the_host(dtype):
+    gradient, residual = np.ones((2, TILE + 5), dtype)
+    gradient[[3, 700, TILE + 1]] = np.nan, -np.nan, np.nan
+    residual[[5, 900]] = -np.nan, np.nan
+    bits(gradient)[700] |= 5
+    with np.errstate(invalid="ignore"):
+        check_select(gradient, 2, residual)
 
 
 @few
@@ -176,6 +197,21 @@ def test_threshold(n, threshold, dtype):
     same(got.indices, expected.indices)
     same(got.values, expected.values)
     same(there, residual)
+
+
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+@pytest.mark.parametrize(
+    ("stride", "place", "expected"), [(1, 0, 1), (1, 9000, 1), (128, 8960, 1), (128, 8961, 0)]
+)
+@pytest.mark.parametrize("entry", [np.nan, -np.inf, -7])
+def test_a_large_entry_is_flagged(dtype, stride, place, expected, entry):
+    vector, flag = np.full(9001, 6.5, dtype), device.pinned(1, np.int64)
+    for flagged in 0, expected:
+        flag[0], there = 0, offset(vector, place % 3)
+        flag_on_gpu(there, flag.ctypes.data, 7 if entry == -7 else np.inf, stride)
+        device.synchronize(device.view(there))
+        assert flag[0] == flagged
+        vector[place] = entry
 
 
 # ---- sums -------------------------------------------------------------------------------------

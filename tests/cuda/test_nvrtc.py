@@ -51,8 +51,12 @@ def test_the_kernels_for_tables_of_ranges_compile_without_spills(nvrtc, monkeypa
         types = f"{real}, {index}"
         for name in "mean_square", "scale", "measure", "header", "indices", "values", "seal":
             kernels.append(f"{own}{name}_kernel<{types}>")
-        for name in "sample", "collect", "histogram", "count", "write":
-            kernels.append(f"{own}selection::{name}_kernel<{types}, {own}Job<{types}>>")
+        table = f"{real}, {own}Job<{types}>"
+        for name in "sample", "narrow", "count", "write":
+            kernels.append(f"{own}selection::{name}_kernel<{table}>")
+        kernels += [
+            f"{own}selection::collect_kernel<{table}, {adds}>" for adds in ("true", "false")
+        ]
         kernels.append(f"{own}windows_kernel<{real}>")
     compiled = nvrtc.compile(kernels, 80, "--ptxas-options=-v")
     assert all(name in compiled.image for name in compiled.symbols.values())

@@ -69,7 +69,7 @@ def candidates(folder):
 
 @pytest.mark.slow
 def test_make_checks_and_times_all_methods_beside_nccl(run, tmp_path):
-    options = f"ARGS=--dir {tmp_path}/results", "KERNEL_ARGS=--n=2000 --repeats=1"
+    options = f"ARGS=--dir {tmp_path}/results", "KERNEL_ARGS=--small"
     printed = run(*make(tmp_path), f"MPIEXEC={MPIEXEC}", *options, EMULATED_GPUS="2")
     found, routes = candidates(tmp_path), {"PAROPT_NCCL=0", "PAROPT_NCCL=1", "ncclAllReduce"}
     for method in METHODS | COMPRESSED:
@@ -79,7 +79,7 @@ def test_make_checks_and_times_all_methods_beside_nccl(run, tmp_path):
     assert found["method: topk"] == {"PAROPT_NCCL=0", "PAROPT_NCCL=allreduce", "ncclAllReduce"}
     assert found["Top-k"] == {"select", "CuPy argpartition"}
     assert printed.index("nvidia-nccl-cu13") < printed.index("Averager on GPUs, ms")
-    assert "CUDA kernels, emulated GPU" in printed
+    assert "Top-k with error feedback 0.01" in printed
 
 
 def test_make_installs_the_wheels_for_the_driver(run, tmp_path):

@@ -20,9 +20,10 @@ def bodies(pattern):
 
 
 @pytest.mark.parametrize(
-    "kernel", ["add_kernel", "divide_kernel", "decode_kernel.*Values", "collect_kernel"]
+    "kernel", ["add_kernel", "divide_kernel", "decode_kernel.*Values", "collect_kernel.*Lb1E"]
 )
 def test_all_four_vectors_of_a_thread_are_stored_whole(kernel):
+    """Top-k's pass stores vectors only with a residual, which `Lb1E` stands for."""
     assert min(body.count("st.global.v4") for body in bodies(r"\d" + kernel)) >= 4
 
 

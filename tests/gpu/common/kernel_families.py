@@ -21,6 +21,7 @@ import tracking_cases
 
 from paropt_hpc.cluster import selftest_gpu
 from paropt_hpc.errors import MessageError
+from paropt_hpc.gossip.checks.overflow import Finiteness
 from paropt_hpc.kernels import (
     delta,
     device,
@@ -84,6 +85,7 @@ def top_k():
         compare(selection, drawn(4099, dtype), 41)
     for gradient, k in (drawn(70_001), 700), (drawn(70_001).round(), 9000), (drawn(1), 1):
         compare(selection, gradient, k)
+    compare(selection, drawn(600_001), 6000)  # with the largest sample
 
 
 def ranges():
@@ -196,6 +198,8 @@ def sums():
 
     for dtype in FLOATS:
         compare(summed, dtype)
+        assert Finiteness().holds_for(as_device(drawn(10_001, dtype)))
+        assert not Finiteness().holds_for(as_device(np.append(drawn(10_000), np.inf).astype(dtype)))
     for dtype in ALL_FLOATS:
         selftest_gpu._check_sum(dtype)
 
