@@ -15,7 +15,6 @@ import verdicts
 from harness.results import provenance
 from scheduling import Check, Ended
 
-from paropt_hpc._util import commit
 from paropt_hpc.bench.output import json_text
 from paropt_hpc.kernels import device
 from paropt_hpc.runs import write_atomically
@@ -49,8 +48,6 @@ def driver() -> str | None:
 def about_the_machine(ranks: list[int]) -> dict:
     """Return the provenance, the GPU and the versions. This creates no context on the GPU."""
     about, gpu = provenance(ranks), device.devices()[0]
-    # The wheel knows its commit also where the tests have come without their clone.
-    about["commit"] = commit.commit() + "-dirty" * str(about["commit"]).endswith("-dirty")
     ctypes.CDLL("libcuda.so.1").cuDriverGetVersion(ctypes.byref(cuda := ctypes.c_int()))
     versions = {"driver": driver(), "cuda": f"{cuda.value // 1000}.{cuda.value % 1000 // 10}"}
     return {
