@@ -6,6 +6,7 @@ Two nodes share a GPU. The hooks run beside a short batch, whose own kernels are
 alone times the step of 8,192 tokens with which they are compared.
 """
 
+import os
 import sys
 import tempfile
 from collections import Counter
@@ -40,7 +41,9 @@ def with_hook(name: str) -> Any:
         state = powerSGD_hook.PowerSGDState(None, POWER_SGD_RANK, start_powerSGD_iter=2)
         model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     else:
-        compress_gradients(model, int(name.split()[0]), start_steps=2)
+        bits = int(name.split()[0])
+        if compress_gradients(model, bits, start_steps=2).bits != bits:
+            raise RuntimeError("compress_gradients leaves the gradients uncompressed")
     return model
 
 
@@ -64,6 +67,7 @@ def main() -> None:
     parser = options_parser(__doc__)
     parser.add_argument("--hooks", nargs="+", default=HOOKS, choices=HOOKS)
     options, comm = options_of(__doc__, parser), as_nodes()
+    os.environ["PAROPT_LINK"] = "400Gbit"  # which makes the ranks nodes; NCCL does not notice it
     rows = gpt.text_rows(gpt.GPT2_SMALL, 100_000)[comm.rank :: comm.size].cuda()
     with tempfile.TemporaryDirectory() as folder:
         store = f"file://{comm.transport.mpi.bcast(folder)}/store"

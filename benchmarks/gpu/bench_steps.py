@@ -24,6 +24,7 @@ from harness.results import Result, options_parser, write
 
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.transfers.point_to_point import Message
 from paropt_hpc.kernels import device
 
 METHODS = ("quantized", "topk", "gossip")
@@ -31,19 +32,20 @@ SETTLING_STEPS = 73  # the methods have then measured the loop, and chosen their
 
 
 class Noise:
-    """One array, whose gradient is noise."""
+    """Arrays of these sizes, whose gradients are noise."""
 
-    def __init__(self, n: int, *, small: bool) -> None:
-        self.name, self._small = "noise", small
-        self.params, self.gradients = [0 * noise(n, small=small)], []
+    def __init__(self, name: str, sizes: list[int], *, small: bool) -> None:
+        self.name, self._small = name, small
+        self.params, self.gradients = [0 * noise(n, small=small) for n in sizes], []
 
     def backward(self) -> None:
         """Renew the gradients."""
-        self.gradients = [noise(len(self.params[0]), small=self._small)]
+        self.gradients = [noise(len(one), small=self._small) for one in self.params]
 
     def update(self) -> None:
         """Take the optimizer's step."""
-        self.params[0] -= 1e-3 * self.gradients[0]
+        for param, gradient in zip(self.params, self.gradients, strict=True):
+            param -= 1e-3 * gradient
 
 
 class Training:
@@ -90,6 +92,7 @@ def timed_waits(comm: Communicator) -> Iterator[list[float]]:
     owners = {
         device.required(): ("synchronize", "copy_to_host", "copy_to_device"),
         type(comm.transport): ("wait_until", "gather_rows"),
+        Message: ("complete",),
     }
     with ExitStack() as stack:
         for owner, names in owners.items():
@@ -138,14 +141,21 @@ def measure(comm: Communicator, method: str, loop: Any, settling: int) -> Result
 
 
 def loops(options: Any, comm: Communicator) -> Iterator[tuple[str, Any]]:
-    """Yield each method with each loop."""
+    """Yield methods and their loops. Early in a training, Top-k would still quantize."""
+    if options.small:
+        yield from ((method, Noise("noise", [5000], small=True)) for method in options.methods)
+        return
+    import torch
+    from gpu import gpt
+
+    torch.manual_seed(1 + comm.rank)
+    with torch.device("meta"):
+        sizes = [one.numel() for one in gpt.Gpt(gpt.GPT2_SMALL).parameters()]
     for method in options.methods:
-        for n in [5000] if options.small else options.lengths:
-            yield method, Noise(int(n), small=options.small)
-        if not options.small:
-            yield method, Training("float32", comm)
-    if not options.small and "quantized" in options.methods:
-        yield "quantized", Training("bfloat16", comm)
+        yield from ((method, Noise("noise", [int(n)], small=False)) for n in options.lengths)
+        yield method, Noise("noise in GPT-2's arrays", sizes, small=False)
+    if "quantized" in options.methods:
+        yield from (("quantized", Training(dtype, comm)) for dtype in ("float32", "bfloat16"))
 
 
 def main() -> None:
@@ -163,7 +173,7 @@ def main() -> None:
         if comm.rank == 0:
             kernels = sum(row["kernels_us"].values())
             print(
-                f"{time.perf_counter() - began:3.0f} s: {method:9} {loop.name:17} {row['n']:7.0e}",
+                f"{time.perf_counter() - began:3.0f} s: {method:9} {loop.name:23} {row['n']:7.0e}",
                 f"{row['encoding']:9} kernels {kernels:6.0f} us =",
                 f"{kernels * rate / 2 / row['bytes']:5.1f} copies, host {row['host_us']:6.0f} us",
                 flush=True,

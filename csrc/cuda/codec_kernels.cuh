@@ -113,23 +113,23 @@ struct Parameter {
   unsigned low_bits, unary_bytes;
 };
 
-// See docs/reference/message-format.md. All threads must call it.
+// See docs/reference/message-format.md. All threads must call it, each with kEach of the gaps.
 template <class I>
-__device__ Parameter plan_rice_block(const BlockIndices<I>& block) {
+__device__ Parameter plan_rice_block(const BlockIndices<I>& block, const I* own) {
   const std::uint64_t gaps = block.distance(block.count - 1) + 1 - block.count;
-  const unsigned width = bit_length(gaps * 177 / 256 / block.count);
+  const std::uint64_t scaled = gaps * 177 / 256;
+  const unsigned width = bit_length(block.count == kBlock ? scaled / kBlock : scaled / block.count);
   const unsigned l = width > 0 ? width - 1 : 0;
-  Count sum = 0, next = 0;
-  for (unsigned i = threadIdx.x; i < block.count; i += kThreads) {
-    const std::uint64_t quotient = block.gap(i) >> l;
-    sum += quotient;
-    next += quotient >> 1;
+  unsigned both = 0;  // the quotients add up to less than 3 kBlock, so one sum serves both
+#pragma unroll
+  for (unsigned j = 0; j < kEach; ++j) {
+    const auto quotient = static_cast<unsigned>(own[j] >> l);
+    both += quotient | quotient >> 1 << 16;
   }
-  sum = block_sum(sum);
-  next = block_sum(next);
+  both = block_sum(both);
+  const unsigned sum = both & 0xffff, next = both >> 16;
   const bool more = next + block.count < sum;
-  const Count bits = block.count + (more ? next : sum);
-  return {l + more, static_cast<unsigned>((bits + 7) / 8)};
+  return {l + more, (block.count + (more ? next : sum) + 7) / 8};
 }
 
 template <class I>
@@ -144,16 +144,20 @@ template <bool kGaps, class I>
 __device__ void plan_blocks(const I* indices, std::size_t k, std::uint64_t n, Work work) {
   for (std::size_t b = blockIdx.x; b * kBlock < k; b += gridDim.x) {
     const BlockIndices<I> block(indices, k, b);
-    bool fine = true;
-    for (unsigned i = threadIdx.x; i < block.count; i += kThreads) {
-      const std::size_t at = b * kBlock + i;
-      if ((at > 0 && indices[at - 1] >= indices[at]) || indices[at] >= n) {
-        fine = false;
-        report(work.state, at, kOrder);
-      }
+    I gaps[kEach] = {};
+    unsigned wrong = kBlock;
+#pragma unroll
+    for (unsigned j = kEach; j-- > 0;) {
+      const unsigned i = j * kThreads + threadIdx.x;
+      if (i >= block.count) continue;
+      const bool is_first = b == 0 && i == 0;
+      const I index = block.at[i], before = is_first ? ~I{0} : *(block.at + i - 1);
+      gaps[j] = index - before - 1;
+      if ((!is_first && before >= index) || index >= n) wrong = i;
     }
-    if (__syncthreads_or(!fine)) continue;
-    const Parameter chosen = kGaps ? plan_rice_block(block) : plan_elias_fano_block(block);
+    if (wrong < kBlock) report(work.state, b * kBlock + wrong, kOrder);
+    if (__syncthreads_or(wrong < kBlock)) continue;
+    const Parameter chosen = kGaps ? plan_rice_block(block, gaps) : plan_elias_fano_block(block);
     if (threadIdx.x > 0) continue;
     work.entries[b] = static_cast<std::uint16_t>(chosen.low_bits << 10 | chosen.unary_bytes);
     work.starts[b] = low_bytes(block.count, chosen.low_bits) + chosen.unary_bytes;
@@ -284,8 +288,14 @@ struct Streams {
 
 __device__ inline void load_bytes(const std::uint8_t* from, unsigned bytes, std::uint32_t* words,
                                   unsigned size) {
-  auto* to = reinterpret_cast<std::uint8_t*>(words);
-  for (unsigned i = threadIdx.x; i < 4 * size; i += kThreads) to[i] = i < bytes ? from[i] : 0;
+  for (unsigned i = threadIdx.x; i < size; i += kThreads) {
+    std::uint32_t word = 0;
+#pragma unroll
+    for (unsigned j = 0; j < 4; ++j) {
+      if (4 * i + j < bytes) word |= std::uint32_t{from[4 * i + j]} << 8 * j;
+    }
+    words[i] = word;
+  }
 }
 
 // List the ones of the unary stream and return how many there are.
@@ -411,6 +421,7 @@ struct Stretch {  // the blocks or tiles that a thread block decodes
   std::size_t begin, end, step;
 };
 
+// A sink's take(i, indices, count) gets the first `count` of kEach indices, from number i on.
 template <bool kGaps, class Sink>
 __device__ void decode_blocks(const std::uint8_t* data, std::size_t k, Work work, Sink sink,
                               Stretch own) {
@@ -424,10 +435,10 @@ __device__ void decode_blocks(const std::uint8_t* data, std::size_t k, Work work
     unsigned fault;
     decode_block<kGaps>(data + blocks * kEntry + work.starts[b], entries[b], count, streams,
                         distances, fault);
+    const Count start = work.spans[b];
 #pragma unroll
-    for (unsigned j = 0; j < kEach; ++j) {
-      if (first + j < count) sink(b * kBlock + first + j, work.spans[b] + distances[j]);
-    }
+    for (unsigned j = 0; j < kEach; ++j) distances[j] += start;
+    sink.take(b * kBlock + first, distances, first < count ? count - first : 0);
     __syncthreads();
   }
 }

@@ -66,13 +66,33 @@ inline dim3 grid_for(std::size_t items, std::size_t rows,
 
 inline unsigned grid_for(std::size_t items) { return grid_for(items, 1).x; }
 
-// Run a kernel with `grid` blocks of kThreads.
-template <class... P, class... A>
-void launch(void (*kernel)(P...), dim3 grid, cudaStream_t stream, A... arguments) {
+inline cudaLaunchConfig_t config_for(dim3 grid, cudaStream_t stream) {
   cudaLaunchConfig_t config = {};
   config.gridDim = grid;
   config.blockDim = dim3(kThreads);
   config.stream = stream;
+  return config;
+}
+
+// Run a kernel with `grid` blocks of kThreads.
+template <class... P, class... A>
+void launch(void (*kernel)(P...), dim3 grid, cudaStream_t stream, A... arguments) {
+  const cudaLaunchConfig_t config = config_for(grid, stream);
+  CUDA_CHECK(cudaLaunchKernelEx(&config, kernel, static_cast<P>(arguments)...));
+}
+
+// The same for a kernel that begins with await_previous_kernel. From compute capability 9.0 on, its
+// blocks start while the previous kernel ends (programmatic dependent launch).
+template <class... P, class... A>
+void launch_early(void (*kernel)(P...), dim3 grid, cudaStream_t stream, A... arguments) {
+  cudaLaunchConfig_t config = config_for(grid, stream);
+#ifdef __CUDACC__
+  cudaLaunchAttribute early = {cudaLaunchAttributeProgrammaticStreamSerialization};
+  early.val.programmaticStreamSerializationAllowed = 1;
+  cudaFuncAttributes compiled;  // code for an older GPU would not wait
+  CUDA_CHECK(cudaFuncGetAttributes(&compiled, kernel));
+  if (compiled.ptxVersion >= 90) config.attrs = &early, config.numAttrs = 1;
+#endif
   CUDA_CHECK(cudaLaunchKernelEx(&config, kernel, static_cast<P>(arguments)...));
 }
 
@@ -151,6 +171,14 @@ class Arena {
 
 // The 64-bit integer type of CUDA's atomics.
 using Count = unsigned long long;
+
+// Wait for the results of the previous kernel, and let the blocks of the next one start.
+__device__ __forceinline__ void await_previous_kernel() {
+#if defined(__CUDA_ARCH__) && __CUDA_ARCH__ >= 900
+  asm volatile("griddepcontrol.wait;" ::: "memory");
+  asm volatile("griddepcontrol.launch_dependents;");
+#endif
+}
 
 // 16 bytes as elements of a type.
 template <class T>

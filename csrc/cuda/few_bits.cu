@@ -56,12 +56,15 @@ __device__ __forceinline__ void add_residual(float* x, const Sizes& sizes, std::
 template <int kBits>
 __device__ __forceinline__ void quantize_row(const float* x, const Sizes& sizes, std::size_t row,
                                              std::uint16_t* residual, std::uint8_t* out) {
-  const auto keep = [&](unsigned k, float code, float scale) {
+  std::uint8_t* const record = out + row * Layout<kBits>::kBytes;
+  if (residual == nullptr) {
+    return write_row<kBits, Aligned>(x, true, record, [](unsigned, float, float) {});
+  }
+  write_row<kBits, Aligned>(x, false, record, [&](unsigned k, float code, float scale) {
     const bool kept = sizes.known && few_bits::feeds_back(scale);
     const float error = (x[k] - code * scale) * sizes.of[k];
-    if (residual != nullptr) residual[entry_of(row, k)] = kept ? narrow(error) : 0;
-  };
-  write_row<kBits, Aligned>(x, residual == nullptr, out + row * Layout<kBits>::kBytes, keep);
+    residual[entry_of(row, k)] = kept ? narrow(error) : 0;
+  });
 }
 
 // The mean of the messages for a lane's entries, in units of the sizes.

@@ -40,11 +40,6 @@ __device__ __forceinline__ unsigned as_integer(float whole) {
   return bits_of(whole + kRounder) - bits_of(kRounder);
 }
 
-// The sum over a warp of whole numbers from 0 to 2^19, which is exact in any order.
-__device__ __forceinline__ float whole_sum(float x) {
-  return static_cast<float>(warp_sum(as_integer(x)));
-}
-
 // The running squares of a lane's entries, and about their roots.
 struct Sizes {
   unsigned square[kEach];
@@ -77,7 +72,7 @@ __device__ __forceinline__ float total_deviation(const float* x) {
     const float counted = x[k] == x[k] ? fminf(fabsf(x[k]), few_bits::kMaxCounted) : 0.0f;
     total += nearest(counted * few_bits::kCountGrid);
   }
-  return whole_sum(total);
+  return static_cast<float>(warp_sum(as_integer(total)));
 }
 
 // Write the squares of a row after the mean x, which is in units of the sizes.
@@ -166,53 +161,68 @@ __device__ __forceinline__ float lifted(float x) {
   return draw < fabsf(x) ? copysignf(fmaxf(fabsf(x), 1.0f), x) : x;
 }
 
-// Write the codes of a lane's entries of a block, and return its scale.
-template <int kBits, unsigned kCount>
-__device__ __forceinline__ std::uint16_t code_block(const float* x, few_bits::Peak peak, bool lifts,
-                                                    float* codes) {
-  float grid[kCount], energy = 0, dot = 0;
-#pragma unroll
-  for (unsigned k = 0; k < kCount; ++k) {
-    grid[k] = nearest((peak.usable ? x[k] : 0.0f) * peak.to_grid());
-    energy += grid[k] * grid[k];
-  }
-  energy = whole_sum(energy);
-#pragma unroll
-  for (unsigned k = 0; k < kCount; ++k) {
-    const float entry = peak.usable ? x[k] : 0.0f;
-    const float exact = entry * (Layout<kBits>::kReach / peak.value);
-    codes[k] = kBits == 2
-                   ? copysignf(grid[k] * grid[k] * 64 > energy ? few_bits::kLargeCode : 1.0f, entry)
-                   : nearest(lifts ? lifted(exact) : exact);
-    dot += grid[k] * codes[k];
-  }
-  return peak.scale(energy, whole_sum(dot));
-}
-
 // Write the record of x, and call sent(k, code, scale) for each of a lane's entries.
+//
+// The divisions of all blocks would take a sixth of the time if every lane did them. So lane l
+// does those of the block l % kBlocks.
 template <int kBits, class Access, class Sent>
 __device__ __forceinline__ void write_row(const float* x, bool lifts, std::uint8_t* record,
                                           Sent sent) {
   using L = Layout<kBits>;
   constexpr unsigned kCount = L::kBlock / kWarp;
-  unsigned levels[kEach];
+  const unsigned own = lane_number() % L::kBlocks;
+  unsigned peaks[L::kBlocks] = {}, own_peak = 0;
 #pragma unroll
-  for (unsigned first = 0; first < kEach; first += kCount) {
-    unsigned largest = 0;
+  for (unsigned b = 0; b < L::kBlocks; ++b) {
 #pragma unroll
-    for (unsigned k = first; k < first + kCount; ++k) {
-      largest = key_of(x[k]) > largest ? key_of(x[k]) : largest;
+    for (unsigned k = b * kCount; k < (b + 1) * kCount; ++k) {
+      peaks[b] = key_of(x[k]) > peaks[b] ? key_of(x[k]) : peaks[b];
     }
-    const few_bits::Peak peak(float_of(warp_max(largest)));
-    float codes[kCount];
-    const std::uint16_t scale = code_block<kBits, kCount>(x + first, peak, lifts, codes);
-    if (lane_number() == 0) Access::set(record, first / kCount, scale);
+    peaks[b] = warp_max(peaks[b]);
+    if (b == own) own_peak = peaks[b];
+  }
+  const few_bits::Peak peak(float_of(own_peak));
+  // The first kBlocks lanes have the factors to the grid, and the next ones those to the codes.
+  const float factor = (lane_number() < L::kBlocks ? few_bits::kGrid : L::kReach) / peak.value;
+  float codes[kEach];
+  unsigned levels[kEach], own_energy = 0, own_dot = 0;
 #pragma unroll
-    for (unsigned k = first; k < first + kCount; ++k) {
-      const float code = codes[k - first];
-      sent(k, code, widen(scale));
-      levels[k] = kBits == 2 ? bits_of(code) >> 30 : as_integer(code) + L::kZero;
+  for (unsigned b = 0; b < L::kBlocks; ++b) {
+    const float to_grid = __shfl_sync(kAllLanes, factor, b);
+    const float to_code = __shfl_sync(kAllLanes, factor, L::kBlocks + b);
+    const bool usable = few_bits::Peak(float_of(peaks[b])).usable;
+    float grid[kCount], squares = 0, dot = 0;
+#pragma unroll
+    for (unsigned i = 0; i < kCount; ++i) {
+      grid[i] = nearest((usable ? x[b * kCount + i] : 0.0f) * to_grid);
+      squares += grid[i] * grid[i];
     }
+    const unsigned energy = warp_sum(as_integer(squares));
+#pragma unroll
+    for (unsigned i = 0, k = b * kCount; i < kCount; ++i, ++k) {
+      const float entry = usable ? x[k] : 0.0f, exact = entry * to_code;
+      if constexpr (kBits == 2) {
+        const bool is_large = grid[i] * grid[i] * 64 > static_cast<float>(energy);
+        codes[k] = copysignf(is_large ? few_bits::kLargeCode : 1.0f, entry);
+        levels[k] = bits_of(codes[k]) >> 30;
+      } else {
+        const float moved = (lifts ? lifted(exact) : exact) + (kRounder + L::kZero);
+        codes[k] = moved - (kRounder + L::kZero);  // kZero is even, so ties round as without it
+        levels[k] = bits_of(moved);                // a plane takes only its own bits
+      }
+      dot += grid[i] * codes[k];
+    }
+    const unsigned sum = warp_sum(as_integer(dot));
+    if (b == own) own_energy = energy, own_dot = sum;
+  }
+  const std::uint16_t scale =
+      peak.scale(static_cast<float>(own_energy), static_cast<float>(own_dot));
+  if (lane_number() < L::kBlocks) Access::set(record, own, scale);
+#pragma unroll
+  for (unsigned b = 0; b < L::kBlocks; ++b) {
+    const float of_block = __shfl_sync(kAllLanes, widen(scale), b);
+#pragma unroll
+    for (unsigned k = b * kCount; k < (b + 1) * kCount; ++k) sent(k, codes[k], of_block);
   }
   Plane<std::uint32_t, L::kWidth, Access>::write(levels, 0, record + L::kLowAt);
   if (kBits == 3) Plane<std::uint16_t, 1, Access>::write(levels, 2, record + L::kHighAt);

@@ -106,6 +106,12 @@ struct List {
   __device__ void operator()(std::size_t i, std::uint64_t index) const {
     out[i] = static_cast<I>(index);
   }
+  __device__ void take(std::size_t i, const Count* indices, unsigned count) const {
+#pragma unroll
+    for (unsigned j = 0; j < kEach; ++j) {
+      if (j < count) (*this)(i + j, indices[j]);
+    }
+  }
 };
 
 struct None {};

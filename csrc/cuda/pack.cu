@@ -11,6 +11,7 @@ namespace {
 
 constexpr unsigned kLoads = 8;  // in flight per thread
 constexpr std::size_t kTile = kThreads * kLoads;
+constexpr unsigned kFewPieces = 12;  // of a tile
 
 // After rounding to odd, a second rounding gives what a single one would (S. Boldo, G. Melquiond,
 // "When double rounding is odd", 2005).
@@ -69,6 +70,30 @@ __device__ __forceinline__ const Piece* piece_of(std::size_t entry, const Piece*
   return pieces;
 }
 
+template <bool kPacks, class Entry, class T>
+__device__ __forceinline__ void move_entry(Piece piece, T* vector, std::size_t at) {
+  Entry& entry = static_cast<Entry*>(piece.data)[at - piece.begin];
+  if constexpr (kPacks) {
+    vector[at] = converted<T>(entry);
+  } else {
+    entry = converted<Entry>(vector[at]);
+  }
+}
+
+// Short pieces, such as those of a sample, would leave most threads idle if they took turns.
+template <bool kPacks, class T>
+__device__ __forceinline__ void move_singly(const Piece* pieces, std::size_t count, T* vector,
+                                            std::size_t begin, std::size_t end) {
+#pragma unroll 1
+  for (std::size_t at = begin + threadIdx.x; at < end; at += kThreads) {
+    const Piece piece = *piece_of(at, pieces, count);
+    if (piece.type == 'f') move_entry<kPacks, float>(piece, vector, at);
+    if (piece.type == 'd') move_entry<kPacks, double>(piece, vector, at);
+    if (piece.type == 'e') move_entry<kPacks, Float16>(piece, vector, at);
+    if (piece.type == 'E') move_entry<kPacks, BFloat16>(piece, vector, at);
+  }
+}
+
 template <bool kPacks, class T>
 __global__ void __launch_bounds__(kThreads)
     move_kernel(const Piece* pieces, std::size_t count, T* vector, std::size_t begin,
@@ -76,6 +101,10 @@ __global__ void __launch_bounds__(kThreads)
   for (std::size_t tile = begin + blockIdx.x * kTile; tile < end; tile += gridDim.x * kTile) {
     const std::size_t last = tile + kTile < end ? tile + kTile : end;
     const Piece* next = piece_of(tile, pieces, count);
+    if (next + kFewPieces < pieces + count && next[kFewPieces].begin < last) {
+      move_singly<kPacks>(next, pieces + count - next, vector, tile, last);
+      continue;
+    }
     for (std::size_t at = tile; at < last;) {
       const Piece piece = *next++;
       const auto length = static_cast<unsigned>((piece.end < last ? piece.end : last) - at);

@@ -107,11 +107,28 @@ struct Window {
   Values values;
   Scales scales;
 
-  __device__ void operator()(std::size_t i, std::uint64_t index) const {
-    if (index < begin || index >= end) return;
+  __device__ bool has(std::uint64_t index) const { return index >= begin && index < end; }
+  __device__ T term(std::size_t i, std::uint64_t index) const {
     const bool is_whole = sizeof(T) == 8 && values.type == ValueType::float64;
-    dense[index] += scale * (is_whole ? reinterpret_cast<const T*>(values.data)[i]
-                                      : value_at(values, i) * scales.unit<T>(index));
+    return scale * (is_whole ? reinterpret_cast<const T*>(values.data)[i]
+                             : value_at(values, i) * scales.unit<T>(index));
+  }
+
+  __device__ void operator()(std::size_t i, std::uint64_t index) const {
+    if (has(index)) dense[index] += term(i, index);
+  }
+
+  // The indices differ, so all their entries can be fetched at once.
+  __device__ void take(std::size_t i, const Count* indices, unsigned count) const {
+    T sums[kEach];
+#pragma unroll
+    for (unsigned j = 0; j < kEach; ++j) {
+      if (j < count && has(indices[j])) sums[j] = dense[indices[j]];
+    }
+#pragma unroll
+    for (unsigned j = 0; j < kEach; ++j) {
+      if (j < count && has(indices[j])) dense[indices[j]] = sums[j] + term(i + j, indices[j]);
+    }
   }
 
   // Of the parts that begin at these positions, those that may reach into the window.
@@ -149,7 +166,7 @@ PAROPT_HOST_DEVICE inline bool begins_range(const Arrival* table, std::size_t ro
 
 // The row of a range's first message adds all of them.
 template <class T>
-__global__ void __launch_bounds__(kThreads, 2) windows_kernel(Inbox inbox, T scale) {
+__global__ void __launch_bounds__(kThreads, 3) windows_kernel(Inbox inbox, T scale) {
   unsigned row = blockIdx.y;
   const std::size_t n = inbox.arrivals[row].n, each = ceil_div(n, gridDim.x);
   const std::size_t begin = blockIdx.x * each, end = begin + each < n ? begin + each : n;

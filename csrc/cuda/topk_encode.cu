@@ -78,7 +78,7 @@ struct Job {
 
 // ---- scales ------------------------------------------------------------------------------------
 
-// Returns the sum of term(0) to term(count - 1) in thread 0. All threads of a block must call it.
+// Returns the sum of term(0) to term(count - 1). All threads of a block must call it.
 template <class Term>
 __device__ double ordered_sum(std::size_t count, Term term) {
   constexpr unsigned kTerms = 16;  // that a thread fetches at once
@@ -103,7 +103,10 @@ __device__ double ordered_sum(std::size_t count, Term term) {
       sums[lane] += sums[lane + half];
     }
   }
-  return threadIdx.x == 0 ? sums[0] : 0;
+  __syncthreads();
+  const double total = sums[0];
+  __syncthreads();  // the sums may be written again
+  return total;
 }
 
 // The mean square of a range before the step. Runs in one thread block.

@@ -209,6 +209,7 @@ struct Histogram {
 // to read, but in a gradient they share a scale. It also clears what later kernels add to.
 template <class T, class Table>
 __global__ void __launch_bounds__(kThreads) sample_kernel(Table table) {
+  await_previous_kernel();
   const auto& search = table.mine();
   const Plan plan = search.plan;
   for (unsigned i = grid_thread(); i < (kRounds<T> + 1) * kBins; i += grid_threads()) {
@@ -286,14 +287,21 @@ __device__ __forceinline__ Bracket first_bracket(const Search<T>& search) {
 
 // ---- the pass over the vector ------------------------------------------------------------------
 
-// Blocks on a multiprocessor. With more, registers would spill; kernels that write need further
-// ones.
-template <class T, bool kWrites = false>
-constexpr unsigned kResident = (sizeof(T) == 4 ? 4 : 3) - kWrites;
+// Blocks on a multiprocessor, with which no register spills. Some kernels need more than others.
+template <class T, bool kNeedsMore = false>
+constexpr unsigned kResident = (sizeof(T) == 4 ? 4 : 3) - kNeedsMore;
 
 template <class T, class Table, bool kAdds>
-__global__ void __launch_bounds__(kThreads, kResident<T, kAdds>) collect_kernel(Table table) {
+constexpr unsigned kCollecting = kResident<T, kAdds || !std::is_same_v<Table, Search<T>>>;
+
+template <class T, class Table, bool kAdds>
+__global__ void __launch_bounds__(kThreads, kCollecting<T, Table, kAdds>)
+    collect_kernel(Table table) {
   const auto& search = table.mine();
+  if (const unsigned number = grid_thread() / kWarp; search.has_span(number)) {
+    prefetch_span(search.gradient, search.span(number), 2 * kTile<T>);  // during the bracket
+  }
+  await_previous_kernel();
   const Bracket bracket = first_bracket<T>(search);
   if (grid_thread() == 0) search.state->brackets[0] = bracket;
   unsigned* const bins = empty_bins();
@@ -348,9 +356,14 @@ __device__ __forceinline__ void revisit(const S& search, unsigned number, Keys<T
                                         Visit visit) {
   const unsigned count = search.candidates[number];
   if (count > search.plan.pool || keys.first < search.state->brackets[0].first) {
-    read_span<false>(search, search.span(number), keys, visit);
+    // With pools, too few warps read the vector to hide the latency of memory.
+    read_span<false>(search, search.span(number), keys, visit, search.plan.pool > 0 ? 4 : 0);
   } else {
     const std::size_t start = std::size_t{number} * search.plan.pool;
+    if (count > kWarp * 8) {
+      prefetch(search.values + start, count * sizeof(T));
+      if (kPlaces) prefetch(search.places + start, count * sizeof(std::uint16_t));
+    }
     read_list(search.values + start, kPlaces ? search.places + start : nullptr, count, visit);
   }
 }
@@ -359,6 +372,7 @@ __device__ __forceinline__ void revisit(const S& search, unsigned number, Keys<T
 template <class T, class Table>
 __global__ void __launch_bounds__(kThreads, kResident<T>)
     narrow_kernel(Table table, unsigned histograms) {
+  await_previous_kernel();
   const auto& search = table.mine();
   if (search.k == 0) return;
   const Bracket bracket = bracket_after<T>(search, histograms);
@@ -396,6 +410,7 @@ __device__ __forceinline__ Tally tally_of(const S& search, unsigned number, Key<
 template <class T, class Table>
 __global__ void __launch_bounds__(kThreads, kResident<T>)
     count_kernel(Table table, unsigned histograms) {
+  await_previous_kernel();
   const auto& search = table.mine();
   if (search.k == 0) return;
   const Bracket cut = histograms > 0 ? bracket_after<T>(search, histograms)
@@ -438,6 +453,7 @@ __device__ __forceinline__ void write_span(const S& search, unsigned number, Key
 template <class T, class Table>
 __global__ void __launch_bounds__(kThreads, kResident<T, true>)
     write_kernel(Table table, Outcome* outcome) {
+  await_previous_kernel();
   const auto& search = table.mine();
   const Bracket cut = search.state->cut;
   if (grid_thread() == 0 && outcome) *outcome = {search.state->nonfinite, cut.is_one_key()};

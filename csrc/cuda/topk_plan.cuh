@@ -46,7 +46,7 @@ Plan plan_for(std::size_t n, std::size_t k, std::size_t rows = 1) {
   if (density >= kMaxPooled) return plan;
   const double share =
       1 - std::pow(1 - std::min((mean + margin) / plan.groups, 1.0), 1.0 / plan.draws);
-  const auto room = static_cast<std::size_t>(plan.span * std::clamp(6 * share, 1.0 / 64, 0.25));
+  const auto room = static_cast<std::size_t>(plan.span * std::clamp(12 * share, 1.0 / 16, 0.25));
   plan.pool = static_cast<unsigned>(ceil_div(room, kWarp) * kWarp);
   return plan;
 }
@@ -86,16 +86,21 @@ struct Stages {
   void collect(bool adds) const {
     const std::size_t blocks = std::max<std::size_t>(room.plan.groups / kWarps, 4);
     launch(sample_kernel<T, Table>, grid_for(blocks, rows), stream, table);
-    if (adds)
-      return launch(collect_kernel<T, Table, true>, grid(kResident<T, true>), stream, table);
-    launch(collect_kernel<T, Table, false>, grid(), stream, table);
+    adds ? pass<true>() : pass<false>();
+  }
+
+  template <bool kAdds>
+  void pass() const {
+    launch_early(collect_kernel<T, Table, kAdds>, grid(kCollecting<T, Table, kAdds>), stream,
+                 table);
   }
 
   // Make the histograms from number `made` to `histograms`, and then write the selected entries.
   void finish(unsigned made, unsigned histograms, Outcome* outcome) const {
-    for (; made < histograms; ++made) launch(narrow_kernel<T, Table>, grid(), stream, table, made);
-    launch(count_kernel<T, Table>, grid(), stream, table, histograms);
-    launch(write_kernel<T, Table>, grid(kResident<T, true>), stream, table, outcome);
+    for (; made < histograms; ++made)
+      launch_early(narrow_kernel<T, Table>, grid(), stream, table, made);
+    launch_early(count_kernel<T, Table>, grid(), stream, table, histograms);
+    launch_early(write_kernel<T, Table>, grid(kResident<T, true>), stream, table, outcome);
   }
 
   dim3 grid(unsigned resident = kResident<T>) const {

@@ -38,6 +38,12 @@ struct Span {
   unsigned size;
 };
 
+// Let a warp begin to fetch the first entries of a span into the cache.
+template <class T>
+__device__ __forceinline__ void prefetch_span(const T* vector, Span span, unsigned most) {
+  prefetch(vector + span.first, (span.size < most ? span.size : most) * sizeof(T));
+}
+
 // The bits of a NaN decide its rank. A GPU would drop them, so this follows x86 and ml_dtypes.
 template <class T>
 __device__ __forceinline__ T sum_as_on_host(T a, T b) {
@@ -186,10 +192,10 @@ __device__ __forceinline__ void read_singly(Part<T>& part, const S& search, std:
 
 // Read a span, and call visit(is_there, number, place, x) in all lanes for up to 32 entries at a
 // time: those with one of the keys, numbered in order. Returns how many these are. With kAdds, the
-// gradient is added to the residual on the way.
+// gradient is added to the residual on the way. It prefetches so many tiles `ahead`.
 template <bool kAdds, class T, class S, class Visit>
-__device__ __forceinline__ unsigned read_span(const S& search, Span span, Keys<T> keys,
-                                              Visit visit) {
+__device__ __forceinline__ unsigned read_span(const S& search, Span span, Keys<T> keys, Visit visit,
+                                              unsigned ahead = 0) {
   const T* const x = (kAdds ? search.gradient : search.acc()) + span.first;
   T* const residual = kAdds ? search.residual + span.first : nullptr;
   Stage<T>& stage = Stage<T>::mine();
@@ -205,10 +211,14 @@ __device__ __forceinline__ unsigned read_span(const S& search, Span span, Keys<T
     if constexpr (S::kScales && !kAdds) is_loaded = (factor = search.factor(span.first + at)) != 0;
   };
   fetch(0);
+  prefetch_span(search.acc(), span, ahead * kTile<T>);
   unsigned found = 0;
 #pragma unroll 1
   for (unsigned at = 0; at < span.size; at += kTile<T>) {
     const unsigned left = span.size - at;
+    if (ahead > 0 && left >= (ahead + 1) * kTile<T>) {
+      prefetch(x + at + ahead * kTile<T>, kTile<T> * sizeof(T));
+    }
     if constexpr (kAdds) is_loaded = is_loaded && part.accumulate(before, residual + at);
     if (!is_loaded) {
       read_singly<kAdds>(part, search, span.first + at, left);

@@ -30,7 +30,7 @@ __device__ __forceinline__ void prefetch([[maybe_unused]] const void* first,
                                          [[maybe_unused]] unsigned bytes) {
 #ifdef __CUDA_ARCH__
   constexpr unsigned kSector = 32;
-#pragma unroll
+#pragma unroll 2
   for (unsigned at = 0; at < bytes; at += kWarp * kSector) {
     const unsigned own = at + lane_number() * kSector;
     if (own < bytes)

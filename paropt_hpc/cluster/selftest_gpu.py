@@ -7,6 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.exchange.topk.sender import borders_in
+from paropt_hpc.gossip.checks.overflow import Finiteness
 from paropt_hpc.kernels import (
     delta,
     device,
@@ -38,6 +39,7 @@ def check_kernels() -> None:
         _compare("pack", pieces, vector)
         _compare("unpack", vector / 3, pieces)
         _check_delta(dtype)
+        _check_finiteness(dtype)
         _check_folds(dtype)
         _check_gossip(dtype)
         _check_messages(dtype)
@@ -53,6 +55,14 @@ def check_kernels() -> None:
             _compare("few_bits_encode", [gradient], residual, square, bits, row)
             _compare("few_bits_decode", row, square, bits, 0.1, [gradient.copy()])
         _compare("few_bits_combine", sent.ravel(), residual, square, bits, sent[0].copy())
+
+
+def _check_finiteness(dtype: Any) -> None:
+    vector, check = _drawn(0, dtype), Finiteness()
+    for is_finite in True, False:
+        if check.holds_for(device.as_device(vector)) != is_finite:
+            raise ArithmeticError(f"flag_large differs from the host for {np.dtype(dtype)}")
+        vector[-1] = np.nan
 
 
 def _check_both_rules(dtype: Any) -> None:

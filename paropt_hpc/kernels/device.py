@@ -201,15 +201,18 @@ class _Located(View):
     number: int
 
 
-_Plain = tuple[int, tuple[Any, ...]]  # the number of the GPU, and the first four fields of a `View`
+# The number of an array's GPU, and the first four fields of its `View`.
+Plain = tuple[int, int, tuple[int, ...], np.dtype[Any], bool]
 
 
 def is_device(array: Any) -> bool:
     """Return whether an object has ``__cuda_array_interface__``; False for a NumPy array."""
     if isinstance(array, np.ndarray):
         return False
-    if isinstance(array, View) or type(array) in (DeviceArray, cupy_type()) or _of_tensor(array):
+    if isinstance(array, View) or type(array) in (DeviceArray, cupy_type()):
         return True
+    if _describer(type(array)) is _of_tensor and array.is_cuda and _numpy_dtype(array.dtype):
+        return bool(array.layout is sys.modules["torch"].strided)
     return hasattr(_detached(array), "__cuda_array_interface__")
 
 
@@ -245,56 +248,55 @@ def view(array: Any) -> View:
     if type(array) is DeviceArray:
         number = array._number
         fields = array._pointer, array.shape, array.dtype, True, True, array._stream
-    elif plain := _of_cupy(array) or _of_tensor(array):
-        number, fields = plain[0], (*plain[1], True, _current_stream(array, plain[0]))
+    elif plain := _describer(type(array))(array):
+        number, fields = plain[0], (*plain[1:], True, current_stream(array, plain[0]))
     else:
         number, fields = _from_interface(array)
-    return View._make(fields) if number is None else _located(fields, number)
-
-
-def plain_vectors(arrays: Sequence[Any]) -> list[View]:
-    """Return the views of the arrays, if all are contiguous vectors on one GPU.
-
-    The result is empty unless they have entries, and are plain arrays of either CuPy or PyTorch.
-    """
-    describe, views = _of_cupy if type(arrays[0]) is cupy_type() else _of_tensor, []
-    for array in arrays:
-        if not (plain := describe(array)):
-            return []
-        if not views:
-            number, rest = plain[0], (True, _current_stream(array, plain[0]))
-        _, shape, _, is_contiguous = fields = plain[1]
-        if plain[0] != number or len(shape) != 1 or not is_contiguous:
-            return []
-        views.append(_located(fields + rest, number))
-    return views
-
-
-def _located(fields: tuple[Any, ...], number: int) -> View:
+    if number is None:
+        return View._make(fields)
     located = tuple.__new__(_Located, fields)
     located.number = number
     return located
 
 
-def _of_cupy(array: Any) -> _Plain | None:
-    if type(array) is not cupy_type() or array.dtype.kind not in "fiu" or not array.size:
+def plain_arrays(arrays: Sequence[Any]) -> list[Plain]:
+    """Describe plain arrays of either CuPy or PyTorch that have entries; else return none."""
+    if len(kinds := set(map(type, arrays))) > 1:
+        return []
+    found = list(map(_describer(kinds.pop()), arrays))
+    return [] if None in found else found  # type: ignore[return-value]
+
+
+@functools.lru_cache(256)
+def _describer(kind: type) -> Callable[[Any], Plain | None]:
+    """Return the function for a type. A subclass may have changed what the attributes mean."""
+    torch: Any = sys.modules.get("torch")
+    if issubclass(kind, getattr(torch, "Tensor", ())):
+        return _of_tensor if kind is torch.Tensor or kind is torch.nn.Parameter else _of_others
+    return _of_cupy if kind is cupy_type() else _of_others
+
+
+def _of_others(_: Any) -> None:
+    return None
+
+
+def _of_cupy(array: Any) -> Plain | None:
+    if (dtype := array.dtype).kind not in "fiu" or not array.size:
         return None
     data = array.data
-    return data.device_id, (data.ptr, array.shape, array.dtype, array.flags.c_contiguous)
+    return data.device_id, data.ptr, array.shape, dtype, array.flags.c_contiguous
 
 
-def _of_tensor(array: Any) -> _Plain | None:
-    if not (is_tensor(array) and array.is_cuda):
+def _of_tensor(array: Any) -> Plain | None:
+    if not array.is_cuda or (dtype := _numpy_dtype(array.dtype)) is None:
         return None
-    if (
-        type(array) is not (torch := sys.modules["torch"]).Tensor
-        and type(array) is not torch.nn.Parameter
-    ):
+    try:
+        number, pointer, shape = array.get_device(), array.data_ptr(), tuple(array.shape)
+    except RuntimeError:  # a sparse tensor has no address
         return None
-    number, dtype, shape = array.get_device(), _numpy_dtype(array.dtype), tuple(array.shape)
-    if number < 0 or dtype is None or 0 in shape or lacks_memory(array):
+    if number < 0 or 0 in shape or pointer <= array.storage_offset() * dtype.itemsize:
         return None
-    return number, (array.data_ptr(), shape, dtype, array.is_contiguous())
+    return number, pointer, shape, dtype, array.is_contiguous()
 
 
 @functools.cache
@@ -303,8 +305,9 @@ def _numpy_dtype(of_torch: Any) -> np.dtype[Any] | None:
     return np.dtype(found[1]) if found else None
 
 
-def _current_stream(array: Any, number: int) -> int:
-    if type(array) is cupy_type():
+def current_stream(array: Any, number: int) -> int:
+    """Return the handle of the stream that the library of a plain array now uses on a GPU."""
+    if _describer(type(array)) is _of_cupy:
         return sys.modules["cupy"].cuda.get_current_stream(number).ptr or _LEGACY_STREAM
     # As Triton does: the public call builds a Stream, which takes as long as a launch.
     return sys.modules["torch"]._C._cuda_getCurrentRawStream(number)
@@ -816,9 +819,14 @@ def workspace(size: int, near: View, stream: int) -> int:
 
     All calls of one thread for the same GPU and stream share this memory.
     """
-    key, kept = (number_of(near), stream), _workspaces.kept
+    return workspace_on(number_of(near), size, stream)
+
+
+def workspace_on(number: int, size: int, stream: int) -> int:
+    """Return the same on the GPU with a number."""
+    key, kept = (number, stream), _workspaces.kept
     if key not in kept or kept[key].size < size:
-        with selected(near):
+        with on(number):
             required().synchronize(stream)  # earlier kernels may still use the old memory
         kept.pop(key, None)  # first, so that the two never add up
         kept[key] = _Memory(size, key[0])

@@ -93,6 +93,8 @@ class Edits:
     with different values, and the steps until that expires.
     """
 
+    is_replayed = False  # whether a CUDA graph has captured an optimizer's step
+
     def __init__(self, model: nn.Module, params: Sequence[Tensor]) -> None:
         self.bounds: dict[int, list[float]] = {}
         self.overwritten: dict[int, int] = {}
@@ -138,7 +140,7 @@ class Edits:
 
     def expect_no_optimizer(self) -> None:
         """Take changes by hand for the training, until an optimizer reports again."""
-        self.optimized = False
+        self.optimized, self.is_replayed = False, True
 
     def after_optimizer(self, stepped: Collection[Tensor]) -> None:
         """Accept the step of an optimizer on some parameters."""

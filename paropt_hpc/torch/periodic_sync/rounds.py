@@ -184,7 +184,7 @@ class Rounds:
 
     def _may_flush(self) -> bool:
         """Return whether optimizers have trained, and a flush may follow."""
-        trained = self.edits.optimized and not self.progress.resting
+        trained = (self.edits.optimized or self.edits.is_replayed) and not self.progress.resting
         return trained and "residual" in self.outer.vectors and self._is_short()
 
     def _finish_round(self, flush: bool | None) -> None:

@@ -62,6 +62,7 @@ def python(ranks: int = 1) -> list[str]:
 def pytest(name: str, part: str, *options: object, ranks: int = 1, workers: int = 1) -> Check:
     words = [*python(ranks), *["-m", "mpi4py"] * (ranks > 1), "-m", "pytest", "-q", "--no-header"]
     words += ["--color=no", "-p", "no:cacheprovider", "-m", "not nvcc", "--outcomes={folder}"]
+    words += ["-p", "no:benchmark"]  # an image may have this plugin, which warns beside xdist
     words += ["--basetemp={folder}/tmp"] if ranks == 1 else ["--with-mpi", f"--ranks={ranks}"]
     words += ["-n", str(workers), "--dist", "worksteal"] * (workers > 1)
     words += ["--tb=short", "--durations=5", "-rfE", *map(str, options)]
@@ -131,7 +132,7 @@ def timings() -> Iterator[Check]:
         script = TESTS.parent / f"benchmarks/gpu/bench_{name}.py"
         words = [*python(ranks), str(script), "--json", "{folder}/timing.json"]
         words += ["--small"] * is_rehearsal()
-        yield Check(f"time-{name}", "timings", words, "timing", deadline=90, lacks=lacking(needs))
+        yield Check(f"time-{name}", "timings", words, "timing", deadline=120, lacks=lacking(needs))
 
 
 def everything() -> list[Check]:

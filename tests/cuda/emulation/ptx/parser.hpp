@@ -52,6 +52,7 @@ class Parser {
       for (const char axis : {'x', 'y', 'z'}) outer_[name + axis] = special++;
     }
     outer_.insert({{"%laneid", kLane}, {"WARP_SZ", constant(kLanes)}, {"_", kernel.registers++}});
+    outer_["%other"] = kernel.registers++;
     Scope parameters;
     for (const Declaration& one : entry.parameters) {
       parameters.names[one.name] = address_of({Variable::kLaunch, one.item * one.count});
@@ -186,6 +187,7 @@ class Parser {
     const std::string name = words[0], verb = name.substr(0, name.find('.'));
     if (verb == "membar" || verb == "fence") return;  // every access is seen at once
     if (verb == "prefetch") return;
+    if (verb == "redux") return reduce(name.substr(sizeof "redux.sync"), words);
     if (verb == "call") return call(words);
     if (verb == "brx") return branch_by_table(words[1], tables_.at(words[2]));
     if (verb == "mov" && words.size() > 3)
@@ -204,6 +206,16 @@ class Parser {
       throw Error("an offset in " + name);
     }
     instruction(words);
+  }
+
+  // By shuffles, which serve only a whole warp.
+  void reduce(const std::string& operation, const Words& words) {
+    const std::string &result = words[1], &members = words[3];
+    instruction({"mov.b32", result, words[2]});
+    for (unsigned by = kLanes / 2; by > 0; by /= 2) {
+      instruction({"shfl.sync.bfly.b32", "%other", "_", result, std::to_string(by), "31", members});
+      instruction({operation, result, result, "%other"});
+    }
   }
 
   void call(Words words) {

@@ -25,10 +25,10 @@ STEPS = {
 # The most launches and waits of any rank: on two nodes of one GPU, and on two nodes of two.
 COUNTS = {
     "dense": [(3, 2), (3, 2)],
-    "4 bits": [(6, 2), (8, 2)],
-    "delta encoding": [(10, 3), (12, 6)],
-    "Top-k": [(23, 4), (24, 4)],
-    "Top-k at first": [(10, 3), (12, 6)],
+    "4 bits": [(5, 2), (7, 2)],
+    "delta encoding": [(9, 3), (11, 6)],
+    "Top-k": [(22, 4), (23, 4)],
+    "Top-k at first": [(9, 3), (11, 6)],
     "gossip": [(4, 3), (5, 2)],
 }
 
