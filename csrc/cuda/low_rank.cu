@@ -26,13 +26,15 @@ __device__ __forceinline__ bool skips(const Call& call, const Work& work) {
 // band share its rows, so that both reads of an entry happen at about the same time.
 __global__ void measure_kernel(const Call call) {
   const Tile tile(call);
+  tile.prefetch_gradient();
   const auto size = [&](unsigned i, unsigned j) {
     return fabsf(tile.gradient.get((tile.top + i) * tile.n + j));
   };
   for (unsigned j = tile.left + threadIdx.x; j < tile.left + tile.width; j += kThreads) {
     float sum = 0;
-#pragma unroll 4
-    for (unsigned i = 0; i < tile.height; ++i) sum += size(i, j);
+    in_batches<8>(
+        0, 1, tile.height, [&](unsigned i) { return size(i, j); },
+        [&](unsigned, float x) { sum += x; });
     tile.partials[tile.band * tile.n + j] = sum;
   }
   for (unsigned i = tile.strip * kTeams + team_number(); i < tile.height;
@@ -60,8 +62,10 @@ __device__ __forceinline__ unsigned rescale(const Side& side, float level) {
     side.change[i] = side.unit[i] / unit;
     side.unit[i] = unit;
     checksum += bits_of(side.pattern[i]);
-    for (unsigned k = 0; k < side.rank; ++k) checksum += bits_of(side.basis[k * side.n + i]);
   }
+  in_batches<16>(
+      threadIdx.x, kThreads, side.rank * side.n, [&](unsigned i) { return side.basis[i]; },
+      [&](unsigned, float x) { checksum += bits_of(x); });
   return checksum;
 }
 
@@ -92,6 +96,8 @@ __global__ void project_kernel(const Call call) {
   const bool accumulates = call.stage == kProjection;
   const float weight = accumulates ? tile.notes.weight : 1,
               kept = accumulates ? tile.notes.kept : 0;
+  tile.prefetch_gradient();
+  tile.prefetch_residual(call);
   project_tile(tile, operands_of(tile, call.stage), [&](unsigned i, unsigned j) {
     const float entry = tile.gradient.get(i * tile.n + j);
     const float fresh = entry * (weight / rows.unit[i]) * (1 / columns.unit[j]);
@@ -134,6 +140,7 @@ __global__ void remove_overlap_kernel(const Call call) {
 __global__ void deflate_kernel(const Call call) {
   const Tile tile(call);
   const Matrix& matrix = tile.matrix;
+  tile.prefetch_residual(call);
   expand_tile(tile, component_of(tile, tile.fresh), [&](unsigned i, unsigned j, float x) {
     call.residual[matrix.first_entry + i * tile.n + j] -= x;
   });
@@ -203,6 +210,7 @@ __global__ void write_mean_kernel(const Call call) {
   const Notes notes = tile.notes;
   const bool overflows = tile.flags[tile.m + tile.n] > 0;
   const Pair component = component_of(tile, call.coefficients + tile.matrix.first_coefficient);
+  tile.prefetch_residual(call);
   expand_tile(tile, component, [&](unsigned i, unsigned j, float x) {
     const std::size_t at = tile.matrix.first_entry + i * tile.n + j;
     const auto from_last = [&](float old) {
@@ -270,7 +278,7 @@ __global__ void outer_kernel(const Call call) {
 }
 
 // A block for each side of each matrix moves its running images, and orthonormalizes them.
-__global__ void follow_kernel(const Call call) {
+__global__ void __launch_bounds__(kThreads, 2) follow_kernel(const Call call) {
   const Work work(call, blockIdx.x / 2);
   const Matrix& stored = call.matrices[blockIdx.x / 2];
   const Side side = blockIdx.x % 2 == 0 ? stored.rows : stored.columns;
@@ -281,9 +289,13 @@ __global__ void follow_kernel(const Call call) {
   const auto image = [&](unsigned i) { return work.images[first + i] * active(i); };
   const float size = block_total(count, [&](unsigned i) { return fabsf(image(i)); });
   if (!low_rank::finite(size) || size == 0) return;
-  for (unsigned i = threadIdx.x; i < count; i += kThreads) {
-    side.images[i] = (side.images[i] + call.rate * (image(i) / size - side.images[i])) * active(i);
-  }
+  struct Terms {
+    float before, image, active;
+  };
+  const auto terms = [&](unsigned i) { return Terms{side.images[i], image(i), active(i)}; };
+  in_batches<8>(threadIdx.x, kThreads, count, terms, [&](unsigned i, Terms x) {
+    side.images[i] = (x.before + call.rate * (x.image / size - x.before)) * x.active;
+  });
   __syncthreads();
   orthonormalize(side.images, side.rank, n, reinterpret_cast<double*>(work.partials) + 2 * first,
                  side.basis);

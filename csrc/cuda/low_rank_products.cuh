@@ -17,10 +17,12 @@ struct Thin {
 
   // Copy the columns of a segment, with zeros beyond the last.
   __device__ __forceinline__ void fetch(unsigned segment, SharedRow* out) const {
-    for (unsigned at = threadIdx.x; at < rank * kTile; at += kThreads) {
+    const auto entry = [&](unsigned at) {
       const unsigned k = at / kTile, j = segment * kTile + at % kTile;
-      out[k][at % kTile] = j >= n ? 0 : k < split ? upper[k * n + j] : lower[(k - split) * n + j];
-    }
+      return j >= n ? 0 : (k < split ? upper + k * n : lower + (k - split) * n)[j];
+    };
+    in_batches<4>(threadIdx.x, kThreads, rank * kTile, entry,
+                  [&](unsigned at, float x) { out[at / kTile][at % kTile] = x; });
   }
 };
 
@@ -69,7 +71,9 @@ __device__ __forceinline__ float dot(const float* a, const SharedRow* b, unsigne
 
 __device__ __forceinline__ float add_up(const float* partials, unsigned count, unsigned stride) {
   float sum = 0;
-  for (unsigned i = 0; i < count; ++i) sum += partials[i * stride];
+  in_batches<8>(
+      0, 1, count, [=](unsigned i) { return partials[i * stride]; },
+      [&](unsigned, float x) { sum += x; });
   return sum;
 }
 

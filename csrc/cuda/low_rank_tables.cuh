@@ -134,6 +134,19 @@ struct Tile : Work {
         height(at_most(kTile, m - top)),
         width(at_most(kTile, n - left)) {}
 
+  // Begin to fetch the tile of a matrix, whose entries have so many bytes.
+  __device__ __forceinline__ void prefetch_from(const void* entries, unsigned bytes) const {
+    for (unsigned i = top + warp_number(); i < top + height; i += kWarps) {
+      prefetch(static_cast<const char*>(entries) + (i * n + left) * bytes, width * bytes);
+    }
+  }
+  __device__ __forceinline__ void prefetch_gradient() const {
+    prefetch_from(gradient.entries, gradient.type == 'f' ? 4 : 2);
+  }
+  __device__ __forceinline__ void prefetch_residual(const Call& call) const {
+    if (call.residual) prefetch_from(call.residual + matrix.first_entry, sizeof(float));
+  }
+
   // Divide other work on the matrix among the threads of all its tiles.
   template <class Visit>
   __device__ __forceinline__ void share(unsigned items, Visit visit) const {

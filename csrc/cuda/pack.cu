@@ -37,8 +37,22 @@ __device__ __forceinline__ To converted(From x) {
   }
 }
 
+template <class T>
+__device__ __forceinline__ void copy_tile(T* to, const T* from) {
+  constexpr unsigned kVectors = kLoads / Vector<T>::kCount;
+  const auto place = [](unsigned v) { return (v * kThreads + threadIdx.x) * Vector<T>::kCount; };
+  Vector<T> parts[kVectors];
+#pragma unroll
+  for (unsigned v = 0; v < kVectors; ++v) parts[v] = load_once(from + place(v));
+#pragma unroll
+  for (unsigned v = 0; v < kVectors; ++v) store_vector(to, place(v), kTile, true, parts[v]);
+}
+
 template <class To, class From>
 __device__ __forceinline__ void copy_in_tile(To* to, const From* from, unsigned count) {
+  if constexpr (std::is_same_v<To, From>) {
+    if (count == kTile && vectors_fit(to) && vectors_fit(from)) return copy_tile(to, from);
+  }
   From values[kLoads] = {};
 #pragma unroll
   for (unsigned k = 0; k < kLoads; ++k) {

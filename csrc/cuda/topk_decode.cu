@@ -166,7 +166,8 @@ PAROPT_HOST_DEVICE inline bool begins_range(const Arrival* table, std::size_t ro
 
 // The row of a range's first message adds all of them.
 template <class T>
-__global__ void __launch_bounds__(kThreads, 3) windows_kernel(Inbox inbox, T scale) {
+__global__ void __launch_bounds__(kThreads, sizeof(T) == 4 ? 3 : 2)
+    windows_kernel(Inbox inbox, T scale) {
   unsigned row = blockIdx.y;
   const std::size_t n = inbox.arrivals[row].n, each = ceil_div(n, gridDim.x);
   const std::size_t begin = blockIdx.x * each, end = begin + each < n ? begin + each : n;
