@@ -17,6 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from paropt_hpc.errors import ConfigError, DataError, DivergenceError
 from paropt_hpc.exchange import Dense
 from paropt_hpc.torch import Checkpointer, largest_changes
+from paropt_hpc.torch.periodic_sync import step_hooks
 from paropt_hpc.torch.periodic_sync.checks import watchdog
 from paropt_hpc.torch.periodic_sync.step_hooks import StepHooks
 
@@ -507,3 +508,10 @@ def test_synchronize_does_not_overshoot(options, lr, steps):
     before = of_all_ranks(error(run.model, -1, 1000).detach()).max()
     run.result()
     assert error(run.model, -1, 1000) < 1.1 * before
+
+
+@pytest.mark.medium
+def test_synchronize_guards_the_steps_of_a_cuda_graph_too(monkeypatch):
+    plain = Run(network(width=80), lr=0.01).train(16).result()
+    monkeypatch.setattr(step_hooks, "is_capturing", lambda _: True)  # as if no hook ran
+    assert torch.equal(Run(network(width=80), lr=0.01).train(16).result(), plain)
