@@ -158,6 +158,23 @@ def test_a_worker_is_shielded_although_a_fork_server_has_run_before():
     assert (done.returncode, done.stdout, done.stderr) == (0, "3 4\n", "")
 
 
+def test_a_new_worker_of_a_fork_server_can_be_terminated():
+    done = run("""
+import multiprocessing, time
+from paropt_hpc import Checkpointer
+if __name__ == "__main__":
+    checkpointer = Checkpointer("saved")
+    checkpointer.step(checkpointer.restore(0))
+    context = multiprocessing.get_context("forkserver")
+    for _ in range(12):
+        (worker := context.Process(target=time.sleep, args=(20,))).start()
+        worker.terminate()
+        worker.join()
+        assert worker.exitcode == -15
+""")
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 def run_at_a_terminal(script):
     """Run a script in the foreground of a new terminal, whose keyboard is `keys`."""
     return run(START + "keys, tty = os.openpty()\nos.dup2(os.open(os.ttyname(tty), os.O_RDWR), 0)\n"
