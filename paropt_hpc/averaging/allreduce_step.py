@@ -144,7 +144,11 @@ class AllreduceStep:
 
         is_whole = not mean.compresses or bool(why_whole(packing.size, comm.size))
         self.is_repeatable = is_whole and _is_cheap_to_copy(packing, comm.shape.nodes)
-        guarded = wrappers.WithShortArrays(mean, packing.short) if packing.short else mean
+        guarded: reducer.Reducer = mean
+        if packing.short:
+            starts = [0, *accumulate(sizes)]
+            places = [starts[i] + k for i, size in short.items() for k in range(size)]
+            guarded = wrappers.WithShortArrays(mean, packing.short, places)
         self.bad_steps = None if is_whole else self._without_bad_steps(guarded, packing, sizes)
         guarded = self.bad_steps or guarded
         if needs_gaps:

@@ -3,6 +3,7 @@
 `allreduce_step.AllreduceStep` stacks those that a run needs, in the order of this file.
 """
 
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -19,7 +20,7 @@ from paropt_hpc.exchange.padding import PaddedLayout, Padding, places_in
 from paropt_hpc.exchange.reducer import Reducer, ReducerWrapper, State, Step
 from paropt_hpc.exchange.transient_state import BAD_STEPS
 from paropt_hpc.kernels.array_list import Vector
-from paropt_hpc.kernels.arrays import Array
+from paropt_hpc.kernels.arrays import Array, like, to_host
 from paropt_hpc.kernels.nonfinite import FINITE, NAN, ResultCheck, magnitudes, worst_entry
 
 _SAMPLED = 512  # entries, by which the ranks judge the size of a gradient
@@ -192,14 +193,49 @@ class WithoutNonfinite(ReducerWrapper):
 
 
 class WithShortArrays(ReducerWrapper):
-    """Averages the short arrays exactly, while the mean takes its step on the others."""
+    """Averages the short arrays exactly, while the mean takes its step on the others.
 
-    def __init__(self, inner: Reducer, short: ShortArrays) -> None:
+    Top-k has a residual at their `places` in its vector only in a state from a release that has
+    compressed them. The next step delivers that.
+    """
+
+    _places: Array = np.zeros(0, int)
+    _owed: Array | None = None
+
+    def __init__(self, inner: Reducer, short: ShortArrays, places: Sequence[int] = ()) -> None:
         super().__init__(inner)
         self._short = short
+        self._places = np.array(places, int)
+
+    def state_dict(self) -> State:
+        """See `Reducer`."""
+        state = self.inner.state_dict()
+        return state if self._owed is None else self._exchanged(state, self._owed)[0]
+
+    def load_state_dict(self, state: State) -> None:
+        """See `Reducer`."""
+        state, owed = self._exchanged(state, np.zeros(len(self._places)))
+        self._owed = owed if owed.any() else None
+        self.inner.load_state_dict(state)
+
+    def _exchanged(self, state: State, new: Array) -> tuple[State, Array]:
+        """Return a state with another residual of the short arrays, and the one that it had."""
+        key, old = "share" if "share" in state else "compressor", np.zeros_like(new)
+        if (residual := state.get(key, {}).get("residual")) is None:
+            return state, old
+        places = self._places - int(state[key].get("start", 0))
+        held = (places >= 0) & (places < len(residual))
+        old[held] = (values := to_host(residual))[places[held]]
+        if np.array_equal(old, new):
+            return state, old
+        (values := values.copy())[places[held]] = new[held]
+        return state | {key: state[key] | {"residual": like(values, residual)}}, old
 
     def average_into(self, source: Vector, target: Vector) -> None:
         """See `Reducer`."""
+        if self._owed is not None:
+            self._short.vector += self._owed
+            self._owed = None
         request = self.comm.iallreduce(self._short.vector, "mean")
         self.inner.average_into(source, target)
         request.wait()

@@ -54,3 +54,25 @@ def test_levels_stay_with_their_rank(comm, method, tmp_path):
     assert restored_levels(comm) == levels
     if comm.rank == 0:
         assert restored_levels(MPI.COMM_SELF) is None
+
+
+@pytest.mark.parametrize("saves_first", [False, True])
+@pytest.mark.parametrize(
+    "options", [{"density": 0.5}, {"density": 0.5, "hierarchical": True}], ids=str
+)
+def test_a_stored_residual_of_a_short_array_is_delivered_once(world, options, saves_first):
+    zeros = [np.zeros(size, "f4") for size in (70, 10, 5000)]
+    with Communicator(world, node_size=1 + (world.size > 2)) as comm:
+        (average := Averager(comm, **options))(zeros)
+        state = average.state_dict()
+        # Earlier releases have compressed such arrays too.
+        own = state["state"].get("share") or state["state"]["compressor"]
+        own["residual"][:] = 1
+        average.load_state_dict(state)
+        if saves_first:
+            average.finish(zeros)
+            average.load_state_dict(average.state_dict())
+        means = [np.concatenate(average(zeros)) for _ in range(20)]
+    arrived = sum(means)
+    assert arrived[0] > 0
+    np.testing.assert_allclose(arrived, arrived[0], rtol=1e-5)
