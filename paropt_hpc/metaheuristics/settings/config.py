@@ -265,7 +265,7 @@ class SearchConfig(Section):
             config = config.model_copy(update={"run": run})
         is_open = saved is None and "population" not in (config.algorithm.model_extra or {})
         config = config.with_algorithm(saved, samplers=samplers, tolerance=tolerance)
-        config = config._without_generations()._for_parallel(sizes_population=is_open)
+        config = config._without_generations()._for_parallel(stored, sizes_population=is_open)
         return config.resolved_from(self)
 
     @property
@@ -332,7 +332,9 @@ class SearchConfig(Section):
         _LOG.info("algorithm %r, the asynchronous form of %r", settings["name"], about.name)
         return self._with(about.model_dump() | settings)
 
-    def _for_parallel(self, *, sizes_population: bool) -> "SearchConfig":
+    def _for_parallel(
+        self, stored: "SearchConfig | None", *, sizes_population: bool
+    ) -> "SearchConfig":
         """Return these settings with the population and the default budget of ``run.parallel``."""
         parallel, budget, algorithm = self.run.parallel, self.budget, self.algorithm
         if not parallel or not (self.space or self._is_built_in) or algorithm.is_least_squares:
@@ -348,7 +350,11 @@ class SearchConfig(Section):
                 if size != usual or algorithm.name != "sa":
                     algorithm = algorithm.model_copy(update={"population": size})
         if budget == BudgetConfig() and algorithm.name != "grid":
-            budget = BudgetConfig(evaluations=sizes.budget(parallel, size))
+            # The rule may have changed since. A budget below any default was the user's.
+            kept = (stored and stored.budget.evaluations) or 0
+            budget = BudgetConfig(
+                evaluations=kept if kept >= default else sizes.budget(parallel, size)
+            )
         return self.model_copy(update={"algorithm": algorithm, "budget": budget})
 
     def with_algorithm(

@@ -14,7 +14,7 @@ from paropt_hpc.metaheuristics import ALGORITHMS, SAMPLERS
 from paropt_hpc.metaheuristics.checks.idle_ranks import Advice
 from paropt_hpc.metaheuristics.minimise import with_schedule
 from paropt_hpc.metaheuristics.settings.config import SearchConfig, load_saved
-from paropt_hpc.settings import validate
+from paropt_hpc.settings import to_toml, validate
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 minimize = partial(paropt_hpc.minimize, comm=SerialCommunicator())
@@ -151,6 +151,19 @@ def test_the_stored_value_wins(tmp_path, method, asynchronous, first, then):
     assert (resumed.x.tolist(), resumed.nfev) == (whole.x.tolist(), whole.nfev)
     stored = load_saved(tmp_path / "parts")
     assert (stored.run.parallel, stored.budget) == (first, load_saved(tmp_path / "whole").budget)
+
+
+@pytest.mark.parametrize("stored", [10_001, 900_000, 50])
+def test_a_resume_keeps_the_default_budget_of_its_start(tmp_path, stored):
+    def budget(evaluations):
+        tables = {"objective": {"function": "a:b"}, "space": {"x": REALS}}
+        tables |= {"run": {"parallel": 32, "dir": str(tmp_path), "resume": True}}
+        config = validate(SearchConfig, tables | {"budget": {"evaluations": evaluations}}, "test")
+        return config.resolved()
+
+    (tmp_path / "config.toml").write_text(to_toml(budget(stored)))
+    assert (budget(None).budget.evaluations == stored) == (stored != 50)  # no default is so low
+    assert budget(70).budget.evaluations == 70
 
 
 def test_no_worker_waits_for_a_slow_evaluation():
