@@ -3,8 +3,8 @@
 Columns are found by name. A row is an evaluation, a remark of the user, or the beginning of an
 evaluation that a crash has cut off. Any other row is refused with its line.
 
-The extras of an objective get their columns as they appear. A hidden file beside the table lists
-these, which tells them from the columns that a user has added.
+The extras of an objective get their columns as they appear. A file beside the table lists
+these, which tells them from the columns that a user has added. Without it, their place does.
 """
 
 import json
@@ -29,7 +29,7 @@ from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.objectives.extra_outputs import Extras
 from paropt_hpc.metaheuristics.space import Rows, Space
 from paropt_hpc.runs.file_errors import read_if_exists, retrying
-from paropt_hpc.runs.files import write_atomically
+from paropt_hpc.runs.files import remove, write_atomically
 from paropt_hpc.runs.formats import Format
 from paropt_hpc.runs.memory_check import holding
 
@@ -174,6 +174,7 @@ class Reader:
             raise self.fault(Row(len(sheet.head.splitlines()), [], ""), str(error)) from None
         self._ours = {place: i for i, place in enumerate(self.places) if place is not None}
         self.extras: dict[str, int] = {}  # the column of each key of the extras
+        self._listed: set[int] = set()  # those of them that certainly hold no notes
         point = zip(self.places[columns.point], columns.space.kinds, strict=True)
         numeric = [place for place, kind in point if kind == "real"]
         numeric += [*self.places[columns.values], self.places[-1]]
@@ -184,7 +185,10 @@ class Reader:
         """Return the reader of the content of a file."""
         sheet = parse_sheet(content, str(source), columns.count_known, columns.words)
         reader = cls(columns, sheet, str(source))
-        if len(reader._ours) == len(sheet.header) or not (names := _extra_names(source)):
+        if len(reader._ours) == len(sheet.header):
+            return reader
+        if (names := _extra_names(source)) is None:
+            reader.extras = reader._before_status()
             return reader
         if not all(map(str.isascii, names.values())):  # they may show the code page
             words = columns.words.union(names.values())
@@ -194,7 +198,23 @@ class Reader:
         places = {_simple(cell): place for place, cell in reversed(others)}
         found = ((key, places.get(_simple(name))) for key, name in names.items())
         reader.extras = {key: place for key, place in found if place is not None}
+        reader._listed = {*reader.extras.values()}
         return reader
+
+    def _before_status(self) -> dict[str, int]:
+        """Return the further columns just before the status, if all of ours are in their order."""
+        header, first, status = self.sheet.header, len(self.places) - len(_LAST), self.places[-3]
+        if status is None or self.places != [*range(first), *range(status, status + len(_LAST))]:
+            return {}
+        found: dict[str, int] = {}
+        taken = {*map(_simple, ("", *_RESERVED, *self.columns.header))}
+        for place in range(first, status):
+            key = header[place].removeprefix("'")
+            while key.startswith("extra.") and _simple(key.removeprefix("extra.")) in taken:
+                key = key.removeprefix("extra.")
+            found.setdefault(key, place)
+            taken.add(_simple(header[place]))
+        return found
 
     @property
     def layout(self) -> Layout:
@@ -217,7 +237,7 @@ class Reader:
             taken.add(_simple(names[key]))
         listed = {key: header[place] for key, place in self.extras.items()} | names
         text = json.dumps(_EXTRAS.stamped({"columns": listed}))
-        write_atomically(extras_file(Path(self.source)), text + "\n")
+        write_atomically(_extras_files(Path(self.source))[0], text + "\n")
         return [*names.values()]
 
     def require(self, *names: str) -> None:
@@ -297,7 +317,7 @@ class Reader:
 
     def has_notes(self, row: Row) -> bool:
         """Return whether the user has added something to a row."""
-        ours = {*self._ours, *self.extras.values()} if self.extras else self._ours
+        ours = {*self._ours, *self._listed} if self._listed else self._ours
         return any(cell for place, cell in enumerate(row.cells) if place not in ours)
 
     def check_rest(self) -> None:
@@ -406,22 +426,32 @@ _OPTIONAL: dict[str, Callable[[str, str], Any]] = {
 }
 
 
-def extras_file(table: Path) -> Path:
-    """Return the file that lists the columns of extras in a table."""
-    return table.with_name(f".{table.name}.json")
+def _extras_files(table: Path) -> tuple[Path, Path]:
+    """Return the file that lists the columns of extras in a table, and where 0.17.0 has it."""
+    return table.with_suffix(".columns.json"), table.with_name(f".{table.name}.json")
 
 
-def _extra_names(table: Path) -> dict[str, str]:
-    nfs.refresh(path := extras_file(table))
-    if (content := read_if_exists(path)) is None:
-        return {}
+def remove_extras_list(table: Path) -> None:
+    """Remove the list of a table's extras, but no other file of its name."""
+    for path in _extras_files(table):
+        if re.match(rb'{"version": \d+, "columns": {', read_if_exists(path) or b""):
+            remove(path)
+
+
+def _extra_names(table: Path) -> dict[str, str] | None:
+    for path in _extras_files(table):
+        nfs.refresh(path)
+        if (content := read_if_exists(path)) is not None:
+            break
+    else:
+        return None
     try:
         stored = dict(json.loads(content))
     except (ValueError, TypeError):
         stored = {}
     names = _EXTRAS.read(stored, path).get("columns")
     if not (isinstance(names, dict) and all(isinstance(one, str) for one in names.values())):
-        raise DataError(f"{path} is damaged; restore it, or remove it to keep its columns as notes")
+        raise DataError(f"{path} is damaged; restore it, or remove it")
     return names
 
 

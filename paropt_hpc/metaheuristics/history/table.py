@@ -9,6 +9,7 @@ import errno
 import fcntl
 import logging
 import os
+import re
 import signal
 import threading
 import time
@@ -22,7 +23,12 @@ from pathlib import Path
 from paropt_hpc._util import nfs
 from paropt_hpc.errors import DataError
 from paropt_hpc.metaheuristics.history.csv_dialect import Dialect, Sheet, parse_sheet, with_columns
-from paropt_hpc.metaheuristics.history.csv_rows import Layout, Reader, extras_file, read_bytes
+from paropt_hpc.metaheuristics.history.csv_rows import (
+    Layout,
+    Reader,
+    read_bytes,
+    remove_extras_list,
+)
 from paropt_hpc.metaheuristics.history.last_results import LastResults
 from paropt_hpc.metaheuristics.history.record import Columns, Record, latest, table_files
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
@@ -261,7 +267,7 @@ class Table:
         self._last = 0, b""
         for file in emptied:
             remove(file)
-            remove(extras_file(file))
+            remove_extras_list(file)
         return sum(one.stage == "search" for one in valid)
 
 
@@ -323,7 +329,8 @@ def has_values(folder: Path) -> bool:
         head = content.partition(b"\n")[0]
         if content and not (head.startswith(b"number,") and head.endswith(b",cause,seconds")):
             return True
-        has_ok = b",ok," in content and not extras_file(path).exists()  # an extra may say so too
+        has_extras = not re.search(rb",(value(_\d+)?|violation|stage|reports),status,", head)
+        has_ok = b",ok," in content and not has_extras  # an extra may say so too
         if has_ok or LastResults(path).read():  # rank 0 may have died before its write
             return True
         sheet = parse_sheet(content, str(path), lambda cells: "number" in cells)
@@ -338,5 +345,5 @@ def remove_tables(folder: Path, spared: Collection[str] = ()) -> None:
     names = {"evaluations.csv", *(path.name for path in table_files(folder))} - {*spared}
     for name in names:
         LastResults(folder / name).remove()
-        remove(extras_file(folder / name))
+        remove_extras_list(folder / name)
     remove_own(folder, [*names, SIMULATED])

@@ -1,10 +1,12 @@
 """An objective returns a dict: its further entries reach the table and the result."""
 
 import csv
+import json
 import math
 import threading
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -238,7 +240,7 @@ def test_the_files_of_machines_are_merged_with_their_columns(tmp_path):
     own.merge()
     assert {path.name for path in tmp_path.iterdir()} == {
         "evaluations.csv",
-        ".evaluations.csv.json",
+        "evaluations.columns.json",
     }
     assert stored(own.path) == {1: {"a": 1}, 2: {"a": 2, "b": "x"}}
 
@@ -255,9 +257,33 @@ def test_ever_new_keys_end_at_a_limit(tmp_path, monkeypatch, caplog):
 @pytest.mark.parametrize("damage", [b"", b"[]", b"\xff", b'{"columns": {"a": 1}}'])
 def test_a_damaged_list_of_columns_is_named(damage, tmp_path):
     Table(COLUMNS, path := tmp_path / "evaluations.csv").append([record(1, a=1)])
-    (tmp_path / ".evaluations.csv.json").write_bytes(damage)
-    with pytest.raises(DataError, match=r"\.evaluations\.csv\.json is damaged"):
+    (tmp_path / "evaluations.columns.json").write_bytes(damage)
+    with pytest.raises(DataError, match=r"evaluations\.columns\.json is damaged"):
         stored(path)
+
+
+@pytest.mark.parametrize("listed", [None, ".evaluations.csv.json"])
+def test_the_columns_stay_without_their_list_or_with_a_hidden_one(tmp_path, listed):
+    extras = {"mass": 1, "status": "a", "=x": 2}
+    Table(COLUMNS, path := tmp_path / "evaluations.csv").append([record(1, **extras)])
+    header, visible = path.read_text().partition("\n")[0], tmp_path / "evaluations.columns.json"
+    visible.rename(tmp_path / listed) if listed else visible.unlink()
+    (own := Table(COLUMNS, path)).open()
+    own.append([record(2, **extras)])
+    assert (stored(path), path.read_text().partition("\n")[0]) == ({1: extras, 2: extras}, header)
+
+
+@pytest.mark.parametrize(("sign", "best"), [(1.0, "low"), (-1.0, "high")])
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_repeated_point_has_the_extras_of_its_better_evaluation(sign, best, order):
+    x, pairs = np.ones((1, 1)), [(2.0, {"was": "low"}), (3.0, {"was": "high"})][::order]
+    new, resumed = (known_extra_outputs.KnownExtras(COLUMNS.space, sign) for _ in range(2))
+    for value, extras in pairs:
+        new.add(x, SimpleNamespace(f=np.array([value]), violation=None, extras={0: extras}))
+        resumed.add_records([Record(0, x[0], [value], extras=extras)], 1)
+    for known in new, resumed:
+        (text,) = known.saved(lambda: x, SerialCommunicator())
+        assert json.loads(text)[0][2] == {"was": best}
 
 
 def test_a_masked_entry_is_no_zero():
