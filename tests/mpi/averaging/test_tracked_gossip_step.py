@@ -12,7 +12,7 @@ from whole_step import PLAIN, step_of
 from paropt_hpc import Averager
 from paropt_hpc.comm import topology
 from paropt_hpc.errors import ConfigError, DivergenceError
-from paropt_hpc.gossip.tracked import tracker
+from paropt_hpc.gossip.tracked import instability, tracker
 from paropt_hpc.kernels import backend
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3, gate=(4,))]
@@ -508,3 +508,38 @@ def test_the_second_call_does_not_make_every_step_read_the_traffic():
         recorder = gossip._engine.recorder
         assert len(recorder.samples) < 25
         assert recorder.blocked
+
+
+def test_a_skip_that_is_agreed_on_outlasts_a_resume():
+    def skipped(resumes):
+        loop, found = Loop(Averager(comm, **options), scale=1.0, spread=0.0).run(50), []
+        for step in range(6):
+            gradients = loop.gradients()
+            gradients[0][0, 0] = np.nan if (step, RANK) == (0, 0) else 0
+            gradients = loop.first_half(gradients)
+            found += [step] * (not np.isfinite(gradients[0]).all())
+            loop.second_half(gradients)
+            if resumes:
+                state, loop.average = loop.average.state_dict(), Averager(comm, **options)
+                loop.average.load_state_dict(state)
+        loop.error()
+        return found
+
+    options = {"method": "gossip", "overlap": True}
+    with on() as comm:
+        (step,) = skipped(resumes=False)
+        assert step > 0
+        assert skipped(resumes=True) == [step]
+
+
+@pytest.mark.mpi(min_size=3)
+def test_the_monitor_weighs_a_node_by_its_ranks(monkeypatch):
+    def noting(gradients, params, origin, weight, *others):
+        weights.append(weight)
+        return measured(gradients, params, origin, weight, *others)
+
+    weights, measured = [], instability.measured
+    monkeypatch.setattr(instability, "measured", noting)
+    with on("unequal") as comm:
+        Loop(Averager(comm, method="gossip")).run(4).error()
+    assert weights == [(SIZE - 1 if RANK else 1) / SIZE]

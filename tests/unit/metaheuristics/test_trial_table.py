@@ -187,3 +187,6 @@ def test_a_result_that_only_its_worker_has_saved_is_resumed(tmp_path):
     is_first = False
     assert minimize(f, [(0, 1)], **options).nfev == 5
     assert "\n3,0,0,0.0,0.0,,ok,,9.000000\n" in path.read_text()
+    LastResults(path).write(1, 3, [0.0], result)  # as if the kill had come after the table's write
+    assert minimize(f, [(0, 1)], **options | {"evaluations": 7}).nfev == 7
+    assert [line[0] for line in path.read_text().splitlines()[1:]].count("3") == 1
