@@ -37,11 +37,13 @@ _BY_FOLDER = {
     ("averaging.report", "averaging.report"): "_link_load>advisor by_loop>recommendation "
     "coding>codec_speed conclusion>summary forms>encodings record>rank_record threads>rank_record",
     ("checkpointing", "checkpointing"): "averagers>averager_states dtypes>serialize "
-    "fates>reshard_report held_parts>mapped_files in_place>deserialize keeping>retention "
+    "held_parts>mapped_files in_place>deserialize keeping>retention "
     "layouts>serialize leaves>serialize mapped_parts>mapped_files merging>merge_states "
-    "names>pytree open_files>rank_files ownership>per_rank_values parts>rank_files "
+    "names>pytree open_files>rank_files ownership>reshard parts>rank_files "
     "redistributing>redistribute reviving>deserialize rules>reshard saved_states>redistribute "
-    "shrinking>reshard_report trees>pytree vote>triggers writers>run_identity",
+    "shrinking>reshard trees>pytree vote>triggers",
+    ("checkpointing", "_stored"): "fates>checkpointers reshard_report>checkpointers",
+    ("checkpointing", "runs"): "writers>run_identity",
     ("cluster", "cluster"): "directives>sbatch_options environment>installation "
     "site_options>sbatch_options",
     ("comm", "comm"): "_adoption>from_mpi4py _gpu_context "
@@ -234,7 +236,7 @@ RENAMED = {
     "checkpointing.mapped_files:MappedParts": "MappedFiles",
     "checkpointing.rank_files:Parts": "RankFiles",
     "checkpointing.rank_files:Run": "RunInfo",
-    "checkpointing.reshard_report:Fates": "ReshardReport",
+    "_stored.checkpointers:Fates": "ReshardReport",
     "comm.adaptive_timeout:Patience": "AdaptiveTimeout",
     "comm.core.zero_skipping:Skipping": "ZeroSkipping",
     "comm.python_endpoint:Reference": "PythonEndpoint",

@@ -10,11 +10,12 @@ from pathlib import Path
 from typing import Any
 
 from paropt_hpc.checkpointing.retention import FoundCheckpoint
-from paropt_hpc.checkpointing.run_identity import TORCH_MANIFEST
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
-from paropt_hpc.runs.file_errors import listing
-from paropt_hpc.runs.files import remove
+from paropt_hpc.runs.file_errors import is_file, listing
+from paropt_hpc.runs.files import is_link, remove
+from paropt_hpc.runs.overwrite_check import head
+from paropt_hpc.runs.run_identity import TORCH_MANIFEST
 from paropt_hpc.torch.checksums import Archive, verify_together
 from paropt_hpc.torch.periodic_sync.state import files
 from paropt_hpc.torch.periodic_sync.state.layout import FORMAT
@@ -50,11 +51,16 @@ def find(
 
 def remove_if_ours(path: Path) -> None:
     """Remove an entry of a folder if it is such a checkpoint, or left over from its save."""
-    if _CLAIM.fullmatch(path.name):
+    if _CLAIM.fullmatch(path.name) or (_SUBFOLDER.fullmatch(path.name) and is_link(path)):
         remove(path)
     elif _SUBFOLDER.fullmatch(path.name):
         for one in listing(path):
-            if _RECORD.fullmatch(one.name):
+            if _RECORD.fullmatch(one.name) and _is_archive(one):
                 remove(one)
         with suppress(OSError):
             path.rmdir()
+
+
+def _is_archive(path: Path) -> bool:
+    """Return whether ``torch.save`` has written it, or has begun to."""
+    return is_file(path) and b"PK\3\4".startswith(head(path)[:4])

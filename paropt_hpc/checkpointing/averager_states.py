@@ -12,6 +12,7 @@ from paropt_hpc.averaging.arrays.leaves import is_tensor
 from paropt_hpc.averaging.averager import engine_of
 from paropt_hpc.averaging.gossip_step import GossipStep
 from paropt_hpc.checkpointing.pytree import Node, tree_of
+from paropt_hpc.checkpointing.serialize import Leaves
 from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange.reducer import SavedJob
 from paropt_hpc.runs.checkpoint import inherited_ranks
@@ -19,12 +20,20 @@ from paropt_hpc.runs.checkpoint import inherited_ranks
 State = dict[str, Any]
 Read = Callable[[int], State]  # returns the state of a saved rank
 
+_FORMS = re.compile(r"averager \d+/arrays")
 _OF_THE_GRAPH = re.compile(r"checksum \w+|mixing_momentum=[\d.]+")  # they change with the ranks
 
 
 def gossips(averagers: Iterable[Averager]) -> bool:
     """Return whether any of them does."""
     return any(engine_of(one).method.gossips for one in averagers)
+
+
+def headers_in(leaves: Leaves, ranks: int) -> list[State]:
+    """Return the options and arrays of each `Averager` among a rank's leaves that spans all."""
+    prefixes = [name.removesuffix("arrays") for name in leaves if _FORMS.fullmatch(name)]
+    prefixes = [one for one in prefixes if leaves[f"{one}size"].load() == ranks]
+    return [{key: leaves[one + key].load() for key in ("options", "arrays")} for one in prefixes]
 
 
 def fresh_state(averager: Averager, reason: str = "") -> State:

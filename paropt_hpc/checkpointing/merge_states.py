@@ -1,126 +1,93 @@
 """How the states of the saved ranks differ, and their means. Each rank reads a share of them."""
 
 import hashlib
-from collections import Counter
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Iterable
 from itertools import compress
 
 import numpy as np
 
-from paropt_hpc.checkpointing.serialize import Leaf, Leaves, below
+from paropt_hpc.checkpointing.reshard_rules import numbers_of
+from paropt_hpc.checkpointing.serialize import Leaf, Leaves, described
 from paropt_hpc.comm import Communicator
-from paropt_hpc.runs.checkpoint import inherited_ranks
+from paropt_hpc.comm.json_values import broadcast_json
 
 
 class Merger:
     """Compares the leaves of the `saved` ranks, which `read` returns, and the `new`; collective.
 
-    Its `leaves` are those of the saved rank 0. Its other attributes are sets of their names:
+    Its `leaves` are those of the saved rank 0, and its `share` has those of the saved ranks that
+    this rank inherits. These attributes are sets of names, the same on all ranks:
 
-    - `differing`: the values differed among the saved ranks. One saved rank cannot show that. Then
-      those of `varying` stand in that are discrete or divided.
-    - `varying`: the new values differ among the present ranks.
-    - `ragged`: the shapes or keys differed among the saved ranks, or some ranks lacked them. Those
-      that rank 0 lacked are also `further`.
-    - `reshaped`: some rank now gives an array or a list in a shape that the saved run has not had.
-      It is `divided` if its entries have the same total over the ranks as before, and
-      `nearly_divided` if they do but for a remainder that the ranks drop.
-    - `refilled`: the new ranks have at least half as many entries, unlike of a history.
+    - `differing`: the values differed among the saved ranks. A single saved rank cannot show that,
+      so then the new values are compared instead.
+    - `ragged`: the shapes or keys differed among the saved ranks, or some ranks lacked them. The
+      latter are also `partial`.
+    - `reshaped`: some rank now gives an array in a shape that the saved run has not had.
     """
 
     def __init__(
         self, comm: Communicator, saved: int, read: Callable[[int], Leaves], new: Leaves
     ) -> None:
-        self._comm = comm
+        self.comm = comm
         self.saved = saved
+        self.new = new
         with comm.raise_on_all_ranks():
             self.leaves = read(0)
-            self._versions: dict[str, Counter[Leaf]] = {name: Counter() for name in self.leaves}
-            further = self._collect(read)
-        self.further = union(comm, further)
-        own = [self._counts(name, new.get(name, leaf)) for name, leaf in self.leaves.items()]
-        sums = comm.allreduce(np.array(own, float).ravel())
-        equal, alike, reshaped, entries = sums.reshape(-1, 4).T
-        totals = [saved * leaf.size for leaf in self.leaves.values()]
-        surplus = abs(entries - totals)
-        self.varying = self._varying(new)
-        self.differing = set(compress(self.leaves, equal < saved))
-        self.ragged = set(compress(self.leaves, alike < saved)) | self.further
+            self.share = {rank: read(rank) for rank in range(comm.rank, saved, comm.size)}
+        own = [self._counts(name, leaf) for name, leaf in self.leaves.items()]
+        equal, alike, present, reshaped = comm.allreduce(np.ravel(own) * 1.0).reshape(-1, 4).T
+        further = union(comm, set().union(*self.share.values()) - self.leaves.keys())
+        self.partial = set(compress(self.leaves, present < saved)) | further
+        self.ragged = set(compress(self.leaves, alike < saved)) | further
+        self.differing = set(compress(self.leaves, equal < saved)) | self.ragged
         self.reshaped = set(compress(self.leaves, reshaped))
-        self.divided = self.reshaped & set(compress(self.leaves, surplus == 0))
-        self.refilled = set(compress(self.leaves, 2 * entries >= totals))
-        is_remainder = surplus < max(saved, comm.size)
-        self.nearly_divided = self.reshaped & set(compress(self.leaves, is_remainder))
         if saved == 1:
-            parts = self.within(self.nearly_divided)
-            self.differing = {
-                name for name in self.varying if name in parts or self.leaves[name].is_discrete
-            }
+            marks = np.array([_fingerprint(new.get(name)) for name in self.leaves], float)
+            highest, negated_lowest = np.split(comm.allreduce(np.append(marks, -marks), "max"), 2)
+            self.differing = set(compress(self.leaves, highest != -negated_lowest))
+            self.ragged = {name for name in self.differing if self.leaves[name].is_container}
 
-    def _collect(self, read: Callable[[int], Leaves]) -> set[str]:
-        """Count the versions of each leaf in this rank's share; return names that rank 0 lacks."""
-        further, distinct = set(), dict[object, Leaf]()
-        for rank in inherited_ranks(self.saved, self._comm.rank, self._comm.size)[0]:
-            for name, leaf in read(rank).items():
-                if name in self._versions:
-                    self._versions[name][distinct.setdefault(leaf[:-1], leaf)] += 1
-                else:
-                    further.add(name)
-        return further
+    @classmethod
+    def before_saving(cls, comm: Communicator, own: Leaves, new: Leaves) -> "Merger":
+        """Compare what the ranks are about to save. The result cannot read entries."""
+        rows = broadcast_json(comm, {} if comm.rank else {k: one[:4] for k, one in own.items()})
+        first = {name: Leaf(*x)._replace(shape=tuple(x[3])) for name, x in rows.items()}
+        return cls(comm, comm.size, lambda rank: own if rank else first, new)
 
-    def _counts(self, name: str, new: Leaf) -> list[int]:
+    def _counts(self, name: str, first: Leaf) -> list[int]:
         """Return this rank's terms of the sums that the constructor takes."""
-        first, versions = self.leaves[name], self._versions[name].items()
-        has_shape = new.kind == first.kind in ("array", "list") and not new.is_placeholder
+        versions = [leaves[name] for leaves in self.share.values() if name in leaves]
+        new = self.new.get(name, first)
         return [
-            sum(count for one, count in versions if one.value == first.value),
-            sum(count for one, count in versions if one.form == first.form),
-            has_shape and not first.has_had(new.form),
-            new.size,
+            sum(first.is_container or one.value == first.value for one in versions),
+            sum(one.form == first.form for one in versions),
+            len(versions),
+            new.kind == first.kind == "array" and not first.has_had(new.form),
         ]
 
-    def _varying(self, new: Leaves) -> set[str]:
-        own = np.array([_fingerprint(new.get(name)) for name in self.leaves], float)
-        highest, negated_lowest = np.split(self._comm.allreduce(np.append(own, -own), "max"), 2)
-        return set(compress(self.leaves, highest != -negated_lowest))
-
-    def within(self, tops: Iterable[str]) -> set[str]:
-        """Return these names, and those of all that they contain on the saved rank 0; local."""
-        return {name for top in tops if top in self.leaves for name in below(self.leaves, top)}
-
-    def averaged(self, kept: Container[str]) -> list[str]:
-        """Return the floating-point arrays of one shape that differed, but `kept`; local."""
-        names = self.differing - self.ragged if self.saved > 1 else set()
-        return [
-            name
-            for name, leaf in self.leaves.items()
-            if name in names and name not in kept and leaf.is_floating
-        ]
-
-    def means(self, names: Iterable[str]) -> Leaves:
-        """Return the means of these arrays; collective."""
-        return {name: self._mean(name) for name in sorted(names)}
-
-    def _mean(self, name: str) -> Leaf:
+    def mean(self, name: str) -> Leaf:
+        """Return the mean of numbers or of arrays of one shape; collective."""
         leaf = self.leaves[name]
-        mean = np.empty(leaf.size, leaf.dtype)
-        versions = self._versions[name].items()
-        with self._comm.raise_on_all_ranks():
-            terms = [(one.stored_in(leaf.stored_order), count) for one, count in versions]
+        with self.comm.raise_on_all_ranks():
+            terms = [numbers_of(one[name], name, leaf.stored_order) for one in self.share.values()]
+        wide = complex if "complex" in leaf.dtype else float
+        mean = np.empty(leaf.size, leaf.dtype if leaf.dtype and leaf.is_floating else wide)
         for block in leaf.blocks():
-            total = np.zeros(mean[block].size, complex if mean.dtype.kind == "c" else float)
-            with self._comm.raise_on_all_ranks():
-                for one, count in terms:
-                    values = one.read(block) if one.read else one.load()
-                    total += count * np.asarray(values, total.dtype)
-            self._comm.allreduce(total.view(float))
+            total = np.zeros(mean[block].size, wide)
+            with self.comm.raise_on_all_ranks():
+                for read in terms:
+                    total += np.asarray(read(block), wide)
+            self.comm.allreduce(total.view(float))
             mean[block] = total / self.saved
-        return leaf._replace(read=mean.__getitem__)
+        if leaf.read is None:
+            return leaf._replace(value=described(mean.item(), name).value)
+        return leaf._replace(dtype=str(mean.dtype), read=mean.__getitem__)
 
 
 def _fingerprint(leaf: Leaf | None) -> int:
     """Return 48 bits, which a float64 holds exactly."""
-    return int.from_bytes(hashlib.sha256(leaf.value.encode()).digest()[:6]) if leaf else 0
+    text = "" if leaf is None else leaf.form + ("" if leaf.is_container else leaf.value)
+    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:6])
 
 
 def union(comm: Communicator, names: Iterable[str]) -> set[str]:

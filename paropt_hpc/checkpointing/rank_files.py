@@ -15,6 +15,7 @@ import weakref
 import zipfile
 from collections.abc import Callable, Container
 from functools import partial
+from importlib import import_module
 from io import BufferedReader, BytesIO
 from itertools import pairwise
 from pathlib import Path
@@ -22,10 +23,9 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
-from paropt_hpc.averaging.arrays.axis_order import C_ORDER, as_array, as_in_vector
+from paropt_hpc.averaging.arrays.axis_order import as_array, as_in_vector
 from paropt_hpc.checkpointing import serialize
-from paropt_hpc.checkpointing.pytree import implied_containers
-from paropt_hpc.checkpointing.serialize import Leaf, Leaves, fortran_order
+from paropt_hpc.checkpointing.serialize import Leaf, Leaves
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
 from paropt_hpc.kernels.arrays import Array
@@ -139,24 +139,13 @@ class _Cursor(io.RawIOBase):
         return count
 
 
-def _with_containers(index: dict[str, Any]) -> dict[str, Any]:
-    """Add the containers, of which version 1 has only the names of their leaves."""
-    containers = implied_containers(name for name in index if name.startswith("state"))
-    containers = containers or {"state": Leaf("tuple", "[]")}
-    return {name: [None, *leaf[:-1]] for name, leaf in containers.items()} | index
+def _migration(name: str) -> Callable[[dict[str, Any]], Any]:
+    return lambda index: getattr(import_module("paropt_hpc._stored.checkpointers"), name)(index)
 
 
-def _with_orders(index: dict[str, Any]) -> dict[str, Any]:
-    """Put an order of the axes where version 2 has a flag for Fortran order."""
-    rows = {}
-    for name, (owner, kind, value, dtype, shape, is_fortran, *rest) in index.items():
-        order = fortran_order(len(shape)) if is_fortran else C_ORDER
-        rows[name] = [owner, kind, value, dtype, shape, order, *rest]
-    return rows
-
-
-FORMAT = Format("Checkpointer", 3, {1: _with_containers, 2: _with_orders})
-STARTS = "begun"  # an optional leaf: digests of the values that the run began with
+FORMAT = Format("Checkpointer", 3, {1: _migration("with_containers"), 2: _migration("with_orders")})
+AVERAGED = "parameters"  # an optional leaf: the names of what the Averagers have returned
+IDLE = "idle"  # an optional tree: by number, the generators of ranks that the job has had earlier
 HOLDERS = "holders"  # an optional leaf: the places that still had a shared parameter or generator
 
 
@@ -242,11 +231,6 @@ class RankFiles:
                 read = None if owner is None else partial(self._read, owner, name, leaf)
                 found[name] = leaf._replace(read=read)
         return found
-
-    def starts(self, rank: int) -> dict[str, str] | None:
-        """Return the digests of the values that a saved rank has begun with, if they are known."""
-        leaf = self.leaves(STARTS, rank).get(STARTS)
-        return None if leaf is None else dict(leaf.load())
 
     def _path(self, rank: int) -> Path:
         return self._folder / f"{rank_part(rank)}.npz"

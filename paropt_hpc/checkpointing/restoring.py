@@ -21,11 +21,14 @@ class Builder:
     def __init__(self, saved: Leaves, given: Node | None) -> None:
         self.saved = saved
         self.simplified: set[str] = set()  # containers that have lost their class, or that of a key
+        self.makers: dict[str, Make] = {}  # of values that replace the saved ones
         self._is_plain = given is None
         self._patterns = [node for node in given.walk() if node.kind] if given else []
 
     def build(self, name: str, pattern: Node | None = None) -> Any:
         """Return the value of this name."""
+        if name in self.makers:
+            return self.makers[name]()
         leaf = self.saved[name]
         if pattern and pattern.is_function and leaf.value == "null":
             return pattern.value
@@ -71,8 +74,7 @@ class Plan:
     """Matches a new run's state with the saved one before anything is changed; local.
 
     It raises ConfigError, or else `make` returns the restored state. Until then the leaves of the
-    `builder` may be replaced. `keeps` tells whether a node keeps its new value, and `kept` lists
-    those that do. For `knows_start`, `ragged` and `holders`, see `RunInfo`, `Merger` and `InPlace`.
+    `builder` may be replaced. For `knows_start` and `ragged`, see `RunInfo` and `Merger`.
     """
 
     def __init__(
@@ -81,26 +83,25 @@ class Plan:
         given: Node,
         new: Leaves,
         knows_start: bool,
-        keeps: Callable[[Node], bool] = lambda _: False,
+        in_place: deserialize.InPlace,
         ragged: Container[str] = (),
-        holders: Container[str] = (),
     ) -> None:
         self._builder = builder
         self._saved = builder.saved
         self._new = new
         self._knows_start = knows_start
-        self._keeps = keeps
         self._ragged = ragged
-        self._in_place = deserialize.InPlace(holders)
-        self.kept: list[Node] = []
+        self._in_place = in_place
         self.make = self._plan(given)
 
     def _plan(self, node: Node) -> Make:
         old, new = self._saved.get(node.name), self._new[node.name]
         if node.is_function and (old is None or old.value == "null"):
             return lambda: node.value
-        if self._keeps(node):
-            return self._keep(node)
+        if node.name in self._builder.makers:
+            return self._builder.makers[node.name]
+        if old is None and node.name in self._ragged:
+            return lambda: node.value
         if node.kind and (old is None or old.is_container):
             if old and self._is_resized(node, old):
                 return self._resized(node, old)
@@ -110,10 +111,6 @@ class Plan:
         if node.kind or node.value is None or old.is_container:
             return partial(self._builder.build, node.name)
         return self._in_place.plan(node, lambda: self._saved[node.name])
-
-    def _keep(self, node: Node) -> Make:
-        self.kept.append(node)
-        return lambda: node.value
 
     def _is_resized(self, node: Node, old: Leaf) -> bool:
         """Return whether it has other keys or another length, and not because of another model."""
@@ -150,11 +147,7 @@ class Plan:
         for name in (name for top in unasked for name in below(self._saved, top)):
             if not (self._saved[name].is_container or name in self._new or name in self._ragged):
                 raise self._mismatch(name)
-        items = {}
-        for key, child in node.children.items():
-            is_own = node.name in self._ragged and child.name not in self._saved
-            items[key] = self._keep(child) if is_own else self._plan(child)
-        return partial(filled, node, items)
+        return partial(filled, node, {key: self._plan(one) for key, one in node.children.items()})
 
     def _mismatch(self, name: str) -> ConfigError:
         old, new = self._saved.get(name), self._new.get(name)

@@ -10,13 +10,13 @@ from typing import Any, NamedTuple
 from uuid import uuid4
 
 from paropt_hpc.errors import FileSystemError
-from paropt_hpc.runs import checkpoint_entries, file_errors
+from paropt_hpc.runs import checkpoint_entries, file_errors, file_marks, files
+from paropt_hpc.runs.run_identity import TORCH_MANIFEST
 
 OTHER_RUN = "other-run"  # has the latest checkpoint of another run
 _LASTING = re.compile(r"kept-step-(\d{8,})(?:-(\d+))?")
 _UNFINISHED = re.compile(rf"\.({_LASTING.pattern}|{OTHER_RUN})-[0-9a-f]{{32}}")
-# What PyTorch's classes have beside the folders of their checkpoints.
-_OF_PYTORCH = re.compile(r"periodic-sync(\.json|-[0-9a-f]{32})|frozen-[0-9a-f]{32}-\d+\.pt")
+_EARLIER_OF_PYTORCH = re.compile(r"periodic-sync-[0-9a-f]{32}/rank\d+\.pt")
 
 
 class FoundCheckpoint(NamedTuple):
@@ -43,9 +43,8 @@ def place_of_other_run(folder: Path, found: FoundCheckpoint) -> str:
     """Return `OTHER_RUN`, unless that has files of the user, or a run has worked in it."""
     place = folder / OTHER_RUN
     is_ours = file_errors.is_dir(place) and all(map(_is_replaceable, file_errors.listing(place)))
-    return (
-        OTHER_RUN if is_ours or not file_errors.exists(place) else lasting_subfolder(folder, found)
-    )
+    is_free = (is_ours or not file_errors.exists(place)) and not files.is_link(place)
+    return OTHER_RUN if is_free else lasting_subfolder(folder, found)
 
 
 def is_lasting(folder: Path, step: int) -> bool:
@@ -106,9 +105,12 @@ def _has(folder: Path, subfolder: str, found: FoundCheckpoint) -> bool:
 
 
 def _is_replaceable(path: Path) -> bool:
-    if _OF_PYTORCH.fullmatch(path.name):
-        return True
-    return "step-" in path.name and checkpoint_entries.has_only_ours(path)
+    if path.name == TORCH_MANIFEST:
+        return b'"version":' in (file_errors.read_if_exists(path) or b"")
+    if "step-" in path.name:
+        return checkpoint_entries.has_only_ours(path)
+    names = [f"{path.name}/{one.name}" for one in file_errors.listing(path)]
+    return all(map(_EARLIER_OF_PYTORCH.fullmatch, names)) if names else file_marks.is_frozen(path)
 
 
 def _link(source: Path, target: Path) -> None:
@@ -118,7 +120,7 @@ def _link(source: Path, target: Path) -> None:
             _link(one, target / one.name)
         return
     try:
-        os.link(source, target)
+        os.link(source.resolve(), target)
     except OSError as error:
         if file_errors.is_passing(error):
             raise

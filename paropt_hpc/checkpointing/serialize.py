@@ -20,13 +20,11 @@ BLOCK = 1 << 16  # entries
 _MAX_ROWS = 32  # of a tile with long rows
 
 GENERATORS = np.random.Generator, np.random.RandomState, np.random.BitGenerator
+_TORCH_STATES = (5056,), (16,)  # the bytes of a generator on the host, and on a GPU
+_TWISTER_WORDS = 625
+_NUMERIC = "array", "scalar", "complex"
 _CHUNK = 4096  # bytes, of `nh_hash`
 _KEY = np.frombuffer(hashlib.shake_128(b"paropt-hpc").digest(2 * _CHUNK), np.uint8)
-
-
-def fortran_order(axes: int) -> Order:
-    """Return Fortran's order for so many axes."""
-    return tuple(reversed(range(axes))) if axes > 1 else C_ORDER
 
 
 def order_of(array: Any) -> Order:
@@ -178,22 +176,16 @@ class Leaf(NamedTuple):
 
     @property
     def is_floating(self) -> bool:
-        """Whether it is an array of real or complex floats."""
-        return self.kind == "array" and is_floating(from_text(self.dtype))
-
-    @property
-    def is_discrete(self) -> bool:
-        """Whether it is a single value or an array that holds no floats."""
+        """Whether it is a real or complex float, or an array of such."""
         if self.kind == "json":
-            return not isinstance(self.load(), float)
-        if self.kind in ("array", "scalar"):
-            return not self._replace(kind="array").is_floating
-        return self.is_generator
+            return type(self.load()) is float
+        return self.kind in _NUMERIC and is_floating(from_text(self.dtype))
 
     @property
-    def is_generator(self) -> bool:
-        """Whether it is a random generator of NumPy, or a typed key of JAX."""
-        return self.kind in ("generator", "key")
+    def is_numeric(self) -> bool:
+        """Whether it is a number, or an array of numbers."""
+        is_integer = self.kind in _NUMERIC and from_text(self.dtype).kind in "iu"
+        return is_integer or self.is_floating or (self.kind == "json" and type(self.load()) is int)
 
     @property
     def is_placeholder(self) -> bool:
@@ -259,6 +251,24 @@ def below(leaves: Leaves, name: str) -> Iterator[str]:
     for child in leaves[name].children:
         if child in leaves:
             yield from below(leaves, child)
+
+
+def is_generator(leaves: Leaves, name: str) -> bool:
+    """Return whether a value is a generator, or the state of one of Python, NumPy or PyTorch."""
+    leaf = leaves[name]
+    if leaf.kind == "dict":
+        return f"{name}['bit_generator']" in leaves and f"{name}['state']" in leaves
+    if leaf.is_container and leaf.size in (3, 5):
+        first, words = (leaves[one] for one in leaf.children[:2])
+        return first.value == '"MT19937"' or (first.value == "3" and words.size == _TWISTER_WORDS)
+    is_of_torch = (leaf.origin, leaf.dtype) == ("torch", "uint8") and leaf.shape in _TORCH_STATES
+    return is_of_torch or leaf.kind in ("generator", "key")
+
+
+def digest_of(leaves: Leaves) -> str:
+    """Return a text that changes with any value."""
+    values = [(name, leaf.value, leaf.shape) for name, leaf in leaves.items()]
+    return hashlib.sha256(repr(values).encode()).hexdigest()
 
 
 def described(given: Any, name: str) -> Leaf:

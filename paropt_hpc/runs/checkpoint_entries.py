@@ -1,27 +1,31 @@
 """The checkpoints among the entries of a folder, and their removal; all is local.
 
 A name proves nothing, since users and other libraries also write folders such as ``step-00000100``.
-So the content decides what is ours, and a removal spares any file that we have not written.
+So a removal takes only the files that a manifest lists or that have our mark, and follows no link.
 """
 
 import json
 import re
-import shutil
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
 from uuid import uuid4
+from zipfile import is_zipfile
 
 from paropt_hpc.errors import FileSystemError
-from paropt_hpc.runs import files
-from paropt_hpc.runs.file_errors import MISSING, is_dir, listing, read_if_exists, retrying
+from paropt_hpc.runs import file_marks, files
+from paropt_hpc.runs.file_errors import MISSING, is_dir, is_file, listing, read_if_exists, retrying
+from paropt_hpc.runs.overwrite_check import head
 
 MANIFEST = "manifest.json"
 OLD = ".old"  # marks a checkpoint that is being replaced
 _NAME = r"step-(\d{8,})(?:\.(\d+))?(\.old)?"
 _UNFINISHED = r"step-\d{8,}(-[0-9a-f]{32})?\.tmp"
+_UNFINISHED_MANIFEST = re.compile(rf"\.{MANIFEST}-[0-9a-f]{{32}}\.tmp")
 _PART = re.compile(r"(rank|island)-\d{5,}\.(npz|pt)")
+_ZIP = b"PK\3\4"
 
 
 class Entry(NamedTuple):
@@ -82,22 +86,28 @@ def unfinished_place(folder: Path, prefix: str, step: int) -> Path:
     return folder / f".{prefix}step-{step:08d}-{uuid4().hex}.tmp"
 
 
+def is_empty(checkpoint: Path) -> bool:
+    """Return whether it has no files, so that only its name speaks for it."""
+    return not _content(checkpoint)
+
+
 def remove(checkpoint: Path) -> None:
-    """Remove our files, and the folder if that empties it."""
-    # The manifest goes last, since it tells which files are ours.
-    for path in sorted(_own_files(checkpoint), key=lambda one: one.name == MANIFEST):
-        files.remove(path)
-    with suppress(FileSystemError, *MISSING):
-        retrying(checkpoint.rmdir, checkpoint, "remove")
+    """Remove our files, and the folder if that empties it; of a link, only the link."""
+    _remove(checkpoint, _own_files)
 
 
 def remove_unfinished(folder: Path, prefix: str = "") -> None:
     """Remove what a crash has left; only the holder of the lock may call it."""
     for path in listing(folder):
-        if re.fullmatch(rf"\.{prefix}{_UNFINISHED}", path.name):
-            with suppress(OSError):
+        if not (match := re.fullmatch(rf"\.{prefix}{_UNFINISHED}", path.name)):
+            continue
+        own = _begun_files if match[1] else _own_files  # users may also have the short name
+        with suppress(OSError, FileSystemError):
+            if is_dir(path) and len(own(path)) == len(_content(path)):
                 # If its writer is still alive, that must not commit half of it.
-                shutil.rmtree(path.replace(unfinished_place(folder, prefix, 0)))
+                _remove(path.replace(unfinished_place(folder, prefix, 0)), _begun_files)
+            elif own(path):
+                _remove(path, own)
 
 
 def rename(source: Path, target: Path) -> None:
@@ -120,17 +130,46 @@ def _content(checkpoint: Path) -> list[Path]:
     return [one for one in listing(checkpoint) if not one.name.startswith(".nfs")]
 
 
+def _remove(checkpoint: Path, own_files: Callable[[Path], list[Path]]) -> None:
+    if files.is_link(checkpoint):
+        files.remove(checkpoint)
+        return
+    # The manifest goes last, since it tells which files are ours.
+    for path in sorted(own_files(checkpoint), key=lambda one: one.name == MANIFEST):
+        files.remove(path)
+    with suppress(FileSystemError, *MISSING):
+        retrying(checkpoint.rmdir, checkpoint, "remove")
+
+
 def _is_ours(checkpoint: Path) -> bool:
     """Take an empty one for damaged: a purge of scratch space leaves only folders."""
-    content = _content(checkpoint)
-    if any(_PART.fullmatch(one.name) for one in content):
+    if manifest_of(checkpoint) is not None:
         return True
-    return manifest_of(checkpoint) is not None if content else is_dir(checkpoint)
+    content = _content(checkpoint)
+    return any(map(file_marks.is_part, content)) if content else is_dir(checkpoint)
 
 
 def _own_files(checkpoint: Path) -> list[Path]:
-    content, manifest = _content(checkpoint), manifest_of(checkpoint)
-    names = {one.name for one in content if _PART.fullmatch(one.name)}
-    if names or manifest:
-        names |= {MANIFEST, *(manifest["files"] if manifest else ())}
-    return [one for one in content if one.name in names]
+    content = _content(checkpoint)
+    if manifest := manifest_of(checkpoint):
+        return [one for one in content if one.name == MANIFEST or one.name in manifest["files"]]
+    marked = list(filter(file_marks.is_part, content))
+    is_damaged = marked and _begins(checkpoint / MANIFEST, b'{\n "version"')
+    return [*marked, checkpoint / MANIFEST] if is_damaged else marked
+
+
+def _begun_files(unfinished: Path) -> list[Path]:
+    """Return our files in a folder with a random name, also those that are cut off."""
+    whole = _own_files(unfinished)
+    return [
+        one
+        for one in _content(unfinished)
+        if one in whole
+        or _UNFINISHED_MANIFEST.fullmatch(one.name)
+        or (_PART.fullmatch(one.name) and _begins(one, _ZIP) and not is_zipfile(one))
+    ]
+
+
+def _begins(path: Path, start: bytes) -> bool:
+    """Return whether a file begins with these bytes, or ends amid them."""
+    return is_file(path) and start.startswith(head(path)[: len(start)])

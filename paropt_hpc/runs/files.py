@@ -5,11 +5,12 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from stat import S_ISLNK
 from typing import BinaryIO
 from uuid import uuid4
 
 from paropt_hpc.errors import ConfigError, FileSystemError
-from paropt_hpc.runs.file_errors import is_dir, os_error_of, retrying
+from paropt_hpc.runs.file_errors import MISSING, is_dir, os_error_of, retrying
 
 
 @contextmanager
@@ -62,6 +63,14 @@ def append(path: Path, text: str) -> None:
 def remove(path: Path) -> None:
     """Remove a file if it exists."""
     retrying(lambda: path.unlink(missing_ok=True), path, "remove")
+
+
+def is_link(path: Path) -> bool:
+    """Return whether a path is a symbolic link; `Path.is_symlink` hides errors."""
+    try:
+        return S_ISLNK(retrying(path.lstat, path).st_mode)
+    except MISSING:
+        return False
 
 
 @contextmanager

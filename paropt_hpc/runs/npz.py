@@ -6,6 +6,7 @@ PKWARE's APPNOTE.TXT, section 4.3, uncompressed and always with the 64-bit sizes
 """
 
 import os
+import re
 import struct
 import zlib
 from collections.abc import Iterable
@@ -28,6 +29,8 @@ _ELSEWHERE = 0xFFFFFFFF  # in place of a number that a record of Zip64 has
 _COMMON = struct.Struct("<5H3LH")
 _LOCAL_EXTRA = struct.Struct("<2H2Q3H")  # the sizes, and the padding of zipalign
 _LOCAL_BYTES = 4 + _COMMON.size + 2 + _LOCAL_EXTRA.size  # without the name and that padding
+#: how a file of ours begins: no other writer of arrays has both of these extra fields
+MARK = re.compile(rb"PK\x03\x04.{26}.*?\.npy\x01\0\x10\0.{16}\x35\xd9", re.DOTALL)
 _CENTRAL_REST = struct.Struct("<4H2L")
 _CENTRAL_EXTRA = struct.Struct("<2H3Q")
 

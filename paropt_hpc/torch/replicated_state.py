@@ -13,6 +13,7 @@ from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from paropt_hpc.checkpointing.reshard_rules import Rules
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch import rng_state
@@ -26,7 +27,7 @@ from paropt_hpc.torch.periodic_sync.state.folder import Folders
 from paropt_hpc.torch.periodic_sync.state.record import Saved
 from paropt_hpc.torch.periodic_sync.state.validation import NOT_SAVED
 from paropt_hpc.torch.periodic_sync.sync import CheckpointHooks
-from paropt_hpc.torch.reshard import Resharder, fingerprint, of_averagers
+from paropt_hpc.torch.reshard import Resharder, agreed_rules, fingerprint, of_averagers
 
 _log = logging.getLogger(__name__)
 
@@ -94,35 +95,45 @@ class Replicated:
                     own = own or finiteness.bad_entry(name, list(states.values()))
         finiteness.check_all(comm, own, NOT_SAVED)
         folder = self._folders.to_write(comm, path)
-        folder.refuse_stale_result(self.steps, lambda: fingerprint(others) != self._restored)
+        reader = "checkpointer.load()"
+        if folder.is_stale(self.steps, reader, lambda: fingerprint(others) != self._restored):
+            return
         with comm.raise_on_all_ranks():
             record = {"steps": self.steps, "roles": [0] * comm.size}
             record |= resuming.extras(others, self._device)
             frozen = resuming.frozen_among(others)
+        self._resharder(comm, others, folder.rules).fix_nodes()
         folder.write_record(record, frozen, self.replicas(others))
 
-    def load(self, path: Path, /, *, missing_ok: bool, **others: Stateful) -> int:
+    def load(
+        self, path: Path, /, *, missing_ok: bool, redistribute: Any = None, **others: Stateful
+    ) -> int:
         """Restore the checkpoint if there is one, and return the steps; collective."""
         comm = self._ranks.when_idle()
         folder = self._folders.at(comm, path)
-        folder.read(partial(self._load, comm, path, others))
-        if not self.steps and folder.has_other_arguments(0):
+        folder.rules = agreed_rules(comm, redistribute)
+        folder.read(partial(self._load, comm, path, others, folder.rules))
+        if not self.steps and folder.is_of_other_run(0):
             with comm.raise_on_all_ranks():
                 self._restored = fingerprint(others)
         return self.steps
 
     def _load(
-        self, comm: Communicator, path: Path, others: Mapping[str, Stateful], saved: Saved
+        self,
+        comm: Communicator,
+        path: Path,
+        others: Mapping[str, Stateful],
+        rules: Rules,
+        saved: Saved,
     ) -> None:
         ranks = len(saved.roles)
         with comm.raise_on_all_ranks():
             own = _record_for(comm, saved, others)
             resuming.check_saved(path, own, others)
-        plain = {k: one for k, one in others.items() if not isinstance(one, GradientCompression)}
         loaded = self._load_report or resuming.LoadReport()
         loaded.saved = saved
-        objects = Resharder(comm, ranks, saved.read_distinct, plain, loaded.report)
-        own["others"] |= objects.merged(own["others"])
+        objects = self._resharder(comm, others, rules)
+        own["others"] |= objects.merged(ranks, saved.read_distinct, own["others"], loaded.report)
         own["others"] |= of_averagers(comm, ranks, saved.read, others)
         if ranks != comm.size:
             own["random"] = rng_state.for_other_ranks(
@@ -132,6 +143,14 @@ class Replicated:
             resuming.restore_extras(own, others, self._device)
         self._finiteness.accept()
         self.steps = int(own["steps"])
+        if ranks == comm.size:
+            objects.fix_nodes()
+
+    def _resharder(
+        self, comm: Communicator, others: Mapping[str, Stateful], rules: Rules
+    ) -> Resharder:
+        plain = {k: one for k, one in others.items() if not isinstance(one, GradientCompression)}
+        return Resharder(comm, plain, rules, known=self.replicas(others))
 
     def _spans_all_ranks(self, model: nn.Module) -> bool:
         if not isinstance(model, DistributedDataParallel):

@@ -8,9 +8,9 @@ import torch
 from torch import Tensor
 
 from paropt_hpc.checkpointing.merge_states import union
-from paropt_hpc.checkpointing.reshard_report import ReshardReport
 from paropt_hpc.comm import Communicator
 from paropt_hpc.runs.checkpoint import inherited_ranks
+from paropt_hpc.torch.reshard_report import ReshardReport
 
 States = dict[str, Tensor]  # by the type of the device
 

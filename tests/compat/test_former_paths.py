@@ -13,6 +13,7 @@ import pytest
 
 from paropt_hpc import Averager, Checkpointer
 from paropt_hpc._stored import pickles
+from paropt_hpc._stored.checkpointers import ReshardReport
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.runs import Checkpoint
 from paropt_hpc.train import load_config
@@ -71,7 +72,9 @@ def test_a_pickled_reader_keeps_the_checkpoint_that_it_has_read(tmp_path):
         reader.restore(None)
     old = vars(vars(reader)["_Checkpointer__folder"])  # as 0.16.0 has it
     old["_found"] = Checkpoint(old.pop("found").source, 1, {}, 1, {})
-    stored = pickle.dumps(reader, 0).replace(b"reshard_report\nReshardReport", b"fates\nFates")
+    vars(reader)["_Checkpointer__untold"] = ReshardReport()
+    former = b"checkpointing.fates\nFates"
+    stored = pickle.dumps(reader, 0).replace(b"_stored.checkpointers\nReshardReport", former)
     assert b"Fates" in stored
     with closing(pickle.loads(stored)) as loaded:
         loaded.step(np.zeros(3))

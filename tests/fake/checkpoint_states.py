@@ -15,7 +15,7 @@ STEPS = 3
 
 class Row(NamedTuple):
     value: Callable  # of the rank, the number of ranks and the steps taken
-    rule: str  # on other ranks: "common", "mean", "number", "generator", "own" or "shard"
+    rule: str  # on other ranks: "common", "generator", or one that the user names
 
 
 def drawn(generator, steps):
@@ -49,7 +49,7 @@ TABLE = {
     "best": Row(lambda _, size, steps: {"w": (np.ones(2), []), 3: {}} if steps else None, "common"),
     "statistics": Row(lambda rank, size, steps: np.full(4, 1.0 * rank * steps), "mean"),
     "walkers": Row(lambda rank, size, steps: np.full(4, 1.0 * rank + steps), "mean"),
-    "own losses": Row(lambda rank, size, steps: [rank + i / 2 for i in range(steps)], "number"),
+    "own losses": Row(lambda rank, size, steps: [rank + i / 2 for i in range(steps)], "first"),
     "python": Row(lambda rank, _, steps: drawn(random.Random(rank), steps).getstate(), "generator"),
     "legacy": Row(
         lambda rank, _, steps: drawn(np.random.RandomState(rank), steps).get_state(), "generator"
@@ -63,16 +63,29 @@ TABLE = {
     "file": Row(lambda rank, size, steps: f"part-{rank}-{steps}", "own"),
     "order": Row(lambda rank, size, steps: order(rank, 20, steps), "own"),
     "order in a list": Row(lambda rank, size, steps: order(rank, 20, steps).tolist(), "own"),
-    "order of a share": Row(lambda rank, size, steps: order(rank, 1001 // size, steps), "shard"),
+    "order of a share": Row(lambda rank, size, steps: order(rank, 1001 // size, steps), "reset"),
     "records": Row(
-        lambda rank, size, _: [(f"f{i}", i // 6) for i in range(rank, 12, size)], "shard"
+        lambda rank, size, _: [(f"f{i}", i // 6) for i in range(rank, 12, size)], "reset"
     ),
     "short order": Row(
         lambda rank, _, steps: np.roll([0, *np.roll([1, 2, 3, 4], rank)], steps).tolist(), "own"
     ),
-    "rows": Row(lambda rank, size, _: np.arange(60.0)[rank::size], "shard"),
-    "uneven rows": Row(lambda rank, size, _: np.arange(61.0)[rank::size], "shard"),
+    "rows": Row(lambda rank, size, _: np.arange(60.0)[rank::size], "reset"),
+    "uneven rows": Row(lambda rank, size, _: np.arange(61.0)[rank::size], "reset"),
 }
+
+
+RULES = {name: row.rule for name, row in TABLE.items() if row.rule not in ("common", "generator")}
+
+
+def expected(name, rank, before, after):
+    """Return what a rank has after a resume with the `RULES`."""
+    value, rule = TABLE[name]
+    if before == after or (rule in ("generator", "own") and rank < before):
+        return value(rank, before, STEPS)
+    if rule == "mean":
+        return mean_of(name, before)
+    return value(0, before, STEPS) if rule in ("common", "first") else value(rank, after, 0)
 
 
 def state_of(rank, size, steps):

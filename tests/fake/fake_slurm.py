@@ -173,6 +173,9 @@ class Commands:
                     raise Failure(f"Requested operation is presently disabled for job {name}")
                 self.requeue()
                 return ""
+            case ["update", job, nodes] if job.startswith("JobId=") and "NumNodes=" in nodes:
+                self._records(job.removeprefix("JobId="), options, environ, "")
+                return ""
         raise Failure(f"invalid keyword: {' '.join(words)}")
 
     def _show_job(self, name, options, environ):

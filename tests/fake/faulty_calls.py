@@ -3,6 +3,7 @@
 import errno
 import io
 import os
+import shutil
 from contextlib import contextmanager
 from types import SimpleNamespace
 
@@ -59,3 +60,25 @@ def write_users_files(folder, names):
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(name)
     return contents(folder, names)
+
+
+def files_below(folder):
+    return {one: one.read_bytes() for one in folder.rglob("[!.]*") if one.is_file()}
+
+
+def _linked_by(link):
+    def bring(source, target):
+        if source.is_dir():
+            shutil.copytree(source, target, copy_function=link)
+        else:
+            link(source, target)
+
+    return bring
+
+
+# The ways in which a user brings a checkpoint into another folder without copying it.
+LINKS = {
+    "a link": os.symlink,
+    "links to its files": _linked_by(os.symlink),
+    "hard links": _linked_by(os.link),
+}

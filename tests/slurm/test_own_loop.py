@@ -24,7 +24,7 @@ rng = np.random.default_rng(comm.rank)
 x = np.random.default_rng(99).normal(size=(1000, 5))[comm.rank :: comm.size]
 start = np.zeros(5), rng, rng.permutation(1000 // comm.size), []
 checkpointer = Checkpointer("saved", average := Averager(comm), minutes=0.01)
-w, rng, order, losses = checkpointer.restore(start)
+w, rng, order, losses = checkpointer.restore(start, {2: "reset", 3: "first"})
 for step in range(checkpointer.steps, 200):
     rows = rng.choice(order, 8)
     error = x[rows] @ (w - np.arange(5))
@@ -53,7 +53,7 @@ for step in range(checkpointer.steps, 10_000):
 """
 READER = """
 from paropt_hpc import Checkpointer
-w, _, _, losses = Checkpointer("saved").restore(None)
+w, _, _, losses = Checkpointer("saved").restore(None, {2: "reset", 3: "first"})
 print(abs(w).round(2).tolist(), len(losses))
 """
 
@@ -108,7 +108,6 @@ def test_ranks_keep_their_own_batches_after_a_lost_node(slurm, folder, request):
     slurm.kill_node("n2", when=lambda: any(folder.glob("saved/step-*")))
     assert job.end() == ("COMPLETED", 0), job.log()
     assert re.search(r"resuming on 2 node.*resumed from saved", job.log(), re.DOTALL)
-    assert re.search(r"may go on with fewer nodes.*one rank: state\[2\]\n", job.log())
     assert len(list(folder.glob("saved/kept-step-*"))) == 1
     counts = re.search(r"(\d+) different batches on (\d+) ranks, from (\d+)", job.log()).groups()
     batches, ranks, samples = map(int, counts)
@@ -117,13 +116,15 @@ def test_ranks_keep_their_own_batches_after_a_lost_node(slurm, folder, request):
     assert read == "[0.0, 1.0, 2.0, 3.0, 4.0] 200\n"
 
 
-def test_a_field_ends_its_job_after_a_lost_node(slurm, folder, request):
+def test_a_field_keeps_its_number_of_nodes_after_one_is_lost(slurm, folder, request):
     request.addfinalizer(slurm.repair)
     request.addfinalizer(slurm.cancel_all)
     (folder / "field.py").write_text(FIELD)
     job = Job(slurm, folder, ROOT / "slurm/mpi4py.sbatch", "field.py")
     slurm.kill_node("n2", when=lambda: any(folder.glob("saved/step-*")))
-    assert job.end() == ("FAILED", 0), job.log()
-    assert re.search(
-        r"resuming on 2 node.*its own state, which.*redistribute", job.log(), re.DOTALL
-    )
+    _until(lambda: "requeueing the job" in job.log(), "the requeue", 400, job.log)
+    slurm.wait(job.number, "PENDING")
+    show = "scontrol", "show", "job", job.number
+    _until(lambda: "NumNodes=3-3 " in slurm.run(*show).stdout, "three nodes", 60, job.log)
+    assert "the checkpoint fits only 3 node(s), and the job has 2" in job.log()
+    assert "resuming on" not in job.log()

@@ -23,7 +23,7 @@ a status.
 The processes of a job pass these variables to each other:
 
 - ``PAROPT_REQUEUES``: the job restarts itself, so a stopped run need not say how to resume.
-- ``PAROPT_MIN_NODES``: the fewest nodes to go on with, so that a Checkpointer can warn in time.
+- ``PAROPT_FIXED_NODES``: where a ``Checkpointer`` records the only number of nodes that it accepts.
 - ``PAROPT_ABORT_RECORD``: where a rank records its status before ``MPI_Abort`` kills all ranks.
 - ``PAROPT_RECORDS``: where a ``Checkpointer`` records that it exists, and its first step.
 - ``PAROPT_STANDBY``: the orders of the standby processes.

@@ -20,7 +20,7 @@ from paropt_hpc.cluster.supervisor.scontrol import Controller
 from paropt_hpc.cluster.supervisor.signal_monitor import SignalMonitor
 from paropt_hpc.cluster.supervisor.time_limit import Countdown
 from paropt_hpc.errors import FileSystemError, StoppedError
-from paropt_hpc.runs import StopRequest
+from paropt_hpc.runs import StopRequest, fixed_nodes
 from paropt_hpc.runs.file_errors import retrying
 
 _log = logging.getLogger(__name__)
@@ -76,6 +76,8 @@ class Supervisor:
                 ):
                     _log.warning("%s", why)
                 break
+            elif verdict is Verdict.FAILED and self._has_wrong_nodes():
+                break
             elif verdict is Verdict.FAILED and not ending.status:
                 _log.warning("the run has ended without %s: it is not complete", self._result)
                 return 1
@@ -118,7 +120,26 @@ class Supervisor:
             self._stop.number = 0
             refusal = self._controller.requeue()
         self._requeued = not refusal
+        # Only a pending job takes this; Slurm would shrink a running one.
+        nodes = self._requeued and self._fixed_nodes()
+        if nodes and (why := self._controller.set_nodes(nodes)):
+            _log.warning("cannot ask for %d node(s): %s; submit it with --nodes", nodes, why)
         return refusal
+
+    def _fixed_nodes(self) -> int | None:
+        """Return the only number of nodes that the checkpoint fits, if the job may have these."""
+        if not self._plan.node_range or not (nodes := fixed_nodes.read(self._notes.nodes_path)):
+            return None
+        return nodes if self._plan.node_range[0] <= nodes <= self._plan.node_range[1] else None
+
+    def _has_wrong_nodes(self) -> bool:
+        if (nodes := self._fixed_nodes()) in (None, len(self._job.hosts)):
+            return False
+        _log.info(
+            "the checkpoint fits only %d node(s), and the job has %d; to continue on any number, "
+            "give the Checkpointer rules by redistribute=", nodes, len(self._job.hosts),
+        )  # fmt: skip
+        return True
 
     @property
     def _may_requeue(self) -> bool:
@@ -154,6 +175,8 @@ class Supervisor:
         if not self._job.is_running or self._job.preempted or self._action(hosts) != Action.WAIT:
             _log.info("the job is about to stop, so the program does not start")
             return False
+        if self._has_wrong_nodes():
+            return False
         if not job_steps.has_shrunk(self._controller.environ, hosts):
             return True
         lost = f"a node of {self._controller.environ['SLURM_JOB_NODELIST']} has failed"
@@ -179,6 +202,8 @@ class Supervisor:
         variables = job_steps.program_environment(self._plan, environ, job.hosts)
         if self._may_requeue:
             variables["PAROPT_REQUEUES"] = "1"  # a stopped run says that the job restarts itself
+        if self._plan.node_range:
+            variables[fixed_nodes.VARIABLE] = str(self._notes.nodes_path.absolute())
         return variables
 
     def _attempt(self, records: ExitRecords) -> Ending:

@@ -50,6 +50,11 @@ class RestartState:
             self.saves = [ZeroExit(*map(float, one)) for one in stored["saves"]]
             self.too_late = None if stored["too_late"] is None else int(stored["too_late"])
 
+    @property
+    def nodes_path(self) -> Path:
+        """The file in which the program may ask for a fixed number of nodes."""
+        return self.path.with_suffix(".nodes")
+
     def save(self) -> None:
         """Write the notes."""
         names = "status", "zero_exits", "saves", "too_late"
@@ -65,8 +70,9 @@ class RestartState:
         self.status, self.zero_exits = None, []
         self.saves = []
         self.too_late = None
-        with contextlib.suppress(OSError):
-            self.path.unlink()
+        for path in self.path, self.nodes_path:
+            with contextlib.suppress(OSError):
+                path.unlink()
 
 
 class RestartHistory:

@@ -155,6 +155,14 @@ class Controller:
             elif not is_silent:
                 return done.stderr.strip() or f"scontrol has ended with status {done.returncode}"
 
+    def set_nodes(self, count: int) -> str:
+        """Give the requeued job exactly so many nodes; return Slurm's reason if it refuses."""
+        order = "scontrol", "update", f"JobId={self.job}", f"NumNodes={count}-{count}"
+        done = self._run(*order)
+        if done.returncode == -signal.SIGTERM:  # that of the requeue
+            done = self._run(*order)
+        return (done.stderr.strip() or f"status {done.returncode}") if done.returncode else ""
+
     def on_each_node(self, hosts: Sequence[str], *command: str) -> subprocess.CompletedProcess[str]:
         """Run a short command on each node; its output stays out of the log."""
         srun = job_steps.on_each_node(hosts, "paropt-cleanup")

@@ -17,7 +17,7 @@ from paropt_hpc.errors import ConfigError, DataError, FileSystemError
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.runs.file_errors import listing, make_folder, raising_os_errors
 from paropt_hpc.runs.file_waits import waiting_for_files
-from paropt_hpc.runs.files import remove, replace_file
+from paropt_hpc.runs.files import is_link, remove, replace_file
 from paropt_hpc.torch.checksums import Archive
 from paropt_hpc.torch.compression import GradientCompression, compress_gradients
 from paropt_hpc.torch.compression.state import check_bits, check_start
@@ -85,8 +85,10 @@ class Compression:
 
     def discard(self, folder: Path) -> None:
         """Remove the ranks' files, and the folder if that empties it; local."""
+        if is_link(folder):
+            remove(folder)
         for path in listing(folder):
-            if re.fullmatch(r"rank\d+\.pt", path.name):
+            if re.fullmatch(r"rank\d+\.pt", path.name) and _has_states(path):
                 remove(path)
         with contextlib.suppress(OSError):
             folder.rmdir()
@@ -111,6 +113,17 @@ def _read(folder: Path) -> list[dict[str, Any]]:
     except (DataError, EOFError) as error:
         _log.warning("compress_gradients starts afresh: cannot read %s (%s)", folder, error)
         return []
+
+
+def _has_states(path: Path) -> bool:
+    """Return whether it is a file of `save`, whose content is a list of dicts."""
+    try:
+        content = files.read(path)
+    except FileSystemError:
+        raise
+    except (DataError, EOFError):
+        return False
+    return isinstance(content, list) and all(isinstance(one, dict) for one in content)
 
 
 def _file_in(folder: Path) -> Path:

@@ -34,6 +34,7 @@ from paropt_hpc.torch.periodic_sync.state.layout import Layout, record_of
 from paropt_hpc.torch.periodic_sync.state.record import Records
 from paropt_hpc.torch.periodic_sync.state.validation import StateValidator
 from paropt_hpc.torch.periodic_sync.step_hooks import StepHooks
+from paropt_hpc.torch.reshard import agreed_rules
 
 
 class PeriodicSync:
@@ -93,10 +94,10 @@ class PeriodicSync:
         Where the global copy, the residual and the other state live, 9 bytes per trained
         entry. By default that is the device of the parameters if it has room, and else the host.
     save_frozen : bool, optional
-        Whether checkpoints hold the frozen parameters. By default `save` writes them once for each
-        folder, and again only those that have changed. `state_dict` and the integrations leave them
-        out if they are more than two thirds of the model, as with LoRA, unless it is True. If they
-        are left out, load them yourself first.
+        Whether checkpoints and `state_dict` hold the frozen parameters, as they do by default.
+        `save` writes them once for each folder, and again only those that have changed. With False,
+        load them yourself first. The integrations leave a large frozen base to their framework,
+        unless it is True.
 
     Attributes
     ----------
@@ -287,8 +288,8 @@ class PeriodicSync:
         DivergenceError
             The state of some rank is not finite; the checkpoint in `folder` stays.
         ConfigError
-            Another job uses the folder; or this script has loaded the checkpoint of a run with
-            other arguments from it, and has taken no step since.
+            Another job uses the folder; or this run has loaded the checkpoint of another from it,
+            and has taken no step since. `paropt_hpc.Checkpointer.save` has the exceptions.
 
         Notes
         -----
@@ -305,12 +306,17 @@ class PeriodicSync:
             resuming.save(comm, self._records, place, self.steps, others)
 
     def load(
-        self, folder: str | os.PathLike[str], *, missing_ok: bool = False, **others: Stateful
+        self,
+        folder: str | os.PathLike[str],
+        *,
+        missing_ok: bool = False,
+        redistribute: Mapping[str, Any] | None = None,
+        **others: Stateful,
     ) -> int:
         """Resume from a folder of `save` or of ``torch.distributed.checkpoint``; collective.
 
         The same ranks resume exactly. Fewer or more start from the model with all unsent
-        updates applied, each with the optimizers and the `others` of a saved rank. PyTorch's global
+        updates applied, each with the optimizers of a saved rank. The `others` and PyTorch's global
         generators continue as described for `Checkpointer`.
 
         Parameters
@@ -319,6 +325,8 @@ class PeriodicSync:
             The folder of the checkpoint.
         missing_ok : bool
             Whether to continue without a checkpoint, so that one script both starts and resumes.
+        redistribute : dict, optional
+            Rules for the `others` on another number of ranks, as in `Checkpointer.load`.
         **others
             Further objects to restore, under the names that were given to `save`.
 
@@ -331,6 +339,8 @@ class PeriodicSync:
         ------
         DataError
             The checkpoint is missing, damaged or of another model; nothing has changed.
+        ConfigError
+            This number of ranks needs a rule; nothing has changed.
         """
         with self._working():
             comm = self._ranks.when_idle()
@@ -338,7 +348,9 @@ class PeriodicSync:
                 self._validator.expect_saves()
                 resuming.check_stateful(others)
             load = partial(resuming.load, comm, self._records, folder, others)
-            steps = self._folders.at(comm, folder).read(partial(load, loaded=self._load_report))
+            place = self._folders.at(comm, folder)
+            place.rules = agreed_rules(comm, redistribute)
+            steps = place.read(partial(load, loaded=self._load_report, rules=place.rules))
         if steps is not None:
             self.steps = steps
         elif not missing_ok:
@@ -358,7 +370,7 @@ class PeriodicSync:
         """
         with self._working():
             self._validator.check_state_dict(self._ranks.when_idle)
-            record = self._records.collect(self.steps, lasting=True)
+            record = self._records.collect(self.steps, lasting=True, with_frozen=True)
             return self._layout.arrange(record, self._ranks.comm.rank)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

@@ -56,9 +56,9 @@ def saved(comm, folder, state, **options):
         checkpointer.save(state)
 
 
-def restored(comm, folder, state, **options):
+def restored(comm, folder, state, rules=None, **options):
     with closing(Checkpointer(folder, Averager(comm, **options))) as checkpointer:
-        return checkpointer.restore(state)
+        return checkpointer.restore(state, rules)
 
 
 @pytest.mark.parametrize("options", ALL, ids=str)
@@ -145,15 +145,20 @@ def test_the_rules_for_other_ranks_and_for_leaving_gossip(world, comm, folder, c
     saved(comm, folder, (state(world.rank, 50), shard), topology="ring")
     with ranks(world, world.size - lost) as left:
         if left:
-            found, shard = restored(left, folder, (state(20, 60), np.full(world.size, 9)))
+            rules = {0: "mean", 1: "reset", "state[0]['ragged']": "reset"}
+            rules["state[0]['counts']"] = "first"
+            found, shard = restored(left, folder, (state(20, 60), np.full(world.size, 9)), rules)
     if left:
         mean = (world.size - 1) / 2
         assert {*found["w"].tolist(), *found["z"].imag} == {mean}
-        assert (found["counts"].tolist(), found["loss"], len(found["ragged"])) == ([7, 7], 0.5, 21)
-        assert found["own"].random() == np.random.default_rng(20).random()
+        assert (found["counts"].tolist(), found["loss"], len(found["ragged"])) == (
+            [7, 7],
+            mean + 0.5,
+            21,
+        )
+        assert found["own"].random() == np.random.default_rng(world.rank).random()
         assert found["common"].random() == np.random.default_rng(50).random()
-        assert shard.tolist() == ([9] * world.size if lost else [*range(world.size)])
-        assert ("state[0]['own'], state[0]['ragged']" in caplog.text) == (world.rank == 0)
+        assert shard.tolist() == [9] * world.size
         assert ("starts afresh" in caplog.text) == (world.rank == 0)
 
 

@@ -4,6 +4,7 @@ import shutil
 import time
 from collections import OrderedDict, namedtuple
 from contextlib import closing
+from itertools import chain
 from types import SimpleNamespace
 
 import numpy as np
@@ -98,9 +99,9 @@ def test_an_error_of_redistribute_on_one_rank_is_raised_on_all(world, folder, fa
 
 def test_redistribute_is_checked_before_it_is_needed(world, folder):
     with closing(Checkpointer(folder)) as own:
-        with pytest.raises(ConfigError, match="must be a function of the saved states, got int"):
+        with pytest.raises(ConfigError, match=r"must be rules by name, .* got 3"):
             own.restore(0, redistribute=3)
-        with pytest.raises(ConfigError, match="all ranks must pass redistribute or not"):
+        with pytest.raises(ConfigError, match="all ranks must pass the same redistribute"):
             own.restore(0, redistribute=len if world.rank else None)
 
 
@@ -120,25 +121,7 @@ def test_averagers_keep_what_is_unsent_beside_redistribute(world, folder):
 
 
 @pytest.mark.parametrize("options", [{}, {"method": "gossip"}], ids=["dense", "gossip"])
-@pytest.mark.parametrize("reads", [False, True])
-def test_one_warning_names_every_value(world, folder, options, reads, caplog):
-    def state(rank, steps=0):
-        tallies = {f"tally {letter}": np.full(3, rank * steps) for letter in "abcdefghijkl"}
-        floats = {"w": np.full(7, 1.0 * rank * steps), "walkers": np.full(2, 1.0 * rank * steps)}
-        extra = {"extra": 1} if rank and steps else {}
-        return tallies | floats | extra | {"rng": np.random.default_rng(rank), "common": steps}
-
-    job(world, world.size, folder, state, lambda rank: state(rank, 1), **options)
-    job(world, 1 if reads else world.size - 1, folder, lambda r: None if reads else state(r))
-    if world.rank == 0:
-        (text,) = (one for one in caplog.messages if "state[" in one)
-        named = {key for key in state(1, 1) if f"state[{key!r}]" in text}
-        assert named == state(1, 1).keys() - {"common", "w" if options else ""}
-        assert all(word in text for word in ("redistribute", "read_ranks", "kept-step-00000001"))
-
-
-@pytest.mark.parametrize("options", [{}, {"method": "gossip"}], ids=["dense", "gossip"])
-def test_a_reader_hears_of_generators_only_if_it_goes_on(world, folder, options, caplog, capsys):
+def test_a_reader_keeps_the_generators_only_if_it_goes_on(world, folder, options, caplog, capsys):
     def state(rank):
         return np.full(7, 1.0 * rank * len(options)), np.random.default_rng(rank)
 
@@ -147,15 +130,21 @@ def test_a_reader_hears_of_generators_only_if_it_goes_on(world, folder, options,
     assert not caplog.messages
     assert "kept-step" not in capsys.readouterr().err
     job(world, 1, folder, lambda _: None, state, **options)
-    assert caplog.text.count("one saved rank: state[1]\n") == (world.rank == 0)
+    assert ("kept-step" in capsys.readouterr().err) == (world.rank == 0)
     assert len(Checkpointer.read_ranks(folder / "kept-step-00000001")) == world.size
 
 
-def test_the_end_of_gossip_on_the_same_ranks_does_not_advise_redistribute(world, folder, caplog):
-    job(world, world.size, folder, lambda _: 0, lambda rank: rank, method="gossip")
-    assert job(world, world.size, folder, lambda _: 0, None, pytest.fail) == [0] * world.size
-    assert ("read_ranks" in caplog.text) == (world.rank == 0)
-    assert "redistribute" not in caplog.text.replace(str(folder), "")
+def test_the_end_of_gossip_on_the_same_ranks_follows_the_rules(world, folder):
+    def start(_):
+        return np.zeros(7), 0
+
+    job(world, world.size, folder, start, lambda r: (np.full(7, 1.0 * r), r), method="gossip")
+    with closing(Checkpointer(folder, Averager(world))) as own:
+        with pytest.raises(ConfigError, match=r'redistribute={1: "sum"}$'):
+            own.restore(start(0))
+        for state, rules in (start(0), {1: "sum"}), (None, None):
+            w, hits = own.restore(state, rules)
+            assert (set(w), hits) == ({(world.size - 1) / 2}, world.rank)
 
 
 def test_nothing_replaces_a_kept_checkpoint(world, folder):
@@ -163,20 +152,24 @@ def test_nothing_replaces_a_kept_checkpoint(world, folder):
         with first_ranks(world, size) as comm:
             if comm:
                 with closing(Checkpointer(folder, Averager(comm))) as own:
-                    own.restore(0)
+                    own.restore(0, first)
                     own.save(10 * size + comm.rank)
 
+    first = {"state": "first"}
     job(world, world.size, folder, lambda _: 0, lambda rank: rank)
-    job(world, 1, folder, lambda _: 0)
+    job(world, 1, folder, lambda _: 0, None, first)
     assert kept_in(folder) == []
     for size in 1, world.size, 1:
         resume_and_save_again(size)
     for _ in range(3):
-        job(world, 1, folder, lambda _: 0, lambda _: 0)
-    assert kept_in(folder) == ["kept-step-00000001", "kept-step-00000001-2"]
-    first, second = (list(Checkpointer.read_ranks(folder / name)) for name in kept_in(folder))
+        job(world, 1, folder, lambda _: 0, lambda _: 0, first)
+    assert kept_in(folder) == ["kept-step-00000001", *(f"kept-step-00000001-{n}" for n in (2, 3))]
+    first, second, third = (
+        list(Checkpointer.read_ranks(folder / name)) for name in kept_in(folder)
+    )
     assert first == [*range(world.size)]
-    assert second == [10 * world.size + rank for rank in range(world.size)]
+    assert second == [10]
+    assert third == [10 * world.size + rank for rank in range(world.size)]
 
 
 @other_ranks
@@ -196,63 +189,14 @@ BUFFERS = {
 
 @pytest.mark.parametrize("name", BUFFERS)
 @pytest.mark.parametrize("begins_with", [0, 1])
-@pytest.mark.parametrize("options", [{}, {"method": "gossip"}], ids=["dense", "gossip"])
-def test_a_list_that_has_grown_comes_whole(world, folder, name, begins_with, options):
+def test_a_list_that_has_grown_is_joined_by_its_items(world, folder, name, begins_with):
     def start(rank):
-        return np.zeros(7), BUFFERS[name](rank + 10)[:begins_with]
+        return BUFFERS[name](rank + 10)[:begins_with]
 
-    def end(rank):
-        return np.full(7, 1.0 * rank), BUFFERS[name](rank)
-
-    job(world, world.size, folder, start, end, **options)
-    saved = [repr(BUFFERS[name](rank)) for rank in range(world.size)]
-    for w, buffer in job(world, world.size - 1, folder, start, **options):
-        assert set(w) == {(world.size - 1) / 2}
-        assert repr(buffer) in saved
-    assert repr(job(world, 1, folder, lambda _: None)[0][1]) == saved[0]
-
-
-def test_a_model_in_a_list_still_takes_its_mean(world, folder):
-    def end(rank):
-        return [[np.full(7, 1.0 * rank)], [np.full(2, 1.0 * rank)], rank]
-
-    job(world, world.size, folder, lambda _: [[np.zeros(7)], None, 0], end, method="gossip")
-    for start in None, [[np.zeros(7)], None, 0], [[], None, 0]:
-        ((w, momentum, _),) = job(world, 1, folder, lambda _, start=start: start)
-        assert {*w[0], *momentum[0]} == {(world.size - 1) / 2}
-
-
-@pytest.mark.parametrize(
-    ("least", "redistribute", "warns"), [("2", None, True), ("3", None, False), ("2", len, False)]
-)
-def test_a_job_that_may_shrink_warns_at_its_first_save(
-    comm, folder, monkeypatch, caplog, least, redistribute, warns
-):
-    monkeypatch.setenv("SLURM_JOB_NUM_NODES", "3")
-    monkeypatch.setenv("PAROPT_MIN_NODES", least)
-    state = {"model": np.ones(3), "field": np.full(5, comm.rank)}
-    state |= {"w": np.full(7, 1.0 * comm.rank), "rng": np.random.default_rng(comm.rank)}
-    with closing(Checkpointer(folder, gossip := Averager(comm, topology="ring"))) as own:
-        own.restore(state, redistribute=redistribute)
-        gossip(state["w"])
-        for _ in range(2):
-            own.step(state)
-            own.save()
-    said = [text for text in caplog.messages if "fewer nodes" in text]
-    assert len(said) == (warns and comm.rank == 0)
-    assert all("one rank: state['field']\n" in text and "redistribute" in text for text in said)
-
-
-def test_a_save_before_the_first_step_does_not_use_up_that_warning(
-    comm, folder, monkeypatch, caplog
-):
-    monkeypatch.setenv("SLURM_JOB_NUM_NODES", "5")
-    monkeypatch.setenv("PAROPT_MIN_NODES", "2")
-    with closing(Checkpointer(folder, Averager(comm), minutes=0)) as own:
-        own.save([np.ones(2), np.zeros(3)])
-        assert not caplog.messages
-        own.step([np.ones(2), np.full(3, comm.rank == 1), *[np.ones(4)] * (comm.rank == 1)])
-    assert caplog.text.count("one rank: state[1], state[2]\n") == (comm.rank == 0)
+    job(world, world.size, folder, start, BUFFERS[name])
+    found = job(world, world.size - 1, folder, start, None, {"state": "concatenate"})
+    saved = map(BUFFERS[name], range(world.size))
+    assert repr([*chain(*found)]) == repr([*chain(*saved)])
 
 
 def test_a_lone_reader_is_told_of_read_ranks(world, folder, monkeypatch, caplog):
@@ -319,22 +263,22 @@ def test_ranks_may_differ_in_the_order_of_their_arrays(world, folder):
     for rank, found in enumerate(job(world, world.size, folder, state)):
         assert np.array_equal(found, state(rank))
         assert [one.strides for one in found] == [one.strides for one in state(rank)]
-    ((common, mean),) = job(world, 1, folder, state)
+    ((common, mean),) = job(world, 1, folder, state, None, {1: "mean"})
     assert np.array_equal([common, mean], [values, values + (world.size - 1) / 2])
     assert mean.flags.fnc
 
 
-def test_the_advice_after_a_reset_leads_back_to_the_orders(world, folder, caplog, capsys):
+def test_the_advice_after_a_reset_leads_back_to_the_orders(world, folder, capsys):
     def start(_):
         return np.zeros(world.size, int)
 
     kept = folder / "kept-step-00000001"
     job(world, world.size, folder, lambda _: np.zeros(1, int), lambda rank: np.full(1, rank + 1))
-    job(world, 1, folder, start, start)
-    capsys.readouterr()
+    job(world, 1, folder, start, start, {"state": "reset"})
+    said = capsys.readouterr().err
     job(world, 1, folder, start, redistribute=pytest.fail)
     if world.rank == 0:
-        assert f"stays in {kept}\nOnce it has saved, first copy that folder" in caplog.text
+        assert f"stay in {kept}\n" in said
         assert f"resume a copy of {kept}\n" in capsys.readouterr().err
         shutil.copytree(kept, folder / "copy")
     (order,) = job(world, 1, folder / "copy", start, redistribute=np.concatenate)

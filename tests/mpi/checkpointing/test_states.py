@@ -7,7 +7,7 @@ from pathlib import Path
 import checkpoint_states as table
 import numpy as np
 import pytest
-from checkpoint_states import STEPS, TABLE, first_ranks, sizes
+from checkpoint_states import RULES, STEPS, TABLE, expected, first_ranks, sizes
 from whole_step import step_of
 
 from paropt_hpc import Averager, Checkpointer
@@ -25,34 +25,21 @@ def save(world, size, folder, state_of, **options):
                 Checkpointer(folder, average := Averager(comm, **options))
             ) as checkpointer:
                 checkpointer.restore(state_of(comm.rank, size, 0))
-                step_of(average, np.ones(4))  # as local SGD would the table's walkers
+                step_of(average, np.ones(3))
                 checkpointer.save(state_of(comm.rank, size, STEPS))
 
 
-def restore(world, size, folder, state_of, **options):
+def restore(world, size, folder, state_of, rules=None, **options):
     """Return the state or the error of each rank."""
     found = None
     with first_ranks(world, size) as comm:
         if comm:
             with closing(Checkpointer(folder, Averager(comm, **options))) as checkpointer:
                 try:
-                    found = checkpointer.restore(state_of(comm.rank, size, 0))
+                    found = checkpointer.restore(state_of(comm.rank, size, 0), rules)
                 except ConfigError as error:
                     found = error
     return world.allgather(found)[:size]
-
-
-def expected(name, rank, before, after):
-    value, rule = TABLE[name]
-    if before == after:
-        return value(rank, before, STEPS)
-    if rule == "mean":
-        return table.mean_of(name, before)
-    # A single rank has no others to differ from, so rank 0 continues where the shape allows it.
-    is_alone = 1 in (before, after) and rank == 0 and rule != "shard"
-    if rule in ("common", "number") or is_alone:
-        return value(0, before, STEPS)
-    return value(rank, after, 0)
 
 
 @any_ranks
@@ -60,21 +47,22 @@ def expected(name, rank, before, after):
 def test_the_table(world, folder, change, options, caplog):
     before, after = sizes(change, world.size)
     save(world, before, folder, table.state_of, **options)
-    for rank, found in enumerate(restore(world, after, folder, table.state_of, **options)):
+    for rank, found in enumerate(restore(world, after, folder, table.state_of, RULES, **options)):
         wanted = {name: expected(name, rank, before, after) for name in TABLE}
         assert table.differences(found, wanted) == []
-    names_them = world.rank == 0 and 1 < before != after
-    assert ("their mean: state['statistics'], state['walkers']\n" in caplog.text) == names_them
-    assert ("keep their new values" in caplog.text) == (world.rank == 0 and before != after)
+    assert not caplog.messages
 
 
 @pytest.mark.parametrize("options", [{}, {"method": "gossip"}], ids=["dense", "gossip"])
 def test_one_rank_reads_the_whole_state(world, folder, options):
     save(world, world.size, folder, table.state_of, **options)
-    (found,) = restore(world, 1, folder, lambda *_: None)
+    (error,) = restore(world, 1, folder, lambda *_: None)
+    assert "Checkpointer.read_ranks(folder)" in str(error)
+    assert {name for name in TABLE if repr(name) in str(error).replace('"', "'")} == RULES.keys()
+    rules = RULES | {name: "first" for name, rule in RULES.items() if rule == "reset"}
+    (found,) = restore(world, 1, folder, lambda *_: None, rules)
     wanted = table.state_of(0, world.size, STEPS)
-    for name in ("statistics", "walkers", "rows") if options else ():
-        wanted[name] = table.mean_of(name, world.size)
+    wanted |= {name: table.mean_of(name, world.size) for name in ("statistics", "walkers")}
     assert table.differences(found, wanted) == []
 
 
@@ -97,10 +85,11 @@ SHARDS = {
 @pytest.mark.mpi(min_size=3)
 @pytest.mark.parametrize("change", ["fewer", "more"])
 @pytest.mark.parametrize("name", SHARDS)
-def test_a_shard_of_another_size_stays_as_given(world, folder, name, change):
+def test_a_shard_of_another_size_stays_as_given_only_by_a_rule(world, folder, name, change):
     before, after = sizes(change, world.size)
     save(world, before, folder, SHARDS[name])
-    found = restore(world, after, folder, SHARDS[name])
+    assert all("redistribute" in str(one) for one in restore(world, after, folder, SHARDS[name]))
+    found = restore(world, after, folder, SHARDS[name], {"state": "reset"})
     assert repr(found) == repr([SHARDS[name](rank, after, 0) for rank in range(after)])
 
 
@@ -112,21 +101,24 @@ def test_a_model_of_other_shapes_is_refused(world, folder, change, shapes):
         own = float(world.rank) if options else 0
         old, new = ([np.full(n, own) for n in lengths] for lengths in ([3, 3], shapes))
         save(world, before, folder / name, lambda *_, old=old: old, **options)
-        for error in restore(world, after, folder / name, lambda *_, new=new: new, **options):
+        rules = {"state": "mean"}
+        for error in restore(
+            world, after, folder / name, lambda *_, new=new: new, rules, **options
+        ):
             assert "but restore got" in str(error)
 
 
 @pytest.mark.parametrize("change", ["fewer", "more"])
-def test_what_the_loop_has_made_for_each_rank_is_handed_out(world, folder, change, caplog):
+def test_what_the_loop_has_made_for_each_rank_is_not_copied(world, folder, change):
     def state_of(rank, size, steps):
         start = {"order": np.empty(0, int), "order in a list": [], "python": None, "offset": None}
         return {name: TABLE[name].value(rank, size, steps) for name in start} if steps else start
 
     before, after = sizes(change, world.size)
     save(world, before, folder, state_of)
-    found = restore(world, after, folder, state_of)
-    assert repr(found) == repr([state_of(rank % before, before, STEPS) for rank in range(after)])
-    assert ("added ranks repeat" in caplog.text) == (world.rank == 0 and 1 < before < after)
+    found = restore(world, after, folder, state_of, dict.fromkeys(state_of(0, 1, 0), "own"))
+    wanted = [state_of(rank, before, STEPS * (rank < before)) for rank in range(after)]
+    assert repr(found) == repr(wanted)
 
 
 def test_a_log_that_only_rank_0_keeps_survives_a_lost_node(world, folder):
@@ -134,7 +126,7 @@ def test_a_log_that_only_rank_0_keeps_survives_a_lost_node(world, folder):
         return {"log": [0.5] * steps * (rank == 0), "position": [steps, rank]}
 
     save(world, world.size, folder, state_of)
-    found = restore(world, world.size - 1, folder, state_of)
+    found = restore(world, world.size - 1, folder, state_of, {"state": "own"})
     assert found[0]["log"] == [0.5] * STEPS
     assert [one["position"] for one in found] == [[STEPS, rank] for rank in range(len(found))]
 

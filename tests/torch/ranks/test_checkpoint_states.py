@@ -10,15 +10,15 @@ import checkpoint_states as table
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
-from checkpoint_states import STEPS, TABLE, first_ranks, sizes
+from checkpoint_states import RULES, STEPS, TABLE, expected, first_ranks, sizes
 from fake_clock import FakeClock
 from mpi4py import MPI
 
 import paropt_hpc
 from paropt_hpc import Averager
 from paropt_hpc.checkpointing import triggers
-from paropt_hpc.errors import DataError, DivergenceError
-from paropt_hpc.runs import checksums
+from paropt_hpc.errors import ConfigError, DataError, DivergenceError
+from paropt_hpc.runs import checksums, fixed_nodes
 from paropt_hpc.torch import Checkpointer, PeriodicSync
 from paropt_hpc.torch.connection import Connection
 
@@ -58,43 +58,30 @@ def on_ranks(folder, monkeypatch):
     return make
 
 
-def expected(name, rank, before, after, has_averager):
-    value, rule = TABLE[name]
-    is_merged = has_averager and before != after
-    if is_merged and rule == "mean":
-        return table.mean_of(name, before)
-    is_new = rank >= before and (rule == "generator" or (is_merged and rule == "own"))
-    if is_new or (is_merged and rule == "shard"):
-        return value(rank, after, 0)
-    return value(rank % before, before, STEPS)
-
-
 @any_ranks
 @pytest.mark.parametrize("options", [None, {}, {"method": "gossip"}], ids=str)
 @pytest.mark.ranks(2, 3)
 def test_the_table(on_ranks, change, options, caplog, rank):
     def objects(comm, steps):
         sampler = torch.Generator().manual_seed(10 * steps + rank)
-        rows = table.state_of(rank, comm.size, steps)
-        shards = {name: rows.pop(name) for name, row in TABLE.items() if row.rule == "shard"}
-        states = {"table": rows, "shards": shards, "sampler": sampler.get_state()}
+        states = {"table": table.state_of(rank, comm.size, steps), "sampler": sampler.get_state()}
         averagers = {} if options is None else {"average": Averager(comm, **options)}
         return {name: Holder(state) for name, state in states.items()} | averagers
 
+    rules = {f"state['table'][{name!r}]": rule for name, rule in RULES.items()}
     before, after = sizes(change, WORLD.size)
     with first_ranks(WORLD, before) as comm:
         if comm:
             on_ranks(comm, **objects(comm, STEPS)).save()
     with first_ranks(WORLD, after) as comm:
         if comm:
-            on_ranks(comm, **(found := objects(comm, 0))).load()
+            on_ranks(comm, **(found := objects(comm, 0))).load(rules)
     if comm:
-        wanted = {name: expected(name, rank, before, after, "average" in found) for name in TABLE}
-        rows = found["table"].state | found["shards"].state
-        assert table.differences({name: rows[name] for name in TABLE}, wanted) == []
+        wanted = {name: expected(name, rank, before, after) for name in TABLE}
+        assert table.differences(found["table"].state, wanted) == []
         seed = torch.Generator().set_state(found["sampler"].state).initial_seed()
         assert seed == rank + 10 * STEPS * (rank < before)
-    assert ("['walkers']" in caplog.text) == (rank == 0 and before != after)
+    assert not caplog.messages
 
 
 @any_ranks
@@ -109,7 +96,7 @@ def test_a_subclass_of_averager_resumes(on_ranks, kind, change):
     )
 
 
-def resumed(on_ranks, change, objects):
+def resumed(on_ranks, change, objects, rules=None):
     """Save `objects(comm, STEPS)`, and return `objects(comm, 0)` after a load and a save."""
     before, after = sizes(change, WORLD.size)
     found = None
@@ -118,7 +105,7 @@ def resumed(on_ranks, change, objects):
             found = comm and objects(comm, steps)
             if comm:
                 checkpointer = on_ranks(comm, **found)
-                checkpointer.load()
+                checkpointer.load(rules)
                 assert checkpointer.saved_ranks == (None if steps else before)
                 checkpointer.save()
     return found, before
@@ -126,7 +113,7 @@ def resumed(on_ranks, change, objects):
 
 @pytest.mark.parametrize("change", ["fewer", "more"])
 @pytest.mark.ranks(2, gate=(3,))
-def test_neither_a_reader_nor_a_queue_is_taken_apart(on_ranks, folder, change, rank, caplog):
+def test_a_rule_takes_a_whole_object(on_ranks, folder, change, rank):
     def states(rank, size, steps):
         files = [f"part-{number}" for number in range(rank, 7, size)]
         queue = [torch.full((2,), 1.0 * rank)] * steps
@@ -140,15 +127,9 @@ def test_neither_a_reader_nor_a_queue_is_taken_apart(on_ranks, folder, change, r
         holders = {name: Holder(one) for name, one in states(rank, comm.size, steps).items()}
         return holders | {"average": Averager(comm)}
 
-    found, before = resumed(on_ranks, change, objects)
-    for name, state in states(rank % before, before, STEPS).items():
+    found, before = resumed(on_ranks, change, objects, dict.fromkeys(states(0, 1, 0), "first"))
+    for name, state in states(0, before, STEPS).items():
         assert not found or repr(found[name].state) == repr(state)
-    if rank == 0:
-        (text,) = caplog.messages
-        names = ["reader", "queue", "seen"] if before > 1 else ["reader"]
-        assert all(f"state[{name!r}]" in text for name in names)
-        assert "kept-step-00000000" in text
-        assert "redistribute" not in text
     with first_ranks(WORLD, before) as comm:
         if comm:
             kept = on_ranks(comm, reader=(reader := Holder(None)))
@@ -215,14 +196,69 @@ def test_a_nan_in_any_model_of_any_rank_is_not_saved(folder, rank):
     assert [one.weight.mean().item() for one in models.values()] == [1, 2, 3]
 
 
-def test_a_job_that_may_shrink_warns_at_its_first_save(folder, monkeypatch, caplog, rank):
+def own_model(rank, *, differs):
+    """Return a model with its optimizer, in which only the weights `differ` on request."""
+    model = torch.nn.Sequential(linear(1 + rank * differs), torch.nn.BatchNorm1d(40))
+    model[1].running_mean.fill_(rank)
+    optimizer = torch.optim.SGD(model.parameters(), momentum=0.9)
+    optimizer.state[model[0].weight]["momentum_buffer"] = torch.full((40, 40), 1.0 * rank)
+    return {"model": model, "optimizer": optimizer}
+
+
+@pytest.mark.parametrize("has_averager", [False, True])
+@pytest.mark.parametrize("differs", [False, True])
+def test_only_weights_that_nothing_averages_need_a_rule(on_ranks, rank, differs, has_averager):
+    def checkpointer(comm, objects):
+        return on_ranks(comm, **objects, **{"average": Averager(comm)} if has_averager else {})
+
+    with first_ranks(WORLD, WORLD.size) as comm:
+        checkpointer(comm, own_model(rank, differs=differs)).save()
+    mean, found = (WORLD.size - 1) / 2, own_model(7, differs=True)
+    with first_ranks(WORLD, 1) as comm:
+        if comm and differs and not has_averager:
+            with pytest.raises(ConfigError, match=r"own state\['model'\]\['0.weight'\], which"):
+                checkpointer(comm, found).load()
+        elif comm:
+            checkpointer(comm, found).load()
+            linear, norm = found["model"]
+            assert linear.weight.eq(1 + mean * differs).all()
+            for one in (
+                norm.running_mean,
+                found["optimizer"].state[linear.weight]["momentum_buffer"],
+            ):
+                assert one.eq(mean * has_averager).all()
+
+
+def test_the_class_for_mpi4py_knows_the_module_of_its_averager(folder, rank):
+    for size in WORLD.size, 1:
+        objects = own_model(rank + 7 * (size == 1), differs=False)
+        state = {name: one.state_dict() for name, one in objects.items()} | {"hits": torch.ones(40)}
+        with first_ranks(WORLD, size) as comm:
+            if comm:
+                with closing(paropt_hpc.Checkpointer(folder, average := Averager(comm))) as own:
+                    found = own.restore(state, {"hits": "sum"})
+                    objects["model"](torch.ones(2, 40)).sum().backward()
+                    average.gradients(objects["model"])
+                    objects["model"][1].running_mean.fill_(rank)
+                    own.step(state)
+                    own.save()
+    if rank == 0:
+        assert found["model"]["1.running_mean"].eq((WORLD.size - 1) / 2).all()
+        assert found["optimizer"]["state"][0]["momentum_buffer"].eq((WORLD.size - 1) / 2).all()
+        assert found["hits"].eq(WORLD.size).all()
+
+
+@pytest.mark.parametrize("way", ["objects", "sync"])
+@pytest.mark.parametrize("rules", [None, {"own": "sum"}], ids=str)
+def test_a_job_keeps_its_nodes_unless_all_has_a_rule(folder, monkeypatch, rank, way, rules):
     monkeypatch.setenv("SLURM_JOB_NUM_NODES", "3")
-    monkeypatch.setenv("PAROPT_MIN_NODES", "2")
-    own = {"field": torch.full((2,), rank), "rng": torch.manual_seed(rank).get_state()}
-    with closing(Checkpointer(folder, minutes=0, model=linear(1), own=Holder(own))) as checkpointer:
-        checkpointer.step()
-        checkpointer.step()
-    assert caplog.text.count("from one rank: state['own']['field']\n") == (rank == 0)
+    monkeypatch.setenv(fixed_nodes.VARIABLE, str(path := Path(folder, "nodes")))
+    objects = own_model(rank, differs=False)
+    objects = {"sync": PeriodicSync(**objects)} if way == "sync" else objects
+    with closing(Checkpointer(folder, own=Holder(torch.full((2,), rank)), **objects)) as own:
+        own.load(rules)
+        own.save()
+    assert fixed_nodes.read(path) == (None if rules else 3)
 
 
 @pytest.mark.parametrize("order", [1, -1])

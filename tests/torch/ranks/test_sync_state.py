@@ -131,6 +131,27 @@ def test_a_frozen_base_that_is_left_out_takes_no_space_and_must_be_the_same(fold
     assert torch.equal(resumed.result(), vector(network(1, width=1000)))
 
 
+@pytest.mark.parametrize("way", ["state_dict", "distributed checkpoint", "without the base"])
+def test_a_state_has_a_large_frozen_base_unless_that_is_declined(folder, way):
+    def tuned(seed, **options):
+        model = network(seed, width=100)
+        model[2].requires_grad_(False)
+        return Run(model, **options)
+
+    is_left_out = way == "without the base"
+    run = tuned(0, **{"save_frozen": False} if is_left_out else {}).train(2)
+    resumed = tuned(0 if is_left_out else 1)
+    if way == "state_dict":
+        resumed.sync.load_state_dict(run.sync.state_dict())
+    else:  # without the base, it has the keys of earlier releases
+        dcp.save({"sync": run.sync}, checkpoint_id=folder)
+        dcp.load({"sync": resumed.sync}, checkpoint_id=folder)
+    assert torch.equal(vector(resumed.model), vector(run.model))
+    if is_left_out:
+        with pytest.raises(DataError, match="load the same base model"):
+            tuned(1).sync.load_state_dict(run.sync.state_dict())
+
+
 def test_schedule_and_dropout_resume_without_a_shared_folder(tmp_path, rank):
     def build():
         run = Run(network().append(torch.nn.Dropout()))

@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from checkpoint_states import first_ranks
-from faulty_calls import PASSING, contents, fault_at, write_users_files
+from faulty_calls import LINKS, PASSING, contents, fault_at, files_below, write_users_files
 from mpi4py import MPI
 from regression import Run, error, network, vector
 from torch import nn
@@ -132,7 +132,7 @@ def test_a_field_is_refused_on_other_ranks(folder, rank, size, monkeypatch, has_
     with first_ranks(WORLD, size - 1) as comm:
         if comm:
             with pytest.raises(
-                ConfigError, match=r"its own state\['own'\]\['u'\], which.*resume on"
+                ConfigError, match=r"its own state\['own'\].* pass load this.*concatenate.}$"
             ):
                 loaded(folder, **objects(comm, 0))
 
@@ -174,6 +174,55 @@ def test_frozen_weights_are_written_early_and_again_only_if_they_change(folder, 
         checkpointer.save()
     assert torch.equal(vector(again.model), vector(run.model))
     assert frozen() == before
+
+
+@pytest.mark.filterwarnings("ignore:checkpoint .* is damaged")
+def test_the_older_checkpoint_keeps_frozen_weights_that_have_changed_since(folder, rank):
+    run, context = tuning("objects", folder, 0)
+    with context as checkpointer:
+        for _ in range(3):
+            before = vector(run.model).clone()
+            run.model[2].bias.add_(1)
+            checkpointer.step()
+            checkpointer.save()
+    if rank == 0:
+        Path(folder, "torch-step-00000003/manifest.json").unlink()
+    WORLD.Barrier()
+    again, context = tuning("objects", folder, 1)
+    with context as checkpointer:
+        assert checkpointer.load() == 2
+    assert torch.equal(vector(again.model), before)
+
+
+@pytest.mark.parametrize("way", ["sync", "objects"])
+@pytest.mark.parametrize("kind", LINKS)
+def test_saves_spare_another_run_and_the_users_files_of_our_names(folder, rank, way, kind):
+    def train(place, steps):
+        run, context = tuning(way, place, 0)
+        with context as checkpointer:
+            for step in range(first := checkpointer.load(), steps):
+                run.train(step, step + 1)
+                checkpointer.step()
+                checkpointer.save()
+        WORLD.Barrier()
+        return first
+
+    first, second = Path(folder, "first"), Path(folder, "second")
+    users = ["torch-step-00000000/rank-00000.pt", ".torch-step-00000002.tmp/rank-00000.pt"]
+    users += [f"frozen-{32 * 'a'}-00000.pt", f"periodic-sync-{32 * 'a'}/rank0.pt"]
+    train(first, 1)
+    if rank == 0:
+        before, own = files_below(first), write_users_files(second, users)
+        for one in first.glob("[ft]*"):
+            LINKS[kind](one, second / one.name)
+        Path(folder, "link").symlink_to(first)
+    WORLD.Barrier()
+    assert train(second, 3) == 1
+    if rank == 0:
+        assert not (second / "torch-step-00000001").exists()
+        for place in second, Path(folder, "link"):
+            discard(place)
+        assert (files_below(first), contents(second, users)) == (before, own)
 
 
 def test_a_kept_checkpoint_has_its_frozen_weights(folder, monkeypatch):
@@ -226,6 +275,8 @@ def test_a_result_of_other_arguments_is_loaded_but_not_saved_as_new(folder, monk
     assert (start("1", 2), start("1", 2)) == (0, 2)
     with pytest.raises(ConfigError, match="with other arguments, and this run has taken no step"):
         start("9", 2)
+    assert start("--eval-only", 2) == 2
+    assert not Path(folder, "other-run").exists()
     assert start("9", 3) == 2
 
 

@@ -4,13 +4,17 @@ import errno
 import os
 import shutil
 import sys
+import tempfile
 from contextlib import closing
 from itertools import count
+from pathlib import Path
 
 import numpy as np
 import pytest
 from failing_files import FailingFiles
-from faulty_calls import FAULTS, PASSING, contents, fault_at, write_users_files
+from faulty_calls import FAULTS, LINKS, PASSING, contents, fault_at, files_below, write_users_files
+from hypothesis import given, settings
+from hypothesis import strategies as st
 from lone_checkpoints import alone
 
 from paropt_hpc import Checkpointer
@@ -20,6 +24,7 @@ from paropt_hpc.runs import checkpoint_entries
 
 # In a checkpoint that is removed, and under the names of later ones.
 USERS = "notes.txt", "step-00000001/notes.txt", "step-00000003/model.pt", "step-00000009/rank.npz"
+USERS += "step-00000004/rank-00000.npz", "step-00000001/rank-00001.npz"
 
 
 def job(folder, steps, value):
@@ -70,6 +75,48 @@ def test_a_fault_at_any_call_of_a_restore_or_a_save(
         if seen.calls < number:
             break
     assert number > 50
+
+
+OUR_FOLDERS = [*(f"step-0000000{step}" for step in (0, 2, 3, 9)), "step-00000003.old", "other-run"]
+OUR_FOLDERS += [".step-00000002.tmp", f".step-00000002-{32 * 'a'}.tmp", "other-run/step-00000001"]
+OUR_FILES = ["rank-00000.npz", "island-00000.npz", "manifest.json", "periodic-sync.json"]
+
+
+@settings(max_examples=25, deadline=None)
+@given(
+    st.sampled_from(list(LINKS)),
+    st.sets(st.tuples(st.sampled_from(OUR_FOLDERS), st.sampled_from(OUR_FILES)), max_size=6),
+    st.sets(st.sampled_from(OUR_FOLDERS[:-1]), max_size=2),
+    st.lists(st.integers(-1, 2), min_size=1, max_size=3),
+)
+def test_saves_delete_neither_what_links_lead_to_nor_files_of_our_names(kind, names, links, steps):
+    with tempfile.TemporaryDirectory() as name, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "fsync", lambda _: None)
+        first, second, data = (Path(name, one) for one in ("first", "second", "data"))
+        job(first, 1, 1)
+        users = [second.joinpath(*one) for one in names] + [data / "rank-00000.npz"]
+        for path in users:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            np.savez(path, index=np.ones(2)) if path.suffix == ".npz" else path.write_text("{}")
+        second.mkdir(exist_ok=True)
+        for link in (second / one for one in links if not (second / one).exists()):
+            link.symlink_to(data)
+        LINKS[kind](first / "step-00000001", second / "step-00000001")
+        before = files_below(first), [path.read_bytes() for path in users]
+        for number, more in enumerate([3, *steps, 1, 1], 1):
+            patch.setattr(sys, "argv", [f"run{number}.py"])
+            assert job(second, more or 1, number + 1) == number
+        assert (files_below(first), [path.read_bytes() for path in users]) == before
+
+
+def test_an_empty_folder_of_the_user_stays_and_displaces_no_checkpoint(tmp_path):
+    job(tmp_path, 1, 1)
+    with alone(tmp_path) as own:
+        own.restore(None)
+        (tmp_path / "step-00000002").mkdir()
+        own.steps = 3
+        own.save()
+    assert len(list(tmp_path.glob("step-*"))) == 3
 
 
 def test_a_folder_of_the_user_is_no_damaged_checkpoint_and_an_empty_one_is(tmp_path):

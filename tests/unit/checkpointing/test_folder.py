@@ -7,13 +7,14 @@ import signal
 import subprocess
 import sys
 from collections import Counter, namedtuple
-from contextlib import closing
+from contextlib import ExitStack, closing, nullcontext
 from pathlib import Path
 
 import ml_dtypes
 import numpy as np
 import pytest
 from fake_clock import FakeClock
+from lone_checkpoints import alone
 
 from paropt_hpc import Averager, Checkpointer
 from paropt_hpc.checkpointing import checkpointer as module
@@ -198,7 +199,77 @@ def test_a_result_of_other_arguments_is_restored_but_not_saved_as_new(tmp_path, 
         start("fit.py 9", steps, change=bool(steps))
     assert not (tmp_path / "other-run").exists()
     start("fit.py 9", 2 * steps, change=5)
-    assert start("export.py", 0) == 2 * steps + 5
+    with pytest.raises(ConfigError, match=r"result of `fit\.py`.*restore\(None\), without save"):
+        start("copy.py 9", 0)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_refused"),
+    [
+        ("--lr 1", "--lr 1 --eval-only", False),
+        ("--lr 1", "--eval-only", False),
+        ("--lr 1", "--lr 2 --eval-only", True),
+        ("--lr 1", "--lr 1 --nesterov", True),
+        ("--lr 1 --log a.txt", "--lr 1 --log b.txt", False),
+        ("--lr 1", "--log=b.txt --lr 1", False),
+        ("--lr 1 --log a.txt", "--lr 2 --log b.txt", True),
+        ("--log 0.5", "--log true", True),
+        ("--log-dir a", "--log-dir b", False),
+        ("1 open-a", "1 open-b", False),
+        ("--to written-a", "--to b", False),
+        ("1", "1 --to open-b", False),
+        ("1 open-a", "2 open-b", True),
+        ("--data old-a", "--data old-b", True),
+        ("--log-file old-a", "--log-file old-b", True),
+        ("--config old-edited", "--config old-b", True),
+        ("--optimizer adam", "--optimizer sgd", True),
+    ],
+)
+def test_a_run_without_a_step_saves_nothing_if_it_only_evaluates_or_logs_elsewhere(
+    tmp_path, monkeypatch, caplog, first, second, is_refused
+):
+    def start(command):
+        monkeypatch.setattr(sys, "argv", ["fit.py", *(words := command.split())])
+        with ExitStack() as stack:
+            for word in words:
+                if word.startswith(("open", "old")):
+                    stack.enter_context(Path(word).open("w" if "open" in word else "r"))
+            own = stack.enter_context(alone(tmp_path / "saved"))
+            own.restore(0)
+            for _ in range(own.steps, 2):
+                own.step(own.steps)
+                for word in (one for one in words if one.startswith("written") or "edited" in one):
+                    Path(word).write_text("a line")
+            own.save()
+
+    monkeypatch.chdir(tmp_path)
+    for name in "old-a", "old-b", "old-edited":
+        Path(name).write_text("data")
+    start(first)
+    saved = (manifest := tmp_path / "saved/step-00000002/manifest.json").read_bytes()
+    with pytest.raises(ConfigError, match="taken no step") if is_refused else nullcontext():
+        start(second)
+    said = "result of `fit.py` with other arguments, and this run has taken no step since, so"
+    assert (said in caplog.text) != is_refused
+    assert manifest.read_bytes() == saved
+    assert not (tmp_path / "saved/other-run").exists()
+
+
+@pytest.mark.parametrize("flags", [[], ["--eval-only"]])
+def test_an_element_of_an_array_does_not_save_the_result_of_another(
+    checkpointer, tmp_path, monkeypatch, flags
+):
+    monkeypatch.setattr(sys, "argv", ["fit.py"])
+    monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "0")
+    checkpointer.step(1)
+    monkeypatch.setattr(sys, "argv", ["fit.py", *flags])
+    monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "1")
+    with alone(tmp_path) as second:
+        second.restore(0)
+        with pytest.raises(
+            ConfigError, match="element 0 of a job array, and this run has taken no"
+        ):
+            second.save()
 
 
 def test_damage_never_costs_a_whole_checkpoint(checkpointer, tmp_path):

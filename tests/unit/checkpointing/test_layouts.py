@@ -9,8 +9,6 @@ from lone_checkpoints import alone, restored, save_as_ranks
 
 from paropt_hpc import Checkpointer
 from paropt_hpc.checkpointing import serialize
-from paropt_hpc.checkpointing.merge_states import Merger
-from paropt_hpc.checkpointing.reshard_losses import ReshardLosses
 from paropt_hpc.checkpointing.serialize import described
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.runs import Checkpoints
@@ -61,14 +59,6 @@ def test_the_hash_notices_any_entry_and_the_length(size):
     assert len({described(one, "").value for one in versions}) == len(versions)
 
 
-@pytest.mark.parametrize("has_changed", [False, True])
-def test_the_hash_of_an_earlier_release_is_no_change(has_changed):
-    saved = {"state": described(np.full(600, 1.0 + has_changed), "")._replace(value="another hash")}
-    comm, new = SerialCommunicator(), {"state": described(np.ones(600), "")}
-    losses = ReshardLosses(comm, Merger(comm, 2, lambda _: saved, new), lambda _: saved, new)
-    assert losses.has_common_model() == has_changed
-
-
 @pytest.mark.parametrize("dtype", ["<f2", ">f2", "bfloat16", "f4", "c16"])
 def test_only_nans_are_counted(dtype):
     array = np.array([np.nan, -np.nan, np.inf, -np.inf, -6e4, 0]).astype(dtype)
@@ -95,8 +85,8 @@ def test_the_orders_of_views(dtype):
     views = [array, array.T, array[:, :1], array[:1], array[..., ::2], array[0, :2, :2].T]
     views += [array[0, :, None], array[0, 0, ::2], array[0, :1].T]
     assert [*map(serialize.is_c_contiguous, views)] == [one.flags.c_contiguous for one in views]
-    assert serialize.order_of(array[0].T) == serialize.fortran_order(2) == (1, 0)
-    assert serialize.order_of(array.T[:0]) == serialize.fortran_order(1) == ()
+    assert serialize.order_of(array[0].T) == (1, 0)
+    assert serialize.order_of(array.T[:0]) == ()
     assert serialize.order_of(np.broadcast_to(array[0, 0], (2, 4))) == ()
 
 

@@ -42,7 +42,7 @@ def divide_of_the_guide(rank, size):
 def test_the_opens_do_not_grow_with_the_arrays(tmp_path, ranks, arrays):
     states = [[np.full(3, 1.0 + rank * k) for k in range(arrays)] for rank in range(ranks)]
     save_as_ranks(tmp_path, states)
-    state, counts = opens(tmp_path, [np.zeros(3)] * arrays)
+    state, counts = opens(tmp_path, [np.zeros(3)] * arrays, {"state": "mean"})
     np.testing.assert_allclose(state, np.mean(states, axis=0))
     assert [*counts.values()] == [1] * ranks
     assert not open_files(tmp_path)

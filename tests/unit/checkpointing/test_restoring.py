@@ -12,15 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paropt_hpc import Averager, Checkpointer
+from paropt_hpc._stored.checkpointers import implied_containers
 from paropt_hpc.averaging.arrays.pytree import structure_of
-from paropt_hpc.checkpointing.pytree import (
-    all_listed,
-    implied_containers,
-    key_of,
-    listed,
-    parent_of,
-    tree_of,
-)
+from paropt_hpc.checkpointing.deserialize import InPlace
+from paropt_hpc.checkpointing.pytree import key_of, listed, parent_of, tree_of
 from paropt_hpc.checkpointing.rank_files import FORMAT
 from paropt_hpc.checkpointing.restoring import Builder, Plan
 from paropt_hpc.checkpointing.serialize import Leaf
@@ -116,7 +111,7 @@ def test_version_1_has_neither_its_start_nor_its_empty_containers(start, end):
     index = {one.name: [None, *one.as_leaf()[:6]] for one in tree_of(end).leaves()}
     saved = {name: Leaf(*row[1:]) for name, row in FORMAT.read(index, "").items()}
     tree = tree_of(start)
-    assert Plan(Builder(saved, tree), tree, tree.described(), knows_start=False).make() == end
+    assert Plan(Builder(saved, tree), tree, tree.described(), False, InPlace()).make() == end
 
 
 @pytest.mark.parametrize("other", [{"a": 0}, {"a": 0, "b": 0, "c": 0}, np.ones(2), 0])
@@ -134,13 +129,6 @@ def test_a_generator_in_two_places_stays_in_the_one_that_still_had_it(place):
     assert found[place] is again
     assert [one.random() for one in found] == [one.random() for one in end]
     assert resumed([first, first], [first, first], [again, again]) == [again, again]
-
-
-def test_a_warning_of_very_many_values_covers_them_all():
-    names = [f"state[1][{layer}]['{key}']" for layer in range(60) for key in ("m1", "m2")]
-    assert all_listed(names[:100]).split(", ") == sorted(names[:100])
-    assert all_listed(names[:101]) == "state[1][*]['m1'], state[1][*]['m2']"
-    assert all_listed([*names, "state[2]"]) == "state[1][*]['m1'], state[1][*]['m2'], state[2]"
 
 
 def test_a_message_lists_only_some_names():

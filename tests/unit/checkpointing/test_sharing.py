@@ -11,10 +11,10 @@ import numpy as np
 import pytest
 
 from paropt_hpc import Averager, Checkpointer
-from paropt_hpc.checkpointing import checkpointer, rank_files, run_identity
+from paropt_hpc.checkpointing import checkpointer, rank_files
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, DataError
-from paropt_hpc.runs import checksums
+from paropt_hpc.runs import checksums, run_identity
 
 
 @pytest.fixture(autouse=True)
@@ -87,7 +87,8 @@ def test_a_reader_is_warned_of_another_run_only_if_it_goes_on(
         assert own.restore(state) == 3
         assert ("another run" in caplog.text) == (state is not None and averagers == 1)
         for _ in range(2):
-            getattr(own, write)(4)
+            own.steps += write == "save"  # without a step, it would be refused
+        getattr(own, write)(4)
     assert caplog.text.count("another run") == 1
 
 

@@ -280,10 +280,10 @@ def test_a_choice_about_hyperthreads_is_not_overridden():
     assert "--cpu-bind=cores" not in job_steps.commands(plan(options="--threads-per-core=1"), {})[0]
 
 
-def test_the_program_learns_whether_its_ranks_may_become_fewer():
-    assert plan(RANGE, "--ntasks-per-node=3").variables["PAROPT_MIN_NODES"] == "2"
-    assert "PAROPT_MIN_NODES" not in plan(RANGE, "--ntasks=3").variables
-    assert "PAROPT_MIN_NODES" not in plan().variables
+def test_the_plan_knows_whether_the_ranks_follow_the_nodes():
+    assert plan(RANGE, "--ntasks-per-node=3").node_range == (2, 4)
+    assert plan(RANGE, "--ntasks=3").node_range is None
+    assert plan().node_range is None
 
 
 def test_the_variables_follow_the_remaining_nodes():

@@ -234,9 +234,9 @@ def test_a_later_format_version_is_refused(checkpoints):
 
 def test_an_incomplete_checkpoint_is_ignored(checkpoints):
     checkpoints.save(1, {}, {"rank-00000": state_of(1)})
-    half = checkpoints.folder / ".step-00000002.tmp"
+    half = checkpoints.folder / f".step-00000002-{32 * 'a'}.tmp"
     half.mkdir()
-    (half / "rank-00000.npz").write_bytes(b"half")
+    (half / "rank-00000.npz").write_bytes(b"PK")
     assert checkpoints.load().step == 1
     checkpoints.save(2, {}, {"rank-00000": state_of(2)})
     assert checkpoints.load().step == 2

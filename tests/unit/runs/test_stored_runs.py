@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from failing_files import FailingFiles
+from faulty_calls import LINKS, files_below
 
 from paropt_hpc import minimize
 from paropt_hpc.comm import SerialCommunicator
@@ -150,6 +151,20 @@ def test_last_results_are_not_dropped_after_an_error(monkeypatch):
     last.write(1, 7, [0.5], {"values": [1.0], "seconds": 9})
     FailingFiles(monkeypatch, RUN).fail(name="json", times=4)
     assert [number for number, *_ in last.read()] == [7]
+
+
+@pytest.mark.parametrize("kind", LINKS)
+@pytest.mark.parametrize("start", [training, search])
+def test_overwriting_spares_linked_checkpoints_and_files_of_our_names(kind, start):
+    start()
+    other = (RUN / "checkpoints").rename("other")
+    mine = put("checkpoints/step-00000000/rank-00007.npz", "checkpoints/.step-00000001.tmp/a.npz")
+    for one in other.glob("step-*"):
+        LINKS[kind](one.absolute(), RUN / "checkpoints" / one.name)
+    before = files_below(other)
+    training(overwrite=True)
+    assert files_below(other) == before != {}
+    assert contents().items() >= mine.items()
 
 
 @pytest.mark.parametrize("run", [{}, {"resume": True}, {"overwrite": True}], ids=str)

@@ -25,7 +25,8 @@ def stall(_):
 average = Averager(comm)
 checkpointer = Checkpointer(sys.argv[1], average)
 # The arrays differ between ranks, so that each rank writes its own.
-count, own = checkpointer.restore((np.zeros(10_000), np.full(10_000, float(comm.rank))))
+start = np.zeros(10_000), np.full(10_000, float(comm.rank))
+count, own = checkpointer.restore(start, redistribute={1: "reset"})
 first = checkpointer.steps
 while not first or checkpointer.steps < first + 10:
     count += average(np.ones(count.size))

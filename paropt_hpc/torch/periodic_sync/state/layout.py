@@ -3,7 +3,8 @@
 ``torch.distributed.checkpoint.load`` reads exactly the keys that a fresh object's ``state_dict``
 has, and fails if one is missing. So the keys must not depend on the step, and must all exist in
 version 1. The large tensors stand under those keys. The rest of the record is one tuple, which
-PyTorch stores whole, under a key that every rank had: ``optimizer.param_groups.0.params``.
+PyTorch stores whole, under a key that every rank had: ``optimizer.param_groups.0.params``. That
+includes a large frozen base, for which stored checkpoints have no keys.
 """
 
 from typing import Any

@@ -49,7 +49,7 @@ class ModelState:
         named = named_parameters(replica.model)
         self._frozen = {name: param for name, param in named.items() if param in frozen}
         base = {} if save_frozen else self._frozen | self._companions()
-        self.base = _checksums(base)  # these are saved only if they have changed since
+        self.base = _checksums(base)  # the integrations save these only if they have changed since
 
     def frozen(self) -> dict[str, Tensor]:
         """Return this rank's frozen tensors, unless the user wants them left out; no copies."""

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 from torch.distributed.checkpoint.stateful import Stateful
 
-from paropt_hpc.checkpointing.reshard_report import ReshardReport, warn_of_copies
+from paropt_hpc.checkpointing.reshard_rules import Rules
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.torch import rng_state
@@ -18,6 +18,7 @@ from paropt_hpc.torch.periodic_sync.state.deduplication import Tensors, is_plain
 from paropt_hpc.torch.periodic_sync.state.folder import RecordFolder
 from paropt_hpc.torch.periodic_sync.state.record import Record, Records, Saved
 from paropt_hpc.torch.reshard import Resharder, of_averagers
+from paropt_hpc.torch.reshard_report import ReshardReport
 
 
 @dataclass
@@ -36,12 +37,14 @@ def save(
     others: Mapping[str, Stateful],
 ) -> None:
     """Write a checkpoint; collective."""
-    folder.refuse_stale_result(steps)
+    if folder.is_stale(steps, "sync.load(folder)"):
+        return
     with comm.raise_on_all_ranks():
         check_stateful(others)
         record = records.collect(steps, lasting=False, with_frozen=True)
         record |= extras(others, records.device)
         frozen = frozen_in(records) | frozen_among(others)
+    resharder(comm, records, others, folder.rules).fix_nodes()
     folder.write_record(record, frozen)
 
 
@@ -52,11 +55,12 @@ def load(
     others: Mapping[str, Stateful],
     saved: Saved,
     loaded: LoadReport | None = None,
+    rules: Rules | None = None,
 ) -> int:
     """Restore a checkpoint and return its steps; collective.
 
-    Nothing changes until every rank has read and checked its records. `loaded` is filled in, in
-    place of a warning.
+    Nothing changes until every rank has read and checked its records. `loaded` is filled in.
+    Without `rules`, the `others` are our own objects, which any saved rank can stand for.
     """
     same = saved.roles == records.roles
     with comm.raise_on_all_ranks():
@@ -72,17 +76,13 @@ def load(
         if not same:
             join_shares(saved, states, others)
     report = loaded.report if loaded else ReshardReport()
-    objects = Resharder(comm, len(saved.roles), saved.read, others, report)
-    states |= objects.with_new_generators(states)
-    if not same:
-        objects.name_differing_values()
+    objects = resharder(comm, records, others, rules)
+    states |= objects.merged(len(saved.roles), saved.read, states, report, may_blend=False)
     if loaded:
         loaded.saved = saved
         if not same and total > 1:
             report.averaged.add("the model of PeriodicSync")
             report.taken.add("the optimizers of PeriodicSync")
-    elif comm.rank == 0:
-        warn_of_copies(report.repeated)
     states |= of_averagers(comm, len(saved.roles), saved.read, others)
     if same:
         records.restore(own)
@@ -93,7 +93,20 @@ def load(
             comm, len(saved.roles), saved.read, records.device, report
         )
     restore_extras(own, others, records.device)
+    if rules is not None and len(saved.roles) == comm.size:
+        objects.fix_nodes()
     return int(own["steps"])
+
+
+def resharder(
+    comm: Communicator, records: Records, others: Mapping[str, Stateful], rules: Rules | None
+) -> Resharder:
+    """Return the table for the `others`. A sharded module comes from a rank with the same shard."""
+    is_sharded = max(records.roles) > 0
+    known = [
+        k for k, x in others.items() if rules is None or (is_sharded and isinstance(x, nn.Module))
+    ]
+    return Resharder(comm, others, rules or {}, known)
 
 
 def frozen_in(records: Records) -> Tensors:
