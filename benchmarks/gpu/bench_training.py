@@ -1,9 +1,10 @@
 """Count the extra steps of each method of Averager on a GPT of 23 million parameters.
 
-mpiexec -n 4 python benchmarks/gpu/bench_training.py --json FILE
+mpiexec -n 12 python benchmarks/gpu/bench_training.py --json FILE
 
-Four nodes share a GPU. Two dense trainings of different lengths convert the held-out loss of a
-method into the steps that dense training needs for it. All have the same batches and peak rate.
+Each four ranks are the nodes of one seed, and all share a GPU. Two dense trainings of different
+lengths convert the held-out loss of a method into the steps that dense training needs for it. All
+trainings of a seed have the same batches and peak rate.
 """
 
 import math
@@ -18,11 +19,13 @@ from gpu import gpt
 from gpu.shared_gpu import as_nodes
 from gpu.timing import options_of
 from harness.results import Result, options_parser, write
+from mpi4py import MPI
 
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator
 
 METHODS = ("quantized", "topk", "gossip")
+NODES = 4
 BATCH, RATE, WARM_UP, DECAY = 64, 1e-3, 100, 0.3  # the last is a share of the steps
 SHORTER = 0.9  # the second dense training, over the first
 HELD_OUT = 512  # rows
@@ -75,25 +78,28 @@ def extra_steps(loss: float, whole: float, shorter: float) -> float:
 
 
 def main() -> None:
-    """Train, and let rank 0 print and write after each run."""
+    """Train, and let rank 0 print and write after each method."""
     parser = options_parser(__doc__)
     parser.add_argument("--methods", nargs="+", default=METHODS, choices=METHODS)
-    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
+    parser.add_argument("--first-seed", type=int, default=1)
     parser.add_argument("--steps", type=int, default=600)
-    options, comm, began = options_of(__doc__, parser), as_nodes(), time.perf_counter()
-    steps, runs = options.steps, []
+    options, world, began = options_of(__doc__, parser), MPI.COMM_WORLD, time.perf_counter()
+    if world.size % NODES:
+        parser.error(f"each seed needs {NODES} ranks, but there are {world.size}")
+    seed, steps, runs = options.first_seed + world.rank // NODES, options.steps, []
+    comm = as_nodes(world.Split(world.rank // NODES))
     tokens = (steps * BATCH + HELD_OUT) * (gpt.GPT_23M.context + 1)
     rows = gpt.text_rows(gpt.GPT_23M, tokens).cuda()
     if rows.numel() < tokens:
         sys.exit(f"the text has {rows.numel()} tokens, but {tokens} are needed; lower --steps")
-    for seed in options.seeds:
-        dense = dense_losses(comm, rows, seed, steps)
-        for method in options.methods:
-            runs.append(run := run_of(comm, rows, seed, steps, method) | {"dense_losses": dense})
-            run["extra_steps"] = extra_steps(run["loss"], *dense)
-            if comm.rank == 0:
-                print(f"{time.perf_counter() - began:4.0f} s: {run}", flush=True)
-                write(options.json, {"steps": steps, "rows": runs})
+    dense = dense_losses(comm, rows, seed, steps)
+    for method in options.methods:
+        run = run_of(comm, rows, seed, steps, method) | {"dense_losses": dense}
+        run["extra_steps"] = extra_steps(run["loss"], *dense)
+        runs += (new := world.allgather(run)[::NODES])
+        if world.rank == 0:
+            print(f"after {time.perf_counter() - began:.0f} s:", *new, sep="\n", flush=True)
+            write(options.json, {"steps": steps, "rows": runs})
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A GPT in the shape of GPT-2, and the source of PyTorch as its text."""
+"""A GPT in the shape of GPT-2, and the source of PyTorch and NumPy as its text."""
 
 import re
 from collections import Counter
@@ -66,7 +66,7 @@ class Gpt(nn.Module):
 
 def text_rows(shape: Shape, tokens: int) -> Tensor:
     """Return about so many tokens in rows of a context and one more; rare words share a token."""
-    files = sorted(Path(torch.__file__).parent.rglob("*.py"))
+    files = [f for one in (torch, np) for f in sorted(Path(one.__file__).parent.rglob("*.py"))]
     words: list[str] = []
     for number in np.random.default_rng(0).permutation(len(files)):
         if len(words) >= tokens:

@@ -11,9 +11,9 @@ from mpi4py import MPI
 from paropt_hpc.comm import Communicator
 
 
-def as_nodes() -> Communicator:
-    """Return a communicator of all ranks; call it before anything uses NCCL."""
-    rank = MPI.COMM_WORLD.rank
+def as_nodes(ranks: MPI.Intracomm = MPI.COMM_WORLD) -> Communicator:
+    """Return a communicator with a node for each rank; call it before anything uses NCCL."""
+    rank = ranks.rank
     os.environ |= {"NCCL_HOSTID": f"node{rank}", "NCCL_SOCKET_IFNAME": "lo", "NCCL_IB_DISABLE": "1"}
     os.environ["GROUP_RANK"] = str(rank)  # by which torchrun tells the nodes apart
-    return Communicator(MPI.COMM_WORLD, node_size=1)
+    return Communicator(ranks, node_size=1)
