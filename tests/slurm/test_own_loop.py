@@ -123,8 +123,14 @@ def test_a_field_keeps_its_number_of_nodes_after_one_is_lost(slurm, folder, requ
     job = Job(slurm, folder, ROOT / "slurm/mpi4py.sbatch", "field.py")
     slurm.kill_node("n2", when=lambda: any(folder.glob("saved/step-*")))
     _until(lambda: "requeueing the job" in job.log(), "the requeue", 400, job.log)
-    slurm.wait(job.number, "PENDING")
-    show = "scontrol", "show", "job", job.number
-    _until(lambda: "NumNodes=3-3 " in slurm.run(*show).stdout, "three nodes", 60, job.log)
+
+    def lacks_nodes():
+        shown = slurm.run("squeue", "--noheader", f"--jobs={job.number}", "--format=%T %r").stdout
+        return re.match("PENDING (Resources|ReqNodeNotAvail|Nodes required)", shown)
+
+    _until(lacks_nodes, "a wait for the third node", 200, job.log)
     assert "the checkpoint fits only 3 node(s), and the job has 2" in job.log()
-    assert "resuming on" not in job.log()
+    assert not re.search("resuming on|resumed from", job.log())
+    slurm.start_node("n2")
+    _until(lambda: "resumed from saved" in job.log(), "the resume", 200, job.log)
+    assert re.findall(r"runs on (n\S+);", job.log())[-1] == "n[1-3]"

@@ -123,7 +123,8 @@ class Supervisor:
         # Only a pending job takes this; Slurm would shrink a running one.
         nodes = self._requeued and self._fixed_nodes()
         if nodes and (why := self._controller.set_nodes(nodes)):
-            _log.warning("cannot ask for %d node(s): %s; submit it with --nodes", nodes, why)
+            # Slurm 22.05 without a database refuses this after a loss of nodes, until a restart.
+            _log.warning("cannot ask for %d node(s): %s; if this repeats, use --nodes", nodes, why)
         return refusal
 
     def _fixed_nodes(self) -> int | None:
