@@ -7,7 +7,8 @@ results each. The calibration runs each model as an awk program that prints a gi
 digits, with its default settings. `scipy.optimize.least_squares` gets the same start, bounds and
 printed digits, with its default settings too; its evaluations include those of its Jacobians. NIST
 gives no bounds, so they are ten times the largest of starts and result, and 0 on the other side if
-these have one sign. No times are measured, so the machine may be busy.
+these have one sign. `minimize` fits the same residuals as a Python function, with all digits. No
+times are measured, so the machine may be busy.
 """
 
 import itertools
@@ -25,6 +26,7 @@ import scipy
 from harness.results import options_parser, write
 from scipy.optimize import least_squares
 
+from paropt_hpc import minimize
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.metaheuristics.minimise import minimise
 from paropt_hpc.metaheuristics.settings.config import SearchConfig
@@ -128,6 +130,16 @@ def calibrate(problem: Problem, start: Rows, digits: int) -> dict[str, Any]:
     )
 
 
+def fit_function(problem: Problem, start: Rows) -> dict[str, Any]:
+    """Fit a problem by `minimize`."""
+    found = minimize(
+        lambda values: problem.model(values, 17) - problem.y, [*map(tuple, problem.bounds.T)],
+        start, method="least-squares", comm=SerialCommunicator(),
+    )  # fmt: skip
+    facts = {"evaluations": found.nfev, "success": found.success}
+    return score(problem, found.x, found.standard_errors, **facts)
+
+
 def baseline(problem: Problem, start: Rows, digits: int) -> dict[str, Any]:
     """Fit a problem by SciPy, with the standard errors of `curve_fit`."""
     calls = 0
@@ -154,6 +166,8 @@ def compare(name: str, digits: int) -> list[dict[str, Any]]:
             "problem": name, "start": number, "printed": digits,
             "paropt": calibrate(problem, start, digits), "scipy": baseline(problem, start, digits),
         })  # fmt: skip
+        if digits >= 17:
+            rows[-1]["minimize"] = fit_function(problem, start)
         print(rows[-1], flush=True)
     return rows
 

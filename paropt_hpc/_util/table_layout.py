@@ -22,7 +22,7 @@ Known = Callable[[list[str]], int]
 _SEPARATORS = (",", ";", "\t", "|", SPACES)
 _FEW = 8  # rows that tell what a table looks like below a line
 _LONG = 1 << 13  # characters; no title has many such lines
-_NUMBER = re.compile(r"\s*[-+]?(\d+(\.\d*|,\d+)?|\.\d+)([eEdD][-+]?\d+)?\s*")
+_NUMBER = re.compile(r"\s*[-+\u2212\u2013]?(\d+(\.\d*|,\d+)?|[.,]\d+)([eEdD][-+]?\d+)?\s*")
 _AMOUNT = re.compile(r"\W*+\d[\d\W]*+([eEdD][-+]?\d+)?")  # also <6, $5, 50 % and dates
 _WITH_UNIT = re.compile(r"[-+]?\d[\d.,]*+\s*([^\W\d]|°)")
 _NOTHING = re.compile(r"(?i)\W?n\W?[ad]\W?|[-+]?(nan|inf)|null|none|missing|[-?.\u2013\u2014]*")
@@ -254,7 +254,8 @@ def _layout(
     alike = widths.count(len(header))
     regular = 2 * alike >= len(widths)
     numbers = bool(data) and all(map(_is_number, data[-1].cells[:_FEW]))
-    score = hits, len(header) > 1, regular, named, separator != SPACES, numbers, alike, len(header)
+    worded = named and not all(map(_is_amount, header))  # a comma splits 1;2,5 into no names
+    score = hits, len(header) > 1, regular, worded, separator != SPACES, numbers, alike, len(header)
     return score, Layout(separator, header, units, top.first, body, hits, row_names)
 
 

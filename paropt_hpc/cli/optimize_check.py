@@ -92,6 +92,7 @@ def _run(program: Program, row: Rows) -> None:
         _show("value", f"{reading.values[0]!r}, the sum of (difference / uncertainty)^2")
     else:
         _show("value", str(reading))
+    _show("extras", *(f"{name} = {one!r}" for name, one in (reading.extras or {}).items()))
 
 
 def _show_pairs(measurements: Measurements, comparison: Comparison) -> None:
@@ -108,6 +109,8 @@ def _show_pairs(measurements: Measurements, comparison: Comparison) -> None:
         places = measured.labels or [
             f"{at:.7g}" for at in (range(1, count + 1) if measured.x is None else measured.x)
         ]
+        if measured.calendar is not None and measured.x is not None:
+            places = [*map(measured.calendar.text, measured.x.tolist())]
         numbers = measured.y, own.values, own.values - measured.y, measurements.uncertainties[part]
         rows = [
             [at, *(f"{one:.7g}" for one in row)] for at, *row in zip(places, *numbers, strict=True)

@@ -32,6 +32,7 @@ from paropt_hpc.metaheuristics.objectives.failure_log import (
     BriefFailureLog,
     FailureLog,
 )
+from paropt_hpc.metaheuristics.objectives.residuals import SumOfSquares
 from paropt_hpc.metaheuristics.problem import MIN_KNOWN, Problem, broadcast_records
 from paropt_hpc.metaheuristics.progress import Moment, Monitor, Outcome, summary_of
 from paropt_hpc.metaheuristics.run import Ended, Observer, Run
@@ -121,6 +122,8 @@ def search(
     with waiting_for_files(comm, resumed), comm.raise_on_all_ranks():
         config = config.resolved()
         objective, space, guess = given[:3] if given else (*config.objective_and_space(), None)
+        if config.fits_residuals and objective is not None:
+            objective = SumOfSquares(objective)
         guess = config.guess(space) if guess is None else guess
         traits = config.traits(space, tolerance=getattr(monitor, "has_tolerance", False))
     with waiting_for_files(comm, resumed), comm.raise_on_all_ranks():
@@ -292,8 +295,8 @@ def _schedule(
             _warn_of_cut_schedule(run, ended)
         if run.config.objective.noisy:
             ended = run.repeat_best(trial, ended, threads)
-        if run.config.measured and run.config.run.parts == 1:  # no part knows that it ends last
-            assert isinstance(objective, Scalar)
+        if run.config.fits and run.config.run.parts == 1:  # no part knows that it ends last
+            assert objective is not None
             ended = run.calibrate(objective, ended)
         return ended
     except KeyboardInterrupt:

@@ -84,7 +84,9 @@ def _reader(file: Path, columns: Columns, run: SearchRunConfig) -> Reader:
                 named = GUESSED
             text = decode(content, file, encoding_of(content, named), setting="run.encoding")
             content = text.encode()
-        return Reader.of(columns, content, file)
+        reader = Reader.of(columns, content, file)
+    reader.use_decimal(run.decimal, "run.decimal")
+    return reader
 
 
 def _vectors(reader: Reader, rows: list[Row]) -> Rows:

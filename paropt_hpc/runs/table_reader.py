@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from paropt_hpc._util import nfs, table_layout
+from paropt_hpc._util.dates import looks_like_date
 from paropt_hpc._util.decimal_numbers import decimal_marks
 from paropt_hpc._util.table_layout import MAX_TITLE, SPACES, Layout, name_keys
 from paropt_hpc._util.text_decoding import decode, encoding_of
@@ -41,7 +42,7 @@ class TextTable(NamedTuple):
     units: list[str]
     #: all that follows the header, but for empty rows and comments; also the rest of a log
     rows: list[TextRow]
-    #: the decimal mark, for `parse_number`; both if the cells use both
+    #: the decimal mark, for `parse_number`; both if the cells use both, none if in doubt
     decimal: str
 
     def find(self, name: str) -> int | None:
@@ -100,7 +101,8 @@ def parse_table(text: str, wanted: Collection[str] = (), source: str = "the text
     if not any(map(str.strip, lines)):
         raise DataError(f"{source} is empty")
     start, layout = _find_table(lines, wanted, source)
-    named = layout.hits or not table_layout.lacks_names(layout.header)
+    beside_dates = [cell for cell in layout.header if not looks_like_date(cell)]
+    named = layout.hits or not table_layout.lacks_names(beside_dates)
     header = layout.header if named else [""] * len(layout.header)
     rows = [*_rows(lines, start + (layout.body if named else layout.first), layout, source)]
     whole = (row.cells for row in rows if len(row.cells) == len(header))
@@ -108,7 +110,7 @@ def parse_table(text: str, wanted: Collection[str] = (), source: str = "the text
         [name.strip() or f"column {number}" for number, name in enumerate(header, 1)],
         layout.units or [""] * len(header),
         rows,
-        decimal_marks(cell for cells in whole for cell in cells) or ".",
+        decimal_marks(whole, layout.separator),
     )
 
 

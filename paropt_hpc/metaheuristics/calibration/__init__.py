@@ -1,4 +1,4 @@
-"""Least squares for a program whose output is compared with measurements.
+"""Least squares for a program whose output is compared with measurements, or for residuals.
 
 The interpolation error is estimated from the curvature of the output. If it reaches half of the
 scatter, or moves a parameter by half of its standard error, the errors are widened by that shift.

@@ -156,7 +156,7 @@ class Differences:
         if (long := ((self._shares > _LONG) | self._is_careful) & matrix.any(axis=0)).any():
             with suppress(BudgetSpent):  # on one side alone, the curvature would mislead
                 matrix[:, long], _ = self._both_sides(row, r, self.steps(row), long)
-        return self._jacobian(matrix, np.full(len(steps), _ONE_SIDED))
+        return self._jacobian(row, matrix, np.full(len(steps), _ONE_SIDED))
 
     def central(self, row: Rows, r: Rows) -> tuple[Jacobian, bool]:
         """Return a Jacobian of second order, and whether it has needed other steps."""
@@ -178,7 +178,7 @@ class Differences:
         self._learn(row, steps, changed)
         smaller = (steps < first) & ~changed & ~self._log & (size < self._floor)
         self._floor = np.where(smaller, np.maximum(size, _STEP * self._floor), self._floor)
-        jacobian = self._jacobian(matrix, np.where(error < np.inf, error, 0))
+        jacobian = self._jacobian(row, matrix, np.where(error < np.inf, error, 0))
         return jacobian, bool((changed | smaller).any())
 
     def checked(self, row: Rows, r: Rows, jacobian: Jacobian) -> Jacobian:
@@ -195,17 +195,20 @@ class Differences:
             relative_error=np.fmin(jacobian.relative_error, _ERROR_RATIO * error)
         )
 
-    def _jacobian(self, matrix: Rows, error: Rows) -> Jacobian:
-        noise = (self._excess or 1.0) * self._printed_noise(matrix)
+    def _jacobian(self, row: Rows, matrix: Rows, error: Rows) -> Jacobian:
+        noise = (self._excess or 1.0) * self._printed_noise(row, matrix)
         return Jacobian(matrix, error, noise, not self._is_answered.all())
 
-    def _printed_noise(self, matrix: Rows) -> float:
+    def _printed_noise(self, row: Rows, matrix: Rows) -> float:
         """Return the error by printed digits; a constant such as 100 only seems to have few."""
-        return float(np.linalg.norm(np.nan_to_num(self._rounding[matrix.any(axis=1)])))
+        printed = float(np.linalg.norm(np.nan_to_num(self._rounding[matrix.any(axis=1)])))
+        # Small residuals hide the size of the numbers whose difference they are.
+        effects = float(np.linalg.norm(matrix * self.sizes(row)))
+        return max(printed, self._residuals.precision * effects)
 
     def _follow_noise(self, row: Rows, r: Rows, matrix: Rows) -> None:
         """Choose the next steps, for variables whose slope changes over about their size."""
-        effects, printed = _lengths(matrix) * self.sizes(row), self._printed_noise(matrix)
+        effects, printed = _lengths(matrix) * self.sizes(row), self._printed_noise(row, matrix)
         if not printed:
             return
         with np.errstate(divide="ignore"):

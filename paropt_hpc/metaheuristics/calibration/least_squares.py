@@ -65,21 +65,24 @@ def refine_many(
     points: Iterator[Rows],
     *,
     needed: Callable[[Minimum, bool], int],
-    poor: float,
+    is_poor: Callable[[Minimum], bool],
+    patience: float = math.inf,
 ) -> tuple[Minimum | None, bool]:
     """Refine one point after another; return the lowest minimum, and whether it is confirmed.
 
     After `starts`, each further start is the best one so far of the endless `points`, which fill
     the space. `needed` returns how many must confirm a minimum, given whether it is below one of
-    `starts`. Above the misfit `poor` they must end at the same point, not only at the same misfit.
+    `starts`. If it `is_poor`, they must end at the same point, not only at the same misfit.
+    A sharp minimum below one of `starts` also stands if `patience` others find no lower one.
     """
     differences = Differences(residuals)
     best: Minimum | None = None
     confirmations = least = 0
-    points = _also_small(points, residuals.space, lambda: best is not None and best.misfit > poor)
+    last = math.inf  # the number of the start after which the best minimum stands
+    points = _also_small(points, residuals.space, lambda: best is not None and is_poor(best))
     for number, start in enumerate(itertools.chain(starts, _best_unused(residuals, points))):
         rival = math.inf if best is None else best.misfit
-        is_known = partial(_is_same, residuals.space, poor, best)
+        is_known = partial(_is_same, residuals.space, is_poor, best)
         if (found := refine(residuals, start, differences, rival=rival, is_known=is_known)) is None:
             continue
         if is_known(found):
@@ -88,13 +91,19 @@ def refine_many(
             confirmations = 0
         if found.misfit < (1 - _SAME) * rival:
             best, least = found, max(needed(found, number < len(starts)), not found.converged)
+            is_trusted = number < len(starts) and found.converged and found.is_sharp
+            last = number + patience if is_trusted else math.inf
         assert best is not None
         if residuals.has_reached_target or (best.has_ended and confirmations >= least):
+            return best, True
+        if number >= last:
             return best, True
     return best, confirmations >= _ENOUGH
 
 
-def _is_same(space: Space, poor: float, best: Minimum | None, found: Minimum) -> bool:
+def _is_same(
+    space: Space, is_poor: Callable[[Minimum], bool], best: Minimum | None, found: Minimum
+) -> bool:
     """Return whether a minimum confirms the best one."""
     if best is None:
         return False
@@ -104,7 +113,7 @@ def _is_same(space: Space, poor: float, best: Minimum | None, found: Minimum) ->
         return False
     # On a plateau, where the model has no effect, all starts end with the same poor misfit.
     is_near = np.abs(found.row - best.row) <= 1e-3 * (space.upper - space.lower)
-    return best.misfit <= poor or bool(is_near.all())
+    return not is_poor(best) or bool(is_near.all())
 
 
 def _also_small(

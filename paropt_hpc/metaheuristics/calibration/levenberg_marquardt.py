@@ -111,6 +111,11 @@ class Minimum:
         return float(self.residuals @ self.residuals)
 
     @property
+    def is_sharp(self) -> bool:
+        """Whether no variables offset each other, so that it lies in no endless valley."""
+        return self.jacobian is not None and not self.jacobian.is_singular
+
+    @property
     def noise(self) -> float:
         """By how much the noise of the program changes the misfit from point to point."""
         noise = 0.0 if self.jacobian is None else self.jacobian.noise

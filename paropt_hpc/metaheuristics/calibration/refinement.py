@@ -1,4 +1,4 @@
-"""The last stage of a search against measurements, or its only one."""
+"""The last stage of a search against measurements, or the only one of least squares."""
 
 import contextlib
 import itertools
@@ -15,28 +15,34 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.json_values import broadcast_json
 from paropt_hpc.errors import install_hint
 from paropt_hpc.metaheuristics.budget import Budget
+from paropt_hpc.metaheuristics.calibration.function_model import FunctionModel
 from paropt_hpc.metaheuristics.calibration.history import History
 from paropt_hpc.metaheuristics.calibration.jacobian import Differences, real_columns
 from paropt_hpc.metaheuristics.calibration.least_squares import refine, refine_many
 from paropt_hpc.metaheuristics.calibration.levenberg_marquardt import Minimum
-from paropt_hpc.metaheuristics.calibration.report import chance_limit, fit_report
+from paropt_hpc.metaheuristics.calibration.model import Model
+from paropt_hpc.metaheuristics.calibration.program_model import ProgramModel
 from paropt_hpc.metaheuristics.calibration.residuals import BudgetSpent
 from paropt_hpc.metaheuristics.calibration.simulations import Simulations
+from paropt_hpc.metaheuristics.history.latest_evaluations import note_records
 from paropt_hpc.metaheuristics.history.record import Record
 from paropt_hpc.metaheuristics.history.table import Table
-from paropt_hpc.metaheuristics.objectives.evaluation import Scalar, Tally
-from paropt_hpc.metaheuristics.objectives.programs.misfit import Measurements, Quantity
-from paropt_hpc.metaheuristics.objectives.programs.program import Program
-from paropt_hpc.metaheuristics.objectives.timeouts import allowed_seconds
+from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Scalar, Tally
+from paropt_hpc.metaheuristics.objectives.residuals import SumOfSquares
 from paropt_hpc.metaheuristics.problem import Problem, broadcast_records
-from paropt_hpc.metaheuristics.progress import Moment, Outcome, count_failures, is_constant, plain
+from paropt_hpc.metaheuristics.progress import (
+    Moment,
+    Monitor,
+    Outcome,
+    Snapshot,
+    count_failures,
+    is_constant,
+    plain,
+)
 from paropt_hpc.metaheuristics.samplers.sequences import Halton
 from paropt_hpc.metaheuristics.settings.config import SearchConfig
-from paropt_hpc.metaheuristics.space import Rows
+from paropt_hpc.metaheuristics.settings.sections import ABSOLUTE_SIGMA
 from paropt_hpc.runs import StopRequest, stopped
-
-_MANY = 8  # starts, for a minimum that explains little of the measurements
-_MIN_POINTS = 10  # of a curve, to tell scatter from a trend
 
 
 class Ending(NamedTuple):
@@ -69,62 +75,6 @@ def ending_of(minimum: Minimum | None, confirmed: bool, limit: str, remedy: str)
     return Ending(limit, f"least squares has not converged within the budget; {remedy}")
 
 
-class Confirmations:
-    """Judges a minimum by what it leaves unexplained; the misfit `poor` is 10 % of the variance."""
-
-    def __init__(self, measurements: Measurements) -> None:
-        self._quantities = measurements.quantities
-        self._good = self._allowance = self.poor = 0.0
-        for measured, _, _, part in self._quantities:
-            count, weights = len(measured.y), measurements.uncertainties[part] ** -2
-            # The assumed uncertainty of 1 % may be far too large.
-            self._good += 0.1 * count if measured.uncertainty is None else chance_limit(count)
-            is_curve = measured.x is not None and count > 1
-            if is_curve and measured.uncertainty is None:
-                self._allowance += 3**2 * count  # 3 % of its spread
-            level = np.average(measured.y, weights=weights) if is_curve else 0.0
-            self.poor += 0.1 * float(weights @ np.square(measured.y - level))
-
-    def needed(self, minimum: Minimum, is_guessed: bool) -> int:
-        """Return the number of starts for a minimum, to which a guess of the user may have led."""
-        if minimum.misfit <= self._good + is_guessed * self._allowance:
-            return 0
-        # Where variables offset each other, the descent may have run along an endless valley.
-        is_sharp = minimum.jacobian is not None and not minimum.jacobian.is_singular
-        scatters = all(_is_scatter(one, minimum.residuals[one.part]) for one in self._quantities)
-        if minimum.misfit <= self.poor:
-            return 0 if scatters and is_sharp else 1
-        return 2 if scatters and is_sharp else _MANY
-
-
-def _is_scatter(quantity: Quantity, residuals: Rows) -> bool:
-    """Return whether neighbours on a curve are independent, so that no model would fit better.
-
-    J. von Neumann, "Distribution of the ratio of the mean square successive difference to the
-    variance", Ann. Math. Statist. 12, 1941.
-    """
-    x, count = quantity.measured.x, len(residuals)
-    if x is None or count < _MIN_POINTS or quantity.measured.uncertainty is not None:
-        return False
-    steps = np.diff(residuals[np.argsort(x, kind="stable")])
-    return bool(steps @ steps >= 2 * (1 - 2 / math.sqrt(count)) * (residuals @ residuals))
-
-
-class _Simulator:
-    """A program as a function of a `Scalar`, which returns all simulated values in one row."""
-
-    def __init__(self, program: Program) -> None:
-        self._program, self.close = program, program.close
-
-    @property
-    def seconds_allowed(self) -> float:
-        """The time that an evaluation may take; 0 without a limit."""
-        return allowed_seconds(self._program)
-
-    def __call__(self, row: Rows) -> Rows:
-        return self._program.simulate_with_errors(row).ravel()
-
-
 @dataclass
 class Calibration:
     """Refines the outcome of a search by least squares, and describes the fit."""
@@ -132,31 +82,32 @@ class Calibration:
     config: SearchConfig
     comm: Communicator
     problem: Problem
-    #: of a `Program` with measurements
-    objective: Scalar
+    #: of a `Program` with measurements, or a `SumOfSquares`
+    objective: Objective
     #: on rank 0, if evaluations are saved
     table: Path | None
     observer: Callable[[Moment, float], object] | None
+    monitor: Monitor | None = None
 
     def __post_init__(self) -> None:
-        program = self.objective.function
-        assert isinstance(program, Program)
-        assert program.measurements is not None
-        self._measurements: Measurements = program.measurements
-        self._simulate = Scalar(
-            _Simulator(program),
-            outputs=3 * len(self._measurements.values),
-            retries=self.objective.retries,
-            threads=self.objective.threads,
-        )
+        self._model = self._model_of(self.objective)
         self._started = time.perf_counter()
+
+    def _model_of(self, objective: Objective) -> Model:
+        if isinstance(objective, SumOfSquares):
+            is_absolute = bool(self.config.algorithm.options().get(ABSOLUTE_SIGMA))
+            space = self.problem.columns.space
+            return FunctionModel(objective.with_residuals, space, absolute_sigma=is_absolute)
+        assert isinstance(objective, Scalar)
+        return ProgramModel(objective)
 
     def run(self, before: Outcome) -> tuple[Outcome, int]:
         """Return the new outcome, and how many of its evaluations a resumed run had; collective."""
         with StopRequest("the running evaluations") as request:
-            simulations = Simulations(self.comm, self._simulate, self._measurements, request)
+            simulations = Simulations(self.comm, self._model, request)
             records, news = simulations.led_by(lambda: self._lead(simulations, before)) or ([], {})
         records = broadcast_records(self.comm, records)
+        note_records(self.problem.columns.space, records)
         news = broadcast_json(self.comm, news)
         outcome = self._outcome(before, records, news)
         if simulations.signal:
@@ -180,7 +131,8 @@ class Calibration:
         best = self.problem.columns.best(records)
         # The value of a noisy objective stays its mean.
         if best is not None and not self.config.objective.noisy and best.values[0] < before.best_f:
-            outcome = replace(outcome, best_x=best.row, best_f=best.values[0])
+            extras = [best.extras] if best.extras else ()
+            outcome = replace(outcome, best_x=best.row, best_f=best.values[0], extras=extras)
         return count_failures(outcome, records)
 
     def _lead(
@@ -189,7 +141,7 @@ class Calibration:
         columns = self.problem.columns
         doubts_names = self.problem.doubts_names and before.best_x is None
         history = History(
-            columns.space, self._measurements, simulations, self._budget(before),
+            columns.space, self._model, simulations, self._budget(before),
             None if self.table is None else Table(columns, self.table),
             Tally(self.config.run.max_failures, doubts_names=doubts_names),
             number=before.evaluations + (before.generations > 0),  # islands count from 1
@@ -200,9 +152,11 @@ class Calibration:
         stage = self._alone if self.config.algorithm.is_least_squares else self._refined
         minimum, ending = stage(history, before)
         reason, fault = Ending("target") if history.has_reached_target else ending
+        if history.halt:
+            reason, fault = Ending(history.halt)
         fit = None
         if history.best is not None:
-            fit = fit_report(self._measurements, history.best, columns, minimum, fault)
+            fit = self._model.report(history.best, columns, minimum, fault)
             wanted = self.config.algorithm.refine and not self.config.objective.noisy
             if wanted and not self.config.refines:
                 fit["warnings"].append(f"least squares needs SciPy: {install_hint('scipy')}")
@@ -251,12 +205,22 @@ class Calibration:
         starts[:0] = [] if history.inherited is None else [history.inherited.row]
         sequence = map(Halton(space, seed=self.config.run.seed).suggest, itertools.count())
         points = itertools.chain([(space.lower + space.upper) / 2], sequence)
-        rule = Confirmations(self._measurements)
-        return refine_many(history, starts, points, needed=rule.needed, poor=rule.poor)
+        model = self._model
+        return refine_many(
+            history,
+            starts,
+            points,
+            needed=model.needed,
+            is_poor=model.is_poor,
+            patience=model.patience,
+        )
 
     def _tell(self, history: History, before: Outcome) -> None:
+        count, found = before.evaluations + len(history.records), history.best
+        if self.monitor is not None and self.monitor.is_active and found and not history.halt:
+            now = Snapshot(0, count, np.array(found.row), history.misfit, 0.0, None, None, False)
+            history.halt = self.monitor(now)
         if self.observer is not None:
-            count = before.evaluations + len(history.records)
             best = min(before.best_f, history.misfit)
             seconds = before.seconds + time.perf_counter() - self._started
             self.observer(Moment(0, count, best, math.nan, math.nan), seconds)

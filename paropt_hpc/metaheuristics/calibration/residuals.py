@@ -13,6 +13,8 @@ class Residuals(Protocol):
     """Evaluates points in parallel."""
 
     space: Space
+    #: the least relative error of what a variable contributes to the residuals
+    precision: float
 
     @property
     def left(self) -> float:

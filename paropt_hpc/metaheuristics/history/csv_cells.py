@@ -1,17 +1,25 @@
 """The values of variables and extras as cells of a table, and back."""
 
+import hashlib
+import json
 import re
+import sys
 import unicodedata
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
+from weakref import WeakValueDictionary
+
+import numpy as np
 
 from paropt_hpc._util.decimal_numbers import parse_number
 from paropt_hpc.metaheuristics.history.csv_dialect import FALSE, TRUE, as_text
+from paropt_hpc.metaheuristics.objectives.extra_outputs import Extra, array_text
 from paropt_hpc.metaheuristics.space import Binary, Categorical, Variable
 
 #: Takes a cell and the decimal marks of its file; raises ValueError.
 Parser = Callable[[str, str], float]
+_SHORT = 100  # characters
 
 
 class UnknownChoice(ValueError):
@@ -75,21 +83,47 @@ def parse_whole(cell: str, marks: str) -> int:
     return int(number)
 
 
-def extra_cell(extra: bool | int | float | str) -> bool | int | float | str:
+def extra_cell(extra: Extra) -> bool | int | float | str:
     """Return the cell of an extra; text that could pass for anything else gets an apostrophe."""
+    if isinstance(extra, list):
+        return array_text(extra)
     if not isinstance(extra, str):
         return extra
     return as_text(extra) if extra and parse_extra(extra, ".") == extra else "'" + extra
 
 
-def parse_extra(cell: str, marks: str) -> bool | int | float | str:
+def parse_extra(cell: str, marks: str) -> Extra:
     """Undo `extra_cell`, also after a spreadsheet has saved the cell."""
     if (word := cell.strip()).startswith("'"):
-        return cell.partition("'")[2]
+        return _shared(cell.partition("'")[2])
+    if word.startswith("[") and " " not in word and (array := _array(word)) is not None:
+        return array
     if word.casefold() in (*TRUE, *FALSE):
         return word.casefold() in TRUE
     if word in ("nan", "inf", "-inf"):
         return float(word)
     with suppress(ValueError):
         return int(word) if re.fullmatch(r"-?[0-9]+", word) else parse_number(word, marks)
-    return cell
+    return _shared(cell)
+
+
+class _Array(list[Any]):
+    """Unlike a list, it can have weak references."""
+
+
+_arrays: WeakValueDictionary[bytes, _Array] = WeakValueDictionary()  # by the digest of their cell
+
+
+def _array(text: str) -> list[Any] | None:
+    """Return the one copy of the array in a cell, as `_shared` does; None if it has none."""
+    key = hashlib.blake2b(text.encode(errors="replace"), digest_size=16).digest()
+    if (array := _arrays.get(key)) is None:
+        with suppress(ValueError, RecursionError):
+            if np.asarray(values := json.loads(text)).dtype.kind in "fiub":
+                array = _arrays[key] = _Array(values)
+    return array
+
+
+def _shared(text: str) -> str:
+    """Return the one copy of a long text, since a resumed search reads its table more than once."""
+    return sys.intern(text) if len(text) > _SHORT else text

@@ -11,9 +11,11 @@ corrected values take effect only through ``run.earlier``.
 import csv
 import io
 import re
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
+from itertools import chain, islice, takewhile, tee
 from typing import Any, NamedTuple
 
 from pydantic_core import to_json
@@ -22,6 +24,7 @@ from paropt_hpc._util.csv_lines import csv_lines, csv_text
 from paropt_hpc._util.table_layout import SPACES, find_layout, first_lines, split_lines
 from paropt_hpc._util.text_decoding import decode, encoding_of
 from paropt_hpc.errors import DataError
+from paropt_hpc.metaheuristics.history.large_files import Content, LargeFile, lines_of, start_of
 from paropt_hpc.runs.table_reader import refuse_workbook
 
 _MAX_TITLE = 50  # lines above the header
@@ -90,6 +93,16 @@ class Row(NamedTuple):
     text: str
 
 
+@dataclass(frozen=True)
+class LazyRows:
+    """Rows that are read or selected anew in each loop, so that only one is in memory."""
+
+    make: Callable[[], Iterator[Row]]
+
+    def __iter__(self) -> Iterator[Row]:
+        return self.make()
+
+
 class Sheet(NamedTuple):
     """The contents of a file: `head`, the texts of `rows` and `rest` make up all of it."""
 
@@ -97,45 +110,73 @@ class Sheet(NamedTuple):
     #: byte order mark, title, header and units
     head: str
     header: list[str]
-    rows: list[Row]
-    #: a last row whose quotation is not closed
-    rest: Row | None
+    rows: Iterable[Row]
+    #: has `rest`, once a loop over the rows has ended
+    unclosed: Sequence[Row]
     #: the part of `head` above the header
     title: str = ""
 
+    @property
+    def rest(self) -> Row | None:
+        """A last row whose quotation is not closed."""
+        return self.unclosed[0] if self.unclosed else None
+
 
 def parse_sheet(
-    content: bytes, source: str, known: Callable[[list[str]], int], words: Collection[str] = ()
+    content: Content, source: str, known: Callable[[list[str]], int], words: Collection[str] = ()
 ) -> Sheet:
     """Split a file, which messages call `source`, into header and rows; DataError if it is no CSV.
 
     `known` counts the expected names among cells, and the header is the line with the most.
     `words` are the names and choices that the search writes to this table.
     """
-    refuse_workbook(content, source)
-    encoding = encoding_of(content, _spelling_of(words, content))
-    # The notes of the user are not read, and only have to keep their bytes.
-    errors = "strict" if encoding.startswith(("utf-16", "utf-32")) else "surrogateescape"
-    text = decode(content, source, encoding, errors=errors)
-    lines = io.StringIO(text.removeprefix(_BOM), newline="").readlines()
-    layout = find_layout(first_lines(lines, _MAX_TITLE), known)
+    refuse_workbook(start := start_of(content), source)
+    encoding = encoding_of(start, _spelling_of(words, content))
+    lines = partial(_lines, content, encoding, source)
+    layout = find_layout(top := first_lines(lines(), _MAX_TITLE), known)
     first, separator = (layout.first, layout.separator) if layout.hits else (0, ",")
-    rows, rest = _rows(lines, first, separator, source)
-    header = rows.pop(0) if rows else Row(1, [], "")
+    unclosed: list[Row] = []
+    rows: Iterable[Row] = LazyRows(lambda: _rows(lines(), first, separator, source, unclosed))
+    if isinstance(content, bytes):
+        rows = [*rows]
+    header = next(iter(rows), Row(1, [], ""))
     newline = header.text[len(header.text.rstrip("\r\n")) :] or "\n"
-    title = _BOM * text.startswith(_BOM) + "".join(lines[:first])
-    head = title + header.text
-    while layout.hits and layout.units and rows and rows[0].line <= layout.body:
-        head += rows.pop(0).text
+    has_bom = start[:8].decode(encoding, "ignore").startswith(_BOM)
+    title = _BOM * has_bom + "".join(top[:first])
+    end = layout.body if layout.hits and layout.units else 0
+    units = [*takewhile(lambda row: row.line <= end, islice(rows, 1, None))]
+    head = "".join([title, header.text, *(row.text for row in units)])
+    body = LazyRows(lambda: islice(rows, 1 + len(units), None))
     names = layout.header[layout.row_names :] if separator == SPACES else header.cells
     # R quotes the names of rows. Otherwise the further cell is a note at the end of each.
-    if layout.hits and layout.row_names and rows and rows[0].text.startswith(('"', separator)):
+    is_named = any(row.text.startswith(('"', separator)) for row in islice(body, 1))
+    if layout.hits and layout.row_names and is_named:
         names = ["", *names]
-    return Sheet(Dialect(encoding, separator, newline), head, names, rows, rest, title)
+    return Sheet(Dialect(encoding, separator, newline), head, names, body, unclosed, title)
 
 
-def with_columns(sheet: Sheet, place: int, names: list[str]) -> str:
-    """Return the text of a sheet with further, empty columns before the one at `place`."""
+def _lines(content: Content, encoding: str, source: str) -> Iterator[str]:
+    """Return the lines with their ends, and without a byte order mark."""
+    # The notes of the user are not read, and only have to keep their bytes.
+    errors = "strict" if encoding.startswith(("utf-16", "utf-32")) else "surrogateescape"
+    lines: Iterator[str]
+    if isinstance(content, LargeFile):
+        lines = lines_of(content, encoding, errors)
+        lines = _decoded(lines, encoding, source) if errors == "strict" else lines
+    else:
+        lines = io.StringIO(decode(content, source, encoding, errors=errors), newline="")
+    return chain(filter(None, [next(lines, "").removeprefix(_BOM)]), lines)
+
+
+def _decoded(lines: Iterator[str], encoding: str, source: str) -> Iterator[str]:
+    try:
+        yield from lines
+    except UnicodeDecodeError:
+        raise DataError(f"{source} is not in {encoding.upper()}; save it as UTF-8") from None
+
+
+def with_columns(sheet: Sheet, place: int, names: list[str]) -> Iterator[str]:
+    """Yield the text of a sheet with further, empty columns before the one at `place`."""
     separator = sheet.dialect.separator
 
     def widened(row: Row, at: int, cells: list[str]) -> str:
@@ -145,15 +186,16 @@ def with_columns(sheet: Sheet, place: int, names: list[str]) -> str:
         return csv_text([[*row.cells[:at], *cells, *row.cells[at:]]], separator, end)
 
     lines = io.StringIO(sheet.head.removeprefix(sheet.title), newline="").readlines()
-    header, *units = _rows(lines, 0, separator, "the header")[0]
+    header, *units = _rows(lines, 0, separator, "the header", [])
     # The header may lack the column of row names, or begin with the sign of a comment.
-    parts = [sheet.title, widened(header, place + len(header.cells) - len(sheet.header), names)]
-    for row in (*units, *sheet.rows):
-        parts.append(widened(row, place, names if row.cells == sheet.header else [""] * len(names)))
-    return "".join(parts) + (sheet.rest.text if sheet.rest else "")
+    yield sheet.title + widened(header, place + len(header.cells) - len(sheet.header), names)
+    for row in chain(units, sheet.rows):
+        yield widened(row, place, names if row.cells == sheet.header else [""] * len(names))
+    if sheet.rest:
+        yield sheet.rest.text
 
 
-def _spelling_of(words: Collection[str], content: bytes) -> str:
+def _spelling_of(words: Collection[str], content: Content) -> str:
     """Return the encoding in which a file has our own words; a spreadsheet may have saved it.
 
     That can be checked, unlike a guess: a name or a choice that does not match is refused.
@@ -169,22 +211,21 @@ def _spelling_of(words: Collection[str], content: bytes) -> str:
 
 
 def _rows(
-    lines: list[str], first: int, separator: str, source: str
-) -> tuple[list[Row], Row | None]:
-    """Return the rows from the line `first` on, and a last one whose quotation is not closed."""
-    reader = split_lines(lines[first:], separator, exact=True)
-    rows, start = [], first
+    lines: Iterable[str], first: int, separator: str, source: str, unclosed: list[Row]
+) -> Iterator[Row]:
+    """Yield the rows from the line `first` on; a last one with an open quotation is `unclosed`."""
+    parsed, texts = tee(islice(lines, first, None))
+    reader, start = split_lines(parsed, separator, exact=True), first + 1
     try:
         for cells in reader:
-            end = first + reader.line_num
-            rows.append(Row(start + 1, cells, "".join(lines[start:end])))
+            end = first + 1 + reader.line_num
+            yield Row(start, cells, "".join(islice(texts, end - start)))
             start = end
     except csv.Error as error:
-        if "end of data" in str(error):
-            cells = next(csv.reader(lines[start:], delimiter=separator))
-            return rows, Row(start + 1, cells, "".join(lines[start:]))
-        raise DataError(f"{source}, line {start + 1}: {error}; check its quotation marks") from None
-    return rows, None
+        if "end of data" not in str(error):
+            raise DataError(f"{source}, line {start}: {error}; check its quotation marks") from None
+        own = [*texts]
+        unclosed[:] = [Row(start, next(csv.reader(own, delimiter=separator)), "".join(own))]
 
 
 def as_text(text: str) -> str:

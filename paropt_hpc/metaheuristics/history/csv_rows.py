@@ -11,7 +11,7 @@ import json
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -21,10 +21,16 @@ from typing import Any, TypeVar
 import numpy as np
 
 from paropt_hpc._util import nfs
-from paropt_hpc._util.decimal_numbers import decimal_marks, parse_number
+from paropt_hpc._util.decimal_numbers import (
+    AmbiguousNumber,
+    StatedMark,
+    decimal_marks,
+    parse_number,
+)
 from paropt_hpc.errors import DataError
 from paropt_hpc.metaheuristics.history import csv_cells
 from paropt_hpc.metaheuristics.history.csv_dialect import Dialect, Row, Sheet, as_text, parse_sheet
+from paropt_hpc.metaheuristics.history.large_files import BLOCK, Content, LargeFile
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.objectives.extra_outputs import Extras
 from paropt_hpc.metaheuristics.space import Rows, Space
@@ -166,6 +172,8 @@ class Layout:
 class Reader:
     """Interprets the rows of a file; all methods raise DataError with `source`, line and column."""
 
+    _decimal_setting = ""
+
     def __init__(self, columns: Header, sheet: Sheet, source: str) -> None:
         self.columns, self.sheet, self.source = columns, sheet, source
         try:
@@ -177,14 +185,20 @@ class Reader:
         point = zip(self.places[columns.point], columns.space.kinds, strict=True)
         numeric = [place for place, kind in point if kind == "real"]
         numeric += [*self.places[columns.values], self.places[-1]]
-        self._marks = decimal_marks([_at(row, place) for row in sheet.rows for place in numeric])
+        self.row_count = 0
+        self._marks = decimal_marks(self._counted_cells(numeric), sheet.dialect.separator)
+
+    def _counted_cells(self, places: list[int | None]) -> Iterator[list[str]]:
+        for row in self.sheet.rows:
+            self.row_count += 1
+            yield [_at(row, place) for place in places]
 
     @classmethod
-    def of(cls, columns: Header, content: bytes, source: Path) -> "Reader":
+    def of(cls, columns: Header, content: Content, source: Path) -> "Reader":
         """Return the reader of the content of a file."""
         sheet = parse_sheet(content, str(source), columns.count_known, columns.words)
         reader = cls(columns, sheet, str(source))
-        if len(reader._ours) == len(sheet.header) or not (names := _extra_names(source)):
+        if len(reader._ours) == len(sheet.header) or not (names := extra_names(source)):
             return reader
         if not all(map(str.isascii, names.values())):  # they may show the code page
             words = columns.words.union(names.values())
@@ -195,6 +209,10 @@ class Reader:
         found = ((key, places.get(_simple(name))) for key, name in names.items())
         reader.extras = {key: place for key, place in found if place is not None}
         return reader
+
+    def use_decimal(self, mark: str | None, setting: str) -> None:
+        """Take the decimal mark of a setting; if that is not set, messages offer it."""
+        self._marks, self._decimal_setting = StatedMark(mark) if mark else self._marks, setting
 
     @property
     def layout(self) -> Layout:
@@ -253,7 +271,11 @@ class Reader:
         try:
             return parser(_at(row, self.places[index]), self._marks)
         except ValueError as error:
-            raise self.fault(row, f"{self.columns.header[index]} {error}") from error
+            text = f"{self.columns.header[index]} {error}"
+            if isinstance(error, AmbiguousNumber) and self._decimal_setting:
+                text += f"; set {self._decimal_setting} to '.' or ','"
+                raise DataError(f"{self.source}, line {row.line}: {text}") from error
+            raise self.fault(row, text) from error
 
     def is_remark(self, row: Row) -> bool:
         """Return whether a row has only notes, words such as units, or the header once more."""
@@ -411,7 +433,8 @@ def extras_file(table: Path) -> Path:
     return table.with_name(f".{table.name}.json")
 
 
-def _extra_names(table: Path) -> dict[str, str]:
+def extra_names(table: Path) -> dict[str, str]:
+    """Return the name of the column for each key of the extras in a table."""
     nfs.refresh(path := extras_file(table))
     if (content := read_if_exists(path)) is None:
         return {}
@@ -423,6 +446,16 @@ def _extra_names(table: Path) -> dict[str, str]:
     if not (isinstance(names, dict) and all(isinstance(one, str) for one in names.values())):
         raise DataError(f"{path} is damaged; restore it, or remove it to keep its columns as notes")
     return names
+
+
+def content_of(path: Path) -> Content:
+    """Return the content of a table, without reading a large one yet; raises DataError."""
+    if len(start := read_bytes(path, 0, BLOCK)) < BLOCK:
+        return start
+    try:
+        return retrying(lambda: LargeFile(path), path, "read the evaluations in")
+    except OSError as error:
+        raise DataError(f"cannot read the evaluations in {path}: {error.strerror}") from None
 
 
 def read_bytes(path: Path, start: int = 0, count: int = -1) -> bytes:

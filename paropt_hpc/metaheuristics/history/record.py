@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import compress, repeat
+from itertools import compress, islice, repeat
 from operator import eq
 from pathlib import Path
 from typing import Any
@@ -13,14 +13,17 @@ import numpy as np
 from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.metaheuristics.history.csv_cells import Choices
 from paropt_hpc.metaheuristics.history.csv_dialect import Dialect, Row, Sheet, as_text
-from paropt_hpc.metaheuristics.history.csv_rows import Header, Reader, read_bytes
+from paropt_hpc.metaheuristics.history.csv_rows import Header, Reader, content_of
+from paropt_hpc.metaheuristics.history.large_files import Content, start_of
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.objectives.extra_outputs import Extras
 from paropt_hpc.metaheuristics.space import Categorical, Rows, Space
 from paropt_hpc.runs.file_errors import listing
+from paropt_hpc.runs.memory_check import holding
 
 Key = tuple[str, int, int]
 
+_BATCH = 64  # rows whose cells are in memory at a time
 _HEADLESS = re.compile(rb"\n?\d+,\d+,\d+,")
 _LABELS = [status.label for status in Status]
 _NAME = re.compile(r"evaluations(-\d+)?\.csv")
@@ -176,29 +179,33 @@ class Columns(Header):
         DataError
             If a column is missing or a cell is invalid; it names the line.
         """
-        return latest(self.parse(read_bytes(file), file)[1].values())
+        return latest(self.parse(content_of(file), file)[1].values())
 
-    def parse(self, content: bytes, file: Path) -> tuple[Reader, dict[int, Record]]:
+    def parse(self, content: Content, file: Path) -> tuple[Reader, dict[int, Record]]:
         """Return a reader of the content of a file, and its records by line; raises as `read`."""
-        if file.name != "evaluations.csv" and _HEADLESS.match(content):
+        if file.name != "evaluations.csv" and _HEADLESS.match(start_of(content)):
             # Earlier releases wrote no header into the files of further machines.
-            content = Dialect().line(self.header).encode() + content
+            whole = content if isinstance(content, bytes) else content.read(0, len(content))
+            content = Dialect().line(self.header).encode() + whole
         reader = Reader.of(self, content, file)
         if content:
             reader.require("number", "status", "stage", *["island"] * (not self._reports))
         reader.check_rest()
-        rows = [r for r in reader.sheet.rows if not (reader.is_remark(r) or reader.is_cut_off(r))]
-        fields = [reader.fields(row) for row in rows]
-        parts = zip(rows, reader.points(rows), fields, strict=True)
-        records = {row.line: Record(row=point, **rest) for row, point, rest in parts}
+        rows = (r for r in reader.sheet.rows if not (reader.is_remark(r) or reader.is_cut_off(r)))
+        records: dict[int, Record] = {}
+        with holding(file, "check that it is the table of this search"):
+            while batch := [*islice(rows, _BATCH)]:
+                fields = [reader.fields(row) for row in batch]
+                parts = zip(batch, reader.points(batch), fields, strict=True)
+                records |= {row.line: Record(row=point, **rest) for row, point, rest in parts}
         if self._reports:  # only populations repeat a success, if a resumed run takes another way
-            _check_unique(reader, rows, records)
+            _check_unique(reader, records)
         return reader, records
 
     def record(self, line: list[str]) -> Record:
         """Return the record in a line, whose cells are in the order of `header`."""
         row = Row(1, line, "")
-        reader = Reader(self, Sheet(Dialect(), "", self.header, [row], None), "the table")
+        reader = Reader(self, Sheet(Dialect(), "", self.header, [row], ()), "the table")
         return Record(row=reader.points([row])[0], **reader.fields(row))
 
 
@@ -209,15 +216,14 @@ class _Seconds(float):
         return f"{self:.6f}"
 
 
-def _check_unique(reader: Reader, rows: list[Row], records: dict[int, Record]) -> None:
+def _check_unique(reader: Reader, records: dict[int, Record]) -> None:
     """Raise if two different successes have the same number."""
     lines: dict[Key, int] = {}
-    for row in rows:
-        one = records[row.line]
-        if one.values and (line := lines.setdefault(one.key, row.line)) != row.line:
+    for own, one in records.items():
+        if one.values and (line := lines.setdefault(one.key, own)) != own:
             other = records[line]
             if one.values != other.values or not np.array_equal(one.row, other.row):
-                raise reader.fault(row, f"line {line} has the number {one.number} too")
+                raise reader.fault(Row(own, [], ""), f"line {line} has the number {one.number} too")
 
 
 def latest(records: Iterable[Record]) -> list[Record]:

@@ -16,13 +16,30 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import copy_context
+from dataclasses import replace
 from io import FileIO
+from itertools import islice
 from pathlib import Path
+from typing import BinaryIO
 
 from paropt_hpc._util import nfs
 from paropt_hpc.errors import DataError
-from paropt_hpc.metaheuristics.history.csv_dialect import Dialect, Sheet, parse_sheet, with_columns
-from paropt_hpc.metaheuristics.history.csv_rows import Layout, Reader, extras_file, read_bytes
+from paropt_hpc.metaheuristics.history.csv_dialect import (
+    Dialect,
+    LazyRows,
+    Row,
+    Sheet,
+    parse_sheet,
+    with_columns,
+)
+from paropt_hpc.metaheuristics.history.csv_rows import (
+    Layout,
+    Reader,
+    content_of,
+    extras_file,
+    read_bytes,
+)
+from paropt_hpc.metaheuristics.history.large_files import start_of
 from paropt_hpc.metaheuristics.history.last_results import LastResults
 from paropt_hpc.metaheuristics.history.record import Columns, Record, latest, table_files
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
@@ -35,6 +52,7 @@ _log = logging.getLogger(__name__)
 _RECENT = 4_000_000  # numbers that the newest records may take in memory
 _MAX_EXTRAS = 1000  # columns; each new one rewrites the file
 _LOCK_WAIT, _LOCK_POLL = 30.0, 0.002  # seconds
+_BATCH = 256  # rows whose text is in memory at a time
 _ENDS = ("\n", "\r")
 #: the file beside the table in which a calibration keeps the simulated values of its evaluations
 SIMULATED = "simulated.jsonl"
@@ -64,7 +82,7 @@ class Table:
         records: list[Record] = []
         torn = b""
         for file in table_files(self.path.parent):
-            reader, found = self.columns.parse(read_bytes(file), file)
+            reader, found = self.columns.parse(content_of(file), file)
             records += found.values()
             if file == self.path:
                 torn = _torn_end(reader, found)
@@ -133,9 +151,9 @@ class Table:
         before = self._before_next_row(file.fileno())
         pending = [*self._lost(file.fileno()), *records]
         if self._new_keys(self._layout, pending):
-            reader = Reader.of(self.columns, read_bytes(self.path) + before, self.path)
-            content = self._replace(reader, reader.sheet, pending)
-            size = len(content)
+            whole = read_bytes(self.path) + before if before else content_of(self.path)
+            reader = Reader.of(self.columns, whole, self.path)
+            size, content = self._replace(reader, reader.sheet, pending)
         else:
             layout, known, contents = self._prepared or (None, [], [])
             if layout is not self._layout or pending[: len(known)] != known:
@@ -171,18 +189,33 @@ class Table:
             )  # fmt: skip
         return new[:room]
 
-    def _replace(self, reader: Reader, sheet: Sheet, records: Sequence[Record]) -> bytes:
-        """Write the file anew, with a reader's sheet and further records; return its content."""
+    def _replace(
+        self, reader: Reader, sheet: Sheet, records: Sequence[Record]
+    ) -> tuple[int, bytes]:
+        """Write the file anew, with a reader's sheet and further records; return size and end."""
         keys, place = self._new_keys(reader.layout, records), reader.places[-3]
         assert place is not None  # of the status, which shows that a row is whole up to there
         check_held(self.path.parent)
-        text = with_columns(sheet, place, reader.name_extras(keys) if keys else [])
-        content = sheet.dialect.encode(text + sheet.dialect.newline * (not text.endswith(_ENDS)))
-        layout = (Reader.of(self.columns, content, self.path) if keys else reader).layout
-        content += self._encoded(layout, records)
-        replace_file(self.path, lambda file: file.write(content))
+        names, layout = reader.name_extras(keys) if keys else [], reader.layout
+        if keys:  # the first rows show the new places, but perhaps not the decimal mark
+            top = "".join(islice(with_columns(sheet, place, names), _BATCH))
+            widened = Reader.of(self.columns, sheet.dialect.encode(top), self.path).layout
+            layout = replace(widened, dialect=layout.dialect)
+        size, end = 0, b""
+
+        def write(file: BinaryIO) -> None:
+            nonlocal size, end
+            size, text = 0, ""
+            for text in with_columns(sheet, place, names):
+                size += file.write(end := sheet.dialect.encode(text))
+            if not text.endswith(_ENDS):
+                size += file.write(end := sheet.dialect.encode(sheet.dialect.newline))
+            for first in range(0, len(records), _BATCH):
+                size += file.write(end := self._encoded(layout, records[first : first + _BATCH]))
+
+        replace_file(self.path, write)
         self._layout = layout
-        return content
+        return size, end
 
     def _lost(self, file: int) -> list[Record]:
         """Return the recent records that the file lacks, if somebody else has rewritten it."""
@@ -201,7 +234,7 @@ class Table:
         size = os.lseek(file, 0, os.SEEK_END)
         head = self._layout.dialect.encode(self._layout.head)
         if size and os.pread(file, len(head), 0) != head:
-            reader = Reader.of(self.columns, read_bytes(self.path), self.path)
+            reader = Reader.of(self.columns, content_of(self.path), self.path)
             reader.require("number", "status")
             self._layout = reader.layout
         if not size:
@@ -233,7 +266,7 @@ class Table:
                 raise
             return self._appended(file)  # it was edited: read all of it
         sheet = reader.sheet
-        if sheet.rest is None and sheet.rows and sheet.rows[-1].text.endswith(_ENDS):
+        if sheet.rest is None and any(row.text.endswith(_ENDS) for row in deque(sheet.rows, 1)):
             head, start = sheet.dialect.encode(sheet.head), start + len(new)
         self._followed[file] = head, start
         return list(found.values())
@@ -243,21 +276,24 @@ class Table:
 
         Failures that have been repeated are removed. A row or a file with notes always stays.
         """
-        reader, own = self.columns.parse(read_bytes(self.path), self.path)
+        reader, own = self.columns.parse(content_of(self.path), self.path)
         moved: list[Record] = []
         emptied = []
         for file in table_files(self.path.parent):
             if file != self.path:
-                other, found = self.columns.parse(read_bytes(file), file)
+                other, found = self.columns.parse(content_of(file), file)
                 if not any(other.has_notes(row) for row in other.sheet.rows):
                     moved += found.values()
                     emptied.append(file)
         valid = set(latest([*own.values(), *moved]))
         obsolete = {line for line, one in own.items() if one not in valid and one.failed}
-        rows = reader.sheet.rows
-        kept = [row for row in rows if row.line not in obsolete or reader.has_notes(row)]
+
+        def is_kept(row: Row) -> bool:
+            return row.line not in obsolete or reader.has_notes(row)
+
+        kept = LazyRows(lambda: filter(is_kept, reader.sheet.rows))
         added = [one for one in moved if one in valid or not one.failed]
-        self._replace(reader, reader.sheet._replace(rows=kept, rest=None), added)
+        self._replace(reader, reader.sheet._replace(rows=kept, unclosed=()), added)
         self._last = 0, b""
         for file in emptied:
             remove(file)
@@ -301,7 +337,8 @@ def _size(path: Path) -> int:
 def _torn_end(reader: Reader, found: Collection[int]) -> bytes:
     """Warn of rows that were cut off; return the last row if a crash has left it without an end."""
     sheet = reader.sheet
-    cut = [row for row in sheet.rows if row.line not in found and not reader.is_remark(row)]
+    rows = sheet.rows if reader.row_count > len(found) else ()
+    cut = [row for row in rows if row.line not in found and not reader.is_remark(row)]
     cut += [sheet.rest] if sheet.rest else []
     for row in cut[:10]:
         _log.warning(
@@ -319,8 +356,8 @@ def has_values(folder: Path) -> bool:
     """Return whether a folder has a table with more than failures, or one that a user has made."""
     failures = {one.label for one in {*Status} - {Status.OK, Status.PRUNED, Status.INFEASIBLE}}
     for path in table_files(folder):
-        content = read_bytes(path)
-        head = content.partition(b"\n")[0]
+        content = content_of(path)
+        head = start_of(content).partition(b"\n")[0]
         if content and not (head.startswith(b"number,") and head.endswith(b",cause,seconds")):
             return True
         has_ok = b",ok," in content and not extras_file(path).exists()  # an extra may say so too

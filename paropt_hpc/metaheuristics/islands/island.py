@@ -16,6 +16,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import on_every_rank
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows, median, own_state
 from paropt_hpc.metaheuristics.budget import Budget
+from paropt_hpc.metaheuristics.history.latest_evaluations import note_generation
 from paropt_hpc.metaheuristics.infeasible_points import infeasible_rows
 from paropt_hpc.metaheuristics.islands.cache import Cache
 from paropt_hpc.metaheuristics.islands.constant_objective import ConstantObjectiveCheck
@@ -306,6 +307,8 @@ class Island:
             x, others = agreement.rows(comm, x, self._keys(x))
             if self.cache is not None and others:
                 self.cache.rename(keys, others)
+        if self._problem is not None:
+            note_generation(self._problem.columns.space, x, places, fresh)
         if fresh.extras:
             self.__keep_extras(x[places], fresh)
         rejected = int(is_rejected[places].sum()) if np.count_nonzero(is_rejected) else 0

@@ -17,6 +17,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeGuard
 
@@ -87,7 +88,7 @@ class EvaluationTable:
         self._timer: threading.Timer | None = None  # set since the last `flush`
         self._writing = threading.Lock()
         self.stops: Callable[[], bool] = lambda: False
-        records = self._open(leads=comm.rank == first)
+        records = self._open(done or {}, leads=comm.rank == first)
         self._kept = len(records) if comm.rank == 0 else 0  # the sum counts the rows
         self.keeps, self._cost = True, Cost()
         if len(records) < sum((done or {}).values()):  # saving may have stopped
@@ -99,7 +100,7 @@ class EvaluationTable:
         self.past = [one for one in records if one.key not in self._ahead]
         self._stale = False  # whether the file has obsolete lines
 
-    def _open(self, leads: bool) -> list[Record]:
+    def _open(self, done: Mapping[int, int], leads: bool) -> list[Record]:
         """Return the records so far; the rank that `leads` a machine begins its file."""
         records = []
         with self._comm.raise_on_all_ranks():
@@ -114,7 +115,15 @@ class EvaluationTable:
             if leads and not self._is_blind:
                 nfs.refresh(self._table.path)  # rank 0 may have merged and removed it
                 self._table.append([])
-        return broadcast_records(self._comm, records)
+        if self._comm.size == 1:
+            return records
+        # Only rank 0 needs the extras from before the checkpoint, which may fill most of the table.
+        lean = [
+            one if one.number > done.get(one.island, 0) else replace(one, extras=None)
+            for one in records
+        ]
+        shared = broadcast_records(self._comm, lean)
+        return records if self._comm.rank == 0 else shared
 
     def at(
         self,

@@ -12,7 +12,7 @@ from paropt_hpc.settings import Positive, Section
 MAY_CHANGE = (
     "objective.keep", "objective.retries", "objective.time_limit", "objective.isolate",
     "objective.ranks", "objective.cores", "objective.gpus", "objective.memory", "objective.repeats",
-    "objective.launcher",
+    "objective.launcher", "objective.extras",
 )  # fmt: skip
 
 

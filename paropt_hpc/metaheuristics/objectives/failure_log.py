@@ -92,6 +92,13 @@ class FailureLog:
         self._causes: dict[Kind, str] = {}  # only the first of an objective has a traceback
         self._known: set[Kind] = set()
         self._shared: set[Kind] = set()
+        self._warned: set[str] = set()
+
+    def warn_once(self, topic: str, text: str) -> None:
+        """Warn of what is no failure; only the first two ranks do, since one may just dispatch."""
+        if self._rank < 2 and topic not in self._warned:
+            self._warned.add(topic)
+            _log.warning("%s", text)
 
     def note(self, kind: Kind, cause: str) -> None:
         """Take a failure of this rank, of which the others do not know yet."""

@@ -16,6 +16,7 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.objectives.environment import without_launcher
 from paropt_hpc.metaheuristics.objectives.evaluation_number import numbered, running_number
 from paropt_hpc.metaheuristics.objectives.failure_log import Cause, trace_of
+from paropt_hpc.metaheuristics.objectives.host_values import on_host
 
 _START = 60.0  # seconds for the start of the process and the import of the function
 
@@ -131,7 +132,7 @@ def _serve(pipe: Connection, function: Callable[..., Any]) -> None:
             return
         try:
             with numbered(*number):
-                answer = (True, function(row))
+                answer = (True, on_host(function(row)))
         except Exception as error:
             answer = (False, Cause(f"{type(error).__name__}: {error}", trace_of(error)))
         pipe.send(answer)

@@ -6,6 +6,8 @@
 - It also skips a column of remarks, unless they fill every row and ``output_x`` is not set.
 - If the column ``x`` holds names, each row is one value, and its name is the label to find in the
   output.
+- If it holds dates, with or without a time, the abscissae are days since ``origin``, or since the
+  first date. Times with a zone are converted to UTC.
 - Two simulated columns with one name must be equal. Of several tables with one header the last is
   read. Pages whose abscissa continues in the same direction count as one table.
 - A curve whose abscissa turns back fails, unless it has exactly the measured abscissae.
@@ -14,10 +16,12 @@
 """
 
 import re
-from typing import Any
+from datetime import date
+from typing import Any, Literal
 
-from pydantic import model_validator
+from pydantic import field_validator, model_validator
 
+from paropt_hpc._util.dates import ISO, parse_date
 from paropt_hpc.settings import Section
 
 _PERCENT = re.compile(r"\s*(\d*\.?\d+(?:[eE][-+]?\d+)?)\s*%\s*")
@@ -33,6 +37,9 @@ class MeasuredConfig(Section):
     at: float | list[float] | None = None  # the abscissa of each `value`, such as a time
     file: str | None = None  # a table of measurements, in place of `value`
     encoding: str | None = None  # of a `file` that is not Unicode, such as `cp1252`
+    decimal: Literal[".", ","] | None = None  # its decimal mark; by default from the cells
+    date_format: str | None = None  # of its dates, such as `%d/%m/%Y`; by default from the cells
+    origin: str | None = None  # if `x` has dates and `output_x` counts days: the date of day 0
     x: str | int | None = None  # its column of abscissae; default: `output_x`, or the first
     y: str | int | None = None  # its column of values; default: NAME, or the second of two
     # standard deviation: a number, one for each `value`, a share such as `"2%"`, or a column's name
@@ -51,6 +58,11 @@ class MeasuredConfig(Section):
     @classmethod
     def _from_value(cls, values: Any) -> Any:
         return {"value": values} if isinstance(values, int | float | list) else values
+
+    @field_validator("origin", mode="before")
+    @classmethod
+    def _as_text(cls, origin: object) -> object:
+        return origin.isoformat() if isinstance(origin, date) else origin  # TOML has dates too
 
     @property
     def share(self) -> float | None:
@@ -71,13 +83,15 @@ class MeasuredConfig(Section):
             return "needs either value or file"
         if len(ways) > 1:
             return f"has {ways[0]} and {ways[1]}, which exclude each other"
-        of_file = ((key, "file") for key in ("x", "y", "encoding"))
-        for key, needed in (("at", "value"), *of_file, ("at", "output_x")):
+        of_file = ((key, "file") for key in ("x", "y", "encoding", "decimal", "date_format"))
+        for key, needed in (("at", "value"), *of_file, ("at", "output_x"), ("origin", "file")):
             if key in given and needed not in given:
                 return f"has {key}, which needs {needed}"
         for key in ("x", "y", "output_x", "output_y", "below"):
             if (isinstance(one := given.get(key), int) and one < 1) or not str(one).strip():
                 return f"has {key} = {one!r}; it must be a text, or a column's number from 1"
+        if self.origin is not None and not parse_date(self.origin, ISO):
+            return f"has origin = {self.origin!r}; it must be a date such as '2024-01-31'"
         for key in ("scale", "x_scale"):
             if not 0 < abs(getattr(self, key)) < float("inf"):
                 return f"has {key} = {given[key]}; it must be finite and not 0"

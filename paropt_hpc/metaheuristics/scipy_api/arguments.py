@@ -7,17 +7,23 @@ call is read as SciPy's only if it makes no sense as one of `minimize`.
 import logging
 import math
 import warnings
-from collections.abc import Callable, Mapping, Set, Sized
+from collections.abc import Callable, Iterator, Mapping, Set, Sized
 from dataclasses import replace
 from functools import wraps
 from inspect import signature
+from itertools import islice
 from operator import length_hint
 from typing import Any, ParamSpec, TypeVar
 
 import numpy as np
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.metaheuristics.settings.variables import VariableConfig, chosen_scales, guess_row
+from paropt_hpc.metaheuristics.settings.variables import (
+    MAX_VARIABLES,
+    VariableConfig,
+    chosen_scales,
+    guess_row,
+)
 from paropt_hpc.metaheuristics.space import Categorical, Fixed, Integer, Real, Space, Variable
 from paropt_hpc.settings import validate
 
@@ -35,6 +41,9 @@ _ORDER = (
 
 def space_of(bounds: Any, integrality: Any = None) -> tuple[Space, bool]:
     """Return the space, and whether the function takes its `Space.vectors` rather than values."""
+    if isinstance(bounds, Iterator):
+        bounds = [*islice(bounds, MAX_VARIABLES + 1)]
+    _check_count(bounds)
     if isinstance(bounds, Mapping):
         variables = {name: _variable(one, name) for name, one in bounds.items()}
         return Space(_integral(variables, integrality)), False
@@ -51,6 +60,22 @@ def space_of(bounds: Any, integrality: Any = None) -> tuple[Space, bool]:
             raise
         raise ConfigError(f"{error}; if bounds are (lower, upper), write {pairs}") from None
     return Space(_integral(variables, integrality)), True
+
+
+def _check_count(bounds: Any) -> None:
+    """Refuse too many variables before any is built, which would take a minute."""
+    if isinstance(bounds, Variable | Space):
+        count = bounds.dimension if isinstance(bounds, Space) else bounds.size or 1
+    elif hasattr(bounds, "lb") and hasattr(bounds, "ub"):
+        count = max(np.size(bounds.lb), np.size(bounds.ub))
+    elif (count := length_hint(bounds) if np.iterable(bounds) else 0) <= MAX_VARIABLES:
+        each = bounds.values() if isinstance(bounds, Mapping) else bounds if count else ()
+        count += sum((one.size or 1) - 1 for one in each if isinstance(one, Variable))
+    if count > MAX_VARIABLES:
+        raise ConfigError(
+            f"a search has at most {MAX_VARIABLES:,} variables, got {count:,} in bounds; let f "
+            "compute them from fewer"
+        )
 
 
 def with_scales(space: Space, x0: Any, stored: Mapping[str, VariableConfig] | None) -> Space:
@@ -153,6 +178,7 @@ def _as_corners(bounds: Any) -> list[tuple[float, float]] | None:
 
 def warn_of_other_readings(bounds: Any, integrality: Any) -> None:
     """Warn of bounds that look as if they meant something else than they do."""
+    _check_count(bounds)
     if isinstance(bounds, Mapping):
         for name, one in bounds.items() if integrality is None else ():
             if isinstance(one, list) and [type(end) for end in one] == [int, int] and min(one) > 0:

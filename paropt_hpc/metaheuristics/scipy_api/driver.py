@@ -4,6 +4,7 @@ import json
 import logging
 import math
 import zlib
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
@@ -17,12 +18,16 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.adaptive_timeout import AdaptiveTimeout
 from paropt_hpc.comm.json_values import broadcast_json, gather_json
 from paropt_hpc.errors import ConfigError, EvaluationError, VersionError, on_every_rank
+from paropt_hpc.metaheuristics.history.latest_evaluations import LatestEvaluations
 from paropt_hpc.metaheuristics.history.running_points import NotedCalls
 from paropt_hpc.metaheuristics.history.table import has_values
 from paropt_hpc.metaheuristics.minimise import Given, search
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
+from paropt_hpc.metaheuristics.objectives.extra_outputs import with_arrays
 from paropt_hpc.metaheuristics.objectives.failure_log import MAX_DETECTED, FailureLog
+from paropt_hpc.metaheuristics.objectives.returned_constraints import UNDECLARED, excesses_in
 from paropt_hpc.metaheuristics.progress import Outcome, Snapshot
+from paropt_hpc.metaheuristics.scipy_api import found_constraints
 from paropt_hpc.metaheuristics.scipy_api.callbacks import Callbacks
 from paropt_hpc.metaheuristics.scipy_api.constraint_results import constraint_fields
 from paropt_hpc.metaheuristics.scipy_api.constraints import (
@@ -30,6 +35,9 @@ from paropt_hpc.metaheuristics.scipy_api.constraints import (
     warn_of_equality,
     why_no_success,
 )
+from paropt_hpc.metaheuristics.scipy_api.error_messages import in_arguments
+from paropt_hpc.metaheuristics.scipy_api.evaluation_arrays import as_tables, evaluation_arrays
+from paropt_hpc.metaheuristics.scipy_api.fit_results import fit_fields
 from paropt_hpc.metaheuristics.scipy_api.polishing import polished
 from paropt_hpc.metaheuristics.scipy_api.sigterm import ending_at_sigterm
 from paropt_hpc.metaheuristics.scipy_api.user_function import UserFunction
@@ -74,6 +82,8 @@ class ResumeState(BaseModel):
     constraint_sizes: list[NonNegativeInt] = []
     #: whether an equality has held the discrete variables in place
     is_stuck: bool = False
+    #: calls of f that have returned violated constraints, whose rows look like those of no call
+    violating_calls: NonNegativeInt = 0
 
 
 def read_notes(folder: Path) -> ResumeState:
@@ -113,6 +123,15 @@ class OptimizeResult(dict[str, Any]):
     extras : dict or list of dict
         If the function returns a dict: its entries beside ``"value"`` at `x`, or at each point of
         the front. Numbers are means if it is noisy.
+    evaluations : OptimizeResult
+        The evaluated points as ``x``, an array with a row for each, or a dict of arrays if the
+        variables have names. ``fun`` has their values, or NaN, and ``violation`` the total
+        violation of any constraints. These are the latest ones that fit into a million numbers,
+        without those of `polish` and of checks.
+    standard_errors, covariance, residuals
+        Of ``"least-squares"``: the standard errors in the form of `x`, their matrix, and the
+        residuals at `x`. NaN stands for what the data leave open. With named variables the matrix
+        lacks the fixed ones.
     nfev, nit : int
         Calls of the function on all ranks together, and generations.
     success : bool
@@ -125,7 +144,8 @@ class OptimizeResult(dict[str, Any]):
     failures : dict of str to int
         Failed calls by cause.
     constr, constr_violation, maxcv
-        With `constraints`: by how much `x` violates each, and the largest of these.
+        By how much `x` violates each of `constraints`, then those that the function has returned,
+        and the largest of these.
     """
 
     def __getattr__(self, name: str) -> Any:
@@ -149,6 +169,9 @@ class Call:
     objects: dict[str, Any]
     #: whether the caller has set no limit of evaluations, generations or time
     has_default_budget: bool = False
+    #: the results among `earlier`
+    results: Sequence[Mapping[str, Any]] = ()
+    _latest: LatestEvaluations = field(init=False)
     _notes: ResumeState = field(default_factory=ResumeState)
     _budget: float = math.inf  # evaluations of the last search, with those for polishing
     _failures: FailureLog | None = None
@@ -164,7 +187,7 @@ class Call:
             function.feasible = FeasibleValues(function.space)
         if polish is None:  # a search finds points on an equality, but hardly the best one
             polish = function.constraints.has_equalities and outputs == 1 and not self._is_noisy
-        config, outcome = self._search_for_any_outputs(outputs, polish)
+        config, outcome = self._search_for_any_constraints(outputs, polish)
         self._check(outcome)
         traits = config.traits(function.space)
         sign = float(config.columns(function.space).signs[0])
@@ -183,9 +206,13 @@ class Call:
         has_met_tol = self.monitor.has_tolerance and outcome.reason == "convergence"
         if self.has_default_budget and outcome.reason != "callback" and not has_met_tol:
             outcome = outcome.short_of(config.budget.target, sign, self._remedy(config))
+        outcome = self._with_fit_in_arguments(outcome)
         if outcome.fault and self.comm.rank == 0:
             _log.warning("%s", outcome.fault)
-        entries = constraint_fields(self._excesses(outcome))
+        entries = constraint_fields(self._all_excesses(outcome)) | fit_fields(outcome.fit, function)
+        entries["evaluations"] = OptimizeResult(
+            evaluation_arrays(self._latest, function, self.comm)
+        )
         entries |= _ending(outcome, self._is_cut_short(config, outcome))
         nfev = self._calls(outcome) + self._notes.discarded_calls
         self._write_notes()
@@ -208,6 +235,53 @@ class Call:
         is_mixed = getattr(config.algorithm, "learn_choices", False)
         return text + "; among many local minima, try method='fresh-ga'" * is_mixed
 
+    def _with_fit_in_arguments(self, outcome: Outcome) -> Outcome:
+        """Log the warnings of a fit, and let its fault name the arguments of `minimize`."""
+        if (fit := outcome.fit) is None:
+            return outcome
+        for text in fit["warnings"] if self.comm.rank == 0 else ():
+            if text != fit["fault"]:
+                _log.warning("%s", text)
+        return replace(outcome, fit=fit | {"fault": fit["fault"] and in_arguments(fit["fault"])})
+
+    def _search_for_any_constraints(
+        self, outputs: int, polish: Any
+    ) -> tuple[SearchConfig, Outcome]:
+        """Search, and search anew if the function turns out to return constraints."""
+        run, comm, state = self.settings["run"], self.comm, (False, False)
+        with waiting_for_files(comm, run["dir"]), comm.raise_on_all_ranks():
+            if comm.rank == 0 and not self.function.constraints:
+                has_resumed = run["resume"] and has_values(Path(run["dir"]).expanduser())
+                state = has_resumed, found_constraints.are_expected(run, self.results)
+        has_resumed, are_expected = broadcast_json(comm, state)
+        if are_expected:
+            self._expect_constraints()
+        with as_tables(self.results, self.function.space, comm) as tables:
+            run["earlier"] = [*run["earlier"], *tables]
+            try:
+                return self._search_for_any_outputs(outputs, polish)
+            except EvaluationError as error:
+                if UNDECLARED not in str(error):
+                    raise
+            with waiting_for_files(comm, run["dir"]), comm.raise_on_all_ranks():
+                if comm.rank == 0 and run["dir"]:
+                    folder = Path(run["dir"]).expanduser()
+                    found_constraints.check_restart(
+                        folder, has_resumed=has_resumed, ranks=comm.size
+                    )
+            self._expect_constraints()
+            self._start_anew()
+            return self._search_for_any_outputs(self.function.outputs, polish)
+
+    def _expect_constraints(self) -> None:
+        self.function.returns_constraints = self.settings["objective"]["constrained"] = True
+        self.function.skips = False
+
+    def _start_anew(self) -> None:
+        if isinstance(notes := self.function.call_in_group, NotedCalls):
+            notes.close()  # or the next search would take the open file for that of a crash
+        self.settings["run"] |= {"resume": False, "overwrite": True}
+
     def _search_for_any_outputs(self, outputs: int, polish: Any) -> tuple[SearchConfig, Outcome]:
         config, outcome = self._search(outputs, polish)
         returned = int(self.comm.gather_scalars(self.monitor.returned_outputs())[0])
@@ -219,10 +293,8 @@ class Call:
             self._notes.discarded_evaluations = self._spent(outcome)
             self._notes.discarded_calls = self._calls(outcome)
             self._write_notes()
-            if isinstance(notes := self.function.call_in_group, NotedCalls):
-                notes.close()  # or the next search would take the open file for that of a crash
             self.monitor.detects_outputs = False
-            self.settings["run"] |= {"resume": False, "overwrite": True}
+            self._start_anew()
             if seconds := self.settings["budget"]["seconds"]:
                 spent = float(self.comm.gather_scalars(outcome.seconds).max())
                 self.settings["budget"]["seconds"] = max(seconds - spent, _NO_TIME)
@@ -235,8 +307,17 @@ class Call:
         return self._calls(outcome) if is_free else outcome.evaluations - outcome.reused
 
     def _calls(self, outcome: Outcome) -> int:
-        skipped = outcome.infeasible_count if self.function.skips else 0
-        return outcome.evaluations - outcome.reused - skipped
+        skipped = outcome.infeasible_count - self._notes.violating_calls
+        return outcome.evaluations - outcome.reused - max(0, skipped) * self.function.skips
+
+    def _all_excesses(self, outcome: Outcome) -> list[Rows]:
+        """Return `_excesses`, and then those of the constraints that the function has returned."""
+        is_single = outcome.front is None and outcome.extras
+        if (returned := excesses_in(outcome.extras[0] if is_single else None)) is None:
+            return self._excesses(outcome)
+        if self.function.skips:  # the function was called, so the others are met
+            outcome = replace(outcome, best_violation=0.0)
+        return [*self._excesses(outcome), returned]
 
     def _excesses(self, outcome: Outcome) -> list[Rows]:
         """Return those of the best point, on all ranks."""
@@ -284,10 +365,15 @@ class Call:
         function.outputs = settings["objective"]["outputs"] = outputs
         with ExitStack() as held:
             with self.comm.raise_on_all_ranks():
+                if polish and function.returns_residuals:
+                    raise ConfigError("least squares is a local method itself; remove polish")
                 if polish and (outputs > 1 or self._is_noisy):
                     raise ConfigError("polish needs one objective without noise; remove it")
                 config = self._config(settings, polishes=bool(polish))
                 self._prepare_for_failures(config)
+                self._latest = LatestEvaluations(function.space, outputs + function.is_constrained)
+                if self.comm.rank == 0:
+                    held.enter_context(self._latest.listening())
                 objective = held.enter_context(
                     function.objective(
                         self.workers, noisy=self._is_noisy, at_once=self._at_once(config)
@@ -312,6 +398,11 @@ class Call:
                 )
             except EvaluationError as error:
                 raise error from function.first_error
+        if function.skips and function.constraints:
+            self._notes.violating_calls += int(
+                sum(self.comm.gather_scalars(function.violating_calls))
+            )
+            function.violating_calls = 0
         return config, outcome
 
     def _members(self, config: SearchConfig) -> int | None:
@@ -431,7 +522,7 @@ def described(function: UserFunction, found: Outcome | Snapshot) -> OptimizeResu
 def _ending(outcome: Outcome, is_cut_short: bool) -> dict[str, Any]:
     errors, fault = outcome.errors, outcome.fault
     count = 1 if outcome.front is None else len(outcome.front[0])
-    extras = [dict(one) for one in outcome.extras or [{}] * count]
+    extras = [with_arrays(one) for one in outcome.extras or [{}] * count]
     return {
         "extras": extras[0] if outcome.front is None else extras,
         "error": errors if errors is None or outcome.front is not None else float(errors[0, 0]),

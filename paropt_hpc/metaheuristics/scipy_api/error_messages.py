@@ -20,11 +20,10 @@ _KEY = r"(?<![\w./'-])"  # not within a path or a quotation
 _WORDS = (
     (
         r"needs measurements; add a table \[measured\.NAME\]",
-        "is only for programs, in paropt optimize; remove it, and let f return the sum of squares",
+        "is only for programs, in paropt optimize; remove it",
     ),
     (r"settings, data and installation$", rf"\g<0>; {ALONE}"),
     (r"with all of its data", rf"\g<0>, and call no collective, since {ALONE}; {IN_GROUPS}"),
-    (r"least-squares, ", ""),
     (r"resume it with --resume, or replace them .*", "or resume it with resume=True"),
     (r"--resume|run\.resume = true", "resume=True"),
     (r"in other threads use Isolated", "let workers be a number, or a map of processes"),
@@ -36,7 +35,7 @@ _WORDS = (
     (rf"{_KEY}run\.dir\b", "folder"),
     (rf"{_KEY}budget\.generations\b", "maxiter"),
     (rf"{_KEY}(?:run|budget)\.(seed|earlier|encoding|resume|evaluations|target|seconds)\b", r"\1"),
-    (rf"{_KEY}run\.(parallel|asynchronous|max_failures)\b", r"\1"),
+    (rf"{_KEY}run\.(parallel|asynchronous|max_failures|decimal)\b", r"\1"),
     (rf"{_KEY}objective\.(maximize|noisy|outputs|retries|time_limit)\b", r"\1"),
     (rf"{_KEY}objective\.function\b", "f"),
     (rf"{_KEY}objective\.constrained\b", "the use of constraints"),
@@ -59,10 +58,15 @@ def as_arguments() -> Iterator[None]:
         yield
     except ParoptError as error:
         if error.args and isinstance(text := error.args[0], str):
-            for pattern, replacement in _WORDS:
-                text = re.sub(pattern, replacement, text)
-            error.args = (text, *error.args[1:])
+            error.args = (in_arguments(text), *error.args[1:])
         raise
+
+
+def in_arguments(text: str) -> str:
+    """Return a message that names the arguments of `minimize` in place of settings."""
+    for pattern, replacement in _WORDS:
+        text = re.sub(pattern, replacement, text)
+    return text
 
 
 @contextmanager

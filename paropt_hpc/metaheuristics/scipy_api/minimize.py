@@ -29,7 +29,12 @@ If the function returns a dict, the ``summary.json`` of a settings file has its 
 - a key that is the name of another column: its column gets the prefix ``extra.``, as in
   ``extra.status``.
 - text that a spreadsheet would convert, such as ``007``: its cell starts with an apostrophe.
-- any other type, such as a list: it becomes text. Text is cut at 32,000 characters.
+- an array, or a list of numbers: its cell has it as JSON, and the result as an array. If that needs
+  more than 32,000 characters, both have a note instead, and a warning is logged.
+- any other type: it becomes text. Text is cut at 32,000 characters, with a warning.
+- ``"constraints"``: with ``vectorized=True`` it has shape (constraints, points). It may be a dict
+  of numbers. A call that lacks it is feasible. Beside SciPy's `constraints`, a point that violates
+  it has no value in the table. `polish` ends at the first such point.
 - ``"value"`` is missing or NaN: the evaluation fails, and its row keeps the other entries.
 - the best point comes from ``earlier``: it has its entries if that is a run folder.
 """
@@ -49,17 +54,19 @@ from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.comm import Communicator, SerialCommunicator, world
 from paropt_hpc.comm.core.startup_barrier import is_in_pool
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics.objectives.host_values import on_host
 from paropt_hpc.metaheuristics.progress import Outcome
 from paropt_hpc.metaheuristics.scipy_api import arguments, driver
 from paropt_hpc.metaheuristics.scipy_api.callbacks import Callbacks
 from paropt_hpc.metaheuristics.scipy_api.constraint_results import BestExcesses
 from paropt_hpc.metaheuristics.scipy_api.constraints import SciPyConstraints
 from paropt_hpc.metaheuristics.scipy_api.error_messages import as_arguments, explaining_stalls
+from paropt_hpc.metaheuristics.scipy_api.evaluation_arrays import Result, split_earlier
 from paropt_hpc.metaheuristics.scipy_api.rank_groups import members_of, search_in_groups
 from paropt_hpc.metaheuristics.scipy_api.user_function import UserFunction
 from paropt_hpc.metaheuristics.settings.config import SearchConfig, stored_search
 from paropt_hpc.metaheuristics.settings.parallelism import PER_VARIABLE
-from paropt_hpc.metaheuristics.settings.sections import SearchRunConfig
+from paropt_hpc.metaheuristics.settings.sections import LEAST_SQUARES, SearchRunConfig
 from paropt_hpc.metaheuristics.settings.variables import guess_row
 from paropt_hpc.metaheuristics.space import Space
 from paropt_hpc.runs import check_agreement
@@ -94,8 +101,9 @@ def minimize(
     asynchronous: bool = False,
     maximize: bool | Sequence[bool] = False,
     noisy: bool = False,
-    earlier: PathLike | Sequence[PathLike] = (),
+    earlier: PathLike | Result | Sequence[PathLike | Result] = (),
     encoding: str | None = None,
+    decimal: str | None = None,
     folder: PathLike | None = None,
     resume: bool = False,
     comm: "Communicator | MPI.Intracomm | None" = None,
@@ -133,7 +141,9 @@ def minimize(
         ``f(x, *args)`` returns a number, or one for each objective. A call that raises or returns
         NaN fails, and ranks behind all others. The first failure of each kind is logged at once.
         It may also return a dict, such as ``{"value": 3.1, "mass": 12.0}``. The other entries
-        become columns of the table of evaluations, and ``extras`` of the result.
+        become columns of the table of evaluations, and ``extras`` of the result. The entry
+        ``"constraints"`` has numbers that must be at most 0. Numbers and arrays may be those of
+        PyTorch, JAX or CuPy, also on a GPU or with a gradient.
     bounds : sequence, scipy.optimize.Bounds, mapping or Space
         For each variable ``(low, high)``, a variable such as ``Real(1e-6, 1, log=True)``, a range,
         texts to choose from, or a fixed value. x is a vector, or a dict if they have names.
@@ -149,7 +159,9 @@ def minimize(
         ``"box-cmaes"`` for numbers, ``"fresh-ga"`` for bits and choices, ``"shared-sa"`` for a
         permutation, the swarm ``"eigen-pso"``, ``"nsga2"`` for several objectives, ``"tpe-cmaes"``
         for few evaluations, or another algorithm or sampler. ``auto`` takes a population algorithm,
-        whose result is the same on any number of ranks.
+        whose result is the same on any number of ranks. With ``"least-squares"``, `f` returns an
+        array of residuals, and the result has standard errors. These follow from the residuals'
+        scatter, unless `options` has ``"absolute_sigma": True``.
     seed : int or numpy.random.Generator, optional
         The same seed gives the same result; None is 0.
     args : tuple
@@ -178,12 +190,15 @@ def minimize(
     noisy : bool
         Whether `f` is random. Then the best points are repeated, and the result is a mean. Ranks
         whose random generators have the same state are reseeded.
-    earlier : path or sequence of paths
-        Run folders or CSV files with results to start from. Without names the columns are ``x0``,
+    earlier : path, OptimizeResult, or a sequence of them
+        What to start from: results, dicts with the arrays ``x`` and ``fun``, run folders or files.
+        A file is a CSV table with a column for each variable. Without names the columns are ``x0``,
         ``x1`` and so on, and ``value``. If `f` has another value at the best point, that is only
         a guess.
     encoding : str, optional
         Of the files of `earlier` that are not Unicode, such as ``"cp1252"``.
+    decimal : {".", ","}, optional
+        The decimal mark of these files, if their cells leave it open, as ``1.250`` does.
     folder : path, optional
         A run folder for the table of evaluations and checkpoints; default: nothing is written.
         All nodes should share it.
@@ -281,6 +296,7 @@ def minimize(
       alone is a success.
     - ``workers`` are forked. If one dies, the search ends with an error. That happens to a parallel
       Numba function which has run before the search; use ``mpiexec`` for it.
+    - A worker cannot use a GPU once CUDA has started; its first such error ends the search.
     - PyTorch has one thread in a worker. Workers may hang if another runtime, such as JAX, has
       started threads before the search; a warning follows after 10 s without a result.
     - Each worker reseeds the global generators of NumPy and PyTorch, and those of NumPy and
@@ -311,6 +327,7 @@ def minimize(
             if ranks.rank == 0:
                 arguments.warn_of_other_readings(bounds, integrality)
             space, takes_vectors = arguments.space_of(bounds, integrality)
+            x0 = on_host(x0)
             space = arguments.with_scales(space, x0, stored.space if stored else None)
             objects = {key: one for key, one in dict(options or {}).items() if callable(one)}
             options = _plain(dict(options or {}) | {key: _name(objects[key]) for key in objects})
@@ -320,6 +337,7 @@ def minimize(
                 SciPyConstraints(constraints, space),
                 vectorized=vectorized and workers == 1,
                 skips=options.get("constraints") != "penalty", other_args=other_args,
+                returns_residuals=method == LEAST_SQUARES,
             )  # fmt: skip
             has_default_budget = evaluations is None and seconds is None and maxiter is None
             classic = {"strategy": strategy, "mutation": mutation, "recombination": recombination}
@@ -339,7 +357,7 @@ def minimize(
                 evaluations = (maxiter + 1) * options.get("population", members)
             if evaluations is None and seconds is None and not sizing.parallel:
                 evaluations = PER_VARIABLE * space.dimension
-            paths = [earlier] if isinstance(earlier, str | os.PathLike) else earlier
+            paths, results = split_earlier(earlier)
             settings = {
                 "objective": {
                     "function": _name(f), "maximize": _plain(maximize), "noisy": noisy,
@@ -358,11 +376,13 @@ def minimize(
                     "seed": _seed(seed if rng is None else rng),
                     "resume": resume, "max_failures": _plain(max_failures),
                     "parallel": sizing.parallel, "asynchronous": sizing.asynchronous,
-                    "earlier": [os.fspath(path) for path in paths], "encoding": encoding,
+                    "earlier": paths, "encoding": encoding,
+                    "decimal": decimal,
                 },
             }  # fmt: skip
             guess = None if x0 is None else guess_row(space, x0, "x0")
             given_outputs, outputs = outputs, outputs or driver.known_outputs(settings)
+            outputs = outputs or (1 if function.returns_residuals else None)
             describe = partial(driver.described, function)
             monitor = Callbacks(
                 describe,
@@ -394,6 +414,7 @@ def minimize(
             has_groups = bool(group_ranks)
             call = driver.Call(
                 function, settings, guess, workers, monitor, among, objects, has_default_budget,
+                results,
             )  # fmt: skip
             with explaining_stalls(function, among, forks=workers != 1, has_groups=has_groups):
                 return call.run(outputs or 1 + (method == "nsga2"), polish)

@@ -20,6 +20,9 @@ from paropt_hpc.metaheuristics.infeasible_points import NOT_FINITE
 from paropt_hpc.metaheuristics.objectives import evaluation, extra_outputs
 from paropt_hpc.metaheuristics.objectives.extra_outputs import Batch, split_batch, split_result
 from paropt_hpc.metaheuristics.objectives.failure_log import Cause
+from paropt_hpc.metaheuristics.objectives.host_values import on_host
+from paropt_hpc.metaheuristics.objectives.residuals import summed, summed_columns
+from paropt_hpc.metaheuristics.objectives.returned_constraints import excesses_in
 from paropt_hpc.metaheuristics.objectives.timeouts import allowed_seconds
 from paropt_hpc.metaheuristics.scipy_api import worker_map
 from paropt_hpc.metaheuristics.scipy_api.constraints import FeasibleValues, SciPyConstraints
@@ -63,6 +66,12 @@ class UserFunction:
     feasible: FeasibleValues | None = None
     #: on the leader of a group: runs `call_here` on all its ranks
     call_in_group: Callable[[int | None, Rows], Any] | None = None
+    #: whether `f` returns residuals, whose sum of squares is its value
+    returns_residuals: bool = False
+    #: whether `f` may return constraints; with `constraints` of SciPy it always may
+    returns_constraints: bool = False
+    #: calls of this rank that have returned a violated one
+    violating_calls: int = 0
 
     def __post_init__(self) -> None:
         if not callable(self.f):
@@ -72,6 +81,11 @@ class UserFunction:
     def sources(self) -> tuple[Any, ...]:
         """The user's functions and their data."""
         return self.f, self.args, self.constraints.each
+
+    @property
+    def is_constrained(self) -> bool:
+        """Whether an evaluation has a violation."""
+        return self.returns_constraints or bool(self.constraints)
 
     def rejects(self, rows: Rows) -> NDArray[np.bool_]:
         """Return which rows violate a linear constraint."""
@@ -98,7 +112,12 @@ class UserFunction:
         return self._call(row[None] if self.vectorized else row, constraint)
 
     def _call(self, rows: Rows, constraint: int | None = None) -> Any:
-        return (self.call_in_group or self.call_here)(constraint, rows)
+        returned = (self.call_in_group or self.call_here)(constraint, rows)
+        if constraint is not None:
+            return on_host(returned)
+        if self.returns_residuals:
+            return summed_columns(returned, len(rows)) if self.vectorized else summed(returned)
+        return returned
 
     def call_here(self, constraint: int | None, rows: Rows) -> Any:
         """Call a constraint, or else `f`, on this rank: with one row, or if vectorized several."""
@@ -161,7 +180,7 @@ class UserFunction:
             yield _AllAtOnce(self, self._noted)
             return
         if workers == 1:
-            is_direct = not (self.constraints or self.call_in_group)
+            is_direct = not (self.is_constrained or self.call_in_group or self.returns_residuals)
             yield _PointByPoint(self, self._direct) if is_direct else _RowByRow(self, self._counted)
             return
         single = self.single()
@@ -196,8 +215,13 @@ class UserFunction:
         self.seconds += results.seconds
         self.calls += 1
         self.note(rows, results.columns())
+        self._count_violations((results.extras or {}).values())
         if isinstance(results, worker_map.Answer) and results.sizes:
             self.constraints.sizes = results.sizes
+
+    def _count_violations(self, extras: Iterable[extra_outputs.Extras | None]) -> None:
+        for excesses in map(excesses_in, extras):
+            self.violating_calls += bool(excesses is not None and 0 < excesses.sum() < math.inf)
 
     def _has_called(self, results: evaluation.Results) -> bool:
         return not (self.skips and results.violation is not None and results.violation[0] > 0)
@@ -214,13 +238,14 @@ class UserFunction:
             self.feasible.add(np.array(feasible))
 
     def _of_row(self, row: Rows) -> Any:
-        if not self.constraints:
+        if not self.is_constrained:
             return self.value(row)
         violation = sum(excess.sum() for excess in self.excesses(row))
         if self.skips and not math.isfinite(violation):
             return [evaluation.NotFinite(violation, NOT_FINITE)] * (self.outputs + 1)
         is_skipped = self.skips and violation != 0
         value, extras = split_result(np.zeros(self.outputs) if is_skipped else self.value(row))
+        self._count_violations([extras])
         return extra_outputs.joined_result(
             value if value is None else self._with_violation(value, violation), extras
         )
@@ -262,14 +287,15 @@ class UserFunction:
         return batch
 
     def _of_rows(self, rows: Rows) -> Batch:
-        if not self.constraints:
+        if not self.is_constrained:
             found, extras = split_batch(self._call(rows), len(rows))
             return Batch(found if isinstance(found, Cause) else np.transpose(found), extras)
-        violation = np.asarray(sum(excess.sum(axis=-1) for excess in self._excesses(rows)))
-        called = np.flatnonzero(np.broadcast_to((violation == 0) | (not self.skips), len(rows)))
+        violation = sum((one.sum(axis=-1) for one in self._excesses(rows)), np.zeros(len(rows)))
+        called = np.flatnonzero((violation == 0) | (not self.skips))
         found, extras = np.zeros((self.outputs, 0)), None
         if called.size:
             found, extras = split_batch(self._call(rows[called]), called.size)
+        self._count_violations((extras or {}).values())
         extras = extras and {int(called[i]): one for i, one in extras.items()}
         if isinstance(found, Cause):
             return Batch(found, extras)
@@ -290,7 +316,7 @@ class _AllAtOnce(evaluation.Vectorised):
 
     def __init__(self, user: UserFunction, call: Callable[[Rows], Batch]) -> None:
         super().__init__(
-            self._values, outputs=user.outputs, constrained=bool(user.constraints), repeatable=False
+            self._values, outputs=user.outputs, constrained=user.is_constrained, repeatable=False
         )
         self._call = call
         self._not_finite: set[bytes] = set()  # rows with such a violation
@@ -323,7 +349,7 @@ class _RowByRow(evaluation.Scalar):
 
     def __init__(self, user: UserFunction, call: Callable[[Rows], Any]) -> None:
         super().__init__(
-            call, outputs=user.outputs, constrained=bool(user.constraints), retries=user.retries,
+            call, outputs=user.outputs, constrained=user.is_constrained, retries=user.retries,
             time_limit=user.time_limit, repeatable=False,
         )  # fmt: skip
         self._user = user

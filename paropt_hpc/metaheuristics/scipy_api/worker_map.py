@@ -4,6 +4,7 @@ A sampler calls `map` from several threads at once. Many pools then return a res
 call asks first. So each result carries its row, and is passed on to its owner.
 """
 
+import re
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -31,6 +32,15 @@ _DIED = (
     "a worker process has died; likely f has crashed, has run out of memory, or uses threads or a "
     "GPU that were started before the fork, as a parallel Numba function that has been called; "
     "use workers=1, or mpiexec"
+)
+# How PyTorch, CuPy, JAX and Numba report that the parent of a process has started CUDA.
+_FORKED_CUDA = re.compile(
+    r"CUDA in forked subprocess|cudaErrorInitializationError|CUDA error: initialization error"
+    r"|CUDA_ERROR_NOT_INITIALIZED|CUDA initialized before forking"
+)
+_NO_CUDA = (
+    "a forked worker cannot use the GPU once CUDA has started; remove workers and start the script "
+    "with mpiexec, or pass as workers the map of a multiprocessing.get_context('spawn').Pool()"
 )
 
 
@@ -166,6 +176,7 @@ class MappedObjective:
             if code:
                 texts[i] = text
                 evaluation.note_failure(code, text)
+                goes_on &= code != Status.FATAL
             if own := [*(one.extras or {}).values()]:
                 extras[i] = own[0]
             with self._counting:
@@ -181,7 +192,10 @@ class MappedObjective:
         try:
             for i, results in self.map_rows(rows, may_start):
                 missing.remove(i)
-                yield i, results
+                if (cause := results.texts.get(0)) and _FORKED_CUDA.search(cause):
+                    yield i, fatal(self, f"{_NO_CUDA}; f has raised {cause}")
+                else:
+                    yield i, results
         except BrokenExecutor:
             time.sleep(_SETTLE)
             if not stop_signal():

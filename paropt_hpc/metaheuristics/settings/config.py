@@ -33,6 +33,7 @@ from paropt_hpc.metaheuristics.settings import variables
 from paropt_hpc.metaheuristics.settings.default_algorithm import Traits, default_algorithm
 from paropt_hpc.metaheuristics.settings.parallelism import PER_VARIABLE, Sizes, asynchronous_form
 from paropt_hpc.metaheuristics.settings.sections import (
+    ABSOLUTE_SIGMA,
     LEAST_SQUARES,
     AlgorithmConfig,
     BudgetConfig,
@@ -52,7 +53,7 @@ _LOG = logging.getLogger(__name__)
 _MAX_COMPLETE = 1000  # islands that are all neighbours
 _REPEATS, _MAX_REPEATS = 40, 200  # of a noisy objective: without a budget of evaluations, with one
 _REFINEMENTS, _LEAST_SQUARES = 20, 100  # Jacobians: after another algorithm, and without a budget
-_NOT_COMPARED = {"measured": {"__all__": {"encoding"}}}  # `digests` has what was read
+_NOT_COMPARED = {"measured": {"__all__": {"encoding", "decimal"}}}  # `digests` has what was read
 _SELECTORS = {"label", "pattern", "json_key"}
 _ASKED = "_asked_names"  # no setting, so it is neither stored nor compared
 _UNTUNED = "_untuned_algorithm"  # likewise
@@ -134,12 +135,14 @@ class SearchConfig(Section):
     @model_validator(mode="after")
     def _can_compare(self) -> "SearchConfig":
         about, algorithm = self.objective, self.algorithm
-        if not self.measured:
+        if self.fits_residuals:
+            self._check_residuals()
+        elif not self.measured:
             if algorithm.is_least_squares or not algorithm.refine:
                 key = f"name = {LEAST_SQUARES!r}" if algorithm.refine else "refine"
                 raise ValueError(f"algorithm.{key} needs measurements; add a table [measured.NAME]")
             return self
-        if about.command is None:
+        elif about.command is None:
             raise ValueError("[measured] needs objective.command, whose output it is compared with")
         if about.outputs > 1 or about.constrained or about.maximize not in (False, [False]):
             raise ValueError(
@@ -160,6 +163,33 @@ class SearchConfig(Section):
                 "and refine = false; remove one"
             )
         return self
+
+    def _check_residuals(self) -> None:
+        about = self.objective
+        others = {
+            "outputs": about.outputs > 1,
+            "constrained": about.constrained,
+            "maximize": about.maximize not in (False, [False]),
+            "noisy": about.noisy,
+            "kind": about.kind != "scalar",
+        }
+        for key in filter(others.get, others):
+            raise ValueError(
+                f"algorithm.name = {LEAST_SQUARES!r} minimizes one exact sum of squares within "
+                f"bounds, which excludes objective.{key}; remove one"
+            )
+
+    @property
+    def fits_residuals(self) -> bool:
+        """Whether the objective is a function that returns residuals."""
+        return self.algorithm.is_least_squares and bool(
+            self.objective.function and not self.measured
+        )
+
+    @property
+    def fits(self) -> bool:
+        """Whether the search ends with a fit, and describes it."""
+        return bool(self.measured) or self.fits_residuals
 
     @classmethod
     def prepare(cls, values: dict[str, Any]) -> None:
@@ -197,7 +227,7 @@ class SearchConfig(Section):
     def refines(self) -> bool:
         """Whether least squares follows the algorithm, or is the algorithm."""
         exact = not self.objective.noisy and self.run.parts == 1
-        return bool(self.measured and self.algorithm.refine and exact and find_spec("scipy"))
+        return bool(self.fits and self.algorithm.refine and exact and find_spec("scipy"))
 
     @property
     def refinements(self) -> int:
@@ -429,6 +459,8 @@ class SearchConfig(Section):
         """Return the sampler of the points from which least squares starts."""
         if not self.refines:
             raise ConfigError(f"{LEAST_SQUARES!r} needs SciPy: {install_hint('scipy')}")
+        if self.fits_residuals and not isinstance(flag := options.pop(ABSOLUTE_SIGMA, False), bool):
+            raise ConfigError(f"algorithm.{ABSOLUTE_SIGMA} must be true or false, got {flag!r}")
         if options:
             raise ConfigError(f"algorithm {LEAST_SQUARES!r} has no option {next(iter(options))!r}")
         if not np.isinf(space.levels).any():
@@ -536,7 +568,7 @@ class SearchConfig(Section):
             about.constrained,
             reports,
             maximize=about.maximize,
-            noisy=about.noisy or bool(self.measured),
+            noisy=about.noisy or self.fits,
         )
 
     def _space(self) -> Space:
@@ -572,7 +604,11 @@ class SearchConfig(Section):
         if not self.space:
             raise ConfigError("there are no variables; add a table [space.NAME] for each")
         space = build_space(self.space)
-        of_run = {"has_earlier_rules": bool(self.run.rules), "parts": self.run.parts}
+        of_run: dict[str, Any] = {
+            "has_earlier_rules": bool(self.run.rules),
+            "parts": self.run.parts,
+        }
+        of_run["returns_residuals"] = self.fits_residuals
         return build_objective(about, space, self.folder, self.measurements(), **of_run), space
 
 

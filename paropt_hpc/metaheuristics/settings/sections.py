@@ -15,6 +15,8 @@ from paropt_hpc.settings import Positive, PositiveFloat, Section
 
 _MAX_ISLANDS, _MAX_PARALLEL = 10_000, 1_000_000
 LEAST_SQUARES = "least-squares"
+#: its option for residuals that are in units of their standard deviations
+ABSOLUTE_SIGMA = "absolute_sigma"
 
 
 class AlgorithmConfig(Section):
@@ -123,6 +125,7 @@ class SearchRunConfig(Section):
     resume: bool = False  # continue from the newest checkpoint, if there is one
     earlier: str | list[str] = Field(default=[])  # run folders or CSV files with results to reuse
     encoding: str | None = None  # of the files of `earlier` that are not Unicode, such as `cp1252`
+    decimal: Literal[".", ","] | None = None  # of the files of `earlier`; by default from the cells
     # set when a run of that or an earlier release is resumed, which keeps its encodings and columns
     rules: Literal["0.16"] | None = None
     plots: bool = True  # plot the search if matplotlib is installed

@@ -4,6 +4,7 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -15,8 +16,10 @@ from paropt_hpc.comm.json_values import gather_json
 from paropt_hpc.errors import CollectiveTimeout, RankFailed, StoppedError, is_on_every_rank
 from paropt_hpc.metaheuristics.history.record import Record
 from paropt_hpc.metaheuristics.objectives import evaluation
+from paropt_hpc.metaheuristics.objectives.errors import Fatal
 from paropt_hpc.metaheuristics.objectives.evaluation_number import numbered
 from paropt_hpc.metaheuristics.objectives.extra_outputs import split_result
+from paropt_hpc.metaheuristics.objectives.returned_constraints import with_violation
 from paropt_hpc.metaheuristics.objectives.timeouts import allowed_seconds
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
 from paropt_hpc.metaheuristics.space import Rows
@@ -131,6 +134,9 @@ class TrialRunner:
     ) -> None:
         self._objective, self._space = objective, sampler.space
         self._width = sampler.outputs + sampler.constrained
+        self._with_violation = partial(
+            with_violation, outputs=sampler.outputs, constrained=sampler.constrained
+        )
         self._group, self._is_alone = group, group.size == 1
         self._ask, self._send_heartbeat = ask, send_heartbeat
         self._comm: Communicator | None = None  # the objective's
@@ -167,12 +173,15 @@ class TrialRunner:
         record = Record(number, row.copy(), [], evaluation.Status.PRUNED, reports=trial.reports)
         try:
             value, record.extras = split_result(self._objective(trial))
+            value = self._with_violation(value, record.extras)
             values, record.status, record.cause = evaluation.checked_value(value, self._width)
             record.values = [] if values is None else np.ravel(values).tolist()
         except TrialPruned:
             pass
         except (StoppedError, CollectiveTimeout):
             raise  # a signal has come or a rank hangs, so the search must end
+        except Fatal as error:
+            record.status, record.cause = evaluation.Status.FATAL, str(error)
         except _Failed as error:
             (failed,) = error.args
             record.status, record.cause, record.extras = failed.status, failed.cause, failed.extras

@@ -40,6 +40,8 @@ def test_a_misspelled_algorithm(algorithm, run, text):
 )
 def test_an_absurd_number_of_variables(kind, size):
     with pytest.raises(ConfigError, match=r"variables needs about .* GB|the size of a"):
+        Space(kind(size))
+    with pytest.raises(ConfigError, match=r"at most 1,000,000 variables|the size of a"):
         minimize(sum, kind(size), comm=SerialCommunicator())
 
 

@@ -1,6 +1,7 @@
 """An objective returns a dict: its further entries reach the table and the result."""
 
 import csv
+import json
 import math
 import threading
 from functools import partial
@@ -161,8 +162,10 @@ def test_a_dict_without_a_value_is_named(vectorized, constraints):
 
 def test_other_types_become_numbers_or_text():
     given = {"a": np.float32(0.5), "b": np.array([3]), "c": np.True_, "d": None, 5: Path("out")}
-    result = minimize(lambda x: {"value": plain(x), "e": np.arange(2), **given}, BOX, evaluations=9)
-    assert repr(result.extras) == repr({"e": "[0, 1]", "a": 0.5, "b": 3, "c": True, "5": "out"})
+    result = minimize(
+        lambda x: {"value": plain(x), "e": np.array([*"ab"]), **given}, BOX, evaluations=9
+    )
+    assert repr(result.extras) == repr({"e": "['a', 'b']", "a": 0.5, "b": 3, "c": True, "5": "out"})
 
 
 def test_text_stays_text_and_numbers_stay_numbers(tmp_path):
@@ -270,3 +273,25 @@ def test_an_entry_that_reads_ok_is_no_value(tmp_path):
         minimize(lambda _: {"value": math.nan, "mesh": "ok"}, BOX, evaluations=20, folder=tmp_path)
     assert b",ok," in (tmp_path / "evaluations.csv").read_bytes()
     assert not table.has_values(tmp_path)
+
+
+@pytest.mark.parametrize("options", [{}, {"method": "random"}, {"noisy": True}])
+def test_an_array_stays_an_array(options, tmp_path):
+    def f(x):
+        return {"value": plain(x), "flow": np.outer(x, np.arange(700) / 7), "text": "[1,2]"}
+
+    for resume in False, True:
+        result = minimize(f, BOX, evaluations=20, folder=tmp_path, resume=resume, **options)
+        assert result.extras["flow"] == pytest.approx(f(result.x)["flow"], rel=1e-15)
+        assert result.extras["text"] == "[1,2]"
+    row = rows_in(tmp_path)[0]
+    assert json.loads(row["flow"]) == f([float(row["x0"]), float(row["x1"])])["flow"].tolist()
+
+
+def test_what_no_cell_can_hold_is_named_once(caplog):
+    def f(x):
+        return {"value": plain(x), "field": np.zeros(10**6), "log": "a" * 40_000}
+
+    extras = minimize(f, BOX, evaluations=20).extras
+    assert extras["field"].startswith("not kept: an array of shape (1000000,)")
+    assert caplog.text.count("'field' is not kept") == caplog.text.count("'log' is cut") == 1

@@ -2,6 +2,7 @@
 
 import io
 from contextlib import suppress
+from datetime import date
 from pathlib import Path
 
 import numpy as np
@@ -302,10 +303,101 @@ def test_measurements_in_a_code_page():
         quantity(file="lab.csv")
 
 
-def test_dates_are_no_abscissae():
-    Path("lab.csv").write_text("t,T\n2024-01-01,3\n2024-01-02,4\n")
-    with pytest.raises(DataError, match="most lines are like this"):
+DATES = "t,T\n2024-01-30,\n2024-01-31,3\n2024-02-01,nan\n2024-02-02,4\n"
+
+
+@pytest.mark.parametrize(
+    ("text", "keys"),
+    [
+        (DATES, {}),
+        ("t;rain;T\n30.01.2024;0;nan\n31.01.2024;2;3\n1.2.2024;0;\n02.02.2024;1;4\n", {}),
+        ("t,T\n1/30/24,\n1/31/24,3\n2/2/24 12:00 AM,4\n", {}),
+        ('t,T\n"Jan 30, 2024",\n"Jan 31, 2024",3\n"Feb 2, 2024",4\n', {}),
+        ("t,T\n2024-01-30T01:00+01:00,\n2024-01-31T00:00:00Z,3\n2024-02-01 22:00-02:00,4\n", {}),
+        ("t,T\n20240130,\n20240131,3\n20240202,4\n", {"date_format": "%Y%m%d"}),
+    ],
+)
+def test_dates_are_abscissae_that_count_days(text, keys):
+    Path("lab.csv").write_text(text)
+    measured = quantity(file="lab.csv", **keys).measured
+    assert (measured.x.tolist(), measured.y.tolist()) == ([1, 3], [3, 4])
+    assert read("t T\n2024-01-29 0\n2024-02-03 50\n", file="lab.csv", **keys) == [20, 40]
+
+
+@pytest.mark.parametrize(
+    ("output", "keys"),
+    [
+        ("T\n6\n7\n8\n9\n", {}),
+        ("T\n7\n9\n", {}),
+        ("t T\n1 6\n2 7\n3 8\n4 9\n", {}),
+        ("t T\n2024-01-30 12:00 6.5\n2024-02-02 12:00 9.5\n", {}),
+        ("t = 2024-01-31\nT = 7\nt = 2024-02-02\nT = 9\n", {}),
+        ('{"t": ["2024-01-31", "2024-02-02"], "u": [7, 9]}', {"json_key": "u"}),
+        ("day T\n30 6\n40 16\n", {"output_x": "day", "origin": date(2023, 12, 31)}),
+        ("h T\n0 6\n96 10\n", {"output_x": "h", "origin": "2024-01-30", "x_scale": 1 / 24}),
+    ],
+)
+def test_an_output_has_dates_days_or_a_row_for_each_date(output, keys):
+    Path("lab.csv").write_text(DATES)
+    assert read(output, file="lab.csv", **keys) == pytest.approx([7, 9])
+
+
+@pytest.mark.parametrize(
+    ("text", "output", "keys", "message"),
+    [
+        ("t,T\n01/02/2024,3\n01/03/2024,4\n", "", {}, "line 2.*set measured.T.date_format"),
+        (DATES + "2024-02-30,5\n", "", {}, "line 6: t must be a date"),
+        ("t,s,T\n2024-01-30,1,3\n2024-01-30,2,4\n", "", {}, "repeat.*set measured.T.x"),
+        ("t,T\n12:30,3\n12:40,4\n", "", {}, "most lines are like this"),
+        (DATES, "T\n1\n2\n3\n", {}, "3 rows without a date for 4 dates"),
+        (DATES, "day T\n0 1\n9 2\n", {"output_x": "day"}, "set measured.T.origin"),
+        (DATES, "t T\n2024-01-01 0\n2024-02-01 1\n", {}, "early: at 2024-02-01, .* at 2024-02-02"),
+        ("t,T\n2024-02-02,4\n2024-01-31,3\n", "T\n3\n4\n", {}, "sort the measurements by date"),
+    ],
+)
+def test_dates_in_doubt_are_refused(text, output, keys, message):
+    Path("lab.csv").write_text(text)
+    with pytest.raises((DataError, RuntimeError), match=message):
+        read(output, file="lab.csv", **keys)
+
+
+@pytest.mark.parametrize("header", ["t;T\n", ""])
+@pytest.mark.parametrize(
+    ("rows", "values"),
+    [
+        ("\u22122;\u22122,5\n\u20131;\u20131,5\n1;1,5\n", [-2.5, -1.5, 1.5]),
+        (",2;,25\n1;1,5\n", [0.25, 1.5]),
+        ("30.01.2024;2\n31.01.2024;3\n", [2, 3]),
+    ],
+)
+def test_no_row_of_numbers_is_dropped(header, rows, values):
+    Path("lab.csv").write_text(header + rows, "utf-8")
+    assert quantity(file="lab.csv").measured.y.tolist() == values
+
+
+@pytest.mark.parametrize("row", ["3;4.5", "3 4.5", "~3,(4.5)"])
+def test_an_unclear_row_of_numbers_is_refused(row):
+    Path("lab.csv").write_text(f"t,T\n1,2\n2,3\n{row}\n4,5\n")
+    with pytest.raises(DataError, match="line 4"):
         quantity(file="lab.csv")
+
+
+def test_a_remark_with_digits_is_named():
+    Path("lab.csv").write_text("t,T\n1,2\nlate,ca. 3\n3\n4,5\n2 runs failed\n")
+    (warning,) = Measurements({"T": MeasuredConfig(file="lab.csv")}).warnings
+    assert "ignores line 3, 6 of lab.csv" in warning
+
+
+@pytest.mark.parametrize("separator", ";\t")
+def test_thousands_among_whole_numbers_need_the_decimal_mark(separator):
+    Path("lab.csv").write_text(text := "t;T\n1;410\n2;1.250\n".replace(";", separator))
+    with pytest.raises(DataError, match=r"line 3.*decimals or thousands; set measured\.T\.decimal"):
+        quantity(file="lab.csv")
+    for mark, value in (",", 1250), (".", 1.25):
+        assert quantity(file="lab.csv", decimal=mark).measured.y.tolist() == [410, value]
+    for clear in text.replace("410", "4.5"), text.replace(separator, ","):
+        Path("lab.csv").write_text(clear)
+        assert quantity(file="lab.csv").measured.y[1] == 1.25
 
 
 def test_measurements_beyond_the_memory_are_refused(monkeypatch):

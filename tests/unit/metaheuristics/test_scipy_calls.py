@@ -335,7 +335,7 @@ def test_a_budget_that_ends_before_convergence_is_no_success(keys, success):
 @pytest.mark.parametrize(
     ("keys", "ending"),
     [
-        ({"method": "least-squares"}, "let f return the sum of squares"),
+        ({"method": "least-squares", "noisy": True}, "excludes noisy; remove one"),
         ({"method": "random", "maxiter": 3}, "remove maxiter"),
         ({}, "name another folder, or resume it with resume=True"),
         ({"resume": True, "maximize": True}, "restore it, or name another folder"),

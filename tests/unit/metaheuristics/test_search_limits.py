@@ -1,6 +1,7 @@
 """Pools that mix up their results, the bound of the cache, and the limit of time."""
 
 import importlib
+import itertools
 import threading
 import tracemalloc
 from functools import partial
@@ -11,7 +12,7 @@ from fake_clock import FakeClock
 
 import paropt_hpc
 from paropt_hpc.comm import SerialCommunicator
-from paropt_hpc.errors import EvaluationError
+from paropt_hpc.errors import ConfigError, EvaluationError
 from paropt_hpc.metaheuristics import (
     Budget,
     Integer,
@@ -114,6 +115,8 @@ def test_a_sampler_forgets_its_oldest_evaluations_but_not_its_result(f, monkeypa
         ), **keys)  # fmt: skip
         return str(result), seen
 
+    # As in a real search, the result has room for fewer evaluations than the sampler remembers.
+    monkeypatch.setattr("paropt_hpc.metaheuristics.history.latest_evaluations.MAX_NUMBERS", 60)
     whole, sizes, record = search(), [], Dispatcher._record
 
     def spy(manager, *ended, **running):
@@ -203,3 +206,19 @@ def test_the_bound_of_the_cache_needs_no_covariance_matrix():
 def test_a_finished_schedule_is_not_reported(slow, caplog):
     minimize(slow, BOX, method="shared-sa", options={"cycle": 40}, seconds=100)
     assert not caplog.text
+
+
+@pytest.mark.parametrize(
+    "bounds",
+    [
+        np.broadcast_to([0.0, 1.0], (1_000_001, 2)),
+        itertools.repeat((0, 1)),
+        Real(0, 1, size=10**9),
+        {"a": (0, 1), "b": Real(0, 1, size=10**6)},
+    ],
+    ids=["array", "endless", "variable", "named"],
+)
+def test_too_many_variables_are_refused_before_any_is_built(bounds, monkeypatch):
+    monkeypatch.setattr("paropt_hpc.metaheuristics.scipy_api.arguments._variable", None)
+    with pytest.raises(ConfigError, match="at most 1,000,000 variables"):
+        minimize(sum, bounds, comm=SerialCommunicator())

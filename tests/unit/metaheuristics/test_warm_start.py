@@ -3,6 +3,9 @@
 import numpy as np
 import pytest
 
+from paropt_hpc import minimize
+from paropt_hpc.comm import SerialCommunicator
+from paropt_hpc.errors import DataError
 from paropt_hpc.metaheuristics import (
     ALGORITHMS,
     Binary,
@@ -117,3 +120,11 @@ def test_a_sampler_learns_the_evaluated_point_as_after_a_resume(name):
         for one in (sampler, resumed):
             one.tell(evaluated(number, row))
     np.testing.assert_array_equal(sampler.suggest(21), resumed.suggest(21))
+
+
+def test_thousands_among_whole_numbers_need_the_decimal_mark(tmp_path):
+    (path := tmp_path / "lab.csv").write_text("x0;value\n410;840\n1.250;0\n")
+    keys = {"evaluations": 1, "method": "random", "earlier": path, "comm": SerialCommunicator()}
+    with pytest.raises(DataError, match=r"line 3.*decimals or thousands; set decimal to"):
+        minimize(lambda x: abs(x[0] - 1250), [(0, 2000)], **keys)
+    assert minimize(lambda x: abs(x[0] - 1250), [(0, 2000)], decimal=",", **keys).x == [1250]

@@ -129,3 +129,26 @@ def test_the_command_serves_old_and_new_evaluations(tmp_path, monkeypatch, flags
     assert server.call_args.args[:2] == address
     trials = storage.get_all_trials(storage.get_study_id_from_name("wing"))
     assert [(one.user_attrs["number"], one.value) for one in trials] == [(4, 7), (2, 3)]
+
+
+def test_two_dashboards_on_one_port_keep_their_own_cookies():
+    def answer(request, start_response):
+        start_response("200 OK", [])
+        return []
+
+    def visit(application, query=""):
+        def start_response(status, headers, error=None):
+            statuses.append(status)
+            cookies.update([dict(headers)["Set-Cookie"].partition(";")[0].split("=")])
+
+        sent = "; ".join(map("=".join, cookies.items()))
+        request = {"SERVER_PORT": "8080", "QUERY_STRING": query, "HTTP_COOKIE": sent}
+        application(request, start_response)
+
+    cookies, statuses = {}, []
+    applications = {token: dashboard._with_token(answer, token) for token in "ab"}
+    for token, application in applications.items():
+        visit(application, f"token={token}")
+    for application in applications.values():
+        visit(application)
+    assert statuses == ["200 OK"] * 4

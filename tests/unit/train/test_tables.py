@@ -162,6 +162,7 @@ def test_a_fault_is_named_with_its_line(row, cause):
         ("price,a,price\n1,2,3\n", "two columns are named 'price'"),
         ("a,price\n1,2\n3,2\n", "only the value 2"),
         ("a;price\n1;1.234\n", "line 2: '1.234' .* decimals or thousands"),
+        ("a\tprice\n1\t410\n2\t1.234\n", "line 3: '1.234' .* decimals or thousands"),
     ],
 )
 def test_unusable_tables(content, cause):

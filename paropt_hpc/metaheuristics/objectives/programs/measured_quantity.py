@@ -1,21 +1,25 @@
 """Measured quantities: their values, abscissae and uncertainties, from the settings or a table."""
 
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
-from paropt_hpc._util.decimal_numbers import parse_number
+from paropt_hpc._util.dates import ISO, looks_like_date, parse_date
+from paropt_hpc._util.decimal_numbers import AmbiguousNumber, StatedMark, is_number, parse_number
 from paropt_hpc._util.table_layout import may_name_a_counter, names_a_counter, names_an_axis
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.metaheuristics.objectives.measured_config import MeasuredConfig
+from paropt_hpc.metaheuristics.objectives.programs.measured_dates import Calendar, read_dates
 from paropt_hpc.metaheuristics.objectives.programs.output_tables import Column, column_named
 from paropt_hpc.metaheuristics.space import Rows
 from paropt_hpc.runs.table_reader import TextRow, TextTable, read_table
 
 _MISSING = {"", "-", "--", "nan", "na", "n/a", "#n/a", "none", "null"}
 _DEFAULT_SHARE = 0.01
+_NUMERIC = re.compile(r"[^\w#]*+\d")  # after any sign, mark, bracket or currency
 
 
 class Measured(NamedTuple):
@@ -40,6 +44,10 @@ class Measured(NamedTuple):
     unused: tuple[Column, ...] = ()
     #: not used; the pickles of release 0.6.0 have this field
     likelier_x: Rows | None = None
+    #: if the abscissae stand for dates
+    calendar: Calendar | None = None
+    #: the rows of the file that have digits, and were taken for remarks
+    remarks: tuple[TextRow, ...] = ()
 
     def assumed_uncertainty(self) -> Rows:
         """Return 1 % of the spread of a curve, or of each value; 0 where there is none.
@@ -113,7 +121,10 @@ def _from_file(
     encoding = next((one.encoding for one in (about, *neighbours.values()) if one.encoding), None)
     if has_earlier_rules and not encoding:
         from paropt_hpc._stored.text_encodings import GUESSED as encoding
-    sheet = _Sheet(read_table(path, wanted, encoding, f"measured.{name}.encoding"), path, name)
+    table = read_table(path, wanted, encoding, f"measured.{name}.encoding")
+    if mark := next((one.decimal for one in (about, *neighbours.values()) if one.decimal), None):
+        table = table._replace(decimal=StatedMark(mark))
+    sheet = _Sheet(table, path, name)
     error = None if column is None else sheet.place("uncertainty", column)
     candidates, y = sheet.places(about, error)
     rows = sheet.rows_with(y)
@@ -124,12 +135,15 @@ def _from_file(
     taken = [one.y or key for key, one in neighbours.items()]
     taken += filter(None, map(_uncertainty_column, neighbours.values()))
     rivals = [i for i in numeric if i not in (x, *map(sheet.find, taken))]
-    if x is not None and x in numeric and rivals and not has_earlier_rules:
+    calendar, at = sheet.dates(about, rows, x, has_rivals=bool(rivals))
+    if x is not None and x in numeric and rivals and not (has_earlier_rules or calendar):
         x = sheet.abscissa(rows, x, rivals)
     filled = [i for i in range(len(sheet.table.names)) if any(_cell(row, i) for row in rows)]
-    labels = [_cell(row, x) for row in rows] if x is not None and _has_names(rows, x) else None
+    labels = None
+    if x is not None and calendar is None:
+        labels = [_cell(row, x) for row in rows] if _has_names(rows, x) else None
+        at = None if labels else sheet.numbers(rows, x)
     left_out = len(sheet.table.rows) - len(rows)
-    at = None if x is None or labels else sheet.numbers(rows, x)
     return Measured(
         name,
         sheet.numbers(rows, y),
@@ -139,6 +153,8 @@ def _from_file(
         (None if x is None else sheet.column(x, about.x), sheet.column(y, about.y)),
         labels,
         unused=tuple(sheet.column(i, None) for i in filled if i not in (x, y, error)),
+        calendar=calendar,
+        remarks=sheet.remarks(y),
     )
 
 
@@ -151,7 +167,15 @@ def _has_names(rows: list[TextRow], place: int) -> bool:
 
 
 def _is_numeric(cell: str) -> bool:
-    return cell.lstrip("+-.<>")[:1].isdigit()
+    return _NUMERIC.match(cell) is not None
+
+
+def _is_merged(cell: str) -> bool:
+    """Return whether a cell has several numbers or dates, as a row with another separator has."""
+    if is_number(cell) or looks_like_date(cell):
+        return cell.count(",") == 1 and "." in cell
+    parts = re.split(r"\s*[;|\t,]\s*|\s+", cell)
+    return len(parts) > 1 and all(is_number(one) or looks_like_date(one) for one in parts)
 
 
 class _Sheet(NamedTuple):
@@ -240,7 +264,9 @@ class _Sheet(NamedTuple):
         for row in self.table.rows:
             if row.cells == names or not any(map(_is_numeric, row.cells)):
                 continue
-            if any(row.cells[len(names) :]):
+            if any(row.cells[len(names) :]) or (
+                len(row.cells) <= place and any(map(_is_merged, row.cells))
+            ):
                 raise self.fault(row, f"it has {len(row.cells)} cells, the header {len(names)}")
             if _cell(row, place).casefold() not in _MISSING:
                 rows.append(row)
@@ -248,17 +274,60 @@ class _Sheet(NamedTuple):
             raise DataError(f"{self.path} has no number in its column {names[place]!r}")
         return rows
 
+    def remarks(self, place: int) -> tuple[TextRow, ...]:
+        """Return the rows with digits that are neither measurements nor gaps in a column."""
+
+        def is_remark(row: TextRow) -> bool:
+            if not any(map(_is_numeric, row.cells)):
+                return row.cells != self.table.names and bool(re.search(r"\d", _cell(row, place)))
+            return len(row.cells) <= place and not (
+                is_number(row.cells[0]) or looks_like_date(row.cells[0])
+            )
+
+        return tuple(filter(is_remark, self.table.rows))
+
+    def dates(
+        self, about: MeasuredConfig, rows: list[TextRow], place: int | None, *, has_rivals: bool
+    ) -> tuple[Calendar, Rows] | tuple[None, None]:
+        """Return the calendar of a column and the abscissae of some rows, if it has dates."""
+        key, found = f"measured.{self.name}", None
+        if place is not None:
+            found = read_dates(self.table.rows, place, about.date_format, str(self.path), key)
+        if place is None or found is None:
+            if about.origin or about.date_format:
+                raise ConfigError(
+                    f"{key}.origin and date_format need a column of dates in {self.path}; name it "
+                    f"in {key}.x, or remove them"
+                )
+            return None, None
+        (form, dates), name = found, self.table.names[place]
+        for row in (row for row in rows if row.line not in dates):
+            text = f"{name} must be a date of the form {form!r}, got {_cell(row, place)!r}"
+            raise self.fault(row, text)
+        if has_rivals and len({dates[row.line] for row in rows}) < len(rows):
+            raise DataError(
+                f"{self.path}: the dates in {name!r} repeat, so another column may hold the "
+                f"abscissae; set {key}.x, and write a time of day into the column of its date"
+            )
+        origin = parse_date(about.origin or "", ISO) or min(dates.values())
+        measured = {row.line for row in rows}
+        calendar = Calendar(form, origin, tuple(line in measured for line in dates))
+        return calendar, np.array([calendar.days(dates[row.line]) for row in rows])
+
     def numbers(self, rows: list[TextRow], place: int) -> Rows:
         numbers, faults, name = np.empty(len(rows)), [], self.table.names[place]
         for i, row in enumerate(rows):
             try:
                 numbers[i] = parse_number(_cell(row, place), self.table.decimal)
+            except AmbiguousNumber as error:
+                remedy = f"set measured.{self.name}.decimal to '.' or ','"
+                raise self.fault(row, f"{name} {error}", remedy) from None
             except ValueError as error:
                 faults.append((row, f"{name} {error}"))
         if len(faults) > max(1, len(rows) / 2):
             remedy = (
-                "most lines are like this, so write plain numbers, also for dates and times, or "
-                f"name another column in measured.{self.name}"
+                "most lines are like this, so write plain numbers, or name another column or a "
+                f"date_format in measured.{self.name}"
             )
             raise self.fault(*faults[0], remedy)
         if faults:

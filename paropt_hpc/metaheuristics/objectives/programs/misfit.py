@@ -64,8 +64,8 @@ class Measurements:
             path = None if file is None else normal(file)
             counterpart = SimulatedValueReader(measured, about, comma)
             self.quantities.append(Quantity(measured, counterpart, path, part))
-        #: of columns that no quantity uses
-        self.warnings = [*_unused_columns(self.quantities, files)]
+        #: of columns and rows that no quantity uses
+        self.warnings = [*_unused_columns(self.quantities, files), *_unused_rows(self.quantities)]
         self.values = np.concatenate([one.measured.y for one in self.quantities])
         self.uncertainties = np.concatenate([self._uncertainty(one) for one in self.quantities])
 
@@ -114,4 +114,14 @@ def _unused_columns(quantities: list[Quantity], files: Mapping[str, object]) -> 
                 f"the fit ignores the column{'s' * (len(unused) > 1)} "
                 f"{', '.join(map(repr, unused))[:300]} of {first.origin}; give each experiment its "
                 "own table, name a column of errors as uncertainty, or remove what does not matter"
+            )
+
+
+def _unused_rows(quantities: list[Quantity]) -> Iterator[str]:
+    for measured, *_ in quantities:
+        if remarks := measured.remarks:
+            lines = ", ".join(str(row.line) for row in remarks[:10]) + ", ..." * (len(remarks) > 10)
+            yield (
+                f"the fit of {measured.name} ignores line {lines} of {measured.origin}, such as "
+                f"{' '.join(remarks[0].cells)[:60]!r}; write a measurement as plain numbers"
             )

@@ -9,6 +9,7 @@ from typing import Any, BinaryIO, NamedTuple, get_args
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.number_format import Comma
+from paropt_hpc.metaheuristics.objectives.extra_outputs import Extras
 from paropt_hpc.metaheuristics.objectives.programs import output_text
 from paropt_hpc.metaheuristics.objectives.programs.output_tables import find_columns
 from paropt_hpc.metaheuristics.objectives.programs.output_text import Number, excerpt, numbers_in
@@ -91,6 +92,8 @@ class Reading(NamedTuple):
     lines: list[str]
     #: such as "standard output"
     source: str
+    #: the further numbers
+    extras: Extras | None = None
 
     @property
     def origin(self) -> str:

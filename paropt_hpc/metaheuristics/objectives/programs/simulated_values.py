@@ -1,8 +1,10 @@
 """Finds what a simulator has computed for a measured quantity, and how exact those values are."""
 
 import math
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from decimal import Decimal
+from itertools import compress
 from typing import BinaryIO, NamedTuple
 
 import numpy as np
@@ -11,6 +13,7 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.number_format import Comma
 from paropt_hpc.metaheuristics.objectives.errors import MissingOutput
 from paropt_hpc.metaheuristics.objectives.measured_config import MeasuredConfig
+from paropt_hpc.metaheuristics.objectives.programs.measured_dates import Calendar
 from paropt_hpc.metaheuristics.objectives.programs.measured_quantity import Measured
 from paropt_hpc.metaheuristics.objectives.programs.output_tables import (
     Column,
@@ -108,6 +111,8 @@ class SimulatedValueReader:
             self._reader = ResultReader(len(measured.y), comma=comma, table=self._key, **selectors)
 
     def _check_curve(self) -> None:
+        if self._measured.calendar and self._about.x_scale != 1 and self._about.origin is None:
+            raise ConfigError(f"{self._key}.x_scale gives days since a date; set it as origin")
         for key, text in self._about.selectors.items():
             if key == "pattern" or not isinstance(text, str) or self._about.below is not None:
                 raise ConfigError(f"{self._key} is a curve, so set output_y in place of {key}")
@@ -126,8 +131,10 @@ class SimulatedValueReader:
         """Return the values in an output, which messages call `source`; raises RuntimeError."""
         if self._reader is not None:
             return self._selected(self._reader, file, source)
+        if (calendar := self._measured.calendar) is not None and self._about.origin is None:
+            return self._by_date(calendar, file, source)
         try:
-            points, origin, has_rivals = self._points(file, source, self._x)
+            points, origin, has_rivals = self._points(file, source, self._x, calendar)
         except RuntimeError:
             if self._x is None and self._about.output_y is None and self._about.below is None:
                 with suppress(RuntimeError):  # the values may follow their name in one line
@@ -141,6 +148,43 @@ class SimulatedValueReader:
         else:
             simulated = self._at(points, origin)
         return simulated._replace(has_rivals=has_rivals)
+
+    def _by_date(self, calendar: Calendar, file: BinaryIO, source: str) -> Simulated:
+        """Pair the values by their dates; without any, with the rows of the measurements' file."""
+        try:
+            points, origin, has_rivals = self._points(file, source, self._x, calendar)
+            # What is a number even before the dates are replaced has been no date.
+            plain = [point.x for point in self._plain_points(file, source)]
+            if plain != [point.x for point in points]:
+                return self._at(points, f"{origin} in {source}")._replace(has_rivals=has_rivals)
+        except MissingOutput:
+            if self._about.output_x is not None or self._about.json_key is not None:
+                raise
+        if self._about.output_x is not None:
+            raise MissingOutput(
+                f"{source} has no dates in its column {self._x!r}; if that counts days, set "
+                f"{self._key}.origin to the date of day 0, and x_scale for another unit"
+            )
+        return self._row_by_row(calendar, file, source)
+
+    def _row_by_row(self, calendar: Calendar, file: BinaryIO, source: str) -> Simulated:
+        points, origin, has_rivals = self._points(file, source, None, calendar)
+        origin, counts = f"{origin} in {source}", (len(calendar.has_value), len(self._measured.y))
+        remedy = f"or name its column of dates or days in {self._key}.output_x"
+        if (np.diff(np.asarray(self._measured.x)) < 0).any():
+            raise MissingOutput(f"{origin} has no dates; sort the measurements by date, {remedy}")
+        if len(points) not in counts:
+            raise RuntimeError(
+                f"{origin} has {len(points)} rows without a date for {counts[0]} dates; print a "
+                f"row for each, {remedy}"
+            )
+        points = [*compress(points, calendar.has_value)] if len(points) == counts[0] else points
+        return self._scaled(_finite(points, origin), origin)._replace(has_rivals=has_rivals)
+
+    def _plain_points(self, file: BinaryIO, source: str) -> list[Point]:
+        with suppress(RuntimeError):
+            return self._points(file, source, self._x)[0]
+        return []
 
     def _scaled(
         self, values: Rows, origin: str, printed: Rows | None = None, bias: Rows | None = None
@@ -160,20 +204,22 @@ class SimulatedValueReader:
         return self._scaled(np.array(reading.values), reading.origin)
 
     def _points(
-        self, file: BinaryIO, source: str, x: Column | None
+        self, file: BinaryIO, source: str, x: Column | None, calendar: Calendar | None = None
     ) -> tuple[list[Point], str, bool]:
         """Return the points, where they stand, and whether other tables would do as well."""
         y, below = self._y, self._about.below
         names = repr(y) if x is None else f"{y!r} against {x!r}"
         if self._about.json_key is not None:
-            return _json_points(file, str(x), str(y), source), f"the list {names}", False
-        found = find_columns(lines_forwards(file), x, y, below=below, comma=self._comma)
+            return _json_points(file, str(x), str(y), source, calendar), f"the list {names}", False
+        found = find_columns(_lines(file, calendar), x, y, below=below, comma=self._comma)
         if found is not None:
             header = found.header and f" below {' '.join(excerpt(found.header).split())!r}"
             has_rivals = found.tables > 1 and not below
             which = f", the last of {found.tables} such tables," * has_rivals
             return found.points, f"column {names}{header or _below(below)}{which}", has_rivals
-        if isinstance(x, str) and (points := self._labelled_points(file, x, source)):
+        if isinstance(x, str) and (
+            points := self._labelled_points(_lines(file, calendar), x, source)
+        ):
             kind = "label" if isinstance(y, str) else "column"
             return points, f"{kind} {y!r}{_below(below)} against the label {x!r}", False
         raise MissingOutput(
@@ -181,12 +227,12 @@ class SimulatedValueReader:
             f"{self._key}.output, output_x and output_y name others"
         )
 
-    def _labelled_points(self, file: BinaryIO, label: str, source: str) -> list[Point]:
+    def _labelled_points(self, lines: Iterator[str], label: str, source: str) -> list[Point]:
         """Return the last value that follows each labelled abscissa in a log."""
         reader, below = ResultReader(comma=self._comma), self._about.below
         points: list[Point] = []
         x, early, is_open = None, False, below is None
-        for line in lines_forwards(file):
+        for line in lines:
             if (found := reader.number_after(label, line)) is not None:
                 x = found
             is_open |= below is not None and below in line
@@ -240,7 +286,8 @@ class SimulatedValueReader:
             )
         last = np.flatnonzero(np.append(np.diff(x) != 0, True))  # of rows at the same abscissa
         x, at = sign * x[last], sign * wanted
-        _check_range(x, at, sign, origin)
+        calendar = self._measured.calendar
+        _check_range(x, at, sign, origin, calendar.text if calendar else "{:.8g}".format)
         at = np.clip(at, x[0], x[-1])
         sides = np.searchsorted(x, at, "right") - 1, np.searchsorted(x, at, "left")
         used = np.unique(sides)
@@ -249,7 +296,13 @@ class SimulatedValueReader:
         return self._scaled(np.interp(at, x[used], printed), origin, printed, bias)
 
 
-def _check_range(x: Rows, wanted: Rows, sign: float, origin: str) -> None:
+def _lines(file: BinaryIO, calendar: Calendar | None) -> Iterator[str]:
+    return calendar.with_days(lines_forwards(file)) if calendar else lines_forwards(file)
+
+
+def _check_range(
+    x: Rows, wanted: Rows, sign: float, origin: str, text: Callable[[float], str]
+) -> None:
     """Raise unless ascending abscissae cover the wanted ones, apart from their printed digits."""
     for end, inner, outermost, outwards, fault in (
         (x[-1], x[-2:][0], wanted.max(), 1, "ends too early"),
@@ -258,8 +311,8 @@ def _check_range(x: Rows, wanted: Rows, sign: float, origin: str) -> None:
         slack = min(1e-4 * abs(end) + 1e-9 * np.ptp(x), 0.01 * abs(end - inner) or 1e-6 * abs(end))
         if outwards * (outermost - end) > slack:
             raise RuntimeError(
-                f"{origin} {fault}: at {sign * end:.8g}, but there is a measurement at "
-                f"{sign * outermost:.8g}"
+                f"{origin} {fault}: at {text(sign * end)}, but there is a measurement at "
+                f"{text(sign * outermost)}"
             )
 
 
@@ -275,7 +328,9 @@ def _below(text: str | None) -> str:
     return "" if text is None else f" below {text!r}"
 
 
-def _json_points(file: BinaryIO, x: str, y: str, source: str) -> list[Point]:
+def _json_points(
+    file: BinaryIO, x: str, y: str, source: str, calendar: Calendar | None
+) -> list[Point]:
     lists = []
     for key in (x, y):
         try:
@@ -284,6 +339,8 @@ def _json_points(file: BinaryIO, x: str, y: str, source: str) -> list[Point]:
             raise RuntimeError(f"in {source}, {error}") from None
         if not (isinstance(value, list) and value):
             raise MissingOutput(f"{source} has no JSON object with a list {key!r}; {ending(file)}")
+        if calendar is not None and key == x:
+            value = [calendar.days_in(one) if isinstance(one, str) else one for one in value]
         lists.append([one if isinstance(one, float) else math.nan for one in value])
     if len(lists[0]) != len(lists[1]):
         raise RuntimeError(f"in {source}, the lists {x!r} and {y!r} differ in length")

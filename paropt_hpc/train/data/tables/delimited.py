@@ -14,6 +14,7 @@ import pyarrow as pa
 from pyarrow import csv as arrow_csv
 
 from paropt_hpc._util import table_layout
+from paropt_hpc._util.decimal_numbers import decimal_marks
 from paropt_hpc._util.text_decoding import decode, encoding_of
 from paropt_hpc.errors import DataError
 from paropt_hpc.train.data.files import existing, opened
@@ -55,7 +56,11 @@ class Delimited(Table):
         self.separator, self.units = layout.separator, layout.units
         self.row_names = layout.row_names
         self._first, self._skipped = layout.first, layout.body
-        self.decimal = None if self.separator == ";" else "."
+        cells = (line[:9999].split(self.separator) for line in lines[layout.body :])
+        is_open = self.separator == ";" or (
+            self.separator == "\t" and not decimal_marks(cells, self.separator)
+        )
+        self.decimal = None if is_open else "."
         rows = [line[:999].split() for line in lines[layout.body :][:20] if line.strip()]
         starts = [row[0] for row in rows if row]
         self._numbered = table_layout.lacks_names(starts)  # rows begin with a number
