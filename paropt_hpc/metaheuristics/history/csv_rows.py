@@ -11,7 +11,7 @@ import json
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -21,10 +21,16 @@ from typing import Any, TypeVar
 import numpy as np
 
 from paropt_hpc._util import nfs
-from paropt_hpc._util.decimal_numbers import decimal_marks, parse_number
+from paropt_hpc._util.decimal_numbers import (
+    AmbiguousNumber,
+    StatedMark,
+    decimal_marks,
+    parse_number,
+)
 from paropt_hpc.errors import DataError
 from paropt_hpc.metaheuristics.history import csv_cells
 from paropt_hpc.metaheuristics.history.csv_dialect import Dialect, Row, Sheet, as_text, parse_sheet
+from paropt_hpc.metaheuristics.history.large_files import BLOCK, Content, LargeFile
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.objectives.extra_outputs import Extras
 from paropt_hpc.metaheuristics.space import Rows, Space
@@ -166,6 +172,8 @@ class Layout:
 class Reader:
     """Interprets the rows of a file; all methods raise DataError with `source`, line and column."""
 
+    _decimal_setting = ""
+
     def __init__(self, columns: Header, sheet: Sheet, source: str) -> None:
         self.columns, self.sheet, self.source = columns, sheet, source
         try:
@@ -178,16 +186,22 @@ class Reader:
         point = zip(self.places[columns.point], columns.space.kinds, strict=True)
         numeric = [place for place, kind in point if kind == "real"]
         numeric += [*self.places[columns.values], self.places[-1]]
-        self._marks = decimal_marks([_at(row, place) for row in sheet.rows for place in numeric])
+        self.row_count = 0
+        self._marks = decimal_marks(self._counted_cells(numeric), sheet.dialect.separator)
+
+    def _counted_cells(self, places: list[int | None]) -> Iterator[list[str]]:
+        for row in self.sheet.rows:
+            self.row_count += 1
+            yield [_at(row, place) for place in places]
 
     @classmethod
-    def of(cls, columns: Header, content: bytes, source: Path) -> "Reader":
+    def of(cls, columns: Header, content: Content, source: Path) -> "Reader":
         """Return the reader of the content of a file."""
         sheet = parse_sheet(content, str(source), columns.count_known, columns.words)
         reader = cls(columns, sheet, str(source))
         if len(reader._ours) == len(sheet.header):
             return reader
-        if (names := _extra_names(source)) is None:
+        if (names := extra_names(source)) is None:
             reader.extras = reader._before_status()
             return reader
         if not all(map(str.isascii, names.values())):  # they may show the code page
@@ -215,6 +229,10 @@ class Reader:
             found.setdefault(key, place)
             taken.add(_simple(header[place]))
         return found
+
+    def use_decimal(self, mark: str | None, setting: str) -> None:
+        """Take the decimal mark of a setting; if that is not set, messages offer it."""
+        self._marks, self._decimal_setting = StatedMark(mark) if mark else self._marks, setting
 
     @property
     def layout(self) -> Layout:
@@ -273,7 +291,11 @@ class Reader:
         try:
             return parser(_at(row, self.places[index]), self._marks)
         except ValueError as error:
-            raise self.fault(row, f"{self.columns.header[index]} {error}") from error
+            text = f"{self.columns.header[index]} {error}"
+            if isinstance(error, AmbiguousNumber) and self._decimal_setting:
+                text += f"; set {self._decimal_setting} to '.' or ','"
+                raise DataError(f"{self.source}, line {row.line}: {text}") from error
+            raise self.fault(row, text) from error
 
     def is_remark(self, row: Row) -> bool:
         """Return whether a row has only notes, words such as units, or the header once more."""
@@ -438,7 +460,8 @@ def remove_extras_list(table: Path) -> None:
             remove(path)
 
 
-def _extra_names(table: Path) -> dict[str, str] | None:
+def extra_names(table: Path) -> dict[str, str] | None:
+    """Return the column's name for each key of a table's extras; None without their list."""
     for path in _extras_files(table):
         nfs.refresh(path)
         if (content := read_if_exists(path)) is not None:
@@ -453,6 +476,16 @@ def _extra_names(table: Path) -> dict[str, str] | None:
     if not (isinstance(names, dict) and all(isinstance(one, str) for one in names.values())):
         raise DataError(f"{path} is damaged; restore it, or remove it")
     return names
+
+
+def content_of(path: Path) -> Content:
+    """Return the content of a table, without reading a large one yet; raises DataError."""
+    if len(start := read_bytes(path, 0, BLOCK)) < BLOCK:
+        return start
+    try:
+        return retrying(lambda: LargeFile(path), path, "read the evaluations in")
+    except OSError as error:
+        raise DataError(f"cannot read the evaluations in {path}: {error.strerror}") from None
 
 
 def read_bytes(path: Path, start: int = 0, count: int = -1) -> bytes:
