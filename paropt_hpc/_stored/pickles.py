@@ -117,12 +117,12 @@ _BY_FOLDER = {
     ("metaheuristics", "metaheuristics"): "_failing_ranks _infeasible>infeasible_points "
     "_schedules earlier>warm_start front>pareto_front resuming>resume_check "
     "rounding>number_format",
-    ("metaheuristics", "metaheuristics.checks"): "_idle_ranks",
+    ("metaheuristics.checks", "metaheuristics.settings"): "idle_ranks",
     ("metaheuristics", "metaheuristics.history"): "_running_points cells>csv_cells last_results "
     "record spreadsheet>csv_dialect table table_format>csv_rows",
     ("metaheuristics", "metaheuristics.scipy_api"): "call>driver callbacks polishing "
     "scipy_constraints>constraints user_function",
-    ("metaheuristics", "metaheuristics.settings"): "_parallel>parallelism "
+    ("metaheuristics", "metaheuristics.settings"): "_idle_ranks _parallel>parallelism "
     "_traits>default_algorithm config default_algorithm sections variable_config>variables",
     ("metaheuristics.algorithms", "metaheuristics.algorithms"): "_box_cmaes "
     "_built_in_moves>annealing_moves _chain_moves>annealing_moves _choices>box_cmaes _eigen_swarm "

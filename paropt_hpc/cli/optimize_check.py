@@ -79,6 +79,7 @@ def _run(program: Program, row: Rows) -> None:
         _show("command", shlex.join(command))
         if program.launcher:
             _show("launcher", shlex.join(program.launcher))
+        program.join_search(None, [], noisy=False)  # a complaint gets a warning only
         try:
             reading = program.run(command, row, folder)
         finally:

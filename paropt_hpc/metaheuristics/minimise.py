@@ -2,22 +2,24 @@
 
 import logging
 import math
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.from_mpi4py import AnyCommunicator, as_communicator
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.errors import CollectiveTimeout, ConfigError
 from paropt_hpc.metaheuristics import schedules
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm
 from paropt_hpc.metaheuristics.algorithms.initial_guess import KEEP_START
 from paropt_hpc.metaheuristics.checks.search_checks import Checks
+from paropt_hpc.metaheuristics.failing_ranks import GROUPS
 from paropt_hpc.metaheuristics.folder import (
     SearchFolder,
     begun_algorithm,
@@ -32,6 +34,7 @@ from paropt_hpc.metaheuristics.objectives.failure_log import (
     BriefFailureLog,
     FailureLog,
 )
+from paropt_hpc.metaheuristics.objectives.random_generators import separate_noise
 from paropt_hpc.metaheuristics.problem import MIN_KNOWN, Problem, broadcast_records
 from paropt_hpc.metaheuristics.progress import Moment, Monitor, Outcome, summary_of
 from paropt_hpc.metaheuristics.run import Ended, Observer, Run
@@ -45,6 +48,11 @@ from paropt_hpc.metaheuristics.warm_start import earlier_files, read_earlier
 from paropt_hpc.runs import check_agreement
 from paropt_hpc.runs.file_system_pauses import outlasting_pauses
 from paropt_hpc.runs.file_waits import waiting_for_files
+from paropt_hpc.runs.user_code import import_callable
+
+if TYPE_CHECKING:
+    from paropt_hpc.metaheuristics.objectives.programs.program import Program
+    from paropt_hpc.metaheuristics.program_results import ProgramResults
 
 _REJECTIONS = 5  # points that linear constraints may reject for each call of the budget
 
@@ -55,7 +63,7 @@ class Given(NamedTuple):
     objective: Objective
     space: Space
     guess: Rows | None
-    #: the user's functions and their data
+    #: the user's functions and their arguments
     sources: Sequence[Any] = ()
     #: see `Columns.skips` and `Problem.rejects`
     skips: bool = False
@@ -145,27 +153,80 @@ def search(
                 report_running_points(config.folder)  # before any evaluation replaces the notes
         if config.folder is not None:
             held.enter_context(sharing_lock(comm, config.folder))
-        checks = Checks(config, comm, columns, objective, given and given.sources)
-        held.enter_context(checks.independent_noise())
-        checks.ranks(guess, has_dispatcher=isinstance(method, Sampler))
+        held.enter_context(_calling_function(config, comm, given))
+        program = held.enter_context(_calling_program(config, comm, columns, objective, given))
+        checks = Checks(config, comm, columns, objective)
+        checks.ranks(guess)
         problem = _problem(config, comm, columns, guess, tables, checks, given)
         # Whoever sets this limit has said how long to try.
         if measurements and config.run.max_failures == type(config.run)().max_failures:
             problem = replace(problem, doubts_names=not (measurements.is_paired or problem.earlier))
         log.detects_outputs &= not problem.earlier
         run = Run(config, comm, problem, budget, folder, observer, checks, monitor)
-        ended = _schedule(run, method, objective, training)
-        outcome = checks.result(ended.outcome)
+        begun, ended = time.perf_counter(), _schedule(run, method, objective, training)
+        outcome = checks.result(_judged(ended.outcome, run), time.perf_counter() - begun)
+        outcome, kept = (outcome, []) if program is None else program.end(outcome, checks)
         if given is None and traits.has_only_target:  # `minimize` polishes first
             remedy = "check that it can be reached, or set budget.evaluations"
             outcome = outcome.short_of(config.budget.target, columns.signs[0], remedy)
         ended = ended._replace(outcome=outcome)
-        summary = _summary(run, ended)
+        summary = _summary(run, ended) | ({"best_folders": kept} if kept else {})
         with waiting_for_files(comm, config.folder), comm.raise_on_all_ranks():
             if folder is not None:
                 folder.write_history(ended.outcome.history)
                 folder.finish(summary)
     return ended.outcome, summary
+
+
+@contextmanager
+def _calling_function(
+    config: SearchConfig, comm: Communicator, given: Given | None
+) -> Iterator[None]:
+    """Give the ranks of a noisy search different numbers, and name a collective in a timeout."""
+    name = None if given or config.objective.kind == "compiled" else config.objective.function
+    with ExitStack() as held:
+        # The ranks of a group may depend on equal numbers.
+        if config.objective.noisy and comm.size > 1 and not GROUPS.get():
+            own = [import_callable("objective.function", name)] if name else []
+            held.enter_context(separate_noise(given.sources if given else own, comm))
+        try:
+            yield
+        except CollectiveTimeout as error:
+            if name:  # `minimize` has remedies of its own
+                error.args = (f"{error}; also, objective.function must call no collective",)
+            raise
+
+
+@contextmanager
+def _calling_program(
+    config: SearchConfig,
+    comm: Communicator,
+    columns: Columns,
+    objective: Objective | None,
+    given: Given | None,
+) -> Iterator["ProgramResults | None"]:
+    """Return what follows the runs of a program, if the objective is one."""
+    called = given.sources[0] if given and given.sources else getattr(objective, "function", None)
+    if not hasattr(type(called), "join_search"):  # other searches do not import `Program`
+        yield None
+        return
+    from paropt_hpc.metaheuristics.program_results import ProgramResults
+
+    argument = columns.space.vectors if given else np.asarray
+    results = ProgramResults(cast("Program", called), config, comm, columns, argument)
+    try:
+        results.begin()
+        yield results
+    finally:
+        results.program.leave_search()
+
+
+def _judged(outcome: Outcome, run: Run) -> Outcome:
+    """Excuse equal values if they reach the target, or are only those of a part of the search."""
+    columns, target = run.problem.columns, run.config.budget.target
+    best = next(iter(outcome.winners(columns)), None) if outcome.constant else None
+    is_excused = run.config.run.parts > 1 or columns.reaches(best, target)
+    return replace(outcome, constant=False) if is_excused else outcome
 
 
 def _problem(
@@ -291,7 +352,7 @@ def _schedule(
         if ended.outcome.reason == "seconds" and run.comm.rank == 0:
             _warn_of_cut_schedule(run, ended)
         if run.config.objective.noisy:
-            ended = run.repeat_best(trial, ended, threads)
+            ended = run.repeat_best(trial, ended, threads, getattr(objective, "workers", 1))
         if run.config.measured and run.config.run.parts == 1:  # no part knows that it ends last
             assert isinstance(objective, Scalar)
             ended = run.calibrate(objective, ended)

@@ -13,7 +13,7 @@ import numpy as np
 
 from paropt_hpc._util.pickle_hooks import renamed_attributes
 from paropt_hpc.metaheuristics.algorithms.algorithm import Rows
-from paropt_hpc.metaheuristics.history.record import Record
+from paropt_hpc.metaheuristics.history.record import Columns, Record
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.objectives.extra_outputs import Extras
 from paropt_hpc.metaheuristics.space import Space
@@ -115,6 +115,8 @@ class Outcome:
     fit: dict[str, Any] | None = None
     #: why the result cannot be trusted, although it has values
     flaw: str | None = field(default=None, kw_only=True)
+    #: what the user should know of a result that is a success nevertheless
+    remark: str | None = field(default=None, kw_only=True)
     #: if the objective returns a dict: its other entries at the best point, or at each of `front`
     extras: Sequence[Extras] = field(default=(), kw_only=True)
     #: for `minimize`: those of `evaluations` that have missed the constraints, without `reused`
@@ -142,9 +144,9 @@ class Outcome:
             least = f", at least by {self.best_violation:.4g}" * (self.front is None)
             return (
                 f"no point is feasible: all violate the constraints{least}; check constraints and "
-                "bounds, or start from a feasible point"
+                "bounds, or start from a feasible point" + f"; {self.flaw}" * bool(self.flaw)
             )
-        if self.constant:
+        if self.constant and self.reason != "target":
             return CONSTANT
         return self.flaw or (None if self.fit is None else self.fit.get("fault"))
 
@@ -153,6 +155,14 @@ class Outcome:
         if self.front is not None:
             return self.front[0]
         return np.empty((0, dimension)) if self.best_x is None else self.best_x[None]
+
+    def winners(self, columns: Columns) -> list[Record]:
+        """Return the best point, or the ends of the front with their places in it as numbers."""
+        if self.front is None:
+            values = [self.best_f, *[self.best_violation] * columns.constrained]
+            return [] if self.best_x is None else [Record(0, self.best_x, values)]
+        feasible, points = [0.0] * columns.constrained, enumerate(zip(*self.front, strict=True))
+        return columns.best_of_each(Record(i, x, f.tolist() + feasible) for i, (x, f) in points)
 
     def short_of(self, target: float | None, sign: float, remedy: str) -> "Outcome":
         """Return the outcome with a flaw if it has missed a target; `sign` is -1 for a maximum."""
@@ -237,6 +247,8 @@ def summary_of(outcome: Outcome, space: Space, ranks: int, before: int = 0) -> d
         "evaluations_per_s": (outcome.evaluations - before) / max(outcome.seconds, 1e-9),
         "cores": os.cpu_count(),
     })  # fmt: skip
+    if outcome.remark:
+        summary["remark"] = outcome.remark
     if outcome.fit is not None:
         summary["fit"] = outcome.fit
     if outcome.extras and front is None:

@@ -14,7 +14,7 @@ from scipy.optimize import Bounds
 
 from paropt_hpc import minimize
 from paropt_hpc.errors import ConfigError, EvaluationError
-from paropt_hpc.metaheuristics import known_extra_outputs
+from paropt_hpc.metaheuristics import evaluation_name, known_extra_outputs
 from paropt_hpc.metaheuristics.islands import manager_worker
 from paropt_hpc.metaheuristics.minimise import minimise
 from paropt_hpc.metaheuristics.settings.config import SearchConfig
@@ -60,17 +60,14 @@ def test_a_rank_that_the_function_imports_by_itself_is_seen(comm):
 
 def test_files_of_one_name_may_differ_among_the_nodes(comm, tmp_path):
     def f(x):
-        calls.append(x)
         return misfit(x, float(Path("/proc/self/fd/201").read_text()))
 
-    calls, data = [], tmp_path / f"data-{comm.rank}"
+    data = tmp_path / f"data-{comm.rank}"
     data.write_text("2")
     with data.open() as own:
         os.dup2(own.fileno(), 201)  # one name for another file in each process
     try:
-        result = minimize(f, BOX, None, 40, comm=comm)
-        assert comm.gather_scalars(len(calls)).sum() == result.nfev
-        calls.clear()
+        assert minimize(f, BOX, None, 40, comm=comm).success
         data.write_text(str(comm.rank))
         with pytest.raises(EvaluationError, match="different values"):
             minimize(f, BOX, None, 40, comm=comm)
@@ -86,7 +83,7 @@ def test_a_slow_function_is_found_before_the_budget_is_spent(comm):
     calls = []
     with pytest.raises(EvaluationError, match="different values"):
         minimize(f, BOX, None, 1000, comm=comm)
-    assert len(calls) == 5
+    assert len(calls) == 4
 
 
 @pytest.mark.mpi(min_size=3)
@@ -198,19 +195,21 @@ def test_a_solver_may_start_from_its_last_solution(comm, tolerance, caplog):
 
     u = [1.0]
     assert minimize(f, [(0, 1)], None, 120, args=(f"scratch-{OWN}",), comm=comm).success
-    assert caplog.messages == []
+    assert all("is noisy" in one for one in caplog.messages)
 
 
 @pytest.mark.medium
 @pytest.mark.parametrize("kind", ["cached", "heavy tails", "rare"])
-def test_noise_is_a_success(comm, kind):
+def test_noise_is_not_refused(comm, kind):
     rng = np.random.default_rng(comm.rank)
     noise = {
         "cached": cache(lambda x: rng.normal()),
         "heavy tails": lambda x: rng.standard_cauchy() ** 3,
         "rare": lambda x: -50 * (rng.random() < 0.03),
     }[kind]
-    assert minimize(lambda x: misfit(x, 2) + noise(x[0]), BOX, None, 120, comm=comm).success
+    result = minimize(lambda x: misfit(x, 2) + noise(x[0]), BOX, None, 120, comm=comm)
+    # A value that its point hardly ever has cannot be told from a wrong one.
+    assert result.success if kind != "rare" else result.fun == misfit(result.x, 2)
 
 
 def test_each_rank_may_search_alone():
@@ -223,31 +222,57 @@ def test_ranks_may_differ_in_their_noise_and_folders(noise, caplog):
         return misfit(x, 2) + noise * rng.normal()
 
     args = np.random.default_rng(int(OWN[0])), f"scratch-{OWN}"
-    assert minimize(f, BOX, None, 60, args=args, comm=MPI.COMM_WORLD).success
-    assert caplog.messages == []
+    result = minimize(f, BOX, None, 60, args=args, comm=MPI.COMM_WORLD)
+    assert (result.success, "is noisy" in result.message) == (True, bool(noise))
+    assert len(caplog.messages) == (noise > 0 and not OWN)
 
 
-def test_equal_functions_get_no_further_call(comm, monkeypatch):
-    monkeypatch.delenv("PAROPT_CHECK", raising=False)
-
-    def f(x, about):
-        calls.append(x)
-        return misfit(x, about.OWN + about.rank)  # neither the global nor MPI's rank
-
+def test_the_ranks_make_no_further_call_on_request(comm):
     calls = []
-    result = minimize(f, BOX, None, 16, args=(SimpleNamespace(OWN=2, rank=1),), comm=comm)
+    result = minimize(lambda x: calls.append(x) or x[0], BOX, None, 80, verify=False, comm=comm)
     assert comm.gather_scalars(len(calls)).sum() == result.nfev
 
 
-def test_an_expensive_function_gets_no_warning_and_one_further_call(comm, caplog):
-    def f(x, folder=f"scratch-{OWN}"):
-        calls.append(time.sleep(0.02))
-        return misfit(x, 2)
+@pytest.mark.parametrize("factor", [0, np.pi])
+def test_an_expensive_function_gets_only_its_winner_confirmed_by_another_rank(
+    comm, factor, monkeypatch
+):
+    monkeypatch.delenv("PAROPT_CHECK", raising=False)
+
+    def f(x):
+        time.sleep(0.02)
+        calls.append((evaluation_name(), x[0], comm.rank))
+        return misfit(x, 2) + factor * comm.rank
 
     calls = []
-    result = minimize(f, BOX, None, 16, comm=comm)
-    assert comm.gather_scalars(len(calls)).sum() == result.nfev + comm.size
-    assert caplog.messages == []
+    result = minimize(f, BOX, None, 12, comm=comm)
+    together = sorted(one for own in MPI.COMM_WORLD.allgather(calls) for one in own)
+    *others, finder = (rank for _, x, rank in together if x == result.x[0])
+    assert len(others) >= 1
+    assert finder not in others
+    assert (result.success, result.fun) == (not factor, misfit(result.x, 2) + factor * others[0])
+    assert factor or len(together) == 12 + 1
+
+
+def test_no_two_ranks_check_one_point_at_a_time(comm, folder):
+    def f(x):
+        (running := folder / repr(x[0])).mkdir(parents=True)
+        time.sleep(1e-3)
+        running.rmdir()
+        return misfit(x, 2)
+
+    keys = {"folder": folder / "run", "resume": True, "comm": comm}
+    for _ in range(2):
+        result = minimize(f, BOX, [0], 20 * comm.size, **keys)
+        assert (result.success, result.failures) == (True, {})
+
+
+def test_equal_generators_out_of_reach_show_by_their_values(comm):
+    model = SimpleNamespace(noise=SimpleNamespace(rng=np.random.default_rng(0)))
+    keys = {"noisy": True, "options": {"population": 12}, "comm": comm}
+    result = minimize(lambda x: model.noise.rng.normal(), BOX, None, 240, **keys)
+    assert result.success
+    assert comm.size == 2 or "draw the same noise" in result.message
 
 
 @pytest.mark.medium

@@ -1,1 +1,1 @@
-"""Checks that a search fits its ranks, and that all its values are those of one objective."""
+"""Checks, by further evaluations, that all values of a search are those of one objective."""

@@ -1,6 +1,6 @@
 """Evaluations outside of a search, which count neither in its budget nor in its table."""
 
-from collections.abc import Collection
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -8,51 +8,109 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.adaptive_timeout import AdaptiveTimeout
-from paropt_hpc.metaheuristics.number_format import is_coarse
-from paropt_hpc.metaheuristics.objectives.evaluation import IS_CHECKING, Objective, Rows
+from paropt_hpc.kernels.rng import philox
+from paropt_hpc.metaheuristics.history.record import Record
+from paropt_hpc.metaheuristics.objectives import agreement
+from paropt_hpc.metaheuristics.objectives.evaluation import IS_CHECKING, Objective
+from paropt_hpc.metaheuristics.objectives.evaluation_number import named
 from paropt_hpc.metaheuristics.objectives.failure_log import FAILURE_LOG
+from paropt_hpc.metaheuristics.objectives.timeouts import allowed_seconds
+from paropt_hpc.metaheuristics.problem import gather_records
+from paropt_hpc.metaheuristics.space import Rows, Space
 from paropt_hpc.runs import StopRequest, stopped
 
-#: relative difference of values that other processors, libraries or a spreadsheet may cause
-ROUNDING = 1e-5
-#: multiple of the scatter of repeated values, from which on a difference is no noise
-ABOVE_NOISE = 1000
-_COARSE_REPEATS = 15
-
-
-def repeats_for(gaps: Rows) -> int:
-    """Return how often values must repeat before their difference from others counts.
-
-    The noise of a count or an accuracy has few values, which often agree by chance.
-    """
-    return _COARSE_REPEATS if all(map(is_coarse, gaps.tolist())) else 1
+_STEP = 0.1  # share of the way to a random point, at which the objective shows its scale
 
 
 @dataclass
 class Probe:
-    """Evaluates one point on some ranks."""
+    """Evaluates points on chosen ranks; all methods that evaluate are collective."""
 
     comm: Communicator
     objective: Objective
-    #: the run folder, for the message after a signal
+    space: Space
+    #: those that evaluate in the search
+    ranks: Sequence[int]
+    #: the run folder, for messages
     folder: Path | None
+    #: that any rank has received during an evaluation
+    signal: int = 0
+    #: of the failure at which `repeat` has given up
+    cause: str = ""
 
-    def __call__(self, row: Rows, ranks: Collection[int]) -> Rows:
-        """Return what each of the `ranks` computes for its row, NaN for a failure; collective."""
-        comm, own = self.comm, np.full(self.objective.outputs + self.objective.constrained, np.nan)
+    def __post_init__(self) -> None:
+        self.patience = AdaptiveTimeout(self.comm)
+        self.patience.allow(allowed_seconds(self.objective))
 
-        def evaluate() -> None:
-            if comm.rank in ranks:
-                own[:] = self.objective(row[None]).columns()[0]
-
+    def __call__(self, rows: Sequence[Rows], ranks: Sequence[int]) -> list[Record]:
+        """Evaluate different points at the same time, on the `ranks` in turn."""
+        self.heed_signal()
+        places = [i for i in range(len(rows)) if ranks[i % len(ranks)] == self.comm.rank]
         log, checking = FAILURE_LOG.set(None), IS_CHECKING.set(True)
         try:
             with StopRequest("the running evaluations") as request:
-                AdaptiveTimeout(comm).raise_on_all_ranks(evaluate, learns=False)
-                found = np.array(comm.gather_vectors([request.number, *own.tolist()]))
+                own = self.patience.raise_on_all_ranks(
+                    lambda: self._evaluate(rows, places) if places else [], learns=False
+                )
+                records = sorted(gather_records(self.comm, own), key=lambda one: one.number)
+                self.signal = int(self.comm.gather_scalars(request.number).max())
         finally:
             FAILURE_LOG.reset(log)
             IS_CHECKING.reset(checking)
-        if signal := int(found[:, 0].max()):
-            raise stopped(signal, "while the objective was checked", self.folder)
-        return found[sorted(ranks), 1:]
+        if not all(one.values for one in records):  # the signal may have ended the evaluation
+            self.heed_signal()
+        return records
+
+    def _evaluate(self, rows: Sequence[Rows], places: list[int]) -> list[Record]:
+        with named("check", len(places)):
+            results = self.objective(np.array([rows[place] for place in places]))
+        values, extras = results.columns().tolist(), results.extras or {}
+        return [
+            Record(place, rows[place], [] if status else values[i], status,
+                   str(results.texts.get(i, "")), extras=extras.get(i))
+            for i, (place, status) in enumerate(zip(places, results.status.tolist(), strict=True))
+        ]  # fmt: skip
+
+    def heed_signal(self) -> None:
+        """Raise StoppedError if a signal has come during the last evaluations."""
+        if self.signal:
+            raise stopped(self.signal, "while the objective was checked", self.folder)
+
+    def around(self, row: Rows, count: int) -> Rows:
+        """Return points at a moderate distance from a row; the same on all ranks."""
+        far, is_real = self.space.sample(count, philox(0, "probes")), np.isinf(self.space.levels)
+        return row + _STEP * is_real * (far - row) if is_real.any() else far
+
+    def repeat(
+        self,
+        old: Record,
+        new: list[Record],
+        ranks: Sequence[int],
+        note: Callable[[], None] = lambda: None,
+        *,
+        is_fresh: bool = False,
+    ) -> agreement.Verdict:
+        """Add evaluations of a point to `new`, each alone, until they tell whether `old` holds.
+
+        After a failure the next of the `ranks` tries. `note` is called after each success. A
+        process that `is_fresh` has made none of the evaluations that are in `new` already.
+        """
+        left, scale = [*ranks], np.inf if is_fresh and new else None
+        constrained, is_shared = self.objective.constrained, self.comm.size > 1
+        while True:
+            values = np.array([one.values for one in new])
+            slack = agreement.slack(old.values, 0.0 if scale is None else scale, is_shared)
+            if new and (verdict := agreement.verdict(old.values, values, slack, constrained)):
+                return verdict
+            if new and scale is None:
+                # Another point also makes a solver forget the solution that it would just repeat.
+                (other,) = self([*self.around(old.row, 1)], left[:1])
+                scale = abs(values[0] - other.values) if other.values else np.inf
+                continue
+            (record,) = self([old.row], left[:1])
+            if record.values:
+                new.append(record)
+                note()
+            elif not (left := left[1:]):
+                self.cause = record.cause
+                return "fails"

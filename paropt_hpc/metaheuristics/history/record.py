@@ -131,6 +131,15 @@ class Columns(Header):
             done = [*compress(done, map(eq, values, repeat(best)))]
         return min(done, key=self.rank, default=None)
 
+    def best_of_each(self, records: Iterable[Record]) -> list[Record]:
+        """Return the best success of each objective, without repetitions."""
+        done, k = [one for one in records if one.values], self.outputs
+
+        def best(i: int, sign: float) -> Record:
+            return min(done, key=lambda one: (*one.values[k:], sign * one.values[i], one.number))
+
+        return [*dict.fromkeys(map(best, range(k), self.signs.tolist()))] if done else []
+
     def reaches(self, record: Record | None, target: float | None) -> bool:
         """Return whether a record is feasible, and at least as good as a target."""
         if record is None or target is None or any(record.values[1:]):

@@ -4,22 +4,24 @@ Objectives take only rows, and may be wrapped by others. So the numbers travel i
 call, of which each thread has its own.
 """
 
+import secrets
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 
-#: the numbers of the rows that an objective is called with, and their island
-ROWS: ContextVar[tuple[Sequence[int], int] | None] = ContextVar("rows", default=None)
+#: the numbers of the rows that an objective is called with, and their island; a row that has no
+#: number in the table has a name instead
+ROWS: ContextVar[tuple[Sequence[int | str], int] | None] = ContextVar("rows", default=None)
 #: the index of the row among them that is being evaluated
 RUNNING: ContextVar[int] = ContextVar("running", default=0)
 #: the arguments of `numbered` for one row
-Number = tuple[tuple[int, ...], int]
+Number = tuple[tuple[int | str, ...], int]
 
 
 class _Numbered:
     """A class, since a generator takes twice as long."""
 
-    def __init__(self, rows: tuple[Sequence[int], int]) -> None:
+    def __init__(self, rows: tuple[Sequence[int | str], int]) -> None:
         self._rows = rows
 
     def __enter__(self) -> None:
@@ -30,9 +32,20 @@ class _Numbered:
         RUNNING.reset(self._tokens[1])
 
 
-def numbered(numbers: Sequence[int], island: int = 0) -> AbstractContextManager[None]:
+def numbered(numbers: Sequence[int | str], island: int = 0) -> AbstractContextManager[None]:
     """Tell an objective that is called in the block which numbers its rows have in the table."""
     return _Numbered((numbers, island))
+
+
+def named(kind: str, count: int = 1) -> AbstractContextManager[None]:
+    """Name rows that have no number; at random, since no earlier start may have used the names."""
+    return numbered([f"{kind}-{secrets.randbelow(10**12):012}" for _ in range(count)])
+
+
+def retried(attempt: int) -> AbstractContextManager[None]:
+    """Give a further attempt of the running evaluation a name of its own."""
+    name = evaluation_name()
+    return nullcontext() if name is None else numbered([f"{name}-retry-{attempt}"])
 
 
 def numbered_from(first: int) -> AbstractContextManager[None]:
@@ -56,9 +69,12 @@ def evaluation_name() -> str | None:
     """Return a name for the files of the running evaluation, such as ``evaluation-12``.
 
     Call it in the objective. The number is that of the point in ``evaluations.csv``. A call without
-    a number, as during polishing, gets None.
+    a row there gets a name such as ``check-804127730215`` or ``polish-119302648821``, and a retry
+    ``evaluation-12-retry-1``. Outside of a search the result is None.
     """
     numbers, island = running_number()
     if not numbers:
         return None
+    if isinstance(numbers[0], str):
+        return numbers[0]
     return f"evaluation-{numbers[0]}" + (f"-island-{island}" if island else "")

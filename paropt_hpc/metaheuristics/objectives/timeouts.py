@@ -6,9 +6,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.metaheuristics.objectives.evaluation import Results
+from paropt_hpc.metaheuristics.objectives.evaluation import SLOW_CALL, Results
 
-SLOW_CALL = 0.01  # seconds; such a call is too expensive to repeat, and worth writing a file
+__all__ = ["SLOW_CALL"]
+
 #: seconds of an evaluation that is saved at once, and between two writes of quicker ones
 WRITE_AT_ONCE = 1.0
 

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.errors import EvaluationError
+from paropt_hpc.metaheuristics.objectives.evaluation_number import named
 from paropt_hpc.metaheuristics.progress import Outcome, Snapshot
 from paropt_hpc.metaheuristics.scipy_api.user_function import UserFunction
 from paropt_hpc.metaheuristics.space import Rows
@@ -41,7 +42,8 @@ class BestExcesses:
     def _computed(self, row: Rows, violation: float) -> list[Rows]:
         function = self._function
         try:
-            return function.with_retries(partial(function.excesses, row))
+            with named("check"):
+                return function.with_retries(partial(function.excesses, row))
         except EvaluationError as error:
             if violation:
                 _log.warning("a constraint has failed at the best point (%s); maxcv is NaN", error)

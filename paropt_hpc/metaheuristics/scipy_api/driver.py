@@ -116,10 +116,10 @@ class OptimizeResult(dict[str, Any]):
     nfev, nit : int
         Calls of the function on all ranks together, and generations.
     success : bool
-        False if no point is feasible, all have the same value, the default budget has missed the
-        `target`, or `callback` has ended the search. With `tol`, `atol` or `maxiter` also if the
-        budget has ended before convergence. The manual lists the rarer causes. A search without any
-        value raises.
+        False if no point is feasible, all have the same value, a new evaluation has not confirmed
+        the best one, the default budget has missed the `target`, or `callback` has ended the
+        search. With `tol`, `atol` or `maxiter` also if the budget has ended before convergence. The
+        manual lists the rarer causes. A search without any value raises.
     message, method : str
         Why the search has ended, and its algorithm.
     failures : dict of str to int
@@ -176,7 +176,7 @@ class Call:
             seconds = (self.settings["budget"].get("seconds") or math.inf) - outcome.seconds
             outcome = polished(
                 outcome, function, method, self.comm, calls=self._budget - self._spent(outcome),
-                sign=sign, seconds=seconds, workers=self.workers,
+                sign=sign, seconds=seconds, workers=self.workers, verify=config.run.verify,
             )  # fmt: skip
         if is_stuck and not outcome.flaw:
             outcome = replace(outcome, flaw=why_no_success(traits))
@@ -431,13 +431,14 @@ def described(function: UserFunction, found: Outcome | Snapshot) -> OptimizeResu
 def _ending(outcome: Outcome, is_cut_short: bool) -> dict[str, Any]:
     errors, fault = outcome.errors, outcome.fault
     count = 1 if outcome.front is None else len(outcome.front[0])
+    remark = f"; {outcome.remark}" if outcome.remark else ""
     extras = [dict(one) for one in outcome.extras or [{}] * count]
     return {
         "extras": extras[0] if outcome.front is None else extras,
         "error": errors if errors is None or outcome.front is not None else float(errors[0, 0]),
         "nit": outcome.generations,
         "success": fault is None and outcome.reason != "callback" and not is_cut_short,
-        "message": fault or _MESSAGES[outcome.reason] + _UNCONVERGED * is_cut_short,
+        "message": fault or _MESSAGES[outcome.reason] + _UNCONVERGED * is_cut_short + remark,
         "failures": outcome.failures,
     }
 

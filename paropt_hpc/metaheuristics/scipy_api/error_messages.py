@@ -8,10 +8,11 @@ import re
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from types import ModuleType
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import CollectiveTimeout, ParoptError
-from paropt_hpc.metaheuristics.checks.same_objective import may_communicate
+from paropt_hpc.metaheuristics.objectives.random_generators import held_by
 from paropt_hpc.metaheuristics.scipy_api.user_function import UserFunction
 
 ALONE = "all ranks share one search; for a search on each rank, pass comm=MPI.COMM_SELF"
@@ -36,7 +37,7 @@ _WORDS = (
     (rf"{_KEY}run\.dir\b", "folder"),
     (rf"{_KEY}budget\.generations\b", "maxiter"),
     (rf"{_KEY}(?:run|budget)\.(seed|earlier|encoding|resume|evaluations|target|seconds)\b", r"\1"),
-    (rf"{_KEY}run\.(parallel|asynchronous|max_failures)\b", r"\1"),
+    (rf"{_KEY}run\.(parallel|asynchronous|max_failures|verify)\b", r"\1"),
     (rf"{_KEY}objective\.(maximize|noisy|outputs|retries|time_limit)\b", r"\1"),
     (rf"{_KEY}objective\.function\b", "f"),
     (rf"{_KEY}objective\.constrained\b", "the use of constraints"),
@@ -46,7 +47,10 @@ _WORDS = (
 
 _log = logging.getLogger(__name__)
 _REMEDY = f"f must call no collective, since {ALONE}; {IN_GROUPS}"
-_OF_GROUPS = "with group, a rank in this message stands for the group of that number"
+_OF_GROUPS = (
+    "with group, a rank in this message stands for the group of that number; also, f must call no "
+    "collective beyond its group"
+)
 _INTERVAL = 5.0  # seconds between two looks at the count of calls
 _FIRST_CALL = 60.0  # seconds that are not unusual while no call has returned
 _TIMES = 30  # multiple of the mean call that is unusual
@@ -75,7 +79,7 @@ def explaining_stalls(
     if (
         0 < comm.rank == comm.size - 1
         and not (forks or has_groups)
-        and may_communicate(function.sources)
+        and any(map(_is_of_mpi, held_by(function.sources)))
     ):
         threading.Thread(target=_warn_of_stall, args=(function, ended), daemon=True).start()
     try:
@@ -85,6 +89,11 @@ def explaining_stalls(
         raise
     finally:
         ended.set()
+
+
+def _is_of_mpi(one: object) -> bool:
+    module = one.__name__ if type(one) is ModuleType else type(one).__module__
+    return module in ("mpi4py", "mpi4py.MPI", "torch.distributed") or type(one) is Communicator
 
 
 def _warn_of_stall(function: UserFunction, ended: threading.Event) -> None:

@@ -9,12 +9,10 @@ that is linear from -1 to 1 and a root of x beyond, so the optimum may be small 
 linear if the guess is at least a millionth of the range. ``Real(..., asinh=True)`` or ``False``
 overrides this choice.
 
-Stored values are checked by evaluating the best point again. The objective has changed if two new
-values agree with each other and not with the stored one, beyond rounding. Values that may agree by
-chance, such as counts, must agree 16 times. A job that Slurm has requeued skips the check if its
-code, its arguments and its input files are unchanged. Input files are those that the function, the
-command or its scripts name, directly or by their folder. With ``noisy``, the generators of a
-``group`` are left alone, and equal draws count once.
+A value is checked by evaluating its point again. It is wrong if two new values agree with each
+other and not with the old one, beyond rounding. Values that may agree by chance, such as counts and
+numbers in single precision, must agree 16 times. With ``noisy``, the generators of a ``group`` are
+left alone, and equal draws count once.
 
 If the function returns a dict, the ``summary.json`` of a settings file has its further entries as
 ``best_extras``, or as ``extras`` of each point of the front. The rarer cases are:
@@ -98,6 +96,7 @@ def minimize(
     encoding: str | None = None,
     folder: PathLike | None = None,
     resume: bool = False,
+    verify: bool = True,
     comm: "Communicator | MPI.Intracomm | None" = None,
     group: "Communicator | MPI.Intracomm | None" = None,
     outputs: int | None = None,
@@ -144,7 +143,7 @@ def minimize(
     evaluations : int, optional
         The most points to try, including those that nonlinear `constraints` reject; default: 1,000
         for each variable, more with `parallel`, and no limit with `seconds`. A few more calls of
-        `f` check stored values, and ranks that may differ.
+        `f` `verify` the result.
     method : str
         ``"box-cmaes"`` for numbers, ``"fresh-ga"`` for bits and choices, ``"shared-sa"`` for a
         permutation, the swarm ``"eigen-pso"``, ``"nsga2"`` for several objectives, ``"tpe-cmaes"``
@@ -177,11 +176,11 @@ def minimize(
         Search for the largest value, of all objectives or of each.
     noisy : bool
         Whether `f` is random. Then the best points are repeated, and the result is a mean. Ranks
-        whose random generators have the same state are reseeded.
+        whose random generators have the same state are reseeded; see the notes.
     earlier : path or sequence of paths
         Run folders or CSV files with results to start from. Without names the columns are ``x0``,
-        ``x1`` and so on, and ``value``. If `f` has another value at the best point, that is only
-        a guess.
+        ``x1`` and so on, and ``value``. If `f` has other values at the points of a table, its best
+        point is only a guess.
     encoding : str, optional
         Of the files of `earlier` that are not Unicode, such as ``"cp1252"``.
     folder : path, optional
@@ -189,8 +188,13 @@ def minimize(
         All nodes should share it.
     resume : bool
         Continue the search in `folder`. If its budget has cut a generation short, it then takes
-        another way than a single longer search. It is refused if `f` has another value at the best
-        point.
+        another way than a single longer search. It is refused if `f` has other values at the stored
+        points.
+    verify : bool
+        Evaluate the best point again, alone and on another rank, if evaluations have overlapped or
+        its value comes from a file. If it has another value, that is `fun`, and `success` is false.
+        Also check stored values and the ranks at the start. These calls count neither in
+        `evaluations` nor in ``nfev``; False saves them.
     comm : Communicator or mpi4py.MPI.Intracomm, optional
         The ranks that search together, with the same function and data; ``MPI.COMM_SELF`` for a
         search on each rank. Default: all, but only this one in a pool of ``mpi4py.futures``.
@@ -284,10 +288,11 @@ def minimize(
     - PyTorch has one thread in a worker. Workers may hang if another runtime, such as JAX, has
       started threads before the search; a warning follows after 10 s without a result.
     - Each worker reseeds the global generators of NumPy and PyTorch, and those of NumPy and
-      ``random`` that `f` holds; without `noisy` the latter only after its first call has used them.
-    - Ranks share one search, so they compare a checksum of the code and data that the function can
-      reach, apart from compiled code, and of files that these name. If it differs, they compare
-      their values at a point, outside the budget and ``nfev``, unless `f` is `noisy`.
+      ``random`` that are in `args`, or are variables of `f` or its module; without `noisy` the
+      latter only after its first call has used them. With `noisy`, ranks do so too. Any other
+      generator shows by equal values, which count once and get a warning.
+    - Ranks share one search, so they compare their values of a cheap `f` at a few points, unless it
+      is `noisy`.
     - The result has no ``population`` and no ``jac``. The result that the callback gets has the
       population, whose first member need not be the best; if ``auto`` searches choices or bits, a
       fixed number of its best members.
@@ -359,6 +364,7 @@ def minimize(
                     "resume": resume, "max_failures": _plain(max_failures),
                     "parallel": sizing.parallel, "asynchronous": sizing.asynchronous,
                     "earlier": [os.fspath(path) for path in paths], "encoding": encoding,
+                    "verify": _plain(verify),
                 },
             }  # fmt: skip
             guess = None if x0 is None else guess_row(space, x0, "x0")

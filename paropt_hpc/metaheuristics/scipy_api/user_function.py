@@ -70,8 +70,8 @@ class UserFunction:
 
     @property
     def sources(self) -> tuple[Any, ...]:
-        """The user's functions and their data."""
-        return self.f, self.args, self.constraints.each
+        """The user's functions and their arguments."""
+        return self.f, *self.args, *(getattr(one, "fun", None) for one in self.constraints.each)
 
     def rejects(self, rows: Rows) -> NDArray[np.bool_]:
         """Return which rows violate a linear constraint."""

@@ -172,6 +172,8 @@ class MappedObjective:
                 self.count(x[i : i + 1], one)
             if self.observer is not None:
                 goes_on &= self.observer(i, columns[i], code, text, one.seconds, *own)
+        if seconds > evaluation.SLOW_CALL * len(x):
+            evaluation.remember(self, columns)
         return from_columns(columns, status, dict(sorted(texts.items())), seconds, self, extras)
 
     def _arriving(self, x: Rows, may_start: Callable[[], bool]) -> Iterator[tuple[int, Results]]:

@@ -21,8 +21,8 @@ from typing import Any
 
 from paropt_hpc._util.affinity import usable_cores
 from paropt_hpc._util.system_files import of_process, read
-from paropt_hpc.metaheuristics.checks.random_generators import generators_of, reseed, state_of
 from paropt_hpc.metaheuristics.objectives.evaluation import Results
+from paropt_hpc.metaheuristics.objectives.random_generators import generators_of, reseed, state_of
 from paropt_hpc.metaheuristics.space import Rows
 from paropt_hpc.runs.worker_processes import WORKERS
 

@@ -122,6 +122,7 @@ class SearchRunConfig(Section):
     overwrite: bool = False  # replace the results in a run folder that has some
     resume: bool = False  # continue from the newest checkpoint, if there is one
     earlier: str | list[str] = Field(default=[])  # run folders or CSV files with results to reuse
+    verify: bool = True  # check the result, stored values and the ranks by further evaluations
     encoding: str | None = None  # of the files of `earlier` that are not Unicode, such as `cp1252`
     # set when a run of that or an earlier release is resumed, which keeps its encodings and columns
     rules: Literal["0.16"] | None = None

@@ -190,7 +190,7 @@ def test_a_killed_run_repeats_only_running_and_failed_evaluations(tmp_path):
     assert len(lines) == 30
     failed = sum(line["status"] != "ok" for line in lines)
     resumed = search(tmp_path / "parts", "interrupted", run={"resume": True})
-    assert len(called) == 1 + 20 + failed  # the first call checks the best stored point
+    assert len(called) == 3 + 20 + failed  # the first calls check stored points
     assert resumed["best_row"] == whole["best_row"]
     assert resumed["failures"] == whole["failures"]
     order = sorted(without_seconds(tmp_path / "parts"), key=lambda line: int(line["number"]))
@@ -210,7 +210,7 @@ def test_ctrl_c_does_not_wait_for_the_end_of_the_generation(tmp_path, caplog, ev
     assert len(called) == len(lines) == 13
     failed = sum(line["status"] != "ok" for line in lines[10:])
     resumed = search(tmp_path / "parts", "signalled", run={"resume": True})
-    assert len(called) == 1 + 50 - 13 + failed
+    assert len(called) == 3 + 50 - 13 + failed
     assert resumed["best_row"] == whole["best_row"]
 
 
@@ -241,7 +241,7 @@ def test_a_truncated_line_is_evaluated_again(tmp_path):
     path = tmp_path / "evaluations.csv"
     path.write_text(path.read_text()[:-30])
     search(tmp_path, run={"resume": True}, generations=3)
-    assert len(called) == 1 + 10
+    assert len(called) == 3 + 10
 
 
 @pytest.mark.medium
@@ -289,7 +289,8 @@ def test_a_killed_search_of_several_objectives_is_resumed(tmp_path):
     assert len(lines) == 30
     failed = sum(line["status"] != "ok" for line in lines)
     resumed = search(tmp_path / "parts", run={"resume": True}, **tables)
-    assert len(called) == 2 + 20 + failed - resumed["reused"]  # and the best of each objective
+    # The best of each objective and two other points are checked, and one of the last front.
+    assert len(called) == 5 + 20 + failed - resumed["reused"]
     assert resumed["evaluations"] == 50 > whole["evaluations"]
 
 

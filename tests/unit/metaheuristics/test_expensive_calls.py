@@ -85,7 +85,8 @@ def test_results_are_saved_while_an_earlier_row_runs(tmp_path):
 @pytest.mark.parametrize("workers", [1, 2])
 def test_constraints_run_once_for_each_point(workers, tmp_path):
     g, seen = Counted(np.sin), []
-    for calls in 40, 41:  # a resumed search checks its best point
+    confirmations = workers > 1
+    for calls in 40 + confirmations, 43 + 2 * confirmations:  # a resume checks three points
         result = minimize(
             sum, x0=[0, 0], constraints=NonlinearConstraint(g, -0.5, 1), workers=workers,
             callback=lambda intermediate_result: seen.append(intermediate_result.constr[0].shape),
@@ -120,7 +121,7 @@ def test_a_constraint_may_fail_during_polishing():
 def test_nfev_is_the_same_after_a_resume(f, keys, tmp_path):
     limit = NonlinearConstraint(lambda x: np.where(x[1] > 0.3, math.nan, x[0]), -0.5, 1)
     search = partial(minimize, constraints=limit, evaluations=60, **keys)
-    whole = search(counted := Counted(f))
+    whole = search(counted := Counted(f), verify=False)
     assert whole.nfev == (
         search(f, vectorized=False).nfev if "vectorized" in keys else counted.calls.value
     )

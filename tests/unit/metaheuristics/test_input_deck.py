@@ -173,6 +173,6 @@ def test_a_failure_keeps_both_streams_under_its_number(tmp_path, threads):
     assert "ERROR: mesh 1.0 ... bye" in done.texts[1]
     assert "'ERROR: mesh nan'" in done.texts[2]
     kept = sorted(path.name.removeprefix("evaluation-") for path in tmp_path.iterdir())
-    assert kept == ["12", "12.2", "13", "13.2"]
+    assert kept == ["12", "12-retry-1", "13", "13-retry-1"]
     assert (tmp_path / "evaluation-12/paropt.stdout").read_text() == "ERROR: mesh 1.0\n"
     assert (tmp_path / "evaluation-12/paropt.stderr").read_text() == "bye\n"

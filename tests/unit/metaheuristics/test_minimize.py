@@ -85,7 +85,7 @@ def test_every_method_takes_a_guess_and_earlier_results(tmp_path, method):
     table = tmp_path / "lab.csv"
     table.write_text("Tuesday\nvalue;x1;x0\n0;0,3;0,3\n0,18;0;0\n-1;7;0\n;0,5;0,5\n")
     result = minimize(bowl, BOX, [0.7, 0.1], 14, method, earlier=table, args=(calls := [],))
-    assert (calls.pop(0), calls[0]) == ((0.3, 0.3), (0.7, 0.1))  # after the check of the best
+    assert [calls.pop(0), calls.pop(0), calls[0]] == [(0.3, 0.3), (0, 0), (0.7, 0.1)]  # two checks
     assert not {(0.3, 0.3), (0, 0)} & {*calls}
     assert (result.fun, result.x.tolist(), result.nfev) == (0, [0.3, 0.3], len(calls))
 
@@ -95,7 +95,7 @@ def test_a_widened_bound_costs_only_the_new_points(tmp_path, method):
     run = partial(minimize, bowl, evaluations=300, method=method, args=(calls := [],))
     assert run([Integer(2, 5), Integer(0, 2)], folder=tmp_path).nfev == 12
     assert run([Integer(0, 5), Integer(0, 2)], earlier=tmp_path).x.tolist() == [0, 0]
-    assert len(calls) - 1 == len({*calls}) == 18  # the best earlier point is checked
+    assert len(calls) - 3 == len({*calls}) == 18  # three earlier points are checked
 
 
 @pytest.mark.medium
@@ -105,7 +105,7 @@ def test_no_point_is_evaluated_twice_across_a_resume(tmp_path, method):
     run = partial(minimize, lambda x: bowl(x, calls), [range(1, 21)] * 2, method=method)
     run(evaluations=48, folder=tmp_path)
     assert run(evaluations=120, folder=tmp_path, resume=True).nfev == 120
-    assert len(calls) - 1 == len({*calls}) == 120  # but for the check of the best one
+    assert len(calls) - 3 == len({*calls}) == 120  # but for the check of three
 
 
 def test_a_population_that_finds_nothing_new_ends():
@@ -161,7 +161,7 @@ def test_the_answer_for_a_noisy_function_is_a_mean(tmp_path, method):
     assert result.error == pytest.approx(len(draws) ** -0.5, rel=0.4)
     assert abs(result.fun - 10 * bowl(result.x)) < 3 * result.error
     assert min(one.values[0] for one in records) < -1.5
-    assert run(resume=True).fun == result.fun
+    assert run(resume=True, verify=False).fun == result.fun
     assert result.nfev == len(calls) == len({one.number for one in records}) == 300
 
 

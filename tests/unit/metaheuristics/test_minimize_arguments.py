@@ -134,7 +134,7 @@ def test_earlier_results_with_reordered_columns(tmp_path):
 
 def test_resume_in_a_new_folder_and_in_a_finished_one(tmp_path):
     first, again = (search(folder=tmp_path / "a [1]" / "é 5%", resume=True) for _ in range(2))
-    assert (len(first.tried), len(again.tried), again.fun) == (37, 1, first.fun)
+    assert (len(first.tried), len(again.tried), again.fun) == (37, 3, first.fun)
 
 
 def test_max_failures_of_one():

@@ -11,9 +11,9 @@ import paropt_hpc
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics import ALGORITHMS, SAMPLERS
-from paropt_hpc.metaheuristics.checks.idle_ranks import Advice
 from paropt_hpc.metaheuristics.minimise import with_schedule
 from paropt_hpc.metaheuristics.settings.config import SearchConfig, load_saved
+from paropt_hpc.metaheuristics.settings.idle_ranks import Advice
 from paropt_hpc.settings import validate
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")

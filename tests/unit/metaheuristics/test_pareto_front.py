@@ -41,7 +41,7 @@ def test_no_evaluation_beats_a_resumed_front(tmp_path, bounds):
 
     def gains(x):
         values = -((x - 3 * np.eye(3, 4)) ** 2).sum(axis=1)
-        if evaluation_name():  # the check of the stored values has none
+        if not evaluation_name().startswith("check"):
             seen.append(values)
         return values
 

@@ -1,6 +1,8 @@
 """Stored values are used only while the objective still has them."""
 
 import re
+import signal
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -10,8 +12,8 @@ from scipy.optimize import LinearConstraint
 
 import paropt_hpc
 from paropt_hpc.comm import SerialCommunicator
-from paropt_hpc.errors import ConfigError
-from paropt_hpc.metaheuristics import Status
+from paropt_hpc.errors import ConfigError, StoppedError
+from paropt_hpc.metaheuristics import Status, evaluation_name
 from paropt_hpc.metaheuristics.folder import read_evaluations
 from paropt_hpc.metaheuristics.minimise import minimise
 from paropt_hpc.metaheuristics.objectives.programs import placement
@@ -47,16 +49,16 @@ def files():
 
 
 @pytest.mark.parametrize("keys", [{}, {"asynchronous": True}, {"maximize": True}], ids=str)
-def test_a_resume_costs_one_call_and_is_refused_after_a_change(keys, center):
+def test_a_resume_costs_three_calls_and_is_refused_after_a_change(keys, center):
     first = resume(misfit, BOX, None, 45, **keys)
     calls()
     again = resume(misfit, BOX, None, 45, **keys)
-    assert (again.fun, again.nfev, calls()) == (first.fun, 45, 1)
+    assert (again.fun, again.nfev, calls()) == (first.fun, 45, 3)
     center.write_text("1.0123")
     before = files()
     with pytest.raises(ConfigError, match=r"the objective has changed.*as earlier"):
         resume(misfit, BOX, None, 90, **keys)
-    assert (files(), calls()) == (before, 3)
+    assert (files(), calls()) == (before, 7)
 
 
 def test_a_front_is_checked_too(center):
@@ -94,11 +96,59 @@ def test_a_solver_that_starts_from_its_last_solution_resumes(tolerance):
         assert resume(f, [(0, 1)], None, budget).success
 
 
-def test_a_noisy_objective_is_not_checked(center):
-    resume(misfit, BOX, None, 45, noisy=True)
-    calls()
-    resume(misfit, BOX, None, 45, noisy=True)
-    assert calls() == 0
+def test_an_error_rate_in_single_precision_resumes():
+    def rate(x):
+        return float(np.float32(rng.binomial(360, 0.02 + 0.03 * (x @ x))) / np.float32(360))
+
+    rng = np.random.default_rng(0)
+    for _ in range(12):
+        assert resume(rate, BOX, None, 45).success
+
+
+def test_nothing_is_checked_on_request(center):
+    first = resume(misfit, BOX, None, 45, verify=False)
+    center.write_text("2")
+    assert (resume(misfit, BOX, None, 45, verify=False).fun, calls()) == (first.fun, 45)
+
+
+def test_a_best_value_that_holds_by_luck_proves_nothing():
+    def excess(x):
+        return factor * max(0.0, misfit(x) - 0.5)
+
+    factor = 1
+    assert resume(excess, BOX, None, 30, "random").fun == 0
+    factor = 2
+    with pytest.raises(ConfigError, match="the objective has changed"):
+        resume(excess, BOX, None, 60, "random")
+
+
+def test_one_lucky_value_is_no_change_and_no_result(caplog):
+    def flaky(x):
+        return misfit(x) - 50 * next(luck, 0)
+
+    luck = iter([0, 0, 0, 1])
+    assert resume(flaky, BOX, None, 20, "random").fun < 0
+    result = resume(flaky, BOX, None, 30, "random")
+    assert (result.success, result.nfev, result.fun) == (False, 30, misfit(result.x))
+    result = minimize(flaky, BOX, None, 1, earlier="run")
+    values = [one.values[0] for one in read_evaluations(Path("run"))[1]]
+    assert (result.success, result.fun <= sorted(values)[1]) == (True, True)
+    assert "not those of this objective" not in caplog.text
+
+
+def noisy(rng):
+    return lambda x: misfit(x) + 0.01 * rng.normal()
+
+
+def test_a_noisy_search_tests_its_stored_points_and_draws_its_own_mean(center):
+    f = noisy(np.random.default_rng(0))
+    results = [resume(f, BOX, None, 100, noisy=True) for _ in range(4)]
+    assert {(one.nfev, one.success) for one in results} == {(100, True)}
+    assert len({one.fun for one in results}) == 4
+    center.write_text("-2")
+    with pytest.raises(ConfigError, match="the objective has changed"):
+        resume(f, BOX, None, 100, noisy=True)
+    assert misfit(minimize(f, BOX, None, 200, noisy=True, earlier="run").x) < 0.1
 
 
 def test_the_digits_that_a_spreadsheet_drops_are_no_change(caplog):
@@ -148,32 +198,54 @@ def start_job(monkeypatch, job, restarts):
     monkeypatch.setenv("SLURM_RESTART_COUNT", str(restarts))
 
 
-def test_a_job_that_goes_on_with_fewer_nodes_evaluates_nothing_again(monkeypatch, center):
+def test_a_job_that_goes_on_with_fewer_nodes_only_confirms_its_winner(monkeypatch, center):
     start_job(monkeypatch, 7, 0)
-    for nodes, count in ("n[1-3]", 45), ("n1,n3", 0):
+    for nodes, count in ("n[1-3]", 45), ("n1,n3", 1):
         monkeypatch.setenv("SLURM_JOB_NODELIST", nodes)
         resume(misfit, BOX, None, 45)
         assert calls() == count
 
 
-def test_a_requeued_job_evaluates_nothing_again_unless_something_has_changed(monkeypatch, center):
-    for job, restarts, count in (7, 0, 45), (7, 1, 0), (7, 2, 0), (8, 0, 1), (8, 0, 1), (8, 1, 0):
+def test_a_requeued_job_only_confirms_its_winner(monkeypatch, center):
+    for job, restarts, count in (7, 0, 45), (7, 1, 1), (7, 2, 1), (8, 0, 3), (8, 0, 3), (8, 1, 1):
         start_job(monkeypatch, job, restarts)
-        resume(misfit, BOX, None, 45)
+        assert resume(misfit, BOX, None, 45).success
         assert calls() == count
-    center.write_text("2.0\n")
-    with pytest.raises(ConfigError, match="the objective has changed"):
-        resume(misfit, BOX, None, 45)
+    center.write_text("2.0123\n")
+    result = resume(misfit, BOX, None, 45)
+    assert (result.success, result.fun) == (False, misfit(result.x))
+    assert "code or data have changed" in result.message
 
 
-def test_a_requeued_job_notices_one_changed_entry_of_large_data(monkeypatch):
-    data = np.zeros(300_001)
-    start_job(monkeypatch, 7, 0)
-    resume(lambda x: misfit(x) + data[1], BOX, None, 18)
-    data[1] = 0.5
-    start_job(monkeypatch, 7, 1)
-    with pytest.raises(ConfigError, match="the objective has changed"):
-        resume(lambda x: misfit(x) + data[1], BOX, None, 18)
+@pytest.mark.parametrize("outputs", [1, 2])
+@pytest.mark.parametrize("changes", [False, True])
+def test_a_job_with_time_for_one_evaluation_finishes(monkeypatch, center, changes, outputs):
+    def f(x):
+        names.append(evaluation_name()[:5])
+        signal.raise_signal(signal.SIGUSR1)
+        return [misfit(x), -x[0]][:outputs]
+
+    names, result = [], None
+    for restarts in range(8):
+        start_job(monkeypatch, 7, restarts)
+        if changes and len(names) == 4:
+            center.write_text("1.2345")
+        with suppress(StoppedError):
+            result = resume(f, BOX, None, 4, "halton", outputs=outputs)
+            break
+    assert names == ["evalu"] * 4 + ["check"] * (restarts - 3)
+    assert result.success != changes
+
+
+def test_a_requeued_noisy_job_tests_its_repeats_by_one_of_its_own(monkeypatch, center):
+    f = noisy(np.random.default_rng(0))
+    for restarts, count in enumerate([100, 1, 1]):
+        start_job(monkeypatch, 7, restarts)
+        result = resume(f, BOX, None, 100, noisy=True)
+        assert (result.success, result.nfev, calls()) == (True, 100, count)
+    center.write_text("-2")
+    result = resume(f, BOX, None, 100, noisy=True)
+    assert (result.success, result.fun) == (False, pytest.approx(misfit(result.x), abs=0.02))
 
 
 def test_a_requeued_job_remembers_that_earlier_results_are_outdated(monkeypatch, center):
@@ -183,11 +255,11 @@ def test_a_requeued_job_remembers_that_earlier_results_are_outdated(monkeypatch,
         start_job(monkeypatch, 7, restarts)
         calls()
         result = resume(misfit, BOX, None, 18, earlier="old")
-    assert (calls(), result.fun) == (0, misfit(result.x))
+    assert (calls(), result.success, result.fun) == (1, True, misfit(result.x))
 
 
 @pytest.mark.parametrize("measured", [{}, {"y": {"value": 2.0}}], ids=["program", "calibration"])
-def test_a_program_is_checked_unless_its_job_is_requeued_unchanged(measured, monkeypatch, center):
+def test_a_program_is_checked_early_unless_its_job_is_requeued(measured, monkeypatch, center):
     here = Path.cwd()
     formula = f'awk -v x="$1" "{{ print \\"y =\\", (x - \\$1)^2 }}" {here}/center.txt'
     Path("solver.sh").write_text(f"printf x >> {here}/calls.log\n{formula}\n")
@@ -201,12 +273,14 @@ def test_a_program_is_checked_unless_its_job_is_requeued_unchanged(measured, mon
         run={"dir": "run", "resume": True},
     )
     found = set()
-    for job, restarts, count in (7, 0, 5), (7, 1, 0), (8, 0, 1):
+    for job, restarts, count in (7, 0, 5), (8, 0, 3):
         start_job(monkeypatch, job, restarts)
         found.add(minimise(config, SerialCommunicator())["best_f"])
         assert (calls(), len(found)) == (count, 1)
     center.write_text("1.7\n")
     start_job(monkeypatch, 8, 1)
+    assert not minimise(config, SerialCommunicator())["success"]
+    start_job(monkeypatch, 9, 0)
     with pytest.raises(ConfigError, match="the objective has changed"):
         minimise(config, SerialCommunicator())
 
@@ -231,4 +305,5 @@ def test_a_best_point_that_fails_now_ends_a_resume_if_it_alone_keeps_failing(fai
         with pytest.raises(ConfigError, match=r"has changed.*no value now"):
             run()
     else:
-        assert run().fun == first.fun
+        result = run()
+        assert (result.fun, result.success) == (first.fun, failing == "twice")

@@ -10,6 +10,8 @@ import paropt_hpc
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.metaheuristics import Columns, Integer, Outcome, Record, Space, Status
 from paropt_hpc.metaheuristics.folder import read_evaluations
+from paropt_hpc.metaheuristics.minimise import minimise
+from paropt_hpc.metaheuristics.settings.config import SearchConfig
 from paropt_hpc.metaheuristics.trials.repeats import Repeats
 
 minimize = partial(paropt_hpc.minimize, comm=SerialCommunicator())
@@ -37,6 +39,30 @@ def bowl(x):
 def test_a_target_that_the_default_budget_misses_is_no_success(settings, success):
     result = minimize(bowl, [(-5, 9)], **settings)
     assert (result.success, "short of the target" not in result.message) == (success, success)
+
+
+@pytest.mark.parametrize("method", ["auto", "random", "de"])
+@pytest.mark.parametrize(("target", "success"), [(0, True), (-1, False)])
+def test_equal_values_are_a_success_if_they_reach_the_target(method, target, success):
+    assert minimize(lambda x: 0.0, [(0, 1)] * 2, None, 60, method, target=target).success == success
+
+
+def test_only_the_merged_parts_are_judged(tmp_path):
+    def success(**run):
+        config = SearchConfig(
+            objective={"function": f"{__name__}:level"},
+            space={"x": {"low": 0.0, "high": 1.0}},
+            algorithm={"name": "random"},
+            budget={"evaluations": 8},
+            run={"dir": str(tmp_path), "resume": True, **run},
+        )
+        return minimise(config, SerialCommunicator())["success"]
+
+    assert [success(parts=2, part=0), success(parts=2, part=1), success()] == [True, True, False]
+
+
+def level(point):
+    return 1.0
 
 
 def test_a_lucky_value_whose_repeats_all_fail_is_no_success():
@@ -80,7 +106,7 @@ def test_points_that_a_linear_constraint_rejects_do_not_spend_the_budget(keys, t
     called, call = [], {"constraints": ASCENDING, "folder": tmp_path, "resume": True} | keys
     assert minimize(squares, [(0, 1)] * 8, None, 60, **call).nfev == len(called) == 60
     result = minimize(squares, [(0, 1)] * 8, None, 150, **call)
-    assert (result.nfev, len(called) - 1, result.success) == (150, 150, True)
+    assert (result.nfev, len(called) - 3, result.success) == (150, 150, True)
     records = read_evaluations(tmp_path)[1]
     skipped = [one for one in records if one.status == Status.INFEASIBLE]
     assert len(skipped) == len(records) - 150 > 0

@@ -4,6 +4,7 @@ import itertools
 import re
 from collections.abc import Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.objectives.programs.output_text import (
@@ -12,47 +13,40 @@ from paropt_hpc.metaheuristics.objectives.programs.output_text import (
     lines_backwards,
 )
 
+# These fail an evaluation. A text in lower case matches any case.
+COMPLAINTS = (
+    "ERROR", "Error:", "FATAL", "FAILED", "fatal:", "aborted", "diverged", "giving up",
+    "did not converge", "failed to converge", "not converged", "timestep too small",
+    "segmentation fault", "core dumped",
+)  # fmt: skip
+# These count only at the best point. They match any case, and longer words that begin with them.
+FAILURE_WORDS = (
+    "abnormal", "abort", "diverg", "error", "exceeded", "exception", "fail", "fatal", "gave up",
+    "invalid", "killed", "singular", "unable", "unconverged", "not converge", "no convergence",
+    "non-convergence", "without converg", "iteration limit", "maximum iterations",
+    "maximum number of iterations",
+)  # fmt: skip
+
 _LAST_LINES = 5  # of each file; a solver that recovers prints more
-_NUMBER = r"[-+]?\.?\d[-+.\deEdD]*+"
-_REAL = rf"(?=[-+]?\d*(?:\.\d|\d[eEdD][-+]?\d)){_NUMBER}"
-# Parts of a line that only sound like a complaint: "0 errors", "diverged: false", "L2 error: 0.3".
-_HARMLESS = re.compile(
-    r"(?i:\b(?:no|not|0|zero|without|non|never|nothing)[ -]"
-    r"(?:(?:fatal )?errors?|fatal|diverged|aborted)\b"
-    r"|\b(?:no|0|zero|none) (?:of \w+ )?(?:\w+ ){0,2}?(?:diverged|aborted|failed|not converged?)\b"
-    r"|(?:error|fatal|diverged|aborted|failed|not converged)(?: \w+)?[\"']? *[=:] *"
-    r"(?:0(?![.\w])(?! +(?!errors)\w)|(?:none|null|false|no|n/a|ok|success)\b(?! +\w))"
-    r"|\b(?:mean|average|max|maximum|rms|squared|relative|absolute|L[12]) error"
-    r"|\bfatal (?!error|signal|exception)\w+ *[=:] *\d)"
-    # A figure, unless it is a code, or counts what has gone wrong.
-    rf"|(?i:error)(?!: \d+(?: +[A-Za-z]+){{2}}) *: *"
-    rf"(?:[<~±$(\[]|\+/-|[\w.]+\()*+ *{_NUMBER}(?!\w*:)"
-    # What lies between the word and its figure may still be a complaint.
-    rf"|(?:ERROR|Error)(?! (?i:code|status)\b| (?i:at t(?:ime)?) *= *{_NUMBER}(?! *[:=]| is))"
-    rf"(?=[^:=]*+[=:] *{_NUMBER}(?: *\S{{1,8}})?\s*$"
-    rf"|(?:[^:]{{0,60}}?(?:[=:]| is)|(?: +\w+){{0,2}} ) *{_REAL}(?! *:| (?i:is|exceeds|too)\b))"
-    r"|^\W*ERROR (?:ESTIMATES?|NORMS?|ANALYSIS|SUMMARY|TOLERANCE (?:REACHED|MET))\W*$"
-    r"|^\W*ERROR(?:(?: {2,}\w+){2,}|(?:[\t,;]\w+)+)\s*$"  # the header of a table
-)
-# Not "no convergence", which solvers print after each iteration, nor "3 errors", which may be the
-# value of a classifier.
+_WORDS = 4  # from a complaint on, by which a line is known; further ones may be a path or a choice
 _COMPLAINT = re.compile(
-    r"\b(?i:error) *+(?:: *+\S|!)"
-    r"|^(?:\W*+|\W*+(?:[-\d/]++[ T])?\d\d:\d\d[\d:.,Z]*+\W*+)"  # perhaps after the time
-    r"(?:ERROR\b|Error (?:in|on|at|while|using)\b|Error \d+: *[A-Za-z])"
-    r"|[*\[] ?ERROR\b| - ERROR - |\w(?:Error|Exception): |^Traceback \(|\bDIVERGED_"
-    r"|^\W*+(?:FAILED|Killed|Execution halted)\W*$|^forrtl: severe|E r r o r   t e r m"
-    r"|(?i:\bfatal\b|\bdiverge[ds]\b|\bis diverging|\bdivergence detected|\babort(?:ed|ing)\b"
-    r"|\b(?:did|does|could|can) ?n[o']t converge|\b(?:fails?|failed|failure|unable) to converge"
-    r"|\bnot converged|\bconverged[\"']? *[=:] *(?:false|no)\b|\bconvergence (?:fail|(?:was )?not)"
-    r"|\bno convergence (?:after|in|within) \d|\b(?:gave|giving) up\b"
-    r"|\bmaximum (?:number of )?iterations (?:has been )?exceeded"
-    r"|\b(?:solver?|simulation|analysis|calculation|computation|iteration|restoration|run|job"
-    r"|status:) (?:has )?(?:failed|not been completed)"
-    r"|\b(?:exited|terminated|stopped|finished) with (?:\d+ )?errors\b|\ban error (?:has )?occurred"
-    r"|\berror (?:termination|(?:code|status)\W+[1-9])|terminated abnormally|abnormal termination"
-    r"|segmentation fault|\(core dumped\)|\bMPI_Abort\b|time ?step too small)"
+    "|".join(rf"\b(?i:{one})" if one.islower() else rf"{one}(?![A-Z])" for one in COMPLAINTS)
 )
+_FAILURE_WORD = re.compile(rf"\b(?:{'|'.join(FAILURE_WORDS)})", re.IGNORECASE)
+# "0 errors" and "non-fatal" deny a failure, "diverged: false" and "ERROR = 0.3" report a figure.
+_DENIED = re.compile(r"(?<![\w.])(?:0|no|non|not|without)[ -]$", re.IGNORECASE)
+_FIGURE = re.compile(
+    r"\w*(?: (?:norm|estimate|tolerance)|[\"']? *[=:]? *(?:\d*\.\d|\d+e-|(?:0|false|none|null)\b))",
+    re.IGNORECASE,
+)
+
+
+class Ending(NamedTuple):
+    """What sounds like a failure in the last lines of an evaluation, each with its line."""
+
+    #: by their first words, without numbers
+    complaints: dict[str, str]
+    words: dict[str, str]
 
 
 class ErrorPatterns:
@@ -65,7 +59,7 @@ class ErrorPatterns:
         self._forbidden = _texts("must_not_print", must_not_print)
 
     def check(self, files: Sequence[Path]) -> None:
-        """Raise RuntimeError if the streams and the output files of a program show a failure."""
+        """Raise RuntimeError if the streams and output files of a program break the user's rule."""
         for text in self._forbidden:
             if line := _line_with(text, files):
                 raise RuntimeError(
@@ -74,11 +68,27 @@ class ErrorPatterns:
         for text in self._required:
             if not _line_with(text, files):
                 raise RuntimeError(f"the program has not printed {text!r} (objective.must_print)")
-        if not (self._required or self._forbidden) and (line := _last_error(files)):
-            raise RuntimeError(
-                f"the program has ended with {excerpt(line)!r}; if that is no failure, tell "
-                "failures by objective.must_print or must_not_print"
-            )
+
+    def ending(self, files: Sequence[Path]) -> Ending:
+        """Return how these files end; with nothing if the user has a rule."""
+        ending = Ending({}, {})
+        for line in [] if self._required or self._forbidden else _last_lines(files):
+            for found in _meant(_COMPLAINT, line)[:1]:
+                words = (
+                    one for one in line[found.start() :].split() if not re.search(r"[\d/]", one)
+                )
+                ending.complaints.setdefault(" ".join(itertools.islice(words, _WORDS)), line)
+            for found in _meant(_FAILURE_WORD, line):
+                ending.words.setdefault(found[0].lower(), line)
+        return ending
+
+
+def _meant(pattern: re.Pattern[str], line: str) -> list[re.Match[str]]:
+    return [
+        found
+        for found in pattern.finditer(line)
+        if not (_DENIED.search(line[: found.start()]) or _FIGURE.match(line, found.end()))
+    ]
 
 
 def _texts(key: str, given: str | Sequence[str]) -> list[str]:
@@ -99,11 +109,10 @@ def _line_with(text: str, files: Sequence[Path]) -> str | None:
     return None
 
 
-def _last_error(files: Sequence[Path]) -> str | None:
+def _last_lines(files: Sequence[Path]) -> list[str]:
     """Look at the end of each file: buffers hide the order in which they were written."""
+    lines = []
     for path in filter(Path.is_file, files):
         with path.open("rb") as file:
-            for line in itertools.islice(lines_backwards(file), _LAST_LINES):
-                if _COMPLAINT.search(_HARMLESS.sub("", line[:1000])):
-                    return line
-    return None
+            lines += [line[:1000] for line in itertools.islice(lines_backwards(file), _LAST_LINES)]
+    return lines

@@ -1,24 +1,41 @@
-"""The random generators that a function can reach, of which other processes may have copies."""
+"""The random generators that a function holds, of which other processes may have copies."""
 
 import pickle
 import random
 import sys
 import zlib
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from types import FunctionType
 from typing import Any
 
 import numpy as np
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.metaheuristics.checks.dependencies import reachable
 
 _GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
 
 
-def generators_of(sources: Any) -> list[Any]:
-    """Return the generators in functions and their data, and the global ones of NumPy and torch."""
-    generators = [one for one in reachable(sources) if type(one) in _GENERATORS]
+def held_by(sources: Sequence[Any]) -> list[Any]:
+    """Return functions and their arguments with their own variables, but nothing within these."""
+    held = [*sources]
+    for one in sources:
+        function = getattr(one, "func", one)  # of functools.partial
+        if function is not one:
+            held += [*getattr(one, "args", ()), *getattr(one, "keywords", {}).values()]
+        held += getattr(getattr(function, "__self__", function), "__dict__", {}).values()
+        if isinstance(function := getattr(function, "__func__", function), FunctionType):
+            held += [*function.__globals__.values(), *(function.__defaults__ or ())]
+            held += (function.__kwdefaults__ or {}).values()
+            for cell in function.__closure__ or ():
+                with suppress(ValueError):  # it is not assigned yet
+                    held.append(cell.cell_contents)
+    return held
+
+
+def generators_of(sources: Sequence[Any]) -> list[Any]:
+    """Return the generators `held_by` functions, and the global ones of NumPy and torch."""
+    generators = {id(one): one for one in held_by(sources) if type(one) in _GENERATORS}.values()
     torch = sys.modules.get("torch")
     return [*generators, np.random, *([torch.default_generator] if torch else [])]
 
@@ -53,7 +70,7 @@ def reseed(generator: Any, seed: int) -> None:
 
 
 @contextmanager
-def separate_noise(sources: Any, comm: Communicator) -> Iterator[None]:
+def separate_noise(sources: Sequence[Any], comm: Communicator) -> Iterator[None]:
     """Reseed each generator of which a lower rank has a copy, by its state and rank; collective.
 
     One that the block does not use gets its state back: the script may rely on equal numbers.
