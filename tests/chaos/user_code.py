@@ -12,6 +12,7 @@ import time
 from itertools import pairwise
 from pathlib import Path
 
+from paropt_hpc.metaheuristics import evaluation_name
 from paropt_hpc.metaheuristics.islands import recording as islands
 from paropt_hpc.metaheuristics.trials import recording as trials
 from paropt_hpc.metaheuristics.trials import scheduler
@@ -60,7 +61,8 @@ def _called():
 
 def objective(row):
     """Return a sphere with ripples."""
-    _called()
+    if not evaluation_name().startswith("check"):  # which is no lost work
+        _called()
     return float((row**2 + 1 - abs(row) % 1).sum())
 
 

@@ -165,7 +165,7 @@ def test_one_call_shares_the_evaluations(comm, folder, report_faults, method, no
         return (x**2).sum()
 
     arguments = bowl, [Integer(-5, 5)] * 2, [4, 4], 100, method
-    result = minimize(*arguments, noisy=noisy, folder=folder)
+    result = minimize(*arguments, noisy=noisy, folder=folder, verify=False)
     counts = comm.gather_scalars(len(calls))
     alone = minimize(*arguments, noisy=noisy, comm=SerialCommunicator())
     shared = counts.sum() == result.nfev and counts[method == "random" :].all()

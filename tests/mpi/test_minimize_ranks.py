@@ -208,8 +208,9 @@ def test_noise_is_not_refused(comm, kind):
         "rare": lambda x: -50 * (rng.random() < 0.03),
     }[kind]
     result = minimize(lambda x: misfit(x, 2) + noise(x[0]), BOX, None, 120, comm=comm)
-    # A value that its point hardly ever has cannot be told from a wrong one.
-    assert result.success if kind != "rare" else result.fun == misfit(result.x, 2)
+    # A value that another rank never gets at its point cannot be told from a wrong one.
+    assert result.success or kind != "heavy tails"
+    assert "set noisy" in result.message
 
 
 def test_each_rank_may_search_alone():

@@ -72,7 +72,7 @@ def test_the_ranks_share_the_gradients_of_polishing(comm, keys):
 
     bounds, options = [range(3), *BOX * 6], {"population": 180}
     run = partial(minimize, f, bounds, None, 400, "de", options=options, polish=True, **keys)
-    found = run(comm=comm)
+    found = run(comm=comm, verify=False)
     counts = comm.gather_scalars(len(calls))
     assert counts.sum() == found.nfev > 380
     assert counts.max() - counts.min() < 10

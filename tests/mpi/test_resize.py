@@ -84,7 +84,7 @@ def test_a_search_repeats_no_evaluation(comm, world, folder, monkeypatch, settin
 
     def cost(point):
         time.sleep(0.002)
-        if evaluation_name():  # the checks have none
+        if not evaluation_name().startswith("check"):
             calls.append(tuple(point.values()))
         if len(calls) in stop_at:
             signal.raise_signal(signal.SIGTERM)
@@ -122,7 +122,7 @@ def test_results_that_rank_0_has_missed_are_kept(comm, world, folder, monkeypatc
 
     def cost(point):
         time.sleep(0.02)
-        calls.extend([point["x"]] * bool(evaluation_name()))  # the checks have no name
+        calls.extend([point["x"]] * evaluation_name().startswith("evaluation"))
         return {"value": point["x"], "twice": 2 * point["x"]}
 
     def add_three(saver, records):

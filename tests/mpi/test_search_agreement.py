@@ -100,7 +100,7 @@ def test_no_generation_starts_if_the_time_ends_during_a_checkpoint(comm, folder,
         return bowl(x)
 
     keys = {"folder": folder, "comm": comm, "parallel": 12}
-    result = minimize(f, [(-5, 5)] * 2, seconds=3, **keys)
+    result = minimize(f, [(-5, 5)] * 2, seconds=3, verify=False, **keys)
     assert (result.nit, result.nfev, result.message) == (2, 24, "the time is up")
     assert comm.gather_scalars(len(calls)).sum() == 24
     resumed = minimize(f, [(-5, 5)] * 2, None, 1200, target=0.1, resume=True, **keys)

@@ -125,9 +125,9 @@ def test_a_signal_to_one_rank_stops_all(world, group, folder, victim, saves):
     if saves:
         resumed = minimize(solver(f, group), group=group, folder=folder, resume=True)
         checks = world.allreduce(0 if group.rank else len(calls) - 10) - 30
-        # One of the stored point. Several groups also compare their first and their best values.
+        # Three stored points. Several groups confirm the winner, and may be compared at the start.
         groups = world.allreduce(int(group.rank == 0))
-        assert checks in ((1,) if groups == 1 else (1 + groups, 1 + 2 * groups))
+        assert checks in ((3,) if groups == 1 else (3 + 2, 3 + 2 + 2 * groups))
         np.testing.assert_equal(resumed, alone(bowl))
 
 

@@ -120,7 +120,9 @@ def test_a_failing_rank_gets_no_more_rows(comm, kind, bad, caplog):
     assert (f"on rank {bad} while other ranks succeed; it now" in caplog.text) == (comm.rank == 0)
 
 
-def test_a_slow_function_that_only_reaches_a_communicator_is_no_fault(world, caplog):
+def test_a_slow_function_that_only_reaches_a_communicator_is_no_fault(world, caplog, monkeypatch):
+    monkeypatch.delenv("PAROPT_CHECK", raising=False)  # it would compare the ranks
+
     def f(x):
         time.sleep(0.011)
         calls.append(x)
@@ -128,7 +130,7 @@ def test_a_slow_function_that_only_reaches_a_communicator_is_no_fault(world, cap
 
     calls = []
     assert minimize(f, BOX, None, 18).success
-    assert world.allreduce(len(calls)) == 18 + 2 * world.size * (world.size > 1)
+    assert world.allreduce(len(calls)) == 18 + (world.size > 1)
     assert caplog.messages == []
 
 
@@ -140,6 +142,6 @@ def test_the_ranks_count_their_calls_together(world, asynchronous):
 
     tried, called = [], []
     keys = {"constraints": NonlinearConstraint(g, -1, 0.5), "asynchronous": asynchronous}
-    result = minimize(lambda x: called.append(x) or x @ x, BOX, None, 40, **keys)
+    result = minimize(lambda x: called.append(x) or x @ x, BOX, None, 40, verify=False, **keys)
     assert (world.allreduce(len(tried)), world.allreduce(len(called))) == (40, result.nfev)
     assert result.constr[0].tolist() == [0, 0]

@@ -200,7 +200,7 @@ def test_a_search_resumes_what_another_host_has_begun(client):
     with client.elsewhere():
         first = search(40)
     new = search(80).nfev
-    assert new == len(calls) - 1 > first.nfev  # one call checks the stored best point
+    assert new == len(calls) - 3 > first.nfev  # three calls check stored points
     assert len(read_evaluations(RUN)[1]) == new
 
 

@@ -19,8 +19,6 @@ from paropt_hpc.metaheuristics.problem import gather_records
 from paropt_hpc.metaheuristics.space import Rows, Space
 from paropt_hpc.runs import StopRequest, stopped
 
-_STEP = 0.1  # share of the way to a random point, at which the objective shows its scale
-
 
 @dataclass
 class Probe:
@@ -39,6 +37,7 @@ class Probe:
     cause: str = ""
 
     def __post_init__(self) -> None:
+        self._rng = philox(0, "probes")
         self.patience = AdaptiveTimeout(self.comm)
         self.patience.allow(allowed_seconds(self.objective))
 
@@ -76,10 +75,10 @@ class Probe:
         if self.signal:
             raise stopped(self.signal, "while the objective was checked", self.folder)
 
-    def around(self, row: Rows, count: int) -> Rows:
-        """Return points at a moderate distance from a row; the same on all ranks."""
-        far, is_real = self.space.sample(count, philox(0, "probes")), np.isinf(self.space.levels)
-        return row + _STEP * is_real * (far - row) if is_real.any() else far
+    def around(self, row: Rows, count: int, step: float) -> Rows:
+        """Return points that lie a share of the way to new random ones; the same on all ranks."""
+        far, is_real = self.space.sample(count, self._rng), np.isinf(self.space.levels)
+        return row + step * is_real * (far - row) if is_real.any() else far
 
     def repeat(
         self,
@@ -103,8 +102,9 @@ class Probe:
             if new and (verdict := agreement.verdict(old.values, values, slack, constrained)):
                 return verdict
             if new and scale is None:
-                # Another point also makes a solver forget the solution that it would just repeat.
-                (other,) = self([*self.around(old.row, 1)], left[:1])
+                # A distant point also makes a solver forget the solution that it would just repeat.
+                far = max(self.around(old.row, 4, 0.5), key=lambda one: abs(one - old.row).sum())
+                (other,) = self([far], left[:1])
                 scale = abs(values[0] - other.values) if other.values else np.inf
                 continue
             (record,) = self([old.row], left[:1])

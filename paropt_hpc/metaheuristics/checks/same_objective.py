@@ -16,6 +16,7 @@ from paropt_hpc.metaheuristics.objectives import agreement
 from paropt_hpc.metaheuristics.problem import point_keys
 from paropt_hpc.metaheuristics.space import Rows
 
+_STEP = 0.1  # share of the way to a random point; farther from a guess, more points fail
 _JITTER = 1e-7  # share of the way to another point; a cache would hide the noise at the same one
 
 
@@ -24,7 +25,7 @@ def compare_ranks(probe: Probe, row: Rows, seconds: float) -> bool:
 
     Returns False, after one evaluation on each rank, if that has taken longer than `seconds`.
     """
-    rows = np.vstack([row, probe.around(row, len(probe.ranks))])
+    rows = np.vstack([row, probe.around(row, len(probe.ranks), _STEP)])
     rows = np.array([*dict(zip(point_keys(probe.space, rows), rows, strict=True)).values()])
     # With one point to spare, even a sum over all ranks differs between the two rounds.
     own, passed = rows[:-1], np.roll(rows, 1, axis=0)[:-1]

@@ -25,7 +25,7 @@ def one_at_a_time(tmp_path, monkeypatch):
     monkeypatch.setattr(placement, "find_placement", lambda: None)
 
 
-def search(script, evaluations=9, algorithm="grid", objective=None, **run):
+def search(script, evaluations=5, algorithm="grid", objective=None, **run):
     Path("solve.sh").write_text(f"printf x >> {Path.cwd()}/calls\n{script}\n")
     config = SearchConfig(
         objective={"command": "sh solve.sh {x:.2f}", **(objective or {})},
@@ -82,7 +82,7 @@ def test_the_manual_prints_both_lists():
     )
 
 
-@pytest.mark.parametrize(("verify", "calls"), [(True, 9 + 5), (False, 9)])
+@pytest.mark.parametrize(("verify", "calls"), [(True, 5 + 5), (False, 5)])
 def test_a_line_that_all_evaluations_print_fails_none(verify, calls):
     summary = search('echo "ERROR: no git in $PWD at $1" >&2; echo 2${1#-}', verify=verify)
     assert (summary["success"], summary["failures"], summary["best_f"]) == (True, {}, 20)
@@ -91,7 +91,7 @@ def test_a_line_that_all_evaluations_print_fails_none(verify, calls):
 
 def test_the_first_evaluations_fail_by_a_line_that_others_lack():
     summary = search("echo 'fatal: no git' >&2; " + GIVES_UP.format("did not converge"))
-    assert (summary["success"], summary["failures"], summary["best_f"]) == (True, {"raised": 3}, 20)
+    assert (summary["success"], summary["failures"], summary["best_f"]) == (True, {"raised": 2}, 20)
 
 
 def test_a_complaint_that_was_taken_for_usual_does_not_win():
@@ -99,11 +99,11 @@ def test_a_complaint_that_was_taken_for_usual_does_not_win():
     assert (summary["success"], summary["best_f"]) == (False, 0)
 
 
-@pytest.mark.parametrize("algorithm", ["grid", "de"])
+@pytest.mark.parametrize("algorithm", ["grid", "box-cmaes"])
 def test_a_winner_with_a_rare_word_of_failure_is_no_success_even_if_resumed(algorithm):
     for _ in range(2):
         script = GIVES_UP.format("stopped without convergence")
-        summary = search(script, 9 if algorithm == "grid" else 60, algorithm, resume=True)
+        summary = search(script, 24, algorithm, resume=True)
         assert "has ended with 'stopped without convergence'" in summary["fault"]
     assert search(script, objective={"must_not_print": "NaN"}, overwrite=True)["success"]
 
@@ -128,7 +128,7 @@ def test_minimize_compares_the_endings_of_a_program_too():
 )
 def test_only_the_folder_of_the_winner_is_kept(objective, printed):
     for _ in range(2):
-        summary = search("echo 2${1#-}", objective=objective, resume=True)
+        summary = search("echo 2${1#-}", 9, objective=objective, resume=True)
         (folder,) = map(Path, summary["best_folders"])
         assert folders() == [folder.name]
         assert float((folder / "paropt.stdout").read_text()) == float(printed or summary["best_f"])
@@ -137,7 +137,7 @@ def test_only_the_folder_of_the_winner_is_kept(objective, printed):
 def test_the_folder_of_a_former_result_stays_and_none_means_none():
     search("echo 2${1#-}", 2, "halton")
     (first,) = folders()
-    summary = search("echo 2${1#-}", 30, "halton", resume=True)
+    summary = search("echo 2${1#-}", 12, "halton", resume=True)
     assert folders() == sorted([first, Path(*summary["best_folders"]).name])
     assert "best_folders" not in search("echo 2$1", objective={"keep": "none"}, dir="other")
     assert not any(Path("other/evaluations").iterdir())

@@ -48,7 +48,8 @@ def test_scipys_constrained_example(way):
     result = minimize(checked, Bounds([0.0, 0.0], [2.0, 2.0]), constraints=line, rng=1, **way)
     np.testing.assert_allclose(result.x, [0.96632622, 0.93367155], atol=1e-4)
     assert (result.success, result.maxcv, result.failures) == (True, 0, {})
-    assert result.nfev == sum(calls) == 2000  # the rejected points spend none of it
+    confirmations = "workers" in way
+    assert result.nfev == sum(calls) - confirmations == 2000  # the rejected points spend none of it
 
 
 @pytest.mark.medium

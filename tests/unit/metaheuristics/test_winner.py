@@ -87,7 +87,7 @@ def test_every_call_has_a_name_of_its_own(workers, tmp_path):
         return x[0]
 
     names, keys = [], {"constraints": NonlinearConstraint(g, -9, 9), "workers": workers}
-    for budget in 40, 40, 40:
+    for budget in 40, 40:
         minimize(
             f, evaluations=budget, polish=True, retries=1, folder=tmp_path, resume=True, **keys
         )

@@ -98,7 +98,7 @@ def resume_training():
 def resume_search(method):
     calls = []
     result = search(24, method, calls, resume=True)
-    assert len(calls) <= 10  # the stored evaluations are not repeated
+    assert len(calls) <= 9 + 3  # of the stored evaluations, only three are checked
     return result.fun
 
 

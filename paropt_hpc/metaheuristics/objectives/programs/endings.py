@@ -63,7 +63,7 @@ class Endings:
                 self.accepted.add(text)
                 line = excerpt(ending.complaints[text])
                 _log.warning(
-                    "the program has ended with %r; that is no failure while all evaluations print it",
+                    "the program has ended with %r; it fails no evaluation while all print it",
                     line,
                 )
             self._words.update(["", *ending.words])
