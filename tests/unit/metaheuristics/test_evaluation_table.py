@@ -190,7 +190,8 @@ def test_a_killed_run_repeats_only_running_and_failed_evaluations(tmp_path):
     assert len(lines) == 30
     failed = sum(line["status"] != "ok" for line in lines)
     resumed = search(tmp_path / "parts", "interrupted", run={"resume": True})
-    assert len(called) == 3 + 20 + failed  # the first calls check stored points
+    # Three stored points are checked first, and last the winner, which the checkpoint lacks.
+    assert len(called) == 4 + 20 + failed
     assert resumed["best_row"] == whole["best_row"]
     assert resumed["failures"] == whole["failures"]
     order = sorted(without_seconds(tmp_path / "parts"), key=lambda line: int(line["number"]))
