@@ -1,6 +1,6 @@
 """When values of one point count as equal, in spite of rounding and noise."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Literal
 
 import numpy as np
@@ -66,9 +66,9 @@ def verdict(old: Sequence[float], new: Values, slack: Values, constrained: bool)
 def is_beyond_noise(old: ArrayLike, draws: ArrayLike) -> bool:
     """Return whether values lie far outside of the range of draws, shape (n, outputs)."""
     gaps = abs(np.median(np.asarray(draws), axis=0) - old)
-    return bool((gaps > 2 * np.ptp(draws, axis=0) + ROUNDING * np.abs(old)).any())
+    return bool((gaps > 2 * np.ptp(np.asarray(draws), axis=0) + ROUNDING * np.abs(old)).any())
 
 
-def values_text(values: Sequence[float]) -> str:
+def values_text(values: Iterable[float]) -> str:
     """Return the values of an evaluation for a message."""
     return ", ".join(f"{value:.8g}" for value in values) or "no value"
