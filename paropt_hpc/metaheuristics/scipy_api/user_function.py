@@ -79,8 +79,8 @@ class UserFunction:
 
     @property
     def sources(self) -> tuple[Any, ...]:
-        """The user's functions and their data."""
-        return self.f, self.args, self.constraints.each
+        """The user's functions and their arguments."""
+        return self.f, *self.args, *(getattr(one, "fun", None) for one in self.constraints.each)
 
     @property
     def is_constrained(self) -> bool:
