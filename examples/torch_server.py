@@ -27,7 +27,7 @@ batches = torch.hstack([shard[torch.randint(len(shard), (800, 16))] for shard in
 model = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
 decay = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, len(batches))
-replica = Replica(ParameterServer(world(), optimizer, policy="speculate", scheduler=decay), model)
+replica = Replica(ParameterServer(world(), optimizer, scheduler=decay), model)
 for batch in replica.batches(batches):
     time.sleep(0.04 if replica.strategy.comm.rank == 0 else 0.01)
     optimizer.zero_grad()

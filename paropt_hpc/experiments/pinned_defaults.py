@@ -6,6 +6,7 @@
 4. Since release 0.12.0, ``scaled-topk`` adapts its density. That release still records 3, so
    only the runs tell its folders from earlier ones.
 5. After release 0.16.0, gossip tracks the gradients.
+6. After release 0.17.0, a parameter server also speculates if its rate or its bound is set.
 
 A release whose rules choose another key raises `CURRENT`, and adds the key to `_CHOSEN_SINCE`.
 """
@@ -25,13 +26,14 @@ from paropt_hpc.runs.formats import Format
 from paropt_hpc.settings import is_set, with_setting
 from paropt_hpc.train.config import DEFAULTS_FILE, Config, load_begun, load_config
 
-FIXED, CURRENT = 1, 5
+FIXED, CURRENT = 1, 6
 RECORD = "generation of defaults"
 FITTED = "defaults follow the data"  # a fact of every tuning after the first generation
 
 _FORMAT = Format("generation.json")
 _SETTLED = "checked against the runs"  # beside a recorded 3, which is then no 4
 ADAPTIVE = "compress.adaptive"
+_POLICY = "strategy.staleness_policy"
 _CHOSEN_SINCE = {
     "compress.density": 2,
     "model.hidden": 2,
@@ -43,10 +45,12 @@ _CHOSEN_SINCE = {
     "train.momentum": 2,
     "train.nesterov": 2,
     "strategy.mixing_momentum": 3,
-    "strategy.staleness_policy": 3,
+    _POLICY: 3,
     ADAPTIVE: 4,
     "strategy.plain": 5,
 }
+# The same for settings that have one of these keys, which once kept a rule from choosing.
+_CHOSEN_LATER = {"train.lr": {_POLICY: 6}, "strategy.staleness_bound": {_POLICY: 6}}
 # For folders without a record: by strategy, a key that came with the third generation.
 NEW_KEYS = {"gossip": "mixing_momentum", "parameter-server": "synchronous_steps"}
 
@@ -70,8 +74,10 @@ def load_in_generation(
 
 def pinned(config: Config, generation: int) -> dict[str, Any]:
     """Return the fixed defaults of the open keys that only later generations choose."""
-    found = {}
-    for name, since in _CHOSEN_SINCE.items():
+    found, chosen_since = {}, _CHOSEN_SINCE.copy()
+    for name, later in _CHOSEN_LATER.items():
+        chosen_since |= later if is_set(config, name) else {}
+    for name, since in chosen_since.items():
         section, key = name.split(".")
         table = dict(getattr(config, section))
         if since > generation and key in table and not is_set(config, name):

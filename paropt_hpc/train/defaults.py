@@ -8,7 +8,7 @@ them elsewhere. They never change a key that the user has set, nor a run that ha
   since a few samples would take a full step on their noise.
 - The learning rate falls for samples of large norm, the hidden layer narrows above 65,536 features,
   and CHOCO's ``gamma`` falls with the density.
-- A parameter server speculates, unless the learning rate or its handling of staleness is set.
+- A parameter server speculates, unless a key is set that only other policies use.
 - With SGD, the density rises until the average entry is sent 20 times, or 50 with ``randomk``.
   ``topk`` and ``threshold`` get Nesterov momentum; ``randomk`` and signs get little or none.
 - In an all-reduce, ``scaled-topk`` sets its own density and bits.
@@ -80,20 +80,15 @@ class Defaults:
         if built_in and self.config.model.name == "mlp":
             width = max(_MIN_WIDTH, _MAX_WEIGHTS // max(1, data.features))
             self._choose("model.hidden", [min(width, own) for own in self.config.model.hidden])
+        if not any(is_set(self._given, f"strategy.{key}") for key in ("group", "look_ahead")):
+            self._choose("strategy.staleness_policy", SPECULATE)
         if is_set(self._given, "train.lr") or self._begun:
             return self.config
-        self._fit_server(workers)
+        if not self._speculates:  # the default rate is meant for a whole batch in each update
+            self._choose("strategy.group", workers)
         if (built_in or data.regression) and not train.layerwise:
             self._choose("train.lr", min(train.lr, _rate(self.config, data, workers)))
         return self.config
-
-    def _fit_server(self, workers: int) -> None:
-        """Make each batch one update, since the default rate is meant for a whole batch."""
-        own = "group", "staleness_bound", "look_ahead"
-        if not any(is_set(self._given, f"strategy.{key}") for key in own):
-            self._choose("strategy.staleness_policy", SPECULATE)
-        if not self._speculates:
-            self._choose("strategy.group", workers)
 
     @property
     def _speculates(self) -> bool:

@@ -137,7 +137,24 @@ def test_every_default_that_is_chosen_has_a_generation():
     assert {
         ast.literal_eval(one.args[0]) for one in choices
     } == pinned_defaults._CHOSEN_SINCE.keys()
-    assert max(pinned_defaults._CHOSEN_SINCE.values()) == pinned_defaults.CURRENT
+    tables = pinned_defaults._CHOSEN_SINCE, *pinned_defaults._CHOSEN_LATER.values()
+    assert max(max(one.values()) for one in tables) == pinned_defaults.CURRENT
+
+
+@pytest.mark.parametrize(
+    ("given", "generation", "policy"),
+    [
+        ("train.lr=0.1", 5, "drop"),
+        ("strategy.staleness_bound=2", 5, "drop"),
+        ("train.epochs=1", 5, "speculate"),
+        ("train.lr=0.1", 6, "speculate"),
+    ],
+)
+def test_further_runs_of_a_study_keep_the_policy_of_its_server(given, generation, policy):
+    BASE.write_text(GIVEN + "strategy.name = 'parameter-server'")
+    config = pinned_defaults.load_in_generation(BASE, [given, "run.dir=further"], generation)
+    train(config, SerialCommunicator())
+    assert stored_config(Path("further")).strategy.staleness_policy == policy
 
 
 TOP_K = "compress.method = 'scaled-topk'\n"

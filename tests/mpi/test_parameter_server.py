@@ -91,7 +91,7 @@ def test_a_pull_extrapolates_the_parameters(comm, look_ahead):
 @pytest.mark.mpi(min_size=4)
 @pytest.mark.ranks(6)
 def test_a_pull_looks_no_further_ahead_than_the_bound(comm):
-    strategy = ParameterServer(comm, SGD(0.1, 0.9), 1)
+    strategy = ParameterServer(comm, SGD(0.1, 0.9), 1, policy="drop")
     params, gradient = start_params(), np.arange(N, dtype=np.float64)
     strategy.start(params)
     if strategy.works:
@@ -321,7 +321,7 @@ def test_another_number_of_ranks_takes_over_slices_and_residuals(comm, servers):
 
 @pytest.mark.mpi(min_size=3)
 def test_a_dropped_gradient_leaves_the_residual_as_it_was(comm, world):
-    strategy = ParameterServer(comm, SGD(0.1), 1, TopK(0.1))
+    strategy = ParameterServer(comm, SGD(0.1), 1, TopK(0.1), policy="drop")
     params, gradient = start_params(), gradient_of(0, start_params(), 0)
     strategy.start(params)
     next(strategy.phase(params, range(100), last=True), None)  # a server returns at the end

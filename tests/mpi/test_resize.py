@@ -25,7 +25,7 @@ TRAININGS = [
     TOPK | {"exchange": {"scheme": "reselect"}},
     TOPK | {"strategy": {"name": "localsgd", "period": 3}},
     TOPK | {"strategy": {"name": "choco"}},
-    TOPK | {"strategy": {"name": "parameter-server"}},
+    TOPK | {"strategy": {"name": "parameter-server", "staleness_policy": "drop"}},
     TOPK
     | {
         "strategy": {

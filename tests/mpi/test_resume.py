@@ -71,7 +71,7 @@ NONDETERMINISTIC = {
         }
     },
     "server, topk": {
-        "strategy": {"name": "parameter-server"},
+        "strategy": {"name": "parameter-server", "staleness_policy": "drop"},
         "compress": {"method": "topk", "density": 0.1},
     },
 }

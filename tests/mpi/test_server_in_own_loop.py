@@ -1,5 +1,6 @@
 """A parameter server deals out the batches of a user's loop, and warns of what it cannot honor."""
 
+import copy
 import itertools
 import logging
 import threading
@@ -24,9 +25,7 @@ def gathered(items):
 
 
 def served(comm, optimizer=None, **options):
-    strategy = ParameterServer(
-        comm, optimizer or SGD(0.1, 0.5), **{"policy": "speculate"} | options
-    )
+    strategy = ParameterServer(comm, optimizer or SGD(0.1, 0.5), **options)
     return strategy, Replica(strategy, [w := np.zeros(4096)]), w
 
 
@@ -187,6 +186,44 @@ def test_more_workers_than_the_bound_admits_may_meet_and_lose_no_gradient(comm, 
     assert np.allclose(w, 1 / strategy.workers, atol=0.1)
 
 
+@pytest.mark.mpi(min_size=3)
+@pytest.mark.ranks(3, 6)
+def test_own_shards_take_the_steps_of_all_reduce_and_their_workers_may_meet(comm):
+    strategy, replica, w = served(comm, SGD(0.01), synchronous_steps=0)
+    workers = MPI.COMM_WORLD.Split(int(strategy.works))
+    for step in range(30 * strategy.works):
+        time.sleep(0.002 * (comm.rank >= step % 3))
+        replica.step([np.full_like(w, comm.rank + 1)])
+        if step % 4 == 3:
+            workers.Barrier()
+    replica.finish()
+    workers.Free()
+    assert strategy.sequencer.version == 30
+    assert np.allclose(w, -0.3 * (strategy.workers + 1) / 2)
+
+
+@pytest.mark.mpi(min_size=3)
+@pytest.mark.parametrize("policy", ["drop", "speculate"])
+@pytest.mark.parametrize("names_policy", [True, False], ids=["today", "0.17.0"])
+def test_a_state_continues_with_its_policy(comm, policy, names_policy):
+    def run(strategy, replica, w):
+        for _ in range(6 * strategy.works):
+            replica.step([np.ones_like(w)])
+        replica.finish()
+
+    first, second = served(comm, policy=policy), served(comm)
+    run(*first)
+    state = copy.deepcopy(first[0].state_dict())
+    if not names_policy:
+        del state["sequencer"]["speculates"]
+    second[0].load_state_dict(state)
+    second[2][:] = first[2]
+    run(*first)
+    run(*second)
+    assert second[0].sequencer.policy == policy
+    assert np.allclose(second[2], first[2])
+
+
 class Wrapper(Optimizer):
     """Keeps the vector of its first call; beside a lock, all copies share it."""
 
@@ -229,7 +266,8 @@ def test_a_rate_of_zero_does_not_end_speculation(comm, caplog):
     ("rate", "strategy", "policy", "advises"),
     [
         ({}, {}, "speculate", False),
-        ({"lr": 0.1}, {}, "drop", True),
+        ({"lr": 0.1}, {}, "speculate", False),
+        ({"lr": 0.1}, {"group": 1}, "drop", True),
         ({"lr": 0.1}, {"staleness_policy": "drop"}, "drop", False),
     ],
 )

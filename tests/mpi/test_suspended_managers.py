@@ -37,7 +37,7 @@ def test_the_server_keeps_its_workers(comm: Communicator, monkeypatch: pytest.Mo
         time.sleep(0.05)
         strategy.step(params, np.ones(8))
     strategy.finish(params)
-    assert strategy.sequencer.version == strategy.workers
+    assert strategy.sequencer.histogram.sum() == strategy.workers
 
 
 @pytest.mark.medium

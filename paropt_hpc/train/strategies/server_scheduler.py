@@ -385,7 +385,12 @@ class SpeculatingSequencer(Sequencer):
         self._oldest += 1
 
     def _admit(self, actions: list[Action]) -> None:
-        for worker in self._in_pace():
+        waiting = self._in_pace()
+        if self._tasks is None:
+            # So an update has one gradient of each shard, and workers that meet after equally many
+            # steps hold no place that another one waits for.
+            waiting.sort(key=self._steps.__getitem__)
+        for worker in waiting:
             batch = (self._again[0] if self._again else self._next) // self.workers
             if not (self._has_tasks and self._may_begin(batch)):
                 return

@@ -168,6 +168,23 @@ def test_more_workers_need_no_more_passes_of_the_optimizer(workers):
     assert server.passes == 5 * 4
 
 
+@given(
+    workers=st.integers(1, 8),
+    bound=st.integers(1, 4),
+    meetings=st.lists(st.integers(1, 4), min_size=1, max_size=4),
+    random=st.randoms(use_true_random=True),
+)
+def test_workers_on_own_shards_may_meet_after_equally_many_steps(workers, bound, meetings, random):
+    server = Server(SpeculatingSequencer(workers, bound, 0), None)
+    for steps in meetings:
+        left = dict.fromkeys(range(workers), steps)
+        while ready := [worker for worker in server.busy if left[worker]]:
+            left[worker := random.choice(ready)] -= 1
+            server.arrive(worker)
+        assert len(server.busy) == workers, "a worker never gets there"
+    assert server.sequencer.version == sum(meetings)
+
+
 @pytest.mark.parametrize(
     ("options", "text"),
     [
@@ -197,6 +214,20 @@ def test_a_loop_on_one_rank_resumes(policy):
     assert np.array_equal(resumed, params)
 
 
+@pytest.mark.parametrize(
+    ("options", "policy"),
+    [
+        ({}, "speculate"),
+        ({"bound": 2, "synchronous_steps": 3}, "speculate"),
+        ({"group": 1}, "drop"),
+        ({"look_ahead": True}, "drop"),
+        ({"look_ahead": False, "policy": "wait"}, "wait"),
+    ],
+)
+def test_the_class_speculates_unless_it_gets_an_argument_of_another_policy(options, policy):
+    assert ParameterServer(SerialCommunicator(), SGD(0.1), **options).sequencer.policy == policy
+
+
 def server_config(strategy=(), **tables):
     return Config(strategy={"name": "parameter-server", **dict(strategy)}, **tables)
 
@@ -206,15 +237,16 @@ def server_config(strategy=(), **tables):
     [
         (server_config(), "speculate", 1),
         (server_config({"servers": 2}, train={"clip_norm": 1.0}), "speculate", 1),
-        (server_config(train={"lr": 0.1}), "drop", 1),
+        (server_config(train={"lr": 0.1}), "speculate", 1),
+        (server_config({"group": 2}, train={"lr": 0.1}), "drop", 2),
         (server_config({"group": 1}), "drop", 1),
         (server_config({"staleness_policy": "drop"}), "drop", 4),
-        (server_config({"staleness_bound": 4}), "drop", 4),
+        (server_config({"staleness_bound": 4}), "speculate", 1),
         (server_config({"look_ahead": True}), "drop", 4),
         (with_fixed_defaults(server_config()), "drop", 1),
     ],
 )
-def test_a_new_run_speculates_only_if_it_sets_nothing_of_staleness(config, policy, group):
+def test_a_new_run_speculates_unless_it_sets_a_key_of_another_policy(config, policy, group):
     strategy = Defaults(config).fit_data(DATA, 5).strategy
     assert (strategy.staleness_policy, strategy.group) == (policy, group)
 
