@@ -5,12 +5,10 @@ such processes would train four times and write the same files. The environment 
 launcher reveal how many processes there are.
 """
 
-import logging
 import os
 import shlex
 import shutil
 import sys
-from functools import cache
 from pathlib import Path
 
 from paropt_hpc import errors
@@ -56,16 +54,13 @@ def world() -> Communicator:
     return Communicator(MPI.COMM_WORLD)
 
 
-def warn_if_alone(comm: Communicator) -> None:
-    """Warn once where `world` would raise, since independent tasks may be what the user wants."""
+def check_not_alone(comm: Communicator) -> None:
+    """Raise where `world` would, unless the communicator is meant to have a single rank."""
     is_suspect = comm.transport.has_mpi and not comm.transport.is_self
     if is_suspect and (text := _mismatch(sys.modules["mpi4py.MPI"].COMM_WORLD.Get_size())):
-        _warn_once(f"nothing is averaged: {text}; MPI.COMM_SELF also silences this warning")
-
-
-@cache
-def _warn_once(text: str) -> None:
-    logging.getLogger(__name__).warning("paropt: %s", text)
+        raise on_every_rank(
+            errors.MPIMismatchError(f"{text}; for independent tasks, pass MPI.COMM_SELF")
+        )
 
 
 def _mismatch(world_size: int) -> str:

@@ -1,5 +1,7 @@
 """An `Averager` notices the wrong launcher, and a member that has ended before the constructor."""
 
+import re
+
 import pytest
 
 pytestmark = pytest.mark.launching
@@ -29,16 +31,16 @@ def run(run_ranks, tmp_path):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("comm", ["world", "world.Dup()", "Communicator(world)"])
-def test_tasks_that_are_alone_are_warned_once_unless_they_ask_for_it(run_python, comm):
+def test_tasks_that_are_alone_are_refused_unless_they_ask_for_it(run_python, comm):
     source = f"""
 for comm in MPI.COMM_SELF, Communicator(MPI.COMM_SELF), SerialCommunicator():
-    Averager(comm)
-print("now the world", file=sys.stderr)
-assert Averager({comm})(2.0) == Averager({comm})(2.0) == 2
+    print(Averager(comm)(2.0))
+Averager({comm})
 """
     done = run_python(HEAD + source, SLURM_PROCID="0", SLURM_STEP_NUM_TASKS="4")
-    assert done.returncode == 0, done.stderr
-    assert [part.count("srun --mpi=") for part in done.stderr.split("now the world")] == [0, 1]
+    assert done.returncode != 0
+    assert done.stdout == 3 * "2.0\n"
+    assert re.search(r"MPIMismatchError: .*srun --mpi=.*pass MPI\.COMM_SELF", done.stderr)
 
 
 @pytest.mark.medium
