@@ -15,6 +15,7 @@ from paropt_hpc.averaging.arrays.specs import ArraySpecs
 from paropt_hpc.averaging.checks.compression import check_widths
 from paropt_hpc.averaging.checks.unused_options import note_idle
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.topology import FROM_MATRICES
 from paropt_hpc.compress.whole import why_whole
 from paropt_hpc.errors import RankFailed
 from paropt_hpc.exchange.padding import places_in
@@ -31,11 +32,7 @@ IN_THE_SAME_CALL = (
     "in gossip, what has always been None must become an array on all ranks in the same call; "
     "otherwise give the Averager all arrays in advance, by like="
 )
-_OWN_MATRIX = (
-    "gossip adds mixing_momentum={} to your matrix, with which methods such as EXTRA and exact "
-    "diffusion may diverge; pass mixing_momentum=0 to multiply by the matrix alone, or this value "
-    "to silence the warning"
-)
+AS_GIVEN = " (the default for a matrix)"  # follows the momentum in the options of a state
 
 
 def _overflow_check(comm: Communicator) -> "OverflowCheck":
@@ -68,17 +65,16 @@ class GossipStep:
     def __init__(self, comm: Communicator, given: "Options") -> None:
         from paropt_hpc.gossip.checks.step_counts import StepCounter
         from paropt_hpc.gossip.mixer import Mixer
-        from paropt_hpc.gossip.options import check_topology, warn_once
+        from paropt_hpc.gossip.options import check_topology
         from paropt_hpc.gossip.stable_weights import default_momentum
 
         topology, bits, overlap, momentum, hierarchical, exact, *_ = given
         check_topology(topology, comm, hierarchical)
+        # Methods such as EXTRA build on the product with their matrix, and diverge with momentum.
+        is_as_given = momentum is None and topology.name == FROM_MATRICES
         if momentum is None:
-            momentum = 0.0 if exact else default_momentum(topology, bits, overlap)
+            momentum = 0.0 if exact or is_as_given else default_momentum(topology, bits, overlap)
         self._options = given._replace(momentum=momentum).checked(comm.rank)
-        is_own = topology.name == "mixing matrices" and topology.size > 1
-        if is_own and momentum and given.momentum is None:
-            warn_once(comm, _OWN_MATRIX.format(momentum))
         self._comm = comm
         self._mixer = Mixer()
         self._steps = StepCounter()
@@ -91,6 +87,7 @@ class GossipStep:
             f"a topology with the checksum {_checksum(topology):08x}, "
             f"{sent}, mixing_momentum={float(momentum)}"
         )
+        self.saved_options += AS_GIVEN * is_as_given
         if hierarchical:  # the graph, and with it the momentum, depend on the number of nodes
             self.saved_options = f"a topology, {sent}, hierarchical=True"
 

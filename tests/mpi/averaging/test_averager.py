@@ -117,6 +117,29 @@ def test_a_topology_is_a_name_an_object_or_a_matrix(comm):
         )
 
 
+@pytest.mark.parametrize("made", [np.asarray, topology.from_matrices])
+def test_a_matrix_is_applied_as_given_in_every_call(comm, caplog, made):
+    matrix = topology.mixing_matrix(topology.ring(comm.size))
+    mix = Averager(comm, topology=made(matrix))
+    for rows in np.random.default_rng(0).normal(size=(3, comm.size, 5)):
+        assert np.allclose(mix(rows[comm.rank]), matrix[comm.rank] @ rows)
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize("options", [{}, {"bits": 4}, {"overlap": True}], ids=str)
+def test_a_matrix_continues_a_state_that_has_its_former_momentum(comm, options):
+    options = options | {"topology": topology.mixing_matrix(topology.ring(comm.size))}
+    former = Averager(comm, mixing_momentum=0.8 if "overlap" in options else 0.9, **options)
+    w = former(former(np.full(5000, float(comm.rank))))
+    for given in {}, {}, {"mixing_momentum": 0}:
+        state, former = former.state_dict(), Averager(comm, **options, **given)
+        former.load_state_dict(state)
+        for _ in range(20):
+            w = former(w)
+    assert former.state_dict()["calls"] == 62
+    assert np.allclose(w, (comm.size - 1) / 2, atol=0.01)
+
+
 def test_momentum_is_the_default_where_it_is_stable(comm):
     changing = [topology.mixing_matrix(topology.ring(comm.size)), np.eye(comm.size)]
     for options, momentum in (GOSSIP[0], 0.9), (GOSSIP[1], 0.8), ({"topology": changing}, 0.0):
