@@ -11,7 +11,7 @@ __all__ = ["allow_timing_loops", "step_in_place", "tracks"]
 
 
 def allow_timing_loops() -> None:
-    """Turn off the warning of dropped results in this process."""
+    """Turn off the warning of dropped results that releases up to 0.17.0 give."""
     logging.getLogger("paropt_hpc.averaging.checks.unused_result").setLevel(logging.ERROR)
 
 

@@ -303,6 +303,7 @@ CLASSES = {
     "_compat.settings:OldLocalSGDConfig": "train.strategies.local_sgd:LocalSGDConfig",
     "_compat.strategies:_HeavyBall": "train.strategies.outer_step:OuterStep",
     "_compat.sweeps:Matrix": "experiments.sweep:Sweep",
+    "averaging.checks.unused_result:UnusedResultCheck": "_stored.pickles:Dropped",
     "averaging.gossiped_gradients:GradientWatch": "_stored.pickles:Dropped",
     "comm.gossip.neighbor_exchange:_Workspace": "_stored.pickles:Dropped",
     "comm.neighbor_exchange:_Workspace": "_stored.pickles:Dropped",

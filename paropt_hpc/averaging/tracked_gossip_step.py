@@ -18,6 +18,7 @@ from paropt_hpc.exchange.transient_state import TRACKING as KEY
 from paropt_hpc.kernels.array_list import Vector
 
 if TYPE_CHECKING:
+    from paropt_hpc.averaging.checks.unused_result import LoopCheck
     from paropt_hpc.gossip.options import Options
     from paropt_hpc.gossip.tracked.steps import TrackedGossip
 
@@ -55,6 +56,7 @@ class TrackedGossipStep(GossipStep):
     on_new_form: Callable[[], None] | None = None
     on_second_call: Callable[[], None] | None = None
     _gaps: Padding | None = None
+    _loop: "LoopCheck | None" = None
 
     def __init__(self, comm: Communicator, given: "Options") -> None:
         super().__init__(comm, given)
@@ -79,6 +81,7 @@ class TrackedGossipStep(GossipStep):
         self._ranges = ranges_in(sizes, sizes)
         if options.topology.size == 1 or not packing.size:
             self._exact = packing.planned_mean() or partial(exact_mean, comm)
+            self._loop = self._new_check() if comm.size > 1 and packing.size else None
             return
         near = packing.joined(arrays)
         if self.why_exact:
@@ -91,22 +94,33 @@ class TrackedGossipStep(GossipStep):
         self.gossip = TrackedGossip(comm, options, near, entries, padded)
         self.gossip.on_rare_step = self.on_rare_step
         self.gossip.on_new_form = self.on_new_form
+        self._loop = self._new_check()
+
+    def _new_check(self) -> "LoopCheck":
+        from paropt_hpc.averaging.checks.unused_result import LoopCheck
+
+        return LoopCheck(self._comm, self._ranges)
 
     def stop(self) -> None:
         """Prepare another `start`."""
         if self.gossip:
             self.gossip.wait()
-        self.gossip = self._gaps = None
+        self.gossip = self._gaps = self._loop = None
         super().stop()
 
     def keep(self, params: Vector, _: Vector) -> None:
         """Note the parameters of the next gradient."""
         if self.gossip:
             self._steps.begin(self._options.topology, self._step)
+        if self._loop:
+            self._loop.note_params(params, self._step, is_open=self.is_open)
+        if self.gossip:
             self.gossip.keep(self._gaps.padded(params, params)[0] if self._gaps else params)
 
     def track(self, source: Vector, target: Vector) -> None:
         """Write an estimate of the mean gradient."""
+        if self._loop:
+            self._loop.note_gradient(source, self._step)
         self._take(self.gossip.track if self.gossip else None, source, target)
         self._steps.count()
         self._step += 1
@@ -126,6 +140,8 @@ class TrackedGossipStep(GossipStep):
             self.on_second_call()
         if self._overflow.is_due():
             self._overflow.look(source, self._ranges)
+        if self._loop:
+            self._loop.note_second_call(source, self._step)
         self._take(self.gossip.settle if self.gossip else None, source, target)
 
     def _take(self, step: Step | None, source: Vector, target: Vector) -> None:
@@ -139,6 +155,8 @@ class TrackedGossipStep(GossipStep):
 
     def finish(self, source: Vector, target: Vector) -> None:
         """Average exactly. The state stays, so the run goes on alike from either parameters."""
+        if self._loop:
+            self._loop.note_finish()
         super().finish(source, target)
         if self.gossip:
             self.gossip.wait()

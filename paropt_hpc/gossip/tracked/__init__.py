@@ -6,6 +6,6 @@ by 100, but the common optimum does.
 - `steps` has the two calls of a step, on the whole vectors of all ranks.
 - `tracker` has the rule, on a rank's shard of them, and its messages.
 - `weights` has the constants for a graph.
-- `monitor` samples the run, and `instability` judges the samples.
+- `monitor` samples the run, and `instability` judges the samples. `sampling` reads them.
 - `fallback` is the all-reduce by which an unstable run goes on.
 """

@@ -18,12 +18,10 @@ from paropt_hpc.comm.core.buffers import as_bytes
 from paropt_hpc.comm.core.tags import Tag
 from paropt_hpc.comm.transfers.point_to_point import post
 from paropt_hpc.exchange.hierarchical.node_sum import NodeSum
-from paropt_hpc.gossip.checks.overflow import without_metrics
 from paropt_hpc.gossip.tracked import instability
 from paropt_hpc.gossip.tracked.instability import PERIOD, WINDOW, Instability, Past, Signs
-from paropt_hpc.kernels import device
+from paropt_hpc.gossip.tracked.sampling import Sampler, spread_over
 from paropt_hpc.kernels.array_list import Vector
-from paropt_hpc.kernels.gpu import vector_ops
 
 _OPERATION = "allreduce"
 
@@ -77,31 +75,26 @@ class Monitor:
     """
 
     _past: Past
-    _room: device.DeviceArray | None = None  # for samples; freeing it would wait for the whole GPU
 
     def __init__(self, node: NodeSum, ranges: Sequence[range], gap: float, overlaps: bool) -> None:
         self._node, self._gap = node, gap
         self._further = _EARLY_STEPS + _FIRST_WITH_OVERLAP * overlaps
-        counted = without_metrics(ranges)
-        ends = np.cumsum([len(one) for one in counted])
-        places = instability.sampled_places(int(ends[-1]))
-        gaps = np.array([one.stop for one in counted]) - ends
-        self._places = places + gaps[ends.searchsorted(places, "right")]
+        self._sampler = Sampler(spread_over(ranges))
         self.load_state_dict({})
 
     def begin(self, mean: Vector) -> None:
         """Note the mean of the first parameters."""
-        self._origin = self._sample(mean)
+        self._origin = self._sampler.read(mean)
 
     def note_params(self, params: Vector, step: int) -> None:
         """Keep a sample if a measurement will need it; steps count from 1."""
         if self.is_due(step + -step % WINDOW):
-            self._samples[1, (step - 1) % WINDOW] = self._sample(params)
+            self._samples[1, (step - 1) % WINDOW] = self._sampler.read(params)
 
     def note_gradient(self, gradient: Vector | None, step: int) -> None:
         """Do the same; None counts as zeros."""
         if self.is_due(step + -step % WINDOW):
-            sample = 0 if gradient is None else self._sample(gradient)
+            sample = 0 if gradient is None else self._sampler.read(gradient)
             self._samples[0, (step - 1) % WINDOW] = sample
 
     def is_due(self, step: int) -> bool:
@@ -145,30 +138,16 @@ class Monitor:
             node.gather(values, nodes.shards_of(values.size, sender=0))
         return values
 
-    def _sample(self, vector: Vector) -> instability.Values:
-        """Return the entries on the host, with 0 for those of a mask."""
-        if device.is_device(vector):
-            view = device.view(vector)
-            addresses = (view.pointer + view.dtype.itemsize * self._places).tolist()
-            if self._room is None:
-                self._room = device.DeviceArray(len(addresses), view.dtype, device.number_of(view))
-            there = device.vector(self._room, view.stream)
-            pieces = [(view.dtype.char, address, 1) for address in addresses]
-            vector_ops.move(device.required().pack, pieces, there)
-            values = device.as_host(there)
-        else:
-            values = vector.take(self._places)
-        return np.where(np.isfinite(values), values, 0).astype(np.float64)
-
     def state_dict(self) -> dict[str, Any]:
         """Return the open samples, without copies."""
         return {"samples": self._samples.ravel(), "origin": self._origin} | self._past._asdict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a state, or without one begin anew."""
-        shape = 2, WINDOW, self._places.size
+        size = self._sampler.places.size
+        shape = 2, WINDOW, size
         self._samples = np.array(state["samples"]).reshape(shape) if state else np.zeros(shape)
-        self._origin = np.array(state["origin"]) if state else np.zeros(self._places.size)
+        self._origin = np.array(state["origin"]) if state else np.zeros(size)
         self._past = Past()
         if state:
             self._past = Past(int(state["step"]), float(state["deviation"]), float(state["lowest"]))

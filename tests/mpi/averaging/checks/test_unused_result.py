@@ -1,128 +1,126 @@
-"""A result that is thrown away in many calls in a row gets one warning."""
-
-import timeit
-from functools import partial
+"""Gossip refuses a loop that drops its gradients or leaves out its second call, and no other."""
 
 import numpy as np
 import pytest
 from mpi4py import MPI
 
 from paropt_hpc import Averager
-from paropt_hpc.averaging.checks.unused_result import IN_A_ROW
+from paropt_hpc.averaging.checks.unused_result import MAX_MOVES
 from paropt_hpc.comm import Communicator, SerialCommunicator
+from paropt_hpc.errors import ConfigError
 
-pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, gate=(3,))]
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(3, gate=(2,))]
 
 WORLD = MPI.COMM_WORLD
-CALLS = 2 * IN_A_ROW + 4
-ARRAYS = {
-    "vector": np.ones(5000, np.float32),
-    "list": [np.ones(5000), np.ones((3, 2), np.float32)],
-    "nested": {"loss": 1.0, "unused": None, "layer": (np.ones(5000),)},
-}
 
 
-@pytest.fixture(scope="module")
-def comm():
-    with Communicator(WORLD, node_size=1) as made:
+@pytest.fixture(scope="module", params=[1, None], ids=["nodes", "one node"])
+def comm(request):
+    with Communicator(WORLD, node_size=request.param) as made:
         yield made
 
 
-def warnings(caplog):
-    return WORLD.allreduce(caplog.text.count("thrown away the result"))
+class Loop:
+    """A quadratic with another optimum on each rank, and some rules for its updates."""
+
+    def __init__(self, comm, size=5000, *, apart=0.0, noise=0.1):
+        self.gossip, self.rng = Averager(comm, method="gossip"), np.random.default_rng(comm.rank)
+        self.optimum = 1 + self.rng.normal(0, 10 * noise, size).astype("f4")
+        self.w = self.rng.normal(0, apart, size).astype("f4")
+        self.noise, self.steps = noise, 0
+        self.mean, self.square = np.zeros((2, size), "f4")
+
+    def gradient(self):
+        return self.w - self.optimum + self.rng.normal(0, self.noise, self.w.size).astype("f4")
+
+    def run(self, rule, steps, *, drops=False):
+        for _ in range(steps):
+            self.own, self.steps = self.gradient(), self.steps + 1
+            tracked = self.gossip.gradients(self.own, at=self.w)
+            update = getattr(self, rule)(self.own if drops else tracked)
+            self.w = self.gossip(self.w - update.astype("f4"))
+
+    def sgd(self, g):
+        return 0.1 * g
+
+    def ascent(self, g):
+        return -0.01 * g
+
+    def adam(self, g):
+        self.mean += 0.1 * (g - self.mean)
+        self.square += 0.01 * (g * g - self.square)
+        return 0.003 * self.mean / (np.sqrt(self.square) + 1e-8)
+
+    def warm_up(self, g):
+        return 0.1 * (self.steps - 1) * self.adam(g)
+
+    def weight_decay(self, g):
+        return 0.1 * (g + 2 * self.w)
+
+    def decay_inside_adam(self, g):
+        return self.adam(g + self.w)
+
+    def langevin(self, g):
+        return 0.1 * g + self.rng.normal(0, 0.3, g.size)
+
+    def own_clipping(self, g):
+        return g / np.linalg.norm(self.own)
+
+    def own_curvature(self, g):
+        return 0.1 * g / (1 + abs(self.own))
 
 
-@pytest.mark.parametrize("kind", ARRAYS)
-@pytest.mark.parametrize("method", [None, "quantized", "topk", "gossip"])
-def test_a_call_as_a_statement_warns_once(comm, caplog, kind, method):
-    average = Averager(comm, method=method)
-    for _ in range(CALLS):
-        if method == "gossip":
-            _ = average.gradients(ARRAYS[kind], at=ARRAYS[kind])
-        average(ARRAYS[kind])
-    assert warnings(caplog) == 1
-
-
-def test_it_is_found_later_and_through_functions_that_return_it(comm, caplog):
-    average = Averager(comm)
-
-    def allreduce(x):
-        return partial(average, samples=1)(x)
-
-    x = np.ones(3)
-    for _ in range(5):
-        x = allreduce(x)
-    for _ in range(CALLS):
-        allreduce(x)
-    assert warnings(caplog) == 1
-
-
-def in_an_expression(average, x, step):
-    x -= 0.1 * average(x)
-
-
-def as_an_argument(average, x, step):
-    np.copyto(x, average(x))
-
-
-def in_place(average, x, step):
-    average(x, out=x)
-
-
-def by_native_code(average, x, step):
-    [].extend(map(average, [x]))
-
-
-def by_a_function_that_returns_it(average, x, step):
-    np.asarray(average(x))
-
-
-def to_warm_up(average, x, step):
-    if step < IN_A_ROW - 1:
-        average(x)
-    else:
-        x[:] = average(x)
-
-
-def in_every_other_call(average, x, step):
-    average(x)
-    average(x, out=x)
-
-
-def only_on_rank_0(average, x, step):
-    if WORLD.rank == 0:
-        x[:] = average(x)
-    else:
-        average(x)
-
-
-def to_time_it(average, x, step):
-    timeit.timeit(lambda: average(x), number=1)
+@pytest.mark.parametrize("rule", ["sgd", "ascent", "adam", "warm_up", "weight_decay"])
+@pytest.mark.parametrize("size", [200, 5000])
+@pytest.mark.parametrize("apart", [0, 1])
+def test_dropped_gradients_are_refused_on_all_ranks(comm, rule, size, apart):
+    if apart and comm.size == 2:
+        apart = 0  # two ranks cannot tell their gradients from their parameters
+    with pytest.raises(ConfigError, match=r"`g = gossip\.gradients\(g, at=w\)`"):
+        Loop(comm, size, apart=apart).run(rule, 4, drops=True)
 
 
 @pytest.mark.parametrize(
-    "use",
-    [
-        in_an_expression,
-        as_an_argument,
-        in_place,
-        by_native_code,
-        by_a_function_that_returns_it,
-        to_warm_up,
-        in_every_other_call,
-        only_on_rank_0,
-        to_time_it,
-    ],
+    "rule",
+    ["adam", "weight_decay", "decay_inside_adam", "langevin", "own_clipping", "own_curvature"],
 )
-def test_right_programs_get_no_warning(comm, caplog, use):
-    average = Averager(comm)
-    for step in range(CALLS):
-        use(average, np.ones(3), step)
-    assert warnings(caplog) == 0
+@pytest.mark.parametrize("size", [3, 5000])
+@pytest.mark.parametrize("apart", [0, 1])
+@pytest.mark.parametrize("noise", [0, 0.1])
+def test_updates_may_differ_for_other_reasons(comm, rule, size, apart, noise):
+    (loop := Loop(comm, size, apart=apart, noise=noise)).run(rule, 5)
+    assert np.isfinite(loop.gossip.finish(loop.w)).all()
 
 
-def test_a_single_rank_loses_nothing(caplog):
-    average = Averager(SerialCommunicator())
-    for _ in range(CALLS):
-        average(np.ones(3))
-    assert warnings(caplog) == 0
+def without_second_calls(loop, steps):
+    for _ in range(steps):
+        loop.w = loop.w - 0.01 * loop.gossip.gradients(loop.gradient(), at=loop.w)
+
+
+@pytest.mark.parametrize("right_steps", [0, 6])
+def test_a_loop_without_the_second_call_is_refused(comm, right_steps):
+    (loop := Loop(comm)).run("sgd", right_steps)
+    with pytest.raises(ConfigError, match=r"`w = gossip\(w\)`"):
+        without_second_calls(loop, MAX_MOVES + 2)
+
+
+def test_so_is_the_end_of_a_short_one(comm):
+    without_second_calls(loop := Loop(comm), 10)
+    with pytest.raises(ConfigError, match=r"`w = gossip\(w\)`"):
+        loop.gossip.finish(loop.w)
+
+
+def test_a_step_may_accumulate_gradients_or_try_other_parameters(comm):
+    loop = Loop(comm, noise=0.01)
+    for _ in range(2):
+        for _ in range(2 * MAX_MOVES):
+            loop.gossip.gradients(loop.gradient(), at=loop.w)
+        without_second_calls(loop, 25)
+        loop.w = loop.gossip(loop.w)
+    assert loop.gossip.finish(loop.w).mean() == pytest.approx(1 - 0.99**50, abs=0.05)
+
+
+def test_a_single_rank_loses_nothing():
+    (loop := Loop(SerialCommunicator(), noise=0)).run("sgd", 5, drops=True)
+    without_second_calls(loop, 2 * MAX_MOVES)
+    assert np.allclose(loop.gossip.finish(loop.w), 1 - 0.9**5 * 0.99 ** (2 * MAX_MOVES))
