@@ -7,5 +7,6 @@ by 100, but the common optimum does.
 - `tracker` has the rule, on a rank's shard of them, and its messages.
 - `weights` has the constants for a graph.
 - `monitor` samples the run, and `instability` judges the samples. `sampling` reads them.
+- `probe` finds an optimizer that undoes the mixing.
 - `fallback` is the all-reduce by which an unstable run goes on.
 """

@@ -36,6 +36,7 @@ class Instability(IntEnum):
     APART = 3
     GROWTH = 4
     FAST = 5  # the only one that can pass
+    OWN_WEIGHTS = 6
 
 
 REASONS = {
@@ -44,6 +45,7 @@ REASONS = {
     Instability.APART: "the nodes' parameters are far apart",
     Instability.GROWTH: "the gradients grow",
     Instability.FAST: "the training converges faster than the nodes mix",
+    Instability.OWN_WEIGHTS: "the optimizer or the loop undoes the mixing of the parameters",
 }
 
 

@@ -113,6 +113,11 @@ class Monitor:
         signs, past = self._signs(step)
         return signs.has_slowed(step, past)
 
+    def total(self, values: NDArray[np.float32]) -> NDArray[np.float32]:
+        """Return the sum over the nodes of what their first ranks have; collective."""
+        with self._node:
+            return self._total(values)
+
     def _signs(self, step: int) -> tuple[Signs, Past]:
         node, nodes, samples = self._node, self._node.nodes, self._samples.copy()
         with node:

@@ -1,4 +1,4 @@
-"""Reads a few entries of a vector, on the host or on a GPU."""
+"""Reads and changes a few entries of a vector, on the host or on a GPU."""
 
 from collections.abc import Sequence
 
@@ -9,6 +9,7 @@ from paropt_hpc.gossip.checks.overflow import without_metrics
 from paropt_hpc.gossip.tracked.instability import Values, sampled_places
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.array_list import Vector
+from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.gpu import vector_ops
 
 
@@ -36,6 +37,17 @@ class Sampler:
         else:
             values = vector.take(self.places)
         return np.where(np.isfinite(values), values, 0).astype(np.float64)
+
+    def add(self, values: Values, vector: Array) -> None:
+        """Add to the finite entries of one array, in place."""
+        sums = (self.read(vector) + values).astype(vector.dtype)
+        if not device.is_device(vector):
+            vector[self.places] = sums
+            return
+        there = self._packed(view := device.view(vector))
+        device.put(sums, there)
+        vector_ops.move(device.required().unpack, self._pieces(view), there)
+        device.synchronize(view)
 
     def _packed(self, view: device.View) -> device.DeviceArray:
         if self._room is None:

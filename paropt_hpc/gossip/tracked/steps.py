@@ -34,6 +34,7 @@ from paropt_hpc.gossip.tracked import instability
 from paropt_hpc.gossip.tracked.fallback import Fallback
 from paropt_hpc.gossip.tracked.instability import PERIOD, Instability
 from paropt_hpc.gossip.tracked.monitor import Monitor
+from paropt_hpc.gossip.tracked.probe import Probe
 from paropt_hpc.gossip.tracked.tracker import Tracker, state_bytes
 from paropt_hpc.gossip.tracked.weights import LATE_SHARE, Weights, weights_of
 from paropt_hpc.kernels import device
@@ -117,6 +118,7 @@ class TrackedGossip:
         starts = accumulate(sizes, initial=0)
         ranges = [range(at, at + one.size) for at, one in zip(starts, arrays, strict=False)]
         self._monitor = Monitor(self._node, ranges, self._weights.gap, options.overlap)
+        self._probe = Probe(ranges, [one.dtype for one in arrays], self._nodes, comm.rank)
         self._finiteness = Finiteness()
         own: Any = ShardGraph(graph, members, pairwise=True) if members else graph
         self._new_tracker = partial(Tracker, comm, own, self._near, n, bits) if n else None
@@ -131,14 +133,21 @@ class TrackedGossip:
         """Note the parameters at which the next gradient has been computed."""
         if self.fallback.trouble is Instability.FAST and self._monitor.has_slowed(self._steps):
             self._resume()
+        if self._steps == EXACT_STEPS and self._probe.is_open:
+            _call(self.on_rare_step)
+            if self._probe.finds_own_weights(self._monitor.total):
+                self._fall_back(Instability.OWN_WEIGHTS)
         if self.fallback.step:
             return
         with self._readable(params) as params:
             if not self._steps:
                 mean = self._comm.allreduce(self._copy_of(params), "mean")
                 self._monitor.begin(mean)
+                self._probe.begin(to_host(mean))
                 if self._tracker:
                     self._tracker.begin(mean[self._share])
+            if self._probe.is_open:
+                self._probe.note_params(params)
             self._monitor.note_params(params, self._steps + 1)
             if self._tracker:
                 self._tracker.keep(params, self._share)
@@ -166,6 +175,8 @@ class TrackedGossip:
             has_skipped = before is not None and np.array_equal(before, _on_host(source), True)
             self._calls_for_skip = not has_skipped
         with self._placed(source, target) as (source, target):
+            if self._probe.is_open:
+                self._add_probe(source)
             if self.fallback.step:
                 self._rejoin(source, target)
             elif self._nodes.local_size == 1:
@@ -206,13 +217,23 @@ class TrackedGossip:
             trouble = Instability.NONE
         is_unequal = with_overlap is Instability.PULL  # the first steps can show that best
         if trouble:
-            self.wait()
-            self._calls_for_skip |= bool(self._tracker and self._tracker.due)
-            self.fallback, self._tracker = Event(self._total_steps + 1, trouble), None
-            _call(self.on_new_form)
+            self._fall_back(trouble)
         elif with_overlap and self._overlaps_in(PERIOD + 1 if is_unequal else step + 1):
             self.end_of_overlap = Event(self._total_steps + 1, with_overlap)
         return not trouble
+
+    def _fall_back(self, trouble: Instability) -> None:
+        self.wait()
+        self._calls_for_skip |= bool(self._tracker and self._tracker.due)
+        self.fallback, self._tracker = Event(self._total_steps + 1, trouble), None
+        self._probe.load_state_dict({})
+        _call(self.on_new_form)
+
+    def _add_probe(self, params: Vector) -> None:
+        places, values = self._probe.additions(params, self._steps)
+        if self._tracker:
+            is_own = (places >= self._share.start) & (places < self._share.stop)
+            self._tracker.add_to_mixing(places[is_own] - self._share.start, values[is_own])
 
     def _overlaps_in(self, step: int) -> bool:
         """Return False for the first steps, whose offsets are far from their values."""
@@ -224,6 +245,8 @@ class TrackedGossip:
         if (mean := self._exact_mean(source)) is None:
             _fill_with_nan(target)
             return
+        if not self._steps:
+            self._probe.choose(to_host(mean))
         if self._admits(source):
             self._gossip(source, target)
         else:
@@ -341,6 +364,7 @@ class TrackedGossip:
             state[name] = {"step": event.step, "trouble": int(event.trouble)}
         if self.fallback.step:
             return state | {"mean": self._mean.state_dict() if self._mean else self._saved_mean}
+        state["probe"] = self._probe.state_dict()
         return state | ({"tracker": self._tracker.state_dict()} if self._tracker else {})
 
     def _common_state(self) -> dict[str, Any]:
@@ -363,6 +387,7 @@ class TrackedGossip:
         )
         self._mean, self._saved_mean = None, deepcopy(state.get("mean", {}))
         self._monitor.load_state_dict(state.get("monitor", {}))
+        self._probe.load_state_dict(state.get("probe", {}))
         if self.fallback.step or self._new_tracker is None:
             self._tracker = None
         else:

@@ -22,12 +22,14 @@ and the learning rate of all-reduce suits any optimizer.
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.gossip.neighbor_exchange import NeighborTransfer, polling_thread
 from paropt_hpc.exchange.state_placement import write
 from paropt_hpc.gossip.mixer import Graph
 from paropt_hpc.gossip.native_step import NativeTracking, has_native_steps
+from paropt_hpc.gossip.tracked.sampling import Sampler
 from paropt_hpc.kernels import device, few_bits, gradient_tracking
 from paropt_hpc.kernels.array_list import Vector, copy_vector, read_range
 from paropt_hpc.kernels.arrays import Array, aligned_zeros, to_host
@@ -139,6 +141,11 @@ class Tracker:
     def overrule(self, mean: Array) -> None:
         """Let the exact mean stand for the last tracked gradient."""
         write(mean, self._state.smooth[: self._state.n])
+
+    def add_to_mixing(self, places: NDArray[np.int64], values: NDArray[np.float64]) -> None:
+        """Let the next `settle` add these values too."""
+        if places.size:
+            Sampler(places).add(values, self._state.update)
 
     def settle(self, params: Vector) -> None:
         """Mix the parameters after the optimizer's step, in place; local."""
