@@ -8,5 +8,6 @@ by 100, but the common optimum does.
 - `weights` has the constants for a graph.
 - `monitor` samples the run, and `instability` judges the samples. `sampling` reads them.
 - `probe` finds an optimizer that undoes the mixing.
+- `spikes` keeps a rank's outliers out of the rule.
 - `fallback` is the all-reduce by which an unstable run goes on.
 """

@@ -37,6 +37,7 @@ class Instability(IntEnum):
     GROWTH = 4
     FAST = 5  # the only one that can pass
     OWN_WEIGHTS = 6
+    SPIKES = 7
 
 
 REASONS = {
@@ -46,6 +47,7 @@ REASONS = {
     Instability.GROWTH: "the gradients grow",
     Instability.FAST: "the training converges faster than the nodes mix",
     Instability.OWN_WEIGHTS: "the optimizer or the loop undoes the mixing of the parameters",
+    Instability.SPIKES: "a rank's gradients have frequent spikes",
 }
 
 

@@ -11,7 +11,7 @@ from contextlib import nullcontext
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.core.buffers import as_bytes
@@ -101,16 +101,18 @@ class Monitor:
         """Return whether this step measures."""
         return not step % PERIOD or step in self._further
 
-    def measure(self, step: int, *limits: instability.Limits) -> list[Instability]:
-        """Return the trouble by each of the limits, the same on all ranks; collective."""
-        signs, past = self._signs(step)
-        return [signs.trouble(one, step, self._gap, past) for one in limits]
+    def measure(
+        self, step: int, flags: ArrayLike, *limits: instability.Limits
+    ) -> tuple[list[Instability], NDArray[np.bool_]]:
+        """Return the trouble by each of the limits, and the flags that any rank has; collective."""
+        signs, past = self._signs(step, votes := np.array(flags, np.float64))
+        return [signs.trouble(one, step, self._gap, past) for one in limits], votes > 0
 
     def has_slowed(self, step: int) -> bool:
         """Return whether `Instability.FAST` has passed, if this step can tell; collective."""
         if not self.is_due(step) or step == self._past.step:
             return False
-        signs, past = self._signs(step)
+        signs, past = self._signs(step, np.empty(0))
         return signs.has_slowed(step, past)
 
     def total(self, values: NDArray[np.float32]) -> NDArray[np.float32]:
@@ -118,17 +120,25 @@ class Monitor:
         with self._node:
             return self._total(values)
 
-    def _signs(self, step: int) -> tuple[Signs, Past]:
-        node, nodes, samples = self._node, self._node.nodes, self._samples.copy()
+    def _signs(self, step: int, votes: instability.Values) -> tuple[Signs, Past]:
+        """Measure, and in the same messages sum the nodes' mean `votes`, in place."""
+        node, nodes, count = self._node, self._node.nodes, self._samples.size
+        own = np.r_[self._samples.ravel(), votes]
+
+        def total(values: NDArray[np.float32]) -> NDArray[np.float32]:
+            sums = self._total(np.r_[values, own[count:].astype(np.float32)])
+            votes[:] = sums[values.size :]
+            return sums[: values.size]
+
         with node:
             if nodes.local_size > 1:
-                shares = nodes.shards_of(samples.size, sender=0)
-                node.reduce(samples.reshape(-1), shares, nodes.local_size)
-                node.gather(samples.reshape(-1), shares)
+                shares = nodes.shards_of(own.size, sender=0)
+                node.reduce(own, shares, nodes.local_size)
+                node.gather(own, shares)
             weight = nodes.local_size / nodes.size
-            gradients, params = samples
+            gradients, params = own[:count].reshape(self._samples.shape)
             signs, self._origin = instability.measured(
-                gradients, params, self._origin, weight, nodes.count, self._total
+                gradients, params, self._origin, weight, nodes.count, total
             )
         past, self._past = self._past, signs.added_to(self._past, step)
         return signs, past

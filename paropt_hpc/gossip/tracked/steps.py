@@ -35,6 +35,7 @@ from paropt_hpc.gossip.tracked.fallback import Fallback
 from paropt_hpc.gossip.tracked.instability import PERIOD, Instability
 from paropt_hpc.gossip.tracked.monitor import Monitor
 from paropt_hpc.gossip.tracked.probe import Probe
+from paropt_hpc.gossip.tracked.spikes import SpikeGuard
 from paropt_hpc.gossip.tracked.tracker import Tracker, state_bytes
 from paropt_hpc.gossip.tracked.weights import LATE_SHARE, Weights, weights_of
 from paropt_hpc.kernels import device
@@ -119,7 +120,7 @@ class TrackedGossip:
         ranges = [range(at, at + one.size) for at, one in zip(starts, arrays, strict=False)]
         self._monitor = Monitor(self._node, ranges, self._weights.gap, options.overlap)
         self._probe = Probe(ranges, [one.dtype for one in arrays], self._nodes, comm.rank)
-        self._finiteness = Finiteness()
+        self._finiteness, self._spikes = Finiteness(), SpikeGuard()
         own: Any = ShardGraph(graph, members, pairwise=True) if members else graph
         self._new_tracker = partial(Tracker, comm, own, self._near, n, bits) if n else None
         self._new_fallback = partial(
@@ -155,13 +156,18 @@ class TrackedGossip:
     def track(self, source: Vector, target: Vector) -> None:
         """Write an estimate of the mean gradient."""
         with self._placed(source, target) as (source, target):
-            self.is_bad, self._before = not self._finiteness.holds_for(source), None
+            excess = self._excess_of(source)
+            self.is_bad, self._before = excess is None, None
             if self._steps < EXACT_STEPS:
-                self._start(source, target)
-            elif not self.fallback.step and self._admits(source):
-                self._gossip(source, target)
+                self._start(source, target, excess or 0)
             else:
-                self._all_reduce(source, target)
+                if excess:
+                    self._spikes.count(self._steps + 1)
+                    source = _halved(source, excess, target)
+                if not self.fallback.step and self._admits(source):
+                    self._gossip(source, target)
+                else:
+                    self._all_reduce(source, target)
             self._calls_for_skip = False
 
     def remember(self, params: Vector) -> None:
@@ -202,6 +208,12 @@ class TrackedGossip:
     def _total_steps(self) -> int:
         return self._steps + max(0, self.pause.stop - 1)
 
+    def _excess_of(self, gradient: Vector) -> int | None:
+        """Return how often a spike must be halved, or None for a gradient that is not finite."""
+        if self.fallback.step:
+            return 0 if self._finiteness.holds_for(gradient) else None
+        return self._spikes.excess(gradient)
+
     def _admits(self, gradient: Vector) -> bool:
         """Measure if that is due, and return whether this step may still gossip."""
         step = self._steps + 1
@@ -209,12 +221,14 @@ class TrackedGossip:
         if not self._monitor.is_due(step):
             return True
         _call(self.on_rare_step)
-        trouble, with_overlap = self._monitor.measure(
-            step, instability.FOR_GOSSIP, instability.FOR_OVERLAP
+        self._spikes.lower(gradient)
+        (trouble, with_overlap), (has_spikes,) = self._monitor.measure(
+            step, [self._spikes.is_frequent], instability.FOR_GOSSIP, instability.FOR_OVERLAP
         )
         if self._overlaps_in(step) and trouble in (Instability.OVERSHOOT, Instability.APART):
             # Late messages cause both, so ending the overlap may suffice.
             trouble = Instability.NONE
+        trouble = Instability.SPIKES if has_spikes else trouble
         is_unequal = with_overlap is Instability.PULL  # the first steps can show that best
         if trouble:
             self._fall_back(trouble)
@@ -239,19 +253,23 @@ class TrackedGossip:
         """Return False for the first steps, whose offsets are far from their values."""
         return self._options.overlap and step > PERIOD and not self.end_of_overlap.step
 
-    def _start(self, source: Vector, target: Vector) -> None:
-        """Write the exact mean, while the offsets learn."""
+    def _start(self, source: Vector, target: Vector, excess: int) -> None:
+        """Write the exact mean, while the offsets learn from the gradient without its `excess`."""
         _call(self.on_rare_step)
         if (mean := self._exact_mean(source)) is None:
             _fill_with_nan(target)
             return
         if not self._steps:
             self._probe.choose(to_host(mean))
+            levels = self._comm.gather_scalars(self._spikes.level)
+            excess = excess or self._spikes.first_excess(levels.tolist())
         if self._admits(source):
-            self._gossip(source, target)
+            self._gossip(_halved(source, excess, target) if excess else source, target)
         else:
             self._steps += 1
-        if self._tracker:
+        # The smoothing would carry a spike of the last exact mean into the next steps.
+        has_spike = self._steps == EXACT_STEPS and self._comm.allreduce(np.float32([excess]))[0]
+        if self._tracker and not has_spike:
             self._tracker.overrule(mean[self._share])
         _copy(mean, target)
 
@@ -364,7 +382,7 @@ class TrackedGossip:
             state[name] = {"step": event.step, "trouble": int(event.trouble)}
         if self.fallback.step:
             return state | {"mean": self._mean.state_dict() if self._mean else self._saved_mean}
-        state["probe"] = self._probe.state_dict()
+        state |= {"probe": self._probe.state_dict(), "spikes": self._spikes.state_dict()}
         return state | ({"tracker": self._tracker.state_dict()} if self._tracker else {})
 
     def _common_state(self) -> dict[str, Any]:
@@ -388,6 +406,7 @@ class TrackedGossip:
         self._mean, self._saved_mean = None, deepcopy(state.get("mean", {}))
         self._monitor.load_state_dict(state.get("monitor", {}))
         self._probe.load_state_dict(state.get("probe", {}))
+        self._spikes.load_state_dict(state.get("spikes", {}))
         if self.fallback.step or self._new_tracker is None:
             self._tracker = None
         else:
@@ -420,6 +439,12 @@ def _on_host(vector: Vector) -> Array:
 
 def _copy(source: Array, target: Vector) -> None:
     (write if device.is_device(target) else copy_vector)(source, target)
+
+
+def _halved(source: Vector, times: int, target: Vector) -> Vector:
+    """Return the target with the halved values. Spikes are rare, so they may cross the host."""
+    _copy(np.ldexp(_on_host(source), -times), target)
+    return target
 
 
 def _fill_with_nan(target: Vector) -> None:
