@@ -5,7 +5,11 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
+import numpy as np
+from numpy.typing import NDArray
+
 from paropt_hpc.averaging import module_state
+from paropt_hpc.averaging.agreement import tally
 from paropt_hpc.averaging.arrays.pytree import Structure, structure_of
 from paropt_hpc.averaging.engine import Engine, Leaves
 from paropt_hpc.averaging.jax import jit
@@ -89,15 +93,24 @@ class TrackedGradients:
             refuse(engine.comm, error)
             raise
         dense = [None if one is None else _dense_gradient(one) for one in params]
-        self._track(structure, dense, params, dense)
-        for path, param, result in zip(structure.paths, params, dense, strict=True):
+        has_own = [one is not None and one.requires_grad and one.grad is not None for one in params]
+        self._track(structure, dense, params, dense, has_own)
+        votes = self._votes(has_own)
+        for i, (path, param, result) in enumerate(zip(structure.paths, params, dense, strict=True)):
             if result is None or result is param.grad or not param.requires_grad:
                 continue
             if param.grad is not None and param.grad.layout is torch.sparse_coo:
                 self._sparse[path] = param.grad.sparse_dim()
             # A parameter that no rank has used lately is left to the optimizer as it is.
-            if param.grad is not None or result.any():
+            if param.grad is not None or (result.any() if votes is None else votes[i]):
                 param.grad = self._like_gradient(path, param, result)
+
+    def _votes(self, has_own: list[bool]) -> NDArray[np.bool_] | None:
+        """Return which gradients any rank has after a fallback, whose mean need not be zero."""
+        engine, gossip = self._engine, self._method.gossip
+        if gossip is None or not gossip.fallback.step:
+            return None
+        return tally(engine.comm, engine.equal_shards, has_own)[1]
 
     def note_tables(self, model: Any) -> None:
         """Note which layers have sparse gradients, for the steps before this rank uses them."""
@@ -119,12 +132,21 @@ class TrackedGradients:
         return jit.average_later(self._engine, track, structure.paths, given, params)
 
     def _track(
-        self, structure: Structure, given: Leaves, params: Leaves, out: Leaves | None
+        self,
+        structure: Structure,
+        given: Leaves,
+        params: Leaves,
+        out: Leaves | None,
+        has_own: list[bool] | None = None,
     ) -> Leaves:
         engine, method = self._engine, self._method
         engine.show(method.keep, structure, params, out or ())
         if not engine.started:
             return given if out is None else out
+        if method.gossip and has_own:
+            method.gossip.unused = [
+                at for at, i in enumerate(engine.slots.active) if not has_own[i]
+            ]
         results = engine.transfer(method.track, given, out, engine.equal_shards)
         engine.calls += 1
         if method.gossip and method.gossip.is_bad:

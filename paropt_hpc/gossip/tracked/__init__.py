@@ -9,5 +9,6 @@ by 100, but the common optimum does.
 - `monitor` samples the run, and `instability` judges the samples. `sampling` reads them.
 - `probe` finds an optimizer that undoes the mixing.
 - `spikes` keeps a rank's outliers out of the rule.
+- `usage` finds the arrays that no rank uses any more.
 - `fallback` is the all-reduce by which an unstable run goes on.
 """

@@ -37,6 +37,7 @@ from paropt_hpc.gossip.tracked.monitor import Monitor
 from paropt_hpc.gossip.tracked.probe import Probe
 from paropt_hpc.gossip.tracked.spikes import SpikeGuard
 from paropt_hpc.gossip.tracked.tracker import Tracker, state_bytes
+from paropt_hpc.gossip.tracked.usage import Usage
 from paropt_hpc.gossip.tracked.weights import LATE_SHARE, Weights, weights_of
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.array_list import Vector, copy_vector, is_list, on_plain
@@ -77,12 +78,15 @@ class TrackedGossip:
         The steps of the last fallback that has ended.
     is_bad : bool
         Whether this rank's gradient of the open step is not finite.
+    unused : sequence of int
+        The arrays for which this rank has no gradient. It holds for the next `track` alone.
     on_rare_step, on_new_form : callable or None
         Called in a step that sends more than the others, and when a fallback begins or ends.
     """
 
     on_rare_step: Callable[[], None] | None = None
     on_new_form: Callable[[], None] | None = None
+    unused: Sequence[int] = ()
     fallback: Event
     _before: Array | None
     _saved_mean: dict[str, Any]
@@ -116,7 +120,8 @@ class TrackedGossip:
             numbers[:] = weights_of(graph, bits, [len(one) for one in members])
         comm.broadcast(numbers)
         self._weights = Weights(*numbers.tolist())
-        starts = accumulate(sizes, initial=0)
+        self._starts = starts = list(accumulate(sizes, initial=0))
+        self._usage = Usage(len(arrays))
         ranges = [range(at, at + one.size) for at, one in zip(starts, arrays, strict=False)]
         self._monitor = Monitor(self._node, ranges, self._weights.gap, options.overlap)
         self._probe = Probe(ranges, [one.dtype for one in arrays], self._nodes, comm.rank)
@@ -155,6 +160,8 @@ class TrackedGossip:
 
     def track(self, source: Vector, target: Vector) -> None:
         """Write an estimate of the mean gradient."""
+        self._usage.note(self.unused)
+        self.unused, self._has_cleared = (), False
         with self._placed(source, target) as (source, target):
             excess = self._excess_of(source)
             self.is_bad, self._before = excess is None, None
@@ -222,19 +229,29 @@ class TrackedGossip:
             return True
         _call(self.on_rare_step)
         self._spikes.lower(gradient)
-        (trouble, with_overlap), (has_spikes,) = self._monitor.measure(
-            step, [self._spikes.is_frequent], instability.FOR_GOSSIP, instability.FOR_OVERLAP
+        flags = np.r_[self._spikes.is_frequent, self._usage.flags()]
+        (trouble, with_overlap), anywhere = self._monitor.measure(
+            step, flags, instability.FOR_GOSSIP, instability.FOR_OVERLAP
         )
+        self._clear(self._usage.retire(anywhere[1:]))
         if self._overlaps_in(step) and trouble in (Instability.OVERSHOOT, Instability.APART):
             # Late messages cause both, so ending the overlap may suffice.
             trouble = Instability.NONE
-        trouble = Instability.SPIKES if has_spikes else trouble
+        trouble = Instability.SPIKES if anywhere[0] else trouble
         is_unequal = with_overlap is Instability.PULL  # the first steps can show that best
         if trouble:
             self._fall_back(trouble)
         elif with_overlap and self._overlaps_in(PERIOD + 1 if is_unequal else step + 1):
             self.end_of_overlap = Event(self._total_steps + 1, with_overlap)
         return not trouble
+
+    def _clear(self, arrays: Sequence[int]) -> None:
+        self._has_cleared = bool(arrays)
+        first, end = self._share.start, self._share.stop
+        for i in arrays:
+            start, stop = max(first, self._starts[i]), min(end, self._starts[i + 1])
+            if self._tracker and start < stop:
+                self._tracker.clear(slice(start - first, stop - first))
 
     def _fall_back(self, trouble: Instability) -> None:
         self.wait()
@@ -305,7 +322,8 @@ class TrackedGossip:
     def _track_shard(self, own: Vector, result: Vector, is_bad: bool, calls_for_skip: bool) -> None:
         if (tracker := self._tracker) is None:
             return
-        step, is_late = self._steps, self._overlaps_in(self._steps)
+        # The messages of the last step would bring back what has been cleared.
+        step, is_late = self._steps, self._overlaps_in(self._steps) and not self._has_cleared
         if calls_for_skip and not tracker.due:
             tracker.due = step + int(self._weights.diameter) - (not self._options.overlap)
         exchange = tracker.overlap if is_late else tracker.exchange
@@ -383,6 +401,7 @@ class TrackedGossip:
         if self.fallback.step:
             return state | {"mean": self._mean.state_dict() if self._mean else self._saved_mean}
         state |= {"probe": self._probe.state_dict(), "spikes": self._spikes.state_dict()}
+        state["usage"] = self._usage.state_dict()
         return state | ({"tracker": self._tracker.state_dict()} if self._tracker else {})
 
     def _common_state(self) -> dict[str, Any]:
@@ -407,6 +426,7 @@ class TrackedGossip:
         self._monitor.load_state_dict(state.get("monitor", {}))
         self._probe.load_state_dict(state.get("probe", {}))
         self._spikes.load_state_dict(state.get("spikes", {}))
+        self._usage.load_state_dict(state.get("usage", {}))
         if self.fallback.step or self._new_tracker is None:
             self._tracker = None
         else:

@@ -142,6 +142,11 @@ class Tracker:
         """Let the exact mean stand for the last tracked gradient."""
         write(mean, self._state.smooth[: self._state.n])
 
+    def clear(self, part: slice) -> None:
+        """Forget the gradients of whole blocks. All ranks must do so before the same `exchange`."""
+        write(None, self._state.offset[part])
+        write(None, self._state.smooth[part])
+
     def add_to_mixing(self, places: NDArray[np.int64], values: NDArray[np.float64]) -> None:
         """Let the next `settle` add these values too."""
         if places.size:

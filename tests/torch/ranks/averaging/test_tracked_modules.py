@@ -3,6 +3,7 @@
 import pytest
 import torch
 from mpi4py import MPI
+from placed_ranks import placed
 from torch import nn
 
 from paropt_hpc import Averager
@@ -70,6 +71,38 @@ def test_sparse_unused_and_frozen_parameters(comm):
         torch.testing.assert_close(learnt, torch.ones_like(learnt), atol=0.1, rtol=0)
     for name in "idle.weight", "frozen.weight":
         torch.testing.assert_close(model.state_dict()[name], before[name], atol=1e-3, rtol=0)
+
+
+@pytest.mark.ranks(3)
+@pytest.mark.parametrize("form", ["gossip", "overlap", "shards", "2 bits", "fallback"])
+def test_a_layer_has_no_gradient_while_no_rank_uses_it(form):
+    torch.manual_seed(0)
+    model = nn.ModuleDict({name: nn.Linear(50, 45) for name in ("body", "head", "own")})
+    options = {"overlap": form == "overlap", "bits": 2 if form == "2 bits" else 4}
+    optimizer = torch.optim.AdamW(model.parameters(), 1e-3, weight_decay=0.1)
+    torch.manual_seed(1 + WORLD.rank)
+    has_gradient = []
+    with placed(WORLD, min(WORLD.rank, 1) if form == "shards" else WORLD.rank) as comm:
+        gossip = Averager(comm, method="gossip", **options)
+        for step in range(1, 76):
+            optimizer.zero_grad()
+            is_last = comm.rank == comm.size - 1
+            used = {"body": True, "head": step <= 40 or (step > 70 and is_last), "own": is_last}
+            x, y = torch.randn(16, 50), torch.randn(16, 45)
+            loss = sum((model[name](x) - y).square().mean() for name in used if used[name])
+            (loss * (1e3 if form == "fallback" and step in (6, 10, 14) else 1)).backward()
+            gossip.gradients(model)
+            assert model.own.weight.grad is not None
+            has_gradient.append([one.grad is not None for one in model.head.parameters()])
+            optimizer.step()
+            gossip(model, out=model)
+            if step in (60, 66):
+                state, gossip = gossip.state_dict(), Averager(comm, method="gossip", **options)
+                gossip.load_state_dict(state)
+        assert ("fell back" in gossip.report().reason) == (form == "fallback")
+    assert has_gradient[:40] == 40 * [[True, True]]
+    assert has_gradient[63:70] == 7 * [[False, False]]
+    assert has_gradient[-1] == [True, True]
 
 
 @pytest.mark.parametrize("bad_step", [1, 9])
