@@ -36,6 +36,8 @@ class Instability(IntEnum):
     APART = 3
     GROWTH = 4
     FAST = 5  # the only one that can pass
+    OWN_WEIGHTS = 6
+    SPIKES = 7
 
 
 REASONS = {
@@ -44,6 +46,8 @@ REASONS = {
     Instability.APART: "the nodes' parameters are far apart",
     Instability.GROWTH: "the gradients grow",
     Instability.FAST: "the training converges faster than the nodes mix",
+    Instability.OWN_WEIGHTS: "the optimizer or the loop undoes the mixing of the parameters",
+    Instability.SPIKES: "a rank's gradients have frequent spikes",
 }
 
 

@@ -11,19 +11,17 @@ from contextlib import nullcontext
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.core.buffers import as_bytes
 from paropt_hpc.comm.core.tags import Tag
 from paropt_hpc.comm.transfers.point_to_point import post
 from paropt_hpc.exchange.hierarchical.node_sum import NodeSum
-from paropt_hpc.gossip.checks.overflow import without_metrics
 from paropt_hpc.gossip.tracked import instability
 from paropt_hpc.gossip.tracked.instability import PERIOD, WINDOW, Instability, Past, Signs
-from paropt_hpc.kernels import device
+from paropt_hpc.gossip.tracked.sampling import Sampler, spread_over
 from paropt_hpc.kernels.array_list import Vector
-from paropt_hpc.kernels.gpu import vector_ops
 
 _OPERATION = "allreduce"
 
@@ -77,60 +75,70 @@ class Monitor:
     """
 
     _past: Past
-    _room: device.DeviceArray | None = None  # for samples; freeing it would wait for the whole GPU
 
     def __init__(self, node: NodeSum, ranges: Sequence[range], gap: float, overlaps: bool) -> None:
         self._node, self._gap = node, gap
         self._further = _EARLY_STEPS + _FIRST_WITH_OVERLAP * overlaps
-        counted = without_metrics(ranges)
-        ends = np.cumsum([len(one) for one in counted])
-        places = instability.sampled_places(int(ends[-1]))
-        gaps = np.array([one.stop for one in counted]) - ends
-        self._places = places + gaps[ends.searchsorted(places, "right")]
+        self._sampler = Sampler(spread_over(ranges))
         self.load_state_dict({})
 
     def begin(self, mean: Vector) -> None:
         """Note the mean of the first parameters."""
-        self._origin = self._sample(mean)
+        self._origin = self._sampler.read(mean)
 
     def note_params(self, params: Vector, step: int) -> None:
         """Keep a sample if a measurement will need it; steps count from 1."""
         if self.is_due(step + -step % WINDOW):
-            self._samples[1, (step - 1) % WINDOW] = self._sample(params)
+            self._samples[1, (step - 1) % WINDOW] = self._sampler.read(params)
 
     def note_gradient(self, gradient: Vector | None, step: int) -> None:
         """Do the same; None counts as zeros."""
         if self.is_due(step + -step % WINDOW):
-            sample = 0 if gradient is None else self._sample(gradient)
+            sample = 0 if gradient is None else self._sampler.read(gradient)
             self._samples[0, (step - 1) % WINDOW] = sample
 
     def is_due(self, step: int) -> bool:
         """Return whether this step measures."""
         return not step % PERIOD or step in self._further
 
-    def measure(self, step: int, *limits: instability.Limits) -> list[Instability]:
-        """Return the trouble by each of the limits, the same on all ranks; collective."""
-        signs, past = self._signs(step)
-        return [signs.trouble(one, step, self._gap, past) for one in limits]
+    def measure(
+        self, step: int, flags: ArrayLike, *limits: instability.Limits
+    ) -> tuple[list[Instability], NDArray[np.bool_]]:
+        """Return the trouble by each of the limits, and the flags that any rank has; collective."""
+        signs, past = self._signs(step, votes := np.array(flags, np.float64))
+        return [signs.trouble(one, step, self._gap, past) for one in limits], votes > 0
 
     def has_slowed(self, step: int) -> bool:
         """Return whether `Instability.FAST` has passed, if this step can tell; collective."""
         if not self.is_due(step) or step == self._past.step:
             return False
-        signs, past = self._signs(step)
+        signs, past = self._signs(step, np.empty(0))
         return signs.has_slowed(step, past)
 
-    def _signs(self, step: int) -> tuple[Signs, Past]:
-        node, nodes, samples = self._node, self._node.nodes, self._samples.copy()
+    def total(self, values: NDArray[np.float32]) -> NDArray[np.float32]:
+        """Return the sum over the nodes of what their first ranks have; collective."""
+        with self._node:
+            return self._total(values)
+
+    def _signs(self, step: int, votes: instability.Values) -> tuple[Signs, Past]:
+        """Measure, and in the same messages sum the nodes' mean `votes`, in place."""
+        node, nodes, count = self._node, self._node.nodes, self._samples.size
+        own = np.r_[self._samples.ravel(), votes]
+
+        def total(values: NDArray[np.float32]) -> NDArray[np.float32]:
+            sums = self._total(np.r_[values, own[count:].astype(np.float32)])
+            votes[:] = sums[values.size :]
+            return sums[: values.size]
+
         with node:
             if nodes.local_size > 1:
-                shares = nodes.shards_of(samples.size, sender=0)
-                node.reduce(samples.reshape(-1), shares, nodes.local_size)
-                node.gather(samples.reshape(-1), shares)
+                shares = nodes.shards_of(own.size, sender=0)
+                node.reduce(own, shares, nodes.local_size)
+                node.gather(own, shares)
             weight = nodes.local_size / nodes.size
-            gradients, params = samples
+            gradients, params = own[:count].reshape(self._samples.shape)
             signs, self._origin = instability.measured(
-                gradients, params, self._origin, weight, nodes.count, self._total
+                gradients, params, self._origin, weight, nodes.count, total
             )
         past, self._past = self._past, signs.added_to(self._past, step)
         return signs, past
@@ -145,30 +153,16 @@ class Monitor:
             node.gather(values, nodes.shards_of(values.size, sender=0))
         return values
 
-    def _sample(self, vector: Vector) -> instability.Values:
-        """Return the entries on the host, with 0 for those of a mask."""
-        if device.is_device(vector):
-            view = device.view(vector)
-            addresses = (view.pointer + view.dtype.itemsize * self._places).tolist()
-            if self._room is None:
-                self._room = device.DeviceArray(len(addresses), view.dtype, device.number_of(view))
-            there = device.vector(self._room, view.stream)
-            pieces = [(view.dtype.char, address, 1) for address in addresses]
-            vector_ops.move(device.required().pack, pieces, there)
-            values = device.as_host(there)
-        else:
-            values = vector.take(self._places)
-        return np.where(np.isfinite(values), values, 0).astype(np.float64)
-
     def state_dict(self) -> dict[str, Any]:
         """Return the open samples, without copies."""
         return {"samples": self._samples.ravel(), "origin": self._origin} | self._past._asdict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a state, or without one begin anew."""
-        shape = 2, WINDOW, self._places.size
+        size = self._sampler.places.size
+        shape = 2, WINDOW, size
         self._samples = np.array(state["samples"]).reshape(shape) if state else np.zeros(shape)
-        self._origin = np.array(state["origin"]) if state else np.zeros(self._places.size)
+        self._origin = np.array(state["origin"]) if state else np.zeros(size)
         self._past = Past()
         if state:
             self._past = Past(int(state["step"]), float(state["deviation"]), float(state["lowest"]))

@@ -34,7 +34,10 @@ from paropt_hpc.gossip.tracked import instability
 from paropt_hpc.gossip.tracked.fallback import Fallback
 from paropt_hpc.gossip.tracked.instability import PERIOD, Instability
 from paropt_hpc.gossip.tracked.monitor import Monitor
+from paropt_hpc.gossip.tracked.probe import Probe
+from paropt_hpc.gossip.tracked.spikes import SpikeGuard
 from paropt_hpc.gossip.tracked.tracker import Tracker, state_bytes
+from paropt_hpc.gossip.tracked.usage import Usage
 from paropt_hpc.gossip.tracked.weights import LATE_SHARE, Weights, weights_of
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.array_list import Vector, copy_vector, is_list, on_plain
@@ -75,12 +78,15 @@ class TrackedGossip:
         The steps of the last fallback that has ended.
     is_bad : bool
         Whether this rank's gradient of the open step is not finite.
+    unused : sequence of int
+        The arrays for which this rank has no gradient. It holds for the next `track` alone.
     on_rare_step, on_new_form : callable or None
         Called in a step that sends more than the others, and when a fallback begins or ends.
     """
 
     on_rare_step: Callable[[], None] | None = None
     on_new_form: Callable[[], None] | None = None
+    unused: Sequence[int] = ()
     fallback: Event
     _before: Array | None
     _saved_mean: dict[str, Any]
@@ -114,10 +120,12 @@ class TrackedGossip:
             numbers[:] = weights_of(graph, bits, [len(one) for one in members])
         comm.broadcast(numbers)
         self._weights = Weights(*numbers.tolist())
-        starts = accumulate(sizes, initial=0)
+        self._starts = starts = list(accumulate(sizes, initial=0))
+        self._usage = Usage(len(arrays))
         ranges = [range(at, at + one.size) for at, one in zip(starts, arrays, strict=False)]
         self._monitor = Monitor(self._node, ranges, self._weights.gap, options.overlap)
-        self._finiteness = Finiteness()
+        self._probe = Probe(ranges, [one.dtype for one in arrays], self._nodes, comm.rank)
+        self._finiteness, self._spikes = Finiteness(), SpikeGuard()
         own: Any = ShardGraph(graph, members, pairwise=True) if members else graph
         self._new_tracker = partial(Tracker, comm, own, self._near, n, bits) if n else None
         self._new_fallback = partial(
@@ -131,28 +139,42 @@ class TrackedGossip:
         """Note the parameters at which the next gradient has been computed."""
         if self.fallback.trouble is Instability.FAST and self._monitor.has_slowed(self._steps):
             self._resume()
+        if self._steps == EXACT_STEPS and self._probe.is_open:
+            _call(self.on_rare_step)
+            if self._probe.finds_own_weights(self._monitor.total):
+                self._fall_back(Instability.OWN_WEIGHTS)
         if self.fallback.step:
             return
         with self._readable(params) as params:
             if not self._steps:
                 mean = self._comm.allreduce(self._copy_of(params), "mean")
                 self._monitor.begin(mean)
+                self._probe.begin(to_host(mean))
                 if self._tracker:
                     self._tracker.begin(mean[self._share])
+            if self._probe.is_open:
+                self._probe.note_params(params)
             self._monitor.note_params(params, self._steps + 1)
             if self._tracker:
                 self._tracker.keep(params, self._share)
 
     def track(self, source: Vector, target: Vector) -> None:
         """Write an estimate of the mean gradient."""
+        self._usage.note(self.unused)
+        self.unused, self._has_cleared = (), False
         with self._placed(source, target) as (source, target):
-            self.is_bad, self._before = not self._finiteness.holds_for(source), None
+            excess = self._excess_of(source)
+            self.is_bad, self._before = excess is None, None
             if self._steps < EXACT_STEPS:
-                self._start(source, target)
-            elif not self.fallback.step and self._admits(source):
-                self._gossip(source, target)
+                self._start(source, target, excess or 0)
             else:
-                self._all_reduce(source, target)
+                if excess:
+                    self._spikes.count(self._steps + 1)
+                    source = _halved(source, excess, target)
+                if not self.fallback.step and self._admits(source):
+                    self._gossip(source, target)
+                else:
+                    self._all_reduce(source, target)
             self._calls_for_skip = False
 
     def remember(self, params: Vector) -> None:
@@ -166,6 +188,8 @@ class TrackedGossip:
             has_skipped = before is not None and np.array_equal(before, _on_host(source), True)
             self._calls_for_skip = not has_skipped
         with self._placed(source, target) as (source, target):
+            if self._probe.is_open:
+                self._add_probe(source)
             if self.fallback.step:
                 self._rejoin(source, target)
             elif self._nodes.local_size == 1:
@@ -191,6 +215,12 @@ class TrackedGossip:
     def _total_steps(self) -> int:
         return self._steps + max(0, self.pause.stop - 1)
 
+    def _excess_of(self, gradient: Vector) -> int | None:
+        """Return how often a spike must be halved, or None for a gradient that is not finite."""
+        if self.fallback.step:
+            return 0 if self._finiteness.holds_for(gradient) else None
+        return self._spikes.excess(gradient)
+
     def _admits(self, gradient: Vector) -> bool:
         """Measure if that is due, and return whether this step may still gossip."""
         step = self._steps + 1
@@ -198,37 +228,65 @@ class TrackedGossip:
         if not self._monitor.is_due(step):
             return True
         _call(self.on_rare_step)
-        trouble, with_overlap = self._monitor.measure(
-            step, instability.FOR_GOSSIP, instability.FOR_OVERLAP
+        self._spikes.lower(gradient)
+        flags = np.r_[self._spikes.is_frequent, self._usage.flags()]
+        (trouble, with_overlap), anywhere = self._monitor.measure(
+            step, flags, instability.FOR_GOSSIP, instability.FOR_OVERLAP
         )
+        self._clear(self._usage.retire(anywhere[1:]))
         if self._overlaps_in(step) and trouble in (Instability.OVERSHOOT, Instability.APART):
             # Late messages cause both, so ending the overlap may suffice.
             trouble = Instability.NONE
+        trouble = Instability.SPIKES if anywhere[0] else trouble
         is_unequal = with_overlap is Instability.PULL  # the first steps can show that best
         if trouble:
-            self.wait()
-            self._calls_for_skip |= bool(self._tracker and self._tracker.due)
-            self.fallback, self._tracker = Event(self._total_steps + 1, trouble), None
-            _call(self.on_new_form)
+            self._fall_back(trouble)
         elif with_overlap and self._overlaps_in(PERIOD + 1 if is_unequal else step + 1):
             self.end_of_overlap = Event(self._total_steps + 1, with_overlap)
         return not trouble
+
+    def _clear(self, arrays: Sequence[int]) -> None:
+        self._has_cleared = bool(arrays)
+        first, end = self._share.start, self._share.stop
+        for i in arrays:
+            start, stop = max(first, self._starts[i]), min(end, self._starts[i + 1])
+            if self._tracker and start < stop:
+                self._tracker.clear(slice(start - first, stop - first))
+
+    def _fall_back(self, trouble: Instability) -> None:
+        self.wait()
+        self._calls_for_skip |= bool(self._tracker and self._tracker.due)
+        self.fallback, self._tracker = Event(self._total_steps + 1, trouble), None
+        self._probe.load_state_dict({})
+        _call(self.on_new_form)
+
+    def _add_probe(self, params: Vector) -> None:
+        places, values = self._probe.additions(params, self._steps)
+        if self._tracker:
+            is_own = (places >= self._share.start) & (places < self._share.stop)
+            self._tracker.add_to_mixing(places[is_own] - self._share.start, values[is_own])
 
     def _overlaps_in(self, step: int) -> bool:
         """Return False for the first steps, whose offsets are far from their values."""
         return self._options.overlap and step > PERIOD and not self.end_of_overlap.step
 
-    def _start(self, source: Vector, target: Vector) -> None:
-        """Write the exact mean, while the offsets learn."""
+    def _start(self, source: Vector, target: Vector, excess: int) -> None:
+        """Write the exact mean, while the offsets learn from the gradient without its `excess`."""
         _call(self.on_rare_step)
         if (mean := self._exact_mean(source)) is None:
             _fill_with_nan(target)
             return
+        if not self._steps:
+            self._probe.choose(to_host(mean))
+            levels = self._comm.gather_scalars(self._spikes.level)
+            excess = excess or self._spikes.first_excess(levels.tolist())
         if self._admits(source):
-            self._gossip(source, target)
+            self._gossip(_halved(source, excess, target) if excess else source, target)
         else:
             self._steps += 1
-        if self._tracker:
+        # The smoothing would carry a spike of the last exact mean into the next steps.
+        has_spike = self._steps == EXACT_STEPS and self._comm.allreduce(np.float32([excess]))[0]
+        if self._tracker and not has_spike:
             self._tracker.overrule(mean[self._share])
         _copy(mean, target)
 
@@ -264,7 +322,8 @@ class TrackedGossip:
     def _track_shard(self, own: Vector, result: Vector, is_bad: bool, calls_for_skip: bool) -> None:
         if (tracker := self._tracker) is None:
             return
-        step, is_late = self._steps, self._overlaps_in(self._steps)
+        # The messages of the last step would bring back what has been cleared.
+        step, is_late = self._steps, self._overlaps_in(self._steps) and not self._has_cleared
         if calls_for_skip and not tracker.due:
             tracker.due = step + int(self._weights.diameter) - (not self._options.overlap)
         exchange = tracker.overlap if is_late else tracker.exchange
@@ -341,6 +400,8 @@ class TrackedGossip:
             state[name] = {"step": event.step, "trouble": int(event.trouble)}
         if self.fallback.step:
             return state | {"mean": self._mean.state_dict() if self._mean else self._saved_mean}
+        state |= {"probe": self._probe.state_dict(), "spikes": self._spikes.state_dict()}
+        state["usage"] = self._usage.state_dict()
         return state | ({"tracker": self._tracker.state_dict()} if self._tracker else {})
 
     def _common_state(self) -> dict[str, Any]:
@@ -363,6 +424,9 @@ class TrackedGossip:
         )
         self._mean, self._saved_mean = None, deepcopy(state.get("mean", {}))
         self._monitor.load_state_dict(state.get("monitor", {}))
+        self._probe.load_state_dict(state.get("probe", {}))
+        self._spikes.load_state_dict(state.get("spikes", {}))
+        self._usage.load_state_dict(state.get("usage", {}))
         if self.fallback.step or self._new_tracker is None:
             self._tracker = None
         else:
@@ -395,6 +459,12 @@ def _on_host(vector: Vector) -> Array:
 
 def _copy(source: Array, target: Vector) -> None:
     (write if device.is_device(target) else copy_vector)(source, target)
+
+
+def _halved(source: Vector, times: int, target: Vector) -> Vector:
+    """Return the target with the halved values. Spikes are rare, so they may cross the host."""
+    _copy(np.ldexp(_on_host(source), -times), target)
+    return target
 
 
 def _fill_with_nan(target: Vector) -> None:
