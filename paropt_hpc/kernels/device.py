@@ -267,13 +267,17 @@ def plain_arrays(arrays: Sequence[Any]) -> list[Plain]:
     return [] if None in found else found  # type: ignore[return-value]
 
 
-@functools.lru_cache(256)
-def _describer(kind: type) -> Callable[[Any], Plain | None]:
+def _describer_of(kind: type) -> Callable[[Any], Plain | None]:
     """Return the function for a type. A subclass may have changed what the attributes mean."""
     torch: Any = sys.modules.get("torch")
     if issubclass(kind, getattr(torch, "Tensor", ())):
         return _of_tensor if kind is torch.Tensor or kind is torch.nn.Parameter else _of_others
     return _of_cupy if kind is cupy_type() else _of_others
+
+
+_describer: Callable[[type], Callable[[Any], Plain | None]] = functools.lru_cache(256)(
+    _describer_of
+)
 
 
 def _of_others(_: Any) -> None:

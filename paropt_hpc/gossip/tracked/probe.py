@@ -36,13 +36,20 @@ _MOMENTS = 5  # the nodes that have seen a move, and the sums of a, u, a * a and
 class Probe:
     """The test on this rank's node, for the arrays of these `ranges` and `dtypes`."""
 
+    _step: int
+    _first: NDArray[Any]
+    _at: Values
+    _last: Values
+    _sizes: Values
+    _moments: Values
+
     def __init__(
         self, ranges: Sequence[range], dtypes: Sequence[np.dtype[Any]], nodes: Nodes, rank: int
     ) -> None:
         self._ranges, self._nodes = [one for one in without_metrics(ranges) if one], nodes.count
         of_range = dict(zip(ranges, dtypes, strict=True))
         self._spacings = np.array(
-            [float(ml_dtypes.finfo(of_range[one]).eps) for one in self._ranges]
+            [float(ml_dtypes.finfo(of_range[one]).eps) for one in self._ranges]  # type: ignore[no-untyped-call]
         )
         # The additions of each pair of nodes cancel in the mean over the ranks.
         sizes = Counter(nodes.leaders)
@@ -130,7 +137,7 @@ class Probe:
         """Restore a state, or without one have no open test."""
         self._sampler = Sampler(places := np.array(state.get("places", ()), np.int64))
         self._step = int(state.get("step", 0))
-        self._first: NDArray[Any] = np.empty(0)
+        self._first = np.empty(0)
         self._values = np.zeros((3 + _ROUNDS * _MOMENTS, places.size))
         self._values.ravel()[:] = state.get("values", 0)
         self._at, self._last, self._sizes = self._values[:3]

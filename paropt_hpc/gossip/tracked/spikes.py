@@ -15,10 +15,11 @@ from functools import partial
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.array_list import Vector
-from paropt_hpc.kernels.nonfinite import FINITE, worst_entry
+from paropt_hpc.kernels.nonfinite import FINITE, flag_on_gpu, worst_entry
 
 _MAX_RISE = 3  # of the level in a step
 _MAX_FALL = 2  # of the level in a measurement
@@ -35,7 +36,10 @@ class SpikeGuard:
         The highest of the recent ones, or minus infinity while all gradients have been zero.
     """
 
-    _room: device.DeviceArray | None = None
+    level: float
+    _length: int
+    _spikes: list[int]
+    _flag: NDArray[np.int64] | None = None  # pinned
 
     def __init__(self) -> None:
         self.load_state_dict({})
@@ -97,15 +101,12 @@ class SpikeGuard:
         limit = 2.0 ** max(level, numbers.minexp) if level < numbers.maxexp else math.inf
         if not device.is_device(vector):
             return worst_entry(vector, [(vector.size, limit)]) == FINITE
-        cuda, view = device.required(), device.view(vector)
-        kind, size = view.dtype.char, view.size
-        if self._room is None:
-            nbytes = cuda.topk_workspace(kind, size > 2**32, size, 0)
-            self._room = device.DeviceArray(nbytes, np.uint8, device.number_of(view))
-        key = int(np.array(limit, view.dtype).view(f"u{view.dtype.itemsize}"))
-        cuda.begin_count_at_least(kind, view.pointer, 0, size, key, self._room.pointer, view.stream)
-        count = self._room[cuda.TOPK_FOUND_AT : cuda.TOPK_FOUND_AT + 8]
-        return not device.as_host(device.vector(count, view.stream)).any()
+        if self._flag is None:
+            self._flag = device.pinned(1, np.int64)
+        self._flag[0] = 0
+        flag_on_gpu(vector, self._flag.ctypes.data, limit)
+        device.synchronize(device.view(vector))
+        return not self._flag[0]
 
     def state_dict(self) -> dict[str, Any]:
         """Return the level and the last spikes."""

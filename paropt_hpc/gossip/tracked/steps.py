@@ -285,7 +285,7 @@ class TrackedGossip:
         else:
             self._steps += 1
         # The smoothing would carry a spike of the last exact mean into the next steps.
-        has_spike = self._steps == EXACT_STEPS and self._comm.allreduce(np.float32([excess]))[0]
+        has_spike = self._steps == EXACT_STEPS and self._comm.gather_scalars(excess).any()
         if self._tracker and not has_spike:
             self._tracker.overrule(mean[self._share])
         _copy(mean, target)

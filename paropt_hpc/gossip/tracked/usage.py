@@ -16,6 +16,9 @@ GRACE = 8  # steps without a gradient, in which the smoothing delivers the last 
 class Usage:
     """What one rank has seen of so many arrays."""
 
+    _idle: dict[int, int]
+    _cleared: set[int]
+
     def __init__(self, arrays: int) -> None:
         self._arrays = arrays
         self.load_state_dict({})

@@ -12,9 +12,9 @@ import numpy as np
 
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.backend import implementation
-from paropt_hpc.kernels.memory import ALL_FLOATS
 
 _UINT8, _UINT32 = np.dtype(np.uint8), np.dtype(np.uint32)
+_FLOATS = "fdeE"  # the codes of the kernels' types; E is bfloat16
 _RICE, _ELIAS_FANO = 1, 3
 _MAX_ENTRIES = 2**32  # for indices of 32 bits
 _ADDRESS = itemgetter(1)
@@ -45,7 +45,7 @@ def try_topk(gradient: Any, residual: Any, k: Any, indices: Any, values: Any) ->
     r = rest[0] if rest else (0, n, dtype)
     if (i[1:], v[1:], r[1:]) != ((k, _UINT32), (k, dtype), (n, dtype)):
         return None
-    if not (k <= n <= _MAX_ENTRIES and dtype in ALL_FLOATS):
+    if not (k <= n <= _MAX_ENTRIES and dtype.char in _FLOATS):
         return None
     cuda, char = device.required(), dtype.char
     workspace = device.workspace_on(gpu, cuda.topk_workspace(char, n, k), stream)
