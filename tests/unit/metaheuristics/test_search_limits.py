@@ -50,7 +50,7 @@ def test_results_that_another_thread_receives_reach_their_points(tmp_path):
         return [other]
 
     keys = {"workers": swapping, "parallel": 2, "asynchronous": True, "folder": tmp_path}
-    minimize(bowl, BOX, None, 20, **keys)
+    minimize(bowl, BOX, None, 20, verify=False, **keys)  # this map serves only pairs of calls
     table = np.genfromtxt(tmp_path / "evaluations.csv", delimiter=",", names=True)
     assert len(table) == 20
     np.testing.assert_allclose(table["value"], (table["x0"] - 1) ** 2 + (table["x1"] - 1) ** 2)
