@@ -60,7 +60,7 @@ class SpikeGuard:
         if self.level > -math.inf and found > self.level + _MAX_RISE and length < _MAX_LENGTH:
             self._length = length + 1
             return int(found - self.level)
-        self.level = found
+        self.level = float(found)
         return 0
 
     def first_excess(self, levels: Iterable[float]) -> int:
