@@ -157,7 +157,7 @@ def test_more_arrays_add_no_launch_or_copy(method, nodes, runtime):
     def items(sizes):
         average = Averager(nodes, **METHODS[method])
         moved = [*map(cupy.asarray, arrays(nodes, 0, sizes=sizes))]
-        for _ in range(3):
+        for _ in range(6 if method == "gossip" else 3):  # its first four probe each array
             with runtime.counted() as counts:
                 step_of(average, moved)
         return counts.launches + counts.copies
