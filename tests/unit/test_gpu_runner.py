@@ -147,7 +147,7 @@ def test_only_a_whole_real_run_replaces_the_stored_result(tmp_path):
 
 def test_without_a_gpu_make_refuses_before_it_installs():
     command = ["make", "test-gpu", "PYTHON=false"]  # whose question to the driver fails
-    environment = os.environ | {"MAKEFLAGS": ""}
+    environment = os.environ | {"MAKEFLAGS": "", "MAKELEVEL": "0"}
     done = subprocess.run(
         command, cwd=TESTS.parent, env=environment, capture_output=True, text=True
     )

@@ -38,6 +38,7 @@ class Probe:
 
     _step: int
     _first: NDArray[Any]
+    _smallest: Places
     _at: Values
     _last: Values
     _sizes: Values
@@ -63,17 +64,16 @@ class Probe:
         """Whether it has chosen its entries, and not judged them yet."""
         return bool(self._sampler.places.size)
 
-    def begin(self, params: NDArray[Any]) -> None:
-        """Hold the mean of the first parameters until `choose`."""
-        self._first = params
+    def begin(self, mean: NDArray[Any], own: NDArray[Any]) -> None:
+        """Take the first parameters: their mean over the ranks, and this rank's until `choose`."""
+        # In 16 bits, a low rate moves only the smallest parameters.
+        coarse = list(compress(self._ranges, self._spacings > _FINE))
+        self._first, self._smallest = own, _in_each_part(np.argmin, mean, coarse)
 
     def choose(self, gradient: NDArray[Any]) -> None:
         """Take entries that will move, given the first mean gradient."""
         params = self._first
-        # In 16 bits, a low rate moves only the smallest parameters.
-        coarse = list(compress(self._ranges, self._spacings > _FINE))
-        largest = _in_each_part(np.argmax, gradient, self._ranges)
-        places = np.union1d(largest, _in_each_part(np.argmin, params, coarse))
+        places = np.union1d(_in_each_part(np.argmax, gradient, self._ranges), self._smallest)
         self.load_state_dict({"places": places[gradient[places] != 0]})
         self.note_params(params)
 
@@ -137,7 +137,7 @@ class Probe:
         """Restore a state, or without one have no open test."""
         self._sampler = Sampler(places := np.array(state.get("places", ()), np.int64))
         self._step = int(state.get("step", 0))
-        self._first = np.empty(0)
+        self._first, self._smallest = np.empty(0), places[:0]
         self._values = np.zeros((3 + _ROUNDS * _MOMENTS, places.size))
         self._values.ravel()[:] = state.get("values", 0)
         self._at, self._last, self._sizes = self._values[:3]

@@ -149,7 +149,7 @@ class TrackedGossip:
             if not self._steps:
                 mean = self._comm.allreduce(self._copy_of(params), "mean")
                 self._monitor.begin(mean)
-                self._probe.begin(to_host(mean))
+                self._probe.begin(to_host(mean), to_host(self._copy_of(params)))
                 if self._tracker:
                     self._tracker.begin(mean[self._share])
             if self._probe.is_open:

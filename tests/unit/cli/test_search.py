@@ -138,7 +138,7 @@ def test_check_cuts_long_lists_and_chooses_the_unit_of_time():
 def test_check_shows_both_ends_of_a_long_curve(shown, count, places):
     at = np.arange(1.0, count + 1)
     about = {"name": "y", "columns": ("t", "y"), "origin": "lab.csv", "labels": None}
-    measured = SimpleNamespace(x=None, y=2 * at, uncertainty=None, **about)
+    measured = SimpleNamespace(x=None, calendar=None, y=2 * at, uncertainty=None, **about)
     quantities = [(measured, None, None, slice(1, None))]
     sigmas = np.r_[99, 7 * at]
     measurements = SimpleNamespace(quantities=quantities, uncertainties=sigmas, warnings=[])
