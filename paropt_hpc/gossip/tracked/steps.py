@@ -285,7 +285,8 @@ class TrackedGossip:
         else:
             self._steps += 1
         # The smoothing would carry a spike of the last exact mean into the next steps.
-        has_spike = self._steps == EXACT_STEPS and self._comm.gather_scalars(excess).any()
+        spikes = np.array([excess], np.float32)
+        has_spike = self._steps == EXACT_STEPS and self._comm.allreduce(spikes)[0]
         if self._tracker and not has_spike:
             self._tracker.overrule(mean[self._share])
         _copy(mean, target)

@@ -210,9 +210,7 @@ class Call:
         if outcome.fault and self.comm.rank == 0:
             _log.warning("%s", outcome.fault)
         entries = constraint_fields(self._all_excesses(outcome)) | fit_fields(outcome.fit, function)
-        entries["evaluations"] = OptimizeResult(
-            evaluation_arrays(self._latest, function, self.comm)
-        )
+        entries["evaluations"] = evaluation_arrays(self._latest, function, self.comm)
         entries |= _ending(outcome, self._is_cut_short(config, outcome))
         nfev = self._calls(outcome) + self._notes.discarded_calls
         self._write_notes()

@@ -29,12 +29,11 @@ Result = Mapping[str, Any]
 def evaluation_arrays(
     latest: LatestEvaluations, function: UserFunction, comm: Communicator
 ) -> dict[str, Any]:
-    """Return the entries of ``evaluations`` in a result, as rank 0 has them; collective."""
+    """Return rank 0's ``evaluations`` for a result, with rows in place of points; collective."""
     space, own = function.space, latest.lines.ravel() if comm.rank == 0 else np.empty(0)
     lines = np.concatenate(comm.allgather_bytes(own.view(np.uint8))).view(np.float64)
     rows, values = np.hsplit(lines.reshape(-1, space.dimension + latest.width), [space.dimension])
-    rows = np.ascontiguousarray(rows)
-    x = space.vectors(rows) if function.takes_vectors else space.decode_batch(rows)
+    x = np.ascontiguousarray(rows)
     fun = (values[:, 0] if function.outputs == 1 else values[:, : function.outputs]).copy()
     if not function.is_constrained:
         return {"x": x, "fun": fun}
@@ -42,6 +41,12 @@ def evaluation_arrays(
     if function.skips:
         fun[violation > 0] = np.nan
     return {"x": x, "fun": fun, "violation": violation}
+
+
+def with_points(arrays: Result, function: UserFunction) -> dict[str, Any]:
+    """Decode the rows of `evaluation_arrays`. Each rank does, since a choice may not be pickled."""
+    decode = function.space.vectors if function.takes_vectors else function.space.decode_batch
+    return {**arrays, "x": decode(arrays["x"])}
 
 
 def split_earlier(earlier: Any) -> tuple[list[str], list[Result]]:

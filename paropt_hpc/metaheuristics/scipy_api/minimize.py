@@ -59,7 +59,7 @@ from paropt_hpc.metaheuristics.scipy_api.callbacks import Callbacks
 from paropt_hpc.metaheuristics.scipy_api.constraint_results import BestExcesses
 from paropt_hpc.metaheuristics.scipy_api.constraints import SciPyConstraints
 from paropt_hpc.metaheuristics.scipy_api.error_messages import as_arguments, explaining_stalls
-from paropt_hpc.metaheuristics.scipy_api.evaluation_arrays import Result, split_earlier
+from paropt_hpc.metaheuristics.scipy_api.evaluation_arrays import Result, split_earlier, with_points
 from paropt_hpc.metaheuristics.scipy_api.rank_groups import members_of, search_in_groups
 from paropt_hpc.metaheuristics.scipy_api.user_function import UserFunction
 from paropt_hpc.metaheuristics.settings.config import SearchConfig, stored_search
@@ -429,6 +429,9 @@ def minimize(
             outcome, entries = search_in_groups(search, function, group_ranks, ranks, folder=path)
         else:
             outcome, entries = search(ranks)
+        entries["evaluations"] = driver.OptimizeResult(
+            with_points(entries["evaluations"], function)
+        )
         return driver.OptimizeResult(driver.described(function, outcome), **entries)
 
 

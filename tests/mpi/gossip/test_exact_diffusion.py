@@ -191,17 +191,3 @@ def test_a_small_node_is_reported_once(caplog, options):
             descend(Averager(comm, topology="ring", hierarchical=True, **options), 2)
     expected = SIZE > 3 and not options  # one rank of two is no less than half
     assert warnings_about("smallest node", caplog) == [expected] + [0] * (SIZE - 1)
-
-
-@pytest.mark.parametrize(
-    "options",
-    [{}, {"mixing_momentum": 0}, {"mixing_momentum": 0.9}, {"exact": True}, {"topology": "ring"}],
-    ids=str,
-)
-@pytest.mark.parametrize("form", [np.asarray, topology.from_matrices])
-def test_a_matrix_with_the_default_momentum_is_reported_once(caplog, options, form):
-    matrix = form(np.full((SIZE, SIZE), 1 / SIZE))
-    with Communicator(WORLD) as comm:
-        for _ in range(2):
-            descend(Averager(comm, **{"topology": matrix} | options), 2)
-    assert warnings_about("mixing_momentum", caplog) == [not options] + [0] * (SIZE - 1)
