@@ -62,7 +62,7 @@ def check():
     found, calls = search(folder="stopped", resume=True)
     np.testing.assert_allclose(found, expected, rtol=1e-6)
     assert 0 < calls < all_calls
-    assert search(folder="finished", resume=True) == (expected, 1)  # the check of the best point
+    assert search(folder="finished", resume=True) == (expected, 3)  # the check of stored points
 
 
 if __name__ == "__main__":
