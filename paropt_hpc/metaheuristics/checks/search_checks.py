@@ -16,8 +16,9 @@ from paropt_hpc.metaheuristics.checks import winner
 from paropt_hpc.metaheuristics.checks.probe import Probe
 from paropt_hpc.metaheuristics.checks.same_objective import compare_ranks
 from paropt_hpc.metaheuristics.checks.stored_values import check_earlier, check_stored
+from paropt_hpc.metaheuristics.history.excerpt import Excerpt
 from paropt_hpc.metaheuristics.history.job_notes import JobNotes
-from paropt_hpc.metaheuristics.history.record import Columns, Record, latest, table_files
+from paropt_hpc.metaheuristics.history.record import Columns, Record, table_files
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective
 from paropt_hpc.metaheuristics.objectives.timeouts import SLOW_CALL
 from paropt_hpc.metaheuristics.problem import broadcast_records
@@ -115,17 +116,18 @@ class Checks:
         comm, folder, columns, probe = self._comm, self._config.folder, self._columns, self._probe
         if probe is None or folder is None or not self._config.run.resume:
             return
-        exact, table = saved(), []  # a spreadsheet may have rounded only the table
+        exact, table = saved(), Excerpt(columns)  # a spreadsheet may have rounded only the table
         with waiting_for_files(comm, folder), comm.raise_on_all_ranks():
             if comm.rank == 0:
-                table = latest(one for file in table_files(folder) for one in columns.read(file))
+                for file in table_files(folder):
+                    table.add(columns.stream(file))
                 exact = exact or self._best_in_summary(folder)
-        known = [one.values[0] for one in (*exact, *table) if one.values]
-        self._stored = np.append(self._stored, known)
+        known = [one.values[0] for one in exact if one.values]
+        self._stored = np.concatenate([self._stored, known, table.first_values])
         if self.is_restart:
             return
-        best = broadcast_records(comm, columns.best_of_each(exact or table))
-        found = check_stored(probe, best, table, noisy=self._noisy)
+        best = broadcast_records(comm, columns.best_of_each(exact or table.best))
+        found = check_stored(probe, best, table.spread, noisy=self._noisy)
         probe.heed_signal()
         self._held += found.held
         if found.is_outdated:

@@ -385,7 +385,6 @@ class Reader:
             "status": status,
             "values": [] if status else self.values(row),
             "cause": _unicode(self.text(row, "cause").removeprefix("'")),
-            "reports": [],
             "extras": self.extras_in(row),
         }
         if status == Status.INFEASIBLE and self.columns.skips:

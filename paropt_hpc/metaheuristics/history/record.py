@@ -1,7 +1,7 @@
 """The record of an evaluation, and its row in a table."""
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import compress, islice, repeat
 from operator import eq
@@ -190,8 +190,21 @@ class Columns(Header):
         """
         return latest(self.parse(content_of(file), file)[1].values())
 
+    def stream(self, file: Path) -> Iterator[Record]:
+        """Yield the records of all lines of a file, also repeated ones; raises as `read`."""
+        return (one for _, one in _records(self._reader(content_of(file), file)))
+
     def parse(self, content: Content, file: Path) -> tuple[Reader, dict[int, Record]]:
         """Return a reader of the content of a file, and its records by line; raises as `read`."""
+        reader = self._reader(content, file)
+        with holding(file, "check that it is the table of this search"):
+            records = dict(_records(reader))
+        # Only populations repeat a success, if a resumed run takes another way.
+        if self._reports and _may_repeat(records.values()):
+            _check_unique(reader, records)
+        return reader, records
+
+    def _reader(self, content: Content, file: Path) -> Reader:
         if file.name != "evaluations.csv" and _HEADLESS.match(start_of(content)):
             # Earlier releases wrote no header into the files of further machines.
             whole = content if isinstance(content, bytes) else content.read(0, len(content))
@@ -200,16 +213,7 @@ class Columns(Header):
         if content:
             reader.require("number", "status", "stage", *["island"] * (not self._reports))
         reader.check_rest()
-        rows = (r for r in reader.sheet.rows if not (reader.is_remark(r) or reader.is_cut_off(r)))
-        records: dict[int, Record] = {}
-        with holding(file, "check that it is the table of this search"):
-            while batch := [*islice(rows, _BATCH)]:
-                fields = [reader.fields(row) for row in batch]
-                parts = zip(batch, reader.points(batch), fields, strict=True)
-                records |= {row.line: Record(row=point, **rest) for row, point, rest in parts}
-        if self._reports:  # only populations repeat a success, if a resumed run takes another way
-            _check_unique(reader, records)
-        return reader, records
+        return reader
 
     def record(self, line: list[str]) -> Record:
         """Return the record in a line, whose cells are in the order of `header`."""
@@ -223,6 +227,21 @@ class _Seconds(float):
 
     def __str__(self) -> str:
         return f"{self:.6f}"
+
+
+def _records(reader: Reader) -> Iterator[tuple[int, Record]]:
+    """Yield the line and the record of each row."""
+    rows = (r for r in reader.sheet.rows if not (reader.is_remark(r) or reader.is_cut_off(r)))
+    while batch := [*islice(rows, _BATCH)]:
+        fields = [reader.fields(row) for row in batch]
+        for row, point, rest in zip(batch, reader.points(batch), fields, strict=True):
+            yield row.line, Record(row=point, **rest)
+
+
+def _may_repeat(records: Collection[Record]) -> bool:
+    """Return False if all keys differ. A dict of the keys would be larger than the table."""
+    hashes = np.sort(np.fromiter((hash(one.key) for one in records), np.int64, len(records)))
+    return bool((hashes[1:] == hashes[:-1]).any())
 
 
 def _check_unique(reader: Reader, records: dict[int, Record]) -> None:
@@ -240,6 +259,8 @@ def latest(records: Iterable[Record]) -> list[Record]:
 
     A failure never replaces a success: the rows may have been sorted.
     """
+    if not _may_repeat(records := [*records]):
+        return records
     found: dict[Key, Record] = {}
     for one in records:
         before = found.get(one.key)

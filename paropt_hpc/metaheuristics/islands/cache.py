@@ -59,11 +59,14 @@ class Cache:
 
     def add(self, records: Sequence[Record]) -> None:
         """Keep successes of the past. A failure is tried again, since its cause may be gone."""
-        done = [record for record in records if record.values]
-        keys = point_keys(self._space, rows_of(done, self._space))
-        if done:
-            lines = _packed(np.zeros(len(done)), np.array([one.values for one in done]))
-            self._known.update(zip(keys, lines, strict=True))
+        if done := [record for record in records if record.values]:
+            self.add_rows(rows_of(done, self._space), np.array([one.values for one in done]))
+
+    def add_rows(self, rows: Rows, values: Rows) -> None:
+        """Keep the successes at some rows, with a line of values for each."""
+        if len(rows):
+            lines = _packed(np.zeros(len(rows)), values)
+            self._known.update(zip(point_keys(self._space, rows), lines, strict=True))
         self._forget()
 
     def _forget(self) -> None:

@@ -17,7 +17,6 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeGuard
 
@@ -28,6 +27,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.metaheuristics.history.record import Columns, Record, table_files
 from paropt_hpc.metaheuristics.history.table import Table, write_later
+from paropt_hpc.metaheuristics.infeasible_points import infeasible_records
 from paropt_hpc.metaheuristics.islands.cache import Cost
 from paropt_hpc.metaheuristics.objectives import evaluation
 from paropt_hpc.metaheuristics.objectives.evaluation_number import numbered
@@ -54,7 +54,11 @@ class EvaluationTable:
     keeps : bool
         Whether evaluations are still saved; the same on all ranks that share an island.
     past : list of Record
-        The evaluations before the checkpoint.
+        The evaluations before the checkpoint. Only rank 0 has them: they could fill a node.
+    successes : ndarray, shape (m, dimension + values)
+        The rows and values of those that have succeeded, on all ranks.
+    infeasible_count : int
+        How many of them have missed the constraints, on all ranks.
     stops : callable
         Returns whether the run is stopping. Evaluations that have not started then get the status
         `SKIPPED`, as they do after too many failures in a row.
@@ -88,20 +92,14 @@ class EvaluationTable:
         self._timer: threading.Timer | None = None  # set since the last `flush`
         self._writing = threading.Lock()
         self.stops: Callable[[], bool] = lambda: False
-        records = self._open(done or {}, leads=comm.rank == first)
-        self._kept = len(records) if comm.rank == 0 else 0  # the sum counts the rows
+        records = self._open(leads=comm.rank == first)
+        self._kept = len(records)  # the sum over the ranks counts the rows
         self.keeps, self._cost = True, Cost()
-        if len(records) < sum((done or {}).values()):  # saving may have stopped
-            timed = [one.seconds for one in records if one.seconds]
-            self.judge(sum(timed), len(timed))
-        self._ahead = {
-            one.key: one for one in records if one.number > (done or {}).get(one.island, 0)
-        }
-        self.past = [one for one in records if one.key not in self._ahead]
+        self._share(records, done or {})
         self._stale = False  # whether the file has obsolete lines
 
-    def _open(self, done: Mapping[int, int], leads: bool) -> list[Record]:
-        """Return the records so far; the rank that `leads` a machine begins its file."""
+    def _open(self, leads: bool) -> list[Record]:
+        """Return the records so far on rank 0; the rank that `leads` a machine begins its file."""
         records = []
         with self._comm.raise_on_all_ranks():
             if self._comm.rank == 0:
@@ -115,15 +113,26 @@ class EvaluationTable:
             if leads and not self._is_blind:
                 nfs.refresh(self._table.path)  # rank 0 may have merged and removed it
                 self._table.append([])
-        if self._comm.size == 1:
-            return records
-        # Only rank 0 needs the extras from before the checkpoint, which may fill most of the table.
-        lean = [
-            one if one.number > done.get(one.island, 0) else replace(one, extras=None)
-            for one in records
-        ]
-        shared = broadcast_records(self._comm, lean)
-        return records if self._comm.rank == 0 else shared
+        return records
+
+    def _share(self, records: list[Record], done: Mapping[int, int]) -> None:
+        """Give all ranks what they need of the records of rank 0."""
+        comm, columns = self._comm, self._columns
+        ahead = [one for one in records if one.number > done.get(one.island, 0)]
+        self._ahead = {one.key: one for one in broadcast_records(comm, ahead)}
+        self.past = [one for one in records if one.number <= done.get(one.island, 0)]
+        good = [one for one in self.past if one.values]
+        timed = [one.seconds for one in records if one.seconds]
+        own = [len(records), len(good), infeasible_records(self.past, columns.outputs), len(timed)]
+        *counts, seconds = comm.gather_vectors([*own, sum(timed)])[0].tolist()
+        count, successes, self.infeasible_count, timed_count = map(int, counts)
+        if count < sum(done.values()):  # saving may have stopped
+            self.judge(seconds, timed_count)
+        width = columns.space.dimension
+        self.successes = np.empty((successes, width + columns.outputs + columns.constrained))
+        for line, one in zip(self.successes, good, strict=False):
+            line[:width], line[width:] = one.row, one.values
+        comm.broadcast(self.successes)
 
     def at(
         self,

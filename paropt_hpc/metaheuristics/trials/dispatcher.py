@@ -8,7 +8,7 @@ import json
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, nullcontext
 from functools import partial
 from pathlib import Path
@@ -46,6 +46,15 @@ _FIRST_FAILURES = 0.05  # share of the budget that may fail before a first resul
 
 #: Gets the table's records, how many of them have just ended, and how many evaluations are running.
 BatchObserver = Callable[[list[Record], int, int], object]
+
+
+def _numbers_besides(done: list[int], first: int, step: int) -> Iterator[int]:
+    """Yield every `step`th number from `first` on, except for the sorted ones that are `done`."""
+    for number in done:
+        if number >= first and not (number - first) % step:
+            yield from range(first, number, step)
+            first = number + step
+    yield from itertools.count(first, step)
 
 
 class Workers:
@@ -245,8 +254,7 @@ class Dispatcher:
         self._ends = False  # after an error: results of running trials are ignored
         if table.path is not None:
             self._recover(LastResults(table.path))
-        done = {record.number for record in table.records}
-        left = itertools.filterfalse(done.__contains__, itertools.count(first, step))
+        left = _numbers_besides(sorted(record.number for record in table.records), first, step)
         self._suggestions = Suggestions(sampler, problem, left, budget.evaluations)
         self._learn_from_others(table.records)
 
@@ -413,12 +421,12 @@ class Dispatcher:
 
     def _recover(self, last: LastResults) -> None:
         """Add the results that have not reached rank 0 of a killed search."""
-        done = {record.number for record in self.table.records}
-        snapped = self._sampler.space.snapped
+        results, snapped = last.read(), self._sampler.space.snapped
+        done = {record.number for record in self.table.records} if results else ()
         with self._saver:
             self._keep([
                 record_of(number, snapped(np.array(row)), fields)
-                for number, row, fields in last.read()
+                for number, row, fields in results
                 if number not in done
             ])  # fmt: skip
         last.remove()
