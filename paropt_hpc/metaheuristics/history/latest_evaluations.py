@@ -1,5 +1,6 @@
-"""The latest evaluations of a search as one array in memory, for the result of `minimize`."""
+"""The latest evaluations of a search as arrays in memory, for the result of `minimize`."""
 
+from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -20,26 +21,21 @@ class LatestEvaluations:
     def __init__(self, space: Space, width: int) -> None:
         self.space, self.width = space, width
         self._limit = max(1, MAX_NUMBERS // (space.dimension + width))
-        self._lines = np.empty((0, space.dimension + width))
-        self._end = 0
+        self._blocks = deque([np.empty((0, space.dimension + width))])
+        self._count = 0  # of their lines
 
     @property
     def lines(self) -> Rows:
         """The lines, oldest first."""
-        return self._lines[max(0, self._end - self._limit) : self._end]
+        return np.concatenate(self._blocks)[-self._limit :]
 
     def add(self, x: Rows, values: Rows) -> None:
         """Append rows, shape (m, d), with their values, shape (m, width)."""
-        if len(x) > self._limit:
-            x, values = x[-self._limit :], values[-self._limit :]
-        if self._end + len(x) > len(self._lines):
-            kept = self.lines
-            room = min(2 * (len(kept) + len(x)), 2 * self._limit)
-            self._lines, self._end = np.empty((room, kept.shape[1])), len(kept)
-            self._lines[: self._end] = kept
-        first, self._end = self._end, self._end + len(x)
-        self._lines[first : self._end, : -self.width] = x
-        self._lines[first : self._end, -self.width :] = values
+        blocks, limit = self._blocks, self._limit
+        blocks.append(block := np.concatenate((x[-limit:], values[-limit:]), 1))
+        self._count += len(block)
+        while self._count - len(blocks[0]) >= limit:
+            self._count -= len(blocks.popleft())
 
     def add_records(self, records: Sequence[Record]) -> None:
         """Append records."""

@@ -6,8 +6,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from paropt_hpc import minimize
+from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.metaheuristics import Columns, Real, Record, Space
 from paropt_hpc.metaheuristics.history import csv_rows, large_files
+from paropt_hpc.metaheuristics.history.excerpt import Excerpt
 from paropt_hpc.metaheuristics.history.table import Table, has_values
 
 COLUMNS = Columns(Space({"größe": Real(0, 9)}))
@@ -57,3 +60,32 @@ def test_a_second_reading_shares_the_long_cells(tmp_path):
     (first,), (second,) = COLUMNS.read(path), COLUMNS.read(path)
     assert first.extras == extras
     assert all(first.extras[key] is second.extras[key] for key in extras)
+
+
+@pytest.mark.medium
+def test_a_resume_of_numbers_adds_less_than_twice_the_table_to_the_run(tmp_path, monkeypatch):
+    def peak(budget, folder):
+        tracemalloc.start()
+        try:
+            keys = {"folder": folder, "resume": True, "comm": SerialCommunicator()}
+            minimize(np.sum, [(0, 1)] * 5, None, budget, "random", **keys)
+            return tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    for module in csv_rows, large_files:
+        monkeypatch.setattr(module, "BLOCK", 10_000)
+    peak(10, tmp_path / "imports")
+    run, resumed = peak(3000, tmp_path / "run"), peak(3010, tmp_path / "run")
+    assert resumed - run < 2 * (tmp_path / "run/evaluations.csv").stat().st_size
+
+
+@pytest.mark.parametrize("count", [0, 5, 512, 513, 3000])
+def test_an_excerpt_has_the_best_and_evenly_spread_successes(count):
+    good = [Record(n, np.ones(1), [abs(n - 3.0)]) for n in range(count)]
+    excerpt = Excerpt(COLUMNS)
+    excerpt.add(good[:7])
+    excerpt.add([Record(count, np.ones(1), [], status=1), *good[7:]])
+    assert [*excerpt.first_values] == [one.values[0] for one in good]
+    assert excerpt.best == good[3:4]
+    assert excerpt.spread == good[:: {513: 2, 3000: 8}.get(count, 1)]
