@@ -33,10 +33,11 @@ STEPS = {"early": 10, "late": 56}
 ROUNDS = 4, 2  # before the jump, and from it on
 
 
-def step(average: Averager, x: np.ndarray) -> None:
-    """Take a step in place. To gossip, the vector is both the gradient and the parameters."""
+def step(average: Averager, x: np.ndarray, params: np.ndarray) -> None:
+    """Take a step in place. To gossip, the vector is the gradient of fixed parameters."""
     if tracks(average):
-        average.gradients(x, at=x, out=x)
+        average.gradients(x, at=params, out=x)
+        x = params
     average(x, out=x)
 
 
@@ -48,7 +49,7 @@ def growth(method: str | None, dtype: str) -> Result:
         rng = np.random.default_rng(comm.rank)
         noise = np.random.default_rng(0).standard_normal(2 * ENTRIES, np.float32)
         noise = noise.astype(DTYPES[dtype])
-        x = np.ones(ENTRIES, noise.dtype)
+        x, params = np.ones((2, ENTRIES), noise.dtype)
         before = resident("VmRSS")
         forget_peak()
 
@@ -60,7 +61,7 @@ def growth(method: str | None, dtype: str) -> Result:
         for phase, steps in STEPS.items():
             for _ in range(steps if method in ("quantized", "topk") else 3):
                 x[:] = noise[rng.integers(ENTRIES) :][:ENTRIES]
-                step(average, x)
+                step(average, x, params)
             found["peak"] = max(found["peak"], grown("VmHWM"))
             found[phase] = {"memory": grown("VmRSS"), "form": average.report().form}
             forget_peak()
@@ -71,7 +72,7 @@ def growth(method: str | None, dtype: str) -> Result:
         for weights, rounds in zip(np.split(noise, 2), ROUNDS, strict=True):
             x[:] = weights
             for _ in range(rounds):
-                step(average, x)
+                step(average, x, params)
         return found | {"jump": grown("VmHWM")}
 
 

@@ -50,8 +50,7 @@ def texts() -> dict[str, str]:
             "steps are relative to dense training, for three seeds. The bytes and the speedup to "
             'the same loss are relative to `"quantized"`. One whole run is timed, on '
             f"{hardware(timed)}, with an emulated link of 1 Gbit/s whose latency is the time of a "
-            f"gradient, {1e3 * GRADIENT_S:.0f} ms. The MLP has an array of 10 entries, whose exact "
-            'mean costs `"quantized"` further latencies in each step.'
+            f"gradient, {1e3 * GRADIENT_S:.0f} ms."
         ),
         "gossip tracking table": table(heads, rows),
     }

@@ -4,6 +4,7 @@
 """
 
 from collections.abc import Sequence
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -18,6 +19,7 @@ from paropt_hpc.exchange.delta.thresholds import LARGEST_ORDINARY
 from paropt_hpc.exchange.nonfinite import NonfiniteSteps
 from paropt_hpc.exchange.padding import PaddedLayout, Padding, places_in
 from paropt_hpc.exchange.reducer import Reducer, ReducerWrapper, State, Step
+from paropt_hpc.exchange.short_mean import ShortMean
 from paropt_hpc.exchange.transient_state import BAD_STEPS
 from paropt_hpc.kernels.array_list import Vector
 from paropt_hpc.kernels.arrays import Array, like, to_host
@@ -236,10 +238,14 @@ class WithShortArrays(ReducerWrapper):
         if self._owed is not None:
             self._short.vector += self._owed
             self._owed = None
-        request = self.comm.iallreduce(self._short.vector, "mean")
+        wait = self._mean.begin(self._short.vector)
         self.inner.average_into(source, target)
-        request.wait()
+        wait()
         self._short.write_results()
+
+    @cached_property
+    def _mean(self) -> ShortMean:
+        return ShortMean(self.comm, self._short.vector.size)
 
 
 def counters_in(state: State) -> State:

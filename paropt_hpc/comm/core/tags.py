@@ -20,6 +20,7 @@ class Tag(IntEnum):
     SWAP = 7310
     GOSSIP = 7311
     SWAP_BACK = 7312
+    SHORT = 7313
     NCCL_READY = 7321
     NCCL_CALL = 7322
     STEP_COUNT = 7331

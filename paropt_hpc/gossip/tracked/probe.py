@@ -37,7 +37,7 @@ class Probe:
     """The test on this rank's node, for the arrays of these `ranges` and `dtypes`."""
 
     _step: int
-    _first: NDArray[Any]
+    _first: Vector
     _smallest: Places
     _at: Values
     _last: Values
@@ -64,7 +64,7 @@ class Probe:
         """Whether it has chosen its entries, and not judged them yet."""
         return bool(self._sampler.places.size)
 
-    def begin(self, mean: NDArray[Any], own: NDArray[Any]) -> None:
+    def begin(self, mean: NDArray[Any], own: Vector) -> None:
         """Take the first parameters: their mean over the ranks, and this rank's until `choose`."""
         # In 16 bits, a low rate moves only the smallest parameters.
         coarse = list(compress(self._ranges, self._spacings > _FINE))

@@ -147,16 +147,22 @@ class TrackedGossip:
             return
         with self._readable(params) as params:
             if not self._steps:
-                mean = self._comm.allreduce(self._copy_of(params), "mean")
-                self._monitor.begin(mean)
-                self._probe.begin(to_host(mean), to_host(self._copy_of(params)))
-                if self._tracker:
-                    self._tracker.begin(mean[self._share])
+                self._begin(params)
             if self._probe.is_open:
                 self._probe.note_params(params)
             self._monitor.note_params(params, self._steps + 1)
             if self._tracker:
                 self._tracker.keep(params, self._share)
+
+    def _begin(self, params: Vector) -> None:
+        """Start from the mean of the first parameters."""
+        mean = self._comm.allreduce(self._copy_of(params), "mean")
+        self._monitor.begin(mean)
+        if self._tracker:
+            self._tracker.begin(mean[self._share])
+        is_whole = self._nodes.local_size == 1
+        own = self._tracker.kept if self._tracker and is_whole else self._copy_of(params)
+        self._probe.begin(to_host(mean), own)
 
     def track(self, source: Vector, target: Vector) -> None:
         """Write an estimate of the mean gradient."""

@@ -26,6 +26,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.gossip.neighbor_exchange import NeighborTransfer, polling_thread
+from paropt_hpc.exchange.delta.buffers import keep_finite
 from paropt_hpc.exchange.state_placement import write
 from paropt_hpc.gossip.mixer import Graph
 from paropt_hpc.gossip.native_step import NativeTracking, has_native_steps
@@ -90,11 +91,17 @@ class Tracker:
         """Let all reference vectors be these parameters, which are equal on all ranks."""
         host = to_host(mean)
         for member in self._state.members:
-            write(np.where(np.isfinite(host), host, 0), member.copy[: self._state.n])
+            write(host, member.copy[: self._state.n])
+            keep_finite(member.copy)
+
+    @property
+    def kept(self) -> Array:
+        """The vector in which `keep` notes the parameters."""
+        return self._state.at[: self._state.n]
 
     def keep(self, params: Vector, shard: slice) -> None:
         """Note the parameters of the next gradient, of which this rank has a shard."""
-        at = self._state.at[: self._state.n]
+        at = self.kept
         if self._on_gpu:
             write(params[shard], at)
         else:
