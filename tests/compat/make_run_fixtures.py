@@ -35,6 +35,7 @@ ADDED = {"04d3073": {"gossip": "exact = true", "top-k": "bits = 2"}}
 # What one replaces in all files.
 SCALED = "method = 'topk', density = 0.25", "method = 'scaled-topk'"
 REPLACED = dict.fromkeys(("f6d2c27", "e32444f", "48a65bd", "21202ba", "ee2937e", "c2667dd"), SCALED)
+REPLACED["1de9680"] = SCALED
 
 
 def train_by_nodes(kind, *assignments, observer=None):
