@@ -121,4 +121,4 @@ def error_of_the_message_for_a_misspelled_method(seed):
 
 
 def error_of_the_message_for_an_absurd_size(seed):
-    return is_not_refused("GB of memory", Permutation(10 ** (13 + seed)))
+    return is_not_refused("GB of memory|at most [0-9,]+ variables", Permutation(10 ** (13 + seed)))
