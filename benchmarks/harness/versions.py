@@ -4,8 +4,8 @@ from harness.results import Result
 
 __all__ = ["version_of"]
 
-# Up to 0.12.0, a build between two releases reported the earlier one's number. These are the
-# measured commits of that kind, by the release that they led to. Later builds need no entry.
+# Some builds between two releases reported the earlier one's number. These are the measured commits
+# of that kind, by the release that they led to. A build whose version ends in .dev0 needs no entry.
 _LED_TO = {
     "0.5.0": "03c0e92 3a1a5e2 4b1c95c 831e8a1 b8197c0 c772fbd d8d7d6a",
     "0.6.0": "4d6d4f4c 88a501f e32e9f8",
@@ -15,6 +15,7 @@ _LED_TO = {
     "0.10.0": "1b2083df 3538f888 6f5ec176 e5fe9654",
     "0.11.0": "18d81ec2 22864890 f291ab23",
     "0.12.0": "2e0952ab 66d3fee5",
+    "0.18.0": "8bbe7590 e14b20d0",
 }
 
 

@@ -5,7 +5,7 @@
 
 from collections.abc import Sequence
 from functools import cached_property
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -19,11 +19,13 @@ from paropt_hpc.exchange.delta.thresholds import LARGEST_ORDINARY
 from paropt_hpc.exchange.nonfinite import NonfiniteSteps
 from paropt_hpc.exchange.padding import PaddedLayout, Padding, places_in
 from paropt_hpc.exchange.reducer import Reducer, ReducerWrapper, State, Step
-from paropt_hpc.exchange.short_mean import ShortMean
 from paropt_hpc.exchange.transient_state import BAD_STEPS
 from paropt_hpc.kernels.array_list import Vector
 from paropt_hpc.kernels.arrays import Array, like, to_host
 from paropt_hpc.kernels.nonfinite import FINITE, NAN, ResultCheck, magnitudes, worst_entry
+
+if TYPE_CHECKING:
+    from paropt_hpc.exchange.short_mean import ShortMean
 
 _SAMPLED = 512  # entries, by which the ranks judge the size of a gradient
 
@@ -244,7 +246,9 @@ class WithShortArrays(ReducerWrapper):
         self._short.write_results()
 
     @cached_property
-    def _mean(self) -> ShortMean:
+    def _mean(self) -> "ShortMean":
+        from paropt_hpc.exchange.short_mean import ShortMean  # an exact mean does not load it
+
         return ShortMean(self.comm, self._short.vector.size)
 
 

@@ -2,6 +2,7 @@
 
 import csv
 import os
+import signal
 import time
 from functools import cache, partial
 from pathlib import Path
@@ -17,6 +18,7 @@ from paropt_hpc.errors import ConfigError, EvaluationError
 from paropt_hpc.metaheuristics import evaluation_name, known_extra_outputs
 from paropt_hpc.metaheuristics.islands import manager_worker
 from paropt_hpc.metaheuristics.minimise import minimise
+from paropt_hpc.metaheuristics.scipy_api import user_function, worker_processes
 from paropt_hpc.metaheuristics.settings.config import SearchConfig
 
 pytestmark = pytest.mark.mpi(min_size=2)
@@ -279,7 +281,12 @@ def test_equal_generators_out_of_reach_show_by_their_values(comm):
 @pytest.mark.medium
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("method", ["auto", "random"])
-def test_a_dead_worker_ends_all_ranks(comm, method):
+def test_a_dead_worker_ends_all_ranks(comm, method, monkeypatch):
+    def adopt(*inherited):  # the other worker survives the pool's SIGTERM, as a new one may
+        worker_processes.adopt(*inherited)
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+
+    monkeypatch.setattr(user_function, "adopt", adopt)
     with pytest.raises(EvaluationError, match="a worker process has died"):
         minimize(lambda x: os._exit(1) if OWN else x[0], BOX, method=method, workers=2, comm=comm)
 

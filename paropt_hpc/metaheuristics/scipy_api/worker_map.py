@@ -199,6 +199,9 @@ class MappedObjective:
                 else:
                     yield i, results
         except BrokenExecutor:
+            # The pool would wait for a worker that has ignored its SIGTERM, and block all calls.
+            if self.kill is not None:
+                self.kill()
             time.sleep(_SETTLE)
             if not stop_signal():
                 yield from ((i, fatal(self, _DIED)) for i in sorted(missing))
