@@ -30,10 +30,10 @@ def evaluation_arrays(
     latest: LatestEvaluations, function: UserFunction, comm: Communicator
 ) -> dict[str, Any]:
     """Return rank 0's ``evaluations`` for a result, with rows in place of points; collective."""
-    space, own = function.space, latest.lines.ravel() if comm.rank == 0 else np.empty(0)
-    lines = np.concatenate(comm.allgather_bytes(own.view(np.uint8))).view(np.float64)
-    rows, values = np.hsplit(lines.reshape(-1, space.dimension + latest.width), [space.dimension])
-    x = np.ascontiguousarray(rows)
+    lines = latest.lines
+    count = int(comm.gather_scalars(len(lines))[0])
+    comm.broadcast(lines := np.empty((count, lines.shape[1])) if comm.rank else lines)
+    x, values = np.hsplit(lines, [function.space.dimension])
     fun = (values[:, 0] if function.outputs == 1 else values[:, : function.outputs]).copy()
     if not function.is_constrained:
         return {"x": x, "fun": fun}

@@ -30,11 +30,12 @@ def test_two_ranks_share_a_gpu_without_and_with_nccl(tmp_path, program):
     (tmp_path / "trial.py").write_text(source, encoding="utf-8")
     commands = [line[2:] for line in console.splitlines() if program in line or "export" in line]
     script = "\n".join(commands).replace("mpiexec", os.environ.get("PAROPT_MPIEXEC", "mpiexec"))
-    variables = os.environ | {"COLUMNS": "200"}
+    folders = str(tmp_path), str(Path(sys.executable).parent), os.environ["PATH"]
+    variables = os.environ | {"COLUMNS": "200", "PATH": os.pathsep.join(folders)}
     if software_gpu.IS_ACTIVE:
         (tmp_path / "paropt").write_text(SHORT_PAROPT, encoding="utf-8")
         (tmp_path / "paropt").chmod(0o755)
-        variables |= {"EMULATED_GPUS": "1", "PATH": f"{tmp_path}{os.pathsep}{os.environ['PATH']}"}
+        variables["EMULATED_GPUS"] = "1"
     done = subprocess.run(
         ["sh", "-ec", script], cwd=tmp_path, env=variables, capture_output=True, text=True
     )
