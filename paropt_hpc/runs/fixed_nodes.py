@@ -3,6 +3,7 @@
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from pathlib import Path
 
 from paropt_hpc._util import nfs
@@ -12,10 +13,23 @@ from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.runs.files import replacing
 
 VARIABLE = "PAROPT_FIXED_NODES"  # names the file, if the job has a range of nodes
+_IS_POSTPONED = ContextVar("is_postponed", default=False)
+
+
+@contextmanager
+def postponed(*, is_stopping: bool) -> Iterator[None]:
+    """Spare the last save before a stop the comparison of the ranks; the next start makes it."""
+    token = _IS_POSTPONED.set(is_stopping)
+    try:
+        yield
+    finally:
+        _IS_POSTPONED.reset(token)
 
 
 def may_change(comm: Communicator) -> bool:
     """Return whether the job may yet continue on another number of nodes; collective."""
+    if _IS_POSTPONED.get():
+        return False
     is_open = not comm.rank and VARIABLE in os.environ and not read(Path(os.environ[VARIABLE]))
     return bool(comm.gather_scalars(is_open)[0])
 

@@ -1,6 +1,7 @@
 """On other ranks, each value follows the table or the user's rule, or is refused by name."""
 
 import ast
+import signal
 from contextlib import closing
 
 import numpy as np
@@ -193,3 +194,23 @@ def test_a_job_keeps_its_nodes_if_others_would_be_refused(world, folder, monkeyp
         monkeypatch.setenv(fixed_nodes.VARIABLE, str(path := folder / "after a refusal"))
         job(world, 1, folder, reading, rules)
         assert fixed_nodes.read(path) == nodes
+
+
+def test_a_stop_saves_at_once_and_leaves_the_nodes_to_the_next_start(world, folder, monkeypatch):
+    def stop():
+        with closing(Checkpointer(folder / "run", Averager(world))) as checkpointer:
+            checkpointer.restore(0)
+            checkpointer.step(world.rank)  # from now on it catches signals
+            signal.raise_signal(signal.SIGTERM)
+            for _ in range(1000):
+                checkpointer.step(world.rank)
+
+    monkeypatch.setenv("SLURM_JOB_NUM_NODES", "6")
+    monkeypatch.setenv(fixed_nodes.VARIABLE, str(path := folder / "nodes"))
+    with pytest.raises(SystemExit):
+        stop()
+    assert fixed_nodes.read(path) is None
+    with closing(Checkpointer(folder / "run", Averager(world))) as checkpointer:
+        assert checkpointer.restore(0) == world.rank
+    world.barrier()
+    assert fixed_nodes.read(path) == 6
