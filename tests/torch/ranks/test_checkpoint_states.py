@@ -261,6 +261,30 @@ def test_a_job_keeps_its_nodes_unless_all_has_a_rule(folder, monkeypatch, rank, 
     assert fixed_nodes.read(path) == (None if rules else 3)
 
 
+def test_a_stop_saves_at_once_and_leaves_the_nodes_to_the_next_start(folder, monkeypatch, rank):
+    def opened(state):
+        return closing(Checkpointer(folder, own=state, **own_model(rank, differs=False)))
+
+    def stop():
+        with opened(Holder(torch.full((2,), rank))) as own:
+            own.load()
+            own.step()  # from now on it catches signals
+            signal.raise_signal(signal.SIGTERM)
+            for _ in range(1000):
+                own.step()
+
+    monkeypatch.setenv("SLURM_JOB_NUM_NODES", "3")
+    monkeypatch.setenv(fixed_nodes.VARIABLE, str(path := Path(folder, "nodes")))
+    with pytest.raises(SystemExit):
+        stop()
+    assert fixed_nodes.read(path) is None
+    with opened(holder := Holder(torch.full((2,), -1))) as own:
+        own.load()
+        own.save()
+    assert holder.state.eq(rank).all()
+    assert fixed_nodes.read(path) == 3
+
+
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize("best", [2, 3])
 def test_a_parameter_in_two_places_keeps_the_values_of_each(folder, order, best):
