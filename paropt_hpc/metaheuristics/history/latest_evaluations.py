@@ -38,8 +38,8 @@ class LatestEvaluations:
             self._count -= len(blocks.popleft())
 
     def add_records(self, records: Sequence[Record]) -> None:
-        """Append records."""
-        if latest := records[-self._limit :]:
+        """Append records by their numbers, since the order in which they end is chance."""
+        if latest := sorted(records, key=lambda one: one.number)[-self._limit :]:
             failed = [np.nan] * self.width
             values = np.array([one.values or failed for one in latest])
             self.add(np.array([one.row for one in latest]), values)
