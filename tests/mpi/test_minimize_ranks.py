@@ -1,9 +1,11 @@
 """`minimize` on ranks whose functions or data differ."""
 
 import csv
+import itertools
 import os
 import signal
 import time
+from collections import defaultdict
 from functools import cache, partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -109,7 +111,7 @@ def test_the_function_of_a_settings_file_is_compared(comm):
 
 
 def test_a_difference_that_a_penalty_hides_at_first_is_no_success(comm):
-    result = minimize(lambda x: 1e9 if x[0] > 3 else misfit(x, OWN), BOX, [3.1], 60, comm=comm)
+    result = minimize(lambda x: 1e9 if x[0] > 3 else misfit(x, OWN), BOX, [3.5], 60, comm=comm)
     assert (result.success, "different values" in result.message) == (False, True)
 
 
@@ -215,6 +217,16 @@ def test_noise_is_not_refused(comm, kind):
     assert "set noisy" in result.message
 
 
+@pytest.mark.parametrize("outlier", [-1e3, -1e7, -1e12])
+def test_an_outlier_does_not_hide_the_noise_of_the_repeats(comm, outlier):
+    def f(x):
+        return outlier if next(calls) == 1 else misfit(x, 2) + rng.normal()
+
+    rng, calls = np.random.default_rng(comm.rank), itertools.count()
+    result = minimize(f, BOX, None, 12 * comm.size, options={"population": 12}, comm=comm)
+    assert (result.success, result.fun, "is noisy" in result.message) == (True, outlier, True)
+
+
 def test_each_rank_may_search_alone():
     assert minimize(misfit, BOX, args=(OWN,), comm=MPI.COMM_SELF).x == pytest.approx(OWN, abs=1e-5)
 
@@ -271,9 +283,15 @@ def test_no_two_ranks_check_one_point_at_a_time(comm, folder):
 
 
 def test_equal_generators_out_of_reach_show_by_their_values(comm):
-    model = SimpleNamespace(noise=SimpleNamespace(rng=np.random.default_rng(0)))
+    def f(x):
+        # With one stream for all points, a rank that is far ahead would repeat no other's draws.
+        time.sleep(5e-3 * (x[0] in model.noise.streams))
+        return misfit(x, 2) + model.noise.streams[x[0]].normal()
+
+    streams = defaultdict(lambda: np.random.default_rng(0))
+    model = SimpleNamespace(noise=SimpleNamespace(streams=streams))
     keys = {"noisy": True, "options": {"population": 12}, "comm": comm}
-    result = minimize(lambda x: model.noise.rng.normal(), BOX, None, 240, **keys)
+    result = minimize(f, BOX, None, 240, **keys)
     assert result.success
     assert comm.size == 2 or "draw the same noise" in result.message
 

@@ -39,7 +39,8 @@ def test_the_workers_of_every_rank_evaluate(comm):
     def f(x):
         return os.getppid(), -os.getppid()
 
-    result = minimize(f, BOX, None, 20, outputs=2, asynchronous=True, workers=2, comm=comm)
+    keys = {"asynchronous": True, "workers": 2, "verify": False}  # f differs between the ranks
+    result = minimize(f, BOX, None, 20, outputs=2, comm=comm, **keys)
     assert os.getpid() in result.fun
 
 

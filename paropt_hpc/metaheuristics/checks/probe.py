@@ -98,7 +98,9 @@ class Probe:
         constrained, is_shared = self.objective.constrained, self.comm.size > 1
         while True:
             values = np.array([one.values for one in new])
-            slack = agreement.slack(old.values, 0.0 if scale is None else scale, is_shared)
+            # The rounding of a huge outlier would hide the noise among the new values.
+            size = np.fmin(np.abs(old.values), np.abs(new[0].values)) if new else old.values
+            slack = agreement.slack(size, 0.0 if scale is None else scale, is_shared)
             if new and (verdict := agreement.verdict(old.values, values, slack, constrained)):
                 return verdict
             if new and scale is None:

@@ -24,7 +24,7 @@ _GRAZING = 1e-6  # violation that rounding may give a point on a constraint
 _TIES = 16
 
 
-def slack(values: Sequence[float], scale: ArrayLike, among_nodes: bool) -> Values:
+def slack(values: ArrayLike, scale: ArrayLike, among_nodes: bool) -> Values:
     """Return how far rounding may change values.
 
     A value near 0 has no digits to go by. So `scale` is how much they change towards another point.
