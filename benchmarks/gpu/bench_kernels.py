@@ -55,7 +55,7 @@ def selections(x: Any, density: float, baselines: bool) -> Iterator[Case]:
         "Top-k with error feedback",
         moved + 2 * n * dtype.itemsize,
         lambda: topk.select(x, k, residual, out=out),
-        lambda: device.begin_copy(start, residual),
+        lambda: device.required().copy(start, residual),
     )
 
 
@@ -117,7 +117,7 @@ def quantizers(x: Any) -> Iterator[Case]:
 def sums(x: Any) -> Iterator[Case]:
     """Yield the sum of two vectors, and the kernel with which the ring adds what has arrived."""
     n, total = len(x), device.empty_like(x)
-    device.begin_copy(x, total)
+    device.required().copy(x, total)
     yield Case("add", 12 * n, lambda: reduce.add(total, x))
     terms = device.view(total).pointer, n, device.view(x).pointer, (0, 2, 0, 0, 1)
     yield Case("the ring's sum", 12 * n, lambda: device.required().sum_rows("f", *terms, 2, 0))

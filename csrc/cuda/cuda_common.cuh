@@ -133,10 +133,8 @@ T fetch(const T* from, cudaStream_t stream) {
 
 // Copy a short table to a workspace, in order on the stream. The table need not outlive the call.
 template <class T>
-const T* upload(const std::vector<T>& table, void* workspace, cudaStream_t stream) {
-  if (table.empty()) return nullptr;
+void upload(const std::vector<T>& table, void* workspace, cudaStream_t stream) {
   begin_upload(workspace, table.data(), table.size() * sizeof(T), stream);
-  return static_cast<const T*>(workspace);
 }
 
 // Set the bytes of consecutive arrays of a workspace.
@@ -168,9 +166,6 @@ class Arena {
 #endif
 
 // ---- in kernels --------------------------------------------------------------------------------
-
-// The 64-bit integer type of CUDA's atomics.
-using Count = unsigned long long;
 
 // Wait for the results of the previous kernel, and let the blocks of the next one start.
 __device__ __forceinline__ void await_previous_kernel() {

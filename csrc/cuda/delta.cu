@@ -286,8 +286,9 @@ __global__ void __launch_bounds__(kThreads, 2)
 
 template <class T>
 __global__ void __launch_bounds__(kThreads, 2)
-    decode_delta_kernel(delta::Senders<T> senders, delta::Squares squares, T* target,
-                        std::size_t n) {
+    decode_delta_kernel(delta::Senders<T> senders, delta::Squares squares, T* target, std::size_t n,
+                        unsigned* nonfinite) {
+  bool found = false;
   for (std::size_t row = first_row(); row < senders.rows; row += row_step()) {
     prefetch_references(senders, row);
     const Sizes sizes(squares.before, row);
@@ -297,10 +298,12 @@ __global__ void __launch_bounds__(kThreads, 2)
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
       if (is_below(n, row, k)) target[entry_of(row, k)] = mean[k];
+      found |= is_nonfinite(mean[k]);
       scaled[k] = static_cast<float>(mean[k]) / sizes.of[k];
     }
     few_bits_kernels::move_squares(scaled, sizes, squares.update, row, squares.after);
   }
+  raise_if(found, nonfinite);
 }
 
 template <class T>
@@ -342,9 +345,10 @@ void delta_combine(delta::Senders<T> senders, delta::Encoder<T> encoder, cudaStr
 
 template <class T>
 void delta_decode(delta::Senders<T> senders, delta::Squares squares, T* target, std::size_t n,
-                  cudaStream_t stream) {
+                  unsigned* nonfinite, cudaStream_t stream) {
   using namespace delta_kernels;
-  launch(decode_delta_kernel<T>, grid_of_rows(senders.rows), stream, senders, squares, target, n);
+  launch(decode_delta_kernel<T>, grid_of_rows(senders.rows), stream, senders, squares, target, n,
+         nonfinite);
 }
 
 template <class T>
@@ -354,11 +358,12 @@ void delta_apply(const std::uint8_t* message, const std::uint16_t* square, std::
   launch(apply_delta_kernel<T>, grid_of_rows(rows), stream, message, square, rows, copy);
 }
 
-#define PAROPT_CUDA_DELTA(T)                                                                    \
-  template void delta_encode(const T*, std::size_t, delta::Encoder<T>, cudaStream_t);           \
-  template void delta_combine(delta::Senders<T>, delta::Encoder<T>, cudaStream_t);              \
-  template void delta_decode(delta::Senders<T>, delta::Squares, T*, std::size_t, cudaStream_t); \
-  template void delta_apply(const std::uint8_t*, const std::uint16_t*, std::size_t, T*,         \
+#define PAROPT_CUDA_DELTA(T)                                                                \
+  template void delta_encode(const T*, std::size_t, delta::Encoder<T>, cudaStream_t);       \
+  template void delta_combine(delta::Senders<T>, delta::Encoder<T>, cudaStream_t);          \
+  template void delta_decode(delta::Senders<T>, delta::Squares, T*, std::size_t, unsigned*, \
+                             cudaStream_t);                                                 \
+  template void delta_apply(const std::uint8_t*, const std::uint16_t*, std::size_t, T*,     \
                             cudaStream_t);
 PAROPT_CUDA_DELTA(float)
 PAROPT_CUDA_DELTA(double)

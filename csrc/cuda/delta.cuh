@@ -14,9 +14,10 @@ void delta_encode(const T* source, std::size_t n, delta::Encoder<T> encoder, cud
 template <class T>
 void delta_combine(delta::Senders<T> senders, delta::Encoder<T> encoder, cudaStream_t stream);
 
+// `nonfinite` is null, or a flag that is set if the mean has such an entry.
 template <class T>
 void delta_decode(delta::Senders<T> senders, delta::Squares squares, T* target, std::size_t n,
-                  cudaStream_t stream);
+                  unsigned* nonfinite, cudaStream_t stream);
 
 template <class T>
 void delta_apply(const std::uint8_t* message, const std::uint16_t* square, std::size_t rows,

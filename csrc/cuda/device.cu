@@ -3,8 +3,6 @@
 #include <dlfcn.h>
 
 #include <cstring>
-#include <mutex>
-#include <utility>
 
 #include "capture.hpp"
 #include "cuda_common.cuh"
@@ -59,40 +57,18 @@ class BesideCaptures {
   cudaStreamCaptureMode mode_ = cudaStreamCaptureModeRelaxed;
 };
 
-// Pinned slots for short copies to one device, used in turn. They last as long as the process.
-// A graph must not have such a copy: its replay would read what later calls have put in the slot.
-class Uploads {
- public:
-  static constexpr std::size_t kSlots = 128, kSlotBytes = 8192;
-
-  void begin(void* to, const void* from, std::size_t bytes, cudaStream_t stream) {
-    const std::lock_guard lock(mutex_);
-    if (memory_ == nullptr) memory_ = static_cast<char*>(allocate_pinned(kSlots * kSlotBytes));
-    char* const slot = memory_ + next_ * kSlotBytes;
-    cudaEvent_t& copied = events_[next_];
-    if (copied != nullptr && !await(copied)) {
-      CUDA_CHECK(cudaDeviceSynchronize());  // nothing else tells that the slot has been read
-      cudaEventDestroy(std::exchange(copied, nullptr));
-    }
-    if (copied == nullptr) CUDA_CHECK(cudaEventCreateWithFlags(&copied, cudaEventDisableTiming));
-    std::memcpy(slot, from, bytes);
-    CUDA_CHECK(cudaMemcpyAsync(to, slot, bytes, cudaMemcpyHostToDevice, stream));
-    CUDA_CHECK(cudaEventRecord(copied, stream));
-    next_ = (next_ + 1) % kSlots;
-  }
-
- private:
-  // Return false if the event has failed.
-  static bool await(cudaEvent_t event) {
-    const BesideCaptures beside;
-    return cudaEventQuery(event) == cudaSuccess || cudaEventSynchronize(event) == cudaSuccess;
-  }
-
-  std::mutex mutex_;
-  char* memory_ = nullptr;
-  cudaEvent_t events_[kSlots] = {};
-  std::size_t next_ = 0;
+// Nearly the most that the arguments of a kernel may have on all GPUs.
+struct Parcel {
+  static constexpr std::size_t kBytes = 4000;
+  std::uint32_t words[kBytes / 4];
 };
+
+__global__ void __launch_bounds__(kThreads)
+    upload_kernel(std::uint8_t* to, unsigned bytes, Parcel parcel) {
+  for (unsigned i = grid_thread(); i < bytes; i += grid_threads()) {
+    to[i] = parcel.words[i / 4] >> i % 4 * 8;
+  }
+}
 
 }  // namespace
 
@@ -165,10 +141,18 @@ void refuse_capture(void* stream) {
       "captured; end the capture before it, and call it after each replay");
 }
 
+std::size_t free_bytes() {
+  std::size_t free = 0, total = 0;
+  CUDA_CHECK(cudaMemGetInfo(&free, &total));
+  return free;
+}
+
 void* allocate(std::size_t bytes) {
   const BesideCaptures beside;
   void* memory = nullptr;
-  CUDA_CHECK(cudaMalloc(&memory, bytes));
+  const cudaError_t status = cudaMalloc(&memory, bytes);
+  if (status == cudaErrorMemoryAllocation) return cudaGetLastError(), nullptr;
+  CUDA_CHECK(status);
   return memory;
 }
 
@@ -208,16 +192,39 @@ void synchronize(void* stream) {
   CUDA_CHECK(cudaStreamSynchronize(static_cast<cudaStream_t>(stream)));
 }
 
-void order(void* waiting, void* other) {
+void* create_event(bool is_timed) {
   require_context();
   cudaEvent_t event = nullptr;
-  CUDA_CHECK(cudaEventCreateWithFlags(&event, cudaEventDisableTiming));
-  cudaError_t status = cudaEventRecord(event, static_cast<cudaStream_t>(other));
-  if (status == cudaSuccess) {
-    status = cudaStreamWaitEvent(static_cast<cudaStream_t>(waiting), event, 0);
-  }
-  CUDA_CHECK(cudaEventDestroy(event));  // the runtime keeps it until it has happened
+  CUDA_CHECK(cudaEventCreateWithFlags(&event, is_timed ? 0 : cudaEventDisableTiming));
+  return event;
+}
+
+void destroy_event(void* event) { CUDA_CHECK(cudaEventDestroy(static_cast<cudaEvent_t>(event))); }
+
+void record(void* event, void* stream) {
+  CUDA_CHECK(cudaEventRecord(static_cast<cudaEvent_t>(event), static_cast<cudaStream_t>(stream)));
+}
+
+void follow(void* stream, void* event) {
+  CUDA_CHECK(
+      cudaStreamWaitEvent(static_cast<cudaStream_t>(stream), static_cast<cudaEvent_t>(event), 0));
+}
+
+bool has_happened(void* event) {
+  const BesideCaptures beside;
+  const cudaError_t status = cudaEventQuery(static_cast<cudaEvent_t>(event));
+  if (status == cudaErrorNotReady) return false;
   CUDA_CHECK(status);
+  return true;
+}
+
+void await_event(void* event) { CUDA_CHECK(cudaEventSynchronize(static_cast<cudaEvent_t>(event))); }
+
+double seconds_between(void* first, void* second) {
+  float milliseconds = 0;
+  CUDA_CHECK(cudaEventElapsedTime(&milliseconds, static_cast<cudaEvent_t>(first),
+                                  static_cast<cudaEvent_t>(second)));
+  return milliseconds / 1e3;
 }
 
 void begin_copy(void* to, const void* from, std::size_t bytes, void* stream) {
@@ -227,12 +234,12 @@ void begin_copy(void* to, const void* from, std::size_t bytes, void* stream) {
 }
 
 void begin_upload(void* to, const void* from, std::size_t bytes, void* stream) {
-  refuse_capture(stream);
-  static auto* const of_device = new Uploads[device_count()];
-  Uploads& uploads = of_device[current_device()];
-  for (std::size_t at = 0; at < bytes; at += Uploads::kSlotBytes) {
-    uploads.begin(static_cast<char*>(to) + at, static_cast<const char*>(from) + at,
-                  std::min(bytes - at, Uploads::kSlotBytes), static_cast<cudaStream_t>(stream));
+  Parcel parcel = {};
+  for (std::size_t at = 0; at < bytes; at += Parcel::kBytes) {
+    const std::size_t size = std::min(bytes - at, Parcel::kBytes);
+    std::memcpy(parcel.words, static_cast<const char*>(from) + at, size);
+    launch(upload_kernel, grid_for(ceil_div(size, kThreads)), static_cast<cudaStream_t>(stream),
+           static_cast<std::uint8_t*>(to) + at, size, parcel);
   }
 }
 
@@ -240,11 +247,6 @@ void copy(void* to, const void* from, std::size_t bytes, void* stream) {
   refuse_capture(stream);
   begin_copy(to, from, bytes, stream);
   synchronize(stream);
-}
-
-void copy_on_device(void* to, const void* from, std::size_t bytes, void* stream) {
-  CUDA_CHECK(cudaMemcpyAsync(to, from, bytes, cudaMemcpyDeviceToDevice,
-                             static_cast<cudaStream_t>(stream)));
 }
 
 void fill(void* to, int byte, std::size_t bytes, void* stream) {

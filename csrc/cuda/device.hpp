@@ -41,6 +41,9 @@ class CurrentDevice {
   int before_, device_;
 };
 
+// The bytes that the current device can still allocate.
+std::size_t free_bytes();
+// Null if the current device has no room.
 void* allocate(std::size_t bytes);
 void deallocate(void* memory);
 
@@ -52,8 +55,17 @@ void deallocate_pinned(void* memory);
 void* create_stream(int device);
 void destroy_stream(void* stream);
 void synchronize(void* stream);
-// Let later work on a stream of the current device wait for what is now on another; return at once.
-void order(void* waiting, void* other);
+
+// An event is a cudaEvent_t of the current device, as the streams are that record it.
+void* create_event(bool is_timed);
+void destroy_event(void* event);
+void record(void* event, void* stream);
+// Let later work on a stream wait for an event; return at once.
+void follow(void* stream, void* event);
+bool has_happened(void* event);
+void await_event(void* event);
+// Both events are timed, and have happened.
+double seconds_between(void* first, void* second);
 
 // Copy between host and device, in order on the stream, and wait for it.
 void copy(void* to, const void* from, std::size_t bytes, void* stream);
@@ -61,12 +73,11 @@ void copy(void* to, const void* from, std::size_t bytes, void* stream);
 // Copy anything, in order on the stream, and return at once. Host memory must be pinned.
 void begin_copy(void* to, const void* from, std::size_t bytes, void* stream);
 
-// The same for a short source in any host memory, which is read before the call returns; CUDA does
-// not promise that. The stream must be of the current device.
+// The same for a short source in any host memory. It travels as the argument of a kernel, and so is
+// read before the call returns. The stream must be of the current device.
 void begin_upload(void* to, const void* from, std::size_t bytes, void* stream);
 
-// Copy and fill on a device, in order on the stream; they return at once.
-void copy_on_device(void* to, const void* from, std::size_t bytes, void* stream);
+// Set bytes on a device, in order on the stream; return at once.
 void fill(void* to, int byte, std::size_t bytes, void* stream);
 
 }  // namespace paropt

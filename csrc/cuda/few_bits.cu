@@ -145,8 +145,9 @@ __device__ __forceinline__ T as_gradient(float mean) {
 
 template <int kBits, class T>
 __global__ void decode_kernel(Messages messages, std::uint16_t* square, Update update, T* gradient,
-                              std::size_t n) {
+                              std::size_t n, unsigned* nonfinite) {
   const std::size_t rows = ceil_div(n, kRow);
+  bool found = false;
   for (std::size_t row = first_row(); row < rows; row += row_step()) {
     prefetch_mean<kBits>(messages, square, row + row_step(), rows);
     const Sizes sizes(square, row);
@@ -154,10 +155,13 @@ __global__ void decode_kernel(Messages messages, std::uint16_t* square, Update u
     mean_of<kBits>(messages, row, rows, x);
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
-      if (is_below(n, row, k)) gradient[entry_of(row, k)] = as_gradient<T>(x[k] * sizes.of[k]);
+      const T mean = as_gradient<T>(x[k] * sizes.of[k]);
+      if (is_below(n, row, k)) gradient[entry_of(row, k)] = mean;
+      if (k % (Layout<kBits>::kBlock / kWarp) == 0) found |= is_nonfinite(mean);
     }
     move_squares(x, sizes, update, row, square);
   }
+  raise_if(found, nonfinite);
 }
 
 }  // namespace few_bits_kernels
@@ -188,17 +192,17 @@ void few_bits_combine(Messages messages, std::uint16_t* residual, const std::uin
 
 template <class T>
 void few_bits_decode(Messages messages, std::uint16_t* square, int bits, Update update, T* gradient,
-                     std::size_t n, cudaStream_t stream) {
+                     std::size_t n, unsigned* nonfinite, cudaStream_t stream) {
   few_bits::with_bits(bits, [&](auto constant) {
     launch(decode_kernel<decltype(constant)::value, T>, grid_of(n), stream, messages, square,
-           update, gradient, n);
+           update, gradient, n, nonfinite);
   });
 }
 
-#define PAROPT_CUDA_FEW_BITS(T)                                                                   \
-  template void few_bits_encode(const T*, std::size_t, std::uint16_t*, const std::uint16_t*, int, \
-                                std::uint8_t*, cudaStream_t);                                     \
-  template void few_bits_decode(Messages, std::uint16_t*, int, Update, T*, std::size_t,           \
+#define PAROPT_CUDA_FEW_BITS(T)                                                                    \
+  template void few_bits_encode(const T*, std::size_t, std::uint16_t*, const std::uint16_t*, int,  \
+                                std::uint8_t*, cudaStream_t);                                      \
+  template void few_bits_decode(Messages, std::uint16_t*, int, Update, T*, std::size_t, unsigned*, \
                                 cudaStream_t);
 PAROPT_CUDA_FEW_BITS(float)
 PAROPT_CUDA_FEW_BITS(double)

@@ -16,8 +16,10 @@ void few_bits_combine(few_bits::Messages messages, std::uint16_t* residual,
                       const std::uint16_t* square, std::size_t rows, int bits, std::uint8_t* out,
                       cudaStream_t stream);
 
+// `nonfinite` is null, or a flag that is set if a block of the mean begins with such an entry.
 template <class T>
 void few_bits_decode(few_bits::Messages messages, std::uint16_t* square, int bits,
-                     few_bits::Update update, T* gradient, std::size_t n, cudaStream_t stream);
+                     few_bits::Update update, T* gradient, std::size_t n, unsigned* nonfinite,
+                     cudaStream_t stream);
 
 }  // namespace paropt::cuda

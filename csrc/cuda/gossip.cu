@@ -245,9 +245,12 @@ __device__ __forceinline__ Row<T> receive_changes(const Tracking<T>& v, const Me
 template <class T>
 __device__ __forceinline__ Row<T> gradient_of(const Tracking<T>& v, std::size_t row) {
   Row<T> gradient(v.gradient ? v.gradient : v.smooth, row, v.n);
-  if (v.gradient != nullptr) return gradient;
-  const Row<T> offset(v.offset, row, v.n);
-  for (unsigned k = 0; k < kEach; ++k) gradient.at[k] -= offset.at[k];
+#pragma unroll
+  for (unsigned k = 0; k < kEach; ++k) {
+    if (v.gradient != nullptr && !(v.may_lack && gradient.at[k] != gradient.at[k])) continue;
+    const std::size_t at = entry_of(row, k);
+    gradient.at[k] = is_below(v.n, row, k) ? v.smooth[at] - v.offset[at] : 0;
+  }
   return gradient;
 }
 
@@ -394,20 +397,19 @@ void publish(Vectors<T> vectors, T momentum, T share, int bits, std::uint8_t* me
 }
 
 template <class T>
-void pull(Vectors<T> vectors, int bits, const std::vector<Neighbor>& neighbors, T retention,
-          void* workspace, cudaStream_t stream) {
+void pull(Vectors<T> vectors, int bits, Table<Neighbor> neighbors, T retention,
+          cudaStream_t stream) {
   with_bits_or_zero(bits, [&](auto constant) {
     launch(pull_kernel<decltype(constant)::value, T>, grid_of(vectors.n), stream, vectors,
-           retention, upload(neighbors, workspace, stream), neighbors.size());
+           retention, neighbors.rows, neighbors.count);
   });
 }
 
 template <class T>
-void track(Tracking<T> pass, int bits, const std::vector<Member>& members, void* workspace,
-           cudaStream_t stream) {
+void track(Tracking<T> pass, int bits, Table<Member> members, cudaStream_t stream) {
   with_bits_or_zero(bits, [&](auto constant) {
-    launch(track_kernel<decltype(constant)::value, T>, grid_of(pass.n), stream, pass,
-           upload(members, workspace, stream), members.size());
+    launch(track_kernel<decltype(constant)::value, T>, grid_of(pass.n), stream, pass, members.rows,
+           members.count);
   });
 }
 
@@ -417,10 +419,10 @@ void settle(Vectors<T> vectors, T inverse, cudaStream_t stream) {
 }
 
 template <class T>
-void weighted_sum(Vectors<T> vectors, T own_weight, const std::vector<Neighbor>& neighbors,
-                  void* workspace, cudaStream_t stream) {
-  launch(weighted_sum_kernel<T>, grid_of(vectors.n), stream, vectors, own_weight,
-         upload(neighbors, workspace, stream), neighbors.size());
+void weighted_sum(Vectors<T> vectors, T own_weight, Table<Neighbor> neighbors,
+                  cudaStream_t stream) {
+  launch(weighted_sum_kernel<T>, grid_of(vectors.n), stream, vectors, own_weight, neighbors.rows,
+         neighbors.count);
 }
 
 template <class T>
@@ -428,13 +430,13 @@ void keep_finite(T* values, std::size_t n, cudaStream_t stream) {
   launch(keep_finite_kernel<T>, grid_of(n), stream, values, n);
 }
 
-#define PAROPT_CUDA_GOSSIP(T)                                                                   \
-  template void extrapolate(Vectors<T>, T, cudaStream_t);                                       \
-  template void publish(Vectors<T>, T, T, int, std::uint8_t*, void*, cudaStream_t);             \
-  template void pull(Vectors<T>, int, const std::vector<Neighbor>&, T, void*, cudaStream_t);    \
-  template void track(Tracking<T>, int, const std::vector<Member>&, void*, cudaStream_t);       \
-  template void settle(Vectors<T>, T, cudaStream_t);                                            \
-  template void weighted_sum(Vectors<T>, T, const std::vector<Neighbor>&, void*, cudaStream_t); \
+#define PAROPT_CUDA_GOSSIP(T)                                                       \
+  template void extrapolate(Vectors<T>, T, cudaStream_t);                           \
+  template void publish(Vectors<T>, T, T, int, std::uint8_t*, void*, cudaStream_t); \
+  template void pull(Vectors<T>, int, Table<Neighbor>, T, cudaStream_t);            \
+  template void track(Tracking<T>, int, Table<Member>, cudaStream_t);               \
+  template void settle(Vectors<T>, T, cudaStream_t);                                \
+  template void weighted_sum(Vectors<T>, T, Table<Neighbor>, cudaStream_t);         \
   template void keep_finite(T*, std::size_t, cudaStream_t);
 PAROPT_CUDA_GOSSIP(float)
 PAROPT_CUDA_GOSSIP(double)

@@ -6,11 +6,16 @@
 
 #include <cstddef>
 #include <cstdint>
-#include <vector>
 
 namespace paropt::cuda::gossip {
 
-// A workspace has room for a copy of the list of neighbors.
+// A list in the memory of the GPU.
+template <class Row>
+struct Table {
+  const Row* rows;
+  std::size_t count;
+};
+
 struct Neighbor {
   void* copy;
   const std::uint8_t* message;  // unless there are 0 bits
@@ -34,10 +39,10 @@ void publish(Vectors<T> vectors, T momentum, T share, int bits, std::uint8_t* me
              cudaStream_t stream);
 
 template <class T>
-void pull(Vectors<T> vectors, int bits, const std::vector<Neighbor>& neighbors, T retention,
-          void* workspace, cudaStream_t stream);
+void pull(Vectors<T> vectors, int bits, Table<Neighbor> neighbors, T retention,
+          cudaStream_t stream);
 
-// The arguments of kernels/gossip/tracking.hpp. A workspace has room for a copy of the members.
+// The arguments of kernels/gossip/tracking.hpp.
 struct Member {
   void* copy;
   std::uint16_t* square;
@@ -53,11 +58,11 @@ struct Tracking {
   std::size_t n;
   double gain, pull, momentum, leak, smoothing, inverse, rate, surge;
   bool sends;
+  bool may_lack;  // then an entry of the gradient that is NaN counts as if there were no gradient
 };
 
 template <class T>
-void track(Tracking<T> pass, int bits, const std::vector<Member>& members, void* workspace,
-           cudaStream_t stream);
+void track(Tracking<T> pass, int bits, Table<Member> members, cudaStream_t stream);
 
 // `own` is where the gradient was computed, and `velocity` the update.
 template <class T>
@@ -66,8 +71,7 @@ void settle(Vectors<T> vectors, T inverse, cudaStream_t stream);
 // params = own_weight * own + the weighted reference vectors of the neighbors, added in their
 // order.
 template <class T>
-void weighted_sum(Vectors<T> vectors, T own_weight, const std::vector<Neighbor>& neighbors,
-                  void* workspace, cudaStream_t stream);
+void weighted_sum(Vectors<T> vectors, T own_weight, Table<Neighbor> neighbors, cudaStream_t stream);
 
 // Set infinities and NaNs to 0.
 template <class T>

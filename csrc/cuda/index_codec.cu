@@ -8,8 +8,6 @@ namespace {
 
 using namespace codec_kernels;
 
-static_assert(offsetof(State, bytes) == kEncodedBytesAt);
-
 template <bool kGaps, class I>
 __global__ void __launch_bounds__(kThreads)
     plan_kernel(const I* indices, std::size_t k, std::uint64_t n, Work work) {

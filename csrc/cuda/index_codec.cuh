@@ -37,9 +37,6 @@ void decode_indices(const std::uint8_t* data, std::size_t size, std::uint64_t n,
                     Codec codec, I* out, void* workspace, cudaStream_t stream);
 void check_decoded(const void* workspace, cudaStream_t stream);
 
-// Where in the workspace the 64 bits are that encoded_bytes waits for.
-constexpr std::size_t kEncodedBytesAt = 0;
-
 // Make the checks of decode_indices, but write no indices.
 void validate_indices(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size_t k,
                       Codec codec, void* workspace, cudaStream_t stream);

@@ -52,29 +52,6 @@ __global__ void __launch_bounds__(kThreads) divide_kernel(T* values, T divisor, 
   }
 }
 
-// With a stride of 1 this reads whole vectors.
-template <class T>
-__global__ void __launch_bounds__(kThreads)
-    flag_kernel(const T* values, std::size_t n, std::size_t stride, KeyOf<T> limit, Count* flag) {
-  constexpr unsigned kEach = Vector<T>::kCount;
-  const bool aligned = vectors_fit(values);
-  const std::size_t each = stride == 1 ? kEach : stride, step = grid_threads() * each;
-  bool found = false;
-  for (std::size_t start = grid_thread() * each; start < n; start += kVectors * step) {
-    Vector<T> parts[kVectors];
-#pragma unroll
-    for (unsigned v = 0; v < kVectors; ++v) {
-      const std::size_t first = start + v * step;
-      parts[v] = load_vector(values, first, stride > 1 && first < n ? first + 1 : n, aligned);
-    }
-#pragma unroll
-    for (unsigned v = 0; v < kVectors; ++v) {
-      for (const T x : parts[v].at) found |= key_of(x) >= limit;
-    }
-  }
-  if (__syncthreads_or(found) && threadIdx.x == 0) *flag = 1;
-}
-
 // Write to *bad the first entry whose index does not ascend or is not below n.
 template <class I>
 __global__ void __launch_bounds__(kThreads)
@@ -113,14 +90,6 @@ void divide(T* values, T divisor, std::size_t n, cudaStream_t stream) {
   launch(divide_kernel<T>, grid_for(ceil_div(n, each)), stream, values, divisor, n);
 }
 
-template <class T>
-void flag_large(const T* values, std::size_t n, std::size_t stride, T limit, void* flag,
-                cudaStream_t stream) {
-  const std::size_t each = kThreads * kVectors * (stride == 1 ? Vector<T>::kCount : stride);
-  launch(flag_kernel<T>, grid_for(ceil_div(n, each)), stream, values, n, stride, key_of(limit),
-         flag);
-}
-
 template <class T, class I>
 void scatter_add(T* dense, std::size_t n, const I* indices, const T* values, std::size_t k, T scale,
                  void* workspace, cudaStream_t stream) {
@@ -144,11 +113,10 @@ void check_scatter(const void* workspace, cudaStream_t stream) {
 #define PAROPT_CUDA_SCATTER(T, I)                                                       \
   template void scatter_add(T*, std::size_t, const I*, const T*, std::size_t, T, void*, \
                             cudaStream_t);
-#define PAROPT_CUDA_REDUCE(T)                                                           \
-  template void add(T*, const T*, std::size_t, cudaStream_t);                           \
-  template void divide(T*, T, std::size_t, cudaStream_t);                               \
-  template void flag_large(const T*, std::size_t, std::size_t, T, void*, cudaStream_t); \
-  PAROPT_CUDA_SCATTER(T, std::uint32_t)                                                 \
+#define PAROPT_CUDA_REDUCE(T)                                 \
+  template void add(T*, const T*, std::size_t, cudaStream_t); \
+  template void divide(T*, T, std::size_t, cudaStream_t);     \
+  PAROPT_CUDA_SCATTER(T, std::uint32_t)                       \
   PAROPT_CUDA_SCATTER(T, std::uint64_t)
 PAROPT_CUDA_REDUCE(float)
 PAROPT_CUDA_REDUCE(double)

@@ -18,12 +18,6 @@ void add(T* out, const T* in, std::size_t n, cudaStream_t stream);
 template <class T>
 void divide(T* values, T divisor, std::size_t n, cudaStream_t stream);
 
-// Set the 64 bits at `flag` to 1 if an entry at a multiple of `stride` is NaN or has at least the
-// magnitude `limit`, which is above 0. The flag may be in pinned memory.
-template <class T>
-void flag_large(const T* values, std::size_t n, std::size_t stride, T limit, void* flag,
-                cudaStream_t stream);
-
 // Bytes of workspace for scatter_add; aligned to 8.
 constexpr std::size_t kScatterWorkspace = 8;
 

@@ -63,10 +63,9 @@ __global__ void __launch_bounds__(kThreads)
 }  // namespace
 
 template <class T>
-void fold(const std::vector<Fold>& folds, const T* vector, T* scratch, T* results, void* workspace,
-          cudaStream_t stream) {
+void fold(const std::vector<Fold>& folds, const Fold* table, const T* vector, T* scratch,
+          T* results, cudaStream_t stream) {
   if (folds.empty()) return;
-  const Fold* table = upload(folds, workspace, stream);
   const std::size_t sums = folds.back().chunk + folds.back().length;
   const std::size_t places = folds.back().place + folds.back().count;
   launch(add_chunks_kernel<T>, grid_for(ceil_div(sums, kThreads)), stream, table, folds.size(),
@@ -75,7 +74,9 @@ void fold(const std::vector<Fold>& folds, const T* vector, T* scratch, T* result
          scratch, results, places);
 }
 
-template void fold(const std::vector<Fold>&, const float*, float*, float*, void*, cudaStream_t);
-template void fold(const std::vector<Fold>&, const double*, double*, double*, void*, cudaStream_t);
+template void fold(const std::vector<Fold>&, const Fold*, const float*, float*, float*,
+                   cudaStream_t);
+template void fold(const std::vector<Fold>&, const Fold*, const double*, double*, double*,
+                   cudaStream_t);
 
 }  // namespace paropt::cuda

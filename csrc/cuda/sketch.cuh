@@ -17,9 +17,9 @@ struct Fold {
 };
 
 // The folds have ascending places, and their chunks follow one another from entry 0 on. Other
-// entries of `results` stay. The workspace has room for a copy of `folds`.
+// entries of `results` stay. `table` is a copy of `folds` on the GPU.
 template <class T>
-void fold(const std::vector<Fold>& folds, const T* vector, T* scratch, T* results, void* workspace,
-          cudaStream_t stream);
+void fold(const std::vector<Fold>& folds, const Fold* table, const T* vector, T* scratch,
+          T* results, cudaStream_t stream);
 
 }  // namespace paropt::cuda

@@ -106,7 +106,12 @@ struct Window {
   T scale, *dense;
   Values values;
   Scales scales;
+  bool& has_nonfinite;
 
+  __device__ void write(std::uint64_t index, T sum) const {
+    dense[index] = sum;
+    has_nonfinite |= is_nonfinite(sum);
+  }
   __device__ bool has(std::uint64_t index) const { return index >= begin && index < end; }
   __device__ T term(std::size_t i, std::uint64_t index) const {
     const bool is_whole = sizeof(T) == 8 && values.type == ValueType::float64;
@@ -115,7 +120,7 @@ struct Window {
   }
 
   __device__ void operator()(std::size_t i, std::uint64_t index) const {
-    if (has(index)) dense[index] += term(i, index);
+    if (has(index)) write(index, dense[index] + term(i, index));
   }
 
   // The indices differ, so all their entries can be fetched at once.
@@ -127,7 +132,7 @@ struct Window {
     }
 #pragma unroll
     for (unsigned j = 0; j < kEach; ++j) {
-      if (j < count && has(indices[j])) dense[indices[j]] = sums[j] + term(i + j, indices[j]);
+      if (j < count && has(indices[j])) write(indices[j], sums[j] + term(i + j, indices[j]));
     }
   }
 
@@ -167,25 +172,27 @@ PAROPT_HOST_DEVICE inline bool begins_range(const Arrival* table, std::size_t ro
 // The row of a range's first message adds all of them.
 template <class T>
 __global__ void __launch_bounds__(kThreads, sizeof(T) == 4 ? 3 : 2)
-    windows_kernel(Inbox inbox, T scale) {
+    windows_kernel(Inbox inbox, T scale, unsigned* nonfinite) {
   unsigned row = blockIdx.y;
   const std::size_t n = inbox.arrivals[row].n, each = ceil_div(n, gridDim.x);
   const std::size_t begin = blockIdx.x * each, end = begin + each < n ? begin + each : n;
   if (*inbox.first_invalid != kNone || begin >= n || !begins_range(inbox.arrivals, row)) return;
+  bool found = false;
   do {
     const Message m(inbox, row);
     const Values values = {m.type(), m.message + values_at(m.index_bytes), m.k};
     const Window<T> window = {
-        begin, end, scale, static_cast<T*>(m.dense), values, {m.blocks, m.message}};
+        begin, end, scale, static_cast<T*>(m.dense), values, {m.blocks, m.message}, found};
     if (m.k > 0) window.add(m);
     __syncthreads();
   } while (++row < gridDim.y && !begins_range(inbox.arrivals, row));
+  raise_if(found, nonfinite);
 }
 
 #ifndef __CUDACC_RTC__
 template <class T>
-std::size_t add(const std::vector<Arrival>& table, double scale, void* workspace,
-                cudaStream_t stream) {
+std::size_t add(const std::vector<Arrival>& table, double scale, unsigned* nonfinite,
+                void* workspace, cudaStream_t stream) {
   constexpr std::size_t kMinWindow = 8192;  // blocks of indices at its ends are decoded twice
   const std::size_t rows = table.size();
   std::size_t n = 0, blocks = 0, ranges = 0;
@@ -209,12 +216,14 @@ std::size_t add(const std::vector<Arrival>& table, double scale, void* workspace
   launch(spans_kernel, grid, stream, inbox);
   launch(verdict_kernel, grid_for(1, rows), stream, inbox);
   const dim3 windows(grid_for(ceil_div(n, kMinWindow), ranges).x, grid.y);
-  launch(windows_kernel<T>, windows, stream, inbox, scale);
+  launch(windows_kernel<T>, windows, stream, inbox, scale, nonfinite);
   return arena.used();
 }
 
-template std::size_t add<float>(const std::vector<Arrival>&, double, void*, cudaStream_t);
-template std::size_t add<double>(const std::vector<Arrival>&, double, void*, cudaStream_t);
+template std::size_t add<float>(const std::vector<Arrival>&, double, unsigned*, void*,
+                                cudaStream_t);
+template std::size_t add<double>(const std::vector<Arrival>&, double, unsigned*, void*,
+                                 cudaStream_t);
 #endif
 
 }  // namespace paropt::cuda::ranges

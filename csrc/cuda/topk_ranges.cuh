@@ -64,10 +64,11 @@ std::size_t encode(const std::vector<Source>& table, Rule rule, void* workspace,
 
 // Add `scale` times each message to its range, in their order. Those of one range are consecutive,
 // and the ranges disjoint. Leaves an int64 at the start of the workspace: -1, or the number of the
-// first invalid message, and then nothing has been added.
+// first invalid message, and then nothing has been added. `nonfinite` is null, or a flag that is
+// set for such a sum.
 template <class T>
-std::size_t add(const std::vector<Arrival>& table, double scale, void* workspace,
-                cudaStream_t stream);
+std::size_t add(const std::vector<Arrival>& table, double scale, unsigned* nonfinite,
+                void* workspace, cudaStream_t stream);
 #endif
 
 }  // namespace paropt::cuda::ranges

@@ -5,6 +5,8 @@
 
 #include <cstddef>
 
+#include "base/scalars.hpp"
+
 // Threads per block. Experiments may set another power of two from 32 on.
 #ifndef PAROPT_CUDA_BLOCK
 #define PAROPT_CUDA_BLOCK 256
@@ -14,6 +16,20 @@ namespace paropt {
 
 constexpr unsigned kThreads = PAROPT_CUDA_BLOCK, kWarp = 32, kWarps = kThreads / kWarp;
 constexpr unsigned kAllLanes = 0xffffffff;
+
+// The 64-bit integer type of CUDA's atomics.
+using Count = unsigned long long;
+
+template <class T>
+__device__ __forceinline__ bool is_nonfinite(T x) {
+  return key_of(x) >= FloatBits<T>::kInfinity;
+}
+
+// Set a flag, which may be null or in pinned memory, if any thread of the block has found
+// something. All threads must call it.
+__device__ __forceinline__ void raise_if(bool found, unsigned* flag) {
+  if (__syncthreads_or(found) && threadIdx.x == 0 && flag != nullptr) atomicOr(flag, 1u);
+}
 
 __device__ __forceinline__ unsigned lane_number() { return threadIdx.x % kWarp; }
 __device__ __forceinline__ unsigned warp_number() { return threadIdx.x / kWarp; }

@@ -111,7 +111,7 @@ _BY_FOLDER = {
     "_folds>sketch _gossip _ordering>index_sorting _topk_message _topk_scales "
     "mapped>mapped_memory",
     ("kernels", "kernels.gpu"): "_cuda_changes>module _cuda_deferred>topk_async "
-    "_cuda_queries>driver _cuda_ranges>topk_async _cuda_vectors>vector_ops cuda>module "
+    "_cuda_queries>driver _cuda_ranges>topk_async _cuda_vectors>module cuda>module "
     "cuda_driver>driver",
     ("kernels", "kernels.reference"): "reference_block_sync>block_sync",
     ("kernels.reference", "kernels.reference"): "changes>delta jumps>reload_detection "

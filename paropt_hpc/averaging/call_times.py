@@ -67,6 +67,7 @@ class Recorder:
         self._first_of_form = 0  # the call with which the method has last changed its encoding
         self._rare = -1  # the calls before the last step that was unlike the others
         self._is_second_call = False
+        self._transfer: float | None = None  # the seconds of the present call, by a GPU's clock
         self.trace: Any = None
         self._comm, self._all = comm, comm.transport.cached(_SharedSeconds)
         self._own = 0.0  # those seconds, less what others have added since the last step
@@ -102,6 +103,14 @@ class Recorder:
         """Count the present call as a part of the last step."""
         self._is_second_call = True
 
+    def note_gpu(self, seconds: float, transfer: float | None) -> None:
+        """Go by the clock of a GPU, for which the call has taken so long, and so its messages.
+
+        The host has begun earlier, and has waited for the user's kernels.
+        """
+        self.entered = max(perf_counter() - seconds, self.left or self.entered)
+        self._transfer = transfer
+
     def begin(self) -> None:
         """Note that the user's computation has ended."""
         if _PROFILER in _modules and getattr(_modules[_PROFILER], "_is_profiler_enabled", False):
@@ -131,7 +140,7 @@ class Recorder:
             if self._is_second_call and self.steps:
                 before, first, aside, ended = self.steps[-1]
                 self.steps[-1] = before, first + inside, aside, ended + inside
-        self._is_second_call = False
+        self._is_second_call, self._transfer = False, None
 
     def leave_out(self, work: Callable[[], None]) -> None:
         """Do rare work inside a call without recording it; it would look like an unsteady link."""
@@ -175,7 +184,8 @@ class Recorder:
 
     def _sample(self, now: float) -> None:
         (waited, sent, blocked, calls), before = self._counters(), self._before
-        busy = max(0.0, now - self.entered - (waited - before[0]))
+        idle = waited - before[0] if self._transfer is None else self._transfer
+        busy = max(0.0, now - self.entered - idle)
         if self.calls != self._rare:
             self.samples.append((self.calls + 1, busy, sent - before[1], calls - before[3]))
         self._caller = threading.current_thread()

@@ -34,12 +34,6 @@ class Method(NamedTuple):
     collective: str  # the name that selects it in ``paropt bench``, if that times it
     options: dict[str, Any]
 
-    @property
-    def needs_cupy(self) -> bool:
-        """Whether it passes through the host without CuPy."""
-        options = with_settings(self.options)
-        return "topology" not in options and bool({"bits", "density"} & {*options})
-
     def started(self, comm: Communicator, arrays: Any) -> Averager:
         """Return an `Averager` without a warm-up, after a first call in place; collective."""
         average = _WithoutWarmUp(comm, **{"hierarchical": False} | self.options)
@@ -61,6 +55,7 @@ def methods(comm: Communicator) -> list[Method]:
         Method("gossip", "gossip", ring),
         Method("4-bit gossip", "gossip_4bit", {"topology": "mesh", "bits": 4}),
         Method("exact gossip", "gossip_exact", ring | {"exact": True}),
+        Method("tracked gossip", "", {"method": "gossip"}),
     ]
     by_nodes = [
         Method(f"{title} by nodes", collective, options | {"hierarchical": True})

@@ -15,6 +15,7 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.padding import Padding
 from paropt_hpc.exchange.reducer import Entries, Step, exact_mean
 from paropt_hpc.exchange.transient_state import TRACKING as KEY
+from paropt_hpc.kernels import device
 from paropt_hpc.kernels.array_list import Vector
 
 if TYPE_CHECKING:
@@ -138,6 +139,8 @@ class TrackedGossipStep(GossipStep):
         self.is_open = False
         if self.on_second_call is not None:
             self.on_second_call()
+        if gpu := device.open_step():  # the host needs nothing of this call
+            gpu.may_end_early = True
         if self._overflow.is_due():
             self._overflow.look(source, self._ranges)
         if self._loop:

@@ -140,17 +140,22 @@ class TrackedGradients:
         has_own: list[bool] | None = None,
     ) -> Leaves:
         engine, method = self._engine, self._method
-        engine.show(method.keep, structure, params, out or ())
+        engine.admit(structure, params, out or ())
         if not engine.started:
             return given if out is None else out
-        if method.gossip and has_own:
-            method.gossip.unused = [
-                at for at, i in enumerate(engine.slots.active) if not has_own[i]
-            ]
-        results = engine.transfer(method.track, given, out, engine.equal_shards)
+        with engine.step(params) as gpu:
+            engine.show(method.keep, params, method.gossip and method.gossip.room_for_params)
+            if method.gossip and has_own:
+                method.gossip.unused = [
+                    at for at, i in enumerate(engine.slots.active) if not has_own[i]
+                ]
+            if gpu is not None:
+                gpu.measures = True  # which spares the guard against spikes a pass
+            results = engine.transfer(method.track, given, out, engine.equal_shards)
         engine.calls += 1
         if method.gossip and method.gossip.is_bad:
-            engine.show(method.remember, structure, params, ())
+            with engine.step(params):
+                engine.show(method.remember, params)
         return results
 
 

@@ -237,11 +237,15 @@ class WithShortArrays(ReducerWrapper):
 
     def average_into(self, source: Vector, target: Vector) -> None:
         """See `Reducer`."""
+        if self._short.is_late:
+            self.inner.average_into(source, target)
+        self._short.await_values()
         if self._owed is not None:
             self._short.vector += self._owed
             self._owed = None
         wait = self._mean.begin(self._short.vector)
-        self.inner.average_into(source, target)
+        if not self._short.is_late:
+            self.inner.average_into(source, target)
         wait()
         self._short.write_results()
 

@@ -16,6 +16,7 @@ from paropt_hpc.bench.timing import Call, Timer, hot
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ParoptError
 from paropt_hpc.kernels import backend, device, index_codec, topk
+from paropt_hpc.kernels.gpu import module as gpu_kernels
 from paropt_hpc.kernels.index_codec import Codec
 
 CUPY_SELECTION = "CuPy argpartition"  # which sorts the whole vector, unless k is very small
@@ -79,8 +80,8 @@ class Placement:
         call = partial(function, *arguments, **named)
         if not self._gpu:
             return call
-        cuda = device.required()
-        return lambda: (call(), cuda.synchronize(0))
+        stream = device.step(None)
+        return lambda: (call(), stream.wait())
 
 
 class Cases(Placement):
@@ -121,7 +122,7 @@ class Cases(Placement):
         if self._gpu:
             source = device.as_device(np.ones(options["moved"], np.uint8))
             target = device.DeviceArray(options["moved"], np.uint8)
-            options["limit"] = self._call(device.begin_copy, source, target)
+            options["limit"] = self._call(gpu_kernels.copy, source, target)
             if self._flush_bytes:
                 filler = device.DeviceArray(self._flush_bytes, np.uint8)
                 options["before"] = self._call(device.clear, filler)

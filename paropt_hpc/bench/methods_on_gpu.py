@@ -137,7 +137,7 @@ class Averagers(Placement):
         return [
             partial(self._measure, method)
             for method in selftest_methods.methods(self._comm)
-            if method.collective in collectives and (self._has_cupy or not method.needs_cupy)
+            if method.collective in collectives
         ]
 
     def methods(self, chosen: Sequence[Method]) -> MethodsOnGpus | None:
@@ -190,7 +190,11 @@ class Averagers(Placement):
 
         if self._no_nccl:
             return {"MPI": partial(MPI.COMM_WORLD.Allreduce, MPI.IN_PLACE, host)}
-        nccl, route = device.nccl(), self._library.transport.cached(Routes).library
+        route, flat = self._library.transport.cached(Routes).library, device.vector(x)
         assert route is not None
-        call = partial(route.allreduce, device.view(x), nccl.NCCL_FLOAT32, nccl.NCCL_SUM)
+
+        def call() -> None:
+            with route.step("allreduce", flat, counts=False):
+                route.begin_allreduce([flat], "sum")
+
         return {"ncclAllReduce": call}

@@ -35,7 +35,7 @@ def deserialized(leaf: serialize.Leaf, like: Any) -> Any:
     if leaf.kind == "json" and like is None and not leaf.origin:
         return value
     if leaf.kind == "generator":
-        return _generator(leaf, value, like)
+        return (_torch_generator if leaf.origin == "torch" else _generator)(leaf, value, like)
     if is_jax(like):
         return _of_jax(leaf, value, like)
     if isinstance(like, np.ndarray):
@@ -107,6 +107,13 @@ def _on_gpu(array: Array, like: Any) -> Any:
         made = device.empty(array.shape, array.dtype, like)
         device.put(array.ravel(), made)
         return made
+
+
+def _torch_generator(leaf: serialize.Leaf, state: dict[str, Any], like: Any) -> Any:
+    torch, place = import_module("torch"), leaf.dtype.removeprefix("PyTorch ")
+    if not serialize.is_torch_generator(like) or like.device.type != place:
+        like = torch.Generator(place)
+    return like.set_state(torch.frombuffer(bytearray.fromhex(state["state"]), dtype=torch.uint8))
 
 
 def _generator(leaf: serialize.Leaf, state: dict[str, Any], like: Any) -> Any:
@@ -203,4 +210,4 @@ def places_of(objects: Iterable[Any], tree: Node) -> list[str]:
 def _is_set_in_place(value: Any) -> bool:
     if is_tensor(value):
         return isinstance(value, sys.modules["torch"].nn.Parameter)
-    return isinstance(value, serialize.GENERATORS)
+    return isinstance(value, serialize.GENERATORS) or serialize.is_torch_generator(value)

@@ -282,6 +282,9 @@ def described(given: Any, name: str) -> Leaf:
         return Leaf("json", json.dumps(given), origin=origin)
     if isinstance(given, GENERATORS):
         return _of_generator(given)
+    if is_torch_generator(given):
+        state = {"state": given.get_state().numpy().tobytes().hex()}
+        return Leaf("generator", json.dumps(state), f"PyTorch {given.device.type}", origin="torch")
     if is_key(given):
         random = sys.modules["jax"].random
         leaf = described(random.key_data(given), name)
@@ -340,6 +343,11 @@ def is_key(given: Any) -> bool:
     return is_jax(given) and str(given.dtype).startswith("key<")
 
 
+def is_torch_generator(given: Any) -> bool:
+    """Return whether it is a ``torch.Generator``, on any device."""
+    return isinstance(given, getattr(sys.modules.get("torch"), "Generator", ()))
+
+
 def _of_generator(given: Any) -> Leaf:
     source = getattr(given, "bit_generator", given)
     state = source.get_state(legacy=False) if hasattr(source, "get_state") else source.state
@@ -369,14 +377,19 @@ def on_host(given: Any, name: str) -> Array:
         found = f"the dtype {array.dtype}"
     elif device.is_device(given):
         return _from_gpu(given)
+    elif type(given).__module__.startswith("cupy.random"):
+        raise ConfigError(
+            f"{name} is a cupy.random.{found}, whose state CuPy does not export; save a generator "
+            "of NumPy instead, and draw the seed of CuPy's from it in every step"
+        )
     elif hasattr(given, "state_dict"):
         raise ConfigError(
             f"{name} must be an array of numbers, got {found}; pass its state_dict() and load the "
             "result, or save it by paropt_hpc.torch.Checkpointer"
         )
     raise ConfigError(
-        f"{name} must be an array of numbers, a number or a random generator of NumPy, got "
-        f"{found}; {_conversion_of(given)}"
+        f"{name} must be an array of numbers, a number or a random generator of NumPy or "
+        f"PyTorch, got {found}; {_conversion_of(given)}"
     )
 
 

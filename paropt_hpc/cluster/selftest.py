@@ -17,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.averaging import selftest_methods
+from paropt_hpc.averaging.averager import Averager
 from paropt_hpc.cluster import selftest_gpu, selftest_transfers
 from paropt_hpc.comm import Communicator, topology
 from paropt_hpc.comm.core import native
@@ -26,6 +27,7 @@ from paropt_hpc.comm.launcher import local_device
 from paropt_hpc.compress import TopK
 from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.exchange import sparse_allreduce
+from paropt_hpc.gossip.tracked.steps import EXACT_STEPS
 from paropt_hpc.kernels import backend, device, index_codec, message, reduce, rng, topk
 from paropt_hpc.kernels.arrays import to_host
 from paropt_hpc.kernels.gpu import driver
@@ -107,22 +109,20 @@ def _averager_checks(
     comm: Communicator, *, by_nccl: bool
 ) -> dict[str, Callable[[Communicator], None]]:
     """Return those of the methods on GPUs that can run, and note the others; collective."""
-    methods, checks = selftest_methods.methods(comm) if comm.size > 1 else [], {}
+    methods = selftest_methods.methods(comm) if comm.size > 1 else []
     try:
         with _own_gpu(comm):
-            no_cupy = selftest_methods.why_no_cupy(comm)
             no_nccl = selftest_methods.why_no_nccl(comm) if methods and by_nccl else ""
     except RuntimeError:  # the GPU is unusable, which the other checks report
         return {}
-    if no_cupy:
-        _note(comm, f"compressed means on GPUs are not checked: {no_cupy}")
     if no_nccl:
         _note(comm, f"Averager on GPUs is not checked: {no_nccl}")
+        return {}
+    checks: dict[str, Callable[[Communicator], None]] = {}
     for method in methods:
-        if not (no_nccl or (no_cupy and method.needs_cupy)):
-            name = f" ({method.options['method']})" if "method" in method.options else ""
-            checks[f"Averager on GPUs: {method.title}{name}"] = partial(_check_gpu_averager, method)
-    return dict(checks)
+        name = f" ({method.options['method']})" if "method" in method.options else ""
+        checks[f"Averager on GPUs: {method.title}{name}"] = partial(_check_gpu_averager, method)
+    return checks
 
 
 def _note(comm: Communicator, text: str) -> None:
@@ -310,10 +310,22 @@ def _averaged(
 ) -> NDArray[Any]:
     """Return all results of two steps. The inputs are whole numbers, whose sums are exact."""
     values = rng.philox(2, "selftest", comm.rank).integers(-99, 100, (2, selftest_gpu.ENTRIES))
+    if method.options.get("method") == "gossip":
+        return _descended(comm, values[0].astype("f4"), copy)
     with comm.raise_on_all_ranks():
         first, second = ([*map(copy, np.split(row.astype("f4"), [1001]))] for row in values)
     method.started(comm, first)(second, out=second)
     return np.concatenate([*map(to_host, first + second)])
+
+
+def _descended(comm: Communicator, goal: NDArray[Any], copy: Callable[[Any], Any]) -> NDArray[Any]:
+    """Return the parameters after whole steps of tracked gossip, two beyond its exact ones."""
+    gossip, params = Averager(comm, method="gossip", hierarchical=False), np.zeros_like(goal)
+    for _ in range(EXACT_STEPS + 2):
+        with comm.raise_on_all_ranks():
+            at, gradient = copy(params), copy(params - goal)
+        params = to_host(gossip(copy(params - to_host(gossip.gradients(gradient, at=at)) / 64)))
+    return params
 
 
 def _check_results(

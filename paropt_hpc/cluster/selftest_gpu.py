@@ -22,7 +22,6 @@ from paropt_hpc.kernels import (
     topk_scales,
 )
 from paropt_hpc.kernels.gpu import module, topk_async
-from paropt_hpc.kernels.gpu.topk_async import Deferred
 from paropt_hpc.kernels.memory import ALL_FLOATS, FLOATS
 from paropt_hpc.kernels.reference import delta as reference_delta
 from paropt_hpc.kernels.reference import few_bits as reference_few_bits
@@ -61,7 +60,7 @@ def _check_finiteness(dtype: Any) -> None:
     vector, check = _drawn(0, dtype), Finiteness()
     for is_finite in True, False:
         if check.holds_for(device.as_device(vector)) != is_finite:
-            raise ArithmeticError(f"flag_large differs from the host for {np.dtype(dtype)}")
+            raise ArithmeticError(f"survey differs from the host for {np.dtype(dtype)}")
         vector[-1] = np.nan
 
 
@@ -81,7 +80,7 @@ def check_top_k(
     here = residual, squares = np.zeros_like(gradients[0]), np.zeros(len(gradients[0]))
     there = [*map(device.as_device, here)]
     for gradient in map(np.copy, gradients):
-        gpu, sources, expected = Deferred(moved := device.as_device(gradient)), {}, []
+        moved, sources, expected = device.as_device(gradient), {}, []
         totals = np.zeros((2, topk_message.TOTALS))
         for key, one in enumerate(ranges):
             given = gradient[one], residual[one], rule._replace(seed=rule.seed + key)
@@ -93,11 +92,12 @@ def check_top_k(
             topk_message.decode_add(data, gradient[one], 1 / 3, borders)
             expected.append(data)
             where = topk_async.Range.of_top_k(one, borders, moved)
-            sources[key] = topk_async.Source(where, *(x[one].pointer for x in (moved, *there)))
-        sent, _ = topk_async.encode(gpu, sources, moved.dtype, rule, totals[1] if sizes else None)
+            sources[key] = topk_async.Source(where, *(x[one] for x in (moved, *there)))
+        results = topk_async.encode(sources, rule, lambda size: device.DeviceArray(size, "u1"))
+        sent, _ = results(totals[1] if sizes else None)
         _expect("the lag of Top-k", [totals[1]], [totals[0]])
         _expect("a message of Top-k", [device.as_host(one.data) for one in sent], expected)
-        topk_async.add(gpu, sent, moved, 1 / 3, [one.where for one in sources.values()])
+        topk_async.add(sent, moved, 1 / 3, [one.where for one in sources.values()])
         _expect("a step of Top-k", [*map(device.as_host, (moved, *there))], [gradient, *here])
 
 
@@ -106,8 +106,7 @@ def _check_sum(dtype: Any) -> None:
     n = ENTRIES // 3
     terms = (3 * (_drawn(0)[: 3 * n] // 1)).astype(dtype)
     memory, expected = device.as_device(terms), terms.astype(float).reshape(3, n).mean(axis=0)
-    own, rows = (device.view(memory[at:]).pointer for at in (0, n))
-    device.required().sum_rows(dtype.char, own, n, rows, (n * dtype.itemsize, 3, 0, 1, 1), 3, 0)
+    module.sum_rows(memory[:n], memory[n:], (n * dtype.itemsize, 3, 0, 1, 1), 3)
     _expect("sum_rows", [device.as_host(memory[:n])], [expected.astype(dtype)])
 
 
@@ -130,9 +129,9 @@ def _check_folds(dtype: Any) -> None:
         sketch.Sketch(1002, ENTRIES - 1002, 3 * 128, 8, 3),
     ]
     vector, expected = _drawn(0, dtype), np.ones(12, dtype)
-    sketch.fold(device.as_device(vector), folds, results := device.as_device(expected))
+    sketch.fold(device.as_device(vector), folds, results := expected.copy())
     sketch.fold(vector, folds, expected)
-    _expect("fold", [device.as_host(results)], [expected])
+    _expect("fold", [results], [expected])
 
 
 def _check_gossip(dtype: Any) -> None:

@@ -101,8 +101,8 @@ class Collectives(Messages):
             ``"mpi"``: the blocking all-reduce of the MPI library, which guarantees neither
             bitwise identical results on all ranks nor the result of min and max with a NaN. It
             cannot be cancelled: if a rank stops in the middle of it, the timeout ends the job.
-            ``"nccl"``: NCCL through CuPy, for arrays on GPUs, one GPU per rank; with the guarantees
-            of ``"mpi"`` and without a timeout.
+            ``"nccl"``: NCCL's own, for arrays on GPUs, one GPU per rank; with the guarantees of
+            ``"mpi"``.
         out : ndarray, optional
             Writable, of the size and dtype of `buffer`; the same memory or no overlap.
         rtol : float, optional

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from paropt_hpc.kernels import backend, device
 from paropt_hpc.kernels.array_list import Vector, is_list
 from paropt_hpc.kernels.arrays import Array
-from paropt_hpc.kernels.gpu import vector_ops
+from paropt_hpc.kernels.gpu import module as kernels
 
 Places = NDArray[np.int64]
 
@@ -35,6 +35,11 @@ class PaddedLayout:
         self.gaps = lengths[lengths > 0]
         self.entries = int(np.sum(sizes))
         self.size = self.entries + int(lengths.sum())
+
+    @cached_property
+    def table(self) -> Places:
+        """The gaps as the kernels of a GPU take them."""
+        return np.column_stack([self.ends, self.gaps])
 
     def moved(self, places: Places) -> Places:
         """Return where these entries lie in the vector with gaps."""
@@ -99,27 +104,22 @@ class DevicePadding(Padding):
     That is needless if the caller's vector has the gaps of `spread` already.
     """
 
-    def __init__(
-        self, sizes: Sequence[int], padded: Sequence[int], dtype: np.dtype[Any], xp: Any
-    ) -> None:
-        super().__init__(sizes, padded, dtype)
-        self.spread = PaddedLayout(sizes, self._pairs[:, 1])
-        self._zeros, self._unused = xp.zeros((2, self._zeros.size), dtype)
-        self._offsets = (self._pairs.cumsum(0) - self._pairs) * dtype.itemsize
+    def __init__(self, sizes: Sequence[int], padded: Sequence[int], near: Array) -> None:
+        self.spread, self._near = PaddedLayout(sizes, np.subtract(padded, sizes)), near
 
     @cached_property
     def vector(self) -> Array:
         """The one that `padded` returns."""
-        return device.empty(self.spread.size, self._zeros.dtype, self._zeros)
+        return device.empty(self.spread.size, self._near.dtype, self._near)
 
     def padded(self, source: Vector, target: Vector) -> tuple[Vector, Vector]:
         """See `Padding`."""
-        self._move(device.required().pack, source, self._zeros, self.vector)
+        kernels.pack([source], self.vector, self.spread.table)
         return self.vector, self.vector
 
     def write(self, padded: Array, target: Array) -> None:
         """See `Padding`."""
-        self._move(device.required().unpack, target, self._unused, padded)
+        kernels.unpack(padded, [target], self.spread.table)
 
     @contextmanager
     def closed(self, padded: Array) -> Iterator[Array]:
@@ -127,12 +127,4 @@ class DevicePadding(Padding):
         vector = device.empty(self.spread.entries, padded.dtype, padded)
         self.write(padded, vector)
         yield vector
-        self._move(device.required().pack, vector, self._zeros, padded)
-
-    def _move(self, kernel: Any, vector: Array, gaps: Array, padded: Array) -> None:
-        own, given = device.view(padded), device.view(vector)
-        addresses = np.add(self._offsets, (given.pointer, device.view(gaps).pointer)).ravel()
-        types = own.dtype.char * len(addresses)
-        pieces = list(zip(types, addresses.tolist(), self._lengths.tolist(), strict=True))
-        with device.joined(own, given):
-            vector_ops.move(kernel, pieces, padded)
+        kernels.pack([vector], padded, self.spread.table)

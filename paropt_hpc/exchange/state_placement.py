@@ -14,6 +14,7 @@ from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import Array, like, to_host
 from paropt_hpc.kernels.device import DeviceArray
+from paropt_hpc.kernels.gpu import module as kernels
 from paropt_hpc.kernels.memory import memory_of
 
 _VARIABLE = "PAROPT_GPU_STATE"
@@ -37,11 +38,11 @@ def stays_on_gpu(comm: Communicator, near: Array | None, nbytes: int, owner: str
         raise on_every_rank(ConfigError(f"{_VARIABLE} must be 0 or 1, got {wrong!r}; or unset it"))
     if on_any_rank(comm, near is None or asked == "0"):
         return False
-    reserve, obstacle = _reserve(near, 0 if asked else nbytes)
-    fails = on_any_rank(comm, reserve is None)  # ranks that share a GPU hold theirs until here
-    del reserve
-    if not fails:
-        on_any_rank(comm, False)  # and all have freed it after this
+    gpu = device.number_of(device.view(near))
+    has_room = fits(comm, gpu, 0 if asked else 2 * nbytes)
+    obstacle = f"{nbytes / 1e6:,.1f} MB are more than half of the GPU's free memory"
+    obstacle = _why_no_kernels(gpu) if has_room else obstacle
+    if not on_any_rank(comm, bool(obstacle)):
         connect(comm.transport, near)
         return True
     obstacles = comm.gather_texts(obstacle)
@@ -102,17 +103,22 @@ def common_module(comm: Communicator, xp: Any) -> Any:
     return xp if connected(comm, None if xp is np else xp.empty(1, np.uint8)) else np
 
 
-def _reserve(near: Array, nbytes: int) -> tuple[DeviceArray | None, str]:
-    """Return twice the memory, or the reason why the GPU cannot be used."""
-    try:
-        reserve = device.UnpooledArray(1 + nbytes // 2, np.float32, device.gpu_of(near))
-    except RuntimeError:
-        return None, f"{nbytes / 1e6:,.1f} MB are more than half of the GPU's free memory"
+def fits(comm: Communicator, gpu: int, nbytes: int) -> bool:
+    """Return whether a GPU has so many free bytes for each rank that uses it; collective."""
+    free = device.free_bytes(gpu)  # before any rank goes on to allocate
+    own = np.array([int(kernels.device_info(gpu)[-1], 16) % (2**63 - 1), nbytes], np.int64)
+    comm.transport.begin()
+    with comm.transport.guard:
+        gpus, needs = comm.transport.gather_rows(own).T
+    return bool(needs[gpus == own[0]].sum() <= free)
+
+
+def _why_no_kernels(gpu: int) -> str:
     try:  # `_cuda` may be built for other GPUs, which can still copy
-        memory_of(reserve).kernels().keep_finite(reserve[:1])
+        memory_of(one := DeviceArray(1, np.float32, gpu)).kernels().keep_finite(one)
     except (RuntimeError, ConfigError) as error:
-        return None, f"our kernels do not run ({error})"
-    return reserve, ""
+        return f"our kernels do not run ({error})"
+    return ""
 
 
 def _is_contiguous_on(array: Array, gpu: int) -> bool:
@@ -125,11 +131,8 @@ def write(values: Array | None, state: Array) -> None:
         state[:] = 0 if values is None else to_host(values)
     elif values is None:
         device.clear(state)
-    elif _is_contiguous_on(values, state.number) and device.view(values).dtype == state.dtype:
-        state[:] = values
     else:
-        host = np.broadcast_to(to_host(values), state.shape)
-        device.put(np.ascontiguousarray(host, state.dtype), state)
+        state[:] = values if _is_contiguous_on(values, state.number) else to_host(values)
 
 
 @contextmanager

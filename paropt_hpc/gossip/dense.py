@@ -89,8 +89,6 @@ class _InSegments(WithMomentum):
         """Yield the place of each segment, its values, and those of each source."""
         for entries in self._segments:
             own, rows = params[entries], self._arrived[: len(now.sources)]
-            if self.on_gpu:
-                rows = [device.vector(row, device.view(own).stream) for row in rows]
             rows = [row[: own.size] for row in rows]
             incoming = dict(zip(now.sources, rows, strict=True))
             NeighborTransfer(self._transport, own, now.targets, incoming, counted=own.nbytes).wait()

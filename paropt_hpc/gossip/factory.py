@@ -91,7 +91,7 @@ def choose(
         mixer = with_block_check(mixer, arrays, spacing, block_of(bits))
 
     if gpu is not None:
-        mixer = OnGpu(mixer, gpu)
+        mixer = OnGpu(mixer, comm, gpu)
     if nodes:
         mixer = HierarchicalMixer(mixer, NodeSum(comm, nodes), params, gpu)
     if spacing and gpu is not None:

@@ -1,15 +1,11 @@
 """The mixers with their state on a GPU; the results are bitwise those of the host.
 
-The state is in memory of our own, so CuPy is not needed. It belongs to the default stream, which
-the kernels order by events with that of the parameters. A step has ended when it returns, or else
-with the `Route.step` around it.
+The state is in memory of our own, so CuPy is not needed. A mixer runs in a `Route.step`.
 """
-
-from functools import cached_property
-from typing import Any
 
 import numpy as np
 
+from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.gossip.neighbor_exchange import NeighborTransfer
 from paropt_hpc.comm.gpu.route_choice import connect
 from paropt_hpc.exchange.state_placement import on_gpu, write
@@ -19,22 +15,21 @@ from paropt_hpc.gossip.quantized import COUNT_BYTES, NeighborReferences
 from paropt_hpc.kernels import device, few_bits
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.device import DeviceArray
-from paropt_hpc.kernels.memory import memory_of
+from paropt_hpc.kernels.gpu import module as kernels
 
 
 class OnGpu(MixerWrapper):
     """Gives a mixer a `DeviceArray` on its GPU, wherever the vector of a step is."""
 
-    def __init__(self, inner: Mixer, gpu: int) -> None:
-        self.inner, self._gpu = inner, gpu
+    def __init__(self, inner: Mixer, comm: Communicator, gpu: int) -> None:
+        self.inner, self._transport, self._gpu = inner, comm.transport, gpu
 
     def mix(self, params: Array, step: int) -> None:
         """Mix the vector, or a copy that is then written back."""
-        if type(params) is DeviceArray:
-            self.inner.mix(params, step)
-            return
         with on_gpu(params, self._gpu) as vector:
-            self.inner.mix(vector, step)
+            route = connect(self._transport, vector)
+            with route.step("neighbor_exchange", vector, is_agreed=False):
+                self.inner.mix(vector, step)
 
 
 def _check(params: DeviceArray, state: Array) -> None:
@@ -50,15 +45,10 @@ class DeviceMomentumMixer(MomentumMixer):
 
     on_gpu = True
 
-    @cached_property
-    def _kernels(self) -> Any:
-        return memory_of(self.velocity).kernels()
-
     def mix(self, params: Array, step: int) -> None:
         """Add the momentum, and move toward the neighbors."""
         _check(params, self.velocity)
-        self._mix_by(self._kernels.gossip_extrapolate, self._kernels.gossip_pull, params)
-        connect(self._transport, params).finish(params)
+        self._mix_by(kernels.gossip_extrapolate, kernels.gossip_pull, params)
 
 
 class DeviceQuantizedMixer(NeighborReferences):
@@ -76,11 +66,11 @@ class DeviceQuantizedMixer(NeighborReferences):
             else one[COUNT_BYTES:].view(params.dtype)
             for one in self._messages
         ]
-        self._counts = device.pinned(2 * count, np.int64, device.view(params)).reshape(-1, 2)
-        self.own, self._kernels = self._copies[0], memory_of(params).kernels()
+        self._counts = np.zeros((count, 2), np.int64)
+        self.own = self._copies[0]
         self._set_own(params)
         for copy in self._copies[1:]:
-            device.begin_copy(self.own, copy)
+            kernels.copy(self.own, copy)
         self._segments = segments(params, topology)
         self._transfer: NeighborTransfer | None = None
 
@@ -100,7 +90,7 @@ class DeviceQuantizedMixer(NeighborReferences):
             if arrived:
                 self._check_sources(self._counts.tolist(), step - 1 if self._overlap else step)
 
-        connect(self._comm.transport, params).finish(params, check)
+        device.finish(params, check)
 
     def _wait(self) -> None:
         transfer, self._transfer = self._transfer, None
@@ -109,7 +99,7 @@ class DeviceQuantizedMixer(NeighborReferences):
 
     def _set_own(self, values: Array) -> None:
         write(values, self.own)
-        self._kernels.keep_finite(self.own)
+        kernels.keep_finite(self.own)
 
     def _send_references(self, params: DeviceArray, step: int) -> None:
         """Send in segments, since the route would keep pinned buffers for all the references."""
@@ -122,7 +112,7 @@ class DeviceQuantizedMixer(NeighborReferences):
     def _publish(self, params: Array, step: int) -> None:
         (_, share, momentum, _), sent = self._rule, self._messages[0]
         counts, message = sent[:COUNT_BYTES].view(np.int64), sent[COUNT_BYTES:]
-        self._kernels.gossip_publish(
+        kernels.gossip_publish(
             params, self.own, share, self._bits, message, self.velocity, momentum, counts
         )
         self._transfer = self._send(self._messages, step, counted=message.size)
@@ -138,11 +128,7 @@ class DeviceQuantizedMixer(NeighborReferences):
                 self._copies[1:], self._messages[1:], weights, strict=False
             )
         ]
-        self._kernels.gossip_pull(
-            params, self.own, bits, neighbors, self.velocity, self._rule.retention
-        )
-        with device.on(params.number):
-            for counts, message in zip(self._counts, self._messages, strict=True):
-                ends = counts.ctypes.data, message.pointer
-                device.required().begin_copy(*ends, COUNT_BYTES, params.stream)
+        kernels.gossip_pull(params, self.own, bits, neighbors, self.velocity, self._rule.retention)
+        for counts, message in zip(self._counts, self._messages, strict=True):
+            kernels.read(message[:COUNT_BYTES], counts)
         return arrived

@@ -223,8 +223,6 @@ class HierarchicalMixer(MixerWrapper):
         route.agree_in_node(f"gossip on {vector.size} {vector.dtype.name}")
         with route.step("neighbor_exchange", vector):
             yield
-            with self._node.outlasting(stages=2):
-                route.wait(vector)
 
     def _mix_and_gather(
         self, own: Array, out: Array, shards: list[slice], step: int | None

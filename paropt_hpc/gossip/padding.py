@@ -5,21 +5,20 @@ shapes with them as without.
 """
 
 from collections.abc import Sequence
-from functools import cache, cached_property, partial
+from functools import cache, partial
 from itertools import pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from paropt_hpc.exchange.padding import PaddedLayout
+from paropt_hpc.exchange.padding import DevicePadding, PaddedLayout
 from paropt_hpc.exchange.transient_state import GAPS_OF
 from paropt_hpc.gossip.mixer import Graph, Mixer, MixerWrapper, Params
 from paropt_hpc.gossip.native_step import as_vector, max_degree
-from paropt_hpc.kernels import backend, device
+from paropt_hpc.kernels import backend
 from paropt_hpc.kernels.array_list import is_list
 from paropt_hpc.kernels.arrays import Array, to_host
 from paropt_hpc.kernels.few_bits import ROW, nbytes
-from paropt_hpc.kernels.gpu import vector_ops
 from paropt_hpc.kernels.reference.few_bits import block_of
 
 
@@ -140,28 +139,11 @@ class DevicePaddedMixer(PaddedMixer):
 
     def __init__(self, inner: Mixer, spacing: Spacing, padded: Array) -> None:
         super().__init__(inner, spacing, padded)
-        self._padded_size = padded.size
-        self._source_gaps = device.to_device_like(self._zeros, padded)
-        self._target_gaps = device.to_device_like(self._zeros, padded)
-        pairs = np.column_stack(spacing)
-        self._offsets = (pairs.cumsum(0) - pairs) * padded.dtype.itemsize
+        self._gaps = DevicePadding(spacing.sizes, spacing.sizes + spacing.gaps, padded[:0].copy())
 
     def mix(self, params: Params, step: int) -> None:
-        """Mix the vector or a copy; the caller waits for the stream of `params`."""
-        if params.size == self._padded_size:
+        """Mix the vector or a copy."""
+        if params.size == self._gaps.spread.size:
             self.inner.mix(params, step)
-            return
-        cuda = device.required()
-        padded = device.vector(self._padded, params.stream)
-        vector_ops.move(cuda.pack, self._pieces(params, self._source_gaps), padded)
-        self.inner.mix(padded, step)
-        vector_ops.move(cuda.unpack, self._pieces(params, self._target_gaps), padded)
-
-    @cached_property
-    def _padded(self) -> Array:
-        return device.empty(self._padded_size, self._zeros.dtype, self._source_gaps)
-
-    def _pieces(self, params: Array, gaps: Array) -> list[tuple[str, int, int]]:
-        addresses = np.add(self._offsets, (params.pointer, gaps.pointer)).ravel().tolist()
-        types = params.dtype.char * len(addresses)
-        return list(zip(types, addresses, self._sizes.tolist(), strict=True))
+        else:
+            self._gaps.run(lambda padded, _: self.inner.mix(padded, step), params, params)

@@ -1,5 +1,8 @@
 """Kernels on contiguous arrays, one module per kernel, native code or its NumPy reference.
 
+They take arrays of NumPy, arrays on a GPU, and tensors of PyTorch on either device, and return new
+arrays of the same library. Only `message.encode` returns NumPy's bytes for plain values on the CPU.
+
 An array of a wrong dtype raises TypeError. One that is strided, misaligned, read-only, of a wrong
 length, or overlaps another raises ValueError. Nothing has been written then.
 

@@ -6,7 +6,8 @@ They process a long vector in blocks that stay in the cache. The only extra memo
 import functools
 import inspect
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any, TypeVar, cast
 
 import numpy as np
@@ -64,7 +65,7 @@ def _gpu_in(given: Any) -> int | None:
 
 def _computes(array: Array) -> bool:
     """Return whether its library has NumPy's functions; an array of Numba is only memory."""
-    return not device.is_device(array) or hasattr(namespace(array), "asarray")
+    return not device.is_device(array) or hasattr(namespace(array), "isfinite")
 
 
 def to_host(array: Array, out: NDArray[Any] | None = None) -> NDArray[Any]:
@@ -77,6 +78,28 @@ def to_host(array: Array, out: NDArray[Any] | None = None) -> NDArray[Any]:
     if out is None and not device.view(array).contiguous:
         raise ValueError("an array on a GPU must be contiguous, got a strided one; pass a copy")
     return device.as_host(array, out)
+
+
+@contextmanager
+def on_the_host(vector: Array) -> Iterator[NDArray[Any]]:
+    """Yield a vector of NumPy as it is, or a copy of one on a GPU that is then written back."""
+    yield (host := to_host(vector))
+    copy_to_device(host, vector)
+
+
+def sample(vector: Any, places: NDArray[np.int64]) -> NDArray[Any]:
+    """Return some entries on the host. In a step on a GPU, they are there after its next wait."""
+    if type(vector) is np.ndarray or not device.is_device(vector):
+        return vector.take(places)  # type: ignore[no-any-return]
+    found = np.empty(places.shape, device.view(vector).dtype)
+    device.required().take(vector, places, found)
+    return found
+
+
+def await_samples() -> None:
+    """Let those of an open step arrive."""
+    if gpu := device.open_step():
+        gpu.wait()
 
 
 @on_gpu_of("vector")
@@ -118,7 +141,7 @@ def like(host: NDArray[Any], array: Array) -> Array:
     """Return `host` itself, or a copy of it on the GPU if `array` is on one."""
     if isinstance(array, np.ndarray):
         return host
-    if _computes(array):
+    if _computes(array) or type(array) is device.DeviceArray:
         return namespace(array).asarray(host)
     return device.to_device_like(host, array)
 
@@ -204,6 +227,8 @@ def clip(vector: Array, longest: float) -> float:
 def all_finite(vector: Array) -> bool:
     """Return whether a vector contains neither NaN nor infinity."""
     if not _computes(vector):
+        if device.view(vector).dtype.char in "fd":
+            return math.isfinite(device.required().survey(vector, 1)[0])
         vector = to_host(vector)
     xp = namespace(vector)
     with np.errstate(over="ignore", invalid="ignore"):
@@ -214,6 +239,15 @@ def all_finite(vector: Array) -> bool:
             if not math.isfinite(squares) and not xp.isfinite(entries).all():
                 return False
     return True
+
+
+def keep_finite(vector: Array) -> None:
+    """Set infinities and NaNs to 0."""
+    if isinstance(vector, np.ndarray):
+        for part in blocks(vector):
+            np.nan_to_num(vector[part], copy=False, posinf=0, neginf=0)
+    else:
+        device.required().keep_finite(vector)
 
 
 def aligned_zeros(size: int, dtype: Any, xp: Any = np) -> Any:

@@ -32,7 +32,7 @@ from typing import Any
 
 from paropt_hpc.kernels import reference
 from paropt_hpc.kernels.array_list import Vector
-from paropt_hpc.kernels.arrays import Array
+from paropt_hpc.kernels.arrays import Array, on_the_host
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.memory import memory_of
 from paropt_hpc.kernels.reference import delta as reference_delta
@@ -94,7 +94,7 @@ def decode(
     """Write that mean to `target`, and move the square as `few_bits.decode` does.
 
     Any bytes of the right length decode. The result bounds the first entries of all blocks, and is
-    infinite if one is NaN, or if the kernels do not tell.
+    infinite if one is NaN, or if the kernels do not tell. It is 0 on a GPU, which tells its step.
     """
     if not square.size:
         return 0.0
@@ -102,7 +102,7 @@ def decode(
     if _is_native(kernels := _kernels(square)):
         return float(kernels.delta_decode(senders, *squares, target, first))
     kernels.delta_decode(senders, *squares, _part_of(target, first, square))
-    return math.inf
+    return math.inf if kernels is reference_delta else 0.0
 
 
 def apply(message: Array, square: Array, copy: Array) -> None:
@@ -113,9 +113,10 @@ def apply(message: Array, square: Array, copy: Array) -> None:
 
 def write_zero_delta(out: Array, dtype: Any) -> None:
     """Write the message that leaves a reference vector as it is: all scales and codes are 0."""
-    records = out.reshape(out.size // record_bytes(dtype), record_bytes(dtype))
-    records[:, : -ROW // 2] = 0
-    records[:, -ROW // 2 :] = 0x11 * reference_delta.ZERO_LEVEL
+    with on_the_host(out) as message:
+        records = message.reshape(out.size // record_bytes(dtype), record_bytes(dtype))
+        records[:, : -ROW // 2] = 0
+        records[:, -ROW // 2 :] = 0x11 * reference_delta.ZERO_LEVEL
 
 
 def energies(samples: Array, arrays: Array, count: int, extra: float) -> Array:

@@ -1,7 +1,8 @@
-"""Arrays on a GPU: their attributes, their memory, and copies.
+"""Arrays on a GPU: their attributes, their memory, copies, and the steps in which kernels run.
 
 Any object with ``__cuda_array_interface__`` is such an array: those of CuPy, PyTorch and Numba, and
-`DeviceArray`, which needs none of these packages.
+`DeviceArray`, which needs none of these packages. ``csrc/bindings/cuda/span.hpp`` reads them for
+the kernels, by the functions here.
 """
 
 import contextlib
@@ -9,11 +10,10 @@ import functools
 import math
 import re
 import sys
-import threading
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from importlib import import_module
-from types import ModuleType, SimpleNamespace
+from types import ModuleType
 from typing import Any, NamedTuple
 
 import ml_dtypes
@@ -59,13 +59,11 @@ _LEGACY_STREAM = 1  # CuPy's handle of the default stream
 NEEDS_MEMORY = "pass a plain array, such as the to_local() of a DTensor"
 
 
-class _Handle(int):
-    """A handle that ``is`` tells from an equal one."""
+class _Awaited(int):
+    """The stream of a library that orders nothing behind our kernels, so that the host waits."""
 
 
-# The default stream, for arrays of JAX. JAX orders nothing behind our kernels, and may reuse the
-# memory as soon as we return. So the host waits for kernels on such an array.
-_AWAITED_STREAM = _Handle(_LEGACY_STREAM)
+_in_use: Any = None  # the module of CUDA kernels, once it has found a GPU
 
 
 @functools.cache
@@ -119,11 +117,12 @@ def why_none() -> str:
     return f"no GPU can be used here: the CUDA runtime counts 0 devices ({reason or 'none'})"
 
 
-def required() -> ModuleType:
+def required() -> Any:
     """Return the module of CUDA kernels, or raise ConfigError if there is none or no GPU."""
-    module = cuda_module()
-    if module is None or module.device_count() == 0:
+    global _in_use
+    if (module := cuda_module()) is None or (module is not _in_use and not module.device_count()):
         raise ConfigError(why_none())
+    _in_use = module
     return module
 
 
@@ -161,6 +160,8 @@ def use(number: int) -> None:
 
 def array_module(array: Any) -> Any:
     """Return the module of an array's type, ``numpy`` or ``cupy``."""
+    if type(array) is DeviceArray:
+        return import_module("paropt_hpc.kernels.gpu.creation")
     return sys.modules[library_of(array)]  # an array's module is loaded
 
 
@@ -201,19 +202,37 @@ class _Located(View):
     number: int
 
 
-# The number of an array's GPU, and the first four fields of its `View`.
-Plain = tuple[int, int, tuple[int, ...], np.dtype[Any], bool]
+def located(number: int | None, fields: tuple[Any, ...]) -> View:
+    """Return the `View` with these fields, on a GPU that may be unknown."""
+    if number is None:
+        return View._make(fields)
+    found = tuple.__new__(_Located, fields)
+    found.number = number
+    return found
+
+
+_OTHER, _OURS, _VIEW, _CUPY, _TENSOR, _NUMPY = range(6)
+
+
+@functools.lru_cache(256)
+def kind_of(kind: type) -> int:
+    """Return how to read a type. A library's subclass may have changed what the attributes mean."""
+    if issubclass(kind, (DeviceArray, View)):
+        return _VIEW if issubclass(kind, View) else _OURS
+    if issubclass(kind, np.ndarray):
+        return _NUMPY
+    if (torch := sys.modules.get("torch")) and issubclass(kind, getattr(torch, "Tensor", ())):
+        return _TENSOR if kind is torch.Tensor or kind is torch.nn.Parameter else _OTHER
+    return _CUPY if kind is cupy_type() else _OTHER
 
 
 def is_device(array: Any) -> bool:
     """Return whether an object has ``__cuda_array_interface__``; False for a NumPy array."""
     if isinstance(array, np.ndarray):
         return False
-    if isinstance(array, View) or type(array) in (DeviceArray, cupy_type()):
-        return True
-    if _describer(type(array)) is _of_tensor and array.is_cuda and _numpy_dtype(array.dtype):
+    if (kind := kind_of(type(array))) == _TENSOR and array.is_cuda and numpy_dtype(array.dtype):
         return bool(array.layout is sys.modules["torch"].strided)
-    return hasattr(_detached(array), "__cuda_array_interface__")
+    return kind in (_OURS, _VIEW, _CUPY) or hasattr(_detached(array), "__cuda_array_interface__")
 
 
 def cupy_type() -> Any:
@@ -242,83 +261,33 @@ def _detached(array: Any) -> Any:
 
 def view(array: Any) -> View:
     """Return the attributes of an array on a GPU, from its ``__cuda_array_interface__``."""
-    if isinstance(array, View):
-        return array
-    # Building and reading the interface takes longer than launching a kernel.
-    if type(array) is DeviceArray:
-        number = array._number
+    if (kind := kind_of(type(array))) == _VIEW:
+        return array  # type: ignore[no-any-return]
+    if kind == _OURS:
         fields = array._pointer, array.shape, array.dtype, True, True, array._stream
-    elif plain := _describer(type(array))(array):
-        number, fields = plain[0], (*plain[1:], True, current_stream(array, plain[0]))
-    else:
-        number, fields = _from_interface(array)
-    if number is None:
-        return View._make(fields)
-    located = tuple.__new__(_Located, fields)
-    located.number = number
-    return located
-
-
-def plain_arrays(arrays: Sequence[Any]) -> list[Plain]:
-    """Describe plain arrays of either CuPy or PyTorch that have entries; else return none."""
-    if len(kinds := set(map(type, arrays))) > 1:
-        return []
-    found = list(map(_describer(kinds.pop()), arrays))
-    return [] if None in found else found  # type: ignore[return-value]
-
-
-def _describer_of(kind: type) -> Callable[[Any], Plain | None]:
-    """Return the function for a type. A subclass may have changed what the attributes mean."""
-    torch: Any = sys.modules.get("torch")
-    if issubclass(kind, getattr(torch, "Tensor", ())):
-        return _of_tensor if kind is torch.Tensor or kind is torch.nn.Parameter else _of_others
-    return _of_cupy if kind is cupy_type() else _of_others
-
-
-_describer: Callable[[type], Callable[[Any], Plain | None]] = functools.lru_cache(256)(
-    _describer_of
-)
-
-
-def _of_others(_: Any) -> None:
-    return None
-
-
-def _of_cupy(array: Any) -> Plain | None:
-    if (dtype := array.dtype).kind not in "fiu" or not array.size:
-        return None
-    data = array.data
-    return data.device_id, data.ptr, array.shape, dtype, array.flags.c_contiguous
-
-
-def _of_tensor(array: Any) -> Plain | None:
-    if not array.is_cuda or (dtype := _numpy_dtype(array.dtype)) is None:
-        return None
-    try:
-        number, pointer, shape = array.get_device(), array.data_ptr(), tuple(array.shape)
-    except RuntimeError:  # a sparse tensor has no address
-        return None
-    if number < 0 or 0 in shape or pointer <= array.storage_offset() * dtype.itemsize:
-        return None
-    return number, pointer, shape, dtype, array.is_contiguous()
+        return located(array._number, fields)
+    # Building and reading the interface takes longer than launching a kernel.
+    plain = kind in (_CUPY, _TENSOR) and (module := cuda_module()) and module.describe(array)
+    return located(*plain) if plain else view_of_interface(array)
 
 
 @functools.cache
-def _numpy_dtype(of_torch: Any) -> np.dtype[Any] | None:
+def numpy_dtype(of_torch: Any) -> np.dtype[Any] | None:
+    """Return that of a dtype of PyTorch, if the kernels know it."""
     found = re.fullmatch(r"torch\.(bfloat16|float(?:16|32|64)|u?int(?:8|16|32|64))", str(of_torch))
     return np.dtype(found[1]) if found else None
 
 
 def current_stream(array: Any, number: int) -> int:
     """Return the handle of the stream that the library of a plain array now uses on a GPU."""
-    if _describer(type(array)) is _of_cupy:
+    if kind_of(type(array)) == _CUPY:
         return sys.modules["cupy"].cuda.get_current_stream(number).ptr or _LEGACY_STREAM
     # As Triton does: the public call builds a Stream, which takes as long as a launch.
-    return sys.modules["torch"]._C._cuda_getCurrentRawStream(number)
+    return sys.modules["torch"]._C._cuda_getCurrentRawStream(number) or _LEGACY_STREAM
 
 
-def _from_interface(array: Any) -> tuple[int | None, tuple[Any, ...]]:
-    """Return the number of the GPU if the array names it, and the fields of its `View`."""
+def view_of_interface(array: Any) -> View:
+    """Do what `view` does, for any library."""
     interface = _detached(array).__cuda_array_interface__
     shape = tuple(map(int, interface["shape"]))
     dtype = np.dtype(interface["typestr"])
@@ -337,18 +306,17 @@ def _from_interface(array: Any) -> tuple[int | None, tuple[Any, ...]]:
         stream = int(stream)
     elif is_tensor(array):  # PyTorch's interface has no stream
         stream = sys.modules["torch"].cuda.current_stream(array.device).cuda_stream
-    elif hasattr(array, "block_until_ready"):  # nor has JAX's, which does not wait either
+        stream = stream or _LEGACY_STREAM
+    elif hasattr(array, "block_until_ready"):  # nor has JAX's, which may reuse the memory at once
         array.block_until_ready()
-        stream = _AWAITED_STREAM
+        stream = _Awaited(_LEGACY_STREAM)
     number = _named_number(array, pointer)
     if number is not None and library_of(array) == "cupy":  # its interface has the current GPU's
         stream = sys.modules["cupy"].cuda.get_current_stream(number).ptr or _LEGACY_STREAM
-    return number, (int(pointer or 0), shape, dtype, packed, not read_only, stream or 0)
+    return located(number, (int(pointer or 0), shape, dtype, packed, not read_only, stream or 0))
 
 
 def _named_number(array: Any, pointer: int | None) -> int | None:
-    if isinstance(array, DeviceArray):
-        return array._number
     if library_of(array) == "cupy":
         return getattr(array.device, "id", None)
     if not pointer:
@@ -385,9 +353,6 @@ def on(number: int | None) -> contextlib.AbstractContextManager[None]:
 @contextlib.contextmanager
 def _on(module: ModuleType, number: int) -> Iterator[None]:
     before = module.current_device()
-    if number == before:
-        yield
-        return
     module.set_device(number)
     try:
         yield
@@ -400,28 +365,44 @@ def selected(near: View) -> contextlib.AbstractContextManager[None]:
     return on(number_of(near))
 
 
-def synchronize(near: View) -> None:
-    """Wait for the stream of an array, on its GPU: all default streams have the same handle."""
-    with selected(near):
-        required().synchronize(near.stream)
+def step(near: Any) -> Any:
+    """Return the context of an array's GPU and stream; ``csrc/bindings/cuda/context.hpp`` has it.
+
+    Its ``with`` block is a *step*: the calls in it only enqueue their work on that stream, and the
+    outermost block waits at its end. Our own arrays belong to the open step.
+    """
+    return required().context(near)
 
 
-def refuse_capture(near: View) -> None:
+def open_step() -> Any:
+    """Return the context of this thread's step, or None."""
+    return _in_use and _in_use.open_step()
+
+
+def finish(near: Any, then: Callable[[], object] | None = None) -> None:
+    """Wait for the stream of an array and make a call; in a step, leave both to its next wait."""
+    step(near).then(then)
+
+
+def synchronize(*arrays: Any) -> None:
+    """Wait for the streams of some arrays on one GPU, also in a step."""
+    required().wait(arrays)
+
+
+@contextlib.contextmanager
+def transfer() -> Iterator[None]:
+    """Let the clock of an open step count the block as communication."""
+    if gpu := open_step():
+        gpu.mark(True)
+    yield
+    if gpu:
+        gpu.mark(False)
+
+
+def refuse_capture(near: Any) -> None:
     """Raise ConfigError if a CUDA graph is capturing the stream of an array; it cannot wait."""
-    if (module := cuda_module()) is not None and near.pointer:
-        with selected(near):
-            module.refuse_capture(near.stream)
-
-
-def order(near: View, waiting: int, other: int) -> None:
-    """Let a stream of an array's GPU wait for the work that is now on another; the host goes on."""
-    if not _same(waiting, other):
-        with selected(near):
-            required().order(waiting, other)
-
-
-def _same(stream: int, other: int) -> bool:
-    return (stream or _LEGACY_STREAM) == (other or _LEGACY_STREAM)
+    if (module := cuda_module()) is not None and (found := view(near)).pointer:
+        module.refuse_capture(vector(found))
 
 
 def _packed(shape: tuple[int, ...], itemsize: int) -> tuple[int, ...]:
@@ -448,6 +429,8 @@ class DeviceArray:
 
     _shape: tuple[int, ...] | None = None
     _may_borrow = True
+    ndim = property(lambda self: len(self.shape), doc="Number of dimensions.")
+    itemsize = property(lambda self: self.dtype.itemsize, doc="Bytes of an entry.")
 
     @whole_numbers
     def __init__(self, size: int, dtype: Any, device: int | None = None) -> None:
@@ -470,13 +453,14 @@ class DeviceArray:
 
     @property
     def __cuda_array_interface__(self) -> dict[str, Any]:
+        ours = gpu.stream if (gpu := open_step()) and gpu.number == self.number else _LEGACY_STREAM
         return {
             "shape": self.shape,
             "typestr": self.dtype.str,
             "data": (self._pointer, False),
             "version": 3,
             "strides": None,
-            "stream": int(self._stream) or _LEGACY_STREAM,  # None would say that no work is pending
+            "stream": int(self._stream) or ours,  # None would say that no work is pending
         }
 
     @property
@@ -494,6 +478,9 @@ class DeviceArray:
         """Handle of the CUDA stream on which kernels use it; 0 for the default stream."""
         return self._stream
 
+    def __array__(self, *_: Any, **__: Any) -> NDArray[Any]:
+        raise TypeError("NumPy cannot read an array on a GPU; copy it by device.as_host")
+
     def __len__(self) -> int:
         return self.size
 
@@ -504,15 +491,26 @@ class DeviceArray:
             raise ValueError(f"the step of a slice must be 1, got {step}")
         return self._sharing(start, max(stop - start, 0), self.dtype)
 
-    def __setitem__(self, part: slice, array: Any) -> None:
-        """Copy a contiguous array on the same GPU to a slice of its size and dtype, and wait."""
-        source, target = view(array), view(self[part])
-        if (source.size, source.dtype, source.contiguous) != (target.size, target.dtype, True):
-            raise ValueError(
-                f"expected {target.size} contiguous entries of {target.dtype}, got the shape "
-                f"{source.shape} and {source.dtype}"
-            )
-        copy(source, target)
+    def __setitem__(self, part: slice, values: Any) -> None:
+        """Copy a contiguous array of its size, or values of the host, to a slice, and wait."""
+        target = self[part]
+        if is_device(values):
+            _convert(view(values), target)
+        elif np.isscalar(values) and not any(np.array(values, self.dtype).tobytes()):
+            clear(target)
+        else:
+            put(np.ascontiguousarray(np.broadcast_to(values, target.size), self.dtype), target)
+        finish(target)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Let copies and pickles have the values, and not the address."""
+        return as_device, (as_host(self),)
+
+    def copy(self) -> "DeviceArray":
+        """Return a copy on the same GPU."""
+        made = empty(self.shape, self.dtype, self)
+        made[:] = self
+        return made  # type: ignore[no-any-return]
 
     def view(self, dtype: Any) -> "DeviceArray":
         """Return a view of the same memory with another dtype."""
@@ -529,9 +527,28 @@ class DeviceArray:
 
 
 class UnpooledArray(DeviceArray):
-    """Takes nothing that a library has cached, and so tells how much memory is free."""
+    """Comes from cudaMalloc, and takes nothing that a library has cached."""
 
     _may_borrow = False
+
+
+def _convert(source: View, target: DeviceArray) -> None:
+    are_floats = source.dtype.char in "fdeE" and target.dtype.char in "fdeE"
+    is_alike = source.dtype == target.dtype
+    if source.size != target.size or not source.contiguous or not (is_alike or are_floats):
+        raise ValueError(
+            f"expected {target.size} contiguous entries of {target.dtype}, got the shape "
+            f"{source.shape} and {source.dtype}"
+        )
+    if not is_alike:
+        required().pack([source], target)
+    elif source.pointer != target.pointer:
+        required().copy(source, target)
+
+
+def nothing_on(number: int) -> View:
+    """Return an empty array on a GPU."""
+    return located(number, (0, (0,), np.dtype(np.uint8), True, True, 0))
 
 
 def vector(array: Any, stream: int | None = None) -> DeviceArray:
@@ -547,29 +564,19 @@ def vector(array: Any, stream: int | None = None) -> DeviceArray:
     return shared
 
 
-def as_array_of(xp: Any, array: Any) -> Any:
-    """Return ``xp.asarray(array)``, but let only the GPU wait for a vector on the stream 0."""
-    if not isinstance(array, DeviceArray) or array.stream:
-        return xp.asarray(array)
-    interface = array.__cuda_array_interface__ | {"stream": None}
-    shared = xp.asarray(SimpleNamespace(__cuda_array_interface__=interface, owner=array))
-    order(lent := view(shared), lent.stream, 0)
-    return shared
-
-
 def divide(array: Any, number: float) -> None:
     """Divide an array on a GPU in place, and wait."""
     array = _detached(array)
     v = view(array)
     with selected(v):
         if v.contiguous and v.dtype in (np.float32, np.float64):  # CuPy would flush subnormals
-            required().divide(v.dtype.char, v.pointer, number, v.size, v.stream)
+            required().divide(v, number)
         elif hasattr(type(array), "__itruediv__"):
             array /= number
         else:
-            array = as_array_of(cupy(), array)
+            array = cupy().asarray(array)
             array /= number
-        synchronize(view(array))
+        finish(vector(array))
 
 
 class _Memory:
@@ -578,14 +585,18 @@ class _Memory:
     def __init__(self, size: int, device: int | None, may_borrow: bool = True) -> None:
         module, self.size = required(), size
         self.number: int = module.current_device() if device is None else device
-        try:
-            self.pointer: int = module.allocate(max(size, 1), self.number)
-        except RuntimeError as error:
-            if not may_borrow or "out of memory" not in str(error):
-                raise
+        self.pointer: int = size and module.allocate(size, self.number)
+        if not size:  # to free even one byte, CUDA would wait for the whole GPU
+            return
+        if not self.pointer and may_borrow:
             if self._borrow():
                 return
-            self.pointer = module.allocate(max(size, 1), self.number)  # they have freed theirs
+            self.pointer = module.allocate(size, self.number)  # they have freed theirs
+        if not self.pointer:
+            raise RuntimeError(
+                f"GPU {self.number} is out of memory: {size:,} bytes are needed, and "
+                f"{free_bytes(self.number):,} are free; free some, or use smaller arrays"
+            )
         _release_with(self, module.deallocate, self.pointer)
 
     def _borrow(self) -> bool:
@@ -596,12 +607,17 @@ class _Memory:
         """
         for make, byte, wait in _pools(self.number):
             with on(self.number), contextlib.suppress(Exception):  # each has errors of its own
-                block = make(max(self.size, 1), dtype=byte)
+                block = make(self.size, dtype=byte)
                 wait()
                 self.pointer = view(block).pointer
                 _release_with(self, _give_back, block, self.number, wait)
                 return True
         return False
+
+
+def free_bytes(number: int) -> int:
+    """Return the memory of a GPU that no process and no library's pool holds."""
+    return int(required().free_bytes(number))
 
 
 def _pools(number: int) -> Iterator[tuple[Callable[..., Any], Any, Callable[[], None]]]:
@@ -628,7 +644,7 @@ def _release_with(owner: object, release: Callable[..., None], *arguments: Any) 
 def as_device(array: NDArray[Any], stream: int = 0) -> DeviceArray:
     """Copy a contiguous vector to the current GPU."""
     copy = DeviceArray(array.size, array.dtype)
-    required().copy_to_device(copy._pointer, array.view(np.uint8), stream)
+    put(array, vector(copy, stream))
     return copy
 
 
@@ -637,7 +653,7 @@ def as_host(array: Any, out: NDArray[Any] | None = None) -> NDArray[Any]:
     v = view(array)
     if out is None:
         out = np.empty(v.shape, v.dtype)
-    required().copy_to_host(out.reshape(-1).view(np.uint8), v.pointer, v.stream)
+    required().copy(v, out, waits=True)
     return out
 
 
@@ -650,30 +666,18 @@ def to_device_like(array: NDArray[Any], like: Any) -> Any:
 
 def put(array: NDArray[Any], target: Any) -> None:
     """Copy a contiguous vector of the host to a contiguous array on a GPU, and wait."""
-    v = view(target)
-    required().copy_to_device(v.pointer, array.view(np.uint8), v.stream)
+    required().copy(array, target, waits=True)
 
 
 def copy(source: View, target: View) -> None:
     """Copy a contiguous array to another one on the same GPU, and wait."""
-    _copy(source, target, stream_of(source, target))
-    synchronize(source)
-
-
-def begin_copy(source: Any, target: Any) -> None:
-    """As `copy`, but only in order on the streams of both arrays."""
-    with joined(source := view(source), target := view(target)) as stream:
-        _copy(source, target, stream)
-
-
-def _copy(source: View, target: View, stream: int) -> None:
-    required().copy(target.pointer, source.pointer, source.size * source.dtype.itemsize, stream)
+    required().copy(source, target)
+    finish(source)
 
 
 def clear(array: Any) -> None:
     """Set all entries of a contiguous array on a GPU to 0."""
-    v = view(array)
-    required().fill(v.pointer, 0, v.size * v.dtype.itemsize, v.stream)
+    required().fill(array, 0)
 
 
 @whole_numbers
@@ -721,101 +725,25 @@ class Stream:
 
     @whole_numbers
     def __init__(self, number: int) -> None:
-        self._module, self._number = required(), number
-        self.handle: int = self._module.create_stream(number)
-        _release_with(self, _destroy_stream, self._module, number, self.handle)
+        self.native = required().Stream(number)
+        self.handle: int = self.native.handle
 
     def copy(self, to: int, address: int, nbytes: int) -> None:
         """Enqueue a copy from or to pinned memory."""
-        with _on(self._module, self._number):
-            self._module.begin_copy(to, address, nbytes, self.handle)
+        self.native.copy(to, address, nbytes)
 
     def wait(self) -> None:
         """Wait for all copies."""
-        with _on(self._module, self._number):
-            self._module.synchronize(self.handle)
-
-
-def _destroy_stream(module: ModuleType, number: int, handle: int) -> None:
-    with _on(module, number):
-        module.destroy_stream(handle)
+        self.native.wait()
 
 
 def stream_of(*views: View) -> int:
     """Return the stream of the first array, after waiting for the streams of the others."""
     stream = next((v.stream for v in views if v.pointer), 0)
-    for other in {v.stream: v for v in views if v.pointer and not _same(v.stream, stream)}.values():
-        synchronize(other)
+    for other in views:
+        if other.pointer and (other.stream or _LEGACY_STREAM) != (stream or _LEGACY_STREAM):
+            synchronize(other)
     return stream
-
-
-def ordered(*views: View) -> contextlib.AbstractContextManager[int]:
-    """Yield the stream of the first array, for kernels that are in order on the streams of all.
-
-    The CUDA Array Interface lets the owner of an array go on with its stream at once. So with
-    several streams, this waits for the others before the block, and for the kernels after it.
-    """
-    return _as_they_are(views) or _ordered(views)
-
-
-def joined(*views: View) -> contextlib.AbstractContextManager[int]:
-    """As `ordered`, but by events, so that the host does not wait."""
-    return _as_they_are(views) or _joined(views)
-
-
-def _as_they_are(views: tuple[View, ...]) -> contextlib.AbstractContextManager[int] | None:
-    """Return an empty context if the arrays have one stream, and are on the current GPU."""
-    first = views[0]
-    stream = first.stream or _LEGACY_STREAM
-    for one in views:
-        if one.pointer and (
-            (one.stream or _LEGACY_STREAM) != stream or one.stream is _AWAITED_STREAM
-        ):
-            return None
-    if not first.pointer or 0 in first.shape or number_of(first) != required().current_device():
-        return None
-    return contextlib.nullcontext(first.stream)
-
-
-@contextlib.contextmanager
-def _ordered(views: tuple[View, ...]) -> Iterator[int]:
-    used = [v for v in views if v.pointer]
-    try:
-        with selected(max(views, key=_has_entries)):
-            yield stream_of(*used)
-    finally:
-        if len({v.stream or _LEGACY_STREAM for v in used}) > 1 or _is_awaited(views):
-            synchronize(used[0])
-
-
-@contextlib.contextmanager
-def _joined(views: tuple[View, ...]) -> Iterator[int]:
-    first = max(views, key=_has_entries)
-    others = {v.stream for v in views if v.pointer}
-    with selected(first):
-        for other in others:
-            order(first, first.stream, other)
-        yield first.stream
-        for other in others:
-            order(first, other, first.stream)
-        if _is_awaited(views):
-            synchronize(first)
-
-
-def _is_awaited(views: tuple[View, ...]) -> bool:
-    return any(v.stream is _AWAITED_STREAM and v.pointer for v in views)
-
-
-def _has_entries(near: View) -> bool:
-    return 0 not in near.shape
-
-
-class _Workspaces(threading.local):
-    def __init__(self) -> None:
-        self.kept: dict[tuple[int, int], _Memory] = {}
-
-
-_workspaces = _Workspaces()
 
 
 def workspace(size: int, near: View, stream: int) -> int:
@@ -823,20 +751,4 @@ def workspace(size: int, near: View, stream: int) -> int:
 
     All calls of one thread for the same GPU and stream share this memory.
     """
-    return workspace_on(number_of(near), size, stream)
-
-
-def workspace_on(number: int, size: int, stream: int) -> int:
-    """Return the same on the GPU with a number."""
-    key, kept = (number, stream), _workspaces.kept
-    if key not in kept or kept[key].size < size:
-        with on(number):
-            required().synchronize(stream)  # earlier kernels may still use the old memory
-        kept.pop(key, None)  # first, so that the two never add up
-        kept[key] = _Memory(size, key[0])
-    return kept[key].pointer
-
-
-def free_workspace(near: View) -> None:
-    """Free the `workspace` of an array's stream, whose kernels have ended."""
-    _workspaces.kept.pop((number_of(near), near.stream), None)
+    return int(step(vector(near, stream)).workspace(size))

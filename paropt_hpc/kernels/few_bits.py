@@ -48,6 +48,7 @@ from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.memory import Memory, memory_of
 from paropt_hpc.kernels.reference import few_bits as reference_few_bits
 from paropt_hpc.kernels.reference.few_bits import BITS, ROW, record_bytes
+from paropt_hpc.kernels.tensors import takes_tensors
 
 __all__ = ["BITS", "ROW", "combine", "decode", "encode", "nbytes", "padded"]
 
@@ -70,6 +71,7 @@ def nbytes(n: int, bits: int) -> int:
     return padded(n) // ROW * record_bytes(int(bits))
 
 
+@takes_tensors
 def encode(
     gradient: Array | Sequence[Array], residual: Array | None, square: Array, bits: int, out: Array
 ) -> None:
@@ -101,6 +103,7 @@ def encode(
         _kernels(memory).few_bits_encode(pieces, errors, squares, bits, records)
 
 
+@takes_tensors
 def combine(messages: Array, residual: Array | None, square: Array, bits: int, out: Array) -> None:
     """Write the message of the mean of several, and update the residual of their owner.
 
@@ -135,6 +138,7 @@ def combine(messages: Array, residual: Array | None, square: Array, bits: int, o
         _kernels(memory).few_bits_combine(arrived, errors, squares, bits, records)
 
 
+@takes_tensors
 def decode(
     messages: Array,
     square: Array,

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from paropt_hpc.kernels import few_bits
 from paropt_hpc.kernels.array_list import Vector
 from paropt_hpc.kernels.arrays import Array
+from paropt_hpc.kernels.device import is_device
 from paropt_hpc.kernels.memory import memory_of
 
 
@@ -62,8 +63,10 @@ def track(
 
     If it does both, the message has the parameters with the mixing that `settle` will add. Without
     a `gradient`, the last result less the offset stands in for it. The two may be one vector.
+    On a GPU, a gradient of NaN counts as none, so that the host need not know.
     """
-    memory_of(state.at).kernels().gossip_track(state, factors, gradient, result, sends)
+    arguments = (state, factors, gradient, result, sends, True)[: 5 + is_device(state.at)]
+    memory_of(state.at).kernels().gossip_track(*arguments)
 
 
 def settle(state: State, params: Vector, inverse: float) -> None:

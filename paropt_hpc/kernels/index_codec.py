@@ -11,9 +11,10 @@ from numpy.typing import NDArray
 
 from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels.backend import fast_path, implementation
-from paropt_hpc.kernels.gpu.fast_path import try_decode_indices, try_encode_indices
+from paropt_hpc.kernels.gpu import module as gpu
 from paropt_hpc.kernels.index_sorting import as_indices
 from paropt_hpc.kernels.memory import check_counts, index_dtype, memory_of, prefix
+from paropt_hpc.kernels.tensors import takes_tensors
 
 __all__ = ["Codec", "choose", "decode", "encode", "max_encoded_bytes", "resolve", "validate"]
 
@@ -40,6 +41,7 @@ class Codec(enum.IntEnum):
 _BY_NAME = {codec.name.lower(): codec for codec in Codec}
 
 
+@takes_tensors
 def choose(indices: NDArray[Any], n: int) -> Codec:
     """Return the codec that encodes these positions in the fewest bytes.
 
@@ -73,6 +75,7 @@ def max_encoded_bytes(n: int, k: int, codec: Codec | str = Codec.RICE) -> int:
     return int(implementation().max_encoded_bytes(n, k, int(found)))
 
 
+@takes_tensors
 def encode(
     indices: NDArray[Any],
     n: int,
@@ -108,9 +111,10 @@ def encode(
         assert out is not None
         if (size := native.try_encode_indices(indices, n, found, out)) is not None:
             return out[:size]
-    elif found and type(n) is int and (size := try_encode_indices(indices, n, found, out)):
-        assert out is not None
-        return out[:size]
+    elif found and type(n) is int and out is not None:
+        cuda = gpu.fast_path(indices)
+        if size := cuda and cuda.try_encode_indices(indices, n, found, out, gpu.max_encoded_bytes):
+            return out[:size]
     n, _ = check_counts(n)
     indices = as_indices(indices, n)
     memory = memory_of(indices)
@@ -126,6 +130,7 @@ def encode(
     return prefix(out, memory.kernels().encode_indices(indices, n, codec, out))
 
 
+@takes_tensors
 def decode(
     data: Any, n: int, k: int, codec: Codec | str = Codec.RICE, out: NDArray[Any] | None = None
 ) -> NDArray[Any]:
@@ -157,9 +162,10 @@ def decode(
         assert out is not None
         if out.size == k and native.try_decode_indices(data, n, codec, out):
             return out
-    elif type(n) is type(k) is int and try_decode_indices(data, n, k, codec, out):
-        assert out is not None
-        return out
+    elif type(n) is type(k) is int and out is not None:
+        cuda = gpu.fast_path(data)
+        if cuda and cuda.try_decode_indices(data, n, k, codec, out):
+            return out
     n, k = check_counts(n, k)
     memory = memory_of(data if out is None else out)
     data = memory.to_bytes("data", data)
@@ -175,6 +181,7 @@ def decode(
     return out
 
 
+@takes_tensors
 def validate(data: Any, n: int, k: int, codec: Codec | str = Codec.RICE) -> None:
     """Raise MessageError unless `decode` would succeed with the same arguments."""
     n, k = check_counts(n, k)

@@ -27,6 +27,7 @@ from paropt_hpc.kernels.memory import (
     prefix,
 )
 from paropt_hpc.kernels.quantize import Quantized, ValueType
+from paropt_hpc.kernels.tensors import takes_tensors
 
 __all__ = [
     "HEADER_BYTES",
@@ -112,6 +113,7 @@ def _plain(dtype: np.dtype[Any]) -> ValueType:
     return _PLAIN[dtype]
 
 
+@takes_tensors
 def encode(
     indices: NDArray[Any] | None,
     values: NDArray[Any] | Quantized,
@@ -195,6 +197,7 @@ def _encoded_values(
     return _PLAIN[dtype], memory.bytes_of(values), k * dtype.itemsize
 
 
+@takes_tensors
 def header(data: Any) -> Header:
     """Read and check the header of a message (bytes-like or ndarray of uint8).
 
@@ -210,6 +213,7 @@ def header(data: Any) -> Header:
     return Header(version, Codec(codec), ValueType(value_type), *rest)
 
 
+@takes_tensors
 def decode(data: Any, out: tuple[NDArray[Any], NDArray[Any]] | None = None) -> Decoded:
     """Decode a message.
 
@@ -238,6 +242,7 @@ def decode(data: Any, out: tuple[NDArray[Any], NDArray[Any]] | None = None) -> D
     return Decoded(indices, values, head.n)
 
 
+@takes_tensors
 def decode_add(data: Any, dense: NDArray[Any], scale: float = 1) -> None:
     """Add the entries of a message, times `scale`, to a dense vector in place.
 
@@ -263,6 +268,7 @@ def decode_add(data: Any, dense: NDArray[Any], scale: float = 1) -> None:
     memory.kernels().decode_add_message(data, dense, float(scale))
 
 
+@takes_tensors
 def decode_sum(
     messages: Sequence[NDArray[np.uint8]],
     dense: NDArray[Any],
@@ -300,6 +306,7 @@ def decode_sum(
     implementation().decode_sum_messages(list(messages), dense, float(scale), *workspace)
 
 
+@takes_tensors
 def decode_merge(
     messages: Sequence[NDArray[np.uint8]],
     n: int,

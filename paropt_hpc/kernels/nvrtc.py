@@ -64,7 +64,7 @@ class Nvrtc:
     """The library of a major version of CUDA, from a wheel or the system; else OSError."""
 
     def __init__(self, cuda: int) -> None:
-        self._library = _load(f"libnvrtc.so.{cuda}")
+        self._library = load_library(f"libnvrtc.so.{cuda}")
         self._library.nvrtcGetErrorString.restype = c_char_p
         for name, arguments in SIGNATURES.items():
             getattr(self._library, name).argtypes = arguments
@@ -129,7 +129,7 @@ class Nvrtc:
             raise RuntimeError(f"{name}: {self._library.nvrtcGetErrorString(status).decode()}")
 
 
-def _load(name: str) -> ctypes.CDLL:
+def load_library(name: str) -> ctypes.CDLL:
     """Open the library of a wheel, else that of the system."""
     for folder in sys.path:
         for path in Path(folder, "nvidia").glob(f"*/lib/{name}"):

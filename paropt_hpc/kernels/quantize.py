@@ -14,6 +14,7 @@ from paropt_hpc._util.integers import as_int
 from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels.backend import fast_path
 from paropt_hpc.kernels.memory import MAX_ENTRIES, memory_of, prefix
+from paropt_hpc.kernels.tensors import takes_tensors
 
 __all__ = ["Quantized", "ValueType", "decode", "encode", "encoded_bytes"]
 
@@ -78,6 +79,7 @@ def encoded_bytes(value_type: ValueType | str, count: int) -> int:
     return scales + -(-count * _BITS[found] // 8)
 
 
+@takes_tensors
 def encode(
     values: NDArray[np.float32],
     value_type: ValueType | str,
@@ -154,6 +156,7 @@ def encode(
     return Quantized(data, found, count, *counts)
 
 
+@takes_tensors
 def decode(
     data: Any, value_type: ValueType | str, count: int, out: NDArray[np.float32] | None = None
 ) -> NDArray[np.float32]:

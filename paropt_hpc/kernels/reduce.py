@@ -6,10 +6,12 @@ from numpy.typing import NDArray
 
 from paropt_hpc.kernels.index_sorting import as_indices
 from paropt_hpc.kernels.memory import FLOATS, index_dtype, memory_of
+from paropt_hpc.kernels.tensors import takes_tensors
 
 __all__ = ["add", "scatter_add"]
 
 
+@takes_tensors
 def add(out: NDArray[Any], array: NDArray[Any]) -> None:
     """Add `array` to `out` in place.
 
@@ -28,6 +30,7 @@ def add(out: NDArray[Any], array: NDArray[Any]) -> None:
     memory.kernels().add(view, addend)
 
 
+@takes_tensors
 def scatter_add(
     dense: NDArray[Any], indices: NDArray[Any], values: NDArray[Any], scale: float = 1
 ) -> None:

@@ -10,6 +10,7 @@ from paropt_hpc.kernels import reference
 from paropt_hpc.kernels.arrays import on_gpu_of
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.memory import FLOATS, check_array, check_separate
+from paropt_hpc.kernels.tensors import takes_tensors
 
 __all__ = ["Descent", "step"]
 
@@ -49,11 +50,16 @@ def step(
     nesterov : bool
         Only with a velocity.
     """
-    if not isinstance(params, np.ndarray):
-        _on_gpu(params, gradient, velocity, rate, momentum, decay, nesterov)
+    _checked_step(params, gradient, velocity, rate, momentum, decay, nesterov)
+
+
+@takes_tensors
+def _checked_step(params: Any, gradient: Any, velocity: Any | None, *numbers: Any) -> None:
+    if not (isinstance(params, np.ndarray) or getattr(params, "is_cpu", False)):
+        _on_gpu(params, gradient, velocity, *numbers)
         return
     _check(params, gradient, velocity)
-    implementation().sgd_step(params, gradient, velocity, rate, momentum, decay, nesterov)
+    implementation().sgd_step(params, gradient, velocity, *numbers)
 
 
 class Descent:
@@ -84,7 +90,7 @@ class Descent:
 
     def _check_new(self, params: Any, gradient: Any, velocity: Any | None) -> None:
         if not isinstance(params, np.ndarray):
-            self._kernel = _on_gpu
+            self._kernel = _checked_step
             return
         _check(params, gradient, velocity)
         self._kernel = implementation().sgd_step

@@ -5,7 +5,6 @@ subtracted from the first, until enough entries are left. So an offset of all en
 """
 
 from collections.abc import Sequence
-from itertools import accumulate
 from typing import NamedTuple
 
 import numpy as np
@@ -28,10 +27,11 @@ class Sketch(NamedTuple):
 def fold(source: Vector, folds: Sequence[Sketch], results: Array) -> None:
     """Write the sums of float32 or float64 arrays, whose places ascend; other results stay.
 
-    On a GPU this takes two launches for any number of arrays, and does not wait.
+    The results are on the host. A GPU takes two launches for any number of arrays, and delivers
+    them at the next wait of its step.
     """
-    if not isinstance(results, np.ndarray):
-        _fold_on_gpu(source, folds, results)
+    if device.is_device(source):
+        device.required().fold(source, folds, results)
         return
     for one in folds:
         results[one.place : one.place + one.sums] = _folded(source, one)
@@ -46,17 +46,3 @@ def _folded(source: Vector, one: Sketch) -> Array:
         sums, second = sums.reshape(2, -1)
         sums -= second
     return sums
-
-
-def _fold_on_gpu(source: Array, folds: Sequence[Sketch], results: Array) -> None:
-    if not folds:
-        return
-    *chunks, total = accumulate((one.length for one in folds), initial=0)
-    table = [(*one[:2], chunk, *one[2:]) for one, chunk in zip(folds, chunks, strict=True)]
-    scratch = device.empty(total, results.dtype, results)
-    views = [device.view(one) for one in (source, scratch, results)]
-    cuda = device.required()
-    with device.joined(*views) as stream:
-        workspace = device.workspace(len(table) * cuda.FOLD_WORKSPACE, views[0], stream)
-        vector, sums, out = (one.pointer for one in views)
-        cuda.fold(table, results.dtype.char, vector, sums, out, workspace, stream)

@@ -10,9 +10,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc._util.integers import whole_numbers
-from paropt_hpc.kernels.gpu import fast_path
+from paropt_hpc.kernels.gpu import module as gpu
 from paropt_hpc.kernels.memory import ALL_FLOATS, check_counts, checked_out, index_dtype, memory_of
 from paropt_hpc.kernels.rng import philox
+from paropt_hpc.kernels.tensors import takes_tensors
 
 __all__ = ["Hint", "Selection", "random", "select", "threshold"]
 
@@ -43,6 +44,7 @@ class Hint:
         self.words = np.zeros(5, np.uint64)  # Hint of csrc/kernels/topk/topk.hpp
 
 
+@takes_tensors
 def select(
     gradient: NDArray[Any],
     k: int,
@@ -90,8 +92,8 @@ def select(
     """
     if hint is not None and not isinstance(hint, Hint):
         raise TypeError(f"hint must be a Hint, got {type(hint).__name__}")
-    if type(gradient) is not np.ndarray and out is not None:
-        nonfinite = fast_path.try_topk(gradient, residual, k, *out)
+    if type(gradient) is not np.ndarray and out is not None and (cuda := gpu.fast_path(gradient)):
+        nonfinite = cuda.try_topk(gradient, residual, k, *out)
         if nonfinite is not None:
             return Selection(*out, nonfinite)
     memory = memory_of(gradient)
@@ -112,6 +114,7 @@ def select(
     return Selection(indices, values, nonfinite)
 
 
+@takes_tensors
 def threshold(
     gradient: NDArray[Any], threshold: float, residual: NDArray[Any] | None = None
 ) -> Selection:

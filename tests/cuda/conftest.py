@@ -46,6 +46,5 @@ def gpu(module, monkeypatch):
     """Make the kernels use this module; arrays go to its memory by `device.as_device`."""
     monkeypatch.delenv("PAROPT_BACKEND", raising=False)
     monkeypatch.setattr(device, "cuda_module", lambda: module)
-    device._workspaces.kept.clear()
     yield module
-    device._workspaces.kept.clear()
+    module.contexts().clear()

@@ -9,17 +9,18 @@
 #include <string>
 #include <vector>
 
-#include "cuda/delta.cuh"
 #include "cuda/cuda_common.cuh"
+#include "cuda/delta.cuh"
 #include "cuda/few_bits.cuh"
-#include "cuda/sketch.cuh"
 #include "cuda/gossip.cuh"
 #include "cuda/index_codec.cuh"
 #include "cuda/message.cuh"
 #include "cuda/pack.cuh"
 #include "cuda/quantize.cuh"
 #include "cuda/reduce.cuh"
+#include "cuda/sketch.cuh"
 #include "cuda/sum_rows.cuh"
+#include "cuda/survey.cuh"
 #include "cuda/topk.cuh"
 #include "cuda/topk_ranges.cuh"
 
@@ -93,6 +94,8 @@ std::vector<float> normal(std::size_t n) {
   return x;
 }
 
+unsigned* new_flag() { return upload(std::vector<unsigned>(1)); }
+
 void run_topk(std::size_t n, std::size_t k) {
   std::vector<float> before(n, 0);
   before[n / 2] = NAN;  // its tile is read again
@@ -107,7 +110,10 @@ void run_topk(std::size_t n, std::size_t k) {
   auto* more = allocate<std::uint32_t>(found);
   cuda::take_at_least(residual, residual, n, 0x40400000, found, {more, false},
                       allocate<float>(found), workspace, nullptr);
-  cuda::flag_large(gradient, n, 1, 100.0f, allocate<std::uint64_t>(1), nullptr);
+  cuda::Survey* const survey = upload(std::vector<cuda::Survey>(1));
+  cuda::survey(gradient, n, 1, survey, new_flag(), nullptr);
+  cuda::guard(gradient, n, {-9, -12, 0}, &survey->peak, allocate<Count>(1), nullptr);
+  cuda::take(gradient, upload(std::vector<std::int64_t>(k)), k, values, nullptr);
 }
 
 void run_codec(std::size_t n, std::size_t k, Codec codec) {
@@ -153,7 +159,8 @@ void run_few_bits(std::size_t n, int bits) {
   float* gradient = upload(normal(n));
   cuda::few_bits_encode(gradient, n, residual, square, bits, sent, nullptr);
   cuda::few_bits_combine({sent, 1}, residual, square, rows, bits, combined, nullptr);
-  cuda::few_bits_decode({combined, 1}, square, bits, {0.5f, 1.5f}, gradient, n, nullptr);
+  cuda::few_bits_decode({combined, 1}, square, bits, {0.5f, 1.5f}, gradient, n, new_flag(),
+                        nullptr);
 }
 
 void run_delta(std::size_t n) {
@@ -167,7 +174,8 @@ void run_delta(std::size_t n) {
   cuda::delta_encode(source, n, encoder, nullptr);
   encoder.out = allocate<std::uint8_t>(zeros.size());
   cuda::delta_combine(senders, encoder, nullptr);
-  cuda::delta_decode(senders, {encoder.square, upload(zeros), {0.5f, 1.5f}}, source, n, nullptr);
+  cuda::delta_decode(senders, {encoder.square, upload(zeros), {0.5f, 1.5f}}, source, n, new_flag(),
+                     nullptr);
   cuda::delta_apply(sent, encoder.square, rows, copy, nullptr);
 }
 
@@ -176,25 +184,24 @@ void run_gossip(std::size_t n, int bits) {
   const gossip::Vectors<float> vectors = {upload(normal(n)), upload(normal(n)), upload(normal(n)),
                                           n};
   auto* message = allocate<std::uint8_t>(2 * n);
-  auto* workspace = allocate<gossip::Neighbor>(1);
-  const std::vector<gossip::Neighbor> neighbors = {{upload(normal(n)), message, 0.5}};
+  const std::vector<gossip::Neighbor> rows = {{upload(normal(n)), message, 0.5}};
+  const gossip::Table<gossip::Neighbor> neighbors = {upload(rows), rows.size()};
   gossip::publish(vectors, 0.9f, 1.0f, bits, message, allocate<Count>(2), nullptr);
-  gossip::pull(vectors, bits, neighbors, 0.5f, workspace, nullptr);
-  gossip::weighted_sum(vectors, 0.5f, neighbors, workspace, nullptr);
+  gossip::pull(vectors, bits, neighbors, 0.5f, nullptr);
+  gossip::weighted_sum(vectors, 0.5f, neighbors, nullptr);
 }
 
 void run_pack(std::size_t n) {
   float *tied = upload(normal(n)), *vector = allocate<float>(3 * n);
   const std::vector<cuda::Piece> pieces = {
       {tied, 0, n, 'f'}, {upload(normal(n)), n, 2 * n, 'E'}, {tied, 2 * n, 3 * n, 'f'}};
-  cuda::pack(pieces, vector, allocate<cuda::Piece>(3), nullptr);
-  cuda::unpack(pieces, vector, allocate<cuda::Piece>(3), nullptr);
+  cuda::pack(pieces, upload(pieces), vector, {new_flag(), upload(std::vector<Count>(1))}, nullptr);
+  cuda::unpack(pieces, upload(pieces), vector, {new_flag(), nullptr}, nullptr);
   const auto* rows = reinterpret_cast<const char*>(vector + n);
   cuda::sum_rows(vector, n, {rows, n * sizeof(float), 3, 0, 1, 1}, 3, nullptr);
   cuda::divide(vector, 3.0f, 3 * n, nullptr);
   const std::vector<cuda::Fold> folds = {{0, n, 0, 1200, 0, 300}, {n, 2 * n, 1200, 40, 300, 5}};
-  cuda::fold(folds, vector, allocate<float>(1240), allocate<float>(305), allocate<cuda::Fold>(2),
-             nullptr);
+  cuda::fold(folds, upload(folds), vector, allocate<float>(1240), allocate<float>(305), nullptr);
 }
 
 // Two ranges with scales, whose messages are then added to one.
@@ -227,8 +234,8 @@ void run_ranges(std::size_t blocks, std::size_t k) {
     arrivals.push_back({one.message, sources[0].residual, n, made.k, made.index_bytes, made.codec,
                         static_cast<std::uint64_t>(rule.values), own});
   }
-  room = allocate<char>(ranges::add<float>(arrivals, 1, nullptr, nullptr));
-  ranges::add<float>(arrivals, 1, room, nullptr);
+  room = allocate<char>(ranges::add<float>(arrivals, 1, nullptr, nullptr, nullptr));
+  ranges::add<float>(arrivals, 1, new_flag(), room, nullptr);
   if (fetch(static_cast<std::int64_t*>(room), nullptr) >= 0) throw FormatError("invalid message");
 }
 

@@ -13,7 +13,7 @@ from paropt_hpc.kernels import device, index_codec, message, quantize, reduce, r
 from paropt_hpc.kernels.device import as_device, as_host
 from paropt_hpc.kernels.gpu import module
 from paropt_hpc.kernels.index_codec import Codec
-from paropt_hpc.kernels.nonfinite import flag_on_gpu
+from paropt_hpc.kernels.nonfinite import FINITE, worst_entry
 
 pytestmark = [pytest.mark.usefixtures("gpu"), pytest.mark.cupy]
 
@@ -205,12 +205,15 @@ def test_threshold(n, threshold, dtype):
 )
 @pytest.mark.parametrize("entry", [np.nan, -np.inf, -7])
 def test_a_large_entry_is_flagged(dtype, stride, place, expected, entry):
-    vector, flag = np.full(9001, 6.5, dtype), device.pinned(1, np.int64)
+    vector, limits = np.full(9001, 6.5, dtype), [(9001, 7 if entry == -7 else np.inf)]
     for flagged in 0, expected:
-        flag[0], there = 0, offset(vector, place % 3)
-        flag_on_gpu(there, flag.ctypes.data, 7 if entry == -7 else np.inf, stride)
-        device.synchronize(device.view(there))
-        assert flag[0] == flagged
+        found = worst_entry(there := offset(vector, place % 3), limits, stride)
+        assert found == worst_entry(vector, limits, stride)
+        assert (found != FINITE) == flagged
+        with device.step(there) as step:
+            device.required().watch(there, stride)
+            step.wait()
+            assert step.has_seen_nonfinite == (flagged and entry != -7)
         vector[place] = entry
 
 

@@ -8,7 +8,7 @@ import pytest
 from paropt_hpc.cluster.selftest_gpu import check_top_k
 from paropt_hpc.kernels import device, message, quantize, topk_message, topk_scales
 from paropt_hpc.kernels.gpu import topk_async
-from paropt_hpc.kernels.gpu.topk_async import Deferred, Message
+from paropt_hpc.kernels.gpu.topk_async import Message
 
 pytestmark = pytest.mark.usefixtures("gpu")
 
@@ -81,6 +81,6 @@ def test_any_damaged_byte_leaves_the_target_unchanged():
     sound = Message.with_header(device.as_device(data), message.header(data[where.prefix :]))
     for flip in np.eye(len(data), dtype=np.uint8):
         both = [sound, sound._replace(data=device.as_device(data ^ flip))]
-        invalid = topk_async.add(Deferred(dense), both, dense, 1.0, [where] * 2)
+        invalid = topk_async.add(both, dense, 1.0, [where] * 2)
         assert device.as_host(dense).tobytes() == gradient.tobytes()
         assert invalid == 1

@@ -4,19 +4,17 @@
 
 - An array is never copied to the host implicitly: code that mixes host and GPU arrays, or passes
   one to NumPy, gets a TypeError, also where CuPy would copy silently.
-- Copies on a stream happen only when the stream is synchronised: code that does not wait reads
-  the old data.
-- The kernels are those of the reference implementation.
+- The kernels are the real ones, emulated on the memory of the host.
 """
 
 import ctypes
 import sys
-from collections import defaultdict
 from types import ModuleType, SimpleNamespace
 
 import numpy as np
+from emulated import emulated_module
 
-from paropt_hpc.kernels import device, memory, reference
+from paropt_hpc.kernels import device
 
 
 def on_host(pointer, shape, dtype):
@@ -121,103 +119,6 @@ for _name in ("neg", "abs", "invert", "lt", "le", "gt", "ge", "eq", "ne"):
 ndarray.__hash__ = None
 
 
-class Cuda:
-    """The module ``_cuda``, without kernels."""
-
-    def __init__(self):
-        self.memory, self.queues, self.streams = {}, defaultdict(list), 100
-
-    PinnedMemory = staticmethod(bytearray)
-
-    def device_count(self):
-        return 1
-
-    def device_info(self, number):
-        return "fake", 9, 0, 1 << 30, "0" * 32
-
-    def current_device(self):
-        return 0
-
-    def device_of(self, address):
-        return 0
-
-    def allocate(self, nbytes, number):
-        made = np.empty(nbytes, np.uint8)
-        self.memory[made.ctypes.data] = made
-        return made.ctypes.data
-
-    def deallocate(self, address):
-        del self.memory[address]
-
-    def create_stream(self, number):
-        self.streams += 1
-        return self.streams
-
-    def destroy_stream(self, stream):
-        self.synchronize(stream)
-
-    def synchronize(self, stream):
-        queue = self.queues.pop(stream, [])
-        for move in queue:
-            ctypes.memmove(*move)
-
-    def refuse_capture(self, stream):
-        """There are no graphs."""
-
-    def begin_copy(self, to, address, nbytes, stream):
-        self.queues[stream].append((to, address, nbytes))
-
-    def copy_to_device(self, to, array, stream):
-        ctypes.memmove(to, array.ctypes.data, array.nbytes)
-
-    def copy_to_host(self, array, address, stream):
-        ctypes.memmove(array.ctypes.data, address, array.nbytes)
-
-    def copy(self, to, address, nbytes, stream):
-        ctypes.memmove(to, address, nbytes)
-
-    def fill(self, to, value, nbytes, stream):
-        ctypes.memset(to, value, nbytes)
-
-    def divide(self, letter, address, divisor, n, stream):
-        on_host(address, (n,), letter)[:] /= divisor
-
-
-class Kernels:
-    """The reference kernels, for arrays on the GPU."""
-
-    _as_bytes = ("encode_message", "encode_full_message")
-
-    def __getattr__(self, name):
-        kernel = getattr(reference, name)
-
-        def call(*arguments):
-            given = [self._host(name, one) for one in arguments]
-            if name == "scatter_add":
-                assert (np.diff(given[1].astype(np.int64)) > 0).all(), "indices must ascend"
-            return wrap_arrays(kernel(*given))
-
-        return call
-
-    def _host(self, name, given):
-        if isinstance(given, np.ndarray) and given.dtype != np.uint64:  # the words of a hint
-            raise TypeError(f"{name} got an array of the host")
-        if isinstance(given, list):
-            return [self._host(name, one) for one in given]
-        if not device.is_device(given):
-            return given
-        view = device.view(given)
-        host = on_host(view.pointer, view.shape, view.dtype)
-        plain = name in self._as_bytes and host.dtype.kind == "f"
-        return host.view(np.uint8) if plain else host
-
-
-def wrap_arrays(result):
-    if isinstance(result, tuple):
-        return tuple(ndarray(one) if isinstance(one, np.ndarray) else one for one in result)
-    return result
-
-
 def _proxy(of):
     class Proxy:
         def __getattr__(self, name):
@@ -255,11 +156,11 @@ def _asarray(given, dtype=None):
 
 
 def install(monkeypatch):
-    """Install the GPU for a test; return its module ``cupy``, whose ``fake`` is the `Cuda`."""
-    cupy, cuda = _module(), Cuda()
+    """Install the GPU for a test; return its module ``cupy``, whose ``fake`` is ``_cuda``."""
+    cupy, cuda = _module(), emulated_module()
     cupy.fake = cuda
     monkeypatch.delenv("PAROPT_BACKEND", raising=False)
     monkeypatch.setitem(sys.modules, "cupy", cupy)
     monkeypatch.setattr(device, "cuda_module", lambda: cuda)
-    monkeypatch.setattr(memory._Device, "kernels", lambda self: Kernels())
+    monkeypatch.setenv("EMULATED_UNIFIED_MEMORY", "1")
     return cupy

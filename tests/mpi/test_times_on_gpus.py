@@ -17,7 +17,7 @@ from paropt_hpc.bench.run import Measured
 from paropt_hpc.bench.terminal_output import summary_of
 from paropt_hpc.kernels import device
 
-pytestmark = pytest.mark.ranks(2, only=True)
+pytestmark = [pytest.mark.ranks(2, only=True), pytest.mark.medium, pytest.mark.timeout(900)]
 
 MACHINE = dict.fromkeys(["ranks", "nodes", "cores", "processor", "numpy", "mpi", "threads"], 1)
 
@@ -80,13 +80,17 @@ def test_a_kernel_lasts_until_the_gpu_is_done_but_the_flush_does_not_count(
 
     def enqueue(owner, name, seconds):
         """Let a call return at once, and leave its time to the next synchronization."""
-        clock.slow_down(owner, name, lambda *_, **__: queued.append(next(seconds)) or 0)
+        clock.slow_down(
+            owner,
+            name,
+            lambda *_, waits=False, **__: (not waits and queued.append(next(seconds))) or 0,
+        )
 
     # A check comes first.
     enqueue(kernel_cases.topk, "select", itertools.chain([0], varying(20e-6)))
-    enqueue(device, "begin_copy", varying(5e-6))
+    enqueue(cuda, "copy", varying(5e-6))
     enqueue(device, "clear", itertools.repeat(1))
-    clock.slow_down(cuda, "synchronize", lambda _: sum(queued.pop() for _ in queued[:]))
+    clock.slow_down(cuda.Context, "wait", lambda _: sum(queued.pop() for _ in queued[:]))
     clock.slow_down(np, "argpartition", varying(400e-6))
     clock.slow_down(np, "flatnonzero", varying(160e-6))
     kernel_cases.Cases(comm, timer, gpu=True, flush_bytes=64).subjects()[0](100_000)

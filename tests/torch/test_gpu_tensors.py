@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from paropt_hpc import Averager
-from paropt_hpc.averaging.arrays import gpu_packing, leaves
+from paropt_hpc.averaging.arrays import leaves
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.comm.gpu.staging import Staging
 from paropt_hpc.errors import ConfigError
@@ -19,6 +19,8 @@ from paropt_hpc.torch.compression import gpu
 from paropt_hpc.torch.compression.chunk_reducer import ChunkReducer
 from paropt_hpc.torch.compression.cuda import launch
 from paropt_hpc.torch.periodic_sync import model_tensors
+
+pytestmark = [pytest.mark.medium, pytest.mark.timeout(900)]  # it may build the emulation
 
 SIDE_STREAM = 77
 
@@ -31,9 +33,14 @@ def cuda(monkeypatch):
     return fake_gpu.install(monkeypatch).fake
 
 
-def test_work_on_the_current_stream_of_torch_is_awaited(cuda):
-    tensor, computed, seen = torch.zeros(2), np.ones(2, np.float32), []
-    cuda.begin_copy(tensor.data_ptr(), computed.ctypes.data, computed.nbytes, SIDE_STREAM)
+def test_work_on_the_current_stream_of_torch_is_awaited(cuda, monkeypatch):
+    tensor, seen = torch.zeros(2), []
+
+    def wait(arrays):
+        if SIDE_STREAM in {one.stream for one in arrays}:
+            tensor.fill_(1)
+
+    monkeypatch.setattr(cuda, "wait", wait)
     Staging().run(device.view(tensor), None, seen.extend)
     assert seen == [1, 1]
 
@@ -94,6 +101,10 @@ class Wrapper(torch.Tensor):
         return cls(len(args[0]), args[0].storage_offset())
 
 
+def specs_of(tensors):
+    return device.required().Specs([(one.shape, np.dtype("f4")) for one in tensors], 0, [])
+
+
 def freed(offset):
     tensor = torch.ones(4 + offset)[offset:]
     tensor.untyped_storage().resize_(0)
@@ -112,15 +123,16 @@ def test_a_tensor_without_memory_is_refused(make, offset):
     with pytest.raises(ConfigError, match=r"arrays\[1\] must have memory.*to_local\(\)"):
         Averager(SerialCommunicator())([plain, tensor])
     with pytest.raises(TypeError, match="to_local"):
-        launch._described([tensor])
-    assert gpu_packing._addresses([plain, tensor]) == []
+        launch.KernelPasses(tensor.device, None)._described([tensor], 0)
+    assert specs_of([plain, tensor]).locate([plain, tensor], False) is None
 
 
 @pytest.mark.usefixtures("cuda")
 def test_empty_tensors_and_slices_are_taken():
     tensors = [torch.ones(0), torch.ones(12)[8:], torch.ones(4)[4:]]
     assert [device.view(one).size for one in tensors] == [0, 4, 0]
-    assert gpu_packing._addresses(tensors) == [one.data_ptr() for one in tensors]
+    device.required().pack(specs_of(tensors).locate(tensors, True), vector := torch.zeros(4))
+    assert vector.tolist() == [1] * 4
 
 
 def test_a_wrapper_on_the_cpu_gets_the_same_remedy():

@@ -38,7 +38,11 @@ class ShortArrays:
         This rank's weighted values before a step, and their mean after it.
     parts : list of ndarray
         Its view for each array.
+    is_late : bool
+        Whether to average them after the others, whose step the host only enqueues.
     """
+
+    is_late = False
 
     def __init__(self, specs: list[tuple[Any, np.dtype[Any]]], positions: list[int]) -> None:
         self._positions = positions
@@ -54,6 +58,9 @@ class ShortArrays:
             self.parts.append(np.ndarray(shape, DTYPE, self.vector[start:]))
             self._placeholders.append(np.ndarray(shape, dtype, self._zeros[start:]))
         self._targets: Vector = None  # of the next mean, unless the packing copies it
+
+    def await_values(self) -> None:
+        """Return once the vector has been filled."""
 
     def pick(self, items: Sequence[Any]) -> list[Any]:
         """Return the items of the short arrays, from those of all arrays."""

@@ -3,6 +3,7 @@
 import math
 import sys
 import weakref
+from contextlib import nullcontext
 from time import perf_counter
 from typing import Any, NamedTuple
 
@@ -15,10 +16,12 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.compress.whole import why_whole
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.quantized.quantizer import RATE, SURGE
-from paropt_hpc.kernels import backend, few_bits
+from paropt_hpc.kernels import backend, device, few_bits
+from paropt_hpc.kernels.gpu import creation
 
 ONE_CORE_SECONDS = 2e-9  # per entry, for quantizing and decoding
 _BITS = 4
+_ON_GPU = -1  # in the place of a number of threads
 _MIN_ENTRIES = 1 << 16  # too few for threads, but enough to outweigh the calls
 _MAX_BYTES = 1 << 24
 _PASSES = 4  # the first one maps the memory and starts the threads
@@ -39,7 +42,7 @@ class CodecSpeed(NamedTuple):
     quantizing: float = ONE_CORE_SECONDS  # with decoding
     selecting: float = ONE_CORE_SECONDS / 2  # by Top-k
     rounding: float = ONE_CORE_SECONDS / 2  # within a tolerance
-    threads: int = 0  # with which it was timed; 0 if it was not
+    threads: int = 0  # with which it was timed; 0 if it was not, and -1 on a GPU
     cores: int = 0  # of that rank; 0 if another binding would give it more
 
     @classmethod
@@ -56,6 +59,8 @@ class CodecSpeed(NamedTuple):
         """What a prediction rests on."""
         if not self.threads:
             return _ASSUMED
+        if self.threads == _ON_GPU:
+            return "the encoding was timed on the GPU"
         text = f"the encoding was timed with {self.threads} thread{'s' * (self.threads > 1)}"
         if self.cores and not self.threads <= self.cores < 2 * self.threads:
             text += f", but a rank has cores for {self.cores}, so try OMP_NUM_THREADS={self.cores}"
@@ -65,6 +70,8 @@ class CodecSpeed(NamedTuple):
 def own_coding(engine: Engine) -> CodecSpeed:
     """Return this rank's speed for the arrays of an engine; only the first call times it."""
     comm, packing = engine.comm, engine.packing
+    if not packing.is_on_host and may_compress(comm, packing.size):
+        return _on_gpu(engine)
     # Loading the kernels would load OpenMP, which fixes its settings for the whole process.
     native = sys.modules.get("paropt_hpc._native")
     if native is None or backend.name() != "native" or not may_compress(comm, packing.size):
@@ -90,24 +97,41 @@ def own_coding(engine: Engine) -> CodecSpeed:
     return CodecSpeed(known[key], selecting, rounding, threads, 0 if is_bound else cores)
 
 
+def _on_gpu(engine: Engine) -> CodecSpeed:
+    packing = engine.packing
+    entries = min(packing.size, _MAX_BYTES)  # beyond the GPU's cache
+    known = _timed.setdefault(engine, {})
+    try:
+        with device.selected(packing.near([])):
+            seconds = known.get(key := (entries,)) or _seconds_per_entry(
+                entries, packing.dtype, creation
+            )
+    except RuntimeError:  # the GPU is full
+        return CodecSpeed()
+    known[key] = seconds
+    return CodecSpeed(seconds, seconds, ONE_CORE_SECONDS / 2, _ON_GPU)  # only the host rounds
+
+
 def may_compress(comm: Communicator, entries: int) -> bool:
     """Return whether there is a link, and a vector that is long enough to be encoded for it."""
     return comm.shape.nodes > 1 and not why_whole(entries, comm.size)
 
 
-def _seconds_per_entry(entries: int, dtype: np.dtype[Any]) -> float:
+def _seconds_per_entry(entries: int, dtype: np.dtype[Any], xp: Any = np) -> float:
     """Time the passes of a quantized step between two nodes; more nodes need about as long."""
     noise = np.random.default_rng(0).standard_normal(_MIN_ENTRIES).astype(dtype)
-    values = np.resize(noise, entries)
-    square = np.zeros(few_bits.padded(entries), np.uint16)
-    messages = np.empty((2, few_bits.nbytes(entries, _BITS)), np.uint8)
+    values = xp.asarray(np.resize(noise, entries))
+    square = xp.zeros(few_bits.padded(entries), np.uint16)
+    size = few_bits.nbytes(entries, _BITS)
+    messages = xp.empty(2 * size, np.uint8)
     shortest = math.inf
     first = perf_counter()
     for _ in range(_PASSES):
         began = perf_counter()
-        few_bits.encode(values, None, square, _BITS, messages[0])
-        messages[1] = messages[0]
-        few_bits.decode(messages.ravel(), square, _BITS, RATE, values, surge=SURGE)
+        with nullcontext() if xp is np else device.step(values):
+            few_bits.encode(values, None, square, _BITS, messages[:size])
+            messages[size:] = messages[:size]
+            few_bits.decode(messages, square, _BITS, RATE, values, surge=SURGE)
         ended = perf_counter()
         shortest = min(shortest, ended - began)
         if ended - first > _MAX_SECONDS:

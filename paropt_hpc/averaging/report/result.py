@@ -56,8 +56,9 @@ class Report:
         the messages of each step explain does not count.
     diagnosis : str
         "computation", "encoding", "shared memory", "slow link", "unsteady link", "slow rank" or
-        "stalls". It is "no steps" before the second call, and "unknown" for arrays on a GPU or
-        calls in a background thread. The options then change only if others would send less.
+        "stalls". It is "no steps" before the second call, and "unknown" for calls in a background
+        thread, and for arrays of a GPU that are averaged on the host. The options
+        then change only if others would send less.
     slow_rank : int
         The rank that the others wait for.
     slow_host : str

@@ -79,6 +79,23 @@ def planned_step(
     return route.step(operation, near)
 
 
+def swap_in_step(
+    transport: Transport, ranks: Sequence[int], outgoing: Sequence[Any], incoming: Sequence[Any]
+) -> bool:
+    """Enqueue a swap of vectors among some ranks, and return True, if a `planned_step` is open."""
+    route = transport.cached(Routes).agreed
+    if route is None or not route.is_agreed:
+        return False
+    began, own = transport.begin(), ranks.index(transport.rank)
+    if outgoing[own] is not incoming[own]:
+        incoming[own][:] = outgoing[own]
+    others = *range(own + 1, len(ranks)), *range(own)
+    ways = [[(ranks[i], bytes_of(way[i])) for i in others] for way in (outgoing, incoming)]
+    route.begin("swap", *ways)
+    transport.count_start("swap", began, *(sum(one.size for _, one in way) for way in ways))
+    return True
+
+
 def _detail(op: str, n: int, dtype: np.dtype[Any], algorithm: str) -> str:
     return f"{op} of {n} {dtype} on a GPU, {algorithm}"
 
@@ -199,7 +216,7 @@ def allgather_bytes(
     `download_if_staged`. `volume` are the bytes to count, if not all are sent between nodes.
     """
     began, own = transport.begin(), bytes_of(payload)
-    device.refuse_capture(device.view(own))
+    device.refuse_capture(own)
     with transport.collective("allgather_bytes"):
         messages = connect(transport, own).allgather("allgather_bytes", own, lengths, on_host)
     if volume is None:

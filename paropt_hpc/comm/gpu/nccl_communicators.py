@@ -2,15 +2,12 @@
 
 NCCL gives every pair of ranks the channels of the communicator's slowest pair (see
 ``ncclTopoComputeP2pChannelsPerPeer`` in its ``src/graph/paths.cc``). With one network adapter these
-are two, also over NVLink. So the GPUs of a node sum and gather on a communicator of their own.
+are two, also over NVLink. So the GPUs of a node sum and gather on a communicator of their own,
+which they create at their first sum if all of them have the memory.
 
 Python's garbage collector pauses while NCCL's kernels are awaited or aborted. Freeing GPU memory
 waits for the kernels of a failed group. The collector may hold the GIL meanwhile, so that no thread
 could abort them.
-
-NCCL gives a communicator that spans nodes only the few channels that the network needs, also over
-NVLink. So the GPUs of a node create a second one at their first sum, if all of them have the
-memory. Both use one stream, and both are polled for errors.
 """
 
 import ctypes
@@ -32,6 +29,8 @@ from paropt_hpc.comm.core.watchdog import creation_seconds, deadline
 from paropt_hpc.comm.transfers.point_to_point import post
 from paropt_hpc.errors import ConfigError, install_hint, on_every_rank
 from paropt_hpc.kernels import device
+from paropt_hpc.kernels.gpu import module as kernels
+from paropt_hpc.kernels.gpu.nccl import library
 
 # NCCL allocates most of its buffers at the first send, where a failure would end the job. So a node
 # needs room for 32 channels to each peer (``src/transport/p2p.cc``), and some to spare.
@@ -39,7 +38,7 @@ _CHANNELS = 32
 _BUFFER_BYTES = 4 << 20  # the default of NCCL_BUFFSIZE
 _OTHER_BYTES = 8 << 20  # of a channel: the buffers of the other protocols, and its flags
 _SPARE_BYTES = 256 << 20
-_NOTE_BYTES = 1024  # enough for NCCL's identifier, which CuPy 13 gives as a tuple of 128 numbers
+_NOTE_BYTES = 1024  # enough for NCCL's identifier, and for an error
 
 _lock = threading.RLock()  # a finalizer may begin a pause of its own
 _pauses = 0
@@ -64,7 +63,7 @@ def gpu_name(number: int) -> tuple[str, str]:
     NCCL_HOSTID replaces the name of the host; see ``getHostHash`` in NCCL's ``src/misc/utils.cc``.
     """
     host = os.environ.get("NCCL_HOSTID", platform.node())
-    return host, device.required().device_info(number)[-1]
+    return host, kernels.device_info(number)[-1]
 
 
 def join_all(transport: Transport, number: int, asker: str, remedy: str) -> Peers:
@@ -85,10 +84,9 @@ def join_all(transport: Transport, number: int, asker: str, remedy: str) -> Peer
                     f"another NCCL_HOSTID, or {remedy}"
                 )
             )
-    nccl = device.nccl()
-    with device.on(number), connecting(transport):
-        name = transport.mpi.bcast(nccl.get_unique_id() if transport.rank == 0 else None)
-        comm = nccl.NcclCommunicator(transport.size, name, transport.rank)
+    with connecting(transport):
+        name = transport.mpi.bcast(library().unique_id() if transport.rank == 0 else None)
+        comm = kernels.NcclCommunicator(library(), number, transport.size, name, transport.rank)
     return Peers(comm, range(transport.size))
 
 
@@ -108,7 +106,7 @@ def join_node(transport: Transport, number: int) -> Peers | None:
 
     The other nodes are not asked: they may have a single rank, or be at another step of gossip.
     """
-    nccl, ranks = device.nccl(), transport.node_ranks
+    ranks = transport.node_ranks
     leads = transport.rank == ranks[0]
     with connecting(transport):
         has_room = _has_room(transport, number)  # the program may have taken it meanwhile
@@ -118,20 +116,21 @@ def join_node(transport: Transport, number: int) -> Peers | None:
             rank = ranks[have_room.index(False)]
             _note_fallback(f"the GPU of rank {rank} has too little free memory")
         return None
-    name = _gather_in_node(transport, nccl.get_unique_id() if leads else None)[0]
+    name = _gather_in_node(transport, library().unique_id() if leads else None)[0]
     comm, fault = None, ""
-    with device.on(number), connecting(transport):
+    with connecting(transport):
         try:
-            comm = nccl.NcclCommunicator(len(ranks), name, ranks.index(transport.rank))
-        except (nccl.NcclError, MemoryError) as error:
+            place = ranks.index(transport.rank)
+            comm = kernels.NcclCommunicator(library(), number, len(ranks), name, place)
+        except kernels.NcclError as error:
             fault = f"rank {transport.rank} could not create one ({error})"[:200]
     is_complete = False
     try:
         fault = max(_gather_in_node(transport, fault))
         is_complete = not fault
     finally:
-        if comm is not None and not is_complete:  # its destructor would wait for the others
-            with device.on(number), connecting(transport):
+        if comm is not None and not is_complete:
+            with connecting(transport):
                 comm.abort()
     if fault and leads:
         _note_fallback(fault)
@@ -140,9 +139,7 @@ def join_node(transport: Transport, number: int) -> Peers | None:
 
 def _has_room(transport: Transport, number: int) -> bool:
     peers = len(transport.node_ranks) - 1
-    with device.on(number):
-        free, _ = device.cupy().cuda.runtime.memGetInfo()
-    return not peers or bool(free >= _SPARE_BYTES + peers * _bytes_per_peer())
+    return not peers or device.free_bytes(number) >= _SPARE_BYTES + peers * _bytes_per_peer()
 
 
 def _bytes_per_peer() -> int:
@@ -172,12 +169,10 @@ def _note_fallback(reason: str) -> None:
 def _why_missing() -> str:
     """Return what this rank lacks, with the remedy; empty if it has NCCL."""
     try:
-        if device.nccl().available:
-            return ""
-    except ConfigError as error:
-        return f"CuPy: {error}"
-    cuda = device.cupy().cuda.runtime.runtimeGetVersion() // 1000
-    return f"NCCL; {install_hint(f'nvidia-nccl-cu{cuda}')}"
+        library()
+    except OSError:
+        return f"NCCL; {install_hint('nvidia-nccl-cu13')}, or nvidia-nccl-cu12 for CUDA 12"
+    return ""
 
 
 def connecting(transport: Transport) -> AbstractContextManager[None]:

@@ -2,7 +2,7 @@
 
 import zlib
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from itertools import accumulate
@@ -18,16 +18,15 @@ from paropt_hpc.comm.transfers.point_to_point import Message, post
 from paropt_hpc.errors import CollectiveMismatch, on_every_rank
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.device import DeviceArray
+from paropt_hpc.kernels.gpu import module as kernels
 from paropt_hpc.kernels.gpu.driver import is_shareable
 
 Addressed = Sequence[tuple[int, Any]]  # ranks, and contiguous arrays on one GPU
-Spans = Sequence[tuple[int, range]]  # ranks, and the addresses of bytes on one GPU
 _Bytes = NDArray[np.uint8]  # pinned, or an `_Address`
 _Staged = list[tuple[DeviceArray, _Bytes]]  # bytes on a GPU, and their buffers
 
 ALIGNMENT = 16  # of the widest loads of our kernels and of NCCL's
 _CALL_BYTES = 200  # of a call's description in an error
-_BYTE = np.dtype(np.uint8)
 _NO_BYTES = np.empty(0, np.uint8)
 
 
@@ -39,12 +38,12 @@ class Route(ABC):
 
         route.agree("the mean of 1000 float32")
         with route.step("allreduce", vector):
-            route.begin("allreduce", sends, receives, vector)
-            ...  # kernels on the vector's stream, and further batches
+            route.begin("allreduce", sends, receives)
+            ...  # kernels, and further batches
     """
 
     is_staged = False  # whether the data crosses the host
-    is_planned = False  # whether `begin` now returns before its batch has ended
+    is_agreed = False  # whether `begin` now returns without a message between the hosts
     reduces = False  # whether dense sums are left to NCCL's own all-reduce
     pinned_bytes = 0
 
@@ -65,8 +64,8 @@ class Route(ABC):
         )
         if not (sends or receives):
             return Message(self.transport)
-        with device.selected(near := device.view((sends or receives)[0][1])):
-            device.required().refuse_capture(near.stream)
+        with device.on((near := (sends or receives)[0][1]).number):
+            kernels.refuse_capture(near)
             return self._post(tag, sends, receives)
 
     @abstractmethod
@@ -75,24 +74,27 @@ class Route(ABC):
 
     def exchange(self, operation: str, sends: Addressed, receives: Addressed) -> None:
         """Post a batch and wait for it, inside a collective that counts its own time."""
-        with self.transport.guard:
+        with self.transport.guard, device.transfer():
             self.post(Tag.SWAP, sends, receives).complete(operation)
 
+    @device.transfer()
     def agree(self, call: str) -> None:
         """Raise on all ranks unless they have arrived in the same call, by a checksum of it."""
         own, gather = zlib.crc32(call.encode()).to_bytes(4, "little"), self.transport.gather_rows
         if gather(np.frombuffer(own, np.uint8)).tobytes() != own * self.transport.size:
             raise on_every_rank(mismatch(dict(enumerate(gather(described(call))))))
 
+    @contextmanager
     def step(
-        self, operation: str, near: DeviceArray, *, counts: bool = True
-    ) -> AbstractContextManager[None]:
-        """Return a block whose batches have ended after it; all ranks know their sizes.
+        self, operation: str, near: Any, *, is_agreed: bool = True, counts: bool = True
+    ) -> Iterator[None]:
+        """Open a `device.step`, whose batches have ended after the outermost of these blocks.
 
-        Inside it, only `wait` may wait for the stream of `near`: nothing else has a timeout. With
-        `counts`, the time of these waits is added to the traffic.
+        If it `is_agreed`, all ranks know that their sizes match. With `counts`, the time of its
+        waits for batches is added to the traffic.
         """
-        return self.transport.guard
+        with self.transport.guard if is_agreed else nullcontext(), device.step(near):
+            yield
 
     def in_node(self, *, may_connect: bool = True) -> AbstractContextManager[None]:
         """Return a block whose batches stay in the node; collective over its ranks.
@@ -101,19 +103,9 @@ class Route(ABC):
         """
         return nullcontext()
 
-    def begin(self, operation: str, sends: Spans, receives: Spans, near: DeviceArray) -> None:
-        """Send and receive in order on the stream of `near`, which owns the bytes unless we do."""
-        ways = ([(rank, _array_at(span, near)) for rank, span in way] for way in (sends, receives))
-        self.exchange(operation, *ways)
-
-    def wait(self, near: DeviceArray) -> None:
-        """Wait for the stream of `near`, inside a `step`."""
-        device.synchronize(device.view(near))
-
-    def finish(self, near: DeviceArray, then: Callable[[], None] = lambda: None) -> None:
-        """Wait for the stream of `near`, and call `then`; a planned step does both at its end."""
-        device.synchronize(device.view(near))
-        then()
+    def begin(self, operation: str, sends: Addressed, receives: Addressed) -> None:
+        """Send and receive vectors of bytes, in order on their streams."""
+        self.exchange(operation, sends, receives)
 
     def allgather(
         self,
@@ -134,17 +126,21 @@ class Route(ABC):
             for local, sender in enumerate(ranks):
                 relayed[node[local % len(node)]].append(sender)
         order = [sender for senders in relayed.values() for sender in senders]
-        buffers = self.scratch("gathered", [lengths[sender] for sender in order], own)
-        messages = dict(zip(order, buffers, strict=True))
-        device.required().copy(messages[rank].pointer, own.pointer, own.size, own.stream)
-        local, spans = node.index(rank), {one: span_of(messages[one]) for one in order}
+        *starts, total = _offsets([lengths[sender] for sender in order])
+        (memory,) = self.scratch("gathered", [total], own)
+        at = dict(zip(order, starts, strict=True))
+        messages = {one: memory[at[one] : at[one] + lengths[one]] for one in order}
+        kernels.copy(own, messages[rank])
+        local = node.index(rank)
         relays = [ranks[local % len(ranks)] for ranks in transport.nodes if rank not in ranks]
-        arriving = [(sender, spans[sender]) for sender in relayed[rank] if sender != rank]
-        self.begin(operation, [(relay, spans[rank]) for relay in relays], arriving, own)
-        blocks = {one: range(spans[of[0]].start, spans[of[-1]].stop) for one, of in relayed.items()}
+        arriving = [(sender, messages[sender]) for sender in relayed[rank] if sender != rank]
+        self.begin(operation, [(relay, messages[rank]) for relay in relays], arriving)
+        blocks = {
+            one: memory[at[of[0]] : at[of[-1]] + lengths[of[-1]]] for one, of in relayed.items()
+        }
         block = blocks.pop(rank)
         with self.in_node(may_connect=False):
-            self.begin(operation, [(other, block) for other in blocks], [*blocks.items()], own)
+            self.begin(operation, [(other, block) for other in blocks], [*blocks.items()])
         return [messages[sender] for sender in range(transport.size)]
 
     def reserve(self, name: str, size: int, number: int) -> DeviceArray:
@@ -192,8 +188,7 @@ class _OnMpi(Route):
         block, staged = self._buffers(leaving + arriving)
         downloads = staged[: len(leaving)]
         uploads = staged[len(leaving) :]
-        _download(downloads)
-        _synchronize(data for _, data in (*sends, *receives))  # MPI knows no streams
+        _download(downloads, [data for _, data in (*sends, *receives)])
         messages = post(
             self.transport, tag, _for_mpi(sends, downloads), _for_mpi(receives, uploads)
         )
@@ -215,7 +210,7 @@ class _OnMpi(Route):
         if arrived:
             stream = self._streams[number] = self._streams.get(number) or device.Stream(number)
             for data, buffer in arrived:
-                stream.copy(device.view(data).pointer, buffer.ctypes.data, data.size)
+                stream.copy(data.pointer, buffer.ctypes.data, data.size)
             stream.wait()
         self._free[number].append(block)
 
@@ -267,8 +262,7 @@ class AwareMpi(_OnMpi):
         data = bytes_of(vector)
         lend(self.transport.module, data.number)
         block, staged = self._buffers([] if self._is_direct(data) else [data])
-        _download(staged)
-        _synchronize([data])
+        _download(staged, [data])
         yield (staged[0][1] if staged else _Address.of(data)).view(vector.dtype)
         if staged:
             self._upload(block, data.number, staged)
@@ -301,6 +295,7 @@ class _DirectBatch(Message):
         self._select()
         self._messages.advance(idle)
 
+    @device.transfer()
     def complete(self, operation: str, *, background: bool = False) -> None:
         self._select()
         self._messages.complete(operation, background=background)
@@ -314,6 +309,7 @@ class Pinned(_OnMpi):
     def _is_direct(self, data: DeviceArray) -> bool:
         return False
 
+    @device.transfer()
     def allgather(
         self,
         operation: str,
@@ -327,7 +323,7 @@ class Pinned(_OnMpi):
         with device.selected(device.view(own)):
             block, ((_, sent), *arriving) = self._buffers([own, *others])
         if on_host is None:
-            on_host = device.as_host(own, sent)
+            on_host = device.as_host(own, sent)  # so earlier kernels have read the buffers
         arrived = list(transport.entries.allgather_bytes(on_host, np.array(lengths)))
         del arrived[transport.rank]
         for (_, buffer), message in zip(arriving, arrived, strict=True):
@@ -343,6 +339,7 @@ class _StagedBatch(Message):
         super().__init__(messages.transport, *messages.parts)
         self._upload: Callable[[], None] | None = upload
 
+    @device.transfer()
     def complete(self, operation: str, *, background: bool = False) -> None:
         super().complete(operation, background=background)
         upload, self._upload = self._upload, None
@@ -350,10 +347,11 @@ class _StagedBatch(Message):
             upload()
 
 
-def _download(staged: _Staged) -> None:
-    """Copy arrays to their buffers, in order on their streams."""
+def _download(staged: _Staged, arrays: list[DeviceArray]) -> None:
+    """Copy some of the arrays to their buffers, and wait for all: MPI knows no streams."""
     for data, buffer in staged:
-        device.required().begin_copy(buffer.ctypes.data, data.pointer, data.size, data.stream)
+        kernels.copy(data, buffer)
+    device.synchronize(*arrays)
 
 
 def _for_mpi(arrays: Addressed, staged: _Staged) -> list[tuple[int, _Bytes]]:
@@ -386,38 +384,13 @@ def bytes_of(array: Any) -> DeviceArray:
     return device.vector(array).view(np.uint8)
 
 
-def span_of(array: DeviceArray) -> range:
-    """Return the addresses of an array's bytes."""
-    return range(start := array.pointer, start + array.nbytes)
-
-
-class _Span(device.View):
-    owner: DeviceArray  # MPI may still use the bytes after a timeout
-
-
-def _array_at(span: range, near: DeviceArray) -> DeviceArray:
-    view = _Span(span.start, (len(span),), _BYTE, True, True, near.stream)
-    view.owner = near
-    return device.vector(view)
-
-
 def aligned(size: int) -> int:
     """Round up to a multiple of `ALIGNMENT`."""
     return size + -size % ALIGNMENT
 
 
-def one_per_stream(arrays: Iterable[Any]) -> Iterable[device.View]:
-    """Return an array of each stream; 0 and 1 both name the default stream."""
-    return {view.stream or 1: view for view in map(device.view, arrays)}.values()
-
-
-def _synchronize(arrays: Iterable[Any]) -> None:
-    for view in one_per_stream(arrays):
-        device.synchronize(view)
-
-
 def _extent(data: DeviceArray) -> tuple[int, int]:
-    return device.view(data).pointer, data.size
+    return data.pointer, data.size
 
 
 def _offsets(sizes: Sequence[int]) -> list[int]:

@@ -6,7 +6,7 @@ staged
 MPI
     Directly by a GPU-aware MPI library; see :mod:`paropt_hpc.comm.gpu.aware_mpi`.
 NCCL
-    Through CuPy, if every rank has its own GPU.
+    By its own all-reduce, if every rank has its own GPU.
 """
 
 from collections.abc import Callable
@@ -27,9 +27,7 @@ STAGE_BYTES = 4 << 20
 """Size of a segment: large enough for the bandwidth of the bus, small enough to overlap copies."""
 
 _SLOTS = 3  # one is copied from the GPU, one reduced, one copied back
-_OPS = {"sum": "NCCL_SUM", "mean": "NCCL_SUM", "min": "NCCL_MIN", "max": "NCCL_MAX"}
-_TYPES = {"float32": "NCCL_FLOAT32", "float64": "NCCL_FLOAT64"}
-_TYPES |= {"int32": "NCCL_INT32", "int64": "NCCL_INT64"}
+_TYPES = "float32", "float64", "int32", "int64"  # for NCCL
 
 
 class _Slot(NamedTuple):
@@ -51,6 +49,7 @@ class Staging:
         """Bytes of pinned memory."""
         return sum(slot.memory.size for slot in self._slots)
 
+    @device.transfer()
     def run(
         self,
         source: device.View | None,
@@ -65,8 +64,7 @@ class Staging:
         assert near is not None
         cuts = _cut(near.size, near.dtype.itemsize)
         slots = self._taken(near, len(cuts))
-        for array in {near, target or near}:
-            device.synchronize(array)
+        device.synchronize(near, target or near)
 
         def part(number: int) -> NDArray[Any]:
             cut = cuts[number]
@@ -97,7 +95,7 @@ class Staging:
         """Return slots for `count` segments of the array `near`, for its GPU."""
         if not count:
             return []
-        number = device.required().device_of(near.pointer)
+        number = device.number_of(near)
         size = min(STAGE_BYTES, near.size * near.dtype.itemsize)
         kept = self._slots
         if self._number != number or (kept and kept[0].memory.size < size):
@@ -133,12 +131,11 @@ class Gpu:
         self, message: NDArray[np.uint8], near: device.View, slot: int = 0
     ) -> device.DeviceArray:
         """Copy a message to the GPU of `near`; the next call for the same slot overwrites it."""
-        cuda, size = device.required(), message.size
-        number = cuda.device_of(near.pointer) if near.pointer else cuda.current_device()
+        number, size = device.number_of(near), message.size
         kept = self._on_device.get(slot)  # reused, since cudaFree stalls the GPU
         if kept is None or kept.size < size or kept.number != number:
             kept = self._on_device[slot] = device.DeviceArray(size + size // 2, np.uint8, number)
-        cuda.copy_to_device(kept.pointer, message, near.stream)
+        device.put(message, device.vector(kept[:size], near.stream))
         return kept[:size]
 
     def library(self, transport: Transport, array: Any, op: str) -> None:
@@ -154,6 +151,7 @@ class Gpu:
         for begin in range(0, flat.size, step):
             with (
                 device.selected(v),
+                device.transfer(),
                 route.shared(flat[begin : begin + step]) as piece,
                 blocking(transport, "allreduce"),
             ):
@@ -171,7 +169,5 @@ class Gpu:
         routes = transport.cached(Routes)
         if routes.library is None:
             routes.library = Nccl(transport, device.number_of(v), "algorithm 'nccl'", "use 'auto'")
-        nccl = device.nccl()
-        routes.library.allreduce(v, getattr(nccl, _TYPES[v.dtype.name]), getattr(nccl, _OPS[op]))
-        if op == "mean":
-            device.divide(array, transport.size)
+        with routes.library.step("allreduce", flat := device.vector(array), counts=False):
+            routes.library.begin_allreduce([flat], op)

@@ -15,12 +15,11 @@ from paropt_hpc.comm.allreduce.ring_allreduce import chunk_begin, ring_volume
 from paropt_hpc.comm.core.collective_base import Transport
 from paropt_hpc.comm.gpu.nccl import Nccl
 from paropt_hpc.comm.gpu.route_choice import connect
-from paropt_hpc.comm.gpu.routes import ALIGNMENT, Route, aligned, span_of
+from paropt_hpc.comm.gpu.routes import ALIGNMENT, Route, aligned, bytes_of
 from paropt_hpc.comm.topology import Neighbors
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.device import DeviceArray
-from paropt_hpc.kernels.gpu import vector_ops
-from paropt_hpc.kernels.memory import memory_of
+from paropt_hpc.kernels.gpu import module as kernels
 
 SEGMENT_BYTES = 64 << 20
 """The most that a rank receives for sums in one round. It bounds the scratch memory."""
@@ -58,15 +57,14 @@ class _Plan:
         self._room = max((row.stop for row in rows), default=0)
 
     def run(self, route: Route, operation: str, vector: DeviceArray) -> None:
-        whole, rows = span_of(vector), span_of(route.reserve("sums", self._room, vector.number))
-        dtype, stream, cuda = vector.dtype, vector.stream, device.required()
+        whole, (rows,) = bytes_of(vector), route.scratch("sums", [self._room], vector)
         for sends, receives, sums in self._stages:
             target = whole if sums is None else rows
             outgoing = [(rank, whole[part]) for rank, part in sends]
-            route.begin(operation, outgoing, [(rank, target[to]) for rank, to in receives], vector)
+            route.begin(operation, outgoing, [(rank, target[to]) for rank, to in receives])
             for at, nbytes, rows_at, terms, divisor in sums or ():
-                n = nbytes // dtype.itemsize
-                cuda.sum_rows(dtype.char, whole[at], n, rows[rows_at], terms, divisor, stream)
+                own = whole[at : at + nbytes].view(vector.dtype)
+                kernels.sum_rows(own, rows[rows_at:], terms, divisor)
 
 
 class Allreduce:
@@ -103,7 +101,7 @@ class Allreduce:
             self._plan = _allreduce(n, dtype.itemsize, rank, size, divisor, by_ring, SEGMENT_BYTES)
 
     def __call__(self, *vectors: DeviceArray) -> None:
-        """Reduce vectors on one stream, and wait for them; collective."""
+        """Reduce vectors on one stream, in a step; collective."""
         route = self._route
         route.agree(self.call)
         with route.step("allreduce", vectors[0], counts=False):
@@ -119,16 +117,15 @@ class Allreduce:
 
 def _sum_in_float32(route: Nccl, vector: DeviceArray) -> None:
     """Enqueue a sum of 16-bit floats that is rounded once; NCCL would round after every term."""
-    cuda, wide = device.required(), np.dtype(np.float32)
+    wide = np.dtype(np.float32)
     step = SEGMENT_BYTES // wide.itemsize
     (scratch,) = route.scratch("sums", [min(step, vector.size) * wide.itemsize], vector)
     for start in range(0, vector.size, step):
         part = vector[start : start + step]
-        pieces = [(part.dtype.char, part.pointer, part.size)]
         widened = scratch.view(wide)[: part.size]
-        vector_ops.move(cuda.pack, pieces, widened)
+        kernels.pack([part], widened)
         route.begin_allreduce([widened], "sum")
-        vector_ops.move(cuda.unpack, pieces, widened)
+        kernels.unpack(widened, [part])
 
 
 def _link_load(nodes: Sequence[Sequence[int]], size: int) -> float:
@@ -176,8 +173,7 @@ def reduce_in_node(
     transport: Transport, vector: Any, shares: Sequence[slice], divisor: int = 1
 ) -> None:
     """Replace this rank's share by its sum over the node, in the order of the ranks, and divide."""
-    flat, route = _in_node(transport, vector, shares, divisor)
-    route.finish(flat)  # the next call may use the scratch memory on another stream
+    _in_node(transport, vector, shares, divisor)
 
 
 def gather_in_node(transport: Transport, vector: Any, shares: Sequence[slice]) -> None:
@@ -187,7 +183,7 @@ def gather_in_node(transport: Transport, vector: Any, shares: Sequence[slice]) -
 
 def _in_node(
     transport: Transport, vector: Any, shares: Sequence[slice], divisor: int | None
-) -> tuple[DeviceArray, Route]:
+) -> None:
     flat, ranks = device.vector(vector), transport.node_ranks
     entries, width = range(flat.size), flat.dtype.itemsize
     whole = [range(one.start * width, one.stop * width) for one in map(entries.__getitem__, shares)]
@@ -197,26 +193,25 @@ def _in_node(
         for parts in _rounds(whole, SEGMENT_BYTES)
     )
     route = connect(transport, flat)
-    with route.in_node():
+    with route.step("swap", flat, is_agreed=False, counts=False), route.in_node():
         _Plan(stages).run(route, "swap", flat)
-    return flat, route
 
 
 def mix(transport: Transport, source: Any, target: Any, neighbors: Neighbors, degree: int) -> None:
     """Write the weighted sum over the neighbors, of which no rank has more than `degree`."""
     source, target = device.vector(source), device.vector(target)
     step = _segment(SEGMENT_BYTES, max(1, degree)) // source.dtype.itemsize
-    for start in range(0, source.size, step):
-        own, out = source[start : start + step], target[start : start + step]
-        route = connect(transport, own)
-        buffers = route.scratch("sums", [own.nbytes] * len(neighbors.sources), own)
-        rows = [buffer.view(own.dtype) for buffer in buffers]
-        sends = [(rank, own) for rank in neighbors.targets]
-        route.exchange("neighbor_exchange", sends, list(zip(neighbors.sources, rows, strict=True)))
-        kernels = memory_of(own).kernels()
-        kernels.weighted_sum(out, own, neighbors.own_weight, rows, list(neighbors.weights))
-    if source.size:
-        route.finish(target)
+    if not source.size:
+        return
+    route, operation = connect(transport, source), "neighbor_exchange"
+    with route.step(operation, target, is_agreed=False, counts=False):
+        for start in range(0, source.size, step):
+            own, out = source[start : start + step], target[start : start + step]
+            buffers = route.scratch("sums", [own.nbytes] * len(neighbors.sources), own)
+            rows = [buffer.view(own.dtype) for buffer in buffers]
+            sends = [(rank, own) for rank in neighbors.targets]
+            route.exchange(operation, sends, list(zip(neighbors.sources, rows, strict=True)))
+            kernels.weighted_sum(out, own, neighbors.own_weight, rows, neighbors.weights)
 
 
 def _rounds(parts: _Parts, limit: int, buffers: int | None = None) -> Iterator[_Parts]:

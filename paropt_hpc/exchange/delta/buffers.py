@@ -16,11 +16,10 @@ from paropt_hpc.exchange.hierarchical.layout import Nodes
 from paropt_hpc.exchange.hierarchical.node_sum import on_host
 from paropt_hpc.exchange.quantized.shard import QuantizedShard
 from paropt_hpc.exchange.reducer import State
-from paropt_hpc.exchange.state_placement import on_any_rank
+from paropt_hpc.exchange.state_placement import fits, on_any_rank
 from paropt_hpc.kernels import delta, device
-from paropt_hpc.kernels.arrays import Array, aligned_zeros, blocks, namespace
+from paropt_hpc.kernels.arrays import Array, aligned_zeros, on_the_host, to_host
 from paropt_hpc.kernels.few_bits import padded
-from paropt_hpc.kernels.memory import memory_of
 from paropt_hpc.kernels.reference.delta import BLOCK, half_of, largest_peak, widen
 
 FULL_GPU = "reference vectors would leave too little of a GPU's memory free"
@@ -59,25 +58,16 @@ def allocate_on_all_ranks(
         return lambda name: aligned_zeros(*sizes[name])
     lengths = [n * dtype.itemsize for n, dtype in sizes.values()]
     *starts, total = accumulate((one + -one % _ALIGNMENT for one in lengths), initial=0)
-    block = _block_on_all(comm, total, _LEFT_FREE * _SHARES * share_bytes, device.gpu_of(near))
-    if block is None:
+    gpu, memory = device.number_of(device.view(near)), None
+    if fits(comm, gpu, total + _LEFT_FREE * _SHARES * share_bytes):
+        with suppress(RuntimeError):  # another process may have been faster
+            memory = device.UnpooledArray(total, np.uint8, gpu)
+    if on_any_rank(comm, memory is None) or memory is None:
         return None
-    memory = device.as_array_of(namespace(near), device.vector(block, 0))
-    memory.fill(0)
+    device.clear(memory)
     places = zip(sizes.items(), starts, lengths, strict=True)
     vectors = {name: memory[at : at + n].view(dtype) for (name, (_, dtype)), at, n in places}
     return vectors.__getitem__
-
-
-def _block_on_all(comm: Communicator, nbytes: int, left_free: int, gpu: int | None) -> Array | None:
-    held = []
-    with suppress(RuntimeError):
-        held = [device.UnpooledArray(1 + one, np.uint8, gpu) for one in (nbytes, left_free)]
-    is_full = on_any_rank(comm, not held)  # ranks that share a GPU hold theirs until here
-    block = None if is_full else held[0]
-    del held
-    on_any_rank(comm, False)  # and all have freed the rest after this
-    return block
 
 
 @dataclass
@@ -108,7 +98,7 @@ class Vectors:
     owner: Sender
     mean: Array  # the reference vector of all owners
     result: Array  # their messages
-    kept: Array  # on a GPU, room for the source of a jump; CuPy's pool would hold on to it
+    kept: Array  # on a GPU, room for the source of a jump
 
 
 def sizes_of(quantizer: QuantizedShard, dtype: np.dtype[Any]) -> Sizes:
@@ -145,7 +135,7 @@ def new_vectors(
     for name in sizes_of(quantizer, dtype):
         vector = made[name] = room(name)
         if name in saved:
-            _put(on_host(saved.pop(name)), vector[owned] if name == "mean" else vector)
+            (vector[owned] if name == "mean" else vector)[:] = on_host(saved.pop(name))
     return Vectors(
         square=quantizer.square,
         spare_square=made["new square"],
@@ -160,29 +150,12 @@ def new_vectors(
     )
 
 
-def _put(values: Array, vector: Array) -> None:
-    if isinstance(vector, np.ndarray):
-        vector[:] = values
-    elif vector.size:  # an assignment would need a further vector from CuPy's pool
-        vector.set(values.astype(vector.dtype, copy=False))
-
-
 def add_error(source: Array, error: Array) -> None:
     """Add in place, with the zeros, signs and blocks of NaN that a message would have."""
-    where = namespace(source).where
     length = padded(max(_MIN_PART, source.size // _MAX_PARTS))  # a resumed job has no more memory
     for first in range(0, source.size, length):
-        given = source[first : first + length]
-        whole = with_errors(given, widen(error[first : first + length]))
-        lines = where(whole == 0, given, whole).reshape(-1, BLOCK)
-        fits = (abs(lines) < largest_peak(source.dtype)).all(axis=1, keepdims=True)
-        given[:] = where(fits, lines, source.dtype.type(math.nan)).ravel()
-
-
-def keep_finite(vector: Array) -> None:
-    """Set infinities and NaNs to 0."""
-    if isinstance(vector, np.ndarray):
-        for part in blocks(vector):
-            np.nan_to_num(vector[part], copy=False, posinf=0, neginf=0)
-    elif vector.size:
-        memory_of(vector).kernels().keep_finite(vector)
+        with on_the_host(source[first : first + length]) as given:
+            whole = with_errors(given, widen(to_host(error[first : first + length])))
+            lines = np.where(whole == 0, given, whole).reshape(-1, BLOCK)
+            is_fit = (abs(lines) < largest_peak(source.dtype)).all(axis=1, keepdims=True)
+            given[:] = np.where(is_fit, lines, source.dtype.type(math.nan)).ravel()

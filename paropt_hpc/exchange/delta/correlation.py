@@ -19,7 +19,7 @@ from paropt_hpc.exchange.state_placement import on_any_rank
 from paropt_hpc.exchange.transient_state import NOISE, NOISE_SAMPLES
 from paropt_hpc.kernels import delta
 from paropt_hpc.kernels.array_list import Vector
-from paropt_hpc.kernels.arrays import Array
+from paropt_hpc.kernels.arrays import Array, await_samples, sample
 
 _UNKNOWN = -1.0  # the ratio of an array whose sample has long been zero
 _MIN_RATIO = 0.01  # so a steady array needs 0.3% of all entries to outweigh noise
@@ -80,12 +80,12 @@ class CorrelationMonitor:
     _samples: list[Array]
     _weights: list[float]  # which those samples have
 
-    def __init__(self, comm: Communicator, rule: Thresholds, shapes: Shapes, xp: Array) -> None:
+    def __init__(self, comm: Communicator, rule: Thresholds, shapes: Shapes) -> None:
         self._comm = comm
         self._rule = rule
         self._node = NodeSum(comm, Nodes(leaders_of(comm), comm.rank))
         self.sizes = [math.prod(shape) for shape in shapes.values()]
-        self._sampler = Sampler(self.sizes, xp)
+        self._sampler = Sampler(self.sizes)
         arrays = self._sampler.arrays
         self._parts = ranges_of(len(arrays), self._node.nodes.local_size)  # of the sample
         self._arrays = arrays[self._parts[self._node.nodes.local_rank]]
@@ -118,7 +118,9 @@ class CorrelationMonitor:
         It returns whether `fact` holds on any rank. That takes the only message, unless it does
         hold, or a rank has such an array.
         """
-        rows = np.array([on_host(source.take(self._sampler.places))], np.float64)
+        taken = sample(source, self._sampler.places)
+        await_samples()
+        rows = np.array([taken], np.float64)
         found = unknown = ArrayStatistics.unknown(len(self.sizes))
         evidence = unknown.evidence(self._sampler, rows, source)
         own = unknown.updated(evidence).unfit_for_references(source.dtype)
@@ -143,7 +145,9 @@ class CorrelationMonitor:
             self._weights = []
         sampler = self._sampler
         folds = len(self._samples[0]) > len(sampler.arrays) if self._samples else self._must_fold()
-        self._samples.append(sampler.with_folds(source) if folds else source.take(sampler.places))
+        self._samples.append(
+            sampler.with_folds(source) if folds else sample(source, sampler.places)
+        )
         self._weights.append(weight)
         return self._judge(source, extra) if phase == self._rule.period - 1 else None
 
@@ -246,8 +250,8 @@ class CorrelationMonitor:
 
     def _rows(self) -> Rows:
         """Return this rank's samples, as if all steps had had the same weight."""
-        is_on_host = type(self._sampler.places) is np.ndarray
-        rows = np.array(self._samples if is_on_host else [*map(on_host, self._samples)], np.float64)
+        await_samples()
+        rows = np.array(self._samples, np.float64)
         if self._weights.count(self._weights[0]) < len(self._weights):
             least = min(filter(None, self._weights))
             rows *= [[least / (weight or least)] for weight in self._weights]
@@ -288,7 +292,7 @@ class CorrelationMonitor:
             f"earlier {i}": x.earlier for i, x in enumerate(verdicts) if x.earlier is not None
         }
         if (self.steps - 1) % self._rule.period >= self._last_unsampled:
-            vectors |= {str(i): sample for i, sample in enumerate(self._samples)}
+            vectors |= {str(i): one for i, one in enumerate(self._samples)}
             counters["weights"] = list(self._weights)
         return {NOISE: counters} | ({NOISE_SAMPLES: vectors} if vectors else {})
 

@@ -27,8 +27,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange.delta.correlation import CorrelationMonitor
 from paropt_hpc.exchange.reducer import Entries, Sending, Shapes, Step
 from paropt_hpc.kernels.array_list import Vector, on_vector
-from paropt_hpc.kernels.arrays import Array, namespace
-from paropt_hpc.kernels.device import as_array_of
+from paropt_hpc.kernels.arrays import Array, Scratch, namespace
 
 _REFERENCES_SUFFICE_BELOW = 0.3  # the ratio of an unsigned or extreme array
 _STEADY_BELOW = 0.015  # that of an array which noisy ones have outvoted
@@ -107,6 +106,7 @@ class ExactArraysStep:
         self._places = [slice(at, at + n) for n, at in zip(lengths, starts, strict=False)]
         self._comm = comm
         self._near = near
+        self._room = Scratch()
         self._means: list[tuple[slice, Array]] = []
 
     def average_into(self, part: ExactArrays, step: Step, source: Vector, target: Vector) -> None:
@@ -114,19 +114,21 @@ class ExactArraysStep:
         on_vector(partial(self._average, part, step), source, target)
 
     def _average(self, part: ExactArrays, step: Step, vector: Array) -> None:
-        xp = namespace(self._near)
-        entries = as_array_of(xp, vector)
         places = [self._places[array] for array in part.arrays]
-        mean = self._comm.allreduce(xp.concatenate([entries[at] for at in places]), "mean")
-        self._means = []
-        for at in places:
-            entries[at] = 0
-            self._means.append((at, mean[: at.stop - at.start]))
-            mean = mean[at.stop - at.start :]
+        *starts, size = accumulate((at.stop - at.start for at in places), initial=0)
+        mean = self._room.take(size, vector.dtype, namespace(self._near))
+        self._means = [
+            (at, mean[first : first + at.stop - at.start])
+            for at, first in zip(places, starts, strict=True)
+        ]
+        for at, own in self._means:
+            own[:] = vector[at]
+            vector[at] = 0
+        self._comm.allreduce(mean, "mean")
         step(vector, vector)
         self.write_means(vector)
 
     def write_means(self, vector: Vector) -> None:
         """Write the exact means of the last step."""
         for at, mean in self._means:
-            as_array_of(namespace(self._near), vector)[at] = mean
+            vector[at] = mean

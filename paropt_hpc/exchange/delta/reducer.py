@@ -40,7 +40,7 @@ from paropt_hpc.exchange.reducer import Sending, Shapes, State, entries_in, exac
 from paropt_hpc.exchange.state_placement import on_any_rank
 from paropt_hpc.exchange.transient_state import CHANGES, NOISE, REFERENCES, RESIDUAL
 from paropt_hpc.kernels.array_list import Vector, copy_vector, is_list
-from paropt_hpc.kernels.arrays import Array, Scratch, blocks, like, namespace
+from paropt_hpc.kernels.arrays import Array, Scratch, blocks, like, namespace, to_host
 from paropt_hpc.kernels.memory import memory_of
 from paropt_hpc.kernels.reference.delta import BITS, half_of, narrow
 
@@ -106,7 +106,7 @@ class DeltaReducer(QuantizedReducer):
         self._shapes = shapes
         self._dtype = dtype
         self._near = xp.empty(1, np.uint8)  # a module would keep this object from being copied
-        self.monitor = correlation.CorrelationMonitor(self.comm, self.rule, shapes, xp)
+        self.monitor = correlation.CorrelationMonitor(self.comm, self.rule, shapes)
         self._exact_step = ExactArraysStep(self.comm, shapes, self.arrays, self._near)
         if not self.why_exact:
             self._why_no_room = buffers.why_too_long(self.rule, self.nodes, entries_in(shapes))
@@ -291,9 +291,10 @@ class DeltaReducer(QuantizedReducer):
     def _in_python(self, of_share: Callable[..., float], source: Vector, target: Vector) -> float:
         """Average the nodes' sums, and return a bound on the first entries of the mean's blocks."""
         if (node := self._node) is None:
-            return of_share(source, target)
+            with self._planned(self._share, target):
+                return of_share(source, target)
         shards = self._share.shares
-        with node:
+        with node, self._planned(self._share, target):
             own = node.reduce_in_little_memory(source, shards, in_place=source is target)
             scale(own, self.nodes.count / self.nodes.size)
             of_share(own, own)
@@ -311,7 +312,7 @@ class DeltaReducer(QuantizedReducer):
     def _deliver_shard(self, own: Vector, mean: Vector) -> float:
         with np.errstate(over="ignore"):
             vector = self._with_residual(own, self._residual_shard()).astype(np.float32)
-        self._share.average(vector)
+        self._share.average(vector := like(vector, self._near))
         copy_vector(vector, mean)
         return math.inf
 
@@ -321,13 +322,13 @@ class DeltaReducer(QuantizedReducer):
         if self._residual is None:
             exact_mean(self.comm, source, target)
         else:
-            vector = self._with_residual(source, self._residual_vector())
+            vector = like(self._with_residual(source, self._residual_vector()), self._near)
             copy_vector(self.comm.allreduce(vector, "mean"), target)
 
     def _with_residual(self, own: Vector, residual: Array) -> Vector:
-        """Return their sum as a new vector."""
+        """Return their sum as a new vector on the host."""
         source = copy_vector(own, np.empty(own.size, self._dtype)) if is_list(own) else own
-        return with_errors(source, like(residual, self._near))
+        return with_errors(to_host(source), residual)
 
     def _residual_as_error(self) -> Array:
         """Return the error with which new reference vectors deliver the residual."""

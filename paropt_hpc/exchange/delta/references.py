@@ -46,7 +46,7 @@ from paropt_hpc.exchange.reduce_scatter import Peers, cut, ranges_of
 from paropt_hpc.exchange.reducer import State
 from paropt_hpc.kernels import backend, delta
 from paropt_hpc.kernels.array_list import Vector, copy_vector
-from paropt_hpc.kernels.arrays import Array, namespace
+from paropt_hpc.kernels.arrays import Array, keep_finite, namespace, on_the_host, to_host
 from paropt_hpc.kernels.few_bits import ROW
 from paropt_hpc.kernels.reference.delta import BLOCK, Senders, largest_peak, widen
 
@@ -244,7 +244,7 @@ class ReferenceVectors:
         rate = rate_of(self._quantizer.steps + 1)
         peak = max(segment.decode(target, rate) for segment in self._segments)
         for copy in vectors.own.copy, vectors.mirrors, vectors.mean:
-            buffers.keep_finite(copy)
+            keep_finite(copy)
         return peak
 
     @np.errstate(all="ignore")
@@ -267,8 +267,8 @@ class ReferenceVectors:
         """Return a range of the mean before an open step, up to a factor if a peer has rested."""
         vectors = self._vectors
         if self._has_owners:
-            return vectors.mean[at]
-        return (vectors.own.copy[at] + vectors.mirrors[at]) / 2
+            return to_host(vectors.mean[at])
+        return (to_host(vectors.own.copy[at]) + to_host(vectors.mirrors[at])) / 2
 
     def keep_old_errors(self, of_sender: Array, of_owner: Array) -> None:
         """Let an open step leave only the old errors of the shard's flagged blocks."""
@@ -276,8 +276,9 @@ class ReferenceVectors:
         first = self._quantizer.peer_ranges[self._peers.rank].start // BLOCK
         for one, flags in (own, of_sender), (owner, of_owner[first:][: owner.error.size // BLOCK]):
             if flags.size:
-                old, new = (errors.reshape(-1, BLOCK) for errors in (one.error, one.new_error))
-                namespace(old).multiply(old, flags[:, None], out=new)
+                with on_the_host(one.new_error) as errors:
+                    old, new = (x.reshape(-1, BLOCK) for x in (to_host(one.error), errors))
+                    np.multiply(old, flags[:, None], out=new)
 
     def commit(self) -> None:
         """Let the last step change the reference vectors, the errors and the running square."""
@@ -289,7 +290,7 @@ class ReferenceVectors:
             vectors.square, vectors.spare_square = vectors.spare_square, vectors.square
             self._quantizer.square = vectors.square
             self.is_late = True
-        else:  # a plan on a GPU has the address of the square
+        else:  # the spare square lies in the block of the reference vectors, which may be freed
             self._apply_messages(vectors.square)
             vectors.square[:] = vectors.spare_square
 
@@ -345,22 +346,23 @@ def recovered_source(references: ReferenceVectors, square: Array) -> Array:
 
     That misses a five-hundredth of the error in float32, and all of it in a block with a spike.
     """
-    xp = namespace(square)
     copy = references.state_dict()["copy"]
     step = references.uncommitted()
     source = references.spare_shard()
     senders = Senders(step["sent"], copy[:0], copy, 0)
-    delta.decode(senders, square, 0.0, SURGE, xp.empty_like(square), source)
+    delta.decode(senders, square, 0.0, SURGE, namespace(square).empty_like(square), source)
     for part in _parts_of(source):
-        lines = source[part].reshape(-1, BLOCK)
-        errors = widen(step["new error"][part]).reshape(-1, BLOCK)
-        # A block that rests has kept an older error.
-        errors = xp.where((lines != 0).any(axis=1, keepdims=True), errors, 0)
-        # The message keeps a block without negative entries so, but the error may reach below zero.
-        is_unsigned = (lines >= 0).all(axis=1, keepdims=True)
-        errors = xp.where(is_unsigned & (errors <= -lines), -_MOST_OF_ENTRY * lines, errors)
-        add(source[part], errors.ravel())
+        with on_the_host(source[part]) as entries:
+            _add_errors(entries.reshape(-1, BLOCK), widen(to_host(step["new error"][part])))
     return source
+
+
+def _add_errors(lines: Array, errors: Array) -> None:
+    # A block that rests has kept an older error.
+    errors = np.where((lines != 0).any(axis=1, keepdims=True), errors.reshape(-1, BLOCK), 0)
+    # The message keeps a block without negative entries so, but the error may reach below zero.
+    is_unsigned = (lines >= 0).all(axis=1, keepdims=True)
+    lines += np.where(is_unsigned & (errors <= -lines), -_MOST_OF_ENTRY * lines, errors)
 
 
 def repeat(references: ReferenceVectors, peers: Peers, shard: Array, *, has_errors: bool) -> None:
@@ -369,12 +371,14 @@ def repeat(references: ReferenceVectors, peers: Peers, shard: Array, *, has_erro
     Parameters that go on from the last mean still lack that mean's error, which is large if the
     jump was noticed late. So the step leaves that error, unless the shard `has_errors` added.
     """
-    xp = namespace(shard)
-    lines = shard.reshape(-1, BLOCK)
-    is_delivered = lines.any(axis=1) if has_errors else xp.zeros(len(lines), bool)
+    parts, is_delivered = _parts_of(shard), np.zeros(shard.size // BLOCK, bool)
+    if has_errors:
+        is_delivered = np.concatenate(
+            [to_host(shard[at]).reshape(-1, BLOCK).any(1) for at in parts]
+        )
     _average_in_place(peers, shard)
-    goes_on = xp.concatenate(
-        [_goes_on(references.last_mean(at), shard[at]) for at in _parts_of(shard)]
+    goes_on = np.concatenate(
+        [_goes_on(references.last_mean(at), to_host(shard[at])) for at in parts]
     )
     goes_on &= references.keeps_errors
     references.keep_old_errors(goes_on & ~is_delivered, goes_on)
@@ -387,7 +391,7 @@ def _goes_on(old: Array, new: Array) -> Array:
     def dots(first: Array, second: Array) -> Array:
         return (first * second).reshape(-1, BLOCK).sum(axis=1)
 
-    before, now = (namespace(one).sqrt(dots(one, one)) for one in (old, new))
+    before, now = (np.sqrt(dots(one, one)) for one in (old, new))
     return (dots(old, new) > _MIN_COSINE * before * now) & (now > _MIN_NORM * before)
 
 
@@ -396,9 +400,9 @@ def _average_in_place(peers: Peers, shard: Array) -> None:
     """Replace whole rows by their mean, with the blocks of NaN that a step has; collective."""
     xp = namespace(shard)
     for part in _parts_of(shard):
-        lines = shard[part].reshape(-1, BLOCK)
-        fits = (abs(lines) < largest_peak(shard.dtype)).all(axis=1, keepdims=True)
-        shard[part] = xp.where(fits, lines, shard.dtype.type(np.nan)).ravel()
+        with on_the_host(shard[part]) as entries:
+            lines = entries.reshape(-1, BLOCK)
+            lines[~(abs(lines) < largest_peak(shard.dtype)).all(axis=1)] = np.nan
         pieces = [shard[part][one] for one in ranges_of(lines.size, peers.size, ROW)]
         length = pieces[peers.rank].size
         arrived = cut(xp.empty(peers.size * length, shard.dtype), [length] * peers.size)

@@ -35,6 +35,7 @@ from paropt_hpc.kernels import device
 from paropt_hpc.kernels.array_list import Vector
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.backend import implementation
+from paropt_hpc.kernels.gpu import module as kernels
 from paropt_hpc.kernels.reference.reload_detection import (
     EARLY_STEPS,
     GROUP,
@@ -79,7 +80,7 @@ class Groups:
     Attributes
     ----------
     places : array
-        In the vector, ascending, and in the memory of the module `xp`.
+        In the vector, ascending.
     owners, kinds : ndarray
         For each group, the number of its array and the code of that array's dtype.
     source, mean, all_of_copy : ndarray
@@ -90,23 +91,18 @@ class Groups:
         self, arrays: Sequence[Entries], sizes: Sequence[int], dtype: np.dtype[Any], xp: Any
     ) -> None:
         places, self.owners = _places_in([one.size for one in arrays], sizes)
-        self.places = xp.asarray(places)
+        self.places = places
         codes = [KINDS.index(one.dtype) if one.dtype in KINDS else 0 for one in arrays]
         self.kinds = np.array(codes, np.uint8)[self.owners]
         self.dtype = dtype
         self.is_on_host = xp is np
         if not self.is_on_host:
-            allocate: Any = device.pinned if places.size else np.empty
-            copies = allocate(2 * places.size, dtype)
-            self.source = copies[: places.size]
-            self.mean = copies[places.size :]
+            self.source, self.mean = np.zeros((2, places.size), dtype)
             self.all_of_copy = np.arange(places.size)
 
     def begin_copy(self, vector: Vector, sample: Array) -> None:
         """Enqueue the copy of a sample from a GPU. It is valid once the caller has waited."""
-        values = vector.take(self.places)
-        view = device.view(values)
-        device.required().begin_copy(sample.ctypes.data, view.pointer, sample.nbytes, view.stream)
+        kernels.take(vector, self.places, sample)
 
 
 def _places_in(counts: Sequence[int], sizes: Sequence[int]) -> tuple[Array, Array]:
@@ -245,11 +241,11 @@ class ReloadDetector:
         """Record the samples that a GPU has delivered, and return whether the mean has jumped."""
         groups = self._groups
         step = groups.all_of_copy, self._records, self._number - 1
-        kernels = implementation()
-        self.suspects_source = kernels.check_source_for_reload(
+        host = implementation()
+        self.suspects_source = host.check_source_for_reload(
             groups.source, *step, self._weight, self._is_alone
         )
-        return bool(kernels.check_mean_for_reload(groups.mean, *step, groups.kinds))
+        return bool(host.check_mean_for_reload(groups.mean, *step, groups.kinds))
 
     @np.errstate(all="ignore")
     def _swings_back(self, moves: Moves) -> bool:
@@ -293,7 +289,7 @@ class ReloadDetector:
         vector, places = target, groups.places
         if not groups.is_on_host:
             groups.begin_copy(target, groups.mean)
-            device.synchronize(device.view(target))
+            device.synchronize(target)
             vector, places = groups.mean, groups.all_of_copy
         implementation().check_mean_for_reload(
             vector, places, self._records, self._number - 1, groups.kinds

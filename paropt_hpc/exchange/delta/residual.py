@@ -18,7 +18,7 @@ from paropt_hpc.exchange.hierarchical.node_sum import on_host
 from paropt_hpc.exchange.reduce_scatter import shards_of
 from paropt_hpc.exchange.reducer import Shapes, State, entries_in
 from paropt_hpc.exchange.transient_state import REFERENCES, RESIDUAL
-from paropt_hpc.kernels.arrays import Array, namespace
+from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.few_bits import ROW, padded
 from paropt_hpc.kernels.reference.delta import BLOCK, widen
 
@@ -85,7 +85,7 @@ def vector_of(pieces: list[Piece], n: int, dtype: np.dtype[Any]) -> NDArray[Any]
 def with_errors(source: Array, errors: Array) -> Array:
     """Return `errors` after adding the source, with the zeros and signs that a step keeps."""
     add(errors, source)
-    is_negative = namespace(source).zeros(padded(source.size), bool)
+    is_negative = np.zeros(padded(source.size), bool)
     is_negative[: source.size] = source < 0
     may_be_negative = is_negative.reshape(-1, BLOCK).any(axis=1).repeat(BLOCK)[: source.size]
     errors[(source == 0) | ((errors < 0) & ~may_be_negative)] = 0

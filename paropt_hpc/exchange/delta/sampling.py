@@ -12,9 +12,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.exchange.delta.thresholds import LARGEST_ORDINARY, LEAST_ORDINARY
-from paropt_hpc.exchange.hierarchical.node_sum import on_host
 from paropt_hpc.kernels.array_list import Vector, read_range
-from paropt_hpc.kernels.arrays import Array, namespace
+from paropt_hpc.kernels.arrays import Array, await_samples, sample
+from paropt_hpc.kernels.device import is_device
+from paropt_hpc.kernels.gpu import module as kernels
 from paropt_hpc.kernels.sketch import Sketch, fold
 
 Rows = NDArray[np.float64]  # a row for each step, and a column for each place
@@ -42,14 +43,13 @@ class Sampler:
     Attributes
     ----------
     places : array
-        In the vector, ascending, and in the memory of the module `xp`.
+        In the vector, ascending.
     arrays, counts : ndarray
         The number of the array at each place, and the places of each array.
     """
 
-    def __init__(self, sizes: list[int], xp: Array) -> None:
-        places, self.arrays = _sample_of(np.array(sizes, np.int64), sum(sizes))
-        self.places = xp.asarray(places)
+    def __init__(self, sizes: list[int]) -> None:
+        self.places, self.arrays = _sample_of(np.array(sizes, np.int64), sum(sizes))
         self.counts = np.bincount(self.arrays, minlength=len(sizes))
         self._sizes = sizes
         self._borders = list(accumulate(sizes, initial=0))
@@ -74,11 +74,10 @@ class Sampler:
         The sums of a long array have each of its entries once. So they keep the energy of a few
         large entries, which the sample would miss. Those of a short array are zeros.
         """
-        xp = namespace(self.places)
-        found = xp.zeros(2 * len(self.arrays), source.dtype)
-        found[: len(self.arrays)] = source.take(self.places)
-        fold(source, self._folds(), found[len(self.arrays) :])
-        return on_host(found)
+        taken, sums = sample(source, self.places), np.zeros(len(self.arrays), source.dtype)
+        fold(source, self._folds(), sums)
+        await_samples()
+        return np.concatenate([taken, sums])
 
     def _folds(self) -> list[Sketch]:
         counts = self.counts.tolist()
@@ -191,11 +190,12 @@ class ArrayStatistics(NamedTuple):
 
 def _scanned(source: Vector, at: slice) -> tuple[float, float, int]:
     """Return the largest finite entry of a range, minus its least, and how many are not zero."""
+    if is_device(source):
+        return kernels.survey(source[at], 1)[1:4]  # type: ignore[no-any-return]
     high, low, count = 0.0, 0.0, 0
     for first in range(at.start, at.stop, _CHUNK):
         chunk = read_range(source, first, min(_CHUNK, at.stop - first))
-        xp = namespace(chunk)
-        chunk = xp.where(xp.isfinite(chunk), chunk, 0)
+        chunk = np.where(np.isfinite(chunk), chunk, 0)
         high, low = max(high, float(chunk.max())), max(low, -float(chunk.min()))
-        count += int(xp.count_nonzero(chunk))
+        count += int(np.count_nonzero(chunk))
     return high, low, count

@@ -18,6 +18,7 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.core.tags import Tag
+from paropt_hpc.comm.gpu.collectives import swap_in_step
 from paropt_hpc.comm.transfers.point_to_point import Addressed, Message, post
 from paropt_hpc.exchange.hierarchical.node_sum import NodePeers
 from paropt_hpc.exchange.reduce_scatter import Peers, cut, ranges_of
@@ -178,7 +179,9 @@ class Pipeline:
         if len(self._swaps) == 1:  # blocking swaps also work on a GPU, and without MPI
             for work, swap in zip((encode, combine), self._swaps[0], strict=False):
                 work(range(1))
-                peers.swap(*swap)
+                is_on_host = isinstance(swap[0][0], np.ndarray)
+                if is_on_host or not swap_in_step(self._transport, self._ranks, *swap):
+                    peers.swap(*swap)
             decode(range(1))
             return
         for volume in self.volumes:

@@ -16,6 +16,7 @@ from paropt_hpc.exchange.reduce_scatter import Peers, allreduce, bytes_sent, sha
 from paropt_hpc.kernels import backend, few_bits
 from paropt_hpc.kernels.arrays import Array, Scratch, aligned_zeros
 from paropt_hpc.kernels.few_bits import ROW, nbytes, padded
+from paropt_hpc.kernels.gpu import module as gpu
 
 RATE = 0.02  # of the running square; it is a plain mean in the first 50 steps
 SURGE = 1.5  # of `few_bits.decode`; the entries of a steady gradient are 0.8 sizes in the mean
@@ -50,15 +51,19 @@ class Passes:
 
 
 class UncheckedPasses(Passes):
-    """Those of the host, for callers that make all arrays themselves.
+    """For callers that make or check all arrays themselves.
 
     The native kernels still check types and lengths. Python's checks of each piece of a gradient
     would take as long as many threads need for the pass.
     """
 
-    def __init__(self) -> None:
-        super().__init__()
-        if backend.name() == "native":
+    def __init__(self, xp: Any = np) -> None:
+        super().__init__(xp)
+        if xp is not np:
+            self.encode = lambda gradient, *rest: gpu.few_bits_encode([gradient], *rest)
+            self.combine = gpu.few_bits_combine
+            self.decode = lambda *given, surge: gpu.few_bits_decode(*given[:4], given[4:], surge)
+        elif backend.name() == "native":
             kernels = backend.implementation()
             self.encode = kernels.few_bits_encode
             self.decode = partial(_with_surge, kernels.few_bits_decode)

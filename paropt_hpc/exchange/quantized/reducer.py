@@ -17,7 +17,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.gpu.collectives import planned_step
 from paropt_hpc.comm.gpu.nccl import Nccl
 from paropt_hpc.comm.gpu.route_choice import agreed_route
-from paropt_hpc.compress.arithmetic import scale
+from paropt_hpc.compress.arithmetic import add, scale
 from paropt_hpc.compress.whole import why_whole
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import reducer
@@ -28,7 +28,6 @@ from paropt_hpc.exchange.low_rank import bit_budget
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.exchange.low_rank.shard import LowRankShard
 from paropt_hpc.exchange.quantized import native_step
-from paropt_hpc.exchange.quantized.nccl_step import Plan
 from paropt_hpc.exchange.quantized.quantizer import Passes
 from paropt_hpc.exchange.quantized.shard import QuantizedShard
 from paropt_hpc.exchange.reduce_scatter import Peers
@@ -131,7 +130,6 @@ class QuantizedReducer(Reducer):
         self._staging = arrays.Scratch()
         self._unsent = np.empty(0, np.float32)
         self._unsent_steps = 0
-        self._plan: Plan | None = None
         self._native: native_step.NativeStep | None = None
         shard = self._share = self._new_shard(
             nodes, self._node or comm, self._n, self._matrices, xp
@@ -165,6 +163,8 @@ class QuantizedReducer(Reducer):
         assert shard is not None
         if self._xp is not np:
             on_vector(self.average, source, target)
+            if self._node is None and not (shard.needs_host or self._unsent_steps):
+                return 0.0  # the decoder has told its step
         elif self._unsent_steps or (shard.needs_host and source.dtype != np.float32):
             with np.errstate(over="ignore"):
                 vector = copy_vector(source, self._staging.take(self._n, np.float32))
@@ -197,7 +197,7 @@ class QuantizedReducer(Reducer):
         needs_host = self._share.needs_host or (self._node is not None and self._xp is np)
         source = vector = arrays.to_host(gradient) if needs_host else gradient
         if self._node is not None and not needs_host:
-            source = vector = device.as_array_of(self._xp, gradient)  # Numba lacks the operators
+            source = vector = self._xp.asarray(gradient)  # Numba lacks the operators
         if source.dtype.itemsize > 4:  # a residual is added after the rounding to float32
             needs_float32 |= self._unsent_steps > 0 or not _is_plain_float64(source)
         if needs_float32 and source.dtype != np.float32:
@@ -230,22 +230,21 @@ class QuantizedReducer(Reducer):
         if isinstance(shard, QuantizedShard):
             shard.bits = self.bits
         if self._unsent_steps:
-            vector += arrays.like(self._unsent.astype(vector.dtype, copy=False), vector)
+            add(vector, arrays.like(self._unsent.astype(vector.dtype, copy=False), vector))
         if (node := self._node) is None:
             with self._planned(shard, vector):
-                (self._plan or shard).average(vector)
+                shard.average(vector)
         elif vector.shape == (self._n,):
             if device.is_device(vector):
                 memory_of(vector).check_array("gradient", vector, FLOATS, writable=True)
             with node, self._planned(shard, vector):
-                between_nodes = (self._plan or shard).average
-                self.nodes.average(vector, shard.shares, node.reduce, between_nodes, node.gather)
+                self.nodes.average(vector, shard.shares, node.reduce, shard.average, node.gather)
         else:
             raise ValueError(f"gradient must have the shape ({self._n},), got {vector.shape}")
         self._count_unsent(vector)
 
     def _planned(self, shard: Shard, vector: arrays.Array) -> AbstractContextManager[None]:
-        """Return the block of a step by NCCL, after making its plan; collective."""
+        """Return the block of a step by NCCL, in which the host only enqueues; collective."""
         if self._xp is np or not isinstance(shard, QuantizedShard):
             return nullcontext()
         transport = self.comm.transport
@@ -255,15 +254,11 @@ class QuantizedReducer(Reducer):
         view = memory_of(square).check_array("gradient", vector, ALL_FLOATS, writable=True)
         if padded(view.size) != padded(self._n):
             raise ValueError(f"gradient must have {self._n} entries, got {view.size}")
-        if len(square) and (self._plan is None or self._plan.bits != shard.bits):
-            self._plan = Plan(shard, route)
-        if type(vector) is not type(square):  # the state is ready on CuPy's current stream
-            device.order(view, view.stream, device.view(square).stream)
         call = f"the mean of {self._n} entries in {shard.bits} bits"
         return planned_step(transport, route, "swap", call, device.vector(view))
 
     def _average_exactly(self, gradient: arrays.Array) -> None:
-        gradient += arrays.like(self._unsent.astype(gradient.dtype), gradient)
+        add(gradient, arrays.like(self._unsent.astype(gradient.dtype), gradient))
         self._count_unsent(self.comm.allreduce(gradient, "mean"))
 
     def _count_unsent(self, mean: arrays.Array) -> None:

@@ -4,6 +4,8 @@ import math
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
+
 from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange.hierarchical.layout import Nodes
 from paropt_hpc.exchange.hierarchical.node_sum import on_host
@@ -13,9 +15,11 @@ from paropt_hpc.exchange.reduce_scatter import Peers
 from paropt_hpc.exchange.reducer import State
 from paropt_hpc.kernels import few_bits, reference
 from paropt_hpc.kernels.array_list import Vector
-from paropt_hpc.kernels.arrays import Array, like
+from paropt_hpc.kernels.arrays import Array, copy_to_device
 from paropt_hpc.kernels.backend import implementation
+from paropt_hpc.kernels.device import DeviceArray
 from paropt_hpc.kernels.few_bits import ROW, nbytes
+from paropt_hpc.kernels.gpu import creation
 
 
 class QuantizedShard(quantizer.Quantizer):
@@ -128,26 +132,27 @@ class QuantizedShard(quantizer.Quantizer):
         square = self.square
         rate = quantizer.rate_of(self.steps + 1)
         is_cut = self.segment_count > 1
+        passes: Any = few_bits
+        if type(source) is DeviceArray and few_bits.padded(source.size) == len(square):
+            passes = quantizer.UncheckedPasses(creation)
 
         def encode(group: range) -> None:
             segment = self._segments[group.start]
             for at, sent, _ in segment.runs:
                 residual = self.residual[at] if len(self.residual) else None
-                few_bits.encode(source[at] if is_cut else source, residual, square[at], bits, sent)
+                passes.encode(source[at] if is_cut else source, residual, square[at], bits, sent)
             if is_cut:
                 segment.deliver_own_message()
 
         def combine(group: range) -> None:
             segment = self._segments[group.start]
             residual = quantizer.if_any(self.owned[segment.in_range])
-            few_bits.combine(
-                segment.arrived, residual, square[segment.owned], bits, segment.combined
-            )
+            passes.combine(segment.arrived, residual, square[segment.owned], bits, segment.combined)
 
         def decode(group: range) -> None:
             for at, _, result in self._segments[group.start].runs:
                 mean = target[at] if is_cut else target
-                few_bits.decode(result, square[at], bits, rate, mean, surge=quantizer.SURGE)
+                passes.decode(result, square[at], bits, rate, mean, surge=quantizer.SURGE)
 
         self.pipeline.run(encode, combine, decode)  # one segment at a time
         self.steps += 1
@@ -166,7 +171,7 @@ class QuantizedShard(quantizer.Quantizer):
         for name in quantizer.VECTORS:
             # With other bits, or from release 0.4.0, only one side may have residuals.
             if len(own := getattr(self, name)) and len(saved[name]):
-                own[:] = like(on_host(saved[name]), own)
+                copy_to_device(np.ascontiguousarray(on_host(saved[name]), own.dtype), own)
         return True
 
     def add_unsent(self, own: Array) -> None:

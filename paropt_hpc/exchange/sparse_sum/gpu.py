@@ -7,7 +7,6 @@ CuPy is not needed.
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
 from itertools import pairwise
 from typing import Any
 
@@ -17,13 +16,13 @@ from numpy.typing import NDArray
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.gpu.collectives import allgather_bytes, planned_step
 from paropt_hpc.comm.gpu.route_choice import connect
-from paropt_hpc.comm.gpu.routes import span_of
 from paropt_hpc.errors import MessageError, on_every_rank
 from paropt_hpc.exchange.sparse_sum import ranges, schemes
 from paropt_hpc.kernels import device, quantize, reduce, topk
 from paropt_hpc.kernels import message as messages
+from paropt_hpc.kernels.gpu import module as kernels
 from paropt_hpc.kernels.gpu import topk_async
-from paropt_hpc.kernels.gpu.topk_async import Deferred, Fields, Message
+from paropt_hpc.kernels.gpu.topk_async import Fields, Message
 from paropt_hpc.kernels.memory import index_dtype, memory_of
 
 _MARK = 0x3F  # a float of these bytes is neither zero nor special
@@ -36,7 +35,14 @@ class MessageStep:
     def __init__(self, comm: Communicator, near: Any) -> None:
         self._comm, self._near = comm, device.vector(near)
         self._route = connect(comm.transport, near)
-        self.gpu = Deferred(near, partial(self._route.wait, self._near))
+
+    def reserve(self, name: str, size: int) -> device.DeviceArray:
+        """Return bytes that the next step overwrites."""
+        return self._route.scratch(name, [size], self._near)[0]
+
+    def wait(self) -> None:
+        """Let the answers of the kernels arrive."""
+        device.synchronize(self._near)
 
     @classmethod
     @contextmanager
@@ -60,8 +66,8 @@ class MessageStep:
         began, sizes = comm.transport.begin(), records["size"][:, 0].tolist()
         arrived = self._route.scratch("parts", sizes, self._near)
         ways = ([one.data for one in parts], arrived)
-        sends, receives = (list(zip(peers, map(span_of, way), strict=True)) for way in ways)
-        self._route.begin("alltoall_bytes", sends, receives, self._near)
+        sends, receives = (list(zip(peers, way, strict=True)) for way in ways)
+        self._route.begin("alltoall_bytes", sends, receives)
         sent = sum(one.data.size for one in parts)
         comm.transport.count_start("alltoall_bytes", began, sent, sum(sizes))
         return list(map(_message, arrived, records[:, 0]))
@@ -70,7 +76,7 @@ class MessageStep:
         """Return the messages of all ranks. As traffic count those to and from the `peers`."""
         transport = self._comm.transport
         if own is None:  # it has not waited for its bytes, and may be far ahead of its GPU
-            self.gpu.wait()
+            self.wait()
         records = self._comm.transport.gather_rows(_record(own)).view(_RECORD)[:, 0]
         sizes, others = records["size"].tolist(), set(peers) - {transport.rank}
         volume = len(others) * sizes[transport.rank], sum(sizes[other] for other in others)
@@ -84,17 +90,27 @@ class MessageStep:
         scale: float,
         ranges: Sequence[topk_async.Range] = (),
     ) -> None:
-        """Do `topk_async.add`, and wait; all ranks must add the same messages."""
-        try:
-            invalid = topk_async.add(self.gpu, sent, dense, scale, ranges)
-            self.gpu.wait()
+        """Do `topk_async.add`, whose errors the step's wait raises; all ranks must add the same."""
+
+        def check() -> None:
             if invalid >= 0:
                 data, fields = sent[int(invalid)]
-                messages.decode(data[-fields.size :])  # says what is wrong
-                raise MessageError("a message has damaged scales, or not the announced header")
-        except MessageError as error:
-            self.gpu.wait()  # which leaves the communicator usable
-            raise on_every_rank(error) from None
+                with _on_all_ranks():
+                    messages.decode(data[-fields.size :])  # says what is wrong
+                    raise MessageError("a message has damaged scales, or not the announced header")
+
+        with _on_all_ranks():
+            invalid = topk_async.add(sent, dense, scale, ranges)
+        device.finish(self._near, check)
+
+
+@contextmanager
+def _on_all_ranks() -> Iterator[None]:
+    try:
+        yield
+    except MessageError as error:
+        device.open_step().wait()  # which leaves the communicator usable
+        raise on_every_rank(error) from None
 
 
 def _record(message: Message | None) -> NDArray[np.uint8]:
@@ -121,12 +137,8 @@ def allgather(call: schemes.Sum, headers: NDArray[np.int64]) -> schemes.SparseRe
     device.clear(dense := call.part())
     with route.step("allgather_bytes", near):  # the ranks have just agreed
         arrived = _gather(call, call.message, call.nbytes.tolist(), call.on_host)
-        if route.is_planned:
-            device.order(view := device.view(dense), near.stream, view.stream)
-            found = map(Message.with_header, arrived, headers.tolist())
-            MessageStep(call.comm, near).add(list(found), dense, float(call.scale))
-        else:
-            _add(arrived, headers, dense, call.scale)
+        found = map(Message.with_header, arrived, headers.tolist())
+        MessageStep(call.comm, near).add(list(found), dense, float(call.scale))
     return schemes.exact(call, "allgather")
 
 
@@ -213,7 +225,7 @@ def _cut_ranges(call: schemes.Sum, indices: device.DeviceArray) -> NDArray[np.in
     samples = device.vector(memory_of(call.part()).zeros(count, index_dtype(call.head.n)))
     if indices.size:
         for at, position in enumerate(ranges.sample_positions(indices.size, count).tolist()):
-            device.begin_copy(indices[position : position + 1], samples[at : at + 1])
+            kernels.copy(indices[position : position + 1], samples[at : at + 1])
     rows = schemes.gathered(call.comm, device.as_host(samples))
     return ranges.range_bounds(call.head.n, rows, call.counts)
 
@@ -222,8 +234,7 @@ def _encode_parts(
     call: schemes.Sum, own: messages.Decoded, ranges: Sequence[Any], encoder: _Encoder
 ) -> list[Any]:
     """Encode one message for each range. Marks find its entries, since values may be zero."""
-    view = device.view(marks := device.empty(call.head.k, call.head.dtype, call.part()))
-    device.required().fill(view.pointer, _MARK, view.size * view.dtype.itemsize, view.stream)
+    kernels.fill(marks := device.empty(call.head.k, call.head.dtype, call.part()), _MARK)
     device.clear(call.dense)
     reduce.scatter_add(call.part(), own.indices, marks)
     parts, values = [], schemes.sliceable(own.values)
@@ -252,5 +263,4 @@ def _take_largest(call: schemes.Sum, sums: Any, count: int) -> topk.Selection:
 
 
 def _add(arrived: Sequence[Any], headers: NDArray[np.int64], dense: Any, scale: float) -> None:
-    kernels = memory_of(dense).kernels()
     kernels.add_messages(list(arrived), list(map(tuple, headers.tolist())), dense, float(scale))

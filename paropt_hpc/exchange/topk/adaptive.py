@@ -119,7 +119,7 @@ class AdaptiveTopK(ReducerWrapper):
         self._has_just_ended = False
         self.top_k.start(shapes, dtype, xp)
         self.why_exact = self.top_k.why_exact
-        self._monitor = correlation.CorrelationMonitor(self.comm, self._rule, shapes, xp)
+        self._monitor = correlation.CorrelationMonitor(self.comm, self._rule, shapes)
         self._exact_step = ExactArraysStep(self.comm, shapes, self.arrays, self._empty)
         nodes = len(set(leaders_of(self.comm)))
         message = nbytes(reducer.entries_in(aligned(shapes, self._block)), 4)
@@ -136,7 +136,7 @@ class AdaptiveTopK(ReducerWrapper):
         if sizes[0] != sizes[1] and xp is np:
             self._gaps = Padding(sizes[0], sizes[1], dtype)
         elif sizes[0] != sizes[1]:
-            self._gaps = DevicePadding(sizes[0], sizes[1], dtype, xp)
+            self._gaps = DevicePadding(sizes[0], sizes[1], self._empty)
             self.spread = self._gaps.spread
         self._quantized = self._new_quantized()
         self._quantized.on_new_form = self.on_new_form

@@ -8,7 +8,7 @@ import numpy as np
 from paropt_hpc.comm.intra_node import reduce_in_node
 from paropt_hpc.exchange import reducer
 from paropt_hpc.exchange.reduce_scatter import ranges_of
-from paropt_hpc.kernels.arrays import Array, like, namespace, to_host
+from paropt_hpc.kernels.arrays import Array, keep_finite, like, to_host
 
 
 class TopKBase(reducer.Reducer):
@@ -101,4 +101,4 @@ def for_resharding(states: list[reducer.State]) -> list[reducer.State]:
 
 def drop_nonfinite(residual: Array) -> None:
     """Clear such entries. Those that were sent have reached all ranks; the rest would come late."""
-    residual[~namespace(residual).isfinite(residual)] = 0
+    keep_finite(residual)

@@ -14,14 +14,14 @@ warm-up. With owners, the messages to them and from them have separate levels.
 
 import math
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
 from paropt_hpc.compress import TopK
 from paropt_hpc.compress.compressor import value_encoder
 from paropt_hpc.compress.scaled_topk import ScaledTopK
-from paropt_hpc.kernels.arrays import Array, to_host
+from paropt_hpc.kernels.arrays import Array, sample
 from paropt_hpc.kernels.quantize import ValueType
 from paropt_hpc.kernels.topk_message import VALUE_TYPES, Rule
 
@@ -78,37 +78,37 @@ class ArrayLags:
     """The running lag of each array in one stage of a sender, which counts up to `factor` times.
 
     `blocks` are the numbers of the stage's blocks, `arrays` the array of each, and `lengths` their
-    entries. `xp` is the module of the dot products.
+    entries.
     """
 
     def __init__(
-        self,
-        tuning: ArrayTuning,
-        factor: float,
-        blocks: Array,
-        arrays: Array,
-        lengths: Array,
-        xp: Any,
+        self, tuning: ArrayTuning, factor: float, blocks: Array, arrays: Array, lengths: Array
     ) -> None:
         _, firsts, counts = np.unique(arrays, return_index=True, return_counts=True)
         taken = np.minimum(counts, tuning.max_blocks)
         spread = zip(firsts, counts, taken, strict=True)
         sample = np.concatenate([first + np.arange(k) * n // k for first, n, k in spread])
         self._tuning = tuning
-        self._blocks = xp.asarray(blocks[sample])
+        self._places = 2 * blocks[sample, None] + [0, 1]
+        self._requested: Array = None
         self._arrays = np.arange(len(taken)).repeat(taken)
         entries = np.bincount(self._arrays, lengths[sample])
         self._factors = np.minimum(factor, np.sqrt(entries) / tuning.margin)
         self.lags = np.zeros(len(taken))
 
+    def request(self, dots: Array) -> None:
+        """Let a GPU deliver what the next `update` needs with the wait before it."""
+        self._requested = sample(dots, self._places)
+
     @np.errstate(all="ignore")
     def update(self, dots: Array) -> float:
         """Return the lag that counts after a step, from both dot products of all blocks."""
         tuning = self._tuning
-        sample = to_host(dots.take(self._blocks, axis=0))
+        taken = sample(dots, self._places) if self._requested is None else self._requested
+        self._requested = None
         # Unlike `sum`, this adds in the same order on every processor.
-        squares = np.bincount(self._arrays, sample[:, 0])
-        products = np.bincount(self._arrays, sample[:, 1])
+        squares = np.bincount(self._arrays, taken[:, 0])
+        products = np.bincount(self._arrays, taken[:, 1])
         lags = self._factors * (products / squares - 1)
         lags[lags != lags] = 0  # an array without a gradient must not keep the level up
         np.minimum(np.maximum(lags, -tuning.max_lag), tuning.max_lag, out=lags)

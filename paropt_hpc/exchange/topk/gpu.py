@@ -1,6 +1,7 @@
 """The steps on GPUs, bitwise as on the host; only the fields of messages reach it."""
 
 from collections.abc import Sequence
+from functools import partial
 from itertools import accumulate
 
 from paropt_hpc.errors import MessageError
@@ -8,7 +9,7 @@ from paropt_hpc.exchange.exchange import Span
 from paropt_hpc.exchange.sparse_sum.gpu import MessageStep
 from paropt_hpc.exchange.topk.sender import TO_ALL, TO_OWNERS, Sender, borders_in, ranges_for
 from paropt_hpc.kernels import device
-from paropt_hpc.kernels.arrays import Array, copied
+from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.gpu import topk_async
 from paropt_hpc.kernels.gpu.topk_async import Message, Range, Source
 
@@ -45,12 +46,12 @@ class Tables:
         return step.allgather(own, self._peers)
 
     def write_mean(self, step: MessageStep, messages: Sequence[Message], target: Array) -> None:
-        """Overwrite the whole vector with the mean of these, and wait."""
+        """Overwrite the whole vector with the mean of these."""
         device.clear(target)
         sent = [messages[rank] for rank in self._of_rank]
         step.add(sent, target, 1 / len(messages), list(self._of_rank.values()))
         if self._sender.steps == self._sender.settings.warmup_steps:  # later steps need far less
-            device.free_workspace(device.view(target))
+            device.finish(target, device.step(target).free_workspace)
 
     def _own_message(self, step: MessageStep, gradient: Array, span: Span) -> Message | None:
         """Do what `Sender.to_owners` and `to_all` do.
@@ -58,38 +59,47 @@ class Tables:
         The result is None after a damaged message, which all ranks then refuse.
         """
         sender, sources = self._sender, self._sources(gradient)
-        own, where = sources.pop(sender.owned), sender.ranges[sender.owned]
+        own = sources.pop(sender.owned)
         parts = self._encode(step, sources, span)
         arrived = step.swap([self._peers[owner] for owner in sources], parts)
-        collected = self._sender.residual[where]
+        collected = own.residual
         if arrived and sender.scales:
-            own = own._replace(gradient=device.view(collected := copied(gradient[where])).pointer)
+            collected = step.reserve("collected", collected.nbytes).view(collected.dtype)
+            collected[:] = own.gradient
+            own = own._replace(gradient=collected)
         try:
             ranges = [own.where._replace(start=0)] * len(arrived)
-            invalid = topk_async.add(step.gpu, arrived, collected, 1.0, ranges)
+            invalid = topk_async.add(arrived, collected, 1.0, ranges)
         except MessageError:
             return None
         (message,) = self._encode(step, {sender.owned: own}, span)
         return message if invalid < 0 else None
 
     def _sources(self, gradient: Array) -> dict[int, Source]:
-        scales, sources = self._sender.scales, {}
-        given, residual = device.view(gradient).pointer, device.view(self._sender.residual).pointer
-        squares = device.view(scales.mean_squares).pointer if scales else 0
-        block_dots = self._sender.block_dots
-        dots = 0 if block_dots is None else device.view(block_dots).pointer
+        sender, sources = self._sender, {}
         for owner, one in enumerate(self._own):
-            at = self._sender.ranges[owner].start * gradient.itemsize
-            block = self._first_blocks[owner]
-            of_blocks = squares + 8 * block, dots and dots + 16 * block
-            sources[owner] = Source(one, given + at, residual + at, *of_blocks)
+            at, (first, end) = sender.ranges[owner], self._first_blocks[owner : owner + 2]
+            squares = _part(sender.scales and sender.scales.mean_squares, slice(first, end))
+            dots = _part(sender.block_dots, slice(2 * first, 2 * end))
+            vectors = _part(gradient, at), _part(sender.residual, at)
+            sources[owner] = Source(one, *vectors, squares, dots)
         return sources
 
     def _encode(self, step: MessageStep, sources: dict[int, Source], span: Span) -> list[Message]:
-        stage = TO_ALL if self._sender.owned in sources else TO_OWNERS
-        dtype, rule = self._sender.residual.dtype, self._sender.rules()[stage]
-        totals = self._sender.totals[stage]
+        if not sources:
+            return []
+        sender, stage = self._sender, TO_ALL if self._sender.owned in sources else TO_OWNERS
         with span("compress"):
-            messages, nonfinite = topk_async.encode(step.gpu, sources, dtype, rule, totals)
-        self._sender.nonfinite += nonfinite
+            reserve = partial(step.reserve, f"stage {stage}")
+            results = topk_async.encode(sources, sender.rules()[stage], reserve)
+            for level in sender.levels if stage == TO_ALL else ():
+                if level.arrays:
+                    level.arrays.request(sender.block_dots)
+            step.wait()
+        messages, nonfinite = results(sender.totals[stage])
+        sender.nonfinite += nonfinite
         return messages
+
+
+def _part(array: Array, at: slice) -> Array:
+    return None if array is None else device.vector(array)[at]

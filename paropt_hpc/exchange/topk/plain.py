@@ -9,15 +9,15 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.compress import TopK
+from paropt_hpc.compress.arithmetic import scale
 from paropt_hpc.exchange.delta.sampling import Sampler
-from paropt_hpc.exchange.hierarchical.node_sum import on_host
 from paropt_hpc.exchange.reducer import Shapes, State, entries_in
 from paropt_hpc.exchange.topk.base import TopKBase, drop_nonfinite
 from paropt_hpc.exchange.topk.sparse_exchange import Sparse
 from paropt_hpc.exchange.transient_state import ARRAY_SCALES
 from paropt_hpc.kernels.array_list import Vector, on_vector
-from paropt_hpc.kernels.arrays import Array, namespace
-from paropt_hpc.kernels.device import as_array_of
+from paropt_hpc.kernels.arrays import Array
+from paropt_hpc.kernels.nonfinite import magnitudes as magnitudes_at
 
 _PERIOD = 32  # steps, at most, from one sample to the next
 _MIN_CHANGE = 3  # of an exponent; arrays of similar sizes keep the selection by magnitude alone
@@ -25,7 +25,7 @@ _MAX_EXPONENT = 60  # so that a sudden gradient of an ordinary size does not ove
 
 
 class ArrayScales:
-    """The exponents for arrays with these `shapes` in the module `xp`; equal on all ranks.
+    """The exponents for arrays with these `shapes`; equal on all ranks.
 
     So that an array with small gradients competes in the selection, it is multiplied by a power of
     two, and its mean is divided again, which changes no digit. The ranks agree on it by a sample.
@@ -34,11 +34,11 @@ class ArrayScales:
     exponents: list[int]
     _steps: int
 
-    def __init__(self, comm: Communicator, shapes: Shapes, density: float, xp: Any) -> None:
+    def __init__(self, comm: Communicator, shapes: Shapes, density: float) -> None:
         self._comm = comm
         self._density = density
         self._sizes = [math.prod(shape) for shape in shapes.values()]
-        self._sampler = Sampler(self._sizes, xp)
+        self._sampler = Sampler(self._sizes)
         self.load_state_dict({})
 
     def observe(self, source: Vector, residual: Callable[[], tuple[Array, int]]) -> None:
@@ -58,8 +58,7 @@ class ArrayScales:
     def _wanted(self, source: Vector) -> Array:
         """Return what would bring each array to the magnitude of those that are selected."""
         sampler = self._sampler
-        sample = abs(on_host(source.take(sampler.places)).astype(np.float64))
-        sample[~np.isfinite(sample)] = 0
+        sample = magnitudes_at(source, sampler.places)
         own = sampler.by_array(np.add, np.array([sample, sample > 0]))
         totals, counts = self._comm.allreduce(own.ravel()).reshape(2, -1)
         magnitudes = np.where(counts > 0, totals / counts, 0)
@@ -79,8 +78,7 @@ class ArrayScales:
         for array, exponent in enumerate(exponents):
             if exponent:
                 at = self._sampler.range_of(array)
-                entries = as_array_of(namespace(self._sampler.places), vector)
-                entries[max(at.start - first, 0) : max(at.stop - first, 0)] *= 2.0**exponent
+                scale(vector[max(at.start - first, 0) : max(at.stop - first, 0)], 2.0**exponent)
 
     def state_dict(self) -> State:
         """Return the counters, which JSON can store."""
@@ -105,6 +103,7 @@ class PlainTopKReducer(TopKBase):
     """Averages by a `TopK` without quantized values, after scaling up small arrays."""
 
     _factors: ArrayScales | None = None  # after `start`
+    _is_on_gpu = False
 
     def __init__(self, comm: Communicator, top_k: TopK, hierarchical: bool | None) -> None:
         self.comm = comm
@@ -117,7 +116,8 @@ class PlainTopKReducer(TopKBase):
         """See `Reducer`."""
         self._sparse.start(entries_in(shapes), dtype, xp)
         self.why_exact = self._sparse.sent_whole
-        self._factors = ArrayScales(self.comm, shapes, self._sparse.compressor.density, xp)
+        self._factors = ArrayScales(self.comm, shapes, self._sparse.compressor.density)
+        self._is_on_gpu = xp is not np
 
     def average_into(self, source: Vector, target: Vector) -> None:
         """See `Reducer`."""
@@ -143,7 +143,7 @@ class PlainTopKReducer(TopKBase):
 
     def peak_finder(self) -> Callable[[], float] | None:
         """See `Reducer`."""
-        return self._sparse.peak_finder()
+        return None if self._is_on_gpu else self._sparse.peak_finder()
 
     def note_clipping(self, factor: float) -> None:
         """See `Reducer`."""

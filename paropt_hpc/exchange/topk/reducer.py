@@ -39,7 +39,7 @@ from paropt_hpc.exchange.topk.sender import (
 from paropt_hpc.kernels import arrays, topk
 from paropt_hpc.kernels.array_list import Vector, copy_vector, is_list, on_vector
 from paropt_hpc.kernels.backend import implementation
-from paropt_hpc.kernels.device import as_array_of
+from paropt_hpc.kernels.gpu import creation
 from paropt_hpc.kernels.memory import FLOATS, memory_of
 from paropt_hpc.kernels.message import max_bytes
 
@@ -133,6 +133,8 @@ class TopKReducer(TopKBase):
             self._whole.start(self._n, dtype, xp)
             return
         nodes = Nodes(leaders_of(comm) if self.hierarchical else range(comm.size), comm.rank)
+        if xp is creation and not comm.transport.has_mpi:  # the messages cross the host anyway
+            xp = np
         xp = common_module(comm, xp) if nodes.count < comm.size else xp
         self._start_sender(nodes, list(map(math.prod, filled(shapes))), dtype, xp)
         self._is_on_gpu = xp is not np and comm.transport.has_mpi
@@ -185,7 +187,9 @@ class TopKReducer(TopKBase):
 
     def peak_finder(self) -> Callable[[], float] | None:
         """See `Reducer`."""
-        return None if self.why_exact else native.last_bound(self.comm)
+        if self.why_exact:
+            return None
+        return float if self._is_on_gpu else native.last_bound(self.comm)  # a GPU tells its step
 
     def note_clipping(self, factor: float) -> None:
         """See `Reducer`."""
@@ -236,10 +240,13 @@ class TopKReducer(TopKBase):
         if self.why_exact:
             on_vector(self._deliver, source, target)
             return
-        if type(self.sender.residual) is np.ndarray:
-            self.average(source, target, unmeasured)
-        else:
+        if type(self.sender.residual) is not np.ndarray:
             on_vector(self._average_on_gpu, source, target)
+        elif type(target) is creation.DeviceArray:
+            with arrays.on_the_host(copy_vector(source, target)) as host:
+                self.average(host, host, unmeasured)
+        else:
+            self.average(source, target, unmeasured)
         if self.sender.nonfinite:
             drop_nonfinite(self.sender.residual)
 
@@ -295,7 +302,7 @@ class TopKReducer(TopKBase):
             self._check("gradient", target, self._n, writable=True)
             if not self._plan:
                 xp = arrays.namespace(sender.residual)
-                self._reference_step(as_array_of(xp, own), as_array_of(xp, target), span)
+                self._reference_step(xp.asarray(own), xp.asarray(target), span)
                 return
             done = self._counted_step(arguments)
         sender.nonfinite = done[0]
@@ -312,10 +319,10 @@ class TopKReducer(TopKBase):
 
     def _gpu_step(self, source: arrays.Array, target: arrays.Array, span: Span) -> None:
         """Take the whole step, with the node's sum, by the communicator's route."""
-        comm, xp = self.comm, arrays.namespace(self.sender.residual)
+        comm = self.comm
         self._check("gradient", source, self._n, writable=False)
         self._check("gradient", target, self._n, writable=True)
-        own, target = as_array_of(xp, source), as_array_of(xp, target)
+        own, target = creation.asarray(source), creation.asarray(target)
         layout = f"{len(self._members)} groups of {len(self._sent)} senders"
         call = f"Top-k with bits of {self._n} {target.dtype.name} in {layout}"
         with MessageStep.of(comm, call, target) as step:

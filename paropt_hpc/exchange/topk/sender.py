@@ -132,7 +132,7 @@ class Scales:
         if not arrays.size or arrays[0] == arrays[-1]:
             return None
         lengths = np.diff(self._own)[blocks]
-        return ArrayLags(tuning, factor, blocks, arrays, lengths, namespace(self.mean_squares))
+        return ArrayLags(tuning, factor, blocks, arrays, lengths)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state, without copies."""

@@ -14,9 +14,10 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DivergenceError, on_every_rank
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.array_list import Vector, is_list, read_range
-from paropt_hpc.kernels.arrays import Array, to_host
+from paropt_hpc.kernels.arrays import to_host
+from paropt_hpc.kernels.gpu import module as kernels
 from paropt_hpc.kernels.memory import FLOATS
-from paropt_hpc.kernels.nonfinite import FINITE, flag_on_gpu, worst_entry
+from paropt_hpc.kernels.nonfinite import FINITE, worst_entry
 
 PAUSE = 20  # steps between two looks. A loop may undo a NaN itself, so one must be there in both.
 _MAX_METRICS = 16  # an array of at most so many entries may hold a loss or a count
@@ -36,21 +37,13 @@ def without_metrics(ranges: Sequence[range]) -> list[range]:
 class Finiteness:
     """Checks vectors without copying them from a GPU."""
 
-    _flag: Array | None = None
-
     def holds_for(self, vector: Vector) -> bool:
         """Return whether all entries are finite."""
-        if not device.is_device(vector):
-            return worst_entry(vector) == FINITE
-        if device.gpu_of(vector) is None or vector.dtype not in FLOATS:
+        if device.is_device(vector) and (
+            device.gpu_of(vector) is None or vector.dtype not in FLOATS
+        ):
             return bool(np.isfinite(to_host(vector)).all())
-        view = device.view(vector)
-        if self._flag is None:
-            self._flag = device.pinned(1, np.int64, view)
-        self._flag[0] = 0
-        flag_on_gpu(view, self._flag.ctypes.data)
-        device.synchronize(view)
-        return not self._flag[0]
+        return worst_entry(vector) == FINITE
 
 
 class _Count(NamedTuple):
@@ -69,6 +62,7 @@ class OverflowCheck:
     """
 
     masked: int | None = None
+    _is_flagged = False  # whether a GPU has seen an entry that is not finite
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
@@ -83,7 +77,13 @@ class OverflowCheck:
 
     def look(self, params: Vector, ranges: Sequence[range]) -> None:
         """Raise DivergenceError and end the other ranks if these arrays overflowed; local."""
-        self._wait, count = PAUSE - 1, self._count(params, ranges)
+        is_calm = self.masked == 0 and not (self._has_found or self._is_flagged)
+        self._wait, self._is_flagged = PAUSE - 1 - self._is_flagged, False
+        if is_calm and (gpu := device.open_step()):  # whose flag costs no wait
+            kernels.watch(params, 1)
+            gpu.then(lambda: gpu.has_seen_nonfinite and self._note_flag())
+            return
+        count = self._count(params, ranges)
         if self.masked is None:
             self.masked = 0 if count.is_all else count.nonfinite
         had_found, self._has_found = self._has_found, _overflowed(count, self.masked) > 0
@@ -92,6 +92,9 @@ class OverflowCheck:
             if self._comm.size > 1:
                 self._comm.interrupt(reason)
             raise DivergenceError(reason)
+
+    def _note_flag(self) -> None:
+        self._wait, self._is_flagged = 0, True
 
     def check_mean(self, params: Vector, mean: Vector, ranges: Sequence[range]) -> None:
         """Raise on all ranks if the mean of their `params` has overflowed; collective."""

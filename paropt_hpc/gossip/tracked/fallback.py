@@ -8,17 +8,14 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.delta.reducer import DeltaReducer
 from paropt_hpc.exchange.delta.thresholds import Thresholds
 from paropt_hpc.exchange.quantized.reducer import QuantizedReducer
 from paropt_hpc.exchange.reducer import Entries, ExactReducer, Reducer
-from paropt_hpc.exchange.state_placement import needs_host
 from paropt_hpc.exchange.transient_state import BULKY
-from paropt_hpc.gossip.native_step import as_vector
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.array_list import Vector
-from paropt_hpc.kernels.arrays import Array, placed, to_host
+from paropt_hpc.kernels.arrays import Array, namespace, placed, to_host
 from paropt_hpc.kernels.reference.delta import BITS
 
 _OUTLINE = "outline"  # in a state: the bytes of JSON, with numbered places for the vectors
@@ -43,12 +40,11 @@ class Fallback:
         saved: dict[str, Any],
     ) -> None:
         self._mean: Reducer = ExactReducer(comm)
-        self._cupy = _cupy(comm) if bits and device.is_device(near) else None
         if 0 < bits <= BITS:  # fewer would leave a deterministic loop far from its optimum
             self._mean = DeltaReducer(comm, hierarchical, Thresholds())
         elif bits:
             self._mean = QuantizedReducer(comm, bits, hierarchical, aligns=True)
-        self._mean.arrays, xp = arrays, self._cupy or np
+        self._mean.arrays, xp = arrays, namespace(near)
         self._mean.start({str(i): (size,) for i, size in enumerate(sizes)}, near.dtype, xp)
         if saved:
             state = json.loads(bytes(saved[_OUTLINE]), object_hook=partial(_filled, saved))
@@ -58,18 +54,10 @@ class Fallback:
     def average(self, source: Vector, target: Vector) -> None:
         """Write the mean of vectors that are finite or all NaN, in place on a GPU; collective."""
         mean = self._mean
-        if not (mean.compresses and device.is_device(target)):
-            mean.average_into(source, target)
-        elif self._cupy is None:
-            with as_vector(target) as host:
-                mean.average_into(host, host)
-        else:
-            device.synchronize(device.view(target))
-            lent = device.as_array_of(self._cupy, device.vector(target, 0))
-            mean.average_into(lent, lent)
-            device.synchronize(device.view(lent))
-            if mean.awaits_gpu and mean.correct_last_step(lent):
-                device.synchronize(device.view(lent))
+        mean.average_into(source, target)
+        if mean.awaits_gpu and device.is_device(target):
+            device.synchronize(target)
+            mean.correct_last_step(target)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the mean's state as nothing but vectors, which any checkpoint can store."""
@@ -90,12 +78,3 @@ def _filled(vectors: dict[str, Any], table: dict[str, Any]) -> Any:
         return table
     name, shape = table[_PLACE]
     return np.array(vectors[name]).reshape(shape)
-
-
-def _cupy(comm: Communicator) -> Any:
-    """Return CuPy if all ranks have it, and else None; collective."""
-    try:
-        module, reason = device.cupy(), ""
-    except ConfigError as error:
-        module, reason = None, str(error)
-    return None if needs_host(comm, reason) else module

@@ -22,6 +22,7 @@ from paropt_hpc.gossip.tracked import instability
 from paropt_hpc.gossip.tracked.instability import PERIOD, WINDOW, Instability, Past, Signs
 from paropt_hpc.gossip.tracked.sampling import Sampler, spread_over
 from paropt_hpc.kernels.array_list import Vector
+from paropt_hpc.kernels.arrays import await_samples
 
 _OPERATION = "allreduce"
 
@@ -89,13 +90,14 @@ class Monitor:
     def note_params(self, params: Vector, step: int) -> None:
         """Keep a sample if a measurement will need it; steps count from 1."""
         if self.is_due(step + -step % WINDOW):
-            self._samples[1, (step - 1) % WINDOW] = self._sampler.read(params)
+            self._sampler.begin_read(params, self._samples[1, (step - 1) % WINDOW])
 
     def note_gradient(self, gradient: Vector | None, step: int) -> None:
         """Do the same; None counts as zeros."""
         if self.is_due(step + -step % WINDOW):
-            sample = 0 if gradient is None else self._sampler.read(gradient)
-            self._samples[0, (step - 1) % WINDOW] = sample
+            (sample := self._samples[0, (step - 1) % WINDOW]).fill(0)
+            if gradient is not None:
+                self._sampler.begin_read(gradient, sample)
 
     def is_due(self, step: int) -> bool:
         """Return whether this step measures."""
@@ -123,6 +125,7 @@ class Monitor:
     def _signs(self, step: int, votes: instability.Values) -> tuple[Signs, Past]:
         """Measure, and in the same messages sum the nodes' mean `votes`, in place."""
         node, nodes, count = self._node, self._node.nodes, self._samples.size
+        await_samples()
         own = np.r_[self._samples.ravel(), votes]
 
         def total(values: NDArray[np.float32]) -> NDArray[np.float32]:

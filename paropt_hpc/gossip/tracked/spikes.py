@@ -15,11 +15,11 @@ from functools import partial
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.array_list import Vector
-from paropt_hpc.kernels.nonfinite import FINITE, flag_on_gpu, worst_entry
+from paropt_hpc.kernels.gpu import module as kernels
+from paropt_hpc.kernels.nonfinite import FINITE, worst_entry
 
 _MAX_RISE = 3  # of the level in a step
 _MAX_FALL = 2  # of the level in a measurement
@@ -39,7 +39,6 @@ class SpikeGuard:
     level: float
     _length: int
     _spikes: list[int]
-    _flag: NDArray[np.int64] | None = None  # pinned
 
     def __init__(self) -> None:
         self.load_state_dict({})
@@ -51,7 +50,7 @@ class SpikeGuard:
 
     def excess(self, gradient: Vector) -> int | None:
         """Return how often to halve a gradient, or None if it is not finite."""
-        length, self._length = self._length, 0
+        length, self._length, gradient = self._length, 0, _peak_on_gpu(gradient)
         if self._is_below(gradient, self.level):
             return 0
         if (found := self._level_of(gradient)) is None:
@@ -62,6 +61,17 @@ class SpikeGuard:
             return int(found - self.level)
         self.level = float(found)
         return 0
+
+    def begin_guard(self, gradient: Vector, *, is_tracked: bool) -> Vector:
+        """Let a GPU halve a spike in place; return what stands for the gradient after its wait.
+
+        A gradient that is not finite becomes all NaN. Unless it `is_tracked`, that becomes zeros,
+        and a spike stays.
+        """
+        may_halve = is_tracked and self.level > -math.inf and self._length < _MAX_LENGTH
+        level, peak = int(self.level) if may_halve else 2**30, np.zeros(1, np.uint64)
+        kernels.guard(gradient, level + _MAX_RISE, level, math.nan if is_tracked else 0, peak)
+        return peak.view(gradient.dtype)[:1]
 
     def first_excess(self, levels: Iterable[float]) -> int:
         """Do the same for the first gradient, given the `level` of each rank after `excess`."""
@@ -79,7 +89,7 @@ class SpikeGuard:
 
     def lower(self, gradient: Vector) -> None:
         """Let the level fall toward that of a gradient, unless this is zero."""
-        fall = 0
+        fall, gradient = 0, _peak_on_gpu(gradient)
         while fall < _MAX_FALL and self._is_below(gradient, self.level - fall - 1):
             fall += 1
         if fall and not self._is_below(gradient, -math.inf):
@@ -99,14 +109,7 @@ class SpikeGuard:
         """Return whether all magnitudes are below 2**level; subnormal numbers count as zero."""
         numbers = np.finfo(vector.dtype)
         limit = 2.0 ** max(level, numbers.minexp) if level < numbers.maxexp else math.inf
-        if not device.is_device(vector):
-            return worst_entry(vector, [(vector.size, limit)]) == FINITE
-        if self._flag is None:
-            self._flag = device.pinned(1, np.int64)
-        self._flag[0] = 0
-        flag_on_gpu(vector, self._flag.ctypes.data, limit)
-        device.synchronize(device.view(vector))
-        return not self._flag[0]
+        return worst_entry(vector, [(vector.size, limit)]) == FINITE
 
     def state_dict(self) -> dict[str, Any]:
         """Return the level and the last spikes."""
@@ -118,3 +121,10 @@ class SpikeGuard:
         self.level = float(state.get("level", -math.inf))
         self._length = int(state.get("length", 0))  # of the present spike
         self._spikes = [int(step) for step in state.get("spikes", ())]
+
+
+def _peak_on_gpu(vector: Vector) -> Vector:
+    """Return a vector of the host as it is, and for one on a GPU its largest magnitude."""
+    if device.is_device(vector):
+        return np.array(kernels.survey(vector, 1)[:1], vector.dtype)
+    return vector

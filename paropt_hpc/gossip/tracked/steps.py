@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.gpu.route_choice import connect
 from paropt_hpc.comm.intra_node import gather_in_node, nodes_of
 from paropt_hpc.exchange import transient_state
 from paropt_hpc.exchange.hierarchical.layout import Nodes, leaders_of
@@ -169,7 +170,7 @@ class TrackedGossip:
         self._usage.note(self.unused)
         self.unused, self._has_cleared = (), False
         with self._placed(source, target) as (source, target):
-            excess = self._excess_of(source)
+            excess = self._guarded(source) if self._may_defer else self._excess_of(source)
             self.is_bad, self._before = excess is None, None
             if self._steps < EXACT_STEPS:
                 self._start(source, target, excess or 0)
@@ -220,6 +221,31 @@ class TrackedGossip:
     @property
     def _total_steps(self) -> int:
         return self._steps + max(0, self.pause.stop - 1)
+
+    @property
+    def _may_defer(self) -> bool:
+        """Whether a GPU can take the next step before the host knows its gradient."""
+        is_ordinary = self._steps >= EXACT_STEPS and not self._monitor.is_due(self._steps + 1)
+        return self._gpu is not None and is_ordinary
+
+    def _guarded(self, gradient: Vector) -> int:
+        """Let the GPU do what follows from `_excess_of`, and tell the host at its wait."""
+        peak = self._spikes.begin_guard(gradient, is_tracked=not self.fallback.step)
+        step = self._steps + 1
+
+        def note() -> None:
+            self.is_bad = (excess := self._excess_of(peak)) is None
+            if excess:
+                self._spikes.count(step)
+
+        device.finish(gradient, note)
+        return 0
+
+    @property
+    def room_for_params(self) -> Array | None:
+        """A vector on the GPU that spares `keep` its copy, if the parameters are there."""
+        is_whole = self._gpu is not None and self._nodes.local_size == 1
+        return self._tracker.kept if self._tracker and is_whole else None
 
     def _excess_of(self, gradient: Vector) -> int | None:
         """Return how often a spike must be halved, or None for a gradient that is not finite."""
@@ -394,10 +420,17 @@ class TrackedGossip:
     ) -> AbstractContextManager[tuple[Vector, Vector]]:
         """Return a context with both where the state is, which writes a copy back."""
         if self._gpu is not None:
-            return _twice(on_gpu(target, self._gpu))
+            return self._step_on(self._gpu, target)
         if source is not target or _is_usable(target):
             return nullcontext((source, target))
         return _twice(as_vector(target))
+
+    @contextmanager
+    def _step_on(self, gpu: int, target: Vector) -> Iterator[tuple[Vector, Vector]]:
+        with on_gpu(target, gpu) as vector:
+            route = connect(self._comm.transport, vector)
+            with route.step("neighbor_exchange", vector, is_agreed=False):
+                yield vector, vector
 
     def state_dict(self) -> dict[str, Any]:
         """Return numbers and vectors of NumPy, which may be the live ones; local."""

@@ -26,14 +26,13 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.gossip.neighbor_exchange import NeighborTransfer, polling_thread
-from paropt_hpc.exchange.delta.buffers import keep_finite
 from paropt_hpc.exchange.state_placement import write
 from paropt_hpc.gossip.mixer import Graph
 from paropt_hpc.gossip.native_step import NativeTracking, has_native_steps
 from paropt_hpc.gossip.tracked.sampling import Sampler
 from paropt_hpc.kernels import device, few_bits, gradient_tracking
 from paropt_hpc.kernels.array_list import Vector, copy_vector, read_range
-from paropt_hpc.kernels.arrays import Array, aligned_zeros, to_host
+from paropt_hpc.kernels.arrays import Array, aligned_zeros, keep_finite, to_host
 from paropt_hpc.kernels.gradient_tracking import Factors, Member, State
 from paropt_hpc.kernels.memory import memory_of
 from paropt_hpc.kernels.reference.gradient_tracking import halves
@@ -78,10 +77,12 @@ class Tracker:
         at, offset, smooth, update, velocity = (zeros(size, near.dtype) for _ in range(5))
         self._state = State(n, bits, at, offset, smooth, update, velocity, members)
         self._trailers = [one.message[self._bytes :].view(np.int64) for one in members]
+        if self._on_gpu:  # they travel between the hosts, which then need not wait to read them
+            self._trailers = list(np.zeros((len(members), 1), np.int64))
         self._native: NativeTracking | None = None
         if not self._on_gpu and has_native_steps(comm):
             self._native = NativeTracking(comm, graph, self._state)
-        self._transfer: NeighborTransfer | None = None
+        self._transfers: list[NeighborTransfer] = []
         self._has_news = False  # whether the messages have not been taken in yet
         self._is_restored = False
         self._inverse: float | None = None  # between the two calls of a step
@@ -122,9 +123,9 @@ class Tracker:
             self._native.take(factors, gradient, result)
         else:
             gradient_tracking.track(self._state, factors, gradient, None, sends=True)
-            self._send([one.message for one in self._state.members], self._bytes).wait()
+            self._send_messages(self._bytes)
+            self.wait()
             gradient_tracking.track(self._state, factors, gradient, result, sends=False)
-        self._finish(result)
         self._read_due(step)
 
     def overlap(self, step: int, factors: Factors, gradient: Vector | None, result: Vector) -> None:
@@ -137,12 +138,10 @@ class Tracker:
         else:  # zeros change nothing, and the same in the squares of all ranks
             for member in state.members:
                 write(None, member.message)
-            self._sent_due = 0
+            self._trailers[0][:] = self._sent_due = 0
         gradient_tracking.track(state, factors, gradient, result, sends=True)
-        self._finish(result)
         self._write_due()
-        messages = [one.message for one in state.members]
-        self._transfer = self._send(messages, self._bytes, in_background=True)
+        self._send_messages(self._bytes, in_background=True)
         self._has_news = True
 
     def overrule(self, mean: Array) -> None:
@@ -163,13 +162,12 @@ class Tracker:
         """Mix the parameters after the optimizer's step, in place; local."""
         if self._inverse is not None:
             gradient_tracking.settle(self._state, params, self._inverse)
-            self._finish(params)
         self._inverse = None
 
     def wait(self) -> None:
         """Complete the open messages."""
-        transfer, self._transfer = self._transfer, None
-        if transfer is not None:
+        transfers, self._transfers = self._transfers, []
+        for transfer in transfers:
             transfer.wait()
 
     def _open(self, factors: Factors) -> Factors:
@@ -193,19 +191,21 @@ class Tracker:
         )
         self._has_news = False
 
-    def _finish(self, result: Vector) -> None:
-        if self._on_gpu:
-            device.synchronize(device.view(result))
-
     def _write_due(self) -> None:
         if self.due != self._sent_due:
-            write(np.array([self.due], np.int64), self._trailers[0])
+            self._trailers[0][:] = self.due
             self._sent_due = self.due
 
     def _read_due(self, step: int) -> None:
         for trailer in self._trailers[1:]:
-            if (due := int(to_host(trailer)[0])) >= step:
+            if (due := int(trailer[0])) >= step:
                 self.due = min(self.due or due, due)
+
+    def _send_messages(self, counted: int, *, in_background: bool = False) -> None:
+        messages = [one.message for one in self._state.members]
+        self._transfers = [self._send(messages, counted, in_background=in_background)]
+        if self._on_gpu:
+            self._transfers.append(self._send(self._trailers, counted=0))
 
     def _send(
         self, buffers: list[Array], counted: int, *, in_background: bool = False
@@ -220,8 +220,10 @@ class Tracker:
     def _send_state(self) -> None:
         """Send uncounted, so that a resumed run reports the bytes of an uninterrupted one."""
         members = self._state.members
-        for name in "copy", "square", "message":
+        for name in "copy", "square":
             self._send([getattr(one, name) for one in members], counted=0).wait()
+        self._send_messages(counted=0)
+        self.wait()
         self._is_restored = False
 
     def state_dict(self) -> dict[str, Any]:
@@ -235,6 +237,7 @@ class Tracker:
         if self._has_news:  # the reference vector has its changes already
             message = to_host(own.message).copy()
             message[: self._bytes][halves(state.n, state.bits, state.at.dtype.itemsize)] = 0
+            message[self._bytes :] = self._trailers[0].view(np.uint8)
             found["message"] = message
         return found
 
@@ -249,6 +252,7 @@ class Tracker:
         for member in state.members:
             for name in "copy", "square", "message":
                 write(saved.get(name) if member is own else None, getattr(member, name))
+        self._trailers[0][:] = to_host(own.message[self._bytes :]).view(np.int64)
         self.due, self._sent_due = int(saved.get("due", 0)), -1
         self._inverse = saved.get("inverse")
         self._has_news, self._is_restored = "message" in saved, bool(saved)

@@ -12,8 +12,9 @@ from collections.abc import Iterator
 from ctypes import POINTER, byref, c_char_p, c_float, c_int, c_size_t, c_uint, c_uint64, c_void_p
 from typing import Any
 
+from paropt_hpc.kernels.device import View
 from paropt_hpc.kernels.nvrtc import Nvrtc
-from paropt_hpc.kernels.reference.few_bits import BITS, ROW
+from paropt_hpc.kernels.reference.few_bits import BITS, ROW, record_bytes
 
 LIBRARY = "libcuda.so.1"
 
@@ -76,10 +77,14 @@ class _Update(ctypes.Structure):
     _fields_ = (("rate", c_float), ("surge", c_float))
 
 
+def _pointer(array: View | None) -> c_void_p:
+    return c_void_p(array and array.pointer)
+
+
 class DriverKernels:
     """The functions of `_cuda` that `compress_gradients` needs, on the GPU of a number.
 
-    Arrays and streams are addresses, 0 for none; `type` is the letter of the gradient's dtype.
+    The arrays are `View`s on one stream.
     It raises OSError without a driver, and RuntimeError if the compilation or a call fails.
     """
 
@@ -102,60 +107,36 @@ class DriverKernels:
                 self._call("cuModuleGetFunction", byref(function), module, symbol)
 
     def few_bits_encode(
-        self,
-        type: str,
-        gradient: int,
-        n: int,
-        residual: int,
-        square: int,
-        bits: int,
-        out: int,
-        stream: int,
+        self, pieces: list[View], residual: View | None, square: View, bits: int, out: View
     ) -> None:
-        """Queue the pass that quantises n entries."""
-        arguments = c_void_p(gradient), c_size_t(n), *map(c_void_p, (residual, square, out))
-        self._launch(("encode", bits, type), n, stream, *arguments)
+        """Queue the pass that quantises a gradient in one piece."""
+        (g,), state = pieces, map(_pointer, (residual, square, out))
+        self._launch(("encode", bits, g.dtype.char), g, _pointer(g), c_size_t(g.size), *state)
 
     def few_bits_combine(
-        self,
-        messages: int,
-        count: int,
-        residual: int,
-        square: int,
-        rows: int,
-        bits: int,
-        out: int,
-        stream: int,
+        self, messages: View, residual: View | None, square: View, bits: int, out: View
     ) -> None:
-        """Queue the pass that quantises the mean of `count` messages."""
-        arguments = _Messages(messages, count), c_void_p(residual), c_void_p(square), c_size_t(rows)
-        self._launch(("combine", bits, ""), rows * ROW, stream, *arguments, c_void_p(out))
+        """Queue the pass that quantises the mean of the messages."""
+        inputs = _Messages(messages.pointer, messages.size // out.size), _pointer(residual)
+        rows = c_size_t(square.size // ROW)
+        self._launch(("combine", bits, ""), square, *inputs, _pointer(square), rows, _pointer(out))
 
     def few_bits_decode(
-        self,
-        messages: int,
-        count: int,
-        square: int,
-        bits: int,
-        rate: float,
-        surge: float,
-        type: str,
-        gradient: int,
-        n: int,
-        stream: int,
+        self, messages: View, square: View, bits: int, rate: float, pieces: list[View], surge: float
     ) -> None:
-        """Queue the pass that writes the mean of `count` messages."""
-        inputs = _Messages(messages, count), c_void_p(square), _Update(rate, surge)
-        self._launch(("decode", bits, type), n, stream, *inputs, c_void_p(gradient), c_size_t(n))
+        """Queue the pass that writes the mean of the messages."""
+        (g,), count = pieces, messages.size // (square.size // ROW * record_bytes(bits))
+        inputs = _Messages(messages.pointer, count), _pointer(square), _Update(rate, surge)
+        outputs = _pointer(g), c_size_t(g.size), _pointer(None)
+        self._launch(("decode", bits, g.dtype.char), g, *inputs, *outputs)
 
-    def low_rank_launch(
-        self, name: str, blocks: int, argument: bytes, device: int, stream: int
-    ) -> None:
-        """Queue a kernel of ``csrc/cuda/low_rank.cuh``; `device` is the number of this GPU."""
-        self._queue((name, 0, ""), blocks, stream, ctypes.create_string_buffer(argument))
+    def low_rank_launch(self, name: str, blocks: int, argument: bytes, near: View) -> None:
+        """Queue a kernel of ``csrc/cuda/low_rank.cuh``."""
+        self._queue((name, 0, ""), blocks, near.stream, ctypes.create_string_buffer(argument))
 
-    def _launch(self, key: tuple[str, int, str], n: int, stream: int, *arguments: Any) -> None:
-        self._queue(key, min(-(-n // (ROW * WARPS)), self._max_blocks), stream, *arguments)
+    def _launch(self, key: tuple[str, int, str], entries: View, *arguments: Any) -> None:
+        blocks = min(-(-entries.size // (ROW * WARPS)), self._max_blocks)
+        self._queue(key, blocks, entries.stream, *arguments)
 
     def _queue(self, key: tuple[str, int, str], blocks: int, stream: int, *arguments: Any) -> None:
         grid, block = (blocks, 1, 1), (_THREADS, 1, 1)

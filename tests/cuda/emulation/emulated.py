@@ -5,6 +5,7 @@ The binaries stay in build/emulated until a source changes.
 """
 
 import fcntl
+import functools
 import hashlib
 import importlib.util
 import os
@@ -78,6 +79,7 @@ def emulated_driver():
     return build_once(folder_for(flags) / "libcuda.so.1", [*flags, EMULATION / "driver.cpp"])
 
 
+@functools.cache
 def emulated_module():
     """Build and load the module of CUDA kernels for the CPU."""
     import pybind11

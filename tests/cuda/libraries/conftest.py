@@ -9,6 +9,7 @@ import sys
 import pytest
 import software_gpu
 
+from paropt_hpc.comm.gpu import nccl_communicators
 from paropt_hpc.kernels import device
 
 
@@ -59,6 +60,16 @@ def counting():
 @pytest.fixture
 def without_cupy(monkeypatch):
     monkeypatch.setitem(sys.modules, "cupy", None)
+
+
+@pytest.fixture
+def hide_nccl(monkeypatch):
+    """Return a function after which this rank cannot load NCCL."""
+
+    def missing():
+        raise OSError("libnccl.so.2: cannot open shared object file")
+
+    return lambda: monkeypatch.setattr(nccl_communicators, "library", missing)
 
 
 @pytest.fixture

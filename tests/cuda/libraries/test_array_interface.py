@@ -9,7 +9,7 @@ import pytest
 from paropt_hpc import Averager
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.kernels import device, reduce, topk
-from paropt_hpc.kernels.gpu import vector_ops
+from paropt_hpc.kernels.gpu import module as kernels
 
 pytestmark = pytest.mark.cupy
 
@@ -50,7 +50,7 @@ def selected(x, out):
 READERS = {
     "add": lambda x, out: reduce.add(out, x),
     "add a slice": lambda x, out: reduce.add(out, device.vector(x)[:]),
-    "pack": lambda x, out: vector_ops.pack([x], out),
+    "pack": lambda x, out: kernels.pack([x], out),
     "select": selected,
     "allreduce": lambda x, out: SerialCommunicator().allreduce(x, out=out),
 }
@@ -80,7 +80,7 @@ def test_our_own_conversion_lets_only_the_gpu_wait(counting):
     total, values = device.as_device(np.zeros(N, "f4")), device.as_device(VALUES)
     with cupy.cuda.Stream(non_blocking=True), counting() as counts:
         reduce.add(total, values)
-        np.testing.assert_array_equal(device.as_array_of(cupy, total).get(), VALUES)
+        np.testing.assert_array_equal(cupy.asarray(total).get(), VALUES)
     if counts:
         assert counts.waits == 1  # of the download
 

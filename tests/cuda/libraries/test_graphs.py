@@ -8,12 +8,11 @@ from paropt_hpc import Averager
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import device, index_codec, quantize, reduce, topk
-from paropt_hpc.kernels.gpu import vector_ops
+from paropt_hpc.kernels.gpu import module as kernels
 
 pytestmark = pytest.mark.cupy
 
 N = 301
-UPLOAD_SLOTS = 128
 
 
 @pytest.fixture
@@ -52,7 +51,7 @@ NEED_THE_HOST = {
     "dequantize": decoding,
     "scatter_add": lambda x: with_indices(x, lambda *sparse: reduce.scatter_add(x, *sparse)),
     "indices": lambda x: with_indices(x, lambda indices, _: index_codec.encode(indices, N)),
-    "a table": lambda x: lambda: vector_ops.pack([x], cupy.empty_like(x)),
+    "a table": lambda x: lambda: kernels.pack([x], cupy.empty_like(x)),
     "a download": lambda x: lambda: device.as_host(x),
 }
 
@@ -78,20 +77,18 @@ def test_a_refusal_leaves_the_capture_valid(stream, name):
 
 def test_uploads_work_after_a_failed_capture(stream):
     x, packed = cupy.ones(N, "f4"), cupy.zeros(N, "f4")
-    vector_ops.pack([x], packed)
+    kernels.pack([x], packed)
     stream.begin_capture()
     with pytest.raises(ConfigError, match="CUDA graph"):
-        vector_ops.pack([x], packed)
+        kernels.pack([x], packed)
     with pytest.raises(RuntimeError, match="Capture"):
         stream.synchronize()
     with pytest.raises(ConfigError, match="CUDA graph"):
-        vector_ops.pack([x], packed)
+        kernels.pack([x], packed)
     with pytest.raises(RuntimeError, match="CaptureInvalidated"):
         stream.end_capture()
-    for step in range(UPLOAD_SLOTS + 1):
-        x.set(np.full(N, step, "f4"))
-        vector_ops.pack([x], packed)
-    assert packed.tolist() == [UPLOAD_SLOTS] * N
+    kernels.pack([x + 1], packed)
+    assert packed.tolist() == [2] * N
 
 
 def test_the_default_stream_refuses_beside_the_capture_of_a_blocking_one():

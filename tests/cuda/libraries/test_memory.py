@@ -34,7 +34,7 @@ def test_an_upload_waits_only_if_very_many_are_under_way(runtime):
 def pool(runtime, monkeypatch):
     """CuPy's pool has cached all free memory, in one block of which a part is in use."""
     gc.collect()
-    monkeypatch.setattr(device._workspaces, "kept", {})
+    device.required().contexts().clear()
     with cupy.cuda.using_allocator((made := cupy.cuda.MemoryPool()).malloc):
         cupy.empty(4 * SIZE, np.uint8)
         in_use = cupy.empty(1, np.uint8)

@@ -14,9 +14,9 @@ pytestmark = pytest.mark.cupy
 def test_a_gpu_gets_the_bits_of_the_host(sizes, dtype):
     vector = np.random.default_rng(0).standard_normal(sum(sizes)).astype(dtype)
     vector *= np.finfo(dtype).tiny * 4  # many are subnormal, which CuPy would flush
-    expected = Sampler(sizes, np).with_folds(vector)
+    expected = Sampler(sizes).with_folds(vector)
     with cupy.cuda.Stream(non_blocking=True):
-        found = Sampler(sizes, cupy).with_folds(cupy.asarray(vector))
+        found = Sampler(sizes).with_folds(cupy.asarray(vector))
     assert found.tobytes() == expected.tobytes()
     assert expected[len(expected) // 2 :].any() == (max(sizes) > 9)
 
@@ -24,7 +24,7 @@ def test_a_gpu_gets_the_bits_of_the_host(sizes, dtype):
 def test_the_launches_do_not_depend_on_the_arrays(runtime):
     launches = []
     for count in 1, 12:
-        sampler, vector = Sampler([9000] * count, cupy), cupy.ones(9000 * count, "f4")
+        sampler, vector = Sampler([9000] * count), cupy.ones(9000 * count, "f4")
         with runtime.counted() as counts:
             sampler.with_folds(vector)
         launches.append(counts.launches)

@@ -23,11 +23,13 @@ cli.main()
 """
 
 
-@pytest.mark.parametrize("program", ["trial.py", pytest.param("selftest", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "program", ["cupy_loop.py", pytest.param("selftest", marks=pytest.mark.slow)]
+)
 def test_two_ranks_share_a_gpu_without_and_with_nccl(tmp_path, program):
-    section = MANUAL.read_text(encoding="utf-8").partition("### A trial on one GPU")[2]
-    source, console = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)[:2]
-    (tmp_path / "trial.py").write_text(source, encoding="utf-8")
+    manual, blocks = MANUAL.read_text(encoding="utf-8"), re.compile(r"```\w+\n(.*?)```", re.DOTALL)
+    source, console = (blocks.findall(text)[0] for text in manual.split("### A trial on one GPU"))
+    (tmp_path / "cupy_loop.py").write_text(source, encoding="utf-8")
     commands = [line[2:] for line in console.splitlines() if program in line or "export" in line]
     script = "\n".join(commands).replace("mpiexec", os.environ.get("PAROPT_MPIEXEC", "mpiexec"))
     folders = str(tmp_path), str(Path(sys.executable).parent), os.environ["PATH"]
@@ -44,5 +46,5 @@ def test_two_ranks_share_a_gpu_without_and_with_nccl(tmp_path, program):
         assert done.stdout.count("GPUs: 4-bit gossip") == 2
         assert "not checked" not in done.stderr
     else:
-        without, with_nccl = map(float, re.findall(r"4 bits: (\S+)", done.stdout))
-        assert 0.02 < without == with_nccl < 0.3
+        without, with_nccl = map(float, re.findall(r"loss: (\S+)", done.stdout))
+        assert 0.01 < without == with_nccl < 0.015  # the noise of a batch gives 0.01

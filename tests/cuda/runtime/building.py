@@ -46,7 +46,7 @@ UNITS = {
 # Likewise for nvcc. The private names of these must differ; any other source is compiled alone.
 CUDA_UNITS = [
     ["delta", "few_bits", "gossip", "low_rank", "low_rank_messages"],
-    ["quantize", "device", "message", "pack", "sum_rows"],
+    ["quantize", "device", "message", "pack", "sum_rows", "survey"],
 ]
 OTHER_NAMES = ["libcudart.so.13", "libcublas.so.13", "libcublasLt.so.13", "libnccl.so.2"]
 OTHER_NAMES += ["libnvJitLink.so.13"]  # without functions, or Numba would link to machine code

@@ -1,5 +1,5 @@
-// A stand-in for libnccl, for CuPy's binding. It enforces the rules of NCCL's user guide, which the
-// comments quote.
+// A stand-in for libnccl, for our binding and CuPy's. It enforces the rules of NCCL's user guide,
+// which the comments quote.
 #include <algorithm>
 #include <filesystem>
 #include <random>
@@ -248,6 +248,9 @@ int ncclGetUniqueId(UniqueId* id) {
         std::sprintf(id->name, "emulated-nccl-%d-%x", getpid(), std::random_device()()));
 }
 int ncclCommInitRankConfig(Communicator** made, int size, UniqueId id, int rank, void*) {
+  ENTRY(int, *made = join(size, id, rank));
+}
+int ncclCommInitRank(Communicator** made, int size, UniqueId id, int rank) {
   ENTRY(int, *made = join(size, id, rank));
 }
 int ncclCommDestroy(Communicator* comm) { ENTRY(int, destroy(usable(comm))); }

@@ -20,6 +20,7 @@ PROGRAMS = {
     "test_jax_waits.py": (30, "jax"),
     "test_kernel_families.py": (20, ""),
     "test_long_vectors.py": (50, "cuda"),
+    "test_manual.py": (50, "torch"),
     "test_minimize.py": (25, "torch"),
     "test_nccl_timeout.py": (25, "cuda"),
     "test_other_libraries.py": (20, "torch"),
@@ -39,6 +40,7 @@ PROGRAMS = {
     "ranks/test_trainer.py": (75, "torch transformers accelerate"),
 }
 OWN_RANKS = {"test_nccl_timeout.py": 2, "test_train.py": 2, "test_two_nodes.py": 4}  # they start
+OWN_RANKS["test_manual.py"] = 2
 
 
 def is_rehearsal() -> bool:

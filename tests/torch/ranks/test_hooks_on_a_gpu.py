@@ -15,6 +15,8 @@ from paropt_hpc.torch.connection import connect
 from paropt_hpc.torch.gloo import GlooCommunicator
 from paropt_hpc.torch.hooks import parameter_groups
 
+pytestmark = [pytest.mark.medium, pytest.mark.timeout(900)]  # it may build the emulation
+
 
 @pytest.mark.parametrize("version", [13, 14])
 def test_kernels_run_on_the_device_and_stream_of_the_bucket(monkeypatch, version):

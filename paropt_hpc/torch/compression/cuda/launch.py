@@ -2,14 +2,12 @@
 
 import ctypes
 import math
-from collections.abc import Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from paropt_hpc.kernels.device import NEEDS_MEMORY, lacks_memory
-from paropt_hpc.kernels.few_bits import ROW, nbytes
+from paropt_hpc.kernels.device import NEEDS_MEMORY, lacks_memory, located, numpy_dtype
 from paropt_hpc.torch.compression.plain_torch import TorchPasses
 from paropt_hpc.torch.streams import current_stream
 
@@ -22,23 +20,20 @@ class KernelPasses(TorchPasses):
 
     def __init__(self, device: torch.device, kernels: Any) -> None:
         super().__init__(device)
-        self._kernels = kernels
+        self._kernels, self._nothing = kernels, torch.empty(0, device=device)
 
     def encode(
         self, gradient: Any, residual: Tensor | None, square: Tensor, bits: int, out: Tensor
     ) -> None:
         """Write the message of a gradient, and update the residual."""
-        state = address(residual), square.data_ptr()
-        self._launch("few_bits_encode", *_described(gradient), *state, bits, out.data_ptr())
+        self._launch("few_bits_encode", gradient, residual, square, bits, out)
 
     def combine(
         self, messages: Tensor, residual: Tensor | None, square: Tensor, bits: int, out: Tensor
     ) -> None:
         """Write the message of the mean of several, and update the residual of their owner."""
-        if rows := len(square) // ROW:
-            arrived = messages.data_ptr(), len(messages) // len(out)
-            state = address(residual), square.data_ptr()
-            self._launch("few_bits_combine", *arrived, *state, rows, bits, out.data_ptr())
+        if len(square):
+            self._launch("few_bits_combine", messages, residual, square, bits, out)
 
     def decode(
         self,
@@ -51,33 +46,33 @@ class KernelPasses(TorchPasses):
         surge: float = math.inf,
     ) -> None:
         """Overwrite `gradient` with the mean of the messages, and update the square."""
-        arrived = messages.data_ptr(), len(messages) // nbytes(len(square), bits)
-        self._launch(
-            "few_bits_decode", *arrived, square.data_ptr(), bits, rate, surge, *_described(gradient)
-        )
+        self._launch("few_bits_decode", messages, square, bits, rate, gradient, surge)
 
     def launch(self, argument: ctypes.Structure, blocks: int, *names: str) -> None:
         """Queue kernels of low-rank plus Top-k, unless they have no blocks."""
         for name in names if blocks else ():
-            self._launch("low_rank_launch", name, blocks, bytes(argument), self._device.index or 0)
+            self._launch("low_rank_launch", name, blocks, bytes(argument), self._nothing)
 
     def _launch(self, name: str, *arguments: object) -> None:
         stream = current_stream(self._device).cuda_stream
         try:
-            getattr(self._kernels, name)(*arguments, stream)
+            getattr(self._kernels, name)(*(self._described(one, stream) for one in arguments))
         except RuntimeError as error:
             raise RuntimeError(f"our CUDA kernels have failed ({error}); {SWITCH_OFF}") from error
 
-
-def _described(gradient: Sequence[Tensor]) -> tuple[str, int, int]:
-    """Return the type, the address and the length of a gradient in one piece."""
-    (vector,) = gradient
-    if lacks_memory(vector):
-        raise TypeError(
-            f"a gradient must have memory of its own, got a {type(vector).__name__} without an "
-            f"address; {NEEDS_MEMORY}"
-        )
-    return LETTERS[vector.dtype], vector.data_ptr(), len(vector)
+    def _described(self, given: Any, stream: int) -> Any:
+        """Return an argument with a `View` in the place of each vector."""
+        if isinstance(given, list | tuple):
+            return [self._described(one, stream) for one in given]
+        if not isinstance(given, Tensor):
+            return given
+        if lacks_memory(given):
+            raise TypeError(
+                f"a gradient must have memory of its own, got a {type(given).__name__} without an "
+                f"address; {NEEDS_MEMORY}"
+            )
+        fields = given.data_ptr(), (len(given),), numpy_dtype(given.dtype), True, True, stream
+        return located(self._device.index or 0, fields)
 
 
 def address(tensor: Tensor | None) -> int:

@@ -4,7 +4,6 @@ import cupy
 import ml_dtypes
 import numpy as np
 import pytest
-from cupy.cuda import nccl
 
 from paropt_hpc.comm.core.buffers import DTYPES
 from paropt_hpc.comm.gpu import aware_mpi
@@ -127,9 +126,9 @@ def test_nccl(comm, report_faults):
             comm.allreduce(cupy.zeros(3, np.float16), algorithm="nccl")
 
 
-def test_the_missing_nccl_is_that_of_cupys_cuda(comm, monkeypatch):
+def test_a_missing_nccl_is_named(comm, hide_nccl):
     if comm.size > 1:
-        monkeypatch.setattr(nccl, "available", False)
+        hide_nccl()
         with pytest.raises(ConfigError, match="nvidia-nccl-cu13"):
             comm.allreduce(cupy.zeros(3, np.float32), algorithm="nccl")
 

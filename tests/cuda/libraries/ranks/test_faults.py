@@ -1,6 +1,4 @@
-"""These tests can fail: a sum is right as it ships, and wrong without a wait, event or guard."""
-
-import contextlib
+"""These tests can fail: a sum is right as it ships, and wrong without a wait or an event."""
 
 import cupy
 import numpy as np
@@ -10,8 +8,6 @@ from paropt_hpc.kernels import device
 
 pytestmark = pytest.mark.mpi(min_size=2)
 
-WAIT, EVENT, GUARD = "synchronize", "order", "set_device"  # of `_cuda`
-
 
 @pytest.fixture
 def route(request, monkeypatch):
@@ -20,32 +16,26 @@ def route(request, monkeypatch):
         request.getfixturevalue("aware_mpi")
 
 
-def sum_is_right(comm, first, calling):
+def sum_is_right(comm, first):
     """The values are still on their way to the array when the ring is called."""
     values = np.arange(first, first + 1000, dtype=np.float32)
     array = cupy.asarray(values)
-    with calling:
-        comm.allreduce(array, "sum", "ring")
+    comm.allreduce(array, "sum", "ring")
     return np.array_equal(array.get(), comm.size * values)
 
 
-@pytest.mark.parametrize(
-    ("route", "removed"),
-    [
-        ("staged", WAIT),
-        ("aware_mpi", WAIT),
-        ("nccl", EVENT),
-        ("staged", GUARD),
-        ("aware_mpi", GUARD),
-    ],
-    indirect=["route"],
-)
-def test_the_ring_needs_it(route, removed, comm, world, own_gpu, runtime, monkeypatch):
-    if removed == GUARD and device.count() == 1:
-        pytest.skip("expected: needs two GPUs")
-    other = cupy.cuda.Device((own_gpu + 1) % device.count())
-    calling = other if removed == GUARD else contextlib.nullcontext()
-    assert all(world.allgather(sum_is_right(comm, 1, calling)))
+@pytest.mark.parametrize("route", ["staged", "aware_mpi", "nccl"], indirect=True)
+def test_the_ring_needs_them(route, comm, world, runtime, monkeypatch):
+    assert all(world.allgather(sum_is_right(comm, 1)))
     with monkeypatch.context() as patch:
-        patch.setattr(device.cuda_module(), removed, lambda *_: None)
-        assert not all(world.allgather(sum_is_right(comm, 2, calling)))
+        patch.setattr(device.required(), "wait", lambda *_: None)
+        patch.setattr(device.required().Stream, "follow", lambda *_: None)
+        assert not all(world.allgather(sum_is_right(comm, 2)))
+
+
+@pytest.mark.parametrize("route", ["staged", "aware_mpi", "nccl"], indirect=True)
+def test_the_ring_selects_the_gpu_of_its_array(route, comm, own_gpu):
+    array = cupy.asarray(values := np.arange(1000, dtype=np.float32))
+    with cupy.cuda.Device((own_gpu + 1) % device.count()):
+        comm.allreduce(array, "sum", "ring")
+    np.testing.assert_array_equal(array.get(), comm.size * values)

@@ -1,5 +1,7 @@
 """The report, the warnings and the errors of a program with arrays on GPUs."""
 
+import time
+
 import cupy
 import numpy as np
 import pytest
@@ -8,13 +10,13 @@ from whole_step import step_of
 
 from paropt_hpc import Averager
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange import state_placement
 
 pytestmark = pytest.mark.mpi(min_size=2)
 
 
 @pytest.mark.parametrize("options", [{}, {"method": "gossip"}, {"rtol": 1e-4}], ids=str)
-def test_a_report_says_that_it_cannot_tell(options, world):
+def test_a_report_cannot_tell_if_the_state_is_on_the_host(options, world, monkeypatch):
+    monkeypatch.setenv("PAROPT_GPU_STATE", "0")
     with placed(world, world.rank) as comm:
         average = Averager(comm, **options)
         for _ in range(7):
@@ -26,26 +28,39 @@ def test_a_report_says_that_it_cannot_tell(options, world):
     assert "paropt bench" in report.remark
 
 
-@pytest.mark.parametrize(
-    ("loss", "setting", "named"),
-    [
-        (lambda rank: 0.5, "", "Python float"),
-        (lambda rank: 0.5 if rank else cupy.asarray(0.5), "", "Python float"),
-        (lambda rank: np.float64(0.5), "", "NumPy array"),
-        (lambda rank: 0.5, "0", ""),
-        (lambda rank: cupy.asarray(0.5), "", ""),
-    ],
-)
-def test_rank_0_says_once_that_a_loss_takes_all_through_the_host(
-    loss, setting, named, comm, monkeypatch, caplog
-):
-    state_placement._warn_once.cache_clear()
-    monkeypatch.setenv("PAROPT_GPU_STATE", setting)
-    for average in [Averager(comm), Averager(comm)] * 2:
-        gradient, mean = average([cupy.ones(8, "f4"), loss(comm.rank)])
-        assert (gradient.get().tolist(), float(mean)) == ([1] * 8, 0.5)
-    warnings = [text for text in caplog.messages if "copied through the host" in text]
-    assert [named in text for text in warnings] == [True] * (bool(named) and comm.rank == 0)
+@pytest.mark.parametrize("nccl", ["0", "allreduce"])
+@pytest.mark.parametrize("options", [{}, {"method": "quantized"}, {"method": "gossip"}], ids=str)
+def test_a_report_splits_a_step(options, nccl, world, monkeypatch):
+    monkeypatch.setenv("PAROPT_NCCL", nccl)
+    with placed(world, world.rank) as comm:
+        average = Averager(comm, **options)
+        for _ in range(7):
+            time.sleep(0.02)
+            step_of(average, cupy.ones(5000, "f4"))
+        report = average.report()
+    assert report.diagnosis != "unknown"
+    assert report.computation >= 0.02
+    assert report.encoding > 0
+    assert report.computation + report.encoding < report.step_seconds
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+@pytest.mark.parametrize("options", [{}, {"method": "quantized"}, {"density": 0.1}], ids=str)
+@pytest.mark.parametrize("kind", [float, np.float32, np.float64, np.atleast_1d, "mixed"])
+def test_a_loss_on_the_host_leaves_the_arrays_on_the_gpu(kind, options, in_place, comm, caplog):
+    on_gpu, on_host = Averager(comm, **options), Averager(comm, **options)
+    for step in range(3):
+        gradient = np.random.default_rng([comm.rank, step]).standard_normal(5000, "f4")
+        loss = (np.float64 if kind == "mixed" else kind)(comm.rank + step / 3)
+        expected = on_host([loss, gradient], samples=comm.rank + 1)
+        loss = cupy.asarray(loss) if kind == "mixed" and comm.rank else loss
+        given = [loss, cupy.asarray(gradient)]
+        found = on_gpu(given, out=given if in_place else None, samples=comm.rank + 1)
+        assert type(found[0]) is type(loss)
+        for one, other in zip(found, expected, strict=True):
+            np.testing.assert_allclose(cupy.asnumpy(one), other, atol=1e-6)
+    assert not on_gpu._engine.packing.is_on_host
+    assert "copied through the host" not in caplog.text
 
 
 def test_the_error_for_a_shared_gpu_shows_how_to_select_one(comm, monkeypatch):

@@ -55,7 +55,7 @@ def test_a_mean_needs_no_memory_beside_the_pool(comm, monkeypatch, options, nccl
     here = np.random.default_rng(comm.rank).standard_normal(5000, np.float32)
     expected = Averager(comm, **options)(here)
     monkeypatch.setenv("PAROPT_NCCL", nccl)
-    monkeypatch.setattr(device._workspaces, "kept", {})
+    device.required().contexts().clear()
     gc.collect()
     with cupy.cuda.using_allocator(cupy.cuda.MemoryPool().malloc):
         cupy.empty(1 << 22, np.uint8)
@@ -83,16 +83,16 @@ def test_mapped_arrays_count_as_those_of_the_host(
     assert "through the host" not in caplog.text
 
 
-@pytest.mark.parametrize(("options", "warns"), [({"bits": 4}, True), ({}, False)])
-def test_a_rank_without_cupy_causes_one_warning(comm, monkeypatch, caplog, options, warns):
+@pytest.mark.parametrize("options", METHODS, ids=str)
+def test_a_rank_without_cupy_stays_on_its_gpu(comm, monkeypatch, caplog, options):
     if comm.rank == comm.size - 1:
         monkeypatch.setitem(sys.modules, "cupy", None)
     state_placement._warn_once.cache_clear()
     for _ in range(2):
         array = cuda.to_device(np.ones(5000, np.float32))
-        Averager(comm, **options)(array, out=array)
-    said = [text for text in caplog.messages if "which is slow, because CuPy cannot" in text]
-    assert len(said) == (warns and comm.rank == 0)
+        (average := Averager(comm, **options))(array, out=array)
+    assert not average._engine.packing.is_on_host
+    assert "which is slow" not in caplog.text
 
 
 def test_a_checkpoint_keeps_orders_and_fields_on_the_gpu(comm, folder):

@@ -2,6 +2,7 @@
 
 import pickle
 import sys
+from functools import partial
 from types import SimpleNamespace
 
 import cupy
@@ -271,7 +272,10 @@ def test_turns_samples_and_a_float64_loss_work_as_on_the_host(nodes):
 @pytest.mark.parametrize("gathering", [4, 1])
 def test_damaged_scales_are_an_error_on_all_ranks(gathering, nodes, monkeypatch):
     def damaging(*arguments):
-        messages, nonfinite = encode(*arguments)
+        return partial(damaged, encode(*arguments))
+
+    def damaged(results, totals):
+        messages, nonfinite = results(totals)
         for message in messages:
             device.clear(message.data[8:10])
         return messages, nonfinite

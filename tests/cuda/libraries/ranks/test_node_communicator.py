@@ -7,7 +7,6 @@ from types import SimpleNamespace
 import cupy
 import numpy as np
 import pytest
-from cupy.cuda import nccl
 from placed_ranks import placed
 from whole_step import PLAIN
 
@@ -15,7 +14,9 @@ from paropt_hpc import Averager
 from paropt_hpc.comm.gpu import nccl as _nccl
 from paropt_hpc.comm.gpu import nccl_communicators, sums
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
+from paropt_hpc.kernels import device
 
+nccl = device.required()
 pytestmark = [pytest.mark.mpi(min_size=3), pytest.mark.ranks(3, 4)]
 
 N = 4096 + 256
@@ -31,21 +32,26 @@ BY_NODES = [
 @pytest.fixture(autouse=True)
 def seen(monkeypatch):
     """The sizes of NCCL's communicators, the bytes sent on each, and the size of a faulty one."""
-    found = SimpleNamespace(made=[], sent=Counter(), faulty=0)
+    found = SimpleNamespace(made=[], sent=Counter(), faulty=0, may_collect=[])
 
     class Watched(nccl.NcclCommunicator):
-        def __init__(self, size, *others):
-            super().__init__(size, *others)
+        def __init__(self, library, number, size, *others):
+            super().__init__(library, number, size, *others)
             found.made.append(size)
+            self.size = size
 
-        def send(self, address, count, *others):
-            found.sent[self.size()] += count
-            super().send(address, count, *others)
+        def exchange(self, sends, *others):
+            found.sent[self.size] += sum(data.size for _, data in sends)
+            super().exchange(sends, *others)
 
-        def check_async_error(self):
-            if self.size() == found.faulty:
-                raise nccl.NcclError(5)
-            super().check_async_error()
+        def check(self):
+            if self.size == found.faulty:
+                raise nccl.NcclError("invalid usage")
+            super().check()
+
+        def abort(self):
+            found.may_collect.append(gc.isenabled())
+            super().abort()
 
     monkeypatch.setenv("PAROPT_NCCL", "1")
     monkeypatch.setattr(nccl, "NcclCommunicator", Watched)
@@ -89,11 +95,11 @@ def test_other_jobs_create_nothing(case, world, seen, monkeypatch):
 @pytest.mark.parametrize("when", ["at the start", "later", "in NCCL"])
 def test_without_memory_on_one_rank_the_sum_keeps_its_way(when, world, seen, monkeypatch):
     class Failing(nccl.NcclCommunicator):
-        def __init__(self, size, *others):
-            super().__init__(size, *others)
-            if size == 2:
+        def __init__(self, *arguments):
+            super().__init__(*arguments)
+            if self.size == 2:
                 self.abort()
-                raise nccl.NcclError(1)
+                raise nccl.NcclError("unhandled CUDA error")
 
     with pairs(world) as comm:
         if when != "at the start":
@@ -101,7 +107,7 @@ def test_without_memory_on_one_rank_the_sum_keeps_its_way(when, world, seen, mon
         if world.rank == 2 and when == "in NCCL":
             monkeypatch.setattr(nccl, "NcclCommunicator", Failing)
         elif world.rank == 2:
-            monkeypatch.setattr(cupy.cuda.runtime, "memGetInfo", lambda: (1 << 28, 1 << 33))
+            monkeypatch.setattr(nccl, "free_bytes", lambda number: 1 << 28)
         on_gpu, on_host = (Averager(comm, **BY_NODES[0]) for _ in range(2))
         for seed in range(2):
             np.testing.assert_array_equal(step(on_gpu, cupy, seed), step(on_host, np, seed))
@@ -111,36 +117,31 @@ def test_without_memory_on_one_rank_the_sum_keeps_its_way(when, world, seen, mon
 
 @pytest.mark.parametrize("has_error", [False, True])
 def test_no_garbage_is_collected_during_an_abort(has_error, world, seen, monkeypatch):
-    comm, may_collect, free = pairs(world), [], _nccl.Nccl._free
-
-    def watched(route, one):
-        may_collect.append(gc.isenabled())
-        free(route, one)
+    comm, may_collect = pairs(world), seen.may_collect
 
     def give_up(error):
         may_collect.append(gc.isenabled())
         comm.transport.fail()
 
-    monkeypatch.setattr(_nccl.Nccl, "_free", watched)
     monkeypatch.setattr(_nccl, "_ABORT_SECONDS", 20)
     step(Averager(comm, **BY_NODES[0]))
     world.Barrier()
     if has_error:
         monkeypatch.setattr(comm.transport, "give_up", give_up)
-        _nccl._open[-1]._abort(nccl.NcclError(5))
+        _nccl._open[-1]._abort(nccl.NcclError("invalid usage"))
     comm.abandon()
     assert may_collect == [False] * (has_error + len(seen.made))
     assert gc.isenabled()
 
 
 def test_no_garbage_is_collected_while_kernels_are_awaited(world, seen, monkeypatch):
-    comm, may_collect, wait = pairs(world), [], _nccl.Nccl._await
+    comm, may_collect, wait = pairs(world), [], _nccl.Nccl._has_reached
 
     def watched(*arguments):
         may_collect.append(gc.isenabled())
-        wait(*arguments)
+        return wait(*arguments)
 
-    monkeypatch.setattr(_nccl.Nccl, "_await", watched)
+    monkeypatch.setattr(_nccl.Nccl, "_has_reached", watched)
     step(Averager(comm, **BY_NODES[0]))
     comm.free()
     assert set(may_collect) == {False}

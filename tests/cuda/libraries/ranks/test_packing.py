@@ -34,7 +34,9 @@ def assert_same(results, expected):
 def test_many_arrays_cost_the_waits_of_one_and_two_kernels(comm, runtime, in_place):
     def counted(count):
         arrays = list(map(cupy.asarray, drawn(comm.rank, count * [(14800 // count, "f4")])))
-        (average := Averager(comm))(arrays)
+        average = Averager(comm)
+        for _ in range(3):  # the pool repeats its addresses
+            average(arrays)
         with runtime.counted() as counts:
             average(arrays, out=arrays if in_place else None)
             assert not runtime.pending()
@@ -42,19 +44,19 @@ def test_many_arrays_cost_the_waits_of_one_and_two_kernels(comm, runtime, in_pla
 
     one, many = counted(1), counted(148)
     assert many.waits == one.waits
-    assert many.launches - one.launches == (2 if in_place else 1)
+    assert many.launches - one.launches == 2
     assert many.pointer_queries <= one.pointer_queries + 2
 
 
 @pytest.mark.mpi(min_size=2)
-def test_a_top_k_mean_of_many_arrays_waits_six_times(comm, runtime):
+def test_a_top_k_mean_of_many_arrays_waits_five_times(comm, runtime):
     arrays = list(map(cupy.asarray, drawn(comm.rank, 148 * [(100, "f4")])))
     average = Averager(comm, density=0.01)
     for _ in range(2):  # these calls also compare the magnitudes of the arrays
         average(arrays)
     with runtime.counted() as counts:
         average(arrays, out=arrays)
-    assert counts.waits <= 6
+    assert counts.waits <= 5
 
 
 @pytest.mark.parametrize("options", METHODS, ids=str)

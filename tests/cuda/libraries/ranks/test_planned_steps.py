@@ -8,7 +8,6 @@ import ml_dtypes
 import numpy as np
 import pytest
 import software_gpu
-from cupy.cuda import nccl
 from placed_ranks import placed
 
 from paropt_hpc import Averager
@@ -38,20 +37,17 @@ def transfers(monkeypatch):
     """The address, the count and the peer or the type of all that NCCL gets."""
     seen = []
 
-    class Watched(nccl.NcclCommunicator):
-        def send(self, address, count, kind, peer, stream):
-            seen.append(SimpleNamespace(address=address, count=count, to=peer))
-            super().send(address, count, kind, peer, stream)
+    class Watched(device.required().NcclCommunicator):
+        def exchange(self, sends, receives, stream):
+            seen.extend(SimpleNamespace(address=data.pointer, to=peer) for peer, data in sends)
+            seen.extend(SimpleNamespace(address=data.pointer, to=None) for _, data in receives)
+            super().exchange(sends, receives, stream)
 
-        def recv(self, address, count, *others):
-            seen.append(SimpleNamespace(address=address, count=count, to=None))
-            super().recv(address, count, *others)
+        def allreduce(self, vectors, stream):
+            seen.extend((one.size, one.dtype) for one, _ in vectors)
+            super().allreduce(vectors, stream)
 
-        def allReduce(self, source, target, count, kind, *others):
-            seen.append((count, kind))
-            super().allReduce(source, target, count, kind, *others)
-
-    monkeypatch.setattr(nccl, "NcclCommunicator", Watched)
+    monkeypatch.setattr(device.required(), "NcclCommunicator", Watched)
     return seen
 
 
@@ -79,10 +75,10 @@ def counted(counting, comm, n=N, **options):
 
 
 @pytest.mark.parametrize("options", METHODS[:2], ids=str)
-def test_two_groups_and_two_waits(options, comm, counting):
+def test_two_groups_and_one_wait(options, comm, counting):
     counts = counted(counting, comm, **options)
     if counts:
-        assert counts.waits <= 2
+        assert counts.waits == 1
         assert counts.nccl_groups == (1 if options and comm.size == 2 else 2)
 
 
@@ -91,7 +87,7 @@ def test_a_long_vector_takes_two_groups_per_segment(comm, counting, monkeypatch)
     counts = counted(counting, comm, n := 3 * 128 * comm.size)
     if not counts:
         return
-    assert (counts.nccl_groups, counts.waits) == (6, 2)
+    assert (counts.nccl_groups, counts.waits) == (6, 1)
     vector, before = cupy.zeros(10 * n, "f4"), software_gpu.allocated()
     comm.allreduce(vector)
     assert software_gpu.allocated() - before < limit
@@ -199,9 +195,9 @@ def test_an_nccl_that_cannot_start_is_named_and_leaves_the_communicator_usable(c
     assert not selftest_methods.why_no_nccl(comm)
 
     def broken(*_):
-        raise nccl.NcclError(2)
+        raise device.required().NcclError("unhandled system error")
 
-    monkeypatch.setattr(nccl, "NcclCommunicator", broken)
+    monkeypatch.setattr(device.required(), "NcclCommunicator", broken)
     assert "NcclError" in selftest_methods.why_no_nccl(comm)
     assert comm.allreduce(np.ones(1)) == comm.size
 
@@ -250,7 +246,7 @@ def test_tensors_are_asked_for_their_addresses(comm, monkeypatch):
         is_cuda, is_cpu, is_meta, layout = True, False, False, "strided"
 
         def __init__(self, array):
-            self.array, self.shape, self.dtype = array, array.shape, array.dtype.name
+            self.array, self.shape, self.dtype = array, array.shape, f"torch.{array.dtype}"
             self.device = SimpleNamespace(type="cuda", index=array.device.id)
             self.is_complex = lambda: False
             self.detach, self.data_ptr = lambda: self, lambda: array.data.ptr
@@ -265,7 +261,8 @@ def test_tensors_are_asked_for_their_addresses(comm, monkeypatch):
             exported.append(self)
             return self.array.__cuda_array_interface__
 
-    torch = SimpleNamespace(Tensor=Tensor, nn=SimpleNamespace(Parameter=Tensor), float32="float32")
+    torch = SimpleNamespace(Tensor=Tensor, nn=SimpleNamespace(Parameter=Tensor), float32="f4")
+    torch._C = SimpleNamespace(_cuda_getCurrentRawStream=lambda number: 0)
     torch.strided, torch.empty = "strided", lambda n, dtype, device: Tensor(cupy.empty(n, dtype))
     torch.cuda = SimpleNamespace(is_initialized=lambda: True, is_current_stream_capturing=bool)
     monkeypatch.setitem(sys.modules, "torch", torch)
@@ -274,7 +271,7 @@ def test_tensors_are_asked_for_their_addresses(comm, monkeypatch):
         tensors = [Tensor(cupy.full(n, n * comm.rank, "f4")) for n in (2, 4, 6)]
         exported.clear()
         average(tensors, out=tensors)
-    assert set(exported) == {tensors[0]}
+    assert not exported
     assert [one.array.tolist() for one in tensors] == [
         [n * (comm.size - 1) / 2] * n for n in (2, 4, 6)
     ]
@@ -283,7 +280,7 @@ def test_tensors_are_asked_for_their_addresses(comm, monkeypatch):
 def test_nccls_own_mean_gets_the_dtypes_of_the_arrays(world, transfers, monkeypatch):
     monkeypatch.setenv("PAROPT_NCCL", "allreduce")
     forms = [(5, "f2"), (4, "f4"), (0, "f8"), (3, ml_dtypes.bfloat16), (6, "f2")]
-    half, single, brain = nccl.NCCL_FLOAT16, nccl.NCCL_FLOAT32, 9
+    half, single, brain = np.float16, np.float32, ml_dtypes.bfloat16
     with placed(world, 0) as comm:
         arrays = [np.full(n, 12 * comm.rank, dtype) for n, dtype in forms]
         arrays[0][:] = 49152  # whose sum would overflow
@@ -327,7 +324,7 @@ def test_nccls_sum_of_16_bits_is_added_in_float32(dtype, world, counting, transf
         if counts:
             assert counts.to_host < 100
         assert device.as_host(own).tobytes() == expected.tobytes()
-        assert transfers == [(n, nccl.NCCL_FLOAT32) for n in (1024, 1024, 453)]
+        assert transfers == [(n, np.float32) for n in (1024, 1024, 453)]
 
 
 def test_a_timeout_does_not_wait_for_another_communicator(world):
@@ -349,7 +346,7 @@ def test_a_timeout_does_not_wait_for_another_communicator(world):
 @pytest.mark.parametrize(
     "options", [{}, {"bits": 4}, {"bits": 4, "overlap": True}, {"exact": True}], ids=str
 )
-def test_gossip_by_nodes_waits_twice_and_asks_no_other_ranks(options, world, counting, monkeypatch):
+def test_gossip_by_nodes_waits_once_and_asks_no_other_ranks(options, world, counting, monkeypatch):
     with pairs(world) as comm:
         gossip = Averager(comm, topology="mesh", hierarchical=True, **options)
         on_host = Averager(comm, topology="mesh", hierarchical=True, **options)
@@ -360,7 +357,7 @@ def test_gossip_by_nodes_waits_twice_and_asks_no_other_ranks(options, world, cou
             gossip(params, out=params)
         np.testing.assert_allclose(params.get(), expected, atol=1e-5)
         if counts:
-            assert counts.waits <= (2 if len(comm.node_ranks) > 1 else 3)
+            assert counts.waits == 1
 
 
 @pytest.mark.mpi(min_size=3)

@@ -1,7 +1,5 @@
 """Every route of device memory gives the bits of the host, within its budget of waits and bytes."""
 
-import sys
-
 import cupy
 import ml_dtypes
 import numpy as np
@@ -243,10 +241,10 @@ def counted_step(counting, comm, n, **options):
     return counts
 
 
-def test_a_top_k_mean_waits_six_times(route, comm, counting):
+def test_a_top_k_mean_of_whole_values_waits_at_most_five_times(route, comm, counting):
     counts = counted_step(counting, comm, 1 << 13, density=0.1)
     if counts:
-        assert counts.waits <= 6
+        assert counts.waits <= 5
         assert counts.allocations == counts.pinned_allocations == 0
 
 
@@ -298,16 +296,13 @@ def test_unequal_sizes_raise_on_all_ranks(route, world):
 
 
 @only("nccl")
-@pytest.mark.parametrize(
-    "fault", ["be 0 or 1", "the same on all", "needs NCCL", "needs CuPy", "share"]
-)
-def test_nccl_that_cannot_be_used(route, fault, comm, monkeypatch):
+@pytest.mark.parametrize("fault", ["be 0 or 1", "the same on all", "needs NCCL", "share"])
+def test_nccl_that_cannot_be_used(route, fault, comm, monkeypatch, hide_nccl):
     array = device.DeviceArray(5, "f4", 0 if fault == "share" else None)
     spoil = {
         "be 0 or 1": lambda: monkeypatch.setenv("PAROPT_NCCL", "yes"),
         "the same on all": lambda: monkeypatch.delenv("PAROPT_NCCL"),
-        "needs NCCL": lambda: monkeypatch.setattr(device.nccl(), "available", False),
-        "needs CuPy": lambda: monkeypatch.setitem(sys.modules, "cupy", None),
+        "needs NCCL": hide_nccl,
     }
     if fault == "share":
         monkeypatch.setenv("NCCL_HOSTID", "the same")

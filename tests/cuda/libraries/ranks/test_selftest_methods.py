@@ -25,7 +25,7 @@ def test_one_rank_without_cupy_checks_all_kernels_of_averager(comm, monkeypatch)
         monkeypatch.setattr(
             module,
             name,
-            lambda *given: (used.add(name.removeprefix("begin_")), function(*given))[1],
+            lambda *given, **named: (used.add(name), function(*given, **named))[1],
         )
 
     module, used = device.required(), set()
@@ -38,8 +38,8 @@ def test_one_rank_without_cupy_checks_all_kernels_of_averager(comm, monkeypatch)
     monkeypatch.setenv("PAROPT_NCCL", "1")
     for method in selftest_methods.methods(comm):
         selftest._averaged(method, comm, cupy.asarray)
-    not_kernels = {"create_stream", "destroy_stream", "order", "device_info", "refuse_capture"}
-    assert used - checked <= not_kernels | {"set_device", "restore_device"}
+    not_kernels = {"device_info", "refuse_capture", "free_bytes", "set_device", "restore_device"}
+    assert used - checked <= not_kernels | {"describe", "open_step", "wait"}
 
 
 @pytest.mark.parametrize("kernel", ["gossip_pull", "unpack"])
@@ -54,10 +54,10 @@ def test_a_kernel_that_does_nothing_on_one_rank_is_found(comm, monkeypatch, benc
             bench("gossip_exact")
 
 
-def test_nccl_is_skipped_if_one_rank_lacks_it(comm, monkeypatch, caplog, bench):
+def test_nccl_is_skipped_if_one_rank_lacks_it(comm, monkeypatch, caplog, bench, hide_nccl):
     monkeypatch.setenv("PAROPT_NCCL", "1")
     if comm.rank == 1:
-        monkeypatch.setattr(device.nccl(), "available", False)
+        hide_nccl()
     assert not [name for name, _ in selftest._on_gpu_arrays(comm) if "Averager" in name]
     assert ("not checked: this needs NCCL" in caplog.text) == (comm.rank == 0)
     measured = bench("allreduce")
@@ -65,10 +65,13 @@ def test_nccl_is_skipped_if_one_rank_lacks_it(comm, monkeypatch, caplog, bench):
     assert [row.candidate for row in measured.rows[:2]] == ["PAROPT_NCCL=0", "MPI"]
 
 
-def test_a_cupy_that_cannot_compile_is_skipped(comm, monkeypatch, bench):
+def test_a_cupy_that_cannot_compile_is_not_needed(comm, monkeypatch, bench):
     if comm.rank == 1:
         monkeypatch.setattr(cupy, "asarray", lambda _: np.ones(1).no_nvrtc)
-    assert not [name for name, _ in selftest._on_gpu_arrays(comm) if "Top-k" in name]
+    checks = {name: one for name, one in selftest._on_gpu_arrays(comm) if "Averager" in name}
+    for word in "2-bit Top-k", "tracked gossip":
+        (name,) = (name for name in checks if word in name)
+        assert not selftest._run(comm, name, checks[name]).fault
     measured = bench("topk_2bit")
     assert any("CuPy cannot compute" in note for note in measured.notes)
-    assert not any("GPU" in row.case for row in measured.rows)
+    assert any("GPU" in row.case for row in measured.rows)
