@@ -27,8 +27,8 @@ COMPILER = $(if $(filter default undefined,$(origin CXX)),$$($(PYTHON) -c \
 tools:
 	@command -v $(PYTHON) >/dev/null || { \
 	  echo "$(PYTHON) is missing: apt-get install python3 (or set PYTHON=)"; exit 1; }
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-	  echo "$(PYTHON) is $$($(PYTHON) -V), 3.11 or newer is needed: set PYTHON=python3.11"; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 12))' || { \
+	  echo "$(PYTHON) is $$($(PYTHON) -V), 3.12 or newer is needed: set PYTHON=python3.12"; exit 1; }
 	@$(PYTHON) -c 'import venv, ensurepip' 2>/dev/null || { \
 	  echo "Python's venv module is missing: apt-get install python3-venv"; exit 1; }
 	@test -f "$$($(PYTHON) -c 'import sysconfig; print(sysconfig.get_path("include"))')/Python.h" || { \
@@ -101,9 +101,7 @@ $(VENV)/.torch: $(VENV)/.test-tools
 	@$(call install_torch)
 	@touch $@
 
-# Python 3.11 gets the last versions that support it.
-PINNED_JAX := jax flax equinox==0.13.8 \
-  $(patsubst %,"%; python_version >= '3.12'",jax==0.12.2 flax==0.12.13)
+PINNED_JAX := jax==0.12.2 flax==0.12.13 equinox==0.13.8
 $(VENV)/.jax: $(VENV)/.test-tools
 	@echo "installing JAX, Flax and Equinox"
 	@$(INSTALL) $(PINNED_JAX)

@@ -18,7 +18,7 @@ from mpi4py import MPI  # noqa: F401  (loads the library that _mpi needs)
 import paropt_hpc
 
 PACKAGE = Path(paropt_hpc.__file__).parent
-# pybind11 gives each class a metaclass and a constructor, and buffers a method from Python 3.12 on.
+# pybind11 gives each class a metaclass and a constructor, and buffers a method.
 OF_PYBIND11 = re.compile(
     r"metaclass differs|__init__ is inconsistent, stub does not have \*|__buffer__ is not present"
 )

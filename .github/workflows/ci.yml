@@ -50,7 +50,7 @@ jobs:
     runs-on: ubuntu-24.04
     # Ubuntu's MPICH starts each rank alone, and its sources have no Python for arm64.
     container:
-      image: python:${{ matrix.part == 'test-lowest' && '3.11' || matrix.part == 'test-newest' && '3.15' || '3.14' }}-bookworm
+      image: python:${{ matrix.part == 'test-lowest' && '3.12' || matrix.part == 'test-newest' && '3.15' || '3.14' }}-bookworm
       options: --privileged --shm-size=4g --init
     timeout-minutes: 120
     strategy:

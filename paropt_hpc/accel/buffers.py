@@ -116,22 +116,6 @@ def _view(data: Any) -> memoryview | MPI.buffer:
         return MPI.buffer(data)  # this knows DLPack, but refuses other buffers in Fortran order
 
 
-class _Exporter:
-    """Passes DLPack's calls on to an object.
-
-    mpi4py accepts a wrapper that has them only as attributes, but NumPy 1 looks in its type.
-    """
-
-    def __init__(self, data: Any) -> None:
-        self._data = data
-
-    def __dlpack__(self, /, **options: Any) -> Any:
-        return self._data.__dlpack__(**options)
-
-    def __dlpack_device__(self) -> Any:
-        return self._data.__dlpack_device__()
-
-
 def _own_code(data: Any) -> Any:
     """Return the type code of an object's entries, or None if they are not on the host."""
     try:
@@ -141,7 +125,7 @@ def _own_code(data: Any) -> Any:
             return None
     import numpy as np
 
-    return np.from_dlpack(_Exporter(data)).dtype.char
+    return np.from_dlpack(data).dtype.char
 
 
 def _is_on_host(data: Any) -> bool:

@@ -20,8 +20,7 @@ def decompressed(commit, name):
 
 def extract(commit, name, folder):
     with tarfile.open(fileobj=io.BytesIO(decompressed(commit, name))) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
-        archive.extractall(folder)
+        archive.extractall(folder, filter="data")
 
 
 @pytest.fixture

@@ -7,7 +7,6 @@ parameters with which the release has ended it. With ``check COMMIT``, the scrip
 states in the working folder. The gradients are periodic, so that the archive is small.
 """
 
-import copyreg
 import functools
 import io
 import pickle
@@ -107,8 +106,6 @@ def stored(comm, name):
 
 
 def write(comm, path, names, stored):
-    # NumPy 1.26.0 cannot read the pickles of NumPy 2.
-    copyreg.pickle(np.ndarray, lambda one: (np.array, (one.tolist(), one.dtype.str)))
     files = {}
     for name in names:
         parts = comm.allgather_bytes(np.frombuffer(stored(comm, name), np.uint8))

@@ -3,7 +3,6 @@
 import runpy
 from pathlib import Path
 
-import numpy as np
 import pytest
 
 SCRIPT = Path(__file__).with_name("make_class_fixtures.py")
@@ -35,8 +34,5 @@ def test_every_public_class_has_a_pickle_unless_its_release_has_refused(commit, 
     assert without <= NEVER_PICKLED
 
 
-@pytest.mark.skipif(
-    np.__version__.startswith("1."), reason="expected: NumPy 1 cannot read all pickles of NumPy 2"
-)
 def test_they_load_without_a_warning_and_give_the_values_of_their_release(shared_job, torch):
     shared_job("classes", SCRIPT, "check-torch" if torch else "check", RELEASES / "COMMIT")

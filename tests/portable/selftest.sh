@@ -10,15 +10,21 @@ python=("$qemu" -L "$root" "$root/usr/bin/python3")
 pip=("$host_python" -m pip --quiet)
 
 # apt with a state of its own, in which nothing is installed, downloads all that Python needs.
+# It asks this machine's mirror for Debian 13, since the Python of Debian 12 is too old.
 unpack_python() {
-  local state=$folder/apt
+  local state=$folder/apt mirror
   local apt=(apt-get -qq -o APT::Architecture=arm64 -o APT::Architectures=arm64
     -o Dir::State="$state" -o Dir::State::status=/dev/null -o Dir::Cache="$state"
+    -o Dir::Etc::SourceList="$state/sources.list" -o Dir::Etc::SourceParts=-
     -o Debug::NoLocking=1 -o APT::Sandbox::User="$(id -un)")
   mkdir -p "$state"/{lists,archives}/partial
+  # shellcheck disable=SC2016  # apt fills in the field
+  mirror=$(apt-get indextargets --no-release-info --format '$(REPO_URI)' | sed -n '\,/debian/$,p')
+  echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] ${mirror%%$'\n'*} trixie main" \
+    >"$state/sources.list"
   if ! "${apt[@]}" update || ! "${apt[@]}" install --download-only --no-install-recommends \
     python3 libpython3-dev libstdc++6 libgomp1 libatomic1; then
-    echo "apt-get found no Python for arm64; run this on Debian, or add a source for arm64 to apt"
+    echo "apt-get found no Python for arm64; run this on Debian"
     exit 1
   fi
   rm -rf "$root.new"

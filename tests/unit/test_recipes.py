@@ -16,7 +16,7 @@ def test_spack_has_the_bounds_of_pip():
     wanted += PROJECT["optional-dependencies"]["torch"]
     lowest, excluded = set(), set()
     for requirement in wanted:
-        name, bound, *others = re.split(">=|,!=", requirement.split(";")[0].replace("_", "-"))
+        name, bound, *others = re.split(">=|,!=", requirement.replace("_", "-"))
         lowest.add((name, bound))
         excluded |= {(name, version) for version in others}
     assert set(re.findall(r'depends_on\("py-(.+?)@(.+?):"', SPACK)) == lowest

@@ -294,8 +294,7 @@ def test_a_folder_of_0_16_takes_a_new_save_and_then_has_a_higher_version(folder,
 
     if rank == 0:
         with tarfile.open(RELEASE / "training.tar.xz") as archive:
-            archive.extraction_filter = getattr(tarfile, "data_filter", None)
-            archive.extractall(folder)
+            archive.extractall(folder, filter="data")
     WORLD.Barrier()
     folder = next(Path(folder).rglob("sync/ddp"))
     with closing(Checkpointer(folder, **(first := objects()))) as checkpointer:

@@ -26,12 +26,12 @@ class PyParoptHpc(PythonPackage, CudaPackage):
     depends_on("c", type="build")  # setuptools links with the options of the C compiler
     depends_on("cxx", type="build")
     depends_on("mpi")
-    depends_on("python@3.11:", type=("build", "link", "run"))
+    depends_on("python@3.12:", type=("build", "link", "run"))
     depends_on("py-setuptools@70:", type="build")
     depends_on("py-pybind11@2.13.6:", type="build")
 
     with default_args(type=("build", "run")):
-        depends_on("py-numpy@1.26:")
+        depends_on("py-numpy@2.1:")
         depends_on("py-mpi4py@4.0.1:")
         depends_on("py-ml-dtypes@0.4:")
         depends_on("py-typer@0.18:")
@@ -46,7 +46,6 @@ class PyParoptHpc(PythonPackage, CudaPackage):
         for arch in CudaPackage.cuda_arch_values:
             depends_on(f"py-cupy cuda_arch={arch}", when=f"+cuda cuda_arch={arch}")
 
-    conflicts("^py-ml-dtypes@0.7.0", when="^python@:3.11")
     conflicts("^py-typer@0.26.0")
     conflicts("^py-tomlkit@0.15.0")
     conflicts("^py-tomlkit@0.15.1")
