@@ -3,6 +3,7 @@
 T stands for float32 or float64, I for uint32 or uint64; each function has one overload per type.
 """
 
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -185,6 +186,73 @@ def propose_moves(
 ) -> None: ...
 def normals(key: int, out: _Doubles) -> None: ...
 def orthogonalize(z: _Doubles) -> None: ...
+def cma_factor(covariance: _Doubles, root: _Doubles) -> None: ...
+def cma_sample(
+    root: _Doubles,
+    mean: _Doubles,
+    sigma: float,
+    lower: _Doubles,
+    upper: _Doubles,
+    z: _Doubles,
+    x: _Doubles,
+    is_wide: NDArray[np.bool_] | None,
+    is_reflected: NDArray[np.bool_] | None,
+) -> None: ...
+def cma_normals(
+    root: _Doubles,
+    mean: _Doubles,
+    sigma: float,
+    lower: _Doubles,
+    upper: _Doubles,
+    x: _Doubles,
+    z: _Doubles,
+    lengths: _Doubles,
+) -> None: ...
+def cma_update(
+    z: _Doubles,
+    order: NDArray[np.int64],
+    weights: _Doubles,
+    is_spared: NDArray[np.bool_] | None,
+    rates: Sequence[float],
+    sigma: float,
+    max_length: float,
+    root: _Doubles,
+    mean: _Doubles,
+    path: _Doubles,
+    path_sigma: _Doubles,
+    covariance: _Doubles,
+) -> float: ...
+def cma_diagonal_step(
+    z: _Doubles,
+    order: NDArray[np.int64],
+    weights: _Doubles,
+    rate: float,
+    covariance: _Doubles,
+    root: _Doubles,
+    logarithms: _Doubles,
+) -> None: ...
+def cma_fit_to_box(
+    sigma: float,
+    scale: _Doubles,
+    min_deviation: _Doubles | None,
+    widths: Sequence[float],
+    mean: _Doubles,
+    path: _Doubles,
+    path_sigma: _Doubles,
+    covariance: _Doubles,
+    is_wide: NDArray[np.bool_],
+) -> None: ...
+def cma_extent(
+    root: _Doubles,
+    mean: _Doubles,
+    sigma: float,
+    covariance: _Doubles,
+    path: _Doubles,
+    is_counted: NDArray[np.bool_] | None,
+    of_correlations: bool,
+) -> float: ...
+def finite_median(f: _Doubles) -> float: ...
+def mean_deviation(x: _Doubles, step: int, unit: _Doubles) -> float: ...
 def take_better(
     x: _Doubles, f: _Doubles, other: _Doubles, other_f: _Doubles, strict: bool
 ) -> None: ...

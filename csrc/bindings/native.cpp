@@ -20,6 +20,7 @@
 #include "base/thread_team.hpp"
 #include "base/threads.hpp"
 #include "block_sync.hpp"
+#include "cma.hpp"
 #include "delta.hpp"
 #include "few_bits.hpp"
 #include "kernels/exported/sparse_kernels.hpp"
@@ -654,6 +655,7 @@ PYBIND11_MODULE(_native, m, py::mod_gil_not_used()) {
   paropt::zeros::bindings::define(m);
   define_low_rank(m);
   define_population(m);
+  define_cma(m);
   m.def("nh_hash", &nh_hash, py::arg("data").noconvert(), py::arg("key").noconvert());
   m.def("crc32", &crc32, py::arg("data").noconvert(), py::arg("before") = 0);
 }

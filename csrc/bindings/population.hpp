@@ -104,6 +104,17 @@ void orthogonalize(Doubles& z) {
   unlocked([=] { paropt::orthogonalize(o, m, d); });
 }
 
+double finite_median(const Doubles& f) {
+  return paropt::finite_median(input(f, rows(f), 0), rows(f));
+}
+
+double mean_deviation(const Doubles& x, std::size_t step, const Doubles& unit) {
+  const std::size_t m = rows(x), d = columns(x);
+  require_sizes(m, d, 0);
+  require(step >= 1 && step <= paropt::kMaxMembers, "a setting is out of range");
+  return paropt::mean_deviation(input(x, m, d), m, d, step, input(unit, d, 0));
+}
+
 void take_better(Doubles& x, Doubles& f, const Doubles& other, const Doubles& other_f,
                  bool strict) {
   const std::size_t n = rows(x), d = columns(x);
@@ -370,6 +381,8 @@ void define_population(py::module_& m) {
         py::arg("moves").noconvert());
   m.def("normals", &normals, py::arg("key"), py::arg("out").noconvert());
   m.def("orthogonalize", &orthogonalize, py::arg("z").noconvert());
+  m.def("finite_median", &finite_median, py::arg("f"));
+  m.def("mean_deviation", &mean_deviation, py::arg("x"), py::arg("step"), py::arg("unit"));
   m.def("take_better", &take_better, py::arg("x").noconvert(), py::arg("f").noconvert(),
         py::arg("other").noconvert(), py::arg("other_f").noconvert(), py::arg("strict"));
   m.def("de_trials", &de_trials, py::arg("lower").noconvert(), py::arg("upper").noconvert(),

@@ -257,6 +257,32 @@ void orthogonalize(double* z, std::size_t m, std::size_t d) {
   }
 }
 
+double finite_median(const double* f, std::size_t m) {
+  std::vector<double> values(f, f + m);
+  const auto begin = values.begin();
+  const auto end = std::remove_if(begin, values.end(), [](double v) { return !std::isfinite(v); });
+  if (begin == end) return std::nan("");
+  const auto upper = begin + (end - begin) / 2;
+  std::nth_element(begin, upper, end);
+  const double lower = (end - begin) % 2 ? *upper : *std::max_element(begin, upper);
+  return lower / 2 + *upper / 2;
+}
+
+double mean_deviation(const double* x, std::size_t m, std::size_t d, std::size_t step,
+                      const double* unit) {
+  const auto count = static_cast<double>(std::max<std::size_t>(1, (m + step - 1) / step));
+  double total = 0;
+  for (std::size_t j = 0; j < d; ++j) {
+    double sum = 0, squares = 0;
+    for (std::size_t i = 0; i < m; i += step) sum += x[i * d + j];
+    const double mean = sum / count;
+    for (std::size_t i = 0; i < m; i += step)
+      squares += (x[i * d + j] - mean) * (x[i * d + j] - mean);
+    total += std::sqrt(squares / count) / unit[j];
+  }
+  return total / static_cast<double>(d);
+}
+
 void take_better(double* x, double* f, const double* other, const double* other_f, std::size_t n,
                  std::size_t d, bool strict) {
   for_rows(n, d, [=](std::size_t first, std::size_t last) {

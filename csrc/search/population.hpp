@@ -46,6 +46,14 @@ void orthogonalize(double* z, std::size_t m, std::size_t d);
 void take_better(double* x, double* f, const double* other, const double* other_f, std::size_t n,
                  std::size_t d, bool strict);
 
+// The median of those of m values that are finite; NaN if there are none.
+double finite_median(const double* f, std::size_t m);
+
+// The standard deviation of a column of x (m x d) in units of unit[column], averaged over the
+// columns. Only every step-th row counts.
+double mean_deviation(const double* x, std::size_t m, std::size_t d, std::size_t step,
+                      const double* unit);
+
 // The best row so far, which a run updates, and the value at which the run ends early.
 struct Best {
   double *x, *f;  // a row of d numbers and its value

@@ -62,12 +62,12 @@ def test_an_override_of_state_dict_needs_no_argument(comm, folder):
 @pytest.mark.medium
 @pytest.mark.parametrize("first", [0, 9])
 def test_ranks_follow_the_first_one_once_they_differ(comm, evaluator, first, monkeypatch):
-    colour = CMAES._colour
+    samples_of = CMAES._samples_of
 
-    def rounded_otherwise(self, z):
-        return colour(self, z) * (1 + 1e-9 * comm.rank * (self.generation >= first))
+    def rounded_otherwise(self, z, is_wide):
+        return samples_of(self, z * (1 + 1e-9 * comm.rank * (self.generation >= first)), is_wide)
 
-    monkeypatch.setattr(CMAES, "_colour", rounded_otherwise)
+    monkeypatch.setattr(CMAES, "_samples_of", rounded_otherwise)
     search = search_of(comm, evaluator)
     outcome = search.run(Budget(generations=14))
     search.free()

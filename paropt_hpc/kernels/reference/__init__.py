@@ -15,6 +15,15 @@ from numpy.typing import NDArray
 from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels.reference import packed_codec as reference_packed_codec
 from paropt_hpc.kernels.reference.annealing_moves import propose_moves
+from paropt_hpc.kernels.reference.cma import (
+    cma_diagonal_step,
+    cma_extent,
+    cma_factor,
+    cma_fit_to_box,
+    cma_normals,
+    cma_sample,
+    cma_update,
+)
 from paropt_hpc.kernels.reference.gossip import gossip_extrapolate, gossip_publish, gossip_pull
 from paropt_hpc.kernels.reference.gradient_tracking import gossip_settle, gossip_track
 from paropt_hpc.kernels.reference.population import (
@@ -22,11 +31,13 @@ from paropt_hpc.kernels.reference.population import (
     de_run,
     de_trials,
     evaluate,
+    finite_median,
     ga_children,
     ga_parents,
     ga_run,
     ga_survive,
     generation_key,
+    mean_deviation,
     normals,
     orthogonalize,
     streams,
@@ -46,10 +57,18 @@ __all__ = [
     "ant_tours",
     "check_mean_for_reload",
     "check_source_for_reload",
+    "cma_diagonal_step",
+    "cma_extent",
+    "cma_factor",
+    "cma_fit_to_box",
+    "cma_normals",
+    "cma_sample",
+    "cma_update",
     "de_control",
     "de_run",
     "de_trials",
     "evaluate",
+    "finite_median",
     "ga_children",
     "ga_parents",
     "ga_run",
@@ -62,6 +81,7 @@ __all__ = [
     "gossip_track",
     "improve_tours",
     "keep_finite",
+    "mean_deviation",
     "normals",
     "orthogonalize",
     "pack",

@@ -222,6 +222,21 @@ def orthogonalize(z: _Array) -> None:
                 np.multiply(row, np.sqrt(before[:, k : k + 1] / square), out=row, where=square > 0)
 
 
+def finite_median(f: _Array) -> float:
+    """Return the median of the finite values; NaN if there are none."""
+    values = np.sort(f[np.isfinite(f)]).tolist() or [math.nan]
+    return values[(len(values) - 1) // 2] / 2 + values[len(values) // 2] / 2
+
+
+def mean_deviation(x: _Array, step: int, unit: _Array) -> float:
+    """Return the mean standard deviation of the columns in their units, from every step-th row."""
+    rows = x[::step] if len(x) else np.zeros((1, len(unit)))
+    with np.errstate(all="ignore"):
+        centered = rows - np.cumsum(rows, axis=0)[-1] / len(rows)
+        deviations = np.sqrt(np.cumsum(centered * centered, axis=0)[-1] / len(rows)) / unit
+    return float(np.cumsum(deviations)[-1]) / len(unit)
+
+
 def take_better(x: _Array, f: _Array, other: _Array, other_f: _Array, strict: bool) -> None:
     """Replace rows by others with a lower value, or, unless `strict`, an equal one."""
     taken = other_f < f if strict else other_f <= f

@@ -32,7 +32,8 @@ from numpy.typing import ArrayLike, NDArray
 from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc._util.pickle_hooks import renamed_attributes
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.metaheuristics.algorithms.algorithm import Rows, blocks, greatest, least, register
+from paropt_hpc.kernels.backend import implementation
+from paropt_hpc.metaheuristics.algorithms.algorithm import Rows, register
 from paropt_hpc.metaheuristics.algorithms.cma_es import IpopCMAES, _Rates
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.algorithms.indicator_constraints import (
@@ -50,7 +51,6 @@ _FASTER = 1.5  # factor on the learning rates of the covariance matrix, with few
 # Standard deviations, relative to the range, at which a variable becomes narrow, and wide again.
 # With one limit for both, a distribution on its way to a bound would stall there.
 _NARROW, _WIDE = 0.05, 0.2
-_LIMITS = np.array([_WIDE, _NARROW])  # by whether a variable is wide
 _MIN_DEVIATION = 0.2  # of an integer, in steps
 # With a diagonal matrix: the factor on the damping of the step size, and the rate that limits it
 _DAMPING, _MAX_RATE = 0.15, 0.35
@@ -131,7 +131,7 @@ class BoxCMAES(IpopCMAES):
 
     _state: ClassVar[dict[str, str]] = {**IpopCMAES._state, "wide": "_is_wide"}
     _has_pairs = True
-    _is_reflected: NDArray[np.bool_] | None = None  # of the samples
+    _ignores_scales = True  # unequal variances alone do no harm to the Cholesky factor
     __choices: Choices | None = None
     __switches: Indicators | None = None
     __rivals: IndicatorFlips | None = None
@@ -240,7 +240,6 @@ class BoxCMAES(IpopCMAES):
 
     def __samples(self) -> Rows:
         x = super()._ask()
-        self._is_reflected = self.__learn_reflected(x) if self._has_reflected else None
         if self.__choices:
             x = self.__choices.completed(x, self._choice_table, self._rng("choices"))
         if self.__switches:
@@ -250,19 +249,11 @@ class BoxCMAES(IpopCMAES):
             x[len(x) - len(guests) :] = guests
         return x
 
-    def __learn_reflected(self, x: Rows) -> NDArray[np.bool_] | None:
-        """Replace the normal vectors of samples that are outside in a wide column; return which."""
-        assert self._z is not None
-        if not self._is_wide.any() or (self._separable and self._rates.mu_eff <= _SMALL):
-            return None
-        found = np.zeros(len(x), bool)
-        for rows, z, is_reflected in zip(blocks(x), blocks(self._z), blocks(found), strict=True):
-            drawn = self._mean + self._sigma * self._colour(z)
-            is_outside = self._is_wide & ((drawn < 0) | (drawn > 1))
-            is_reflected[:] = is_outside.any(axis=1)
-            learned = np.where(is_outside, rows, self._box.lower + drawn * self._range)
-            z[is_reflected] = self._normals_of(learned[is_reflected])
-        return found
+    @property
+    def _learns_reflections(self) -> NDArray[np.bool_] | None:
+        # Reflected steps stand out where the distribution is thin. Negative weights for them would
+        # make it thinner still, until the step size explodes. So they get none.
+        return None if self._separable and self._rates.mu_eff <= _SMALL else self._is_wide
 
     def _tell(self, x: Rows, f: Rows, violation: Rows | None) -> None:
         if not (self.__switches and self.__rivals):
@@ -309,21 +300,11 @@ class BoxCMAES(IpopCMAES):
             weights = weights * min(0.5, _CHOICE_RATE * math.sqrt(rates.mu_eff))
             best = self._x[order[: len(weights)]]
             self._choice_table = self.__choices.moved(self._choice_table, best, weights)
-        if self._is_reflected is not None:
-            # Reflected steps stand out where the distribution is thin. Negative weights for them
-            # would make it thinner still, until the step size explodes.
-            is_spared = self._is_reflected[order] & (rates.weights < 0)
-            self._rates = replace(rates, weights=np.where(is_spared, 0, rates.weights))
         super()._update(order, succeeded)
-        self._rates = rates
-        with np.errstate(invalid="ignore"):  # a negative variance ends the run
-            if self._has_steps:
-                deviation = self._sigma * self._spread()
-                scale = np.fmax(scale, self._least_deviation() / deviation)
-            self._rescale(scale)
-            self._return_to_box()
-            limits = _LIMITS.take(self._is_wide)
-            self._is_wide = self._sigma * self._spread() > limits
+        implementation().cma_fit_to_box(
+            self._sigma, scale, self._least_deviation() if self._has_steps else None,
+            (_NARROW, _WIDE), self._mean, self._path, self._path_sigma, self._c, self._is_wide,
+        )  # fmt: skip
 
     @cached_property
     def _has_steps(self) -> bool:
@@ -335,16 +316,13 @@ class BoxCMAES(IpopCMAES):
 
     def _diagonal_step(self, order: NDArray[np.intp], succeeded: int) -> Rows:
         """Return the factors on the standard deviations, from how far the best samples went."""
-        assert self._z is not None
         if self._separable or succeeded < self._rates.mu:
             return np.ones(self._box.dimension)
-        weights = self._rates.of_first(succeeded).balanced[:succeeded]
-        z = self._z.take(order[:succeeded], axis=0)
-        z *= z
-        z -= 1.0
-        # This ratio is 1 without correlations.
-        damping = max(1, 2 * greatest(self._spread() / self._root().diagonal()) ** 2 - 1.5)
-        return np.exp(weights.dot(z) * (self._diagonal_rate / (2 * damping)))
+        weights, scale = self._rates.of_first(succeeded).weights, np.empty(self._box.dimension)
+        implementation().cma_diagonal_step(
+            self._z, order, weights, self._diagonal_rate, self._c, self._root(), scale
+        )
+        return np.exp(scale, out=scale)
 
     def _least_deviation(self) -> Rows:
         """Return the least standard deviation of each column in the unit cube; 0 if it is real."""
@@ -354,22 +332,7 @@ class BoxCMAES(IpopCMAES):
             step[is_log] = np.log1p(1 / value) / self._range[is_log]
         return min(_MIN_DEVIATION, self._rates.mu_eff / self._box.dimension) * step
 
-    def _rescale(self, scale: Rows) -> None:
-        self._c = self._c * (scale**2 if self._separable else scale[:, None].dot(scale[None]))
-        self._factor = None
-
-    def _return_to_box(self) -> None:
-        """Replace a distribution outside the box by its mirror image, which has the same rows."""
-        if least(self._mean) < 0 or greatest(self._mean) > 1:
-            folded = self._mean - 2 * np.rint(self._mean / 2)
-            signs = np.where(folded < 0, -1.0, 1.0)
-            self._mean = signs * folded
-            self._path, self._path_sigma = signs * self._path, signs * self._path_sigma
-            self._rescale(signs)
-
-    def _extent(self, spread: Rows, edges: Rows) -> tuple[float, Rows]:
-        # Integers never converge, and unequal variances alone do no harm to the Cholesky factor.
-        steps = np.maximum(spread, np.abs(self._path))
-        if self._has_steps and self._is_real.any():
-            steps = steps[self._is_real]
-        return self._sigma * greatest(steps), edges / spread
+    @cached_property
+    def _converging(self) -> NDArray[np.bool_] | None:
+        # Integers never converge.
+        return self._is_real if self._has_steps and self._is_real.any() else None

@@ -14,7 +14,8 @@ from numpy.typing import NDArray
 from paropt_hpc._util.pickle_hooks import renamed_attributes
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import on_every_rank
-from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows, median, own_state
+from paropt_hpc.kernels.backend import implementation
+from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows, own_state
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.history.latest_evaluations import note_generation
 from paropt_hpc.metaheuristics.infeasible_points import infeasible_rows
@@ -439,14 +440,9 @@ class Island:
 
     def _update_statistics(self, x: Rows, f: Rows) -> None:
         """Update median and diversity from a generation."""
-        good = f[np.isfinite(f)] if f.ndim == 1 else f[np.isfinite(f).all(axis=1), 0]
-        self.median_f = float(median(good)) if good.size else np.nan
-        some = x[:: max(1, len(x) // _SAMPLE)].T.copy()  # NumPy is slow along the first axis
-        count = max(1, some.shape[1])
-        some -= np.add.reduce(some, axis=1, keepdims=True) / count
-        some *= some
-        deviations = np.sqrt(np.add.reduce(some, axis=1)) / self._uniform
-        self.diversity = float(np.add.reduce(deviations)) / math.sqrt(count) / len(some)
+        kernel = implementation()
+        self.median_f = kernel.finite_median(f if f.ndim == 1 else f[np.isfinite(f).all(axis=1), 0])
+        self.diversity = kernel.mean_deviation(x, max(1, len(x) // _SAMPLE), self._uniform)
 
     def _give_up(self, comm: Communicator) -> None:
         gathered = comm.gather_texts(next(iter(self.tally.examples.values()), ""))

@@ -34,7 +34,6 @@ _BLOCK = 32  # samples of one random stream
 _FAILURES = 3  # for each member and running evaluation, after which a generation ends incomplete
 _SAME_MINIMUM = 1e-3  # distance in the unit cube
 _OTHER_RUN = 1e3  # standard deviations
-_MANY = 4  # samples for each variable, from which an inverse is quicker than solving for them
 _NO_VALUES = math.inf, math.inf  # value and violation
 _CALM = 0.25  # factor on the learning rate of the variances, with noise
 
@@ -96,22 +95,7 @@ class _Distribution(IpopCMAES):
 
     def rows_of(self, normal: Rows) -> Rows:
         """Return the samples of standard normal vectors, as rows."""
-        samples = self._colour(normal)
-        samples *= self._sigma
-        samples += self._mean
-        return self._rows(samples)
-
-    def _rows(self, samples: Rows) -> Rows:
-        if samples.min() < 0 or samples.max() > 1:
-            samples = np.abs(samples - 2 * np.rint(samples / 2))
-        rows = samples * self._range
-        rows += self.space.lower
-        return np.minimum(rows, self.space.upper, out=rows)
-
-    def _whiten(self, y: Rows) -> Rows:
-        if self._separable or len(y) < _MANY * y.shape[1]:
-            return super()._whiten(y)
-        return np.asarray(y.dot(np.linalg.inv(self._root()).T))
+        return self._samples_of(normal, None)
 
     def learn(self, members: Sequence[tuple[Record, Rows, bool]], running: int) -> None:
         """Update the distribution; pruned and missing members rank last."""
@@ -119,13 +103,12 @@ class _Distribution(IpopCMAES):
         self._lag = max(1.0, running / size)
         x = np.concatenate([row for _, row, _ in members]).reshape(count, n)
         x = x if count == size else np.resize(x, (size, n))
-        z = self._whiten(((x - self.space.lower) / self._range - self._mean) / self._sigma)
-        lengths = np.maximum(np.linalg.norm(z, axis=1), 1e-300)
+        z, lengths = self._normals_of(x)
         self._follows = 2 * sum([is_foreign for _, _, is_foreign in members]) > count
         if self._follows and np.median(lengths) > _OTHER_RUN * math.sqrt(n):
             self._restart()  # as the search did that has drawn them
             return
-        self._z = z * np.minimum(1, (math.sqrt(n) + 2 * n / (n + 2)) / lengths)[:, None]
+        self._z = z
         values = [one.values or _NO_VALUES for one, _, _ in members] + [_NO_VALUES] * (size - count)
         self._asked, violation = x, None
         if max(map(len, values[:count])) > 1:
@@ -157,7 +140,7 @@ class _Distribution(IpopCMAES):
         return not self._follows and super()._is_flat(keys, step)
 
     def _restart(self) -> None:
-        self.minimum = self.space.snapped(self._rows(self._mean))
+        self.minimum = self.space.snapped(self.rows_of(np.zeros((1, self.space.dimension)))[0])
         super()._restart()
 
 

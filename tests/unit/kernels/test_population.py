@@ -41,6 +41,17 @@ def test_objectives(path, objective, n, d):
     check_reference("evaluate", (objective, x), [np.zeros(n)])
 
 
+@pytest.mark.parametrize(("n", "d"), SIZES)
+@pytest.mark.parametrize("module", [kernel, lambda: reference], ids=["selected", "reference"])
+def test_median_and_deviation_are_those_of_numpy(module, n, d):
+    x, lower, upper = population(n, d)
+    assert module().finite_median(np.append(x[:, 0], [np.inf, np.nan])) == np.median(x[:, 0])
+    assert np.isnan(module().finite_median(np.array([np.inf])))
+    expected = np.mean(x[::2].std(axis=0) / (upper - lower))
+    assert module().mean_deviation(x, 2, upper - lower) == pytest.approx(expected)
+    assert module().mean_deviation(x[:0], 1, upper - lower) == 0
+
+
 @pytest.mark.parametrize("d", [1, 2, 30])
 def test_objectives_have_the_values_of_their_formulas(path, d):
     x, _, _ = population(50, d)

@@ -9,6 +9,7 @@ test_low_rank.py.
 import inspect
 from typing import Any, NamedTuple
 
+import cma_cases
 import delta_cases
 import few_bits_cases
 import numpy as np
@@ -331,6 +332,19 @@ def orthogonal_groups():
     z = population()[0][:150]
     backend.implementation().orthogonalize(z)
     yield z
+
+
+@compares("finite_median mean_deviation", is_serial=True)
+def statistics_of_a_generation():
+    x, kernels = population()[0], backend.implementation()
+    yield kernels.finite_median(np.where(x[:, 0] > 1, np.inf, x[:, 1]))
+    yield kernels.mean_deviation(x, 16, np.linspace(1, 2, DIMENSION))
+
+
+@compares(" ".join(cma_cases.KERNELS), is_serial=True)
+def generations_of_cma_es():
+    for is_diagonal in False, True:
+        yield from cma_cases.generations(backend.implementation(), 43, 70, is_diagonal)
 
 
 def run_of(kernel, *arguments):
