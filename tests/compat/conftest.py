@@ -13,22 +13,26 @@ HERE = Path(__file__).parent
 RELEASES = HERE.parent / "fixture" / "releases"
 
 
-@lru_cache(maxsize=8)
-def decompressed(commit, name):
-    return lzma.decompress((RELEASES / commit / f"{name}.tar.xz").read_bytes())
+@lru_cache(maxsize=16)
+def opened(commit, name):
+    data = lzma.decompress((RELEASES / commit / f"{name}.tar.xz").read_bytes())
+    return tarfile.open(fileobj=io.BytesIO(data))
 
 
-def extract(commit, name, folder):
-    with tarfile.open(fileobj=io.BytesIO(decompressed(commit, name))) as archive:
-        archive.extractall(folder, filter="data")
+def extract(commit, name, folder, only=None, without=()):
+    """Unpack an archive; `only` and `without` select among its top folders."""
+    archive = opened(commit, name)
+    tops = {one: one.name.removeprefix("./").partition("/")[0] for one in archive}
+    wanted = [one for one, top in tops.items() if top in (only or [top]) and top not in without]
+    archive.extractall(folder, wanted, filter="data")
 
 
 @pytest.fixture
 def unpack_release(tmp_path, monkeypatch):
     """Return a function that unpacks an archive of a release into a new working folder."""
 
-    def unpack(commit, name, below="."):
-        extract(commit, name, tmp_path / below)
+    def unpack(commit, name, below=".", **selection):
+        extract(commit, name, tmp_path / below, **selection)
         monkeypatch.chdir(tmp_path)
 
     return unpack

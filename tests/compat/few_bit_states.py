@@ -318,7 +318,9 @@ if __name__ == "__main__":
             check(case, folder)
         elif slow == (case.bits == "auto"):
             write(case, folder)
-    for name, case in BELOW_2_BITS[size].items():
+    # From release 1de9680 on, the archive has room for only one of these.
+    has_all = not writes and sys.argv[2] in ("ecbb87e", "c152d2b", "4ca5463", "c2667dd")
+    for name, case in [*BELOW_2_BITS[size].items()][: None if has_all else 1]:
         folder = Path(f"states/{size}-ranks", name)
         if writes and not slow:
             write(case, folder)

@@ -84,6 +84,16 @@ FROM_C2667DD = FROM_EE2937E | {
     "top-k-2-bits-by-nodes": TOP_K | {"hierarchical": True},
     "gossip-4-bits-overlap-by-nodes": BY_NODES | {"bits": 4, "overlap": True},
 }
+# From 0.17.0 on, `bits` and `density` treat arrays as the methods do. make_tracking_fixtures.py has
+# the method of gossip.
+FROM_1DE9680 = {
+    "topk-method-by-nodes-with-noise": {"method": "topk"},
+    **{
+        f"quantized-method-by-nodes-{one}": {"method": "quantized"}
+        for one in ("before-a-jump", "with-a-loss")
+    },
+    **{name: options for name, options in FROM_C2667DD.items() if "method" not in options},
+}
 STORED = {
     "4ca5463": OPTIONS,
     "14e6baa": ADDED,
@@ -95,6 +105,7 @@ STORED = {
     "21202ba": FROM_21202BA,
     "ee2937e": FROM_EE2937E,
     "c2667dd": FROM_C2667DD,
+    "1de9680": FROM_1DE9680,
 }
 PLAIN = BY_NODES | {"method": None, "topology": "mesh", "bits": 4, "pairwise_weights": True}
 ALL = {name: options for cases in STORED.values() for name, options in cases.items()}
@@ -157,7 +168,7 @@ def has_other_rule(commit: str, name: str) -> bool:
         return True  # it had a rule for overlap, and a stronger one that it has switched to here
     if "method" in options:
         return commit == "f6d2c27" or (commit == "e37a52d" and options["method"] != "gossip")
-    return options.get("bits", 0) >= 2
+    return options.get("bits", 0) >= 2 and commit != "1de9680"
 
 
 def flat(arrays: list[Any]) -> Any:
@@ -210,7 +221,7 @@ def check(comm: Communicator, commit: str, name: str) -> None:
     averagers = [make(comm, name)]
     if "gossip-method" in name:
         check_tracking(comm, state, name)
-    if "method" in ALL[name] or commit == "c2667dd":
+    if "method" in ALL[name] or commit in ("c2667dd", "1de9680"):
         averagers.append(make(comm, name, like=arrays_of(0, comm.rank, name)))
         assert shapes_of(averagers[-1].state_dict()) == shapes_of(state), name
     for average in averagers:

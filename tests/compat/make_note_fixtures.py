@@ -37,7 +37,7 @@ def write_running_point():
     """Copy the folder as a crash would leave it."""
     (folder := Path("live")).mkdir()
     NotedCalls(lambda *_: shutil.copytree(folder, "crashed"), str, folder, [2, 3])(None, [0.5])
-    folder.rmdir()
+    shutil.rmtree(folder)
 
 
 def write_pickles():

@@ -39,6 +39,9 @@ def mixed(p):
 def switched(p):
     return bowl(p) + p["on"], max(0.0, p["x"] + 2 - 4 * p["on"])
 
+def described(p):
+    return {"value": bowl(p), "sum": p["x"] + p["y"], "side": "left" if p["x"] < 0 else "right"}
+
 def bits(p):
     return float(sum(1.1**i * bit for i, bit in enumerate(p["bits"])))
 """
@@ -182,6 +185,16 @@ ADDED = {
         "wide-bounds": search(None, function("bowl", PLANE.replace("2", "1e20")), evaluations=240),
         **{name: BOTH[name] for name in ("program", "preempted", "penalty", "tune-part")},
     },
+    # From here on, each kind of search has one default, and an objective may return a dict.
+    "1de9680": {
+        "default": search(None, evaluations=240),
+        "default-mixed": search(None, function("mixed", MIXED), evaluations=240),
+        "default-bits": search(None, function("bits", 'space.bits = {kind = "binary", size = 20}')),
+        "wide-bounds": search(None, function("bowl", PLANE.replace("2", "1e20")), evaluations=240),
+        "further-outputs": search(None, function("described")),
+        "steady-box-cmaes": search("steady-box-cmaes", evaluations=60),
+        **{name: BOTH[name] for name in ("program", "preempted", "nsga2", "tune-part")},
+    },
 }
 SEARCHES = {commit: BOTH | own for commit, own in ONLY.items()} | ADDED
 ASYNCHRONOUS = population(
@@ -221,7 +234,7 @@ def main(commit):
             assert run("asynchronous") == 0
         with tarfile.open(target, "w:xz") as archive:
             # A lock names the host.
-            archive.add(".", filter=lambda one: None if one.name.endswith(".lock") else one)
+            archive.add(".", filter=lambda one: None if "/.lock" in one.name else one)
 
 
 if __name__ == "__main__":

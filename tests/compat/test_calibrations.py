@@ -14,7 +14,7 @@ from paropt_hpc.metaheuristics.settings.config import load_search
 pytestmark = pytest.mark.parametrize("name", ["curve", "uncertainties", "refined"])
 
 
-@pytest.fixture(autouse=True, params=["b1666b2", "c2667dd"])
+@pytest.fixture(autouse=True, params=["b1666b2", "c2667dd", "1de9680"])
 def _stored(request, unpack_release):
     unpack_release(request.param, "calibration")
 

@@ -16,7 +16,7 @@ HOLD = (
 )
 
 
-@pytest.fixture(params=["ee2937e", "c2667dd"])
+@pytest.fixture(params=["ee2937e", "c2667dd", "1de9680"])
 def folder(request, tmp_path):
     shutil.copyfile(RELEASES / request.param / "lock.txt", tmp_path / ".lock")
     return tmp_path

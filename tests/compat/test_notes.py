@@ -9,7 +9,7 @@ import pytest
 from paropt_hpc.cluster.supervisor.restart_state import RestartState
 from paropt_hpc.metaheuristics.history.running_points import report_running_points
 
-pytestmark = pytest.mark.parametrize("commit", ["21202ba", "ee2937e", "c2667dd"])
+pytestmark = pytest.mark.parametrize("commit", ["21202ba", "ee2937e", "c2667dd", "1de9680"])
 
 UNPICKLE = """
 import pickle

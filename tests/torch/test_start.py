@@ -10,8 +10,6 @@ from importlib.util import find_spec
 import pytest
 from suite_grids import mostly_slow
 
-pytestmark = pytest.mark.shutdown
-
 # Begins like most training scripts, which train alone if RANK is missing.
 SCRIPT = """
 import os, torch, sys
@@ -51,27 +49,38 @@ def healthy_output(start):
 
 
 @pytest.mark.medium
+@pytest.mark.shutdown
 def test_a_rank_may_end_last(healthy_output):
     """For example, to save the model."""
     assert healthy_output.count("saved") == 1
 
 
 @pytest.mark.medium
+@pytest.mark.shutdown
 def test_ranks_share_the_cores(healthy_output):
     assert healthy_output.count("shares True") == 3
 
 
 @pytest.mark.medium
+@pytest.mark.shutdown
 def test_a_script_under_mpiexec(healthy_output):
     assert healthy_output[:3] == [f"rank {rank} of 3, local ranks add up to 3" for rank in range(3)]
 
 
 @pytest.mark.medium
 @pytest.mark.parametrize("environment", [{}, {"SLURM_NTASKS": "4", "SLURM_PROCID": "0"}])
-def test_a_script_without_a_launcher(start, environment):
-    """Also in a batch script of Slurm, which sets some variables."""
-    done = start(SCRIPT, environment=environment)
-    assert (done.returncode, done.stdout) == (0, "alone\n"), done.stderr
+def test_a_script_without_a_launcher_trains_alone_and_loads_little(start, environment):
+    """Also in a batch script of Slurm, which sets some variables.
+
+    Slow modules, and MPI, are loaded with the process group.
+    """
+    script = SCRIPT + "print(*sorted(m for m in sys.modules if m.startswith('paropt_hpc')))"
+    done = start(script, environment=environment)
+    light = ["_util", "_util.launcher_env", "_util.mpi_import", "_util.pickle_hooks", "torch"]
+    light += [f"torch.{name}" for name in ("version_check", "private_api", "autoload", "backend")]
+    light += ["torch.backend.abort", "torch.backend.launcher"]
+    loaded = " ".join(sorted(["paropt_hpc", *(f"paropt_hpc.{name}" for name in light)]))
+    assert (done.returncode, done.stdout) == (0, f"alone\n{loaded}\n"), done.stderr
 
 
 @pytest.mark.medium
@@ -82,6 +91,7 @@ def test_one_process_is_a_group_of_one(start):
 
 
 @pytest.mark.medium
+@pytest.mark.shutdown
 def test_init_without_a_launcher(start):
     done = start("""
 import torch
@@ -117,6 +127,7 @@ print(total.item())
 
 
 @pytest.mark.medium
+@pytest.mark.shutdown
 def test_a_failed_task_does_not_end_an_independent_one(start):
     done = start("""
 import atexit, os, pathlib, time
@@ -167,6 +178,7 @@ def test_torchrun_fails_with_the_command_that_works(start):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("begun", [False, True])
+@pytest.mark.shutdown
 def test_an_exception_on_one_rank_ends_all(start, begun):
     """Also where the others still wait for it in `init_process_group`."""
     init = 'torch.distributed.init_process_group("paropt")'
@@ -185,6 +197,7 @@ torch.distributed.barrier()
 
 
 @pytest.mark.medium
+@pytest.mark.shutdown
 def test_a_rank_that_exits_is_not_waited_for(start):
     done = start("""
 import sys, torch
@@ -199,6 +212,7 @@ torch.distributed.barrier()
 
 @pytest.mark.medium
 @pytest.mark.parametrize("what", ["torch.distributed.all_reduce(x)", "model(x).sum().backward()"])
+@pytest.mark.shutdown
 def test_a_late_rank_is_named(start, what):
     done = start(f"""
 import time, torch
@@ -232,17 +246,7 @@ torch.distributed.init_process_group("paropt", rank=0, world_size=1)
 
 
 @pytest.mark.medium
-def test_import_torch_loads_little():
-    """Slow modules, and MPI, are loaded with the process group."""
-    code = "import sys, torch; print(*(m for m in sys.modules if m.startswith('paropt_hpc')))"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    light = ["_util", "_util.launcher_env", "_util.mpi_import", "_util.pickle_hooks", "torch"]
-    light += [f"torch.{name}" for name in ("version_check", "private_api", "autoload", "backend")]
-    light += ["torch.backend.abort", "torch.backend.launcher"]
-    assert set(done.stdout.split()) == {"paropt_hpc", *(f"paropt_hpc.{name}" for name in light)}
-
-
-@pytest.mark.medium
+@pytest.mark.shutdown
 def test_a_rank_that_never_starts_ends_the_others(start):
     done = start("""
 import os, time, torch
