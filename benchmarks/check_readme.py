@@ -49,6 +49,7 @@ def main() -> None:
     others = {
         "top_k_method": read("top_k_method")["runs"],
         "loops": read("loops")["runs"],
+        "search_clock": [read("search_clock")],
     }
     for name, commits in outdated(others, current).items():
         print(f"note: measure {name}.json if its code has changed since {', '.join(commits)}")

@@ -13,12 +13,22 @@ _LINES = {
     "parallel": ("minimize, parallel", "tab:blue", "o-"),
     "asynchronous": ("minimize, parallel and asynchronous", "tab:orange", "o-"),
 }
+_OURS = "default", "parallel", "asynchronous"
 _DURATIONS = "constant", "log-normal", "slow optimum", "quick failures"
-_RANKS = 128
+RANKS = 128
 
 
 def _rows(result: Result, **case: object) -> list[Result]:
     return [row for row in result["rows"] if case.items() <= row.items()]
+
+
+def speedup() -> float:
+    """Return by how much the asynchronous search on `RANKS` beats our best search on one rank."""
+    result = read("search_clock")
+    case = {"instance": result["rows"][0]["instance"], "durations": "log-normal"}
+    alone = (row for row in _rows(result, ranks=1, **case) if row["solver"] in _OURS)
+    (many,) = _rows(result, ranks=RANKS, solver="asynchronous", **case)
+    return min(row["time"] for row in alone) / many["time"]
 
 
 def texts() -> dict[str, str]:
@@ -26,10 +36,9 @@ def texts() -> dict[str, str]:
     result = read("search_clock")
     lines = []
     for durations in _DURATIONS:
-        case = {"durations": durations, "ranks": _RANKS}
+        case = {"durations": durations, "ranks": RANKS}
         usual, *others = (
-            [row["time"] for row in _rows(result, solver=solver, **case)]
-            for solver in ("default", "parallel", "asynchronous")
+            [row["time"] for row in _rows(result, solver=solver, **case)] for solver in _OURS
         )
         cells = (
             f"{mean(one):,.0f} ({mean(usual) / mean(one):.1f})"

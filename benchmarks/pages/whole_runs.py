@@ -1,4 +1,4 @@
-"""The speedups of whole runs over an exact all-reduce: the README's chart, and the demo's table."""
+"""The speedups of whole runs over an exact all-reduce: their chart, and the demo's table."""
 
 from typing import NamedTuple
 
