@@ -56,8 +56,7 @@ def steps_row(run: Result) -> tuple[str, ...]:
     case = run["loop"], f"{run['optimizer']} at {run['rate']:g}{schedule}", str(run["nodes"])
     steps = (cell(counted(run[name])) for name in COLUMNS)
     sent = run["topk"]["bytes"] / run["quantized"]["bytes"]
-    control, events = control_cell(counted(run["control"])), fallbacks_of(run["overlap"]["events"])
-    return *case, control, *steps, events, f"{sent:.2f}"
+    return *case, control_cell(counted(run["control"])), *steps, f"{sent:.2f}"
 
 
 def place_of(run: Result) -> tuple[bool, str, float, int]:
@@ -69,5 +68,5 @@ def texts() -> dict[str, str]:
     """Return the table."""
     runs = sorted(read("loops")["runs"], key=place_of)
     columns = "nodes", "control", *COLUMNS.values()
-    heads = "problem", "optimizer", *columns, "fallbacks", "bytes of Top-k"
+    heads = "problem", "optimizer", *columns, "bytes of Top-k"
     return {"loops table": table(heads, map(steps_row, runs))}

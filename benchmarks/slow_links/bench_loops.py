@@ -6,8 +6,15 @@ FOLDER has MNIST's two files t10k-*-ubyte.gz, and text/tinyshakespeare.txt.gz. T
 and each counts as a node. All runs have the constant rate of the dense one. The constants of Top-k
 were chosen on seeds below 100. The next call skips the stored runs.
 
+A method's figure is its steps to the best loss of a dense run with the same start and batches,
+over the steps of that run. The loss is taken every 10 steps, and smoothed over three values. If a
+method does not reach that loss, its whole run is compared with the steps that the dense run needs
+for the method's best one.
+
 The control is dense training from the same start with other batches. Where its steps are off by
-more than 5%, the loss is too flat to count them, and all runs are repeated with a decaying rate.
+more than 5% for any seed, the loss is too flat to count them, and all runs are repeated with a rate
+that falls linearly to zero over the second half. The target is then the final dense loss at the
+constant rate, or the dense loss halfway through the decay if that is higher.
 """
 
 import logging

@@ -18,6 +18,8 @@ from paropt_hpc.metaheuristics import ALGORITHMS, SAMPLERS
 
 # A line that begins like ``"ring"``: describes one value of an argument.
 CHOICE = re.compile(r"^ *(?=(?:``[^`]+``(?:, )?)+: )", re.MULTILINE)
+# A list, which is a paragraph of its own.
+BULLETS = re.compile(r"(?<=\n\n) *- (?:.+\n?)+")
 # A search passes these to its algorithm, so they are no options.
 SUPPLIED = ("space", "seed", "constraints", "outputs", "constrained")
 # These import transformers, accelerate or Lightning, which the manual is built without.
@@ -90,10 +92,15 @@ def item(entry: Entry, group: list[inspect.Parameter]) -> str:
     """Return the item of the arguments that share a description, with their values below it."""
     names = ", ".join(f"`{STARS.get(one.kind, '')}{one.name}`" for one in group)
     kind = markdown.inline(re.sub(r"(^|, )optional$", "", entry.kind))
-    parts = CHOICE.split(entry.meaning)
+    bulleted = BULLETS.search(entry.meaning)
+    if bulleted:
+        parts = [entry.meaning[: bulleted.start()], *re.split(r"(?m)^ *- ", bulleted[0])[1:]]
+    else:
+        parts = CHOICE.split(entry.meaning)
     meaning, *choices = map(markdown.inline, parts if len(parts) > 2 else [entry.meaning])
+    rest = f"\n\n  {markdown.inline(entry.meaning[bulleted.end() :])}".rstrip() if bulleted else ""
     head = f"- {names}{f' ({kind})' if kind else ''}: {meaning}".rstrip()
-    return explained("\n  - ".join([head, *choices])) + "\n"
+    return explained("\n  - ".join([head, *choices]) + rest) + "\n"
 
 
 def described(thing: Callable[..., Any]) -> dict[str, Entry]:

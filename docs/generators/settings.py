@@ -12,9 +12,19 @@ from typing import Any, get_args
 
 from generators import markdown
 from generators.docstrings import comments, summary
+from paropt_hpc.gossip.tracked.weights import MOMENTUM
 from paropt_hpc.settings import Choice, Section
 
 HEAD = ("key", "value", "default", "meaning")
+# What a new run gets, by class and key. The class has the default of runs stored without the key.
+OF_NEW_RUNS = {
+    ("DataConfig", "scale"): "auto",
+    ("GossipConfig", "plain"): False,
+    ("GossipConfig", "mixing_momentum"): MOMENTUM,
+    ("ParameterServerConfig", "staleness_policy"): "speculate",
+    ("ScaledTopKConfig", "adaptive"): True,
+}
+ONLY_STORED = "rules"  # a key that the package sets when it resumes an old run
 
 
 def generate(name: str) -> str:
@@ -43,8 +53,8 @@ def keys_of(kind: type[Section], keys: list[str]) -> str:
     """Return some keys of a class as a Markdown table."""
     schema, known = kind.model_json_schema()["properties"], meanings(kind)
     rows = []
-    for key in keys:
-        default = schema[key].get("default")
+    for key in (one for one in keys if one != ONLY_STORED):
+        default = OF_NEW_RUNS.get((kind.__name__, key), schema[key].get("default"))
         shown = "" if default is None else f"`{json.dumps(default)}`"
         values = choices_of(kind, key) or allowed(schema[key])
         rows.append((f"`{key}`", values, shown, markdown.inline(known[key])))

@@ -33,7 +33,7 @@ class ScaledTopKConfig(CompressConfig):
     density: Density = DENSITY  # share of the entries that is sent
     bits: Literal[2, 4, 8] = 2  # of each value that is sent
     warmup_steps: Annotated[int, Field(ge=0)] = 30  # during which the density falls from 1
-    # a closed loop sets these three; the default of a new all-reduce run that gives none of them
+    # a closed loop sets these three; by default only with all-reduce, and if none of them is given
     adaptive: bool = False
 
     @model_validator(mode="after")

@@ -1,5 +1,7 @@
 """docs/generate.py fills the pages, and its check fails for a page that is stale or faulty."""
 
+import inspect
+import json
 import re
 from typing import Annotated
 
@@ -8,8 +10,13 @@ import pytest
 import typer
 from code_blocks import blocks
 from generators import arguments, commands, environment, listings, markdown, settings
+from generators.docstrings import Entry
 
 from paropt_hpc.settings import Section
+from paropt_hpc.train import load_config
+from paropt_hpc.train.data import load_dataset
+from paropt_hpc.train.data.config import DataConfig
+from paropt_hpc.train.defaults import Defaults
 
 SOURCE = 'import os\n\n\ndef f():\n    a = "x"\n\n    b = 2\n    return "x"\n'
 
@@ -160,6 +167,27 @@ def test_a_setting_without_a_meaning_is_an_error():
         settings.meanings(Bad)
 
 
+@pytest.mark.parametrize(
+    ("table", "given"),
+    [
+        ("data", "train = 'table.csv'"),
+        ("strategy", "name = 'gossip'"),
+        ("strategy", "name = 'parameter-server'"),
+        ("compress", "method = 'scaled-topk'"),
+    ],
+)
+def test_the_reference_has_the_defaults_that_a_new_run_gets(tmp_path, table, given):
+    (path := tmp_path / "run.toml").write_text(f"[{table}]\n{given}\n")
+    defaults = Defaults(load_config(path))
+    defaults.fit_data(load_dataset(DataConfig(), 0, "float32"), ranks=4)
+    section = getattr(defaults.fit_exchange(10**6, ranks=4, steps=1000), table)
+    keys = [key for kind, key in settings.OF_NEW_RUNS if kind == type(section).__name__]
+    assert keys
+    for key in keys:
+        row = settings.keys_of(type(section), [key]).splitlines()[-1].split(" | ")
+        assert row[2] == f"`{json.dumps(getattr(section, key))}`"
+
+
 def test_a_flag_without_help_is_an_error():
     def brew(cups: Annotated[int, typer.Option()] = 1):
         """Make tea."""
@@ -168,6 +196,14 @@ def test_a_flag_without_help_is_an_error():
     app.command()(brew)
     with pytest.raises(ValueError, match="--cups of brew has no help"):
         commands.section("brew", typer.main.get_command(app))
+
+
+def test_a_list_in_the_description_of_an_argument_stays_a_list():
+    entry = Entry(
+        "rule", "", "One of:\n\n    - first\n      or second\n    - third\n\n    Or none."
+    )
+    text = arguments.item(entry, [inspect.Parameter("rule", inspect.Parameter.KEYWORD_ONLY)])
+    assert text == "- `rule`: One of:\n  - first or second\n  - third\n\n  Or none.\n"
 
 
 def test_a_formula_becomes_plain_text():

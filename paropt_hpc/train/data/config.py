@@ -42,7 +42,7 @@ class DataConfig(Section):
     classes: Annotated[int, Field(ge=2)] | None = None  # by default as many as there are labels
     features: Positive | None = None  # for `libsvm`: by default the largest index
     # `max` divides all features by one number, `standard` gives each mean 0 and variance 1;
-    # for your own data the default is `auto`: `max` if columns share a range, as pixels do
+    # `auto` is `max` if columns share a range, as pixels do; the built-in digits take `max`
     scale: Literal["auto", "max", "standard", "none"] = "max"
     buckets: Positive = 8  # groups by length, for samples of varying length
     prefetch: Annotated[int, Field(ge=0)] = 0  # batches that a thread reads ahead
