@@ -129,8 +129,6 @@ def blas_threads() -> int:
 
 def usable_cores() -> set[int]:
     """Return the cores of this thread, and those that it had before OpenMP pinned it."""
-    if not hasattr(os, "sched_getaffinity"):
-        return set(CORES)
     cores = os.sched_getaffinity(0)
     # GCC's runtime pins when it is loaded, which another package may do before `CORES` is read.
     return cores.union(CORES, *_places()) if is_pinned() else cores
@@ -166,9 +164,6 @@ def loading_openmp() -> Iterator[None]:
 
 @contextmanager
 def _on_cores_of_process() -> Iterator[None]:
-    if not hasattr(os, "sched_getaffinity"):
-        yield
-        return
     own, main = os.sched_getaffinity(0), os.sched_getaffinity(os.getpid())
     places = [*_places()] if is_pinned() else []
     # Undo the pinning by another runtime, but keep to a limit that the program itself has set.

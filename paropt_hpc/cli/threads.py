@@ -1,6 +1,5 @@
 """Divides the cores of a node among its ranks, before BLAS and MPI read the environment."""
 
-import os
 from collections.abc import MutableMapping
 
 from paropt_hpc._util.affinity import BLAS_TIMEOUT, cores_per_rank
@@ -15,8 +14,6 @@ def share_cores(environ: MutableMapping[str, str]) -> None:
     Otherwise every rank would start one thread per core, and ranks that share a node would be many
     times slower. If there are more ranks than cores, a rank that waits yields its core.
     """
-    if not hasattr(os, "sched_getaffinity"):
-        return
     cores = cores_per_rank(environ=environ)
     if not cores:
         for variable, value in _YIELD.items():

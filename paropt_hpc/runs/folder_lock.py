@@ -268,8 +268,7 @@ class _Held(_Claim):
 
     def _read(self) -> Holder:
         assert self._descriptor is not None
-        if hasattr(os, "posix_fadvise"):  # NFS would answer from its cache
-            os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+        os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)  # or NFS uses its cache
         return Holder.parse(os.pread(self._descriptor, _MAX_BYTES, 0))
 
     def _sign(self) -> None:
