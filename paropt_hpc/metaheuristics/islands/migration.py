@@ -23,6 +23,7 @@ from paropt_hpc.metaheuristics.algorithms.algorithm import (
     Algorithm,
     Rows,
     blocks,
+    check_nbytes,
     listed_names,
     make,
     one_of,
@@ -30,7 +31,6 @@ from paropt_hpc.metaheuristics.algorithms.algorithm import (
 from paropt_hpc.metaheuristics.algorithms.nsga2 import non_dominated_ranks
 from paropt_hpc.metaheuristics.schedules import own_options
 from paropt_hpc.metaheuristics.space import Space
-from paropt_hpc.runs.memory_check import check_memory
 
 Places = NDArray[np.intp]
 _SELECTIONS = ("best", "random", "tournament")
@@ -171,7 +171,7 @@ def make_islands(
             f"algorithm must be one of {listed_names(ALGORITHMS)}, "
             f"got {unknown[0] if unknown else listed!r}"
         )
-    check_memory(_ISLAND_BYTES * min(count, 2**64), f"a count of {count:,} islands", "use fewer")
+    check_nbytes(_ISLAND_BYTES * min(count, 2**64), f"a count of {count:,} islands", "use fewer")
     seeds = [int(philox(seed, "island", i).integers(1 << 62)) for i in range(count)]
     if count == 1:
         seeds = [seed]  # one island gives the result of the algorithm alone

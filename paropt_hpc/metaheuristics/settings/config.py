@@ -17,7 +17,12 @@ from paropt_hpc._util import nfs
 from paropt_hpc._util.pickle_hooks import renamed_attributes
 from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.metaheuristics import objectives
-from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, Algorithm, listed_names
+from paropt_hpc.metaheuristics.algorithms.algorithm import (
+    ALGORITHMS,
+    Algorithm,
+    check_nbytes,
+    listed_names,
+)
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.history.record import Columns
 from paropt_hpc.metaheuristics.history.table import has_values
@@ -43,7 +48,6 @@ from paropt_hpc.metaheuristics.settings.sections import (
 from paropt_hpc.metaheuristics.settings.variables import MAX_VARIABLES, VariableConfig, build_space
 from paropt_hpc.metaheuristics.space import Rows, Space
 from paropt_hpc.runs.file_errors import exists, read_if_exists
-from paropt_hpc.runs.memory_check import check_memory
 from paropt_hpc.runs.run_folder import has_earlier_rules
 from paropt_hpc.settings import Section, load, validate
 
@@ -496,7 +500,7 @@ class SearchConfig(Section):
         kinds = min(count, 1 if isinstance(name, str) else max(1, len(name)))
         some = make_islands(name, space, kinds, seed=self.run.seed, **options)
         nbytes = sum(one.nbytes for one in some) * count // kinds
-        check_memory(nbytes, f"islands.count = {count}", "use fewer or smaller islands")
+        check_nbytes(nbytes, f"islands.count = {count}", "use fewer or smaller islands")
         first = sum(some[i % kinds].population_size for i in range(count))
         self._check_first_generation(first, limit)
         if kinds == count:
