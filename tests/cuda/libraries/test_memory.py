@@ -80,3 +80,10 @@ def test_the_pool_of_pytorch_is_asked_too(pool, monkeypatch):
     assert view(array).pointer == block.data.ptr
     del array
     assert calls == [((SIZE,), {"dtype": "uint8", "device": "cuda:0"}), 0, 0]
+
+
+@pytest.mark.parametrize("kind", ["RandomState", "Generator", "XORWOW"])
+def test_a_checkpoint_refuses_a_generator_by_name(kind):
+    generator = (made := getattr(cupy.random, kind)).__new__(made)  # one would need cuRAND
+    with pytest.raises(ConfigError, match=rf"draws is a cupy.random.{kind}, .* draw the seed"):
+        serialize.described(generator, "draws")
