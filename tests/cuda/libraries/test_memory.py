@@ -8,6 +8,8 @@ import cupy
 import numpy as np
 import pytest
 
+from paropt_hpc.checkpointing import serialize
+from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import device, topk
 from paropt_hpc.kernels.device import DeviceArray, view
 
