@@ -119,8 +119,8 @@ def sums(x: Any) -> Iterator[Case]:
     n, total = len(x), device.empty_like(x)
     device.required().copy(x, total)
     yield Case("add", 12 * n, lambda: reduce.add(total, x))
-    terms = device.view(total).pointer, n, device.view(x).pointer, (0, 2, 0, 0, 1)
-    yield Case("the ring's sum", 12 * n, lambda: device.required().sum_rows("f", *terms, 2, 0))
+    terms = (0, 2, 0, 0, 1)
+    yield Case("the ring's sum", 12 * n, lambda: device.required().sum_rows(total, x, terms, 2))
 
 
 def others(x: Any) -> Iterator[Case]:

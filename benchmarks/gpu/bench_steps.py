@@ -90,7 +90,8 @@ def timed_waits(comm: Communicator) -> Iterator[list[float]]:
         return call
 
     owners = {
-        device.required(): ("synchronize", "copy_to_host", "copy_to_device"),
+        device.required(): ("wait", "survey"),
+        device.required().Context: ("wait",),
         type(comm.transport): ("wait_until", "gather_rows"),
         Message: ("complete",),
     }

@@ -41,18 +41,18 @@ def noise(n: int, *, small: bool) -> Any:
 
 def wait() -> None:
     """Wait for the default stream, on which all timed calls end."""
-    device.required().synchronize(0)
+    device.step(None).wait()
 
 
 def wall_us(call: Call, before: Call = lambda: None, repeats: int = 9) -> float:
     """Return the median time from the call until the GPU is idle."""
-    times, synchronize = [], device.required().synchronize
+    times, synchronize = [], device.step(None).wait
     for _ in range(repeats + 2):
         before()
-        synchronize(0)
+        synchronize()
         began = time.perf_counter()
         call()
-        synchronize(0)
+        synchronize()
         times.append(time.perf_counter() - began)
     return 1e6 * statistics.median(times[2:])
 
@@ -100,4 +100,4 @@ def copy_rate(nbytes: int) -> float:
     """Return the bytes per microsecond that a long copy reads and writes."""
     source, target = (device.DeviceArray(nbytes, np.uint8) for _ in range(2))
     copy = device.required().copy
-    return 2 * nbytes / wall_us(lambda: copy(target.pointer, source.pointer, nbytes, 0))
+    return 2 * nbytes / wall_us(lambda: copy(source, target))

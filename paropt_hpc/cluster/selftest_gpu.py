@@ -8,10 +8,12 @@ from numpy.typing import NDArray
 
 from paropt_hpc.exchange.topk.sender import borders_in
 from paropt_hpc.gossip.checks.overflow import Finiteness
+from paropt_hpc.gossip.tracked.spikes import SpikeGuard
 from paropt_hpc.kernels import (
     delta,
     device,
     few_bits,
+    gradient_tracking,
     message,
     quantize,
     reference,
@@ -21,7 +23,9 @@ from paropt_hpc.kernels import (
     topk_message,
     topk_scales,
 )
+from paropt_hpc.kernels.arrays import sample
 from paropt_hpc.kernels.gpu import module, topk_async
+from paropt_hpc.kernels.gradient_tracking import Factors, Member, State
 from paropt_hpc.kernels.memory import ALL_FLOATS, FLOATS
 from paropt_hpc.kernels.reference import delta as reference_delta
 from paropt_hpc.kernels.reference import few_bits as reference_few_bits
@@ -41,6 +45,7 @@ def check_kernels() -> None:
         _check_finiteness(dtype)
         _check_folds(dtype)
         _check_gossip(dtype)
+        _check_tracking(dtype)
         _check_messages(dtype)
         _check_both_rules(dtype)
     for dtype in ALL_FLOATS:
@@ -61,7 +66,28 @@ def _check_finiteness(dtype: Any) -> None:
     for is_finite in True, False:
         if check.holds_for(device.as_device(vector)) != is_finite:
             raise ArithmeticError(f"survey differs from the host for {np.dtype(dtype)}")
+        with device.step(there := device.as_device(vector)) as gpu:
+            module.watch(there, 1)
+            taken = sample(there, places := np.arange(0, ENTRIES, 9))
+            gpu.wait()
+            flag = np.array(gpu.has_seen_nonfinite)
+        _expect("a sample or its flag", [taken, flag], [vector[places], np.array(not is_finite)])
         vector[-1] = np.nan
+
+
+def _check_tracking(dtype: Any) -> None:
+    n, factors = few_bits.padded(ENTRIES // 4), Factors(0.9, 0.5, 0.8, 0.99, 0.2, 0.25, 0.1, 1.5)
+    gradient, *vectors = (_drawn(seed, dtype)[:n] for seed in range(8))
+    message = np.zeros(gradient_tracking.message_bytes(n, 4, gradient.itemsize), np.uint8)
+    members = [Member(one, np.zeros(n, np.uint16), message.copy(), 0.3) for one in vectors[5:]]
+    state = State(n, 4, *vectors[:5], members)  # type: ignore[call-arg]
+    _compare("gossip_track", state, factors, gradient, None, True)
+    _compare("gossip_track", state, factors, gradient, gradient.copy(), False)
+    _compare("gossip_settle", gradient.copy(), state.at, state.update, 0.25)
+    guard, spike = SpikeGuard(), device.as_device(gradient * 1024)
+    guard.excess(gradient)
+    guard.begin_guard(spike, is_tracked=True)
+    _expect("the guard against spikes", [device.as_host(spike)], [gradient])
 
 
 def _check_both_rules(dtype: Any) -> None:

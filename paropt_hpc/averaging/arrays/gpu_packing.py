@@ -184,6 +184,8 @@ class DevicePacking(Packing):
             return device.vector(given[0])
         vector = self._memory[: self._length] if room is None else room
         kernels.pack(sources, vector, self._spread and self._spread.table)
+        if self._stand_ins:  # which the next call overwrites
+            device.synchronize(vector)
         return vector
 
     @property

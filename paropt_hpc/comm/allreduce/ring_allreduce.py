@@ -141,7 +141,7 @@ def run_reference(
         scatter = _narrow_reference if flat.itemsize == 2 else _reference
         sent = scatter(comm, flat, op, segment, wait)
     if gather:
-        bits = flat.view(f"u{flat.itemsize}")
+        bits = np.asarray(flat).view(f"u{flat.itemsize}")
         sent += _walk(comm, bits, segment, 0, lambda one: bits[one.incoming], lambda _: None, wait)
     return sent * flat.itemsize
 

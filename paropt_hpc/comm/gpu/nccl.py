@@ -173,6 +173,7 @@ class Nccl(routes.Route):
                     self.is_agreed, self._is_aligned = True, not near.pointer % routes.ALIGNMENT
                 yield
                 if outer is None and self._deadline is not None:
+                    self._expect_wait()  # another communicator may have taken the last wait
                     self._gpu.wait()
             except BaseException as error:
                 if self._deadline or (is_agreed and self.transport.may_be_out_of_step(error)):

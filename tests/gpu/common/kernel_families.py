@@ -160,6 +160,8 @@ def gossip():
 
     for dtype in FLOATS:
         selftest_gpu._check_gossip(dtype)
+        selftest_gpu._check_tracking(dtype)
+        selftest_gpu._check_finiteness(dtype)
         for bits in 0, 3, 4:
             compare(tracked, bits, dtype)
 
@@ -223,7 +225,7 @@ def crc():
 def planted_fault():
     """Read one entry too many. A sanitizer that misses this does not watch our kernels."""
     total, short = as_device(drawn(1001)), as_device(drawn(1000))
-    device.required().add("f", total.pointer, short.pointer, total.size, 0)
+    device.required().add(total, device.view(short)._replace(shape=total.shape))
     as_host(total)
 
 

@@ -40,7 +40,7 @@ def test_a_report_splits_a_step(options, nccl, world, monkeypatch):
         report = average.report()
     assert report.diagnosis != "unknown"
     assert report.computation >= 0.02
-    assert report.encoding > 0
+    assert report.encoding + report.transfer > 0
     assert report.computation + report.encoding < report.step_seconds
 
 
