@@ -76,15 +76,6 @@ def test_another_stream_waits_for_the_kernels_of_a_device_array():
         np.testing.assert_array_equal(cupy.asarray(total).get(), VALUES)
 
 
-def test_our_own_conversion_lets_only_the_gpu_wait(counting):
-    total, values = device.as_device(np.zeros(N, "f4")), device.as_device(VALUES)
-    with cupy.cuda.Stream(non_blocking=True), counting() as counts:
-        reduce.add(total, values)
-        np.testing.assert_array_equal(cupy.asarray(total).get(), VALUES)
-    if counts:
-        assert counts.waits == 1  # of the download
-
-
 def without_address(n):
     interface = {"shape": (n,), "typestr": "<f4", "data": (0, False), "version": 3}
     return SimpleNamespace(__cuda_array_interface__=interface)

@@ -18,18 +18,18 @@ pytestmark = pytest.mark.cupy
 SIZE = 1 << 18
 
 
-def test_an_upload_waits_only_if_very_many_are_under_way(runtime):
-    sent = np.arange(300, dtype=np.int64)
-    module, arrived = device.required(), DeviceArray(sent.size, np.int64)
-    for part, waits in (slice(100), False), (slice(100, 300), True):
+def test_a_long_table_is_uploaded_once_and_without_a_wait(runtime):
+    values = np.arange(400, dtype=np.float32)
+    source, vector, launches = cupy.asarray(values), cupy.zeros(values.size, "f4"), []
+    arrays = [source[i : i + 1] for i in reversed(range(values.size))]
+    device.required().pack(arrays[:2], vector[:2])  # which allocates the tables' memory
+    for _ in range(2):
         with runtime.counted() as counts:
-            for i in range(sent.size)[part]:
-                module.begin_upload(view(arrived[i:]).pointer, sent[i].tobytes(), 0)
-        assert (bool(counts.waits), counts.pageable) == (waits, 0)
-    assert (device.as_host(arrived) == sent).all()
-    long = np.arange(3001)
-    module.begin_upload(view(arrived := DeviceArray(3001, np.int64)).pointer, long.tobytes(), 0)
-    assert (device.as_host(arrived) == long).all()
+            device.required().pack(arrays, vector)
+        assert counts.waits == counts.pageable == 0
+        launches.append(counts.launches)
+    assert launches[0] > launches[1] == 1
+    np.testing.assert_array_equal(vector.get(), values[::-1])
 
 
 @pytest.fixture

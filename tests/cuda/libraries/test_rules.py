@@ -129,8 +129,9 @@ def test_the_host_sees_a_kernel_in_managed_memory_only_after_a_wait(runtime):
 
 def test_our_module_must_not_count_on_an_early_read_of_pageable_memory(runtime, cell):
     host = np.ones(1, np.int32)
-    device.required().begin_copy(cell.data.ptr, host.ctypes.data, 4, 0)
+    (stream := device.Stream(0).native).copy(cell.data.ptr, host.ctypes.data, 4)
     host[0] = 2
+    stream.wait()
     assert cell.get() == 2
 
 

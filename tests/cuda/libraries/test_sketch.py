@@ -25,6 +25,7 @@ def test_the_launches_do_not_depend_on_the_arrays(runtime):
     launches = []
     for count in 1, 12:
         sampler, vector = Sampler([9000] * count), cupy.ones(9000 * count, "f4")
+        sampler.with_folds(vector)  # which uploads the tables
         with runtime.counted() as counts:
             sampler.with_folds(vector)
         launches.append(counts.launches)

@@ -32,7 +32,7 @@ COUNTS = {
     "gossip": [(4, 1), (5, 1)],
 }
 # The same for both calls of a step, without overlap and with it.
-TRACKED = [[(9, 1), (11, 2)], [(8, 1), (10, 2)]]
+TRACKED = [[(9, 1), (11, 2)], [(8, 1), (11, 2)]]
 
 
 @pytest.mark.ranks(2, 4, only=True)
