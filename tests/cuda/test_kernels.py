@@ -1,5 +1,7 @@
 """Every kernel on arrays of the GPU gives the bits that the NumPy reference gives."""
 
+from types import SimpleNamespace
+
 import ml_dtypes
 import numpy as np
 import pytest
@@ -488,8 +490,9 @@ def test_a_host_backend_refuses_gpu_arrays(monkeypatch):
 
 def test_a_kernel_refuses_memory_of_the_host(gpu):
     here = np.ones(4, np.float32)
+    claimed = SimpleNamespace(__cuda_array_interface__=here.__array_interface__)
     with pytest.raises(ValueError, match="must be in memory of the GPU"):
-        gpu.add("f", here.ctypes.data, here.ctypes.data, 4, 0)
+        gpu.add(claimed, claimed)
 
 
 def test_paropt_selftest_passes(monkeypatch):

@@ -1,12 +1,13 @@
 """What is written for a GPU also runs on the CPU: the manual's programs, and the kernels."""
 
+from contextlib import closing
+
 import numpy as np
 import pytest
 import torch
 from gpu_manual import PROGRAMS, final_loss
 
 from paropt_hpc import Checkpointer
-from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.kernels import few_bits, index_codec, message, quantize, reduce, sgd, topk
 
 
@@ -61,11 +62,11 @@ def test_a_wrong_tensor_gets_the_error_of_an_array():
 
 def test_a_checkpoint_continues_a_generator_in_place(tmp_path):
     first, second = torch.Generator().manual_seed(1), torch.Generator().manual_seed(2)
-    with Checkpointer(SerialCommunicator(), tmp_path) as checkpointer:
+    with closing(Checkpointer(tmp_path)) as checkpointer:
         checkpointer.restore({"draws": first})
         torch.rand(3, generator=first)
-        checkpointer.step({"draws": first})
-        checkpointer.save()
-    with Checkpointer(SerialCommunicator(), tmp_path) as checkpointer:
+        checkpointer.save({"draws": first})
+
+    with closing(Checkpointer(tmp_path)) as checkpointer:
         assert checkpointer.restore({"draws": second})["draws"] is second
     assert torch.equal(torch.rand(3, generator=first), torch.rand(3, generator=second))
