@@ -120,7 +120,7 @@ class Averagers(Placement):
         self._has_cupy, near = cupy, device.as_device(np.zeros(1, np.float32))
         self._library = stack.enter_context(comm.split(0))
         self._routes: dict[str, Communicator] = {}
-        self._no_nccl = "this needs CuPy" if not cupy else selftest_methods.why_no_nccl(comm)
+        self._no_nccl = selftest_methods.why_no_nccl(comm)
         if self._no_nccl:
             notes.append(f"NCCL is skipped, and MPI is the baseline: {self._no_nccl}.")
             stack.enter_context(selftest_methods.variable(VARIABLE, "0"))  # for the other cases
@@ -157,7 +157,8 @@ class Averagers(Placement):
         if not self._is_new(case):
             return
         host = self._rng.standard_normal(shape, dtype=np.float32)
-        fresh, x = (self._on_gpu(host) for _ in range(2))
+        fresh = device.as_device(host.ravel())
+        x = device.empty(shape, host.dtype, fresh)
         values = host.copy()
         summed = host.copy()  # by MPI, if that is the baseline
 
@@ -173,17 +174,12 @@ class Averagers(Placement):
                 rewrite()
                 ours[f"{VARIABLE}={value}"] = partial(method.started(comm, x), x, out=x)
                 # Sums in another order may move a few entries across a threshold.
-                error = abs(device.as_host(x).reshape(shape) - host).mean()
+                error = abs(device.as_host(x) - host).mean()
                 self._expect(case, error <= 1e-3 * abs(host).mean())
         baseline = self._baseline(x, summed)
         timed = self._timer.case(case, ours, baseline, moved=host.nbytes, before=rewrite)
         for row in timed.values():
             row.bus_bandwidth = (2 - 2 / self._comm.size) * row.bytes / row.median_s
-
-    def _on_gpu(self, host: Any) -> Any:
-        if self._has_cupy:
-            return device.cupy().asarray(host)
-        return device.as_device(host.ravel())
 
     def _baseline(self, x: Any, host: Any) -> dict[str, Call]:
         from mpi4py import MPI

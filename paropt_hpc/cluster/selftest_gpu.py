@@ -77,10 +77,12 @@ def _check_finiteness(dtype: Any) -> None:
 
 def _check_tracking(dtype: Any) -> None:
     n, factors = few_bits.padded(ENTRIES // 4), Factors(0.9, 0.5, 0.8, 0.99, 0.2, 0.25, 0.1, 1.5)
-    gradient, *vectors = (_drawn(seed, dtype)[:n] for seed in range(8))
+    gradient, at, offset, smooth, update, velocity, *copies = (
+        _drawn(seed, dtype)[:n] for seed in range(8)
+    )
     message = np.zeros(gradient_tracking.message_bytes(n, 4, gradient.itemsize), np.uint8)
-    members = [Member(one, np.zeros(n, np.uint16), message.copy(), 0.3) for one in vectors[5:]]
-    state = State(n, 4, *vectors[:5], members)  # type: ignore[call-arg]
+    members = [Member(one, np.zeros(n, np.uint16), message.copy(), 0.3) for one in copies]
+    state = State(n, 4, at, offset, smooth, update, velocity, members)
     _compare("gossip_track", state, factors, gradient, None, True)
     _compare("gossip_track", state, factors, gradient, gradient.copy(), False)
     _compare("gossip_settle", gradient.copy(), state.at, state.update, 0.25)

@@ -90,7 +90,7 @@ def on_the_host(vector: Array) -> Iterator[NDArray[Any]]:
 def sample(vector: Any, places: NDArray[np.int64]) -> NDArray[Any]:
     """Return some entries on the host. In a step on a GPU, they are there after its next wait."""
     if type(vector) is np.ndarray or not device.is_device(vector):
-        return vector.take(places)  # type: ignore[no-any-return]
+        return vector.take(places)
     found = np.empty(places.shape, device.view(vector).dtype)
     device.required().take(vector, places, found)
     return found

@@ -214,8 +214,7 @@ def located(number: int | None, fields: tuple[Any, ...]) -> View:
 _OTHER, _OURS, _VIEW, _CUPY, _TENSOR, _NUMPY = range(6)
 
 
-@functools.lru_cache(256)
-def kind_of(kind: type) -> int:
+def _kind_of(kind: type) -> int:
     """Return how to read a type. A library's subclass may have changed what the attributes mean."""
     if issubclass(kind, (DeviceArray, View)):
         return _VIEW if issubclass(kind, View) else _OURS
@@ -224,6 +223,9 @@ def kind_of(kind: type) -> int:
     if (torch := sys.modules.get("torch")) and issubclass(kind, getattr(torch, "Tensor", ())):
         return _TENSOR if kind is torch.Tensor or kind is torch.nn.Parameter else _OTHER
     return _CUPY if kind is cupy_type() else _OTHER
+
+
+kind_of: Callable[[type], int] = functools.lru_cache(256)(_kind_of)
 
 
 def is_device(array: Any) -> bool:
@@ -262,7 +264,7 @@ def _detached(array: Any) -> Any:
 def view(array: Any) -> View:
     """Return the attributes of an array on a GPU, from its ``__cuda_array_interface__``."""
     if (kind := kind_of(type(array))) == _VIEW:
-        return array  # type: ignore[no-any-return]
+        return array
     if kind == _OURS:
         fields = array._pointer, array.shape, array.dtype, True, True, array._stream
         return located(array._number, fields)
@@ -510,7 +512,7 @@ class DeviceArray:
         """Return a copy on the same GPU."""
         made = empty(self.shape, self.dtype, self)
         made[:] = self
-        return made  # type: ignore[no-any-return]
+        return made
 
     def view(self, dtype: Any) -> "DeviceArray":
         """Return a view of the same memory with another dtype."""

@@ -95,14 +95,13 @@ struct Python {
 
   py::object device = py::module_::import("paropt_hpc.kernels.device");
   py::object kind_of = device.attr("kind_of"), numpy_dtype = device.attr("numpy_dtype");
-#define PAROPT_NAME(text) py::object text = name(#text);
-  PAROPT_NAME(shape)
-  PAROPT_NAME(dtype)
-  PAROPT_NAME(size) PAROPT_NAME(number) PAROPT_NAME(_pointer) PAROPT_NAME(_stream)
-      PAROPT_NAME(_number) PAROPT_NAME(data) PAROPT_NAME(ptr) PAROPT_NAME(device_id)
-          PAROPT_NAME(flags) PAROPT_NAME(c_contiguous) PAROPT_NAME(is_cuda) PAROPT_NAME(get_device)
-              PAROPT_NAME(data_ptr) PAROPT_NAME(is_contiguous) PAROPT_NAME(storage_offset)
-#undef PAROPT_NAME
+  py::object shape = name("shape"), dtype = name("dtype"), size = name("size");
+  py::object number = name("number"), _pointer = name("_pointer"), _stream = name("_stream");
+  py::object _number = name("_number"), data = name("data"), ptr = name("ptr");
+  py::object device_id = name("device_id"), flags = name("flags");
+  py::object c_contiguous = name("c_contiguous"), is_cuda = name("is_cuda");
+  py::object get_device = name("get_device"), data_ptr = name("data_ptr");
+  py::object is_contiguous = name("is_contiguous"), storage_offset = name("storage_offset");
 };
 
 // Describes arrays one after the other, and asks only once for what they have in common.

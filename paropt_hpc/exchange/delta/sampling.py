@@ -191,7 +191,7 @@ class ArrayStatistics(NamedTuple):
 def _scanned(source: Vector, at: slice) -> tuple[float, float, int]:
     """Return the largest finite entry of a range, minus its least, and how many are not zero."""
     if is_device(source):
-        return kernels.survey(source[at], 1)[1:4]  # type: ignore[no-any-return]
+        return kernels.survey(source[at], 1)[1:4]
     high, low, count = 0.0, 0.0, 0
     for first in range(at.start, at.stop, _CHUNK):
         chunk = read_range(source, first, min(_CHUNK, at.stop - first))

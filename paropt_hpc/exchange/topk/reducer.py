@@ -39,6 +39,7 @@ from paropt_hpc.exchange.topk.sender import (
 from paropt_hpc.kernels import arrays, topk
 from paropt_hpc.kernels.array_list import Vector, copy_vector, is_list, on_vector
 from paropt_hpc.kernels.backend import implementation
+from paropt_hpc.kernels.device import DeviceArray
 from paropt_hpc.kernels.gpu import creation
 from paropt_hpc.kernels.memory import FLOATS, memory_of
 from paropt_hpc.kernels.message import max_bytes
@@ -242,7 +243,7 @@ class TopKReducer(TopKBase):
             return
         if type(self.sender.residual) is not np.ndarray:
             on_vector(self._average_on_gpu, source, target)
-        elif type(target) is creation.DeviceArray:
+        elif type(target) is DeviceArray:
             with arrays.on_the_host(copy_vector(source, target)) as host:
                 self.average(host, host, unmeasured)
         else:

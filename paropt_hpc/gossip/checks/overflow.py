@@ -6,7 +6,7 @@ huge numbers beside it.
 """
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -81,7 +81,7 @@ class OverflowCheck:
         self._wait, self._is_flagged = PAUSE - 1 - self._is_flagged, False
         if is_calm and (gpu := device.open_step()):  # whose flag costs no wait
             kernels.watch(params, 1)
-            gpu.then(lambda: gpu.has_seen_nonfinite and self._note_flag())
+            gpu.then(lambda: self._note_flag(gpu))
             return
         count = self._count(params, ranges)
         if self.masked is None:
@@ -93,8 +93,9 @@ class OverflowCheck:
                 self._comm.interrupt(reason)
             raise DivergenceError(reason)
 
-    def _note_flag(self) -> None:
-        self._wait, self._is_flagged = 0, True
+    def _note_flag(self, gpu: Any) -> None:
+        if gpu.has_seen_nonfinite:
+            self._wait, self._is_flagged = 0, True
 
     def check_mean(self, params: Vector, mean: Vector, ranges: Sequence[range]) -> None:
         """Raise on all ranks if the mean of their `params` has overflowed; collective."""

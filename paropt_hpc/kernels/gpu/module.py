@@ -43,7 +43,7 @@ def reach(gradient: Any, residual: Any, key: int) -> tuple[Any, Any, int]:
     def make(k: int) -> tuple[Any, ...]:
         return tuple(device.empty(k, dtype, gradient) for dtype in dtypes)
 
-    return required().reach_into(g, residual, key, make)  # type: ignore[no-any-return]
+    return required().reach_into(g, residual, key, make)
 
 
 def choose_codec(indices: Any, n: int) -> int:

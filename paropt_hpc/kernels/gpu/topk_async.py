@@ -134,4 +134,4 @@ def add(
         decoded = np.dtype(np.float32) if one.prefix else out.dtype
         reference.check_message_fits(fields.n, fields.value_type, one.n, decoded)
         rows.append((d[one.prefix :], out[one.start : one.start + one.n], fields, one.blocks))
-    return device.required().add_to_ranges(rows, scale)  # type: ignore[no-any-return]
+    return device.required().add_to_ranges(rows, scale)

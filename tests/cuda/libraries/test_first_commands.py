@@ -91,8 +91,8 @@ def test_make_installs_the_wheels_for_the_driver(run, tmp_path):
 @pytest.mark.slow
 def test_the_batch_script_does_the_same_and_notes_a_missing_cupy(run, tmp_path):
     printed = run("bash", ROOT / "slurm/gpu.sbatch", WITHOUT_CUPY="1")
-    assert "compressed means on GPUs are not checked: CuPy cannot be imported" in printed
-    assert "NCCL is skipped" in printed
+    assert "named methods on GPUs and CuPy's selection are skipped" in printed
     found = candidates(tmp_path)
     timed = {name: own for name, own in found.items() if name.startswith("Averager")}
-    assert timed == {f"Averager: {method}": {"PAROPT_NCCL=0", "MPI"} for method in METHODS}
+    assert set(timed) == {f"Averager: {method}" for method in METHODS | COMPRESSED}
+    assert all({"PAROPT_NCCL=0", "ncclAllReduce"} <= own for own in timed.values())

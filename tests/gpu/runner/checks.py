@@ -80,7 +80,9 @@ def cuda_tests() -> Iterator[Check]:
     files = [one for one in sorted(folder.glob("test_*.py")) if one.name not in WITHOUT_A_GPU]
     yield pytest("kernels", "cuda", *files, workers=3)._replace(seconds=90)
     files = sorted(folder.glob("libraries/test_*.py"))
-    yield pytest("libraries", "cuda", *files, workers=2)._replace(seconds=60)
+    check = pytest("libraries", "cuda", *files, workers=2)
+    # Some of these run only on GPUs in software, and need all four.
+    yield check._replace(seconds=60, variables={"EMULATED_GPUS": "4"} if is_rehearsal() else {})
     # A job for each file, since a failure on one rank may end its job.
     marked = "--marked=ranks", "--may-be-empty"
     for file in sorted(folder.glob("libraries/ranks/test_*.py")):

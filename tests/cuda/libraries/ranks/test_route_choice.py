@@ -360,6 +360,6 @@ def test_selftest_tries_cupy(comm, monkeypatch):
 @only("nccl")
 def test_selftest_tries_nccl(route, comm, monkeypatch):
     assert not selftest_fault(comm, "NCCL")
-    launch = nccl.Nccl._launch
-    monkeypatch.setattr(nccl.Nccl, "_launch", lambda self, *_: launch(self, [], []))
+    launch = nccl.Nccl._enqueue
+    monkeypatch.setattr(nccl.Nccl, "_enqueue", lambda self, *_: launch(self, [], []))
     assert "a message differs" in selftest_fault(comm, "NCCL")
