@@ -308,14 +308,14 @@ def view_of_interface(array: Any) -> View:
         stream = int(stream)
     elif is_tensor(array):  # PyTorch's interface has no stream
         stream = sys.modules["torch"].cuda.current_stream(array.device).cuda_stream
-        stream = stream or _LEGACY_STREAM
     elif hasattr(array, "block_until_ready"):  # nor has JAX's, which may reuse the memory at once
         array.block_until_ready()
         stream = _Awaited(_LEGACY_STREAM)
     number = _named_number(array, pointer)
     if number is not None and library_of(array) == "cupy":  # its interface has the current GPU's
-        stream = sys.modules["cupy"].cuda.get_current_stream(number).ptr or _LEGACY_STREAM
-    return located(number, (int(pointer or 0), shape, dtype, packed, not read_only, stream or 0))
+        stream = sys.modules["cupy"].cuda.get_current_stream(number).ptr
+    stream = stream or _LEGACY_STREAM  # 0 is for our own arrays, which belong to the open step
+    return located(number, (int(pointer or 0), shape, dtype, packed, not read_only, stream))
 
 
 def _named_number(array: Any, pointer: int | None) -> int | None:
@@ -456,6 +456,8 @@ class DeviceArray:
     @property
     def __cuda_array_interface__(self) -> dict[str, Any]:
         ours = gpu.stream if (gpu := open_step()) and gpu.number == self.number else _LEGACY_STREAM
+        if not (self._stream or gpu):
+            required().note_shared_array()
         return {
             "shape": self.shape,
             "typestr": self.dtype.str,

@@ -4,6 +4,11 @@ A message has two records of `paropt_hpc.kernels.few_bits` for each row: the cha
 copy, as in `paropt_hpc.kernels.gossip`, and its gradient plus offset, without a residual. With 0
 bits it has their exact values instead, and the last row is not filled up.
 
+With one neighbor, the passes move about 100 bytes for each entry of float32, three times as many as
+plain mixing: 8 to keep the parameters, 4 to check the gradient, 23 to send, 48 to receive, and 20
+in the second call. A step also encodes two vectors and decodes three, where plain mixing does each
+once. So it is hardly faster while its state fits in the cache.
+
 The vectors are float32 or float64, on the host or on a GPU.
 """
 

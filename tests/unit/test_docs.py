@@ -35,7 +35,7 @@ ELSEWHERE = {
     r"""^(\w+=("[^"]*"|\S+) )*pip install|^python3? -m venv""": "installs",
     r"^srun |^sbatch |^export MPIR_|^module load|^paropt submit ": "needs Slurm: tests/slurm",
     r"-f hosts|--hostfile |^cat hosts": "needs a cluster without Slurm",
-    r"train\.device=gpu|trial\.py|^export PAROPT_NCCL=": "needs a GPU: tests/cuda",
+    r"train\.device=gpu|cupy_loop\.py|^export PAROPT_NCCL=": "needs a GPU: tests/cuda",
     r"^mpiexec -n \d python (train|examples/)": "needs PyTorch: tests/torch",
     r"-m mpi4py examples/|examples/regression": "in tests/unit/test_examples.py",
     r"python (train|examples/(layouts|slow_.*))\.py|torch_model:": "needs PyTorch: tests/torch",

@@ -112,6 +112,9 @@ class Context {
   bool measures = false;           // whether `pack` finds the peak in the open step
   const void* packed = nullptr;    // the vector that it has last filled in the open step
 
+  // Whether another library has seen an array of ours, on which it may work on the default stream.
+  inline static std::atomic<bool> shares_arrays = false;
+
   Context(int number, Address handle) : device(number), stream(handle) {}
 
   // The contexts of this thread, which end with it.
@@ -240,6 +243,11 @@ class Context {
   // Whether a kernel of the open step has written such an entry; ask after a wait.
   bool has_seen_nonfinite() const { return flag_ && *static_cast<unsigned*>(flag_->memory) != 0; }
 
+  // For a result that the host has written in place of a kernel.
+  void suspect_nonfinite() {
+    if (is_open()) *nonfinite() = 1;
+  }
+
   // Return the seconds of the steps that have ended since the last call, and the part of them
   // between `mark`s of a transfer, if there were any.
   std::pair<double, std::optional<double>> take_times() {
@@ -289,7 +297,8 @@ class Context {
     if (!flag_) flag_.emplace(), *static_cast<unsigned*>(flag_->memory) = 0;
     if (calls_.empty()) *static_cast<unsigned*>(flag_->memory) = 0;
     const std::uint64_t count = unawaited();
-    if (stream != kDefaultStream && followed_ != count) order(stream, kDefaultStream);
+    const bool may_be_behind = followed_ != count || shares_arrays;
+    if (stream != kDefaultStream && may_be_behind) order(stream, kDefaultStream);
     watch_.mark(Stopwatch::kWork, device, queue());
     followed_ = count, selected_ = std::move(selected), is_idle_ = false;
     outer_ = std::exchange(open_, this);
@@ -426,6 +435,7 @@ inline void bind_context(py::module_& m) {
       .def("__enter__", [](py::object self) { return self.cast<Context&>().enter(), self; })
       .def("__exit__", [](Context& gpu, py::handle kind, py::handle,
                           py::handle) { gpu.leave(!kind.is_none()); })
+      .def("suspect_nonfinite", &Context::suspect_nonfinite)
       .def("wait", &Context::wait)
       .def("then", &Context::then, py::arg("call") = py::none())
       .def("has_ended",
@@ -449,6 +459,7 @@ inline void bind_context(py::module_& m) {
   m.def("context", [](const Span& near) { return &Call::context_of({near}); }, kept);
   m.def("open_step", &Context::open, kept);
   m.def("contexts", &Context::all);
+  m.def("note_shared_array", [] { Context::shares_arrays = true; });
 }
 
 }  // namespace paropt::bindings

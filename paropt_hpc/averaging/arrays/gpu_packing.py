@@ -301,6 +301,7 @@ class DevicePacking(Packing):
 
         def unpack() -> Any:
             result = device.as_host(vector)
+            device.open_step().suspect_nonfinite()  # the other ranks' kernels may have seen some
             target[:] = spread.emptied(result) if spread else result
             return scatter()
 

@@ -59,7 +59,7 @@ class Side:
         return self.unit * (self.idle < IDLE_STEPS)
 
     def mean(self, values: Array) -> Array:
-        """Return the mean of a value for each; NumPy 1 would divide by an integer in float64."""
+        """Return the mean of a value for each."""
         return self._ops.total(values) / float(values.shape[1])
 
     def follow(self, factors: Sequence[Array], usable: Array, rate: float) -> None:

@@ -63,6 +63,7 @@ class OverflowCheck:
 
     masked: int | None = None
     _is_flagged = False  # whether a GPU has seen an entry that is not finite
+    _is_unanswered = False  # the flag arrives only if its stream is used again
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
@@ -78,9 +79,11 @@ class OverflowCheck:
     def look(self, params: Vector, ranges: Sequence[range]) -> None:
         """Raise DivergenceError and end the other ranks if these arrays overflowed; local."""
         is_calm = self.masked == 0 and not (self._has_found or self._is_flagged)
+        is_calm, self._is_unanswered = is_calm and not self._is_unanswered, False
         self._wait, self._is_flagged = PAUSE - 1 - self._is_flagged, False
         if is_calm and (gpu := device.open_step()):  # whose flag costs no wait
             kernels.watch(params, 1)
+            self._is_unanswered = True
             gpu.then(lambda: self._note_flag(gpu))
             return
         count = self._count(params, ranges)
@@ -94,6 +97,7 @@ class OverflowCheck:
             raise DivergenceError(reason)
 
     def _note_flag(self, gpu: Any) -> None:
+        self._is_unanswered = False
         if gpu.has_seen_nonfinite:
             self._wait, self._is_flagged = 0, True
 

@@ -76,6 +76,24 @@ def test_another_stream_waits_for_the_kernels_of_a_device_array():
         np.testing.assert_array_equal(cupy.asarray(total).get(), VALUES)
 
 
+@pytest.mark.parametrize("shares_stream", [True, False])
+def test_a_kernel_follows_both_streams_and_waits_only_for_a_second(shares_stream, counting):
+    first = cupy.cuda.Stream(non_blocking=True)
+    streams, arrays = [first, first if shares_stream else cupy.cuda.Stream(non_blocking=True)], []
+    source = cupy.asarray(VALUES)
+    cupy.cuda.Device().synchronize()
+    for stream in streams:
+        with stream:
+            own = 2 * source
+            arrays.append(SimpleNamespace(__cuda_array_interface__=own.__cuda_array_interface__))
+            arrays[-1].owner = own
+    with counting() as counts:
+        reduce.add(*arrays)
+    np.testing.assert_array_equal(arrays[0].owner.get(first), 4 * VALUES)
+    if counts:
+        assert counts.waits == (not shares_stream)
+
+
 def without_address(n):
     interface = {"shape": (n,), "typestr": "<f4", "data": (0, False), "version": 3}
     return SimpleNamespace(__cuda_array_interface__=interface)

@@ -120,8 +120,8 @@ def cupy_binding(packages: Path, cuda: Path) -> Path:
         download = ["download", "--no-deps", "--no-build-isolation", f"cupy=={CUPY}", "-d", folder]
         run(*PIP, *download, PYTHONPATH=str(packages), CUPY_INSTALL_USE_STUB="1")
         with tarfile.open(folder / f"cupy-{CUPY}.tar.gz") as archive:
-            archive.extraction_filter = getattr(tarfile, "data_filter", None)
-            archive.extractall(folder, [one for one in archive if "/cupy_backends/" in one.name])
+            needed = [one for one in archive if "/cupy_backends/" in one.name]
+            archive.extractall(folder, needed, filter="data")
         source = folder / f"cupy-{CUPY}/cupy_backends/cuda/api/runtime.pyx"
         options = ["-3", "--cplus", "-Xbinding=False", "-Xc_api_binop_methods=True"]
         options += ["-ECUPY_CUDA_VERSION=13000,CUPY_HIP_VERSION=0,CUPY_USE_CUDA_PYTHON=False"]
