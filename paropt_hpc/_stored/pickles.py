@@ -87,7 +87,7 @@ _BY_FOLDER = {
     ("exchange.low_rank", "exchange.low_rank"): "_clipping>schedule exchange>shard mean>reducer "
     "operations>numpy_backend plan>bit_budget rehearsal>reducer streams>codec",
     ("exchange.nodes", "exchange.hierarchical"): "layout link_hint>layout node_sum shares>node_sum",
-    ("exchange.quantized", "exchange.quantized"): "device>nccl_step for_sparse>fixed_format "
+    ("exchange.quantized", "exchange.quantized"): "for_sparse>fixed_format "
     "mean>reducer native>native_step passes>pipeline share>shard values>quantizer",
     ("exchange.quantized.changes", "exchange.delta"): "copies>references correction>references "
     "groups>reload_detection inheritance>reload_detection jumps>reload_detection mean>reducer "

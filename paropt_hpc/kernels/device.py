@@ -187,7 +187,7 @@ class View(NamedTuple):
     #: whether it is C-contiguous
     contiguous: bool
     writable: bool
-    #: handle of the CUDA stream on which the array is computed; 0 for the default stream
+    #: handle of the CUDA stream on which the array is computed; 0 or 1 for the default stream
     stream: int
 
     @property

@@ -26,7 +26,7 @@ class Array:
 
 
 def test_view_reads_the_array_interface():
-    assert view(Array()) == (1024, (4,), np.dtype(np.float32), True, True, 0)
+    assert view(Array()) == (1024, (4,), np.dtype(np.float32), True, True, 1)
     got = view(Array(shape=(2, 3), strides=(12, 4), data=(64, True), stream=7))
     assert got == (64, (2, 3), np.dtype(np.float32), True, False, 7)
     assert got.size == 6

@@ -11,9 +11,8 @@ A step of `reducer.QuantizedReducer`:
 
 A message has either the values (`shard`, with the state of `quantizer`), or their differences from
 a reference vector (`paropt_hpc.exchange.delta`). `pipeline` has the layout of the messages and the
-schedule of steps 2 to 5 for both. On a short vector, all six steps are one call of `native_step`,
-and `nccl_step` enqueues them for NCCL. `fixed_format` is a separate rule: that of the public
-`Sparse` with the compressor `Quantize`.
+schedule of steps 2 to 5 for both. On a short vector, all six steps are one call of `native_step`.
+`fixed_format` is a separate rule: that of the public `Sparse` with the compressor `Quantize`.
 
 In ``compress_gradients`` and an ``Averager``, each parameter starts a new block. Equal gradients
 are then quantized identically, which keeps replicated layers equal under tensor parallelism.
