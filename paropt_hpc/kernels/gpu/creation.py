@@ -1,19 +1,17 @@
 """New arrays on the current GPU. As `xp`, this module takes the place of CuPy for a state."""
 
-import math
 from typing import Any
 
 import numpy as np
 
 from paropt_hpc.kernels import device
-from paropt_hpc.kernels.device import DeviceArray
+from paropt_hpc.kernels.device import DeviceArray, required
 from paropt_hpc.kernels.device import empty_like as empty_like
 
 
 def empty(shape: int | tuple[int, ...], dtype: Any = float) -> DeviceArray:
     """Return an uninitialized array."""
-    made = DeviceArray(math.prod(shape) if isinstance(shape, tuple) else shape, dtype)
-    made._shape = shape if isinstance(shape, tuple) else None
+    made: DeviceArray = device.empty(shape, dtype, device.nothing_on(required().current_device()))
     return made
 
 
