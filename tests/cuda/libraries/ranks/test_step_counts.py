@@ -31,8 +31,8 @@ COUNTS = {
     "Top-k at first": [(8, 1), (10, 1)],
     "gossip": [(4, 1), (5, 1)],
 }
-# The same for both calls of a step, without overlap and with it.
-TRACKED = [[(9, 1), (11, 2)], [(8, 1), (11, 2)]]
+# The same for both calls of a step together.
+TRACKED = [(9, 1), (11, 2)]
 
 
 @pytest.mark.ranks(2, 4, only=True)
@@ -96,7 +96,7 @@ def test_launches_and_waits_of_tracked_gossip(overlap, world, runtime, monkeypat
             found.append((first.launches + second.launches, first.waits + second.waits))
         assert sending_of(gossip._engine).encoding == "changes"
     assert first.allocations == second.allocations == 0
-    assert found[-1] == TRACKED[overlap][world.size // 4]
+    assert found[-1] == TRACKED[world.size // 4]
     assert {waits for _, waits in found[-3 if overlap else -9 :]} == {found[-1][1]}
 
 
