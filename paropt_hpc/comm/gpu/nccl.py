@@ -120,20 +120,21 @@ class Nccl(routes.Route):
         """Enqueue one group after the work on the arrays' streams."""
         arrays, places = [data for _, data in (*sends, *receives)], self._peers.places
         self._follow(arrays)
-        copies = self._aligned_copies(arrays)
-        for at, size in copies.keys() & {(data.pointer, data.size) for _, data in sends}:
+        spans = [(data.pointer, data.size) for data in arrays]
+        copies, count = self._aligned_copies(spans), len(sends)
+        for at, size in copies.keys() & spans[:count]:
             self._stream.copy(copies[at, size].pointer, at, size)
-        ways = (
-            [(places[rank], copies.get((data.pointer, data.size), data)) for rank, data in way]
-            for way in (sends, receives)
-        )
-        self._peers.comm.exchange(*ways, self._stream.handle)
-        for at, size in copies.keys() & {(data.pointer, data.size) for _, data in receives}:
+        moved = [
+            (places[rank], copies.get(span, data))
+            for (rank, data), span in zip((*sends, *receives), spans, strict=True)
+        ]
+        self._peers.comm.exchange(moved[:count], moved[count:], self._stream.handle)
+        for at, size in copies.keys() & spans[count:]:
             self._stream.copy(at, copies[at, size].pointer, size)
 
-    def _aligned_copies(self, arrays: list[DeviceArray]) -> dict[tuple[int, int], DeviceArray]:
+    def _aligned_copies(self, spans: list[tuple[int, int]]) -> dict[tuple[int, int], DeviceArray]:
         """Return room for misaligned arrays, which NCCL would move byte by byte."""
-        odd = {(one.pointer, one.size) for one in arrays if one.pointer % routes.ALIGNMENT}
+        odd = {(at, size) for at, size in spans if at % routes.ALIGNMENT}
         *starts, size = accumulate((routes.aligned(size) for _, size in odd), initial=0)
         if not odd or (size > _MAX_STAGING and not (self.is_agreed and self._is_aligned)):
             return {}

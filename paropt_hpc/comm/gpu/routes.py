@@ -381,6 +381,8 @@ def mismatch(rows: dict[int, NDArray[np.uint8]]) -> CollectiveMismatch:
 
 def bytes_of(array: Any) -> DeviceArray:
     """View a contiguous array on a GPU as a vector of bytes."""
+    if type(array) is DeviceArray and array.dtype == np.uint8:  # as the messages of a step are
+        return array
     return device.vector(array).view(np.uint8)
 
 

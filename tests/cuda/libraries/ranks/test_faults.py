@@ -30,6 +30,7 @@ def test_the_ring_needs_them(route, comm, world, runtime, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(device.required(), "wait", lambda *_: None)
         patch.setattr(device.required().Stream, "follow", lambda *_: None)
+        patch.setattr(device.required().Stream, "precede", lambda *_: None)
         assert not all(world.allgather(sum_is_right(comm, 2)))
 
 
