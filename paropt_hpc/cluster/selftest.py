@@ -318,12 +318,12 @@ def _averaged(
     return np.concatenate([*map(to_host, first + second)])
 
 
-def _descended(comm: Communicator, goal: NDArray[Any], copy: Callable[[Any], Any]) -> NDArray[Any]:
+def _descended(comm: Communicator, whole: NDArray[Any], copy: Callable[[Any], Any]) -> NDArray[Any]:
     """Return the parameters after whole steps of tracked gossip, two beyond its exact ones."""
-    gossip, params = Averager(comm, method="gossip", hierarchical=False), np.zeros_like(goal)
-    for _ in range(EXACT_STEPS + 2):
+    gossip, params = Averager(comm, method="gossip", hierarchical=False), np.zeros_like(whole)
+    for step in range(EXACT_STEPS + 2):
         with comm.raise_on_all_ranks():
-            at, gradient = copy(params), copy(params - goal)
+            at, gradient = copy(params), copy(np.roll(whole, step))
         params = to_host(gossip(copy(params - to_host(gossip.gradients(gradient, at=at)) / 64)))
     return params
 
@@ -389,6 +389,8 @@ def _sparse_step(gradient: NDArray[Any], copy: Callable[[NDArray[Any]], Any]) ->
     reduce.add(total, residual)
     reduce.scatter_add(total, indices, values)
     found = {"indices": indices, "values": values, "residual": residual, "sum": total}
+    out = copy(np.zeros(k, np.uint32)), copy(np.zeros(k, gradient.dtype))  # which has its own path
+    found["indices in out"], found["values in out"], _ = topk.select(total, k, out=out)
     for name in ("RICE", "ELIAS_FANO", "BITMAP", "RAW"):
         codec = index_codec.Codec[name]
         data = index_codec.encode(indices, n, codec)

@@ -136,6 +136,8 @@ def _check_sum(dtype: Any) -> None:
     memory, expected = device.as_device(terms), terms.astype(float).reshape(3, n).mean(axis=0)
     module.sum_rows(memory[:n], memory[n:], (n * dtype.itemsize, 3, 0, 1, 1), 3)
     _expect("sum_rows", [device.as_host(memory[:n])], [expected.astype(dtype)])
+    if dtype.itemsize >= 4:
+        _compare("scale", terms, 0.3)
 
 
 def _check_delta(dtype: Any) -> None:

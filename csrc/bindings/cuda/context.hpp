@@ -322,7 +322,7 @@ class Context {
 
   // The block is reused from its start once it is full, in order on the stream.
   const char* uploaded(std::string_view bytes) {
-    constexpr std::size_t kLeast = 1 << 19, kRoomFor = 8, kUnit = 256, kMost = 64;
+    constexpr std::size_t kLeast = 1 << 17, kRoomFor = 8, kUnit = 256, kMost = 64;
     for (const auto& [known, place] : tables_) {
       if (known == bytes) return place;
     }
