@@ -140,7 +140,8 @@ class Recorder:
             if self._is_second_call and self.steps:
                 before, first, aside, ended = self.steps[-1]
                 self.steps[-1] = before, first + inside, aside, ended + inside
-        self._is_second_call, self._transfer = False, None
+        self._is_second_call = False
+        self._transfer = None
 
     def leave_out(self, work: Callable[[], None]) -> None:
         """Do rare work inside a call without recording it; it would look like an unsteady link."""

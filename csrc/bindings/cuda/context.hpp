@@ -128,13 +128,13 @@ class Context {
   static Context* open() { return open_; }
 
   static Context& of(int device, Address stream) {
-    constexpr std::size_t kMost = 128;  // a program may make a new stream for each call
+    constexpr std::size_t kMaxContexts = 128;  // a program may make a new stream for each call
     if (open_ != nullptr && open_->device == device) return *open_;
     stream = std::max(stream, kDefaultStream);
     py::dict kept = all();
     const py::tuple key = py::make_tuple(device, stream);
     if (!kept.contains(key)) {
-      if (kept.size() >= kMost && open_ == nullptr) kept.clear();
+      if (kept.size() >= kMaxContexts && open_ == nullptr) kept.clear();
       kept[key] = py::cast(std::make_unique<Context>(device, stream));
     }
     return kept[key].cast<Context&>();
@@ -199,11 +199,11 @@ class Context {
   // wait. A kernel writes there sooner than a copy could fetch its result.
   template <class T = void>
   T* answer(py::array out) {
-    constexpr std::size_t kLeast = 16384, kUnit = 16;
+    constexpr std::size_t kMinBytes = 16384, kUnit = 16;
     const std::size_t bytes = out.nbytes(), room = (bytes + kUnit - 1) / kUnit * kUnit;
     require((out.flags() & py::array::c_style) && out.writeable(), "an answer needs plain memory");
     if (status_used_ + room > status_.span.size) {
-      const std::size_t size = std::max(kLeast, 2 * (status_used_ + room));
+      const std::size_t size = std::max(kMinBytes, 2 * (status_used_ + room));
       status_.renew("pinned", size, Python::get().device.attr("nothing_on")(device));
       status_used_ = 0;
     }
@@ -233,7 +233,8 @@ class Context {
       watch_.read();
       if (!is_open()) watch_.forget();
     }
-    is_idle_ = true, status_used_ = 0;
+    is_idle_ = true;
+    status_used_ = 0;
     for (Answer& one : std::exchange(answers_, {})) {
       std::memcpy(one.out.mutable_data(), one.place, one.out.nbytes());
     }
@@ -300,12 +301,17 @@ class Context {
     const bool may_be_behind = followed_ != count || shares_arrays;
     if (stream != kDefaultStream && may_be_behind) order(stream, kDefaultStream);
     watch_.mark(Stopwatch::kWork, device, queue());
-    followed_ = count, selected_ = std::move(selected), is_idle_ = false;
+    followed_ = count;
+    selected_ = std::move(selected);
+    is_idle_ = false;
     outer_ = std::exchange(open_, this);
   }
 
   void end_step(bool has_failed) {
-    open_ = outer_, depth_ = 0, packed = nullptr, may_end_early = measures = false;
+    open_ = outer_;
+    depth_ = 0;
+    packed = nullptr;
+    may_end_early = measures = false;
     if (has_failed) calls_.clear(), waiter = py::none();
     const py::gil_scoped_release release;
     const auto selected = std::move(selected_);
@@ -322,17 +328,19 @@ class Context {
 
   // The block is reused from its start once it is full, in order on the stream.
   const char* uploaded(std::string_view bytes) {
-    constexpr std::size_t kLeast = 1 << 17, kRoomFor = 8, kUnit = 256, kMost = 64;
+    constexpr std::size_t kMinBytes = 1 << 17, kRoomFor = 8, kUnit = 256, kMaxTables = 64;
     for (const auto& [known, place] : tables_) {
       if (known == bytes) return place;
     }
-    if (tables_used_ + bytes.size() > of_tables_.span.size || tables_.size() == kMost) {
-      tables_.clear(), tables_used_ = 0;
+    if (tables_used_ + bytes.size() > of_tables_.span.size || tables_.size() == kMaxTables) {
+      tables_.clear();
+      tables_used_ = 0;
     }
     if (kRoomFor * bytes.size() > of_tables_.span.size) {
       const py::gil_scoped_acquire gil;
-      tables_.clear(), tables_used_ = 0;
-      of_tables_.renew("DeviceArray", std::max(kLeast, kRoomFor * bytes.size()), device);
+      tables_.clear();
+      tables_used_ = 0;
+      of_tables_.renew("DeviceArray", std::max(kMinBytes, kRoomFor * bytes.size()), device);
     }
     char* const place = of_tables_.span.data + tables_used_;
     begin_upload(place, bytes.data(), bytes.size(), queue());

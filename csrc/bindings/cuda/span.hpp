@@ -143,16 +143,19 @@ class Reader {
     const py::handle type = py::type::handle_of(array);
     if (!type.is(type_)) {
       kind_ = static_cast<Kind>(python_.kind_of(type).cast<int>());
-      type_ = type, stream_of_ = Span::kUnknown;
+      type_ = type;
+      stream_of_ = Span::kUnknown;
     }
     return kind_;
   }
 
   void begin(Address data, py::object found_shape, py::object found_dtype) {
     span = {reinterpret_cast<char*>(data), 1};
-    shape = std::move(found_shape), dtype = std::move(found_dtype);
+    shape = std::move(found_shape);
+    dtype = std::move(found_dtype);
     const auto described = py::reinterpret_borrow<py::dtype>(dtype);
-    span.itemsize = described.itemsize(), span.type = described.char_();
+    span.itemsize = described.itemsize();
+    span.type = described.char_();
     if (!shape) return;
     for (const py::handle length : py::tuple(shape)) span.size *= length.cast<std::size_t>();
   }
@@ -179,7 +182,8 @@ class Reader {
   bool read_tensor(py::handle array) try {
     if (py::getattr(array, python_.is_cuda).ptr() != Py_True) return false;
     if (py::object own = py::getattr(array, python_.dtype); !own.is(of_torch_)) {
-      converted_ = python_.numpy_dtype(own), of_torch_ = std::move(own);
+      converted_ = python_.numpy_dtype(own);
+      of_torch_ = std::move(own);
     }
     if (converted_.is_none()) return false;
     const auto address = call(array, python_.data_ptr).cast<Address>();
@@ -209,19 +213,22 @@ class Reader {
   void read_view(py::handle view) {
     const auto fields = py::reinterpret_borrow<py::tuple>(view);
     begin(fields[0].cast<Address>(), fields[1], fields[2]);
-    span.is_contiguous = fields[3].cast<bool>(), span.is_writable = fields[4].cast<bool>();
+    span.is_contiguous = fields[3].cast<bool>();
+    span.is_writable = fields[4].cast<bool>();
     set_place(py::getattr(view, python_.number, py::none()), fields[5]);
   }
 
   void set_place(const py::object& number, const py::object& stream) {
     if (!number.is_none()) span.device = number.cast<int>();
-    span.stream = stream.cast<Address>(), span.is_awaited = !PyLong_CheckExact(stream.ptr());
+    span.stream = stream.cast<Address>();
+    span.is_awaited = !PyLong_CheckExact(stream.ptr());
   }
 
   void read_numpy(const py::array& array) {
     begin(reinterpret_cast<Address>(array.data()), py::getattr(array, python_.shape),
           array.dtype());
-    span.device = Span::kHost, span.is_writable = array.writeable();
+    span.device = Span::kHost;
+    span.is_writable = array.writeable();
     span.is_contiguous = (array.flags() & py::array::c_style) != 0;
   }
 

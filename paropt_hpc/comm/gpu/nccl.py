@@ -167,11 +167,13 @@ class Nccl(routes.Route):
         """See `Route.step`."""
         outer, was_agreed = self._gpu, self.is_agreed
         with device.step(near) as self._gpu:
-            self._operation, self._counts = operation, counts
+            self._operation = operation
+            self._counts = counts
             try:
                 self._check_gpu(self._gpu.number)
                 if is_agreed:
-                    self.is_agreed, self._is_aligned = True, not near.pointer % routes.ALIGNMENT
+                    self.is_agreed = True
+                    self._is_aligned = not near.pointer % routes.ALIGNMENT
                 yield
                 if outer is None and self._deadline is not None:
                     self._expect_wait()  # another communicator may have taken the last wait

@@ -164,7 +164,7 @@ class QuantizedReducer(Reducer):
         if self._xp is not np:
             on_vector(self.average, source, target)
             if self._node is None and not (shard.needs_host or self._unsent_steps):
-                return 0.0  # the decoder has told its step
+                return 0.0  # the decoder has set the step's NaN flag
         elif self._unsent_steps or (shard.needs_host and source.dtype != np.float32):
             with np.errstate(over="ignore"):
                 vector = copy_vector(source, self._staging.take(self._n, np.float32))

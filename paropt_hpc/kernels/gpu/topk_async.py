@@ -106,7 +106,8 @@ def encode(
     def results(totals: Any) -> tuple[list[Message], int]:
         messages = []
         for part, one, answer in zip(parts, ranges, answers[:, :3].tolist(), strict=True):
-            fields = Fields(one.n, *answer, rule.values)  # type: ignore[call-arg]
+            k, index_bytes, codec = answer
+            fields = Fields(one.n, k, index_bytes, codec, rule.values)
             messages.append(Message(part[: one.prefix + fields.size], fields))
         if totals is not None:
             dots = answers.view(np.float64)[:, 4:].cumsum(axis=0)[-1]  # in the order of the ranges
