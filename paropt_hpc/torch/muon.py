@@ -108,7 +108,8 @@ class Muon(Optimizer):
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Take a step; return the result of `closure`, which recomputes the gradients."""
-        loss = None if closure is None else closure()
+        with torch.enable_grad():
+            loss = None if closure is None else closure()
         with torch.no_grad():
             for group in self.param_groups:
                 _muon_step(group, self.state)

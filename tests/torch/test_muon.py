@@ -130,3 +130,10 @@ def test_each_expert_of_a_stack_moves_as_a_matrix_of_its_own():
     MuonAdamW(model, 1, muon="experts").step()
     Muon([alone], 1).step()
     torch.testing.assert_close(model["experts"][2], alone)
+
+
+def test_a_closure_has_gradients_also_under_no_grad():
+    weight = nn.Parameter(torch.eye(3))
+    with torch.no_grad():
+        Muon([weight]).step(lambda: weight.square().sum().backward())
+    assert (weight.diagonal() < 1).all()
