@@ -239,6 +239,8 @@ def test_a_run_continues_to_the_bit(passes, nodes, folder, way, per_node):
         gradient(model, step)
     saved = state.state_dict()
     dcp.save({"compression": state}, checkpoint_id=folder)
+    with pytest.raises(ConfigError, match="give it another keyword"):
+        Checkpointer(folder, state, compression=model)
     Checkpointer(Path(folder, "own"), model=model, compression=state).save()
     fresh, loaded = compressed("auto")
     if way == "state_dict":
