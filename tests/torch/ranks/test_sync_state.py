@@ -168,6 +168,20 @@ def test_schedule_and_dropout_resume_without_a_shared_folder(tmp_path, rank):
     assert schedule.last_epoch == 1
 
 
+def test_an_object_that_fails_to_load_on_one_rank_raises_on_all(rank, folder):
+    class Counter:
+        def state_dict(self):
+            return {"count": 1}
+
+        def load_state_dict(self, state):
+            if rank == 1:
+                raise ValueError("no such count")
+
+    Run().train(2).sync.save(folder, counter=Counter())
+    with pytest.raises(Exception, match="no such count"):
+        Run().sync.load(folder, counter=Counter())
+
+
 def test_a_failed_save_leaves_the_checkpoint_before(rank, folder, monkeypatch):
     def full(*_):
         raise OSError(28, "No space left on device")

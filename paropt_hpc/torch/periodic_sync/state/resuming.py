@@ -92,7 +92,8 @@ def load(
         own["random"] = rng_state.for_other_ranks(
             comm, len(saved.roles), saved.read, records.device, report
         )
-    restore_extras(own, others, records.device)
+    with comm.raise_on_all_ranks():
+        restore_extras(own, others, records.device)
     if rules is not None and len(saved.roles) == comm.size:
         objects.fix_nodes()
     return int(own["steps"])
