@@ -7,6 +7,7 @@
 #include "bindings/cuda/dense.hpp"
 #include "bindings/cuda/gossip.hpp"
 #include "bindings/cuda/memory.hpp"
+#include "bindings/cuda/message.hpp"
 #include "bindings/cuda/nccl.hpp"
 #include "bindings/cuda/packing.hpp"
 #include "bindings/cuda/quantized.hpp"
@@ -42,5 +43,6 @@ PYBIND11_MODULE(_cuda, m, py::mod_gil_not_used()) {
   bind_gossip(m);
   bind_sparse(m);
   bind_ranges(m);
+  bind_message(m);
   bind_nccl(m);
 }

@@ -68,7 +68,8 @@ __global__ void __launch_bounds__(kThreads)
                    const Count* bad) {
   if (*bad != kNone) return;
   for (std::size_t i = grid_thread(); i < k; i += grid_threads()) {
-    dense[indices[i]] += scale * values[i];
+    T& entry = dense[indices[i]];
+    entry = values ? entry + scale * values[i] : T{0};
   }
 }
 

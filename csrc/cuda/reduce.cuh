@@ -23,7 +23,8 @@ constexpr std::size_t kScatterWorkspace = 8;
 
 // dense[indices[i]] += scale * values[i] for i < k, in order on `stream`. Unlike on the CPU the
 // indices must be strictly ascending, so that no two threads add to the same entry. If they are
-// not, or if one is not below n, nothing is written and check_scatter throws.
+// not, or if one is not below n, nothing is written and check_scatter throws. Null `values` set the
+// entries to 0.
 template <class T, class I>
 void scatter_add(T* dense, std::size_t n, const I* indices, const T* values, std::size_t k, T scale,
                  void* workspace, cudaStream_t stream);

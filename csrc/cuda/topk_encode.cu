@@ -57,7 +57,10 @@ struct Job {
   __device__ const Source& source() const { return *sources.mine(); }
   __device__ T* residual() const { return static_cast<T*>(source().residual); }
   __device__ Scales scales() const { return {source().blocks, source().message}; }
-  __device__ bool has_one_unit() const { return sizeof(T) == 8 && !scales().exist(); }
+  __device__ bool is_plain() const { return rule.values <= ValueType::float64; }
+  __device__ bool has_one_unit() const {
+    return sizeof(T) == 8 && !scales().exist() && !is_plain();
+  }
   __device__ selection::Bracket cut() const { return room.state.mine()->cut; }
   __device__ std::size_t selected() const {
     return source().k - (cut().first == 0 ? cut().rank : 0);
@@ -263,6 +266,14 @@ __global__ void __launch_bounds__(kThreads) indices_kernel(Job<T, I> job) {
   }
 }
 
+template <class T, class I>
+__device__ void move_values(T* residual, const I* indices, std::size_t k, T* out) {
+  for (std::size_t i = grid_thread(); i < k; i += grid_threads()) {
+    out[i] = residual[indices[i]];
+    residual[indices[i]] = 0;
+  }
+}
+
 // Quantize the selected entries with their overshoot, and subtract what they decode to.
 template <class T, class I>
 __global__ void __launch_bounds__(kThreads, 2) values_kernel(Job<T, I> job) {
@@ -275,6 +286,8 @@ __global__ void __launch_bounds__(kThreads, 2) values_kernel(Job<T, I> job) {
   const T overshoot = scales.exist() ? 1 : static_cast<T>(job.rule.overshoot);
   std::uint8_t* out = job.source().message + values_at(job.encoded.mine()->index_bytes);
   T* residual = job.residual();
+  if (job.is_plain())
+    return move_values(residual, job.indices.mine(), k, reinterpret_cast<T*>(out));
   for (std::size_t chunk = blockIdx.x; chunk * kChunk < k; chunk += gridDim.x) {
     const std::size_t first = chunk * kChunk, group = first / kGroup;
     const std::size_t count = k - first < kChunk ? k - first : kChunk;
@@ -307,7 +320,7 @@ __global__ void __launch_bounds__(kThreads) seal_kernel(Job<T, I> job, crc_kerne
   const std::size_t size = message_bytes(encoded.index_bytes, job.rule.values, encoded.k);
   crc_kernels::add_crc(message, size, powers, kChecksumAt,
                        reinterpret_cast<std::uint32_t*>(message + kChecksumAt));
-  if (encoded.nonfinite <= encoded.k) return;
+  if (encoded.nonfinite <= encoded.k || job.is_plain()) return;
   T* residual = job.residual();
   for (std::size_t i = grid_thread(); i < job.source().n; i += grid_threads()) {
     residual[i] = finite_or_zero(residual[i]);

@@ -7,8 +7,6 @@
 
 namespace paropt::cuda::ranges {
 
-constexpr std::size_t kChecksumAt = 32;
-
 __device__ inline std::size_t values_at(std::size_t index_bytes) {
   return kHeaderBytes + ceil_div(index_bytes, 8) * 8;
 }

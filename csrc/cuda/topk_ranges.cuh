@@ -28,6 +28,8 @@ struct Blocks {
   std::size_t count;
 };
 
+// Plain values, of the type of the vector, are those of `TopK`: they take no overshoot or scales,
+// and what is not selected stays in the residual, even if it is not finite.
 struct Rule {
   ValueType values;
   double density, overshoot, push, weight;

@@ -193,9 +193,6 @@ def _check_messages(dtype: Any) -> None:
         got = map(device.as_host, (data, message.decode(data).values))
         _expect("a message", [*got], [expected, message.decode(expected).values])
         _compare("decode_add_message", expected, gradient, 0.5)
-    _compare(
-        "add_messages", 2 * messages, 2 * [*map(reference.read_header, messages)], gradient, 0.5
-    )
 
 
 def _drawn(seed: int, dtype: Any = np.float32) -> NDArray[Any]:

@@ -113,7 +113,7 @@ def encode(
             return out[:size]
     elif found and type(n) is int and out is not None:
         cuda = gpu.fast_path(indices)
-        if size := cuda and cuda.try_encode_indices(indices, n, found, out, gpu.max_encoded_bytes):
+        if size := cuda and cuda.try_encode_indices(indices, n, found, out):
             return out[:size]
     n, _ = check_counts(n)
     indices = as_indices(indices, n)

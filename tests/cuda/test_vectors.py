@@ -11,6 +11,7 @@ from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels import few_bits, message, quantize, reference
 from paropt_hpc.kernels.device import as_device, as_host
 from paropt_hpc.kernels.gpu import module
+from paropt_hpc.kernels.gpu.topk_async import Message
 
 pytestmark = pytest.mark.usefixtures("gpu")
 
@@ -94,10 +95,17 @@ def encoded(k, codec, value_type="sign"):
     return message.encode(7 * np.arange(k, dtype=np.uint32), values, 900, codec=codec)
 
 
+def on_the_gpu(messages):
+    return [Message.with_header(as_device(one), reference.read_header(one)) for one in messages]
+
+
 def test_several_messages_are_added():
     messages = [encoded(99, "rice"), encoded(0, "rice"), encoded(5, "bitmap", "float16")]
-    headers = list(map(reference.read_header, messages))
-    check("add_messages", messages, headers, drawn(0, 900, np.float32), 1 / 3)
+    dense = as_device(expected := drawn(0, 900, np.float32))
+    module.add_messages(on_the_gpu(messages), dense, 1 / 3)
+    for one in messages:
+        reference.decode_add_message(one, expected, 1 / 3)
+    np.testing.assert_array_equal(as_host(dense), expected)
 
 
 @pytest.mark.parametrize(
@@ -110,9 +118,8 @@ def test_a_fault_in_one_of_several_messages_is_named(at, fault):
         bad[32:36] = 0
         bad[32:36].view(np.uint32)[0] = zlib.crc32(bad)
     messages, dense = [good, bad, good], as_device(np.zeros(900, np.float32))
-    headers = list(map(reference.read_header, messages))
     with pytest.raises(MessageError, match=fault):
-        module.add_messages(list(map(as_device, messages)), headers, dense, 1.0)
+        module.add_messages(on_the_gpu(messages), dense, 1.0)
 
 
 @pytest.mark.parametrize("dtype", FLOATS)

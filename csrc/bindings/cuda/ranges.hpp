@@ -3,6 +3,7 @@
 
 #include "bindings/cuda/sparse.hpp"
 #include "cuda/topk_ranges.cuh"
+#include "kernels/common/message_header.hpp"
 
 namespace paropt::bindings {
 
@@ -56,21 +57,39 @@ inline py::array encode_ranges(const std::vector<Source>& given, int values,
   return answer;
 }
 
-// The message from its header on, the range, the five `topk_async.Fields`, and the borders.
-using Arrival = std::tuple<Span, Span, std::array<std::uint64_t, 5>, Borders>;
+// A `topk_async.Message` and a `topk_async.Range`.
+using Fields = std::array<std::uint64_t, 5>;
+using Message = std::pair<Span, Fields>;
+using Range = std::tuple<std::size_t, std::size_t, std::size_t, Borders>;
 
-// The answer is -1, or the number of the first invalid message.
-inline py::array add_to_ranges(const std::vector<Arrival>& given, double scale) {
-  require(!given.empty(), "a table must have a row");
-  std::vector<Span> arrays;
+// Check the fields as if they were read from a message of this size.
+inline MessageHeader checked_header(const Fields& fields, std::size_t size) {
+  const auto [n, k, index_bytes, codec, values] = fields;
+  std::uint8_t bytes[kHeaderBytes];
+  write_header(bytes, static_cast<Codec>(codec), static_cast<ValueType>(values), n, k, index_bytes);
+  const MessageHeader header = paropt::read_header(bytes, size);
+  return codec_of(codec), value_type_of(values), header;
+}
+
+// Without `places`, each message is for the whole vector. The answer is -1, or the number of the
+// first invalid message.
+inline py::array add_to_ranges(const std::vector<Message>& messages, const Span& dense,
+                               double scale, std::vector<Range> places) {
+  if (places.empty()) places.assign(messages.size(), {0, dense.size, 0, {}});
+  require(!places.empty() && places.size() == messages.size(), "each message needs a range");
+  std::vector<Span> arrays = {dense};
   std::vector<ranges::Arrival> table;
-  for (const auto& [message, dense, f, borders] : given) {
-    codec_of(f[3]), value_type_of(f[4]);
-    arrays.insert(arrays.end(), {dense, message, borders.first});
-    table.push_back({message.all<std::uint8_t>(), dense.first<char>(f[0] * dense.itemsize), f[0],
-                     f[1], f[2], f[3], f[4], blocks_of(borders)});
+  for (std::size_t i = 0; i < messages.size(); ++i) {
+    const auto& [start, n, prefix, borders] = places[i];
+    const auto& [data, f] = messages[i];
+    const Span message = data.part(std::min(prefix, data.bytes()));
+    check_fits(checked_header(f, message.size), n, dense.type == 'd' && prefix == 0);
+    arrays.insert(arrays.end(), {message, borders.first});
+    char* const entries = dense.part(start * dense.itemsize, n * dense.itemsize).data;
+    table.push_back(
+        {message.all<std::uint8_t>(), entries, n, f[1], f[2], f[3], f[4], blocks_of(borders)});
   }
-  const auto add = arrays[0].type == 'd' ? ranges::add<double> : ranges::add<float>;
+  const auto add = dense.type == 'd' ? ranges::add<double> : ranges::add<float>;
   const py::array_t<std::int64_t> answer(std::vector<py::ssize_t>{});
   with_answer(arrays, answer, [&](void* workspace, Context& gpu, auto stream) {
     return add(table, scale, gpu.nonfinite(), workspace, stream);

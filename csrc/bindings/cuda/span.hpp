@@ -48,6 +48,16 @@ struct Span {
     return data < other.data + other.bytes() && other.data < data + bytes();
   }
 
+  // Return so many bytes from an offset on, or by default all others.
+  Span part(std::size_t offset, std::optional<std::size_t> count = {}) const {
+    require(offset + count.value_or(0) <= bytes(), "an array is too short for this kernel");
+    Span found = *this;
+    found.data += offset;
+    found.size = count.value_or(bytes() - offset);
+    found.itemsize = 1;
+    return found;
+  }
+
   // Return the address of so many entries, or null for an empty span that `may_lack` them.
   template <class T>
   T* first(std::size_t count, bool may_lack = false) const {

@@ -4,11 +4,12 @@
 #include "base/common.hpp"
 #include "bindings/cuda/dense.hpp"
 #include "cuda/index_codec.cuh"
-#include "cuda/message.cuh"
 #include "cuda/quantize.cuh"
 #include "cuda/topk.cuh"
 
 namespace paropt::bindings {
+
+constexpr std::uint64_t kNarrow = std::uint64_t{1} << 32;  // entries, for indices of 32 bits
 
 inline cuda::Indices indices_in(const Span& indices, std::size_t k) {
   return {indices.first<char>(k * indices.itemsize), indices.itemsize == 8};
@@ -31,10 +32,10 @@ inline std::size_t topk(const Span& gradient, const Span& residual, std::size_t 
   return nonfinite;
 }
 
-// Return the entries whose key is at least `key`, and how many are not finite. `make` returns new
-// indices and values for a count.
-inline py::tuple reach(const Span& gradient, const Span& residual, std::uint64_t key,
-                       const py::function& make) {
+// Return the entries whose key is at least `key`, in arrays of the gradient's library, and how many
+// are not finite.
+inline py::tuple reach(py::handle given, const Span& residual, std::uint64_t key) {
+  const auto gradient = given.cast<Span>();
   const std::size_t n = gradient.size;
   cuda::Reached found = {};
   void* workspace = nullptr;
@@ -48,7 +49,10 @@ inline py::tuple reach(const Span& gradient, const Span& residual, std::uint64_t
     });
     found = cuda::reached(workspace, stream);
   });
-  const py::tuple made = make(found.k);
+  const py::object empty = Python::get().device.attr("empty");
+  const py::object dtype = Python::get().device.attr("view")(given).attr("dtype");
+  const py::tuple made = py::make_tuple(empty(found.k, n > kNarrow ? "u8" : "u4", given),
+                                        empty(found.k, dtype, given));
   const auto indices = made[0].cast<Span>(), values = made[1].cast<Span>();
   Call({gradient, residual, indices, values}, Needs::kTables)([&](auto stream) {
     with_float(gradient, [&](auto zero) {
@@ -62,6 +66,7 @@ inline py::tuple reach(const Span& gradient, const Span& residual, std::uint64_t
   return py::make_tuple(made[0], made[1], found.nonfinite);
 }
 
+// Without values, it clears the entries.
 inline void scatter_add(const Span& dense, const Span& indices, const Span& values, double scale) {
   const std::size_t k = indices.size;
   Call call({dense, indices, values}, Needs::kWaits);
@@ -71,7 +76,8 @@ inline void scatter_add(const Span& dense, const Span& indices, const Span& valu
       with_index(indices, [&](auto index) {
         using T = decltype(zero);
         cuda::scatter_add(dense.all<T>(), dense.size, indices.all<const decltype(index)>(),
-                          values.first<const T>(k), k, static_cast<T>(scale), workspace, stream);
+                          values.first<const T>(k, true), k, static_cast<T>(scale), workspace,
+                          stream);
       });
     });
     cuda::check_scatter(workspace, stream);
@@ -110,10 +116,23 @@ inline std::uint64_t rice_bytes(const Span& indices, std::uint64_t n) {
   return bytes;
 }
 
-// The caller has checked the room in `out`.
-inline std::uint64_t write_indices(const Span& indices, std::uint64_t n, int id, const Span& out) {
+inline int choose_codec(const Span& indices, std::uint64_t n) {
+  const std::size_t k = indices.size;
+  const Codec sure = shortest_codec(n, k, max_encoded_bytes(n, k, Codec::rice));
+  if (sure == Codec::rice || sure == Codec::full) return static_cast<int>(sure);
+  return static_cast<int>(shortest_codec(n, k, rice_bytes(indices, n)));
+}
+
+inline std::uint64_t encode_indices(const Span& indices, std::uint64_t n, int id, const Span& out) {
   const Codec codec = codec_of(id);
   const std::size_t k = indices.size;
+  if (codec == Codec::full && k != n) {
+    throw std::invalid_argument("codec full must have all " + std::to_string(n) + " entries, got " +
+                                std::to_string(k));
+  }
+  const bool always_fits = out.bytes() >= max_encoded_bytes(n, k, codec);
+  require(always_fits || (codec == Codec::rice && out.bytes() >= rice_bytes(indices, n)),
+          "output array is too short");
   std::uint64_t bytes = 0;
   if (k == 0 && codec != Codec::bitmap) return 0;
   if (codec == Codec::full) return rice_bytes(indices, n), 0;  // which checks the indices
@@ -144,8 +163,6 @@ inline void validate_indices(const Span& data, std::uint64_t n, std::size_t k, i
 //
 // The checks of Python take longer than these kernels do for 10^7 entries. As in the native module,
 // a `try_` function returns None for anything unusual or wrong, and leaves that to those checks.
-
-constexpr std::uint64_t kNarrow = std::uint64_t{1} << 32;  // entries, for indices of 32 bits
 
 // Return none unless all are plain, aligned and disjoint vectors on one GPU.
 inline std::vector<Span> plain_vectors(const std::vector<py::handle>& arrays) {
@@ -188,12 +205,13 @@ inline std::vector<Span> plain_for_codec(py::handle indices, py::handle data, py
   return fits ? v : std::vector<Span>();
 }
 
-// `room` is `max_encoded_bytes`.
 inline std::optional<std::uint64_t> try_encode_indices(py::handle indices, py::int_ n, int codec,
-                                                       py::handle out, const py::function& room) {
+                                                       py::handle out) {
   const std::vector<Span> v = plain_for_codec(indices, out, n, codec);
-  if (v.empty() || v[1].size < room(n, v[0].size, codec).cast<std::size_t>()) return {};
-  return write_indices(v[0], n.cast<std::uint64_t>(), codec, v[1]);
+  if (v.empty()) return {};
+  const auto length = n.cast<std::uint64_t>();
+  if (v[1].size < max_encoded_bytes(length, v[0].size, codec_of(codec))) return {};
+  return encode_indices(v[0], length, codec, v[1]);
 }
 
 inline bool try_decode_indices(py::handle data, py::int_ n, py::int_ k, int codec, py::handle out) {
@@ -202,7 +220,7 @@ inline bool try_decode_indices(py::handle data, py::int_ n, py::int_ k, int code
   return decode_indices(v[1], n.cast<std::uint64_t>(), codec, v[0]), true;
 }
 
-// ---- values and checksums ----------------------------------------------------------------------
+// ---- values ------------------------------------------------------------------------------------
 
 inline ValueType value_type_of(std::uint64_t id) {
   require(id >= 1 && id <= kValueTypes, "value type must be from 1 to 8");
@@ -237,47 +255,30 @@ inline void read_values(const Span& data, int id, std::size_t count, const Span&
   });
 }
 
-constexpr std::size_t kChecksumAt = 32;
-
-// Write the header of a message, and then its checksum.
-inline void seal(const Span& message, const std::string& header) {
-  auto* const bytes = message.first<std::uint8_t>(std::max(header.size(), kHeaderBytes));
-  Call({message}, Needs::kTables)([&](auto stream) {
-    begin_upload(bytes, header.data(), header.size(), stream);
-    cuda::crc32(bytes, message.size, kChecksumAt,
-                reinterpret_cast<std::uint32_t*>(bytes + kChecksumAt), stream);
-  });
-}
-
-// The four bytes from `hole` on count as zero.
-inline std::uint32_t checksum(const Span& data, std::size_t hole) {
-  std::uint32_t found = 0;
-  Call call({data}, Needs::kWaits);
-  call([&](auto stream) {
-    auto* const room = static_cast<std::uint32_t*>(call.gpu.workspace(sizeof found));
-    cuda::crc32(data.all<std::uint8_t>(), data.bytes(), hole, room, stream);
-    copy(&found, room, sizeof found, stream);
-  });
-  return found;
+inline void dequantize(const Span& data, int id, const Span& out) {
+  const std::uint64_t expected = value_bytes(value_type_of(id), out.size);
+  if (data.bytes() != expected) {
+    throw FormatError(std::to_string(out.size) + " values must take " + std::to_string(expected) +
+                      " bytes, got " + std::to_string(data.bytes()));
+  }
+  read_values(data, id, out.size, out);
 }
 
 inline void bind_sparse(py::module_& m) {
   using py::arg;
   m.def("topk", &topk, arg("gradient"), arg("residual"), arg("k"), arg("indices"), arg("values"),
         arg("hint") = py::none());
-  m.def("reach_into", &reach);
+  m.def("reach", &reach);
   m.def("scatter_add", &scatter_add);
-  m.def("rice_bytes", &rice_bytes);
-  m.def("write_indices", &write_indices);
+  m.def("choose_codec", &choose_codec);
+  m.def("encode_indices", &encode_indices);
   m.def("decode_indices", &decode_indices);
   m.def("validate_indices", &validate_indices);
   m.def("try_topk", &try_topk);
   m.def("try_encode_indices", &try_encode_indices);
   m.def("try_decode_indices", &try_decode_indices);
   m.def("quantize", &quantize);
-  m.def("read_values", &read_values);
-  m.def("seal", &seal);
-  m.def("checksum", &checksum, arg("data"), arg("hole") = kChecksumAt);
+  m.def("dequantize", &dequantize);
 }
 
 }  // namespace paropt::bindings

@@ -10,6 +10,7 @@
 namespace paropt {
 
 constexpr std::size_t kHeaderBytes = 40;
+constexpr std::size_t kChecksumAt = 32;
 constexpr std::uint8_t kMessageVersion = 1;
 
 enum class Codec : std::uint8_t {

@@ -156,10 +156,6 @@ std::uint64_t rice_bytes(const I* indices, std::size_t k) {
   return bytes;
 }
 
-std::uint64_t raw_bytes(std::uint64_t n, std::uint64_t k) {
-  return k * (n <= std::uint64_t{1} << 32 ? 4 : 8);
-}
-
 Block read_entry(const std::uint8_t* data, std::size_t block, std::size_t k) {
   const unsigned entry = load<std::uint16_t>(data + block * kEntry);
   const unsigned low_bits = entry >> 10;
@@ -421,27 +417,6 @@ Codec choose_codec(const I* indices, std::size_t k, std::uint64_t n) {
   if (sure == Codec::rice || sure == Codec::full) return sure;
   check_indices(indices, k, n);
   return shortest_codec(n, k, rice_bytes(indices, k));
-}
-
-Codec shortest_codec(std::uint64_t n, std::uint64_t k, std::uint64_t rice) {
-  if (k == n && k > 0) return Codec::full;
-  const std::uint64_t bitmap = (n + 7) / 8, raw = raw_bytes(n, k);
-  return rice <= std::min(bitmap, raw) ? Codec::rice : bitmap <= raw ? Codec::bitmap : Codec::raw;
-}
-
-std::uint64_t max_encoded_bytes(std::uint64_t n, std::uint64_t k, Codec codec) {
-  if (codec == Codec::bitmap) return (n + 7) / 8;
-  if (codec == Codec::raw) return raw_bytes(n, k);
-  if (codec == Codec::packed) return max_packed_bytes(n, k);
-  if (k == 0 || codec == Codec::full) return 0;
-  // A block of c indices that span s positions takes at most c * (log2(s/c) + 3) bits and 7 spare
-  // bits in each stream. The logarithm is concave, so an even spread is the worst case.
-  return (k * (bit_width(n / k) + 3) + 7) / 8 + ceil_div(k, kBlock) * (kEntry + 2);
-}
-
-std::uint64_t max_chosen_bytes(std::uint64_t n, std::uint64_t k) {
-  if (k == 0 || k == n) return 0;
-  return std::min({max_encoded_bytes(n, k, Codec::rice), (n + 7) / 8, raw_bytes(n, k)});
 }
 
 template <class I>

@@ -21,7 +21,7 @@
 #include <utility>
 #include <vector>
 
-#include "kernels/common/message_format.hpp"
+#include "kernels/common/message_sizes.hpp"
 
 namespace paropt {
 
@@ -29,15 +29,6 @@ namespace paropt {
 // or packed, which are for speed. May throw as encode_indices does.
 template <class I>
 Codec choose_codec(const I* indices, std::size_t k, std::uint64_t n);
-
-// The same for positions that take so many bytes with rice.
-Codec shortest_codec(std::uint64_t n, std::uint64_t k, std::uint64_t rice);
-
-// Bytes that suffice for any k positions below n.
-std::uint64_t max_encoded_bytes(std::uint64_t n, std::uint64_t k, Codec codec);
-
-// The same for the codec that choose_codec picks.
-std::uint64_t max_chosen_bytes(std::uint64_t n, std::uint64_t k);
 
 // Bytes that suffice for these positions: max_encoded_bytes, but the exact number if the codec is
 // rice and `room` is less than that. May throw as encode_indices does.

@@ -57,11 +57,6 @@ void check_directory(const std::uint8_t* data, std::size_t size, std::size_t k) 
 }  // namespace
 
 // At worst one gap spans its block, and the logarithm being concave, all blocks span as much.
-std::uint64_t max_packed_bytes(std::uint64_t n, std::uint64_t k) {
-  if (k == 0) return 0;
-  return (k * (bit_width(n / k) + bit_width(kPackedBlock)) + 7) / 8 + ceil_div(k, kPackedBlock);
-}
-
 template <class I>
 std::size_t encode_packed(const I* indices, std::size_t k, std::uint64_t n, std::uint8_t* out) {
   const std::size_t head = ceil_div(k, kPackedBlock);

@@ -8,8 +8,6 @@
 
 namespace paropt {
 
-std::uint64_t max_packed_bytes(std::uint64_t n, std::uint64_t k);
-
 // Returns 0 unless the indices are strictly ascending and below n.
 template <class I>
 std::size_t encode_packed(const I* indices, std::size_t k, std::uint64_t n, std::uint8_t* out);

@@ -37,10 +37,6 @@ void finish_streaming() {
 #endif
 }
 
-std::size_t scale_bytes(ValueType type, std::size_t count) {
-  return type >= ValueType::int8 ? ceil_div(count, kGroup) * sizeof(float) : 0;
-}
-
 struct Job {
   ValueType type;
   const float* values;
@@ -107,10 +103,6 @@ struct Job {
 };
 
 }  // namespace
-
-std::uint64_t value_bytes(ValueType type, std::uint64_t count) {
-  return scale_bytes(type, count) + (count * code_bits(type) + 7) / 8;
-}
 
 QuantizeCounts quantize(ValueType type, const float* values, float* residual, std::size_t count,
                         std::uint64_t seed, std::uint8_t* out) {

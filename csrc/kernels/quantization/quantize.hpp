@@ -8,7 +8,7 @@
 #include <cstddef>
 #include <cstdint>
 
-#include "kernels/common/message_format.hpp"
+#include "kernels/common/message_sizes.hpp"
 
 namespace paropt {
 
@@ -16,9 +16,6 @@ namespace paropt {
 struct QuantizeCounts {
   std::size_t saturated = 0, nonfinite = 0;
 };
-
-// Bytes of `count` values.
-std::uint64_t value_bytes(ValueType type, std::uint64_t count);
 
 // Encode acc = values, or residual + values, into value_bytes bytes. The residual becomes acc minus
 // the decoded values. A value that is not finite stays so in float16 and bfloat16. In the other

@@ -1,7 +1,6 @@
 #include "message.hpp"
 
 #include <array>
-#include <cstdio>
 #include <string>
 #include <vector>
 
@@ -65,9 +64,6 @@ constexpr FoldPowers fold_powers(int bytes) {
 namespace paropt {
 namespace {
 
-constexpr std::uint8_t kMagic[4] = {'P', 'R', 'P', 'T'};
-constexpr std::size_t kChecksumAt = 32;
-
 // The product of two polynomials modulo that of the CRC.
 std::uint32_t crc_product(std::uint32_t a, std::uint32_t b) {
   std::uint32_t product = 0;
@@ -83,21 +79,7 @@ std::uint32_t crc_shifted(std::uint32_t crc, std::size_t bytes) {
   return crc;
 }
 
-std::string hex(std::uint32_t x) {
-  char text[9];
-  std::snprintf(text, sizeof text, "%08x", static_cast<unsigned>(x));
-  return text;
-}
-
 std::uint64_t padded(std::uint64_t bytes) { return (bytes + 7) / 8 * 8; }
-
-// Values of all types but float64 decode to float32.
-template <class T>
-bool decodes_to(ValueType type) {
-  return (type == ValueType::float64) == (sizeof(T) == 8);
-}
-
-const char* decoded_name(bool wide) { return wide ? "float64" : "float32"; }
 
 // The CRC of the message with zeros in place of the checksum itself.
 std::uint32_t message_checksum(const std::uint8_t* data, std::size_t size) {
@@ -105,43 +87,6 @@ std::uint32_t message_checksum(const std::uint8_t* data, std::size_t size) {
   std::uint32_t crc = crc32(data, kChecksumAt);
   crc = crc32(kZero, 4, crc);
   return crc32(data + kChecksumAt + 4, size - kChecksumAt - 4, crc);
-}
-
-void write_header(std::uint8_t* out, Codec codec, ValueType type, std::uint64_t n, std::uint64_t k,
-                  std::uint64_t index_bytes) {
-  std::memset(out, 0, kHeaderBytes);
-  std::memcpy(out, kMagic, 4);
-  out[4] = kMessageVersion;
-  out[5] = static_cast<std::uint8_t>(codec);
-  out[6] = static_cast<std::uint8_t>(type);
-  store(out + 8, n);
-  store(out + 16, k);
-  store(out + 24, index_bytes);
-}
-
-// Check the fields that do not depend on others.
-void check_kind(const std::uint8_t* data, std::size_t size) {
-  if (size < kHeaderBytes) {
-    throw FormatError("message is truncated: the header takes " + std::to_string(kHeaderBytes) +
-                      " bytes, got " + std::to_string(size));
-  }
-  if (std::memcmp(data, kMagic, 4) != 0) {
-    throw FormatError("not a message: expected magic " + hex(load<std::uint32_t>(kMagic)) +
-                      ", got " + hex(load<std::uint32_t>(data)));
-  }
-  if (data[4] != kMessageVersion) {
-    throw FormatError("message version must be " + std::to_string(kMessageVersion) + ", got " +
-                      std::to_string(data[4]));
-  }
-  if (data[5] < 1 || data[5] > kCodecs) {
-    throw FormatError("index codec must be from 1 to 6, got " + std::to_string(data[5]));
-  }
-  if (data[6] < 1 || data[6] > kValueTypes) {
-    throw FormatError("value type must be from 1 to 8, got " + std::to_string(data[6]));
-  }
-  if (data[7] != 0 || load<std::uint32_t>(data + kChecksumAt + 4) != 0) {
-    throw FormatError("reserved bytes of the header must be zero");
-  }
 }
 
 }  // namespace
@@ -195,44 +140,9 @@ std::size_t complete_message(std::size_t index_bytes, const void* values, std::s
   return size;
 }
 
-MessageHeader read_header(const std::uint8_t* data, std::size_t size) {
-  check_kind(data, size);
-  const MessageHeader header = {data[4],
-                                static_cast<Codec>(data[5]),
-                                static_cast<ValueType>(data[6]),
-                                load<std::uint64_t>(data + 8),
-                                load<std::uint64_t>(data + 16),
-                                load<std::uint64_t>(data + 24),
-                                load<std::uint32_t>(data + kChecksumAt)};
-  if (header.n > kMaxEntries || header.k > header.n) {
-    throw FormatError("header must have k <= n <= 2^40, got n = " + std::to_string(header.n) +
-                      " and k = " + std::to_string(header.k));
-  }
-  if (header.index_bytes > size) {
-    throw FormatError("message is truncated: its indices take " +
-                      std::to_string(header.index_bytes) + " bytes, the message has " +
-                      std::to_string(size));
-  }
-  const std::uint64_t expected =
-      kHeaderBytes + padded(header.index_bytes) + value_bytes(header.value_type, header.k);
-  if (size != expected) {
-    throw FormatError("message must take " + std::to_string(expected) +
-                      " bytes by its header, got " + std::to_string(size));
-  }
-  return header;
-}
-
 void verify_message(const std::uint8_t* data, std::size_t size, const MessageHeader& header) {
-  const std::uint32_t computed = message_checksum(data, size);
-  if (computed != header.checksum) {
-    throw FormatError("message was altered: its checksum is " + hex(computed) +
-                      ", the header says " + hex(header.checksum));
-  }
-  for (std::uint64_t i = header.index_bytes; i < padded(header.index_bytes); ++i) {
-    if (data[kHeaderBytes + i] != 0) {
-      throw FormatError("padding between indices and values must be zero");
-    }
-  }
+  check_checksum(message_checksum(data, size), header);
+  check_padding(data + kHeaderBytes + header.index_bytes, header);
   validate_values(header.value_type, data + kHeaderBytes + padded(header.index_bytes), header.k);
 }
 
@@ -252,12 +162,7 @@ void decode_message(const std::uint8_t* data, const MessageHeader& header, I* in
 template <class T>
 static MessageHeader verified_header(const std::uint8_t* data, std::size_t size, std::size_t n) {
   const MessageHeader header = read_header(data, size);
-  if (!decodes_to<T>(header.value_type) || header.n != n) {
-    throw FormatError("message must be for " + std::to_string(n) + " entries of " +
-                      decoded_name(sizeof(T) == 8) + " as dense is, got " +
-                      std::to_string(header.n) + " of " +
-                      decoded_name(header.value_type == ValueType::float64));
-  }
+  check_fits(header, n, sizeof(T) == 8);
   verify_message(data, size, header);
   return header;
 }

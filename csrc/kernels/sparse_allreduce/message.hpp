@@ -8,18 +8,10 @@
 #include <cstdint>
 
 #include "base/pieces.hpp"
-#include "kernels/common/message_format.hpp"
+#include "kernels/common/message_header.hpp"
 #include "kernels/index_encoding/index_codec.hpp"
 
 namespace paropt {
-
-struct MessageHeader {
-  std::uint8_t version;
-  Codec codec;
-  ValueType value_type;
-  std::uint64_t n, k, index_bytes;
-  std::uint32_t checksum;
-};
 
 std::uint64_t max_message_bytes(std::uint64_t n, std::uint64_t k, Codec codec, ValueType type);
 
@@ -42,9 +34,6 @@ std::size_t encode_message(const I* indices, const void* values, std::size_t k, 
 // The same if `out` already has the encoded indices, after the room for the header.
 std::size_t complete_message(std::size_t index_bytes, const void* values, std::size_t k,
                              std::uint64_t n, Codec codec, ValueType type, std::uint8_t* out);
-
-// Read the header and check it against `size`; the payload is not read.
-MessageHeader read_header(const std::uint8_t* data, std::size_t size);
 
 // Check the checksum and the spare bits of a message whose header has been read.
 void verify_message(const std::uint8_t* data, std::size_t size, const MessageHeader& header);

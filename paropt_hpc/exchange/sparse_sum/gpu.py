@@ -136,24 +136,9 @@ def allgather(call: schemes.Sum, headers: NDArray[np.int64]) -> schemes.SparseRe
     route, near = connect(call.comm.transport, call.message), device.vector(call.message)
     device.clear(dense := call.part())
     with route.step("allgather_bytes", near):  # the ranks have just agreed
-        arrived = _gather(call, call.message, call.nbytes.tolist(), call.on_host)
-        found = map(Message.with_header, arrived, headers.tolist())
-        MessageStep(call.comm, near).add(list(found), dense, float(call.scale))
+        arrived = allgather_bytes(call.comm.transport, near, call.nbytes.tolist(), call.on_host)
+        MessageStep(call.comm, near).add(_with_headers(arrived, headers), dense, float(call.scale))
     return schemes.exact(call, "allgather")
-
-
-def _gather(
-    call: schemes.Sum, message: Any, lengths: list[int], on_host: NDArray[np.uint8] | None = None
-) -> list[Any]:
-    """Return the messages of all ranks, on the GPU. Over gloo they pass through the host."""
-    transport = call.comm.transport
-    if transport.has_mpi:
-        return allgather_bytes(transport, message, lengths, on_host)
-    own = device.as_host(message) if on_host is None else on_host
-    arrived = connect(transport, message).scratch("gathered", lengths, message)
-    for one, target in zip(call.comm.allgather_bytes(own, np.array(lengths)), arrived, strict=True):
-        device.put(one, target)
-    return arrived
 
 
 def nonzero(vector: Any) -> topk.Selection:
@@ -173,7 +158,7 @@ def split(call: schemes.Sum, *, reselect: bool) -> schemes.SparseResult:
     arrived, headers = _send_to_owners(call, _encode_parts(call, own, ranges, encoder))
     device.clear(call.dense)
     with comm.raise_on_all_ranks():
-        _add(arrived, headers, owned := ranges[comm.rank], 1.0)
+        kernels.add_messages(_with_headers(arrived, headers), owned := ranges[comm.rank], 1.0)
     union = len((sums := nonzero(owned)).indices)
     if reselect:
         sums = _take_largest(call, owned, union)
@@ -183,10 +168,12 @@ def split(call: schemes.Sum, *, reselect: bool) -> schemes.SparseResult:
     records = schemes.gathered(
         comm, np.array([len(message), load, union, *messages.header(message)])
     )
-    results = _gather(call, message, records[:, 0].tolist())
+    results = allgather_bytes(comm.transport, message, records[:, 0].tolist())
     device.clear(call.dense)
-    for result, header, part in zip(results, records[:, 3:], ranges, strict=True):
-        _add([result], header[None], part, call.scale)
+    places = [topk_async.Range(low, high - low) for low, high in pairwise(memory.bounds.tolist())]
+    with device.step(call.dense):
+        sums_of_all = _with_headers(results, records[:, 3:])
+        MessageStep(comm, call.dense).add(sums_of_all, call.dense, float(call.scale), places)
     memory.union = float(records[:, 2].sum())
     return schemes.SparseResult(
         "reselect" if reselect else "split",
@@ -262,5 +249,5 @@ def _take_largest(call: schemes.Sum, sums: Any, count: int) -> topk.Selection:
     return topk.select(zeros, min(call.share_of_kept, count), sums)
 
 
-def _add(arrived: Sequence[Any], headers: NDArray[np.int64], dense: Any, scale: float) -> None:
-    kernels.add_messages(list(arrived), list(map(tuple, headers.tolist())), dense, float(scale))
+def _with_headers(arrived: Sequence[Any], headers: NDArray[np.int64]) -> list[Message]:
+    return list(map(Message.with_header, arrived, headers.tolist()))

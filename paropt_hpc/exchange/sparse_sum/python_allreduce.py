@@ -42,13 +42,13 @@ class Preview(NamedTuple):
     on_host: NDArray[np.uint8] | None = None  # a copy, if it is going to be staged
 
 
-def preview(comm: Communicator, given: Arguments) -> Preview:
-    """Read the header; raise TypeError or ValueError unless it fits the dense vector; local."""
+def preview(comm: Communicator, given: Arguments, head: messages.Header | None = None) -> Preview:
+    """Read an unknown header; raise TypeError or ValueError unless it fits the vector; local."""
     message, dense, on_host = given.message, given.dense, None
     if device.is_device(message) and given.scheme in ("auto", "allgather"):
         on_host = download_if_staged(comm.transport, message)
     try:
-        head = checked_header(message if on_host is None else on_host, dense)
+        head = head or checked_header(message if on_host is None else on_host, dense)
     except MessageError:  # the collective raises it on every rank
         return Preview()
     memory_of(dense).check_array("dense_out", dense, (head.dtype,), writable=True, length=head.n)

@@ -4,14 +4,21 @@ from collections.abc import Sequence
 from functools import partial
 from itertools import accumulate
 
+import numpy as np
+
+from paropt_hpc.compress import TopK
 from paropt_hpc.errors import MessageError
 from paropt_hpc.exchange.exchange import Span
 from paropt_hpc.exchange.sparse_sum.gpu import MessageStep
 from paropt_hpc.exchange.topk.sender import TO_ALL, TO_OWNERS, Sender, borders_in, ranges_for
 from paropt_hpc.kernels import device
-from paropt_hpc.kernels.arrays import Array
-from paropt_hpc.kernels.gpu import topk_async
+from paropt_hpc.kernels.arrays import Array, Scratch, await_samples
+from paropt_hpc.kernels.gpu import creation, topk_async
 from paropt_hpc.kernels.gpu.topk_async import Message, Range, Source
+from paropt_hpc.kernels.index_codec import Codec
+from paropt_hpc.kernels.message import Header
+from paropt_hpc.kernels.quantize import ValueType
+from paropt_hpc.kernels.topk_message import Rule
 
 
 class Tables:
@@ -99,6 +106,22 @@ class Tables:
         messages, nonfinite = results(sender.totals[stage])
         sender.nonfinite += nonfinite
         return messages
+
+
+def plain_message(top_k: TopK, gradient: Array, room: Scratch) -> tuple[Array, Header]:
+    """Do what `TopK.compress` does for plain values, with one wait; but leave out zeros.
+
+    The header lacks its checksum, which stays on the GPU.
+    """
+    n = top_k.residual.size
+    values = ValueType.FLOAT64 if top_k.residual.dtype == np.float64 else ValueType.FLOAT32
+    rule = Rule(top_k.density_at(top_k.steps), 1.0, values, 0)
+    source = Source(Range(0, n), gradient, top_k.residual)
+    results = topk_async.encode({0: source}, rule, lambda size: room.take(size, "u1", creation))
+    await_samples()
+    ((data, fields),), top_k.nonfinite = results(None)
+    top_k.steps += 1
+    return data, Header(1, Codec(fields.codec), values, n, fields.k, fields.index_bytes, 0)
 
 
 def _part(array: Array, at: slice) -> Array:

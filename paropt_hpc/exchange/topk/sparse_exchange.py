@@ -38,11 +38,21 @@ from paropt_hpc.exchange.sparse_sum.schemes import SparseResult, SumMemory
 from paropt_hpc.exchange.state_placement import common_module
 from paropt_hpc.exchange.topk.base import without_shares
 from paropt_hpc.exchange.topk.density_control import TopKSettings
+from paropt_hpc.exchange.topk.gpu import plain_message
 from paropt_hpc.exchange.topk.reducer import TopKReducer, hint_at_nodes
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.array_list import Vector, on_vector
-from paropt_hpc.kernels.arrays import Array, all_finite, clip, copy_to_device, on_gpu_of, to_host
+from paropt_hpc.kernels.arrays import (
+    Array,
+    Scratch,
+    all_finite,
+    clip,
+    copy_to_device,
+    on_gpu_of,
+    to_host,
+)
 from paropt_hpc.kernels.memory import FLOATS, memory_of
+from paropt_hpc.kernels.message import Header
 from paropt_hpc.settings import PositiveFloat
 
 __all__ = ["SCHEMES"]
@@ -175,6 +185,7 @@ class Sparse(Exchange):
     # It takes the steps and keeps the state, if it is set.
     _bounded_mean: CompressorAdapter | None = None
     _hints_at_nodes = False
+    _room: Scratch | None = None  # for a message on a GPU
 
     def __init__(
         self,
@@ -217,6 +228,7 @@ class Sparse(Exchange):
         self._used = Whole(self.compressor) if self.sent_whole else self.compressor
         self.density = 1.0 if self.sent_whole else self.compressor.density
         self._memory, self._bounded_mean = SumMemory(), None
+        self._room = None
         if self._is_bounded:  # which takes float64, unlike the compressor's own messages
             self._used.start(0, np.dtype(np.float32), xp)
         else:
@@ -286,13 +298,26 @@ class Sparse(Exchange):
                 self._bounded_mean.average(gradient, out, self.span)
             return
         with before_sending, self.span("compress"):
-            message = self.compressor.compress(gradient)
+            message, head = self._compress(gradient)
         scheme = self.scheme if self._quantized is None else "allgather"
         # Divide after the sum, so that the bits do not depend on the scheme.
         after = 1 / self.comm.size
-        result = _reduce(self.comm, (message, out, scheme, "sum", None, after), self._memory)
+        result = _reduce(self.comm, (message, out, scheme, "sum", None, after), self._memory, head)
         if result.scheme == "reselect":
             self.compressor.add_to_residual(result.dropped_indices, result.dropped_values)
+
+    def _compress(self, gradient: Array) -> tuple[Array, Header | None]:
+        """Return the message, and its header if reading that would cost a wait for the GPU."""
+        top_k, residual = self.compressor, self.compressor.residual
+        is_exact = self.scheme in ("auto", "allgather")  # zeros would change what others drop
+        if type(top_k) is not TopK or not (is_exact and device.is_device(residual)):
+            return top_k.compress(gradient), None
+        if top_k.momentum or top_k.overshoot != 1 or value_encoder(top_k).type:
+            return top_k.compress(gradient), None
+        memory_of(residual).check_array("gradient", gradient, FLOATS, length=residual.size)
+        memory_of(residual).check_array("residual", residual, (device.view(gradient).dtype,))
+        self._room = self._room or Scratch()
+        return plain_message(top_k, gradient, self._room)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the compressor and, for `reselect`, the ranges of the ranks."""
@@ -447,13 +472,16 @@ def sparse_allreduce(
 
 
 def _reduce(
-    comm: Communicator, arguments: tuple[Any, ...], memory: SumMemory | None
+    comm: Communicator,
+    arguments: tuple[Any, ...],
+    memory: SumMemory | None,
+    head: Header | None = None,
 ) -> SparseResult:
     """Run the native code or the reference; `arguments` has the fields of `Arguments`."""
     if result := native.try_unchecked(comm, arguments, memory):
         return result
     checked = _checked(*arguments)
-    seen = python_allreduce.preview(comm, checked)
+    seen = python_allreduce.preview(comm, checked, head)
     if native.can_run(comm, checked):
         return native.run(comm, checked, memory or SumMemory())
     return python_allreduce.run(comm, checked, memory or SumMemory(), seen)

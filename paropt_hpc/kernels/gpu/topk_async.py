@@ -27,14 +27,10 @@ class Fields(NamedTuple):
     value_type: int
 
     @property
-    def values_at(self) -> int:
-        """Where the values begin."""
-        return HEADER_BYTES + self.index_bytes + -self.index_bytes % 8
-
-    @property
     def size(self) -> int:
         """The bytes of the message."""
-        return self.values_at + reference.value_bytes(self.value_type, self.k)
+        indices = self.index_bytes + -self.index_bytes % 8
+        return HEADER_BYTES + indices + reference.value_bytes(self.value_type, self.k)
 
 
 class Message(NamedTuple):
@@ -127,12 +123,4 @@ def add(
     """
     if not messages:
         return np.array(-1)
-    out, rows = device.vector(dense), []
-    ranges = ranges or [Range(0, out.size)] * len(messages)
-    for (data, fields), one in zip(messages, ranges, strict=True):
-        header, d = np.frombuffer(reference.pack_header(*fields), np.uint8), device.vector(data)
-        reference.parse_header(header, d.size - one.prefix)
-        decoded = np.dtype(np.float32) if one.prefix else out.dtype
-        reference.check_message_fits(fields.n, fields.value_type, one.n, decoded)
-        rows.append((d[one.prefix :], out[one.start : one.start + one.n], fields, one.blocks))
-    return device.required().add_to_ranges(rows, scale)
+    return device.required().add_to_ranges(messages, dense, scale, ranges)

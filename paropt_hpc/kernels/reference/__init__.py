@@ -623,11 +623,6 @@ def encode_message(
     return size
 
 
-def pack_header(n: int, k: int, index_bytes: int, codec: int, value_type: int) -> bytes:
-    """Return a header with zeros for the checksum."""
-    return _HEADER.pack(_MAGIC, _VERSION, codec, value_type, 0, n, k, index_bytes, 0, 0)
-
-
 def encode_full_message(values: _Bytes, n: int, value_type: int, out: _Bytes) -> int:
     """Encode all n entries of a vector."""
     return encode_message(np.arange(n), values, n, _FULL, value_type, out)
@@ -635,11 +630,7 @@ def encode_full_message(values: _Bytes, n: int, value_type: int, out: _Bytes) ->
 
 def read_header(data: _Bytes) -> tuple[int, int, int, int, int, int, int]:
     """Check a header; return version, codec, value type, n, k, index_bytes and checksum."""
-    return parse_header(data, data.size)
-
-
-def parse_header(data: _Bytes, size: int) -> tuple[int, int, int, int, int, int, int]:
-    """Check the header in `data` of a message of `size` bytes; return as `read_header`."""
+    size = data.size
     version, codec, value_type, n, k, index_bytes, checksum = _header_fields(data)
     if n > 2**40 or k > n:
         raise MessageError(f"header must have k <= n <= 2^40, got n = {n} and k = {k}")
@@ -675,12 +666,6 @@ def decode_add_message(data: _Bytes, dense: _Array, scale: float) -> None:
     indices, values = np.empty(k, np.uint64), np.empty(k, dense.dtype)
     decode_message(data, indices, values)
     scatter_add(dense, indices, values, scale)
-
-
-def add_messages(messages: list[_Bytes], headers: list[Any], dense: _Array, scale: float) -> None:
-    """Add several messages in their order; only a GPU needs their headers."""
-    for data in messages:
-        decode_add_message(data, dense, scale)
 
 
 def decode_sum_messages(

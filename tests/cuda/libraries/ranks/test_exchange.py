@@ -7,6 +7,7 @@ import pytest
 from paropt_hpc.comm import PushTopology, topology
 from paropt_hpc.comm.gpu.route_choice import connect
 from paropt_hpc.compress import TopK
+from paropt_hpc.exchange import Sparse
 from paropt_hpc.kernels import device
 from paropt_hpc.train import SGD, AsyncGossip, ChocoGossip, ParameterServer
 
@@ -52,6 +53,25 @@ def test_a_vector_goes_to_the_host_once_for_all_neighbors(comm, runtime):
         comm.neighbor_exchange(vector, topology.make("complete", comm.size))
     assert counts.to_host == vector.nbytes
     assert counts.pageable == 0
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+@pytest.mark.parametrize("density", [0.01, 0.4, 1])
+def test_top_k_with_plain_values_gives_the_bits_of_the_host(density, dtype, comm):
+    here, there = (Sparse(comm, TopK(density, warmup_steps=1)) for _ in range(2))
+    here.start(N, np.dtype(dtype))
+    there.start(N, np.dtype(dtype), cupy)
+    gradients = np.stack([values(comm.rank + 9 * step, N, dtype) for step in range(5)])
+    gradients[0] = 0
+    gradients[1, 20:] = 0  # fewer entries than it may send
+    gradients[4, ::3] = np.inf
+    for gradient in gradients:
+        there.finish(moved := cupy.asarray(gradient))
+        here.finish(gradient)
+        assert moved.get().tobytes() == gradient.tobytes()
+        assert there.residual.get().tobytes() == here.residual.tobytes()
+        assert there.compressor.nonfinite == here.compressor.nonfinite
 
 
 def test_only_some_ranks_may_have_a_short_vector_on_a_gpu(comm):

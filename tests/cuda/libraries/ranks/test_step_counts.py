@@ -20,6 +20,7 @@ STEPS = {
     "delta encoding": ({"method": "quantized"}, 8, "changes"),
     "Top-k": ({"method": "topk"}, 72, "topk"),
     "Top-k at first": ({"method": "topk"}, 8, "changes"),
+    "Top-k with plain values": ({"density": 0.01}, 9, "topk"),
     "gossip": (PLAIN, 17, "changes"),
 }
 # The most launches and waits of any rank: on two nodes of one GPU, and on two nodes of two.
@@ -29,6 +30,7 @@ COUNTS = {
     "delta encoding": [(8, 1), (10, 1)],
     "Top-k": [(23, 2), (24, 2)],
     "Top-k at first": [(8, 1), (10, 1)],
+    "Top-k with plain values": [(21, 2), (21, 2)],
     "gossip": [(4, 1), (5, 1)],
 }
 # The same for both calls of a step together.
