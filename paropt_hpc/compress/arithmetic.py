@@ -36,6 +36,14 @@ def subtract(out: Array, vector: Array) -> None:
         out -= vector
 
 
+def clear_at(vector: Array, indices: Array) -> None:
+    """Set the entries at some ascending indices to 0."""
+    if type(vector) is device.DeviceArray:
+        memory_of(vector).kernels().scatter_add(vector, indices, None, 0)
+    else:
+        vector[indices] = 0
+
+
 def _has_kernel(*vectors: Array) -> bool:
     """Return whether our CUDA kernels apply. PyTorch keeps subnormals, and may lack them."""
     if type(vectors[0]) is np.ndarray or device.library_of(vectors[0]) == "torch":

@@ -1,4 +1,4 @@
-"""Top-k with quantized values: from a gradient to a message, and back; on the host or with CuPy.
+"""Top-k with quantized values: from a gradient to a message, and back, on the host.
 
 This is the reference of ``csrc/kernels/topk/topk_message.hpp``. Quantized values decode
 to float32. So a message of float64 begins with 8 more bytes: the power of two that is their unit.
@@ -12,8 +12,7 @@ import numpy as np
 
 from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels import message, quantize, reduce, topk, topk_scales
-from paropt_hpc.kernels.arrays import Array, like, namespace, to_host
-from paropt_hpc.kernels.memory import memory_of
+from paropt_hpc.kernels.arrays import Array
 
 VALUE_TYPES = {
     2: quantize.ValueType.TWO_BIT,
@@ -41,29 +40,26 @@ class Rule(NamedTuple):
         return min(n, math.ceil(self.density * n))
 
 
+@np.errstate(all="ignore")
 def encode(gradient: Array, residual: Array, rule: Rule, hint: topk.Hint) -> tuple[Array, int]:
     """Return the message of the largest entries of the sum, and how many were not finite.
 
     The residual keeps the sum less the decoded values, and 0 where that is not finite.
     """
-    xp, n, is_wide = namespace(residual), len(residual), residual.dtype == np.float64
+    n, real, is_wide = len(residual), residual.dtype.type, residual.dtype == np.float64
     indices, values, nonfinite = topk.select(gradient, rule.count(n), residual, hint=hint)
     indices, values = without_zeros(indices, values)
     unit = _unit_of(values) if is_wide else 1.0
-    scaled = xp.zeros_like(values)
-    _add(scaled, values, rule.overshoot / unit)
-    with np.errstate(all="ignore"):
-        sent, lost = scaled.astype(np.float32), xp.zeros(len(values), np.float32)
-    codes = quantize.encode(sent, rule.values, lost, seed=rule.seed)
-    _add(values, sent, -unit)
-    _add(values, lost, unit)
-    values[~xp.isfinite(values)] = 0
-    residual[indices] = values
+    sent = (values * real(rule.overshoot / unit) + 0).astype(np.float32)  # the sum clears -0.0
+    codes = quantize.encode(sent, rule.values, lost := np.zeros_like(sent), seed=rule.seed)
+    values -= sent.astype(real) * real(unit)
+    values += lost.astype(real) * real(unit)
+    residual[indices] = np.where(np.isfinite(values), values, 0)
     if nonfinite:
-        residual[~xp.isfinite(residual)] = 0
+        residual[~np.isfinite(residual)] = 0
     encoded = message.encode(indices, codes, n)
     if is_wide:
-        encoded = xp.concatenate([like(np.array([unit]).view(np.uint8), encoded), encoded])
+        encoded = np.concatenate([np.array([unit]).view(np.uint8), encoded])
     return encoded, nonfinite
 
 
@@ -71,16 +67,13 @@ def encode(gradient: Array, residual: Array, rule: Rule, hint: topk.Hint) -> tup
 def encode_scaled(
     gradient: Array, residual: Array, rule: Rule, blocks: topk_scales.Blocks, totals: Array = None
 ) -> tuple[Array, int]:
-    """As `encode`, for the sum divided by the scales of its blocks. It computes on the host.
+    """As `encode`, for the sum divided by the scales of its blocks.
 
     The message's `TOTALS` are added to `totals`.
     """
-    gradient, squares = to_host(gradient), to_host(blocks.mean_squares)
-    total, real = to_host(residual) + gradient, residual.dtype.type
+    total, real = residual + gradient, residual.dtype.type
     dots = topk_scales.dot_products(blocks.borders, gradient, total)
-    scales = topk_scales.update(
-        blocks._replace(mean_squares=squares), dots[0], total, rule.weight, rule.density
-    )
+    scales = topk_scales.update(blocks, dots[0], total, rule.weight, rule.density)
     units = scales.repeat(np.diff(blocks.borders))
     indices, values, nonfinite = topk.select(total * (1 / units), rule.count(len(total)))
     threshold = np.fmin.reduce(abs(values), initial=np.inf)
@@ -89,17 +82,16 @@ def encode_scaled(
     sent = (values + np.copysign(push, values)).astype(np.float32)
     codes = quantize.encode(sent, rule.values, lost := np.zeros_like(sent), seed=rule.seed)
     total[indices] = (total[indices] - units[indices] * sent) + units[indices] * lost
-    residual[:] = like(np.where(np.isfinite(total), total, 0), residual)
-    blocks.mean_squares[:] = like(squares, residual)
+    residual[:] = np.where(np.isfinite(total), total, 0)
     codec = "bitmap" if prefers_bitmap(len(total), len(indices), rule.values) else "auto"
     encoded = message.encode(indices, codes, len(total), codec=codec)
     encoded = np.concatenate([topk_scales.encode(scales), encoded])
     dots = topk_scales.scaled_dot_products(dots, scales)
     if blocks.dots is not None:
-        blocks.dots[:] = like(dots.T.copy(), residual)
+        blocks.dots[:] = dots.T
     if totals is not None:
         totals += [*map(topk_scales.sum_blocks, dots), len(indices), len(encoded)]
-    return like(encoded, residual), nonfinite
+    return encoded, nonfinite
 
 
 def prefers_bitmap(n: int, k: int, values: quantize.ValueType) -> bool:
@@ -139,30 +131,19 @@ def decode_add(data: Array, dense: Array, scale: float = 1.0, borders: Array = N
     if n != len(dense):
         raise MessageError(f"message must be for {len(dense)} entries, got one for {n}")
     if borders is None:
-        (unit,) = to_host(data[:skipped]).copy().view(np.float64)
+        (unit,) = data[:skipped].copy().view(np.float64)
     else:
-        scales = topk_scales.decode(to_host(data[:skipped]), len(borders) - 1, dense.dtype)
-        unit = like(scales.repeat(np.diff(borders)), dense)[indices]
+        scales = topk_scales.decode(data[:skipped], len(borders) - 1, dense.dtype)
+        unit = scales.repeat(np.diff(borders))[indices]
     with np.errstate(all="ignore"):
         reduce.scatter_add(dense, indices, values.astype(dense.dtype) * unit, scale)
 
 
 def _unit_of(values: Array) -> float:
-    finite = values[namespace(values).isfinite(values)]
+    finite = values[np.isfinite(values)]
     return unit_for(float(abs(finite).max()) if len(finite) else 0)
 
 
 def unit_for(largest: float) -> float:
     """Return the power of two that brings values up to this magnitude into the range of float32."""
     return math.ldexp(1, min(max(math.frexp(largest)[1], -1000), 1000))
-
-
-def _add(out: Array, vector: Array, factor: float) -> None:
-    """Add a multiple of a vector by our kernels, since CuPy's would flush subnormals."""
-    kernels, term = memory_of(out).kernels(), vector.astype(out.dtype)
-    if isinstance(term, np.ndarray):
-        with np.errstate(all="ignore"):
-            out += term * out.dtype.type(factor)
-    elif len(term):
-        kernels.scale(term, factor)
-        kernels.add(out, term)

@@ -53,8 +53,6 @@ def connect(transport: Transport, near: Any) -> Route:
     if transport.size == 1:
         return Pinned(transport)
     routes = transport.cached(Routes)
-    if routes.agreed is None and not transport.has_mpi:
-        routes.agreed = Pinned(transport)  # only for its scratch memory: gloo sends by itself
     if routes.agreed is None:
         with transport.guard:
             routes.agreed = _agree(transport, device.number_of(device.view(near)))

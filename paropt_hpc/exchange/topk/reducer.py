@@ -134,11 +134,9 @@ class TopKReducer(TopKBase):
             self._whole.start(self._n, dtype, xp)
             return
         nodes = Nodes(leaders_of(comm) if self.hierarchical else range(comm.size), comm.rank)
-        if xp is creation and not comm.transport.has_mpi:  # the messages cross the host anyway
-            xp = np
         xp = common_module(comm, xp) if nodes.count < comm.size else xp
         self._start_sender(nodes, list(map(math.prod, filled(shapes))), dtype, xp)
-        self._is_on_gpu = xp is not np and comm.transport.has_mpi
+        self._is_on_gpu = xp is not np
         if self._is_on_gpu:
             self._tables = Tables(self.sender, self._sent, self._members, self._local)
         self._plan = self._new_plan() if xp is np and native.is_available(comm) else None
@@ -302,8 +300,7 @@ class TopKReducer(TopKBase):
             self._check("gradient", own, length, writable=False)
             self._check("gradient", target, self._n, writable=True)
             if not self._plan:
-                xp = arrays.namespace(sender.residual)
-                self._reference_step(xp.asarray(own), xp.asarray(target), span)
+                self._reference_step(np.asarray(own), np.asarray(target), span)
                 return
             done = self._counted_step(arguments)
         sender.nonfinite = done[0]
@@ -334,22 +331,20 @@ class TopKReducer(TopKBase):
             self._tables.write_mean(step, messages, target)
 
     def _reference_step(self, own: arrays.Array, target: arrays.Array, span: Span) -> None:
-        """Do what the native step does; over gloo also on a GPU, with messages on the host."""
+        """Do what the native step does."""
         comm, sends, scales = self.comm, self._local < len(self._sent), self.sender.scales
         with span("compress"):
             parts = self.sender.to_owners(own)
         arrived = self._swap(parts if sends else {}) if parts else []
         try:
             with span("compress"):
-                message = arrays.to_host(
-                    self.sender.to_all(own, [arrays.like(one, own) for one in arrived])
-                )
+                message = self.sender.to_all(own, arrived)
         except MessageError:
             message = _NOTHING  # which all ranks refuse
         messages = comm.allgather_bytes(message if sends else _NOTHING)
         try:
             for local, shard in enumerate(self._sent):
-                of_share = [arrays.like(messages[ranks[local]], own) for ranks in self._members]
+                of_share = [messages[ranks[local]] for ranks in self._members]
                 borders = borders_in(scales.borders, shard) if scales else None
                 write_mean(of_share, target[shard], comm.size, borders)
         except MessageError as error:
@@ -360,7 +355,7 @@ class TopKReducer(TopKBase):
         peers = [self._members[node][self._local] for node in parts]
         outgoing = [_NOTHING] * self.comm.size
         for peer, message in zip(peers, parts.values(), strict=True):
-            outgoing[peer] = arrays.to_host(message)
+            outgoing[peer] = message
         arrived = self.comm.alltoall_bytes(outgoing)
         return [arrived[peer] for peer in peers]
 

@@ -39,8 +39,7 @@ from paropt_hpc.exchange.topk.density_control import ArrayLags, ArrayTuning, Top
 from paropt_hpc.exchange.topk.send_log import SendLog
 from paropt_hpc.exchange.transient_state import LEVELS
 from paropt_hpc.kernels import topk, topk_message
-from paropt_hpc.kernels.arrays import Array, copied, like, namespace
-from paropt_hpc.kernels.memory import memory_of
+from paropt_hpc.kernels.arrays import Array, like, namespace
 from paropt_hpc.kernels.topk_scales import BLOCK, Blocks, borders_of
 
 MAX_GATHERING_NODES = 4
@@ -278,7 +277,7 @@ class Sender:
         where = self.ranges[self.owned]
         gradient, collected, borders = gradient[where], self.residual[where], None
         if self.scales:  # they must see what arrives: the owner's own gradient may be 0
-            gradient = collected = copied(gradient)
+            gradient = collected = gradient.copy()
             borders = self.scales.blocks(where).borders
         for message in arrived:
             topk_message.decode_add(message, collected, 1.0, borders)
@@ -332,7 +331,7 @@ class Sender:
 
 def write_mean(messages: Sequence[Array], shard: Array, ranks: int, borders: Array = None) -> None:
     """Overwrite a share with the mean over all ranks, from what each node has sent to all."""
-    memory_of(shard).clear(shard)
+    shard[:] = 0
     ranges = ranges_for(len(shard), len(messages))
     for node, message in enumerate(messages):
         where = ranges[node % len(ranges)]

@@ -84,7 +84,7 @@ class Backward:
         jobs = []
         for named in self._take(flush):
             gradients = list(named.values())
-            with working_on(gradients[0].device):
+            with working_on(gradients[0]):
                 jobs.append((self._part_for(named), gradients))
         served: list[_Deferred] = []
         if not self._unsent:
@@ -104,7 +104,7 @@ class Backward:
             if self._error is not None:  # DDP learns of it from a bucket that is not deferred
                 raise self._error
             for part, gradients in jobs:
-                with working_on(gradients[0].device):
+                with working_on(gradients[0]):
                     self._average(part, gradients, last=last and part is jobs[-1][0])
         except Exception as error:
             self._error = error

@@ -8,8 +8,7 @@ prediction is wrong, it costs a copy of the gradients.
 import contextlib
 import gc
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
 from itertools import accumulate, pairwise
 from typing import Any
 
@@ -28,30 +27,13 @@ _FIRST_BYTES, _BYTES = 1 << 20, 25 << 20  # DDP's default sizes of buckets
 
 
 def as_array(tensor: torch.Tensor) -> Any:
-    """View a tensor as an array on the same device."""
-    return tensor.numpy() if tensor.is_cpu else device.cupy().asarray(tensor)
+    """View a vector as an array on the same device."""
+    return tensor.numpy() if tensor.is_cpu else device.vector(tensor)
 
 
-@dataclass
-class _Stream:
-    """The CUDA stream protocol, which the streams of PyTorch 2.8 lack."""
-
-    handle: int
-
-    def __cuda_stream__(self) -> tuple[int, int]:
-        return 0, self.handle
-
-
-@contextlib.contextmanager
-def working_on(place: torch.device) -> Iterator[None]:
-    """Run kernels on a device's current stream in torch, after the work that fills a bucket."""
-    if place.type == "cpu":
-        yield
-        return
-    cuda, handle = device.cupy().cuda, torch.cuda.current_stream(place).cuda_stream
-    wrap = getattr(cuda.Stream, "from_external", None)  # from CuPy 14 on
-    with cuda.Device(place.index), wrap(_Stream(handle)) if wrap else cuda.ExternalStream(handle):
-        yield
+def working_on(tensor: Tensor) -> contextlib.AbstractContextManager[object]:
+    """Run kernels on the current stream of a tensor's GPU, after the work that fills a bucket."""
+    return contextlib.nullcontext() if tensor.is_cpu else device.step(tensor)
 
 
 def wide(dtype: torch.dtype) -> torch.dtype:

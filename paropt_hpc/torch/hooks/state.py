@@ -116,7 +116,7 @@ class CompressionState(ABC):
 def _plan_of(model: nn.Module) -> Plan:
     plan = Plan(model)
     if any(param.is_cuda for param in plan.trained.values()):
-        device.cupy()  # raises if kernels or CuPy are missing
+        device.required()
     return plan
 
 
