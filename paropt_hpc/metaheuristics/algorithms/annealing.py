@@ -110,10 +110,7 @@ class _Chains(PopulationAlgorithm):
         if self.generation == 0:
             self._select(x, f, violation)
             return
-        self.constraints.adapt(f, violation)
-        if violation is not None and self._violation is None:
-            self._violation = np.zeros(self._size)
-        mine, theirs = self._keys(), self.constraints.key(f, violation)
+        mine, theirs = self._keys_beside_rivals(f, violation)
         rise = np.where(np.isfinite(mine), theirs - np.where(np.isfinite(mine), mine, 0), -math.inf)
         rise = np.where(np.isfinite(theirs), rise, math.inf)
         has_values = np.isfinite(self._f).any()  # without any, a temperature would have no unit
@@ -122,14 +119,10 @@ class _Chains(PopulationAlgorithm):
         with np.errstate(divide="ignore", over="ignore", invalid="ignore"):
             chance = np.exp(-np.maximum(rise, 0) / self._temperature)
         accepted = (rise <= 0) | (self._rng("accept").random(self._size) < np.nan_to_num(chance))
-        np.copyto(self._x, x, where=accepted[:, None])
-        np.copyto(self._f, f, where=accepted)
-        if self._violation is not None:
-            violations = np.zeros(self._size) if violation is None else violation
-            np.copyto(self._violation, violations, where=accepted)
+        self._replace_by_rivals(accepted, x, f, violation)
         self._adapt_steps(accepted)
         if has_values:
-            self._after(accepted)
+            self._after()
 
     def _adapt_steps(self, accepted: Array) -> None:
         self._step = np.clip(self._step * np.exp(0.1 * (accepted - _ACCEPTED)), 1e-12, 1.0)
@@ -142,7 +135,7 @@ class _Chains(PopulationAlgorithm):
     def _set_temperature(self, rise: Rows) -> None:
         raise NotImplementedError
 
-    def _after(self, accepted: Array) -> None:
+    def _after(self) -> None:
         raise NotImplementedError
 
     def _start_temperature(self, rise: Rows, accepted: float) -> float:
@@ -382,7 +375,7 @@ class SimulatedAnnealing(_Chains):
                 self._first = float(self._start or self._start_temperature(rise, 0.8))
                 self._temperature = np.full(self._size, self._first)
 
-    def _after(self, accepted: Array) -> None:
+    def _after(self) -> None:
         if self._first == 0:
             return
         # More chains spend the budget in fewer generations.
@@ -480,7 +473,7 @@ class ParallelTempering(_Chains):
             coldest = self._coldest or 1e-4 * hottest
             self._temperature = np.geomspace(coldest, max(hottest, coldest), self._size)
 
-    def _after(self, accepted: Array) -> None:
+    def _after(self) -> None:
         if self.generation % self._every:
             return
         rng = self._rng("exchange")

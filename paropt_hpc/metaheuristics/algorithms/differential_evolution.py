@@ -4,7 +4,7 @@ R. Storn and K. Price, "Differential evolution: a simple and efficient heuristic
 optimization over continuous spaces", Journal of Global Optimization 11, 1997.
 """
 
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import numpy as np
 
@@ -53,6 +53,7 @@ class DifferentialEvolution(algorithm.PopulationAlgorithm):
         "control": "_control",
     }
     _min_population = 4
+    _has_kernel = True
 
     @whole_numbers
     def __init__(
@@ -118,10 +119,6 @@ class DifferentialEvolution(algorithm.PopulationAlgorithm):
         np.copyto(self._control, self._drawn, where=survived)
         self._select(x, f, violation)
 
-    def is_native(self, objective: Any) -> bool:
-        """See `Algorithm.is_native`."""
-        return self._is_plain(objective)
-
     def _run_kernel(self, objective: int, generations: int, best: tuple[Rows, Rows, float]) -> int:
         return implementation().de_run(
             self.space.lower,
@@ -152,6 +149,8 @@ class SelfAdaptiveDE(DifferentialEvolution):
         See `PopulationAlgorithm`; at least 4 members.
     """
 
+    _has_kernel = False  # native generations would draw other numbers
+
     @whole_numbers
     def __init__(
         self,
@@ -166,7 +165,3 @@ class SelfAdaptiveDE(DifferentialEvolution):
     def _draw_control(self, key: int) -> None:
         u = self._rng("parameters").random((4, self._size))
         self._drawn = np.where(u[1::2] < 0.1, [0.1 + 0.9 * u[0], u[2]], self._control)
-
-    def is_native(self, objective: Any) -> bool:
-        """Return False: native generations would draw other numbers."""
-        return False

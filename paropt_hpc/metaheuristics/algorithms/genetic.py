@@ -74,6 +74,7 @@ class Genetic(PopulationAlgorithm):
         For permutations: ``ox``, ``pmx`` or ``edge``; ``swap``, ``inversion`` or ``insertion``.
     """
 
+    _has_kernel = True
     # A user's operators of whole points, each with its rate.
     _own_crossover: tuple[UserOperator, float] | None = None
     _own_mutation: tuple[UserOperator, float] | None = None
@@ -269,16 +270,13 @@ class Genetic(PopulationAlgorithm):
         if self.generation == 0:
             self._select(x, f, violation)
             return
-        self.constraints.adapt(f, violation)
-        if violation is None and self._violation is None:
+        mine, theirs = self._keys_beside_rivals(f, violation)
+        if self._violation is None:
             self._survive(self._x, self._f, x, f)
             return
-        self._violation = np.zeros(self._size) if self._violation is None else self._violation
-        keys = self._keys().copy()
-        theirs = self.constraints.key(f, violation)
         # Violations must move with the rows, so the kernel gets child indices instead of rows.
         child = np.full((self._size, 1), -1.0)
-        self._survive(child, keys, np.arange(len(f), dtype=np.float64)[:, None], theirs)
+        self._survive(child, mine.copy(), np.arange(len(f), dtype=np.float64)[:, None], theirs)
         gaps = np.flatnonzero(child[:, 0] >= 0)
         self._fill(gaps, child[gaps, 0].astype(np.intp), x, f, violation)
 
@@ -298,7 +296,7 @@ class Genetic(PopulationAlgorithm):
     def is_native(self, objective: Any) -> bool:
         """See `Algorithm.is_native`."""
         has_own = self._own_crossover or self._own_mutation
-        return self._is_plain(objective) and self._selection == "tournament" and not has_own
+        return super().is_native(objective) and self._selection == "tournament" and not has_own
 
     @property
     def _asked_size(self) -> int:

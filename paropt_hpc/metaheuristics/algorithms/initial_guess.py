@@ -15,6 +15,7 @@ starts.
 
 import math
 from collections.abc import Mapping
+from copy import copy
 from dataclasses import dataclass, field, fields
 from typing import Any, NamedTuple
 
@@ -95,11 +96,11 @@ class InitialGuessRule:
         """Return the rule in the state of an algorithm, if it has one."""
         if f"{_PREFIX}leg" not in state:
             return None
-        return cls(**_copied({one.name: state[_PREFIX + one.name] for one in fields(cls)}))
+        return cls(**{one.name: copy(state[_PREFIX + one.name]) for one in fields(cls)})
 
     def state(self) -> dict[str, Any]:
         """Return the entries for the state of an algorithm."""
-        return {_PREFIX + name: value for name, value in _copied(vars(self)).items()}
+        return {_PREFIX + name: copy(value) for name, value in vars(self).items()}
 
     @property
     def has_start(self) -> bool:
@@ -182,7 +183,3 @@ def _stagnates(recent: Rows, needed: float) -> bool:
     level, spread = median(course[:, :half])
     later_level, later_spread = median(course[:, half:])
     return bool(level - later_level <= needed and later_spread >= _CONVERGING * spread)
-
-
-def _copied(values: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: one.copy() if isinstance(one, np.ndarray) else one for key, one in values.items()}

@@ -161,6 +161,7 @@ class NSGA2(Genetic):
     """
 
     objectives: ClassVar[int | None] = None
+    _has_kernel = False  # there is no native code for several objectives
 
     @whole_numbers
     def __init__(
@@ -213,12 +214,10 @@ class NSGA2(Genetic):
         self._check_objectives(f)
         if violation is not None and self._violation is None:
             self._violation = np.zeros(self._size)
-        violations = np.zeros(len(f)) if violation is None else violation
         if self.generation == 0:
-            self._x[:], self._f[:] = x, f
-            if self._violation is not None:
-                self._violation[:] = violations
+            self._fill(np.arange(self._size), np.arange(self._size), x, f, violation)
             return
+        violations = np.zeros(len(f)) if violation is None else violation
         mine = self._violation if self._violation is not None else np.zeros(self._size)
         values, violated = np.concatenate([self._f, f]), np.concatenate([mine, violations])
         places = self._places_in_order(values, violated if self._violation is not None else None)
@@ -260,17 +259,12 @@ class NSGA2(Genetic):
         x, values, _ = self._checked(x, f, None)
         self._check_objectives(values)
         values = np.where(np.isfinite(values).all(axis=1, keepdims=True), values, np.inf)
-        if where is None:
-            places, taken = self._worse_members(values)
-        else:
-            places, taken = self._places(values[:, 0], where)
-        self._x[places], self._f[places] = self.space.clip(x[taken]), values[taken]
-        if self._violation is not None:
-            self._violation[places] = 0
-        self._asked = None
+        super().inject(x, values, where)
 
-    def _worse_members(self, f: Rows) -> tuple[Array, Array]:
+    def _places(self, f: Rows, where: ArrayLike | None) -> tuple[Array, Array]:
         """Return the indices of the members to replace, and of the immigrants that replace them."""
+        if where is not None:
+            return super()._places(f[:, 0], where)
         violation = None
         if self._violation is not None:
             violation = np.concatenate([self._violation, np.zeros(len(f))])
@@ -280,7 +274,3 @@ class NSGA2(Genetic):
         worst_first = np.argsort(self._keys(), kind="stable")[::-1][: len(best_first)]
         no_worse = theirs[best_first] <= mine[worst_first]
         return worst_first[no_worse], best_first[no_worse]
-
-    def is_native(self, objective: Any) -> bool:
-        """Return False: there is no native code for several objectives."""
-        return False

@@ -140,6 +140,8 @@ class ParticleSwarm(_Swarm):
         enters again at the opposite bound (``periodic``).
     """
 
+    _has_kernel = True
+
     @whole_numbers
     def __init__(
         self,
@@ -181,10 +183,6 @@ class ParticleSwarm(_Swarm):
             self._velocity,
             self._guide,
         )
-
-    def is_native(self, objective: Any) -> bool:
-        """See `Algorithm.is_native`."""
-        return self._is_plain(objective)
 
     def _run_kernel(self, objective: int, generations: int, best: tuple[Rows, Rows, float]) -> int:
         return implementation().swarm_run(

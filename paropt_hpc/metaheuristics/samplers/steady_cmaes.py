@@ -25,7 +25,6 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.rng import philox, shared_philox
 from paropt_hpc.metaheuristics.algorithms.box_cmaes import BoxCMAES
 from paropt_hpc.metaheuristics.algorithms.cma_es import IpopCMAES, _Rates
-from paropt_hpc.metaheuristics.algorithms.initial_guess import KEEP_START
 from paropt_hpc.metaheuristics.history.record import Record, best_of
 from paropt_hpc.metaheuristics.samplers.sampler import MAX_BATCH, Sampler, register_sampler
 from paropt_hpc.metaheuristics.space import Rows
@@ -88,10 +87,6 @@ class _Distribution(IpopCMAES):
             self._note_best(record.row[None], f, violation)
             if is_start:
                 self._start_rule.offer(record.row, f[0], violation[0])
-
-    def draw(self, count: int, rng: np.random.Generator) -> Rows:
-        """Return samples as rows."""
-        return self.rows_of(rng.standard_normal((count, self.space.dimension)))
 
     def rows_of(self, normal: Rows) -> Rows:
         """Return the samples of standard normal vectors, as rows."""
@@ -212,7 +207,7 @@ class SteadyCMAES(Sampler):
             population=self.population,
             sigma=self.sigma,
             tolerance=self.tolerance,
-            **({KEEP_START: True} if self.keep_start else {}),
+            keep_start=self.keep_start,
         )
         self.population = self._cma.population_size
         self._running: dict[int, _Started] = {}
@@ -287,7 +282,7 @@ class SteadyCMAES(Sampler):
         return rng.standard_normal((_BLOCK, self.space.dimension))
 
     def _draw(self, number: int, rng: np.random.Generator) -> Rows:
-        return np.array(self._cma.draw(1, rng)[0])
+        return np.array(self._cma.rows_of(rng.standard_normal((1, self.space.dimension)))[0])
 
     def tell(self, record: Record) -> None:
         """Learn from an evaluation, also from one of an earlier run."""
