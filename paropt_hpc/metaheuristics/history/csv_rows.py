@@ -30,11 +30,11 @@ from paropt_hpc._util.decimal_numbers import (
 from paropt_hpc.errors import DataError
 from paropt_hpc.metaheuristics.history import csv_cells
 from paropt_hpc.metaheuristics.history.csv_dialect import Dialect, Row, Sheet, as_text, parse_sheet
-from paropt_hpc.metaheuristics.history.large_files import BLOCK, Content, LargeFile
+from paropt_hpc.metaheuristics.history.large_files import BLOCK, Content, LargeFile, on_table
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.objectives.extra_outputs import Extras
 from paropt_hpc.metaheuristics.space import Rows, Space
-from paropt_hpc.runs.file_errors import read_if_exists, retrying
+from paropt_hpc.runs.file_errors import read_if_exists
 from paropt_hpc.runs.files import remove, write_atomically
 from paropt_hpc.runs.formats import Format
 from paropt_hpc.runs.memory_check import holding
@@ -481,10 +481,7 @@ def content_of(path: Path) -> Content:
     """Return the content of a table, without reading a large one yet; raises DataError."""
     if len(start := read_bytes(path, 0, BLOCK)) < BLOCK:
         return start
-    try:
-        return retrying(lambda: LargeFile(path), path, "read the evaluations in")
-    except OSError as error:
-        raise DataError(f"cannot read the evaluations in {path}: {error.strerror}") from None
+    return on_table(lambda: LargeFile(path), path)
 
 
 def read_bytes(path: Path, start: int = 0, count: int = -1) -> bytes:
@@ -495,8 +492,5 @@ def read_bytes(path: Path, start: int = 0, count: int = -1) -> bytes:
             file.seek(start)
             return file.read(count)
 
-    try:
-        with holding(path, "check that it is the table of this search"):
-            return retrying(read, path, "read the evaluations in")
-    except OSError as error:
-        raise DataError(f"cannot read the evaluations in {path}: {error.strerror}") from None
+    with holding(path, "check that it is the table of this search"):
+        return on_table(read, path)

@@ -2,7 +2,7 @@
 
 from array import array
 from collections.abc import Iterable
-from itertools import islice
+from itertools import batched
 
 from paropt_hpc.metaheuristics.history.record import Columns, Record
 
@@ -30,8 +30,7 @@ class Excerpt:
 
     def add(self, records: Iterable[Record]) -> None:
         """Take further ones."""
-        successes = (one for one in records if one.values)
-        while batch := [*islice(successes, _SIZE)]:
+        for batch in batched((one for one in records if one.values), _SIZE):
             self.spread += batch[-len(self.first_values) % self._stride :: self._stride]
             self.first_values.extend(one.values[0] for one in batch)
             self.best = self._columns.best_of_each([*self.best, *batch])

@@ -3,15 +3,26 @@
 import io
 import os
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
 from paropt_hpc.errors import DataError
 from paropt_hpc.runs.file_errors import retrying
 
 BLOCK = 1 << 20  # bytes
 _OVERLAP = 1 << 12  # bytes; no name or choice is longer
+
+
+_T = TypeVar("_T")
+
+
+def on_table(work: Callable[[], _T], path: Path, action: str = "read the evaluations in") -> _T:
+    """Return `retrying` of some work on a table; a missing file is a DataError too."""
+    try:
+        return retrying(work, path, action)
+    except OSError as error:
+        raise DataError(f"cannot {action} {path}: {error.strerror}") from None
 
 
 class LargeFile:
@@ -31,11 +42,8 @@ class LargeFile:
 
     def read(self, start: int, count: int) -> bytes:
         """Return a part; raises DataError."""
-        count, action = max(0, min(count, self._size - start)), "read the evaluations in"
-        try:
-            return retrying(lambda: os.pread(self._descriptor, count, start), self._path, action)
-        except OSError as error:
-            raise DataError(f"cannot {action} {self._path}: {error.strerror}") from None
+        count = max(0, min(count, self._size - start))
+        return on_table(lambda: os.pread(self._descriptor, count, start), self._path)
 
 
 Content: TypeAlias = bytes | LargeFile

@@ -40,11 +40,11 @@ from paropt_hpc.metaheuristics.history.csv_rows import (
     read_bytes,
     remove_extras_list,
 )
-from paropt_hpc.metaheuristics.history.large_files import start_of
+from paropt_hpc.metaheuristics.history.large_files import on_table, start_of
 from paropt_hpc.metaheuristics.history.last_results import LastResults
 from paropt_hpc.metaheuristics.history.record import Columns, Record, latest, table_files
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
-from paropt_hpc.runs.file_errors import make_folder, retrying, status
+from paropt_hpc.runs.file_errors import make_folder, status
 from paropt_hpc.runs.files import remove, replace_file
 from paropt_hpc.runs.folder_lock import check_held
 from paropt_hpc.runs.overwrite_check import remove_own
@@ -126,12 +126,8 @@ class Table:
                     os.fsync(file.fileno())
 
         check_held(self.path.parent)
-        try:  # a row that is written twice counts once
-            retrying(attempt, self.path, "write the evaluations to")
-        except OSError as error:
-            raise DataError(
-                f"cannot write the evaluations to {self.path}: {error.strerror}"
-            ) from None
+        # A row that is written twice counts once.
+        on_table(attempt, self.path, "write the evaluations to")
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
