@@ -20,6 +20,7 @@ import numpy as np
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.calibration.jacobian import Differences, has_scale
 from paropt_hpc.metaheuristics.calibration.levenberg_marquardt import LevenbergMarquardt, Minimum
+from paropt_hpc.metaheuristics.calibration.model import Model
 from paropt_hpc.metaheuristics.calibration.residuals import BudgetSpent, Residuals
 from paropt_hpc.metaheuristics.space import Rows, Space
 
@@ -60,22 +61,17 @@ def refine(
 
 
 def refine_many(
-    residuals: Residuals,
-    starts: Sequence[Rows],
-    points: Iterator[Rows],
-    *,
-    needed: Callable[[Minimum, bool], int],
-    is_poor: Callable[[Minimum], bool],
-    patience: float = math.inf,
+    residuals: Residuals, model: Model, starts: Sequence[Rows], points: Iterator[Rows]
 ) -> tuple[Minimum | None, bool]:
     """Refine one point after another; return the lowest minimum, and whether it is confirmed.
 
     After `starts`, each further start is the best one so far of the endless `points`, which fill
-    the space. `needed` returns how many must confirm a minimum, given whether it is below one of
-    `starts`. If it `is_poor`, they must end at the same point, not only at the same misfit.
-    A sharp minimum below one of `starts` also stands if `patience` others find no lower one.
+    the space. `Model.needed` returns how many must confirm a minimum, given whether it is below one
+    of `starts`. If it `is_poor`, they must end at the same point, not only at the same misfit.
+    A sharp minimum below one of `starts` also stands if `Model.patience` others find no lower one.
     """
     differences = Differences(residuals)
+    is_poor = model.is_poor
     best: Minimum | None = None
     confirmations = least = 0
     last = math.inf  # the number of the start after which the best minimum stands
@@ -90,9 +86,9 @@ def refine_many(
         elif found.misfit < (1 - _SAME) * rival:
             confirmations = 0
         if found.misfit < (1 - _SAME) * rival:
-            best, least = found, max(needed(found, number < len(starts)), not found.converged)
+            best, least = found, max(model.needed(found, number < len(starts)), not found.converged)
             is_trusted = number < len(starts) and found.converged and found.is_sharp
-            last = number + patience if is_trusted else math.inf
+            last = number + model.patience if is_trusted else math.inf
         assert best is not None
         if residuals.has_reached_target or (best.has_ended and confirmations >= least):
             return best, True

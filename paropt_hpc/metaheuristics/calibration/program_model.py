@@ -25,11 +25,6 @@ class _Simulator:
     def __init__(self, program: Program) -> None:
         self._program, self.close = program, program.close
 
-    @property
-    def seconds_allowed(self) -> float:
-        """The time that an evaluation may take; 0 without a limit."""
-        return allowed_seconds(self._program)
-
     def __call__(self, row: Rows) -> Any:
         values, extras = self._program.simulate_with_errors(row)
         return {"value": values.ravel(), **extras}
@@ -53,7 +48,7 @@ class ProgramModel:
             retries=objective.retries,
             threads=objective.threads,
         )
-        self.seconds_allowed = allowed_seconds(self._objective)
+        self.seconds_allowed = allowed_seconds(objective)
         self._good = self._allowance = self._poor = 0.0  # misfits
         for measured, _, _, part in self._measurements.quantities:
             count, weights = len(measured.y), self._measurements.uncertainties[part] ** -2

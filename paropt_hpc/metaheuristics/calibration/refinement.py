@@ -205,15 +205,7 @@ class Calibration:
         starts[:0] = [] if history.inherited is None else [history.inherited.row]
         sequence = map(Halton(space, seed=self.config.run.seed).suggest, itertools.count())
         points = itertools.chain([(space.lower + space.upper) / 2], sequence)
-        model = self._model
-        return refine_many(
-            history,
-            starts,
-            points,
-            needed=model.needed,
-            is_poor=model.is_poor,
-            patience=model.patience,
-        )
+        return refine_many(history, self._model, starts, points)
 
     def _tell(self, history: History, before: Outcome) -> None:
         count, found = before.evaluations + len(history.records), history.best
