@@ -65,19 +65,14 @@ class Front:
         self.x, self.f, self._keys = self.x[places], self.f[places], self._keys[places]
 
 
-def pareto_front(records: Sequence[Record], columns: Columns) -> tuple[Rows, Rows]:
+def pareto_front(
+    records: Sequence[Record], columns: Columns, front: tuple[Rows, Rows] | None = None
+) -> tuple[Rows, Rows]:
     """Return rows and values of the feasible non-dominated records, without duplicates.
 
-    The best in the first objective comes first.
+    The best in the first objective comes first. The points of an earlier `front` compete with them.
     """
-    return Front(columns.space, columns.outputs).add_records(records, columns)
-
-
-def extended_front(
-    front: tuple[Rows, Rows], records: Sequence[Record], columns: Columns
-) -> tuple[Rows, Rows]:
-    """Return `pareto_front` of the points of a front and further records."""
-    known = front[0], front[1] * columns.signs
+    known = front and (front[0], front[1] * columns.signs)
     return Front(columns.space, columns.outputs, known).add_records(records, columns)
 
 

@@ -5,6 +5,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -73,6 +74,11 @@ def _multipliers(dimension: int) -> NDArray[np.uint64]:
 def rows_of(records: Sequence[Record], space: Space) -> Rows:
     """Return the rows of records, shape (len(records), dimension)."""
     return np.array([record.row for record in records]).reshape(-1, space.dimension)
+
+
+def gather_numbers(comm: Communicator, own: NDArray[Any]) -> NDArray[Any]:
+    """Return the numbers of all ranks, of one type but any count, in one vector; collective."""
+    return np.concatenate(comm.allgather_bytes(own.ravel().view(np.uint8))).view(own.dtype)
 
 
 def broadcast_records(comm: Communicator, records: Sequence[Record]) -> list[Record]:

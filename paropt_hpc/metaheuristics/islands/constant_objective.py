@@ -2,7 +2,8 @@
 
 import math
 
-from paropt_hpc.metaheuristics.objectives.evaluation import Results, Status
+from paropt_hpc.metaheuristics.objectives.evaluation import Results
+from paropt_hpc.metaheuristics.objectives.timeouts import feasible_successes
 from paropt_hpc.metaheuristics.problem import point_keys
 from paropt_hpc.metaheuristics.progress import MIN_EQUAL
 from paropt_hpc.metaheuristics.space import Rows, Space
@@ -25,9 +26,7 @@ class ConstantObjectiveCheck:
         """Take the results of the first rows of `x`."""
         if self._sum == math.inf:
             return
-        good = results.status == Status.OK
-        if results.violation is not None:
-            good &= results.violation <= 0
+        good = feasible_successes(results)
         if not len(values := results.f[good]):
             return
         total = float(values[0].sum())

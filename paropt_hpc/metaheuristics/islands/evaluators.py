@@ -23,6 +23,7 @@ from paropt_hpc.metaheuristics.objectives import evaluation
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Results, Rows, from_columns
 from paropt_hpc.metaheuristics.objectives.evaluation_number import numbered_from
 from paropt_hpc.metaheuristics.objectives.timeouts import allowed_seconds, full_seconds
+from paropt_hpc.metaheuristics.problem import gather_numbers
 
 DIFFERENT_POPULATIONS = "the ranks have different populations; use the same seed on all ranks"
 
@@ -34,8 +35,7 @@ def divided_rows(comm: Communicator, build: Callable[[int, int], Array], count: 
     if len(own):
         patience.learn(time.perf_counter() - begun)
     with patience.waiting():
-        parts = comm.allgather_bytes(own.ravel().view(np.uint8))
-    return np.concatenate(parts).view(own.dtype).reshape(count, -1)
+        return gather_numbers(comm, own).reshape(count, -1)
 
 
 class Evaluator(Protocol):

@@ -30,7 +30,7 @@ from paropt_hpc.metaheuristics.objectives import evaluation
 from paropt_hpc.metaheuristics.objectives.evaluation_number import numbered
 from paropt_hpc.metaheuristics.objectives.timeouts import feasible_successes
 from paropt_hpc.metaheuristics.pareto_front import Front
-from paropt_hpc.metaheuristics.problem import Problem, point_keys, rows_of
+from paropt_hpc.metaheuristics.problem import Problem, gather_numbers, point_keys, rows_of
 
 Mask = NDArray[np.bool_]
 _SAMPLE = 256  # rows from which diversity is estimated
@@ -211,7 +211,7 @@ class Island:
         if self._problem is None or self._problem.rejects is None:
             return np.zeros(len(x), bool)
         own = self._problem.rejects(x) if comm.rank == 0 else np.empty(0, bool)
-        return np.concatenate(comm.allgather_bytes(own.view(np.uint8))).view(bool)
+        return gather_numbers(comm, own)
 
     def _keys(self, x: Rows) -> list[bytes]:
         """Return the keys of rows in the cache; none if it is not in use."""
@@ -283,8 +283,7 @@ class Island:
 
     def __extend_front(self, x: Rows, results: evaluation.Results) -> None:
         front = self._front = self._front or self.front()
-        is_feasible = results.violation is None or results.violation <= 0
-        fit = np.flatnonzero((results.status == evaluation.Status.OK) & is_feasible)
+        fit = np.flatnonzero(feasible_successes(results))
         if fit.size:
             front.add(x[fit], results.f[fit])
             front.bound(self.island_count, front_size(self.algorithm))
@@ -399,12 +398,12 @@ class Island:
             stop = bool(evaluator.comm.gather_scalars(stop).any())
             return evaluation.Results(np.empty(0), np.empty(0, np.uint8), {}, 0.0, stop)
         table, algorithm = getattr(evaluator, "table", None), self.algorithm
+        numbers: Sequence[int] = range(algorithm.evaluations + 1, sys.maxsize)
+        numbers = numbers if places is None else [numbers[place] for place in places]
         if table is None:
-            numbers: Sequence[int] = range(algorithm.evaluations + 1, sys.maxsize)
-            numbers = numbers if places is None else [numbers[place] for place in places]
             with numbered(numbers, self.number):
                 return evaluator.evaluate(x, stop)
-        table.at(self.number, algorithm.generation + 1, algorithm.evaluations, self.tally, places)
+        table.at(self.number, algorithm.generation + 1, numbers, self.tally)
         results = evaluator.evaluate(x, stop)
         # A point that `minimize` skips says nothing about the cost of its function.
         skipped = 0

@@ -34,7 +34,6 @@ from paropt_hpc.metaheuristics.objectives.evaluation_number import numbered
 from paropt_hpc.metaheuristics.objectives.extra_outputs import Extras
 from paropt_hpc.metaheuristics.objectives.timeouts import WRITE_AT_ONCE
 from paropt_hpc.metaheuristics.problem import broadcast_records, gather_records
-from paropt_hpc.metaheuristics.space import Space
 from paropt_hpc.runs.shared_folder_check import blind_ranks
 
 _PAUSE = WRITE_AT_ONCE  # seconds between two writes of a rank
@@ -70,15 +69,13 @@ class EvaluationTable:
         self,
         folder: Path,
         comm: Communicator,
-        space: Space,
-        objective: evaluation.Objective,
+        columns: Columns,
         *,
-        always: bool = False,
-        done: Mapping[int, int] | None = None,
-        columns: Columns | None = None,
+        always: bool,
+        done: Mapping[int, int],
     ) -> None:
         self._comm, self._always = comm, always
-        self._columns = columns or Columns(space, objective.outputs, objective.constrained)
+        self._columns = columns
         machines = comm.gather_texts(_machine())
         first = machines.index(machines[comm.rank])
         name = f"evaluations-{first}.csv" if first else "evaluations.csv"
@@ -95,7 +92,7 @@ class EvaluationTable:
         records = self._open(leads=comm.rank == first)
         self._kept = len(records)  # the sum over the ranks counts the rows
         self.keeps, self._cost = True, Cost()
-        self._share(records, done or {})
+        self._share(records, done)
         self._stale = False  # whether the file has obsolete lines
 
     def _open(self, leads: bool) -> list[Record]:
@@ -135,20 +132,11 @@ class EvaluationTable:
         comm.broadcast(self.successes)
 
     def at(
-        self,
-        island: int,
-        generation: int,
-        before: int,
-        tally: evaluation.Tally,
-        places: Sequence[int] | None = None,
+        self, island: int, generation: int, numbers: Sequence[int], tally: evaluation.Tally
     ) -> None:
-        """Set the island of the next rows, their generation, and its earlier evaluations.
-
-        If they are only some of the generation, `places` are their indices in it.
-        """
+        """Set the island of the next rows, their generation and numbers, and its failures."""
         self._island, self._generation, self.tally = island, generation, tally
-        numbers = range(before + 1, sys.maxsize)
-        self._numbers = numbers if places is None else [numbers[place] for place in places]
+        self._numbers = numbers
 
     def evaluate(
         self, objective: evaluation.Objective, x: evaluation.Rows, first: int
@@ -160,7 +148,8 @@ class EvaluationTable:
         known = self._recalled(x, first) if self._ahead else {}
         if not known:
             return self._evaluated(objective, x, range(first, first + len(x)))
-        columns, status = self._nothing(len(x)), np.zeros(len(x), np.uint8)
+        columns = np.full((len(x), objective.outputs + objective.constrained), np.nan)
+        status = np.zeros(len(x), np.uint8)
         for i, record in known.items():
             columns[i] = record.values
         texts, seconds = {}, sum(record.seconds for record in known.values())
@@ -236,8 +225,7 @@ class EvaluationTable:
     ) -> evaluation.Results:
         """Evaluate rows, and save each as soon as it has a result."""
         if self.stops():
-            skipped = np.full(len(x), evaluation.SKIPPED, np.uint8)
-            return evaluation.from_columns(self._nothing(len(x)), skipped, {}, 0.0, objective)
+            return evaluation.without_values(objective, len(x))
         if not _has_observer(objective):
             results = objective(x)
             seconds, extras = results.seconds / len(x), results.extras or {}
@@ -287,10 +275,6 @@ class EvaluationTable:
                 self.flush(sync=is_long)
         elif self._timer is None:
             self._timer = write_later(_OVERDUE, self._write)
-
-    def _nothing(self, rows: int) -> evaluation.Rows:
-        """Return NaN as the values of rows without a result."""
-        return np.full((rows, self._columns.outputs + self._columns.constrained), np.nan)
 
 
 def _has_observer(objective: evaluation.Objective) -> TypeGuard[evaluation.Scalar]:

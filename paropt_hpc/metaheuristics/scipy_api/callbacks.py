@@ -32,7 +32,7 @@ class Callbacks:
     tol: float | None
     atol: float | None
     #: whether to stop if the function returns another number of values than is assumed
-    detects_outputs: bool
+    detects_outputs: bool = False
     #: whether `tol`, `atol` or `maxiter` asks for convergence, and no generation has shown it
     is_unconverged: bool = False
     _first_spread: float = math.inf

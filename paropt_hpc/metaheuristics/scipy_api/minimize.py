@@ -389,15 +389,7 @@ def minimize(
             given_outputs, outputs = outputs, outputs or driver.known_outputs(settings)
             outputs = outputs or (1 if function.returns_residuals else None)
             describe = partial(driver.described, function)
-            monitor = Callbacks(
-                describe,
-                BestExcesses(function),
-                callback,
-                disp,
-                tol,
-                atol,
-                detects_outputs=outputs is None,
-            )
+            monitor = Callbacks(describe, BestExcesses(function), callback, disp, tol, atol)
             monitor.is_unconverged = (tol, atol) != (None, None) or (
                 maxiter is not None and not noisy
             )

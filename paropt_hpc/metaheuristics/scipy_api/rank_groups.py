@@ -87,12 +87,13 @@ def search_in_groups(
     calls = GroupCalls(group, function, comm.rank)
 
     def lead() -> _T:
-        if not folder:
-            return _with_named_groups(search, leaders, members)
-        call = function.call_in_group or function.call_here
-        with closing(NotedCalls(call, function.point_text, folder, members)) as noted:
-            function.call_in_group = noted
-            return _with_named_groups(search, leaders, members)
+        with ExitStack() as held:
+            if folder:
+                call = function.call_in_group or function.call_here
+                noted = NotedCalls(call, function.point_text, folder, members)
+                function.call_in_group = held.enter_context(closing(noted))
+            held.callback(GROUPS.reset, GROUPS.set(gather_json(leaders, members)))
+            return search(leaders)
 
     with ExitStack() as communicators:
         communicators.callback(group.release)
@@ -106,13 +107,3 @@ def search_in_groups(
             if not is_on_every_rank(error):  # other ranks may still use them
                 communicators.pop_all()
             raise
-
-
-def _with_named_groups(
-    search: Callable[[Communicator], _T], leaders: Communicator, members: list[int]
-) -> _T:
-    token = GROUPS.set(gather_json(leaders, members))
-    try:
-        return search(leaders)
-    finally:
-        GROUPS.reset(token)

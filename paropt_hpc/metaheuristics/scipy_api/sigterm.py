@@ -14,8 +14,6 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-import numpy as np
-
 from paropt_hpc.errors import StoppedError
 from paropt_hpc.metaheuristics.objectives import evaluation
 from paropt_hpc.metaheuristics.space import Rows
@@ -49,10 +47,7 @@ class _Abandonable:
                 self._is_running = False
         except _Terminated:
             self._is_running = False
-        columns = np.full((len(x), self.outputs + self.constrained), np.nan)
-        return evaluation.from_columns(
-            columns, np.full(len(x), evaluation.SKIPPED, np.uint8), {}, 0.0, self._objective
-        )
+        return evaluation.without_values(self._objective, len(x))
 
     def abandon(self) -> None:
         """Interrupt the running call, from a signal handler."""

@@ -154,10 +154,6 @@ class UserFunction:
             raise EvaluationError(results.texts[0])
         return returned[-1]
 
-    def single(self) -> evaluation.Scalar:
-        """Return an objective that calls the function row by row, in the calling process."""
-        return _RowByRow(self, self._of_row)
-
     def excesses(self, row: Rows) -> list[Rows]:
         """Return by how much a row violates each constraint."""
         if self.vectorized:
@@ -181,9 +177,10 @@ class UserFunction:
             return
         if workers == 1:
             is_direct = not (self.is_constrained or self.call_in_group or self.returns_residuals)
-            yield _PointByPoint(self, self._direct) if is_direct else _RowByRow(self, self._counted)
+            direct = partial(self._keeping_error, self._at)
+            yield _PointByPoint(self, direct) if is_direct else _RowByRow(self, self._counted)
             return
-        single = self.single()
+        single = _RowByRow(self, self._of_row)
         single.traces_all = True
         answer = partial(worker_map.answer_to, single, self.constraints)
         if callable(workers):
@@ -261,28 +258,21 @@ class UserFunction:
                 value = values[:-1] if np.ndim(value) else value
         return evaluation.wrong_result(value, self.outputs)
 
-    def _counted(self, row: Rows) -> Any:
+    def _keeping_error(self, call: Callable[[Any], _T], given: Any) -> _T:
+        """Return the result of a call; what it raises may become the `first_error`."""
         try:
-            values = self._of_row(row)
+            return call(given)
         except Exception as error:
             self.first_error = self.first_error or error
             raise
+
+    def _counted(self, row: Rows) -> Any:
+        values = self._keeping_error(self._of_row, row)
         self.note([row], [values])
         return values
 
-    def _direct(self, x: Any) -> Any:
-        try:
-            return self._at(x)
-        except Exception as error:
-            self.first_error = self.first_error or error
-            raise
-
     def _noted(self, rows: Rows) -> Batch:
-        try:
-            batch = self._of_rows(rows)
-        except Exception as error:
-            self.first_error = self.first_error or error
-            raise
+        batch = self._keeping_error(self._of_rows, rows)
         self.note(rows, np.atleast_1d(batch.values))
         return batch
 

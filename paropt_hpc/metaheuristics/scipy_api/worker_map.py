@@ -209,5 +209,4 @@ class MappedObjective:
 
 def fatal(objective: Objective, cause: str) -> Results:
     """Return the results of a row that ends the search."""
-    columns = np.full((1, objective.outputs + objective.constrained), np.nan)
-    return from_columns(columns, np.array([Status.FATAL], np.uint8), {0: cause}, 0.0, objective)
+    return evaluation.without_values(objective, 1, Status.FATAL)._replace(texts={0: cause})

@@ -24,7 +24,7 @@ from paropt_hpc.metaheuristics import (
     make_sampler,
     run_trials,
 )
-from paropt_hpc.metaheuristics.pareto_front import extended_front, pareto_front
+from paropt_hpc.metaheuristics.pareto_front import pareto_front
 from paropt_hpc.metaheuristics.problem import Problem
 from paropt_hpc.metaheuristics.trials import dispatcher, messages, recording
 from paropt_hpc.runs import StopRequest
@@ -277,7 +277,7 @@ def test_a_front_that_grows_point_by_point_is_that_of_all():
     records = [Record(i, x, [x[0] + x[1] ** 2, x[0]]) for i, x in enumerate(rows)]
     front = pareto_front([], columns)
     for count, record in enumerate(records, 1):
-        front = extended_front(front, [record], columns)
+        front = pareto_front([record], columns, front)
         expected = np.hstack(pareto_front(records[:count], columns))
         assert sorted(np.hstack(front).tolist()) == sorted(expected.tolist())
 
