@@ -19,8 +19,7 @@ from paropt_hpc.metaheuristics.checks.stored_values import check_earlier, check_
 from paropt_hpc.metaheuristics.history.excerpt import Excerpt
 from paropt_hpc.metaheuristics.history.job_notes import JobNotes
 from paropt_hpc.metaheuristics.history.record import Columns, Record, table_files
-from paropt_hpc.metaheuristics.objectives.evaluation import Objective
-from paropt_hpc.metaheuristics.objectives.timeouts import SLOW_CALL
+from paropt_hpc.metaheuristics.objectives.evaluation import SLOW_CALL, Objective
 from paropt_hpc.metaheuristics.problem import broadcast_records
 from paropt_hpc.metaheuristics.progress import Outcome
 from paropt_hpc.metaheuristics.settings.config import SearchConfig

@@ -20,7 +20,7 @@ from typing import Any
 from pydantic import BaseModel
 
 from paropt_hpc.comm.network.node_layout import ranks_text
-from paropt_hpc.metaheuristics.objectives.timeouts import SLOW_CALL
+from paropt_hpc.metaheuristics.objectives.evaluation import SLOW_CALL
 from paropt_hpc.metaheuristics.space import Rows
 from paropt_hpc.runs.file_errors import listing, read_if_exists
 

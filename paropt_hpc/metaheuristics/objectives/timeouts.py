@@ -6,9 +6,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.metaheuristics.objectives.evaluation import SLOW_CALL, Results
-
-__all__ = ["SLOW_CALL"]
+from paropt_hpc.metaheuristics.objectives.evaluation import Results
 
 #: seconds of an evaluation that is saved at once, and between two writes of quicker ones
 WRITE_AT_ONCE = 1.0

@@ -5,7 +5,6 @@ Polishing makes up for that, but only among the real variables of one objective 
 """
 
 import logging
-import time
 from collections import OrderedDict
 from collections.abc import Callable
 from typing import Any
@@ -35,13 +34,12 @@ _STUCK = "with an equality, the discrete variables are stuck at their first feas
 class SciPyConstraints:
     """One or several constraints ``lb <= g(x) <= ub``.
 
-    `sizes` has the components of each, once they have been evaluated. `seconds` and `calls` count
-    the evaluations in this process.
+    `sizes` has the components of each, once they have been evaluated. `calls` counts the
+    evaluations in this process.
     """
 
     def __init__(self, given: Any, space: Space) -> None:
         self.sizes: list[int] = []
-        self.seconds = 0.0
         self.calls = 0
         self._ends: dict[tuple[int, int], tuple[Rows, Rows, Rows]] = {}  # by index and components
         single = hasattr(given, "lb") or isinstance(given, dict) or not np.iterable(given)
@@ -89,7 +87,6 @@ class SciPyConstraints:
 
         `call` returns the nonlinear constraint of an index at `vector`, shape (n,) or (n, m).
         """
-        begun = time.perf_counter()
         excesses = [
             self._excess(
                 index, call(index) if hasattr(one, "fun") else _linear(one, vector), vector
@@ -97,7 +94,6 @@ class SciPyConstraints:
             for index, one in enumerate(self.each)
         ]
         self.sizes = [one.shape[-1] for one in excesses]
-        self.seconds += time.perf_counter() - begun
         self.calls += 1
         return excesses
 
