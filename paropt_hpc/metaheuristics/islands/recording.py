@@ -226,8 +226,10 @@ class EvaluationTable:
         """Evaluate rows, and save each as soon as it has a result."""
         if self.stops():
             return evaluation.without_values(objective, len(x))
+        naming = numbered([self._numbers[place] for place in places], self._island)
         if not _has_observer(objective):
-            results = objective(x)
+            with naming:
+                results = objective(x)
             seconds, extras = results.seconds / len(x), results.extras or {}
             for i, values in enumerate(results.columns()):
                 outcome = values, int(results.status[i]), results.texts.get(i, "")
@@ -246,7 +248,7 @@ class EvaluationTable:
 
         objective.observer = keep
         try:
-            with numbered([self._numbers[place] for place in places], self._island):
+            with naming:
                 return objective(x)
         finally:
             objective.observer = None

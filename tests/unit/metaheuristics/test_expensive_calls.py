@@ -145,3 +145,14 @@ def test_notes_of_a_later_release_are_refused(tmp_path):
     (tmp_path / "minimize.json").write_text('{"version": 2}')
     with pytest.raises(VersionError):
         read_notes(tmp_path)
+
+
+def test_a_vectorized_call_has_the_name_of_its_first_row_with_a_table_too(tmp_path):
+    names = []
+
+    def f(x):
+        names.append(evaluation_name())
+        return (x * x).sum(axis=0)
+
+    minimize(f, evaluations=20, options={"population": 10}, vectorized=True, folder=tmp_path)
+    assert names[:2] == ["evaluation-1", "evaluation-11"]
