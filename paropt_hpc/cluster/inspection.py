@@ -11,7 +11,7 @@ import numpy as np
 
 from paropt_hpc import CORES, __version__
 from paropt_hpc._util import launcher_env
-from paropt_hpc._util.affinity import binding_advice
+from paropt_hpc._util.affinity import binding_advice, requested_threads
 from paropt_hpc._util.commit import commit
 from paropt_hpc.cluster.installation import Fact
 from paropt_hpc.comm import Communicator
@@ -66,7 +66,7 @@ def inspect(comm: AnyCommunicator, folder: Path | None = None) -> list[Fact]:
         "node": _slurm_node(comm, os.environ),
         "versions": _versions(comm),
         "commit": commit(),
-        "threads": _threads(os.environ),
+        "threads": requested_threads() or 1,
         "cores": sorted(CORES),
         "binding": binding_advice(comm.node_size),
         "device": devices[local_device(comm, len(devices))] if devices else None,
@@ -148,8 +148,3 @@ def _versions(comm: Communicator) -> str:
     library = f", {native.library()}" if comm.size > 1 else ""
     python = f"Python {platform.python_version()}, NumPy {np.__version__}"
     return f"paropt-hpc {__version__}, {python}{library}"
-
-
-def _threads(environ: Mapping[str, str]) -> int:
-    threads = environ.get("OMP_NUM_THREADS", "").split(",")[0]
-    return int(threads) if threads.isdecimal() else 1

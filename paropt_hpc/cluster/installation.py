@@ -4,7 +4,6 @@ import os
 import platform
 from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, version
-from types import ModuleType
 from typing import NamedTuple
 
 from paropt_hpc._util.affinity import binding_advice, cores_per_rank
@@ -17,7 +16,6 @@ from paropt_hpc.comm.gpu import aware_mpi
 from paropt_hpc.comm.gpu.route_choice import nccl_mode
 from paropt_hpc.errors import ConfigError, ParoptError, install_hint
 from paropt_hpc.kernels import backend, device
-from paropt_hpc.kernels.backend import import_extension
 from paropt_hpc.runs.versions import version_text
 
 REINSTALL = install_hint()  # rebuilds the extension modules
@@ -178,7 +176,7 @@ def _mpi_of_gpus() -> Fact:
 
 
 def _cuda() -> Fact:
-    if _module("_cuda") is None:
+    if device.cuda_module() is None:
         return Fact(
             "CUDA kernels",
             "not built",
@@ -212,10 +210,3 @@ def _optional(name: str) -> Fact:
         with suppress(PackageNotFoundError):
             return Fact(name, version(wheel))
     return Fact(name, "not installed", False, f"for {purpose}: {install_hint(wheels[0])}")
-
-
-def _module(name: str) -> ModuleType | None:
-    try:
-        return import_extension(name)
-    except ImportError:
-        return None

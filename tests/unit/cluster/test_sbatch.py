@@ -269,7 +269,7 @@ def test_the_file_for_gpus_has_the_line_for_nccl_that_the_manual_names():
 def test_the_file_for_gpus_times_nothing_without_the_cuda_kernels(
     fake_program, monkeypatch, tmp_path, capsys, is_built, arguments
 ):
-    monkeypatch.setattr(installation, "_module", lambda _: object() if is_built else None)
+    monkeypatch.setattr(installation.device, "cuda_module", lambda: object() if is_built else None)
     show_facts([installation._cuda()])
     (tmp_path / "info").write_text(capsys.readouterr().out)
     fake_program("paropt", f'[[ $1 == info ]] && cat {tmp_path}/info || echo "$@"')
