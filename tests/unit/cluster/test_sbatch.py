@@ -242,6 +242,7 @@ def test_runs_on_equal_numbers_of_ranks_share_a_job():
         ("[tune]\ntrials = 4\n", "tune"),
         ("[axes]\nranks = [1, 2]\n", "experiment"),
         ("tune = 4\n", "tune"),
+        ("objective = 4\n", "islands"),
     ],
 )
 def test_a_configuration_names_its_template(tmp_path, text, template):
