@@ -51,29 +51,25 @@ class Check(NamedTuple):
 
 def run_selftest(comm: Communicator) -> list[Check]:
     """Test every kernel and collective; collective, with the same result on every rank."""
-    checks: list[tuple[str, Callable[[], None]]] = [
-        ("topk", _check_topk),
-        ("index_codec", _check_index_codec),
-        ("message", _check_message),
-        ("reduce", _check_reduce),
-        ("compress: residual", _check_residual),
-    ]
-    algorithms = _algorithms(comm)
-    collectives: list[tuple[str, Callable[[], None]]] = [
-        *((f"allreduce {name}", partial(_check_allreduce, comm, name)) for name in algorithms),
-        ("sparse_allreduce", lambda: _check_sparse_allreduce(comm)),
-        ("neighbor_exchange", lambda: _check_neighbor_exchange(comm)),
-        ("allgather_bytes", lambda: _check_allgather(comm)),
-        ("gather_scalars", lambda: _check_scalars(comm)),
-        ("broadcast", lambda: _check_broadcast(comm)),
-        ("barrier", partial(selftest_transfers.check_barrier, comm)),
-        *(
-            (name, partial(selftest_transfers.check, comm, name, SIZES))
-            for name in selftest_transfers.CALLS
-        ),
-    ]
-    checks += [*collectives, ("Averager", partial(_check_averagers, comm)), *_on_gpu_arrays(comm)]
-    return [_run(comm, name, check) for name, check in [*checks, *_on_gpu(comm)]]
+    checks: dict[str, Callable[[], object]] = {
+        "topk": _check_topk,
+        "index_codec": _check_index_codec,
+        "message": _check_message,
+        "reduce": _check_reduce,
+        "compress: residual": _check_residual,
+        **{f"allreduce {one}": partial(_check_allreduce, comm, one) for one in _algorithms(comm)},
+        "sparse_allreduce": partial(_check_sparse_allreduce, comm),
+        "neighbor_exchange": partial(_check_neighbor_exchange, comm),
+        "allgather_bytes": partial(_check_allgather, comm),
+        "gather_scalars": partial(_check_scalars, comm),
+        "broadcast": partial(_check_broadcast, comm),
+        "barrier": partial(selftest_transfers.check_barrier, comm),
+    }
+    for name in selftest_transfers.CALLS:
+        checks[name] = partial(selftest_transfers.check, comm, name, SIZES)
+    checks["Averager"] = partial(_check_averagers, comm)
+    checks.update([*_on_gpu_arrays(comm), *_on_gpu(comm)])
+    return [_run(comm, name, check) for name, check in checks.items()]
 
 
 def _algorithms(comm: Communicator) -> list[str]:
