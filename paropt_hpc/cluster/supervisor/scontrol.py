@@ -77,16 +77,14 @@ class Controller:
             "StartTime": self.environ.get("SLURM_JOB_START_TIME", str(self._begun)),
             "Restarts": self.environ.get("SLURM_RESTART_COUNT", "0"),
         }
-        for name, code in {"JobState": "%T", "NodeList": "%N", "EndTime": "%e"}.items():
+        codes = {"JobState": "%T", "NodeList": "%N", "EndTime": "%e", "Reason": "%r"}
+        for name, code in codes.items():
+            if name == "Reason" and record["JobState"] != "COMPLETING":
+                continue
             done = self._run("squeue", "--noheader", f"--jobs={self.job}", f"--format={code}")
             if done.returncode:
                 return {}
             record[name] = done.stdout.partition("\n")[0].strip()
-        if record["JobState"] == "COMPLETING":
-            done = self._run("squeue", "--noheader", f"--jobs={self.job}", "--format=%r")
-            if done.returncode:
-                return {}
-            record["Reason"] = done.stdout.partition("\n")[0].strip()
         return record if record["JobState"] else {}
 
     def has_overlapping_steps(self) -> bool:
