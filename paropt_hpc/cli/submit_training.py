@@ -15,6 +15,11 @@ from paropt_hpc.train.data.files import is_data_file
 
 def purpose(config: Path) -> sbatch.Purpose:
     """Read a configuration, check it if it is a training, and return how to run it."""
+    if is_data_file(config):
+        raise ConfigError(
+            f"{config} is not a configuration; submit a TOML file with the line "
+            f"data.train = '{config}', and for a table data.label = 'COLUMN'"
+        )
     if found := sbatch.purpose_by_tables(config):
         return found
     settings = load_config(config, ["run.resume=true"])  # as the job will
@@ -38,16 +43,6 @@ def jobs_of_runs(job: sbatch.Job) -> list[sbatch.Job]:
         if outcome(job.folder, runs[number]) in wanted
     }
     return sbatch.by_ranks(job, ranks)
-
-
-def checked_purpose(config: Path) -> sbatch.Purpose:
-    """Return how to run a configuration; raise `ConfigError` for a file of data."""
-    if is_data_file(config):
-        raise ConfigError(
-            f"{config} is not a configuration; submit a TOML file with the line "
-            f"data.train = '{config}', and for a table data.label = 'COLUMN'"
-        )
-    return purpose(config)
 
 
 def checked_jobs(job: sbatch.Job) -> list[sbatch.Job]:

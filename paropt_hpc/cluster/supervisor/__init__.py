@@ -31,8 +31,3 @@ The processes of a job pass these variables to each other:
 - ``PAROPT_STEP_HOSTS``: the surviving nodes, whose free cores Slurm miscounts.
 - ``PAROPT_RANKS``: the rank count, in batch scripts of earlier releases.
 """
-
-from paropt_hpc.cluster.supervisor.plan import Request
-from paropt_hpc.cluster.supervisor.start import supervise
-
-__all__ = ["Request", "supervise"]

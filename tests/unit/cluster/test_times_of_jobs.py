@@ -7,8 +7,9 @@ import pytest
 from simulated_job import LIMIT, TICK, Program, Start
 
 from paropt_hpc.cli import main
-from paropt_hpc.cluster.supervisor import Request, rank_wrapper, start
+from paropt_hpc.cluster.supervisor import rank_wrapper, start
 from paropt_hpc.cluster.supervisor.decisions import ZeroExit
+from paropt_hpc.cluster.supervisor.plan import Request
 from paropt_hpc.cluster.supervisor.restart_state import RestartState, notes_path
 
 EPOCH = 1_700_000_000
