@@ -3,7 +3,6 @@
 import math
 import re
 import time
-from collections.abc import Callable
 from dataclasses import replace
 from statistics import median
 
@@ -11,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.averaging.report.advisor import DENSITY, Workload
+from paropt_hpc.bench.timing import Call, Timer, in_a_row
 from paropt_hpc.comm import Communicator, SerialCommunicator
 from paropt_hpc.comm.core import native
 from paropt_hpc.comm.network.cost_model import CostModel, Shape, stored_table
@@ -165,31 +165,14 @@ def _collective_seconds(comm: Communicator, buffer: NDArray[np.floating], name: 
     return _series_seconds(comm, lambda: comm.allreduce(buffer, "sum", name), rewrite)
 
 
-def _series_seconds(
-    comm: Communicator, call: Callable[[], object], before: Callable[[], object] = lambda: None
-) -> float:
+def _series_seconds(comm: Communicator, call: Call, before: Call = lambda: None) -> float:
     """Return the seconds per call in a series, as in training; collective."""
-
-    def row() -> None:
-        for _ in range(_ROW):
-            call()
-
     comm.barrier()
-    return float(comm.gather_scalars(_median_seconds(row, before)).max()) / _ROW
+    return float(comm.gather_scalars(_median_seconds(in_a_row(call, _ROW), before)).max())
 
 
-def _median_seconds(
-    call: Callable[[], object], before: Callable[[], object] = lambda: None
-) -> float:
-    before()
-    call()
-    times = []
-    for _ in range(_REPEATS):
-        before()
-        begun = time.perf_counter()
-        call()
-        times.append(time.perf_counter() - begun)
-    return median(times)
+def _median_seconds(call: Call, before: Call = lambda: None) -> float:
+    return median(Timer("advice", _REPEATS).measure({"call": call}, before)["call"])
 
 
 def _few_bits_seconds(gradient: NDArray[np.floating]) -> float:
