@@ -17,8 +17,6 @@ from paropt_hpc.settings import Section, read_toml, toml_value, validate
 from paropt_hpc.train.config import Config
 from paropt_hpc.train.evaluation import MINIMIZED, check_metric
 
-__all__ = ["RANKS", "Run", "Sweep", "Target", "config_of", "load_sweep"]
-
 RANKS = "ranks"
 MAX_RUNS = 10_000
 # Assigned last, so that they remove settings without effect: a density, if nothing is compressed.
