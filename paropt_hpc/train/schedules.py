@@ -40,17 +40,23 @@ class DecayConfig(ScheduleConfig):
         """Return the schedule with this period or length."""
 
 
+class _Decay:
+    """Base of the schedules, which checks their counts."""
+
+    def __post_init__(self) -> None:
+        for name in "period", "steps", "growth":
+            if (value := vars(self).get(name, 1)) < 1:
+                raise ConfigError(f"{name} must be at least 1, got {value}")
+
+
 @whole_numbers
 @dataclass(frozen=True)
-class StepDecay:
+class StepDecay(_Decay):
     """Multiply the rate by `factor` every `period` steps."""
 
     lr: float
     period: int
     factor: float = 0.1
-
-    def __post_init__(self) -> None:
-        _check_positive("period", self.period)
 
     def __call__(self, step: int) -> float:
         """Return the rate of step `step`."""
@@ -69,15 +75,12 @@ class StepDecayConfig(DecayConfig):
 
 @whole_numbers
 @dataclass(frozen=True)
-class Exponential:
+class Exponential(_Decay):
     """Multiply the rate by `factor` over every `period` steps, smoothly."""
 
     lr: float
     period: int
     factor: float = 0.1
-
-    def __post_init__(self) -> None:
-        _check_positive("period", self.period)
 
     def __call__(self, step: int) -> float:
         """Return the rate of step `step`."""
@@ -96,16 +99,13 @@ class ExponentialConfig(DecayConfig):
 
 @whole_numbers
 @dataclass(frozen=True)
-class Polynomial:
+class Polynomial(_Decay):
     """Fall from `lr` to `end` in `steps` steps, as a power of the share of steps left."""
 
     lr: float
     steps: int
     power: float = 1.0
     end: float = 0.0
-
-    def __post_init__(self) -> None:
-        _check_positive("steps", self.steps)
 
     def __call__(self, step: int) -> float:
         """Return the rate of step `step`; `end` from the last one on."""
@@ -126,7 +126,7 @@ class PolynomialConfig(DecayConfig):
 
 @whole_numbers
 @dataclass(frozen=True)
-class Cosine:
+class Cosine(_Decay):
     """Fall from `lr` to `end` in `steps` steps along half a cosine [1]_, equation 5.
 
     References
@@ -138,9 +138,6 @@ class Cosine:
     lr: float
     steps: int
     end: float = 0.0
-
-    def __post_init__(self) -> None:
-        _check_positive("steps", self.steps)
 
     def __call__(self, step: int) -> float:
         """Return the rate of step `step`; `end` from the last one on."""
@@ -160,7 +157,7 @@ class CosineConfig(DecayConfig):
 
 @whole_numbers
 @dataclass(frozen=True)
-class WarmRestarts:
+class WarmRestarts(_Decay):
     """Repeat `Cosine` from the top, every period `growth` times as long as the last [1]_.
 
     References
@@ -173,10 +170,6 @@ class WarmRestarts:
     period: int
     growth: int = 2
     end: float = 0.0
-
-    def __post_init__(self) -> None:
-        _check_positive("period", self.period)
-        _check_positive("growth", self.growth)
 
     def __call__(self, step: int) -> float:
         """Return the rate of step `step`."""
@@ -225,8 +218,3 @@ class LinearScaling:
         if step >= self.warmup_steps:
             return target
         return target * (step + 1) / self.warmup_steps
-
-
-def _check_positive(name: str, value: int) -> None:
-    if value < 1:
-        raise ConfigError(f"{name} must be at least 1, got {value}")
