@@ -108,14 +108,16 @@ def test_a_gradient_that_stays_none_on_one_rank_is_an_error_on_all(comm):
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        (lambda given: given[:-1], "5 parameters on rank 0 and 4 on rank 1"),
+        (lambda given: given[:-1], r"parameter 4 of .* on rank 0 and no further array on rank 1"),
         (
             lambda given: [given[0].T.copy(), *given[1:]],
-            r"parameter 0 of \(3, 4\) float64 on rank 0 and \(4, 3\) float64 on rank 1",
+            r"parameter 0 of \(3, 4\) float64 on rank 0 "
+            r"and parameter 0 of \(4, 3\) float64 on rank 1",
         ),
         (
             lambda given: [one.astype("float32") for one in given],
-            r"parameter 0 of \(3, 4\) float64 on rank 0 and \(3, 4\) float32 on rank 1",
+            r"parameter 0 of \(3, 4\) float64 on rank 0 "
+            r"and parameter 0 of \(3, 4\) float32 on rank 1",
         ),
     ],
 )
