@@ -21,8 +21,6 @@ below 6, and s = 1/3 shrinks every component except the mean. The two cases abov
 of 4, for which s = 1/2 does not.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Literal

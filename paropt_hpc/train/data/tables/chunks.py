@@ -88,7 +88,9 @@ def map_pieces(
 
     def read(pair: tuple[Any, Any]) -> tuple[int, _R]:
         columns = table.cells(pair[0], plain)
-        return len(columns[0]), work(_data_rows(table, columns, last=pair[1] is None))
+        keep, others = data_rows(table, columns, last=pair[1] is None)
+        kept = columns if keep.all() else rows_of(columns, np.flatnonzero(keep))
+        return len(columns[0]), work(Piece(kept, np.flatnonzero(keep), others, columns))
 
     first, pairs = 0, pairwise(chain(table.pieces(), [None]))
     try:
@@ -107,9 +109,3 @@ def sample(table: Table) -> list[Cells]:
             rows = np.sort(rng.philox(0, "split").permutation(count)[:_SAMPLE_ROWS])
             return piece.columns if count <= _SAMPLE_ROWS else rows_of(piece.columns, rows)
     raise DataError(f"{table.where(-1)}: there are no rows below the header")
-
-
-def _data_rows(table: Table, columns: list[Cells], *, last: bool) -> Piece:
-    keep, others = data_rows(table, columns, last=last)
-    kept = columns if keep.all() else rows_of(columns, np.flatnonzero(keep))
-    return Piece(kept, np.flatnonzero(keep), others, columns)

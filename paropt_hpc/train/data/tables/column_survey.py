@@ -60,10 +60,7 @@ def filled(columns: Sequence[parsing.Cells], rows: NDArray[Any]) -> NDArray[np.i
     for cells in rows_of(columns, rows) if len(rows) else ():
         by_type.setdefault(cells.type, []).append(cells)
     for cells in map(pa.concat_arrays, by_type.values()):
-        known = (
-            pc.not_equal(parsing.as_text(cells), "") if parsing.is_text(cells) else cells.is_valid()
-        )
-        counts += np.asarray(known).reshape(-1, len(rows)).sum(axis=0)
+        counts += (~parsing.is_blank(cells)).reshape(-1, len(rows)).sum(axis=0)
     return counts
 
 

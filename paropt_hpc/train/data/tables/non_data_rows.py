@@ -34,7 +34,7 @@ def data_rows(
     keep, others = np.ones(len(columns[0]), bool), Counter[str]()
     if table.only_data or table.all_rows:
         return keep, others
-    blank = np.flatnonzero(_is_empty(columns[0]) & _is_empty(columns[-1]))
+    blank = np.flatnonzero(parsing.is_blank(columns[0]) & parsing.is_blank(columns[-1]))
     keep[blank[filled(columns, blank) == 0]] = False
     if parsing.is_text(columns[0]):
         first = pc.utf8_ltrim(parsing.as_text(columns[0]), "\ufeff")
@@ -49,12 +49,6 @@ def data_rows(
         keep[row] = False
         others[text] += 1
     return keep, others
-
-
-def _is_empty(cells: parsing.Cells) -> NDArray[np.bool_]:
-    return np.asarray(
-        pc.equal(parsing.as_text(cells), "") if parsing.is_text(cells) else cells.is_null()
-    )
 
 
 def _comments(table: Table, columns: list[parsing.Cells], first: parsing.Cells) -> NDArray[Any]:

@@ -65,6 +65,11 @@ def as_text(cells: Cells) -> Cells:
     return pc.utf8_trim_whitespace(cells.cast(pa.string()).fill_null(""))
 
 
+def is_blank(cells: Cells) -> NDArray[np.bool_]:
+    """Return which cells have nothing in them."""
+    return np.asarray(pc.equal(as_text(cells), "") if is_text(cells) else cells.is_null())
+
+
 def as_words(cells: Cells) -> list[str]:
     """Return cells as text; a long code that is stored as a float gets digits, not an exponent."""
     words = [word or "" for word in cells.cast(pa.string()).to_pylist()]
