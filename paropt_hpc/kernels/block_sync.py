@@ -11,7 +11,6 @@ Top-k is exact within each block of `BLOCK` entries, and ties go to the lowest i
 import functools
 import itertools
 from collections.abc import Sequence
-from types import ModuleType
 from typing import Any, NamedTuple
 
 import ml_dtypes
@@ -20,10 +19,9 @@ from numpy.typing import NDArray
 
 from paropt_hpc._util.integers import whole_numbers
 from paropt_hpc.errors import MessageError
-from paropt_hpc.kernels import backend
+from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.memory import check_array, check_separate
 from paropt_hpc.kernels.quantize import ValueType
-from paropt_hpc.kernels.reference import block_sync as reference_block_sync
 from paropt_hpc.kernels.reference.block_sync import BLOCK, record_of
 
 __all__ = [
@@ -134,7 +132,7 @@ def select(arrays: Arrays, ahead: float, code: Code, out: _Bytes, seed: int = 0)
     """
     _check(arrays)
     _check_out(out, code, arrays.residual.size)
-    return bool(_kernels().block_select(*arrays[:4], ahead, code, seed % 2**64, out))
+    return bool(implementation().block_select(*arrays[:4], ahead, code, seed % 2**64, out))
 
 
 def apply(arrays: Arrays, messages: Sequence[_Bytes], code: Code, rates: Rates) -> None:
@@ -165,7 +163,7 @@ def apply(arrays: Arrays, messages: Sequence[_Bytes], code: Code, rates: Rates) 
     """
     _check(arrays)
     _check_messages(messages, code, arrays.residual.size)
-    _kernels().block_apply(*arrays, list(messages), code, rates)
+    implementation().block_apply(*arrays, list(messages), code, rates)
 
 
 def add(dense: NDArray[np.float32], messages: Sequence[_Bytes], code: Code) -> None:
@@ -173,7 +171,7 @@ def add(dense: NDArray[np.float32], messages: Sequence[_Bytes], code: Code) -> N
     check_array("dense", dense, _FLOAT32, writable=True)
     _check_messages(messages, code, dense.size)
     if len(messages):
-        _kernels().block_add(dense, list(messages), code)
+        implementation().block_add(dense, list(messages), code)
 
 
 @whole_numbers
@@ -189,7 +187,9 @@ def reselect(
     check_array("residual", residual, _FLOAT32, writable=True)
     _check_out(out, out_code, residual.size)
     add(residual, messages, code)
-    return bool(_kernels().block_select(None, None, None, residual, 0, out_code, seed % 2**64, out))
+    return bool(
+        implementation().block_select(None, None, None, residual, 0, out_code, seed % 2**64, out)
+    )
 
 
 @whole_numbers
@@ -208,7 +208,7 @@ def pack(
     _check_out(out, code, n)
     check_array("positions", positions, (np.dtype(np.uint16),), length=code.entries(n))
     check_array("values", values, _FLOAT32, writable=True, length=code.entries(n))
-    _kernels().block_pack(positions, values, n, code, seed % 2**64, out)
+    implementation().block_pack(positions, values, n, code, seed % 2**64, out)
 
 
 @whole_numbers
@@ -216,7 +216,7 @@ def unpack(message: _Bytes, n: int, code: Code) -> tuple[NDArray[np.uint16], NDA
     """Return the positions within their blocks and the values; raise MessageError if invalid."""
     _check_messages([message], code, n)
     positions, values = np.empty(code.entries(n), np.uint16), np.empty(code.entries(n), np.float32)
-    _kernels().block_unpack(message, n, code, positions, values)
+    implementation().block_unpack(message, n, code, positions, values)
     return positions, values
 
 
@@ -225,10 +225,6 @@ def _nbytes(code: Code, n: int) -> int:
     if not 0 <= code.kept <= BLOCK or code.value_type == ValueType.FLOAT64:
         raise ValueError(f"a block keeps 0 to {BLOCK} entries, of any type but float64, got {code}")
     return n // BLOCK * record_of(BLOCK, code).nbytes + record_of(n % BLOCK, code).nbytes
-
-
-def _kernels() -> ModuleType:
-    return reference_block_sync if backend.name() == "reference" else backend.implementation()
 
 
 def _check(arrays: Arrays) -> None:

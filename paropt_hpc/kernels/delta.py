@@ -35,8 +35,7 @@ from paropt_hpc.kernels.array_list import Vector
 from paropt_hpc.kernels.arrays import Array, on_the_host
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.memory import memory_of
-from paropt_hpc.kernels.reference import delta as reference_delta
-from paropt_hpc.kernels.reference.delta import Senders, record_bytes
+from paropt_hpc.kernels.reference.delta import ZERO_LEVEL, Senders, record_bytes
 from paropt_hpc.kernels.reference.few_bits import ROW
 
 
@@ -60,7 +59,7 @@ def encode(
     if not square.size:
         return
     encoder = copy, error, square, out, new_error
-    if _is_native(kernels := _kernels(square)):
+    if _is_native(kernels := memory_of(square).kernels()):
         kernels.delta_encode(source, *encoder, first, keeps_errors=keeps_errors)
     else:
         kernels.delta_encode(_part_of(source, first, square), *encoder, keeps_errors=keeps_errors)
@@ -79,7 +78,7 @@ def combine(
     """Do the same for the mean of the senders' changed references, as the owner of these rows."""
     if square.size:
         encoder = copy, error, square, out, new_error
-        _kernels(square).delta_combine(senders, *encoder, keeps_errors=keeps_errors)
+        memory_of(square).kernels().delta_combine(senders, *encoder, keeps_errors=keeps_errors)
 
 
 def decode(
@@ -99,16 +98,16 @@ def decode(
     if not square.size:
         return 0.0
     squares = square, rate, surge, new_square
-    if _is_native(kernels := _kernels(square)):
+    if _is_native(kernels := memory_of(square).kernels()):
         return float(kernels.delta_decode(senders, *squares, target, first))
     kernels.delta_decode(senders, *squares, _part_of(target, first, square))
-    return math.inf if kernels is reference_delta else 0.0
+    return math.inf if kernels is reference else 0.0
 
 
 def apply(message: Array, square: Array, copy: Array) -> None:
     """Change a reference vector by a message, given the square with which that was encoded."""
     if square.size:
-        _kernels(square).delta_apply(message, square, copy)
+        memory_of(square).kernels().delta_apply(message, square, copy)
 
 
 def write_zero_delta(out: Array, dtype: Any) -> None:
@@ -116,7 +115,7 @@ def write_zero_delta(out: Array, dtype: Any) -> None:
     with on_the_host(out) as message:
         records = message.reshape(out.size // record_bytes(dtype), record_bytes(dtype))
         records[:, : -ROW // 2] = 0
-        records[:, -ROW // 2 :] = 0x11 * reference_delta.ZERO_LEVEL
+        records[:, -ROW // 2 :] = 0x11 * ZERO_LEVEL
 
 
 def energies(samples: Array, arrays: Array, count: int, extra: float) -> Array:
@@ -125,13 +124,7 @@ def energies(samples: Array, arrays: Array, count: int, extra: float) -> Array:
     `samples` is float64 on the host, with a row for each of several steps, and `arrays` has the
     array of each column. A column that is not finite, such as a masked entry, counts for nothing.
     """
-    module = reference_delta if (found := implementation()) is reference else found
-    return module.delta_energies(samples, arrays, count, extra)
-
-
-def _kernels(square: Array) -> Any:
-    module = memory_of(square).kernels()
-    return reference_delta if module is reference else module
+    return implementation().delta_energies(samples, arrays, count, extra)
 
 
 def _is_native(kernels: Any) -> bool:

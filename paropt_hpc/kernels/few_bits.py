@@ -43,10 +43,8 @@ import numpy as np
 
 from paropt_hpc._util.integers import as_int
 from paropt_hpc.errors import MessageError
-from paropt_hpc.kernels import reference
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.memory import Memory, memory_of
-from paropt_hpc.kernels.reference import few_bits as reference_few_bits
 from paropt_hpc.kernels.reference.few_bits import BITS, ROW, record_bytes
 from paropt_hpc.kernels.tensors import takes_tensors
 
@@ -100,7 +98,7 @@ def encode(
     for piece in pieces:
         memory.check_separate("gradient", piece, "out", records)
     if squares.size:
-        _kernels(memory).few_bits_encode(pieces, errors, squares, bits, records)
+        memory.kernels().few_bits_encode(pieces, errors, squares, bits, records)
 
 
 @takes_tensors
@@ -135,7 +133,7 @@ def combine(messages: Array, residual: Array | None, square: Array, bits: int, o
     arrived = _checked_messages(memory, messages, records.size)
     memory.check_separate("messages", arrived, "out", records)
     if squares.size:
-        _kernels(memory).few_bits_combine(arrived, errors, squares, bits, records)
+        memory.kernels().few_bits_combine(arrived, errors, squares, bits, records)
 
 
 @takes_tensors
@@ -183,12 +181,7 @@ def decode(
     for piece in pieces:
         memory.check_separate("gradient", piece, "messages", arrived)
     if squares.size:
-        _kernels(memory).few_bits_decode(arrived, squares, bits, rate, pieces, surge)
-
-
-def _kernels(memory: Memory) -> Any:
-    module = memory.kernels()
-    return reference_few_bits if module is reference else module
+        memory.kernels().few_bits_decode(arrived, squares, bits, rate, pieces, surge)
 
 
 def _checked_pieces(

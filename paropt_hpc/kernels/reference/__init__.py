@@ -12,87 +12,31 @@ import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._util.lazy_imports import on_demand
 from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels.reference import packed_codec as reference_packed_codec
-from paropt_hpc.kernels.reference.annealing_moves import propose_moves
-from paropt_hpc.kernels.reference.cma import (
-    cma_diagonal_step,
-    cma_extent,
-    cma_factor,
-    cma_fit_to_box,
-    cma_normals,
-    cma_sample,
-    cma_update,
-)
-from paropt_hpc.kernels.reference.gossip import gossip_extrapolate, gossip_publish, gossip_pull
-from paropt_hpc.kernels.reference.gradient_tracking import gossip_settle, gossip_track
-from paropt_hpc.kernels.reference.population import (
-    de_control,
-    de_run,
-    de_trials,
-    evaluate,
-    finite_median,
-    ga_children,
-    ga_parents,
-    ga_run,
-    ga_survive,
-    generation_key,
-    mean_deviation,
-    normals,
-    orthogonalize,
-    streams,
-    swarm_move,
-    swarm_run,
-    take_better,
-)
-from paropt_hpc.kernels.reference.reload_detection import (
-    check_mean_for_reload,
-    check_source_for_reload,
-)
-from paropt_hpc.kernels.reference.tour import ant_tours, improve_tours
-from paropt_hpc.kernels.reference.vectors import keep_finite, pack, scale, unpack, weighted_sum
+from paropt_hpc.kernels.reference.population import streams
 
 # The kernels of the other modules of this folder.
-__all__ = [
-    "ant_tours",
-    "check_mean_for_reload",
-    "check_source_for_reload",
-    "cma_diagonal_step",
-    "cma_extent",
-    "cma_factor",
-    "cma_fit_to_box",
-    "cma_normals",
-    "cma_sample",
-    "cma_update",
-    "de_control",
-    "de_run",
-    "de_trials",
-    "evaluate",
-    "finite_median",
-    "ga_children",
-    "ga_parents",
-    "ga_run",
-    "ga_survive",
-    "generation_key",
-    "gossip_extrapolate",
-    "gossip_publish",
-    "gossip_pull",
-    "gossip_settle",
-    "gossip_track",
-    "improve_tours",
-    "keep_finite",
-    "mean_deviation",
-    "normals",
-    "orthogonalize",
-    "pack",
-    "propose_moves",
-    "scale",
-    "swarm_move",
-    "swarm_run",
-    "take_better",
-    "unpack",
-    "weighted_sum",
-]
+__getattr__, __dir__ = on_demand(
+    __name__,
+    {
+        ".annealing_moves": "propose_moves",
+        ".block_sync": "block_add block_apply block_pack block_select block_unpack",
+        ".cma": """cma_diagonal_step cma_extent cma_factor cma_fit_to_box cma_normals cma_sample
+            cma_update""",
+        ".delta": "delta_apply delta_combine delta_decode delta_encode delta_energies",
+        ".few_bits": "few_bits_combine few_bits_decode few_bits_encode",
+        ".gossip": "gossip_extrapolate gossip_publish gossip_pull",
+        ".gradient_tracking": "gossip_settle gossip_track",
+        ".population": """de_control de_run de_trials evaluate finite_median ga_children ga_parents
+            ga_run ga_survive generation_key mean_deviation normals orthogonalize swarm_move
+            swarm_run take_better""",
+        ".reload_detection": "check_mean_for_reload check_source_for_reload",
+        ".tour": "ant_tours improve_tours",
+        ".vectors": "keep_finite pack scale unpack weighted_sum",
+    },
+)
 
 _Array = NDArray[Any]
 _Bytes = NDArray[np.uint8]
