@@ -98,11 +98,6 @@ def entries_of(specs: ArraySpecs) -> int:
     return sum(one.entries for one in specs.values())
 
 
-def shapes_of(specs: ArraySpecs) -> list[tuple[int, ...]]:
-    """Return the shapes for an exchange."""
-    return [one.real_shape for one in specs.values() if one.entries]
-
-
 def real_shapes(specs: ArraySpecs) -> dict[str, tuple[int, ...]]:
     """Return the shapes for a mean, by path."""
     return {path: one.real_shape for path, one in specs.items()}

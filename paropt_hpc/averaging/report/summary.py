@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.averaging.allreduce_step import why_exact
-from paropt_hpc.averaging.arrays.specs import shapes_of
+from paropt_hpc.averaging.arrays.specs import real_shapes
 from paropt_hpc.averaging.engine import Engine
 from paropt_hpc.averaging.options import with_settings
 from paropt_hpc.averaging.report import advisor, diagnosis, recommendation
@@ -26,6 +26,7 @@ from paropt_hpc.averaging.report.recommendation import (
 )
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.intra_node import nodes_of
+from paropt_hpc.exchange.reducer import filled
 from paropt_hpc.gossip.hierarchical import messages_per_link
 from paropt_hpc.gossip.options import has_fixed_edges
 
@@ -161,7 +162,8 @@ def _measured(
     is_fixed = not method.gossips or has_fixed_edges(
         method.given.topology, method.given.hierarchical
     )
-    sizes, shapes = (packing.size, packing.dtype.itemsize), tuple(shapes_of(engine.specs))
+    sizes = packing.size, packing.dtype.itemsize
+    shapes = tuple(filled(real_shapes(engine.specs)))
     known = [0.0, sending_of(engine), partial(share_of, engine), exact_bytes]
     now = Measured._make([*numbers, *sizes, by_nodes, is_fixed, shapes, *known, CodecSpeed()])
     return recommendation.as_measured(now, shape)
