@@ -1,7 +1,6 @@
 """The step of one rank's shard in 2 to 8 bits, whose messages have the values themselves."""
 
 import math
-from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -67,22 +66,18 @@ class QuantizedShard(quantizer.Quantizer):
         if transport.has_mpi and (self.comm.shape.nodes > 1 or transport.options.link):
             self.segment_count = pipeline.segment_count(len(self.square), self.peers.size)
 
-    def new_buffers(self, allocate: Callable[[int, int], Array]) -> Buffers:
-        """Return room for the messages, from a function like `Passes.buffer`."""
-        peers = self.peers
-        owned = self.peer_ranges[peers.rank]
-        arrived = allocate(1, peers.size * nbytes(owned.stop - owned.start, self.bits))
-        sent = arrived[:0]
-        if peers.size > 2:
-            sent = allocate(0, nbytes(len(self.square), self.bits))
-        return Buffers(sent, arrived, sent, nbytes(ROW, self.bits))
-
     def lay_out(self) -> None:
         """Allocate the residuals and the messages for the present bits, unless that is done."""
         if self._laid_out_for == self.bits:
             return
         self.prepare(self.bits)
-        self.buffers = self.new_buffers(self._passes.buffer)
+        peers = self.peers
+        owned = self.peer_ranges[peers.rank]
+        arrived = self._passes.buffer(1, peers.size * nbytes(owned.stop - owned.start, self.bits))
+        sent = arrived[:0]
+        if peers.size > 2:
+            sent = self._passes.buffer(0, nbytes(len(self.square), self.bits))
+        self.buffers = Buffers(sent, arrived, sent, nbytes(ROW, self.bits))
         self._segments = [
             Layout(self.buffers, self.peer_ranges, self.peers.rank, number, self.segment_count)
             for number in range(self.segment_count)

@@ -55,8 +55,6 @@ from paropt_hpc.kernels.memory import FLOATS, memory_of
 from paropt_hpc.kernels.message import Header
 from paropt_hpc.settings import PositiveFloat
 
-__all__ = ["SCHEMES"]
-
 
 def is_bounded(compressor: Compressor, scheme: str) -> bool:
     """Return whether a sparse exchange takes this scheme; raise ConfigError if it cannot."""
