@@ -33,6 +33,12 @@ def uncompiled(function: _F) -> _F:
     return cast("_F", marked(call))
 
 
+def never_compile(function: Callable[..., Any]) -> None:
+    """Hide a function at once: a compiled DDP calls collectives in its forward pass."""
+    _pending.append(function.__code__)
+    _hide()
+
+
 @marked
 def _hide() -> None:
     with suppress(AttributeError):  # if PyTorch has renamed these, everything else still works

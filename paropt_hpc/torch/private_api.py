@@ -113,21 +113,6 @@ def unflatten_state_dict(flat: dict[str, Any], paths: dict[str, Any]) -> dict[st
     return _nested_dict.unflatten_state_dict(flat, paths)
 
 
-def never_compile(function: Callable[..., Any]) -> None:
-    """Hide a function from torch.compile: a compiled DDP calls collectives in its forward pass.
-
-    `torch.compiler.disable` would import the compiler into every run. If these names are gone,
-    everything but such a model works.
-    """
-    with contextlib.suppress(ImportError, AttributeError):
-        from torch._C._dynamo import eval_frame
-
-        skip = eval_frame._FrameAction.SKIP
-        eval_frame.set_code_exec_strategy(
-            function.__code__, eval_frame._FrameExecStrategy(skip, skip)
-        )
-
-
 # ---- registration ---------------------------------------------------------------------------
 
 

@@ -16,8 +16,9 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
+from paropt_hpc._util.torch_compile import never_compile
 from paropt_hpc.torch.backend.process_group import ParoptProcessGroup
-from paropt_hpc.torch.private_api import GroupMethods, never_compile
+from paropt_hpc.torch.private_api import GroupMethods
 
 _Caller = tuple[str, str]  # a module, and a function in it
 

@@ -20,6 +20,7 @@ import torch
 import torch.distributed as dist
 
 from paropt_hpc._util.tensors import as_array, as_bytes, byte_counts, in_place
+from paropt_hpc._util.torch_compile import never_compile
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch import private_api, version_check
@@ -60,7 +61,7 @@ def _collective(operation: Callable[..., None], name: str = "") -> Callable[...,
         self.sequence.run(operation, self, *arguments)
         return _DONE  # torch only waits for it
 
-    private_api.never_compile(method)
+    never_compile(method)
     return method
 
 
