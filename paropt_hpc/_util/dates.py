@@ -5,7 +5,6 @@ any date, as in ``31.01.2024 14:30`` or ``2024-01-31T14:30:05+01:00``.
 """
 
 import re
-from collections.abc import Iterable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
@@ -62,6 +61,6 @@ def parse_date(cell: str, form: str) -> datetime | None:
     return match and date_of(match, form)
 
 
-def looks_like_date(cell: str, forms: Iterable[str] = FORMS) -> bool:
-    """Return whether a cell is a date in any of some forms."""
-    return any(parse_date(cell, form) for form in forms)
+def looks_like_date(cell: str) -> bool:
+    """Return whether a cell is a date in any of `FORMS`."""
+    return any(parse_date(cell, form) for form in FORMS)

@@ -13,7 +13,7 @@ from paropt_hpc.runs.run_folder import RunFolder, read_metrics, read_summary
 from paropt_hpc.runs.save_policy import SavePolicy
 from paropt_hpc.runs.signals import StopRequest
 from paropt_hpc.runs.startup_checks import check_agreement
-from paropt_hpc.settings import Section, load, to_toml
+from paropt_hpc.settings import Section
 
 __all__ = [
     "Checkpoint",
@@ -25,12 +25,10 @@ __all__ = [
     "StopRequest",
     "check_agreement",
     "how_to_resume",
-    "load",
     "rank_part",
     "read_metrics",
     "read_summary",
     "replacing",
     "stopped",
-    "to_toml",
     "write_atomically",
 ]
