@@ -4,7 +4,7 @@
 
 FOLDER has MNIST's two files t10k-*-ubyte.gz, and text/tinyshakespeare.txt.gz. The ranks are real,
 and each counts as a node. All runs have the constant rate of the dense one. The constants of Top-k
-were chosen on seeds below 100. The next call skips the stored runs.
+and of gossip were chosen on seeds below 200. The next call skips the stored runs.
 
 A method's figure is its steps to the best loss of a dense run with the same start and batches,
 over the steps of that run. The loss is taken every 10 steps, and smoothed over three values. If a
@@ -50,7 +50,7 @@ LOOPS = {
 }
 METHODS = {name: {"method": name} for name in ("quantized", "topk", "gossip")}
 METHODS["overlap"] = {"method": "gossip", "overlap": True}
-SEEDS = 100, 101, 102
+SEEDS = 200, 201, 202
 DENSE = "dense"
 CONTROL = "control"
 
@@ -133,11 +133,11 @@ def curves_of(runs: list[Result]) -> Curves:
     return np.array([run["losses"] for run in runs])
 
 
-def compare(comm: Communicator, loop: Loop, rate: float) -> Result:
+def compare(comm: Communicator, loop: Loop, rate: float, seeds: list[int]) -> Result:
     """Return the scores and the bytes of the control and of each method, and Top-k's bits."""
 
     def trained(name: str, *, decays: bool = False) -> list[Result]:
-        return [train(comm, loop, rate, name, seed, decays=decays) for seed in SEEDS]
+        return [train(comm, loop, rate, name, seed, decays=decays) for seed in seeds]
 
     dense = curves_of(trained(DENSE))
     found: Result = {"optimizer": "Adam" if loop.epsilon else "SGD"}
@@ -156,14 +156,14 @@ def compare(comm: Communicator, loop: Loop, rate: float) -> Result:
     return found
 
 
-def run_cases(folder: str, cases: list[Result]) -> list[Result]:
+def run_cases(folder: str, cases: list[Result], seeds: list[int]) -> list[Result]:
     """Run as one of the ranks."""
     from mpi4py import MPI
 
     logging.getLogger("paropt_hpc").setLevel(logging.ERROR)
     with Communicator(MPI.COMM_WORLD, node_size=1) as comm:
         where = Path(folder), comm.rank, comm.size
-        return [compare(comm, LOOPS[case["loop"]][0](*where), case["rate"]) for case in cases]
+        return [compare(comm, LOOPS[one["loop"]][0](*where), one["rate"], seeds) for one in cases]
 
 
 def main() -> None:
@@ -171,6 +171,7 @@ def main() -> None:
     parser = runs_parser(__doc__)
     parser.add_argument("--data", required=True, help="the folder of MNIST and the text")
     parser.add_argument("--loops", nargs="+", choices=list(LOOPS), default=list(LOOPS))
+    parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
     options = parser.parse_args()
     runs = Runs(options.json, again=options.again)
     wanted = [
@@ -180,7 +181,8 @@ def main() -> None:
     ]
     for nodes in sorted({case["nodes"] for case in wanted}):
         if cases := [case for case in wanted if case["nodes"] == nodes and not runs.find(case)]:
-            found = launch(run_cases, nodes, with_torch=False, folder=options.data, cases=cases)
+            given = {"folder": options.data, "cases": cases, "seeds": options.seeds}
+            found = launch(run_cases, nodes, with_torch=False, **given)
             for case, result in zip(cases, found, strict=True):
                 runs.get(case, nodes, result.copy)
 
