@@ -25,7 +25,7 @@ MEMORY = runpy.run_path(str(CSRC / "free_memory.py"))
 CACHE = Path(os.environ.get("EMULATED_CACHE", CSRC.parent / "build/emulated/runtime"))
 
 # All are pinned: another version may make calls that the runtime lacks.
-CUPY = "14.2.0"
+CUPY = "14.2.0"  # from 14.3 on, it calls the runtime inside cuda-bindings, which we cannot replace
 PACKAGES = [f"cupy-cuda13x=={CUPY}", "numba-cuda==0.30.4", "cuda-bindings==13.5.1"]
 PACKAGES += ["cuda-core==1.3.1", "cuda-pathfinder==1.10.2", "Cython==3.2.9"]
 PACKAGES += ["numpy==2.4.6"]  # numba-cuda needs row_stack, which NumPy 2.5 has removed
