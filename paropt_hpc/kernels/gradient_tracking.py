@@ -9,7 +9,8 @@ plain mixing: 8 to keep the parameters, 4 to check the gradient, 23 to send, 48 
 in the second call. A step also encodes two vectors and decodes three, where plain mixing does each
 once. So it is hardly faster while its state fits in the cache.
 
-The vectors are float32 or float64, on the host or on a GPU.
+The vectors are float32 or float64, on the host or on a GPU. None can take 16 bits: a rounded update
+or velocity moves the mean of the nodes' parameters, and rounded gradients move the optimum.
 """
 
 from typing import NamedTuple
