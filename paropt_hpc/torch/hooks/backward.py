@@ -9,7 +9,8 @@ from torch.futures import Future
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch.backend import work
-from paropt_hpc.torch.hooks.parameter_groups import Part, Plan, working_on
+from paropt_hpc.torch.hooks.parameter_groups import Part, Plan
+from paropt_hpc.torch.hooks.tensor_views import Views
 from paropt_hpc.torch.private_api import GradBucket
 
 
@@ -34,10 +35,15 @@ class Backward:
     """
 
     def __init__(
-        self, plan: Plan, sequence: work.Sequence, part_for: Callable[[dict[str, Tensor]], Part]
+        self,
+        plan: Plan,
+        sequence: work.Sequence,
+        part_for: Callable[[dict[str, Tensor]], Part],
+        views: Views,
     ) -> None:
         self.index = -1  # of the last bucket
         self._plan, self._sequence, self._part_for = plan, sequence, part_for
+        self._views = views
         self._seen: set[str] = set()
         self._unsent: dict[str, Tensor] = {}
         self._deferred: list[_Deferred] = []
@@ -84,7 +90,7 @@ class Backward:
         jobs = []
         for named in self._take(flush):
             gradients = list(named.values())
-            with working_on(gradients[0]):
+            with self._views.working_on(gradients[0]):
                 jobs.append((self._part_for(named), gradients))
         served: list[_Deferred] = []
         if not self._unsent:
@@ -104,7 +110,7 @@ class Backward:
             if self._error is not None:  # DDP learns of it from a bucket that is not deferred
                 raise self._error
             for part, gradients in jobs:
-                with working_on(gradients[0]):
+                with self._views.working_on(gradients[0]):
                     self._average(part, gradients, last=last and part is jobs[-1][0])
         except Exception as error:
             self._error = error

@@ -5,12 +5,10 @@ them. So a hook has parts of its own that never change. They predict DDP's final
 prediction is wrong, it costs a copy of the gradients.
 """
 
-import contextlib
 import gc
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from itertools import accumulate, pairwise
-from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -19,21 +17,12 @@ from torch.nn.parallel import DistributedDataParallel
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import Sparse
 from paropt_hpc.kernels import device
+from paropt_hpc.torch.hooks.tensor_views import views_for
 from paropt_hpc.torch.private_api import hook_states
 
 Vectors = dict[str, Tensor]  # what a compressor keeps, if anything: "residual" and "velocity"
 
 _FIRST_BYTES, _BYTES = 1 << 20, 25 << 20  # DDP's default sizes of buckets
-
-
-def as_array(tensor: torch.Tensor) -> Any:
-    """View a vector as an array on the same device."""
-    return tensor.numpy() if tensor.is_cpu else device.vector(tensor)
-
-
-def working_on(tensor: Tensor) -> contextlib.AbstractContextManager[object]:
-    """Run kernels on the current stream of a tensor's GPU, after the work that fills a bucket."""
-    return contextlib.nullcontext() if tensor.is_cpu else device.step(tensor)
 
 
 def wide(dtype: torch.dtype) -> torch.dtype:
@@ -46,12 +35,13 @@ class Part:
 
     def __init__(self, exchange: Sparse, gradients: Mapping[str, Tensor]) -> None:
         self.exchange = exchange
+        self._as_array = views_for(exchange.compressor).of
         ends = [0, *accumulate(map(len, gradients.values()))]
         self.places = {n: slice(*at) for n, at in zip(gradients, pairwise(ends), strict=True)}
         first = next(iter(gradients.values()))
         self._size, self._packed = ends[-1], first.new_empty(0, dtype=wide(first.dtype))
         self._before: tuple[dict[str, int], Vectors] = {}, {}
-        like = as_array(self._packed)
+        like = self._as_array(self._packed)
         exchange.start(self._size, like.dtype, device.array_module(like))
 
     def vectors(self) -> Vectors:
@@ -91,12 +81,14 @@ class Part:
         first = gradients[0]
         if first.dtype == self._packed.dtype and _adjacent(gradients):
             self._packed = first.new_empty(0)
-            return self.exchange.finish(as_array(first.as_strided([self._size], [1])), check=True)
+            return self.exchange.finish(
+                self._as_array(first.as_strided([self._size], [1])), check=True
+            )
         if len(self._packed) != self._size:
             self._packed = self._packed.new_empty(self._size)
         for gradient, place in zip(gradients, self.places.values(), strict=True):
             self._packed[place].copy_(gradient)
-        if not self.exchange.finish(as_array(self._packed), check=True):
+        if not self.exchange.finish(self._as_array(self._packed), check=True):
             return False
         if first.dtype == torch.float16:
             self._saturate(torch.finfo(first.dtype).max)
@@ -114,7 +106,9 @@ class Part:
 
     def _load(self, counters: dict[str, int], vectors: Vectors) -> None:
         state = self.exchange.state_dict()
-        state["compressor"] |= counters | {kind: as_array(one) for kind, one in vectors.items()}
+        state["compressor"] |= counters | {
+            kind: self._as_array(one) for kind, one in vectors.items()
+        }
         self.exchange.load_state_dict(state)
 
 

@@ -1,8 +1,10 @@
 """The GPU branch of the hooks, whose emulated kernels work on tensors of the host."""
 
+import contextlib
 import math
 import sys
 from functools import partial
+from types import SimpleNamespace
 
 import fake_gpu
 import numpy as np
@@ -10,19 +12,46 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from paropt_hpc.compress import Quantize, TopK
+from paropt_hpc.compress import Quantize, RandomK, TopK
 from paropt_hpc.exchange import Sparse
 from paropt_hpc.exchange.topk import sender
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.gpu import creation
 from paropt_hpc.torch.connection import connect
 from paropt_hpc.torch.gloo import GlooCommunicator
-from paropt_hpc.torch.hooks import parameter_groups
+from paropt_hpc.torch.hooks import parameter_groups, tensor_views
 
 pytestmark = [pytest.mark.medium, pytest.mark.timeout(900)]  # it may build the emulation
 
 
 WITH_MOMENTUM = partial(TopK, 0.01, momentum=0.5)
+
+
+@pytest.mark.parametrize("version", [13, 14])
+def test_another_compressor_gets_cupy_on_the_device_and_stream_of_the_bucket(monkeypatch, version):
+    cupy, entered = fake_gpu.install(monkeypatch), []
+
+    @contextlib.contextmanager
+    def using(number):
+        entered.append(number)
+        yield
+        entered.pop()
+
+    cupy.cuda.Device, cupy.cuda.Stream = using, SimpleNamespace()
+    if version == 13:
+        cupy.cuda.ExternalStream = using
+    else:
+        cupy.cuda.Stream.from_external = lambda stream: using(stream.__cuda_stream__()[1])
+    streams = {torch.device("cuda:1"): SimpleNamespace(cuda_stream=77)}
+    monkeypatch.setattr(torch.cuda, "current_stream", streams.get)
+    interface = cupy.zeros(3, "f4").__cuda_array_interface__
+    bucket = SimpleNamespace(
+        is_cpu=False, device=torch.device("cuda:1"), __cuda_array_interface__=interface
+    )
+    views = tensor_views.views_for(RandomK(0.1))
+    with views.working_on(bucket):
+        assert entered == [1, 77]
+        assert isinstance(views.of(bucket), cupy.ndarray)
 
 
 def three_steps(comm, entries, scheme, make):
@@ -40,7 +69,7 @@ def three_steps(comm, entries, scheme, make):
     return gradients[2]
 
 
-def on_the_gpu(tensor):
+def on_the_gpu(_, tensor):
     return device.vector(fake_gpu.ndarray(tensor.numpy()))
 
 
@@ -64,7 +93,7 @@ def test_a_part_gives_the_bits_of_the_host(monkeypatch, folder, rank, size, entr
     expected = three_steps(mpi, entries, scheme, make)
     fake_gpu.install(monkeypatch)
     monkeypatch.setitem(sys.modules, "cupy", None)
-    monkeypatch.setattr(parameter_groups, "as_array", on_the_gpu)
+    monkeypatch.setattr(tensor_views.Views, "of", on_the_gpu)
     monkeypatch.setattr(torch, "as_tensor", as_tensor)
     with mpi.split(0) as private, device.step(None):
         assert torch.equal(three_steps(private, entries, scheme, make), expected)
