@@ -124,15 +124,6 @@ class GlooCommunicator(Communicator):
         sent, received = (sum(map(len, buffers)) - own for buffers in (outgoing, incoming))
         self.transport.finish(operation, began, sent, received)
 
-    def _swap_on_gpu(
-        self, outgoing: Sequence[Any], incoming: Sequence[Any], operation: str, idle: object
-    ) -> None:
-        """Swap through the host: the routes between GPUs need MPI."""
-        arrived = [np.empty(view.size, view.dtype) for view in map(device.view, incoming)]
-        self.swap([device.as_host(one) for one in outgoing], arrived, operation)
-        for one, target in zip(arrived, incoming, strict=True):
-            device.put(one, target)
-
     def allgather(self, buffer: NDArray[Any], out: NDArray[Any]) -> None:
         """Give every rank the buffers of all ranks."""
         own, result = as_bytes(buffer, writable=False), as_bytes(out, "out")

@@ -10,7 +10,6 @@ from torch.futures import Future
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch.backend import work
 from paropt_hpc.torch.hooks.parameter_groups import Part, Plan
-from paropt_hpc.torch.hooks.tensor_views import Views
 from paropt_hpc.torch.private_api import GradBucket
 
 
@@ -35,15 +34,10 @@ class Backward:
     """
 
     def __init__(
-        self,
-        plan: Plan,
-        sequence: work.Sequence,
-        part_for: Callable[[dict[str, Tensor]], Part],
-        views: Views,
+        self, plan: Plan, sequence: work.Sequence, part_for: Callable[[dict[str, Tensor]], Part]
     ) -> None:
         self.index = -1  # of the last bucket
         self._plan, self._sequence, self._part_for = plan, sequence, part_for
-        self._views = views
         self._seen: set[str] = set()
         self._unsent: dict[str, Tensor] = {}
         self._deferred: list[_Deferred] = []
@@ -87,11 +81,7 @@ class Backward:
         return list(filter(None, taken))
 
     def _send(self, buffer: Tensor, *, flush: bool, last: bool = False) -> Future[Tensor]:
-        jobs = []
-        for named in self._take(flush):
-            gradients = list(named.values())
-            with self._views.working_on(gradients[0]):
-                jobs.append((self._part_for(named), gradients))
+        jobs = [(self._part_for(named), list(named.values())) for named in self._take(flush)]
         served: list[_Deferred] = []
         if not self._unsent:
             served, self._deferred = self._deferred, []
@@ -110,7 +100,7 @@ class Backward:
             if self._error is not None:  # DDP learns of it from a bucket that is not deferred
                 raise self._error
             for part, gradients in jobs:
-                with self._views.working_on(gradients[0]):
+                with part.on_stream():
                     self._average(part, gradients, last=last and part is jobs[-1][0])
         except Exception as error:
             self._error = error

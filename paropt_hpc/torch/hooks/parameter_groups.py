@@ -8,6 +8,7 @@ prediction is wrong, it costs a copy of the gradients.
 import gc
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from contextlib import AbstractContextManager
 from itertools import accumulate, pairwise
 
 import torch
@@ -35,14 +36,19 @@ class Part:
 
     def __init__(self, exchange: Sparse, gradients: Mapping[str, Tensor]) -> None:
         self.exchange = exchange
-        self._as_array = views_for(exchange.compressor).of
+        self._views = views_for(exchange.compressor)
         ends = [0, *accumulate(map(len, gradients.values()))]
         self.places = {n: slice(*at) for n, at in zip(gradients, pairwise(ends), strict=True)}
         first = next(iter(gradients.values()))
         self._size, self._packed = ends[-1], first.new_empty(0, dtype=wide(first.dtype))
         self._before: tuple[dict[str, int], Vectors] = {}, {}
-        like = self._as_array(self._packed)
-        exchange.start(self._size, like.dtype, device.array_module(like))
+        like = self._views.of(self._packed)
+        with self.on_stream():
+            exchange.start(self._size, like.dtype, device.array_module(like))
+
+    def on_stream(self) -> AbstractContextManager[object]:
+        """Run kernels on the current stream of its GPU, after the work that fills a bucket."""
+        return self._views.working_on(self._packed)
 
     def vectors(self) -> Vectors:
         """Return those of the whole part; no copies."""
@@ -61,7 +67,8 @@ class Part:
         for name, vectors in kept.items():
             for kind, vector in vectors.items():
                 whole[kind][self.places[name]].copy_(vector)
-        self._load(counters, whole)
+        with self.on_stream():
+            self._load(counters, whole)
 
     def back_up(self) -> None:
         """Copy the state for `roll_back`."""
@@ -82,13 +89,13 @@ class Part:
         if first.dtype == self._packed.dtype and _adjacent(gradients):
             self._packed = first.new_empty(0)
             return self.exchange.finish(
-                self._as_array(first.as_strided([self._size], [1])), check=True
+                self._views.of(first.as_strided([self._size], [1])), check=True
             )
         if len(self._packed) != self._size:
             self._packed = self._packed.new_empty(self._size)
         for gradient, place in zip(gradients, self.places.values(), strict=True):
             self._packed[place].copy_(gradient)
-        if not self.exchange.finish(self._as_array(self._packed), check=True):
+        if not self.exchange.finish(self._views.of(self._packed), check=True):
             return False
         if first.dtype == torch.float16:
             self._saturate(torch.finfo(first.dtype).max)
@@ -107,7 +114,7 @@ class Part:
     def _load(self, counters: dict[str, int], vectors: Vectors) -> None:
         state = self.exchange.state_dict()
         state["compressor"] |= counters | {
-            kind: self._as_array(one) for kind, one in vectors.items()
+            kind: self._views.of(one) for kind, one in vectors.items()
         }
         self.exchange.load_state_dict(state)
 

@@ -19,7 +19,6 @@ from paropt_hpc.torch.hooks import saved_state
 from paropt_hpc.torch.hooks.backward import Backward
 from paropt_hpc.torch.hooks.parameter_groups import Part, Plan, find_model, wrapper_in
 from paropt_hpc.torch.hooks.saved_state import Residuals
-from paropt_hpc.torch.hooks.tensor_views import Views, views_for
 from paropt_hpc.torch.private_api import GradBucket
 
 
@@ -66,8 +65,7 @@ class CompressionState(ABC):
         """Replace the gradients of a bucket by the mean of the compressed ones; collective."""
         if self._backward is None or bucket.index() <= self._backward.index:
             self._update()
-            plan, sequence = self._planned(), self._connection.sequence
-            self._backward = Backward(plan, sequence, self._part_for, self._views)
+            self._backward = Backward(self._planned(), self._connection.sequence, self._part_for)
         return self._backward.reduce(bucket)
 
     def state_dict(self) -> dict[str, Any]:
@@ -98,10 +96,6 @@ class CompressionState(ABC):
     @functools.cached_property
     def _connection(self) -> Connection:
         return connect(self._group)
-
-    @functools.cached_property
-    def _views(self) -> Views:
-        return views_for(self.make_compressor(0))
 
     def _planned(self) -> Plan:
         if self._plan is None:

@@ -20,7 +20,7 @@ class Views:
         return tensor.numpy() if tensor.is_cpu else self._on_gpu(tensor)
 
     def working_on(self, tensor: Tensor) -> contextlib.AbstractContextManager[object]:
-        """Run kernels on the current stream of its GPU, after the work that fills a bucket."""
+        """Return a block in which the compressor works on PyTorch's current stream."""
         return contextlib.nullcontext() if tensor.is_cpu else self._on_stream(tensor)
 
     def _on_gpu(self, tensor: Tensor) -> Any:

@@ -60,12 +60,13 @@ def three_steps(comm, entries, scheme, make):
     gradients = torch.randn(3, entries, generator=generator).bfloat16()
     one = parameter_groups.Part(Sparse(comm, make(), scheme), {"w": gradients[0]})
     one.take_over({}, {"w": {"residual": torch.ones(entries)}})
-    assert one.average([gradients[0]])
-    one.back_up()
-    assert one.average([gradients[1]])
-    assert not one.average([gradients[1] * math.inf])
-    one.roll_back()
-    assert one.average([gradients[2]])
+    with one.on_stream():
+        assert one.average([gradients[0]])
+        one.back_up()
+        assert one.average([gradients[1]])
+        assert not one.average([gradients[1] * math.inf])
+        one.roll_back()
+        assert one.average([gradients[2]])
     return gradients[2]
 
 
@@ -95,7 +96,8 @@ def test_a_part_gives_the_bits_of_the_host(monkeypatch, folder, rank, size, entr
     monkeypatch.setitem(sys.modules, "cupy", None)
     monkeypatch.setattr(tensor_views.Views, "of", on_the_gpu)
     monkeypatch.setattr(torch, "as_tensor", as_tensor)
-    with mpi.split(0) as private, device.step(None):
+    monkeypatch.setattr(tensor_views.Views, "working_on", lambda *_: device.step(None))
+    with mpi.split(0) as private:
         assert torch.equal(three_steps(private, entries, scheme, make), expected)
         assert torch.equal(three_steps(gloo, entries, scheme, make), expected)
 
