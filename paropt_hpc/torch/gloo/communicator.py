@@ -22,12 +22,14 @@ from paropt_hpc.comm.collectives import Collectives
 from paropt_hpc.comm.core import remote_errors
 from paropt_hpc.comm.core.buffers import as_bytes
 from paropt_hpc.comm.core.native_endpoint import LaneOptions
+from paropt_hpc.comm.gpu.route_choice import Routes
 from paropt_hpc.comm.network import emulated_link
 from paropt_hpc.comm.network.cost_model import Choice
 from paropt_hpc.comm.transfers.data_movement import check_parts
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.exchange.reduce_scatter import Combined, reduce_at_owners
 from paropt_hpc.kernels import device
+from paropt_hpc.torch.gloo.route import GlooRoute
 from paropt_hpc.torch.gloo.transport import Bytes, GlooTransport
 from paropt_hpc.torch.private_api import PrefixStore, Store
 
@@ -108,6 +110,7 @@ class GlooCommunicator(Communicator):
         link = _emulated_link(text) if text else None
         options = LaneOptions(DEFAULT_SEGMENT_BYTES, MAX_COUNT, timeout, None, 1, link)
         transport = GlooTransport(store, rank, size, options, address)
+        transport.cached(Routes).agreed = GlooRoute(transport)
         table = None if link is None else link.table(transport.shape)
         Collectives.__init__(self, transport, Choice(transport.shape, table))
         self.dense_reducer = GlooReducer(transport, self.choice)

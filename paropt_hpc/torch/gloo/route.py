@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
@@ -11,16 +10,14 @@ from paropt_hpc.comm.gpu.routes import Addressed, Route
 from paropt_hpc.comm.network.emulated_link import sleep_until
 from paropt_hpc.comm.transfers.point_to_point import Message
 from paropt_hpc.kernels import device
-
-if TYPE_CHECKING:
-    from paropt_hpc.torch.gloo.transport import GlooTransport
+from paropt_hpc.torch.gloo.transport import GlooTransport
 
 
 class GlooRoute(Route):
     """Swaps copies on the host. So a batch has ended when it is posted, and names a rank once."""
 
     is_staged = True
-    transport: "GlooTransport"
+    transport: GlooTransport
 
     def _post(self, tag: int, sends: Addressed, receives: Addressed) -> Message:
         outgoing = [np.empty(0, np.uint8)] * self.transport.size

@@ -15,12 +15,10 @@ from numpy.typing import NDArray
 from paropt_hpc.comm.adaptive_timeout import HOW_TO_WAIT
 from paropt_hpc.comm.core.collective_base import Transport
 from paropt_hpc.comm.core.native_endpoint import LaneOptions
-from paropt_hpc.comm.gpu.route_choice import Routes
 from paropt_hpc.comm.network.cost_model import Shape
 from paropt_hpc.comm.python_endpoint import PythonEndpoint
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
 from paropt_hpc.torch.gloo.connecting import connect
-from paropt_hpc.torch.gloo.route import GlooRoute
 from paropt_hpc.torch.private_api import Store
 
 Bytes = NDArray[np.uint8]
@@ -46,7 +44,6 @@ class GlooTransport(Transport):
         self._attach(_OverGloo(self))
         self._gloo, self.store, self.address = connect(store, rank, size, self._limit(), address)
         self._find_nodes()
-        self.cached(Routes).agreed = GlooRoute(self)
         self.entries.barrier()
 
     def _find_nodes(self) -> None:
