@@ -69,9 +69,11 @@ def _check_finiteness(dtype: Any) -> None:
         with device.step(there := device.as_device(vector)) as gpu:
             module.watch(there, 1)
             taken = sample(there, places := np.arange(0, ENTRIES, 9))
+            module.read(there[:4], first := np.empty(4, dtype))
             gpu.wait()
             flag = np.array(gpu.has_seen_nonfinite)
         _expect("a sample or its flag", [taken, flag], [vector[places], np.array(not is_finite)])
+        _expect("a short copy", [first], [vector[:4]])
         vector[-1] = np.nan
 
 

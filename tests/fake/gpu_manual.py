@@ -9,7 +9,8 @@ from pathlib import Path
 
 PROGRAMS = "torch_loop.py", "ddp_loop.py"
 MANUAL = Path(__file__).parents[2] / "docs" / "gpu.md"
-AS_HOSTS = "sh", "-c", 'NCCL_HOSTID=rank$$ exec "$@"', "sh"
+# torchrun would turn the $$ of the manual's recipe into one $.
+AS_HOSTS = "sh", "-c", 'NCCL_HOSTID=rank$RANK$PMI_RANK$OMPI_COMM_WORLD_RANK exec "$@"', "sh"
 
 
 def final_loss(name, folder, **variables):

@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from paropt_hpc.comm.core.collective_base import Transport
 from paropt_hpc.comm.core.tags import Tag
 from paropt_hpc.comm.gpu import nccl_communicators, routes
+from paropt_hpc.comm.network.emulated_link import sleep_until
 from paropt_hpc.comm.transfers.point_to_point import Message, post
 from paropt_hpc.errors import ParoptError
 from paropt_hpc.kernels import device
@@ -33,6 +34,7 @@ VARIABLE = "PAROPT_NCCL"
 
 _LINGER_SECONDS = 0.5  # a send ends on the GPU before NCCL's thread has passed it to the network
 _ABORT_SECONDS, _EXIT_SECONDS = 1.0, 10.0  # for which an abort is awaited: at first, and at exit
+_REASON_SECONDS = _ABORT_SECONDS + 2
 # A wait includes the caller's kernels, after which the GPU idles until the host wakes up. One that
 # lasts longer than this is probably for a late rank.
 _ALERT_SECONDS = 2.0
@@ -279,7 +281,14 @@ class Nccl(routes.Route):
     def _await(self, is_done: Any, operation: str) -> None:
         with self._aborting():
             done = partial(self._has_reached, is_done)
-            self.transport.wait_until(done, f"{operation} by NCCL", alert_seconds=_ALERT_SECONDS)
+            try:
+                self.transport.wait_until(
+                    done, f"{operation} by NCCL", alert_seconds=_ALERT_SECONDS
+                )
+            except kernels.NcclError:
+                # A rank that gives up breaks its connections first, and then sends the reason.
+                sleep_until(time.perf_counter() + _REASON_SECONDS, self.transport.look_for_failures)
+                raise
         self._ended = time.monotonic()
         if not self._pending:
             del self._staging[:-1]

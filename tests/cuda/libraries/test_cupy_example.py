@@ -8,13 +8,18 @@ import pytest
 pytestmark = pytest.mark.cupy
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "cupy_training.py"
+# A machine's own numba-cuda may need this function, which NumPy 2.5 has removed.
+WITH_ROW_STACK = (
+    "import numpy, runpy; numpy.row_stack = numpy.vstack; "
+    f"runpy.run_path({str(EXAMPLE)!r}, run_name='__main__')"
+)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("nccl", ["0", "1"])
 def test_it_trains_to_the_loss_of_the_cpu(launch, nccl):
-    done = launch("-m", "mpi4py", EXAMPLE, ranks=4, nodes=2, env={"PAROPT_NCCL": nccl})
-    assert (done.returncode, done.stderr) == (0, "")
+    done = launch("-m", "mpi4py", "-c", WITH_ROW_STACK, ranks=4, nodes=2, env={"PAROPT_NCCL": nccl})
+    assert (done.returncode, done.stderr) == (0, ""), done.stderr
     losses = re.findall(r"(\S+): loss (\S+) on GPUs, (\S+) on CPUs", done.stdout)
     assert [name for name, _, _ in losses] == ["Top-k", "gossip"]
     for _, on_gpus, on_cpus in losses:

@@ -1,6 +1,8 @@
 """The GPUs of a node sum and gather on an NCCL communicator of their own."""
 
 import gc
+import math
+import time
 from collections import Counter
 from types import SimpleNamespace
 
@@ -32,7 +34,7 @@ BY_NODES = [
 @pytest.fixture(autouse=True)
 def seen(monkeypatch):
     """The sizes of NCCL's communicators, the bytes sent on each, and the size of a faulty one."""
-    found = SimpleNamespace(made=[], sent=Counter(), faulty=0, may_collect=[])
+    found = SimpleNamespace(made=[], sent=Counter(), faulty=0, may_collect=[], breaks=math.inf)
 
     class Watched(nccl.NcclCommunicator):
         def __init__(self, library, number, size, *others):
@@ -47,6 +49,8 @@ def seen(monkeypatch):
         def check(self):
             if self.size == found.faulty:
                 raise nccl.NcclError("invalid usage")
+            if time.monotonic() > found.breaks:
+                raise nccl.NcclError("remote process exited")
             super().check()
 
         def abort(self):
@@ -148,7 +152,9 @@ def test_no_garbage_is_collected_while_kernels_are_awaited(world, seen, monkeypa
     assert gc.isenabled()
 
 
-@pytest.mark.parametrize("fault", ["error", "stops", "stops before it joins"])
+@pytest.mark.parametrize(
+    "fault", ["error", "stops", "stops before it joins", "joins late, and NCCL cuts"]
+)
 def test_a_fault_in_the_node_ends_all_ranks(fault, world, seen, monkeypatch):
     comm = pairs(world)
     average = Averager(comm, **BY_NODES[0])
@@ -166,6 +172,8 @@ def test_a_fault_in_the_node_ends_all_ranks(fault, world, seen, monkeypatch):
         expected = MemoryError
         owner = (nccl_communicators, "_gather_in_node") if "joins" in fault else (sums._Plan, "run")
         monkeypatch.setattr(*owner, stop)
+    elif "cuts" in fault and world.rank % 2:  # as the real NCCL does when rank 0 aborts
+        seen.breaks = time.monotonic() + 1.5
     with pytest.raises(expected):
         [step(average) for _ in range(2)]
     cupy.cuda.Device().synchronize()  # no kernel is left waiting
