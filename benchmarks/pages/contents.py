@@ -5,7 +5,7 @@ from statistics import median
 
 from harness.layout import hardware, span, wrapped
 from harness.results import read
-from pages import inversion, loops, search_clock, whole_runs
+from pages import gpu, inversion, loops, search_clock, whole_runs
 
 KERNELS = "docs/benchmarks/kernels.md"
 TRAINING = "docs/benchmarks/training.md"
@@ -41,6 +41,14 @@ def of_sgd() -> str:
     )
 
 
+def of_gpu() -> str:
+    """Return Top-k's speedups on a GPU."""
+    return wrapped(
+        f"On an {read('gpu')['gpu']['name']}, our Top-k runs [{gpu.over_torch()} times as fast]"
+        "(docs/benchmarks/gpu.md#kernels) as `torch.topk` on long vectors."
+    )
+
+
 def figures() -> str:
     """Return the list of speedups, below the machine of its timings."""
     machine = hardware(*map(read, ("demo", "embedding", "inversion")))
@@ -61,4 +69,4 @@ def costs() -> str:
 
 def texts() -> dict[str, str]:
     """Return all texts."""
-    return {"readme figures": figures(), "costs": costs()}
+    return {"readme gpu": of_gpu(), "readme figures": figures(), "costs": costs()}
