@@ -5,6 +5,7 @@ from collections import deque
 import numpy as np
 import pytest
 
+from paropt_hpc.averaging.arrays.specs import ArraySpec
 from paropt_hpc.averaging.report import rank_record, summary
 from paropt_hpc.averaging.report.diagnosis import Split
 from paropt_hpc.averaging.report.rank_record import Record, count_steps, record_of
@@ -189,10 +190,9 @@ def test_the_advice_knows_what_gossip_by_nodes_would_save(
     monkeypatch, name, hierarchical, by_nodes, is_fixed
 ):
     monkeypatch.setattr(summary, "sending_of", rank_record.sending_of)
-    monkeypatch.setattr(summary, "shapes_of", list)
     engine = engine_of(topology=make(name, 6))
     engine.method.given.hierarchical = hierarchical
-    engine.specs = [(30, 50)]
+    engine.specs = {"[0]": ArraySpec((30, 50), "float32"), "[1]": ArraySpec((0, 4), "float32")}
     options = {"topology": name, "hierarchical": hierarchical}
     now = summary._measured(engine, options, [2, 3, 4, 5, 6], 7)
     assert now[:11] == (2, 3, 4, 5, 6, 1500, 4, by_nodes, is_fixed, ((30, 50),), 0)
