@@ -2,13 +2,13 @@
 
 Top-k needs noise, which hides the delay of an entry. So a run begins with `DeltaReducer`,
 and begins a *trial* of Top-k once its arrays have proved to be noise. The trial ends if the noise
-does, or if Top-k sends more than quantization. Its last step sends all entries in 8 bits, which
-delivers the residual. Each further trial waits twice as long.
+does, or if Top-k saves too few of quantization's bytes to pay for its delay. Its last step sends
+all entries in 8 bits, which delivers the residual. Each further trial waits twice as long.
 
 The ranks add their bytes in the all-reduce of the `CorrelationMonitor`, so they all decide alike.
 
 The level does not rise further once it sends more than quantization. If the lag is still too high
-at that level, the bytes of its steps count twice toward that limit, because the next level would
+at that level, the bytes of its steps count twice toward the limit, because the next level would
 need about twice as many.
 """
 
@@ -45,7 +45,7 @@ _UNSEEN = 2.0**100
 _IS_NOISE = Sending(
     "topk", "successive arrays are uncorrelated, and Top-k sends less than quantization"
 )
-_SENT_MORE = Sending("quantized", "Top-k has sent more than quantization; it will be tried again")
+_SENT_MORE = Sending("quantized", "Top-k has saved too little; it will be tried again")
 _JUST_ENDED = Sending("topk", "its try has only just ended")
 _WAITS = Sending(
     "quantized", "successive arrays are uncorrelated, but not clearly or long enough to try Top-k"
@@ -58,7 +58,7 @@ class TrialPhases(NamedTuple):
     first_steps: int = 32  # before the first one
     first_level: float = 3.0  # of the closed loop, while up to four nodes gather their messages
     first_owners_level: float = 0.0
-    max_excess: float = 2.0  # what a trial may send beyond quantization, in steps of that
+    max_excess: float = 2.0  # what a trial may send beyond `max_share`, in steps of quantization
     first_pause: int = 64  # steps
     # Pauses, after which a trial counts as a success, and the next pause is short.
     lasting: int = 16
@@ -67,6 +67,8 @@ class TrialPhases(NamedTuple):
     wait_share: float = 0.5
     min_wait: int = 16  # steps
     max_wait: int = 256
+    # Of the bytes of quantization. With Adam, Top-k may cost 5 % more steps, so it must save more.
+    max_share: float = 0.75
 
 
 @dataclass
@@ -78,7 +80,7 @@ class PhaseState:
     pause: int = 0  # the steps that followed the last trial
     steady: int = 0  # the steps so far that had little noise
     has_sent_more: bool = False  # whether the last trial ended for that reason
-    excess: float = 0.0  # of Top-k's recent bytes over those of quantization, in steps of that
+    excess: float = 0.0  # of Top-k's recent bytes over its limit, in steps of quantization
     unreported: float = 0.0  # this rank's part of it since the last all-reduce
 
 
@@ -190,10 +192,10 @@ class AdaptiveTopK(ReducerWrapper):
         return exact_part(self._monitor, has_references=False)
 
     def _excess_of(self, sender: Sender) -> float:
-        """Return this rank's part of what the last step has sent beyond a quantized one."""
+        """Return this rank's part of what the last step has sent beyond its limit."""
         # One that lags although it sends more than quantization would need about twice as much.
         sent = sender.last_bytes * (2 if sender.is_held else 1)
-        return sent / self._quantized_bytes - 1 / self.comm.size
+        return sent / self._quantized_bytes - self._trials.max_share / self.comm.size
 
     def _quantize(self, quantized: DeltaReducer, source: Vector, target: Vector) -> None:
         self._has_just_ended = False

@@ -412,7 +412,7 @@ def test_weight_decay_does_not_hide_sparse_noise(comm, moves, form):
         if step in (13, 46):
             average.load_state_dict(average.state_dict())
     assert forms[41].encoding == form
-    assert all(one.encoding == form or "has sent more" in one.reason for one in forms[41:])
+    assert all(one.encoding == form or "has saved too little" in one.reason for one in forms[41:])
 
 
 @pytest.mark.parametrize("method", ["quantized", "topk"])

@@ -124,8 +124,16 @@ def test_it_tries_at_growing_intervals_while_it_would_send_more(comm, levels, ca
         ("quantized", 129),
         ("topk", 7),
     ]
-    assert "Top-k has sent more" in str(average.report())
+    assert "Top-k has saved too little" in str(average.report())
     assert not caplog.messages
+
+
+@pytest.mark.ranks(2, only=True)
+@pytest.mark.parametrize(("density", "last"), [(0.45, "topk"), (0.64, "quantized")])
+def test_it_must_save_a_quarter_of_the_bytes(comm, levels, density, last):
+    levels(density, 4, 0.05)  # 69 and 88 % of quantization's
+    found = forms_in(Averager(comm, method="topk"), map(noise, range(100)))
+    assert [form for form, _ in found[1:]] == list(dict.fromkeys(["topk", last]))
 
 
 def test_noise_after_many_steady_steps_must_last_before_a_try(comm):
