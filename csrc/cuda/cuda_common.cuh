@@ -127,7 +127,7 @@ class Answer {
 template <class T>
 T fetch(const T* from, cudaStream_t stream) {
   const Answer<T> answer;
-  CUDA_CHECK(cudaMemcpyAsync(answer.place(), from, sizeof(T), cudaMemcpyDeviceToHost, stream));
+  begin_download(answer.place(), from, sizeof(T), stream);
   return answer.await(stream);
 }
 

@@ -70,6 +70,11 @@ __global__ void __launch_bounds__(kThreads)
   }
 }
 
+__global__ void __launch_bounds__(kThreads)
+    download_kernel(std::uint8_t* to, const std::uint8_t* from, unsigned bytes) {
+  for (unsigned i = threadIdx.x; i < bytes; i += kThreads) to[i] = from[i];
+}
+
 }  // namespace
 
 int device_count() {
@@ -241,6 +246,11 @@ void begin_upload(void* to, const void* from, std::size_t bytes, void* stream) {
     launch(upload_kernel, grid_for(ceil_div(size, kThreads)), static_cast<cudaStream_t>(stream),
            static_cast<std::uint8_t*>(to) + at, size, parcel);
   }
+}
+
+void begin_download(void* to, const void* from, std::size_t bytes, void* stream) {
+  launch(download_kernel, 1, static_cast<cudaStream_t>(stream), static_cast<std::uint8_t*>(to),
+         static_cast<const std::uint8_t*>(from), bytes);
 }
 
 void copy(void* to, const void* from, std::size_t bytes, void* stream) {

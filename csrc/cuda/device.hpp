@@ -76,6 +76,8 @@ void begin_copy(void* to, const void* from, std::size_t bytes, void* stream);
 // The same for a short source in any host memory. It travels as the argument of a kernel, and so is
 // read before the call returns. The stream must be of the current device.
 void begin_upload(void* to, const void* from, std::size_t bytes, void* stream);
+// A few bytes to pinned memory, by a kernel: that starts sooner than a copy.
+void begin_download(void* to, const void* from, std::size_t bytes, void* stream);
 
 // Set bytes on a device, in order on the stream; return at once.
 void fill(void* to, int byte, std::size_t bytes, void* stream);

@@ -17,6 +17,7 @@ namespace few_bits_kernels {
 
 using few_bits::Messages;
 using few_bits::narrow;
+using few_bits::Pieces;
 using few_bits::Update;
 
 __device__ __forceinline__ float value_of(float x) { return x; }
@@ -89,20 +90,54 @@ __device__ __forceinline__ void prefetch_mean(Messages messages, const std::uint
   }
 }
 
+// A lane's entries of a row in a piece are at[0], at[kWarp] and so on, below `size` in the row.
+template <class T>
+struct RowInPiece {
+  T* at;
+  unsigned size;
+  bool has_next;  // whether the warp's next row is a whole one of this piece
+
+  __device__ __forceinline__ bool has(unsigned k) const { return k * kWarp + lane_number() < size; }
+};
+
+// Call visit(row, RowInPiece) for the rows of this warp. No GPU has room for 2^31 of them, and
+// narrow numbers save registers.
+template <class T, class Visit>
+__device__ __forceinline__ void for_rows(const Pieces& pieces, Visit visit) {
+  const unsigned step = gridDim.x * kWarps;
+  unsigned row = blockIdx.x * kWarps + warp_number();
+#pragma unroll 1
+  for (unsigned number = 0; number < pieces.count; ++number) {
+    const Pieces::Piece& piece = pieces.at[number];
+    const auto first = static_cast<unsigned>(piece.begin / kRow);
+    const auto whole = static_cast<unsigned>(piece.end / kRow);
+    const auto rest = static_cast<unsigned>(piece.end % kRow);
+    for (; row < whole + (rest > 0); row += step) {
+      T* const at = static_cast<T*>(piece.data) + entry_of(row - first, 0);
+      visit(row, RowInPiece<T>{at, row < whole ? unsigned{kRow} : rest, row + step < whole});
+    }
+  }
+}
+
+// Blocks on a multiprocessor, with which no register spills.
+template <int kBits>
+constexpr unsigned kResident = kBits < 4 ? 3 : 4;
+
 template <int kBits, class T>
-__global__ void encode_kernel(const T* gradient, std::size_t n, std::uint16_t* residual,
-                              const std::uint16_t* square, std::uint8_t* out) {
-  for (std::size_t row = first_row(); row * kRow < n; row += row_step()) {
+__global__ void __launch_bounds__(kThreads, kResident<kBits>)
+    encode_kernel(const Pieces gradient, std::uint16_t* residual, const std::uint16_t* square,
+                  std::uint8_t* out) {
+  for_rows<const T>(gradient, [&](std::size_t row, RowInPiece<const T> own) {
     T loaded[kEach] = {};
     float entries[kEach], x[kEach];
     // All loads come first: a division has a branch, across which the compiler moves none.
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
-      if (is_below(n, row, k)) loaded[k] = gradient[entry_of(row, k)];
+      if (own.has(k)) loaded[k] = own.at[k * kWarp];
     }
-    if (const std::size_t next = row + row_step(); next < n / kRow) {
-      prefetch_row(gradient, next);
-      prefetch_row(square, next);
+    if (own.has_next) {
+      prefetch_row(own.at - lane_number(), row_step());
+      prefetch_row(square, row + row_step());
     }
     if (residual != nullptr) prefetch_row(residual, row);
     const Sizes sizes(square, row);
@@ -115,7 +150,7 @@ __global__ void encode_kernel(const T* gradient, std::size_t n, std::uint16_t* r
       return (entries[k] + error) / sizes.of[k];
     });
     quantize_row<kBits>(x, sizes, row, residual, out);
-  }
+  });
 }
 
 template <int kBits>
@@ -144,11 +179,12 @@ __device__ __forceinline__ T as_gradient(float mean) {
 }
 
 template <int kBits, class T>
-__global__ void decode_kernel(Messages messages, std::uint16_t* square, Update update, T* gradient,
-                              std::size_t n, unsigned* nonfinite) {
-  const std::size_t rows = ceil_div(n, kRow);
+__global__ void __launch_bounds__(kThreads, kResident<kBits>)
+    decode_kernel(Messages messages, std::uint16_t* square, Update update, const Pieces gradient,
+                  unsigned* nonfinite) {
+  const std::size_t rows = ceil_div(gradient.at[gradient.count - 1].end, kRow);
   bool found = false;
-  for (std::size_t row = first_row(); row < rows; row += row_step()) {
+  for_rows<T>(gradient, [&](std::size_t row, RowInPiece<T> own) {
     prefetch_mean<kBits>(messages, square, row + row_step(), rows);
     const Sizes sizes(square, row);
     float x[kEach];
@@ -156,11 +192,11 @@ __global__ void decode_kernel(Messages messages, std::uint16_t* square, Update u
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
       const T mean = as_gradient<T>(x[k] * sizes.of[k]);
-      if (is_below(n, row, k)) gradient[entry_of(row, k)] = mean;
+      if (own.has(k)) own.at[k * kWarp] = mean;
       if (k % (Layout<kBits>::kBlock / kWarp) == 0) found |= is_nonfinite(mean);
     }
     move_squares(x, sizes, update, row, square);
-  }
+  });
   raise_if(found, nonfinite);
 }
 
@@ -171,14 +207,14 @@ __global__ void decode_kernel(Messages messages, std::uint16_t* square, Update u
 using namespace few_bits_kernels;
 
 static unsigned grid_of(std::size_t n) { return grid_for(ceil_div(n, kRow * kWarps)); }
+static unsigned grid_of(const Pieces& pieces) { return grid_of(pieces.at[pieces.count - 1].end); }
 
 template <class T>
-void few_bits_encode(const T* gradient, std::size_t n, std::uint16_t* residual,
-                     const std::uint16_t* square, int bits, std::uint8_t* out,
-                     cudaStream_t stream) {
+void few_bits_encode(const Pieces& gradient, std::uint16_t* residual, const std::uint16_t* square,
+                     int bits, std::uint8_t* out, cudaStream_t stream) {
   few_bits::with_bits(bits, [&](auto constant) {
-    launch(encode_kernel<decltype(constant)::value, T>, grid_of(n), stream, gradient, n, residual,
-           square, out);
+    launch(encode_kernel<decltype(constant)::value, T>, grid_of(gradient), stream, gradient,
+           residual, square, out);
   });
 }
 
@@ -191,19 +227,19 @@ void few_bits_combine(Messages messages, std::uint16_t* residual, const std::uin
 }
 
 template <class T>
-void few_bits_decode(Messages messages, std::uint16_t* square, int bits, Update update, T* gradient,
-                     std::size_t n, unsigned* nonfinite, cudaStream_t stream) {
+void few_bits_decode(Messages messages, std::uint16_t* square, int bits, Update update,
+                     const Pieces& gradient, unsigned* nonfinite, cudaStream_t stream) {
   few_bits::with_bits(bits, [&](auto constant) {
-    launch(decode_kernel<decltype(constant)::value, T>, grid_of(n), stream, messages, square,
-           update, gradient, n, nonfinite);
+    launch(decode_kernel<decltype(constant)::value, T>, grid_of(gradient), stream, messages, square,
+           update, gradient, nonfinite);
   });
 }
 
-#define PAROPT_CUDA_FEW_BITS(T)                                                                    \
-  template void few_bits_encode(const T*, std::size_t, std::uint16_t*, const std::uint16_t*, int,  \
-                                std::uint8_t*, cudaStream_t);                                      \
-  template void few_bits_decode(Messages, std::uint16_t*, int, Update, T*, std::size_t, unsigned*, \
-                                cudaStream_t);
+#define PAROPT_CUDA_FEW_BITS(T)                                                              \
+  template void few_bits_encode<T>(const Pieces&, std::uint16_t*, const std::uint16_t*, int, \
+                                   std::uint8_t*, cudaStream_t);                             \
+  template void few_bits_decode<T>(Messages, std::uint16_t*, int, Update, const Pieces&,     \
+                                   unsigned*, cudaStream_t);
 PAROPT_CUDA_FEW_BITS(float)
 PAROPT_CUDA_FEW_BITS(double)
 PAROPT_CUDA_FEW_BITS(Float16)

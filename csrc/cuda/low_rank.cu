@@ -32,22 +32,38 @@ __global__ void measure_kernel(const Call call) {
   };
   for (unsigned j = tile.left + threadIdx.x; j < tile.left + tile.width; j += kThreads) {
     float sum = 0;
-    in_batches<8>(
+    in_batches<16>(
         0, 1, tile.height, [&](unsigned i) { return size(i, j); },
         [&](unsigned, float x) { sum += x; });
     tile.partials[tile.band * tile.n + j] = sum;
   }
-  for (unsigned i = tile.strip * kTeams + team_number(); i < tile.height;
+  // The last teams come first, since they have no columns.
+  for (unsigned i = (kTeams - 1 - team_number()) * tile.across + tile.strip; i < tile.height;
        i += tile.across * kTeams) {
-    const float sum = team_total(tile.n, [&](unsigned j) { return size(i, j); });
+    const float sum = team_total<float, 16>(tile.n, [&](unsigned j) { return size(i, j); });
     if (team_lane() == 0) tile.magnitudes[tile.top + i] = sum;
   }
 }
 
 // Complete the magnitudes of the columns, and return the sum of all.
 __device__ __forceinline__ float total_magnitude(const Work& work) {
-  for (unsigned j = threadIdx.x; j < work.n; j += kThreads) {
-    work.magnitudes[work.m + j] = add_up(work.partials + j, work.down, work.n);
+  constexpr unsigned kColumns = 4;  // of a thread at a time
+  for (unsigned first = threadIdx.x; first < work.n; first += kColumns * kThreads) {
+    const auto of_band = [&](unsigned band) {
+      Four parts = {};
+#pragma unroll
+      for (unsigned i = 0, j = first; i < kColumns; ++i, j += kThreads) {
+        if (j < work.n) parts.at[i] = work.partials[band * work.n + j];
+      }
+      return parts;
+    };
+    Four sums = {};
+    in_batches<8>(0, 1, work.down, of_band,
+                  [&](unsigned, Four parts) { sums.add_product(parts, 1); });
+#pragma unroll
+    for (unsigned i = 0, j = first; i < kColumns; ++i, j += kThreads) {
+      if (j < work.n) work.magnitudes[work.m + j] = sums.at[i];
+    }
   }
   return total_of(work.magnitudes, work.m);
 }
@@ -56,16 +72,17 @@ __device__ __forceinline__ float total_magnitude(const Work& work) {
 
 // Take the next unit; return this thread's terms of the checksum.
 __device__ __forceinline__ unsigned rescale(const Side& side, float level) {
+  struct Terms {
+    float pattern, unit;
+  };
+  const auto terms = [&](unsigned i) { return Terms{side.pattern[i], side.unit[i]}; };
   unsigned checksum = 0;
-  for (unsigned i = threadIdx.x; i < side.n; i += kThreads) {
-    const float unit = sqrtf(side.pattern[i] + kFloor) * level;
-    side.change[i] = side.unit[i] / unit;
+  in_batches<8>(threadIdx.x, kThreads, side.n, terms, [&](unsigned i, Terms before) {
+    const float unit = sqrtf(before.pattern + kFloor) * level;
+    side.change[i] = before.unit / unit;
     side.unit[i] = unit;
-    checksum += bits_of(side.pattern[i]);
-  }
-  in_batches<16>(
-      threadIdx.x, kThreads, side.rank * side.n, [&](unsigned i) { return side.basis[i]; },
-      [&](unsigned, float x) { checksum += bits_of(x); });
+    checksum += bits_of(before.pattern);
+  });
   return checksum;
 }
 
@@ -74,7 +91,9 @@ __global__ void rescale_kernel(const Call call) {
   const Matrix& matrix = work.matrix;
   const unsigned lines = work.m + work.n;
   const float size = total_magnitude(work), weight = low_rank::finite(size) ? 1 : 0;
-  for (unsigned i = threadIdx.x; i < lines; i += kThreads) work.flags[i] = work.magnitudes[i] > 0;
+  in_batches<8>(
+      threadIdx.x, kThreads, lines, [&](unsigned i) { return work.magnitudes[i]; },
+      [&](unsigned i, float magnitude) { work.flags[i] = magnitude > 0; });
   const unsigned checksum =
       block_sum(rescale(matrix.rows, *matrix.level) + rescale(matrix.columns, 1));
   const float change = total_of(matrix.rows.change, work.m) / static_cast<float>(work.m);
@@ -89,7 +108,7 @@ __global__ void rescale_kernel(const Call call) {
 }
 
 // Project the residual with the gradient added, or in an iteration the mean.
-__global__ void project_kernel(const Call call) {
+__global__ void __launch_bounds__(kThreads, 3) project_kernel(const Call call) {
   const Tile tile(call);
   if (skips(call, tile)) return;
   const Side &rows = tile.matrix.rows, &columns = tile.matrix.columns;
@@ -98,14 +117,25 @@ __global__ void project_kernel(const Call call) {
               kept = accumulates ? tile.notes.kept : 0;
   tile.prefetch_gradient();
   tile.prefetch_residual(call);
-  project_tile(tile, operands_of(tile, call.stage), [&](unsigned i, unsigned j) {
-    const float entry = tile.gradient.get(i * tile.n + j);
-    const float fresh = entry * (weight / rows.unit[i]) * (1 / columns.unit[j]);
+  __shared__ Lines lines;
+  lines.fill(
+      tile,
+      [&](unsigned i) { return Lines::Factors{weight / rows.unit[i], rows.change[i] * kept}; },
+      [&](unsigned j) { return Lines::Factors{1 / columns.unit[j], columns.change[j]}; });
+  float* const residual = accumulates ? call.residual + tile.matrix.first_entry : nullptr;
+  struct Terms {
+    float gradient, residual;
+  };
+  const auto terms = [&](unsigned i, unsigned j) {
+    const unsigned at = tile.place(i, j);
+    return Terms{tile.gradient.get(at), accumulates ? residual[at] : 0};
+  };
+  project_tile(tile, operands_of(tile, call.stage), terms, [&](unsigned i, unsigned j, Terms x) {
+    const Lines::Factors row = lines.rows[i], column = lines.columns[j];
+    const float fresh = x.gradient * row.fresh * column.fresh;
     if (!accumulates) return fresh;
-    float& residual = call.residual[tile.matrix.first_entry + i * tile.n + j];
-    const float sum =
-        residual * (rows.change[i] * kept) * columns.change[j] + (fresh == fresh ? fresh : 0);
-    return residual = fabsf(sum) >= kMinEntry ? bounded(sum, kMaxEntry) : 0;
+    const float sum = x.residual * row.old * column.old + (fresh == fresh ? fresh : 0);
+    return residual[tile.place(i, j)] = fabsf(sum) >= kMinEntry ? bounded(sum, kMaxEntry) : 0;
   });
 }
 
@@ -136,18 +166,33 @@ __global__ void remove_overlap_kernel(const Call call) {
                  [&](unsigned i, float x) { of_left[i] -= x; });
 }
 
+// Add a tile's share of both bases to the checksum. All threads must call it.
+__device__ __forceinline__ void add_bases(const Tile& tile) {
+  unsigned sum = 0;
+  const auto add = [&](const Side& side) {
+    tile.share(side.rank * side.n, [&](unsigned i) { sum += bits_of(side.basis[i]); });
+  };
+  add(tile.matrix.rows);
+  add(tile.matrix.columns);
+  sum = block_sum(sum);
+  if (threadIdx.x == 0) atomicAdd(&tile.notes.checksum, sum);
+}
+
 // Move the projections from the residual to the coefficients.
-__global__ void deflate_kernel(const Call call) {
+__global__ void __launch_bounds__(kThreads, 3) deflate_kernel(const Call call) {
   const Tile tile(call);
   const Matrix& matrix = tile.matrix;
   tile.prefetch_residual(call);
-  expand_tile(tile, component_of(tile, tile.fresh), [&](unsigned i, unsigned j, float x) {
-    call.residual[matrix.first_entry + i * tile.n + j] -= x;
-  });
+  add_bases(tile);
   float* const coefficients = call.coefficients + matrix.first_coefficient;
   tile.share(matrix.columns.rank * tile.m + matrix.rows.rank * tile.n, [&](unsigned i) {
     coefficients[i] = coefficients[i] * tile.notes.change + tile.fresh[i];
   });
+  float* const residual = call.residual + matrix.first_entry;
+  expand_tile(
+      tile, component_of(tile, tile.fresh),
+      [&](unsigned i, unsigned j) { return residual[tile.place(i, j)]; },
+      [&](unsigned i, unsigned j, float x, float old) { residual[tile.place(i, j)] = old - x; });
 }
 
 // A block copies each row of the small parameters, and one more flags the checksum.
@@ -204,37 +249,53 @@ __global__ void count_idle_kernel(const Call call) {
   work.notes = {shared_retention(work.flags + lines + 1), 0, 0, 0, used, holds};
 }
 
-__global__ void write_mean_kernel(const Call call) {
+__global__ void __launch_bounds__(kThreads, 3) write_mean_kernel(const Call call) {
   const Tile tile(call);
   const Side &rows = tile.matrix.rows, &columns = tile.matrix.columns;
   const Notes notes = tile.notes;
   const bool overflows = tile.flags[tile.m + tile.n] > 0;
-  const Pair component = component_of(tile, call.coefficients + tile.matrix.first_coefficient);
   tile.prefetch_residual(call);
-  expand_tile(tile, component, [&](unsigned i, unsigned j, float x) {
-    const std::size_t at = tile.matrix.first_entry + i * tile.n + j;
-    const auto from_last = [&](float old) {
-      return old * (rows.change[i] * notes.kept) * columns.change[j];
-    };
-    if (call.residual) x += call.is_late ? from_last(call.residual[at]) : call.residual[at];
+  __shared__ Lines lines;
+  lines.fill(
+      tile,
+      [&](unsigned i) {
+        const float unit = rows.unit[i] / call.ranks;
+        return Lines::Factors{rows.idle[i] < kIdleSteps ? unit : 0, rows.change[i] * notes.kept};
+      },
+      [&](unsigned j) {
+        const float unit = columns.unit[j];
+        return Lines::Factors{columns.idle[j] < kIdleSteps ? unit : 0, columns.change[j]};
+      });
+  const std::size_t first = tile.matrix.first_entry;
+  const auto sparse = [&](unsigned i, unsigned j) {
+    return call.residual ? call.residual[first + tile.place(i, j)] : 0;
+  };
+  const auto write = [&](unsigned i, unsigned j, float x, float entry) {
+    const Lines::Factors row = lines.rows[i], column = lines.columns[j];
+    const unsigned at = tile.place(i, j);
+    if (call.residual) x += call.is_late ? entry * row.old * column.old : entry;
     if (notes.holds) {
-      x += from_last(call.held[at]);
-      call.held[at] = notes.used ? 0 : x;
+      x += call.held[first + at] * row.old * column.old;
+      call.held[first + at] = notes.used ? 0 : x;
       if (!notes.used) x = 0;
     }
-    x *= rows.idle[i] < kIdleSteps ? rows.unit[i] / call.ranks : 0;
-    x *= columns.idle[j] < kIdleSteps ? columns.unit[j] : 0;
+    x = x * row.fresh * column.fresh;
     if (call.gradient.type == 'e') x = bounded(x, kMaxFloat16);
-    tile.gradient.set(i * tile.n + j, overflows ? few_bits::widen(few_bits::kNan) : x);
-  });
+    tile.gradient.set(at, overflows ? few_bits::widen(few_bits::kNan) : x);
+  };
+  expand_tile(tile, component_of(tile, tile.matrix.summed), sparse, write);
 }
 
 __device__ __forceinline__ void move_pattern(const Side& side, const float* magnitudes,
                                              float rate) {
   const float mean = total_of(magnitudes, side.n) / static_cast<float>(side.n);
-  for (unsigned i = threadIdx.x; i < side.n; i += kThreads) {
-    side.pattern[i] += rate * (magnitudes[i] / mean - side.pattern[i]);
-  }
+  struct Terms {
+    float pattern, magnitude;
+  };
+  const auto terms = [&](unsigned i) { return Terms{side.pattern[i], magnitudes[i]}; };
+  in_batches<8>(threadIdx.x, kThreads, side.n, terms, [&](unsigned i, Terms x) {
+    side.pattern[i] = x.pattern + rate * (x.magnitude / mean - x.pattern);
+  });
 }
 
 __global__ void update_units_kernel(const Call call) {
@@ -259,7 +320,7 @@ __global__ void inner_kernel(const Call call) {
   const Tile tile(call);
   if (skips(call, tile)) return;
   const Pair by = operands_of(tile, call.stage);
-  const Pair x = component_of(tile, call.coefficients + tile.matrix.first_coefficient);
+  const Pair x = component_of(tile, tile.matrix.summed);
   inner_products(tile, by.right, x.right, tile.partials);
   inner_products(tile, by.left, x.left, tile.partials + tile.across * by.right.rank * x.right.rank);
 }
@@ -268,7 +329,7 @@ __global__ void outer_kernel(const Call call) {
   const Tile tile(call);
   if (skips(call, tile)) return;
   const Pair by = operands_of(tile, call.stage);
-  const Pair x = component_of(tile, call.coefficients + tile.matrix.first_coefficient);
+  const Pair x = component_of(tile, tile.matrix.summed);
   float* out = result_of(tile, call.stage);
   const auto write = [&](unsigned i, float entry) { out[i] = entry; };
   outer_products(tile, by.right, tile.partials, x.left, write);

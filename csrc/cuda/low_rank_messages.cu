@@ -137,11 +137,12 @@ __global__ void sparse_records_kernel(const Transfer transfer) {
   const Record record(slot.n, transfer.kept);
   if (!sum_records(x, record, transfer.senders, slot)) atomicAnd(transfer.intact, 0u);
   bool finite = true;
-  for (unsigned i = threadIdx.x; i < slot.n; i += kThreads) {
-    if (transfer.out) x[i] += slot.values[i];
+  const auto own = [&](unsigned i) { return transfer.out ? slot.values[i] : 0; };
+  in_batches<8>(threadIdx.x, kThreads, slot.n, own, [&](unsigned i, float value) {
+    if (transfer.out) x[i] += value;
     if (transfer.senders > 0) slot.values[i] = x[i];
     finite &= is_finite(x[i]);
-  }
+  });
   if (transfer.out) write_record(x, record, finite, slot.values, transfer.out + slot.offset);
 }
 

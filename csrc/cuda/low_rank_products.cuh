@@ -10,19 +10,33 @@ namespace paropt::cuda::low_rank_kernels {
 
 using SharedRow = float[kTile + 1];  // odd, so that a column spreads over all banks
 
+// Neighbours that one instruction loads. The products are bound by their loads of shared memory.
+struct alignas(16) Four {
+  float at[4];
+
+  __device__ __forceinline__ void add_product(const Four factors, float x) {
+#pragma unroll
+    for (unsigned i = 0; i < 4; ++i) at[i] += factors.at[i] * x;
+  }
+};
+
 // `rank` rows of n entries; those from `split` on are in a second array.
 struct Thin {
   const float *upper, *lower;
   unsigned split, rank, n;
 
-  // Copy the columns of a segment, with zeros beyond the last.
-  __device__ __forceinline__ void fetch(unsigned segment, SharedRow* out) const {
+  // Call put(k, j, entry) for the columns of a segment, with zeros beyond the last.
+  template <class Put>
+  __device__ __forceinline__ void fetch(unsigned segment, Put put) const {
     const auto entry = [&](unsigned at) {
       const unsigned k = at / kTile, j = segment * kTile + at % kTile;
       return j >= n ? 0 : (k < split ? upper + k * n : lower + (k - split) * n)[j];
     };
-    in_batches<4>(threadIdx.x, kThreads, rank * kTile, entry,
-                  [&](unsigned at, float x) { out[at / kTile][at % kTile] = x; });
+    in_batches<8>(threadIdx.x, kThreads, rank * kTile, entry,
+                  [&](unsigned at, float x) { put(at / kTile, at % kTile, x); });
+  }
+  __device__ __forceinline__ void fetch(unsigned segment, SharedRow* out) const {
+    fetch(segment, [=](unsigned k, unsigned j, float x) { out[k][j] = x; });
   }
 };
 
@@ -61,9 +75,9 @@ __device__ __forceinline__ float dot(const float* a, const float* b, unsigned n)
   return sum;
 }
 
-// The same with column j of some rows, after the terms that `sum` has.
-__device__ __forceinline__ float dot(const float* a, const SharedRow* b, unsigned j, unsigned n,
-                                     float sum = 0) {
+// The same with column j of some rows.
+__device__ __forceinline__ float dot(const float* a, const SharedRow* b, unsigned j, unsigned n) {
+  float sum = 0;
 #pragma unroll 4
   for (unsigned i = 0; i < n; ++i) sum += a[i] * b[i][j];
   return sum;
@@ -77,58 +91,121 @@ __device__ __forceinline__ float add_up(const float* partials, unsigned count, u
   return sum;
 }
 
-// Write a tile's partial sums of both products of a stage; entry(i, j) gives each entry of X once.
-template <class Entry>
-__device__ __forceinline__ void project_tile(const Tile& tile, Pair by, Entry entry) {
-  constexpr unsigned kSlab = 16;  // rows at a time; a whole tile exceeds the shared memory
-  __shared__ SharedRow factors[kMaxRank], slab[kSlab];
-  __shared__ float sums[kMaxRank * kTile];
-  const unsigned l = by.left.rank, r = by.right.rank;
-  by.left.fetch(tile.band, factors);
-  by.right.fetch(tile.strip, factors + l);
-  float* const of_right = tile.partials + tile.strip * r * tile.m + tile.top;
-  float* const of_left =
-      tile.partials + tile.across * r * tile.m + tile.band * l * tile.n + tile.left;
-  for (unsigned first = 0; first < tile.height; first += kSlab) {
-    const unsigned rows = at_most(kSlab, tile.height - first);
-    for (unsigned at = threadIdx.x; at < rows * kTile; at += kThreads) {
-      const unsigned i = at / kTile, j = at % kTile;
-      if (j < tile.width) slab[i][j] = entry(tile.top + first + i, tile.left + j);
+// Two numbers for each row of a tile, and two for each column.
+struct Lines {
+  struct alignas(8) Factors {
+    float fresh, old;  // for the entries of this step, and for those of earlier ones
+  };
+  Factors rows[kTile], columns[kTile];
+
+  // The functions get the number of a line in the matrix. A barrier must follow.
+  template <class OfRow, class OfColumn>
+  __device__ __forceinline__ void fill(const Tile& tile, OfRow of_row, OfColumn of_column) {
+    for (unsigned at = threadIdx.x; at < 2 * kTile; at += kThreads) {
+      const unsigned i = at % kTile;
+      if (at < kTile && i < tile.height) rows[i] = of_row(tile.top + i);
+      if (at >= kTile && i < tile.width) columns[i] = of_column(tile.left + i);
     }
-    __syncthreads();
-    for (unsigned at = threadIdx.x; at < r * kSlab; at += kThreads) {
-      const unsigned k = at / kSlab, i = at % kSlab;
-      if (i < rows) of_right[k * tile.m + first + i] = dot(factors[l + k], slab[i], tile.width);
-    }
-    for (unsigned at = threadIdx.x; at < l * kTile; at += kThreads) {
-      const unsigned k = at / kTile, j = at % kTile;
-      if (j >= tile.width) continue;
-      sums[at] = dot(factors[k] + first, slab, j, rows, first > 0 ? sums[at] : 0);
-      if (first + rows == tile.height) of_left[k * tile.n + j] = sums[at];
-    }
-    __syncthreads();
+  }
+};
+
+// Copy a segment of a thin matrix, with each four rows side by side.
+__device__ __forceinline__ void fetch_by_fours(Thin thin, unsigned segment, Four (*out)[kTile]) {
+  thin.fetch(segment, [=](unsigned k, unsigned j, float x) { out[k / 4][j].at[k % 4] = x; });
+  for (unsigned k = thin.rank; k % 4 != 0; ++k) {
+    for (unsigned j = threadIdx.x; j < kTile; j += kThreads) out[k / 4][j].at[k % 4] = 0;
   }
 }
 
-// Call visit(i, j, entry) for the entries of a component in a tile.
-template <class Visit>
-__device__ __forceinline__ void expand_tile(const Tile& tile, Pair component, Visit visit) {
-  constexpr unsigned kRows = 4;  // of a thread, which share its loads of the right factor
-  __shared__ SharedRow left[kMaxRank], right[kMaxRank];
-  component.left.fetch(tile.band, left);
+// Write four sums to the rows from k on, as far as there are so many.
+__device__ __forceinline__ void put_four(Four sums, unsigned k, unsigned rank, unsigned n,
+                                         float* out) {
+#pragma unroll
+  for (unsigned i = 0; i < 4; ++i) {
+    if (k + i < rank) out[(k + i) * n] = sums.at[i];
+  }
+}
+
+// Write a tile's partial sums of both products of a stage. entry(i, j, fetch(i, j)) gives each
+// entry of X once; i and j count within the tile. A barrier comes before the first call.
+template <class Fetch, class Entry>
+__device__ __forceinline__ void project_tile(const Tile& tile, Pair by, Fetch fetch, Entry entry) {
+  constexpr unsigned kSlab = 32;  // rows at a time; a whole tile exceeds the shared memory
+  constexpr unsigned kOwn = kMaxRank / 4 * kTile / kThreads;
+  __shared__ Four factors[kMaxRank / 4 + 1][kTile];
+  __shared__ SharedRow slab[kSlab];
+  const unsigned l = by.left.rank, r = by.right.rank, lefts = ceil_div(l, 4);
+  fetch_by_fours(by.left, tile.band, factors);
+  fetch_by_fours(by.right, tile.strip, factors + lefts);
+  float* const of_right = tile.partials + tile.strip * r * tile.m + tile.top;
+  float* const of_left =
+      tile.partials + tile.across * r * tile.m + tile.band * l * tile.n + tile.left;
+  Four down[kOwn] = {};
+  for (unsigned first = 0; first < tile.height; first += kSlab) {
+    const unsigned rows = at_most(kSlab, tile.height - first);
+    __syncthreads();
+    in_batches<8>(
+        threadIdx.x, kThreads, rows * kTile,
+        [&](unsigned at) {
+          return at % kTile < tile.width ? fetch(first + at / kTile, at % kTile)
+                                         : decltype(fetch(0, 0)){};
+        },
+        [&](unsigned at, auto fetched) {
+          const unsigned i = at / kTile, j = at % kTile;
+          if (j < tile.width) slab[i][j] = entry(first + i, j, fetched);
+        });
+    __syncthreads();
+    for (unsigned at = threadIdx.x; at / kSlab * 4 < r; at += kThreads) {
+      const unsigned group = at / kSlab, i = at % kSlab;
+      if (i >= rows) continue;
+      Four along = {};
+#pragma unroll 8
+      for (unsigned j = 0; j < tile.width; ++j)
+        along.add_product(factors[lefts + group][j], slab[i][j]);
+      put_four(along, 4 * group, r, tile.m, of_right + first + i);
+    }
+#pragma unroll
+    for (unsigned own = 0; own < kOwn; ++own) {
+      const unsigned at = own * kThreads + threadIdx.x, group = at / kTile, j = at % kTile;
+      if (group >= lefts || j >= tile.width) continue;
+#pragma unroll 4
+      for (unsigned i = 0; i < rows; ++i)
+        down[own].add_product(factors[group][first + i], slab[i][j]);
+      if (first + rows == tile.height) put_four(down[own], 4 * group, l, tile.n, of_left + j);
+    }
+  }
+}
+
+// Call visit(i, j, entry, fetch(i, j)) for the entries of a component; i and j count within the
+// tile. The fetches are under way during the products. A barrier comes before the first call.
+template <class Fetch, class Visit>
+__device__ __forceinline__ void expand_tile(const Tile& tile, Pair component, Fetch fetch,
+                                            Visit visit) {
+  constexpr unsigned kRows = 8;  // of a thread, which share its loads of the right factor
+  __shared__ Four left[kMaxRank][kTile / 4];
+  __shared__ SharedRow right[kMaxRank];
+  component.left.fetch(tile.band,
+                       [](unsigned k, unsigned i, float x) { left[k][i / 4].at[i % 4] = x; });
   component.right.fetch(tile.strip, right);
   __syncthreads();
   for (unsigned at = threadIdx.x; at / kTile * kRows < tile.height; at += kThreads) {
     const unsigned first = at / kTile * kRows, j = at % kTile;
     if (j >= tile.width) continue;
-    float sums[kRows] = {};
+    float fetched[kRows] = {};
+#pragma unroll
+    for (unsigned i = 0; i < kRows; ++i) {
+      if (first + i < tile.height) fetched[i] = fetch(first + i, j);
+    }
+    Four sums[kRows / 4] = {};
+#pragma unroll 2
     for (unsigned k = 0; k < component.left.rank; ++k) {
 #pragma unroll
-      for (unsigned i = 0; i < kRows; ++i) sums[i] += left[k][first + i] * right[k][j];
+      for (unsigned i = 0; i < kRows / 4; ++i)
+        sums[i].add_product(left[k][first / 4 + i], right[k][j]);
     }
 #pragma unroll
     for (unsigned i = 0; i < kRows; ++i) {
-      if (first + i < tile.height) visit(tile.top + first + i, tile.left + j, sums[i]);
+      if (first + i < tile.height) visit(first + i, j, sums[i / 4].at[i % 4], fetched[i]);
     }
   }
 }

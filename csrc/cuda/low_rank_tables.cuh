@@ -13,6 +13,7 @@ constexpr unsigned kTile = subspace::kSegment;  // rows and columns
 struct Matrix {
   Side rows, columns;
   float *level, *usable, *holding, *low, *high, *last;  // one number each
+  const float* summed;                                  // the coefficients of all ranks
   std::size_t start;                                    // in the gradient
   std::size_t first_entry, first_coefficient, first_flag, first_tile;
   std::size_t notes, magnitudes, fresh, images, partials;  // places in the workspace
@@ -133,6 +134,11 @@ struct Tile : Work {
         left(strip * kTile),
         height(at_most(kTile, m - top)),
         width(at_most(kTile, n - left)) {}
+
+  // The place in the matrix of an entry of the tile.
+  __device__ __forceinline__ unsigned place(unsigned i, unsigned j) const {
+    return (top + i) * n + left + j;
+  }
 
   // Begin to fetch the tile of a matrix, whose entries have so many bytes.
   __device__ __forceinline__ void prefetch_from(const void* entries, unsigned bytes) const {

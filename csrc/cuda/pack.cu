@@ -9,7 +9,7 @@
 namespace paropt::cuda {
 namespace {
 
-constexpr unsigned kLoads = 8;  // in flight per thread
+constexpr unsigned kLoads = 16;  // in flight per thread
 constexpr std::size_t kTile = kThreads * kLoads;
 constexpr unsigned kFewPieces = 12;  // of a tile
 

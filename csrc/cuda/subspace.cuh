@@ -15,24 +15,6 @@ __device__ __forceinline__ unsigned team_number() { return threadIdx.x / kTeam; 
 __device__ __forceinline__ unsigned team_lane() { return threadIdx.x % kTeam; }
 __device__ __forceinline__ unsigned at_most(unsigned a, unsigned b) { return a < b ? a : b; }
 
-// Call use(i, fetch(i)) for i = first, first + step and so on below n, in this order. It fetches
-// several at once: few threads work on these sums, and each would wait for memory at every term.
-template <unsigned kAtOnce, class Fetch, class Use>
-__device__ __forceinline__ void in_batches(unsigned first, unsigned step, unsigned n, Fetch fetch,
-                                           Use use) {
-#pragma unroll 1
-  for (; first < n; first += kAtOnce * step) {
-    decltype(fetch(0u)) items[kAtOnce];
-#pragma unroll
-    for (unsigned j = 0; j < kAtOnce; ++j)
-      items[j] = fetch(first + j * step < n ? first + j * step : first);
-#pragma unroll
-    for (unsigned j = 0; j < kAtOnce; ++j) {
-      if (first + j * step < n) use(first + j * step, items[j]);
-    }
-  }
-}
-
 // Combine the values of a team by halves, as subspace::fold_lanes does; all get the result.
 template <class T, class Combine>
 __device__ __forceinline__ T team_fold(T x, Combine combine) {
@@ -76,58 +58,87 @@ __device__ __forceinline__ float total_of(const float* x, unsigned n) {
   return block_total(n, [=](unsigned j) { return x[j]; });
 }
 
-constexpr unsigned kDoubles = 16;  // that a thread fetches at once
+constexpr unsigned kDoubles = 12;  // entries that a thread fetches at once
 
-// Set x[j] = entry(j) by a team. In all that follows, a thread touches only its own entries.
-template <class T, class Entry>
-__device__ __forceinline__ void team_assign(T* x, unsigned n, Entry entry) {
-  in_batches<kDoubles>(team_lane(), kTeam, n, entry, [=](unsigned j, T y) { x[j] = y; });
-}
+// A Householder reflection that a row has yet to undergo: x -= factor * normal. Without a normal it
+// changes no bit. In all that follows, a thread touches only its own entries of a row.
+struct Pending {
+  const double* normal = nullptr;
+  double factor = 0;
+};
 
-__device__ __forceinline__ void reflect(double* x, const double* normal, double weight,
-                                        unsigned n) {
-  const double factor =
-      team_total<double, kDoubles>(n, [=](unsigned j) { return x[j] * normal[j]; }) * weight;
-  team_assign(x, n, [=](unsigned j) { return x[j] - factor * normal[j]; });
+// Reflect a row, clear its first entries, and return its dot product with `next`, or without that
+// with itself. A pass waits for memory, so each also serves the next reflection.
+__device__ __forceinline__ double advance(double* x, Pending last, const double* next,
+                                          unsigned zeros, unsigned n) {
+  struct Terms {
+    double x, last, next;
+  };
+  const auto terms = [=](unsigned j) {
+    return Terms{x[j], last.normal ? last.normal[j] : 0, next ? next[j] : 0};
+  };
+  double lane = 0;
+  in_batches<kDoubles>(team_lane(), kTeam, n, terms, [&](unsigned j, Terms of) {
+    const double reflected = j < zeros ? 0 : of.x - last.factor * of.last;
+    x[j] = reflected;
+    lane += reflected * (next ? of.next : reflected);
+  });
+  return team_fold(lane, [](double a, double b) { return a + b; });
 }
 
 struct Reflection {
   double weight, sign;
 };
 
-// Turn row k into the normal of its Householder reflection, by a team.
-__device__ __forceinline__ void make_normal(double* x, unsigned k, unsigned n, Reflection& out) {
-  for (unsigned j = team_lane(); j < k; j += kTeam) x[j] = 0;
-  const double norm =
-      sqrt(team_total<double, kDoubles>(n, [=](unsigned j) { return x[j] * x[j]; }));
-  if (team_lane() != k % kTeam) return;
-  out.sign = x[k] < 0 ? -1 : 1;
-  x[k] += out.sign * norm;
-  out.weight = norm > 0 ? 1 / (norm * fabs(x[k])) : 0;
+// Turn each row into the normal of its reflection. Row k belongs to the team k % kTeams.
+__device__ __forceinline__ void make_normals(double* rows, unsigned rank, unsigned n,
+                                             Reflection* reflections) {
+  __shared__ double factors[2][kMaxRank];  // of the last reflection, and of the next
+  for (unsigned k = 0; k < rank; ++k) {
+    double* const normal = rows + k * n;
+    const auto pending = [&](unsigned row) {
+      return k == 0 ? Pending{} : Pending{normal - n, factors[k % 2][row]};
+    };
+    if (k % kTeams == team_number()) {
+      const double norm = sqrt(advance(normal, pending(k), nullptr, k, n));
+      if (team_lane() == k % kTeam) {
+        const double sign = normal[k] < 0 ? -1 : 1;
+        normal[k] += sign * norm;
+        reflections[k] = {norm > 0 ? 1 / (norm * fabs(normal[k])) : 0, sign};
+      }
+    }
+    __syncthreads();
+    for (unsigned later = team_number(); later < rank; later += kTeams) {
+      if (later <= k) continue;
+      const double dot = advance(rows + later * n, pending(later), normal, 0, n);
+      if (team_lane() == 0) factors[(k + 1) % 2][later] = dot * reflections[k].weight;
+    }
+    __syncthreads();
+  }
 }
 
-// Row k belongs to the team k % kTeams throughout. `scratch` has 2 * rank * n entries.
+// `scratch` has 2 * rank * n entries.
 __device__ __forceinline__ void orthonormalize(const float* rows, unsigned rank, unsigned n,
                                                double* scratch, float* basis) {
   __shared__ Reflection reflections[kMaxRank];
-  for (unsigned k = team_number(); k < rank; k += kTeams) {
-    team_assign(scratch + k * n, n, [=](unsigned j) { return rows[k * n + j]; });
-  }
-  for (unsigned k = 0; k < rank; ++k) {
-    if (k % kTeams == team_number()) make_normal(scratch + k * n, k, n, reflections[k]);
-    __syncthreads();
-    for (unsigned later = team_number(); later < rank; later += kTeams) {
-      if (later > k) reflect(scratch + later * n, scratch + k * n, reflections[k].weight, n);
-    }
-  }
+  in_batches<8>(
+      threadIdx.x, kThreads, rank * n, [=](unsigned i) { return rows[i]; },
+      [=](unsigned i, float x) { scratch[i] = x; });
+  __syncthreads();
+  make_normals(scratch, rank, n, reflections);
   for (unsigned k = team_number(); k < rank; k += kTeams) {
     double* const direction = scratch + (rank + k) * n;
     for (unsigned j = team_lane(); j < n; j += kTeam)
       direction[j] = j == k ? -reflections[k].sign : 0;
+    Pending last;
     for (unsigned before = k + 1; before-- > 0;) {
-      reflect(direction, scratch + before * n, reflections[before].weight, n);
+      const double* const normal = scratch + before * n;
+      last = {normal, advance(direction, last, normal, 0, n) * reflections[before].weight};
     }
-    team_assign(basis + k * n, n, [=](unsigned j) { return static_cast<float>(direction[j]); });
+    in_batches<kDoubles>(
+        team_lane(), kTeam, n,
+        [=](unsigned j) { return direction[j] - last.factor * last.normal[j]; },
+        [=](unsigned j, double x) { basis[k * n + j] = static_cast<float>(x); });
   }
 }
 

@@ -113,26 +113,34 @@ struct Window {
     has_nonfinite |= is_nonfinite(sum);
   }
   __device__ bool has(std::uint64_t index) const { return index >= begin && index < end; }
-  __device__ T term(std::size_t i, std::uint64_t index) const {
+  __device__ T term(std::size_t i, T unit) const {
     const bool is_whole = sizeof(T) == 8 && values.type == ValueType::float64;
-    return scale * (is_whole ? reinterpret_cast<const T*>(values.data)[i]
-                             : value_at(values, i) * scales.unit<T>(index));
+    return scale *
+           (is_whole ? reinterpret_cast<const T*>(values.data)[i] : value_at(values, i) * unit);
   }
 
   __device__ void operator()(std::size_t i, std::uint64_t index) const {
-    if (has(index)) write(index, dense[index] + term(i, index));
+    if (has(index)) write(index, dense[index] + term(i, scales.unit<T>(index)));
   }
 
   // The indices differ, so all their entries can be fetched at once.
   __device__ void take(std::size_t i, const Count* indices, unsigned count) const {
-    T sums[kEach];
+    const auto is_own = [&](unsigned j) { return j < count && has(indices[j]); };
+    Count at[kEach];
+    T sums[kEach], units[kEach];
 #pragma unroll
     for (unsigned j = 0; j < kEach; ++j) {
-      if (j < count && has(indices[j])) sums[j] = dense[indices[j]];
+      at[j] = is_own(j) ? indices[j] : begin;
+      if (is_own(j)) sums[j] = dense[at[j]];
+    }
+    scales.units(at, units);
+#pragma unroll
+    for (unsigned j = 0; j < kEach; ++j) {
+      if (is_own(j)) sums[j] += term(i + j, units[j]);
     }
 #pragma unroll
     for (unsigned j = 0; j < kEach; ++j) {
-      if (j < count && has(indices[j])) write(indices[j], sums[j] + term(i + j, indices[j]));
+      if (is_own(j)) write(at[j], sums[j]);
     }
   }
 

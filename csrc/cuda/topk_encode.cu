@@ -44,8 +44,8 @@ struct Job {
   Rule rule;
   PerRow<Encoded> encoded;
   PerRow<Source> sources;
-  PerRow<double> mean_square;
-  PerRow<DotProducts> dots;  // of the scaled blocks
+  PerRow<double> squares, products;  // the partial sums of `sum_in_lanes`
+  PerRow<DotProducts> dots;          // of the scaled blocks
   selection::Room<T> room;
   PerRow<I> indices;
   // Those of the index codec.
@@ -81,46 +81,63 @@ struct Job {
 
 // ---- scales ------------------------------------------------------------------------------------
 
-// Returns the sum of term(0) to term(count - 1). All threads of a block must call it.
-template <class Term>
-__device__ double ordered_sum(std::size_t count, Term term) {
-  constexpr unsigned kTerms = 16;  // that a thread fetches at once
-  __shared__ double sums[kRangeLanes];
-  for (unsigned lane = threadIdx.x; lane < kRangeLanes; lane += kThreads) {
-    double sum = 0;
-    for (std::size_t first = lane; first < count; first += kTerms * kRangeLanes) {
-      double terms[kTerms];
-#pragma unroll
-      for (unsigned j = 0; j < kTerms; ++j) {
-        const std::size_t i = first + j * kRangeLanes;
-        terms[j] = term(i < count ? i : first);
-      }
-#pragma unroll
-      for (unsigned j = 0; j < kTerms; ++j) sum += first + j * kRangeLanes < count ? terms[j] : 0;
-    }
-    sums[lane] = sum;
-  }
-  for (unsigned half = kRangeLanes / 2; half > 0; half /= 2) {
-    __syncthreads();
-    for (unsigned lane = threadIdx.x; lane < half; lane += kThreads) {
-      sums[lane] += sums[lane + half];
-    }
-  }
-  __syncthreads();
-  const double total = sums[0];
-  __syncthreads();  // the sums may be written again
-  return total;
+constexpr unsigned kLanesOfBlock = 8, kTerms = 2048;
+
+__device__ inline double* shared_terms() {
+  __shared__ double terms[kTerms];
+  return terms;
 }
 
-// The mean square of a range before the step. Runs in one thread block.
+// Write the kRangeLanes partial sums of term(0) to term(count - 1), by a row of the grid. One
+// thread adds each of them in order, while its whole block fetches the terms.
+template <class Term>
+__device__ void sum_in_lanes(std::size_t count, Term term, double* sums) {
+  double* const terms = shared_terms();
+  for (unsigned lane = blockIdx.x * kLanesOfBlock; lane < kRangeLanes;
+       lane += gridDim.x * kLanesOfBlock) {
+    double sum = 0;
+    for (std::size_t first = lane; first < count; first += kTerms / kLanesOfBlock * kRangeLanes) {
+      const std::size_t left = ceil_div(count - first, kRangeLanes) * kLanesOfBlock;
+      const unsigned size = left < kTerms ? static_cast<unsigned>(left) : kTerms;
+      const auto place = [=](unsigned at) {
+        return first + at / kLanesOfBlock * kRangeLanes + at % kLanesOfBlock;
+      };
+      in_batches<8>(
+          threadIdx.x, kThreads, size,
+          [=](unsigned at) { return term(place(at) < count ? place(at) : first); },
+          [&](unsigned at, double x) { terms[at] = place(at) < count ? x : 0; });
+      __syncthreads();
+      if (threadIdx.x < kLanesOfBlock) {
+#pragma unroll 8
+        for (unsigned at = threadIdx.x; at < size; at += kLanesOfBlock) sum += terms[at];
+      }
+      __syncthreads();
+    }
+    if (threadIdx.x < kLanesOfBlock) sums[lane + threadIdx.x] = sum;
+  }
+}
+
+// Add these partial sums by halves, in a warp.
+__device__ inline double fold_lanes(const double* sums) {
+  constexpr unsigned kEach = kRangeLanes / kWarp;
+  double own[kEach];
+#pragma unroll
+  for (unsigned i = 0; i < kEach; ++i) own[i] = sums[i * kWarp + lane_number()];
+#pragma unroll
+  for (unsigned i = 0; i < kEach / 2; ++i) own[i] += own[i + kEach / 2];
+  static_assert(kEach == 8);
+  return warp_sum((own[0] + own[2]) + (own[1] + own[3]));
+}
+
+// The partial sums of a range's squares before the step.
 template <class T, class I>
 __global__ void __launch_bounds__(kThreads) mean_square_kernel(Job<T, I> job) {
   const Source source = job.source();
   const std::size_t* borders = source.blocks.borders;
-  const double sum = ordered_sum(source.blocks.count, [=](std::size_t b) {
+  const auto of_block = [=](std::size_t b) {
     return source.mean_squares[b] * static_cast<double>(borders[b + 1] - borders[b]);
-  });
-  if (threadIdx.x == 0) *job.mean_square.mine() = sum / static_cast<double>(source.n);
+  };
+  sum_in_lanes(source.blocks.count, of_block, job.squares.mine());
 }
 
 // Returns the dot products of the block [first, end) in double precision. Runs in one warp.
@@ -143,7 +160,7 @@ __global__ void __launch_bounds__(kThreads, sizeof(T) == 4 ? 3 : 2) scale_kernel
   static_assert(kBlockLanes == kWarp);
   const Source source = job.source();
   const Scales scales = job.scales();
-  const double mean_square = *job.mean_square.mine();
+  const double mean_square = fold_lanes(job.squares.mine()) / static_cast<double>(source.n);
   const Scaling scaling = {job.rule.weight, job.rule.density, mean_square, sqrt(mean_square)};
   T* residual = job.residual();
   const T* gradient = static_cast<const T*>(source.gradient);
@@ -198,6 +215,12 @@ __global__ void __launch_bounds__(kThreads) measure_kernel(Job<T, I> job) {
   const std::size_t k = job.selected();
   const I* indices = job.indices.mine();
   codec_kernels::plan_blocks<true>(indices, k, job.source().n, job.work());
+  if (job.scales().exist()) {
+    const DotProducts* blocks = job.dots.mine();
+    const std::size_t count = job.source().blocks.count;
+    sum_in_lanes(count, [=](std::size_t b) { return blocks[b].squares; }, job.squares.mine());
+    sum_in_lanes(count, [=](std::size_t b) { return blocks[b].products; }, job.products.mine());
+  }
   if (!job.has_one_unit()) return;
   Count largest = 0;
   for (std::size_t i = grid_thread(); i < k; i += grid_threads()) {
@@ -220,12 +243,8 @@ __global__ void __launch_bounds__(kThreads) header_kernel(Job<T, I> job) {
   const std::size_t n = job.source().n, k = job.selected();
   codec_kernels::place_blocks(k, job.work());
   DotProducts dots = {0, 0};
-  if (job.scales().exist()) {
-    const DotProducts* blocks = job.dots.mine();
-    const std::size_t count = job.source().blocks.count;
-    dots.squares = ordered_sum(count, [=](std::size_t b) { return blocks[b].squares; });
-    dots.products = ordered_sum(count, [=](std::size_t b) { return blocks[b].products; });
-  }
+  if (job.scales().exist())
+    dots = {fold_lanes(job.squares.mine()), fold_lanes(job.products.mine())};
   if (threadIdx.x > 0) return;
   const std::size_t bitmap = ceil_div(n, 8), raw = k * (codec_kernels::narrow(n) ? 4 : 8);
   Codec codec = Codec::rice;
@@ -274,6 +293,29 @@ __device__ void move_values(T* residual, const I* indices, std::size_t k, T* out
   }
 }
 
+// Call visit(i, index, entry, unit) for the residual at some indices. Each of these loads waits for
+// the one before, so a thread fetches them for several entries at once.
+template <class T, class I, class Visit>
+__device__ __forceinline__ void for_selected(T* residual, const I* indices, unsigned count,
+                                             const Scales& scales, Visit visit) {
+  constexpr unsigned kAtOnce = 8;
+#pragma unroll 1
+  for (unsigned first = threadIdx.x; first < count; first += kAtOnce * kThreads) {
+    I at[kAtOnce];
+    T x[kAtOnce], units[kAtOnce];
+#pragma unroll
+    for (unsigned j = 0, i = first; j < kAtOnce; ++j, i += kThreads)
+      at[j] = indices[i < count ? i : first];
+#pragma unroll
+    for (unsigned j = 0; j < kAtOnce; ++j) x[j] = residual[at[j]];
+    scales.units(at, units);
+#pragma unroll
+    for (unsigned j = 0, i = first; j < kAtOnce; ++j, i += kThreads) {
+      if (i < count) visit(i, at[j], x[j], units[j]);
+    }
+  }
+}
+
 // Quantize the selected entries with their overshoot, and subtract what they decode to.
 template <class T, class I>
 __global__ void __launch_bounds__(kThreads, 2) values_kernel(Job<T, I> job) {
@@ -292,11 +334,11 @@ __global__ void __launch_bounds__(kThreads, 2) values_kernel(Job<T, I> job) {
     const std::size_t first = chunk * kChunk, group = first / kGroup;
     const std::size_t count = k - first < kChunk ? k - first : kChunk;
     const I* indices = job.indices.mine() + first;
-    for (unsigned i = threadIdx.x; i < count; i += kThreads) {
-      const T x = residual[indices[i]] * (overshoot / scales.unit<T>(indices[i]));
+    for_selected(residual, indices, count, scales, [&](unsigned i, I, T entry, T unit) {
+      const T x = entry * (overshoot / unit);
       sent[i] = static_cast<float>(x + (x < 0 ? -push : push));
       lost[i] = 0;
-    }
+    });
     __syncthreads();
     const std::uint64_t seed = job.source().seed + group * 0x9e3779b97f4a7c15;  // see group_random
     std::uint8_t* codes = out + codes_at(type, k) + first * code_bits(type) / 8;
@@ -304,11 +346,9 @@ __global__ void __launch_bounds__(kThreads, 2) values_kernel(Job<T, I> job) {
         type, {sent, lost, count, seed, reinterpret_cast<float*>(out) + group, codes, false,
                threadIdx.x, kThreads});
     __syncthreads();
-    for (unsigned i = threadIdx.x; i < count; i += kThreads) {
-      const T unit = scales.unit<T>(indices[i]);
-      T& x = residual[indices[i]];
-      x = finite_or_zero((x - unit * sent[i]) + unit * lost[i]);
-    }
+    for_selected(residual, indices, count, scales, [&](unsigned i, I index, T entry, T unit) {
+      residual[index] = finite_or_zero((entry - unit * sent[i]) + unit * lost[i]);
+    });
   }
 }
 
@@ -346,7 +386,8 @@ Job<T, I> carve(Arena& arena, Extent extent, Rule rule) {
   job.codec = arena.take<codec_kernels::State>(rows, 1);  // these two begin as ones
   job.largest = arena.take<Count>(rows, 1);
   job.sources = arena.take<Source>(rows, 1);
-  job.mean_square = arena.take<double>(rows, 1);
+  job.squares = arena.take<double>(rows, kRangeLanes);
+  job.products = arena.take<double>(rows, kRangeLanes);
   job.dots = arena.take<DotProducts>(rows, scales);
   job.room = selection::room_in<T>(arena, selection::plan_for<T>(n, k, rows), n, rows);
   job.indices = arena.take<I>(rows, k);
@@ -368,7 +409,8 @@ std::size_t encode_with(const std::vector<Source>& table, Extent extent, Rule ru
   const dim3 one = grid_for(1, rows), blocks = grid_for(job.entries.each, rows);
   const bool has_scales = table[0].blocks.borders != nullptr;
   if (has_scales) {
-    launch(mean_square_kernel<T, I>, one, stream, job);
+    const std::size_t summing = std::min(ceil_div(scales, kThreads), kRangeLanes / kLanesOfBlock);
+    launch(mean_square_kernel<T, I>, grid_for(summing, rows), stream, job);
     launch(scale_kernel<T, I>, grid_for(ceil_div(scales, kWarps), rows), stream, job);
   }
   const selection::Stages<T, Table> stages = {job, job.room, rows, stream};

@@ -64,6 +64,27 @@ struct Scales {
   __device__ T unit(std::size_t position) const {
     return exist() ? at<T>(position) : sizeof(T) == 8 ? static_cast<T>(*only_unit()) : T{1};
   }
+
+  // The same for several positions, whose loads are under way together.
+  template <class I, class T, unsigned kCount>
+  __device__ __forceinline__ void units(const I (&positions)[kCount], T (&out)[kCount]) const {
+    if (!exist()) {
+#pragma unroll
+      for (T& one : out) one = unit<T>(0);
+      return;
+    }
+    std::size_t found[kCount], ends[kCount];
+#pragma unroll
+    for (unsigned j = 0; j < kCount; ++j) {
+      found[j] = blocks_near(positions[j])[0];
+      ends[j] = blocks_near(positions[j])[1];
+    }
+#pragma unroll
+    for (unsigned j = 0; j < kCount; ++j)
+      found[j] = last_up_to(blocks.borders, found[j], ends[j], positions[j]);
+#pragma unroll
+    for (unsigned j = 0; j < kCount; ++j) out[j] = scale_of<T>(codes()[found[j]]);
+  }
 };
 
 }  // namespace paropt::cuda::ranges

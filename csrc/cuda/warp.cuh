@@ -55,6 +55,24 @@ __device__ __forceinline__ void prefetch([[maybe_unused]] const void* first,
 #endif
 }
 
+// Call use(i, fetch(i)) for i = first, first + step and so on below n, in this order. It fetches
+// several at once, or the thread would wait for memory at every turn.
+template <unsigned kAtOnce, class Fetch, class Use>
+__device__ __forceinline__ void in_batches(unsigned first, unsigned step, unsigned n, Fetch fetch,
+                                           Use use) {
+#pragma unroll 1
+  for (; first < n; first += kAtOnce * step) {
+    decltype(fetch(0u)) items[kAtOnce];
+#pragma unroll
+    for (unsigned j = 0; j < kAtOnce; ++j)
+      items[j] = fetch(first + j * step < n ? first + j * step : first);
+#pragma unroll
+    for (unsigned j = 0; j < kAtOnce; ++j) {
+      if (first + j * step < n) use(first + j * step, items[j]);
+    }
+  }
+}
+
 // The sum over this lane and those below.
 template <class T>
 __device__ __forceinline__ T warp_sum_up_to(T x) {

@@ -44,7 +44,8 @@ import numpy as np
 from paropt_hpc._util.integers import as_int
 from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels.arrays import Array
-from paropt_hpc.kernels.memory import Memory, memory_of
+from paropt_hpc.kernels.gpu import module as gpu
+from paropt_hpc.kernels.memory import HOST, Memory, memory_of
 from paropt_hpc.kernels.reference.few_bits import BITS, ROW, record_bytes
 from paropt_hpc.kernels.tensors import takes_tensors
 
@@ -93,6 +94,10 @@ def encode(
         Overwritten with the message.
     """
     bits = as_int(bits)
+    if (cuda := _fast_path(square, bits)) and cuda.try_few_bits_encode(
+        gradient, residual, square, bits, out
+    ):
+        return
     memory, pieces, squares = _checked_pieces(gradient, square, writable=False)
     errors, records = _checked_outputs(memory, residual, squares, bits, out)
     for piece in pieces:
@@ -172,16 +177,30 @@ def decode(
         `messages` is not one or more messages for this gradient.
     """
     bits = as_int(bits)
-    memory, pieces, squares = _checked_pieces(gradient, square, writable=True)
-    arrived = _checked_messages(memory, messages, nbytes(squares.size, bits))
     if not 0 <= rate <= 1:
         raise ValueError(f"rate must be in [0, 1], got {rate}")
     if not surge > 0:
         raise ValueError(f"surge must be positive, got {surge}")
+    if (cuda := _fast_path(square, bits)) and cuda.try_few_bits_decode(
+        messages, square, bits, rate, gradient, surge
+    ):
+        return
+    memory, pieces, squares = _checked_pieces(gradient, square, writable=True)
+    arrived = _checked_messages(memory, messages, nbytes(squares.size, bits))
     for piece in pieces:
         memory.check_separate("gradient", piece, "messages", arrived)
     if squares.size:
         memory.kernels().few_bits_decode(arrived, squares, bits, rate, pieces, surge)
+
+
+def _fast_path(square: Array, bits: int) -> Any:
+    """Return the CUDA module if its own checks, which are much faster, may apply."""
+    return (
+        type(square) is not np.ndarray
+        and type(bits) is int
+        and bits in BITS
+        and gpu.fast_path(square)
+    )
 
 
 def _checked_pieces(
@@ -196,6 +215,8 @@ def _checked_pieces(
     for piece in gradient if isinstance(gradient, list | tuple) else [gradient]:
         pieces.append(view := memory.check_array("gradient", piece, dtypes, writable=writable))
         dtypes, n = (view.dtype,), n + view.size
+    if memory is not HOST and len(pieces) != 1:
+        raise ValueError(f"a gradient on a GPU must be one array, got {len(pieces)}; join them")
     square = memory.check_array("square", square, _HALVES, writable=writable, length=padded(n))
     return memory, pieces, square
 

@@ -156,11 +156,11 @@ void run_few_bits(std::size_t n, int bits) {
   auto *residual = upload(zeros), *square = upload(zeros);
   auto* sent = allocate<std::uint8_t>(2 * zeros.size());
   auto* combined = allocate<std::uint8_t>(2 * zeros.size());
-  float* gradient = upload(normal(n));
-  cuda::few_bits_encode(gradient, n, residual, square, bits, sent, nullptr);
+  const few_bits::Pieces gradient = {1, {{upload(normal(n)), 0, n}}};
+  cuda::few_bits_encode<float>(gradient, residual, square, bits, sent, nullptr);
   cuda::few_bits_combine({sent, 1}, residual, square, rows, bits, combined, nullptr);
-  cuda::few_bits_decode({combined, 1}, square, bits, {0.5f, 1.5f}, gradient, n, new_flag(),
-                        nullptr);
+  cuda::few_bits_decode<float>({combined, 1}, square, bits, {0.5f, 1.5f}, gradient, new_flag(),
+                               nullptr);
 }
 
 void run_delta(std::size_t n) {

@@ -3,7 +3,7 @@
 
 #include <cmath>
 
-#include "bindings/cuda/dense.hpp"
+#include "bindings/cuda/sparse.hpp"
 #include "cuda/delta.cuh"
 #include "cuda/few_bits.cuh"
 #include "cuda/low_rank.cuh"
@@ -28,10 +28,27 @@ inline std::uint8_t* records_in(const Span& message, std::size_t bytes) {
   return message.first<std::uint8_t>(bytes);
 }
 
-inline const Span& only_piece(const std::vector<Span>& pieces) {
-  if (pieces.size() == 1) return pieces[0];
-  throw py::value_error("a gradient on a GPU must be one array, got " +
-                        std::to_string(pieces.size()) + "; join them");
+// A gradient whose pieces each begin a row.
+struct PiecesInRows {
+  few_bits::Pieces pieces = {};
+  std::size_t rows = 0;
+
+  explicit PiecesInRows(const std::vector<Span>& arrays) {
+    require(arrays.size() <= few_bits::Pieces::kMost, "a gradient has too many pieces; join them");
+    for (const Span& one : arrays) {
+      require(one.type == arrays[0].type, "the pieces of a gradient must have one dtype");
+      with_float(one, [&](auto zero) {
+        pieces.at[pieces.count++] = {one.all<decltype(zero)>(), rows * kRow,
+                                     rows * kRow + one.size};
+      });
+      rows += ceil_div(one.size, kRow);
+    }
+  }
+};
+
+inline std::vector<Span> joined(std::vector<Span> first, const std::vector<Span>& second) {
+  first.insert(first.end(), second.begin(), second.end());
+  return first;
 }
 
 inline few_bits::Messages messages_in(const Span& messages, std::size_t rows, int bits) {
@@ -41,14 +58,14 @@ inline few_bits::Messages messages_in(const Span& messages, std::size_t rows, in
 
 inline void few_bits_encode(const std::vector<Span>& pieces, const Span& residual,
                             const Span& square, int bits, const Span& out) {
-  const Span& gradient = only_piece(pieces);
-  const std::size_t rows = ceil_div(gradient.size, kRow), n = rows * kRow;
+  const PiecesInRows gradient(pieces);
+  const std::size_t rows = gradient.rows, n = rows * kRow;
   if (rows == 0) return;
-  Call({gradient, residual, square, out}, Needs::kPlain)([&](auto stream) {
-    with_float(gradient, [&](auto zero) {
-      cuda::few_bits_encode(gradient.all<const decltype(zero)>(), gradient.size,
-                            residual.first<std::uint16_t>(n, true), square.first<std::uint16_t>(n),
-                            bits, records_in(out, rows * record_bytes(bits)), stream);
+  Call(joined(pieces, {residual, square, out}), Needs::kPlain)([&](auto stream) {
+    with_float(pieces[0], [&](auto zero) {
+      cuda::few_bits_encode<decltype(zero)>(gradient.pieces, residual.first<std::uint16_t>(n, true),
+                                            square.first<std::uint16_t>(n), bits,
+                                            records_in(out, rows * record_bytes(bits)), stream);
     });
   });
 }
@@ -67,18 +84,46 @@ inline void few_bits_combine(const Span& messages, const Span& residual, const S
 
 inline void few_bits_decode(const Span& messages, const Span& square, int bits, float rate,
                             const std::vector<Span>& pieces, float surge) {
-  const Span& gradient = only_piece(pieces);
-  const std::size_t rows = ceil_div(gradient.size, kRow);
+  const PiecesInRows gradient(pieces);
+  const std::size_t rows = gradient.rows;
   if (rows == 0) return;
-  Call call({messages, square, gradient}, Needs::kPlain);
+  Call call(joined({messages, square}, pieces), Needs::kPlain);
   call([&](auto stream) {
-    with_float(gradient, [&](auto zero) {
-      cuda::few_bits_decode(messages_in(messages, rows, bits),
-                            square.first<std::uint16_t>(rows * kRow), bits, {rate, surge},
-                            gradient.all<decltype(zero)>(), gradient.size, call.gpu.nonfinite(),
-                            stream);
+    with_float(pieces[0], [&](auto zero) {
+      cuda::few_bits_decode<decltype(zero)>(
+          messages_in(messages, rows, bits), square.first<std::uint16_t>(rows * kRow), bits,
+          {rate, surge}, gradient.pieces, call.gpu.nonfinite(), stream);
     });
   });
+}
+
+// Return the bytes of a message, if these are a gradient, its square and bytes; else 0.
+inline std::size_t plain_message_bytes(const std::vector<Span>& v, int bits) {
+  const bool fits = !v.empty() && std::strchr("fdeE", v[0].type) && v[1].type == 'H' &&
+                    v[1].size == ceil_div(v[0].size, kRow) * kRow && v[2].type == 'B' &&
+                    (bits == 2 || bits == 3 || bits == 4 || bits == 8);
+  return fits ? v[1].size / kRow * record_bytes(bits) : 0;
+}
+
+// See `plain_vectors` for the next two.
+inline bool try_few_bits_encode(py::handle gradient, py::handle residual, py::handle square,
+                                int bits, py::handle out) {
+  std::vector<py::handle> arrays = {gradient, square, out};
+  if (!residual.is_none()) arrays.push_back(residual);
+  const std::vector<Span> v = plain_vectors(arrays);
+  const std::size_t bytes = plain_message_bytes(v, bits);
+  if (bytes == 0 || v[2].size != bytes) return false;
+  const Span kept = v.size() > 3 ? v[3] : Span();
+  if (kept.size > 0 && (kept.type != 'H' || kept.size != v[1].size)) return false;
+  return few_bits_encode({v[0]}, kept, v[1], bits, v[2]), true;
+}
+
+inline bool try_few_bits_decode(py::handle messages, py::handle square, int bits, float rate,
+                                py::handle gradient, float surge) {
+  const std::vector<Span> v = plain_vectors({gradient, square, messages});
+  const std::size_t bytes = plain_message_bytes(v, bits);
+  if (bytes == 0 || v[2].size % bytes != 0) return false;
+  return few_bits_decode(v[2], v[1], bits, rate, {v[0]}, surge), true;
 }
 
 // The fields of `reference.delta.Senders`: messages, the others' copies, our own, and its position.
@@ -174,6 +219,8 @@ inline void bind_quantized(py::module_& m) {
   m.def("few_bits_combine", &few_bits_combine);
   m.def("few_bits_decode", &few_bits_decode, arg("messages"), arg("square"), arg("bits"),
         arg("rate"), arg("pieces"), arg("surge") = INFINITY);
+  m.def("try_few_bits_encode", &try_few_bits_encode);
+  m.def("try_few_bits_decode", &try_few_bits_decode);
   m.def("delta_encode", &delta_encode, arg("source"), arg("copy"), arg("error"), arg("square"),
         arg("out"), arg("new_error"), arg("keeps_errors") = false);
   m.def("delta_combine", &delta_combine, arg("senders"), arg("copy"), arg("error"), arg("square"),

@@ -44,6 +44,18 @@ struct Messages {
   std::size_t count;
 };
 
+// A gradient on a GPU. Each piece is the entries [begin, end) of the vector, and begins a row; the
+// rest of its last row counts as zeros.
+struct Pieces {
+  static constexpr std::size_t kMost = 16;
+  struct Piece {
+    void* data;
+    std::size_t begin, end;
+  };
+  std::size_t count;
+  Piece at[kMost];
+};
+
 PAROPT_HOST_DEVICE inline float widen(std::uint32_t half) { return float_of(half << 16); }
 PAROPT_HOST_DEVICE inline std::uint16_t narrow(float x) {
   return static_cast<std::uint16_t>((bits_of(x) + 0x8000) >> 16);

@@ -26,6 +26,9 @@ class Operations:
         """Return a device's kernels for the state of an array codec, or else that codec."""
         return codec
 
+    def complete(self, codec: Any) -> None:
+        """Do what a device has put off of the last step of a codec."""
+
     def placed(self, array: Array) -> Array:
         """Return an array or a tensor in this memory."""
         return np.asarray(array)

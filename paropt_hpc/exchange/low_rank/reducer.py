@@ -68,12 +68,16 @@ class LowRankChunk:
         return sum(reduce_scatter.bytes_sent(self._peers, one.sizes) for one in forms)
 
     def exchange_late(self) -> None:
-        """Exchange the postponed entries, if any; collective. The next step raises any error."""
-        if self._postponed is not None and self._late is None and self._failure is None:
-            try:
+        """Complete the last step, and exchange its postponed entries; collective.
+
+        The next step raises any error.
+        """
+        try:
+            self._ops.complete(self._codec)
+            if self._postponed is not None and self._late is None and self._failure is None:
                 self._late = self._exchange(self._format(_LATE, self._postponed))
-            except Exception as error:
-                self._failure = error
+        except Exception as error:
+            self._failure = self._failure or error
 
     def add_unsent(self, vector: Array) -> None:
         """Add what the residuals of this rank have not delivered, without late entries."""
@@ -85,6 +89,7 @@ class LowRankChunk:
             logging.getLogger(__name__).warning(
                 "the saved state lacks the last Top-k entries: %s", self._failure
             )
+        self._ops.complete(self._codec)
         arrays = self._arrays
         found = {"residual": arrays.residual.values, "coefficients": arrays.coefficients.values}
         for number, matrices in enumerate(arrays.matrices):

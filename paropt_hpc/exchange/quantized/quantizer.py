@@ -33,6 +33,7 @@ def rate_of(step: int) -> float:
 class Passes:
     """The kernels and their memory, for the arrays of the module `xp`; one for each thread."""
 
+    max_pieces = 1  # of a gradient without padding; the kernels let each begin a row
     encode: Callable[..., None] = staticmethod(few_bits.encode)
     combine: Callable[..., None] = staticmethod(few_bits.combine)
     decode: Callable[..., None] = staticmethod(few_bits.decode)
@@ -117,6 +118,11 @@ class Quantizer:
 
 class QuantizedChunk(Quantizer):
     """Averages one chunk of DDP, in buffers that it shares with the other chunks."""
+
+    @property
+    def max_pieces(self) -> int:
+        """See `Passes`."""
+        return self._passes.max_pieces
 
     def average(self, gradient: Array | Sequence[Array], bits: int) -> int:
         """Replace the gradient by the mean, in place; collective. Return the bytes sent."""

@@ -17,6 +17,7 @@ from paropt_hpc.kernels.nvrtc import Nvrtc
 from paropt_hpc.kernels.reference.few_bits import BITS, ROW, record_bytes
 
 LIBRARY = "libcuda.so.1"
+MAX_PIECES = 16  # of a gradient, which the kernels take where they lie; more are joined first
 
 # cuda.h maps the plain names of the two functions with "_v2" to these.
 SIGNATURES: dict[str, tuple[Any, ...]] = {
@@ -77,6 +78,20 @@ class _Update(ctypes.Structure):
     _fields_ = (("rate", c_float), ("surge", c_float))
 
 
+class _Pieces(ctypes.Structure):
+    _fields_ = (("count", c_size_t), ("at", c_uint64 * 3 * MAX_PIECES))
+
+
+def _in_rows(pieces: list[View]) -> _Pieces:
+    """Describe a gradient whose pieces each begin a row."""
+    found = _Pieces(len(pieces))
+    begin = 0
+    for number, one in enumerate(pieces):
+        found.at[number] = one.pointer, begin, begin + one.size
+        begin += one.size + -one.size % ROW
+    return found
+
+
 def _pointer(array: View | None) -> c_void_p:
     return c_void_p(array and array.pointer)
 
@@ -109,9 +124,9 @@ class DriverKernels:
     def few_bits_encode(
         self, pieces: list[View], residual: View | None, square: View, bits: int, out: View
     ) -> None:
-        """Queue the pass that quantises a gradient in one piece."""
-        (g,), state = pieces, map(_pointer, (residual, square, out))
-        self._launch(("encode", bits, g.dtype.char), g, _pointer(g), c_size_t(g.size), *state)
+        """Queue the pass that quantises a gradient."""
+        state = map(_pointer, (residual, square, out))
+        self._launch(("encode", bits, pieces[0].dtype.char), square, _in_rows(pieces), *state)
 
     def few_bits_combine(
         self, messages: View, residual: View | None, square: View, bits: int, out: View
@@ -125,10 +140,10 @@ class DriverKernels:
         self, messages: View, square: View, bits: int, rate: float, pieces: list[View], surge: float
     ) -> None:
         """Queue the pass that writes the mean of the messages."""
-        (g,), count = pieces, messages.size // (square.size // ROW * record_bytes(bits))
+        count = messages.size // (square.size // ROW * record_bytes(bits))
         inputs = _Messages(messages.pointer, count), _pointer(square), _Update(rate, surge)
-        outputs = _pointer(g), c_size_t(g.size), _pointer(None)
-        self._launch(("decode", bits, g.dtype.char), g, *inputs, *outputs)
+        outputs = _in_rows(pieces), _pointer(None)
+        self._launch(("decode", bits, pieces[0].dtype.char), square, *inputs, *outputs)
 
     def low_rank_launch(self, name: str, blocks: int, argument: bytes, near: View) -> None:
         """Queue a kernel of ``csrc/cuda/low_rank.cuh``."""

@@ -17,7 +17,6 @@ from paropt_hpc.kernels.few_bits import ROW, padded
 from paropt_hpc.torch.private_api import GradBucket
 
 MAX_ENTRIES = 25 << 18  # of a chunk, which bounds the temporary memory; DDP's buckets in float32
-MAX_PIECES = 16  # that the CUDA kernels of Top-k take where they lie; more are joined first
 
 
 class Piece(NamedTuple):

@@ -21,8 +21,9 @@ from paropt_hpc.exchange.low_rank.reducer import LowRankChunk
 from paropt_hpc.exchange.quantized.quantizer import QuantizedChunk
 from paropt_hpc.exchange.reduce_scatter import Peers
 from paropt_hpc.kernels.few_bits import ROW
+from paropt_hpc.kernels.gpu.driver import MAX_PIECES
 from paropt_hpc.torch.comm_thread import shared
-from paropt_hpc.torch.compression.chunks import MAX_ENTRIES, MAX_PIECES
+from paropt_hpc.torch.compression.chunks import MAX_ENTRIES
 from paropt_hpc.torch.compression.plain_torch import spread
 from paropt_hpc.torch.private_api import base_of, timeout_of
 from paropt_hpc.torch.private_ddp_api import uncounted, without_splitting
@@ -63,9 +64,12 @@ class Lane(ABC):
     def average(self, job: Job) -> int:
         """Average a chunk in place; return the bytes sent to other nodes."""
         pieces = job.gradients
+        is_alone = self.nodes.count == self.nodes.size
+        if isinstance(job.mean, QuantizedChunk) and is_alone and len(pieces) <= job.mean.max_pieces:
+            return job.mean.average(pieces, job.setting)
         if (padding := self._paddings.get(pieces[0].dtype)) is None:
             padding = self._paddings[pieces[0].dtype] = pieces[0].new_zeros(2, ROW)
-        padded, is_alone = _padded(pieces, padding[_ZEROS]), self.nodes.count == self.nodes.size
+        padded = _padded(pieces, padding[_ZEROS])
         if isinstance(job.mean, LowRankChunk) and is_alone and len(padded) <= MAX_PIECES:
             return job.mean.average(padded, job.setting)
         vector = pieces[0] if len(pieces) == 1 else torch.cat(padded)

@@ -11,6 +11,8 @@ from paropt_hpc.errors import MessageError
 from paropt_hpc.exchange.low_rank.bit_budget import DENSE, Layout, Stack
 from paropt_hpc.exchange.low_rank.codec import Codec
 from paropt_hpc.exchange.low_rank.numpy_backend import Operations
+from paropt_hpc.exchange.low_rank.reducer import LowRankChunk, Mirror
+from paropt_hpc.exchange.low_rank.schedule import Schedule
 
 pytestmark = pytest.mark.filterwarnings("ignore:invalid value", "ignore:overflow")
 
@@ -35,6 +37,25 @@ def test_means_and_states_of_a_training(ops, driver, shapes, size, dtype, late):
     for found, expected in zip(training(*case, device=ops), training(*case), strict=True):
         assert_same_bits(found, expected)
     assert driver["launches"].value > launches
+
+
+def test_the_bases_of_all_chunks_move_in_one_launch(ops, monkeypatch):
+    layouts = [layout_of(MODELS[name], 1) for name in ("odd", "vectors", "many")]
+    launched, launch, results = [], ops.launch, []
+    monkeypatch.setattr(ops, "launch", lambda *all: launched.extend(all[2:]) or launch(*all))
+    for own in ops, Operations():
+        chunks = [LowRankChunk(Mirror(), own, one) for one in layouts]
+        rng = np.random.default_rng(0)
+        for number, used in enumerate([(0, 1, 2), (0, 1, 2), (2, 0)], 1):
+            for i in used:
+                gradient = own.placed(rng.standard_normal(layouts[i].entries(), np.float32))
+                chunks[i].average([gradient], Schedule(layouts, 1, 0).step(number))
+            for i in used:
+                chunks[i].exchange_late()
+        results.append([array for one in chunks for array in one.state().values()])
+    assert launched.count("follow") == 3
+    for found, expected in zip(*results, strict=True):
+        assert_same_bits(found, expected)
 
 
 def sparse_only(ops, n, kept):

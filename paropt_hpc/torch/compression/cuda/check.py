@@ -80,13 +80,12 @@ def _results(
     messages.zero_()  # the third stays so: a sum of three numbers would depend on their order
     for step, gradients in enumerate(_hard_gradients().to(dtype).to(device)):
         for gradient, residual, out in zip(gradients, residuals, messages.chunk(3), strict=False):
-            passes.encode([gradient], residual, square, bits, out)
+            passes.encode(gradient.split(2 * ROW), residual, square, bits, out)
         yield from (("encode", one) for one in (messages, *residuals) if one is not None)
         passes.combine(messages, owned, square, bits, combined)
         yield from (("combine", one) for one in (combined, owned) if one is not None)
-        passes.decode(
-            combined if step % 2 else messages, square, bits, 0.3, [gradients[0]], surge=SURGE
-        )
+        mean = gradients[0].split(4 * ROW)
+        passes.decode(combined if step % 2 else messages, square, bits, 0.3, mean, surge=SURGE)
         yield from (("decode", one) for one in (gradients[0], square))
 
 
@@ -116,6 +115,7 @@ def _top_k_results(ops: Operations) -> Iterator[tuple[str, Array]]:
         yield "the checksum", codec.decode(now, late[0] if late else None, 3, 0.3, gradient)
         yield from (("the mean", one) for one in (*gradient, arrays.held))
         codec.update_subspace(0.2, [] if step % 2 else gradient)
+        ops.complete(codec)
         yield from (("the state", x) for one in arrays.matrices for x in one.state().values())
 
 

@@ -2,8 +2,12 @@
 
 Their number depends neither on the matrices of a chunk nor on the ranks. Only the first step
 copies anything from the host.
+
+An orthonormal basis occupies one multiprocessor for long, and is not needed before the next step.
+So the subspace iterations of all chunks wait for each other, and then run side by side.
 """
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from ctypes import Structure, c_float, c_uint64
 from itertools import accumulate
@@ -19,9 +23,8 @@ from paropt_hpc.exchange.low_rank.codec import Codec
 from paropt_hpc.exchange.low_rank.matrices import Matrices
 from paropt_hpc.kernels.block_sync import Code
 from paropt_hpc.kernels.few_bits import ROW
-from paropt_hpc.kernels.gpu.driver import WARPS
+from paropt_hpc.kernels.gpu.driver import MAX_PIECES, WARPS
 from paropt_hpc.kernels.subspace import SEGMENT
-from paropt_hpc.torch.compression.chunks import MAX_PIECES
 from paropt_hpc.torch.compression.cuda.launch import LETTERS, KernelPasses, address
 from paropt_hpc.torch.compression.plain_torch import DAMAGED, TorchOperations
 
@@ -70,25 +73,34 @@ class Transfer(Structure):
 
 
 class MatrixTable(NamedTuple):
-    """A row for each matrix of a chunk; the tiles of all, and the entries of their workspace."""
+    """A row for each matrix; the tiles of all, and the entries of their workspace."""
 
-    rows: NDArray[np.int64]
+    rows: Tensor
     tiles: int
     workspace: int
 
 
-def matrix_table(stacks: Sequence[Matrices]) -> MatrixTable:
-    """Describe matrices whose state is in contiguous tensors."""
-    rows, firsts, end = [], np.zeros(4, np.int64), 0
-    for matrices in stacks:
-        stack = matrices.stack
-        down, across = -(-stack.rows // SEGMENT), -(-stack.columns // SEGMENT)
-        lengths = [n + -n % _ALIGNMENT for n in _workspace(stack, down, across)]
-        for number, start in enumerate(stack.starts):
-            *places, end = accumulate(lengths, initial=end)
-            rows.append([*_state(matrices, number), start, *firsts, *places])
-            firsts += stack.entries, stack.coefficients, stack.flags, down * across
-    return MatrixTable(np.array(rows, np.int64), int(firsts[-1]), end)
+def matrix_table(ops: TorchOperations, codecs: Sequence[Codec], *, projects: bool) -> MatrixTable:
+    """Describe matrices whose state is in contiguous tensors.
+
+    Unless the table `projects` whole matrices, which only that of one chunk can, it needs far less
+    workspace.
+    """
+    rows = []
+    firsts = np.zeros(4, np.int64)
+    end = 0
+    for codec in codecs:
+        summed = address(codec.summed)
+        for matrices in codec.matrices:
+            stack = matrices.stack
+            down, across = -(-stack.rows // SEGMENT), -(-stack.columns // SEGMENT)
+            lengths = [n + -n % _ALIGNMENT for n in _workspace(stack, down, across, projects)]
+            for number, start in enumerate(stack.starts):
+                *places, end = accumulate(lengths, initial=end)
+                rows.append([*_state(matrices, number), summed, start, *firsts, *places])
+                firsts += stack.entries, stack.coefficients, stack.flags, down * across
+                summed += stack.coefficients * codec.summed.itemsize
+    return MatrixTable(ops.placed(np.array(rows, np.int64)), int(firsts[-1]), end)
 
 
 def gradient_of(pieces: Sequence[Tensor]) -> Gradient:
@@ -117,11 +129,11 @@ def _state(matrices: Matrices, number: int) -> Iterator[int]:
         yield one[number].data_ptr()
 
 
-def _workspace(stack: Stack, down: int, across: int) -> tuple[int, ...]:
+def _workspace(stack: Stack, down: int, across: int, projects: bool) -> tuple[int, ...]:
     """Return the lengths of a matrix's notes, magnitudes, projections, images and partial sums."""
     _, m, n, left, right = stack
     images = left * m + right * n
-    of_tiles = max(left, right, 1) * (across * m + down * n)
+    of_tiles = max(left, right, 1) * (across * m + down * n) if projects else 0
     of_segments = (down + across) * (left + right) ** 2
     reflections = 4 * images  # two arrays of float64, in the place of the partial sums
     return _NOTES, m + n, stack.coefficients, images, max(of_tiles, of_segments, reflections)
@@ -133,10 +145,36 @@ class KernelOperations(TorchOperations):
     def __init__(self, device: torch.device, passes: KernelPasses) -> None:
         super().__init__(device, passes)
         self.launch = passes.launch
+        self._waiting: dict[float, list[CudaCodec]] = defaultdict(list)  # by their rate
+        self._tokens: list[object] = []  # of the codecs in `_table`, which it does not keep alive
 
     def accelerated(self, codec: Codec) -> "CudaCodec":
         """Return the kernels for the state of an array codec."""
         return CudaCodec(self, codec)
+
+    def put_off(self, codec: "CudaCodec", rate: float) -> None:
+        """Note a step of subspace iteration with the coefficients of the mean."""
+        self._waiting[rate].append(codec)
+
+    def complete(self, codec: Any) -> None:
+        """See `Operations`; this also completes the steps of the other codecs."""
+        for rate in [rate for rate, codecs in self._waiting.items() if codec in codecs]:
+            codecs = self._waiting.pop(rate)
+            if (tokens := [one.token for one in codecs]) != self._tokens:
+                self._table = matrix_table(self, [one.arrays for one in codecs], projects=False)
+                self._tokens = tokens
+            rows, tiles, entries = self._table
+            workspace = self.empty(entries)
+            call = Call(address(rows), matrix_count=len(rows), workspace=address(workspace))
+            self.iterate(call, tiles, rate, "inner", "outer")
+
+    def iterate(self, call: Call, tiles: int, rate: float, *products: str) -> None:
+        """Take a step of subspace iteration, whose products these kernels compute."""
+        call.rate = rate
+        for stage in _HALVES:
+            call.stage = stage
+            self.launch(call, tiles, *products)
+        self.launch(call, 2 * call.matrix_count, "follow")
 
 
 class _Format(NamedTuple):
@@ -153,9 +191,9 @@ class CudaCodec:
     """Has the calls of `Codec`, and works on the state of one."""
 
     def __init__(self, ops: KernelOperations, arrays: Codec) -> None:
-        self._ops, self._arrays = ops, arrays
-        table, self._tiles, self._workspace = matrix_table(arrays.matrices)
-        self._matrices = ops.placed(table)
+        self._ops, self.arrays = ops, arrays
+        self.token = object()
+        self._matrices, self._tiles, self._workspace = matrix_table(ops, [arrays], projects=True)
         self._small_rows = ops.placed(small_rows(arrays.layout.small))
         self._starts = [ops.placed(one.starts) for one in arrays.streams]
         self._bounds: dict[tuple[int, ...], Tensor] = {}
@@ -169,17 +207,17 @@ class CudaCodec:
             if own[-1]:
                 if own not in self._bounds:
                     self._bounds[own] = self._ops.placed(own)
-                found = self._arrays.streams[i].values, self._starts[i], self._bounds[own]
+                found = self.arrays.streams[i].values, self._starts[i], self._bounds[own]
                 transfer.streams[i] = Stream(
                     *map(address, (*found, offsets[i])), own[-1], 0, own[-1]
                 )
         self._ops.launch(transfer, 1, "place")
-        return _Format(self._arrays.format(bounds, code).sizes, bounds, offsets, transfer)
+        return _Format(self.arrays.format(bounds, code).sizes, bounds, offsets, transfer)
 
     def project(self, gradient: Sequence[Tensor]) -> None:
         """Add this rank's gradient to the streams, and flag the checksum of the shared state."""
         workspace, launch = self._ops.empty(self._workspace), self._ops.launch
-        call = self._call(workspace, gradient, [one.values for one in self._arrays.streams])
+        call = self._call(workspace, gradient, [one.values for one in self.arrays.streams])
         launch(call, self._tiles, "measure")
         launch(call, call.matrix_count, "rescale")
         launch(call, self._tiles, "project", "add_partials")
@@ -209,7 +247,7 @@ class CudaCodec:
         self, now: _Messages, late: _Messages | None, ranks: int, rate: float, out: Sequence[Tensor]
     ) -> Tensor:
         """Write the mean and update the units; return whether the ranks' checksums are equal."""
-        arrays, empty, launch = self._arrays, self._ops.empty, self._ops.launch
+        arrays, empty, launch = self.arrays, self._ops.empty, self._ops.launch
         is_late, (small, _, flags, entries) = not now[0].bounds[-1][-1], arrays.layout.lengths()
         sparse = empty(entries) if late or not is_late else None
         sums = empty(small), arrays.summed, empty(flags), sparse
@@ -226,22 +264,24 @@ class CudaCodec:
         return self._equal
 
     def update_subspace(self, rate: float, mean: Sequence[Tensor]) -> None:
-        """Take a step of subspace iteration with the mean, or without it with its coefficients."""
+        """Take a step of subspace iteration with the mean, or without it with its coefficients.
+
+        The latter waits for `KernelOperations.complete`.
+        """
+        if not mean:
+            self._ops.put_off(self, rate)
+            return
         workspace = self._ops.empty(self._workspace)
-        call = self._call(workspace, mean, (None, self._arrays.summed, None, None))
-        products = ("project", "add_partials") if mean else ("inner", "outer")
-        for stage in _HALVES:
-            call.stage, call.rate = stage, rate
-            self._ops.launch(call, self._tiles, *products)
-        self._ops.launch(call, 2 * call.matrix_count, "follow")
+        call = self._call(workspace, mean, [None] * 4)
+        self._ops.iterate(call, self._tiles, rate, "project", "add_partials")
 
     def _call(
         self, workspace: Tensor, gradient: Sequence[Tensor], streams: Sequence[Tensor | None]
     ) -> Call:
         pieces = gradient_of(gradient)
         listed = self._matrices, self._small_rows
-        checksum_at = len(self._arrays.flags.values) - 2 * CHECKSUM_BITS
-        arrays = map(address, (*streams, self._arrays.held, workspace, self._equal))
+        checksum_at = len(self.arrays.flags.values) - 2 * CHECKSUM_BITS
+        arrays = map(address, (*streams, self.arrays.held, workspace, self._equal))
         return Call(*map(address, listed), *map(len, listed), checksum_at, *arrays, pieces)
 
     def _sum(self, form: _Format, data: Tensor, sums: Sequence[Tensor | None]) -> None:

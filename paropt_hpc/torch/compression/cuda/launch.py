@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from paropt_hpc.kernels.device import NEEDS_MEMORY, lacks_memory, located, numpy_dtype
+from paropt_hpc.kernels.gpu.driver import MAX_PIECES
 from paropt_hpc.torch.compression.plain_torch import TorchPasses
 from paropt_hpc.torch.streams import current_stream
 
@@ -16,7 +17,9 @@ SWITCH_OFF = "PAROPT_CUDA_KERNELS=0 switches them off"
 
 
 class KernelPasses(TorchPasses):
-    """One launch for each pass, on the current stream; a gradient is a list of one tensor."""
+    """One launch for each pass, on the current stream."""
+
+    max_pieces = MAX_PIECES
 
     def __init__(self, device: torch.device, kernels: Any) -> None:
         super().__init__(device)

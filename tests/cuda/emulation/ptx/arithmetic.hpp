@@ -179,6 +179,10 @@ inline Operations all_operations() {
   add_integer<std::int16_t>(all, ".s16"), add_integer<int>(all, ".s32");
   add_integer<std::int64_t>(all, ".s64");
   add_float<float>(all, ".f32"), add_float<double>(all, ".f64");
+  for (const std::string to : {"u16", "s16", "u32", "s32", "u64", "s64"}) {
+    PTX_OPERATION("cvt." + to + ".s8", std::int8_t, a);
+    PTX_OPERATION("cvt." + to + ".u8", std::uint8_t, a);
+  }
   PTX_OPERATION("mov.pred", bool, a);
   PTX_OPERATION("not.pred", bool, !a);
   PTX_OPERATION("and.pred", bool, a&& b);

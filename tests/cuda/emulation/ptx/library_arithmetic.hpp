@@ -70,10 +70,6 @@ void add_functions(Operations& all, const std::string& type) {
 }
 
 inline void add_bits(Operations& all) {
-  for (const std::string to : {"u16", "s16", "u32", "s32", "u64", "s64"}) {
-    PTX_OPERATION("cvt." + to + ".s8", std::int8_t, a);
-    PTX_OPERATION("cvt." + to + ".u8", std::uint8_t, a);
-  }
   PTX_OPERATION("popc.b64", Word, __builtin_popcountll(a));
   PTX_OPERATION("clz.b64", Word, a ? __builtin_clzll(a) : 64);
   PTX_OPERATION("brev.b64", Word, Word{reversed(a)} << 32 | reversed(a >> 32));
