@@ -131,7 +131,7 @@ __device__ __forceinline__ void put_four(Four sums, unsigned k, unsigned rank, u
 template <class Fetch, class Entry>
 __device__ __forceinline__ void project_tile(const Tile& tile, Pair by, Fetch fetch, Entry entry) {
   constexpr unsigned kSlab = 32;  // rows at a time; a whole tile exceeds the shared memory
-  constexpr unsigned kOwn = kMaxRank / 4 * kTile / kThreads;
+  constexpr unsigned kItems = kMaxRank / 4 * kTile / kThreads;
   __shared__ Four factors[kMaxRank / 4 + 1][kTile];
   __shared__ SharedRow slab[kSlab];
   const unsigned l = by.left.rank, r = by.right.rank, lefts = ceil_div(l, 4);
@@ -140,7 +140,7 @@ __device__ __forceinline__ void project_tile(const Tile& tile, Pair by, Fetch fe
   float* const of_right = tile.partials + tile.strip * r * tile.m + tile.top;
   float* const of_left =
       tile.partials + tile.across * r * tile.m + tile.band * l * tile.n + tile.left;
-  Four down[kOwn] = {};
+  Four down[kItems] = {};
   for (unsigned first = 0; first < tile.height; first += kSlab) {
     const unsigned rows = at_most(kSlab, tile.height - first);
     __syncthreads();
@@ -165,7 +165,7 @@ __device__ __forceinline__ void project_tile(const Tile& tile, Pair by, Fetch fe
       put_four(along, 4 * group, r, tile.m, of_right + first + i);
     }
 #pragma unroll
-    for (unsigned own = 0; own < kOwn; ++own) {
+    for (unsigned own = 0; own < kItems; ++own) {
       const unsigned at = own * kThreads + threadIdx.x, group = at / kTile, j = at % kTile;
       if (group >= lefts || j >= tile.width) continue;
 #pragma unroll 4

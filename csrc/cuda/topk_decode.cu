@@ -113,27 +113,28 @@ struct Window {
     has_nonfinite |= is_nonfinite(sum);
   }
   __device__ bool has(std::uint64_t index) const { return index >= begin && index < end; }
+  // Such a message has no units, not even before its header.
+  __device__ bool is_whole() const { return sizeof(T) == 8 && values.type == ValueType::float64; }
   __device__ T term(std::size_t i, T unit) const {
-    const bool is_whole = sizeof(T) == 8 && values.type == ValueType::float64;
     return scale *
-           (is_whole ? reinterpret_cast<const T*>(values.data)[i] : value_at(values, i) * unit);
+           (is_whole() ? reinterpret_cast<const T*>(values.data)[i] : value_at(values, i) * unit);
   }
 
   __device__ void operator()(std::size_t i, std::uint64_t index) const {
-    if (has(index)) write(index, dense[index] + term(i, scales.unit<T>(index)));
+    if (has(index)) write(index, dense[index] + term(i, is_whole() ? 1 : scales.unit<T>(index)));
   }
 
   // The indices differ, so all their entries can be fetched at once.
   __device__ void take(std::size_t i, const Count* indices, unsigned count) const {
     const auto is_own = [&](unsigned j) { return j < count && has(indices[j]); };
     Count at[kEach];
-    T sums[kEach], units[kEach];
+    T sums[kEach], units[kEach] = {};
 #pragma unroll
     for (unsigned j = 0; j < kEach; ++j) {
       at[j] = is_own(j) ? indices[j] : begin;
       if (is_own(j)) sums[j] = dense[at[j]];
     }
-    scales.units(at, units);
+    if (!is_whole()) scales.units(at, units);
 #pragma unroll
     for (unsigned j = 0; j < kEach; ++j) {
       if (is_own(j)) sums[j] += term(i + j, units[j]);
