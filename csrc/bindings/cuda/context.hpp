@@ -412,7 +412,9 @@ class Call {
 
   static Context& context_of(const std::vector<Span>& arrays) {
     const auto has_entries = [](const Span& one) { return one.is_on_gpu(); };
+    const auto names_gpu = [](const Span& one) { return one.device >= 0; };
     auto first = std::find_if(arrays.begin(), arrays.end(), has_entries);
+    if (first == arrays.end()) first = std::find_if(arrays.begin(), arrays.end(), names_gpu);
     if (first == arrays.end()) first = arrays.begin();
     const Span near = first == arrays.end() ? Span() : *first;
     int device = near.device;
