@@ -2,6 +2,7 @@
 
 import json
 import re
+from functools import partial
 
 import numpy as np
 import pytest
@@ -9,6 +10,7 @@ from mpi4py import MPI
 
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator
+from paropt_hpc.exchange.topk import adaptive
 from paropt_hpc.exchange.topk import sender as _bounded
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3)]
@@ -58,7 +60,8 @@ PLAIN = pytest.param({}, marks=pytest.mark.ranks(2, 3, only=True))
 
 
 @pytest.mark.parametrize("given", [{"density": 0.08}, {"bits": 2}, {"warmup_steps": 30}, PLAIN])
-def test_only_the_plain_method_follows_a_gradient_that_lasts(comm, given):
+def test_only_the_plain_method_follows_a_gradient_that_lasts(comm, given, monkeypatch):
+    monkeypatch.setattr(adaptive, "TrialPhases", partial(adaptive.TrialPhases, max_share=1))
     average = Averager(comm, method="topk", **given)
     average.load_state_dict(after_noise(comm).state_dict())
     average(noise(0))
