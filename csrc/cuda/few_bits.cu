@@ -121,7 +121,7 @@ __device__ __forceinline__ void for_rows(const Pieces& pieces, Visit visit) {
 
 // Blocks on a multiprocessor, with which no register spills.
 template <int kBits>
-constexpr unsigned kResident = kBits < 4 ? 3 : 4;
+constexpr unsigned kResident = kTightly<(kBits < 4 ? 3 : 4)>;
 
 template <int kBits, class T>
 __global__ void __launch_bounds__(kThreads, kResident<kBits>)

@@ -108,7 +108,7 @@ __global__ void rescale_kernel(const Call call) {
 }
 
 // Project the residual with the gradient added, or in an iteration the mean.
-__global__ void __launch_bounds__(kThreads, 3) project_kernel(const Call call) {
+__global__ void __launch_bounds__(kThreads, kTightly<3>) project_kernel(const Call call) {
   const Tile tile(call);
   if (skips(call, tile)) return;
   const Side &rows = tile.matrix.rows, &columns = tile.matrix.columns;

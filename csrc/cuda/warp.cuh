@@ -17,6 +17,16 @@ namespace paropt {
 constexpr unsigned kThreads = PAROPT_CUDA_BLOCK, kWarp = 32, kWarps = kThreads / kWarp;
 constexpr unsigned kAllLanes = 0xffffffff;
 
+// Blocks on a multiprocessor, of a kernel that just fits so many for compute capability 9.0. For
+// other GPUs the compiler needs a few more registers, and would spill them.
+#if defined(__CUDA_ARCH__) && __CUDA_ARCH__ == 900
+template <unsigned kBlocks>
+constexpr unsigned kTightly = kBlocks;
+#else
+template <unsigned kBlocks>
+constexpr unsigned kTightly = kBlocks - 1;
+#endif
+
 // The 64-bit integer type of CUDA's atomics.
 using Count = unsigned long long;
 

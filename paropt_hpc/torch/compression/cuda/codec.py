@@ -1,7 +1,7 @@
 """The five calls of low-rank plus Top-k as launches of ``csrc/cuda/low_rank.cuh``.
 
-Their number depends neither on the matrices of a chunk nor on the ranks. Only the first step
-copies anything from the host.
+Their number depends neither on the matrices of a chunk nor on the ranks. Only the first step of
+each kind copies anything from the host.
 
 An orthonormal basis occupies one multiprocessor for long, and is not needed before the next step.
 So the subspace iterations of all chunks wait for each other, and then run side by side.
