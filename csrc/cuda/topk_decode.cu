@@ -180,7 +180,7 @@ PAROPT_HOST_DEVICE inline bool begins_range(const Arrival* table, std::size_t ro
 
 // The row of a range's first message adds all of them.
 template <class T>
-__global__ void __launch_bounds__(kThreads, sizeof(T) == 4 ? 3 : 2)
+__global__ void __launch_bounds__(kThreads, sizeof(T) == 4 ? kTightly<3> : 2)
     windows_kernel(Inbox inbox, T scale, unsigned* nonfinite) {
   unsigned row = blockIdx.y;
   const std::size_t n = inbox.arrivals[row].n, each = ceil_div(n, gridDim.x);
