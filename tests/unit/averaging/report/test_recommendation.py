@@ -49,7 +49,7 @@ def test_only_the_exact_mean_may_replace_the_copies(method, form, needs_referenc
 def test_top_k_is_offered_with_a_range_that_ends_above_quantization():
     found = recommend({"method": "quantized"}, measured("quantized"), HOSTS)
     stated = re.search(
-        r"'topk'\), for ([\d.]+) ms to ([\d.]+) s per step and about 10%", found.remark
+        r"'topk'\), for ([\d.]+) ms to ([\d.]+) s per step and about 8%", found.remark
     )
     assert float(stated[1]) < 1000
     assert float(stated[2]) == pytest.approx(0.1 + 1.15 * 2, rel=0.02)
