@@ -464,7 +464,7 @@ def test_the_answers_at_their_limits():
         ({"bits": 8}, 4, 1.01),
         ({"density": 0.1}, 4, 4.3),
         ({"density": 0.1, "bits": 2}, 4, 1.4),
-        ({"method": "topk"}, 4, 1.1),
+        ({"method": "topk"}, 4, 1.08),
         ({"method": "topk", "density": 0.08}, 4, 1.15),
         ({"method": "topk", "density": 0.07}, 4, 1.4),
         ({"method": "gossip"}, 11, 1.08),
