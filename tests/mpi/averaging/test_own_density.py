@@ -2,7 +2,6 @@
 
 import json
 import re
-from functools import partial
 
 import numpy as np
 import pytest
@@ -10,7 +9,6 @@ from mpi4py import MPI
 
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator
-from paropt_hpc.exchange.topk import adaptive
 from paropt_hpc.exchange.topk import sender as _bounded
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, 3)]
@@ -55,19 +53,18 @@ def sent_by(report):
     return [float(one) for one in found.groups()]
 
 
-# On four nodes the higher density would send more than quantization, which then takes over.
+# On four nodes the higher density would save too little, and quantization would take over.
 PLAIN = pytest.param({}, marks=pytest.mark.ranks(2, 3, only=True))
 
 
 @pytest.mark.parametrize("given", [{"density": 0.08}, {"bits": 2}, {"warmup_steps": 30}, PLAIN])
-def test_only_the_plain_method_follows_a_gradient_that_lasts(comm, given, monkeypatch):
-    monkeypatch.setattr(adaptive, "TrialPhases", partial(adaptive.TrialPhases, max_share=1))
+def test_only_the_plain_method_follows_a_gradient_that_lasts(comm, given):
     average = Averager(comm, method="topk", **given)
     average.load_state_dict(after_noise(comm).state_dict())
     average(noise(0))
     average.report()
     for step in range(20):
-        average(0.25 * noise(0) + noise(1 + step))
+        average(0.2 * noise(0) + noise(1 + step))
     density, bits, _ = sent_by(average.report())
     lowest = 0.3 if comm.size > _bounded.MAX_GATHERING_NODES else 0.08
     assert (density, bits) == (lowest, 2) if given else density > lowest + 0.05

@@ -2,7 +2,7 @@
 
 import pickle
 from contextlib import closing
-from functools import cache, partial
+from functools import cache
 from itertools import groupby
 
 import numpy as np
@@ -12,7 +12,7 @@ from placed_ranks import placed
 
 from paropt_hpc import Averager, Checkpointer
 from paropt_hpc.averaging.state import flattened
-from paropt_hpc.exchange.topk import adaptive, sender
+from paropt_hpc.exchange.topk import sender
 from paropt_hpc.exchange.topk.density_control import Tuning
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.ranks(2, gate=(3,))]
@@ -98,19 +98,21 @@ def test_noise_stays_with_top_k_and_sends_far_less(comm, caplog):
 
 @pytest.mark.parametrize("has_owners", [False, True])
 def test_the_end_of_noise_delivers_the_residual_and_brings_copies(comm, has_owners, monkeypatch):
-    # Otherwise the bytes may end the trial a few steps before the noise does.
-    monkeypatch.setattr(adaptive, "TrialPhases", partial(adaptive.TrialPhases, max_share=1))
     monkeypatch.setattr(sender, "MAX_GATHERING_NODES", 1 if has_owners else 4)
     average = Averager(comm, method="topk")
     forms_in(average, map(noise, range(FIRST)))
     owed = sum(exact(noise, i) - mean_by(average, noise(i)) for i in range(FIRST, 64))
     before = np.linalg.norm(owed)
-    for _ in range(24):
+    steps = iter(range(24))
+    for _ in steps:
         owed += exact(steady, 0) - mean_by(average, steady(0))
         if form_of(average) != "topk":
             break
-    assert form_of(average) == "changes"
     assert np.linalg.norm(owed) < 0.05 * before
+    for step in steps:  # its bytes may end the trial before the verdict on the noise does
+        if form_of(average) == "quantized":
+            mean_by(average, steady(step))
+    assert form_of(average) == "changes"
     forms_in(average, map(steady, range(30)))
     np.testing.assert_allclose(mean_by(average, steady(0)), exact(steady, 0), atol=1e-12)
 
