@@ -3,9 +3,11 @@
 #pragma once
 
 #include "cuda/subspace.cuh"
+#include "kernels/quantization/few_bits_format.hpp"
 
 namespace paropt::cuda::low_rank_kernels {
 
+using few_bits::kMaxPieces;
 using low_rank::Side;
 
 constexpr unsigned kTile = subspace::kSegment;  // rows and columns
@@ -53,7 +55,6 @@ struct Entries {
 
 // Pieces that count as one vector. No parameter spans two, and unused ones begin beyond its end.
 struct Gradient {
-  static constexpr unsigned kMaxPieces = 16;
   std::size_t type, starts[kMaxPieces];
   char* pieces[kMaxPieces];
 

@@ -34,7 +34,7 @@ struct PiecesInRows {
   std::size_t rows = 0;
 
   explicit PiecesInRows(const std::vector<Span>& arrays) {
-    require(arrays.size() <= few_bits::Pieces::kMost, "a gradient has too many pieces; join them");
+    require(arrays.size() <= few_bits::kMaxPieces, "a gradient has too many pieces; join them");
     for (const Span& one : arrays) {
       require(one.type == arrays[0].type, "the pieces of a gradient must have one dtype");
       with_float(one, [&](auto zero) {

@@ -13,6 +13,7 @@
 namespace paropt::few_bits {
 
 constexpr std::size_t kRow = 256;
+constexpr unsigned kMaxPieces = 16;  // of a gradient on a GPU; more are joined first
 constexpr float kSmallestPeak = 0x1p-100f, kLargestPeak = 0x1p120f, kGrid = 255;
 constexpr float kMinFedBack = 0x1p-20f, kMaxFedBack = 16, kMaxDeviation = 32;
 constexpr float kPrior = 0.0625f, kLargeCode = 4, kMaxFloat16 = 65504;
@@ -47,13 +48,12 @@ struct Messages {
 // A gradient on a GPU. Each piece is the entries [begin, end) of the vector, and begins a row; the
 // rest of its last row counts as zeros.
 struct Pieces {
-  static constexpr std::size_t kMost = 16;
   struct Piece {
     void* data;
     std::size_t begin, end;
   };
   std::size_t count;
-  Piece at[kMost];
+  Piece at[kMaxPieces];
 };
 
 PAROPT_HOST_DEVICE inline float widen(std::uint32_t half) { return float_of(half << 16); }

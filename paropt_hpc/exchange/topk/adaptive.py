@@ -45,7 +45,7 @@ _UNSEEN = 2.0**100
 _IS_NOISE = Sending(
     "topk", "successive arrays are uncorrelated, and Top-k sends less than quantization"
 )
-_SENT_MORE = Sending("quantized", "Top-k has saved too little; it will be tried again")
+_SAVED_TOO_LITTLE = Sending("quantized", "Top-k has saved too little; it will be tried again")
 _JUST_ENDED = Sending("topk", "its try has only just ended")
 _WAITS = Sending(
     "quantized", "successive arrays are uncorrelated, but not clearly or long enough to try Top-k"
@@ -272,7 +272,7 @@ class AdaptiveTopK(ReducerWrapper):
         if not self._quantized.monitor.is_noise:
             return self._quantized.sending
         exact = self._quantized.exact_part(has_references=False)
-        return exact.described(_SENT_MORE if self._phase.has_sent_more else _WAITS)
+        return exact.described(_SAVED_TOO_LITTLE if self._phase.has_sent_more else _WAITS)
 
     @property
     def ended_encoding(self) -> Sending | None:

@@ -191,9 +191,10 @@ class CudaCodec:
     """Has the calls of `Codec`, and works on the state of one."""
 
     def __init__(self, ops: KernelOperations, arrays: Codec) -> None:
-        self._ops, self.arrays = ops, arrays
+        self._ops = ops
+        self.arrays = arrays
         self.token = object()
-        self._matrices, self._tiles, self._workspace = matrix_table(ops, [arrays], projects=True)
+        self._table = matrix_table(ops, [arrays], projects=True)
         self._small_rows = ops.placed(small_rows(arrays.layout.small))
         self._starts = [ops.placed(one.starts) for one in arrays.streams]
         self._bounds: dict[tuple[int, ...], Tensor] = {}
@@ -216,12 +217,12 @@ class CudaCodec:
 
     def project(self, gradient: Sequence[Tensor]) -> None:
         """Add this rank's gradient to the streams, and flag the checksum of the shared state."""
-        workspace, launch = self._ops.empty(self._workspace), self._ops.launch
+        workspace, launch = self._ops.empty(self._table.workspace), self._ops.launch
         call = self._call(workspace, gradient, [one.values for one in self.arrays.streams])
-        launch(call, self._tiles, "measure")
+        launch(call, self._table.tiles, "measure")
         launch(call, call.matrix_count, "rescale")
-        launch(call, self._tiles, "project", "add_partials")
-        launch(call, self._tiles, "find_overlap", "remove_overlap", "deflate")
+        launch(call, self._table.tiles, "project", "add_partials")
+        launch(call, self._table.tiles, "find_overlap", "remove_overlap", "deflate")
         launch(call, call.small_count + 1, "gather")
 
     def pack(self, form: _Format, owned: int | None, out: Tensor) -> None:
@@ -251,7 +252,7 @@ class CudaCodec:
         is_late, (small, _, flags, entries) = not now[0].bounds[-1][-1], arrays.layout.lengths()
         sparse = empty(entries) if late or not is_late else None
         sums = empty(small), arrays.summed, empty(flags), sparse
-        workspace = empty(self._workspace)
+        workspace = empty(self._table.workspace)
         for messages in (now, late) if late and is_late else (now,):
             self._sum(*messages, sums)
         self._ops.require(self._intact, DAMAGED)
@@ -259,7 +260,7 @@ class CudaCodec:
         call.is_late, call.ranks, call.rate = is_late, ranks, rate
         launch(call, call.small_count + 1, "scatter")
         launch(call, call.matrix_count, "count_idle")
-        launch(call, self._tiles, "write_mean", "measure")
+        launch(call, self._table.tiles, "write_mean", "measure")
         launch(call, call.matrix_count, "update_units")
         return self._equal
 
@@ -271,15 +272,15 @@ class CudaCodec:
         if not mean:
             self._ops.put_off(self, rate)
             return
-        workspace = self._ops.empty(self._workspace)
+        workspace = self._ops.empty(self._table.workspace)
         call = self._call(workspace, mean, [None] * 4)
-        self._ops.iterate(call, self._tiles, rate, "project", "add_partials")
+        self._ops.iterate(call, self._table.tiles, rate, "project", "add_partials")
 
     def _call(
         self, workspace: Tensor, gradient: Sequence[Tensor], streams: Sequence[Tensor | None]
     ) -> Call:
         pieces = gradient_of(gradient)
-        listed = self._matrices, self._small_rows
+        listed = self._table.rows, self._small_rows
         checksum_at = len(self.arrays.flags.values) - 2 * CHECKSUM_BITS
         arrays = map(address, (*streams, self.arrays.held, workspace, self._equal))
         return Call(*map(address, listed), *map(len, listed), checksum_at, *arrays, pieces)
