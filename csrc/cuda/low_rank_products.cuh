@@ -130,7 +130,8 @@ __device__ __forceinline__ void put_four(Four sums, unsigned k, unsigned rank, u
 // entry of X once; i and j count within the tile. A barrier comes before the first call.
 template <class Fetch, class Entry>
 __device__ __forceinline__ void project_tile(const Tile& tile, Pair by, Fetch fetch, Entry entry) {
-  constexpr unsigned kSlab = 32;  // rows at a time; a whole tile exceeds the shared memory
+  using Fetched = decltype(fetch(0, 0));  // NVRTC 12 takes a generic lambda for the host's
+  constexpr unsigned kSlab = 32;          // rows at a time; a whole tile exceeds the shared memory
   constexpr unsigned kItems = kMaxRank / 4 * kTile / kThreads;
   __shared__ Four factors[kMaxRank / 4 + 1][kTile];
   __shared__ SharedRow slab[kSlab];
@@ -147,10 +148,9 @@ __device__ __forceinline__ void project_tile(const Tile& tile, Pair by, Fetch fe
     in_batches<8>(
         threadIdx.x, kThreads, rows * kTile,
         [&](unsigned at) {
-          return at % kTile < tile.width ? fetch(first + at / kTile, at % kTile)
-                                         : decltype(fetch(0, 0)){};
+          return at % kTile < tile.width ? fetch(first + at / kTile, at % kTile) : Fetched{};
         },
-        [&](unsigned at, auto fetched) {
+        [&](unsigned at, Fetched fetched) {
           const unsigned i = at / kTile, j = at % kTile;
           if (j < tile.width) slab[i][j] = entry(first + i, j, fetched);
         });

@@ -41,7 +41,7 @@ def test_the_check_runs_all_kernels_and_passes(monkeypatch, driver, cuda, capabi
                 "cut =",
                 "race in shared.*sparse_rec",
             ),
-            ("low_rank.cu", "__syncthreads();\n  ortho", "ortho", "race in global memory.*follow"),
+            ("subspace.cuh", "__syncthreads();\n  make_", "make_", "race in global memory.*follow"),
             (
                 "low_rank_tables.cuh",
                 "i = number * kThreads +",
