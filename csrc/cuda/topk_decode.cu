@@ -78,7 +78,7 @@ __global__ void __launch_bounds__(kThreads)
   }
 }
 
-__global__ void __launch_bounds__(kThreads) spans_kernel(Inbox inbox) {
+__global__ void __launch_bounds__(kThreads, 4) spans_kernel(Inbox inbox) {
   const Message m(inbox, blockIdx.y);
   if (m.is(Codec::rice)) find_spans<true>(m.indices(), m.k, m.work);
   if (m.is(Codec::elias_fano)) find_spans<false>(m.indices(), m.k, m.work);

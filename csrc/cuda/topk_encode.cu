@@ -211,7 +211,7 @@ __global__ void __launch_bounds__(kThreads, sizeof(T) == 4 ? 3 : 2) scale_kernel
 // ---- the message -------------------------------------------------------------------------------
 
 template <class T, class I>
-__global__ void __launch_bounds__(kThreads) measure_kernel(Job<T, I> job) {
+__global__ void __launch_bounds__(kThreads, 4) measure_kernel(Job<T, I> job) {
   const std::size_t k = job.selected();
   const I* indices = job.indices.mine();
   codec_kernels::plan_blocks<true>(indices, k, job.source().n, job.work());
