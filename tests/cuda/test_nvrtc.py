@@ -72,6 +72,13 @@ def test_a_newer_gpu_gets_ptx_that_rounds_as_the_reference(nvrtc):
     assert not re.search(rb"fma\.|\.approx|\.ftz|div\.full|\b(mul|add)\.f32", image)
 
 
+def test_nvrtc_12_accepts_the_source():
+    """It is stricter than its successor, and its other tests are slow."""
+    compiled = Nvrtc(12).compile(KERNELS, 990)
+    assert all(name in compiled.image for name in compiled.symbols.values())
+    assert "warning" not in compiled.log
+
+
 def test_failures_name_their_cause(nvrtc):
     with pytest.raises(RuntimeError, match="does not compile for sm_35"):
         nvrtc.compile(KERNELS, 35)
