@@ -18,6 +18,11 @@ def require_software():
         pytest.skip("expected: needs the GPUs in software, and a GPU is here")
 
 
+def is_mpich():
+    launcher = os.environ.get("PAROPT_MPIEXEC", "mpiexec")
+    return "HYDRA" in subprocess.check_output([launcher, "--version"], text=True)
+
+
 @pytest.fixture(autouse=True)
 def quick_processes():
     """Replace the fixture of tests/conftest.py, whose sitecustomize would hide the runtime's."""
@@ -80,7 +85,10 @@ def launch():
         added = dict(env or {})
         if any(name.startswith("EMULATED_") for name in added):
             require_software()
-        if nodes > 1:
+        if nodes > 1 and not software_gpu.IS_ACTIVE and is_mpich():
+            added |= {"MPIR_CVAR_NUM_CLIQUES": str(nodes), "MPIR_CVAR_CLIQUES_BY_BLOCK": "1"}
+        elif nodes > 1:
+            require_software()
             added["EMULATED_RANKS_PER_NODE"] = str(ranks // nodes)
         mpiexec = [os.environ.get("PAROPT_MPIEXEC", "mpiexec"), "-n", str(ranks)] if ranks else []
         # Each node in software has GPUs of its own, unless EMULATED_GPUS limits them.

@@ -11,7 +11,8 @@ EXAMPLE = Path(__file__).parents[3] / "examples" / "cupy_training.py"
 # A machine's own numba-cuda may need this function, which NumPy 2.5 has removed.
 WITH_ROW_STACK = (
     "import numpy, runpy; numpy.row_stack = numpy.vstack; "
-    f"runpy.run_path({str(EXAMPLE)!r}, run_name='__main__')"
+    f"found = runpy.run_path({str(EXAMPLE)!r}, run_name='__main__'); "
+    "print(f\"nodes: {found['Averager'](found['comm']).comm.shape.nodes}\")"
 )
 
 
@@ -25,4 +26,4 @@ def test_it_trains_to_the_loss_of_the_cpu(launch, nccl):
     for _, on_gpus, on_cpus in losses:
         assert float(on_gpus) == pytest.approx(float(on_cpus), rel=0.005)
         assert float(on_gpus) < 0.5  # guessing gives 2.3
-    assert losses[0][1] != losses[1][1]  # on one node, both would be the exact mean
+    assert re.findall(r"nodes: (\d)", done.stdout) == ["2"] * 4  # one would compress nothing
