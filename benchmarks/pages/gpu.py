@@ -101,7 +101,8 @@ def training_table() -> str:
     """Return the extra steps of each method."""
     lines = []
     for method in METHODS:
-        runs = [row for row in read("gpu_training")["rows"] if row["method"] == method]
+        result = read("gpu_training_topk" if method == "topk" else "gpu_training")
+        runs = [row for row in result["rows"] if row["method"] == method]
         extra = [run["extra_steps"] for run in runs]
         sent = mean(run["bytes_sent"] for run in runs) / 1e9
         lines.append((f'`"{method}"`', f"{mean(extra):.1%}", f"{max(extra):.1%}", f"{sent:.1f}"))
