@@ -16,10 +16,11 @@ using delta::only_if;
 using few_bits_kernels::Aligned;
 using few_bits_kernels::entry_of;
 using few_bits_kernels::first_row;
-using few_bits_kernels::is_below;
+using few_bits_kernels::for_entries;
 using few_bits_kernels::kEach;
 using few_bits_kernels::prefetch_row;
 using few_bits_kernels::row_step;
+using few_bits_kernels::size_of_row;
 using few_bits_kernels::Sizes;
 using Levels = few_bits_kernels::Plane<std::uint32_t, Codes::kWidth, Aligned>;
 
@@ -261,11 +262,8 @@ template <class T>
 __global__ void __launch_bounds__(kThreads, 2)
     encode_delta_kernel(const T* source, std::size_t n, delta::Encoder<T> encoder) {
   for (std::size_t row = first_row(); row * kRow < n; row += row_step()) {
-    T given[kEach];
-#pragma unroll
-    for (unsigned k = 0; k < kEach; ++k) {
-      given[k] = is_below(n, row, k) ? source[entry_of(row, k)] : 0;
-    }
+    T given[kEach] = {};
+    for_entries(size_of_row(row, n), [&](unsigned k) { given[k] = source[entry_of(row, k)]; });
     prefetch_row(encoder.copy, row);
     prefetch_row(encoder.error, row);
     encode_row(given, RelativeSizes(Sizes(encoder.square, row)), encoder, row);
@@ -295,9 +293,9 @@ __global__ void __launch_bounds__(kThreads, 2)
     T mean[kEach];
     float scaled[kEach];
     mean_of_references(senders, row, RelativeSizes(sizes), mean);
+    for_entries(size_of_row(row, n), [&](unsigned k) { target[entry_of(row, k)] = mean[k]; });
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
-      if (is_below(n, row, k)) target[entry_of(row, k)] = mean[k];
       found |= is_nonfinite(mean[k]);
       scaled[k] = static_cast<float>(mean[k]) / sizes.of[k];
     }

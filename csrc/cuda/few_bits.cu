@@ -96,8 +96,6 @@ struct RowInPiece {
   T* at;
   unsigned size;
   bool has_next;  // whether the warp's next row is a whole one of this piece
-
-  __device__ __forceinline__ bool has(unsigned k) const { return k * kWarp + lane_number() < size; }
 };
 
 // Call visit(row, RowInPiece) for the rows of this warp. No GPU has room for 2^31 of them, and
@@ -105,7 +103,7 @@ struct RowInPiece {
 template <class T, class Visit>
 __device__ __forceinline__ void for_rows(const Pieces& pieces, Visit visit) {
   const unsigned step = gridDim.x * kWarps;
-  unsigned row = blockIdx.x * kWarps + warp_number();
+  auto row = static_cast<unsigned>(first_row());
 #pragma unroll 1
   for (unsigned number = 0; number < pieces.count; ++number) {
     const Pieces::Piece& piece = pieces.at[number];
@@ -131,10 +129,7 @@ __global__ void __launch_bounds__(kThreads, kResident<kBits>)
     T loaded[kEach] = {};
     float entries[kEach], x[kEach];
     // All loads come first: a division has a branch, across which the compiler moves none.
-#pragma unroll
-    for (unsigned k = 0; k < kEach; ++k) {
-      if (own.has(k)) loaded[k] = own.at[k * kWarp];
-    }
+    for_entries(own.size, [&](unsigned k) { loaded[k] = own.at[k * kWarp]; });
     if (own.has_next) {
       prefetch_row(own.at - lane_number(), row_step());
       prefetch_row(square, row + row_step());
@@ -189,12 +184,13 @@ __global__ void __launch_bounds__(kThreads, kResident<kBits>)
     const Sizes sizes(square, row);
     float x[kEach];
     mean_of<kBits>(messages, row, rows, x);
+    T mean[kEach];
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
-      const T mean = as_gradient<T>(x[k] * sizes.of[k]);
-      if (own.has(k)) own.at[k * kWarp] = mean;
-      if (k % (Layout<kBits>::kBlock / kWarp) == 0) found |= is_nonfinite(mean);
+      mean[k] = as_gradient<T>(x[k] * sizes.of[k]);
+      if (k % (Layout<kBits>::kBlock / kWarp) == 0) found |= is_nonfinite(mean[k]);
     }
+    for_entries(own.size, [&](unsigned k) { own.at[k * kWarp] = mean[k]; });
     move_squares(x, sizes, update, row, square);
   });
   raise_if(found, nonfinite);

@@ -4,6 +4,7 @@
 
 #include "cuda/warp.cuh"
 #include "kernels/quantization/few_bits_format.hpp"
+#include "kernels/quantization/quantize_scalars.hpp"
 
 namespace paropt::cuda::few_bits_kernels {
 
@@ -13,17 +14,35 @@ using few_bits::widen;
 
 constexpr unsigned kEach = kRow / kWarp;  // entries of a lane
 
-__device__ __forceinline__ std::size_t first_row() { return grid_thread() / kWarp; }
+// The shuffle tells the compiler that all lanes have the same row. It then computes an address once
+// for the warp, and prepares for no divergence in the loop over the rows.
+__device__ __forceinline__ std::size_t first_row() {
+  return blockIdx.x * kWarps + __shfl_sync(kAllLanes, warp_number(), 0);
+}
 __device__ __forceinline__ std::size_t row_step() { return grid_threads() / kWarp; }
 
 __device__ __forceinline__ std::size_t entry_of(std::size_t row, unsigned k) {
   return row * kRow + k * kWarp + lane_number();
 }
 
-// Whether that entry is below n. A comparison of 64 bits for each would take four instructions.
-__device__ __forceinline__ bool is_below(std::size_t n, std::size_t row, unsigned k) {
-  const std::size_t left = n > row * kRow ? n - row * kRow : 0;
-  return k * kWarp + lane_number() < static_cast<unsigned>(left < kRow ? left : kRow);
+// How many entries of a row are below n.
+__device__ __forceinline__ unsigned size_of_row(std::size_t row, std::size_t n) {
+  return row < n / kRow ? kRow : row == n / kRow ? n % kRow : 0;
+}
+
+// Call visit(k) for a lane's entries among the first `size` of a row. Nearly all rows are whole,
+// and need no test for each entry.
+template <class Visit>
+__device__ __forceinline__ void for_entries(unsigned size, Visit visit) {
+  if (size == kRow) {
+#pragma unroll
+    for (unsigned k = 0; k < kEach; ++k) visit(k);
+  } else {
+#pragma unroll
+    for (unsigned k = 0; k < kEach; ++k) {
+      if (k * kWarp + lane_number() < size) visit(k);
+    }
+  }
 }
 
 // Begin to fetch a row into the cache, so that its loads wait less.
@@ -32,13 +51,9 @@ __device__ __forceinline__ void prefetch_row(const T* vector, std::size_t row) {
   prefetch(vector + row * kRow, kRow * sizeof(T));
 }
 
-// rintf for magnitudes below 2^22, except that it never returns -0. A GPU adds eight times as fast
-// as it converts. The lowest bits of x + kRounder are those of the rounded integer.
+// The lowest bits of x + kRounder are those of the nearest integer. A GPU adds eight times as fast
+// as it converts.
 constexpr float kRounder = 0x1.8p23f;
-__device__ __forceinline__ float nearest(float x) { return (x + kRounder) - kRounder; }
-__device__ __forceinline__ unsigned as_integer(float whole) {
-  return bits_of(whole + kRounder) - bits_of(kRounder);
-}
 
 // The running squares of a lane's entries, and about their roots.
 struct Sizes {
@@ -66,13 +81,13 @@ struct Sizes {
 
 // The sum of a row's deviations, on their grid; NaN counts as 0.
 __device__ __forceinline__ float total_deviation(const float* x) {
-  float total = 0;
+  int total = 0;
 #pragma unroll
   for (unsigned k = 0; k < kEach; ++k) {
     const float counted = x[k] == x[k] ? fminf(fabsf(x[k]), few_bits::kMaxCounted) : 0.0f;
     total += nearest(counted * few_bits::kCountGrid);
   }
-  return static_cast<float>(warp_sum(as_integer(total)));
+  return static_cast<float>(warp_sum(total));
 }
 
 // Write the squares of a row after the mean x, which is in units of the sizes.
@@ -154,11 +169,11 @@ struct Plane {
   }
 };
 
-// Raise a number below 1 to 1, with the probability of its magnitude.
-__device__ __forceinline__ float lifted(float x) {
+// Raise a magnitude below 1 to 1, with that probability.
+__device__ __forceinline__ float lifted(float size) {
   const float draw =
-      static_cast<float>(key_of(x) * few_bits::kDrawFactor >> 8) * few_bits::kDrawUnit;
-  return draw < fabsf(x) ? copysignf(fmaxf(fabsf(x), 1.0f), x) : x;
+      static_cast<float>(bits_of(size) * few_bits::kDrawFactor >> 8) * few_bits::kDrawUnit;
+  return draw < size ? fmaxf(size, 1.0f) : size;
 }
 
 // Write the record of x, and call sent(k, code, scale) for each of a lane's entries.
@@ -185,38 +200,42 @@ __device__ __forceinline__ void write_row(const float* x, bool lifts, std::uint8
   // The first kBlocks lanes have the factors to the grid, and the next ones those to the codes.
   const float factor = (lane_number() < L::kBlocks ? few_bits::kGrid : L::kReach) / peak.value;
   float codes[kEach];
-  unsigned levels[kEach], own_energy = 0, own_dot = 0;
+  unsigned levels[kEach];
+  int own_energy = 0, own_dot = 0;
 #pragma unroll
   for (unsigned b = 0; b < L::kBlocks; ++b) {
     const float to_grid = __shfl_sync(kAllLanes, factor, b);
     const float to_code = __shfl_sync(kAllLanes, factor, L::kBlocks + b);
     const bool usable = few_bits::Peak(float_of(peaks[b])).usable;
-    float grid[kCount], squares = 0, dot = 0;
+    int grid[kCount], squares = 0, dot = 0;
 #pragma unroll
     for (unsigned i = 0; i < kCount; ++i) {
       grid[i] = nearest((usable ? x[b * kCount + i] : 0.0f) * to_grid);
       squares += grid[i] * grid[i];
     }
-    const unsigned energy = warp_sum(as_integer(squares));
+    const int energy = warp_sum(squares);
 #pragma unroll
     for (unsigned i = 0, k = b * kCount; i < kCount; ++i, ++k) {
-      const float entry = usable ? x[k] : 0.0f, exact = entry * to_code;
+      const float entry = usable ? x[k] : 0.0f;
       if constexpr (kBits == 2) {
-        const bool is_large = grid[i] * grid[i] * 64 > static_cast<float>(energy);
+        const bool is_large = grid[i] * grid[i] * 64 > energy;
         codes[k] = copysignf(is_large ? few_bits::kLargeCode : 1.0f, entry);
         levels[k] = bits_of(codes[k]) >> 30;
+        dot += grid[i] * nearest(codes[k]);
       } else {
-        const float moved = (lifts ? lifted(exact) : exact) + (kRounder + L::kZero);
+        const float exact =
+            lifts ? copysignf(lifted(fabsf(entry) * to_code), entry) : entry * to_code;
+        const float moved = exact + (kRounder + L::kZero);
         codes[k] = moved - (kRounder + L::kZero);  // kZero is even, so ties round as without it
         levels[k] = bits_of(moved);                // a plane takes only its own bits
+        dot += grid[i] * static_cast<int>(levels[k] - bits_of(kRounder + L::kZero));
       }
-      dot += grid[i] * codes[k];
     }
-    const unsigned sum = warp_sum(as_integer(dot));
-    if (b == own) own_energy = energy, own_dot = sum;
+    dot = warp_sum(dot);
+    if (b == own) own_energy = energy, own_dot = dot;
   }
-  const std::uint16_t scale =
-      peak.scale(static_cast<float>(own_energy), static_cast<float>(own_dot));
+  const std::uint16_t scale =  // it counts only in the first kBlocks lanes
+      peak.scale(static_cast<float>(own_energy), static_cast<float>(own_dot), factor);
   if (lane_number() < L::kBlocks) Access::set(record, own, scale);
 #pragma unroll
   for (unsigned b = 0; b < L::kBlocks; ++b) {

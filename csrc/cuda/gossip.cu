@@ -19,21 +19,27 @@ __device__ __forceinline__ T or_zero(T x) {
   return key_of(x) < FloatBits<T>::kInfinity ? x : 0;
 }
 
-// A lane's entries of a row; those from n on are zero.
+// A lane's entries of a row. Those from n on are zero; without n, the vector has whole rows.
 template <class T>
 struct Row {
-  T at[kEach];
+  T at[kEach] = {};
 
+  Row() = default;
+  __device__ __forceinline__ Row(const T* vector, std::size_t row) { load(vector, row, kRow); }
   __device__ __forceinline__ Row(const T* vector, std::size_t row, std::size_t n) {
-#pragma unroll
-    for (unsigned k = 0; k < kEach; ++k) at[k] = is_below(n, row, k) ? vector[entry_of(row, k)] : 0;
+    load(vector, row, size_of_row(row, n));
   }
 
+  __device__ __forceinline__ void store(T* vector, std::size_t row) const {
+    for_entries(kRow, [&](unsigned k) { vector[entry_of(row, k)] = at[k]; });
+  }
   __device__ __forceinline__ void store(T* vector, std::size_t row, std::size_t n) const {
-#pragma unroll
-    for (unsigned k = 0; k < kEach; ++k) {
-      if (is_below(n, row, k)) vector[entry_of(row, k)] = at[k];
-    }
+    for_entries(size_of_row(row, n), [&](unsigned k) { vector[entry_of(row, k)] = at[k]; });
+  }
+
+ private:
+  __device__ __forceinline__ void load(const T* vector, std::size_t row, unsigned size) {
+    for_entries(size, [&](unsigned k) { at[k] = vector[entry_of(row, k)]; });
   }
 };
 
@@ -192,7 +198,7 @@ __device__ __forceinline__ Row<T> read_record(const Tracking<T>& v, Member from,
   if constexpr (kBits == 0) {
     return Row<T>(values_of<T>(from, row, second, v.n), row, v.n);
   } else {
-    Row<T> values(v.at, row, 0);
+    Row<T> values;
     float x[kEach];
     mean_of_rows<kBits, Aligned>(1, x,
                                  [&](std::size_t) { return record_of<kBits>(from, row, second); });
@@ -212,23 +218,22 @@ __device__ __forceinline__ Row<T> read_record(const Tracking<T>& v, Member from,
 template <int kBits, class T>
 __device__ __forceinline__ Row<T> receive_changes(const Tracking<T>& v, const Member* members,
                                                   std::size_t count, std::size_t row) {
-  const std::size_t end = (row + 1) * kRow;
-  const Row<T> own(static_cast<T*>(members[0].copy), row, end);
-  Row<T> pulls(v.at, row, 0);
+  const Row<T> own(static_cast<T*>(members[0].copy), row);
+  Row<T> pulls;
 #pragma unroll 1
   for (std::size_t j = 1; j < count; ++j) {
     const Member other = members[j];
     const auto weight = static_cast<T>(other.weight);
     const Row<T> change = read_record<kBits>(v, other, row, false);
-    Row<T> copy(static_cast<T*>(other.copy), row, end);
+    Row<T> copy(static_cast<T*>(other.copy), row);
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
       pulls.at[k] += weight * ((copy.at[k] += change.at[k]) - own.at[k]);
     }
-    copy.store(static_cast<T*>(other.copy), row, end);
+    copy.store(static_cast<T*>(other.copy), row);
   }
   const T pull = v.pull, momentum = v.momentum, inverse = v.inverse;
-  Row<T> velocity(v.velocity, row, end), update(v.update, row, end), drift(v.at, row, 0);
+  Row<T> velocity(v.velocity, row), update(v.update, row), drift;
 #pragma unroll
   for (unsigned k = 0; k < kEach; ++k) {
     const T toward = or_zero(pull * pulls.at[k]);
@@ -236,8 +241,8 @@ __device__ __forceinline__ Row<T> receive_changes(const Tracking<T>& v, const Me
     drift.at[k] = toward + velocity.at[k];
     update.at[k] = drift.at[k] - inverse * update.at[k];
   }
-  velocity.store(v.velocity, row, end);
-  update.store(v.update, row, end);
+  velocity.store(v.velocity, row);
+  update.store(v.update, row);
   return drift;
 }
 
@@ -245,12 +250,11 @@ __device__ __forceinline__ Row<T> receive_changes(const Tracking<T>& v, const Me
 template <class T>
 __device__ __forceinline__ Row<T> gradient_of(const Tracking<T>& v, std::size_t row) {
   Row<T> gradient(v.gradient ? v.gradient : v.smooth, row, v.n);
-#pragma unroll
-  for (unsigned k = 0; k < kEach; ++k) {
-    if (v.gradient != nullptr && !(v.may_lack && gradient.at[k] != gradient.at[k])) continue;
-    const std::size_t at = entry_of(row, k);
-    gradient.at[k] = is_below(v.n, row, k) ? v.smooth[at] - v.offset[at] : 0;
-  }
+  if (v.gradient != nullptr && !v.may_lack) return gradient;
+  for_entries(size_of_row(row, v.n), [&](unsigned k) {
+    if (v.gradient != nullptr && gradient.at[k] == gradient.at[k]) return;
+    gradient.at[k] = v.smooth[entry_of(row, k)] - v.offset[entry_of(row, k)];
+  });
   return gradient;
 }
 
@@ -258,9 +262,8 @@ __device__ __forceinline__ Row<T> gradient_of(const Tracking<T>& v, std::size_t 
 template <int kBits, class T>
 __device__ __forceinline__ Row<T> receive_gradients(const Tracking<T>& v, const Member* members,
                                                     std::size_t count, std::size_t row) {
-  const std::size_t end = (row + 1) * kRow;
   const Row<T> ours = read_record<kBits>(v, members[0], row, true);
-  Row<T> moves(v.at, row, 0);
+  Row<T> moves;
 #pragma unroll 1
   for (std::size_t j = 1; j < count; ++j) {
     const auto weight = static_cast<T>(members[j].weight);
@@ -271,15 +274,15 @@ __device__ __forceinline__ Row<T> receive_gradients(const Tracking<T>& v, const 
   }
   const T gain = v.gain, leak = v.leak, kept = v.smoothing, taken = 1 - v.smoothing;
   const Row<T> gradient = gradient_of(v, row);
-  Row<T> offset(v.offset, row, end), smooth(v.smooth, row, end);
+  Row<T> offset(v.offset, row), smooth(v.smooth, row);
 #pragma unroll
   for (unsigned k = 0; k < kEach; ++k) {
     const T moved = offset.at[k] + gain * moves.at[k];
     smooth.at[k] = normal_or_zero(kept * smooth.at[k] + taken * (gradient.at[k] + moved));
     offset.at[k] = normal_or_zero(leak * moved);
   }
-  offset.store(v.offset, row, end);
-  smooth.store(v.smooth, row, end);
+  offset.store(v.offset, row);
+  smooth.store(v.smooth, row);
   smooth.store(v.result, row, v.n);
   return gradient;
 }
@@ -303,8 +306,7 @@ __device__ __forceinline__ void send_gradient(const Tracking<T>& v, Member own, 
 template <int kBits, class T>
 __device__ __forceinline__ void send_change(const Tracking<T>& v, Member own, std::size_t row,
                                             Row<T> change) {
-  const std::size_t end = (row + 1) * kRow;
-  Row<T> copy(static_cast<T*>(own.copy), row, end);
+  Row<T> copy(static_cast<T*>(own.copy), row);
 #pragma unroll
   for (unsigned k = 0; k < kEach; ++k) change.at[k] -= copy.at[k];
   if constexpr (kBits == 0) {
@@ -317,7 +319,7 @@ __device__ __forceinline__ void send_change(const Tracking<T>& v, Member own, st
         x, false, record_of<kBits>(own, row, false),
         [&](unsigned k, float code, float scale) { copy.at[k] += or_zero(code * scale); });
   }
-  copy.store(static_cast<T*>(own.copy), row, end);
+  copy.store(static_cast<T*>(own.copy), row);
 }
 
 // The stages of a row wait for each other, but their loads need not.

@@ -119,8 +119,8 @@ struct Peak {
         value(usable ? peak : 1.0f) {}
 
   PAROPT_HOST_DEVICE float to_grid() const { return kGrid / value; }
-  PAROPT_HOST_DEVICE std::uint16_t scale(float energy, float dot) const {
-    return usable ? narrow(energy / dot / to_grid()) : overflows ? kNan : std::uint16_t{0};
+  PAROPT_HOST_DEVICE std::uint16_t scale(float energy, float dot, float to_grid) const {
+    return usable ? narrow(energy / dot / to_grid) : overflows ? kNan : std::uint16_t{0};
   }
 };
 

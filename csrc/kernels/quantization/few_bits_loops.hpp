@@ -225,7 +225,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint16_t code_block(const Floats* x, std
       dot += rounded * (codes[i] = as_floats(code));
     }
   }
-  return peak.scale(total, sum_of(dot));
+  return peak.scale(total, sum_of(dot), to_grid);
 }
 
 #if PAROPT_LEVEL == 1
@@ -269,7 +269,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint16_t code_nibbles(const Floats* x, s
     halves[i / 2 % 2] = _mm256_add_epi16(halves[i / 2 % 2], nibble);
   }
   return peak.scale(static_cast<float>(fold<std::int32_t, false>(&energy)),
-                    static_cast<float>(fold<std::int32_t, false>(&dot)));
+                    static_cast<float>(fold<std::int32_t, false>(&dot)), to_grid);
 }
 
 // Write the record of four bits for a row in units of its sizes, whose blocks have these peaks.
