@@ -68,14 +68,14 @@ class LowRankChunk:
         return sum(reduce_scatter.bytes_sent(self._peers, one.sizes) for one in forms)
 
     def exchange_late(self) -> None:
-        """Complete the last step, and exchange its postponed entries; collective.
+        """Exchange the postponed entries of the last step, and complete it; collective.
 
         The next step raises any error.
         """
         try:
-            self._ops.complete(self._codec)
             if self._postponed is not None and self._late is None and self._failure is None:
                 self._late = self._exchange(self._format(_LATE, self._postponed))
+            self._ops.complete(self._codec)  # last: if it fails, the peers have had their exchange
         except Exception as error:
             self._failure = self._failure or error
 

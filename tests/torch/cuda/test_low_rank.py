@@ -1,5 +1,7 @@
 """A rank on our CUDA kernels stays bitwise identical with ranks on CPUs."""
 
+from unittest.mock import Mock
+
 import numpy as np
 import pytest
 import torch
@@ -13,6 +15,7 @@ from paropt_hpc.exchange.low_rank.codec import Codec
 from paropt_hpc.exchange.low_rank.numpy_backend import Operations
 from paropt_hpc.exchange.low_rank.reducer import LowRankChunk, Mirror
 from paropt_hpc.exchange.low_rank.schedule import Schedule
+from paropt_hpc.torch.compression.cuda import codec as cuda_codec
 
 pytestmark = pytest.mark.filterwarnings("ignore:invalid value", "ignore:overflow")
 
@@ -39,23 +42,59 @@ def test_means_and_states_of_a_training(ops, driver, shapes, size, dtype, late):
     assert driver["launches"].value > launches
 
 
-def test_the_bases_of_all_chunks_move_in_one_launch(ops, monkeypatch):
+def states_of_three_chunks(ops):
     layouts = [layout_of(MODELS[name], 1) for name in ("odd", "vectors", "many")]
-    launched, launch, results = [], ops.launch, []
-    monkeypatch.setattr(ops, "launch", lambda *all: launched.extend(all[2:]) or launch(*all))
-    for own in ops, Operations():
-        chunks = [LowRankChunk(Mirror(), own, one) for one in layouts]
-        rng = np.random.default_rng(0)
-        for number, used in enumerate([(0, 1, 2), (0, 1, 2), (2, 0)], 1):
-            for i in used:
-                gradient = own.placed(rng.standard_normal(layouts[i].entries(), np.float32))
-                chunks[i].average([gradient], Schedule(layouts, 1, 0).step(number))
-            for i in used:
-                chunks[i].exchange_late()
-        results.append([array for one in chunks for array in one.state().values()])
-    assert launched.count("follow") == 3
-    for found, expected in zip(*results, strict=True):
+    chunks = [LowRankChunk(Mirror(), ops, one) for one in layouts]
+    rng = np.random.default_rng(0)
+    for number, used in enumerate([(0, 1, 2), (0, 1, 2), (2, 0)], 1):
+        for i in used:
+            gradient = ops.placed(rng.standard_normal(layouts[i].entries(), np.float32))
+            chunks[i].average([gradient], Schedule(layouts, 1, 0).step(number))
+        for i in used:
+            chunks[i].exchange_late()
+    return [array for one in chunks for array in one.state().values()]
+
+
+def assert_states_of_the_cpu(ops):
+    pairs = zip(states_of_three_chunks(ops), states_of_three_chunks(Operations()), strict=True)
+    for found, expected in pairs:
         assert_same_bits(found, expected)
+
+
+@pytest.mark.parametrize(("room", "launches"), [(cuda_codec.MAX_JOINT_WORKSPACE, 3), (1, 6)])
+def test_the_bases_of_as_many_chunks_as_fit_move_in_one_launch(ops, monkeypatch, room, launches):
+    launched, launch = [], ops.launch
+
+    def noting(call, blocks, *names):
+        launched.extend(names if blocks else ())
+        launch(call, blocks, *names)
+
+    monkeypatch.setattr(ops, "launch", noting)
+    monkeypatch.setattr(cuda_codec, "MAX_JOINT_WORKSPACE", room)
+    assert_states_of_the_cpu(ops)
+    assert launched.count("follow") == launches
+
+
+def test_a_lack_of_memory_for_the_bases_loses_neither_them_nor_the_late_entries(ops, monkeypatch):
+    layout, complete, states = layout_of(MODELS["odd"], 1), ops.complete, []
+
+    def without_memory(codec):
+        with monkeypatch.context() as patch:
+            patch.setattr(ops, "empty", Mock(side_effect=MemoryError))
+            complete(codec)
+
+    for at_the_end in without_memory, complete:
+        chunk = LowRankChunk(Mirror(), ops, layout)
+        gradient = np.random.default_rng(0).standard_normal(layout.entries(), np.float32)
+        step = Schedule([layout], 1, 0).step(1)._replace(is_late=True, searches=False)
+        chunk.average([ops.placed(gradient)], step)
+        with monkeypatch.context() as patch:
+            patch.setattr(ops, "complete", at_the_end)
+            chunk.exchange_late()
+        states.append(chunk.state())
+    assert "late" in states[0]
+    for name, expected in states[1].items():
+        assert_same_bits(states[0][name], expected)
 
 
 def sparse_only(ops, n, kept):

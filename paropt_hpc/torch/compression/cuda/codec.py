@@ -4,7 +4,8 @@ Their number depends neither on the matrices of a chunk nor on the ranks. Only t
 each kind copies anything from the host.
 
 An orthonormal basis occupies one multiprocessor for long, and is not needed before the next step.
-So the subspace iterations of all chunks wait for each other, and then run side by side.
+So the subspace iterations of all chunks wait for each other, and then run side by side, as many
+at a time as fit into a bounded workspace.
 """
 
 from collections import defaultdict
@@ -29,6 +30,7 @@ from paropt_hpc.torch.compression.cuda.launch import LETTERS, KernelPasses, addr
 from paropt_hpc.torch.compression.plain_torch import DAMAGED, TorchOperations
 
 _NOTES, _ALIGNMENT = 6, 32  # in float32 entries
+MAX_JOINT_WORKSPACE = 1 << 25  # likewise; GPT-2 small needs less for all its chunks
 _PerPiece = c_uint64 * MAX_PIECES
 
 _HALVES = 1, 2  # the stages of a subspace iteration
@@ -93,14 +95,27 @@ def matrix_table(ops: TorchOperations, codecs: Sequence[Codec], *, projects: boo
         summed = address(codec.summed)
         for matrices in codec.matrices:
             stack = matrices.stack
-            down, across = -(-stack.rows // SEGMENT), -(-stack.columns // SEGMENT)
-            lengths = [n + -n % _ALIGNMENT for n in _workspace(stack, down, across, projects)]
+            (down, across), lengths = _tiles(stack), _workspace(stack, projects)
             for number, start in enumerate(stack.starts):
                 *places, end = accumulate(lengths, initial=end)
                 rows.append([*_state(matrices, number), summed, start, *firsts, *places])
                 firsts += stack.entries, stack.coefficients, stack.flags, down * across
                 summed += stack.coefficients * codec.summed.itemsize
     return MatrixTable(ops.placed(np.array(rows, np.int64)), int(firsts[-1]), end)
+
+
+def _groups(codecs: Sequence[Codec]) -> Iterator[Sequence[Codec]]:
+    """Yield consecutive codecs whose subspace iterations fit into the workspace, or single ones."""
+    first = used = 0
+    for number, codec in enumerate(codecs):
+        stacks = [matrices.stack for matrices in codec.matrices]
+        needed = sum(len(one.starts) * sum(_workspace(one, projects=False)) for one in stacks)
+        if number > first and used + needed > MAX_JOINT_WORKSPACE:
+            yield codecs[first:number]
+            first = number
+            used = 0
+        used += needed
+    yield codecs[first:]
 
 
 def gradient_of(pieces: Sequence[Tensor]) -> Gradient:
@@ -129,14 +144,21 @@ def _state(matrices: Matrices, number: int) -> Iterator[int]:
         yield one[number].data_ptr()
 
 
-def _workspace(stack: Stack, down: int, across: int, projects: bool) -> tuple[int, ...]:
+def _tiles(stack: Stack) -> tuple[int, int]:
+    """Return how many tiles a matrix has down and across."""
+    return -(-stack.rows // SEGMENT), -(-stack.columns // SEGMENT)
+
+
+def _workspace(stack: Stack, projects: bool) -> list[int]:
     """Return the lengths of a matrix's notes, magnitudes, projections, images and partial sums."""
     _, m, n, left, right = stack
+    down, across = _tiles(stack)
     images = left * m + right * n
     of_tiles = max(left, right, 1) * (across * m + down * n) if projects else 0
     of_segments = (down + across) * (left + right) ** 2
     reflections = 4 * images  # two arrays of float64, in the place of the partial sums
-    return _NOTES, m + n, stack.coefficients, images, max(of_tiles, of_segments, reflections)
+    lengths = _NOTES, m + n, stack.coefficients, images, max(of_tiles, of_segments, reflections)
+    return [length + -length % _ALIGNMENT for length in lengths]
 
 
 class KernelOperations(TorchOperations):
@@ -146,7 +168,8 @@ class KernelOperations(TorchOperations):
         super().__init__(device, passes)
         self.launch = passes.launch
         self._waiting: dict[float, list[CudaCodec]] = defaultdict(list)  # by their rate
-        self._tokens: list[object] = []  # of the codecs in `_table`, which it does not keep alive
+        self._tables: list[MatrixTable] = []
+        self._tokens: list[object] = []  # of the codecs in `_tables`, which do not keep them alive
 
     def accelerated(self, codec: Codec) -> "CudaCodec":
         """Return the kernels for the state of an array codec."""
@@ -159,14 +182,16 @@ class KernelOperations(TorchOperations):
     def complete(self, codec: Any) -> None:
         """See `Operations`; this also completes the steps of the other codecs."""
         for rate in [rate for rate, codecs in self._waiting.items() if codec in codecs]:
-            codecs = self._waiting.pop(rate)
+            codecs = self._waiting[rate]
             if (tokens := [one.token for one in codecs]) != self._tokens:
-                self._table = matrix_table(self, [one.arrays for one in codecs], projects=False)
+                groups = _groups([one.arrays for one in codecs])
+                self._tables = [matrix_table(self, one, projects=False) for one in groups]
                 self._tokens = tokens
-            rows, tiles, entries = self._table
-            workspace = self.empty(entries)
-            call = Call(address(rows), matrix_count=len(rows), workspace=address(workspace))
-            self.iterate(call, tiles, rate, "inner", "outer")
+            workspace = self.empty(max(one.workspace for one in self._tables))
+            del self._waiting[rate]  # only now, so that a lack of memory loses no step
+            for rows, tiles, _ in self._tables:
+                call = Call(address(rows), matrix_count=len(rows), workspace=address(workspace))
+                self.iterate(call, tiles, rate, "inner", "outer")
 
     def iterate(self, call: Call, tiles: int, rate: float, *products: str) -> None:
         """Take a step of subspace iteration, whose products these kernels compute."""
