@@ -77,8 +77,7 @@ __device__ __forceinline__ T quantize(const T* values, T peak, bool lifts, float
 #pragma unroll
   for (unsigned k = 0; k < kCount; ++k) {
     const float grid = rintf(x[k] * to_grid);
-    const float exact = x[k] * to_code;
-    const float code = rintf(lifts ? few_bits_kernels::lifted(exact) : exact);
+    const float code = rintf(lifts ? few_bits_kernels::lifted(x[k], to_code) : x[k] * to_code);
     levels[k] = static_cast<int>(code) + Codes::kZero;
     energy += grid * grid;
     dot += grid * code;

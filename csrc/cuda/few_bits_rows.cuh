@@ -169,11 +169,12 @@ struct Plane {
   }
 };
 
-// Raise a magnitude below 1 to 1, with that probability.
-__device__ __forceinline__ float lifted(float size) {
+// The product with a positive factor. A magnitude below 1 is raised to 1, with that probability.
+__device__ __forceinline__ float lifted(float x, float factor) {
+  const float size = fabsf(x) * factor;
   const float draw =
       static_cast<float>(bits_of(size) * few_bits::kDrawFactor >> 8) * few_bits::kDrawUnit;
-  return draw < size ? fmaxf(size, 1.0f) : size;
+  return copysignf(draw < size ? fmaxf(size, 1.0f) : size, x);
 }
 
 // Write the record of x, and call sent(k, code, scale) for each of a lane's entries.
@@ -223,8 +224,7 @@ __device__ __forceinline__ void write_row(const float* x, bool lifts, std::uint8
         levels[k] = bits_of(codes[k]) >> 30;
         dot += grid[i] * nearest(codes[k]);
       } else {
-        const float exact =
-            lifts ? copysignf(lifted(fabsf(entry) * to_code), entry) : entry * to_code;
+        const float exact = lifts ? lifted(entry, to_code) : entry * to_code;
         const float moved = exact + (kRounder + L::kZero);
         codes[k] = moved - (kRounder + L::kZero);  // kZero is even, so ties round as without it
         levels[k] = bits_of(moved);                // a plane takes only its own bits
