@@ -30,4 +30,5 @@ def test_all_four_vectors_of_a_thread_are_stored_whole(kernel):
 def test_the_encoder_of_few_bits_loads_a_whole_row_before_it_divides():
     for body in bodies(r"few_bits_kernels\d+encode_kernel"):
         runs = [part.count("ld.global") for part in body.split("div.rn.f32")]
-        assert [loads for loads in runs if loads] == [16, 8]  # squares and gradient; residual
+        # The gradient of a whole row or of a shorter one, and the squares; then the residual.
+        assert [loads for loads in runs if loads] == [8 + 8 + 8, 8]
